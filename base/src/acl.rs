@@ -1,12 +1,12 @@
-//! POSIX access control lists, in the format Linux uses for the extended attributes [`ACCESS`] and [`DEFAULT`]. Pure;
-//! the rules follow the kernel's `posix_acl.c`.
+//! POSIX access control lists, in the format Linux uses for the extended attributes [`ACCESS`] and
+//! [`DEFAULT`]. Pure; the rules follow the kernel's `posix_acl.c`.
 //!
 //! ```text
 //! [version: u32 = 2] { [tag: u16][permissions: u16][uid or gid: u32] } …     little endian
 //! ```
 //!
-//! The owner, group and other entries *are* the file's mode bits, so a list of only these three is not stored. Longer
-//! lists also have a mask, which the mode shows as the group bits.
+//! The owner, group and other entries *are* the file's mode bits, so a list of only these three is not
+//! stored. Longer lists also have a mask, which the mode shows as the group bits.
 
 use crate::Kind;
 use crate::limits::ACL_ENTRIES_MAX;
@@ -78,9 +78,9 @@ pub struct Acl {
 }
 
 impl Acl {
-    /// Parses an attribute value. An empty list is `None`: it means there is no ACL. Fails with [`Kind::NotSupported`]
-    /// for an unknown version, [`Kind::ValueTooLong`] for too many entries, [`Kind::Invalid`] for anything else that is
-    /// malformed.
+    /// Parses an attribute value. An empty list is `None`: it means there is no ACL. Fails with
+    /// [`Kind::NotSupported`] for an unknown version, [`Kind::ValueTooLong`] for too many entries,
+    /// [`Kind::Invalid`] for anything else that is malformed.
     pub fn parse(value: &[u8]) -> Result<Option<Self>, Kind> {
         let (version, rest) = value.split_first_chunk::<HEAD>().ok_or(Kind::Invalid)?;
         if u32::from_le_bytes(*version) != VERSION {
@@ -159,7 +159,8 @@ impl Acl {
         &self.entries
     }
 
-    /// Maps users and groups to others and drops entries for which `change` returns `None` or another kind of entry.
+    /// Maps users and groups to others and drops entries for which `change` returns `None` or another kind of
+    /// entry.
     #[must_use]
     pub fn translated(&self, change: impl Fn(Tag) -> Option<Tag>) -> Self {
         let entries = self.entries.iter();
@@ -195,8 +196,8 @@ impl Acl {
         self.edit_classes(|_, shift| mode >> shift & 7);
     }
 
-    /// The access list of a new file in a directory with this default list: permissions must be allowed by both the
-    /// list and `mode`. The umask is ignored.
+    /// The access list of a new file in a directory with this default list: permissions must be allowed by
+    /// both the list and `mode`. The umask is ignored.
     #[must_use]
     pub fn inherit(&self, mode: u32) -> Self {
         let mut access = self.clone();
@@ -204,7 +205,8 @@ impl Acl {
         access
     }
 
-    /// Updates the entries that map to mode bits. `change` gets the old permissions and the bits' shift in the mode.
+    /// Updates the entries that map to mode bits. `change` gets the old permissions and the bits' shift in
+    /// the mode.
     fn edit_classes(&mut self, change: impl Fn(u32, u32) -> u32) {
         let group = if self.permissions(Tag::Mask).is_some() { Tag::Mask } else { Tag::OwningGroup };
         for (tag, shift) in [(Tag::Owner, 6), (group, 3), (Tag::Other, 0)] {
@@ -311,7 +313,8 @@ mod tests {
         }
         let good = raw_acl(&[owner, group, other]);
         for cut in 0..good.len() {
-            // A list cut at an entry boundary is still invalid, except for the empty one, which means no list.
+            // A list cut at an entry boundary is still invalid, except for the empty one, which means no
+            // list.
             assert_ne!(Acl::parse(&good[..cut]).ok().flatten().map(|a| a.to_bytes()), Some(good.clone()));
             assert_eq!(Acl::parse(&good[..cut]).is_ok(), cut == HEAD, "{cut}");
         }

@@ -1,7 +1,8 @@
 //! Work that blocks: on disks, on the kernel, or because it computes for long.
 //!
-//! It needs threads of its own. A runtime with a single thread does it at once instead, in order: then a simulation, which
-//! has only one thread, takes the same course each time, and its clock never runs ahead of unfinished work.
+//! It needs threads of its own. A runtime with a single thread does it at once instead, in order: then a
+//! simulation, which has only one thread, takes the same course each time, and its clock never runs ahead of
+//! unfinished work.
 
 use crate::{Error, Kind, Result};
 use std::future::Future;

@@ -1,7 +1,7 @@
 //! One error type for all crates, and the mapping from its kind to an errno.
 //!
-//! Context is a verb and its object (`"read shard"`), never "could not …". Errors are logged once, where they are
-//! handled.
+//! Context is a verb and its object (`"read shard"`), never "could not …". Errors are logged once, where they
+//! are handled.
 
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -9,7 +9,8 @@ use std::fmt;
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What went wrong, as far as callers need to know. Part of Raft replies and the wire protocol: only append variants.
+/// What went wrong, as far as callers need to know. Part of Raft replies and the wire protocol: only append
+/// variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Kind {

@@ -1,8 +1,9 @@
-//! The handover log: what the process of a node leaves for the next one, so that this can continue with the same mount: its session,
-//! locks, open files, and bytes that are not saved yet (docs/adr/0013-the-mount-outlives-the-process.md).
+//! The handover log: what the process of a node leaves for the next one, so that this can continue with the
+//! same mount: its session, locks, open files, and bytes that are not saved yet
+//! (docs/adr/0013-the-mount-outlives-the-process.md).
 //!
-//! A map in memory, with a copy in a file. The file is never synced: it survives the end of the process, even by `kill -9`,
-//! but not that of the machine.
+//! A map in memory, with a copy in a file. The file is never synced: it survives the end of the process, even
+//! by `kill -9`, but not that of the machine.
 //!
 //! ```text
 //! file   = records (see `records`)
@@ -24,7 +25,8 @@ const PUT: u8 = 1;
 const REMOVE: u8 = 2;
 /// The file is written anew when it is larger than this, and much larger than what it contains.
 const REWRITE_FROM: u64 = 8 << 20;
-/// From this size on, the file is used again from its start if possible: new pages cost more than the writes themselves.
+/// From this size on, the file is used again from its start if possible: new pages cost more than the writes
+/// themselves.
 const REWIND_FROM: u64 = 256 << 10;
 /// A process is never killed in the middle of writing a page.
 const PAGE: usize = 4_096;
@@ -275,7 +277,8 @@ impl HandoverLog {
         Self::with(disk, path, None)
     }
 
-    /// Starts with the handover log of the last process. What it wrote last may be missing if it was killed in that moment.
+    /// Starts with the handover log of the last process. What it wrote last may be missing if it was killed
+    /// in that moment.
     pub fn of_last_process(disk: &Arc<dyn Disk>, path: &Path) -> Result<Arc<Self>> {
         let file = match disk.open(path, false) {
             Err(e) if e.kind() == Kind::NotFound => return Self::with(disk, path, Some(Entries::default())),
@@ -305,8 +308,8 @@ impl HandoverLog {
         self.are_inherited
     }
 
-    /// Fails while the next process would find outdated records. It would continue with open files without their last changes,
-    /// so none may be accepted.
+    /// Fails while the next process would find outdated records. It would continue with open files without
+    /// their last changes, so none may be accepted.
     pub fn check(&self) -> Result<()> {
         let (_, Some(copy)) = &mut *self.state.lock() else { return Ok(()) };
         copy.empty_if_outdated();

@@ -1,7 +1,8 @@
 //! How types that the whole program works with are stored and sent.
 //!
-//! A field that is added to one of them does not compile here until it is in its layout, too. `#[serde(skip)]` leaves it
-//! out: then it gets its default when it is read, and nothing changes for others. See `docs/formats/README.md`.
+//! A field that is added to one of them does not compile here until it is in its layout, too.
+//! `#[serde(skip)]` leaves it out: then it gets its default when it is read, and nothing changes for others.
+//! See `docs/formats/README.md`.
 
 use crate::meta::{Attr, FileKind, Limit, Rate, Timestamp, Token, Totals, Usage};
 use crate::{InodeId, Node, NodeId, NodeState, versioned};

@@ -1,5 +1,5 @@
-//! Types shared by all crates: ids, errors, limits, wire encoding, the cluster map, namespace types, and the traits
-//! that connect the crates.
+//! Types shared by all crates: ids, errors, limits, wire encoding, the cluster map, namespace types, and the
+//! traits that connect the crates.
 //!
 //! This crate does no I/O and reads neither the clock nor random numbers. The crates above it (`net`, `raft`,
 //! `storage`, `fuse`) never import each other; they meet in [`seam`], and `node` wires them together.

@@ -45,8 +45,9 @@ pub const CHUNK_ID_BATCH: u32 = 256;
 /// Most decisions that one command records, and their approximate bytes.
 pub const JOURNAL_MAX: usize = 512;
 pub const JOURNAL_BYTES_MAX: usize = MIB as usize;
-/// A node records its decisions this long after the first one, or as soon as anybody waits for them: each record costs every
-/// node some milliseconds. While they cannot be recorded for longer than the maximum, it decides nothing more.
+/// A node records its decisions this long after the first one, or as soon as anybody waits for them: each
+/// record costs every node some milliseconds. While they cannot be recorded for longer than the maximum, it
+/// decides nothing more.
 pub const JOURNAL_AFTER: Duration = Duration::from_millis(250);
 pub const JOURNAL_AGE_MAX: Duration = Duration::from_secs(1);
 /// A delegated directory that did not change for this long is returned.
@@ -57,15 +58,15 @@ pub const RECALL_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 pub const DELEGATE_MAX: usize = 1_024;
 /// Most directories delegated to a node.
 pub const DIRECTORIES_MAX: usize = 16_384;
-/// Files up to this size may be closed before the log contains them and their bytes are on the disks of other nodes. Then several
-/// share a chunk.
+/// Files up to this size may be closed before the log contains them and their bytes are on the disks of other
+/// nodes. Then several share a chunk.
 pub const LATE_BYTES_MAX: usize = 256 * KIB as usize;
 /// Most such bytes that wait to be stored.
 pub const JOURNAL_LATE_MAX: usize = 16 * MIB as usize;
 /// How long the directories of a node that started again are kept for its last decisions.
 pub const RECOVERY_GRACE: Duration = Duration::from_secs(5);
-/// How long an inode without names or holders is kept after its last unlink. Gives nodes that have it open time to
-/// register as holders.
+/// How long an inode without names or holders is kept after its last unlink. Gives nodes that have it open
+/// time to register as holders.
 pub const ORPHAN_GRACE: Duration = Duration::from_secs(10);
 
 /// Most shared directories.
@@ -83,10 +84,11 @@ pub const TRASH_BATCH_MAX: usize = 1_024;
 
 /// Largest chunk that any version may write.
 pub const CHUNK_MAX: u32 = 64 * MIB as u32;
-/// Chunk size used by this version: large enough to keep metadata small, small enough that a writer has several in
-/// flight.
+/// Chunk size used by this version: large enough to keep metadata small, small enough that a writer has
+/// several in flight.
 pub const CHUNK_TARGET: u32 = 16 * MIB as u32;
-/// Chunks up to this size count as small: they have a short header, and are checksummed without changing threads.
+/// Chunks up to this size count as small: they have a short header, and are checksummed without changing
+/// threads.
 pub const COPY_MAX: u32 = 256 * KIB as u32;
 /// The unit of striping, checksums, fetching and caching.
 pub const CELL: u32 = MIB as u32;
@@ -99,12 +101,13 @@ pub const PARTITION_WIDTH_MAX: usize = 12;
 
 /// How often each node renews its session and read lease at the leader.
 pub const LEASE_RENEW: Duration = Duration::from_millis(200);
-/// How often a node that only mounts renews its session while nobody uses it. It has no read lease then, so that others need not
-/// wait for it when they write.
+/// How often a node that only mounts renews its session while nobody uses it. It has no read lease then, so
+/// that others need not wait for it when they write.
 pub const IDLE_RENEW: Duration = Duration::from_secs(2);
 /// When such a node counts as idle.
 pub const IDLE_AFTER: Duration = Duration::from_secs(5);
-/// Duration of a read lease. The holder counts from when it sent the request, the leader from when it replied.
+/// Duration of a read lease. The holder counts from when it sent the request, the leader from when it
+/// replied.
 pub const READ_LEASE: Duration = Duration::from_millis(800);
 /// Largest difference in rate between two clocks.
 pub const CLOCK_DRIFT_PER_MILLE: u32 = 10;

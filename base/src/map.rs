@@ -1,5 +1,5 @@
-//! The cluster map: the members, and which nodes hold which partition. It is stored in Raft and versioned by epoch. The
-//! table is stored instead of recomputed, so that different program versions agree on it.
+//! The cluster map: the members, and which nodes hold which partition. It is stored in Raft and versioned by
+//! epoch. The table is stored instead of recomputed, so that different program versions agree on it.
 
 use crate::limits::PARTITIONS;
 use crate::placement::StorageNode;
@@ -82,7 +82,8 @@ pub struct ClusterMap {
     /// Incremented by every change of the members or the table.
     pub epoch: Epoch,
     pub nodes: BTreeMap<NodeId, Node>,
-    /// For each partition the nodes that hold it: shard `i` belongs on the `i`-th. Empty until there is a storage node.
+    /// For each partition the nodes that hold it: shard `i` belongs on the `i`-th. Empty until there is a
+    /// storage node.
     pub table: Vec<Vec<NodeId>>,
     /// The newest cluster version that each member's program supports; [`wire::OLDEST`] if missing.
     pub versions: BTreeMap<NodeId, u8>,
@@ -136,8 +137,9 @@ impl ClusterMap {
         !self.nodes.keys().any(|other| *other != id && self.trusts(*other))
     }
 
-    /// The cluster version: the newest one that the programs of all members support. What is stored and sent, and which
-    /// operations are proposed, depends on it, so that every member can read everything. It never falls.
+    /// The cluster version: the newest one that the programs of all members support. What is stored and sent,
+    /// and which operations are proposed, depends on it, so that every member can read everything. It never
+    /// falls.
     pub fn version(&self) -> u8 {
         self.lowest(&self.versions)
     }
@@ -147,7 +149,8 @@ impl ClusterMap {
         supported.min().unwrap_or(wire::OLDEST)
     }
 
-    /// Fails with [`Kind::Version`] if a member does not support this cluster version, and names all those members.
+    /// Fails with [`Kind::Version`] if a member does not support this cluster version, and names all those
+    /// members.
     pub fn require(&self, version: u8) -> Result<()> {
         if self.version() >= version {
             return Ok(());
@@ -161,7 +164,8 @@ impl ClusterMap {
         Err(Error::new(Kind::Version, message))
     }
 
-    /// Fails with [`Kind::Version`] if a program that supports this cluster version is too old to be a member.
+    /// Fails with [`Kind::Version`] if a program that supports this cluster version is too old to be a
+    /// member.
     pub fn admit(&self, version: u8) -> Result<()> {
         let needed = self.version();
         if version >= needed {
@@ -174,8 +178,8 @@ impl ClusterMap {
         Err(Error::new(Kind::Version, message))
     }
 
-    /// Records which cluster versions members support. Fails with [`Kind::Version`] if the cluster version would fall,
-    /// or if a member is too old to read this record.
+    /// Records which cluster versions members support. Fails with [`Kind::Version`] if the cluster version
+    /// would fall, or if a member is too old to read this record.
     pub fn update_versions(&mut self, supported: &BTreeMap<NodeId, u8>) -> Result<(), Kind> {
         let mut after = self.versions.clone();
         after.extend(supported.iter().filter(|(id, _)| self.nodes.contains_key(id)));

@@ -1,7 +1,8 @@
 //! Namespace types: attributes, content, operations, replies, changes.
 //!
-//! [`Op`] and [`Reply`], with everything in them, are the language of the Raft log: all members must understand it, also
-//! while some run an older program. So these types never change; the two enums only get new variants at their end.
+//! [`Op`] and [`Reply`], with everything in them, are the language of the Raft log: all members must
+//! understand it, also while some run an older program. So these types never change; the two enums only get
+//! new variants at their end.
 
 mod attr;
 mod change;

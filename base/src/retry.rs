@@ -35,7 +35,8 @@ impl<'a> Backoff<'a> {
         self.until.since(self.clock.now())
     }
 
-    /// Waits before the next attempt. Returns false at once if the error is permanent or too little time is left.
+    /// Waits before the next attempt. Returns false at once if the error is permanent or too little time is
+    /// left.
     pub async fn again(&mut self, error: &Error) -> bool {
         error.kind().is_transient() && self.wait().await
     }

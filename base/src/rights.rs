@@ -1,4 +1,5 @@
-//! What a member may do. The cluster decides this and enforces it, whatever the member's own configuration says.
+//! What a member may do. The cluster decides this and enforces it, whatever the member's own configuration
+//! says.
 
 use crate::{Error, Kind, Result, versioned};
 use serde::{Deserialize, Serialize};
@@ -20,7 +21,8 @@ pub enum Allowed {
     Mount,
     /// Store data for others.
     Store,
-    /// Vote, and change settings, members and tokens. Such a member can become the leader, so the others have to trust it.
+    /// Vote, and change settings, members and tokens. Such a member can become the leader, so the others have
+    /// to trust it.
     #[default]
     All,
 }
@@ -88,8 +90,8 @@ impl FromStr for UserRange {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rights {
     pub allowed: Allowed,
-    /// As which users it may change files; `None`: all, root included. Only for members that store nothing, because others see
-    /// and write everybody's data anyway.
+    /// As which users it may change files; `None`: all, root included. Only for members that store nothing,
+    /// because others see and write everybody's data anyway.
     pub users: Option<UserRange>,
 }
 

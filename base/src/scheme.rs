@@ -4,8 +4,8 @@ use crate::limits::CELL;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Recorded with each chunk. Only its parity can change, and only to a higher value. If the cluster shrinks, it may be more
-/// than the nodes store.
+/// Recorded with each chunk. Only its parity can change, and only to a higher value. If the cluster shrinks,
+/// it may be more than the nodes store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Scheme {
     /// Data shards (`k`). With 1, every shard is a copy of the chunk.
@@ -29,8 +29,8 @@ impl Scheme {
         }
     }
 
-    /// The scheme for a new chunk of `len` bytes with `nodes` storage nodes available. Never puts two shards on one
-    /// node. Uses copies if there are too few nodes for erasure coding.
+    /// The scheme for a new chunk of `len` bytes with `nodes` storage nodes available. Never puts two shards
+    /// on one node. Uses copies if there are too few nodes for erasure coding.
     pub const fn choose(nodes: usize, len: u32) -> Self {
         let parity = Self::parity_for(nodes);
         let most = match nodes {
@@ -46,25 +46,27 @@ impl Scheme {
         Self { data, parity }
     }
 
-    /// Whether a chunk should get more parity in a cluster with this many storage nodes. Its other shards stay as they are.
+    /// Whether a chunk should get more parity in a cluster with this many storage nodes. Its other shards
+    /// stay as they are.
     pub const fn is_low(self, nodes: usize) -> bool {
         let parity = Self::parity_for(nodes);
         self.parity < parity && self.data as usize + parity as usize <= nodes
     }
 
-    /// Whether losing one node can destroy a chunk. With more shards than nodes, some node holds several of them.
+    /// Whether losing one node can destroy a chunk. With more shards than nodes, some node holds several of
+    /// them.
     pub const fn is_fragile(self, nodes: usize) -> bool {
         nodes > 1 && self.total() as usize > nodes && self.data as usize >= nodes
     }
 
-    /// Whether a chunk has to be encoded again to be as safe as new ones: it has too many data shards for the parity that it
-    /// should have, so that not every shard would get a node.
+    /// Whether a chunk has to be encoded again to be as safe as new ones: it has too many data shards for the
+    /// parity that it should have, so that not every shard would get a node.
     pub const fn is_outdated(self, nodes: usize) -> bool {
         nodes > 1 && self.data > 1 && self.data as usize + Self::parity_for(nodes) as usize > nodes
     }
 
-    /// Length of shard `index` of a chunk of `len` bytes. Parity shards are as long as shard 0. Cells are striped: cell
-    /// `c` of the chunk is cell `c / k` of shard `c % k`.
+    /// Length of shard `index` of a chunk of `len` bytes. Parity shards are as long as shard 0. Cells are
+    /// striped: cell `c` of the chunk is cell `c / k` of shard `c % k`.
     pub const fn shard_len(self, len: u32, index: u8) -> u32 {
         let k = self.data as u32;
         let index = if k == 1 || index >= self.data { 0 } else { index as u32 };

@@ -1,9 +1,10 @@
 //! How values are stored and sent. (Shard files and network frames have layouts of their own.)
 //!
-//! An encoded value starts with the version of its layout, followed by its fields: bincode 2.0.1, `config::standard()`
-//! (little endian, variable-length integers). All types count in *cluster versions*: a layout has the number of the
-//! first cluster version in which it is used, see [`ClusterMap::version`](crate::ClusterMap::version). How to change a
-//! type is described in `docs/formats/README.md`.
+//! An encoded value starts with the version of its layout, followed by its fields: bincode 2.0.1,
+//! `config::standard()` (little endian, variable-length integers). All types count in *cluster versions*: a
+//! layout has the number of the first cluster version in which it is used, see
+//! [`ClusterMap::version`](crate::ClusterMap::version). How to change a type is described in
+//! `docs/formats/README.md`.
 //!
 //! Decoding is bounded, so that a corrupt length cannot cause a huge allocation.
 
@@ -66,7 +67,8 @@ pub fn encode<T: Versioned>(value: &T) -> Vec<u8> {
     encode_with_capacity(value, 0)
 }
 
-/// Like [`encode`], for values that may have hundreds of kilobytes. Measuring them first is cheaper than growing a buffer.
+/// Like [`encode`], for values that may have hundreds of kilobytes. Measuring them first is cheaper than
+/// growing a buffer.
 pub fn encode_large<T: Versioned>(value: &T) -> Vec<u8> {
     let mut size = bincode::enc::write::SizeWriter::default();
     let measured = bincode::serde::encode_into_writer(value, &mut size, bincode::config::standard());
@@ -82,8 +84,9 @@ fn encode_with_capacity<T: Versioned>(value: &T, capacity: usize) -> Vec<u8> {
     out.0
 }
 
-/// Decodes a value that fills all of `bytes`, with the current or an older layout. Fails with [`Kind::Version`] for
-/// other layouts, [`Kind::Protocol`] for anything else that is not exactly one encoded value.
+/// Decodes a value that fills all of `bytes`, with the current or an older layout. Fails with
+/// [`Kind::Version`] for other layouts, [`Kind::Protocol`] for anything else that is not exactly one encoded
+/// value.
 pub fn decode<T: Versioned>(bytes: &[u8]) -> Result<T> {
     let (&version, fields) =
         bytes.split_first().ok_or_else(|| Error::new(Kind::Protocol, "empty message"))?;

@@ -64,8 +64,9 @@ impl Files {
         Ok(self.entry_after(attr))
     }
 
-    /// The entry of an inode that already has these attributes. Setting them would only change its ctime, which is not
-    /// worth a change of the namespace: unpacking and copying programs set the owner and mode of every file.
+    /// The entry of an inode that already has these attributes. Setting them would only change its ctime,
+    /// which is not worth a change of the namespace: unpacking and copying programs set the owner and mode of
+    /// every file.
     fn entry_with(&self, ino: InodeId, set: &SetAttr) -> Option<Entry> {
         let found = self.env.view_now(|view, lease| {
             let has_attr = view.has_attr(ino, set)?;
@@ -116,8 +117,8 @@ impl Files {
         Ok(stat)
     }
 
-    /// Attributes to return: they include dirty writes and reads, and expire with the lease. So does the name they
-    /// were found by, if it may be cached.
+    /// Attributes to return: they include dirty writes and reads, and expire with the lease. So does the name
+    /// they were found by, if it may be cached.
     pub(crate) fn entry(&self, mut attr: Attr, lease: &Lease, name: Option<FoundName<'_>>) -> Entry {
         let (attr_ttl, name_ttl) =
             if self.for_cache { self.cache.lifetimes(attr.ino, lease, name) } else { Default::default() };

@@ -1,6 +1,6 @@
-//! Keeps the caches of a front end right. The mount's is the kernel: it caches attributes, names and pages, and must
-//! hear of changes by other nodes before these count as applied here. So nobody who has seen a change confirmed can
-//! still find the old state on this node.
+//! Keeps the caches of a front end right. The mount's is the kernel: it caches attributes, names and pages,
+//! and must hear of changes by other nodes before these count as applied here. So nobody who has seen a
+//! change confirmed can still find the old state on this node.
 
 mod attrs;
 pub(crate) mod front;
@@ -126,8 +126,9 @@ impl Cache {
         }
     }
 
-    /// Invalidates the attributes of everything that another node decides about. That is enough for names, too: the kernel checks the
-    /// permissions of a directory before it uses a name in it. So it asks for the directory's attributes, which recalls it.
+    /// Invalidates the attributes of everything that another node decides about. That is enough for names,
+    /// too: the kernel checks the permissions of a directory before it uses a name in it. So it asks for the
+    /// directory's attributes, which recalls it.
     pub(crate) fn forget_delegated(&self) {
         let Some(front) = self.front().filter(|_| !planted(Bug::KeptCache)) else { return };
         let view = self.env.meta.read_stale();

@@ -77,8 +77,8 @@ impl Files {
         self.cache.changes_applied();
         self.cache.check_immutable(batch);
         let own = self.env.session.id.load(Ordering::Relaxed);
-        // A front end learns of its own attribute changes from the reply, but other nodes may show them earlier. Between
-        // processes of a single node, its own ordering is enough.
+        // A front end learns of its own attribute changes from the reply, but other nodes may show them
+        // earlier. Between processes of a single node, its own ordering is enough.
         let own_attrs =
             self.env.has_uncached_changes() || self.env.is_setting_attrs() && !self.env.meta.is_alone();
         let mut taken = BTreeSet::new();
@@ -129,7 +129,8 @@ impl Files {
         }
     }
 
-    /// Another node is about to change these directories by itself. Whoever has a file open there would hear of it too late.
+    /// Another node is about to change these directories by itself. Whoever has a file open there would hear
+    /// of it too late.
     fn keep_directories(&self, taken: &BTreeSet<InodeId>) {
         let view = self.env.meta.read_stale();
         let dirs = self.table.files().into_iter().filter_map(|file| view.directory_of(file.ino).ok());

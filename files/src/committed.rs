@@ -1,5 +1,5 @@
-//! Committed content of a file. Inline bytes and holes come from memory; extents from the local file, into which
-//! [`fetch`] brings the missing cells.
+//! Committed content of a file. Inline bytes and holes come from memory; extents from the local file, into
+//! which [`fetch`] brings the missing cells.
 
 mod fetch;
 mod fill;
@@ -264,8 +264,8 @@ impl Committed {
         cells
     }
 
-    /// Copies holes and inline bytes of a file with extents to the local file, so that whole ranges can be read from
-    /// it.
+    /// Copies holes and inline bytes of a file with extents to the local file, so that whole ranges can be
+    /// read from it.
     fn lay_plain(&self, env: &Env, range: &Range<u64>) {
         let Some(local) = self.local(env) else { return };
         for gap in local.missing(range.clone()) {

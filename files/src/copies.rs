@@ -1,4 +1,5 @@
-//! The copies that this node has of a file: what they contain, and whether that is what the cluster has stored.
+//! The copies that this node has of a file: what they contain, and whether that is what the cluster has
+//! stored.
 
 use crate::Files;
 use crate::cache::Entry;
@@ -47,8 +48,9 @@ impl Files {
         keep_small(&self.env, files).await
     }
 
-    /// Reads up to `size` committed bytes from the shards, and corrects the local copy where it differs. That happens in place,
-    /// because the kernel may be reading it for programs, and takes no other copy meanwhile.
+    /// Reads up to `size` committed bytes from the shards, and corrects the local copy where it differs. That
+    /// happens in place, because the kernel may be reading it for programs, and takes no other copy
+    /// meanwhile.
     pub async fn read_stored(&self, handle: &Handle, offset: u64, size: u32) -> Result<StoredBytes> {
         let open = handle.file.committed();
         let range = offset..offset.saturating_add(size.into()).min(open.size()).max(offset);

@@ -1,4 +1,5 @@
-//! Bytes written here but not committed yet: where they are stored, and which are already on the shard holders.
+//! Bytes written here but not committed yet: where they are stored, and which are already on the shard
+//! holders.
 
 mod log;
 
@@ -157,8 +158,8 @@ impl Dirty {
         matches!(self.append, Some(AppendCommit::InFlight(_) | AppendCommit::Unknown(_)))
     }
 
-    /// Stores bytes, in memory if the file is not larger than `small`. Returns chunks that are no longer needed. Nothing
-    /// changes if the local disk is full or fails.
+    /// Stores bytes, in memory if the file is not larger than `small`. Returns chunks that are no longer
+    /// needed. Nothing changes if the local disk is full or fails.
     pub(crate) fn write(
         &mut self,
         chunks: &dyn Chunks,
@@ -446,7 +447,8 @@ impl Dirty {
         }
     }
 
-    /// Ends a save and drops pieces that were overwritten meanwhile. Returns chunks that are no longer needed.
+    /// Ends a save and drops pieces that were overwritten meanwhile. Returns chunks that are no longer
+    /// needed.
     pub(crate) fn end_save(&mut self, time: Timestamp) -> Vec<ChunkId> {
         let save = self.save.take();
         self.record_all(time);

@@ -178,17 +178,19 @@ impl Env {
         self.applied.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Reads the namespace if the lease allows it without asking the cluster, and the result may be returned at once.
+    /// Reads the namespace if the lease allows it without asking the cluster, and the result may be returned
+    /// at once.
     pub(crate) fn view_now<T>(&self, read: impl FnOnce(&dyn View, Lease) -> Result<T>) -> Option<Result<T>> {
         let seen = Some(self.seen()).filter(|_| !self.outage.is_starting())?;
         self.meta.read_now(|view, until| read(view, Lease { until: Some(until), seen }))
     }
 
-    /// Reads the namespace, asking the cluster if necessary, and waits until the result may be returned. `read` may be
-    /// called twice, so it must have no side effects.
+    /// Reads the namespace, asking the cluster if necessary, and waits until the result may be returned.
+    /// `read` may be called twice, so it must have no side effects.
     ///
-    /// Also waits while this node is cut off. If nobody could end its session meanwhile, because the whole network was down, its
-    /// programs continue as if nothing had happened. An error would kill those that read mapped files.
+    /// Also waits while this node is cut off. If nobody could end its session meanwhile, because the whole
+    /// network was down, its programs continue as if nothing had happened. An error would kill those that
+    /// read mapped files.
     pub(crate) async fn view<T>(&self, read: impl Fn(&dyn View, Lease) -> Result<T>) -> Result<T> {
         if let Some(result) = self.view_now(&read) {
             return result;
@@ -219,7 +221,8 @@ impl Env {
         self.commit_making_space(op, |op| self.meta.commit_for(request, op)).await
     }
 
-    /// Changes the namespace on behalf of a front end without caches, so that the one with caches hears of it.
+    /// Changes the namespace on behalf of a front end without caches, so that the one with caches hears of
+    /// it.
     pub(crate) async fn commit_in_log(&self, op: Op) -> Result<Reply> {
         self.commit_making_space(op, |op| self.meta.commit_in_log(op)).await
     }
@@ -243,8 +246,9 @@ impl Env {
         self.commit_new_attr(ino, Op::SetAttr { ino, set }).await
     }
 
-    /// Makes a change that sets attributes. Other nodes may show them before the caller does, so they count as a foreign
-    /// change until this returns. If the outcome is unknown they do so for ever, because the change may still take effect.
+    /// Makes a change that sets attributes. Other nodes may show them before the caller does, so they count
+    /// as a foreign change until this returns. If the outcome is unknown they do so for ever, because the
+    /// change may still take effect.
     pub(crate) async fn commit_new_attr(&self, ino: InodeId, op: Op) -> Result<Attr> {
         self.attr_changes.fetch_add(1, Ordering::SeqCst);
         let reply = self.commit(op).await;
@@ -310,8 +314,8 @@ impl Drop for UncachedChange<'_> {
     }
 }
 
-/// Logs data that could not be saved. A full disk or quota is only a debug message: the writer gets the error, and it
-/// can affect thousands of files.
+/// Logs data that could not be saved. A full disk or quota is only a debug message: the writer gets the
+/// error, and it can affect thousands of files.
 pub(crate) fn log_dirty(ino: InodeId, error: &Error, doing: &'static str) {
     if error.kind().is_full() {
         tracing::debug!(ino = %ino, error = %error, "{doing}");

@@ -1,8 +1,8 @@
-//! A file that is open on this node, shared by all who have it open: committed content, overlaid with bytes that were
-//! written here and are not saved yet.
+//! A file that is open on this node, shared by all who have it open: committed content, overlaid with bytes
+//! that were written here and are not saved yet.
 //!
-//! Its bytes are clean, dirty or being saved ([`Dirty`]), and its inode has a name or not ([`Link`]). Only the
-//! modules below this one change these states.
+//! Its bytes are clean, dirty or being saved ([`Dirty`]), and its inode has a name or not ([`Link`]). Only
+//! the modules below this one change these states.
 
 mod append;
 mod coverage;
@@ -96,8 +96,8 @@ impl State {
         self.dirty.as_ref().is_some_and(Dirty::may_be_committed)
     }
 
-    /// Installs newer content. Returns `false` while an append is being committed: the content may include it already,
-    /// and it would show up twice.
+    /// Installs newer content. Returns `false` while an append is being committed: the content may include it
+    /// already, and it would show up twice.
     fn install(&mut self, newer: Arc<Committed>) -> bool {
         if newer.version() <= self.committed.version() {
             return true;
@@ -270,8 +270,8 @@ impl OpenFile {
         Ok(())
     }
 
-    /// The committed content after this node changed it. If it includes changes by others that may not be returned yet,
-    /// the file is marked stale, and the next reader reads it again and waits.
+    /// The committed content after this node changed it. If it includes changes by others that may not be
+    /// returned yet, the file is marked stale, and the next reader reads it again and waits.
     fn load(&self) -> Result<(Attr, Content)> {
         let view = self.env.meta.read_stale();
         let loaded = view.content(self.ino);
@@ -282,8 +282,8 @@ impl OpenFile {
     }
 }
 
-/// Counts changes of the content instead of flagging them: until newer content is installed, every reader must refresh
-/// it, not only the first one that noticed.
+/// Counts changes of the content instead of flagging them: until newer content is installed, every reader
+/// must refresh it, not only the first one that noticed.
 #[derive(Default)]
 struct Stale {
     marked: AtomicU64,

@@ -91,18 +91,21 @@ impl Handle {
         }
     }
 
-    /// Whether a front end must read and write past its page cache: appended bytes may land elsewhere than it assumes.
+    /// Whether a front end must read and write past its page cache: appended bytes may land elsewhere than it
+    /// assumes.
     pub fn bypasses_cache(&self) -> bool {
         self.bypasses_cache
     }
 
-    /// The local copy that the kernel reads by itself through this handle. See [`FrontCache::share`](crate::FrontCache::share).
+    /// The local copy that the kernel reads by itself through this handle. See
+    /// [`FrontCache::share`](crate::FrontCache::share).
     pub fn copy(&self) -> Option<u32> {
         self.kernel.as_ref()?.copy
     }
 
-    /// Whether [`Files::flush`](crate::Files::flush) must be called each time a descriptor is closed. If not, nothing is
-    /// written through this handle, and locks taken through it last until the last descriptor is closed.
+    /// Whether [`Files::flush`](crate::Files::flush) must be called each time a descriptor is closed. If not,
+    /// nothing is written through this handle, and locks taken through it last until the last descriptor is
+    /// closed.
     pub fn needs_flush(&self) -> bool {
         self.needs_flush
     }

@@ -116,8 +116,8 @@ impl Files {
         self.env.handover.check()
     }
 
-    /// The first data byte, or the first hole, at or after `offset`. The end of the file counts as a hole. Fails with
-    /// [`Kind::NoDevice`] if there is none.
+    /// The first data byte, or the first hole, at or after `offset`. The end of the file counts as a hole.
+    /// Fails with [`Kind::NoDevice`] if there is none.
     pub async fn seek(&self, handle: &Handle, offset: u64, data: bool) -> Result<u64> {
         handle.check()?;
         handle.file.seek(offset, data).await

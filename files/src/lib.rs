@@ -1,9 +1,9 @@
-//! What an open file means in the cluster: opening, reading, writing, saving, locking, and noticing what other nodes
-//! change. Front ends (the mount, the Hub endpoint) stand on [`Files`]; below are the traits `Meta` for the namespace and
-//! `Chunks` for stored bytes.
+//! What an open file means in the cluster: opening, reading, writing, saving, locking, and noticing what
+//! other nodes change. Front ends (the mount, the Hub endpoint) stand on [`Files`]; below are the traits
+//! `Meta` for the namespace and `Chunks` for stored bytes.
 //!
-//! All calls are asynchronous, and finish without waiting if everything they need is on this node. They may be dropped
-//! at any time; a change may then still take effect.
+//! All calls are asynchronous, and finish without waiting if everything they need is on this node. They may
+//! be dropped at any time; a change may then still take effect.
 //!
 //! ```text
 //! Files      names  attrs  open  io  locks       what front ends call
@@ -98,13 +98,14 @@ pub struct Caller {
     pub gid: u32,
     /// Only for calls that create something.
     pub umask: u32,
-    /// The number of the request, if it is repeated should this process end before [`Files::answered`]; else 0.
+    /// The number of the request, if it is repeated should this process end before [`Files::answered`];
+    /// else 0.
     pub request: u64,
 }
 
 impl Caller {
-    /// Whether files keep their set-id bits when this caller changes them. (This is up to CAP_FSETID, which not every
-    /// request reports.)
+    /// Whether files keep their set-id bits when this caller changes them. (This is up to CAP_FSETID, which
+    /// not every request reports.)
     const fn keeps_set_id(self) -> bool {
         self.uid == 0
     }
@@ -134,7 +135,8 @@ pub struct Files {
 }
 
 impl Files {
-    /// Subscribes to changes of the namespace and starts the background tasks, which end with the last reference.
+    /// Subscribes to changes of the namespace and starts the background tasks, which end with the last
+    /// reference.
     pub fn new(options: FilesOptions, meta: Arc<dyn Meta>, chunks: Arc<dyn Chunks>) -> Result<Arc<Self>> {
         let FilesOptions { read_only, atime, write_back, handover, clock, runtime } = options;
         let saves_early = write_back.is_some();
@@ -159,8 +161,8 @@ impl Files {
         Ok(files)
     }
 
-    /// The same files for a front end without caches, such as the Hub endpoint. The one with caches hears of its changes as
-    /// if another node had made them.
+    /// The same files for a front end without caches, such as the Hub endpoint. The one with caches hears of
+    /// its changes as if another node had made them.
     pub fn uncached(&self) -> Arc<Self> {
         Arc::new(Self {
             env: Arc::clone(&self.env),

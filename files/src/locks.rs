@@ -15,8 +15,8 @@ use std::time::Duration;
 const QUEUED: Duration = Duration::from_secs(2);
 
 impl Files {
-    /// Takes or changes a lock. With `wait`, only the lock ends this, however long it takes; drop the future to give up.
-    /// The new holder sees everything that was written under the lock.
+    /// Takes or changes a lock. With `wait`, only the lock ends this, however long it takes; drop the future
+    /// to give up. The new holder sees everything that was written under the lock.
     pub async fn lock(&self, ino: InodeId, handle: Option<&Handle>, lock: Lock, wait: bool) -> Result<()> {
         if self.env.is_fenced() {
             return Err(Kind::Fenced.into());

@@ -1,5 +1,6 @@
-//! What programs are told when this node has lost changes that it had accepted. Each handle of an inode that they concern
-//! fails until it is closed. Where no `close` or `fsync` has reported it in that way, as with directories, the next `fsync` fails.
+//! What programs are told when this node has lost changes that it had accepted. Each handle of an inode that
+//! they concern fails until it is closed. Where no `close` or `fsync` has reported it in that way, as with
+//! directories, the next `fsync` fails.
 //!
 //! A node only loses changes between two of its processes, so all of this is kept in the handover log.
 
@@ -33,7 +34,8 @@ pub(crate) fn fail_handle(changes: &mut Changes, key: &[u8], handle: HandleRecor
 }
 
 impl Files {
-    /// The inodes whose changes were lost since the last process served them. Dirty bytes end with their session.
+    /// The inodes whose changes were lost since the last process served them. Dirty bytes end with their
+    /// session.
     pub(crate) fn lost_inodes(&self, session_has_ended: bool) -> Result<BTreeSet<InodeId>> {
         let handover = &self.env.handover;
         let mut lost = BTreeSet::new();
@@ -51,8 +53,9 @@ impl Files {
         Ok(lost)
     }
 
-    /// Fails the recorded handles of these inodes and drops their dirty bytes. If the session has ended, so do all handles
-    /// that may have had a lock. This is one step, because this process may end at any time, too.
+    /// Fails the recorded handles of these inodes and drops their dirty bytes. If the session has ended, so
+    /// do all handles that may have had a lock. This is one step, because this process may end at any time,
+    /// too.
     pub(crate) fn fail_handles(&self, lost: &BTreeSet<InodeId>, session_has_ended: bool) -> Result<()> {
         let mut changes = Changes::default();
         for (key, handle) in self.env.handover.all::<HandleRecord>(Topic::Handle)? {
@@ -72,7 +75,8 @@ impl Files {
         Ok(())
     }
 
-    /// [`Handle::check`] for `close` and `fsync`. After their error, new handles need not report the same loss.
+    /// [`Handle::check`] for `close` and `fsync`. After their error, new handles need not report the same
+    /// loss.
     pub(crate) fn report_failure(&self, handle: &Handle) -> Result<()> {
         if handle.failure == Some(Failure::LostChanges) {
             self.take_loss(handle.ino())?;

@@ -45,8 +45,8 @@ impl Files {
         found.await
     }
 
-    /// Creates anything but a regular file to be opened at once: see [`Files::create`]. The umask is not applied to
-    /// `mode` yet.
+    /// Creates anything but a regular file to be opened at once: see [`Files::create`]. The umask is not
+    /// applied to `mode` yet.
     pub async fn make(
         &self,
         caller: Caller,
@@ -74,8 +74,8 @@ impl Files {
         let op = Op::Link { ino, parent, name: name.to_vec() };
         let anonymous = self.table.file(ino).filter(|file| file.is_unlinked());
         if let Some(file) = &anonymous {
-            // Created without a name (O_TMPFILE): save the bytes first, so that whoever finds the name finds them. This
-            // may take a while.
+            // Created without a name (O_TMPFILE): save the bytes first, so that whoever finds the name finds
+            // them. This may take a while.
             check_names(&op)?;
             self.cache.cache_no_names_in(&[parent]);
             file.save().await?;
@@ -140,7 +140,8 @@ impl Files {
         reply
     }
 
-    /// Lists up to `limit` entries from a cookie (0: the start), with their attributes if `plus`. Empty at the end.
+    /// Lists up to `limit` entries from a cookie (0: the start), with their attributes if `plus`. Empty at
+    /// the end.
     pub async fn readdir(
         &self,
         dir: InodeId,

@@ -1,4 +1,5 @@
-//! Opening and closing files, with close-to-open consistency: an open sees everything closed before it, on any node.
+//! Opening and closing files, with close-to-open consistency: an open sees everything closed before it, on
+//! any node.
 
 pub(crate) mod resume;
 pub(crate) mod table;
@@ -73,7 +74,8 @@ impl Files {
         opening.finish().map(|(file, _)| file)
     }
 
-    /// Brings a whole file into the local copy, behind what readers wait for. [`Kind::NoSpace`] without space.
+    /// Brings a whole file into the local copy, behind what readers wait for. [`Kind::NoSpace`] without
+    /// space.
     pub async fn fill(self: &Arc<Self>, ino: InodeId) -> Result<()> {
         // It counts as open, so that readers find the cells that are on their way.
         let opening = self.begin_open(ino, false).await?;
@@ -180,8 +182,8 @@ impl Files {
         handle
     }
 
-    /// Creates and opens a file. Unless `exclusive`, an existing one is opened instead. The umask is not applied to
-    /// `permissions` yet.
+    /// Creates and opens a file. Unless `exclusive`, an existing one is opened instead. The umask is not
+    /// applied to `permissions` yet.
     pub async fn create(
         self: &Arc<Self>,
         caller: Caller,
@@ -247,8 +249,8 @@ impl Files {
         Ok(self.opened(caller, file, mode, kernel))
     }
 
-    /// Call this when a descriptor is closed, if [`Handle::needs_flush`]. Returns once everything written to the file is
-    /// durable. Releases the process's `fcntl` locks.
+    /// Call this when a descriptor is closed, if [`Handle::needs_flush`]. Returns once everything written to
+    /// the file is durable. Releases the process's `fcntl` locks.
     pub async fn flush(&self, handle: &Handle, lock_owner: u64) -> Result<()> {
         let file = &handle.file;
         let locked = self.env.meta.locks().lock_held(file.ino, LockKind::Posix, lock_owner);
@@ -289,8 +291,8 @@ impl Files {
         self.fsync_names(handle.ino()).await
     }
 
-    /// Makes all changes of names and attributes by this node durable. Fails once if changes of `ino`, or in that directory,
-    /// were lost.
+    /// Makes all changes of names and attributes by this node durable. Fails once if changes of `ino`, or in
+    /// that directory, were lost.
     pub async fn fsync_names(&self, ino: InodeId) -> Result<()> {
         self.env.meta.recorded().await?;
         self.report_loss(ino)

@@ -9,8 +9,8 @@ use hfcache_base::{HandoverLog, InodeId, Kind, Result};
 use std::sync::atomic::Ordering::Relaxed;
 
 impl Files {
-    /// Says what may be read without a majority. With `is_starting`, the node has no session yet, and nothing else works until
-    /// [`Files::session_opened`].
+    /// Says what may be read without a majority. With `is_starting`, the node has no session yet, and nothing
+    /// else works until [`Files::session_opened`].
     pub fn serve_in_outages(&self, is_managed: IsManaged, is_starting: bool) {
         self.env.outage.is_managed.get_or_init(|| is_managed);
         self.env.outage.is_starting.store(is_starting, Relaxed);
@@ -42,7 +42,8 @@ impl Files {
     }
 }
 
-/// The files that the last process had open. [`Kind::InUse`] if one is written or locked: that needs its session.
+/// The files that the last process had open. [`Kind::InUse`] if one is written or locked: that needs its
+/// session.
 pub fn only_read_by_last_process(handover: &HandoverLog) -> Result<Vec<InodeId>> {
     let handles = handover.all::<HandleRecord>(Topic::Handle)?.into_iter();
     handles

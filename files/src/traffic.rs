@@ -1,5 +1,5 @@
-//! Counts bytes that are read and written, by directory and by user. Names are only looked up when somebody asks, and what
-//! was used least recently is dropped, so that this costs little time and memory.
+//! Counts bytes that are read and written, by directory and by user. Names are only looked up when somebody
+//! asks, and what was used least recently is dropped, so that this costs little time and memory.
 
 use hfcache_base::InodeId;
 use hfcache_base::seam::Meta;

@@ -1,8 +1,8 @@
-//! Background saves. Bytes of open files are saved a few seconds after they were written, so that other nodes see a log
-//! while it grows, and a node that dies only loses its last seconds.
+//! Background saves. Bytes of open files are saved a few seconds after they were written, so that other nodes
+//! see a log while it grows, and a node that dies only loses its last seconds.
 //!
-//! Writers never wait for this. What can't be saved stays dirty and is retried after the same time. If there is no
-//! space, the next write gets an error, or the next flush, unless its own attempt succeeds.
+//! Writers never wait for this. What can't be saved stays dirty and is retried after the same time. If there
+//! is no space, the next write gets an error, or the next flush, unless its own attempt succeeds.
 
 use crate::Files;
 use std::sync::Arc;

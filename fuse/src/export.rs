@@ -1,6 +1,6 @@
-//! How a mount shows the tree: only a part of it, with mapped user and group ids, or with fewer permissions. A layer
-//! around any [`FileSystem`], left out if a mount needs none of this. It rewrites each request, checks it if the kernel
-//! can't, and rewrites the reply.
+//! How a mount shows the tree: only a part of it, with mapped user and group ids, or with fewer permissions.
+//! A layer around any [`FileSystem`], left out if a mount needs none of this. It rewrites each request,
+//! checks it if the kernel can't, and rewrites the reply.
 //!
 //! ```text
 //! ids         maps user and group ids in both directions, also in ACLs; squashing
@@ -8,10 +8,10 @@
 //! rate_limit  rate limits for users and groups
 //! ```
 //!
-//! The kernel checks permissions by the attributes it gets and the caller's local identity. For squashed callers that
-//! would be wrong, so each operation is checked here first. With [`Squash::All`] this is everybody, and the kernel must
-//! not check at all ([`Export::kernel_checks`]); with [`Squash::Root`] it is only root, whom the kernel allows
-//! everything.
+//! The kernel checks permissions by the attributes it gets and the caller's local identity. For squashed
+//! callers that would be wrong, so each operation is checked here first. With [`Squash::All`] this is
+//! everybody, and the kernel must not check at all ([`Export::kernel_checks`]); with [`Squash::Root`] it is
+//! only root, whom the kernel allows everything.
 
 mod ids;
 mod rate_limit;
@@ -189,10 +189,11 @@ impl Export {
         if hidden { Err(Kind::NotSupported) } else { Ok(()) }
     }
 
-    /// Whether the kernel may cache names in a directory. It uses them without asking, even for callers who may not
-    /// search the directory.
+    /// Whether the kernel may cache names in a directory. It uses them without asking, even for callers who
+    /// may not search the directory.
     fn is_searchable(&self, view: &dyn View, dir: InodeId) -> bool {
-        // A kernel that checks no permissions would not notice that the directory is delegated to another node.
+        // A kernel that checks no permissions would not notice that the directory is delegated to another
+        // node.
         self.ids.squash != Squash::All
             && view.attr(dir).is_ok_and(|attr| rights::may(&attr, self.ids.anon, rights::SEARCH))
     }
@@ -206,7 +207,8 @@ impl Export {
         opened: &Opened,
         flags: u32,
     ) -> Result<()> {
-        // A file that belongs to the caller was created by this call, or its owner could have opened it anyway.
+        // A file that belongs to the caller was created by this call, or its owner could have opened it
+        // anyway.
         if entry.attr.uid == who.uid || rights::may(&entry.attr, who, rights::wanted(flags)) {
             return Ok(());
         }
@@ -235,8 +237,8 @@ impl Export {
         entry.attr.ino = self.root.shown(entry.attr.ino);
         entry.attr.uid = self.ids.users.shown(entry.attr.uid, self.ids.anon.uid);
         entry.attr.gid = self.ids.groups.shown(entry.attr.gid, self.ids.anon.gid);
-        // The kernel enforces this bit even if it leaves all other checks to us, and it would compare the owner with the
-        // caller's local id.
+        // The kernel enforces this bit even if it leaves all other checks to us, and it would compare the
+        // owner with the caller's local id.
         if self.ids.squash == Squash::All && entry.attr.kind == FileKind::Directory {
             entry.attr.mode &= !rights::STICKY;
         }

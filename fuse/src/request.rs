@@ -1,5 +1,5 @@
-//! What the kernel asks, and the replies. This is the only list of all requests: they are plain values, which each layer
-//! may look at, change and pass on.
+//! What the kernel asks, and the replies. This is the only list of all requests: they are plain values, which
+//! each layer may look at, change and pass on.
 
 use bytes::Bytes;
 use hfcache_base::meta::{Lock, NewNode, RenameMode, SetAttr, XattrMode};
@@ -126,9 +126,9 @@ pub enum Call {
     Opendir {
         flags: u32,
     },
-    /// Lists from a cookie (0: the start). With `plus` the kernel also caches attributes. Entries that do not fit into
-    /// `size` bytes are dropped, so the kernel's lookup counts are never exact. Nothing may depend on them: inode numbers
-    /// are stable.
+    /// Lists from a cookie (0: the start). With `plus` the kernel also caches attributes. Entries that do not
+    /// fit into `size` bytes are dropped, so the kernel's lookup counts are never exact. Nothing may depend
+    /// on them: inode numbers are stable.
     Readdir {
         handle: u64,
         cookie: u64,
@@ -296,14 +296,16 @@ pub trait Gate: Send + Sync + 'static {
 /// Dropping it gives up the request, which may still take effect.
 pub type Answer = Pin<Box<dyn Future<Output = Result<Reply>> + Send>>;
 
-/// Serves requests. The start of each one, up to the first `await` that has to wait, runs on a thread that serves the
-/// kernel, and may only block on local disks.
+/// Serves requests. The start of each one, up to the first `await` that has to wait, runs on a thread that
+/// serves the kernel, and may only block on local disks.
 pub trait FileSystem: Send + Sync + 'static {
     fn mounted(&self, cache: Arc<dyn FrontCache>);
     fn serve(&self, request: Request) -> Answer;
-    /// The request with this number was answered, see [`Caller::request`]. Only called if [`Call::takes_effect_once`].
+    /// The request with this number was answered, see [`Caller::request`]. Only called if
+    /// [`Call::takes_effect_once`].
     fn answered(&self, request: u64);
-    /// A request that uses this directory is being delayed by a [`Gate`]. The kernel may keep it locked meanwhile.
+    /// A request that uses this directory is being delayed by a [`Gate`]. The kernel may keep it locked
+    /// meanwhile.
     fn delayed(&self, dir: InodeId);
     /// Whether the answer would come from the last known state, because there is no majority.
     fn is_served_in_outage(&self, _request: &Request) -> bool {

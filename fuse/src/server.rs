@@ -172,7 +172,8 @@ async fn serve(files: &Arc<Files>, handles: &Handles, request: Request) -> Resul
         }
         Call::Statfs => files.statfs(ino).await.map(Reply::Statfs),
         Call::Getxattr { name, .. } => match files.xattr(ino, &name).await {
-            // SELinux labels a FUSE mount as a whole. With this error, `ls -l` stops asking for the label of each file.
+            // SELinux labels a FUSE mount as a whole. With this error, `ls -l` stops asking for the label of
+            // each file.
             Err(e) if e.kind() == Kind::NoData && name == b"security.selinux" => {
                 Err(Kind::NotSupported.into())
             }

@@ -1,8 +1,9 @@
-//! Gives the kernel a second inode for a file, its *twin* (docs/adr/0017-passthrough.md). The outermost layer.
+//! Gives the kernel a second inode for a file, its *twin* (docs/adr/0017-passthrough.md). The outermost
+//! layer.
 //!
-//! The kernel cannot read an inode from a local copy while any handle uses its page cache. So when the copy is
-//! complete and such a handle is still open, names lead to the twin. Programs see the same inode number. Names
-//! and attributes of twins are never cached, so they need no notifications.
+//! The kernel cannot read an inode from a local copy while any handle uses its page cache. So when the copy
+//! is complete and such a handle is still open, names lead to the twin. Programs see the same inode number.
+//! Names and attributes of twins are never cached, so they need no notifications.
 
 use crate::request::{Answer, Call, FileSystem, OPEN_TWIN, Reply, Request};
 use hfcache_base::InodeId;

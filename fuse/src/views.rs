@@ -2,7 +2,8 @@
 //! (docs/adr/0023-a-view-for-each-user.md). A layer around any [`FileSystem`].
 //!
 //! The directories of a view have their own inode numbers, so the kernel caches and locks them apart from
-//! those of other users. Published files keep theirs, and with them their permissions, pages and local copies.
+//! those of other users. Published files keep theirs, and with them their permissions, pages and local
+//! copies.
 //!
 //! ```text
 //! lookup         finds and lists names: what is published first, then what the user has added

@@ -1,5 +1,5 @@
-//! Bundles carry repositories to a cluster without internet access: tar files with blobs, each stored once, and a manifest
-//! with everything else. The format is described in docs/formats/bundle.md. All calls block.
+//! Bundles carry repositories to a cluster without internet access: tar files with blobs, each stored once,
+//! and a manifest with everything else. The format is described in docs/formats/bundle.md. All calls block.
 //!
 //! ```text
 //! scan        what to pack, from a cache        create   writes a bundle

@@ -1,5 +1,6 @@
-//! Reads and changes a cache. The rules and the order of steps are the same wherever it is: [`repo::Repo`] has them, and reaches
-//! the files through [`io::CacheIo`]. A node uses its own files (`cluster`), and commands use a directory (`directory`).
+//! Reads and changes a cache. The rules and the order of steps are the same wherever it is: [`repo::Repo`]
+//! has them, and reaches the files through [`io::CacheIo`]. A node uses its own files (`cluster`), and
+//! commands use a directory (`directory`).
 
 pub(crate) mod add;
 pub(crate) mod branches;

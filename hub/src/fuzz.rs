@@ -1,5 +1,5 @@
-//! For the crate `hfcache-fuzz` only: gives made-up bytes to what this crate reads from clients, other Hubs, other nodes and
-//! the cache.
+//! For the crate `hfcache-fuzz` only: gives made-up bytes to what this crate reads from clients, other Hubs,
+//! other nodes and the cache.
 
 use crate::api::info::page;
 use crate::bundle::{Bundle, BundleKey};

@@ -1,5 +1,6 @@
-//! Files that the cluster does not have. Some nodes are *gateways*: they can reach another Hub, such as huggingface.co, and
-//! download from it into the cache. Every node asks them for what is missing, also a gateway itself.
+//! Files that the cluster does not have. Some nodes are *gateways*: they can reach another Hub, such as
+//! huggingface.co, and download from it into the cache. Every node asks them for what is missing, also a
+//! gateway itself.
 //!
 //! This module asks them, through `router`; `service` answers there.
 
@@ -45,7 +46,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long to wait for the upstream Hub if the cluster has an answer of its own. Most clients wait for 10 seconds.
+/// How long to wait for the upstream Hub if the cluster has an answer of its own. Most clients wait for 10
+/// seconds.
 const OPTIONAL_WAIT: Duration = Duration::from_secs(5);
 /// How long to believe what a gateway says about a revision.
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(10);
@@ -61,8 +63,8 @@ const PASSED_BYTES_MAX: usize = 128 << 10;
 /// A gateway waits before it answers. This only keeps a faulty one from making this node spin.
 const POLL_PAUSE: Duration = Duration::from_millis(10);
 const AHEAD_RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// Before this cluster version, a gateway only evicts after a download has found the cache full. How often to ask it
-/// again, and the pause.
+/// Before this cluster version, a gateway only evicts after a download has found the cache full. How often to
+/// ask it again, and the pause.
 const RESERVES_SINCE: u8 = 10;
 const FULL_RETRIES: u32 = 20;
 const FULL_PAUSE: Duration = Duration::from_secs(2);
@@ -102,7 +104,8 @@ pub(crate) struct FileRequest {
 /// What a gateway says about a file.
 #[derive(Clone)]
 pub(crate) enum Arrival {
-    /// So many bytes have arrived, and these are next. They are empty if there was nothing new for some seconds.
+    /// So many bytes have arrived, and these are next. They are empty if there was nothing new for some
+    /// seconds.
     Some { done: u64, damages: u32, next: Bytes },
     /// The cache has it.
     Stored,
@@ -171,8 +174,8 @@ impl Gateways {
         Some(reason)
     }
 
-    /// Stores the commit of a revision and its list of files in the cache. `is_held` says whether there is an older one, for
-    /// which an answer from a moment ago will do.
+    /// Stores the commit of a revision and its list of files in the cache. `is_held` says whether there is an
+    /// older one, for which an answer from a moment ago will do.
     pub(crate) async fn resolve(
         &self,
         requester: Requester,
@@ -292,7 +295,8 @@ impl Gateways {
         Some(answer)
     }
 
-    /// Bytes of a file straight from the upstream Hub, at most `max`. `None` if they can only be had by downloading it.
+    /// Bytes of a file straight from the upstream Hub, at most `max`. `None` if they can only be had by
+    /// downloading it.
     pub(crate) async fn range(&self, wanted: &FileRequest, offset: u64, max: u32) -> Option<Bytes> {
         if !self.can_preview() {
             return None;
@@ -304,8 +308,8 @@ impl Gateways {
         }
     }
 
-    /// Whether a gateway could download this commit now. One that is gated counts if it was downloaded before. Fails if the
-    /// upstream Hub cannot be asked.
+    /// Whether a gateway could download this commit now. One that is gated counts if it was downloaded
+    /// before. Fails if the upstream Hub cannot be asked.
     pub async fn can_download(&self, repo: &RepoId, commit: &str, was_downloaded: bool) -> Result<bool> {
         let request = if self.router.cluster_version() >= CHECK_SINCE {
             Request::Check { repo: repo.directory(), revision: commit.to_owned() }
@@ -365,8 +369,9 @@ impl Gateways {
         }
     }
 
-    /// Asks for up to `max` bytes of a file, which is downloaded if necessary. `damages` is what the first answer said.
-    /// Clients that read the same file at the same time soon wait for the same bytes, which this node only gets once.
+    /// Asks for up to `max` bytes of a file, which is downloaded if necessary. `damages` is what the first
+    /// answer said. Clients that read the same file at the same time soon wait for the same bytes, which this
+    /// node only gets once.
     pub(crate) async fn fetch(
         self: &Arc<Self>,
         wanted: &FileRequest,

@@ -1,6 +1,6 @@
-//! The Hub endpoint: answers clients of the Hugging Face Hub from the cache that all users of the cluster share, so that
-//! they work with `HF_ENDPOINT` alone, without a mount and without internet access. It reads through [`hfcache_files`],
-//! never through the node's own mount.
+//! The Hub endpoint: answers clients of the Hugging Face Hub from the cache that all users of the cluster
+//! share, so that they work with `HF_ENDPOINT` alone, without a mount and without internet access. It reads
+//! through [`hfcache_files`], never through the node's own mount.
 //!
 //! Each module imports only those that follow it:
 //!

@@ -1,5 +1,5 @@
-//! The managed cache. Everything in it belongs to root, and nobody else may write there, so that the mount needs no rules of its
-//! own. Users ask the node for changes, and it decides by the name of the repository.
+//! The managed cache. Everything in it belongs to root, and nobody else may write there, so that the mount
+//! needs no rules of its own. Users ask the node for changes, and it decides by the name of the repository.
 
 mod adopt;
 pub(crate) mod convert;
@@ -86,7 +86,8 @@ impl ManagedWriter {
         Ok(found)
     }
 
-    /// Everybody may pin what they can read. Holding a branch changes what others load, so that needs the right to change it.
+    /// Everybody may pin what they can read. Holding a branch changes what others load, so that needs the
+    /// right to change it.
     pub async fn pin(&self, user: &User, id: &RepoId, what: Pinned) -> Result<()> {
         self.require_managed().await?;
         match what {
@@ -96,7 +97,8 @@ impl ManagedWriter {
         self.store.repo(id).pin(&Pin { what, owner: Some(user.uid), pod: None }).await
     }
 
-    /// Removes a user's pins of a commit, or all of theirs. Only root may remove those of all users. Returns whether there was one.
+    /// Removes a user's pins of a commit, or all of theirs. Only root may remove those of all users. Returns
+    /// whether there was one.
     pub async fn unpin(
         &self,
         user: &User,

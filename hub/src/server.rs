@@ -47,7 +47,8 @@ const BUFFER_MAX: usize = 128 << 10;
 /// Longest head of a request, and most headers.
 const HEAD_MAX: usize = 64 << 10;
 const HEADERS_MAX: usize = 100;
-/// How long a connection may be idle. Clients keep them for up to 90 seconds, and fail if the server closes one earlier.
+/// How long a connection may be idle. Clients keep them for up to 90 seconds, and fail if the server closes
+/// one earlier.
 const IDLE_MAX: Duration = Duration::from_secs(120);
 /// The same before the first request, while connections are scarce.
 const CROWDED_IDLE_MAX: Duration = Duration::from_secs(5);
@@ -72,7 +73,8 @@ pub struct TcpAccess {
 #[derive(Default)]
 struct Peer {
     user: Option<User>,
-    /// A proxy that runs as root may pass on requests of anybody. So root only counts with an address that proves this secret.
+    /// A proxy that runs as root may pass on requests of anybody. So root only counts with an address that
+    /// proves this secret.
     is_root: bool,
     /// Lets a program on this machine do without the token, which would replace the user's own.
     secret: Option<String>,
@@ -126,8 +128,8 @@ pub async fn serve_tcp(
     }
 }
 
-/// Serves users of this machine with their own permissions. `identify` translates a uid and gids to those of the cluster;
-/// `None` is a user without any rights of their own. Never returns.
+/// Serves users of this machine with their own permissions. `identify` translates a uid and gids to those of
+/// the cluster; `None` is a user without any rights of their own. Never returns.
 pub async fn serve_unix(
     hub: Arc<Hub>,
     listener: UnixListener,

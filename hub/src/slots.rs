@@ -1,5 +1,6 @@
-//! A semaphore that users share fairly. A free slot goes to the waiting user who holds the fewest, and the last
-//! quarter is kept for users who hold next to none. So nobody has to wait until the long work of another one ends.
+//! A semaphore that users share fairly. A free slot goes to the waiting user who holds the fewest, and the
+//! last quarter is kept for users who hold next to none. So nobody has to wait until the long work of another
+//! one ends.
 
 use futures::FutureExt;
 use parking_lot::Mutex;

@@ -1,9 +1,10 @@
-//! The endpoint, the gateway and the web page have threads of their own, so that no fault or load in them can hold up consensus,
-//! leases or the mount.
+//! The endpoint, the gateway and the web page have threads of their own, so that no fault or load in them can
+//! hold up consensus, leases or the mount.
 //!
-//! What they ask of the node runs on the node's threads, see [`crate::cache::cluster::node_files`] and [`crate::gateway`]. A task here may never be
-//! polled again, so it must not own anything that the node waits for: a place in the queue of a lock, a connection to another
-//! node, or a task that the node has spawned on its behalf.
+//! What they ask of the node runs on the node's threads, see [`crate::cache::cluster::node_files`] and
+//! [`crate::gateway`]. A task here may never be polled again, so it must not own anything that the node waits
+//! for: a place in the queue of a lock, a connection to another node, or a task that the node has spawned on
+//! its behalf.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -31,7 +32,8 @@ pub struct EndpointThreads {
 }
 
 impl EndpointThreads {
-    /// Uses half of the processors. The threads have the usual priority, because they take short locks that the mount takes, too.
+    /// Uses half of the processors. The threads have the usual priority, because they take short locks that
+    /// the mount takes, too.
     pub fn start() -> Result<Self> {
         let workers =
             (std::thread::available_parallelism().map_or(2, NonZero::get) / 2).clamp(2, WORKERS_MAX);
@@ -114,8 +116,8 @@ pub(crate) fn task_failed(error: JoinError) -> Error {
     Error::new(if error.is_panic() { Kind::Internal } else { Kind::Canceled }, "run task").with_source(error)
 }
 
-/// How many of something there may be: `most`, but only one for every `descriptors` files that the process may open. The node needs
-/// the others for shards and its own connections.
+/// How many of something there may be: `most`, but only one for every `descriptors` files that the process
+/// may open. The node needs the others for shards and its own connections.
 pub(crate) fn within_descriptors(most: usize, descriptors: u64) -> usize {
     // A node raises its limit to this maximum.
     let limit = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);

@@ -1,5 +1,5 @@
-//! Uploads: everything with which clients of the Hub change repositories. Content is stored first, under a hash that was verified.
-//! A commit only refers to stored content.
+//! Uploads: everything with which clients of the Hub change repositories. Content is stored first, under a
+//! hash that was verified. A commit only refers to stored content.
 
 pub(crate) mod attributes;
 pub(crate) mod body;
@@ -205,8 +205,8 @@ impl<'a> Push<'a> {
         }
     }
 
-    /// Stores a commit and moves a branch to it. That goes on if the client goes away, so that whoever gets the lock next finds
-    /// the result.
+    /// Stores a commit and moves a branch to it. That goes on if the client goes away, so that whoever gets
+    /// the lock next finds the result.
     async fn add(
         &self,
         lock: Locked,

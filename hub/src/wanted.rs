@@ -1,8 +1,8 @@
-//! What users have asked for in vain, because no node can download it. `hfcache wanted` lists it, and a bundle
-//! brings it.
+//! What users have asked for in vain, because no node can download it. `hfcache wanted` lists it, and a
+//! bundle brings it.
 //!
-//! The `recorder` of each node adds requests to a `record`. They cross the air gap as one `line` each. There, a
-//! `choice` tells which files the jobs will need.
+//! The `recorder` of each node adds requests to a `record`. They cross the air gap as one `line` each. There,
+//! a `choice` tells which files the jobs will need.
 
 pub(crate) mod choice;
 pub(crate) mod line;
@@ -70,7 +70,8 @@ impl Present {
     }
 }
 
-/// Reads the list from a cache in an ordinary directory, the newest requests first. Leaves out what is there by now.
+/// Reads the list from a cache in an ordinary directory, the newest requests first. Leaves out what is there
+/// by now.
 pub fn read_wanted(cache: &PlainCache) -> io::Result<Vec<WantedRepo>> {
     let io = cache.io();
     let mut found = Vec::new();

@@ -1,14 +1,16 @@
 //! Checks whether a history of registers is linearizable.
 //!
-//! [`acknowledged`] checks a weaker property: every acknowledged write is visible to all later reads, on every node.
-//! During a write, each node may still return either value. [`linearizable`] also requires that once any read has
-//! returned the new value, no later one returns the old. Since every value is written at most once, the test of Gibbons
-//! and Korach ("Testing shared memories", 1997) is exact here and takes `n log n`.
+//! [`acknowledged`] checks a weaker property: every acknowledged write is visible to all later reads, on
+//! every node. During a write, each node may still return either value. [`linearizable`] also requires that
+//! once any read has returned the new value, no later one returns the old. Since every value is written at
+//! most once, the test of Gibbons and Korach ("Testing shared memories", 1997) is exact here and takes
+//! `n log n`.
 //!
-//! All operations on one value form its *zone*, from the first response to the last call among them. If the response
-//! comes first ("forward"), the register must have held the value for all of that time. If not ("backward"), one moment
-//! between the last call and the first response is enough. A history is linearizable if no two forward zones overlap,
-//! no backward zone lies within a forward one, and no value is read before it is written.
+//! All operations on one value form its *zone*, from the first response to the last call among them. If the
+//! response comes first ("forward"), the register must have held the value for all of that time. If not
+//! ("backward"), one moment between the last call and the first response is enough. A history is linearizable
+//! if no two forward zones overlap, no backward zone lies within a forward one, and no value is read before
+//! it is written.
 
 use crate::history::{Ask, Operation, Outcome};
 use std::collections::BTreeMap;
@@ -45,7 +47,8 @@ fn for_each_register(
 
 fn missed(operations: &[Operation]) -> Option<String> {
     let mut writes: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
-    // For each acknowledged write: when it was acknowledged, and the latest call of all writes acknowledged by then.
+    // For each acknowledged write: when it was acknowledged, and the latest call of all writes acknowledged
+    // by then.
     let mut answered: Vec<(u64, u64)> = Vec::new();
     for o in operations {
         let Ask::Write(value) = o.ask else { continue };
@@ -187,7 +190,8 @@ mod tests {
 
     #[test]
     fn what_was_answered_must_be_seen_and_what_was_not_may_be() {
-        // Two nodes disagree while 2 is being written: no acknowledged write is missed, but this is not linearizable.
+        // Two nodes disagree while 2 is being written: no acknowledged write is missed, but this is not
+        // linearizable.
         let during = [write(1, 0, 1), write(2, 2, 9), read(2, 3, 4), read(1, 5, 6)];
         assert_eq!(acknowledged(&during), None);
         assert!(linearizable(&during).is_some());

@@ -1,5 +1,5 @@
-//! A counter in a file, protected by a lock: whoever holds the lock reads it, adds one and saves it. If the lock works
-//! and each holder sees what the last one saved, no number is used twice and none is lost.
+//! A counter in a file, protected by a lock: whoever holds the lock reads it, adds one and saves it. If the
+//! lock works and each holder sees what the last one saved, no number is used twice and none is lost.
 
 use hfcache_tests::SeededRng;
 use hfcache_tests::sys;
@@ -17,8 +17,9 @@ use std::time::Duration;
 const POLL: Duration = Duration::from_millis(4);
 /// Pause after an error, like a real client.
 const AFTER_ERROR: Duration = Duration::from_millis(50);
-/// How long a lock is guaranteed to last, whatever happens to its holder's node. A node that is away for longer loses
-/// its session, but its client notices only at its next call. So it may correctly report an increment late.
+/// How long a lock is guaranteed to last, whatever happens to its holder's node. A node that is away for
+/// longer loses its session, but its client notices only at its next call. So it may correctly report an
+/// increment late.
 const LOCK_LIFETIME: Duration = Duration::from_secs(9);
 /// Fixed length, so that one write replaces the number.
 const DIGITS: usize = 20;
@@ -150,8 +151,9 @@ fn client(dir: &Path, stop: &AtomicBool, random: SeededRng) {
     }
 }
 
-/// Runs clients on one mount and prints their reports until stdin is closed. Must run in a separate process that starts
-/// no others: a child would close inherited descriptors, which blocks if the mount's node was just disconnected.
+/// Runs clients on one mount and prints their reports until stdin is closed. Must run in a separate process
+/// that starts no others: a child would close inherited descriptors, which blocks if the mount's node was
+/// just disconnected.
 pub fn clients(dir: &Path, seeds: &[u64]) {
     let stop = AtomicBool::new(false);
     // The current line may contain other output.

@@ -68,8 +68,8 @@ impl History {
     }
 }
 
-/// Writes a history in Jepsen's format: one map per line, calls and responses in chronological order. After an
-/// operation with unknown outcome, a client continues under a new process number, as Jepsen requires.
+/// Writes a history in Jepsen's format: one map per line, calls and responses in chronological order. After
+/// an operation with unknown outcome, a client continues under a new process number, as Jepsen requires.
 pub fn write_edn(operations: &[Operation], path: &Path) -> io::Result<()> {
     let clients = operations.iter().map(|o| o.client + 1).max().unwrap_or(0);
     let mut process: Vec<usize> = (0..clients).collect();

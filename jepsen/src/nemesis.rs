@@ -33,8 +33,8 @@ pub enum Fault {
     Kill,
     /// SIGSTOP, then SIGCONT.
     Pause,
-    /// SIGSTOP and SIGCONT in turns, each pause shorter than a read lease: the node continues with its old state, while
-    /// the others have moved on.
+    /// SIGSTOP and SIGCONT in turns, each pause shorter than a read lease: the node continues with its old
+    /// state, while the others have moved on.
     Stutter,
     /// Disconnected, then reconnected.
     Cut,
@@ -84,8 +84,8 @@ impl Fault {
 }
 
 impl Fault {
-    /// Whether programs on a node keep what they hold during such a fault. While all nodes are disconnected, none can
-    /// be declared dead.
+    /// Whether programs on a node keep what they hold during such a fault. While all nodes are disconnected,
+    /// none can be declared dead.
     fn spares(self, outage: Duration) -> bool {
         match self {
             Self::Kill => false,
@@ -110,7 +110,8 @@ fn span() -> Duration {
     Duration::from_secs(seconds.unwrap_or(0)).min(SPAN_MAX)
 }
 
-/// A cluster whose nodes can be disconnected, if possible. With `HFCACHE_LIGHT`, it also has two light members.
+/// A cluster whose nodes can be disconnected, if possible. With `HFCACHE_LIGHT`, it also has two light
+/// members.
 pub fn cluster(name: &str, nodes: usize) -> Cluster {
     let lab = Arc::new(Lab::with_timeout(name, span() + TIMEOUT));
     let network = Need::Namespaces.is_met().then(|| Network::new("c"));
@@ -122,8 +123,9 @@ pub fn cluster(name: &str, nodes: usize) -> Cluster {
     cluster
 }
 
-/// Runs clients while injecting faults for `HFCACHE_JEPSEN_SECONDS`, or for one round of all faults. Then stops the
-/// clients, even on failure. `keeper` is a program that holds files on every node meanwhile, see [`Held`].
+/// Runs clients while injecting faults for `HFCACHE_JEPSEN_SECONDS`, or for one round of all faults. Then
+/// stops the clients, even on failure. `keeper` is a program that holds files on every node meanwhile, see
+/// [`Held`].
 pub fn with_faults<'a>(
     cluster: &mut Cluster,
     keeper: &str,
@@ -149,9 +151,9 @@ pub fn with_faults<'a>(
     struck
 }
 
-/// Injects faults for at least `span`: each possible one at least once into a leader and once into another node.
-/// Returns how often each was injected. Everything is repaired at the end. A node's value in `restarts` is odd while
-/// the node is down or may be starting over.
+/// Injects faults for at least `span`: each possible one at least once into a leader and once into another
+/// node. Returns how often each was injected. Everything is repaired at the end. A node's value in `restarts`
+/// is odd while the node is down or may be starting over.
 fn inject_faults(
     cluster: &mut Cluster,
     keeper: &str,
@@ -163,7 +165,8 @@ fn inject_faults(
     let mut done = InjectedFault::new();
     let mut plan: Vec<(Fault, bool)> =
         Fault::possible().into_iter().flat_map(|f| [(f, true), (f, false)]).collect();
-    // More of these: a strict check needs nodes that lag slightly behind others, which happens only by chance.
+    // More of these: a strict check needs nodes that lag slightly behind others, which happens only by
+    // chance.
     plan.extend([(Fault::Stutter, true), (Fault::Stutter, false)]);
     // Short runs have one long outage, of a leader or of all nodes.
     let mut long = Fault::possible();

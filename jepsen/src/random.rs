@@ -2,7 +2,8 @@
 
 use hfcache_tests::SeededRng;
 
-/// Uses `HFCACHE_SEED` or the clock, and prints the seed, so that a run can be repeated as far as timing allows.
+/// Uses `HFCACHE_SEED` or the clock, and prints the seed, so that a run can be repeated as far as timing
+/// allows.
 pub fn from_environment() -> SeededRng {
     let given = std::env::var("HFCACHE_SEED").ok().and_then(|s| s.parse().ok());
     let seed =

@@ -1,8 +1,8 @@
-//! Registers in the file system. A write creates something new and renames it over the register; a read looks up the name
-//! and reads what it finds. Names are linearizable, so the registers must be, too.
+//! Registers in the file system. A write creates something new and renames it over the register; a read looks
+//! up the name and reads what it finds. Names are linearizable, so the registers must be, too.
 //!
-//! The value is in a file, in a symlink, or in a file in a new directory that a symlink leads to. About such a directory, its
-//! node decides alone until somebody follows the link.
+//! The value is in a file, in a symlink, or in a file in a new directory that a symlink leads to. About such
+//! a directory, its node decides alone until somebody follows the link.
 
 use crate::history::{Ask, History, Outcome};
 use hfcache_tests::SeededRng;
@@ -16,8 +16,8 @@ use std::time::Duration;
 
 /// Number of registers, one of each kind. Few, so that nodes compete for them.
 pub const KEYS: usize = 3;
-/// Longest pause between operations. Pauses vary, so that some clients are between two calls when their node freezes,
-/// and make the next one while it is frozen.
+/// Longest pause between operations. Pauses vary, so that some clients are between two calls when their node
+/// freezes, and make the next one while it is frozen.
 const THINK_MAX_US: usize = 16_000;
 /// Pause after an error, like a real client.
 const AFTER_ERROR: Duration = Duration::from_millis(50);
@@ -93,8 +93,8 @@ pub fn write(dir: &Path, key: usize, value: u64) -> Outcome {
 const OPERATIONS_MIN: usize = 70;
 
 /// Runs one client on one mount until told to stop, but does not end before it has done enough. `restarts` is
-/// incremented before the mount's node is killed, and again once it is back: in between, the path may lead to the empty
-/// mount point.
+/// incremented before the mount's node is killed, and again once it is back: in between, the path may lead to
+/// the empty mount point.
 pub fn client(me: usize, dir: &Path, run: &Run, restarts: &AtomicU64, random: SeededRng) {
     let Run { history, values, stop } = run;
     let mut done = 0;

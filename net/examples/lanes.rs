@@ -1,5 +1,5 @@
-//! Benchmarks calls on loopback, with both nodes in this process: `cargo run --release -p hfcache-net --example lanes
-//! [MiB] [bulk|quic|small]`.
+//! Benchmarks calls on loopback, with both nodes in this process: `cargo run --release -p hfcache-net
+//! --example lanes [MiB] [bulk|quic|small]`.
 
 use async_trait::async_trait;
 use bytes::Bytes;

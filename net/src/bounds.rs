@@ -5,15 +5,19 @@ use std::time::Duration;
 
 /// Streams a peer may have open: its calls, plus some for pings.
 pub const STREAMS_PER_PEER_MAX: u32 = limits::CALLS_PER_PEER_MAX as u32 + 16;
-/// Streams a new connection may have, until it has used half of them. Each one that is allowed costs time and memory.
+/// Streams a new connection may have, until it has used half of them. Each one that is allowed costs time and
+/// memory.
 pub const STREAMS_AT_FIRST: u32 = 32;
 /// Closes connections on which nothing arrived for this long; their calls fail.
 pub const CONNECTION_IDLE: Duration = Duration::from_millis(1_600);
-/// The same if one end is a light member. Thousands of them would otherwise connect again whenever a replica is briefly overloaded.
+/// The same if one end is a light member. Thousands of them would otherwise connect again whenever a replica
+/// is briefly overloaded.
 pub const LIGHT_CONNECTION_IDLE: Duration = Duration::from_secs(5);
-/// How long an attempt to connect goes on there, also after its callers have given up. To begin again would add to the overload.
+/// How long an attempt to connect goes on there, also after its callers have given up. To begin again would
+/// add to the overload.
 pub const LIGHT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Closes connections to peers that this node has not called for this long. Dead ones are tried again this often.
+/// Closes connections to peers that this node has not called for this long. Dead ones are tried again this
+/// often.
 pub const UNUSED: Duration = Duration::from_secs(10);
 /// Initial guess of the round-trip time; determines how soon a lost first packet is resent.
 pub const INITIAL_RTT: Duration = Duration::from_millis(50);
@@ -89,8 +93,8 @@ pub const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 pub const PROBE_PAUSE: Duration = Duration::from_secs(1);
 /// How long a dialer that does not probe gets no bulk connections after a stall.
 pub const STALLED_REFUSED: Duration = Duration::from_secs(300);
-/// How long a receiver may accept no data while it still replies to pings, because it may be waiting for its disks. If
-/// it stops replying, its QUIC connection is lost much sooner, and its bulk connections with it.
+/// How long a receiver may accept no data while it still replies to pings, because it may be waiting for its
+/// disks. If it stops replying, its QUIC connection is lost much sooner, and its bulk connections with it.
 pub const BULK_STALL: Duration = Duration::from_secs(8);
 /// How often some of the unused buffers are freed.
 pub const BUFFERS_SHRINK_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,8 +1,9 @@
 //! Limits what other members can make this node hold.
 //!
-//! A call gets its memory before its head is read, and keeps it until it is answered. Memory comes from separate pools, and a
-//! member can only take its share of each. So one that stalls leaves room for the others, and data never delays consensus. Small
-//! calls, such as heartbeats, votes and lease renewals, use a reserve that each member has for itself.
+//! A call gets its memory before its head is read, and keeps it until it is answered. Memory comes from
+//! separate pools, and a member can only take its share of each. So one that stalls leaves room for the
+//! others, and data never delays consensus. Small calls, such as heartbeats, votes and lease renewals, use a
+//! reserve that each member has for itself.
 
 use crate::bounds::{self, SMALL_CALL_MAX, STREAM_WINDOW};
 use crate::frame::{Frame, Type};
@@ -25,11 +26,11 @@ pub(crate) struct Size {
 
 /// Heads of Raft's calls, and again of other calls about metadata.
 pub(crate) const HEADS: Size = Size { total: 64 << 20, share: CALL_HEAD_MAX };
-/// Calls of other services, and all calls with a body. A share has room for the chunks that a node writes at once.
-/// This is the least: see [`data_size`].
+/// Calls of other services, and all calls with a body. A share has room for the chunks that a node writes at
+/// once. This is the least: see [`data_size`].
 const DATA: Size = Size { total: 128 << 20, share: 100 << 20 };
-/// What QUIC buffers for calls that wait for another pool. A share must not fill the window of a connection, or the calls that have
-/// memory could not arrive.
+/// What QUIC buffers for calls that wait for another pool. A share must not fill the window of a connection,
+/// or the calls that have memory could not arrive.
 const WAITING: Size = Size { total: 64 << 20, share: 12 << 20 };
 /// First records on the bulk transport, which have to be read to learn what a call needs.
 const RECORDS: Size = Size { total: 16 << 20, share: 2 << 20 };
@@ -165,7 +166,8 @@ impl Account {
         }
     }
 
-    /// Like [`Self::reserve`], for a call that goes on arriving while it waits. `None` if there is no memory for that, either.
+    /// Like [`Self::reserve`], for a call that goes on arriving while it waits. `None` if there is no memory
+    /// for that, either.
     pub(crate) async fn reserve_for_stream(&self, frame: &Frame) -> Result<Option<MemoryPermit<'_>>> {
         let bytes = frame.head + frame.body;
         if let Some(permit) = self.small(bytes).or_else(|| self.pool(frame).try_take(bytes)) {

@@ -1,10 +1,10 @@
-//! The bulk transport: TCP connections for large bodies, which need a third of the CPU time per byte of QUIC. Measured by
-//! `net/examples/lanes.rs`.
+//! The bulk transport: TCP connections for large bodies, which need a third of the CPU time per byte of QUIC.
+//! Measured by `net/examples/lanes.rs`.
 //!
-//! Greeting, in plaintext: the dialer sends `hfB1`, the session key of its QUIC connection (exported from TLS, so only
-//! both ends know it) and a nonce. The server replies with `hfB1` and its own nonce. Both sides export one key per
-//! direction from the mutual-TLS QUIC connection, bound to the two nonces. So no key is ever used on two TCP
-//! connections, and a recorded connection cannot be replayed.
+//! Greeting, in plaintext: the dialer sends `hfB1`, the session key of its QUIC connection (exported from
+//! TLS, so only both ends know it) and a nonce. The server replies with `hfB1` and its own nonce. Both sides
+//! export one key per direction from the mutual-TLS QUIC connection, bound to the two nonces. So no key is
+//! ever used on two TCP connections, and a recorded connection cannot be replayed.
 //!
 //! After that there are only encrypted records (AES-128-GCM, nonce = record counter of the direction):
 //!
@@ -12,8 +12,8 @@
 //! | length of the plaintext, u32 LE: authenticated | ciphertext | tag 16 |
 //! ```
 //!
-//! A message is a [`crate::frame`] and its head in records of at most 256 KiB, then the body in records of exactly 256
-//! KiB except for the last, so that each can be decrypted in place.
+//! A message is a [`crate::frame`] and its head in records of at most 256 KiB, then the body in records of
+//! exactly 256 KiB except for the last, so that each can be decrypted in place.
 
 mod client;
 mod connection;

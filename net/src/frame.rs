@@ -7,8 +7,8 @@
 //!  +--------+--------+--------+--------+---------------+---------------+---------------+------+------+
 //! ```
 //!
-//! Numbers are little endian. The version comes first, so that later versions can change everything after it. Both
-//! lengths precede the data, so that a frame can be rejected before memory is allocated for it.
+//! Numbers are little endian. The version comes first, so that later versions can change everything after it.
+//! Both lengths precede the data, so that a frame can be rejected before memory is allocated for it.
 
 use crate::bounds::{JOIN_MAX, MESSAGE_MAX, PROBE};
 use bytes::Bytes;

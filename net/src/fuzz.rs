@@ -1,4 +1,5 @@
-//! For the crate `hfcache-fuzz` only: gives made-up bytes to what this crate reads from the network and from its files.
+//! For the crate `hfcache-fuzz` only: gives made-up bytes to what this crate reads from the network and from
+//! its files.
 
 use crate::frame::{FRAME_LEN, Failure, Frame, Type, decode_error, encode_error};
 use crate::gossip::read_message;

@@ -1,9 +1,9 @@
-//! Cluster generations. A cluster that was recovered after losing its majority has a new generation. Members of an
-//! older generation may have acknowledged changes that the newer one never received, so the two must not talk. When
-//! they meet, the older node learns about the newer generation and has to stop.
+//! Cluster generations. A cluster that was recovered after losing its majority has a new generation. Members
+//! of an older generation may have acknowledged changes that the newer one never received, so the two must
+//! not talk. When they meet, the older node learns about the newer generation and has to stop.
 //!
-//! Both sides exchange their generation when connecting: in the first ping and its reply, or in the reason for
-//! rejecting the connection.
+//! Both sides exchange their generation when connecting: in the first ping and its reply, or in the reason
+//! for rejecting the connection.
 
 use crate::frame::Type;
 use crate::quic::code;

@@ -1,5 +1,5 @@
-//! Gossip: where other nodes are, if they have moved since the last cluster map. Never used to authorize anything; only
-//! public keys are.
+//! Gossip: where other nodes are, if they have moved since the last cluster map. Never used to authorize
+//! anything; only public keys are.
 //!
 //! chitchat does the gossiping. This module encrypts its messages with the cluster's gossip key.
 
@@ -48,7 +48,8 @@ pub(crate) fn gossip_addr(addr: SocketAddr) -> Result<SocketAddr> {
 }
 
 impl Gossip {
-    /// `advertise` is the QUIC address under which others reach this node. `run` must increase with each start.
+    /// `advertise` is the QUIC address under which others reach this node. `run` must increase with each
+    /// start.
     pub(crate) async fn start(
         identity: &Identity,
         peers: Arc<Peers>,
@@ -98,7 +99,8 @@ impl Gossip {
         self.live.borrow().iter().filter_map(read).collect()
     }
 
-    /// Tells peers whether they are alive and where, and contacts members that do not gossip yet. Runs forever.
+    /// Tells peers whether they are alive and where, and contacts members that do not gossip yet. Runs
+    /// forever.
     pub(crate) async fn follow(&self) {
         let mut turn = 0usize;
         let mut live = self.live.clone();

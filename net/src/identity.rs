@@ -128,7 +128,8 @@ impl Identity {
         write_file(dir, FileKind::Cluster, text.as_bytes())
     }
 
-    /// Reads what [`Self::save`] wrote and checks that the files match. Errors name the file and how to recover it.
+    /// Reads what [`Self::save`] wrote and checks that the files match. Errors name the file and how to
+    /// recover it.
     pub fn load(dir: &Path) -> Result<Self> {
         let text = files::read_file(dir, FileKind::Cluster)?;
         let text = String::from_utf8(text).map_err(|e| FileKind::Cluster.damaged(dir, &e))?;
@@ -196,7 +197,8 @@ impl Identity {
         Ok(next)
     }
 
-    /// From its next start on, this node uses the key of [`Identity::generate_next_key`], which the cluster accepts by now.
+    /// From its next start on, this node uses the key of [`Identity::generate_next_key`], which the cluster
+    /// accepts by now.
     pub fn use_next_key(&self, dir: &Path, next: NodeKey) -> Result<()> {
         // This decides which of the two files counts, so a crash does no harm.
         Self { key: next.clone(), ..self.clone() }.save_cluster(dir)?;

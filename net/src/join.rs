@@ -1,8 +1,8 @@
 //! Joining: a new node asks a seed from its token to admit it.
 //!
-//! The joiner only accepts a server with the key that the token lists for that address, and presents its own key in the
-//! same handshake, by which the cluster will identify it. Raft decides whether the token is valid ([`JoinHandler`]).
-//! Any member can admit nodes.
+//! The joiner only accepts a server with the key that the token lists for that address, and presents its own
+//! key in the same handshake, by which the cluster will identify it. Raft decides whether the token is valid
+//! ([`JoinHandler`]). Any member can admit nodes.
 
 pub mod token;
 
@@ -95,8 +95,8 @@ pub struct JoinAdmit {
 /// Decides who can join.
 #[async_trait]
 pub trait JoinHandler: Send + Sync + 'static {
-    /// Checks the token and adds the node, both in the replicated state. [`Kind::Unauthorized`] if the token is
-    /// unknown, expired or revoked; the joiner gets this error.
+    /// Checks the token and adds the node, both in the replicated state. [`Kind::Unauthorized`] if the token
+    /// is unknown, expired or revoked; the joiner gets this error.
     async fn join(&self, ask: JoinAsk) -> Result<JoinAdmit>;
 }
 
@@ -140,13 +140,14 @@ pub(crate) struct MessageV3 {
     pub(crate) request: JoinRequest,
 }
 
-/// Tries each seed of the token in turn. Save the key before the first attempt ([`NodeKey::load_or_create`]): a retry
-/// with the same key gets the same id.
+/// Tries each seed of the token in turn. Save the key before the first attempt ([`NodeKey::load_or_create`]):
+/// a retry with the same key gets the same id.
 pub async fn request_join(token: &JoinToken, request: &JoinRequest, key: &NodeKey) -> Result<JoinGrant> {
     ask_seeds(token, &wire::encode(&message(token, request)), key, 0).await
 }
 
-/// The same for a light member. Hundreds of them may boot at once, so each starts with another seed, and tries for a while.
+/// The same for a light member. Hundreds of them may boot at once, so each starts with another seed, and
+/// tries for a while.
 pub async fn request_light_join(
     token: &JoinToken,
     request: &JoinRequest,
@@ -181,8 +182,8 @@ async fn ask_seeds(token: &JoinToken, message: &[u8], key: &NodeKey, first: usiz
                 token.require_cluster(grant.cluster)?;
                 return Ok(grant);
             }
-            // The right cluster rejected the request, and so would the other seeds. (One with an older program cannot read
-            // it, but another one may.)
+            // The right cluster rejected the request, and so would the other seeds. (One with an older
+            // program cannot read it, but another one may.)
             Ok(Err(e)) if matches!(e.kind(), Kind::Unauthorized | Kind::Invalid) => {
                 return Err(e.context(format!("join through {at}")));
             }

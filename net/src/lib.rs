@@ -1,7 +1,8 @@
-//! The network implementation of `base::seam::net`: QUIC with mutual TLS, the bulk transport, RPC, gossip and joining.
+//! The network implementation of `base::seam::net`: QUIC with mutual TLS, the bulk transport, RPC, gossip and
+//! joining.
 //!
-//! A node listens on one address IP:PORT: QUIC (calls) on UDP PORT, the bulk transport on TCP PORT, gossip on UDP PORT+1.
-//! Nodes are identified by their public key. Gossip only provides addresses.
+//! A node listens on one address IP:PORT: QUIC (calls) on UDP PORT, the bulk transport on TCP PORT, gossip on
+//! UDP PORT+1. Nodes are identified by their public key. Gossip only provides addresses.
 //!
 //! From top to bottom, where each module only uses those below it:
 //!
@@ -9,7 +10,8 @@
 //! - `server` accepts connections and handles requests; `gossip` learns where nodes are.
 //! - `peers` has all other members, with a connection to each (`peer`); `members` says who may connect.
 //! - `bulk` is for large bodies; `services` is what members can call, and `budget` how much memory they get.
-//! - `join` admits new nodes, which need a `token`; `generation` separates a recovered cluster from its old members.
+//! - `join` admits new nodes, which need a `token`; `generation` separates a recovered cluster from its old
+//!   members.
 //! - `rpc` makes a call over a QUIC stream; `frame` is what a call looks like.
 //! - `tls` and `quic` open connections; `identity` has the keys of this node.
 

@@ -1,10 +1,12 @@
-//! Who may connect, by public key: the members in this node's copy of the cluster map, and those that they introduce.
+//! Who may connect, by public key: the members in this node's copy of the cluster map, and those that they
+//! introduce.
 //!
-//! The copy can be out of date: the node was away while others joined, or has only just joined itself. If it only
-//! accepted members in its copy, a leader that joined later could never send it the new map. So when a node with an
-//! unknown key connects, this node asks some members about it. If one of them has it in a newer map, the unknown node
-//! becomes an *introduced member*. It is treated like a member until this node's own map is as new, or until the member that
-//! introduced it is removed. The same helps a member that has a new key.
+//! The copy can be out of date: the node was away while others joined, or has only just joined itself. If it
+//! only accepted members in its copy, a leader that joined later could never send it the new map. So when a
+//! node with an unknown key connects, this node asks some members about it. If one of them has it in a newer
+//! map, the unknown node becomes an *introduced member*. It is treated like a member until this node's own
+//! map is as new, or until the member that introduced it is removed. The same helps a member that has a new
+//! key.
 
 use hfcache_base::{Epoch, Member, NodeId, versioned};
 use serde::{Deserialize, Serialize};
@@ -67,7 +69,8 @@ impl Members {
             || self.introduced_members.values().any(|g| g.introduction.node == node)
     }
 
-    /// The reply to other nodes that ask about a key. Excludes introduced members, because this node only knows them from others.
+    /// The reply to other nodes that ask about a key. Excludes introduced members, because this node only
+    /// knows them from others.
     pub(crate) fn introduce(&self, key: &[u8; 32]) -> Option<Introduction> {
         self.known.get(key).map(|node| Introduction { node: *node, epoch: self.epoch })
     }
@@ -160,7 +163,8 @@ mod tests {
         all.add_introduced([7; 32], says(7, 5), NodeId(2));
         all.add_introduced([7; 32], says(7, 9), NodeId(1));
         assert_eq!(all.node_of(&[7; 32]), None);
-        // An introduced member is removed with the member that introduced it, whatever epoch that one claimed.
+        // An introduced member is removed with the member that introduced it, whatever epoch that one
+        // claimed.
         all.add_introduced([7; 32], says(7, u64::MAX), NodeId(2));
         assert!(all.contains(NodeId(7)));
         assert_eq!(all.replace(Epoch(6), &members(&[1])), ids(&[2, 7]));

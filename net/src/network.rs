@@ -36,8 +36,8 @@ const FREE_PORT_TRIES: usize = 32;
 
 #[derive(Clone, Debug)]
 pub struct NetConfig {
-    /// QUIC uses this UDP port, the bulk transport the same TCP port, and gossip the next UDP port. With port 0, free ones
-    /// are chosen.
+    /// QUIC uses this UDP port, the bulk transport the same TCP port, and gossip the next UDP port. With port
+    /// 0, free ones are chosen.
     pub listen: SocketAddr,
     /// The address for other nodes, if `listen` is an unspecific one such as 0.0.0.0.
     pub advertise: Option<SocketAddr>,
@@ -160,8 +160,8 @@ impl Network {
         self.peers.all().iter().filter(|peer| peer.is_connected()).map(|peer| peer.id()).collect()
     }
 
-    /// Members that may not lead the cluster. This node does not believe them who else is a member, or that the cluster was
-    /// recovered.
+    /// Members that may not lead the cluster. This node does not believe them who else is a member, or that
+    /// the cluster was recovered.
     pub fn set_limited(&self, nodes: BTreeSet<NodeId>) {
         self.server.generation.set_limited(nodes.clone());
         self.peers.set_limited(nodes);

@@ -12,8 +12,9 @@
 //! Calls only wait while connecting, for at most one attempt. To a dead peer they fail immediately. A suspect
 //! one may only be busy, so it gets its calls, which fail if the connection is lost.
 //!
-//! In a large cluster, most nodes have nothing to say to each other. Pings between all of them would keep every machine busy,
-//! so gossip tells whether a resting peer is alive, and a dead one is only tried again from time to time.
+//! In a large cluster, most nodes have nothing to say to each other. Pings between all of them would keep
+//! every machine busy, so gossip tells whether a resting peer is alive, and a dead one is only tried again
+//! from time to time.
 
 use crate::bounds::{self, UNUSED};
 use crate::bulk::{BulkPool, BytesReceived};
@@ -108,8 +109,8 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// Starts a task that maintains the connection until [`Peer::close`]. If one of the two nodes is a light member, there is no
-    /// gossip between them, and no connection before the first call.
+    /// Starts a task that maintains the connection until [`Peer::close`]. If one of the two nodes is a light
+    /// member, there is no gossip between them, and no connection before the first call.
     pub(crate) fn start(member: Member, dialer: Arc<Dialer>, me: NodeId) -> Arc<Self> {
         let light = LightEnds::of(me, member.id);
         let is_light = light != LightEnds::Neither;
@@ -302,12 +303,14 @@ impl Peer {
 
     pub(crate) async fn call(&self, call: Call, deadline: Duration) -> Result<Answer> {
         let permit = self.calls.acquire().await.map_err(|_| Error::from(Kind::Unavailable))?;
-        // A light member always waits for news from its serving replica, and notices by itself if none come. That is no reason to ping it.
+        // A light member always waits for news from its serving replica, and notices by itself if none come.
+        // That is no reason to ping it.
         let is_awaited = call.service != ServiceId::Home || !matches!(*self.state.borrow(), State::Up(_));
         let _permit = is_awaited.then_some(permit);
         let mut link = self.link(is_awaited).await?;
         if link.connection.close_reason().is_some() {
-            // The connection just broke and its task has not noticed yet. Nothing was sent, so wait for the next one.
+            // The connection just broke and its task has not noticed yet. Nothing was sent, so wait for the
+            // next one.
             let mut state = self.state.subscribe();
             let other = |s: &State| s.link().is_none_or(|l| !Arc::ptr_eq(l, &link));
             let _ = timeout(CONNECT_TIMEOUT, state.wait_for(other)).await;
@@ -335,8 +338,8 @@ impl Peer {
         rpc::exchange(&link.connection, Type::Call(call.service), deadline, call.head, call.body).await
     }
 
-    /// Connects and verifies the connection with a ping: a client only learns from the first reply whether the server
-    /// accepts it as a member.
+    /// Connects and verifies the connection with a ping: a client only learns from the first reply whether
+    /// the server accepts it as a member.
     async fn dial(&self, addr: SocketAddr) -> Result<Connection> {
         let Dialer { endpoint, key, generation, .. } = &*self.dialer;
         let work = async {
@@ -360,7 +363,8 @@ impl Peer {
         }
     }
 
-    /// Waits for a nudge after the current attempt has already taken longer than it should on a healthy network.
+    /// Waits for a nudge after the current attempt has already taken longer than it should on a healthy
+    /// network.
     async fn reconnect_requested(&self) {
         sleep(PING_INTERVAL / 3).await;
         self.reconnect.notified().await;
@@ -381,8 +385,8 @@ impl Peer {
             let dialed = tokio::select! {
                 biased;
                 dialed = self.dial(addr) => dialed,
-                // The peer is dialing us, so it is reachable: start over instead of waiting for a lost packet to be
-                // resent. Only once, or two nodes that dial each other might never finish.
+                // The peer is dialing us, so it is reachable: start over instead of waiting for a lost packet
+                // to be resent. Only once, or two nodes that dial each other might never finish.
                 () = self.reconnect_requested(), if !restarted && !self.has_light_end() => {
                     restarted = true;
                     continue;

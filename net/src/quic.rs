@@ -124,8 +124,8 @@ pub(crate) fn server(crypto: Arc<QuicServerConfig>, me: NodeId) -> ServerConfig 
 }
 
 fn endpoint_config(reset_secret: &[u8]) -> Result<EndpointConfig> {
-    // Use the same key after a restart: peers with a connection to the previous run then learn immediately that it is
-    // gone, instead of waiting for the idle timeout.
+    // Use the same key after a restart: peers with a connection to the previous run then learn immediately
+    // that it is gone, instead of waiting for the idle timeout.
     let key = sha256(&[b"hfcache stateless reset\0", reset_secret].concat());
     let mut config = EndpointConfig::new(Arc::new(ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &key)));
     config

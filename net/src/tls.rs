@@ -1,9 +1,9 @@
 //! TLS 1.3 only, ring only, with self-signed certificates on both sides.
 //!
-//! A certificate is just a container for a public key. There is no CA, and names and dates are ignored, so a wrong
-//! clock locks nobody out. The handshake proves that the other side has the private key, and the key alone identifies
-//! it. A dialer knows the key of the server it wants; a server looks up the client's key (`peers`). There
-//! are no session tickets and no 0-RTT, whose data could be replayed.
+//! A certificate is just a container for a public key. There is no CA, and names and dates are ignored, so a
+//! wrong clock locks nobody out. The handshake proves that the other side has the private key, and the key
+//! alone identifies it. A dialer knows the key of the server it wants; a server looks up the client's key
+//! (`peers`). There are no session tickets and no 0-RTT, whose data could be replayed.
 
 use crate::identity::key::{NAME, NodeKey, key_of};
 use crate::quic::{self, LightEnds};
@@ -126,8 +126,8 @@ struct OneOf(Vec<[u8; 32]>);
 #[derive(Debug)]
 struct AnyKey;
 
-/// What both verifiers have in common: they only support TLS 1.3, and verify that the peer has the private key of its
-/// certificate.
+/// What both verifiers have in common: they only support TLS 1.3, and verify that the peer has the private
+/// key of its certificate.
 macro_rules! verify_signatures {
     () => {
         fn verify_tls12_signature(

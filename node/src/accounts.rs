@@ -1,5 +1,5 @@
-//! Looks up users and groups. Runs `getent`, because a static binary can only read `/etc/passwd` and `/etc/group`, but
-//! not ask LDAP or SSSD.
+//! Looks up users and groups. Runs `getent`, because a static binary can only read `/etc/passwd` and
+//! `/etc/group`, but not ask LDAP or SSSD.
 
 use crate::units::escape;
 use anyhow::{Context, Result, bail};
@@ -121,7 +121,8 @@ impl Getent {
 
 /// How long the groups of a user are remembered.
 const GROUPS_AGE_MAX: Duration = Duration::from_secs(60);
-/// After a failure, the directory service is not asked about that user for this long, so that not every connection waits.
+/// After a failure, the directory service is not asked about that user for this long, so that not every
+/// connection waits.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// The groups of users, so that not every connection has to run `getent`.
@@ -190,7 +191,8 @@ mod tests {
         let program = dir.path().join("getent");
         let user = "alice 2@example.org:*:7:4711::/:/bin/sh";
         let script = format!("#!/bin/sh\nif [ $2 = passwd ]; then echo '{user}'; else {initgroups}; fi");
-        // Written by another process: a child of another test could inherit the descriptor, which would make the file busy.
+        // Written by another process: a child of another test could inherit the descriptor, which would make
+        // the file busy.
         let write = ["-c", "printf %s \"$1\" >$0; chmod +x $0", program.to_str().unwrap(), &script];
         assert!(Command::new("sh").args(write).status().unwrap().success());
         let getent = Getent { program, timeout: Duration::from_secs(2) };

@@ -36,8 +36,8 @@ enum Likelihood {
     Very,
 }
 
-/// The address for the first node of a cluster. Fails if the machine is in several networks, because only the admin
-/// knows where the other nodes are.
+/// The address for the first node of a cluster. Fails if the machine is in several networks, because only the
+/// admin knows where the other nodes are.
 pub fn for_first() -> Result<SocketAddr> {
     let ip = match likely(networks(), |name| evaluate(Path::new("/sys/class/net"), name, 0)).as_slice() {
         // No local network, as with a point-to-point link: take the default route.
@@ -106,7 +106,8 @@ pub fn check_ports(listen: SocketAddr) -> Result<()> {
     Ok(())
 }
 
-/// The source address for packets to another machine. Connecting a UDP socket selects the route without sending any.
+/// The source address for packets to another machine. Connecting a UDP socket selects the route without
+/// sending any.
 fn towards(to: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;

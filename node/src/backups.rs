@@ -1,5 +1,5 @@
-//! The backups of the metadata on this node, in `DATA/backups`. A few storage nodes write their own, so that they survive the loss of
-//! other nodes. See docs/adr/0011-backups-of-the-metadata.md.
+//! The backups of the metadata on this node, in `DATA/backups`. A few storage nodes write their own, so that
+//! they survive the loss of other nodes. See docs/adr/0011-backups-of-the-metadata.md.
 
 use crate::units::{bytes, earlier, parse_utc, utc};
 use hfcache_base::error::Context as _;
@@ -125,7 +125,8 @@ impl Backups {
         .map_err(|e| e.context("back up the metadata"))
     }
 
-    /// Waits until nobody writes or uses a backup. Blocking work goes on if its caller gives up, and must keep this until it ends.
+    /// Waits until nobody writes or uses a backup. Blocking work goes on if its caller gives up, and must
+    /// keep this until it ends.
     async fn reserve(&self) -> OwnedMutexGuard<()> {
         self.busy.clone().lock_owned().await
     }
@@ -152,7 +153,8 @@ impl Backups {
     }
 }
 
-/// Fails if other nodes have a newer backup from before a time. An older one would bring back what had been deleted by then.
+/// Fails if other nodes have a newer backup from before a time. An older one would bring back what had been
+/// deleted by then.
 fn require_recent(files: &[BackupFile], before: Timestamp, others: &Writers) -> Result<()> {
     let due = SystemTime::UNIX_EPOCH + Duration::from_nanos(earlier(before, others.every).0.max(0) as u64);
     if files.iter().rfind(|file| file.time <= before).is_some_and(|file| file.written >= due) {

@@ -1,4 +1,5 @@
-//! For the crate `hfcache-fuzz` only: gives made-up text to what this crate reads from its files, its users and the kernel.
+//! For the crate `hfcache-fuzz` only: gives made-up text to what this crate reads from its files, its users
+//! and the kernel.
 
 use crate::admin::server;
 use crate::data::config::Config;

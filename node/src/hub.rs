@@ -59,7 +59,8 @@ pub struct Endpoint {
     pub url: String,
     /// The certificates of its listeners.
     pub tls: Vec<Arc<Tls>>,
-    /// What this node downloads for the cluster, and how it asks those that do. Both also work without an endpoint.
+    /// What this node downloads for the cluster, and how it asks those that do. Both also work without an
+    /// endpoint.
     pub gateway: Option<Arc<Gateway>>,
     pub gateways: Option<Arc<Gateways>>,
 }
@@ -81,7 +82,8 @@ pub async fn start(
     Ok(endpoint)
 }
 
-/// An address in use is only an error if it is not the default one, because several nodes of a machine have the same default.
+/// An address in use is only an error if it is not the default one, because several nodes of a machine have
+/// the same default.
 fn serve(
     config: &HubConfig,
     ids: Ids,

@@ -1,11 +1,11 @@
-//! Logs to stderr, as text or JSON. `HFCACHE_LOG` takes precedence over `--log`, and that over the configuration.
-//! Never log tokens or keys.
+//! Logs to stderr, as text or JSON. `HFCACHE_LOG` takes precedence over `--log`, and that over the
+//! configuration. Never log tokens or keys.
 //!
-//! If stderr is the systemd journal, which records the time itself, lines start with their priority instead. This makes
-//! `journalctl -p warning` work.
+//! If stderr is the systemd journal, which records the time itself, lines start with their priority instead.
+//! This makes `journalctl -p warning` work.
 //!
-//! Spans are logged when they end, with their duration. The fields of all enclosing spans follow those of an event, so
-//! one request can be found on all nodes by searching for an ID, such as `chunk=c59`.
+//! Spans are logged when they end, with their duration. The fields of all enclosing spans follow those of an
+//! event, so one request can be found on all nodes by searching for an ID, such as `chunk=c59`.
 
 use crate::chart;
 use crate::data::config::{LogConfig, LogFormat};
@@ -24,8 +24,8 @@ use tracing_subscriber::{EnvFilter, Registry, reload};
 
 const LEVEL_VARIABLE: &str = "HFCACHE_LOG";
 
-/// What libraries log. `raft_inner` logs an error for each message that arrives during a normal stop. Its callers get these errors
-/// too, and a real failure of Raft is logged as such.
+/// What libraries log. `raft_inner` logs an error for each message that arrives during a normal stop. Its
+/// callers get these errors too, and a real failure of Raft is logged as such.
 const LIBRARIES: &str = "warn,openraft=error,openraft::raft::raft_inner=off";
 
 /// Changes the filter while the node runs.

@@ -1,5 +1,5 @@
-//! Metrics of this node. All crates emit them through the facade `metrics`; this module collects them. Their names are
-//! explained in docs/monitoring.md.
+//! Metrics of this node. All crates emit them through the facade `metrics`; this module collects them. Their
+//! names are explained in docs/monitoring.md.
 
 use anyhow::{Context, Result};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
@@ -9,7 +9,8 @@ use std::sync::OnceLock;
 /// Upper bounds of the buckets for durations.
 const SECONDS: [f64; 10] = [0.000_1, 0.000_3, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 10.0];
 
-/// Counters that are shown before anything has happened, so that Prometheus sees the first event as an increase.
+/// Counters that are shown before anything has happened, so that Prometheus sees the first event as an
+/// increase.
 const FROM_THE_START: [&str; 6] = [
     "hfcache_damaged_shards_total",
     "hfcache_hub_requests_total",

@@ -9,8 +9,8 @@ use std::process::Command;
 /// The join token can be passed in this environment variable.
 pub const TOKEN_VARIABLE: &str = "HFCACHE_TOKEN";
 
-/// Replaces this process with a new `hfcache` that keeps the PID; returns only on failure. This drops all old state,
-/// and removes join tokens from the command line and environment, where other users could read them.
+/// Replaces this process with a new `hfcache` that keeps the PID; returns only on failure. This drops all old
+/// state, and removes join tokens from the command line and environment, where other users could read them.
 pub fn replace(arguments: impl IntoIterator<Item = OsString>) -> anyhow::Error {
     let mut command = Command::new("/proc/self/exe");
     command.args(arguments).env_remove(TOKEN_VARIABLE);

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use tokio::net::UnixListener;
 use tokio::net::{TcpListener, TcpSocket};
 
-/// Binds a socket that is open to everybody who can access its directory. Replaces one that a killed process has left, but
-/// no other file.
+/// Binds a socket that is open to everybody who can access its directory. Replaces one that a killed process
+/// has left, but no other file.
 pub fn bind_for_all(path: &Path) -> Result<UnixListener> {
     if path.symlink_metadata().is_ok_and(|left| left.file_type().is_socket()) {
         remove_file(path)?;
@@ -20,8 +20,8 @@ pub fn bind_for_all(path: &Path) -> Result<UnixListener> {
     Ok(listener)
 }
 
-/// The path for binding and connecting a socket in the data directory. It leads through the open directory, because the path of a Unix socket is
-/// limited to 107 bytes.
+/// The path for binding and connecting a socket in the data directory. It leads through the open directory,
+/// because the path of a Unix socket is limited to 107 bytes.
 pub fn short_path(data: &Path, socket: &str) -> Result<(OwnedFd, PathBuf)> {
     let dir = File::options().read(true).custom_flags(libc::O_DIRECTORY | libc::O_PATH).open(data)?;
     let path = PathBuf::from(format!("/proc/self/fd/{}/{socket}", dir.as_raw_fd()));

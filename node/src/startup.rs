@@ -1,5 +1,5 @@
-//! Whether a node can start with a configuration. The start, `config set` and `config check` all ask here. What a file says by
-//! itself is checked by [`Config::parse`]; this is about the machine and the cluster.
+//! Whether a node can start with a configuration. The start, `config set` and `config check` all ask here.
+//! What a file says by itself is checked by [`Config::parse`]; this is about the machine and the cluster.
 
 use crate::data::config::Config;
 use crate::data::config::hub::DEFAULT_LISTEN;
@@ -94,7 +94,8 @@ fn check_addresses(config: &Config, running: Option<&Config>) -> Result<()> {
     bind(hub, own.contains(&hub.port())).map(drop).with_context(|| format!("listen on hub.listen = {hub}"))
 }
 
-/// A node starts without disks that it had before and that have failed. New ones are created, and one of them must work.
+/// A node starts without disks that it had before and that have failed. New ones are created, and one of them
+/// must work.
 fn check_disks(data: &DataDir, config: &Config) -> Result<()> {
     shard_dirs::check(data, config)?;
     if !config.storage || config.disks.is_empty() {

@@ -13,8 +13,8 @@ fn reading(clock: ClockId) -> Duration {
     Duration::new(t.tv_sec.unsigned_abs(), t.tv_nsec.unsigned_abs() as u32)
 }
 
-/// The system's clocks. Uses CLOCK_BOOTTIME instead of `Instant`, which stops while a machine is suspended: a node
-/// that wakes up must know that its leases have expired.
+/// The system's clocks. Uses CLOCK_BOOTTIME instead of `Instant`, which stops while a machine is suspended: a
+/// node that wakes up must know that its leases have expired.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealClock;
 

@@ -7,7 +7,8 @@ use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
 
-/// Parses `4096`, `10GiB`, `1.5T` or `500 MB`. `MB` means a power of 1000; `M` and `MiB` mean a power of 1024.
+/// Parses `4096`, `10GiB`, `1.5T` or `500 MB`. `MB` means a power of 1000; `M` and `MiB` mean a power
+/// of 1024.
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let wrong = || format!("{text:?} is not a valid size; use 4096, 500MB, 10GiB or 1.5TiB");
     if text.contains(',') {

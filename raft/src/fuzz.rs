@@ -1,4 +1,5 @@
-//! For the crate `hfcache-fuzz` only: gives made-up bytes to what this crate reads from disks and other nodes.
+//! For the crate `hfcache-fuzz` only: gives made-up bytes to what this crate reads from disks and other
+//! nodes.
 
 use crate::consensus::locks::UntilReleased;
 use crate::consensus::log::records::{
@@ -346,8 +347,8 @@ impl Write for Watched<'_> {
     }
 }
 
-/// Applies log entries, each after its length in one byte. All nodes stop if that fails, so it must not, whatever they
-/// contain.
+/// Applies log entries, each after its length in one byte. All nodes stop if that fails, so it must not,
+/// whatever they contain.
 pub fn commands(mut bytes: &[u8]) {
     static START: OnceLock<Memory> = OnceLock::new();
     let mut state = START.get_or_init(start).clone();

@@ -1,5 +1,6 @@
-//! Many nodes in racks load the same model at once. The read-ahead of the readers and the decisions of the holders are the real ones; the
-//! network is a model. Time passes in ticks, in which each node can send one cell and receive one. Small messages take no time.
+//! Many nodes in racks load the same model at once. The read-ahead of the readers and the decisions of the
+//! holders are the real ones; the network is a model. Time passes in ticks, in which each node can send one
+//! cell and receive one. Small messages take no time.
 
 use hfcache_base::limits::{CELL, CHUNK_TARGET};
 use hfcache_base::placement::mix;

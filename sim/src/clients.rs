@@ -1,12 +1,13 @@
 //! Programs that use the files of the cluster, and record what they did.
 //!
-//! - *Registers* are files that are replaced by renaming a new one over them, as Hub clients do. Names are linearizable, so
-//!   the registers must be, too. One is a file in a new directory, about which its node decides alone until somebody looks.
-//! - A *counter* is incremented under a lock: if the lock works, and each holder sees what the last one saved, no number is
-//!   used twice and none is lost.
+//! - *Registers* are files that are replaced by renaming a new one over them, as Hub clients do. Names are
+//!   linearizable, so the registers must be, too. One is a file in a new directory, about which its node
+//!   decides alone until somebody looks.
+//! - A *counter* is incremented under a lock: if the lock works, and each holder sees what the last one
+//!   saved, no number is used twice and none is lost.
 //! - A *log* gets records from all nodes at once. Each must be there once, in the order of its writer.
-//! - A *mark* is an attribute that only one client changes. It keeps the last value that was acknowledged, whatever failed
-//!   before.
+//! - A *mark* is an attribute that only one client changes. It keeps the last value that was acknowledged,
+//!   whatever failed before.
 
 use crate::seeded_rng::SeededRng;
 use crate::world::{Machine, Running, World};
@@ -43,8 +44,8 @@ pub struct ClientLog {
     pub unknown: AtomicU64,
     /// By writer: the records that were acknowledged, and those that were tried.
     pub logged: Mutex<BTreeMap<u64, (Vec<u64>, u64)>>,
-    /// By client: the values that its mark may have, which are the last one that was acknowledged, and those that failed
-    /// since.
+    /// By client: the values that its mark may have, which are the last one that was acknowledged, and those
+    /// that failed since.
     marks: Mutex<BTreeMap<usize, BTreeSet<u64>>>,
     next: AtomicU64,
     pub stop: AtomicBool,
@@ -245,8 +246,8 @@ impl Client {
         self.record(key, Ask::Write(value), outcome, called)
     }
 
-    /// Whether chunks of an open file may be gone: because nothing keeps them for a node that has lost its session, or
-    /// because the only disk fails.
+    /// Whether chunks of an open file may be gone: because nothing keeps them for a node that has lost its
+    /// session, or because the only disk fails.
     fn may_miss_data(&self, node: &Running) -> bool {
         node.meta.status().session.is_none()
             || matches!(self.world.replicas(), [only] if only.disk().is_faulty())

@@ -31,7 +31,8 @@ pub struct Costs {
     pub boots: u64,
     pub seconds_to_last_first_byte: f64,
     pub changes_of_the_map: u64,
-    /// While a member is frozen: a write in a directory that it has cached, and the slowest of those elsewhere.
+    /// While a member is frozen: a write in a directory that it has cached, and the slowest of those
+    /// elsewhere.
     pub seconds_of_concerned_write: f64,
     pub seconds_of_other_writes: f64,
 }
@@ -149,8 +150,8 @@ async fn check_shard(node: &Running, number: u8) -> Result<()> {
     if read_file(node, dir, "weights").await? == shard(number) { Ok(()) } else { Err(Kind::Corrupt.into()) }
 }
 
-/// All members boot at once, and load a model. In the middle, the leader dies, and each member is cut off from
-/// its replica. In the end, some have round trips of 1 to 3 s.
+/// All members boot at once, and load a model. In the middle, the leader dies, and each member is cut off
+/// from its replica. In the end, some have round trips of 1 to 3 s.
 pub async fn storm(members: u64) -> Result<Storm> {
     let world: Arc<World> = World::found(1, (REPLICAS, 0), false).await?;
     sleep(SETTLE_TIME).await;

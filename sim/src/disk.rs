@@ -1,8 +1,9 @@
-//! A disk in memory. It loses what was not synced when its machine loses power, damages data, fills up and fails.
+//! A disk in memory. It loses what was not synced when its machine loses power, damages data, fills up and
+//! fails.
 //!
-//! After a power failure, each page that was written since the last sync of its file has its old or its new content, or a
-//! mixture of sectors. Names follow the journal, as on ext4 and XFS: the newest changes may be gone, but never one before
-//! another, and syncing a file also saves the names that were changed before.
+//! After a power failure, each page that was written since the last sync of its file has its old or its new
+//! content, or a mixture of sectors. Names follow the journal, as on ext4 and XFS: the newest changes may be
+//! gone, but never one before another, and syncing a file also saves the names that were changed before.
 
 use crate::power::Power;
 use crate::seeded_rng::SeededRng;
@@ -256,8 +257,8 @@ impl Default for SimDisk {
 }
 
 impl SimDisk {
-    /// The disk for the next run of the node. With `rng`, the machine has lost power since the last one; otherwise only the
-    /// program has ended.
+    /// The disk for the next run of the node. With `rng`, the machine has lost power since the last one;
+    /// otherwise only the program has ended.
     pub fn restarted(&self, power: Power, rng: Option<&SeededRng>) -> Self {
         let mut state = self.state.lock();
         if let Some(rng) = rng {

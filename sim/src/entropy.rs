@@ -1,5 +1,5 @@
-//! Takes the place of the kernel's random numbers, which would make each run different: hash maps, elections and `select!`
-//! are seeded with them.
+//! Takes the place of the kernel's random numbers, which would make each run different: hash maps, elections
+//! and `select!` are seeded with them.
 
 use hfcache_base::placement::mix;
 use std::ffi::{CStr, c_char, c_uint, c_void};
@@ -29,8 +29,8 @@ unsafe extern "C" fn getrandom(buf: *mut c_void, len: usize, _flags: c_uint) -> 
     len as isize
 }
 
-/// Replaces the function of the C library, through which some crates look for `getrandom`. There is nothing else to find,
-/// because this program is linked statically.
+/// Replaces the function of the C library, through which some crates look for `getrandom`. There is nothing
+/// else to find, because this program is linked statically.
 ///
 /// # Safety
 /// `name` must be a C string.

@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Breaks things for this long, and ends with the last of them still broken. `pause`: most milliseconds between two faults.
+/// Breaks things for this long, and ends with the last of them still broken. `pause`: most milliseconds
+/// between two faults.
 pub async fn inject(world: &Arc<World>, rng: &SeededRng, time: Duration, pause: u64) -> usize {
     let end = world.elapsed() + time;
     let mut count = 0;

@@ -1,5 +1,6 @@
-//! The kernel's caches of names and attributes. Like Linux, it uses them until they expire or are invalidated, and checks the
-//! permissions of a directory before it uses a name in it. It makes no changes of its own.
+//! The kernel's caches of names and attributes. Like Linux, it uses them until they expire or are
+//! invalidated, and checks the permissions of a directory before it uses a name in it. It makes no changes of
+//! its own.
 
 use hfcache_base::meta::Attr;
 use hfcache_base::seam::{Clock, LocalFile, MonotonicTime};

@@ -1,5 +1,6 @@
-//! A whole cluster in one thread. The machines are simulated, the programs on them are real: consensus, locks, chunk store
-//! and files. The same seed always takes the same course, so a violation that was found once can be looked at again.
+//! A whole cluster in one thread. The machines are simulated, the programs on them are real: consensus,
+//! locks, chunk store and files. The same seed always takes the same course, so a violation that was found
+//! once can be looked at again.
 //!
 //! ```text
 //! run      one simulation: work, faults, recovery, checks
@@ -11,8 +12,9 @@
 //! net  disk  clock  power  kernel            the simulated machines
 //! ```
 //!
-//! [`mini`] is a smaller cluster, for the tests of single crates. [`broadcast`] is a much larger one that only loads a model.
-//! [`crowd`] measures what many light members cost, and [`link`] what one reader has in flight.
+//! [`mini`] is a smaller cluster, for the tests of single crates. [`broadcast`] is a much larger one that
+//! only loads a model. [`crowd`] measures what many light members cost, and [`link`] what one reader has in
+//! flight.
 
 pub mod accidents;
 pub mod broadcast;

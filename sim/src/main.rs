@@ -61,7 +61,8 @@ struct Options {
     /// Boot this many light members at once, and take their replicas away while they load a model
     #[arg(long, value_name = "MEMBERS", exclusive = true)]
     storm: Option<u64>,
-    /// Show how well one reader and one writer use 200 Gbit/s with a delay of 2 ms, with this `tuning.in_flight_mib`
+    /// Show how well one reader and one writer use 200 Gbit/s with a delay of 2 ms, with this
+    /// `tuning.in_flight_mib`
     #[arg(long, value_name = "MIB", exclusive = true, value_parser = clap::value_parser!(u16).range(16..=1_024))]
     link: Option<u16>,
     /// Print what happens, at this level (error, warn, info, debug), or with a filter like `hfcache=info`

@@ -1,8 +1,8 @@
 //! A network that delays messages, reorders them, and loses links.
 //!
-//! As with QUIC, a message that is lost is sent again until its connection ends, so it arrives late rather than never, and
-//! at most once. But a caller that gives up, or loses the connection, does not know whether its request has arrived. If it
-//! repeats the call, the other side may serve it twice, in any order.
+//! As with QUIC, a message that is lost is sent again until its connection ends, so it arrives late rather
+//! than never, and at most once. But a caller that gives up, or loses the connection, does not know whether
+//! its request has arrived. If it repeats the call, the other side may serve it twice, in any order.
 
 mod script;
 

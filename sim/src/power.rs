@@ -1,6 +1,6 @@
-//! One run of a node's program. When it ends, all that belongs to it stops: its disk calls fail, and its calls, timers and
-//! tasks never continue. So a simulated crash needs no help from the code that crashes. It can also be frozen for a while,
-//! like a process that is stopped or a virtual machine that is paused.
+//! One run of a node's program. When it ends, all that belongs to it stops: its disk calls fail, and its
+//! calls, timers and tasks never continue. So a simulated crash needs no help from the code that crashes. It
+//! can also be frozen for a while, like a process that is stopped or a virtual machine that is paused.
 
 use std::future::{Future, pending};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! One simulation: clients work while things break. Then everything is repaired, and the cluster must recover completely.
+//! One simulation: clients work while things break. Then everything is repaired, and the cluster must recover
+//! completely.
 
 use crate::clients::{self, Client, ClientLog, REGISTERS};
 use crate::seeded_rng::SeededRng;
@@ -87,7 +88,8 @@ pub async fn simulate(plan: Plan) -> Report {
         Workload::Trees => *rng.pick(&[2, 2, 3, 3, 3, 4]),
     };
     let light = if plan.has_light { SeededRng::new(plan.seed, "light").within(1..4) } else { 0 };
-    // Old kernels cannot do that. The clients of `shared` end with their process, and would never release their locks.
+    // Old kernels cannot do that. The clients of `shared` end with their process, and would never release
+    // their locks.
     let keeps_mounts =
         matches!(plan.workload, Workload::Trees) && SeededRng::new(plan.seed, "mounts").happens(700);
     let world = match World::found(plan.seed, (nodes, light), keeps_mounts).await {
@@ -315,8 +317,8 @@ async fn evaluate(world: &World, client_log: &ClientLog, client: &Client) {
     }
 }
 
-/// Leaves out what was only seen on the machine that had written it, before that lost power. Unless `fsync` has confirmed it, such a
-/// change may be gone.
+/// Leaves out what was only seen on the machine that had written it, before that lost power. Unless `fsync`
+/// has confirmed it, such a change may be gone.
 fn lasting(world: &World, operations: &[Operation]) -> Vec<Operation> {
     let machine = |by: &Operation| by.client % world.machines.len();
     let unconfirmed: BTreeMap<u64, usize> = operations

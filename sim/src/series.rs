@@ -128,7 +128,8 @@ impl Series {
         Ok(true)
     }
 
-    /// Plants each known bug and prints, as a table, how soon it is found. Fails if one is not found with `count` seeds.
+    /// Plants each known bug and prints, as a table, how soon it is found. Fails if one is not found with
+    /// `count` seeds.
     pub fn find_planted(&self, from: u64, count: u64) -> Result<()> {
         let next = AtomicU64::new(0);
         let missed = AtomicBool::new(false);

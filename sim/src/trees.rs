@@ -1,6 +1,7 @@
-//! Work in delegated directories. Writers change small files in bursts, in new and in existing directories. Other nodes look at them
-//! from time to time, also through the kernel's caches. They must see nothing old. If the machine of a writer fails, only its last steps
-//! may be lost, and none that was synced or seen. Holders keep a file open through all faults, and rely on `fsync`.
+//! Work in delegated directories. Writers change small files in bursts, in new and in existing directories.
+//! Other nodes look at them from time to time, also through the kernel's caches. They must see nothing old.
+//! If the machine of a writer fails, only its last steps may be lost, and none that was synced or seen.
+//! Holders keep a file open through all faults, and rely on `fsync`.
 
 mod history;
 mod holder;
@@ -189,7 +190,8 @@ impl Trees {
         }
     }
 
-    /// Reads all trees on all nodes. `may_lose`: there were worse faults than programs that were killed and started again at once.
+    /// Reads all trees on all nodes. `may_lose`: there were worse faults than programs that were killed and
+    /// started again at once.
     pub async fn evaluate(&self, may_lose: bool) -> Option<String> {
         let all = self.all.lock().clone();
         for tree in all {

@@ -172,7 +172,8 @@ pub struct World {
     pub wires: Arc<Wires>,
     /// The replicas first.
     pub machines: Vec<Arc<Machine>>,
-    /// A new process continues with the session and the open files of the last one, unless the machine has lost power.
+    /// A new process continues with the session and the open files of the last one, unless the machine has
+    /// lost power.
     pub keeps_mounts: bool,
     log_keep: LogRetention,
     down_out: Duration,

@@ -1,5 +1,5 @@
-//! A separate process that holds files open, locked and mapped for a test, so that it can be killed. The protocol is
-//! line-based: one command in, one reply out.
+//! A separate process that holds files open, locked and mapped for a test, so that it can be killed. The
+//! protocol is line-based: one command in, one reply out.
 
 use crate::sys::{self, Map, MapKind, RangeLock};
 use std::collections::HashMap;

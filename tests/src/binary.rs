@@ -8,8 +8,8 @@ use std::sync::OnceLock;
 
 static BINARY: OnceLock<PathBuf> = OnceLock::new();
 
-/// `HFCACHE_BIN`, or the binary of the same profile next to the test executable. The latter is rebuilt first if
-/// necessary, once per test process, so that tests never run against an old build.
+/// `HFCACHE_BIN`, or the binary of the same profile next to the test executable. The latter is rebuilt first
+/// if necessary, once per test process, so that tests never run against an old build.
 pub fn hfcache() -> &'static Path {
     BINARY.get_or_init(|| match std::env::var_os("HFCACHE_BIN") {
         Some(path) => {
@@ -65,7 +65,8 @@ fn build() -> PathBuf {
     let guard = File::create(target.join("hfcache-tests.lock")).expect("create the build lock");
     guard.lock().expect("wait for the build lock");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    // Selecting the workspace gives the same features as the run that built this test, so nothing is built twice.
+    // Selecting the workspace gives the same features as the run that built this test, so nothing is built
+    // twice.
     let mut command = Command::new(cargo);
     command.current_dir(workspace()).args([
         "build",

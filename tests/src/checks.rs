@@ -1,5 +1,5 @@
-//! Runs several checks on one cluster, because starting a cluster takes longer than most checks. All of them run, even
-//! if some fail; the test then fails at the end and lists the failures.
+//! Runs several checks on one cluster, because starting a cluster takes longer than most checks. All of them
+//! run, even if some fail; the test then fails at the end and lists the failures.
 
 pub mod two;
 
@@ -31,7 +31,8 @@ impl Checks {
         checks.finish();
     }
 
-    /// `HFCACHE_CHECK=PART` runs only checks with `PART` in their name. `HFCACHE_CHECKS_WITHOUT` has names of checks to leave out.
+    /// `HFCACHE_CHECK=PART` runs only checks with `PART` in their name. `HFCACHE_CHECKS_WITHOUT` has names of
+    /// checks to leave out.
     pub fn run(&mut self, name: &str, check: impl FnOnce()) {
         if std::env::var("HFCACHE_CHECK").is_ok_and(|part| !name.contains(&part)) {
             return;

@@ -27,8 +27,8 @@ pub fn is_light_run() -> bool {
 
 static ADDRESSES: AtomicU32 = AtomicU32::new(0);
 
-/// A loopback address that nobody else uses. All of 127/8 is this machine, so ports never clash, not even with other
-/// test processes. Ephemeral ports are no problem, because they are bound on other addresses.
+/// A loopback address that nobody else uses. All of 127/8 is this machine, so ports never clash, not even
+/// with other test processes. Ephemeral ports are no problem, because they are bound on other addresses.
 fn fresh_loopback() -> IpAddr {
     let n = ADDRESSES.fetch_add(1, Ordering::Relaxed);
     let pid = std::process::id();
@@ -68,7 +68,8 @@ impl Cluster {
         cluster
     }
 
-    /// Starts replicas that do not count as nodes, and have indices from [`BEHIND`] on. From now on, new nodes are light members.
+    /// Starts replicas that do not count as nodes, and have indices from [`BEHIND`] on. From now on, new
+    /// nodes are light members.
     pub fn start_behind(&mut self, replicas: usize) {
         self.grow_to(replicas);
         self.behind = std::mem::take(&mut self.nodes);
@@ -179,7 +180,8 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
-    /// Removes a node that has left the cluster from this list. It must be the last one, so that indices stay valid.
+    /// Removes a node that has left the cluster from this list. It must be the last one, so that indices stay
+    /// valid.
     pub fn forget(&mut self, node: usize) -> Node {
         assert_eq!(node + 1, self.nodes.len(), "only the last node can be forgotten");
         self.nodes.pop().expect("there is one")

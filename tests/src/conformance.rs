@@ -1,7 +1,7 @@
 //! Third-party test suites for file systems, run on a local ext4 and on the mount of a node.
 //!
-//! The reference is ext4 on the same machine: what passes there must pass on the mount. Exceptions are listed in
-//! [`exclusions`] with a reason, and must still fail.
+//! The reference is ext4 on the same machine: what passes there must pass on the mount. Exceptions are listed
+//! in [`exclusions`] with a reason, and must still fail.
 
 pub mod calls;
 pub mod exclusions;

@@ -1,4 +1,5 @@
-//! Runs the same operations by the same users on a mount and on ext4. Results and final trees must be the same.
+//! Runs the same operations by the same users on a mount and on ext4. Results and final trees must be the
+//! same.
 //!
 //! ```text
 //! op      the operations, and how they are drawn at random
@@ -6,8 +7,8 @@
 //! tree    the directory tree at the end
 //! ```
 //!
-//! Operations run one after the other, so that there is only one correct result. A failing sequence is made as short as
-//! possible before it is reported.
+//! Operations run one after the other, so that there is only one correct result. A failing sequence is made
+//! as short as possible before it is reported.
 
 mod actor;
 mod op;

@@ -1,5 +1,5 @@
-//! What programs on every node hold for hours: an open file, a mapping of it and a lock. A fault of another node must
-//! not take any of them away.
+//! What programs on every node hold for hours: an open file, a mapping of it and a lock. A fault of another
+//! node must not take any of them away.
 
 use crate::agent::Agent;
 use crate::cluster::Cluster;
@@ -44,7 +44,8 @@ impl Held {
         keeper
     }
 
-    /// For a node that rightly lost what its programs held: it was killed, or away for longer than its session lasts.
+    /// For a node that rightly lost what its programs held: it was killed, or away for longer than its
+    /// session lasts.
     pub fn renew(&mut self, cluster: &Cluster, node: usize) {
         // Kill the old process first: it may still have the lock.
         let program = self.program.clone();
@@ -52,8 +53,8 @@ impl Held {
         self.keepers[node] = self.hold(cluster, node);
     }
 
-    /// Checks that a node's program still has everything: what it writes through the old descriptor arrives, its
-    /// mapping can be read, and nobody on the node `other` gets its lock.
+    /// Checks that a node's program still has everything: what it writes through the old descriptor arrives,
+    /// its mapping can be read, and nobody on the node `other` gets its lock.
     pub fn check(&mut self, cluster: &Cluster, node: usize, other: usize) {
         self.written += 1;
         let text = format!("{:08}", self.written);

@@ -1,5 +1,5 @@
-//! The real clients of the Hugging Face Hub in pinned versions, those in Python in virtual environments, and a small
-//! Hub that they download from.
+//! The real clients of the Hugging Face Hub in pinned versions, those in Python in virtual environments, and
+//! a small Hub that they download from.
 
 mod hub;
 mod hub_user;
@@ -84,8 +84,8 @@ impl Pins {
         }
     }
 
-    /// A program of the environment (`python`, `hf`). The environment is created in the target directory if there is
-    /// none for these pins yet.
+    /// A program of the environment (`python`, `hf`). The environment is created in the target directory if
+    /// there is none for these pins yet.
     pub fn program(self, name: &str) -> PathBuf {
         let mut create = Command::new(binary::workspace().join("scripts/venv.sh"));
         create.arg(sources().join("pins").join(self.file())).env("CARGO_TARGET_DIR", binary::target_dirs().0);
@@ -127,7 +127,8 @@ pub fn real_hub() -> String {
     std::env::var("HF_ENDPOINT").unwrap_or_else(|_| "https://huggingface.co".into())
 }
 
-/// A script in `tests/hf`, run by an ordinary user with nothing but the variables of `hfcache env`. Needs root.
+/// A script in `tests/hf`, run by an ordinary user with nothing but the variables of `hfcache env`. Needs
+/// root.
 pub fn job(node: &Node, home: &Path, pins: Pins, name: &str, args: &[&str]) -> Command {
     std::os::unix::fs::chown(home, Some(1001), None).expect("give the home to its user");
     let mut command = Command::new("setpriv");

@@ -47,8 +47,8 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// Waits for its turn on this machine, cleans up after earlier runs and creates an empty directory. If this machine
-    /// can't mount FUSE file systems, panics with advice.
+    /// Waits for its turn on this machine, cleans up after earlier runs and creates an empty directory. If
+    /// this machine can't mount FUSE file systems, panics with advice.
     pub fn new(name: &str) -> Self {
         Self::with_timeout(name, TIMEOUT)
     }

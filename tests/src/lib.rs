@@ -1,8 +1,8 @@
-//! A harness for tests with real `hfcache` processes and real mounts. It can kill, stop, disconnect and restart nodes,
-//! and leaves nothing behind, even if a test panics or is aborted.
+//! A harness for tests with real `hfcache` processes and real mounts. It can kill, stop, disconnect and
+//! restart nodes, and leaves nothing behind, even if a test panics or is aborted.
 //!
-//! A test starts with a [`Cluster`]. All cluster tests of a user on one machine take turns (see [`lab::Lab`]), so that
-//! they don't disturb each other's timing or ports.
+//! A test starts with a [`Cluster`]. All cluster tests of a user on one machine take turns (see
+//! [`lab::Lab`]), so that they don't disturb each other's timing or ports.
 //!
 //! This is test code: everything panics on failure, with a message that says what it was doing.
 

@@ -1,5 +1,5 @@
-//! Measurements made by tests. They are printed and appended as JSON lines to `target/hfcache-tests/measured.jsonl`.
-//! They don't fail tests, because a busy machine is not a bug.
+//! Measurements made by tests. They are printed and appended as JSON lines to
+//! `target/hfcache-tests/measured.jsonl`. They don't fail tests, because a busy machine is not a bug.
 
 use serde_json::{Value, json};
 use std::fs::File;

@@ -1,4 +1,5 @@
-//! What tests need from the machine, and the only way to skip them. The runner counts skips, and CI fails on them.
+//! What tests need from the machine, and the only way to skip them. The runner counts skips, and CI fails on
+//! them.
 
 use crate::{debian, netns, sys};
 use std::fmt::Display;

@@ -241,8 +241,8 @@ impl Node {
         joined
     }
 
-    /// Joins a cluster, continues as the node in the same process, and waits until its mount responds. `with` can pass
-    /// the token other than as an argument.
+    /// Joins a cluster, continues as the node in the same process, and waits until its mount responds. `with`
+    /// can pass the token other than as an argument.
     pub fn join_and_run(&mut self, token: &[&str], with: impl FnOnce(&mut Command)) {
         let data = self.data_arg();
         let mount = self.mount();
@@ -279,8 +279,8 @@ impl Node {
         self.launch(self.command(&["node", "run", "--data", &self.data_arg()]));
     }
 
-    /// Prepares processes for the next starts. This process cannot start the daemon while it has files open in a mount that
-    /// nobody serves: its child closes them first, and waits for an answer.
+    /// Prepares processes for the next starts. This process cannot start the daemon while it has files open
+    /// in a mount that nobody serves: its child closes them first, and waits for an answer.
     pub fn prepare_starts(&mut self, count: usize) {
         for _ in 0..count {
             let mut command = self.program(Path::new("sh"));
@@ -317,7 +317,8 @@ impl Node {
                 let mut look = self.program(Path::new("ls"));
                 look.arg(self.mount());
                 let seen = run(look, UP).is_some_and(|o| o.status.success());
-                // An earlier run's dead mount may have vanished just before `ls`, which then saw the directory below.
+                // An earlier run's dead mount may have vanished just before `ls`, which then saw the
+                // directory below.
                 if seen && mounts::is_fuse(&self.mount()) {
                     return;
                 }
@@ -352,7 +353,8 @@ impl Node {
         }
     }
 
-    /// Kills the node and deletes its data. Nothing is left on this machine that could continue with the mount.
+    /// Kills the node and deletes its data. Nothing is left on this machine that could continue with the
+    /// mount.
     pub fn lose(&mut self) {
         self.kill();
         std::fs::remove_dir_all(&self.data).expect("delete the data");
@@ -366,7 +368,8 @@ impl Node {
         all.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap_or_default()
     }
 
-    /// Reads a file in the mount. Returns the local file with the copy that this leaves, and where the copy begins in it.
+    /// Reads a file in the mount. Returns the local file with the copy that this leaves, and where the copy
+    /// begins in it.
     pub fn copy_of(&self, path: &Path) -> (File, u64) {
         let content = std::fs::read(path).expect("read a file");
         wait::until("the copy is written", Duration::from_secs(10), || {

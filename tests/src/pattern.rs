@@ -112,8 +112,8 @@ impl Pattern {
         Ok(longest.0)
     }
 
-    /// Reads a file and compares every byte. Returns the duration of the slowest call, or `InvalidData` with the offset
-    /// of the first wrong byte.
+    /// Reads a file and compares every byte. Returns the duration of the slowest call, or `InvalidData` with
+    /// the offset of the first wrong byte.
     pub fn check(&self, path: &Path) -> io::Result<Duration> {
         let mut longest = Longest::default();
         let mut file = longest.time(|| File::open(path))?;

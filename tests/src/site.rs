@@ -1,5 +1,5 @@
-//! A site as its users see it: machines with accounts and homes, on which commands run as the manual prints them. Only the first
-//! machine can reach the Hub, and none has a route to anything else.
+//! A site as its users see it: machines with accounts and homes, on which commands run as the manual prints
+//! them. Only the first machine can reach the Hub, and none has a route to anything else.
 
 pub mod ansible;
 pub mod certificates;
@@ -40,7 +40,8 @@ pub struct Site {
 }
 
 impl Site {
-    /// Machines without nodes. `publish` fills the directory of the Hub. `None` if this user cannot create machines.
+    /// Machines without nodes. `publish` fills the directory of the Hub. `None` if this user cannot create
+    /// machines.
     pub fn new(name: &str, size: usize, publish: impl FnOnce(&Path)) -> Option<Self> {
         require!(Namespaces);
         let lab = Lab::new(name);
@@ -106,7 +107,8 @@ impl Site {
         self.lab.dir(name)
     }
 
-    /// A new shell of `root`, `alice`, `bob` or `carol`. In it, `$HUB` is the address of the Hub, and `$TESTS` is `tests/hf`.
+    /// A new shell of `root`, `alice`, `bob` or `carol`. In it, `$HUB` is the address of the Hub, and
+    /// `$TESTS` is `tests/hf`.
     pub fn login(&self, user: &'static str, machine: usize) -> Login<'_> {
         let profile = format!("HUB={}; TESTS={}", self.hub.endpoint(), hf::sources().display());
         Login { machine: &self.machines[machine], user, profile }

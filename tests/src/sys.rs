@@ -276,8 +276,8 @@ struct Iocb {
     event_file: u32,
 }
 
-/// Submits several writes to a file at once (Linux AIO, as used by libaio) and waits for all. With O_DIRECT, the kernel
-/// runs them in the background. Fails with the first error.
+/// Submits several writes to a file at once (Linux AIO, as used by libaio) and waits for all. With O_DIRECT,
+/// the kernel runs them in the background. Fails with the first error.
 pub fn write_at_once(file: &File, parts: &[(u64, &[u8])]) -> io::Result<()> {
     /// `IOCB_CMD_PWRITE`
     const PWRITE: u16 = 1;

@@ -31,8 +31,8 @@ pub fn until<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Result<T
     }
 }
 
-/// Runs something that may block forever, such as a call on a mount whose daemon is stopped, in its own thread. Panics
-/// after `limit`; the thread then ends when the cluster is torn down.
+/// Runs something that may block forever, such as a call on a mount whose daemon is stopped, in its own
+/// thread. Panics after `limit`; the thread then ends when the cluster is torn down.
 #[track_caller]
 pub fn within<T: Send + 'static>(
     limit: Duration,

@@ -46,8 +46,8 @@ pub struct Attr {
 const ATIME_INTERVAL: i64 = 24 * 3_600 * 1_000_000_000;
 
 impl Attr {
-    /// Whether a read at this time should update atime, by the rules of `relatime`: the first read after a change, then
-    /// once a day.
+    /// Whether a read at this time should update atime, by the rules of `relatime`: the first read after a
+    /// change, then once a day.
     pub fn atime_due(&self, read: Timestamp) -> bool {
         read > self.atime
             && read > self.ctime
@@ -64,8 +64,8 @@ pub struct DirEntry {
     /// Any bytes except `/` and NUL.
     pub name: Vec<u8>,
     pub attr: Attr,
-    /// Where to continue listing after this entry. Stable while the directory changes. Never 0, 1 or 2, which the mount
-    /// uses for the start, `.` and `..`.
+    /// Where to continue listing after this entry. Stable while the directory changes. Never 0, 1 or 2, which
+    /// the mount uses for the start, `.` and `..`.
     pub cookie: u64,
 }
 

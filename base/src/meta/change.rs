@@ -2,8 +2,8 @@ use super::{ChunkRef, Lock, Timestamp};
 use crate::{ChunkId, InodeId, NodeId, SessionId};
 use serde::{Deserialize, Serialize};
 
-/// What a command changed. Every node reports it to its caches, lock waiters and chunk store once the new state is
-/// readable. Light members get it from their serving replica, so only append variants.
+/// What a command changed. Every node reports it to its caches, lock waiters and chunk store once the new
+/// state is readable. Light members get it from their serving replica, so only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// A name was added, removed or replaced.
@@ -46,8 +46,8 @@ pub enum Change {
     Acl(InodeId),
     /// The owner or group of an inode changed, or the sticky bit of a directory.
     Owner(InodeId),
-    /// An inode came back from the trash (possibly under a new number). No kernel has looked up the new name yet, and
-    /// the inode needs no holder any more.
+    /// An inode came back from the trash (possibly under a new number). No kernel has looked up the new name
+    /// yet, and the inode needs no holder any more.
     Restored {
         ino: InodeId,
         parent: InodeId,
@@ -66,8 +66,8 @@ pub enum Change {
         dir: InodeId,
     },
     DirectoryReturned(InodeId),
-    /// The decisions of a session before this number are applied, except for the number of `refused` ones in this
-    /// journal.
+    /// The decisions of a session before this number are applied, except for the number of `refused` ones in
+    /// this journal.
     Journaled {
         session: SessionId,
         next: u64,

@@ -36,8 +36,8 @@ impl ChunkRef {
     }
 }
 
-/// Both lengths of a chunk as one number, the compressed one in its upper half. Numbers are encoded with a variable
-/// length, so a plain chunk is written exactly as before [`COMPRESSION_SINCE`].
+/// Both lengths of a chunk as one number, the compressed one in its upper half. Numbers are encoded with a
+/// variable length, so a plain chunk is written exactly as before [`COMPRESSION_SINCE`].
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub struct ChunkLengths(u64);
 

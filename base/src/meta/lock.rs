@@ -29,16 +29,17 @@ pub struct Lock {
 pub enum LockReply {
     /// Held, and recorded in the replicated state.
     Granted,
-    /// The session may decide all locks of this inode by itself until the delegation is recalled. The requested lock is
-    /// held in the session's own table.
+    /// The session may decide all locks of this inode by itself until the delegation is recalled. The
+    /// requested lock is held in the session's own table.
     Delegated,
     /// Held by someone else; the request was not queued.
     Conflict(LockHolder),
-    /// Held by someone else; the request was queued. [`Change::LockGranted`](super::Change::LockGranted) follows.
+    /// Held by someone else; the request was queued. [`Change::LockGranted`](super::Change::LockGranted)
+    /// follows.
     Queued(LockHolder),
     /// Another session's delegation is being recalled. Retry after
-    /// [`Change::LocksReturned`](super::Change::LocksReturned). Only sent to requests that do not wait; others are
-    /// queued.
+    /// [`Change::LocksReturned`](super::Change::LocksReturned). Only sent to requests that do not wait;
+    /// others are queued.
     Recalling,
 }
 

@@ -30,7 +30,8 @@ pub enum RenameMode {
     Exchange,
 }
 
-/// An operation on the namespace or the cluster. The proposer adds its identity ([`Command`]), the leader the time.
+/// An operation on the namespace or the cluster. The proposer adds its identity ([`Command`]), the leader the
+/// time.
 ///
 /// Only append variants, with their cluster version in [`Op::describe`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,8 +99,8 @@ pub enum Op {
         size: u64,
         /// Time of the last write; `None` leaves mtime unchanged.
         mtime: Option<Timestamp>,
-        /// The `data_version` these pieces are based on: fails with [`crate::Kind::Changed`] if the content has changed
-        /// since. `None` if the pieces contain only newly written bytes.
+        /// The `data_version` these pieces are based on: fails with [`crate::Kind::Changed`] if the content
+        /// has changed since. `None` if the pieces contain only newly written bytes.
         base: Option<u64>,
     },
     /// Allocates `count` chunk ids for the proposing session.
@@ -120,7 +121,8 @@ pub enum Op {
         /// Differs from those of earlier sessions, so that a retry finds the session it already opened.
         nonce: u64,
     },
-    /// Closes sessions and drops their locks, delegations and holds. Proposed by the leader or the node itself.
+    /// Closes sessions and drops their locks, delegations and holds. Proposed by the leader or the node
+    /// itself.
     CloseSessions(Vec<SessionId>),
     /// The callers of these commands were told that they failed, so late copies must not be applied. Returns
     /// [`Reply::Count`]: how many had not been applied yet.
@@ -132,7 +134,8 @@ pub enum Op {
         /// Queue behind conflicting locks; [`Change::LockGranted`](super::Change::LockGranted) follows.
         wait: bool,
     },
-    /// Releases a range of a lock held in the replicated state, and cancels this owner's queued requests for it.
+    /// Releases a range of a lock held in the replicated state, and cancels this owner's queued requests for
+    /// it.
     Unlock {
         ino: InodeId,
         /// Kind, owner and range; `exclusive` is ignored.
@@ -165,13 +168,15 @@ pub enum Op {
     RemoveNode(NodeId),
     CreateToken(Token),
     RevokeToken(String),
-    /// Raises the parity of these chunks to what the cluster now supports. Before cluster version 5, only of copies (`k = 1`).
+    /// Raises the parity of these chunks to what the cluster now supports. Before cluster version 5, only of
+    /// copies (`k = 1`).
     RaiseParity {
         chunks: Vec<ChunkId>,
         /// New `m`; lower values than the current one are ignored.
         parity: u8,
     },
-    /// Limits the usage of a directory tree, user or group. If usage is already above the limit, it cannot grow.
+    /// Limits the usage of a directory tree, user or group. If usage is already above the limit, it cannot
+    /// grow.
     SetQuota {
         subject: Subject,
         /// [`Limit::default`] removes the quota.
@@ -203,25 +208,25 @@ pub enum Op {
         #[serde(with = "serde_bytes")]
         name: Vec<u8>,
     },
-    /// Appends to a file, wherever its end is when this is applied. Returns the attributes: the new bytes are the last
-    /// `len` of the file.
+    /// Appends to a file, wherever its end is when this is applied. Returns the attributes: the new bytes are
+    /// the last `len` of the file.
     Append {
         /// The file.
         ino: InodeId,
-        /// An unused chunk id of the proposing session, consumed by this. Makes retries safe: if the first attempt took
-        /// effect, the next one fails with [`crate::Kind::Exists`].
+        /// An unused chunk id of the proposing session, consumed by this. Makes retries safe: if the first
+        /// attempt took effect, the next one fails with [`crate::Kind::Exists`].
         token: ChunkId,
-        /// As for `Commit`, with offsets relative to the end of the file. [`Piece::Inline`] holds all `len` bytes and
-        /// fails with [`crate::Kind::Changed`] if they no longer fit into the inode.
+        /// As for `Commit`, with offsets relative to the end of the file. [`Piece::Inline`] holds all `len`
+        /// bytes and fails with [`crate::Kind::Changed`] if they no longer fit into the inode.
         pieces: Vec<Piece>,
         /// Bytes to append.
         len: u64,
         /// Time of the last write; `None` leaves mtime unchanged.
         mtime: Option<Timestamp>,
     },
-    /// Clones a range of a file without copying chunks. Returns [`Reply::Count`] with the number of bytes cloned, which
-    /// is smaller at the end of the source or if there are too many extents. Fails with [`crate::Kind::NotSupported`]
-    /// if bytes would have to be copied.
+    /// Clones a range of a file without copying chunks. Returns [`Reply::Count`] with the number of bytes
+    /// cloned, which is smaller at the end of the source or if there are too many extents. Fails with
+    /// [`crate::Kind::NotSupported`] if bytes would have to be copied.
     Clone {
         from: InodeId,
         from_offset: u64,
@@ -242,10 +247,11 @@ pub enum Op {
         /// It can never get a name (O_EXCL).
         nameless: bool,
     },
-    /// Updates the atime of up to [`crate::limits::TOUCH_MAX`] inodes. Skips those that are gone, changed since, or not
-    /// due ([`Attr::atime_due`]). Returns [`Reply::Count`].
+    /// Updates the atime of up to [`crate::limits::TOUCH_MAX`] inodes. Skips those that are gone, changed
+    /// since, or not due ([`Attr::atime_due`]). Returns [`Reply::Count`].
     Touch(Vec<(InodeId, Timestamp)>),
-    /// Makes a directory a shared tree, or a normal one again (`None`). Existing entries keep their permissions.
+    /// Makes a directory a shared tree, or a normal one again (`None`). Existing entries keep their
+    /// permissions.
     SetShare {
         dir: InodeId,
         share: Option<Share>,
@@ -258,11 +264,12 @@ pub enum Op {
     /// Deletes up to [`crate::limits::TRASH_BATCH_MAX`] trash entries that have expired or exceed
     /// [`crate::limits::TRASH_ENTRIES_MAX`], oldest first. Returns [`Reply::Count`]; more may be left.
     ExpireTrash,
-    /// Deletes up to [`crate::limits::TRASH_BATCH_MAX`] trash entries; skips missing ones. Returns [`Reply::Count`]:
-    /// how many entries of the list were processed. Can be fewer than given if they are expensive to delete.
+    /// Deletes up to [`crate::limits::TRASH_BATCH_MAX`] trash entries; skips missing ones.
+    /// Returns [`Reply::Count`]: how many entries of the list were processed. Can be fewer than given if they
+    /// are expensive to delete.
     EmptyTrash(Vec<TrashId>),
-    /// Restores a trash entry. Files keep their inode. A directory comes back empty and with a new inode, because
-    /// kernels remember the old one as removed.
+    /// Restores a trash entry. Files keep their inode. A directory comes back empty and with a new inode,
+    /// because kernels remember the old one as removed.
     Restore {
         id: TrashId,
         parent: InodeId,
@@ -270,7 +277,8 @@ pub enum Op {
         #[serde(with = "serde_bytes")]
         name: Vec<u8>,
     },
-    /// Records the newest cluster version that each of these members supports, see [`crate::ClusterMap::version`].
+    /// Records the newest cluster version that each of these members supports, see
+    /// [`crate::ClusterMap::version`].
     UpdateVersions(BTreeMap<NodeId, u8>),
     /// `Commit` and then `SetAttr`, as one change: attributes that are set while a file has dirty bytes.
     CommitWithAttr {
@@ -293,14 +301,14 @@ pub enum Op {
         uid: u32,
         gid: u32,
     },
-    /// Records what a session has decided by itself in directories delegated to it. Proposed with session 0: a repeated
-    /// journal has no effect, because decisions are numbered.
+    /// Records what a session has decided by itself in directories delegated to it. Proposed with session 0:
+    /// a repeated journal has no effect, because decisions are numbered.
     Journal(Journal),
-    /// Asks for the return of directories that are delegated to other sessions. Those of a session that has ended are
-    /// returned at once.
+    /// Asks for the return of directories that are delegated to other sessions. Those of a session that has
+    /// ended are returned at once.
     RecallDirectories(Vec<InodeId>),
-    /// Delegates existing directories to the proposing session. Skips those that are delegated or gone. Other nodes may show
-    /// their entries from a cache for a while.
+    /// Delegates existing directories to the proposing session. Skips those that are delegated or gone. Other
+    /// nodes may show their entries from a cache for a while.
     DelegateDirectories(Vec<InodeId>),
     /// This member is expected to be away until then, so its data is not moved to others. `None` ends that.
     SetMaintenance {
@@ -317,14 +325,14 @@ pub enum Op {
         token: Token,
         rights: Rights,
     },
-    /// Changes what a member may do. Members that may not do everything never get that right again, because members with an old
-    /// map would refuse them as leader.
+    /// Changes what a member may do. Members that may not do everything never get that right again, because
+    /// members with an old map would refuse them as leader.
     SetRights {
         node: NodeId,
         rights: Rights,
     },
-    /// Replaces the key of a member in two steps. First, the new key is accepted along with the old one; once the node uses
-    /// it, no other is.
+    /// Replaces the key of a member in two steps. First, the new key is accepted along with the old one; once
+    /// the node uses it, no other is.
     SetKey {
         node: NodeId,
         /// SHA-256 of the public key.
@@ -334,8 +342,8 @@ pub enum Op {
     },
     /// Replaces the key with which members encrypt gossip.
     SetGossipKey(Secret),
-    /// Replaces a chunk by one with the same bytes and another scheme. Fails with [`crate::Kind::Changed`] unless these are all
-    /// its extents.
+    /// Replaces a chunk by one with the same bytes and another scheme. Fails with [`crate::Kind::Changed`]
+    /// unless these are all its extents.
     Recode {
         from: ChunkId,
         /// An unused id of the proposing session.
@@ -343,8 +351,8 @@ pub enum Op {
         /// Inodes and the ends of their extents, in order; at most [`crate::limits::RECODE_EXTENTS_MAX`].
         extents: Vec<(InodeId, u64)>,
     },
-    /// Admits a light member, and removes earlier ones with its name and address that do not run. Returns its id as
-    /// [`Reply::Count`].
+    /// Admits a light member, and removes earlier ones with its name and address that do not run. Returns its
+    /// id as [`Reply::Count`].
     AddLight {
         name: String,
         addr: std::net::SocketAddr,
@@ -352,10 +360,12 @@ pub enum Op {
         key: [u8; 32],
         token: TokenUse,
     },
-    /// Replaces a member that stores nothing by a light member with the same key. Returns its id as [`Reply::Count`].
+    /// Replaces a member that stores nothing by a light member with the same key. Returns its id as
+    /// [`Reply::Count`].
     MakeLight(NodeId),
-    /// Reserves a part of a quota for the decisions of the proposing session, until it returns this directory.
-    /// Replaces its earlier reservation. Returns [`Reply::Count`]: the number of slices, which may be 0.
+    /// Reserves a part of a quota for the decisions of the proposing session, until it returns this
+    /// directory. Replaces its earlier reservation. Returns [`Reply::Count`]: the number of slices, which may
+    /// be 0.
     ReserveQuota {
         subject: Subject,
         dir: InodeId,
@@ -392,10 +402,11 @@ pub enum OpEffect {
     Adds,
     /// May move usage, so a quota can refuse it.
     Changes,
-    /// Always works, even if it moves usage: an inode that loses one of its names can get another serving replica.
+    /// Always works, even if it moves usage: an inode that loses one of its names can get another serving
+    /// replica.
     Removes,
-    /// Nothing that delegations, quotas or full disks can refuse. The decisions in a journal were checked when
-    /// they were made.
+    /// Nothing that delegations, quotas or full disks can refuse. The decisions in a journal were checked
+    /// when they were made.
     Other,
 }
 

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 
 const OTHERS: u32 = 0o007;
 
-/// The policy of a directory and everything below it. All users get the permissions of the owner, so nobody is locked
-/// out by a umask, a 0600 temporary file or a `chmod 0700`.
+/// The policy of a directory and everything below it. All users get the permissions of the owner, so nobody
+/// is locked out by a umask, a 0600 temporary file or a `chmod 0700`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Share {
     /// Everything belongs to this group, and only its members are users of the tree. `None` means everyone.
@@ -14,8 +14,9 @@ pub struct Share {
 }
 
 impl Share {
-    /// The mode bits of an entry in the tree when `mode` was requested. Directories are set-gid and never sticky, so
-    /// that every user can delete and replace. Files are never set-id, because others can write them.
+    /// The mode bits of an entry in the tree when `mode` was requested. Directories are set-gid and never
+    /// sticky, so that every user can delete and replace. Files are never set-id, because others can write
+    /// them.
     pub const fn mode(self, kind: FileKind, mode: u32) -> u32 {
         if matches!(kind, FileKind::Symlink) {
             return mode;

@@ -42,7 +42,8 @@ pub struct RaftStatus {
     pub changing_voters: bool,
     pub learners: Vec<NodeId>,
     pub session: Option<SessionId>,
-    /// This node may read its state. While nobody uses it, a node that only mounts gets a read lease when it wants to read.
+    /// This node may read its state. While nobody uses it, a node that only mounts gets a read lease when it
+    /// wants to read.
     pub leased: bool,
     pub epoch: Epoch,
     /// The disk with this node's log and state is nearly full.

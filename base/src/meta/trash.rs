@@ -2,8 +2,8 @@ use super::{Attr, Payer, Timestamp};
 use crate::InodeId;
 use serde::{Deserialize, Serialize};
 
-/// Identifies a trash entry. A restored file can be deleted again under the same inode number, so the time is needed
-/// too.
+/// Identifies a trash entry. A restored file can be deleted again under the same inode number, so the time is
+/// needed too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TrashId {
     /// Time of deletion, by the replicated clock.

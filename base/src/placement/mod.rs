@@ -1,15 +1,15 @@
 //! Which nodes hold which partition: a pure function of the old table and the members.
 //!
-//! Nodes are ranked by rendezvous hashing (Thaler & Ravishankar, 1998): each partition orders all nodes by a hash of
-//! (partition, node). A position in a row is a shard index, so rows keep their order when members change. A new node
-//! takes the position of its rank, and the node that was there moves to the end. If a node leaves, the last one takes
-//! its position. So each change moves at most one shard of a chunk, and every node gets its fair share of every
-//! position.
+//! Nodes are ranked by rendezvous hashing (Thaler & Ravishankar, 1998): each partition orders all nodes by a
+//! hash of (partition, node). A position in a row is a shard index, so rows keep their order when members
+//! change. A new node takes the position of its rank, and the node that was there moves to the end. If a node
+//! leaves, the last one takes its position. So each change moves at most one shard of a chunk, and every node
+//! gets its fair share of every position.
 //!
 //! Then `spread` takes failure domains and capacities into account.
 //!
-//! The result is stored in the map, but every node computes it by itself. So a change of this algorithm needs a new cluster version.
-//! [`mix`] must never change: it assigns chunks to partitions.
+//! The result is stored in the map, but every node computes it by itself. So a change of this algorithm needs
+//! a new cluster version. [`mix`] must never change: it assigns chunks to partitions.
 
 mod spread;
 

@@ -1,8 +1,8 @@
-//! Puts the shards of each chunk into different failure domains as far as possible, and gives each node a share according to its
-//! capacity.
+//! Puts the shards of each chunk into different failure domains as far as possible, and gives each node a
+//! share according to its capacity.
 //!
-//! Starts from a table with equal shares, and exchanges single nodes where that helps. So the table of equal nodes without domains stays
-//! as it is.
+//! Starts from a table with equal shares, and exchanges single nodes where that helps. So the table of equal
+//! nodes without domains stays as it is.
 
 use crate::limits::{CHUNK_MAX, PARTITIONS};
 use crate::{NodeId, Scheme};
@@ -63,7 +63,8 @@ impl Balance {
 
     /// Exchanges nodes until nothing gets better. `candidates` of a row may become one of its first nodes.
     fn improve(&mut self, rows: &mut [Vec<usize>], candidates: impl Fn(&[usize]) -> Vec<usize>) {
-        // Each exchange separates nodes of the same domain, or brings two nodes closer to their shares. So this ends.
+        // Each exchange separates nodes of the same domain, or brings two nodes closer to their shares. So
+        // this ends.
         let mut improved = true;
         while std::mem::take(&mut improved) {
             for row in rows.iter_mut() {
@@ -118,7 +119,8 @@ impl Balance {
     }
 }
 
-/// In how many rows each node should be among the first ones: according to its capacity, but at most once in each.
+/// In how many rows each node should be among the first ones: according to its capacity, but at most once in
+/// each.
 fn shares(places: &[StorageNode], first: usize) -> Vec<i64> {
     let rows = u128::from(PARTITIONS);
     let known: Vec<u128> = places.iter().map(|p| u128::from(p.capacity)).filter(|c| *c > 0).collect();

@@ -17,7 +17,8 @@ pub struct LocalKey {
     pub ino: InodeId,
     /// [`crate::meta::Attr::data_version`].
     pub version: u64,
-    /// A hash of where the bytes are stored. Unlike a version, it cannot come back with other bytes after changes were lost.
+    /// A hash of where the bytes are stored. Unlike a version, it cannot come back with other bytes after
+    /// changes were lost.
     pub print: u64,
 }
 
@@ -33,8 +34,8 @@ impl LocalKey {
     }
 }
 
-/// A sparse local file that tracks which bytes are present. Calls are local and fast enough for threads that serve the
-/// kernel.
+/// A sparse local file that tracks which bytes are present. Calls are local and fast enough for threads that
+/// serve the kernel.
 pub trait LocalFile: Any + Send + Sync {
     /// The parts of the range that are not present, in order.
     fn missing(&self, range: Range<u64>) -> Vec<Range<u64>>;
@@ -70,10 +71,11 @@ pub trait LocalFile: Any + Send + Sync {
     }
     /// Writes bytes and marks them present.
     fn write_at(&self, data: &[u8], offset: u64) -> Result<()>;
-    /// Like [`LocalFile::write_at`], but skips bytes that are already present, so that fetched data never overwrites
-    /// newer writes.
+    /// Like [`LocalFile::write_at`], but skips bytes that are already present, so that fetched data never
+    /// overwrites newer writes.
     fn fill_at(&self, data: &[u8], offset: u64) -> Result<()>;
-    /// Like [`LocalFile::fill_at`], and takes over the checksum. `direct`: the bytes may bypass the page cache.
+    /// Like [`LocalFile::fill_at`], and takes over the checksum. `direct`: the bytes may bypass the page
+    /// cache.
     fn fill_fetched(&self, fetched: &Fetched, offset: u64, _direct: bool) -> Result<()> {
         self.fill_at(&fetched.data, offset)
     }
@@ -103,12 +105,13 @@ pub struct Fetched {
 
 #[async_trait]
 pub trait Chunks: Send + Sync + 'static {
-    /// Stores a chunk: picks a scheme for the nodes that are up, encodes, and sends the shards. Returns once as many of
-    /// them are synced as the scheme requires. Failed holders are replaced. `data` may be in several pieces. Fails with
-    /// [`crate::Kind::NoSpace`] if the holders are full; [`crate::Kind::Unavailable`] if too few respond.
+    /// Stores a chunk: picks a scheme for the nodes that are up, encodes, and sends the shards. Returns once
+    /// as many of them are synced as the scheme requires. Failed holders are replaced. `data` may be in
+    /// several pieces. Fails with [`crate::Kind::NoSpace`] if the holders are full;
+    /// [`crate::Kind::Unavailable`] if too few respond.
     async fn put(&self, id: ChunkId, data: Vec<Bytes>) -> Result<ChunkRef>;
-    /// Reads verified bytes of a chunk. Cell-aligned ranges are cheapest. Fails with [`crate::Kind::Corrupt`] if too
-    /// few shards are intact; [`crate::Kind::Unavailable`] if too few holders respond.
+    /// Reads verified bytes of a chunk. Cell-aligned ranges are cheapest. Fails with [`crate::Kind::Corrupt`]
+    /// if too few shards are intact; [`crate::Kind::Unavailable`] if too few holders respond.
     async fn get(&self, chunk: ChunkRef, range: Range<u32>) -> Result<Fetched>;
     /// Bytes of a chunk are in this local file now, where other nodes may read them.
     fn arrived(&self, _chunk: ChunkRef, _range: &Range<u32>, _file: &Arc<dyn LocalFile>, _offset: u64) {}
@@ -126,8 +129,8 @@ pub trait Chunks: Send + Sync + 'static {
     }
     /// This stored chunk will never become part of a file: its shards can be deleted.
     fn forget(&self, id: ChunkId);
-    /// Opens or creates the local file for this content. Once nobody holds it any more, it is a local copy that can be
-    /// evicted.
+    /// Opens or creates the local file for this content. Once nobody holds it any more, it is a local copy
+    /// that can be evicted.
     fn local(&self, key: LocalKey, len: u64) -> Result<Arc<dyn LocalFile>>;
     /// Whether there is a complete copy, without opening or checking it.
     fn has_copy(&self, _key: LocalKey) -> bool {

@@ -1,5 +1,5 @@
-//! A disk. Calls block, so they belong on threads that may wait. Implementations may tear writes, corrupt data and run
-//! out of space; unsynced data may be lost in a crash.
+//! A disk. Calls block, so they belong on threads that may wait. Implementations may tear writes, corrupt
+//! data and run out of space; unsynced data may be lost in a crash.
 
 use crate::Result;
 use bytes::Bytes;
@@ -15,7 +15,8 @@ pub struct Space {
 pub trait DiskFile: Send + Sync {
     /// Reads up to `buf.len()` bytes; fewer only at the end of the file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize>;
-    /// Like [`DiskFile::read_at`], for bytes that are not read again soon. Large ranges may bypass the page cache.
+    /// Like [`DiskFile::read_at`], for bytes that are not read again soon. Large ranges may bypass the page
+    /// cache.
     fn read_once(&self, offset: u64, len: usize) -> Result<Bytes> {
         self.read_bytes(offset, len)
     }
@@ -32,7 +33,8 @@ pub trait DiskFile: Send + Sync {
     fn write_once(&self, data: &[u8], offset: u64) -> Result<()> {
         self.write_at(data, offset)
     }
-    /// Writes `parts` one after the other to an empty file that is not read soon. Large ones may bypass the page cache.
+    /// Writes `parts` one after the other to an empty file that is not read soon. Large ones may bypass the
+    /// page cache.
     fn write_new(&self, parts: &[&[u8]]) -> Result<()>;
     /// Makes content and length durable. If it fails, everything written since the last sync may be lost.
     fn sync(&self) -> Result<()>;
@@ -44,7 +46,8 @@ pub trait DiskFile: Send + Sync {
     fn set_len(&self, len: u64) -> Result<()>;
     /// Appends this many zeros and reserves their space.
     fn extend(&self, by: u64) -> Result<()>;
-    /// Frees the space of a range, which then reads as zeros. [`crate::Kind::NotSupported`] if the file system cannot.
+    /// Frees the space of a range, which then reads as zeros. [`crate::Kind::NotSupported`] if the file
+    /// system cannot.
     fn punch(&self, offset: u64, len: u64) -> Result<()>;
     /// The descriptor, if it is a real file.
     fn as_fd(&self) -> Option<BorrowedFd<'_>> {
@@ -63,8 +66,8 @@ pub trait Disk: Send + Sync + 'static {
     fn read_uncached(&self, path: &Path, len: usize) -> Result<Bytes> {
         self.open_to_read(path)?.read_bytes(0, len)
     }
-    /// Opens a file that nobody else may open like this, and creates it if it does not exist. [`crate::Kind::Busy`] if it
-    /// is open.
+    /// Opens a file that nobody else may open like this, and creates it if it does not exist.
+    /// [`crate::Kind::Busy`] if it is open.
     fn open_alone(&self, path: &Path) -> Result<Box<dyn DiskFile>>;
     /// Atomically replaces `to` with `from`.
     fn rename(&self, from: &Path, to: &Path) -> Result<()>;

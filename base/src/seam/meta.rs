@@ -13,19 +13,19 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A consistent snapshot of the namespace. It pins pages of the store, so hold it for a few look-ups only and never
-/// across an `await`.
+/// A consistent snapshot of the namespace. It pins pages of the store, so hold it for a few look-ups only and
+/// never across an `await`.
 pub trait View: Send {
-    /// Results from this view, including errors, may be returned once this index is settled, see [`Meta::settled`].
-    /// `None` means at once.
+    /// Results from this view, including errors, may be returned once this index is settled, see
+    /// [`Meta::settled`]. `None` means at once.
     fn settles_at(&self) -> Option<u64>;
-    /// Directories that another node may just be changing. If there are any, the results so far may be outdated: recall them
-    /// and read again.
+    /// Directories that another node may just be changing. If there are any, the results so far may be
+    /// outdated: recall them and read again.
     fn recalls(&self) -> BTreeSet<InodeId> {
         BTreeSet::new()
     }
-    /// Whether this is a light member that lacks something that was asked for. Then the results so far mean nothing. It is fetched
-    /// in the background.
+    /// Whether this is a light member that lacks something that was asked for. Then the results so far mean
+    /// nothing. It is fetched in the background.
     fn is_incomplete(&self) -> bool {
         false
     }
@@ -37,15 +37,16 @@ pub trait View: Send {
     fn is_elsewhere(&self, _ino: InodeId) -> bool {
         false
     }
-    /// Whether a directory is delegated to this node, so that others can only rename or remove it after asking for it.
+    /// Whether a directory is delegated to this node, so that others can only rename or remove it after
+    /// asking for it.
     fn is_delegated_here(&self, _dir: InodeId) -> bool {
         false
     }
     /// Looks up a name. `.` and `..` are not stored.
     fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Attr>;
     fn attr(&self, ino: InodeId) -> Result<Attr>;
-    /// Whether an inode already has these attributes, so that setting them would only change its ctime. May be `false` if
-    /// that is hard to tell.
+    /// Whether an inode already has these attributes, so that setting them would only change its ctime. May
+    /// be `false` if that is hard to tell.
     fn has_attr(&self, _ino: InodeId, _set: &SetAttr) -> Result<bool> {
         Ok(false)
     }
@@ -69,10 +70,11 @@ pub trait View: Send {
     fn extents(&self, _after: (InodeId, u64), _limit: usize) -> Result<Vec<(InodeId, u64, ChunkId)>> {
         Ok(Vec::new())
     }
-    /// The session that allocated this chunk id, if it is still alive: the chunk may be about to become part of a file.
+    /// The session that allocated this chunk id, if it is still alive: the chunk may be about to become part
+    /// of a file.
     fn chunk_session(&self, id: ChunkId) -> Result<Option<SessionId>>;
-    /// Whether this node has allocated this chunk id, so that it alone stores the chunk. `None` if that is unknown: the id is
-    /// newer than this state, or was forgotten because the whole batch is used.
+    /// Whether this node has allocated this chunk id, so that it alone stores the chunk. `None` if that is
+    /// unknown: the id is newer than this state, or was forgotten because the whole batch is used.
     fn is_writer(&self, _node: NodeId, _id: ChunkId) -> Result<Option<bool>> {
         Ok(Some(true))
     }
@@ -106,8 +108,8 @@ pub trait View: Send {
     }
     /// Includes expired and revoked tokens.
     fn tokens(&self) -> Result<Vec<Token>>;
-    /// Usage from counters: one look-up, however large the subject is. For an inode that is not a directory, its own
-    /// usage.
+    /// Usage from counters: one look-up, however large the subject is. For an inode that is not a directory,
+    /// its own usage.
     fn usage(&self, _of: Subject) -> Result<Usage> {
         Err(Kind::NotSupported.into())
     }
@@ -131,8 +133,8 @@ pub trait View: Send {
     fn rates(&self) -> Result<Vec<(Subject, Rate)>> {
         Ok(Vec::new())
     }
-    /// The path of a directory from the root, without leading or trailing slash. Slow, because it scans all directories
-    /// above: for display only.
+    /// The path of a directory from the root, without leading or trailing slash. Slow, because it scans all
+    /// directories above: for display only.
     fn path(&self, _dir: InodeId) -> Result<Vec<u8>> {
         Err(Kind::NotSupported.into())
     }
@@ -163,9 +165,9 @@ pub type Fetch = Pin<Box<dyn Future<Output = Result<Box<dyn View>>> + Send>>;
 /// Something to wait for. Guaranteed to finish soon.
 pub type Wait = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Receives every applied command, in order, on every node, before the command counts as applied here. Runs inside the
-/// apply loop and must not block: it may send attribute notifications to the kernel, but must move everything that can
-/// block to its own task.
+/// Receives every applied command, in order, on every node, before the command counts as applied here. Runs
+/// inside the apply loop and must not block: it may send attribute notifications to the kernel, but must move
+/// everything that can block to its own task.
 pub trait ChangeSink: Send + Sync + 'static {
     /// These commands are committed. They become readable here once the returned future has finished.
     fn announced(&self, _batch: &[Applied]) -> Option<Wait> {
@@ -173,7 +175,8 @@ pub trait ChangeSink: Send + Sync + 'static {
     }
     /// These commands were applied and are readable.
     fn applied(&self, batch: &[Applied]);
-    /// What must finish before the last [`ChangeSink::applied`] or [`ChangeSink::replaced`] counts as applied here.
+    /// What must finish before the last [`ChangeSink::applied`] or [`ChangeSink::replaced`] counts as applied
+    /// here.
     fn unfinished(&self) -> Option<Wait> {
         None
     }
@@ -198,8 +201,8 @@ pub enum Unlocked {
 pub trait FileLocks: Send + Sync {
     /// Takes a lock if this node can decide that immediately. `None`: use [`FileLocks::lock`].
     fn lock_local(&self, ino: InodeId, lock: Lock) -> Option<Result<()>>;
-    /// Takes or changes a lock, waiting for it if `wait`; else a conflict is [`Kind::WouldBlock`]. Dropping the future
-    /// cancels the wait and releases a lock that was granted in the meantime.
+    /// Takes or changes a lock, waiting for it if `wait`; else a conflict is [`Kind::WouldBlock`]. Dropping
+    /// the future cancels the wait and releases a lock that was granted in the meantime.
     async fn lock(&self, ino: InodeId, lock: Lock, wait: bool) -> Result<()>;
     /// Releases a range as far as this node can do so immediately.
     fn unlock_local(&self, ino: InodeId, lock: Lock) -> Unlocked;
@@ -208,36 +211,40 @@ pub trait FileLocks: Send + Sync {
     async fn lock_test(&self, ino: InodeId, lock: Lock) -> Result<Option<LockHolder>>;
     /// All locks of this node on an inode.
     fn locks_held(&self, ino: InodeId) -> Vec<Lock>;
-    /// Whether this owner holds any lock of this kind on this node. If not, closing needs no [`FileLocks::unlock`].
+    /// Whether this owner holds any lock of this kind on this node. If not, closing needs no
+    /// [`FileLocks::unlock`].
     fn lock_held(&self, ino: InodeId, kind: LockKind, owner: u64) -> bool;
 }
 
 /// Futures may be dropped at any `await`; a dropped `commit` may still take effect.
 #[async_trait]
 pub trait Meta: Send + Sync + 'static {
-    /// The newest state, if this node holds a read lease. Until the returned moment, reads from it are linearizable,
-    /// which matters for caches with an expiry. For when results may be returned see [`View::settles_at`].
+    /// The newest state, if this node holds a read lease. Until the returned moment, reads from it are
+    /// linearizable, which matters for caches with an expiry. For when results may be returned see
+    /// [`View::settles_at`].
     fn read_local(&self) -> Option<(Box<dyn View + '_>, MonotonicTime)>;
-    /// Waits until this node may read. [`Meta::read_stale`] then shows every operation that had finished anywhere
-    /// before this call, except in directories that are delegated to other nodes. Fails with [`Kind::Unavailable`] if
-    /// there is no quorum within the deadline, or [`Kind::Fenced`].
+    /// Waits until this node may read. [`Meta::read_stale`] then shows every operation that had finished
+    /// anywhere before this call, except in directories that are delegated to other nodes. Fails with
+    /// [`Kind::Unavailable`] if there is no quorum within the deadline, or [`Kind::Fenced`].
     async fn read_point(&self, deadline: Duration) -> Result<()>;
     /// The newest state on this node, however old. On a light member, calls may fail with [`Kind::Uncached`].
     fn read_stale(&self) -> Box<dyn View + '_>;
-    /// Waits until a log index is settled: no node can show an older state any more. Results of a view must not be
-    /// returned before its [`View::settles_at`] is settled: they may stem from an operation that is still in progress
-    /// and not visible on other nodes yet. Fails with [`Kind::Unavailable`] if there is no quorum within the deadline,
-    /// or [`Kind::Fenced`].
+    /// Waits until a log index is settled: no node can show an older state any more. Results of a view must
+    /// not be returned before its [`View::settles_at`] is settled: they may stem from an operation that is
+    /// still in progress and not visible on other nodes yet. Fails with [`Kind::Unavailable`] if there is no
+    /// quorum within the deadline, or [`Kind::Fenced`].
     async fn settled(&self, index: u64, deadline: Duration) -> Result<()>;
     /// Waits until this node knows that its session, if it has opened one, still exists. It only has to wait
     /// after an outage. Fails with [`Kind::Fenced`].
     async fn confirm_session(&self, deadline: Duration) -> Result<()>;
     /// Proposes an operation, waits until it is applied here, and returns its reply. Retries until
-    /// [`crate::limits::OPERATION_TIMEOUT`]; the operation takes effect at most once. Fails with the state machine's
-    /// error, [`Kind::TimedOut`], [`Kind::Unavailable`], or [`Kind::Fenced`] if this node's session has ended.
+    /// [`crate::limits::OPERATION_TIMEOUT`]; the operation takes effect at most once. Fails with the state
+    /// machine's error, [`Kind::TimedOut`], [`Kind::Unavailable`], or [`Kind::Fenced`] if this node's session
+    /// has ended.
     async fn commit(&self, op: Op) -> Result<Reply>;
-    /// Like [`Meta::commit`], for a request of a program with this number. If this process ends before it has called
-    /// [`Meta::answered`], and the next one gets the request again, it takes effect only once. 0: it is never repeated.
+    /// Like [`Meta::commit`], for a request of a program with this number. If this process ends before it has
+    /// called [`Meta::answered`], and the next one gets the request again, it takes effect only once. 0: it
+    /// is never repeated.
     async fn commit_for(&self, _request: u64, op: Op) -> Result<Reply> {
         self.commit(op).await
     }
@@ -247,13 +254,13 @@ pub trait Meta: Send + Sync + 'static {
     }
     /// This request was answered, so it will not be repeated.
     fn answered(&self, _request: u64) {}
-    /// Most bytes of this file that a [`crate::meta::Piece::Inline`] may have now. If that changes before the commit, more
-    /// are accepted, too.
+    /// Most bytes of this file that a [`crate::meta::Piece::Inline`] may have now. If that changes before the
+    /// commit, more are accepted, too.
     fn inline_max(&self, _ino: InodeId) -> usize {
         INLINE_MAX
     }
-    /// Like [`Meta::commit`], but all nodes are notified before it becomes visible, this one included. Changes of directories
-    /// in which only this node works usually take effect here first.
+    /// Like [`Meta::commit`], but all nodes are notified before it becomes visible, this one included.
+    /// Changes of directories in which only this node works usually take effect here first.
     async fn commit_in_log(&self, op: Op) -> Result<Reply> {
         self.commit(op).await
     }
@@ -261,8 +268,9 @@ pub trait Meta: Send + Sync + 'static {
     async fn recorded(&self) -> Result<()> {
         Ok(())
     }
-    /// Like [`Meta::read_point`], but [`Meta::read_stale`] then also shows what nodes had decided in their delegated directories,
-    /// unless they are down. They keep the directories. For commands that read whole trees, usage or the trash.
+    /// Like [`Meta::read_point`], but [`Meta::read_stale`] then also shows what nodes had decided in their
+    /// delegated directories, unless they are down. They keep the directories. For commands that read whole
+    /// trees, usage or the trash.
     async fn catch_up(&self, deadline: Duration) -> Result<()> {
         self.read_point(deadline).await
     }
@@ -290,8 +298,8 @@ pub trait Meta: Send + Sync + 'static {
 
 /// The ways to read what users are shown. All return only what every node shows by then.
 impl<'a> dyn Meta + 'a {
-    /// Reads without sending a message. `None` if this node has no read lease, or if what was read is just being
-    /// changed: then use `read`. The closure is told until when the result may be cached.
+    /// Reads without sending a message. `None` if this node has no read lease, or if what was read is just
+    /// being changed: then use `read`. The closure is told until when the result may be cached.
     pub fn read_now<T>(&self, read: impl FnOnce(&dyn View, MonotonicTime) -> T) -> Option<T> {
         let (view, until) = self.read_local()?;
         let value = read(view.as_ref(), until);
@@ -314,13 +322,15 @@ impl<'a> dyn Meta + 'a {
             if let Some(index) = settles_at {
                 self.settled(index, deadline).await?;
             }
-            // Deleted files and locks are only kept for a session, so nothing counts that was read after its end.
+            // Deleted files and locks are only kept for a session, so nothing counts that was read after its
+            // end.
             self.confirm_session(deadline).await?;
             return value;
         }
     }
 
-    /// Reads the newest state that this node or its serving replica has, however old. Unlike [`Meta::read_stale`], it misses nothing.
+    /// Reads the newest state that this node or its serving replica has, however old. Unlike
+    /// [`Meta::read_stale`], it misses nothing.
     pub async fn read_known<T>(&self, read: impl Fn(&dyn View) -> Result<T>) -> Result<T> {
         self.read_whole(CALL_TIMEOUT, read).await?
     }
@@ -340,8 +350,8 @@ impl<'a> dyn Meta + 'a {
         }
     }
 
-    /// Like `read`, for usage and the trash. Only the log keeps them, so what nodes have decided by themselves is
-    /// recorded first: users see what they have just deleted.
+    /// Like `read`, for usage and the trash. Only the log keeps them, so what nodes have decided by
+    /// themselves is recorded first: users see what they have just deleted.
     pub async fn read_recorded<T>(
         &self,
         deadline: Duration,

@@ -1,5 +1,5 @@
-//! The traits that connect the crates with each other and with the outside world. Each has one real implementation; the
-//! simulator replaces clock, network, disk and randomness.
+//! The traits that connect the crates with each other and with the outside world. Each has one real
+//! implementation; the simulator replaces clock, network, disk and randomness.
 
 pub mod chunks;
 pub mod clock;

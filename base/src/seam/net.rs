@@ -1,5 +1,5 @@
-//! The network between members: calls with a deadline, handled by services. Callers address a member by id, never by
-//! address, and are identified by their public key, never by what they claim.
+//! The network between members: calls with a deadline, handled by services. Callers address a member by id,
+//! never by address, and are identified by their public key, never by what they claim.
 
 use crate::{Epoch, Member, NodeId, Result};
 use async_trait::async_trait;
@@ -52,7 +52,8 @@ pub struct Call {
     pub head: Bytes,
     /// Raw bytes sent with it, possibly in several pieces; at most [`crate::limits::CALL_BODY_MAX`] in total.
     pub body: Vec<Bytes>,
-    /// Expect a reply body of at least [`crate::limits::BULK_FROM`], so use the bulk transport even for a small request.
+    /// Expect a reply body of at least [`crate::limits::BULK_FROM`], so use the bulk transport even for a
+    /// small request.
     pub bulk_answer: bool,
 }
 
@@ -97,17 +98,18 @@ pub struct MtuFault {
 
 #[async_trait]
 pub trait Service: Send + Sync + 'static {
-    /// Handles a call from `from`. The body arrives in one piece. Errors are sent back with kind and message. The
-    /// future is dropped if the caller gives up.
+    /// Handles a call from `from`. The body arrives in one piece. Errors are sent back with kind and message.
+    /// The future is dropped if the caller gives up.
     async fn serve(&self, from: NodeId, head: Bytes, body: Bytes) -> Result<Answer>;
 }
 
 #[async_trait]
 pub trait Net: Send + Sync + 'static {
     fn me(&self) -> NodeId;
-    /// Calls a member and waits at most `deadline` for its reply. Calls to this node itself bypass the network.
-    /// Dropping the future cancels the call. Fails with [`crate::Kind::TimedOut`] or [`crate::Kind::Unavailable`] if
-    /// there was no reply (the call may still have been handled), else the error of the service.
+    /// Calls a member and waits at most `deadline` for its reply. Calls to this node itself bypass the
+    /// network. Dropping the future cancels the call. Fails with [`crate::Kind::TimedOut`] or
+    /// [`crate::Kind::Unavailable`] if there was no reply (the call may still have been handled), else the
+    /// error of the service.
     async fn call(&self, to: NodeId, call: Call, deadline: Duration) -> Result<Answer>;
     /// Registers the handler of a service.
     fn serve(&self, service: ServiceId, by: Arc<dyn Service>);
@@ -124,7 +126,7 @@ pub trait Net: Send + Sync + 'static {
     async fn check_mtu(&self, _node: NodeId) -> Option<MtuFault> {
         None
     }
-    /// Sets the members, from the cluster map of this epoch. Nobody else may call: connections to nodes that are not
-    /// listed are closed.
+    /// Sets the members, from the cluster map of this epoch. Nobody else may call: connections to nodes that
+    /// are not listed are closed.
     fn set_members(&self, epoch: Epoch, members: Vec<Member>);
 }

@@ -1,5 +1,5 @@
-//! For the crate `hfcache-fuzz` only: gives made-up bytes to what this crate reads. Other crates have such a module for what
-//! they do not export.
+//! For the crate `hfcache-fuzz` only: gives made-up bytes to what this crate reads. Other crates have such a
+//! module for what they do not export.
 
 use crate::wire::{self, Versioned};
 

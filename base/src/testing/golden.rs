@@ -1,7 +1,7 @@
 //! Golden files, for tests: stored and sent values as they were written when their layout was introduced.
 //!
-//! One line per value: a name, a space, and the encoded value in hexadecimal. Lines are only ever added: each stands for
-//! data on somebody's disk, or for a message from a node that was not upgraded yet.
+//! One line per value: a name, a space, and the encoded value in hexadecimal. Lines are only ever added: each
+//! stands for data on somebody's disk, or for a message from a node that was not upgraded yet.
 
 use crate::wire::{self, Versioned};
 use serde::de::DeserializeOwned;

@@ -1,6 +1,7 @@
 //! Known bugs that the simulator can plant, to show that it finds them.
 //!
-//! Only builds with debug assertions contain them. In all others, [`planted`] is always `false` and costs nothing.
+//! Only builds with debug assertions contain them. In all others, [`planted`] is always `false` and costs
+//! nothing.
 
 use std::sync::OnceLock;
 
@@ -68,8 +69,8 @@ pub enum Bug {
 
 static PLANTED: OnceLock<Bug> = OnceLock::new();
 
-/// Plants a bug until this process ends. Returns whether that worked: only one is possible, and only in builds with debug
-/// assertions.
+/// Plants a bug until this process ends. Returns whether that worked: only one is possible, and only in
+/// builds with debug assertions.
 pub fn plant(bug: Bug) -> bool {
     cfg!(debug_assertions) && PLANTED.set(bug).is_ok()
 }

@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A stream of random numbers. Each part of a simulation has its own, so that one more roll in a part does not change all
-/// others.
+/// A stream of random numbers. Each part of a simulation has its own, so that one more roll in a part does
+/// not change all others.
 #[derive(Debug)]
 pub struct SeededRng(AtomicU64);
 

@@ -1,8 +1,8 @@
-//! Access times, by the rules of `relatime`. Reads are recorded in memory and committed in batches, so that no reader
-//! waits for a commit; until then this node shows what it recorded.
+//! Access times, by the rules of `relatime`. Reads are recorded in memory and committed in batches, so that
+//! no reader waits for a commit; until then this node shows what it recorded.
 //!
-//! Reads from a page cache are not seen here. Instead, opening a file whose pages may be cached counts as a read once a
-//! day, so that files in use never look abandoned.
+//! Reads from a page cache are not seen here. Instead, opening a file whose pages may be cached counts as a
+//! read once a day, so that files in use never look abandoned.
 
 use crate::Files;
 use hfcache_base::InodeId;
@@ -68,8 +68,8 @@ impl Reads {
 }
 
 impl Files {
-    /// Data, entries or the target of an inode were just read. The view may be old: the commit checks again whether an
-    /// update is due.
+    /// Data, entries or the target of an inode were just read. The view may be old: the commit checks again
+    /// whether an update is due.
     pub(crate) fn was_read(&self, view: &dyn View, ino: InodeId) {
         self.record_read(view, ino, Attr::atime_due);
     }
@@ -94,7 +94,8 @@ impl Files {
         let mut more = !self.reads.is_empty();
         while more {
             let some = self.reads.some();
-            // What is recorded from now on has time. Else a program that reads many files would cause a commit for every few.
+            // What is recorded from now on has time. Else a program that reads many files would cause a
+            // commit for every few.
             more = some.len() == TOUCH_MAX;
             if let Err(error) = self.env.commit(Op::Touch(some.clone())).await {
                 tracing::debug!(error = %error, "save access times");

@@ -48,8 +48,8 @@ impl Files {
         self.change_names(0, op).await.map(drop)
     }
 
-    /// Whether an ACL says what the permission bits already do, so that setting it would only change the ctime. `cp -a` sets
-    /// one on every file.
+    /// Whether an ACL says what the permission bits already do, so that setting it would only change the
+    /// ctime. `cp -a` sets one on every file.
     fn has_mode(&self, ino: InodeId, value: &[u8], kill_sgid: bool) -> bool {
         let Some(list) = Acl::parse(value).ok().flatten().filter(Acl::is_mode) else { return false };
         let found = self.env.view_now(|view, _| {

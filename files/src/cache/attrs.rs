@@ -1,7 +1,8 @@
 //! Which attributes may be cached.
 //!
-//! The order of steps matters: whoever returns attributes first records them, then checks the change counter; whoever
-//! reports a change first increments the counter, then checks the records. So one of them always sees the other.
+//! The order of steps matters: whoever returns attributes first records them, then checks the change counter;
+//! whoever reports a change first increments the counter, then checks the records. So one of them always sees
+//! the other.
 
 use hfcache_base::InodeId;
 use parking_lot::Mutex;

@@ -8,13 +8,14 @@ use std::sync::{Arc, OnceLock};
 pub trait FrontCache: Send + Sync + 'static {
     /// Invalidates attributes. Never blocks.
     fn attr_changed(&self, ino: InodeId);
-    /// Invalidates attributes and pages. May block on pages being read, so never call it from a thread that a request
-    /// waits for.
+    /// Invalidates attributes and pages. May block on pages being read, so never call it from a thread that a
+    /// request waits for.
     fn data_changed(&self, ino: InodeId);
-    /// An open file has grown, so mappings can be read up to its new end, and pages after `from` are outdated. May block
-    /// while one of these is being read.
+    /// An open file has grown, so mappings can be read up to its new end, and pages after `from` are
+    /// outdated. May block while one of these is being read.
     fn grown(&self, ino: InodeId, from: u64, size: u64);
-    /// Removes a name that is gone or refers to something else. Waits for requests in flight in that directory.
+    /// Removes a name that is gone or refers to something else. Waits for requests in flight in that
+    /// directory.
     fn name_gone(&self, dir: InodeId, name: &[u8]);
     /// Makes the front end look a name up again on its next use. Waits like [`FrontCache::name_gone`].
     fn expire_name(&self, dir: InodeId, name: &[u8]);
@@ -24,7 +25,8 @@ pub trait FrontCache: Send + Sync + 'static {
     fn is_coherent_with_direct_writes(&self) -> bool;
     /// Whether it can read copies of files by itself.
     fn can_share(&self) -> bool;
-    /// Lets the front end read this copy of a file by itself. Returns its number, or `None` if that is not possible.
+    /// Lets the front end read this copy of a file by itself. Returns its number, or `None` if that is not
+    /// possible.
     fn share(&self, copy: &dyn LocalFile) -> Option<u32>;
     /// It will not be opened again under this number.
     fn unshare(&self, number: u32);

@@ -1,7 +1,8 @@
-//! Files that another node extends while they are mapped here. A mapping may reach past the end of its file, as LMDB's
-//! always does; touching it there raises SIGBUS unless the kernel knows the new size. It only learns that when it asks
-//! for attributes, which never happens for a process that just reads memory. So it is notified before the change counts
-//! as applied on this node, and before anyone here reads new bytes, which may point there.
+//! Files that another node extends while they are mapped here. A mapping may reach past the end of its file,
+//! as LMDB's always does; touching it there raises SIGBUS unless the kernel knows the new size. It only
+//! learns that when it asks for attributes, which never happens for a process that just reads memory. So it
+//! is notified before the change counts as applied on this node, and before anyone here reads new bytes,
+//! which may point there.
 
 use super::Cache;
 use super::notifier::{Notification, Sent, all_sent};
@@ -30,7 +31,8 @@ impl Cache {
         }
     }
 
-    /// Resolves once the front end knows the size of every file that has grown so far, and their new bytes are visible.
+    /// Resolves once the front end knows the size of every file that has grown so far, and their new bytes
+    /// are visible.
     pub(crate) fn grown(self: &Arc<Self>) -> Option<Wait> {
         let (files, sent): (Vec<_>, Vec<_>) = std::mem::take(&mut *self.growth.0.lock()).into_iter().unzip();
         let sent = all_sent(&self.env.clock, sent, TIMEOUT)?;

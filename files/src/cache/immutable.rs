@@ -1,6 +1,6 @@
-//! Published content of a managed cache never changes. So it is read without a lease, and the kernel keeps its
-//! names and attributes for minutes. It can only be removed, or become private. A node with a lease tells the
-//! kernel of that before it takes effect, and one without as soon as it hears of it.
+//! Published content of a managed cache never changes. So it is read without a lease, and the kernel keeps
+//! its names and attributes for minutes. It can only be removed, or become private. A node with a lease tells
+//! the kernel of that before it takes effect, and one without as soon as it hears of it.
 //!
 //! The top of the mount and the names in it are never cached for long. So each use of a path still reaches
 //! this node, which refuses if it has been cut off for too long.
@@ -27,8 +27,8 @@ const NAMES_MAX: usize = 4_096;
 /// An older program that continues with the mount would not know what the kernel has.
 const SINCE: u8 = 11;
 
-/// Decides by the path from the top of the mount, with a slash before each name. It is only asked about what is
-/// in a directory that it has accepted.
+/// Decides by the path from the top of the mount, with a slash before each name. It is only asked about what
+/// is in a directory that it has accepted.
 pub type IsImmutable = fn(&[u8], &Attr) -> bool;
 
 /// For the next process, which has to invalidate it.
@@ -90,8 +90,8 @@ impl Files {
         Ok(())
     }
 
-    /// Like [`crate::env::Env::view_of`], but needs no lease if the inode, or the one with this name in it, is
-    /// immutable. Only for the mount: eviction relies on exact reads by the node itself.
+    /// Like [`crate::env::Env::view_of`], but needs no lease if the inode, or the one with this name in it,
+    /// is immutable. Only for the mount: eviction relies on exact reads by the node itself.
     pub(crate) async fn view_for_load<T>(
         &self,
         ino: InodeId,

@@ -1,10 +1,10 @@
-//! Which names may be cached, and until when. When another node changes a name, the kernel is told to invalidate just
-//! that one (docs/adr/0008-names-one-by-one.md).
+//! Which names may be cached, and until when. When another node changes a name, the kernel is told to
+//! invalidate just that one (docs/adr/0008-names-one-by-one.md).
 //!
-//! An invalidation needs the directory's lock, which the kernel holds while one of its own requests changes the
-//! directory and waits for the cluster. The cluster in turn waits for this node to invalidate the name. To avoid this
-//! deadlock, names are not cacheable in directories that this node changes, except those of directories that are
-//! delegated to it: others have to ask for these first.
+//! An invalidation needs the directory's lock, which the kernel holds while one of its own requests changes
+//! the directory and waits for the cluster. The cluster in turn waits for this node to invalidate the name.
+//! To avoid this deadlock, names are not cacheable in directories that this node changes, except those of
+//! directories that are delegated to it: others have to ask for these first.
 
 use super::notifier::{Name, Notification, Sent, all_sent};
 use super::{Cache, FoundName, LATE, TTL_MAX};
@@ -19,8 +19,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How long names in a directory stay uncacheable after this node changed it. Longer than the lifetime of any cached
-/// name that is not immutable.
+/// How long names in a directory stay uncacheable after this node changed it. Longer than the lifetime of any
+/// cached name that is not immutable.
 const REST_MS: u64 = 10_000;
 /// Most names that may be cached.
 const NAMES_MAX: usize = 1 << 17;
@@ -130,8 +130,9 @@ impl CachedNames {
         self.changes_here(dir).load(Ordering::SeqCst) > now
     }
 
-    /// Registers a name of an inode as cached; returns whether it may be cached. Check [`CachedNames::is_changing`]
-    /// afterwards: a change sets that flag before it looks for cached names, so one side always sees the other.
+    /// Registers a name of an inode as cached; returns whether it may be cached. Check
+    /// [`CachedNames::is_changing`] afterwards: a change sets that flag before it looks for cached names, so
+    /// one side always sees the other.
     pub(super) fn add(&self, ino: InodeId, found: FoundName<'_>, until: u64, now: u64) -> bool {
         let FoundName { dir, name, is_own } = found;
         if !is_own && self.is_changed_here(dir, now) {
@@ -309,15 +310,16 @@ impl Cache {
                     if !remote && self.names.own.lock().contains_key(&name) {
                         continue;
                     }
-                    // What a light member does not have, it has not used for longer than the kernel caches it.
+                    // What a light member does not have, it has not used for longer than the kernel caches
+                    // it.
                     let Ok(attr) = state.lookup(name.0, &name.1) else { continue };
                     let known = self.names.shard(attr.ino).lock().take(attr.ino, |known| *known == name);
                     for (name, end) in known.into_iter().filter(|(_, end)| *end >= now) {
                         tell(Notification::Gone(name), end);
                     }
                 }
-                // The kernel checks an inode's owner without revalidating stale attributes. It only refreshes them when
-                // it looks up the name.
+                // The kernel checks an inode's owner without revalidating stale attributes. It only refreshes
+                // them when it looks up the name.
                 Change::Owner(ino) if remote => {
                     let known = self.names.shard(*ino).lock().take(*ino, |_| true);
                     for (name, end) in known.into_iter().filter(|(_, end)| *end >= now) {

@@ -1,5 +1,5 @@
-//! Notifications that must arrive before a change counts as applied on this node. They may block on a lock held by a
-//! request, so threads of their own send them, and nobody waits for long.
+//! Notifications that must arrive before a change counts as applied on this node. They may block on a lock
+//! held by a request, so threads of their own send them, and nobody waits for long.
 
 use super::front::{Front, FrontCache};
 use crate::file::Growing;

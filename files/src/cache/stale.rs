@@ -1,5 +1,5 @@
-//! Invalidates pages. That may block on pages being read, so a thread of its own does it, in order. Only who has just
-//! got a lock waits for it.
+//! Invalidates pages. That may block on pages being read, so a thread of its own does it, in order. Only who
+//! has just got a lock waits for it.
 
 use super::front::Front;
 use crate::open::table::Table;
@@ -15,7 +15,8 @@ const NOTICES_MAX: usize = 1 << 14;
 
 enum Notification {
     Pages(InodeId),
-    /// Invalidate attributes again: a result on its way during the first invalidation may have brought back old ones.
+    /// Invalidate attributes again: a result on its way during the first invalidation may have brought back
+    /// old ones.
     AttrsAgain(Vec<InodeId>),
     /// The pages of all open files.
     All,

@@ -1,5 +1,6 @@
-//! Brings cells into the local file: each one only once, however many readers wait for it. They get the bytes from memory,
-//! and do not wait for the disk. If that cannot keep up, the copy has gaps, which are filled later.
+//! Brings cells into the local file: each one only once, however many readers wait for it. They get the bytes
+//! from memory, and do not wait for the disk. If that cannot keep up, the copy has gaps, which are filled
+//! later.
 
 use super::readahead::Ahead;
 use super::unwritten::Unwritten;
@@ -104,7 +105,8 @@ impl Committed {
         self.local(env).is_some_and(|local| local.missing(cell.file.clone()).is_empty())
     }
 
-    /// Fetches what is missing of a range as soon as there is room, for a reader at `offset`. Returns up to where that will happen.
+    /// Fetches what is missing of a range as soon as there is room, for a reader at `offset`. Returns up to
+    /// where that will happen.
     pub(crate) fn prefetch(self: &Arc<Self>, env: &Arc<Env>, ahead: &Ahead, offset: u64) -> u64 {
         let mut end = ahead.range.end.min(self.size());
         if ahead.spread > 0 && end > 0 {
@@ -227,8 +229,8 @@ impl Committed {
     async fn write_in_turn(&self, env: &Env, cell: &Cell, fetched: Fetched, is_ready: bool) -> bool {
         env.write_throttle.lock().begin(env.clock.now());
         let _thread = env.write_threads.acquire().await;
-        // Fresh pages cost more than all else. They are worth it if other nodes will ask for the cell, and as a
-        // buffer for a disk that falls behind.
+        // Fresh pages cost more than all else. They are worth it if other nodes will ask for the cell, and as
+        // a buffer for a disk that falls behind.
         let keeps_up = env.writes.available_permits() > Tuning::get().in_flight / 4;
         let direct = is_ready && keeps_up && !env.chunks.is_sharing();
         self.skipped_page_cache.fetch_or(direct, Ordering::Relaxed);
@@ -267,7 +269,8 @@ impl Committed {
         let at = cell.file.start;
         let is_large = fetched.data.len() > COPY_MAX as usize;
         let fill = move || file.fill_fetched(&fetched, at, direct);
-        // If the disk is slower than the network, the kernel makes large writes wait. That must not stop the runtime.
+        // If the disk is slower than the network, the kernel makes large writes wait. That must not stop the
+        // runtime.
         let _no_space = if is_large { blocking::run(fill).await } else { fill() };
         let has_it = self.has(env, cell);
         if has_it {

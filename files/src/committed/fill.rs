@@ -116,7 +116,8 @@ async fn fill_all_gaps(env: Weak<Env>) {
     }
 }
 
-/// Fetches what was skipped. If little is missing then, it fetches that, too: the kernel only reads whole copies.
+/// Fetches what was skipped. If little is missing then, it fetches that, too: the kernel only reads whole
+/// copies.
 async fn fill_gaps(env: &Arc<Env>, (ino, version): Version, skipped: &IntervalSet) -> Result<()> {
     let (attr, content) = env.meta.read_known(|view| view.content(ino)).await?;
     let file = Arc::new(Committed::new(attr, content));

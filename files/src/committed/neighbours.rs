@@ -1,5 +1,5 @@
-//! Small files come in groups. Once a program has missed a few in a directory, the others there are fetched before it asks for
-//! them, with one request for all that share a chunk.
+//! Small files come in groups. Once a program has missed a few in a directory, the others there are fetched
+//! before it asks for them, with one request for all that share a chunk.
 
 use super::fetch::fetch;
 use super::{Cell, Committed};

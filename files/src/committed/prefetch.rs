@@ -7,7 +7,8 @@ use std::time::Duration;
 
 /// Fewest cells at a time, and the number to begin with.
 const WINDOW_MIN: usize = 8;
-/// If a cell takes longer, the network is slow. More of them would only delay what readers wait for, and run into timeouts.
+/// If a cell takes longer, the network is slow. More of them would only delay what readers wait for, and run
+/// into timeouts.
 const SLOW: Duration = Duration::from_millis(1_500);
 /// Most cells that wait for their turn.
 const QUEUE_MAX: usize = 2_048;
@@ -17,7 +18,8 @@ fn most() -> usize {
     (Tuning::get().in_flight * 3 / 4).max(WINDOW_MIN)
 }
 
-/// When to fetch the item with this number, so that up to `spread` later ones may overtake it. Each `seed` gives another order.
+/// When to fetch the item with this number, so that up to `spread` later ones may overtake it. Each `seed`
+/// gives another order.
 pub fn turn_of(number: u64, spread: u64, seed: u64) -> u64 {
     number + mix(mix(seed) ^ number) % (spread + 1)
 }

@@ -93,8 +93,8 @@ impl Run {
 
 impl Readahead {
     /// Records a read. `is_shared`: other nodes read along. Each of them then fetches in another order, so
-    /// that each is among the first for some cells. Otherwise the same few nodes would have to pass everything
-    /// on, while the links of the last ones are idle.
+    /// that each is among the first for some cells. Otherwise the same few nodes would have to pass
+    /// everything on, while the links of the last ones are idle.
     pub fn record(&mut self, offset: u64, end: u64, is_shared: bool) -> Option<Ahead> {
         let stride = offset.wrapping_sub(self.last);
         self.strides = if stride == self.stride { self.strides.saturating_add(1) } else { 0 };

@@ -1,4 +1,5 @@
-//! Cells that were fetched ahead stay in memory until they are read. That saves reading them back from the copy.
+//! Cells that were fetched ahead stay in memory until they are read. That saves reading them back from the
+//! copy.
 
 use bytes::Bytes;
 use hfcache_base::limits::CELL;

@@ -1,4 +1,5 @@
-//! Cells that are only in memory, because the disk is slow or full. Their fetches stay until newer ones need the space.
+//! Cells that are only in memory, because the disk is slow or full. Their fetches stay until newer ones need
+//! the space.
 
 use hfcache_base::InodeId;
 use hfcache_base::limits::Tuning;

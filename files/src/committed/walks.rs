@@ -13,7 +13,8 @@ const MISSES_FREE: usize = 1;
 const FILES_PER_MISS: usize = 128;
 const CONCURRENCY: usize = 4;
 const DIRECTORIES_MAX: usize = 65_536;
-/// How long a directory is left alone after its end, and all are after a failure, which may mean that the cache is full.
+/// How long a directory is left alone after its end, and all are after a failure, which may mean that the
+/// cache is full.
 const PAUSE: Duration = Duration::from_secs(30);
 
 /// The files that were missed last. Their readers fetch them.

@@ -1,4 +1,5 @@
-//! Tells a slow disk for copies from a busy processor. Readers wait for the second, so that the copy has no gaps.
+//! Tells a slow disk for copies from a busy processor. Readers wait for the second, so that the copy has no
+//! gaps.
 
 use hfcache_base::seam::MonotonicTime;
 use std::collections::VecDeque;
@@ -11,7 +12,8 @@ const WINDOW: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(crate) struct WriteThrottle {
     running: usize,
-    /// When the disk got work after it had none, and when the writes since then have ended. Only the last ones.
+    /// When the disk got work after it had none, and when the writes since then have ended. Only the last
+    /// ones.
     marks: VecDeque<MonotonicTime>,
 }
 

@@ -1,5 +1,5 @@
-//! Handover records of dirty bytes, so that the next process of this node can continue with them. They are removed when
-//! everything is saved.
+//! Handover records of dirty bytes, so that the next process of this node can continue with them. They are
+//! removed when everything is saved.
 
 use super::{AppendCommit, Dirty, Stage};
 use hfcache_base::handover::{Changes, RequestRecord, Topic};
@@ -189,7 +189,8 @@ fn restore(
     spent: &BTreeSet<ChunkId>,
 ) -> Result<Recovered> {
     let mut dirty = Dirty::new(handover, ino);
-    // What is complete is stored by the next save. Looking for it here could take long if a handover record is wrong.
+    // What is complete is stored by the next save. Looking for it here could take long if a handover record
+    // is wrong.
     dirty.eager = false;
     let mut memory = Vec::new();
     let mut staged = None;

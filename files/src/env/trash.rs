@@ -135,7 +135,8 @@ impl Env {
         let ids = self.choose_trash(&quota, needed).await?;
         // Another writer may just have emptied it.
         let Some(newest) = ids.last().copied() else { return Ok(shortage().await?.is_none()) };
-        // Nothing is freed during its grace period. So long it stays in the trash, where other writers find it.
+        // Nothing is freed during its grace period. So long it stays in the trash, where other writers find
+        // it.
         let age = u64::try_from(self.clock.wall().0.saturating_sub(newest.at.0)).unwrap_or(0);
         self.clock.sleep((ORPHAN_GRACE + REAP_DELAY / 2).saturating_sub(Duration::from_nanos(age))).await;
         tracing::info!(of = ?quota.subject, entries = ids.len(), "a quota is full: deleting its oldest trash");

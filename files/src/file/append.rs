@@ -1,9 +1,9 @@
 //! Appended bytes: they go to the end of the file, wherever that is when they are committed.
 //!
-//! Dirty appended records form one run. In the stage it starts where the file ended at the first write; readers see it
-//! behind the committed content, even if that has grown since. The replicated state assigns the offset, so records
-//! appended by several nodes are all kept, each in one piece. A commit whose outcome is unknown is proposed again
-//! unchanged, with the same token.
+//! Dirty appended records form one run. In the stage it starts where the file ended at the first write;
+//! readers see it behind the committed content, even if that has grown since. The replicated state assigns
+//! the offset, so records appended by several nodes are all kept, each in one piece. A commit whose outcome
+//! is unknown is proposed again unchanged, with the same token.
 
 use super::save::Stored;
 use super::{OpenFile, State};

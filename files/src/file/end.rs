@@ -1,7 +1,8 @@
 //! The end of a growing file in the page cache.
 //!
-//! The last page has zeros after the end of the file. If the kernel learns of a larger size while it still has that page, readers get
-//! the zeros as data. So the page is dropped first, and whoever reads it from then on gets the new bytes.
+//! The last page has zeros after the end of the file. If the kernel learns of a larger size while it still
+//! has that page, readers get the zeros as data. So the page is dropped first, and whoever reads it from then
+//! on gets the new bytes.
 
 use super::OpenFile;
 use std::sync::Arc;
@@ -58,8 +59,9 @@ impl Drop for Growing {
 }
 
 impl OpenFile {
-    /// The kernel splits an append that goes through its cache after the first page, unless it has that page. A save between the
-    /// parts would let another node's bytes in. So if this may be a first part, saves wait until the result is dropped.
+    /// The kernel splits an append that goes through its cache after the first page, unless it has that page.
+    /// A save between the parts would let another node's bytes in. So if this may be a first part, saves wait
+    /// until the result is dropped.
     pub(super) async fn hold_saves_for_rest(
         self: &Arc<Self>,
         offset: u64,
@@ -90,7 +92,8 @@ impl OpenFile {
         state.end.size = if state.dirty.is_some() { size.max(state.size()) } else { size };
     }
 
-    /// Another node has changed the bytes, and this is the new size. `None` if the file has no more pages than before.
+    /// Another node has changed the bytes, and this is the new size. `None` if the file has no more pages
+    /// than before.
     pub(crate) fn grew_to(self: &Arc<Self>, size: u64) -> Option<Growing> {
         let end = &mut self.state.lock().end;
         let old = std::mem::replace(&mut end.size, size);
@@ -100,9 +103,11 @@ impl OpenFile {
         })
     }
 
-    /// Installs the new content of a growing file if a read up to `end` passes its old end. Returns whether it did.
+    /// Installs the new content of a growing file if a read up to `end` passes its old end. Returns whether
+    /// it did.
     ///
-    /// This must not wait until the change is settled: the reader holds the lock of a page that has to be dropped before that.
+    /// This must not wait until the change is settled: the reader holds the lock of a page that has to be
+    /// dropped before that.
     pub(super) fn refresh_growth(&self, end: u64) -> bool {
         let passes = self.state.lock().end.growing.iter().any(|old| end > *old);
         let refresh = || self.take(self.newer(self.env.meta.read_stale().as_ref())?);

@@ -66,7 +66,8 @@ impl Follower {
     async fn refresh(&mut self) -> Result<Attr> {
         let (attr, content) = self.env.view(|view, _| view.content(self.ino)).await?;
         let mut copied = IntervalSet::default();
-        // A slow writer's first bytes are in the inode, which has the same ones as long as no chunk covers them.
+        // A slow writer's first bytes are in the inode, which has the same ones as long as no chunk covers
+        // them.
         let inline = content.extents.first().map_or(0, |first| first.offset);
         let is_same_front = self.end == 0
             || content.inline == self.content.inline

@@ -1,5 +1,5 @@
-//! Whether an open inode still has a name. Programs may use a file after its last name was removed, so the namespace
-//! must keep the inode for every node that has it open.
+//! Whether an open inode still has a name. Programs may use a file after its last name was removed, so the
+//! namespace must keep the inode for every node that has it open.
 
 use super::OpenFile;
 

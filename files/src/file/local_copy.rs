@@ -1,5 +1,5 @@
-//! Committed bytes that are still in the staging file. While the file is open they are read from there instead of being
-//! fetched, and written over. On close, the staging file becomes the local copy.
+//! Committed bytes that are still in the staging file. While the file is open they are read from there
+//! instead of being fetched, and written over. On close, the staging file becomes the local copy.
 
 use super::OpenFile;
 use crate::committed::Committed;
@@ -56,8 +56,8 @@ fn fill_holes(data: &IntervalSet, stage: &dyn LocalFile, size: u64) -> bool {
 }
 
 impl OpenFile {
-    /// Call this before the last handle is closed. If the stage has the whole file it becomes the local copy, otherwise its
-    /// part is copied into one.
+    /// Call this before the last handle is closed. If the stage has the whole file it becomes the local copy,
+    /// otherwise its part is copied into one.
     pub(crate) fn make_local_copy(&self) {
         if self.is_unlinked() {
             return;

@@ -1,6 +1,6 @@
-//! Merges small chunks. A file that is written slowly and saved often would end up with thousands of them, so the last
-//! ones are merged, eight of similar size at a time. Each byte is rewritten about three times at most, and a long log
-//! has a few hundred chunks per gigabyte.
+//! Merges small chunks. A file that is written slowly and saved often would end up with thousands of them, so
+//! the last ones are merged, eight of similar size at a time. Each byte is rewritten about three times at
+//! most, and a long log has a few hundred chunks per gigabyte.
 
 use super::OpenFile;
 use super::write::PutJob;
@@ -51,7 +51,8 @@ pub(super) fn settled_end(extents: &[Extent]) -> u64 {
 }
 
 impl OpenFile {
-    /// Whether bytes were written at least `age` ago and not saved yet, or chunks that this node wrote should be merged.
+    /// Whether bytes were written at least `age` ago and not saved yet, or chunks that this node wrote should
+    /// be merged.
     pub(crate) fn wants_saving(&self, age: Duration) -> bool {
         let state = self.state.lock();
         let now = self.env.clock.now();
@@ -59,8 +60,8 @@ impl OpenFile {
             || state.dirty.is_some() && range_to_merge(&state.committed.content.extents).is_some()
     }
 
-    /// Merges the last chunks of the file if that is worthwhile. The caller holds `commit`. The file's bytes stay the
-    /// same, even if this fails.
+    /// Merges the last chunks of the file if that is worthwhile. The caller holds `commit`. The file's bytes
+    /// stay the same, even if this fails.
     pub(super) async fn merge_chunks(&self) -> Result<()> {
         let Some(range) = range_to_merge(&self.committed().content.extents) else { return Ok(()) };
         let (committed, bytes) = self.read_committed(range.clone()).await?;
@@ -109,8 +110,8 @@ mod tests {
         Extent { offset, len: len as u32, chunk_offset: 0, chunk }
     }
 
-    /// Saves a file each time it has grown by `step`. Returns the final and the highest number of extents, and how many
-    /// bytes were written per byte of the file.
+    /// Saves a file each time it has grown by `step`. Returns the final and the highest number of extents,
+    /// and how many bytes were written per byte of the file.
     fn grow(step: u64, to: u64) -> (usize, usize, u64) {
         let mut extents = Vec::new();
         let mut most = 0;

@@ -1,12 +1,14 @@
-//! Passthrough: the kernel reads a file by itself, from the copy on this node. Then reads and mappings are as fast as on the disk
-//! below.
+//! Passthrough: the kernel reads a file by itself, from the copy on this node. Then reads and mappings are as
+//! fast as on the disk below.
 //!
-//! The kernel then has the copy open, and neither uses its page cache for this inode nor takes another copy, until all these
-//! handles are closed. So this is only for files that nobody changes: blobs of the Hub cache, which are named after their content,
-//! and files without write permission. While such a file is open, it is busy, like a running program on a local disk: opening it to
-//! write fails. If another node changes it nevertheless, who has it open keeps the old content, and nobody else can open it here.
+//! The kernel then has the copy open, and neither uses its page cache for this inode nor takes another copy,
+//! until all these handles are closed. So this is only for files that nobody changes: blobs of the Hub cache,
+//! which are named after their content, and files without write permission. While such a file is open, it is
+//! busy, like a running program on a local disk: opening it to write fails. If another node changes it
+//! nevertheless, who has it open keeps the old content, and nobody else can open it here.
 //!
-//! Nor does the kernel take a copy while a handle uses the page cache. Later opens then go to a second inode, the *twin*.
+//! Nor does the kernel take a copy while a handle uses the page cache. Later opens then go to a second inode,
+//! the *twin*.
 
 use super::OpenFile;
 use crate::cache::front::Front;
@@ -78,7 +80,8 @@ struct KernelInode {
     stamp: Option<Stamp>,
 }
 
-/// Size, mtime and ctime. Each change of the bytes changes these. Storing them in other chunks only changes the version.
+/// Size, mtime and ctime. Each change of the bytes changes these. Storing them in other chunks only changes
+/// the version.
 type Stamp = (u64, Timestamp, Timestamp);
 
 const fn stamp_of(attr: &Attr) -> Stamp {
@@ -115,7 +118,8 @@ impl Use {
         self.file.kernel_ino(self.twin)
     }
 
-    /// Call this once, when the kernel has closed the handle. Not when this is dropped: the next process may continue with it.
+    /// Call this once, when the kernel has closed the handle. Not when this is dropped: the next process may
+    /// continue with it.
     pub(crate) fn end(&self) {
         let mut usage = self.file.usage.lock();
         usage.inode(self.twin).handles -= 1;
@@ -133,8 +137,8 @@ impl Use {
 }
 
 impl OpenFile {
-    /// For a new handle of the kernel. Fails with [`Kind::InUse`] if it could only be used in another way than the others. With
-    /// `waits`, also if the kernel could have a copy once the others are closed.
+    /// For a new handle of the kernel. Fails with [`Kind::InUse`] if it could only be used in another way
+    /// than the others. With `waits`, also if the kernel could have a copy once the others are closed.
     pub(crate) fn used(
         self: &Arc<Self>,
         front: &Front,
@@ -199,8 +203,9 @@ impl OpenFile {
         copy.is_some_and(|copy| copy.was_whole() || committed.missing_bytes(&self.env) <= tolerated)
     }
 
-    /// Call this before [`OpenFile::used`]. The kernel checks nothing, so a copy of an earlier process is checked as a whole, and
-    /// damaged parts are fetched again. So are small gaps, which would keep the kernel from reading the rest.
+    /// Call this before [`OpenFile::used`]. The kernel checks nothing, so a copy of an earlier process is
+    /// checked as a whole, and damaged parts are fetched again. So are small gaps, which would keep the
+    /// kernel from reading the rest.
     pub(crate) async fn prepare_copy(&self) {
         if !self.is_constant() || !self.is_nearly_copied(self.committed().writing_bytes()) {
             return;
@@ -215,7 +220,8 @@ impl OpenFile {
         }
     }
 
-    /// Whether the next open will use the copy, so that the pages of the mount would only take memory, and time to discard then.
+    /// Whether the next open will use the copy, so that the pages of the mount would only take memory, and
+    /// time to discard then.
     pub(crate) fn has_outgrown_pages(&self) -> bool {
         self.usage.lock().first.handles == 0 && self.is_constant() && self.complete_copy().is_some()
     }
@@ -234,8 +240,8 @@ impl OpenFile {
         [usage.first.copy, usage.twin.copy].iter().flatten().any(|copy| copy.number == number)
     }
 
-    /// Whether the kernel has a copy with the newest content. An open has waited until this node knows that. Whether the
-    /// file is stale says nothing here: it only means that it may have changed.
+    /// Whether the kernel has a copy with the newest content. An open has waited until this node knows that.
+    /// Whether the file is stale says nothing here: it only means that it may have changed.
     fn copy_is_current(&self, inode: &mut KernelInode, twin: bool) -> bool {
         let Some(copy) = &mut inode.copy else { return false };
         let Ok(attr) = self.env.meta.read_stale().attr(self.ino) else { return false };

@@ -1,5 +1,5 @@
-//! Tells writers early when a quota is full. The namespace decides when the bytes are committed; nothing is refused here
-//! that it would accept.
+//! Tells writers early when a quota is full. The namespace decides when the bytes are committed; nothing is
+//! refused here that it would accept.
 
 use super::{OpenFile, State};
 use hfcache_base::interval::IntervalSet;
@@ -7,13 +7,13 @@ use hfcache_base::meta::{Content, Quota};
 use std::ops::Range;
 use std::time::Duration;
 
-/// How long a cached free-space figure is trusted. Writes are never refused without a fresh one. If space has shrunk, a
-/// write may still be accepted, and its commit fails instead.
+/// How long a cached free-space figure is trusted. Writes are never refused without a fresh one. If space has
+/// shrunk, a write may still be accepted, and its commit fails instead.
 const HEADROOM_TTL: Duration = Duration::from_millis(100);
 
 impl OpenFile {
-    /// Checks that the quotas have space for a write and all dirty bytes of this file. If not, returns how many
-    /// bytes they would add.
+    /// Checks that the quotas have space for a write and all dirty bytes of this file. If not, returns how
+    /// many bytes they would add.
     pub(super) fn check_headroom(&self, state: &mut State, range: Range<u64>) -> Result<(), u64> {
         let now = self.env.clock.now();
         let known = state.headroom.filter(|(_, until)| now < *until).map(|(headroom, _)| headroom);
@@ -26,8 +26,8 @@ impl OpenFile {
         if known.is_some_and(|headroom| most <= headroom) {
             return Ok(());
         }
-        // Without a lease the view may be old, and during a save some dirty bytes may be counted already. Then the
-        // commit decides.
+        // Without a lease the view may be old, and during a save some dirty bytes may be counted already.
+        // Then the commit decides.
         let Some((view, _)) = self.env.meta.read_local() else { return Ok(()) };
         if dirty.is_some_and(|u| u.may_be_committed() || u.is_being_saved()) {
             return Ok(());

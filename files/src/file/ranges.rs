@@ -45,8 +45,8 @@ impl OpenFile {
             let dirty = state.dirty.as_ref().filter(|u| !u.is_clean());
             let cut = dirty.is_some_and(|u| set.size.is_some_and(|size| size != u.end));
             if cut && set.mtime.is_none() {
-                // The committed size may not change although the visible one does, so the namespace would keep the
-                // mtime.
+                // The committed size may not change although the visible one does, so the namespace would
+                // keep the mtime.
                 set.mtime = Some(SetTime::Now);
             }
             (state.committed.version(), state.mtime)
@@ -76,7 +76,8 @@ impl OpenFile {
         Ok(attr)
     }
 
-    /// Extends the file or turns a range into zeros. Reserves no space: bytes are placed when they are written.
+    /// Extends the file or turns a range into zeros. Reserves no space: bytes are placed when they are
+    /// written.
     pub(crate) async fn allocate(self: &Arc<Self>, range: Range<u64>, how: Allocate) -> Result<()> {
         if self.state.lock().is_append() {
             self.save().await?;
@@ -113,8 +114,8 @@ impl OpenFile {
         self.state.lock().seek(offset, data).map_err(Error::from)
     }
 
-    /// Clones a range of another saved file into this one: afterwards both refer to the same chunks. Returns the number
-    /// of bytes, which may be smaller.
+    /// Clones a range of another saved file into this one: afterwards both refer to the same chunks. Returns
+    /// the number of bytes, which may be smaller.
     pub(crate) async fn clone_range(&self, from: (InodeId, u64), to_offset: u64, len: u64) -> Result<u64> {
         let _one_at_a_time = self.commit.lock().await;
         let mut done = 0;

@@ -192,7 +192,8 @@ fn staged(dirty: &Dirty, range: Range<u64>) -> Part {
 }
 
 impl OpenFile {
-    /// Reads up to `size` bytes, fewer only at the end of the file. Waits for nothing if all of them are on this node.
+    /// Reads up to `size` bytes, fewer only at the end of the file. Waits for nothing if all of them are on
+    /// this node.
     pub(crate) async fn read(
         self: &Arc<Self>,
         offset: u64,

@@ -1,7 +1,7 @@
 //! Makes written bytes durable: stores the rest on the shard holders, then commits to the namespace.
 //!
-//! Whatever could not be committed stays dirty, and the next save retries it. Writes continue meanwhile: a save
-//! commits the bytes as they were when it began, and rewritten ranges stay dirty.
+//! Whatever could not be committed stays dirty, and the next save retries it. Writes continue meanwhile: a
+//! save commits the bytes as they were when it began, and rewritten ranges stay dirty.
 
 use super::write::PutJob;
 use super::{OpenFile, State};
@@ -18,10 +18,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tracing::instrument;
 
-/// How often a small file that others write, too, is rebuilt and retried inline. After that the written bytes go into a
-/// chunk, which does not depend on the bytes around them.
+/// How often a small file that others write, too, is rebuilt and retried inline. After that the written bytes
+/// go into a chunk, which does not depend on the bytes around them.
 const INLINE_TRIES: usize = 8;
-/// Most dirty bytes that are saved along with new attributes. Those of a larger file are worth a change of their own.
+/// Most dirty bytes that are saved along with new attributes. Those of a larger file are worth a change of
+/// their own.
 const WITH_ATTR_MAX: u64 = 1 << 20;
 
 /// What there is to save.
@@ -60,8 +61,8 @@ struct Saved {
 }
 
 impl OpenFile {
-    /// Makes everything durable that was written before this call. On failure, the rest stays dirty. Each step has
-    /// its own timeout.
+    /// Makes everything durable that was written before this call. On failure, the rest stays dirty. Each
+    /// step has its own timeout.
     pub(crate) async fn save(self: &Arc<Self>) -> Result<()> {
         let _one_at_a_time = self.commit.lock().await;
         let unreported = self.take_error();
@@ -98,7 +99,8 @@ impl OpenFile {
         self.state.lock().error.get_or_insert(kind);
     }
 
-    /// Whether dirty bytes may be saved along with new attributes: they are so few that this hardly takes longer.
+    /// Whether dirty bytes may be saved along with new attributes: they are so few that this hardly takes
+    /// longer.
     pub(super) fn saves_with_attr(&self) -> bool {
         let state = self.state.lock();
         let dirty = state.dirty.as_ref().filter(|u| !u.is_clean() && u.append.is_none());
@@ -111,8 +113,8 @@ impl OpenFile {
         self.save_with(None).await.map(drop)
     }
 
-    /// Like [`OpenFile::save_locked`], and sets attributes in the same step as the last bytes. Returns `None` if it did
-    /// not, because there was nothing to save.
+    /// Like [`OpenFile::save_locked`], and sets attributes in the same step as the last bytes. Returns `None`
+    /// if it did not, because there was nothing to save.
     #[instrument(name = "save", level = "debug", skip_all, fields(ino = %self.ino))]
     pub(super) async fn save_with(self: &Arc<Self>, set: Option<&SetAttr>) -> Result<Option<Attr>> {
         let written = self.state.lock().written.take();
@@ -183,7 +185,8 @@ impl OpenFile {
             let result = result.map(|()| saved.attr.clone());
             self.end_save(&start, saved, result.is_ok() && start.limit.is_none());
             match result {
-                // Others changed the bytes around the written ones: rebuild the file from its current content.
+                // Others changed the bytes around the written ones: rebuild the file from its current
+                // content.
                 Err(e) if e.kind() == Kind::Changed && start.inline.is_some() => self.stale.mark(),
                 result => return result,
             }
@@ -217,8 +220,8 @@ impl OpenFile {
             version: committed.version(),
             inline: None,
         };
-        // Ranges neither written nor punched come from the committed inline bytes. If some of them are in chunks, the
-        // file stays in chunks.
+        // Ranges neither written nor punched come from the committed inline bytes. If some of them are in
+        // chunks, the file stays in chunks.
         let mut kept = IntervalSet::default();
         kept.insert(0..size);
         kept.subtract(&dirty.data);
@@ -244,8 +247,8 @@ impl OpenFile {
         Ok(Some(start))
     }
 
-    /// Ends a save: what was saved becomes committed content and stops being dirty in one step, so readers always
-    /// find it in one of the two.
+    /// Ends a save: what was saved becomes committed content and stops being dirty in one step, so readers
+    /// always find it in one of the two.
     fn end_save(&self, start: &Start, saved: Saved, complete: bool) {
         let loaded = saved.attr.as_ref().and_then(|_| self.load().ok());
         let mut unwanted = Vec::new();
@@ -277,8 +280,8 @@ impl OpenFile {
         self.progress.notify_waiters();
     }
 
-    /// This node's own change led from version `from` to `after`; `now` is what the namespace shows since. Without
-    /// changes by others, cached pages stay valid.
+    /// This node's own change led from version `from` to `after`; `now` is what the namespace shows since.
+    /// Without changes by others, cached pages stay valid.
     pub(super) fn pages_saved(&self, from: u64, after: &Attr, now: &Attr) {
         if now.data_version == after.data_version {
             self.env.pages.advance(self.ino, from, now.data_version);
@@ -343,7 +346,8 @@ impl OpenFile {
         }
     }
 
-    /// Commits pieces of the file and sets attributes. With `base`, fails unless the content still has that version.
+    /// Commits pieces of the file and sets attributes. With `base`, fails unless the content still has that
+    /// version.
     pub(super) async fn commit(
         &self,
         pieces: Vec<Piece>,
@@ -362,8 +366,8 @@ impl OpenFile {
         }
     }
 
-    /// Stores everything before `limit` that is not stored yet, and waits for it. Returns the pieces with their
-    /// extents.
+    /// Stores everything before `limit` that is not stored yet, and waits for it. Returns the pieces with
+    /// their extents.
     pub(super) async fn put_rest(self: &Arc<Self>, limit: u64) -> Result<Stored> {
         let mut again = true;
         loop {
@@ -417,7 +421,8 @@ impl Drop for LateSave {
 }
 
 impl State {
-    /// After a commit: `data` is still in the stage and can be read there, where the file shows it from `chunks`.
+    /// After a commit: `data` is still in the stage and can be read there, where the file shows it from
+    /// `chunks`.
     pub(super) fn keep(&mut self, data: &IntervalSet, chunks: &HashSet<ChunkId>) {
         if let Some(dirty) = &mut self.dirty {
             dirty.keep(&super::local_copy::shown(data, &self.committed.content, chunks));

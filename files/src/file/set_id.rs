@@ -19,8 +19,8 @@ impl OpenFile {
         self.no_set_id.store(false, Ordering::SeqCst);
     }
 
-    /// Whether it may have set-id bits, as far as this node knows. Most files have none, which is remembered until the
-    /// inode changes.
+    /// Whether it may have set-id bits, as far as this node knows. Most files have none, which is remembered
+    /// until the inode changes.
     fn may_be_set_id(&self) -> bool {
         if self.no_set_id.load(Ordering::SeqCst) {
             return false;

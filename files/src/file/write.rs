@@ -1,5 +1,5 @@
-//! Writes go to the staging file at once. Full windows behind the writer are stored on the shard holders while it
-//! continues.
+//! Writes go to the staging file at once. Full windows behind the writer are stored on the shard holders
+//! while it continues.
 
 use super::{OpenFile, State};
 use crate::dirty::{AppendCommit, Dirty, Stage, WriteInfo};
@@ -18,7 +18,8 @@ const QUEUED_MAX: usize = 2;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum WriteAt {
     Offset(u64),
-    /// Wherever the end of the file is; the writer assumes an offset. The kernel may split appends that go through its cache.
+    /// Wherever the end of the file is; the writer assumes an offset. The kernel may split appends that go
+    /// through its cache.
     End {
         assumed: u64,
         may_be_split: bool,
@@ -27,7 +28,8 @@ pub(crate) enum WriteAt {
 
 pub(crate) enum Written {
     AsExpected,
-    /// Cached pages are wrong: the bytes are at another offset than the writer assumes, or a reader has the old last page.
+    /// Cached pages are wrong: the bytes are at another offset than the writer assumes, or a reader has the
+    /// old last page.
     BehindCache,
 }
 

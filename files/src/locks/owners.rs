@@ -1,9 +1,9 @@
 //! Remembers through which open file each `fcntl` lock was taken, to release it when that file is closed.
 //!
-//! There are two kinds of owners, which the kernel numbers alike. A process (`F_SETLK`) loses its locks when it closes
-//! any descriptor of the file; FLUSH names it. An open file (`F_OFD_SETLK`) loses them when its last descriptor is
-//! closed; RELEASE follows, but names no owner. So any lock taken through an open file that is left at RELEASE belongs
-//! to the open file itself.
+//! There are two kinds of owners, which the kernel numbers alike. A process (`F_SETLK`) loses its locks when
+//! it closes any descriptor of the file; FLUSH names it. An open file (`F_OFD_SETLK`) loses them when its
+//! last descriptor is closed; RELEASE follows, but names no owner. So any lock taken through an open file
+//! that is left at RELEASE belongs to the open file itself.
 
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::meta::{Lock, LockKind};
@@ -31,8 +31,9 @@ struct Taken {
 struct FileLocks(Vec<Taken>);
 
 impl FileLocks {
-    /// Records a lock request. Returns `false`, and records nothing, while locks of the same owner are being released:
-    /// the kernel reuses the number of a closed file, and the new lock would be released with the old one.
+    /// Records a lock request. Returns `false`, and records nothing, while locks of the same owner are being
+    /// released: the kernel reuses the number of a closed file, and the new lock would be released with the
+    /// old one.
     fn take(&mut self, handle: u64, lock: &Lock) -> bool {
         if self.0.iter().any(|t| t.leaving && t.owner == lock.owner) {
             return false;
@@ -96,7 +97,8 @@ pub(crate) struct LockOwners {
 }
 
 impl LockOwners {
-    /// Call this before requesting a lock through a handle. Waits for locks of the same owner that are being released.
+    /// Call this before requesting a lock through a handle. Waits for locks of the same owner that are being
+    /// released.
     pub(crate) async fn take(&self, handle: u64, lock: &Lock) {
         self.used.store(true, Ordering::SeqCst);
         loop {
@@ -110,8 +112,8 @@ impl LockOwners {
         }
     }
 
-    /// The last process has taken these locks. Through which open file is unknown, so they are released with the last one
-    /// at the latest.
+    /// The last process has taken these locks. Through which open file is unknown, so they are released with
+    /// the last one at the latest.
     pub(crate) fn of_last_process(&self, locks: &[Lock]) {
         let mut file_locks = self.locks.lock();
         for lock in locks.iter().filter(|lock| lock.kind == LockKind::Posix) {
@@ -129,7 +131,8 @@ impl LockOwners {
         self.locks.lock().flushed(owner);
     }
 
-    /// An open file is gone. Returns the locks to release; if there are any, [`LockOwners::given_up`] must follow.
+    /// An open file is gone. Returns the locks to release; if there are any, [`LockOwners::given_up`] must
+    /// follow.
     pub(crate) fn released(&self, handle: u64) -> Vec<Lock> {
         self.locks.lock().released(handle)
     }

@@ -1,5 +1,5 @@
-//! Continues with the files that were open when the last process of this node ended. The kernel still has them open, and
-//! knows them by the number of their handle.
+//! Continues with the files that were open when the last process of this node ended. The kernel still has
+//! them open, and knows them by the number of their handle.
 
 use super::Opened;
 use crate::dirty::of_last_process;
@@ -51,12 +51,13 @@ impl Files {
         self.env.handover.remove(topic, &handle.id.to_be_bytes());
     }
 
-    /// Opens all files that the last process had open, with their dirty bytes. Call this before anything else uses them.
-    /// It also returns the handles that have failed ([`Handle::check`]): the kernel keeps their pages or copy until it closes them.
+    /// Opens all files that the last process had open, with their dirty bytes. Call this before anything else
+    /// uses them. It also returns the handles that have failed ([`Handle::check`]): the kernel keeps their
+    /// pages or copy until it closes them.
     ///
-    /// With `is_continued: false`, its session has ended, and others may have changed everything since. Then handles with locks
-    /// or dirty bytes fail. Programs that waited for this node may have lost a lock or their last changes without noticing. So
-    /// all changes are refused until [`Files::accept_changes_soon`].
+    /// With `is_continued: false`, its session has ended, and others may have changed everything since. Then
+    /// handles with locks or dirty bytes fail. Programs that waited for this node may have lost a lock or
+    /// their last changes without noticing. So all changes are refused until [`Files::accept_changes_soon`].
     pub async fn resume(self: &Arc<Self>, is_continued: bool) -> Result<Vec<Arc<Handle>>> {
         let handover = &self.env.handover;
         // The last process may have ended before it came here.
@@ -90,7 +91,8 @@ impl Files {
 
     async fn reopen_all(self: &Arc<Self>) -> Result<Vec<Arc<Handle>>> {
         let handover = &self.env.handover;
-        // Requests and locks of the last process may still refer to handles that it has closed. So their numbers are not used again.
+        // Requests and locks of the last process may still refer to handles that it has closed. So their
+        // numbers are not used again.
         self.table.handle_taken(self.env.clock.wall().0.unsigned_abs());
         let copies: HashMap<InodeId, KernelCopy> = self.copies()?.into_iter().collect();
         let mut handles = Vec::new();
@@ -172,7 +174,8 @@ impl Files {
         Some(Opened { handle, keep_cache: false })
     }
 
-    /// Call this when requests are served. Who waited for this node gets an error until then, and a moment longer.
+    /// Call this when requests are served. Who waited for this node gets an error until then, and a moment
+    /// longer.
     pub fn accept_changes_soon(self: &Arc<Self>) {
         let files = Arc::clone(self);
         self.env.runtime.spawn(async move {

@@ -10,12 +10,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often to look for files that are kept for this node, but are not open. No operation takes longer, so whatever was
-/// not open twice is not about to be opened.
+/// How often to look for files that are kept for this node, but are not open. No operation takes longer, so
+/// whatever was not open twice is not about to be opened.
 const CHECK_INTERVAL: Duration = OPERATION_TIMEOUT;
 
-/// Releases files that nobody else would: another node may replace a file just before this one does, which then keeps the
-/// wrong one, and a release may overtake the hold that it ends.
+/// Releases files that nobody else would: another node may replace a file just before this one does, which
+/// then keeps the wrong one, and a release may overtake the hold that it ends.
 pub(crate) fn start(files: &Arc<Files>) {
     let before = Arc::new(Mutex::new(BTreeSet::new()));
     files.every(CHECK_INTERVAL, move |files| {
@@ -94,8 +94,8 @@ impl Files {
         }
     }
 
-    /// The file behind a name that is about to be removed, if it is open here: the removal must ask to hold it. Only a
-    /// first guess: who opens it later learns of the removal when it is applied.
+    /// The file behind a name that is about to be removed, if it is open here: the removal must ask to hold
+    /// it. Only a first guess: who opens it later learns of the removal when it is applied.
     pub(crate) fn before_removal(&self, parent: InodeId, name: &[u8]) -> Option<Arc<OpenFile>> {
         let attr = self.env.meta.read_stale().lookup(parent, name).ok()?;
         let file = self.table.file(attr.ino)?;

@@ -302,7 +302,8 @@ async fn half_a_flush_is_finished_by_the_next() {
     assert!(a.get(ROOT, "f").await == Ok(data));
 }
 
-/// A process has opened a new session after the last one had ended, and was killed before it came to the files.
+/// A process has opened a new session after the last one had ended, and was killed before it came to the
+/// files.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_an_ended_session_has_not_saved_is_not_saved_by_a_later_process() {
     for session_has_ended in [false, true] {

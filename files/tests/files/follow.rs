@@ -1,4 +1,5 @@
-//! One node writes a file and saves its chunks, while another one copies it. Time only passes while everybody waits.
+//! One node writes a file and saves its chunks, while another one copies it. Time only passes while everybody
+//! waits.
 
 use hfcache_base::limits::{CHUNK_TARGET, KIB, MIB};
 use hfcache_base::seam::Meta;

@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 
 const FILE_MAX: u64 = 3 << 20;
 
-/// A handle and its expected content: the file as of the last close on the other node, plus this node's own writes.
-/// Only one node writes at a time, as close-to-open requires.
+/// A handle and its expected content: the file as of the last close on the other node, plus this node's own
+/// writes. Only one node writes at a time, as close-to-open requires.
 async fn run(seed: u64, steps: u64) {
     let rng = SeededRng::new(seed, "work");
     let world = World::empty();

@@ -16,8 +16,8 @@ pub enum Squash {
     All,
 }
 
-/// A one-to-one map between local ids and cluster ids. Other ids map to themselves, unless they are already taken: a
-/// user must not get the rights of another one who has the same id elsewhere.
+/// A one-to-one map between local ids and cluster ids. Other ids map to themselves, unless they are already
+/// taken: a user must not get the rights of another one who has the same id elsewhere.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IdMap {
     to_cluster: BTreeMap<u32, u32>,
@@ -138,7 +138,8 @@ impl Ids {
         Credentials { uid: self.users.stored(uid, self.anon.uid), gid }
     }
 
-    /// An ACL with local ids. Entries for users and groups that have no local id are dropped: they affect nobody here.
+    /// An ACL with local ids. Entries for users and groups that have no local id are dropped: they affect
+    /// nobody here.
     pub(super) fn shown_acl(&self, value: &[u8]) -> Result<Vec<u8>, Kind> {
         let Some(list) = Acl::parse(value)? else { return Ok(value.to_vec()) };
         let list = list.translated(|tag| match tag {
@@ -149,8 +150,8 @@ impl Ids {
         Ok(list.to_bytes())
     }
 
-    /// An ACL with cluster ids. Local ids without a cluster id are refused: the entry would apply to the anonymous user,
-    /// and so to many.
+    /// An ACL with cluster ids. Local ids without a cluster id are refused: the entry would apply to the
+    /// anonymous user, and so to many.
     pub(super) fn stored_acl(&self, value: &[u8]) -> Result<Vec<u8>, Kind> {
         let Some(list) = Acl::parse(value)? else { return Ok(value.to_vec()) };
         let found = list.entries().len();

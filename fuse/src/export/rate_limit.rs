@@ -1,5 +1,5 @@
-//! Rate limits for users and groups. The limits are in the namespace; each node enforces them on its own, by delaying
-//! requests.
+//! Rate limits for users and groups. The limits are in the namespace; each node enforces them on its own, by
+//! delaying requests.
 
 use super::Ids;
 use crate::request::{Gate, Work};
@@ -17,7 +17,8 @@ const BURST: Duration = Duration::from_millis(250);
 /// The longest delay, however low the limit.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// A leaky bucket (virtual scheduling of ITU-T I.371): it stores when everything requested so far will be paid for.
+/// A leaky bucket (virtual scheduling of ITU-T I.371): it stores when everything requested so far will be
+/// paid for.
 #[derive(Clone, Copy, Debug, Default)]
 struct Bucket {
     paid: MonotonicTime,
@@ -71,7 +72,8 @@ pub struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// Enforces the limits in the namespace for callers of a mount. `ids` maps them to users and groups of the cluster.
+    /// Enforces the limits in the namespace for callers of a mount. `ids` maps them to users and groups of
+    /// the cluster.
     pub fn new(meta: Arc<dyn Meta>, clock: Arc<dyn Clock>, ids: Ids) -> Arc<Self> {
         let limiter = Arc::new(Self {
             meta,

@@ -32,7 +32,8 @@ impl Credentials {
     }
 }
 
-/// Checks whether a squashed caller may do this. Returns a call to use instead, if it may do less than the kernel thinks.
+/// Checks whether a squashed caller may do this. Returns a call to use instead, if it may do less than the
+/// kernel thinks.
 pub(super) fn check(view: &dyn View, who: Credentials, request: &Request) -> Result<Option<Call>> {
     let attr = || view.attr(request.ino);
     match &request.call {
@@ -125,8 +126,9 @@ fn may_remove(dir: &Attr, there: &Attr, who: Credentials) -> Result<(), Kind> {
     Ok(())
 }
 
-/// Checks whether attributes may be set. Returns those to set: without a set-group-id bit if the caller is not in the
-/// group. With `open`, the caller has the file open for writing, so changing its size was permitted then.
+/// Checks whether attributes may be set. Returns those to set: without a set-group-id bit if the caller is
+/// not in the group. With `open`, the caller has the file open for writing, so changing its size was
+/// permitted then.
 fn may_set(attr: &Attr, who: Credentials, set: &SetAttr, open: bool) -> Result<SetAttr, Kind> {
     let mut set = set.clone();
     let owns = who.owns(attr);

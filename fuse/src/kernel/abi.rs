@@ -1,5 +1,5 @@
-//! The FUSE protocol (`<linux/fuse.h>`): numbers, flags, and bounds-checked decoding. Integers are in native byte
-//! order.
+//! The FUSE protocol (`<linux/fuse.h>`): numbers, flags, and bounds-checked decoding. Integers are in native
+//! byte order.
 
 use hfcache_base::meta::{FileKind, Timestamp};
 
@@ -15,8 +15,8 @@ pub const IN_HEADER: usize = 40;
 pub const OUT_HEADER: usize = 16;
 /// Space for the header and arguments of a WRITE besides its data, rounded up to a page.
 pub const REQUEST_EXTRA: usize = 4096;
-/// `st_blksize`, which readers like `cp` and Python use as buffer size. 256 KiB spreads the cost of a request over
-/// enough bytes and is still a harmless allocation for a small file.
+/// `st_blksize`, which readers like `cp` and Python use as buffer size. 256 KiB spreads the cost of a request
+/// over enough bytes and is still a harmless allocation for a small file.
 pub const BLKSIZE: u32 = 256 * 1024;
 /// The highest offset of `fcntl` locks, meaning "to the end".
 pub const OFFSET_MAX: u64 = i64::MAX as u64;

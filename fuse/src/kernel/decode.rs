@@ -85,8 +85,8 @@ pub fn header(bytes: &[u8]) -> Result<(Header, Reader<'_>), Malformed> {
     Ok((Header { pid, opcode, unique, ino, uid, gid }, reader))
 }
 
-/// Decodes what follows the header. `negotiated`: the negotiated capabilities. Written data is not copied: it refers to
-/// `whole`, the message.
+/// Decodes what follows the header. `negotiated`: the negotiated capabilities. Written data is not copied: it
+/// refers to `whole`, the message.
 pub fn decode(
     header: &Header,
     mut body: Reader<'_>,
@@ -225,7 +225,8 @@ fn call(
             (handle, lock, _) => Call::Lock { handle, lock, wait: header.opcode == op::SETLKW },
         },
         op::IOCTL => return Err(Refused(libc::ENOTTY)),
-        // After one ENOSYS the kernel stops asking and uses a fallback: POLL is always ready, STATX becomes GETATTR.
+        // After one ENOSYS the kernel stops asking and uses a fallback: POLL is always ready, STATX becomes
+        // GETATTR.
         _ => return Err(Refused(libc::ENOSYS)),
     })
 }
@@ -367,8 +368,9 @@ fn lock(body: &mut Reader<'_>) -> Result<(u64, Lock, i32), Malformed> {
     }
     let lock = Lock {
         kind: if flock { LockKind::Flock } else { LockKind::Posix },
-        // The kernel identifies the owner of a `flock` by the address of the open file, which may be reused before the
-        // RELEASE of the old one is served, and that would then drop the new lock. Handles are never reused.
+        // The kernel identifies the owner of a `flock` by the address of the open file, which may be reused
+        // before the RELEASE of the old one is served, and that would then drop the new lock. Handles are
+        // never reused.
         owner: if flock { handle } else { owner },
         exclusive: kind == libc::F_WRLCK,
         start,

@@ -78,8 +78,8 @@ impl Device {
         const CLONE: rustix::ioctl::Opcode = rustix::ioctl::opcode::read::<u32>(229, 0);
         let new = Self::open(path)?;
         let old = u32::try_from(self.0.as_raw_fd()).map_err(|_| Error::from(Kind::BadHandle))?;
-        // SAFETY: the call takes a pointer to a 32-bit descriptor number, which `Setter` passes, and writes nothing
-        // there.
+        // SAFETY: the call takes a pointer to a 32-bit descriptor number, which `Setter` passes, and writes
+        // nothing there.
         let done = unsafe { rustix::ioctl::ioctl(&new.0, rustix::ioctl::Setter::<CLONE, u32>::new(old)) };
         done.map_err(|e| Error::io(e.into()).context("clone the FUSE device"))?;
         Ok(new)
@@ -95,7 +95,8 @@ impl Device {
     pub(super) fn unshare(&self, number: u32) -> Result<(), Errno> {
         /// `FUSE_DEV_IOC_BACKING_CLOSE`
         const CLOSE: rustix::ioctl::Opcode = rustix::ioctl::opcode::write::<u32>(229, 2);
-        // SAFETY: the call takes a pointer to a 32-bit number, which `Setter` passes, and writes nothing there.
+        // SAFETY: the call takes a pointer to a 32-bit number, which `Setter` passes, and writes nothing
+        // there.
         unsafe { rustix::ioctl::ioctl(&self.0, rustix::ioctl::Setter::<CLOSE, u32>::new(number)) }
     }
 
@@ -126,10 +127,11 @@ impl Device {
         self.send(0, code, &[body])
     }
 
-    /// Tells the kernel that a file has grown to `size`, with a STORE of its last byte that the kernel cannot read.
+    /// Tells the kernel that a file has grown to `size`, with a STORE of its last byte that the kernel cannot
+    /// read.
     ///
-    /// The kernel sets the size before it copies the data, so no page changes. It would ignore a STORE of no bytes, and a made-up
-    /// byte could reach a reader.
+    /// The kernel sets the size before it copies the data, so no page changes. It would ignore a STORE of no
+    /// bytes, and a made-up byte could reach a reader.
     pub(super) fn extend(&self, ino: InodeId, size: u64) -> Result<(), Errno> {
         // `fuse_notify_store_out`: inode, offset, length, padding.
         let mut store = SmallReply::default();
@@ -143,7 +145,8 @@ impl Device {
             libc::iovec { iov_base: head.as_ptr().cast_mut().cast(), iov_len: head.len() },
             libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 1 },
         ];
-        // SAFETY: both parts outlive the call. The kernel only reads them, and fails with EFAULT at the null pointer.
+        // SAFETY: both parts outlive the call. The kernel only reads them, and fails with EFAULT at the null
+        // pointer.
         let sent = unsafe { libc::writev(self.0.as_raw_fd(), parts.as_ptr(), 2) };
         match Errno::from_io_error(&std::io::Error::last_os_error()) {
             Some(errno) if sent < 0 && errno != Errno::FAULT => Err(errno),

@@ -61,8 +61,8 @@ pub(super) fn mount(point: &Path, options: &str) -> Result<Device> {
     let pair = socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None);
     let (ours, theirs) = pair.map_err(|e| Error::io(e.into()).context("create a socket pair"))?;
     let output = run(|command| {
-        // The helper sends the descriptor through the socket whose number is in this variable. Passing it as standard
-        // input keeps other processes from inheriting it.
+        // The helper sends the descriptor through the socket whose number is in this variable. Passing it as
+        // standard input keeps other processes from inheriting it.
         let theirs = theirs.try_clone().map_err(Error::io)?;
         command.env("_FUSE_COMMFD", "0").stdin(theirs).arg("-o").arg(options).arg("--").arg(point);
         Ok(())

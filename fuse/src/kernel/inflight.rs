@@ -62,8 +62,8 @@ impl InFlight {
         }
     }
 
-    /// `false` if the request is unknown: already answered, or not registered yet by the thread that read it. Ask the
-    /// kernel to repeat the INTERRUPT, which it only does in the second case.
+    /// `false` if the request is unknown: already answered, or not registered yet by the thread that read it.
+    /// Ask the kernel to repeat the INTERRUPT, which it only does in the second case.
     pub(super) fn interrupt(&self, unique: u64) -> bool {
         let known = self.shard(unique).lock().get(&unique).map(|running| running.interrupted.notify_one());
         known.is_some()

@@ -12,18 +12,18 @@ use rustix::io::Errno;
 /// Capabilities to enable if the kernel offers them. Left out on purpose:
 /// - `WRITEBACK_CACHE`: written bytes must reach the file system, because other nodes wait for them.
 /// - `HANDLE_KILLPRIV`, the first version: it does not tell which writers may keep set-id bits.
-/// - `AUTO_INVAL_DATA`: pages are kept or dropped by version, on open and by notifications. A changed mtime, which our
-///   own writes cause, must not empty the page cache.
-/// - `ASYNC_DIO`: the kernel would not drop pages that were read during a direct write (O_DIRECT with libaio or
-///   io_uring), and would show the old bytes from then on. Dropping them before the reply could deadlock:
+/// - `AUTO_INVAL_DATA`: pages are kept or dropped by version, on open and by notifications. A changed mtime,
+///   which our own writes cause, must not empty the page cache.
+/// - `ASYNC_DIO`: the kernel would not drop pages that were read during a direct write (O_DIRECT with libaio
+///   or io_uring), and would show the old bytes from then on. Dropping them before the reply could deadlock:
 ///   that waits for READs, which queue behind the writes. Reads of local copies are asynchronous without it.
 /// - `EXPORT_SUPPORT`: NFS export would look up `.` and `..` by inode number.
 /// - `NO_OPEN_SUPPORT`: every open and close matters here.
 /// - `SECURITY_CTX`, `CREATE_SUPP_GROUP`: they add request extensions that nothing here needs.
 ///
 /// Included, at a price:
-/// - `HANDLE_KILLPRIV_V2`: clearing set-id bits and capabilities on write, truncate and clone becomes our job. Without
-///   it the kernel asks for `security.capability` before *each* write.
+/// - `HANDLE_KILLPRIV_V2`: clearing set-id bits and capabilities on write, truncate and clone becomes our
+///   job. Without it the kernel asks for `security.capability` before *each* write.
 /// - `DONT_MASK`: the namespace applies the umask, unless a default ACL replaces it.
 const WANTED: u64 = cap::ASYNC_READ
     | cap::POSIX_LOCKS
@@ -45,7 +45,8 @@ const WANTED: u64 = cap::ASYNC_READ
     | cap::PASSTHROUGH
     | cap::HAS_RESEND;
 
-/// Also enabled if the kernel checks permissions: it then asks for ACLs and caches them as long as attributes.
+/// Also enabled if the kernel checks permissions: it then asks for ACLs and caches them as long as
+/// attributes.
 const WANTED_TO_CHECK: u64 = cap::POSIX_ACL;
 
 /// The protocol version and the capabilities of Linux 5.10.
@@ -69,7 +70,8 @@ pub(super) const fn buffer_len() -> usize {
     FUSE_IO_MAX as usize + REQUEST_EXTRA
 }
 
-/// Reads the kernel's INIT and replies. `checks`: the kernel checks permissions. `as_on_5_10`: ignores what is newer.
+/// Reads the kernel's INIT and replies. `checks`: the kernel checks permissions. `as_on_5_10`: ignores what
+/// is newer.
 pub(super) fn negotiate(device: &Device, checks: bool, as_on_5_10: bool) -> Result<Negotiated> {
     let mut buf = vec![0; buffer_len()];
     loop {

@@ -1,5 +1,5 @@
-//! The FUSE protocol: device, mount, requests and replies. It talks to the kernel directly, without a FUSE library (see
-//! docs/adr/0001-own-fuse-protocol.md), and knows nothing about files.
+//! The FUSE protocol: device, mount, requests and replies. It talks to the kernel directly, without a FUSE
+//! library (see docs/adr/0001-own-fuse-protocol.md), and knows nothing about files.
 //!
 //! ```text
 //! Mount        mounting and unmounting                 mount_point  checks, dead mounts    fusermount, mountinfo
@@ -12,8 +12,8 @@
 //!     features what this kernel can do
 //! ```
 //!
-//! Every byte from the kernel goes through [`abi::Reader`], which checks bounds. Requests that can't be decoded are
-//! logged and fail with EIO.
+//! Every byte from the kernel goes through [`abi::Reader`], which checks bounds. Requests that can't be
+//! decoded are logged and fail with EIO.
 
 pub mod abi;
 pub mod decode;

@@ -37,8 +37,8 @@ pub struct MountOptions {
     pub point: PathBuf,
     /// The first column of `df`.
     pub fsname: String,
-    /// Other users may use the mount. Without root, this needs `user_allow_other` in `/etc/fuse.conf`; otherwise it is
-    /// ignored with a warning.
+    /// Other users may use the mount. Without root, this needs `user_allow_other` in `/etc/fuse.conf`;
+    /// otherwise it is ignored with a warning.
     pub allow_other: bool,
     pub read_only: bool,
     /// The kernel checks permissions, using the attributes it gets. Otherwise the file system has to.
@@ -100,8 +100,8 @@ impl std::fmt::Debug for Mount {
 }
 
 impl Mount {
-    /// Mounts and starts to serve. Blocks for some milliseconds, or longer if a dead mount has to be removed. Errors
-    /// say how to fix the problem.
+    /// Mounts and starts to serve. Blocks for some milliseconds, or longer if a dead mount has to be removed.
+    /// Errors say how to fix the problem.
     pub fn start(options: MountOptions, fs: Arc<dyn FileSystem>) -> Result<Self> {
         let point = prepare(&options.point)?;
         let served = Self::serve_new(&point, mount(&point, &options)?, &options, fs);
@@ -114,8 +114,8 @@ impl Mount {
         served
     }
 
-    /// Continues to serve a mount whose process has ended. Its open files must be known to `fs`. Dropping the orphan after an
-    /// error ends the mount: open files then fail with ENOTCONN.
+    /// Continues to serve a mount whose process has ended. Its open files must be known to `fs`. Dropping the
+    /// orphan after an error ends the mount: open files then fail with ENOTCONN.
     pub fn take_over(options: &MountOptions, fs: Arc<dyn FileSystem>, mut orphan: Orphan) -> Result<Self> {
         let point = orphan.check(&options.point)?;
         let devices = |fds: Vec<OwnedFd>| Vec::from_iter(fds.into_iter().map(Device::from_fd).map(Arc::new));
@@ -210,13 +210,15 @@ impl Mount {
         self.kept.iter().map(|queue| queue.as_fd())
     }
 
-    /// From now on, the process at the other end of these sockets sends the notifications that may wait. See [`super::relay`].
+    /// From now on, the process at the other end of these sockets sends the notifications that may wait. See
+    /// [`super::relay`].
     pub fn relay_through(&self, sockets: Vec<OwnedFd>) {
         self.notifier.relay_through(sockets);
     }
 
-    /// Stops serving without unmounting: another process takes over. Blocks for up to some seconds until requests in flight
-    /// are answered. If the kernel will not repeat the others, it returns them for [`Orphan::unfinished`].
+    /// Stops serving without unmounting: another process takes over. Blocks for up to some seconds until
+    /// requests in flight are answered. If the kernel will not repeat the others, it returns them for
+    /// [`Orphan::unfinished`].
     pub fn leave(&self) -> Result<Vec<OwnedFd>> {
         let mut done = self.done.lock();
         let requests =
@@ -232,8 +234,8 @@ impl Mount {
         &self.point
     }
 
-    /// Becomes true when the kernel will send no more requests: after [`Mount::unmount`], or because someone else
-    /// unmounted it.
+    /// Becomes true when the kernel will send no more requests: after [`Mount::unmount`], or because someone
+    /// else unmounted it.
     pub fn watch(&self) -> watch::Receiver<bool> {
         self.session.watch()
     }
@@ -244,8 +246,9 @@ impl Mount {
         let _ = self.watch().wait_for(|over| *over).await;
     }
 
-    /// Unmounts. If the mount is in use, requests in flight get some seconds to finish; then it is removed anyway, and
-    /// open files fail with ENOTCONN. Blocks. Further calls do nothing. On error the session continues.
+    /// Unmounts. If the mount is in use, requests in flight get some seconds to finish; then it is removed
+    /// anyway, and open files fail with ENOTCONN. Blocks. Further calls do nothing. On error the session
+    /// continues.
     pub fn unmount(&self) -> Result<()> {
         let mut done = self.done.lock();
         if *done || self.session.wait_over(Duration::ZERO) {

@@ -24,7 +24,8 @@ pub enum MountPoint {
     Dead,
 }
 
-/// Checks a mount point without changing it. Fails if something is in the way; the error says how to fix that.
+/// Checks a mount point without changing it. Fails if something is in the way; the error says how to fix
+/// that.
 pub fn check(point: &Path) -> Result<MountPoint> {
     match resolve(point) {
         Ok(point) => inspect(&point),
@@ -112,8 +113,8 @@ fn resolve_parent(wanted: &Path, path: &Path) -> Result<PathBuf> {
     Ok(parent.canonicalize().map_err(|e| failed(wanted, e))?.join(name))
 }
 
-/// Whether the server of a mount is gone. Uses `statfs` on a separate thread, because it hangs if the server does: it
-/// always goes to the server, while the kernel may serve `stat` from its cache.
+/// Whether the server of a mount is gone. Uses `statfs` on a separate thread, because it hangs if the server
+/// does: it always goes to the server, while the kernel may serve `stat` from its cache.
 pub fn is_dead(point: &Path) -> bool {
     let (send, receive) = mpsc::sync_channel(1);
     let point = point.to_owned();

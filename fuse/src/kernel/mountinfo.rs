@@ -1,4 +1,5 @@
-//! The mount table. Reading it never touches a file system, so it can't hang on a dead or slow mount like `stat`.
+//! The mount table. Reading it never touches a file system, so it can't hang on a dead or slow mount like
+//! `stat`.
 
 use hfcache_base::{Error, Result};
 use std::ffi::OsString;

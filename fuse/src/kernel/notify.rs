@@ -1,19 +1,20 @@
 //! Notifications that invalidate the kernel's caches.
 //!
 //! What the kernel does with each, according to its source and measurements on Linux 6.18:
-//! - *attributes*: sets a flag on the inode. It may only block on an eviction of that very inode, and then only for
-//!   WRITEs of pages dirtied through `mmap`. So a WRITE must never wait for the thread that sends notifications.
+//! - *attributes*: sets a flag on the inode. It may only block on an eviction of that very inode, and then
+//!   only for WRITEs of pages dirtied through `mmap`. So a WRITE must never wait for the thread that sends
+//!   notifications.
 //! - *pages*: locks each page, so it waits for READs in flight on it.
-//! - *size*: there is no notification for it, but an attempt to store a byte past the end extends the file. It waits for a
-//!   READ or WRITE of the page it is in.
-//! - *names*: takes the directory's lock, so it waits for every request in flight there: lookups, listings, and changes
-//!   of the directory or its attributes. A name that is gone is removed, along with anything mounted on it, so a late
-//!   reply about it does no harm. A doubtful name is looked up on its next use; if it still refers to the same inode,
-//!   its users are not affected.
+//! - *size*: there is no notification for it, but an attempt to store a byte past the end extends the file.
+//!   It waits for a READ or WRITE of the page it is in.
+//! - *names*: takes the directory's lock, so it waits for every request in flight there: lookups, listings,
+//!   and changes of the directory or its attributes. A name that is gone is removed, along with anything
+//!   mounted on it, so a late reply about it does no harm. A doubtful name is looked up on its next use; if
+//!   it still refers to the same inode, its users are not affected.
 //!
-//! Linux 6.16 also has an epoch counter per mount, which invalidates all names at once and never blocks. It is not
-//! used: it removes whatever is mounted below the mount, breaks an overlayfs above it, makes `getcwd` fail for a
-//! moment, and shows open files as deleted (docs/adr/0008-names-one-by-one.md).
+//! Linux 6.16 also has an epoch counter per mount, which invalidates all names at once and never blocks. It
+//! is not used: it removes whatever is mounted below the mount, breaks an overlayfs above it, makes `getcwd`
+//! fail for a moment, and shows open files as deleted (docs/adr/0008-names-one-by-one.md).
 
 use super::abi::{SmallReply, flag, notice};
 use super::device::Device;
@@ -108,8 +109,8 @@ impl FrontCache for Notifier {
     }
 
     fn data_changed(&self, ino: InodeId) {
-        // Drop the head last: it points to later pages, and a reader of a mapping must not find a new head with old
-        // pages.
+        // Drop the head last: it points to later pages, and a reader of a mapping must not find a new head
+        // with old pages.
         self.inval_inode(ino, (HEAD_PAGES * rustix::param::page_size()) as i64);
         self.inval_inode(ino, 0);
     }

@@ -1,8 +1,9 @@
 //! Notifications that another process sends for this one.
 //!
-//! Some notifications wait for a lock in the kernel. A program may hold that lock while it waits for an answer of this process. If
-//! this process is killed at that moment, the kernel does not let it end, so no other one can take its place and answer. But if a
-//! helper process waits for the lock, this one only waits for a socket, and can end at any time.
+//! Some notifications wait for a lock in the kernel. A program may hold that lock while it waits for an
+//! answer of this process. If this process is killed at that moment, the kernel does not let it end, so no
+//! other one can take its place and answer. But if a helper process waits for the lock, this one only waits
+//! for a socket, and can end at any time.
 
 use super::device::Device;
 use hfcache_base::{Error, InodeId, Result};
@@ -66,8 +67,8 @@ pub fn sockets() -> Result<(Vec<OwnedFd>, Vec<OwnedFd>)> {
     pairs.map_err(|e| Error::io(e.into()).context("create a socket"))
 }
 
-/// In the helper: sends the notifications that arrive at one socket, until the other process has ended. `device` is a descriptor of
-/// `/dev/fuse` from that process.
+/// In the helper: sends the notifications that arrive at one socket, until the other process has ended.
+/// `device` is a descriptor of `/dev/fuse` from that process.
 pub fn serve(socket: &OwnedFd, device: OwnedFd) {
     let device = Device::from_fd(device);
     let mut message = [0; MESSAGE_MAX];

@@ -134,7 +134,8 @@ impl Session {
         Ok(())
     }
 
-    /// Answers what can be answered soon, and leaves the rest to another process. Returns what the kernel will not repeat.
+    /// Answers what can be answered soon, and leaves the rest to another process. Returns what the kernel
+    /// will not repeat.
     pub(super) fn leave(&self, limit: Duration) -> Vec<PendingRequest> {
         self.leaving.store(true, Ordering::SeqCst);
         let began = Instant::now();
@@ -421,8 +422,8 @@ impl Drop for Answer {
     }
 }
 
-/// Where requests are read to. Written data is not copied from it: a slow WRITE keeps the buffer, and the next request
-/// gets another.
+/// Where requests are read to. Written data is not copied from it: a slow WRITE keeps the buffer, and the
+/// next request gets another.
 #[derive(Clone, Default)]
 struct Buffer(Arc<Vec<u8>>);
 

@@ -1,8 +1,8 @@
 //! Leaves a stream of small requests from one caller to a single thread.
 //!
-//! The kernel hands requests to the waiting threads in turn, so each one finds its CPU caches cold. While one caller makes
-//! all requests, the other threads stand by. They come back for a second caller, for a large transfer, and as soon as no
-//! more requests are read: the remaining thread may be waiting for a disk.
+//! The kernel hands requests to the waiting threads in turn, so each one finds its CPU caches cold. While one
+//! caller makes all requests, the other threads stand by. They come back for a second caller, for a large
+//! transfer, and as soon as no more requests are read: the remaining thread may be waiting for a disk.
 
 use parking_lot::{Condvar, Mutex};
 use std::time::Duration;

@@ -1,8 +1,10 @@
-//! Continues to serve a mount that another process has served. The kernel keeps a mount as long as any process has one of its
-//! queues open. Linux 6.9 repeats the requests that were not answered (`FUSE_NOTIFY_RESEND`).
+//! Continues to serve a mount that another process has served. The kernel keeps a mount as long as any
+//! process has one of its queues open. Linux 6.9 repeats the requests that were not answered
+//! (`FUSE_NOTIFY_RESEND`).
 //!
-//! With other kernels, only an *anchor* is kept: a queue that nobody reads from. A process that leaves on purpose passes on its
-//! other queues with the requests that it has not answered. If it crashes, the kernel closes them, and fails those requests.
+//! With other kernels, only an *anchor* is kept: a queue that nobody reads from. A process that leaves on
+//! purpose passes on its other queues with the requests that it has not answered. If it crashes, the kernel
+//! closes them, and fails those requests.
 
 use super::abi::{cap, notice};
 use super::device::Device;
@@ -82,7 +84,8 @@ pub(super) struct PendingRequest {
     pub(super) message: Bytes,
 }
 
-/// Returns the queues, and last a file with the requests. Each has the number of its queue in front, as one byte.
+/// Returns the queues, and last a file with the requests. Each has the number of its queue in front, as one
+/// byte.
 pub(super) fn pack(queues: &[Arc<Device>], requests: &[PendingRequest]) -> std::io::Result<Vec<OwnedFd>> {
     let mut file = File::from(memfd_create("requests", MemfdFlags::CLOEXEC)?);
     for PendingRequest { queue, message } in requests {

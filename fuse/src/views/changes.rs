@@ -84,7 +84,8 @@ impl UserViews {
         })
     }
 
-    /// Another rank may just have created the file. The kernel checks no permissions then, so it must be the caller's.
+    /// Another rank may just have created the file. The kernel checks no permissions then, so it must be the
+    /// caller's.
     async fn create_private(
         &self,
         caller: Caller,

@@ -1,4 +1,5 @@
-//! What the inode numbers of views stand for. They are recorded, because the kernel keeps them across restarts.
+//! What the inode numbers of views stand for. They are recorded, because the kernel keeps them across
+//! restarts.
 
 use hfcache_base::handover::Topic;
 use hfcache_base::meta::Timestamp;

@@ -1,7 +1,7 @@
 //! Opens published refs in a view. Their owner may write to them, and that is dropped.
 //!
-//! The kernel empties its cache of a file that is opened with O_TRUNC, and other ranks would read an empty ref.
-//! So a ref is read through the page cache only until it is first opened for writing in this view.
+//! The kernel empties its cache of a file that is opened with O_TRUNC, and other ranks would read an empty
+//! ref. So a ref is read through the page cache only until it is first opened for writing in this view.
 
 use super::UserViews;
 use super::nodes::Node;

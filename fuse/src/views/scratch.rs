@@ -1,5 +1,5 @@
-//! The bookkeeping of clients: small files in the memory of this node, which need neither space nor a majority.
-//! They are found by owner and path, so they stay in place when their directory is published.
+//! The bookkeeping of clients: small files in the memory of this node, which need neither space nor a
+//! majority. They are found by owner and path, so they stay in place when their directory is published.
 
 use super::nodes::{Backing, Node, Path, first_number};
 use super::rules::{self, Addition};

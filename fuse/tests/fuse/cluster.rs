@@ -1,5 +1,5 @@
-//! The file system on real mounts: two nodes of an in-memory cluster. Skipped with a message if /dev/fuse or the
-//! permission to mount is missing.
+//! The file system on real mounts: two nodes of an in-memory cluster. Skipped with a message if /dev/fuse or
+//! the permission to mount is missing.
 
 use hfcache_base::seam::Rng as _;
 use hfcache_fuse::Server;

@@ -9,8 +9,8 @@ use std::fs;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering;
 
-/// A Python process that runs `code` on the file `sys.argv[1]`, open as `f`. It handles SIGINT even if the tests were
-/// started with that ignored, as shells do for background jobs.
+/// A Python process that runs `code` on the file `sys.argv[1]`, open as `f`. It handles SIGINT even if the
+/// tests were started with that ignored, as shells do for background jobs.
 fn python(code: &str, path: &std::path::Path) -> Child {
     let code = format!(
         "import fcntl,os,signal,sys,time,struct\n\
@@ -130,8 +130,8 @@ fn a_killed_waiter_goes_away() {
 fn a_killed_reader_goes_away() {
     let world = World::new();
     fs::write(world.path("f"), vec![0; 1 << 20]).unwrap();
-    // Pages are read for all who need them, so a signal does not interrupt the READ. But a process waiting for a page
-    // can be killed, as with a local disk.
+    // Pages are read for all who need them, so a signal does not interrupt the READ. But a process waiting
+    // for a page can be killed, as with a local disk.
     let alone = "os.posix_fadvise(f.fileno(),0,0,os.POSIX_FADV_RANDOM)\nos.pread(f.fileno(),10,70000)";
     let ahead = "os.pread(f.fileno(),500000,0)";
     for code in [alone, ahead] {

@@ -189,7 +189,8 @@ fn the_mount_of_a_dead_daemon_is_taken_away() {
     drop(held);
 }
 
-/// Lets users open `/dev/fuse`, like the udev rules of every distribution; a bare container may not have them.
+/// Lets users open `/dev/fuse`, like the udev rules of every distribution; a bare container may not have
+/// them.
 struct OpenDevice(fs::Permissions);
 
 impl OpenDevice {

@@ -15,8 +15,8 @@ use std::sync::atomic::Ordering;
 
 const HOUR: u64 = 3_600_000;
 
-/// A world with names cacheable for an hour; `None` if the kernel can't expire them (before 6.2), where the file system
-/// makes no names cacheable.
+/// A world with names cacheable for an hour; `None` if the kernel can't expire them (before 6.2), where the
+/// file system makes no names cacheable.
 fn world() -> Option<World> {
     let world = World::new();
     if !world.fs.notify.get().unwrap().keeps_names() {

@@ -6,8 +6,8 @@ use std::io::ErrorKind;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
-/// A client sends requests one after the other, which a single thread can serve, and its last request blocks that
-/// thread. Others must be served, whichever thread it was.
+/// A client sends requests one after the other, which a single thread can serve, and its last request blocks
+/// that thread. Others must be served, whichever thread it was.
 #[test]
 fn a_stream_that_gets_stuck_keeps_nobody_waiting() {
     let world = World::with(|options| options.threads = 4);

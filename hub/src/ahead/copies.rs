@@ -1,5 +1,5 @@
-//! Copies the next shards of a model to this node while a loader works on one. It watches the mount, because most
-//! loaders ask no Hub between two shards.
+//! Copies the next shards of a model to this node while a loader works on one. It watches the mount, because
+//! most loaders ask no Hub between two shards.
 
 use super::sets::shards_of;
 use crate::cache::cluster::store::Store;

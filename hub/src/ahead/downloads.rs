@@ -1,5 +1,6 @@
-//! What a node does while its clients wait for a download: it copies the file as that grows, and asks the gateways
-//! for the other shards. All of it ends soon after the last client has gone, and no failure of it reaches one.
+//! What a node does while its clients wait for a download: it copies the file as that grows, and asks the
+//! gateways for the other shards. All of it ends soon after the last client has gone, and no failure of it
+//! reaches one.
 
 use super::sets::shards_of;
 use crate::cache::cluster::store::Store;
@@ -170,7 +171,8 @@ impl Group {
         Some(running)
     }
 
-    /// Waits until a gateway has created the file. By then its rules have allowed it, and the set has its space.
+    /// Waits until a gateway has created the file. By then its rules have allowed it, and the set has its
+    /// space.
     async fn begun(&self, file: &WantedFile) -> Result<InodeId> {
         let blob = self.repo.blob_path(file.etag());
         let draft = format!("{blob}{RESUMABLE}");

@@ -6,8 +6,9 @@ use crate::layout::shards::set_of;
 use crate::layout::tree::{RepoFile, Tree};
 use crate::space::needs::SHARDS_MAX;
 
-/// All shards of the set of this file, in the order of their numbers. A download reserves space for the same ones.
-/// Numbers alone are too weak a reason to download, so the names must count the shards, or there must be an index.
+/// All shards of the set of this file, in the order of their numbers. A download reserves space for the same
+/// ones. Numbers alone are too weak a reason to download, so the names must count the shards, or there must
+/// be an index.
 pub(super) fn shards_of<'a>(id: &RepoId, tree: &'a Tree, path: &str) -> Option<Vec<&'a RepoFile>> {
     if id.kind != RepoKind::Model || !split_last(path).1.contains("-of-") && !has_index(tree, path) {
         return None;

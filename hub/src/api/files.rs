@@ -193,8 +193,8 @@ impl Hub {
         }
         let Some(tree) = self.complete_tree(repo, commit).await? else {
             self.record_wanted(context.user, &repo.id, commit, Some(path));
-            // Programs ask for many optional files, and get the same answer as without a network. But this library then builds
-            // another model than the one that was published.
+            // Programs ask for many optional files, and get the same answer as without a network. But this
+            // library then builds another model than the one that was published.
             let guesses =
                 text(context.head, USER_AGENT).is_some_and(|agent| agent.contains("sentence-transformers"));
             return Err(ApiError::unknown_file(&repo.id, path, !guesses));

@@ -1,5 +1,5 @@
-//! Repositories that are not public: the other Hub decides who may use them, as long as it can be asked. The answer becomes a
-//! file permission, so that it also holds without the other Hub, and on the mount.
+//! Repositories that are not public: the other Hub decides who may use them, as long as it can be asked. The
+//! answer becomes a file permission, so that it also holds without the other Hub, and on the mount.
 
 use super::Hub;
 use crate::gateway::briefly;
@@ -10,8 +10,8 @@ use crate::http::mounted::Mounted;
 use crate::layout::repo_id::RepoId;
 
 impl Hub {
-    /// Asks the other Hub from time to time whether a user may still use a repository. Users without a token of their own have
-    /// the permissions that they have here.
+    /// Asks the other Hub from time to time whether a user may still use a repository. Users without a token
+    /// of their own have the permissions that they have here.
     pub(crate) async fn check_in(
         &self,
         context: RequestContext<'_>,

@@ -1,6 +1,6 @@
-//! Files that Python clients refuse to load over plain HTTP, because they are too large. They are told instead how to put the
-//! file together from parts, as Xet does it. Recent ones also get uploads back the way they have sent them.
-//! All other clients, and all other files, get the file as it is.
+//! Files that Python clients refuse to load over plain HTTP, because they are too large. They are told
+//! instead how to put the file together from parts, as Xet does it. Recent ones also get uploads back the way
+//! they have sent them. All other clients, and all other files, get the file as it is.
 
 use super::Hub;
 use super::files::changed;
@@ -47,7 +47,8 @@ impl Hub {
         headers.insert(LINK, value(&format!("<{url}>; rel=\"xet-auth\"")));
     }
 
-    /// Tells where the large files of a repository are. The address itself is the secret, because clients send no token there.
+    /// Tells where the large files of a repository are. The address itself is the secret, because clients
+    /// send no token there.
     pub(crate) fn large_files(&self, repo: &HeldRepo, head: &Parts) -> Response<HubBody> {
         TransferToken::new(Purpose::Download, &repo.id, repo.dir().ino, today(), &token_of(head))
             .for_xet(head)

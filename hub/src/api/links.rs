@@ -1,4 +1,5 @@
-//! Leads people on: from the addresses of the Hub's web pages to the catalogue, and from a gate to its owners.
+//! Leads people on: from the addresses of the Hub's web pages to the catalogue, and from a gate to its
+//! owners.
 
 use super::Hub;
 use crate::cache::pulls::pull_ref;

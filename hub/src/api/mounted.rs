@@ -1,5 +1,6 @@
-//! Clients whose cache is the mount. If the file that they ask about is in its snapshot when they get the answer, they use it, and
-//! neither lock nor download anything. In a managed cache they cannot write, so everything that they would write is there, too.
+//! Clients whose cache is the mount. If the file that they ask about is in its snapshot when they get the
+//! answer, they use it, and neither lock nor download anything. In a managed cache they cannot write, so
+//! everything that they would write is there, too.
 
 use super::Hub;
 use super::files::Located;
@@ -57,7 +58,8 @@ impl Hub {
         path: &str,
         deadline: &mut Deadline,
     ) -> ApiResult {
-        // Downloads need the true size. Who accepts compression, like `has_file` of transformers, only asks if the file exists.
+        // Downloads need the true size. Who accepts compression, like `has_file` of transformers, only asks
+        // if the file exists.
         let is_read_only = context.head.method == Method::HEAD
             && text(context.head, ACCEPT_ENCODING).is_some_and(|codings| codings.contains("gzip"));
         let mut moves = 0;
@@ -77,7 +79,8 @@ impl Hub {
                             self.record_wanted(context.user, &repo.id, &commit, Some(path));
                             return Err(ApiError { code: missing.code, ..cause });
                         }
-                        // Other errors would make clients wait for half a minute, and then take the file for optional.
+                        // Other errors would make clients wait for half a minute, and then take the file for
+                        // optional.
                         return Err(if cause.is_hidden() { cause } else { missing.because(&cause) }.shown());
                     }
                     copying.catch_up().await;
@@ -136,7 +139,8 @@ impl Hub {
         Ok(())
     }
 
-    /// Clients write the commit to `refs/REVISION` unless it is there, however they have spelled the revision.
+    /// Clients write the commit to `refs/REVISION` unless it is there, however they have spelled the
+    /// revision.
     pub(super) async fn prepare_mount(&self, repo: &HeldRepo, name: &RepoId, revision: &str, commit: &str) {
         let prepare = async {
             repo.make_locks_dir(name).await?;
@@ -161,8 +165,8 @@ impl Hub {
         log(prepare.await);
     }
 
-    /// Lets a gateway check a branch and fetch what its new commit lacks, and waits a little for that. Returns whether there was
-    /// anything to do.
+    /// Lets a gateway check a branch and fetch what its new commit lacks, and waits a little for that.
+    /// Returns whether there was anything to do.
     pub(super) async fn update(
         &self,
         context: RequestContext<'_>,

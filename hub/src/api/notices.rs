@@ -1,7 +1,8 @@
 //! Tells a job in its log why it waits for a file, and how far that is.
 //!
-//! Python clients print the warnings of each response, also of a redirect. So a HEAD that takes long is redirected to
-//! the same file, with a warning. The path says what the job was told so far, because some versions drop the query.
+//! Python clients print the warnings of each response, also of a redirect. So a HEAD that takes long is
+//! redirected to the same file, with a warning. The path says what the job was told so far, because some
+//! versions drop the query.
 
 use super::Hub;
 use super::waiting::LastFault;

@@ -1,5 +1,5 @@
-//! What `ollama pull HOST:PORT/ORG/NAME:TAG` asks for: a GGUF file of a repository as an image with layers. The tag chooses the
-//! quantization, as on the Hub.
+//! What `ollama pull HOST:PORT/ORG/NAME:TAG` asks for: a GGUF file of a repository as an image with layers.
+//! The tag chooses the quantization, as on the Hub.
 
 use super::Hub;
 use super::files::Located;

@@ -1,5 +1,5 @@
-//! From the names in a request to a repository and a commit. A gateway finds out what is not in the cache, and checks branches
-//! again after some time.
+//! From the names in a request to a repository and a commit. A gateway finds out what is not in the cache,
+//! and checks branches again after some time.
 
 use super::waiting::Wait;
 use super::{DEFAULT_BRANCH, Hub};

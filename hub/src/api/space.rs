@@ -13,7 +13,8 @@ impl Hub {
         Ok(space.lease(&repo.id, commit).await?)
     }
 
-    /// Makes space for a pull. `selected` has a `1` or `0` for each file of the commit, in the order of their paths.
+    /// Makes space for a pull. `selected` has a `1` or `0` for each file of the commit, in the order of their
+    /// paths.
     pub(super) async fn reserve(
         &self,
         repo: &HeldRepo,

@@ -45,7 +45,8 @@ fn advice(path: &[&str]) -> Option<&'static str> {
     })
 }
 
-/// git shows plain text. After 404 it says that the repository does not exist, and after 401 it asks for a password.
+/// git shows plain text. After 404 it says that the repository does not exist, and after 401 it asks for a
+/// password.
 fn refuse_git(id: &RepoId, is_push: bool) -> Response<HubBody> {
     let name = &id.name;
     let kind = match id.kind {

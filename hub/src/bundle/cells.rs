@@ -1,5 +1,5 @@
-//! A compressed part: the tar file in cells that are compressed one by one, and then their lengths. So an import can
-//! still read each blob by itself.
+//! A compressed part: the tar file in cells that are compressed one by one, and then their lengths. So an
+//! import can still read each blob by itself.
 
 use hfcache_base::{Error, Kind, Result};
 use std::fs::File;

@@ -59,8 +59,8 @@ pub struct BundlePlan {
 }
 
 impl BundlePlan {
-    /// Packs what was chosen, without blobs that the other side has. `part_max` limits the size of files. `partial` accepts commits of
-    /// which files are missing.
+    /// Packs what was chosen, without blobs that the other side has. `part_max` limits the size of files.
+    /// `partial` accepts commits of which files are missing.
     pub fn new(
         chosen: &Chosen,
         have: &BTreeSet<String>,

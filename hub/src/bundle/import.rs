@@ -1,5 +1,5 @@
-//! Adds the content of a bundle to a cache. Each blob gets its name after its content was checked, files of a commit appear
-//! when all blobs are there, and branches move last.
+//! Adds the content of a bundle to a cache. Each blob gets its name after its content was checked, files of a
+//! commit appear when all blobs are there, and branches move last.
 
 use super::archive::ArchivedParts;
 use super::cells::CellIndex;
@@ -82,7 +82,8 @@ pub struct BundleImport<'a> {
     indexes: HashMap<usize, CellIndex>,
 }
 
-/// The blobs that all users of a cache may read, with their paths in it. Knowing the hash of another one must not be enough to get it.
+/// The blobs that all users of a cache may read, with their paths in it. Knowing the hash of another one must
+/// not be enough to get it.
 pub(super) fn public_blobs(cache: &PlainCache) -> Result<HashMap<String, String>> {
     let mut found = HashMap::new();
     for repo in cache.repos()? {

@@ -1,4 +1,5 @@
-//! `manifest.json`: what a bundle contains, and where. Pure. The format is described in docs/formats/bundle.md.
+//! `manifest.json`: what a bundle contains, and where. Pure. The format is described in
+//! docs/formats/bundle.md.
 
 use super::cells::index_size;
 use super::part::{BLOCK, PartEntry, entry_name, parse_entry_name, part_name, part_size};
@@ -118,7 +119,8 @@ impl BundledFile {
         self.sha256.as_deref().filter(|_| self.lfs).unwrap_or(&self.oid)
     }
 
-    /// Whether programs that load this file may run code in it: pickles, and formats that can contain them or programs.
+    /// Whether programs that load this file may run code in it: pickles, and formats that can contain them or
+    /// programs.
     pub fn can_run_code(&self) -> bool {
         let name = self.path.rsplit('/').next().unwrap_or_default();
         let ending = name.rsplit_once('.').map(|(_, ending)| ending.to_ascii_lowercase());

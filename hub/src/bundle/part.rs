@@ -73,8 +73,8 @@ pub(super) fn check_header(found: &[u8], entry: &PartEntry) -> Result<()> {
     if header.size().ok() != Some(entry.size) { wrong("a file of another size") } else { Ok(()) }
 }
 
-/// Distributes blobs over parts of at most `max` bytes, which must be a few blocks at least. A blob is only divided if it does
-/// not fit in a part of its own.
+/// Distributes blobs over parts of at most `max` bytes, which must be a few blocks at least. A blob is only
+/// divided if it does not fit in a part of its own.
 pub(super) fn plan<'a>(
     blobs: impl IntoIterator<Item = (&'a str, u64)>,
     max: Option<u64>,

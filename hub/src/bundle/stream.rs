@@ -1,5 +1,5 @@
-//! Reads and writes parts. A second thread does the input or output and computes the checksum of the part, while the first
-//! one checks blobs.
+//! Reads and writes parts. A second thread does the input or output and computes the checksum of the part,
+//! while the first one checks blobs.
 
 use super::cells::{CELL, CellIndex, CellWriter, index_size};
 use crate::layout::etag::hex;
@@ -144,8 +144,8 @@ impl PartReader {
     }
 }
 
-/// Reads a file and returns its sha256. `content` must read it to its end. `plain_size` is that of the tar file in
-/// a compressed part.
+/// Reads a file and returns its sha256. `content` must read it to its end. `plain_size` is that of the tar
+/// file in a compressed part.
 pub(super) fn read_part(
     path: &Path,
     plain_size: Option<u64>,

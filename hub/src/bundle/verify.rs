@@ -9,7 +9,8 @@ use hfcache_base::{Error, Kind, Result};
 use std::io::ErrorKind;
 use std::path::Path;
 
-/// Reads a part, checks its entries and the blobs that end in it, and returns its sha256. `size` knows the size of blobs.
+/// Reads a part, checks its entries and the blobs that end in it, and returns its sha256. `size` knows the
+/// size of blobs.
 pub(super) fn check_part(
     path: &Path,
     entries: &[PartEntry],

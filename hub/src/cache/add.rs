@@ -1,5 +1,6 @@
-//! Adds commits and files. Whoever reads the cache at the same time, on any node, finds complete files and links that lead
-//! somewhere: a blob is stored first, under a hash that was checked, then the links to it, and a branch moves last.
+//! Adds commits and files. Whoever reads the cache at the same time, on any node, finds complete files and
+//! links that lead somewhere: a blob is stored first, under a hash that was checked, then the links to it,
+//! and a branch moves last.
 
 use super::branches::NotMovedReason;
 use super::content_check::ContentCheck;
@@ -107,7 +108,8 @@ impl Addition {
 }
 
 impl Repo {
-    /// Returns when everything is durable. The lock is that for commits, so that nobody removes the blobs meanwhile.
+    /// Returns when everything is durable. The lock is that for commits, so that nobody removes the blobs
+    /// meanwhile.
     pub(crate) async fn add(&self, lock: &Locked, addition: &Addition) -> Result<NotMoved> {
         addition.check()?;
         let blobs = self.blobs().await?;
@@ -146,7 +148,8 @@ impl Repo {
             && self.tree(commit).await?.is_some_and(|tree| !tree.about.is_null()))
     }
 
-    /// Stores the list of the Hub, and moves away what others have brought against it. `origin` counts if the commit is new.
+    /// Stores the list of the Hub, and moves away what others have brought against it. `origin` counts if the
+    /// commit is new.
     pub(crate) async fn put_hub_list(
         &self,
         _: &Locked,

@@ -78,7 +78,8 @@ impl Repo {
         Ok(None)
     }
 
-    /// The files that keep a branch from moving between two commits. None if nobody knows the files of the new one.
+    /// The files that keep a branch from moving between two commits. None if nobody knows the files of the
+    /// new one.
     pub(crate) async fn lacking(&self, name: &str, old: &str, new: &str) -> Result<Vec<RepoFile>> {
         let Some(tree) = self.tree(new).await? else { return Ok(Vec::new()) };
         let before = self.tree(old).await?;
@@ -197,8 +198,8 @@ impl Repo {
         Ok(may_move.then(|| ((old, new.to_owned()), path.map(str::to_owned))))
     }
 
-    /// Moves the branches that have only waited for files of this commit. This follows each download, so a branch records one of
-    /// its missing files, and only looks at the others when that has arrived.
+    /// Moves the branches that have only waited for files of this commit. This follows each download, so a
+    /// branch records one of its missing files, and only looks at the others when that has arrived.
     pub(crate) async fn advance(&self, commit: &str) -> Result<()> {
         for name in self.io.names_below(&self.id.path(UPSTREAM)).await? {
             if self.may_be_ready(&name, commit).await?.is_none() {

@@ -1,5 +1,5 @@
-//! The cache of a cluster, through the files of a node and never through its mount. Everything is done with the permissions of
-//! a user.
+//! The cache of a cluster, through the files of a node and never through its mount. Everything is done with
+//! the permissions of a user.
 
 mod blobs;
 pub(crate) mod catalogue;
@@ -32,7 +32,8 @@ use std::collections::HashMap;
 use std::ops::Deref;
 use store::Store;
 
-/// A repository that exists, as one user sees it. Its `id` is its current name, which may differ from the one that was asked for.
+/// A repository that exists, as one user sees it. Its `id` is its current name, which may differ from the one
+/// that was asked for.
 pub(crate) struct HeldRepo {
     repo: Repo,
     pub(crate) store: Store,
@@ -151,7 +152,8 @@ impl HeldRepo {
         self.store.readable(self.blob(etag).await?).await
     }
 
-    /// Clients of version 0 create this directory before they look whether they need a lock, and fail if they may not.
+    /// Clients of version 0 create this directory before they look whether they need a lock, and fail if they
+    /// may not.
     pub(crate) async fn make_locks_dir(&self, name: &RepoId) -> Result<()> {
         self.store.as_root().make_dir(&name.locks_path()).await
     }

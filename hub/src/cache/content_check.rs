@@ -1,5 +1,6 @@
-//! What may enter a commit. Gateways, bundles, imports, uploads and the trash all ask here, so that a commit never gains, loses or
-//! changes a file. The first list of files rules, until the Hub that has published the commit sends its own.
+//! What may enter a commit. Gateways, bundles, imports, uploads and the trash all ask here, so that a commit
+//! never gains, loses or changes a file. The first list of files rules, until the Hub that has published the
+//! commit sends its own.
 
 use super::repo::Repo;
 use crate::layout::repo_id::RepoId;

@@ -139,7 +139,8 @@ impl PlainRepo {
         self.cache.path().join(self.id.blob_path(etag))
     }
 
-    /// Whether a blob is complete. An interrupted import on a machine that lost power can leave one that is too short.
+    /// Whether a blob is complete. An interrupted import on a machine that lost power can leave one that is
+    /// too short.
     pub(crate) fn has_blob(&self, etag: &str, size: u64) -> bool {
         wait(self.repo.blob(etag)).is_ok_and(|blob| blob.is_some_and(|blob| blob.size == size))
     }
@@ -175,8 +176,8 @@ impl PlainRepo {
         wait(self.repo.scan())
     }
 
-    /// Like [`PlainRepo::scan`], with a sample of the files and no downloads. `names_in` counts the files and directories below a
-    /// directory.
+    /// Like [`PlainRepo::scan`], with a sample of the files and no downloads. `names_in` counts the files and
+    /// directories below a directory.
     pub fn outline(&self, names_in: impl Fn(PathBuf) -> Option<u64>) -> Result<CachedRepo> {
         wait(self.repo.outline(|dir| names_in(self.cache.path().join(dir))))
     }
@@ -204,13 +205,14 @@ impl PlainRepo {
         wait(self.repo.pin(&Pin { what, owner: None, pod: None }))
     }
 
-    /// Removes the pins of a commit, or with `None` all pins of the repository; those of pods only `with_pods`. Returns whether
-    /// there was one.
+    /// Removes the pins of a commit, or with `None` all pins of the repository; those of pods only
+    /// `with_pods`. Returns whether there was one.
     pub fn unpin(&self, commit: Option<&str>, with_pods: bool) -> Result<bool> {
         wait(self.repo.unpin(commit, |pin| with_pods || pin.pod.is_none()))
     }
 
-    /// Removes commits, and the content that only they use. With the last commit, all goes except the rule of who may read.
+    /// Removes commits, and the content that only they use. With the last commit, all goes except the rule of
+    /// who may read.
     pub fn remove(&self, commits: &BTreeSet<String>) -> Result<()> {
         let lock = wait(self.repo.lock_to_remove())?;
         wait(self.repo.remove(&lock, commits, RemovalMode::AtOnce))

@@ -1,4 +1,5 @@
-//! Finds out which content of a repository has to be hashed, and what is wrong without that. Moves damaged content away.
+//! Finds out which content of a repository has to be hashed, and what is wrong without that. Moves damaged
+//! content away.
 
 use super::io::{Stat, random_suffix};
 use super::policy::CachePolicy;
@@ -162,14 +163,15 @@ impl Repo {
         Ok(found)
     }
 
-    /// Moves damaged content to the directory `.damaged` and removes the links to it, so that the file is downloaded again.
-    /// Returns whether it changed anything. Does nothing for files that are missing or cannot be read.
+    /// Moves damaged content to the directory `.damaged` and removes the links to it, so that the file is
+    /// downloaded again. Returns whether it changed anything. Does nothing for files that are missing or
+    /// cannot be read.
     pub(crate) async fn take_away(&self, file: &DefectiveFile) -> Result<bool> {
         if matches!(file.defect, Defect::Missing | Defect::Unreadable(_)) {
             return Ok(false);
         }
-        // First the content: a client that finds it without a link uses it again. If it is absent, it was moved away with
-        // another file that has the same content.
+        // First the content: a client that finds it without a link uses it again. If it is absent, it was
+        // moved away with another file that has the same content.
         if let Some((blob, inode)) = &file.blob
             && let Some((_, now)) = self.io.file_behind(blob).await?
         {
@@ -191,8 +193,8 @@ impl Repo {
         Ok(true)
     }
 
-    /// Takes the files out of a snapshot that its list does not name. Their links go to `.damaged`, where they still lead to
-    /// their content.
+    /// Takes the files out of a snapshot that its list does not name. Their links go to `.damaged`, where
+    /// they still lead to their content.
     pub(crate) async fn take_away_unlisted(&self, commit: &str) -> Result<()> {
         let Some(list) = self.tree(commit).await? else { return Ok(()) };
         let policy = CachePolicy::read(self.io.as_ref()).await?;

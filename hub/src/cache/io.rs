@@ -26,8 +26,8 @@ pub(crate) struct Stat {
 /// A lock, which lasts until this is dropped.
 pub(crate) type Locked = Box<dyn Send + Sync>;
 
-/// Paths start at the directory of the cache. Changes create the directories that they need and never follow links: all users
-/// may write to a shared cache, and could lead root elsewhere.
+/// Paths start at the directory of the cache. Changes create the directories that they need and never follow
+/// links: all users may write to a shared cache, and could lead root elsewhere.
 #[async_trait]
 pub(crate) trait CacheIo: Send + Sync {
     /// Does not follow a link at the end.
@@ -45,7 +45,8 @@ pub(crate) trait CacheIo: Send + Sync {
     /// The access control list, as the file system stores it.
     async fn acl(&self, path: &str) -> Result<Option<Vec<u8>>>;
 
-    /// In the cluster, this is the only change that creates the directory of a repository, and only if that is its path.
+    /// In the cluster, this is the only change that creates the directory of a repository, and only if that
+    /// is its path.
     async fn make_dir(&self, path: &str) -> Result<()>;
     /// Creates or replaces a file. Readers see either the old or the new content, which is durable.
     async fn put(&self, path: &str, content: &[u8]) -> Result<()>;
@@ -66,7 +67,8 @@ pub(crate) trait CacheIo: Send + Sync {
     /// Makes the names in these directories durable.
     async fn sync(&self, dirs: &[String]) -> Result<()>;
 
-    /// Takes the exclusive `flock` of a file. Without `wait`, fails with [`Kind::WouldBlock`] if somebody else has it.
+    /// Takes the exclusive `flock` of a file. Without `wait`, fails with [`Kind::WouldBlock`] if somebody
+    /// else has it.
     async fn lock(&self, path: &str, wait: bool) -> Result<Locked>;
     /// Whether somebody has the lock of a file. If this user may not open it, somebody else might.
     async fn is_locked(&self, path: &str) -> bool;

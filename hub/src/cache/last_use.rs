@@ -1,5 +1,5 @@
-//! When a commit of a managed cache was last used. It is the modification time of its origin, which takes no space,
-//! goes with the commit, and can be read through the mount.
+//! When a commit of a managed cache was last used. It is the modification time of its origin, which takes no
+//! space, goes with the commit, and can be read through the mount.
 
 use super::io::Stat;
 use super::repo::Repo;

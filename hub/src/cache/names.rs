@@ -1,5 +1,5 @@
-//! One repository, whatever it is called. An alias or old name is a link to its directory, which clients follow by themselves.
-//! Letter case does not matter, as on the Hub.
+//! One repository, whatever it is called. An alias or old name is a link to its directory, which clients
+//! follow by themselves. Letter case does not matter, as on the Hub.
 
 use super::io::CacheIo;
 use super::repo::Repo;

@@ -69,7 +69,8 @@ impl Repo {
         Ok(())
     }
 
-    /// Removes the pins of a commit, or with `None` all pins, as far as `chosen` agrees. Returns whether there was one.
+    /// Removes the pins of a commit, or with `None` all pins, as far as `chosen` agrees. Returns whether
+    /// there was one.
     pub(crate) async fn unpin(&self, commit: Option<&str>, chosen: impl Fn(&Pin) -> bool) -> Result<bool> {
         let mut removed = false;
         for (pin, of) in self.pins().await?.0 {

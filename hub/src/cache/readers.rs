@@ -1,5 +1,5 @@
-//! Who may read a repository. The rule is the mode, group and access control list of its directory, which the kernel enforces on
-//! every node. So a directory with a rule stays when its content goes.
+//! Who may read a repository. The rule is the mode, group and access control list of its directory, which the
+//! kernel enforces on every node. So a directory with a rule stays when its content goes.
 
 use super::repo::Repo;
 use hfcache_base::Result;

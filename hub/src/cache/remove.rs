@@ -21,8 +21,8 @@ pub(crate) enum RemovalMode {
 }
 
 impl Repo {
-    /// The lock for commits. Removing is how people get space again, so it does without if there is no space for its file. Uploads
-    /// and imports then get no lock either.
+    /// The lock for commits. Removing is how people get space again, so it does without if there is no space
+    /// for its file. Uploads and imports then get no lock either.
     pub(crate) async fn lock_to_remove(&self) -> Result<Locked> {
         match self.lock(RepoLock::Commit).await {
             Err(e) if e.kind().is_full() => Ok(Box::new(())),
@@ -30,8 +30,8 @@ impl Repo {
         }
     }
 
-    /// Removes commits with their branches and pins. With the last commit, all goes except the rule of who may read.
-    /// The lock is that for commits. If this is interrupted, it can be repeated.
+    /// Removes commits with their branches and pins. With the last commit, all goes except the rule of who
+    /// may read. The lock is that for commits. If this is interrupted, it can be repeated.
     pub(crate) async fn remove(
         &self,
         _: &Locked,
@@ -42,7 +42,8 @@ impl Repo {
         require_no_pods(&self.id, commits.iter().flat_map(|commit| pins.on(commit)))?;
         for commit in commits {
             self.unpin(Some(commit), |_| true).await?;
-            // First, so that nobody finds half of it, and the trash gets each file under the name of its blob.
+            // First, so that nobody finds half of it, and the trash gets each file under the name of its
+            // blob.
             for name in self.folders(commit).await? {
                 let draft = self.id.folder_draft_path(&name);
                 self.io.remove_all(&draft).await?;

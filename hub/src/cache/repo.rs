@@ -67,7 +67,8 @@ impl Repo {
         Ok(self.record(&path).await?.and_then(|text| parse_ref(&text)))
     }
 
-    /// Everything in `refs` with its commit, sorted. Clients also store there which commit an abbreviation means.
+    /// Everything in `refs` with its commit, sorted. Clients also store there which commit an abbreviation
+    /// means.
     pub(crate) async fn all_refs(&self) -> Result<Vec<(String, String)>> {
         let mut found = Vec::new();
         for name in self.io.names_below(&self.id.path(REFS)).await? {
@@ -83,7 +84,8 @@ impl Repo {
         Ok(refs)
     }
 
-    /// The commit of a branch, tag or pull request, or of its own full or short name; `None` if it is not in the cache.
+    /// The commit of a branch, tag or pull request, or of its own full or short name; `None` if it is not in
+    /// the cache.
     pub(crate) async fn commit(&self, revision: &str) -> Result<Option<String>> {
         if is_commit(revision) {
             let is_here = self.io.stat(&self.id.snapshot_path(revision)).await?.is_some()
@@ -160,7 +162,8 @@ impl Repo {
         Ok(entries.filter(|entry| entry.content.is_some()).map(|entry| entry.path).collect())
     }
 
-    /// Files that a client knows not to exist in a commit. Without these marks, clients without a network cannot know.
+    /// Files that a client knows not to exist in a commit. Without these marks, clients without a network
+    /// cannot know.
     pub(crate) async fn absent(&self, commit: &str) -> Result<Vec<String>> {
         self.io.names_below(&self.id.absent_path(commit)).await
     }

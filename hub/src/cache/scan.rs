@@ -126,8 +126,8 @@ impl CachedRevision {
 }
 
 impl CachedRepo {
-    /// Whether the content goes with the repository. Clients that use Xet keep it in a store for all repositories, which only
-    /// they clean up.
+    /// Whether the content goes with the repository. Clients that use Xet keep it in a store for all
+    /// repositories, which only they clean up.
     pub(crate) fn owns(&self, file: &CachedFile) -> bool {
         let dir = self.id.directory();
         file.content.components().any(|name| name.as_os_str() == dir.as_str())
@@ -174,8 +174,8 @@ impl Repo {
         Ok(CachedRepo { id: self.id.clone(), revisions, pins, downloads })
     }
 
-    /// Like [`Repo::scan`], with a sample of the files and no downloads. `names_in` counts the files and directories below a
-    /// snapshot.
+    /// Like [`Repo::scan`], with a sample of the files and no downloads. `names_in` counts the files and
+    /// directories below a snapshot.
     pub(crate) async fn outline(&self, names_in: impl Fn(&str) -> Option<u64>) -> Result<CachedRepo> {
         let refs = self.refs().await?;
         let mut revisions = Vec::new();

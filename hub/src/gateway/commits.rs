@@ -22,7 +22,8 @@ pub(super) struct Commits {
     pub(super) clock: Arc<dyn Clock>,
 }
 
-/// Runs a download if the cache lists its file. If the commit is removed, the error tells the caller to ask for the revision again.
+/// Runs a download if the cache lists its file. If the commit is removed, the error tells the caller to ask
+/// for the revision again.
 pub(super) async fn while_listed(
     store: &Store,
     source: &Source,
@@ -41,7 +42,8 @@ pub(super) async fn while_listed(
 }
 
 impl Commits {
-    /// The commit of a revision and the description of its repository, if the rules and the token allow its download.
+    /// The commit of a revision and the description of its repository, if the rules and the token allow its
+    /// download.
     pub(super) async fn describe(
         &self,
         upstream: &Upstream,
@@ -82,7 +84,8 @@ impl Commits {
         described
     }
 
-    /// Stores the commit that a revision means, with its list of files. From then on, a user with their own token may use the repository.
+    /// Stores the commit that a revision means, with its list of files. From then on, a user with their own
+    /// token may use the repository.
     pub(super) async fn store_commit(
         &self,
         upstream: &Upstream,
@@ -116,7 +119,8 @@ impl Commits {
         if let Some(credentials) = &credentials {
             store.admit(id, credentials.uid).await?;
         }
-        // A long list takes longer than any client waits, and cannot be continued. Their next attempt finds it.
+        // A long list takes longer than any client waits, and cannot be continued. Their next attempt finds
+        // it.
         let _to_the_end = interest.show();
         let repo = store.repo(id);
         let list = if repo.has_hub_list(&commit).await? {
@@ -145,8 +149,8 @@ impl Commits {
         Ok(commit)
     }
 
-    /// The commit of a revision if the repository was uploaded to this cluster. Another one of the same name elsewhere does not
-    /// matter then.
+    /// The commit of a revision if the repository was uploaded to this cluster. Another one of the same name
+    /// elsewhere does not matter then.
     async fn uploaded(&self, id: &RepoId, revision: &str) -> Result<Option<String>, ApiError> {
         let Some(repo) = self.store.held(id).await? else { return Ok(None) };
         let wanted = repo.commit(revision).await?;

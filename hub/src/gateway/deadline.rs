@@ -1,5 +1,5 @@
-//! The one deadline of whoever waits for a download. Faults of the upstream Hub, a gateway or the cluster only end
-//! the wait if nothing has arrived for this long.
+//! The one deadline of whoever waits for a download. Faults of the upstream Hub, a gateway or the cluster
+//! only end the wait if nothing has arrived for this long.
 
 use crate::http::error::ApiError;
 use hfcache_base::seam::{Clock, MonotonicTime};

@@ -29,8 +29,8 @@ const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const HASHED_IN_PLACE_MAX: usize = 128 << 10;
 /// How long a client that has the lock of a blob may write nothing. Shorter than the timeout of clients.
 const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Staging files and files outside of the cache reserve nothing, and may take the space. How often to try again then
-/// without getting further, and the pause in which eviction catches up.
+/// Staging files and files outside of the cache reserve nothing, and may take the space. How often to try
+/// again then without getting further, and the pause in which eviction catches up.
 const FULL_RETRIES: u32 = 6;
 const FULL_PAUSE: Duration = Duration::from_secs(7);
 /// Each batch costs a write, and a call for each client. So a download with fewer bytes per second than this,
@@ -118,7 +118,8 @@ async fn store_file(
     Ok(link(&repo, &source.file).await?)
 }
 
-/// Puts a blob that has arrived into the snapshot, also at other paths with this content: clients do not ask for it twice.
+/// Puts a blob that has arrived into the snapshot, also at other paths with this content: clients do not ask
+/// for it twice.
 pub(crate) async fn link(repo: &Repo, file: &WantedFile) -> Result<()> {
     let WantedFile { commit, path, .. } = file;
     repo.link_listed(commit, path, file.etag()).await?;
@@ -128,8 +129,8 @@ pub(crate) async fn link(repo: &Repo, file: &WantedFile) -> Result<()> {
     repo.advance(commit).await
 }
 
-/// Takes the lock of clients that download through the mount. Waits for one that has it only as long as its file grows, because it
-/// may be waiting for this very download.
+/// Takes the lock of clients that download through the mount. Waits for one that has it only as long as its
+/// file grows, because it may be waiting for this very download.
 async fn wait_for_client(repo: &Repo, etag: &str) -> Result<Option<Locked>> {
     let mut lock = std::pin::pin!(repo.lock(RepoLock::Client(etag)));
     let mut before = None;
@@ -221,7 +222,8 @@ async fn add_to_hash(mut hash: BlobHash, bytes: Bytes) -> Result<BlobHash> {
     if is_small { Ok(add()) } else { compute(add).await }
 }
 
-/// Saves complete chunks while the download goes on. Waiting nodes copy them, and another gateway can continue there.
+/// Saves complete chunks while the download goes on. Waiting nodes copy them, and another gateway can
+/// continue there.
 async fn save_behind(content: &Content, mut progress: watch::Receiver<Progress>) -> Result<()> {
     let mut saved = progress.borrow().done;
     while progress.wait_for(|now| now.done / CHUNK > saved / CHUNK).await.is_ok() {

@@ -45,8 +45,8 @@ pub(crate) struct Fetch {
 }
 
 impl Fetch {
-    /// Starts a download as soon as one of its users gets a slot, or at once with a slot for read-ahead. `over` is
-    /// called at its end.
+    /// Starts a download as soon as one of its users gets a slot, or at once with a slot for read-ahead.
+    /// `over` is called at its end.
     pub(crate) fn start(
         store: Store,
         space: Arc<CacheSpace>,
@@ -125,7 +125,8 @@ impl Fetch {
     }
 
     async fn next(&self, offset: u64, max: u32, damages: u32) -> Result<(Reply, Bytes), ApiError> {
-        // The last byte has to wait until the hash is checked, so that nobody takes a damaged file for complete.
+        // The last byte has to wait until the hash is checked, so that nobody takes a damaged file for
+        // complete.
         let readable = |progress: &Progress| progress.done.min(self.source.file.size.saturating_sub(1));
         let mut progress = self.progress.clone();
         let news = progress.wait_for(|now| now.end.is_some() || readable(now) > offset && max > 0);
@@ -146,7 +147,8 @@ impl Fetch {
     }
 }
 
-/// Waits in the queues of all who want a file, so that none of them is stuck behind the other files of the first.
+/// Waits in the queues of all who want a file, so that none of them is stuck behind the other files of the
+/// first.
 async fn first_slot(slots: &Slots, mut users: watch::Receiver<Vec<Uid>>) -> Option<Slot> {
     let mut queued = FuturesUnordered::new();
     loop {

@@ -49,7 +49,8 @@ impl Interest {
         Waiting { interest: self.clone(), linger }
     }
 
-    /// Does the work as long as somebody wants it. Also returns if it panics, so that nobody waits for it in vain.
+    /// Does the work as long as somebody wants it. Also returns if it panics, so that nobody waits for it in
+    /// vain.
     pub(crate) async fn run<T, E: From<ApiError>>(
         &self,
         work: impl Future<Output = Result<T, E>>,

@@ -43,8 +43,8 @@ pub(crate) enum Request {
     Hello,
     /// Find out which commit a revision is, and store its list of files.
     Resolve { repo: String, revision: String },
-    /// Download a file, unless the cluster has it. Return what there is after `offset`, but at most `max` bytes.
-    /// `damages` is from the first reply for the same client.
+    /// Download a file, unless the cluster has it. Return what there is after `offset`, but at most `max`
+    /// bytes. `damages` is from the first reply for the same client.
     Fetch { file: WantedFile, damages: Option<u32>, offset: u64, max: u32 },
     /// Like `Resolve`, for a user who may use the repository if the upstream Hub allows it.
     ResolveFor { repo: String, revision: String, credentials: UpstreamCredentials },

@@ -29,7 +29,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(8);
 const WRONG_MAX: u32 = 5;
 /// How long a new download tries to connect. Its clients have no response yet.
 const CONNECT_TIME: Duration = Duration::from_millis(500);
-/// Batches end at multiples of this if enough has arrived. A local copy then gets their checksums without reading.
+/// Batches end at multiples of this if enough has arrived. A local copy then gets their checksums without
+/// reading.
 const BATCH: u64 = 1 << 20;
 
 type Arrived = Result<Bytes, ApiError>;

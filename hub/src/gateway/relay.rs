@@ -15,14 +15,16 @@ use std::time::Duration;
 
 /// Bytes per call.
 const PIECE: u32 = 4 << 20;
-/// The same for a call that may have to wait for them. It is too small to occupy a connection for shards meanwhile.
+/// The same for a call that may have to wait for them. It is too small to occupy a connection for shards
+/// meanwhile.
 const PIECE_AWAITED: u32 = 4 << 10;
 /// Pause after an answer without bytes, so that no fault of a gateway makes this node spin.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Largest range that is passed on without downloading its file: a header, a footer or an index.
 const PEEK_MAX: u64 = 1 << 20;
-/// How far ahead of the download a larger range must be to be passed on, too. These bytes are downloaded twice.
+/// How far ahead of the download a larger range must be to be passed on, too. These bytes are downloaded
+/// twice.
 const DISTANCE_MIN: u64 = 256 << 20;
 
 /// A file that is on its way.
@@ -43,8 +45,9 @@ impl Relay {
         self.gateways.fetch(&self.wanted, damages, range.start, max as u32).await
     }
 
-    /// Starts to send a range. Fails if the upstream Hub refuses the file. `damaged` is called if what was sent may be wrong;
-    /// then the connection breaks. A client that `is_picking` wants only this range, and does not continue a download.
+    /// Starts to send a range. Fails if the upstream Hub refuses the file. `damaged` is called if what was
+    /// sent may be wrong; then the connection breaks. A client that `is_picking` wants only this range, and
+    /// does not continue a download.
     pub(crate) async fn send(
         self,
         range: Range<u64>,

@@ -1,5 +1,5 @@
-//! Resolves host names like the other programs of this machine. A static program cannot load the modules that /etc/nsswitch.conf
-//! names, so it asks `getent`.
+//! Resolves host names like the other programs of this machine. A static program cannot load the modules that
+//! /etc/nsswitch.conf names, so it asks `getent`.
 
 use crate::http::hub_names::INTERCEPT_ADDRESS;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};

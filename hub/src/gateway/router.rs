@@ -143,8 +143,8 @@ impl Router {
         })
     }
 
-    /// Asks the gateway that is responsible for `key`, so that all nodes ask the same one. Goes on to the next if
-    /// that fails, or cannot reach its upstream Hub.
+    /// Asks the gateway that is responsible for `key`, so that all nodes ask the same one. Goes on to the
+    /// next if that fails, or cannot reach its upstream Hub.
     pub(super) async fn ask(
         &self,
         requester: Requester,
@@ -224,8 +224,8 @@ impl Router {
     }
 }
 
-/// Orders the gateways for a key. All versions must agree, or a download waits for another gateway's lock during an
-/// upgrade.
+/// Orders the gateways for a key. All versions must agree, or a download waits for another gateway's lock
+/// during an upgrade.
 fn rank(key: &str, node: NodeId) -> [u8; 32] {
     blake3::Hasher::new().update(&node.0.to_le_bytes()).update(key.as_bytes()).finalize().into()
 }

@@ -45,11 +45,13 @@ const AHEAD_FETCHES_MAX: usize = 12;
 const SMALL_FILE_MAX: u64 = 16 << 20;
 /// Each needs about four. So all kinds together use less than a sixth.
 const DESCRIPTORS_PER_FETCH: u64 = 80;
-/// Most downloads including those that wait for their turn. One user gets at most half of what the others leave.
+/// Most downloads including those that wait for their turn. One user gets at most half of what the others
+/// leave.
 const QUEUED_MAX: usize = 10_000;
 /// Most downloads in a reply.
 const LISTED_MAX: usize = 500;
-/// How long a call waits for a list of files. Longer than for a silent upstream Hub, and shorter than its deadline.
+/// How long a call waits for a list of files. Longer than for a silent upstream Hub, and shorter than its
+/// deadline.
 const LIST_WAIT: Duration = Duration::from_secs(25);
 const UNLOCK_TRIES: usize = 20;
 const UNLOCK_PAUSE: Duration = Duration::from_millis(100);
@@ -84,7 +86,8 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Without `upstream`, it only says that this node is no gateway. `root` is the directory that contains the cache.
+    /// Without `upstream`, it only says that this node is no gateway. `root` is the directory that contains
+    /// the cache.
     pub fn new(
         upstream: Option<UpstreamOptions>,
         files: &Files,
@@ -132,7 +135,8 @@ impl Gateway {
         Answer { body: serde_json::json!(running).to_string().into(), ..answer(&Reply::Answered) }
     }
 
-    /// Many may ask for the same revision at once. The upstream Hub is asked once, and for each user with their token.
+    /// Many may ask for the same revision at once. The upstream Hub is asked once, and for each user with
+    /// their token.
     async fn resolve(
         &self,
         upstream: Upstream,

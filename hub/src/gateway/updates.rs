@@ -1,4 +1,5 @@
-//! Keeps the branches that jobs load from the mount up to date. They get the old commit until the new one has the same files.
+//! Keeps the branches that jobs load from the mount up to date. They get the old commit until the new one has
+//! the same files.
 
 use super::deadline::Deadline;
 use super::message::{Requester, WantedFile};

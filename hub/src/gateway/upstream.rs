@@ -38,7 +38,8 @@ const ABOUT_MAX: usize = 256 << 10;
 /// How long the other side may be silent.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 const CONNECT_MAX: Duration = Duration::from_secs(8);
-/// Most requests for descriptions at a time, and for lists of files. Each needs a connection, and memory for its response.
+/// Most requests for descriptions at a time, and for lists of files. Each needs a connection, and memory for
+/// its response.
 const REQUESTS_MAX: usize = 32;
 const DESCRIPTORS_PER_REQUEST: u64 = 64;
 /// The ranges of all files that arrive before their turn fill at most so many windows.
@@ -246,8 +247,8 @@ impl Upstream {
         self.get(url.clone()).await
     }
 
-    /// A page of a list, and the address of the next one. It waits out faults, because a long list is expensive to
-    /// begin again.
+    /// A page of a list, and the address of the next one. It waits out faults, because a long list is
+    /// expensive to begin again.
     async fn page(&self, url: &Url) -> Result<(Value, Option<Url>), ApiError> {
         let began = tokio::time::Instant::now();
         loop {
@@ -433,7 +434,8 @@ pub(crate) fn file_of(entry: &Value, path: &Value, oid: &Value, sha256: &Value) 
     Some(RepoFile { path, size: entry["size"].as_u64()?, oid, sha256: sha256.map(str::to_owned) })
 }
 
-/// The address of the next page. It stays on the same server, whatever the link says, because the token goes there.
+/// The address of the next page. It stays on the same server, whatever the link says, because the token goes
+/// there.
 pub(crate) fn next_page(link: &str, current: &Url) -> Option<Url> {
     let link = link.split(',').find(|link| link.contains("rel=\"next\""))?;
     let target = current.join(link.split_once('<')?.1.split_once('>')?.0).ok()?;

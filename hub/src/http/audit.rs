@@ -1,4 +1,5 @@
-//! Records who downloaded, changed or was refused what. These log messages have a target of their own, `hfcache_audit`.
+//! Records who downloaded, changed or was refused what. These log messages have a target of their own,
+//! `hfcache_audit`.
 
 use crate::http::connection::{Connection, RequestContext};
 use crate::http::error::{ApiError, GATED};

@@ -27,14 +27,16 @@ impl Connection {
     }
 }
 
-/// The endpoint as the client calls it, whatever its name for this node. Clients refuse answers that lead elsewhere.
+/// The endpoint as the client calls it, whatever its name for this node. Clients refuse answers that lead
+/// elsewhere.
 pub(crate) fn endpoint(head: &Parts) -> String {
     let scheme = if Connection::of(head).is_encrypted { "https" } else { "http" };
     let prefix = Mounted::of(head).map_or("", Mounted::prefix);
     format!("{scheme}://{}{prefix}", text(head, HOST).unwrap_or("localhost"))
 }
 
-/// The page of a repository. Below a prefix, clients of version 0 take the name before the namespace for its kind.
+/// The page of a repository. Below a prefix, clients of version 0 take the name before the namespace for its
+/// kind.
 pub(crate) fn repo_url(head: &Parts, repo: &RepoId) -> String {
     match Mounted::of(head) {
         Some(_) => format!("{}/{}/{}", endpoint(head), repo.kind.plural(), repo.name),

@@ -8,8 +8,8 @@ use hfcache_base::{Error, Kind, Result};
 use std::ops::Range;
 
 impl Content {
-    /// The body of a response with this range of this version of the file. If reading fails, the connection breaks, and the
-    /// client can continue from there.
+    /// The body of a response with this range of this version of the file. If reading fails, the connection
+    /// breaks, and the client can continue from there.
     pub(crate) fn send(self, version: Attr, range: Range<u64>) -> Pieces {
         Pieces::produce(async move |sender| {
             let sent = self.send_to(&sender, &version, range).await;

@@ -13,7 +13,8 @@ pub(crate) const TAGS: &str = "refs/tags/";
 /// Where it has a branch whose short name belongs to a tag.
 pub(crate) const HEADS: &str = "refs/heads/";
 
-/// A repository whose newest known change is that of a directory. The cache knows no likes, downloads or tags.
+/// A repository whose newest known change is that of a directory. The cache knows no likes, downloads or
+/// tags.
 pub(crate) fn repository(repo: &RepoId, dir: &Attr) -> Value {
     let date = date(dir.mtime);
     let mut info = json!({

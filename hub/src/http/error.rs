@@ -75,7 +75,8 @@ impl ApiError {
         Self::new(StatusCode::BAD_GATEWAY, message)
     }
 
-    /// The upstream Hub is there, but cannot answer yet. This is the only status after which all clients try again.
+    /// The upstream Hub is there, but cannot answer yet. This is the only status after which all clients try
+    /// again.
     pub(crate) fn busy(message: impl Into<String>) -> Self {
         Self::new(StatusCode::TOO_MANY_REQUESTS, message)
     }
@@ -143,14 +144,14 @@ impl ApiError {
         Self::with_code(NO_ENTRY, format!("{} has no {path} in the cache of this cluster", repo.name))
     }
 
-    /// A file that may exist, but cannot be used. Without a code, programs take it for optional and go on. With this one, clients
-    /// look into their own cache, and then fail.
+    /// A file that may exist, but cannot be used. Without a code, programs take it for optional and go on.
+    /// With this one, clients look into their own cache, and then fail.
     pub(crate) fn unusable(message: String, is_optional: bool) -> Self {
         Self { code: (!is_optional).then_some("RepoNotFound"), ..Self::new(StatusCode::NOT_FOUND, message) }
     }
 
-    /// The commit has this file, but the cluster does not. Programs can do without the model card, and try other formats of
-    /// large files. Without another small one, they would silently use defaults.
+    /// The commit has this file, but the cluster does not. Programs can do without the model card, and try
+    /// other formats of large files. Without another small one, they would silently use defaults.
     pub(crate) fn not_held(repo: &RepoId, path: &str, is_large: bool) -> Self {
         let message = format!("{path} of {} has not been downloaded to this cluster", repo.name);
         Self::unusable(message, is_large || path == README)
@@ -163,7 +164,8 @@ impl ApiError {
         Self::unusable(message, is_optional || path == README).recorded()
     }
 
-    /// Nobody knows all files of the commit. After other codes, `snapshot_download` would return those that are in its cache.
+    /// Nobody knows all files of the commit. After other codes, `snapshot_download` would return those that
+    /// are in its cache.
     pub(crate) fn unlisted(repo: &RepoId, is_whole: bool) -> Self {
         let message = format!(
             "this cluster does not know which files {} has; HF_HUB_OFFLINE=1 uses those that are in the mount",

@@ -1,4 +1,5 @@
-//! The address for clients whose cache is the mount. It has the same routes, below a prefix that no repository can have.
+//! The address for clients whose cache is the mount. It has the same routes, below a prefix that no
+//! repository can have.
 
 use crate::layout::etag::hex;
 use hyper::http::request::Parts;
@@ -39,7 +40,8 @@ impl Mounted {
         &self.0
     }
 
-    /// Whether the address was made with this secret. Compares hashes, so that the time it takes says nothing.
+    /// Whether the address was made with this secret. Compares hashes, so that the time it takes says
+    /// nothing.
     pub(crate) fn proves(&self, secret: &str) -> bool {
         key(&self.0) == key(&mounted_url("", Some(secret)))
     }
@@ -49,8 +51,8 @@ fn key(secret: &str) -> String {
     hex(&hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), PREFIX.as_bytes()).as_ref()[..16])
 }
 
-/// `HF_ENDPOINT` for clients whose cache is the mount. With a secret, the address shows that it comes from somebody who knows
-/// that, without telling it.
+/// `HF_ENDPOINT` for clients whose cache is the mount. With a secret, the address shows that it comes from
+/// somebody who knows that, without telling it.
 pub fn mounted_url(endpoint: &str, secret: Option<&str>) -> String {
     let key = secret.map(|secret| format!("-{}", key(secret))).unwrap_or_default();
     format!("{}{PREFIX}{key}", endpoint.trim_end_matches('/'))

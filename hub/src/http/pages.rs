@@ -1,4 +1,5 @@
-//! Pages for people and programs that are no clients of the Hub, at addresses that these never use, such as `/`.
+//! Pages for people and programs that are no clients of the Hub, at addresses that these never use, such as
+//! `/`.
 
 use crate::http::response::HubBody;
 use crate::http::route::Query;

@@ -1,5 +1,5 @@
-//! Addresses for content. Clients send no token there, so the address itself proves that its user got it from the cluster.
-//! It names the repository, and works on every node.
+//! Addresses for content. Clients send no token there, so the address itself proves that its user got it from
+//! the cluster. It names the repository, and works on every node.
 
 use crate::http::connection::{bearer, endpoint};
 use crate::http::response::{HubBody, json_response, value};
@@ -38,8 +38,8 @@ impl Purpose {
         }
     }
 
-    /// How many days an address works after the one on which it was issued. Uploads can take long; for downloads, clients
-    /// ask for a new address.
+    /// How many days an address works after the one on which it was issued. Uploads can take long; for
+    /// downloads, clients ask for a new address.
     const fn days_max(self) -> u64 {
         match self {
             Self::Upload => 7,
@@ -48,9 +48,9 @@ impl Purpose {
     }
 }
 
-/// Where the content of one repository goes, or comes from. Xet clients remember for each address what they have sent there.
-/// So it is the same all day, and an interrupted upload continues. On the next day, or after the repository was deleted, it is
-/// another one, and nobody relies on content that is no longer here.
+/// Where the content of one repository goes, or comes from. Xet clients remember for each address what they
+/// have sent there. So it is the same all day, and an interrupted upload continues. On the next day, or after
+/// the repository was deleted, it is another one, and nobody relies on content that is no longer here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TransferToken {
     pub(crate) purpose: Purpose,

@@ -16,8 +16,8 @@ pub(crate) struct UpdateBlocker {
     pub(crate) reason: String,
 }
 
-/// The files of the new commit that must be here first. `held` are the paths that the old commit has here. Those in
-/// `refused` only count if jobs would fail without them.
+/// The files of the new commit that must be here first. `held` are the paths that the old commit has here.
+/// Those in `refused` only count if jobs would fail without them.
 pub(crate) fn needed<'a>(
     old: Option<&Tree>,
     held: &BTreeSet<String>,

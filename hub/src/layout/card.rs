@@ -61,7 +61,8 @@ pub(crate) enum CardFault {
     Warning(String),
 }
 
-/// Only what the Hub certainly refuses is an error. YAML that cannot be read here may be fine for other parsers.
+/// Only what the Hub certainly refuses is an error. YAML that cannot be read here may be fine for other
+/// parsers.
 pub(crate) fn check(readme: &str) -> Option<CardFault> {
     let card = match parse(readme) {
         Ok(card) if card.is_empty() => {

@@ -1,4 +1,5 @@
-//! How content is named: the Hub identifies LFS files by their sha256, and others by the id of their git object. Pure.
+//! How content is named: the Hub identifies LFS files by their sha256, and others by the id of their git
+//! object. Pure.
 
 use super::repo_id::is_hex;
 use data_encoding::HEXLOWER;
@@ -31,7 +32,8 @@ impl Naming {
         if etag.len() == 64 { Self::Sha256 } else { Self::Git }
     }
 
-    /// What the Hub most likely uses for a file with this size and beginning. It takes large and binary files only as LFS files.
+    /// What the Hub most likely uses for a file with this size and beginning. It takes large and binary files
+    /// only as LFS files.
     pub(crate) fn guess(size: u64, start: &[u8]) -> Self {
         if size > GIT_MAX || start.contains(&0) { Self::Sha256 } else { Self::Git }
     }

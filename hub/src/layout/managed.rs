@@ -65,8 +65,8 @@ impl ManagedSettings {
     }
 }
 
-/// Whether a directory with this owner and mode is a managed cache, if it has settings with that owner. In a shared directory,
-/// anybody could have written them.
+/// Whether a directory with this owner and mode is a managed cache, if it has settings with that owner. In a
+/// shared directory, anybody could have written them.
 pub(crate) const fn is_managed(owner: u32, mode: u32, settings_owner: u32) -> bool {
     mode & 0o022 == 0 && owner == settings_owner
 }

@@ -162,7 +162,8 @@ pub(crate) fn split_last(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
 
-/// Where the link at this path leads. `None` if the target is absolute, because mount points differ, or outside of the cache.
+/// Where the link at this path leads. `None` if the target is absolute, because mount points differ, or
+/// outside of the cache.
 pub(crate) fn follow(link: &str, target: &str) -> Option<String> {
     if target.is_empty() || target.starts_with('/') {
         return None;
@@ -179,7 +180,8 @@ pub(crate) fn follow(link: &str, target: &str) -> Option<String> {
     Some(path.join("/"))
 }
 
-/// The folder of a commit, or of a selection: a `1` or `0` for each of its files, in the order of their paths.
+/// The folder of a commit, or of a selection: a `1` or `0` for each of its files, in the order of their
+/// paths.
 pub fn folder_name(commit: &str, marks: Option<&str>) -> String {
     marks.map_or_else(|| commit.to_owned(), |marks| format!("{commit}-{}", git_oid(marks.as_bytes())))
 }

@@ -1,5 +1,5 @@
-//! Pins: what must stay. A pin is an empty file in the directory of a repository, so that all nodes, and people with a shell, see
-//! the same ones.
+//! Pins: what must stay. A pin is an empty file in the directory of a repository, so that all nodes, and
+//! people with a shell, see the same ones.
 
 use super::repo_id::{is_commit, split_path};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
@@ -39,7 +39,8 @@ pub struct PinningPod {
 }
 
 impl PinningPod {
-    /// `None` unless all are names as in Kubernetes. Long ones are cut, so that together they fit into the name of a file.
+    /// `None` unless all are names as in Kubernetes. Long ones are cut, so that together they fit into the
+    /// name of a file.
     pub fn new(machine: &str, namespace: &str, name: &str) -> Option<Self> {
         let cut = |name: &str| {
             let is_valid = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));

@@ -100,8 +100,8 @@ impl fmt::Display for RepoId {
     }
 }
 
-/// A repository as users name it on the command line, with `@REVISION` if they mean only a part of it: a branch, a tag, or a
-/// commit, also abbreviated.
+/// A repository as users name it on the command line, with `@REVISION` if they mean only a part of it: a
+/// branch, a tag, or a commit, also abbreviated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RepoAt {
     pub id: RepoId,
@@ -120,8 +120,8 @@ impl fmt::Display for RepoAt {
 impl FromStr for RepoAt {
     type Err = String;
 
-    /// Also accepts addresses from a browser, `hf://` URLs, names of directories in a cache, and `model/org/name` as
-    /// `hf cache ls` prints it.
+    /// Also accepts addresses from a browser, `hf://` URLs, names of directories in a cache, and
+    /// `model/org/name` as `hf cache ls` prints it.
     fn from_str(typed: &str) -> Result<Self, String> {
         let wrong = || {
             format!(
@@ -192,7 +192,8 @@ fn is_repo_name(name: &str) -> bool {
         && !name.contains("..")
 }
 
-/// Splits the path of a file in a repository, or the name of a branch. `None` if it would lead elsewhere, or cannot exist.
+/// Splits the path of a file in a repository, or the name of a branch. `None` if it would lead elsewhere, or
+/// cannot exist.
 pub(crate) fn split_path(path: &str) -> Option<Vec<&str>> {
     if path.len() > SYMLINK_MAX {
         return None;

@@ -1,5 +1,5 @@
-//! The rules that lead from a revision to a commit: a full commit, else a branch, tag or pull request, else the start of a
-//! commit. Pure.
+//! The rules that lead from a revision to a commit: a full commit, else a branch, tag or pull request, else
+//! the start of a commit. Pure.
 
 use crate::layout::repo_id::{is_commit, is_short_commit};
 
@@ -15,7 +15,8 @@ pub(crate) fn parse_ref(content: &[u8]) -> Option<String> {
     is_commit(commit).then(|| commit.to_owned())
 }
 
-/// Whether a name below `refs` is a branch, tag or pull request. Clients also store there which commit an abbreviation means.
+/// Whether a name below `refs` is a branch, tag or pull request. Clients also store there which commit an
+/// abbreviation means.
 pub(crate) fn is_ref(name: &str, commit: &str) -> bool {
     !commit.starts_with(name)
 }

@@ -55,8 +55,8 @@ pub(crate) fn set_of<'a>(tree: &'a Tree, path: &str) -> Option<Vec<&'a RepoFile>
     (set.len() > 1 && highest <= set.len()).then_some(set)
 }
 
-/// What the files of one split of a dataset have in common: their path up to the first digit of the name, and their
-/// extension.
+/// What the files of one split of a dataset have in common: their path up to the first digit of the name, and
+/// their extension.
 pub(crate) fn split_of(path: &str) -> Option<(&str, &str)> {
     let name = split_last(path).1;
     let (stem, extension) = name.rsplit_once('.')?;

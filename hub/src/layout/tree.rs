@@ -29,8 +29,8 @@ pub struct RepoFile {
 #[serde(try_from = "KnownTree", into = "KnownTree")]
 pub(crate) struct Tree {
     pub(crate) files: Vec<RepoFile>,
-    /// `info`: the description of the repository by the Hub that the commit comes from. `commit`: title, date and parent of a
-    /// commit that was made in this cluster. `null` if nothing is known.
+    /// `info`: the description of the repository by the Hub that the commit comes from. `commit`: title, date
+    /// and parent of a commit that was made in this cluster. `null` if nothing is known.
     pub(crate) about: Value,
     /// Indexes into `files`, sorted by their blobs.
     by_blob: OnceLock<Vec<usize>>,
@@ -81,7 +81,8 @@ impl Tree {
     }
 }
 
-/// `trees/COMMIT.json`: the complete list of files, which `huggingface_hub` stores since version 2. It ignores other keys.
+/// `trees/COMMIT.json`: the complete list of files, which `huggingface_hub` stores since version 2. It
+/// ignores other keys.
 #[derive(Serialize, Deserialize)]
 struct KnownTree {
     format_version: u32,
@@ -141,7 +142,8 @@ pub(crate) fn tree_file(tree: &Tree) -> Vec<u8> {
     serde_json::to_vec(tree).unwrap_or_default()
 }
 
-/// The commit of an imported folder. The same files always give the same one, so that an import can be repeated.
+/// The commit of an imported folder. The same files always give the same one, so that an import can be
+/// repeated.
 pub(crate) fn folder_commit(files: &[RepoFile]) -> String {
     let listed: String = files.iter().map(|file| format!("{} {}\0", file.etag(), file.path)).collect();
     git_oid(listed.as_bytes())

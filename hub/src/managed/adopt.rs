@@ -1,5 +1,5 @@
-//! Takes what a user has imported from their inbox. They can still change the files there, so each one is copied first, which
-//! shares its data, and then the copy is hashed.
+//! Takes what a user has imported from their inbox. They can still change the files there, so each one is
+//! copied first, which shares its data, and then the copy is hashed.
 
 use super::{ManagedWriter, rights};
 use crate::cache::add::{Addition, ImportOutcome, Unpublished};
@@ -23,7 +23,8 @@ use std::time::Duration;
 /// Largest description of an import. It has each file twice.
 const ADDITION_MAX: u64 = 4 * TREE_MAX;
 const CONCURRENT_BLOBS: usize = 16;
-/// How long to wait for a list of the upstream Hub. Without it, a gateway compares the commit when it next asks for it.
+/// How long to wait for a list of the upstream Hub. Without it, a gateway compares the commit when it next
+/// asks for it.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most files to name in an answer.
 const UNPUBLISHED_MAX: usize = 100;
@@ -70,7 +71,8 @@ impl ManagedWriter {
         Ok(inbox(user))
     }
 
-    /// Fails unless this user may add so many bytes, so that nothing is evicted for an import that cannot succeed.
+    /// Fails unless this user may add so many bytes, so that nothing is evicted for an import that cannot
+    /// succeed.
     pub async fn admit_import(&self, user: &User, id: &RepoId, bytes: u64) -> Result<()> {
         self.authorize(user, id).await?;
         let payer = rights::payer(&self.require_managed().await?, &self.accounts, user, id).await;

@@ -57,8 +57,9 @@ impl ManagedWriter {
         Conversion { store: &self.store, hashes: Mutex::default(), progress }
     }
 
-    /// Ends the management. Repositories that only a group may read get a policy for that group. Returns the directory of the cache,
-    /// with the policy that the caller then applies to all of it. `shares` is how many policies the cluster has.
+    /// Ends the management. Repositories that only a group may read get a policy for that group. Returns the
+    /// directory of the cache, with the policy that the caller then applies to all of it. `shares` is how
+    /// many policies the cluster has.
     pub async fn release(&self, shares: usize) -> Result<(Attr, Share)> {
         let policy = |dir: &Attr| Share { group: is_private(dir).then_some(dir.gid) };
         let hub = self.store.dir("").await?;
@@ -134,8 +135,9 @@ impl Conversion<'_> {
         Ok(hash)
     }
 
-    /// Gives everything to root and lets nobody else write, a directory before what is in it. Everybody can read what they could
-    /// read before. `shared` are the directories with a policy. Returns the links that were removed because they lead elsewhere.
+    /// Gives everything to root and lets nobody else write, a directory before what is in it. Everybody can
+    /// read what they could read before. `shared` are the directories with a policy. Returns the links that
+    /// were removed because they lead elsewhere.
     pub async fn make_read_only(&self, shared: &HashSet<InodeId>) -> Result<Vec<String>> {
         // The files will not tell any more who has written them.
         for (id, _) in self.store.repos(None).await? {
@@ -231,8 +233,8 @@ impl Conversion<'_> {
         Ok(Some(path))
     }
 
-    /// In a read-only cache: moves what is wrong out of the way, and brings the records of clients into the form that all clients
-    /// accept without writing.
+    /// In a read-only cache: moves what is wrong out of the way, and brings the records of clients into the
+    /// form that all clients accept without writing.
     pub async fn clean(&self, found: &Examination) -> Result<()> {
         for file in &found.defective {
             self.store.repo(&file.repo).take_away(file).await?;
@@ -248,7 +250,8 @@ impl Conversion<'_> {
             }
             for commit in repo.commits().await? {
                 let Some(tree) = repo.tree(&commit).await? else { continue };
-                // With the Xet hashes in a client's list, clients would not ask for a file, but try to download it.
+                // With the Xet hashes in a client's list, clients would not ask for a file, but try to
+                // download it.
                 if self
                     .store
                     .stat(&id.tree_path(&commit))

@@ -1,5 +1,5 @@
-//! Checks what comes back from the trash into a managed cache. The trash also has what was taken away as wrong, earlier copies of a
-//! commit, and files from the time when all users could write there.
+//! Checks what comes back from the trash into a managed cache. The trash also has what was taken away as
+//! wrong, earlier copies of a commit, and files from the time when all users could write there.
 
 use super::ManagedWriter;
 use crate::cache::cluster::store::Store;
@@ -35,7 +35,8 @@ fn error(reason: &str) -> Error {
 }
 
 impl RestoreCheck {
-    /// Files come back in the order in which commits are added: content and lists, snapshots, marks, and branches last.
+    /// Files come back in the order in which commits are added: content and lists, snapshots, marks, and
+    /// branches last.
     pub fn stage(path: &str) -> u8 {
         match path.split('/').nth(1) {
             Some(SNAPSHOTS | FOLDERS) => 1,

@@ -1,4 +1,5 @@
-//! What containers need of a cache, managed or not: commits as folders, and that these stay while pods use them.
+//! What containers need of a cache, managed or not: commits as folders, and that these stay while pods use
+//! them.
 
 use super::ManagedWriter;
 use crate::layout::pins::{Pin, Pinned, PinningPod};

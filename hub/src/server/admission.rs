@@ -21,7 +21,8 @@ const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 pub(crate) enum Gate {
     /// Clients must send this token.
     Token(Digest),
-    /// Only this machine can connect, but browsers on it do so for any website. May have a name for this node.
+    /// Only this machine can connect, but browsers on it do so for any website. May have a name for this
+    /// node.
     Local(Option<String>),
     /// Only this machine can connect, and browsers cannot.
     Unix,
@@ -87,7 +88,8 @@ fn is_authorized<B>(request: &Request<B>, token: &Digest) -> bool {
     let sent = request.headers().get(AUTHORIZATION).and_then(|sent| sent.to_str().ok()?.split_once(' '));
     let sent = match sent {
         Some(("Bearer", token)) => Some(token.into()),
-        // Browsers add a password to every request, also to those that other websites make, so it must not allow changes.
+        // Browsers add a password to every request, also to those that other websites make, so it must not
+        // allow changes.
         Some(("Basic", login)) if [Method::GET, Method::HEAD].contains(request.method()) => password(login),
         _ => None,
     };

@@ -1,5 +1,6 @@
-//! Keeps clients waiting. Some calls of `huggingface_hub` give up after ten seconds of silence, whatever `HF_HUB_ETAG_TIMEOUT`
-//! says. An interim response ends the silence, and clients skip it. hyper has no call for that, so it shares the stream.
+//! Keeps clients waiting. Some calls of `huggingface_hub` give up after ten seconds of silence, whatever
+//! `HF_HUB_ETAG_TIMEOUT` says. An interim response ends the silence, and clients skip it. hyper has no call
+//! for that, so it shares the stream.
 
 use parking_lot::Mutex;
 use std::future::poll_fn;

@@ -58,8 +58,8 @@ fn groups(stream: &UnixStream) -> Result<Vec<u32>> {
     }
 }
 
-/// The user who opened the other end of a TCP connection within this machine, from the kernel's list of sockets. `None` for
-/// other machines.
+/// The user who opened the other end of a TCP connection within this machine, from the kernel's list of
+/// sockets. `None` for other machines.
 pub(crate) async fn of_tcp(client: SocketAddr, server: SocketAddr) -> Option<u32> {
     if !client.ip().to_canonical().is_loopback() && client.ip() != server.ip() {
         return None;
@@ -121,7 +121,8 @@ fn read_owner(client: SocketAddr, server: SocketAddr) -> Option<u32> {
     tables.iter().flatten().find_map(|table| Some(socket_in(table, client, server)?.0))
 }
 
-/// The owner and the inode of the established connection from `local` to `remote`, in a table like `/proc/net/tcp`.
+/// The owner and the inode of the established connection from `local` to `remote`, in a table like
+/// `/proc/net/tcp`.
 pub fn socket_in(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<(u32, u64)> {
     let same = |text: &str, address: SocketAddr| {
         parse_address(text)

@@ -72,7 +72,8 @@ impl CacheSpace {
         Ok(EvictionLock { _in_cluster: in_cluster, _on_node: on_node })
     }
 
-    /// Evicts if the cache is above its upper level. Returns `false` if it is, and nothing can go for a while.
+    /// Evicts if the cache is above its upper level. Returns `false` if it is, and nothing can go for a
+    /// while.
     pub async fn keep_level(self: &Arc<Self>) -> Result<bool> {
         let Some(settings) = self.settings().await? else { return Ok(true) };
         let ledger = self.ledger().await?;
@@ -134,7 +135,8 @@ impl CacheSpace {
         Ok(())
     }
 
-    /// Asks the upstream Hub about the commits whose turn has come, and plans again without those that must stay.
+    /// Asks the upstream Hub about the commits whose turn has come, and plans again without those that must
+    /// stay.
     pub(super) async fn approve(
         &self,
         settings: &ManagedSettings,

@@ -1,4 +1,5 @@
-//! When a request can have its space if too little can be evicted now, and what others must leave to it meanwhile.
+//! When a request can have its space if too little can be evicted now, and what others must leave to it
+//! meanwhile.
 
 use super::ledger::{Claim, Ledger, Purpose};
 use super::plan::{Amounts, EvictionScope, Inventory, SpaceReason};

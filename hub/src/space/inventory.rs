@@ -34,8 +34,8 @@ pub const LEASES_SINCE: u8 = 10;
 /// By the directory of their repository.
 pub(super) type RepoScans = BTreeMap<InodeId, RepoScan>;
 
-/// What was found in a repository. It is used again while no file comes or goes, because a full cache takes stock
-/// for almost every download.
+/// What was found in a repository. It is used again while no file comes or goes, because a full cache takes
+/// stock for almost every download.
 #[derive(Clone)]
 pub(super) struct RepoScan {
     made: MonotonicTime,
@@ -162,7 +162,8 @@ impl CacheSpace {
         self.meta.read_known(find).await
     }
 
-    /// Of the repositories that a user may read, those that orders name or that have one of these directories.
+    /// Of the repositories that a user may read, those that orders name or that have one of these
+    /// directories.
     pub async fn ordered_or_in(&self, dirs: &BTreeSet<InodeId>, user: &User) -> Result<Vec<RepoId>> {
         let (ordered, is_all_ordered) = self.orders().await?;
         let mut repos = self.store.as_user(Some(user)).repos(None).await?;

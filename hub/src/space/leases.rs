@@ -1,7 +1,7 @@
 //! Records which commits this node uses, so that no node evicts them.
 //!
-//! A user writes the time of use and then reads the mark of eviction. Eviction writes its mark and then reads the
-//! time. So at least one of them sees the other.
+//! A user writes the time of use and then reads the mark of eviction. Eviction writes its mark and then reads
+//! the time. So at least one of them sees the other.
 
 use super::CacheSpace;
 use super::inventory::{ancestors, users_of};
@@ -192,7 +192,8 @@ impl CacheSpace {
         true
     }
 
-    /// Records what was asked for or opened since the last call, and what is open. An idle node reads nothing.
+    /// Records what was asked for or opened since the last call, and what is open. An idle node reads
+    /// nothing.
     pub async fn renew_leases(&self) -> Result<()> {
         if !self.record_connection() {
             return Ok(());
@@ -293,8 +294,8 @@ impl CacheSpace {
         Ok(())
     }
 
-    /// A file that several commits have counts for those that this node is known to use, or else for all. Otherwise
-    /// an unchanged `config.json` would keep every old revision of a popular model.
+    /// A file that several commits have counts for those that this node is known to use, or else for all.
+    /// Otherwise an unchanged `config.json` would keep every old revision of a popular model.
     async fn record_commits(&self, repo: &HeldRepo, files: &BTreeSet<InodeId>) -> Result<()> {
         let commits = Vec::from_iter(repo.commits().await?);
         let mut groups = Vec::new();

@@ -1,5 +1,5 @@
-//! What all nodes know about space that is promised or about to be free. The records are extended attributes of
-//! the lock file for eviction, because those can be written when the cache is full.
+//! What all nodes know about space that is promised or about to be free. The records are extended attributes
+//! of the lock file for eviction, because those can be written when the cache is full.
 
 use super::CacheSpace;
 use super::plan::{Amounts, Capacity};
@@ -19,7 +19,8 @@ pub(super) const CLAIM_PREFIX: &str = "trusted.hfcache.claim.";
 const NOTES: &str = "trusted.hfcache.eviction";
 /// A claim that its node does not renew ends after this time.
 pub(super) const CLAIM_LIFETIME: Duration = Duration::from_secs(30);
-/// How long it takes until the disks show the space of a deleted file as free, and how many bytes add a second.
+/// How long it takes until the disks show the space of a deleted file as free, and how many bytes add a
+/// second.
 const FREEING_DELAY: Duration = ORPHAN_GRACE.saturating_add(Duration::from_secs(4));
 const FREED_PER_SECOND: u64 = 16 * GIB;
 /// Disks that stay smaller for longer have really shrunk.
@@ -99,7 +100,8 @@ impl Ledger {
         self.sum(|claim| claim.granted.saturating_add(claim.waiting))
     }
 
-    /// What the disks get back without eviction. A transfer has a staging file and shards before its claim shrinks.
+    /// What the disks get back without eviction. A transfer has a staging file and shards before its claim
+    /// shrinks.
     pub(super) fn freeing(&self) -> u64 {
         self.deleted().saturating_add(self.dip.min(self.granted().saturating_mul(2)))
     }
@@ -118,8 +120,8 @@ impl Ledger {
         self.quota == Some(self.tightest())
     }
 
-    /// What is missing to write so many bytes now. Some space is left for lists of files, and on the disks for
-    /// writes that their figures do not show yet.
+    /// What is missing to write so many bytes now. Some space is left for lists of files, and on the disks
+    /// for writes that their figures do not show yet.
     pub(super) fn lack(&self, bytes: u64) -> Amounts {
         let lack = |of: Capacity, spare: u64| of.used.saturating_add(bytes).saturating_sub(of.size - spare);
         Amounts {

@@ -73,7 +73,8 @@ impl Need {
 }
 
 impl CacheSpace {
-    /// For a listed file. A job names one file at a time, so the first shard of a model reserves for all of them.
+    /// For a listed file. A job names one file at a time, so the first shard of a model reserves for all of
+    /// them.
     pub async fn reserve_download(
         self: &Arc<Self>,
         id: &RepoId,
@@ -107,8 +108,8 @@ impl CacheSpace {
         self.reserve(Need { is_background, ..need }).await
     }
 
-    /// A job that goes on after a sample probably wants the whole split. If that cannot fit, it fails now, and not
-    /// after it has displaced everything else.
+    /// A job that goes on after a sample probably wants the whole split. If that cannot fit, it fails now,
+    /// and not after it has displaced everything else.
     async fn check_split(&self, id: &RepoId, commit: String, tree: &Tree, file: &RepoFile) -> Result<()> {
         let Some(split) = split_of(&file.path) else { return Ok(()) };
         let Some(settings) = self.settings().await? else { return Ok(()) };
@@ -204,8 +205,8 @@ impl CacheSpace {
         reserved
     }
 
-    /// For turning the inbox of a user, or else the parts of an upload, into blobs. These share their data, but a
-    /// quota counts both for a moment.
+    /// For turning the inbox of a user, or else the parts of an upload, into blobs. These share their data,
+    /// but a quota counts both for a moment.
     pub async fn reserve_copy(self: &Arc<Self>, uid: Option<u32>, id: &RepoId) -> Result<SpaceReservation> {
         let me = Arc::clone(self);
         let from = uid.map_or_else(|| id.path(UNFINISHED), |uid| inbox(uid, id));

@@ -1,7 +1,7 @@
 //! Grants space before the first byte is written, makes space for it, or refuses with the figures.
 //!
-//! A request waits if its space can come in time, and keeps its place in the queue meanwhile. Later ones may pass it as
-//! long as it can still be served in half of that time.
+//! A request waits if its space can come in time, and keeps its place in the queue meanwhile. Later ones may
+//! pass it as long as it can still be served in half of that time.
 
 use super::CacheSpace;
 use super::eviction::excess;
@@ -23,7 +23,8 @@ use std::time::Duration;
 
 /// Smaller files need no claim while they fit.
 const CLAIMED_MIN: u64 = MIB;
-/// Clients ask for several files at once. Before anything is evicted, the first waits this long for the others.
+/// Clients ask for several files at once. Before anything is evicted, the first waits this long for the
+/// others.
 const BATCH_DELAY: Duration = Duration::from_millis(300);
 /// How long a claim outlasts its last byte, so that the commit can be added.
 const FINISH_GRACE: Duration = Duration::from_secs(3);
@@ -298,7 +299,8 @@ impl CacheSpace {
         }
     }
 
-    /// Needs no lock: it writes its claim and then looks again, so of two that race, at least one sees the other.
+    /// Needs no lock: it writes its claim and then looks again, so of two that race, at least one sees the
+    /// other.
     async fn try_grant(&self, booking: &Booking, need: &Arc<Need>) -> Result<bool> {
         let mut claim = booking.claim.lock().await;
         self.settle(booking, &mut claim).await?;
@@ -359,7 +361,8 @@ impl CacheSpace {
         Ok(())
     }
 
-    /// Evicts only if that makes enough space. It should be served within `due_in`, and cannot wait beyond `time_left`.
+    /// Evicts only if that makes enough space. It should be served within `due_in`, and cannot wait beyond
+    /// `time_left`.
     async fn make_space(
         self: &Arc<Self>,
         booking: &Booking,

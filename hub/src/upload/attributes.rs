@@ -1,4 +1,5 @@
-//! `.gitignore` and `.gitattributes`: which files are left out, and which go through LFS because of their name. Pure.
+//! `.gitignore` and `.gitattributes`: which files are left out, and which go through LFS because of their
+//! name. Pure.
 
 use super::body::invalid;
 use super::operations::DEPTH_MAX;

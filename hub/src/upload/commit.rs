@@ -81,7 +81,8 @@ impl Candidate {
 }
 
 impl Push<'_> {
-    /// Tells how to upload some files, and what the branch has at their paths: clients skip files that have not changed.
+    /// Tells how to upload some files, and what the branch has at their paths: clients skip files that have
+    /// not changed.
     pub(super) async fn preupload(&self, id: &RepoId, branch: &str, asked: &Preupload) -> ApiResult {
         if asked.files.len() > PATHS_MAX {
             return Err(ApiError::too_large(PATHS_MAX, "files"));

@@ -1,4 +1,5 @@
-//! Copies of large files from one repository to another. Both then refer to the same data, which is not read again.
+//! Copies of large files from one repository to another. Both then refer to the same data, which is not read
+//! again.
 
 use super::Push;
 use super::repos::repo_id;

@@ -57,7 +57,8 @@ impl Push<'_> {
         self.admit(&repo.id, bytes).await?;
         let pass = self.pass(&repo).await?;
         let url = pass.url(self.head);
-        // Those who know Xet prefer it, and the crate `hf-hub` would otherwise send large files in the commit.
+        // Those who know Xet prefer it, and the crate `hf-hub` would otherwise send large files in the
+        // commit.
         let by_xet = batch.transfers.iter().any(|transfer| transfer == "xet");
         let access = pass.xet_access(self.head).map(|(name, text)| (name.to_string(), text));
         let access: BTreeMap<String, String> = access.into();

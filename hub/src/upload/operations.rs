@@ -119,7 +119,8 @@ impl Lines {
     }
 }
 
-/// The files after a commit, sorted by path. `size_of` is the size of a large file by its sha256, if it was uploaded.
+/// The files after a commit, sorted by path. `size_of` is the size of a large file by its sha256, if it was
+/// uploaded.
 pub(crate) fn apply(
     before: Vec<RepoFile>,
     operations: &[Operation],

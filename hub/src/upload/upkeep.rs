@@ -1,4 +1,5 @@
-//! Removes what was never finished: parts of files, imports, and repositories whose creation or removal was interrupted.
+//! Removes what was never finished: parts of files, imports, and repositories whose creation or removal was
+//! interrupted.
 
 use super::xorbs::purge_all;
 use crate::cache::cluster::store::Store;
@@ -23,7 +24,8 @@ pub(crate) async fn clean_up(store: &Store) -> Result<()> {
             io.remove_all(&name).await?;
         } else if let Some(id) = RepoId::from_directory(name.as_bytes()) {
             for day in io.names(&id.path(UNFINISHED)).await? {
-                // Clients only get the address of a day on that day, but may use it for as long as an upload takes.
+                // Clients only get the address of a day on that day, but may use it for as long as an upload
+                // takes.
                 let path = id.path(&format!("{UNFINISHED}/{day}"));
                 if day.parse::<u64>().ok().is_none_or(|day| day.saturating_add(1) < today())
                     && is_older(io, &path, DAY).await?

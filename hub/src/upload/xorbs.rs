@@ -1,5 +1,6 @@
-//! Joins stored xorbs to files. Clients refer to xorbs that they have sent earlier that day, but keeping those
-//! would keep the content of pruned commits. So a xorb is replaced by an index of where blobs have its bytes.
+//! Joins stored xorbs to files. Clients refer to xorbs that they have sent earlier that day, but keeping
+//! those would keep the content of pruned commits. So a xorb is replaced by an index of where blobs have its
+//! bytes.
 
 use super::body::invalid;
 use crate::cache::cluster::content::Content;
@@ -240,7 +241,8 @@ impl<'a> Xorbs<'a> {
         Ok(())
     }
 
-    /// Removes the xorbs of a shard that was refused. The next upload gets a new address, and sends all again.
+    /// Removes the xorbs of a shard that was refused. The next upload gets a new address, and sends all
+    /// again.
     pub(super) async fn discard(self) -> Result<()> {
         self.store.touch(&self.repo.path(UNFINISHED)).await?;
         for hash in self.used.keys() {

@@ -1,4 +1,5 @@
-//! Which files of a revision jobs need. A job ends at its first missing file, so the others must be inferred. Pure.
+//! Which files of a revision jobs need. A job ends at its first missing file, so the others must be inferred.
+//! Pure.
 
 use super::record::Wanted;
 use crate::layout::paths::split_last;
@@ -10,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Of a larger dataset, a request for one file does not bring all.
 const DATASET_MAX: u64 = 10 << 30;
-/// Files that are so many times smaller than the weights are no other format of them, but a part of the model.
+/// Files that are so many times smaller than the weights are no other format of them, but a part of the
+/// model.
 const MINOR: u64 = 10;
 
 fn ending(path: &str) -> &str {

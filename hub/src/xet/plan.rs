@@ -1,5 +1,5 @@
-//! How a file looks to Xet clients: as chunks of one size in xorbs of one size. Only the file exists; what clients ask for is made
-//! from it. Pure.
+//! How a file looks to Xet clients: as chunks of one size in xorbs of one size. Only the file exists; what
+//! clients ask for is made from it. Pure.
 
 use crate::layout::etag::hex;
 use bytes::Bytes;
@@ -34,7 +34,8 @@ impl Plan<'_> {
         chunks.start * (CHUNK + HEADER)..content + chunks.end * HEADER
     }
 
-    /// Tells how to put a part of the file together. `url` is where a xorb is. `None` if the part is too large.
+    /// Tells how to put a part of the file together. `url` is where a xorb is. `None` if the part is too
+    /// large.
     pub(crate) fn describe(&self, part: &Range<u64>, url: impl Fn(u64) -> String) -> Option<Value> {
         let first = part.start / CHUNK;
         let last = part.end.div_ceil(CHUNK);
@@ -69,7 +70,8 @@ impl Plan<'_> {
         content + content.div_ceil(CHUNK) * HEADER
     }
 
-    /// The part of the file that some bytes of a xorb contain. They must be whole chunks, as in the description.
+    /// The part of the file that some bytes of a xorb contain. They must be whole chunks, as in the
+    /// description.
     pub(crate) fn content(&self, xorb: u64, bytes: &Range<u64>) -> Option<Range<u64>> {
         let chunks = bytes.start / (CHUNK + HEADER)..bytes.end.div_ceil(CHUNK + HEADER);
         let is_whole =

@@ -1,5 +1,5 @@
-//! Caches in ordinary directories, with files as the clients of the Hub write them. `tests/tests/cache/commands.rs` tests the same with
-//! the real clients.
+//! Caches in ordinary directories, with files as the clients of the Hub write them.
+//! `tests/tests/cache/commands.rs` tests the same with the real clients.
 
 use hfcache_hub::{
     Defect, FoundRepo, ImportOptions, Imported, Pinned, PlainCache, PlainImport, PlainRepo, RepoAt,

@@ -62,7 +62,8 @@ impl Fixture {
         self.node.symlink(self.dir(dir).await, name, target).await.expect("make a link");
     }
 
-    /// Stores the complete list of files of the model: large ones with their hashes, and small ones with their content.
+    /// Stores the complete list of files of the model: large ones with their hashes, and small ones with
+    /// their content.
     async fn list(&self, large: &[(&str, &str)], small: &[(&str, &str)]) {
         let lfs =
             |hash: &str| json!({ "size": 3 << 20, "blob_id": GIT, "lfs_sha256": hash, "lfs_size": 3 << 20 });

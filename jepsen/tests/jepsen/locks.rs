@@ -1,5 +1,5 @@
-//! Locks are exclusive across three nodes, and each holder sees what the last one saved, while nodes are killed, frozen
-//! and disconnected.
+//! Locks are exclusive across three nodes, and each holder sees what the last one saved, while nodes are
+//! killed, frozen and disconnected.
 
 use hfcache_jepsen::counter::{self, Line};
 use hfcache_jepsen::nemesis;

@@ -76,8 +76,8 @@ impl BulkPool {
         self.idle.lock().retain(|(since, _)| since.elapsed() < BULK_KEEP);
     }
 
-    /// Keeps an idle connection and returns when it breaks, which happens as soon as the peer's process dies. If TCP is
-    /// blocked, retries from time to time, so that no call has to.
+    /// Keeps an idle connection and returns when it breaks, which happens as soon as the peer's process dies.
+    /// If TCP is blocked, retries from time to time, so that no call has to.
     pub(crate) async fn lifeline(&self) {
         let mut held: Option<BulkConnection> = None;
         loop {

@@ -18,8 +18,9 @@ use tokio::time::timeout;
 
 const LEN: usize = 4;
 const TAG: usize = 16;
-/// Unused bytes before the records to be sent. Bodies and large buffers start at page boundaries, and AMD processors copy ten
-/// times slower if the destination is only a few bytes further into its page than the source.
+/// Unused bytes before the records to be sent. Bodies and large buffers start at page boundaries, and AMD
+/// processors copy ten times slower if the destination is only a few bytes further into its page than the
+/// source.
 const SKEW: usize = 1_024;
 
 /// The key of one direction and its record counter.
@@ -125,7 +126,8 @@ impl BulkConnection {
         sockopt::set_tcp_user_timeout(&self.stream, time.as_millis() as u32).map_err(|e| Error::io(e.into()))
     }
 
-    /// Closes the connection and discards what is unsent. The other side would not see a normal end behind lost packets.
+    /// Closes the connection and discards what is unsent. The other side would not see a normal end behind
+    /// lost packets.
     pub(super) fn reset(self) {
         let _ = sockopt::set_socket_linger(&self.stream, Some(Duration::ZERO));
     }
@@ -136,7 +138,8 @@ impl BulkConnection {
         matches!(self.stream.try_read(&mut byte), Err(e) if e.kind() == ErrorKind::WouldBlock)
     }
 
-    /// Waits until the other side closes the connection or sends something. Returns the error for a call that this interrupts.
+    /// Waits until the other side closes the connection or sends something. Returns the error for a call that
+    /// this interrupts.
     pub(super) async fn disturbed(&self) -> Error {
         let peeked = self.stream.peek(&mut [0]).await;
         peeked.map_or_else(broken, |_| Error::new(Kind::Unavailable, "the caller is gone"))

@@ -1,7 +1,8 @@
 //! Finds out whether large packets reach a peer, and come back.
 //!
-//! If a switch has a smaller MTU than the hosts, it drops large packets without a word. TCP connects, and then hangs with the
-//! first full segment. QUIC finds the size that gets through, so transfers use it until a probe succeeds again.
+//! If a switch has a smaller MTU than the hosts, it drops large packets without a word. TCP connects, and
+//! then hangs with the first full segment. QUIC finds the size that gets through, so transfers use it until a
+//! probe succeeds again.
 
 use super::connection::BulkConnection;
 use super::dial::dial;

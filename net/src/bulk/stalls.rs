@@ -1,5 +1,5 @@
-//! Looks after dialers whose programs are too old to probe their path. If their transfers stall, they get no bulk connections for
-//! a while, so that they use QUIC.
+//! Looks after dialers whose programs are too old to probe their path. If their transfers stall, they get no
+//! bulk connections for a while, so that they use QUIC.
 
 use crate::bounds::STALLED_REFUSED;
 use hfcache_base::limits::BULK_IDLE;
@@ -32,8 +32,8 @@ impl Stalls {
         let _ = self.last.subscribe().changed().await;
     }
 
-    /// Waits until `used` returns, which it does when the first bytes arrive. Returns `false` if they were lost: a dialer keeps one
-    /// idle connection, and opens the others to send a call at once.
+    /// Waits until `used` returns, which it does when the first bytes arrive. Returns `false` if they were
+    /// lost: a dialer keeps one idle connection, and opens the others to send a call at once.
     pub(crate) async fn first_use(&self, used: impl Future<Output = ()>) -> bool {
         let mut used = std::pin::pin!(used);
         if timeout(BULK_IDLE, &mut used).await.is_ok() {

@@ -4,10 +4,10 @@
 //! | `hfg1` 4 | sender u64 | run u64 | salt 16 | counter u64 | ciphertext | tag 16 |
 //! ```
 //!
-//! All members share the gossip key, so each run of each node encrypts with its own key, derived from the gossip key,
-//! salt, sender and number of the run. That allows using counters as nonces. Header and cluster id are authenticated. A
-//! receiver accepts each counter of a run once, within a window that tolerates reordering, and never an older run of a
-//! node after a newer one.
+//! All members share the gossip key, so each run of each node encrypts with its own key, derived from the
+//! gossip key, salt, sender and number of the run. That allows using counters as nonces. Header and cluster
+//! id are authenticated. A receiver accepts each counter of a run once, within a window that tolerates
+//! reordering, and never an older run of a node after a newer one.
 
 use super::keys::GossipKeys;
 use crate::bounds::{DATAGRAM_MAX, GOSSIP_SENDERS_MAX};

@@ -4,7 +4,8 @@ use crate::bounds::OLD_GOSSIP_KEY;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// After the key was replaced, the old one is accepted for a while, because other members learn about the new one later.
+/// After the key was replaced, the old one is accepted for a while, because other members learn about the new
+/// one later.
 pub(crate) struct GossipKeys(Mutex<Keys>);
 
 struct Keys {

@@ -134,8 +134,9 @@ pub(crate) fn read_pem(dir: &Path, kind: FileKind) -> Result<Vec<u8>> {
     Ok(pem.into_contents())
 }
 
-/// Returns the number of this run, which increases at each start of this node, regardless of its clock. Kept in
-/// `DIR/generation`; if that file is damaged, the clock is used. Gossip uses it to order the runs of a node.
+/// Returns the number of this run, which increases at each start of this node, regardless of its clock. Kept
+/// in `DIR/generation`; if that file is damaged, the clock is used. Gossip uses it to order the runs of a
+/// node.
 pub fn next_run(dir: &Path) -> Result<u64> {
     let path = dir.join("generation");
     let last = match fs::read_to_string(&path) {

@@ -14,8 +14,8 @@ use std::path::Path;
 /// The name in all certificates. It has no meaning.
 pub(crate) const NAME: &str = "hfcache";
 
-/// SHA-256 of the public key in a certificate: the whole SubjectPublicKeyInfo, so that keys of different types cannot
-/// be confused.
+/// SHA-256 of the public key in a certificate: the whole SubjectPublicKeyInfo, so that keys of different
+/// types cannot be confused.
 pub(crate) fn key_of(certificate: &CertificateDer<'_>) -> Result<[u8; 32], rustls::Error> {
     Ok(sha256(&ParsedCertificate::try_from(certificate)?.subject_public_key_info()))
 }

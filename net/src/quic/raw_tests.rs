@@ -116,7 +116,8 @@ async fn a_stranger_may_only_join() {
     let session = bulk::session_key(&stranger).unwrap();
     tcp.write_all(&[&b"hfB1"[..], &session, &[0; 16]].concat()).await.unwrap();
     assert_eq!(tcp.read(&mut [0; 20]).await.unwrap_or(0), 0);
-    // Connections for members are closed without a reply. A stolen certificate is useless without its private key.
+    // Connections for members are closed without a reply. A stolen certificate is useless without its private
+    // key.
     let thief = Arc::new(Thief(member.certificate().clone(), key.pkcs8().to_vec()));
     let stolen =
         tls::client_config(thief, vec![target.node.identity().key().hash()], Purpose::Member).unwrap();

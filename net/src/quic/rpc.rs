@@ -1,7 +1,7 @@
 //! Calls over QUIC: one bidirectional stream per call, with one frame in each direction.
 //!
-//! A caller that gives up resets the stream. The server notices and drops the handler. A server without memory for a call resets
-//! it, too, and the caller sends it again.
+//! A caller that gives up resets the stream. The server notices and drops the handler. A server without
+//! memory for a call resets it, too, and the caller sends it again.
 
 use super::code;
 use crate::bounds::{FULL_PAUSE_MAX, FULL_PAUSE_MIN, HEAD_STALL};
@@ -83,8 +83,8 @@ impl Stream {
         Ok(whole.into())
     }
 
-    /// Reads the last part, after which the stream must end. Reading the end also avoids sending a packet to stop the
-    /// other side.
+    /// Reads the last part, after which the stream must end. Reading the end also avoids sending a packet to
+    /// stop the other side.
     pub(crate) async fn read_last(&mut self, len: usize) -> Result<Bytes> {
         let part = self.read(len, None).await?;
         if self.recv.read_chunk(1, true).await.map_err(lost)?.is_some() {

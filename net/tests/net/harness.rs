@@ -25,7 +25,8 @@ pub fn config() -> NetConfig {
     NetConfig { listen: "127.0.0.1:0".parse().unwrap(), advertise: None, run: 1, bulk: true }
 }
 
-/// The counters of all nodes of a test. Only those of this thread are counted, so the test must run on a single one.
+/// The counters of all nodes of a test. Only those of this thread are counted, so the test must run on a
+/// single one.
 #[derive(Default)]
 pub struct Counts(Mutex<BTreeMap<String, Arc<AtomicU64>>>);
 

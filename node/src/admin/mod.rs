@@ -1,5 +1,5 @@
-//! Requests of commands to a running node, over `DATA/admin.sock`, which only its owner can open, or the socket for all
-//! users of the machine, see [`registry::socket`]. Each line is a JSON object:
+//! Requests of commands to a running node, over `DATA/admin.sock`, which only its owner can open, or the
+//! socket for all users of the machine, see [`registry::socket`]. Each line is a JSON object:
 //!
 //! ```text
 //! >  {"v":1,"op":"token-create","ttl_seconds":86400,"uses":1}
@@ -40,8 +40,8 @@ pub trait AdminRequest: Serialize + DeserializeOwned + Send + 'static {
     const TAKES_LONG: bool = false;
     type Reply: Serialize + DeserializeOwned + Send;
 
-    /// The same request for an ordinary user, restricted to what they may see and change. Unless this is implemented, only
-    /// root and the user who runs the node may make the request.
+    /// The same request for an ordinary user, restricted to what they may see and change. Unless this is
+    /// implemented, only root and the user who runs the node may make the request.
     fn for_user(self, _user: &User) -> Result<Self> {
         let reason = "only root may do this. Use sudo, or ask an administrator of this machine";
         Err(Error::new(Kind::NotPermitted, reason))

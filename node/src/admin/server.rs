@@ -29,7 +29,8 @@ pub trait Handler: Send + Sync + 'static {
     async fn handle(&self, op: &str, request: Value, progress: Progress) -> hfcache_base::Result<Value>;
 }
 
-/// Binds the socket in a data directory. The caller holds the lock of the directory, so an existing socket is stale.
+/// Binds the socket in a data directory. The caller holds the lock of the directory, so an existing socket is
+/// stale.
 pub fn bind(data: &Path) -> Result<std::os::unix::net::UnixListener> {
     let doing = || format!("bind admin socket in {}", data.display());
     let (_dir, path) = short_path(data, SOCKET).with_context(doing)?;
@@ -99,7 +100,8 @@ pub(super) async fn connection(stream: UnixStream, handler: Arc<dyn Handler>) ->
         tokio::select! {
             result = &mut work => break result,
             Some(value) = text.recv() => send(&mut write, ReplyContent::Progress(value)).await?,
-            // A client that closes only its sending side still waits for the reply. Further bytes stay unread.
+            // A client that closes only its sending side still waits for the reply. Further bytes stay
+            // unread.
             n = read.read(&mut gone), if talking => match n {
                 Ok(_) => talking = false,
                 Err(e) => return Err(e),

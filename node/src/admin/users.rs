@@ -1,5 +1,5 @@
-//! The socket that all users of this machine can open. The node knows who is at the other end, and does for them what
-//! [`AdminRequest::for_user`] allows.
+//! The socket that all users of this machine can open. The node knows who is at the other end, and does for
+//! them what [`AdminRequest::for_user`] allows.
 //!
 //! [`AdminRequest::for_user`]: super::AdminRequest::for_user
 

@@ -1,5 +1,5 @@
-//! `hfcache completions` and `hfcache man`: shell completions and manual pages, generated from the help. Packages
-//! include both.
+//! `hfcache completions` and `hfcache man`: shell completions and manual pages, generated from the help.
+//! Packages include both.
 
 use super::prelude::*;
 use clap::Command;

@@ -1,4 +1,5 @@
-//! The command line. Results go to stdout, messages and logs to stderr. docs/scripts.md lists the exit statuses.
+//! The command line. Results go to stdout, messages and logs to stderr. docs/scripts.md lists the exit
+//! statuses.
 
 pub mod bundle;
 pub mod cache;

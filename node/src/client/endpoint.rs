@@ -22,7 +22,8 @@ pub struct HubEndpoint {
     url: Url,
     /// The user's own, for the upstream Hub.
     token: Option<String>,
-    /// Whether to wait for an upstream Hub, a gateway or a node that is away, and not only for one that is busy.
+    /// Whether to wait for an upstream Hub, a gateway or a node that is away, and not only for one that is
+    /// busy.
     pub outlasts_outages: bool,
     /// Is told why the client waits.
     pub on_wait: fn(&str),
@@ -178,7 +179,8 @@ impl Selection {
         !FileChoice::USUAL.narrow(self.repo.id.kind, &self.all, &mut self.files).is_empty()
     }
 
-    /// Fails at once if they cannot all fit. Other errors, as from an earlier release, are left to the download.
+    /// Fails at once if they cannot all fit. Other errors, as from an earlier release, are left to the
+    /// download.
     async fn reserve(&self, endpoint: &HubEndpoint) -> Result<()> {
         let is_full = |error: &EndpointError| error.status == StatusCode::INSUFFICIENT_STORAGE;
         let address = self.api(&["reserve-space", self.commit.as_str()]);

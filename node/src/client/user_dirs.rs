@@ -1,5 +1,6 @@
-//! Directories for what must not come from other users, or reach them: compiled kernels, prepared datasets and assets. Each user
-//! has one that nobody else can write to; a group shares one only if an administrator has set it up.
+//! Directories for what must not come from other users, or reach them: compiled kernels, prepared datasets
+//! and assets. Each user has one that nobody else can write to; a group shares one only if an administrator
+//! has set it up.
 
 use crate::accounts::Database;
 use anyhow::{Context, Result, bail};

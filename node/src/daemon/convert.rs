@@ -1,4 +1,5 @@
-//! Turns a node that only mounts into a light member, at its first start with `light = true`. Each step can be repeated.
+//! Turns a node that only mounts into a light member, at its first start with `light = true`. Each step can
+//! be repeated.
 
 use crate::data::DataDir;
 use crate::data::config::Config;

@@ -14,7 +14,8 @@ use hfcache_net::Identity;
 use hfcache_raft::consensus::Consensus;
 use std::sync::Arc;
 
-/// Creates the cluster at the first start of its first node. Repeated after a crash until the token is registered.
+/// Creates the cluster at the first start of its first node. Repeated after a crash until the token is
+/// registered.
 pub async fn start_cluster(
     consensus: &Consensus,
     data: &DataDir,

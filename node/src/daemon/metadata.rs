@@ -75,7 +75,8 @@ impl Metadata {
         Ok(joined.epoch)
     }
 
-    /// Waits without a time limit until this node has a session and a quorum, and tells what it is waiting for.
+    /// Waits without a time limit until this node has a session and a quorum, and tells what it is waiting
+    /// for.
     pub async fn reach_cluster(self, data: DataDir, net: Arc<dyn Net>) -> Result<OpenedSession> {
         tokio::select! {
             reached = self.wait_for_cluster() => reached,

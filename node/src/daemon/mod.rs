@@ -7,8 +7,8 @@
 //!
 //! If a guard has kept the mount of the last process, this one continues with it.
 //!
-//! Stopping begins with the mount, so that nothing new is written while dirty files are saved. A write(2) that has
-//! returned is in the file; one that was interrupted has failed for its caller.
+//! Stopping begins with the mount, so that nothing new is written while dirty files are saved. A write(2)
+//! that has returned is in the file; one that was interrupted has failed for its caller.
 
 mod convert;
 mod directory;

@@ -1,5 +1,5 @@
-//! Tells systemd how the node is, for `systemctl status`. Only uses what this node knows: asking all others, as
-//! `hfcache status` does, would be too much for a line that is updated all the time.
+//! Tells systemd how the node is, for `systemctl status`. Only uses what this node knows: asking all others,
+//! as `hfcache status` does, would be too much for a line that is updated all the time.
 
 use super::systemd;
 use crate::data::members::FirstMembers;
@@ -24,8 +24,8 @@ pub fn reaches_majority(meta: &dyn Meta, net: &dyn Net, me: NodeId) -> bool {
     home_has_quorum || heard > voters.len() / 2
 }
 
-/// Tells other nodes the status of this one, except while it runs from an old copy of its metadata. Then neither `status` nor
-/// `recover` may count it as a voter that is up.
+/// Tells other nodes the status of this one, except while it runs from an old copy of its metadata. Then
+/// neither `status` nor `recover` may count it as a voter that is up.
 pub struct UnlessOldCopy(pub Arc<RunningNode>);
 
 #[async_trait]

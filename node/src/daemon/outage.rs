@@ -27,7 +27,8 @@ pub fn is_managed(node: &RunningNode, root: InodeId) -> IsManaged {
     })
 }
 
-/// Returns the directory to mount when it is time to do so without a majority, and there is something to serve.
+/// Returns the directory to mount when it is time to do so without a majority, and there is something to
+/// serve.
 pub async fn is_time_to_mount(node: &RunningNode, handover: &HandoverLog, has_mount: bool) -> InodeId {
     node.clock.sleep(if has_mount { TIMEOUT_WITH_MOUNT } else { TIMEOUT }).await;
     let root_to_serve = |view: &dyn View| {

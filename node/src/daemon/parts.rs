@@ -326,7 +326,8 @@ impl Parts {
         Ok(())
     }
 
-    /// Stops everything that has started, in reverse order. With `replaced`, the next process continues with the mount.
+    /// Stops everything that has started, in reverse order. With `replaced`, the next process continues with
+    /// the mount.
     pub(super) async fn stop(&mut self, replaced: bool) -> Result<()> {
         // If this process has not come to the mount of the last one, that stays for the next one, too.
         let left = replaced && (self.tree.leave().await? || self.continues && !self.tree.is_mounted());
@@ -350,7 +351,8 @@ impl Parts {
     }
 }
 
-/// The handover log for the next process, which begins with that of the last one if this one continues with its mount.
+/// The handover log for the next process, which begins with that of the last one if this one continues with
+/// its mount.
 fn handover(data: &DataDir, disk: Arc<dyn Disk>, continues: bool) -> Result<Arc<HandoverLog>> {
     if continues {
         match HandoverLog::of_last_process(&disk, &data.handover()) {

@@ -1,5 +1,5 @@
-//! Tells the watchdog of systemd (`WatchdogSec=`) that this process works: its runtime runs tasks, and its mount
-//! responds. Otherwise, systemd kills and restarts the node.
+//! Tells the watchdog of systemd (`WatchdogSec=`) that this process works: its runtime runs tasks, and its
+//! mount responds. Otherwise, systemd kills and restarts the node.
 //!
 //! A missing quorum is no reason to restart: `statfs` only needs this node.
 

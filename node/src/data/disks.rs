@@ -1,6 +1,6 @@
 //! Finds disks that must not be used:
-//! - A disk that is not mounted where it was before. The node would rebuild its shards into the empty mount point and fill the disk
-//!   below it.
+//! - A disk that is not mounted where it was before. The node would rebuild its shards into the empty mount
+//!   point and fill the disk below it.
 //! - A disk of another cluster. Its shards would be deleted as garbage.
 //! - A directory with files of others, who would be locked out.
 

@@ -1,4 +1,5 @@
-//! The members when this node joined, in `DATA/members.json`. A light member keeps its possible serving replicas there.
+//! The members when this node joined, in `DATA/members.json`. A light member keeps its possible serving
+//! replicas there.
 
 use super::config::Config;
 use super::{DataDir, json_file};
@@ -8,8 +9,8 @@ use hfcache_net::{Identity, JoinRequest, JoinToken, NodeKey, request_join, reque
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
-/// This node accepts their connections until its own cluster map is as new: the log starts with maps from long before,
-/// whose members may all be gone.
+/// This node accepts their connections until its own cluster map is as new: the log starts with maps from
+/// long before, whose members may all be gone.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FirstMembers {
     pub epoch: Epoch,

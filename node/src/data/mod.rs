@@ -13,9 +13,9 @@
 //!
 //! A new name also belongs in [`contents`].
 //!
-//! `init` and `join` write `format` last, so a directory without it has no complete node. The number is the cluster version
-//! that a program must support to read the directory. It rises with the cluster version, so an upgraded node can go back to
-//! the previous program until all members were upgraded.
+//! `init` and `join` write `format` last, so a directory without it has no complete node. The number is the
+//! cluster version that a program must support to read the directory. It rises with the cluster version, so
+//! an upgraded node can go back to the previous program until all members were upgraded.
 
 pub mod config;
 pub mod contents;
@@ -194,8 +194,8 @@ impl DataDir {
         self.write_atomic(&self.ran_file(), b"this node has run; its state is in raft\n", 0o644)
     }
 
-    /// Checks that a node that has run before still has its state. Without it, the node would forget its votes and
-    /// the entries it acknowledged, and the cluster could lose data.
+    /// Checks that a node that has run before still has its state. Without it, the node would forget its
+    /// votes and the entries it acknowledged, and the cluster could lose data.
     pub fn check_state(&self) -> Result<()> {
         if !self.ran_file().exists() {
             return Ok(());
@@ -263,8 +263,8 @@ impl DataDir {
         private::make(&self.0).context("create data directory")
     }
 
-    /// Whether there is a node here, complete or damaged. Keys alone do not count: a failed join leaves them, so that
-    /// repeating it gives the same node.
+    /// Whether there is a node here, complete or damaged. Keys alone do not count: a failed join leaves them,
+    /// so that repeating it gives the same node.
     pub fn holds_node(&self) -> bool {
         self.format().exists() || self.raft().exists()
     }
@@ -305,7 +305,8 @@ impl DataDir {
         self.read_format().map(drop)
     }
 
-    /// Whether this node keeps the cluster version from rising. Not a key of the configuration, which older programs would refuse.
+    /// Whether this node keeps the cluster version from rising. Not a key of the configuration, which older
+    /// programs would refuse.
     pub fn holds_version(&self) -> bool {
         self.0.join(HOLD).exists()
     }
@@ -416,8 +417,9 @@ impl DataDir {
         Ok(Lock { _file: file })
     }
 
-    /// Deletes leftovers of the last run: with `with_shards`, unfinished shards, and on a full disk all local files, unless this
-    /// process continues with its open files. The chunk store makes space, too, but the node needs it earlier. Requires the lock.
+    /// Deletes leftovers of the last run: with `with_shards`, unfinished shards, and on a full disk all local
+    /// files, unless this process continues with its open files. The chunk store makes space, too, but the
+    /// node needs it earlier. Requires the lock.
     pub fn clear_leftovers(&self, with_shards: bool, continues: bool) {
         let is_full = RealDisk.space(&self.0).is_ok_and(|space| space.free < START_NEEDS);
         let copies = (is_full && !continues).then(|| self.copies());

@@ -1,4 +1,5 @@
-//! Keeps other users of this machine out of a node's directories, which contain everybody's files unencrypted.
+//! Keeps other users of this machine out of a node's directories, which contain everybody's files
+//! unencrypted.
 
 use anyhow::{Context, Result, bail};
 use rustix::fs::Mode;
@@ -17,8 +18,8 @@ pub fn start() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
-/// Creates a private directory for a new node; its parents get the usual mode. An existing directory is only used if
-/// this does not lock other users out of their files.
+/// Creates a private directory for a new node; its parents get the usual mode. An existing directory is only
+/// used if this does not lock other users out of their files.
 pub fn make(dir: &Path) -> Result<()> {
     let shown = dir.display();
     if let Some(above) = dir.parent() {

@@ -1,6 +1,6 @@
-//! The running nodes of this machine, so that `--data` is optional if there is only one. Each node has a file in
-//! `/run/hfcache` (root) or `$XDG_RUNTIME_DIR/hfcache`. Stale files do no harm, because the lock of the data directory
-//! decides.
+//! The running nodes of this machine, so that `--data` is optional if there is only one. Each node has a file
+//! in `/run/hfcache` (root) or `$XDG_RUNTIME_DIR/hfcache`. Stale files do no harm, because the lock of the
+//! data directory decides.
 
 use super::{DEFAULT_DIR, DataDir};
 use anyhow::{Result, bail};
@@ -118,8 +118,8 @@ fn entries(dir: &Path) -> impl Iterator<Item = (PathBuf, RegisteredNode)> + use<
     })
 }
 
-/// Asks the lock of the data directory, because a node that was killed and restarted has left an old file behind. If
-/// this user cannot access the lock, checks that the process exists.
+/// Asks the lock of the data directory, because a node that was killed and restarted has left an old file
+/// behind. If this user cannot access the lock, checks that the process exists.
 fn alive(entry: &RegisteredNode) -> bool {
     let data = DataDir::new(&entry.data);
     match data.in_use() {
@@ -134,7 +134,8 @@ fn exists(pid: u32) -> bool {
     !matches!(test_kill_process(pid), Err(Errno::SRCH))
 }
 
-/// The given data directory, or else that of the only running node, or else the one that the systemd unit uses.
+/// The given data directory, or else that of the only running node, or else the one that the systemd unit
+/// uses.
 pub fn resolve(data: Option<&Path>) -> Result<DataDir> {
     if let Some(data) = data {
         return Ok(DataDir::new(super::config::absolute(data)?));
@@ -155,8 +156,9 @@ pub fn resolve(data: Option<&Path>) -> Result<DataDir> {
     }
 }
 
-/// The only running node. Users cannot read the data directory of root's node, but they can read this list. If it is not clear
-/// which node is meant, the error suggests an option with the directory that `choose` finds for a node.
+/// The only running node. Users cannot read the data directory of root's node, but they can read this list.
+/// If it is not clear which node is meant, the error suggests an option with the directory that `choose`
+/// finds for a node.
 pub fn only(option: &str, choose: impl Fn(&RegisteredNode) -> PathBuf) -> Result<RegisteredNode> {
     let mut nodes = running();
     match nodes.len() {

@@ -97,7 +97,8 @@ impl AdminRequest for GetOutdated {
     }
 }
 
-/// Whether the file of this program has been replaced or deleted. Package managers do not write into the old file.
+/// Whether the file of this program has been replaced or deleted. Package managers do not write into the old
+/// file.
 fn was_replaced() -> bool {
     let running = std::fs::read_link("/proc/self/exe");
     running.is_ok_and(|path| path.as_os_str().as_encoded_bytes().ends_with(b" (deleted)"))

@@ -1,7 +1,7 @@
 //! Keeps a restore from giving files to other users.
 //!
-//! Restores go by path, but the directory at a path may be another one than before. Its owner can replace what is in it, and
-//! its permissions decide who else gets there.
+//! Restores go by path, but the directory at a path may be another one than before. Its owner can replace
+//! what is in it, and its permissions decide who else gets there.
 
 use hfcache_base::acl::ACCESS;
 use hfcache_base::meta::{Attr, FileKind, Share};
@@ -32,7 +32,8 @@ pub fn levels(target: &[u8], to: Option<&[u8]>) -> usize {
     depth(target).saturating_sub(1 + to.map_or(0, depth))
 }
 
-/// Compares the directories above an entry with those that it was in, from `was_in` in `then` upwards. Fails with [`REPLACED`].
+/// Compares the directories above an entry with those that it was in, from `was_in` in `then` upwards. Fails
+/// with [`REPLACED`].
 pub fn check_directories(
     then: &dyn View,
     was_in: InodeId,
@@ -95,7 +96,8 @@ fn gained(was: &Attr, is: &Attr) -> u32 {
     new >> 3 | new & 7
 }
 
-/// Fails with [`PRIVATE`] if more users could read a new entry like `was` in this directory. `own` is its own policy.
+/// Fails with [`PRIVATE`] if more users could read a new entry like `was` in this directory. `own` is its own
+/// policy.
 pub fn check_sharing(was: &Attr, own: Option<Share>, now: &dyn View, directory: InodeId) -> Result<()> {
     let mut is = was.clone();
     if let Some(share) = own.or(share_over(now, directory)?) {

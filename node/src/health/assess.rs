@@ -97,7 +97,8 @@ pub fn assess(input: HealthInput) -> Status {
             State::Drained => problems.extend(planned::draining(&input.map, node)),
         }
     }
-    // It responds, but its mount is not ready: it is starting, or restarting because it was disconnected for too long.
+    // It responds, but its mount is not ready: it is starting, or restarting because it was disconnected for
+    // too long.
     let serves = |n: &&NodeStatus| n.facts.as_ref().is_none_or(|f| f.mounted && f.session.is_some());
     let idle: Vec<_> = nodes.iter().filter(|n| n.storage && !serves(n)).collect();
     for node in &idle {

@@ -34,8 +34,8 @@ const QUORUM_TIMEOUT: Duration = Duration::from_millis(1_500);
 const TRIES: u32 = 6;
 const RETRY_DELAY: Duration = Duration::from_millis(60);
 
-/// The status of the cluster. Each new chunk makes nodes check their shards for a moment; if that is the only problem, this
-/// asks again before reporting it.
+/// The status of the cluster. Each new chunk makes nodes check their shards for a moment; if that is the only
+/// problem, this asks again before reporting it.
 pub async fn collect(node: &Arc<RunningNode>) -> Result<Status> {
     if node.metadata.is_light() {
         return ask_serving_replica(node).await;

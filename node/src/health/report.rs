@@ -9,7 +9,8 @@ use std::path::PathBuf;
 /// Output of `status --json`. Scripts depend on it: add fields, but never remove any.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// There is a leader with a quorum, all storage nodes and voters are up, redundancy is full, and writes work.
+    /// There is a leader with a quorum, all storage nodes and voters are up, redundancy is full, and writes
+    /// work.
     pub healthy: bool,
     /// Nothing is wrong, but nodes are still checking new data, as they do while much is written.
     #[serde(default)]
@@ -191,12 +192,13 @@ pub struct RedundancyStatus {
     pub down_nodes: u64,
     /// Estimated bytes on unreachable nodes.
     pub at_risk_bytes: u64,
-    /// Chunks that are getting more redundancy: they were written when there were fewer nodes, or some were away.
+    /// Chunks that are getting more redundancy: they were written when there were fewer nodes, or some were
+    /// away.
     pub below_parity: u64,
     /// Chunks that are being encoded again, because their scheme is for another number of nodes.
     pub older_scheme: u64,
-    /// Chunks that may not survive the loss of one node: they were written when there were more nodes, and now some
-    /// node holds several of their shards.
+    /// Chunks that may not survive the loss of one node: they were written when there were more nodes, and
+    /// now some node holds several of their shards.
     #[serde(default)]
     pub fragile: u64,
     /// Chunks with more shards than there are nodes for them, while nodes have been away for long.

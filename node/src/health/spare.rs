@@ -1,5 +1,5 @@
-//! Whether a node may be taken away for a moment; pure. That asks less than health: a full cache is no reason to
-//! wait, and neither is checking new data, which never ends while jobs write.
+//! Whether a node may be taken away for a moment; pure. That asks less than health: a full cache is no reason
+//! to wait, and neither is checking new data, which never ends while jobs write.
 
 use super::quorum;
 use super::report::{NodeStatus, Status};

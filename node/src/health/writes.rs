@@ -19,7 +19,8 @@ pub fn has_space(map: &ClusterMap, nodes: &[NodeStatus]) -> bool {
     scheme_for(live, live - full, CHUNK_TARGET).is_some() && (live > 0 || placed.is_empty())
 }
 
-/// Why writes fail. A node that only mounts is no problem for the others, so it only counts if it is the one that was asked.
+/// Why writes fail. A node that only mounts is no problem for the others, so it only counts if it is the one
+/// that was asked.
 pub fn problems(nodes: &[NodeStatus], me: NodeId, has_space: bool, quotas: &[CacheQuota]) -> Vec<String> {
     let mut problems = Vec::new();
     let cannot_stage = |n: &&NodeStatus| n.facts.as_ref().is_some_and(|f| f.staging_full);

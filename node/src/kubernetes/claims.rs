@@ -1,5 +1,5 @@
-//! Makes a PersistentVolume for each claim of the StorageClass, from the claim's annotations. That is only a name
-//! for what is in the cache: nothing is stored or deleted here, and the plugin applies the rules again.
+//! Makes a PersistentVolume for each claim of the StorageClass, from the claim's annotations. That is only a
+//! name for what is in the cache: nothing is stored or deleted here, and the plugin applies the rules again.
 
 use super::api::{Api, ObjectMeta};
 use super::rules::Permissions;

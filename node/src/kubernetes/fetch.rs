@@ -1,4 +1,5 @@
-//! Downloads and warms the content of volumes. That may take hours, so it goes on in the background while somebody keeps asking.
+//! Downloads and warms the content of volumes. That may take hours, so it goes on in the background while
+//! somebody keeps asking.
 
 use super::local::{LocalNode, blocking};
 use super::rules::Permissions;
@@ -118,7 +119,8 @@ impl Fetches {
         permissions.require_repo(&fetched.repo, fetched.is_private).map(|()| fetched)
     }
 
-    /// Copies a directory to the disk of this machine. Without the copy, pods are only slower, so a failure is no error.
+    /// Copies a directory to the disk of this machine. Without the copy, pods are only slower, so a failure
+    /// is no error.
     pub async fn warm(&self, path: &TreePath, timeout: Duration) -> Result<(), Status> {
         let node = self.node.clone();
         let paths = vec![path.below(&self.node.mount()?.there)];

@@ -1,5 +1,6 @@
-//! The container of the [keeper](crate::mount::keeper). A mount is lost if its node and its keeper end together,
-//! so in a rollout they take turns. The old keeper is stopped as soon as the probe of the new one passes.
+//! The container of the [keeper](crate::mount::keeper). A mount is lost if its node and its keeper end
+//! together, so in a rollout they take turns. The old keeper is stopped as soon as the probe of the new one
+//! passes.
 
 use super::local::LocalNode;
 use super::{probe, stopped};

@@ -117,8 +117,8 @@ impl LocalNode {
 }
 
 impl SeenMount {
-    /// Opens a directory without following links. A volume skips the permissions of the directories above it, so from the depth
-    /// `allowed` on, these must be open to everybody. Blocks.
+    /// Opens a directory without following links. A volume skips the permissions of the directories above it,
+    /// so from the depth `allowed` on, these must be open to everybody. Blocks.
     pub fn open(&self, path: &TreePath, allowed: usize, create: bool) -> Result<OwnedFd, Status> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let explain = |e: Errno| match e {

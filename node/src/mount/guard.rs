@@ -1,7 +1,7 @@
-//! A helper process that keeps the mount of a node while no other process serves it: when the node is killed (SIGKILL, out
-//! of memory) or restarted. Programs that use the mount wait meanwhile. If no new process takes over in time, the helper
-//! unmounts. Otherwise, a dead mount would remain: every access to it fails with ENOTCONN, even `mkdir -p` of the mount
-//! point in a start script.
+//! A helper process that keeps the mount of a node while no other process serves it: when the node is killed
+//! (SIGKILL, out of memory) or restarted. Programs that use the mount wait meanwhile. If no new process takes
+//! over in time, the helper unmounts. Otherwise, a dead mount would remain: every access to it fails with
+//! ENOTCONN, even `mkdir -p` of the mount point in a start script.
 //!
 //! ```text
 //! node       starts the guard, mounts, sends the descriptors of /dev/fuse through a socket, and keeps that open
@@ -13,10 +13,11 @@
 //!
 //! On kernels that cannot repeat unanswered requests, a node that leaves also gives those to the guard.
 //!
-//! In a container, the guard would end with the node. There, a [keeper](super::keeper) in another container starts it.
+//! In a container, the guard would end with the node. There, a [keeper](super::keeper) in another container
+//! starts it.
 //!
-//! A node that starts while the guard removes a dead mount cleans up, too. So both take a lock, and the guard only removes the
-//! mount that it was started for.
+//! A node that starts while the guard removes a dead mount cleans up, too. So both take a lock, and the guard
+//! only removes the mount that it was started for.
 
 use crate::data::DataDir;
 use crate::data::config::MountConfig;
@@ -157,8 +158,8 @@ pub(super) fn command(data: &DataDir, point: &Path, node: UnixStream) -> Command
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        // This makes the guard exit, because nothing is mounted any more. If the mount is left to the next process, so is the
-        // guard.
+        // This makes the guard exit, because nothing is mounted any more. If the mount is left to the next
+        // process, so is the guard.
         drop(self.socket.take());
     }
 }
@@ -324,7 +325,8 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Runs in the guard process: waits until the node ends, then keeps its mount for the next one, or removes it.
+    /// Runs in the guard process: waits until the node ends, then keeps its mount for the next one, or
+    /// removes it.
     pub fn run(self) -> Result<u8> {
         // A different name, because it must survive `pkill -9 hfcache`.
         let _ = rustix::thread::set_name(c"hf-mount-guard");
@@ -377,8 +379,9 @@ fn relay_through(sockets: Vec<OwnedFd>, queues: &[OwnedFd]) -> Result<Vec<JoinHa
 
 /// Waits until the process has ended. Returns whether it does not want the mount to be kept.
 ///
-/// A process that is killed may never end: if one of its threads uses the mount itself, as the watchdog does, or sends a notification
-/// without a relay, it waits for an answer that this process no longer gives. Then `end` has to end the mount.
+/// A process that is killed may never end: if one of its threads uses the mount itself, as the watchdog does,
+/// or sends a notification without a relay, it waits for an answer that this process no longer gives. Then
+/// `end` has to end the mount.
 fn is_let_go(
     node: &UnixStream,
     unfinished: &mut Vec<OwnedFd>,

@@ -1,5 +1,6 @@
-//! Starts the guards of a node from another container, so that they outlive that of the node. Each connection to its socket
-//! becomes the standard input of a guard, and the keeper itself sends nothing. So it works with nodes of any version.
+//! Starts the guards of a node from another container, so that they outlive that of the node. Each connection
+//! to its socket becomes the standard input of a guard, and the keeper itself sends nothing. So it works with
+//! nodes of any version.
 
 use super::guard;
 use crate::data::DataDir;

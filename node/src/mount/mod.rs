@@ -19,7 +19,8 @@ use tokio::runtime::Handle;
 use tokio::sync::OwnedMutexGuard;
 use tracing::error;
 
-/// Set to 1, the mount uses no feature that Linux 5.10 lacks: to see how it works there, or to avoid a faulty backport.
+/// Set to 1, the mount uses no feature that Linux 5.10 lacks: to see how it works there, or to avoid a faulty
+/// backport.
 const AS_ON_5_10: &str = "HFCACHE_AS_ON_LINUX_5_10";
 
 pub fn default_options(point: &Path, runtime: Handle) -> MountOptions {
@@ -48,7 +49,8 @@ struct Inner {
 }
 
 impl NodeMount {
-    /// Keep this until the mount is [`put`](Self::put) here. Otherwise a node that is stopped meanwhile would not find it.
+    /// Keep this until the mount is [`put`](Self::put) here. Otherwise a node that is stopped meanwhile would
+    /// not find it.
     pub async fn mounting(&self) -> OwnedMutexGuard<()> {
         self.0.mounting.clone().lock_owned().await
     }
@@ -86,8 +88,8 @@ impl NodeMount {
         self.0.ending.load(Ordering::SeqCst)
     }
 
-    /// Leaves the mount and its open files to the next process. Returns `false` if that is impossible: then it must be taken
-    /// down.
+    /// Leaves the mount and its open files to the next process. Returns `false` if that is impossible: then
+    /// it must be taken down.
     pub async fn leave(&self) -> Result<bool> {
         let _done = self.0.mounting.lock().await;
         let can_continue =
@@ -114,8 +116,8 @@ impl NodeMount {
         Ok(true)
     }
 
-    /// Unmounts, then saves all written data. The order makes sure that nothing is written in between. A second call
-    /// does nothing.
+    /// Unmounts, then saves all written data. The order makes sure that nothing is written in between. A
+    /// second call does nothing.
     pub async fn take_down(&self) -> Result<()> {
         self.0.ending.store(true, Ordering::SeqCst);
         let _done = self.0.mounting.lock().await;

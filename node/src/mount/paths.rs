@@ -67,8 +67,8 @@ impl MountPaths {
         })
     }
 
-    /// Looks up a path from the root of the tree as an ordinary user, who sees nothing outside the mount, and must be able
-    /// to search all directories above.
+    /// Looks up a path from the root of the tree as an ordinary user, who sees nothing outside the mount, and
+    /// must be able to search all directories above.
     pub fn look_up_for(&self, view: &dyn View, names: &[Vec<u8>], user: &User) -> Result<Attr> {
         let below = names.strip_prefix(self.subdir.as_slice()).ok_or(Kind::AccessDenied)?;
         below.iter().try_fold(look_up(view, &self.subdir)?, |at, name| {
@@ -77,7 +77,8 @@ impl MountPaths {
         })
     }
 
-    /// Translates a path from the root of the tree to one from the root of the mount; `None` if it is outside.
+    /// Translates a path from the root of the tree to one from the root of the mount; `None` if it is
+    /// outside.
     fn below<'a>(&self, path: &'a [u8]) -> Option<&'a Path> {
         let shown: PathBuf = self.subdir.iter().map(|name| OsStr::from_bytes(name)).collect();
         Path::new(OsStr::from_bytes(path)).strip_prefix(shown).ok()
@@ -127,8 +128,8 @@ pub fn resolve(path: &Path) -> anyhow::Result<PathBuf> {
     as_text(real(path))
 }
 
-/// Resolves the parent of a path, but not the path itself: there may now be a symbolic link where something else was
-/// deleted.
+/// Resolves the parent of a path, but not the path itself: there may now be a symbolic link where something
+/// else was deleted.
 pub fn resolve_parent(path: &Path) -> anyhow::Result<PathBuf> {
     as_text(real_parent(path))
 }

@@ -9,8 +9,9 @@ use std::path::Path;
 /// Mode of a mount point that is created by root.
 const MODE_OF_ROOT: u32 = 0o555;
 
-/// Checks the mount point of an existing node. Creates it if it has disappeared, as on machines that boot from a fresh
-/// image and only keep their data disk. Does not create its parent, which may be a disk that is not mounted.
+/// Checks the mount point of an existing node. Creates it if it has disappeared, as on machines that boot
+/// from a fresh image and only keep their data disk. Does not create its parent, which may be a disk that is
+/// not mounted.
 pub fn check(point: &Path) -> Result<()> {
     if is_missing(point)? {
         create(point)?;
@@ -37,8 +38,8 @@ pub fn create(point: &Path) -> Result<()> {
     }
 }
 
-/// A mount point created by root is not writable, so that programs cannot fill the disk below while nothing is mounted.
-/// Other users need write permission for `fusermount3`.
+/// A mount point created by root is not writable, so that programs cannot fill the disk below while nothing
+/// is mounted. Other users need write permission for `fusermount3`.
 fn make(point: &Path) -> std::io::Result<()> {
     if let Some(parent) = point.parent() {
         std::fs::create_dir_all(parent)?;
@@ -48,8 +49,8 @@ fn make(point: &Path) -> std::io::Result<()> {
 }
 
 /// Makes a mount point that [`create`] has created immutable, so that not even root can write to it while
-/// nothing is mounted. Files from a backup or a script would be hidden by the mount, or keep the node from starting.
-/// Does nothing if the file system does not support this.
+/// nothing is mounted. Files from a backup or a script would be hidden by the mount, or keep the node from
+/// starting. Does nothing if the file system does not support this.
 pub fn protect(point: &Path) {
     let made_here = std::fs::metadata(point).is_ok_and(|m| m.uid() == 0 && m.mode() & 0o7777 == MODE_OF_ROOT);
     // Directories below /tmp must stay deletable.

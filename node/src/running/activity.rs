@@ -77,8 +77,8 @@ impl Flow {
         }
     }
 
-    /// The share of what was read that needed no fetch; `None` if nothing was read. Data that is fetched ahead counts as
-    /// fetched.
+    /// The share of what was read that needed no fetch; `None` if nothing was read. Data that is fetched
+    /// ahead counts as fetched.
     pub fn hit_rate(&self) -> Option<f64> {
         let fetched = self.from_disk.saturating_add(self.from_nodes);
         (self.read > 0).then(|| self.read.saturating_sub(fetched) as f64 / self.read as f64)
@@ -328,7 +328,8 @@ impl<'a> Places<'a> {
         self.of(directory).filter(|place| self.view.parent(*place).ok() == self.hub)
     }
 
-    /// The directory of the repository; outside of repositories, the directory itself. `None` if it does not exist.
+    /// The directory of the repository; outside of repositories, the directory itself. `None` if it does not
+    /// exist.
     pub fn of(&mut self, directory: InodeId) -> Option<InodeId> {
         if let Some(known) = self.known.get(&directory) {
             return *known;

@@ -1,5 +1,5 @@
-//! Calls that nodes make for the commands of administrators. Encoded as JSON, so that nodes of different versions understand each
-//! other: older ones ignore what they do not know and send their status.
+//! Calls that nodes make for the commands of administrators. Encoded as JSON, so that nodes of different
+//! versions understand each other: older ones ignore what they do not know and send their status.
 
 use super::activity::TrafficSum;
 use hfcache_base::seam::{Call, Net, ServiceId};
@@ -34,7 +34,8 @@ pub struct StatusRequest {
     pub lease: Option<(RepoId, String)>,
     /// Send whether the caller, which was a member at this epoch of the map, has been removed.
     pub removed_since: Option<Epoch>,
-    /// Send the [`Status`](crate::health::report::Status) of the cluster, which a light member cannot work out.
+    /// Send the [`Status`](crate::health::report::Status) of the cluster, which a light member cannot work
+    /// out.
     pub status: bool,
     /// The traffic of the caller, which is a light member.
     pub light_traffic: Option<TrafficSum>,

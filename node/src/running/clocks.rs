@@ -4,8 +4,8 @@ use hfcache_base::NodeId;
 use hfcache_base::meta::Timestamp;
 use std::collections::BTreeMap;
 
-/// How many seconds each clock is ahead of the median; negative if it is behind. To a millisecond, because it takes some time to
-/// ask for a clock.
+/// How many seconds each clock is ahead of the median; negative if it is behind. To a millisecond, because it
+/// takes some time to ask for a clock.
 pub fn ahead(clocks: &BTreeMap<NodeId, Timestamp>) -> BTreeMap<NodeId, f64> {
     let mut sorted: Vec<i64> = clocks.values().map(|wall| wall.0).collect();
     sorted.sort_unstable();

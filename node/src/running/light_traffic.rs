@@ -1,4 +1,5 @@
-//! Light members tell their serving replica what they read and write, so that `top` and the web page need not ask each.
+//! Light members tell their serving replica what they read and write, so that `top` and the web page need not
+//! ask each.
 
 use super::activity::{STEP, TrafficSum};
 use hfcache_base::NodeId;

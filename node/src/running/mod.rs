@@ -165,7 +165,8 @@ impl RunningNode {
         info
     }
 
-    /// How many percent of a repository are in copies of this size. Only blobs count, and the smallest need no copy.
+    /// How many percent of a repository are in copies of this size. Only blobs count, and the smallest need
+    /// no copy.
     pub async fn share_of(&self, repo: InodeId, bytes: u64) -> u64 {
         let blobs = |view: &dyn View| view.usage(Subject::Tree(view.lookup(repo, b"blobs")?.ino));
         let all = self.meta.read_known(blobs).await.unwrap_or_default();
@@ -296,7 +297,8 @@ impl RunningNode {
         }
     }
 
-    /// Reads the shared tree with the rights of a user. Fails soon without a quorum, where a program in the mount would wait.
+    /// Reads the shared tree with the rights of a user. Fails soon without a quorum, where a program in the
+    /// mount would wait.
     pub async fn look<T, F>(&self, look: impl FnOnce(Arc<Files>, InodeId) -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,

@@ -1,5 +1,5 @@
-//! What nodes report about themselves, for `status`. Missing fields get their default, so that nodes of different
-//! versions understand each other.
+//! What nodes report about themselves, for `status`. Missing fields get their default, so that nodes of
+//! different versions understand each other.
 
 use super::activity::{Flow, TrafficStatus};
 use super::call::{StatusRequest, ask_for};
@@ -121,8 +121,8 @@ pub struct ShardStatus {
     pub lost: u64,
     /// Shards that belong elsewhere, and are kept until they have been moved.
     pub surplus: u64,
-    /// Whether all chunks have been checked against the cluster map of `epoch` and no work is left. Briefly unset
-    /// when new chunks arrive.
+    /// Whether all chunks have been checked against the cluster map of `epoch` and no work is left. Briefly
+    /// unset when new chunks arrive.
     pub checked: bool,
     pub epoch: Epoch,
     /// Damaged shards found since the start.
@@ -143,7 +143,8 @@ impl ShardStatus {
     }
 }
 
-/// How long it takes until these nodes miss nothing. They work at the same time. `None` if that is unknown for one of them.
+/// How long it takes until these nodes miss nothing. They work at the same time. `None` if that is unknown
+/// for one of them.
 pub fn repair_seconds_left<'a>(nodes: impl IntoIterator<Item = &'a ShardStatus>) -> Option<u64> {
     let busy = nodes.into_iter().filter(|shards| shards.rebuilding() > 0);
     let left: Option<Vec<u64>> = busy.map(|shards| shards.repair.seconds_left).collect();

@@ -1,4 +1,5 @@
-//! Standing orders: "keep this directory on these nodes". Each is an extended attribute of the root, so every node knows it.
+//! Standing orders: "keep this directory on these nodes". Each is an extended attribute of the root, so every
+//! node knows it.
 
 use globset::Glob;
 use hfcache_base::meta::{Op, XattrMode};
@@ -15,7 +16,8 @@ const ALL: &str = "all";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Order {
     pub dir: InodeId,
-    /// Names or patterns, so that the order also holds for new and replaced nodes. Without any, there is no order.
+    /// Names or patterns, so that the order also holds for new and replaced nodes. Without any, there is no
+    /// order.
     pub nodes: Vec<String>,
 }
 

@@ -1,4 +1,5 @@
-//! Quotas that are used up. Those on the cache stop the downloads of all users; any other one only concerns its owner.
+//! Quotas that are used up. Those on the cache stop the downloads of all users; any other one only concerns
+//! its owner.
 
 use super::RunningNode;
 use crate::mount::paths::look_up;
@@ -19,7 +20,8 @@ pub struct CacheQuota {
     pub quota: Quota,
 }
 
-/// What is used of a limit that is as good as reached; `None` if there is space. Writes fail before the last byte is used.
+/// What is used of a limit that is as good as reached; `None` if there is space. Writes fail before the last
+/// byte is used.
 pub fn used_up(quota: &Quota) -> Option<String> {
     let Quota { limit, used, .. } = quota;
     let is_reached =

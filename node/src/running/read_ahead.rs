@@ -20,7 +20,8 @@ const FILES_MAX: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Parts that a node reads at a time.
 const CONCURRENT_PARTS: usize = 4;
-/// Each node reads the parts in its own order, so that each is among the first for some and passes them on. So many may overtake one.
+/// Each node reads the parts in its own order, so that each is among the first for some and passes them on.
+/// So many may overtake one.
 const PARTS_SPREAD: u64 = 7;
 
 /// Its field tells it from the status that a node sends if it does not know the request.

@@ -21,7 +21,8 @@ pub struct RepairStatus {
     pub missing_bytes: u64,
     /// 0 if unknown.
     pub bytes_per_second: u64,
-    /// `None` if nothing is missing or the speed is unknown: the work has just begun, or nothing was rebuilt lately.
+    /// `None` if nothing is missing or the speed is unknown: the work has just begun, or nothing was rebuilt
+    /// lately.
     pub seconds_left: Option<u64>,
 }
 
@@ -74,8 +75,9 @@ mod tests {
     /// How fast the work is at some second: 1 is usual.
     type Speed = fn(f64) -> f64;
 
-    /// Rebuilds shards one after the other, at the usual pace each in 8 ms and at 100 MiB/s. After 30 seconds, others are lost,
-    /// too. Returns when each estimate was made, the estimate, and how long it really took from there.
+    /// Rebuilds shards one after the other, at the usual pace each in 8 ms and at 100 MiB/s. After 30
+    /// seconds, others are lost, too. Returns when each estimate was made, the estimate, and how long it
+    /// really took from there.
     fn rebuild(mut shards: Vec<u64>, others: &[u64], pace: Speed) -> Vec<(f64, Option<u64>, f64)> {
         let mut speed = RepairSpeed::default();
         let mut estimates = Vec::new();

@@ -1,4 +1,5 @@
-//! Tells the cluster what has changed on this node since its last start. That may have to wait for an upgrade of others.
+//! Tells the cluster what has changed on this node since its last start. That may have to wait for an upgrade
+//! of others.
 
 use super::{Next, Worker};
 use crate::running::RunningNode;
@@ -7,7 +8,8 @@ use hfcache_base::meta::Op;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Updates this node's address and disk capacity in the cluster map. Returns `false` if the capacity is not known yet.
+/// Updates this node's address and disk capacity in the cluster map. Returns `false` if the capacity is not
+/// known yet.
 pub async fn announce(node: &RunningNode) -> bool {
     let RunningNode { meta, net, store, config, .. } = node;
     let is_measured = !config.storage || store.redundancy().passes > 0;
@@ -44,7 +46,8 @@ fn evaluate(announced: u64, now: u64, is_measured: bool) -> Capacity {
     if announced.abs_diff(now) <= announced / 50 {
         return Capacity::Same;
     }
-    // Until its shards are measured, a node seems smaller than it is. That would move data away. A new one has none.
+    // Until its shards are measured, a node seems smaller than it is. That would move data away. A new one
+    // has none.
     if is_measured || announced == 0 { Capacity::Changed } else { Capacity::Unknown }
 }
 

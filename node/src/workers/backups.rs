@@ -1,5 +1,5 @@
-//! Writes backups of the metadata. Each one reads the whole state, so only a few storage nodes do it. Each node works out by
-//! itself whether it is one of them. If nodes disagree, there is one backup more.
+//! Writes backups of the metadata. Each one reads the whole state, so only a few storage nodes do it. Each
+//! node works out by itself whether it is one of them. If nodes disagree, there is one backup more.
 
 use super::{Next, Worker};
 use crate::backups::Writers;

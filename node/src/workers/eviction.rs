@@ -1,4 +1,5 @@
-//! Keeps the account of space up to date: this node's leases and reservations, and the fill level of the cache.
+//! Keeps the account of space up to date: this node's leases and reservations, and the fill level of the
+//! cache.
 
 use super::{Next, Worker};
 use crate::running::RunningNode;

@@ -1,5 +1,5 @@
-//! What a node does in the background. Each worker has a name and a state, which `status --json` shows, and takes its time
-//! from [`Clock`].
+//! What a node does in the background. Each worker has a name and a state, which `status --json` shows, and
+//! takes its time from [`Clock`].
 
 pub mod announce;
 pub mod backups;

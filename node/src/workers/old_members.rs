@@ -1,5 +1,5 @@
-//! Removes the old memberships of this machine. If a machine loses its disk, or has none, it joins as a new node, and the old
-//! one cannot return.
+//! Removes the old memberships of this machine. If a machine loses its disk, or has none, it joins as a new
+//! node, and the old one cannot return.
 
 use super::{Next, Worker};
 use crate::admin::QUORUM_TIMEOUT;

@@ -1,5 +1,5 @@
-//! Deletes the oldest files in the trash early when a disk of this node runs low, so that writes do not fail while
-//! the disks are full of deleted files.
+//! Deletes the oldest files in the trash early when a disk of this node runs low, so that writes do not fail
+//! while the disks are full of deleted files.
 
 use super::{Next, Worker};
 use crate::units::earlier;
@@ -17,7 +17,8 @@ use std::time::Duration;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time until unused shards are deleted, also on nodes of earlier releases.
 const DELETION_DELAY: Duration = Duration::from_secs(8);
-/// Minimum space to keep free, but at most half of the disks. Must be enough for writes until deleting takes effect.
+/// Minimum space to keep free, but at most half of the disks. Must be enough for writes until deleting takes
+/// effect.
 const FLOOR_MIN: u64 = 512 * MIB;
 /// Maximum space to keep free, however large the disks are.
 const FLOOR_MAX: u64 = 64 * GIB;
@@ -56,7 +57,8 @@ impl Worker for TrimTrash {
             "disk space is low: deleting the oldest files in the trash"
         );
         counter!("hfcache_trimmed_files_total").increment(ids.len() as u64);
-        // So many entries must be small files. They are part of the metadata, and their space is free immediately.
+        // So many entries must be small files. They are part of the metadata, and their space is free
+        // immediately.
         let are_small = ids.len() == ENTRIES_MAX;
         self.meta.empty_trash(ids).await?;
         self.oldest = None;
@@ -75,8 +77,8 @@ impl TrimTrash {
         Ok(shortage(self.store.capacity().await?).max(least))
     }
 
-    /// The oldest entries that together take up `wanted` bytes. Skips what was deleted just now, because its space cannot
-    /// be freed yet anyway.
+    /// The oldest entries that together take up `wanted` bytes. Skips what was deleted just now, because its
+    /// space cannot be freed yet anyway.
     fn find_oldest(&self, wanted: u64) -> Result<Vec<TrashId>> {
         let ripe = earlier(self.clock.wall(), ORPHAN_GRACE);
         let mut ids: Vec<TrashId> = Vec::new();
@@ -99,7 +101,8 @@ impl TrimTrash {
     }
 }
 
-/// How many bytes to free if less than a tenth is free. Goes beyond that limit by half, so that it lasts for a while.
+/// How many bytes to free if less than a tenth is free. Goes beyond that limit by half, so that it lasts for
+/// a while.
 fn shortage(space: Space) -> u64 {
     let floor = (space.total / 10).clamp(FLOOR_MIN, FLOOR_MAX).min(space.total / 2);
     if space.free >= floor { 0 } else { floor + floor / 2 - space.free }

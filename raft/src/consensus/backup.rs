@@ -1,5 +1,5 @@
-//! Backups: files with a copy of the state, from which directories can be restored while the cluster runs. They are never used
-//! to replace the state: see docs/adr/0011-backups-of-the-metadata.md.
+//! Backups: files with a copy of the state, from which directories can be restored while the cluster runs.
+//! They are never used to replace the state: see docs/adr/0011-backups-of-the-metadata.md.
 //!
 //! ```text
 //! file:   an LZ4 frame with a snapshot, see `snapshot`
@@ -49,7 +49,8 @@ impl CurrentState {
     }
 }
 
-/// Reads a whole backup, and fails if any of it is damaged. Blocks. `progress` gets the number of records from time to time.
+/// Reads a whole backup, and fails if any of it is damaged. Blocks. `progress` gets the number of records
+/// from time to time.
 pub fn check(backup: impl Read, progress: &dyn Fn(u64)) -> Result<()> {
     read(backup, progress, &mut |_, _| Ok(()))
 }
@@ -75,7 +76,8 @@ pub struct LoadedBackup {
 }
 
 impl LoadedBackup {
-    /// Copies a backup into a database at `path`, which is deleted in the end. Fails if any of the backup is damaged. Blocks.
+    /// Copies a backup into a database at `path`, which is deleted in the end. Fails if any of the backup is
+    /// damaged. Blocks.
     pub fn new(
         disk: Arc<dyn Disk>,
         path: PathBuf,

@@ -1,6 +1,6 @@
-//! Delegations on a replica. It decides on its own state, and asks other nodes directly for their directories,
-//! which saves a log entry. If that fails, the recall goes through the log, which also takes directories from
-//! dead nodes.
+//! Delegations on a replica. It decides on its own state, and asks other nodes directly for their
+//! directories, which saves a log entry. If that fails, the recall goes through the log, which also takes
+//! directories from dead nodes.
 
 use super::replica::follower::Follower;
 use crate::delegations::applied::Delegated;

@@ -1,5 +1,5 @@
-//! Connects the lock table of this node ([`crate::locks`]) with those of other nodes. They are asked directly,
-//! bypassing the leader, to reply when a lock is released.
+//! Connects the lock table of this node ([`crate::locks`]) with those of other nodes. They are asked
+//! directly, bypassing the leader, to reply when a lock is released.
 
 use super::machine::store::Store;
 use super::rpc::calls::reply;
@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// Returns `true` once `holder`, on the called node, has released the lock that `next`, on the calling node, waits for.
+/// Returns `true` once `holder`, on the called node, has released the lock that `next`, on the calling node,
+/// waits for.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct UntilReleased {
     pub ino: InodeId,

@@ -34,9 +34,9 @@ impl Consensus {
     }
 }
 
-/// A view that records whether it returned anything unsettled, or anything that another node may just be changing.
-/// Changes are recorded before they become visible, so a change visible in this view is either known to be unsettled when
-/// it is read, or settled by then.
+/// A view that records whether it returned anything unsettled, or anything that another node may just be
+/// changing. Changes are recorded before they become visible, so a change visible in this view is either
+/// known to be unsettled when it is read, or settled by then.
 struct Watched<'a, R> {
     view: StateView<R>,
     store: &'a Store,
@@ -76,8 +76,8 @@ impl<R: kv::Read + Send> Watched<'_, R> {
     }
 }
 
-/// Passes calls on to the state. Their results depend on the inode in the first argument, on everything, or on nothing that
-/// programs see.
+/// Passes calls on to the state. Their results depend on the inode in the first argument, on everything, or
+/// on nothing that programs see.
 macro_rules! forward {
     ($on:ident: $(fn $name:ident(&self $(, $arg:ident: $type:ty)*) -> $result:ty;)*) => {
         $(fn $name(&self $(, $arg: $type)*) -> $result {

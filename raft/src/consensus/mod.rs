@@ -1,7 +1,8 @@
 //! Consensus: openraft with its log and network, read leases and membership.
 //!
-//! `node` starts the parts, and `meta` offers them to other crates. A command goes from a [member](crate::member) by `rpc` to the
-//! `leader`, into the `log`, and is applied by the `machine` of every node. A `lease` lets a node read without asking.
+//! `node` starts the parts, and `meta` offers them to other crates. A command goes from a
+//! [member](crate::member) by `rpc` to the `leader`, into the `log`, and is applied by the `machine` of every
+//! node. A `lease` lets a node read without asking.
 
 pub mod backup;
 mod decisions;

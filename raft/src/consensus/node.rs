@@ -41,9 +41,9 @@ use tokio::task::JoinHandle;
 pub const STATE_FILES: [&str; 2] = [LOG_FILE, STATE_FILE];
 pub(crate) const LOG_FILE: &str = "log.redb";
 
-/// openraft starts an election when a follower has heard nothing for the vote lease *plus* an election timeout, and
-/// uses the maximum election timeout as the lease. These values add up to [`RAFT_ELECTION_MIN`] to
-/// [`RAFT_ELECTION_MAX`].
+/// openraft starts an election when a follower has heard nothing for the vote lease *plus* an election
+/// timeout, and uses the maximum election timeout as the lease. These values add up to [`RAFT_ELECTION_MIN`]
+/// to [`RAFT_ELECTION_MAX`].
 const VOTE_LEASE: Duration = Duration::from_millis(RAFT_ELECTION_MAX.as_millis() as u64 / 2);
 const ELECTION_MIN: Duration = {
     let rest = RAFT_ELECTION_MIN.as_millis() as u64 - VOTE_LEASE.as_millis() as u64;
@@ -62,8 +62,8 @@ pub struct OpenOptions {
     pub rng: Arc<dyn Rng>,
     /// How much of the log to keep.
     pub log_keep: LogRetention,
-    /// Storage nodes that are silent for this long are removed from the placement, so that others rebuild their shards;
-    /// `None` disables this.
+    /// Storage nodes that are silent for this long are removed from the placement, so that others rebuild
+    /// their shards; `None` disables this.
     pub down_out: Option<Duration>,
     /// The newest cluster version that this node supports. Tests lower it to imitate an older program.
     pub version: u8,
@@ -333,7 +333,8 @@ impl Consensus {
         }));
     }
 
-    /// Founds a cluster with this node as its only member. [`Kind::Exists`] if it is or was a member of a cluster.
+    /// Founds a cluster with this node as its only member. [`Kind::Exists`] if it is or was a member of a
+    /// cluster.
     pub async fn initialize(&self, add: Op) -> Result<hfcache_base::Node> {
         if !self.store.map().nodes.is_empty() {
             return Err(Error::new(Kind::Exists, "this node already belongs to a cluster"));
@@ -360,18 +361,20 @@ impl Consensus {
         Ok(node)
     }
 
-    /// Records what the last run of this node decided by itself. From then on, this node decides about directories that it
-    /// creates, until another one looks into them; with `enabled: false` it does not.
+    /// Records what the last run of this node decided by itself. From then on, this node decides about
+    /// directories that it creates, until another one looks into them; with `enabled: false` it does not.
     pub async fn decide_with(&self, chunks: Arc<dyn Chunks>, enabled: bool) -> Result<()> {
         self.delegations.start(self.follower.session.live()?, chunks, enabled).await
     }
 
-    /// Proposes an idempotent operation of the cluster itself, such as changes of members and tokens. Needs no session.
+    /// Proposes an idempotent operation of the cluster itself, such as changes of members and tokens. Needs
+    /// no session.
     pub async fn commit_for_cluster(&self, op: Op) -> Result<Reply> {
         self.member.proposer.commit_for_cluster(op).await
     }
 
-    /// What this node is waiting for if it runs from an old copy of its files. It does not count as a voter meanwhile.
+    /// What this node is waiting for if it runs from an old copy of its files. It does not count as a voter
+    /// meanwhile.
     pub fn old_copy(&self) -> Option<String> {
         self.rollback_detector.waiting_for()
     }
@@ -390,7 +393,8 @@ impl Consensus {
         self.had_state
     }
 
-    /// A checksum of the whole state, and its log index. Nodes at the same index must have the same one. Reads everything.
+    /// A checksum of the whole state, and its log index. Nodes at the same index must have the same one.
+    /// Reads everything.
     pub fn digest(&self) -> Result<StateChecksum> {
         let reader = self.store.reader();
         let (at, _) = store::position(&reader)?;
@@ -423,8 +427,8 @@ impl Consensus {
         }
     }
 
-    /// Shuts down cleanly: closes the session, unless the next process is to continue it, returns the lease, hands over
-    /// leadership and syncs the state. If it fails, everything is still in the log.
+    /// Shuts down cleanly: closes the session, unless the next process is to continue it, returns the lease,
+    /// hands over leadership and syncs the state. If it fails, everything is still in the log.
     pub async fn shutdown(&self, keeps_session: bool) -> Result<()> {
         // Their leases are part of this node's.
         tokio::join!(

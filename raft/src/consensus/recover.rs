@@ -1,13 +1,15 @@
-//! Recovery from a lost majority: rewrites the files of a stopped node so that it continues as the only voter.
+//! Recovery from a lost majority: rewrites the files of a stopped node so that it continues as the only
+//! voter.
 //!
-//! All entries in the log that were not applied yet are applied, whether or not they are known to be committed: some
-//! were acknowledged to users, and nobody is left to tell which. The state then gets the position of an entry that no
-//! other node can have, and a membership of this node alone. All of this is one transaction, so a crash leaves either
-//! the old or the new state. openraft drops the log up to that position at the next start.
+//! All entries in the log that were not applied yet are applied, whether or not they are known to be
+//! committed: some were acknowledged to users, and nobody is left to tell which. The state then gets the
+//! position of an entry that no other node can have, and a membership of this node alone. All of this is one
+//! transaction, so a crash leaves either the old or the new state. openraft drops the log up to that position
+//! at the next start.
 //!
-//! Other members of the old cluster may have applied different entries at the same positions, so they must never follow
-//! this node's log. Members of different generations of a cluster do not talk to each other (`hfcache_net::NewerMember`).
-//! They come back with an empty log and get a snapshot.
+//! Other members of the old cluster may have applied different entries at the same positions, so they must
+//! never follow this node's log. Members of different generations of a cluster do not talk to each other
+//! (`hfcache_net::NewerMember`). They come back with an empty log and get a snapshot.
 
 use super::log::sizes::LogRetention;
 use super::log::{LogStore, READ_BYTES};
@@ -54,7 +56,8 @@ impl Survivor {
         self.store.map()
     }
 
-    /// The voters, as far as this node knows. In Raft, the newest membership in the log counts, even if nobody has committed it.
+    /// The voters, as far as this node knows. In Raft, the newest membership in the log counts, even if
+    /// nobody has committed it.
     pub fn voters(&self) -> Result<BTreeSet<NodeId>> {
         let (applied, membership) = store::position(&self.store.reader())?;
         let mut voters = membership.membership().voter_ids().map(NodeId).collect();
@@ -71,7 +74,8 @@ impl Survivor {
         }
     }
 
-    /// Whether these files are known to be an old copy. Then this node is no voter that the cluster could count on.
+    /// Whether these files are known to be an old copy. Then this node is no voter that the cluster could
+    /// count on.
     pub fn has_forgotten(&self) -> bool {
         self.log.has_forgotten()
     }

@@ -21,7 +21,8 @@ pub type Vote = openraft::type_config::alias::VoteOf<Types>;
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Types>;
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
 
-/// The commands of one log entry, also as they are stored. Cheap to clone: shared by log cache, replication and apply.
+/// The commands of one log entry, also as they are stored. Cheap to clone: shared by log cache, replication
+/// and apply.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Batch {
     /// The cluster time. Set by the leader when it appends the entry.

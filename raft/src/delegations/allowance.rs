@@ -7,7 +7,8 @@ use hfcache_base::seam::MonotonicTime;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long a quota is left to the log after it had no room, or after a recall: somebody may wait for the rest.
+/// How long a quota is left to the log after it had no room, or after a recall: somebody may wait for the
+/// rest.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Further quotas are left to the log.
 const SUBJECTS_MAX: usize = 256;

@@ -1,5 +1,6 @@
-//! Which inodes are concerned by decisions that are not in the log yet. If these decisions are lost, programs must not go on
-//! as if nothing had happened. This is kept in the handover log, because the journal itself may be what is lost.
+//! Which inodes are concerned by decisions that are not in the log yet. If these decisions are lost, programs
+//! must not go on as if nothing had happened. This is kept in the handover log, because the journal itself
+//! may be what is lost.
 
 use hfcache_base::handover::{Changes, Loss, Topic};
 use hfcache_base::meta::{JournalEntry, Op};
@@ -15,7 +16,8 @@ fn key(session: SessionId, number: u64) -> Vec<u8> {
     [session.0.to_be_bytes(), number.to_be_bytes()].concat()
 }
 
-/// The inodes that a decision changes, apart from the directories that it needs. `before` does not show it yet.
+/// The inodes that a decision changes, apart from the directories that it needs. `before` does not show it
+/// yet.
 pub(super) fn changed_by(before: &dyn View, decision: &JournalEntry) -> Vec<InodeId> {
     let named = |dir: &InodeId, name: &[u8]| before.lookup(*dir, name).ok().map(|attr| attr.ino);
     match &decision.op {
@@ -43,7 +45,8 @@ impl AtRisk {
         self.0.put(Topic::Decision, &key(session, number), &inodes);
     }
 
-    /// Whether the handover log knows nothing about a decision: neither what it concerns, nor that it is in the log.
+    /// Whether the handover log knows nothing about a decision: neither what it concerns, nor that it is in
+    /// the log.
     pub fn is_unknown(&self, session: SessionId, number: u64) -> Result<bool> {
         let recorded: Option<u64> = self.0.get(Topic::Recorded, &session.0.to_be_bytes())?;
         let noted: Option<Vec<u64>> = self.0.get(Topic::Decision, &key(session, number))?;

@@ -18,7 +18,8 @@ const BUSY: (u32, Duration) = (8, Duration::from_secs(1));
 const SIBLING_WINDOW: Duration = Duration::from_secs(10);
 /// Most directories to ask for at a time.
 const ASK_MAX: usize = DIRECTORIES_MAX / 4;
-/// A directory that another node needed is not asked for again for this long. Doubles each time, up to the maximum.
+/// A directory that another node needed is not asked for again for this long. Doubles each time, up to the
+/// maximum.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(64);
 /// Most directories to remember for these two.
@@ -57,7 +58,8 @@ impl OwnDelegations {
         needed.is_some_and(|(times, at)| now.since(*at) < BACKOFF_MIN * (1 << (*times).min(7)))
     }
 
-    /// Records a change in a directory. Returns the lowest directory around it in which there were many recently.
+    /// Records a change in a directory. Returns the lowest directory around it in which there were many
+    /// recently.
     fn busy_around(&mut self, dir: InodeId, view: &dyn View, now: MonotonicTime) -> Option<InodeId> {
         let mut at = dir;
         loop {
@@ -76,8 +78,9 @@ impl OwnDelegations {
 }
 
 impl Delegations {
-    /// This node has changed something in these directories through the log. Asks for those where it does so often, with all that is
-    /// below them: whoever unpacks or deletes a tree changes little in each directory.
+    /// This node has changed something in these directories through the log. Asks for those where it does so
+    /// often, with all that is below them: whoever unpacks or deletes a tree changes little in each
+    /// directory.
     pub(super) fn record_changes(self: &Arc<Self>, dirs: &BTreeSet<InodeId>) {
         if !self.enabled.load(Ordering::Relaxed) || !self.has_version() {
             return;

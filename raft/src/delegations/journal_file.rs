@@ -1,12 +1,12 @@
-//! A copy of the decisions that are not in the log yet (docs/formats/journal.md). It is not synced, so it survives the end
-//! of this program, but maybe not that of the machine.
+//! A copy of the decisions that are not in the log yet (docs/formats/journal.md). It is not synced, so it
+//! survives the end of this program, but maybe not that of the machine.
 //!
 //! ```text
 //! file = record (the session), records (decisions)…                  see `hfcache_base::records`
 //! ```
 //!
-//! Once all decisions are in the log, the file is written from the start again. Old records may follow the new ones. They
-//! have lower numbers.
+//! Once all decisions are in the log, the file is written from the start again. Old records may follow the
+//! new ones. They have lower numbers.
 
 use hfcache_base::limits::MIB;
 use hfcache_base::seam::{Disk, DiskFile};

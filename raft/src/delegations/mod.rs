@@ -1,5 +1,5 @@
-//! Directories delegated to this node (docs/adr/0012-directory-delegations.md). It decides about them without asking
-//! anybody, and records its decisions in the log a moment later, many with one command.
+//! Directories delegated to this node (docs/adr/0012-directory-delegations.md). It decides about them without
+//! asking anybody, and records its decisions in the log a moment later, many with one command.
 //!
 //! ```text
 //! (here)         executes an operation on the state and earlier decisions, keeps it in the journal, and returns
@@ -18,8 +18,8 @@
 //! changes        notices which directories are delegated and recalled
 //! ```
 //!
-//! What this node cannot decide, it proposes like any other operation. Meanwhile it decides nothing about the directories
-//! that this needs.
+//! What this node cannot decide, it proposes like any other operation. Meanwhile it decides nothing about the
+//! directories that this needs.
 
 pub(crate) mod allowance;
 pub(crate) mod applied;
@@ -72,8 +72,8 @@ const NUMBERED: &[u8] = b"numbered";
 /// How many numbers to take at a time.
 const NUMBERS: u32 = 1 << 16;
 
-/// The first cluster version in which a directory can be delegated again: journals take effect exactly once, and other nodes drop what they
-/// have cached of it.
+/// The first cluster version in which a directory can be delegated again: journals take effect exactly once,
+/// and other nodes drop what they have cached of it.
 const EXISTING_SINCE: u8 = 8;
 
 /// What a decision changes on this node. Usage, totals and the trash are left to the log.
@@ -167,8 +167,8 @@ impl Delegations {
         })
     }
 
-    /// Records what the last run of this node decided and could not record any more. From then on, new directories are
-    /// delegated to this node if `enabled`.
+    /// Records what the last run of this node decided and could not record any more. From then on, new
+    /// directories are delegated to this node if `enabled`.
     pub async fn start(&self, session: SessionId, chunks: Arc<dyn Chunks>, enabled: bool) -> Result<()> {
         self.small_files.attach(chunks);
         if !planted(Bug::ForgottenJournal) {
@@ -205,8 +205,8 @@ impl Delegations {
         Ok(())
     }
 
-    /// Executes an operation of this node: at once if everything it needs is delegated to this node, else in the log.
-    /// For `request` see [`hfcache_base::seam::Meta::commit_for`].
+    /// Executes an operation of this node: at once if everything it needs is delegated to this node, else in
+    /// the log. For `request` see [`hfcache_base::seam::Meta::commit_for`].
     pub async fn commit(self: &Arc<Self>, request: u64, op: Op) -> Result<Reply> {
         if self.requests.check_done(request)? {
             let Op::Create { parent, name, .. } = op else { return Ok(Reply::Done) };
@@ -421,7 +421,8 @@ fn content_of(op: &Op) -> Option<InodeId> {
     }
 }
 
-/// Whether a program may expect that these bytes are safe when `close` returns, whatever happens to this machine.
+/// Whether a program may expect that these bytes are safe when `close` returns, whatever happens to this
+/// machine.
 fn is_large(op: &Op) -> bool {
     let (Op::Commit { pieces, .. } | Op::CommitWithAttr { pieces, .. } | Op::Append { pieces, .. }) = op
     else {

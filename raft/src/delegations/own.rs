@@ -17,12 +17,12 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::time::Duration;
 
-/// When one directory is returned, so are those that did not change for this long: whoever asked for one probably wants
-/// its neighbours, too.
+/// When one directory is returned, so are those that did not change for this long: whoever asked for one
+/// probably wants its neighbours, too.
 const QUIET: Duration = Duration::from_millis(100);
 
-/// How late this node may know the cluster time. Less than it takes until a decision is recorded, so that it is not in the
-/// future then.
+/// How late this node may know the cluster time. Less than it takes until a decision is recorded, so that it
+/// is not in the future then.
 const LATE: Duration = Duration::from_millis(20);
 const _: () = assert!(LATE.as_millis() < JOURNAL_AFTER.as_millis());
 
@@ -48,7 +48,8 @@ pub(super) struct Open {
     /// Bytes for the log, and of small files that have to be stored first.
     pub bytes: usize,
     pub late: usize,
-    /// Decisions whose small files fill whole chunks that are not stored yet, and the bytes for the next chunk.
+    /// Decisions whose small files fill whole chunks that are not stored yet, and the bytes for the next
+    /// chunk.
     pub packed: Range<usize>,
     pub packing: usize,
     pub returned: Vec<InodeId>,
@@ -63,7 +64,8 @@ impl Open {
         self.decisions.is_empty() && self.returned.is_empty()
     }
 
-    /// Adds a decision with `late` bytes that have to be stored first. Returns whether the recorder has something new to do.
+    /// Adds a decision with `late` bytes that have to be stored first. Returns whether the recorder has
+    /// something new to do.
     pub fn push(&mut self, decision: ByteBuf, late: usize, now: MonotonicTime) -> bool {
         let fills_chunk = self.packing + late > SHARED_MAX;
         if fills_chunk {
@@ -104,7 +106,8 @@ pub(super) struct OwnDelegations {
     pub in_log: HashMap<InodeId, u32>,
     pub allowances: Allowances,
     pub recording: Recording,
-    /// Until when other nodes may have files open in existing directories, and how many inodes were created before.
+    /// Until when other nodes may have files open in existing directories, and how many inodes were created
+    /// before.
     pub open_elsewhere: (MonotonicTime, u32),
     /// How many inodes were created, and how many numbers are taken for that.
     pub created: u32,
@@ -116,7 +119,8 @@ pub(super) struct OwnDelegations {
     pub open: Open,
     /// How many journals were closed.
     pub closed: u64,
-    /// Directories that are not delegated to this node, and how often and since when it changes something in or below them.
+    /// Directories that are not delegated to this node, and how often and since when it changes something in
+    /// or below them.
     pub busy: HashMap<InodeId, (u32, MonotonicTime)>,
     /// Directories that other nodes asked for: how often, and when last.
     pub needed_elsewhere: HashMap<InodeId, (u32, MonotonicTime)>,
@@ -133,8 +137,8 @@ impl OwnDelegations {
         JournalEnd { session, next: self.next, created: self.created }
     }
 
-    /// The cluster time. What this node knows of it is some milliseconds late, so its own clock decides about these: files
-    /// that are written and touched in turns must have times in that order.
+    /// The cluster time. What this node knows of it is some milliseconds late, so its own clock decides about
+    /// these: files that are written and touched in turns must have times in that order.
     pub fn now(&self, now: MonotonicTime, wall: Timestamp) -> Timestamp {
         let (time, at) = self.time;
         let least = time.0.saturating_add(i64::try_from(now.since(at).as_nanos()).unwrap_or(i64::MAX));
@@ -143,7 +147,8 @@ impl OwnDelegations {
 
     /// Whether this node may decide about the bytes of a file in one of its directories.
     pub fn may_change_content(&self, ino: InodeId, now: MonotonicTime) -> bool {
-        // Late bytes are part of the inode here, but of a shared chunk in the log. A change would have different results.
+        // Late bytes are part of the inode here, but of a shared chunk in the log. A change would have
+        // different results.
         let is_late = self.late.contains_key(&ino) && !planted(Bug::EarlyRewrite);
         let (until, created) = self.open_elsewhere;
         let is_new = |session| ino.is_of_session(session) && ino >= InodeId::of_session(session, created);

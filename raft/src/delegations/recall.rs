@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Answered once the called node has recorded its decisions, and returned those of these directories that it has.
+/// Answered once the called node has recorded its decisions, and returned those of these directories that it
+/// has.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Recall(pub Vec<InodeId>);
 

@@ -33,7 +33,8 @@ impl Delegations {
                 _ => tracing::error!(%session, error = %e, "the last {count} changes are not in the log"),
             });
             if !matches!(recorded, Ok(Accepted::All)) {
-                // This node shows what the log does not have. The next process records what it can, and reports the rest.
+                // This node shows what the log does not have. The next process records what it can, and
+                // reports the rest.
                 self.route.session().lost();
                 return;
             }
@@ -89,7 +90,8 @@ impl Delegations {
         }
     }
 
-    /// Stores the full chunks of the open journal, so that a recall has less to wait for. Returns whether there were any.
+    /// Stores the full chunks of the open journal, so that a recall has less to wait for. Returns whether
+    /// there were any.
     async fn store_packed(&self) -> bool {
         let (packed, mut decisions) = {
             let open = &mut self.own.lock().open;
@@ -121,8 +123,8 @@ impl Delegations {
         Some(Journal { session, first: own.next - decisions.len() as u64, decisions, returned })
     }
 
-    /// Stores the bytes of small files and records the journal. Retries until there is an answer, or the session is lost.
-    /// [`Kind::Fenced`] if the directories were taken away.
+    /// Stores the bytes of small files and records the journal. Retries until there is an answer, or the
+    /// session is lost. [`Kind::Fenced`] if the directories were taken away.
     pub(super) async fn record(&self, mut journal: Journal) -> Result<Accepted> {
         let numbers = journal.first..journal.first + journal.decisions.len() as u64;
         let mut session = self.route.session().watch();
@@ -132,7 +134,8 @@ impl Delegations {
             let once = async {
                 self.small_files.store(&mut journal.decisions).await?;
                 let op = Op::Journal(journal.clone());
-                // Without a sequence number, a late copy could return a directory that was delegated again meanwhile.
+                // Without a sequence number, a late copy could return a directory that was delegated again
+                // meanwhile.
                 if is_own && self.route.map().version() >= super::EXISTING_SINCE {
                     self.proposer.commit_until_known(op).await
                 } else {
@@ -149,7 +152,8 @@ impl Delegations {
                     return Ok(Accepted::All);
                 }
                 Ok(Reply::Count(refused)) => {
-                    // Both are executed by the same code, so this is a defect, unless this node has just lost rights.
+                    // Both are executed by the same code, so this is a defect, unless this node has just lost
+                    // rights.
                     tracing::error!(refused, "the log has refused decisions of this node");
                     counter!("hfcache_decisions_refused_total").increment(refused);
                     self.at_risk.lost(journal.session, numbers.clone())?;
@@ -179,7 +183,8 @@ impl Delegations {
         self.changed.notify_one();
     }
 
-    /// Waits until everything decided so far is in the log. [`Kind::TimedOut`] without a quorum; [`Kind::Fenced`].
+    /// Waits until everything decided so far is in the log. [`Kind::TimedOut`] without a quorum;
+    /// [`Kind::Fenced`].
     pub async fn recorded(&self) -> Result<()> {
         let upto = {
             let mut own = self.own.lock();

@@ -1,6 +1,6 @@
-//! Bytes of small files. When a node decides about a directory, it keeps the bytes of new files with its decision, as part
-//! of the inode, so that `close` waits for nobody. Before the decision is recorded, they are stored on other nodes, those
-//! of several files in one chunk.
+//! Bytes of small files. When a node decides about a directory, it keeps the bytes of new files with its
+//! decision, as part of the inode, so that `close` waits for nobody. Before the decision is recorded, they
+//! are stored on other nodes, those of several files in one chunk.
 
 use crate::member::chunk_ids::ChunkIds;
 use bytes::Bytes;

@@ -1,5 +1,5 @@
-//! The ordered key-value transaction used by the state machine. Each [`Table`] has its own key space, sorted bytewise.
-//! Backed by redb, or a `BTreeMap` in tests.
+//! The ordered key-value transaction used by the state machine. Each [`Table`] has its own key space, sorted
+//! bytewise. Backed by redb, or a `BTreeMap` in tests.
 
 pub(crate) mod on_disk;
 pub(crate) mod overlay;
@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// A part of the state. The number is the first byte of every key on disk and must never change. Messages count the variants, so only
-/// append some.
+/// A part of the state. The number is the first byte of every key on disk and must never change. Messages
+/// count the variants, so only append some.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[repr(u8)]
 pub enum Table {
@@ -23,8 +23,8 @@ pub enum Table {
     Inode = 1,
     /// Directory, hash of the name, name → inode number.
     Dentry = 2,
-    /// Inode number, end offset → extent. Keyed by the end, so that one forward scan finds all extents that overlap a
-    /// range.
+    /// Inode number, end offset → extent. Keyed by the end, so that one forward scan finds all extents that
+    /// overlap a range.
     Extent = 3,
     /// Chunk id → chunk, with its reference count.
     Chunk = 4,
@@ -62,7 +62,8 @@ pub enum Table {
     Delegation = 40,
     /// Session id, directory → nothing: the rows of `Delegation` by session.
     Delegated = 41,
-    /// Session id → how many of its decisions are applied. Exists as long as the session or something delegated to it.
+    /// Session id → how many of its decisions are applied. Exists as long as the session or something
+    /// delegated to it.
     Journal = 42,
     /// Node id → light member.
     Light = 50,

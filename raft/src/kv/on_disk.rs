@@ -142,7 +142,8 @@ impl Reader {
         Ok(())
     }
 
-    /// The sum over all pairs, except those of Raft. The same on all nodes at the same index. Reads everything.
+    /// The sum over all pairs, except those of Raft. The same on all nodes at the same index. Reads
+    /// everything.
     pub fn checksum(&self) -> Result<u64> {
         let mut sum = 0u64;
         self.all(&mut |key, value| {

@@ -12,7 +12,8 @@ use hfcache_base::seam::View;
 use std::ops::Bound::Unbounded;
 
 impl Light {
-    /// Names a part of the cache that differs from the state. Finds nothing unless both are at the same index.
+    /// Names a part of the cache that differs from the state. Finds nothing unless both are at the same
+    /// index.
     pub fn difference_from(&self, replica: &Consensus) -> Result<Option<String>> {
         let state = replica.store.reader();
         let (cache, index) = {

@@ -1,4 +1,5 @@
-//! What a light member knows of the cluster. [`super::sync`] keeps it up to date; everybody else reads it, and says what they wait for.
+//! What a light member knows of the cluster. [`super::sync`] keeps it up to date; everybody else reads it,
+//! and says what they wait for.
 
 use super::cache::Cache;
 use super::snapshot::{DecidedSnapshot, Snapshot};

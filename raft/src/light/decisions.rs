@@ -1,4 +1,5 @@
-//! Delegations on a light member. It decides on its cache, and its serving replica recalls directories for it.
+//! Delegations on a light member. It decides on its cache, and its serving replica recalls directories for
+//! it.
 
 use super::cached_state::CachedState;
 use super::snapshot::DecidedSnapshot;

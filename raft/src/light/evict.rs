@@ -1,4 +1,5 @@
-//! Drops parts of the cache, so that it stays small, and so that writes elsewhere no longer concern this member.
+//! Drops parts of the cache, so that it stays small, and so that writes elsewhere no longer concern this
+//! member.
 
 use super::cache::{Cache, PartId};
 use super::cached_state::CachedState;
@@ -24,7 +25,8 @@ pub(super) struct Evictor {
 }
 
 impl CachedState {
-    /// The inodes that the sinks need, and their directories: the delegation of a directory concerns its files.
+    /// The inodes that the sinks need, and their directories: the delegation of a directory concerns its
+    /// files.
     pub(super) fn in_use(&self, cache: &Cache) -> BTreeSet<InodeId> {
         let sinks = self.sinks.read().clone();
         let used = sinks.iter().flat_map(|sink| sink.in_use());
@@ -33,7 +35,8 @@ impl CachedState {
 }
 
 impl Evictor {
-    /// Drops what has just been `changed` without being used, and what does not fit. Returns the inodes that are gone.
+    /// Drops what has just been `changed` without being used, and what does not fit. Returns the inodes that
+    /// are gone.
     pub fn evict(
         &mut self,
         cached_state: &CachedState,
@@ -80,8 +83,8 @@ impl Evictor {
         if unwanted.is_empty() {
             return Vec::new();
         }
-        // A reader with an older snapshot may use a victim right now. Either it sees this change and keeps nothing, or its use
-        // shows below.
+        // A reader with an older snapshot may use a victim right now. Either it sees this change and keeps
+        // nothing, or its use shows below.
         cached_state.known.lock().cache = after.clone();
         cached_state.sinks.read().clone().iter().for_each(|sink| sink.applied(&[]));
         let in_use = cached_state.in_use(&before);

@@ -1,5 +1,6 @@
-//! A light member (docs/adr/0020-light-members.md). It has no log and no state. It caches the parts of the state that it reads, which it
-//! gets from its [serving replica](crate::serving), and proposes to the leader like any other member.
+//! A light member (docs/adr/0020-light-members.md). It has no log and no state. It caches the parts of the
+//! state that it reads, which it gets from its [serving replica](crate::serving), and proposes to the leader
+//! like any other member.
 //!
 //! ```text
 //! (here)    starts the parts, and offers them to other crates

@@ -1,5 +1,5 @@
-//! The one task that talks to the serving replica about the cache, and that changes it. It has one request at a time, so what it fetches cannot
-//! cross a change.
+//! The one task that talks to the serving replica about the cache, and that changes it. It has one request at
+//! a time, so what it fetches cannot cross a change.
 
 use super::cache::Cache;
 use super::cached_state::{CachedState, Progress};
@@ -32,7 +32,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(6);
 /// Longer attempts would use up the session while the member asks replicas that are dead.
 const ATTACH_TIMEOUT_MAX: Duration = Duration::from_secs(4);
-/// A member looks for another serving replica if calls fail for this long, or if its serving replica has no quorum for that long.
+/// A member looks for another serving replica if calls fail for this long, or if its serving replica has no
+/// quorum for that long.
 const FAILING_MAX: Duration = Duration::from_millis(500);
 const NO_QUORUM_MAX: Duration = Duration::from_secs(2);
 /// The mean time between two rounds in which no replica responds.
@@ -334,8 +335,8 @@ impl Syncer {
         Ok(())
     }
 
-    /// Lets the sinks prepare for changes. That may depend on a reader, which gets what it misses from the state before them.
-    /// Returns whether something was fetched.
+    /// Lets the sinks prepare for changes. That may depend on a reader, which gets what it misses from the
+    /// state before them. Returns whether something was fetched.
     async fn announce(&mut self, applied: &[Applied]) -> Result<bool> {
         let cached_state = self.cached_state.clone();
         let waits: Vec<_> =
@@ -453,7 +454,8 @@ impl Syncer {
         }
     }
 
-    /// Waits for the sinks. Then the reply to a request that was `sent` counts as applied, and its lease takes effect.
+    /// Waits for the sinks. Then the reply to a request that was `sent` counts as applied, and its lease
+    /// takes effect.
     async fn finish(&mut self, request: &SyncRequest, reply: &Synced, sent: MonotonicTime) {
         let cached_state = &self.cached_state;
         if request.attach.is_some() || !reply.applied.is_empty() || !reply.fetched.is_empty() {

@@ -1,12 +1,13 @@
 //! Passes a contended `flock` directly from node to node, without waiting for Raft.
 //!
-//! The first waiter in the replicated queue gets the lock no matter how its holder releases it: nobody can overtake it.
-//! So the waiter's node asks the holder's node to report the release, and acts on that at once. Then the
-//! holder proposes the unlock. Until that is applied here, the lock is held *early*: its owner has it, while everyone
-//! else still sees the previous holder, which makes no difference for exclusive locks. It cannot be released before the
-//! state has granted it.
+//! The first waiter in the replicated queue gets the lock no matter how its holder releases it: nobody can
+//! overtake it. So the waiter's node asks the holder's node to report the release, and acts on that at once.
+//! Then the holder proposes the unlock. Until that is applied here, the lock is held *early*: its owner has
+//! it, while everyone else still sees the previous holder, which makes no difference for exclusive locks. It
+//! cannot be released before the state has granted it.
 //!
-//! Nothing depends on the reply: if it is lost, late or negative, the grant arrives through the state as usual.
+//! Nothing depends on the reply: if it is lost, late or negative, the grant arrives through the state as
+//! usual.
 
 use super::Inner;
 use super::table::LockTable;
@@ -21,7 +22,8 @@ use tokio::sync::oneshot;
 const ASK_AFTER: Duration = Duration::from_millis(1);
 /// Delay between requests for the same waiter.
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
-/// How long the unlock waits after a lock was passed on. Otherwise its messages compete with the one that the waiter needs.
+/// How long the unlock waits after a lock was passed on. Otherwise its messages compete with the one that the
+/// waiter needs.
 const HEAD_START: Duration = Duration::from_micros(300);
 /// Most requests of other nodes waiting for a release here.
 const REQUESTS_MAX: usize = 4_096;
@@ -29,9 +31,9 @@ const REQUESTS_MAX: usize = 4_096;
 /// The connection to other nodes' lock tables.
 #[async_trait]
 pub trait Neighbours: Send + Sync + 'static {
-    /// Asks the node of `holder` to reply when it releases the lock that `next` waits for. Returns `true` if the lock
-    /// was released after the request arrived and will not be used again. Fails with a transient error if that takes
-    /// too long.
+    /// Asks the node of `holder` to reply when it releases the lock that `next` waits for. Returns `true` if
+    /// the lock was released after the request arrived and will not be used again. Fails with a transient
+    /// error if that takes too long.
     async fn until_given_up(&self, ino: InodeId, holder: LockHolder, next: LockHolder) -> Result<bool>;
 }
 
@@ -114,8 +116,8 @@ impl Inner {
         early
     }
 
-    /// Releases a lock, or leaves the queue, in the state. A lock held early first waits for its grant: until then,
-    /// this session only has its place in the queue.
+    /// Releases a lock, or leaves the queue, in the state. A lock held early first waits for its grant: until
+    /// then, this session only has its place in the queue.
     pub(super) async fn give_up(&self, ino: InodeId, lock: Lock) -> Result<Reply> {
         if self.table.lock().transit.is_passed(ino, &lock) {
             self.clock.sleep(HEAD_START).await;

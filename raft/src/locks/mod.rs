@@ -1,12 +1,13 @@
-//! This node's lock table. Locks of inodes delegated to its session are decided here, in memory; all others go through
-//! Raft.
+//! This node's lock table. Locks of inodes delegated to its session are decided here, in memory; all others
+//! go through Raft.
 //!
 //! # Wiring
 //!
-//! The consensus code creates one [`LocalLocks`], forwards the lock methods of [`Meta`](hfcache_base::seam::Meta) to
-//! the methods of the same name, and calls
+//! The consensus code creates one [`LocalLocks`], forwards the lock methods of
+//! [`Meta`](hfcache_base::seam::Meta) to the methods of the same name, and calls
 //!
-//! - [`LocalLocks::set_session`] when the node's session was opened, and with `None` as soon as the node fences itself;
+//! - [`LocalLocks::set_session`] when the node's session was opened, and with `None` as soon as the node
+//!   fences itself;
 //! - [`LocalLocks::on_applied`] with every applied batch, in order, after the new state is readable through
 //!   [`Replica::locks`] and **before** any [`Propose::propose`] of that batch returns;
 //! - [`LocalLocks::on_replaced`] after a snapshot replaced the state.
@@ -16,10 +17,10 @@
 //! # Races
 //!
 //! - *A grant arrives before the reply to its request*: requests are registered before they are proposed.
-//! - *A recall arrives before the reply that mentions the delegation*: delegations are only learned from changes, which
-//!   arrive in order, never from replies.
-//! - *A request is cancelled while it is granted*: each request that has to wait has its own task. The task outlives
-//!   the caller, learns the outcome and undoes it. Until then the owner's next request waits.
+//! - *A recall arrives before the reply that mentions the delegation*: delegations are only learned from
+//!   changes, which arrive in order, never from replies.
+//! - *A request is cancelled while it is granted*: each request that has to wait has its own task. The task
+//!   outlives the caller, learns the outcome and undoes it. Until then the owner's next request waits.
 //! - *The session is lost*: the table is cleared and every waiter gets [`Kind::Fenced`].
 
 mod hand_over;
@@ -45,28 +46,28 @@ use table::{Attempt, LockOutcome, LockTable, Place};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
-/// How long a recalled delegation with held locks waits for them to be released. If nothing is held, the next session
-/// can get the delegation instead of individual lock records.
+/// How long a recalled delegation with held locks waits for them to be released. If nothing is held, the next
+/// session can get the delegation instead of individual lock records.
 const RECALL_GRACE: Duration = Duration::from_millis(2);
-/// When several nodes compete for a lock, each takes it many times in a row instead of passing it on after every single
-/// use: it may keep the delegation for so long, several times as long as it takes to pass it on.
+/// When several nodes compete for a lock, each takes it many times in a row instead of passing it on after
+/// every single use: it may keep the delegation for so long, several times as long as it takes to pass it on.
 const TURN: Duration = Duration::from_millis(20);
 /// A turn ends early if nothing is held and nobody has taken a lock for this long.
 const PAUSE: Duration = Duration::from_millis(1);
-/// How long a non-blocking request waits for another session to return its delegation. If it takes longer, that node is
-/// in trouble, and its locks count as held until its session ends.
+/// How long a non-blocking request waits for another session to return its delegation. If it takes longer,
+/// that node is in trouble, and its locks count as held until its session ends.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts to return a delegation while Raft is unavailable.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Lock owner of requests that only recall a delegation. The kernel's lock owners are hashed pointers; in case of a
-/// collision, a lock test misses one lock.
+/// Lock owner of requests that only recall a delegation. The kernel's lock owners are hashed pointers; in
+/// case of a collision, a lock test misses one lock.
 const PROBE: u64 = u64::MAX;
 
 #[async_trait]
 pub trait Propose: Send + Sync + 'static {
-    /// Proposes an operation of this node's session, waits until it is applied here, and returns its reply. Must retry
-    /// *the same command* (session and sequence) until there is a reply or the session is lost: otherwise a lock
-    /// operation with unknown outcome could take effect later, when it no longer applies.
+    /// Proposes an operation of this node's session, waits until it is applied here, and returns its reply.
+    /// Must retry *the same command* (session and sequence) until there is a reply or the session is lost:
+    /// otherwise a lock operation with unknown outcome could take effect later, when it no longer applies.
     async fn propose(&self, op: Op) -> Result<Reply>;
 }
 
@@ -79,7 +80,8 @@ pub trait Replica: Send + Sync + 'static {
     fn leased(&self) -> bool;
     /// Waits until every operation that had finished anywhere before this call is applied here.
     async fn catch_up(&self) -> Result<()>;
-    /// Waits until the session was renewed a moment ago, so that its locks last for nearly a whole session lease. [`Kind::Fenced`].
+    /// Waits until the session was renewed a moment ago, so that its locks last for nearly a whole session
+    /// lease. [`Kind::Fenced`].
     async fn renewed(&self) -> Result<()> {
         Ok(())
     }
@@ -137,14 +139,15 @@ impl LocalLocks {
         }
     }
 
-    /// Continues the session of the last process, with its locks. `known`: what the state knows about them. The kernel repeats
-    /// the requests that waited there.
+    /// Continues the session of the last process, with its locks. `known`: what the state knows about them.
+    /// The kernel repeats the requests that waited there.
     pub async fn resume(&self, session: SessionId, known: Vec<(InodeId, LockRecord)>) -> Result<()> {
         let early = {
             let mut table = self.0.table.lock();
             let found = table.handover.all()?;
             table.reset(Some(session));
-            // Also those without a lock: nobody else hears that they were recalled before the last process ended.
+            // Also those without a lock: nobody else hears that they were recalled before the last process
+            // ended.
             for (ino, _) in known.iter().filter(|(_, record)| record.delegated == Some(session)) {
                 table.adopt(*ino);
             }
@@ -167,8 +170,8 @@ impl LocalLocks {
         Ok(())
     }
 
-    /// See [`hfcache_base::seam::FileLocks::lock_local`]. In memory only. `Some(Err(WouldBlock))` is a conflict between
-    /// processes of this node; to wait for the lock, continue with [`LocalLocks::lock`].
+    /// See [`hfcache_base::seam::FileLocks::lock_local`]. In memory only. `Some(Err(WouldBlock))` is a
+    /// conflict between processes of this node; to wait for the lock, continue with [`LocalLocks::lock`].
     pub fn lock_local(&self, ino: InodeId, lock: Lock) -> Option<Result<()>> {
         if !self.0.replica.leased() {
             return None;
@@ -191,7 +194,8 @@ impl LocalLocks {
         }
     }
 
-    /// See [`hfcache_base::seam::FileLocks::lock`]. [`Kind::WouldBlock`] on a conflict without `wait`; [`Kind::Deadlock`].
+    /// See [`hfcache_base::seam::FileLocks::lock`]. [`Kind::WouldBlock`] on a conflict without `wait`;
+    /// [`Kind::Deadlock`].
     pub async fn lock(&self, ino: InodeId, lock: Lock, wait: bool) -> Result<()> {
         let lock = normal(lock)?;
         if !self.0.replica.leased() {
@@ -211,7 +215,8 @@ impl LocalLocks {
         asked.answer().await
     }
 
-    /// See [`hfcache_base::seam::FileLocks::unlock_local`]. Returns `Here` if there was nothing to release, too.
+    /// See [`hfcache_base::seam::FileLocks::unlock_local`]. Returns `Here` if there was nothing to release,
+    /// too.
     pub fn unlock_local(&self, ino: InodeId, lock: Lock) -> Unlocked {
         // `unlock` will report the error.
         normal(lock).and_then(|lock| self.0.unlock_here(ino, lock)).unwrap_or(Unlocked::Ask)
@@ -228,8 +233,8 @@ impl LocalLocks {
         task.await.map_err(|e| Error::new(Kind::Canceled, "unlock").with_source(e))?
     }
 
-    /// Handles a request of another node that waits for a lock of this node's session. Returns `true` once the lock is
-    /// released, `false` if this node cannot tell.
+    /// Handles a request of another node that waits for a lock of this node's session. Returns `true` once
+    /// the lock is released, `false` if this node cannot tell.
     pub async fn until_given_up(&self, ino: InodeId, holder: LockHolder) -> bool {
         self.0.until_given_up(ino, holder).await
     }
@@ -254,7 +259,8 @@ impl LocalLocks {
         let in_state =
             || self.0.replica.locks(ino).map_or(true, |r| r.queue.held.holds(session, kind, owner));
         match table.entries.get(&ino) {
-            // While an entry is being returned, it may turn out that the delegation was not ours, see `Inner::know`.
+            // While an entry is being returned, it may turn out that the delegation was not ours, see
+            // `Inner::know`.
             Some(entry) => {
                 entry.queue.held.holds(session, kind, owner) || entry.returning.is_some() && in_state()
             }
@@ -294,7 +300,8 @@ impl LocalLocks {
         }
     }
 
-    /// A snapshot replaced the state: compare everything with it, because changes in between were not reported.
+    /// A snapshot replaced the state: compare everything with it, because changes in between were not
+    /// reported.
     pub fn on_replaced(&self) {
         self.0.reconcile();
         self.0.changed.notify_waiters();
@@ -358,7 +365,8 @@ impl Inner {
                         self.runtime.spawn(async move { inner.give_up(ino, lock).await });
                     }
                 } else if table.entries.contains_key(ino) {
-                    // The delegation is already being returned along with its locks: the request must start over.
+                    // The delegation is already being returned along with its locks: the request must start
+                    // over.
                     table.notify_granted(*ino, lock, LockOutcome::Retry);
                 } else {
                     let known = early || table.notify_granted(*ino, lock, LockOutcome::Granted);
@@ -433,8 +441,8 @@ impl Inner {
         }
     }
 
-    /// Returns a delegation. Its entry stays, closed, until that is applied: a second attempt with other locks could
-    /// hit a later delegation.
+    /// Returns a delegation. Its entry stays, closed, until that is applied: a second attempt with other
+    /// locks could hit a later delegation.
     fn start_return(self: &Arc<Self>, table: &mut LockTable, ino: InodeId) {
         let Some((number, held)) = table.start_return(ino) else { return };
         let inner = self.clone();

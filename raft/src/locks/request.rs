@@ -1,5 +1,5 @@
-//! The life of one request: tried locally, proposed, cancelled, undone. Never holds the table's mutex across an
-//! `await`.
+//! The life of one request: tried locally, proposed, cancelled, undone. Never holds the table's mutex across
+//! an `await`.
 
 use super::table::{Attempt, LockOutcome, Place};
 use super::{Inner, PROBE, RECALL_TIMEOUT};
@@ -20,7 +20,8 @@ impl Inner {
     ) {
         let mut result = self.decide(ino, lock, wait, &mut answer).await;
         loop {
-            // No need to wait for a lock held early: until it is settled, other nodes see its previous holder.
+            // No need to wait for a lock held early: until it is settled, other nodes see its previous
+            // holder.
             if result.is_ok() && self.table.lock().transit.is_early(ino, lock.kind, lock.owner) {
                 break;
             }
@@ -202,8 +203,8 @@ impl Inner {
         heard(outcome.await)
     }
 
-    /// Whether this node's state is up to date and has a conflicting lock. (Converting a `flock` drops the old lock
-    /// even if the new one is refused, so that must go through the state.)
+    /// Whether this node's state is up to date and has a conflicting lock. (Converting a `flock` drops the
+    /// old lock even if the new one is refused, so that must go through the state.)
     fn must_conflict(&self, ino: InodeId, lock: &Lock) -> Result<bool> {
         let Some(session) = self.table.lock().session else { return Err(Kind::Fenced.into()) };
         if !self.replica.leased() {
@@ -256,8 +257,8 @@ impl Inner {
         }
     }
 
-    /// The state says that this inode is delegated to us. If it is unknown here, a snapshot skipped that change: return
-    /// the delegation and start over.
+    /// The state says that this inode is delegated to us. If it is unknown here, a snapshot skipped that
+    /// change: return the delegation and start over.
     fn know(self: &Arc<Self>, ino: InodeId) {
         let mut table = self.table.lock();
         if table.session.is_some() && !table.entries.contains_key(&ino) {
@@ -282,8 +283,8 @@ impl Inner {
         }
         let asked = table.transit.pass(ino, &lock);
         if !asked.is_empty() {
-            // Notify without holding the table, which the receivers need. If they are gone, the unlock in the state is
-            // enough.
+            // Notify without holding the table, which the receivers need. If they are gone, the unlock in the
+            // state is enough.
             drop(table);
             for tell in asked {
                 let _ = tell.send(());
@@ -370,7 +371,8 @@ impl Inner {
             if self.clock.now().since(since) >= RECALL_TIMEOUT {
                 return Ok(Some(LockHolder { session: other, lock }));
             }
-            // Only its session knows what is held. A non-blocking request for a shared lock recalls the delegation.
+            // Only its session knows what is held. A non-blocking request for a shared lock recalls the
+            // delegation.
             let probe = Lock { owner: PROBE, exclusive: false, pid: 0, ..lock };
             match self.propose_lock(ino, probe, false).await? {
                 LockReply::Granted => self.give_up(ino, probe).await.map(drop)?,

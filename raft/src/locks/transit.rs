@@ -64,8 +64,8 @@ impl Transit {
         self.requests.clear();
     }
 
-    /// A lock is about to be released. Returns the waiting nodes, which must be notified, and marks the lock as passed
-    /// on if there are any.
+    /// A lock is about to be released. Returns the waiting nodes, which must be notified, and marks the lock
+    /// as passed on if there are any.
     pub fn pass(&mut self, ino: InodeId, lock: &Lock) -> Vec<oneshot::Sender<()>> {
         let who = owner(ino, lock);
         let asked: Vec<_> =

@@ -1,4 +1,5 @@
-//! What every member does, whether it is a replica or a light member: it has a session, proposes commands, and keeps locks.
+//! What every member does, whether it is a replica or a light member: it has a session, proposes commands,
+//! and keeps locks.
 
 pub(crate) mod chunk_ids;
 mod locks;
@@ -132,8 +133,9 @@ impl Participant {
         }
     }
 
-    /// Opens the session of this run, or continues that of the last process if there is a handover log and it has not ended. Waits
-    /// for the cluster as long as necessary. [`Kind::NotFound`] if this node is no longer a member; [`Kind::Fenced`].
+    /// Opens the session of this run, or continues that of the last process if there is a handover log and it
+    /// has not ended. Waits for the cluster as long as necessary. [`Kind::NotFound`] if this node is no
+    /// longer a member; [`Kind::Fenced`].
     pub async fn open_session(&self) -> Result<OpenedSession> {
         let mut last: Option<OwnSessionRecord> = self.handover.get(Topic::Session, OF_PROCESS)?;
         let is_first = last.is_none();
@@ -181,13 +183,14 @@ impl Participant {
         }
     }
 
-    /// Without a nonce, it takes the next one of this node. An earlier process that ended while it was asking has used the same one, so
-    /// its request cannot arrive late and close the new session.
+    /// Without a nonce, it takes the next one of this node. An earlier process that ended while it was asking
+    /// has used the same one, so its request cannot arrive late and close the new session.
     async fn ask_for_session(&self, nonce: &mut Option<u64>) -> Result<(Reply, u64)> {
         let nonce = match *nonce {
             Some(known) => known,
             None => {
-                // Changes nothing, but afterwards the state has every session that an earlier process has used.
+                // Changes nothing, but afterwards the state has every session that an earlier process has
+                // used.
                 self.proposer.commit_for_cluster(Op::CloseSessions(Vec::new())).await?;
                 *nonce
                     .insert(state::next_nonce(&self.route.query(Query::NextNonce(self.me)).await?, self.me)?)
@@ -210,8 +213,8 @@ impl Participant {
         self.locks.resume(session, locks).await
     }
 
-    /// Releases each `flock` of this session whose handle is not open. The handles of the mount outlive a process, but
-    /// those of the node itself do not, and nobody else would release their locks.
+    /// Releases each `flock` of this session whose handle is not open. The handles of the mount outlive a
+    /// process, but those of the node itself do not, and nobody else would release their locks.
     pub async fn release_flocks_except(&self, open: &[u64]) -> Result<()> {
         let Some(session) = self.route.session().state().id else { return Ok(()) };
         let locked = state::locks_of(&self.route.query(Query::OfSession(session)).await?, session)?;

@@ -1,8 +1,9 @@
 //! Proposals of this node: numbered, batched, sent to the leader, and retried until there is a reply.
 //!
-//! A retry has the same (session, sequence), and the state machine remembers the reply, so a command takes effect only
-//! once. If a command times out, its caller is told that it failed, but a copy may still be in flight. The next batch
-//! therefore starts with [`Op::Refuse`], so that a late copy cannot undo anything this node does later.
+//! A retry has the same (session, sequence), and the state machine remembers the reply, so a command takes
+//! effect only once. If a command times out, its caller is told that it failed, but a copy may still be in
+//! flight. The next batch therefore starts with [`Op::Refuse`], so that a late copy cannot undo anything this
+//! node does later.
 
 use super::request_log::RequestLog;
 use super::route::Route;
@@ -63,7 +64,8 @@ impl Sequences {
         self.last
     }
 
-    /// A sequence number for the command that refuses all failed ones, and their numbers; `None` if there are none.
+    /// A sequence number for the command that refuses all failed ones, and their numbers; `None` if there are
+    /// none.
     fn refusal(&mut self) -> Option<(u64, Vec<u64>)> {
         let failed: Vec<u64> = self.failed.iter().copied().collect();
         (!failed.is_empty()).then(|| (self.next(), failed))
@@ -103,8 +105,8 @@ impl Proposer {
         (Arc::new(proposer), ProposalQueue(proposals))
     }
 
-    /// Continues the session of the last process, which may have been restarted several times. These commands of it have
-    /// an unknown outcome. Returns once nothing that it proposed can take effect any more.
+    /// Continues the session of the last process, which may have been restarted several times. These commands
+    /// of it have an unknown outcome. Returns once nothing that it proposed can take effect any more.
     pub async fn resume(self: &Arc<Self>, restarts: u32, unknown: BTreeSet<u64>) -> Result<()> {
         {
             let mut sequences = self.sequences.lock();
@@ -138,14 +140,15 @@ impl Proposer {
         self.commit_until(request, op, self.clock.now().after(OPERATION_TIMEOUT)).await
     }
 
-    /// Like [`Proposer::commit`], but retries until there is a reply or the session is lost: for operations whose
-    /// outcome must be known.
+    /// Like [`Proposer::commit`], but retries until there is a reply or the session is lost: for operations
+    /// whose outcome must be known.
     pub async fn commit_until_known(self: &Arc<Self>, op: Op) -> Result<Reply> {
         let mut tries = 0;
         loop {
             let done = self.commit_until(0, op.clone(), self.clock.now().after(FOREVER)).await;
             if done.as_ref().is_err_and(|e| e.kind() == Kind::Fenced) && !self.route.session().state().lost {
-                // Nothing was sent: this node has been cut off for so long that its session may have ended. It may also go on.
+                // Nothing was sent: this node has been cut off for so long that its session may have ended.
+                // It may also go on.
                 self.route.pause(tries).await;
                 tries += 1;
                 continue;
@@ -204,7 +207,8 @@ impl Proposer {
         Ok(())
     }
 
-    /// Tells the cluster which commands failed here as soon as possible, even if this node proposes nothing else.
+    /// Tells the cluster which commands failed here as soon as possible, even if this node proposes nothing
+    /// else.
     fn refuse_soon(self: &Arc<Self>) {
         let this = self.clone();
         tokio::spawn(async move {

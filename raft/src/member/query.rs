@@ -1,5 +1,5 @@
-//! Questions about parts of the state that light members do not cache. The answer is the rows that a replica reads for it, so whoever
-//! asked computes the result with the same code.
+//! Questions about parts of the state that light members do not cache. The answer is the rows that a replica
+//! reads for it, so whoever asked computes the result with the same code.
 
 use crate::kv::{Memory, PairVisitor, Read, Table, Value, Write};
 use crate::state::{self, StateView, key};
@@ -41,7 +41,8 @@ pub enum Query {
 pub(crate) const TRASH_PAGE_MAX: usize = 16 * READDIR_PAGE;
 
 impl Query {
-    /// The rows that answer it. If it fails because something does not exist, it does so with these rows, too.
+    /// The rows that answer it. If it fails because something does not exist, it does so with these rows,
+    /// too.
     pub(crate) fn rows(&self, state: impl Read + Sync) -> Result<Memory> {
         let recording = RecordingReader { state, read: Mutex::default() };
         let view = StateView::new(&recording);

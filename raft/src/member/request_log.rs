@@ -1,9 +1,9 @@
-//! Requests of programs that change names take effect once, even if this process ends before it has answered them. The
-//! kernel repeats them to the next process, which finds out here what became of them.
+//! Requests of programs that change names take effect once, even if this process ends before it has answered
+//! them. The kernel repeats them to the next process, which finds out here what became of them.
 //!
-//! Before an operation is proposed or decided, it is recorded how to tell later whether it took effect: by the reply that the
-//! state remembers for its sequence number, or by the number of decisions in the log. What failed has changed nothing, and
-//! is simply tried again.
+//! Before an operation is proposed or decided, it is recorded how to tell later whether it took effect: by
+//! the reply that the state remembers for its sequence number, or by the number of decisions in the log. What
+//! failed has changed nothing, and is simply tried again.
 
 use crate::kv::Read;
 use crate::state;

@@ -1,4 +1,5 @@
-//! What differs between replicas and light members: how they reach the leader, and from where they know the state.
+//! What differs between replicas and light members: how they reach the leader, and from where they know the
+//! state.
 
 use super::query::Query;
 use super::session::OwnSession;

@@ -10,7 +10,8 @@ use tokio::sync::{Notify, watch};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SessionState {
     pub id: Option<SessionId>,
-    /// When the last successful renewal was sent. `None`: the leader has not confirmed yet that it can be continued.
+    /// When the last successful renewal was sent. `None`: the leader has not confirmed yet that it can be
+    /// continued.
     pub asked: Option<MonotonicTime>,
     /// It has ended. This process cannot get another one.
     pub lost: bool,
@@ -60,8 +61,8 @@ impl OwnSession {
         state.asked.is_some_and(|asked| session_holds(asked, self.clock.now()))
     }
 
-    /// See [`hfcache_base::seam::Meta::confirm_session`]. A node may see a state without its session before it
-    /// is told of the end, for example in a snapshot. So only a renewal proves anything.
+    /// See [`hfcache_base::seam::Meta::confirm_session`]. A node may see a state without its session before
+    /// it is told of the end, for example in a snapshot. So only a renewal proves anything.
     pub async fn confirm(&self, deadline: Duration) -> Result<()> {
         if self.live().is_ok() {
             return Ok(());
@@ -81,8 +82,8 @@ impl OwnSession {
         self.awake.notify_one();
     }
 
-    /// The session of the last process still exists, but may end at any moment: the leader has not heard of it since that
-    /// process ended. So it has to be renewed before this node may rely on it.
+    /// The session of the last process still exists, but may end at any moment: the leader has not heard of
+    /// it since that process ended. So it has to be renewed before this node may rely on it.
     pub fn found(&self, id: SessionId) {
         self.state.send_modify(|s| s.id = Some(id));
         self.awake.notify_one();
@@ -130,7 +131,8 @@ impl OwnSession {
         }
     }
 
-    /// Waits for something that needs the cluster. [`Kind::Unavailable`] after the deadline; [`Kind::Fenced`].
+    /// Waits for something that needs the cluster. [`Kind::Unavailable`] after the deadline;
+    /// [`Kind::Fenced`].
     pub async fn within<T>(&self, deadline: Duration, work: impl Future<Output = T>) -> Result<T> {
         tokio::select! {
             biased;

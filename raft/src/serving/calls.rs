@@ -20,8 +20,8 @@ pub(crate) const LAST_HASH: u64 = i64::MAX as u64;
 /// Replies are in the body. Only append variants.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum ReplicaCall {
-    /// Returns [`Synced`]. Fails with [`hfcache_base::Kind::Stale`] if the member has to attach again, and with
-    /// [`hfcache_base::Kind::Canceled`] if the serving replica stops.
+    /// Returns [`Synced`]. Fails with [`hfcache_base::Kind::Stale`] if the member has to attach again, and
+    /// with [`hfcache_base::Kind::Canceled`] if the serving replica stops.
     Sync(SyncRequest),
     /// The member with this ticket stops, and shows nothing any more.
     Leave(u64),
@@ -33,7 +33,8 @@ pub enum ReplicaCall {
     RecallFor(Op),
     /// See [`hfcache_base::seam::Meta::catch_up`]. Returns an index that shows the decisions.
     CatchUp,
-    /// From the leader. Returns once the members that have cached one of these inodes have responded, or have lost their leases.
+    /// From the leader. Returns once the members that have cached one of these inodes have responded, or have
+    /// lost their leases.
     Probe { inodes: BTreeSet<InodeId>, except: NodeId },
     /// A `Sync` that attaches with a cache. Returns [`Moved`]. Since cluster version 11.
     Move(SyncRequest, CachedInodes),
@@ -53,7 +54,8 @@ pub struct Moved {
     pub synced: Synced,
 }
 
-/// Confirms changes, asks for new ones and for parts of the state, and renews lease and session. A member has one at a time.
+/// Confirms changes, asks for new ones and for parts of the state, and renews lease and session. A member has
+/// one at a time.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SyncRequest {
     /// Stands for the content of its cache. It chooses a new one whenever it attaches.
@@ -69,7 +71,8 @@ pub struct SyncRequest {
     /// It has dropped these inodes.
     pub forgotten: Vec<InodeId>,
     pub wants: Vec<Want>,
-    /// Send only `wants`, as they were at `applied`: the member cannot apply the next change before it has them.
+    /// Send only `wants`, as they were at `applied`: the member cannot apply the next change before it has
+    /// them.
     pub stays: bool,
     /// How long to wait for updates.
     pub timeout: Duration,
@@ -135,8 +138,8 @@ impl StateRow {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StatePart {
     pub ino: InodeId,
-    /// If set, these are all entries of the directory with hashes from the first to the last. Two such ranges never overlap, unless
-    /// one contains the other.
+    /// If set, these are all entries of the directory with hashes from the first to the last. Two such ranges
+    /// never overlap, unless one contains the other.
     pub entries: Option<(u64, u64)>,
     pub rows: Vec<StateRow>,
     /// They may be shown once this index is settled.
@@ -150,8 +153,8 @@ pub struct Synced {
     pub settled: u64,
     /// The index at which everything in the cache is settled.
     pub settles_at: u64,
-    /// The rows that have changed, in order. A part with `entries` has all rows of an inode that a decision of
-    /// this member has created.
+    /// The rows that have changed, in order. A part with `entries` has all rows of an inode that a decision
+    /// of this member has created.
     pub changed: Vec<StatePart>,
     pub applied: Vec<Applied>,
     /// What was wanted, and what will probably be wanted next.

@@ -1,8 +1,8 @@
 //! What a serving replica does for a member that has had delegated directories. Pure.
 //!
-//! Such a member needs the *rules*: the rows that decisions read apart from inodes. They come with the answer to
-//! [`Query::Common`](crate::member::query::Query::Common). Other members never get them, so a change of a quota
-//! does not concern those.
+//! Such a member needs the *rules*: the rows that decisions read apart from inodes. They come with the answer
+//! to [`Query::Common`](crate::member::query::Query::Common). Other members never get them, so a change of a
+//! quota does not concern those.
 
 use super::calls::StateRow;
 use crate::kv::overlay::Rows;

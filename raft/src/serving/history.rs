@@ -1,4 +1,5 @@
-//! Which inodes have changed lately, so that a member that comes from another replica can keep the others. Pure.
+//! Which inodes have changed lately, so that a member that comes from another replica can keep the others.
+//! Pure.
 
 use hfcache_base::InodeId;
 use std::collections::{BTreeSet, HashMap};

@@ -1,8 +1,8 @@
 //! What a replica does for the light members whose *serving replica* it is (docs/adr/0020-light-members.md).
 //!
-//! It sends them the parts of the state that they ask for, and from then on the changes of these parts. It passes its own read lease
-//! on, and counts an entry as applied only when those that have a lease and are concerned have applied it, too. So the leader sees
-//! only replicas.
+//! It sends them the parts of the state that they ask for, and from then on the changes of these parts. It
+//! passes its own read lease on, and counts an entry as applied only when those that have a lease and are
+//! concerned have applied it, too. So the leader sees only replicas.
 
 pub(crate) mod calls;
 mod deciders;
@@ -57,8 +57,8 @@ impl ServingReplica {
         Self { subscribers, follower, leader, delegations, heard: Notify::new(), fetches }
     }
 
-    /// Members fetch in the order in which they ask, on half of the threads. So a crowd delays neither Raft nor
-    /// renewals. Each has one request at a time, and its reply takes no memory while it waits.
+    /// Members fetch in the order in which they ask, on half of the threads. So a crowd delays neither Raft
+    /// nor renewals. Each has one request at a time, and its reply takes no memory while it waits.
     async fn turn_to_fetch(&self) -> Option<SemaphorePermit<'_>> {
         self.fetches.acquire().await.ok()
     }

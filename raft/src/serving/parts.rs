@@ -138,8 +138,8 @@ fn chunk_row(state: &dyn Read, chunk: ChunkId) -> Result<StateRow> {
     Ok(StateRow::new(Table::Chunk, &at, state.get(Table::Chunk, &at)?.as_deref()))
 }
 
-/// The inodes that a transaction changes. The usage of a directory does not count: it changes with each file below it, and members
-/// ask for it each time.
+/// The inodes that a transaction changes. The usage of a directory does not count: it changes with each file
+/// below it, and members ask for it each time.
 pub(super) fn changed_inodes(
     before: &dyn Read,
     rows: &Rows,

@@ -1,4 +1,5 @@
-//! The light members of this replica: what each has cached, what it has not been told yet, and until when it may read.
+//! The light members of this replica: what each has cached, what it has not been told yet, and until when it
+//! may read.
 
 use super::calls::{CachedInodes, LAST_HASH, SessionUpdate, StatePart, StateRow, SyncRequest, Synced, Want};
 use super::deciders::{self, DeciderNews};
@@ -100,7 +101,8 @@ impl Subscriber {
         }
     }
 
-    /// Adds what it has not confirmed to a reply. Returns whether the answer to [`Query::Common`] has changed.
+    /// Adds what it has not confirmed to a reply. Returns whether the answer to [`Query::Common`] has
+    /// changed.
     fn add_due(&self, node: NodeId, reply: &mut Synced) -> bool {
         for written in &self.due {
             for (ino, rows) in written.rows.iter().filter(|(ino, _)| self.inodes.contains(ino)) {
@@ -337,7 +339,8 @@ impl Subscribers {
         }
     }
 
-    /// The sessions of those that were heard since the last call, and two that have a lease. Drops those that have gone.
+    /// The sessions of those that were heard since the last call, and two that have a lease. Drops those that
+    /// have gone.
     pub(super) fn to_renew(&self) -> (Vec<SubscriberSession>, Vec<NodeId>) {
         let now = self.clock.now();
         let mut table = self.table.lock();
@@ -360,7 +363,8 @@ impl Subscribers {
         (sessions, readers)
     }
 
-    /// The leader has answered a call for these sessions that was sent at `asked`. `ended` is `None` if it has not.
+    /// The leader has answered a call for these sessions that was sent at `asked`. `ended` is `None` if it
+    /// has not.
     pub(super) fn renewed(
         &self,
         sessions: &[SubscriberSession],

@@ -1,9 +1,10 @@
-//! Directories delegated to a session (docs/adr/0012-directory-delegations.md): until it returns them, only that session
-//! changes them and what is in them. It decides alone, with the same functions as the log, and records many decisions
-//! with one command.
+//! Directories delegated to a session (docs/adr/0012-directory-delegations.md): until it returns them, only
+//! that session changes them and what is in them. It decides alone, with the same functions as the log, and
+//! records many decisions with one command.
 //!
-//! A delegation covers the entries and attributes of the directory, and all inodes that are at home there, except
-//! directories: these have a delegation of their own. [`directories_of`] lists what an operation needs.
+//! A delegation covers the entries and attributes of the directory, and all inodes that are at home there,
+//! except directories: these have a delegation of their own. [`directories_of`] lists what an operation
+//! needs.
 
 use super::executor::{Executor, Fail, Given, Step};
 use super::key;
@@ -18,8 +19,8 @@ use hfcache_base::{InodeId, Kind, Result, SessionId, wire};
 use std::collections::BTreeSet;
 use std::ops::Bound::Unbounded;
 
-/// The directories whose entries or inodes an operation changes or depends on. While one of them is delegated, only its
-/// session may do this.
+/// The directories whose entries or inodes an operation changes or depends on. While one of them is
+/// delegated, only its session may do this.
 pub(crate) fn directories_of<R: Read + ?Sized>(store: &R, op: &Op) -> Result<BTreeSet<InodeId>> {
     let mut needed = Needed { store, dirs: BTreeSet::new() };
     match op {
@@ -151,8 +152,8 @@ pub struct Decided {
     pub growth: Vec<(Subject, Usage)>,
 }
 
-/// Executes an operation for a session to which everything it needs is delegated. `txn` then contains what the log will
-/// make of it, except for usage, totals and replies. Returns `None` if only the log can decide.
+/// Executes an operation for a session to which everything it needs is delegated. `txn` then contains what
+/// the log will make of it, except for usage, totals and replies. Returns `None` if only the log can decide.
 pub fn decide(txn: &mut dyn Write, session: SessionId, decision: &JournalEntry) -> Result<Option<Decided>> {
     if !is_decidable(&*txn, &decision.op)? {
         return Ok(None);
@@ -280,8 +281,8 @@ impl Executor<'_> {
             if self.may_recover(session)? {
                 continue;
             }
-            // Its last decisions are lost, and nobody has seen them. All of its directories are returned, so that it
-            // cannot record a later decision without an earlier one.
+            // Its last decisions are lost, and nobody has seen them. All of its directories are returned, so
+            // that it cannot record a later decision without an earlier one.
             for dir in delegated_to(&*self.txn, session)? {
                 self.return_directory(dir)?;
             }
@@ -289,7 +290,8 @@ impl Executor<'_> {
         Ok(Reply::Done)
     }
 
-    /// Whether the node of a session that has ended just started again, and may still record its last decisions.
+    /// Whether the node of a session that has ended just started again, and may still record its last
+    /// decisions.
     fn may_recover(&self, session: SessionId) -> Result<bool> {
         let grace = i64::try_from(RECOVERY_GRACE.as_nanos()).unwrap_or(i64::MAX);
         let record: Option<JournalRecord> = self.get(Table::Journal, &key::session(session))?;

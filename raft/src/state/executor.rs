@@ -79,8 +79,8 @@ impl Executor<'_> {
         self.changes.push(change);
     }
 
-    /// A new `data_version` for an inode that has version `old`. It never had the new one. Sessions cannot use the
-    /// counter for their decisions, so it may be behind.
+    /// A new `data_version` for an inode that has version `old`. It never had the new one. Sessions cannot
+    /// use the counter for their decisions, so it may be behind.
     pub fn next_version(&mut self, old: u64) -> u64 {
         if self.given.is_some() {
             return old + 1;

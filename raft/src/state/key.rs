@@ -116,7 +116,8 @@ pub(crate) fn second_inode(key: &[u8]) -> Option<InodeId> {
     Some(InodeId(u64::from_be_bytes(key.get(8..16)?.try_into().ok()?)))
 }
 
-/// Trash entries sorted by time of deletion. Times before 1970 are clamped: such an entry would only expire late.
+/// Trash entries sorted by time of deletion. Times before 1970 are clamped: such an entry would only expire
+/// late.
 pub(crate) fn trash_order(id: TrashId) -> [u8; 16] {
     pair(id.at.0.max(0).cast_unsigned(), id.ino.0)
 }
@@ -184,9 +185,9 @@ pub(crate) fn dentry_parts(key: &[u8]) -> Option<(u64, &[u8])> {
     Some((hash, key.get(16..)?))
 }
 
-/// The position of a name in its directory, also its cookie: 63 bits, because the kernel's offsets are signed; never 0,
-/// 1 or 2 (start, `.` and `..`), and never the maximum, which some programs take for the end. FNV-1a, then the chunk
-/// mixer. Must never change.
+/// The position of a name in its directory, also its cookie: 63 bits, because the kernel's offsets are
+/// signed; never 0, 1 or 2 (start, `.` and `..`), and never the maximum, which some programs take for the
+/// end. FNV-1a, then the chunk mixer. Must never change.
 pub(crate) fn name_hash(name: &[u8]) -> u64 {
     let fnv = name
         .iter()

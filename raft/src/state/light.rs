@@ -18,7 +18,8 @@ pub(crate) fn with_key<R: Read + ?Sized>(store: &R, key: &[u8; 32]) -> Result<Op
     id.map_or(Ok(None), |id| member(store, NodeId(id)))
 }
 
-/// Removes all light members, because the cluster is recovered without them. The next leader closes their sessions.
+/// Removes all light members, because the cluster is recovered without them. The next leader closes their
+/// sessions.
 pub(crate) fn remove_all(txn: &mut dyn Write) -> Result<()> {
     for table in [Table::Light, Table::LightKey, Table::LightPlace] {
         let mut keys = Vec::new();

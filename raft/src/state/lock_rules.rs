@@ -1,13 +1,13 @@
-//! The lock rules of one inode: pure data, independent of the store. Nodes decide delegated locks with the same
-//! [`Queue`].
+//! The lock rules of one inode: pure data, independent of the store. Nodes decide delegated locks with the
+//! same [`Queue`].
 //!
-//! The locks of an inode are in one of two modes. **Delegated**: one session decides alone, in memory, and the state
-//! only knows which. **Recorded**: `held` and `waiting` are in the state. A request from another session recalls the
-//! delegation and waits until it is returned along with the held locks. An inode is only delegated while nobody else
-//! holds or waits for a lock, so nodes in contention keep using records.
+//! The locks of an inode are in one of two modes. **Delegated**: one session decides alone, in memory, and
+//! the state only knows which. **Recorded**: `held` and `waiting` are in the state. A request from another
+//! session recalls the delegation and waits until it is returned along with the held locks. An inode is only
+//! delegated while nobody else holds or waits for a lock, so nodes in contention keep using records.
 //!
-//! Waiters are served in order. A request cannot overtake a waiter it conflicts with, unless that waiter is itself
-//! waiting for the requester: then neither could ever proceed.
+//! Waiters are served in order. A request cannot overtake a waiter it conflicts with, unless that waiter is
+//! itself waiting for the requester: then neither could ever proceed.
 
 use hfcache_base::limits::CALL_HEAD_MAX;
 use hfcache_base::meta::{Lock, LockHolder, LockKind, LockReply};
@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 pub const LOCKS_MAX: usize = 4_096;
 const _: () = assert!(LOCKS_MAX * 64 < CALL_HEAD_MAX);
 
-/// Normalizes the range of a request: `flock` always covers the whole file. [`Kind::Invalid`] if the range ends before
-/// it starts.
+/// Normalizes the range of a request: `flock` always covers the whole file. [`Kind::Invalid`] if the range
+/// ends before it starts.
 pub fn normal(lock: Lock) -> Result<Lock, Kind> {
     match lock.kind {
         LockKind::Flock => Ok(Lock { start: 0, end: u64::MAX, ..lock }),
@@ -275,8 +275,8 @@ impl LockRecord {
         holders.chain(self.delegated).collect()
     }
 
-    /// The only holder and the first waiter, if that waiter is certain to get the lock next and nobody can tell which
-    /// of the two holds it: both locks must be exclusive `flock`s.
+    /// The only holder and the first waiter, if that waiter is certain to get the lock next and nobody can
+    /// tell which of the two holds it: both locks must be exclusive `flock`s.
     pub fn hand_over(&self) -> Option<(LockHolder, LockHolder)> {
         let whole = |h: &&LockHolder| h.lock.kind == LockKind::Flock && h.lock.exclusive;
         let next = self.queue.waiting.first().filter(whole)?;
@@ -326,8 +326,8 @@ impl LockRecord {
         })
     }
 
-    /// Releases a range and cancels waiters in it. If the range is exactly that of a waiter, only that wait is
-    /// cancelled, so that an interrupted lock upgrade keeps the old lock.
+    /// Releases a range and cancels waiters in it. If the range is exactly that of a waiter, only that wait
+    /// is cancelled, so that an interrupted lock upgrade keeps the old lock.
     pub fn release(&mut self, range: LockHolder, events: &mut Vec<Event>) {
         let mut withdrawn = false;
         self.queue.waiting.retain(|w| {
@@ -341,8 +341,8 @@ impl LockRecord {
         self.serve(events);
     }
 
-    /// Returns a delegation along with its held locks. Does nothing if the session does not have it (any more).
-    /// [`Kind::Invalid`] for conflicting locks; [`Kind::NoSpace`] beyond [`LOCKS_MAX`].
+    /// Returns a delegation along with its held locks. Does nothing if the session does not have it (any
+    /// more). [`Kind::Invalid`] for conflicting locks; [`Kind::NoSpace`] beyond [`LOCKS_MAX`].
     pub fn give_back(
         &mut self,
         session: SessionId,

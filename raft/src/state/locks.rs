@@ -33,8 +33,8 @@ impl Executor<'_> {
         self.with_locks(ino, |record, events| record.close(session, events))
     }
 
-    /// Drops the delegation of an inode that is about to be deleted. Returns `false` if someone holds or waits for a
-    /// lock, and so still has it open.
+    /// Drops the delegation of an inode that is about to be deleted. Returns `false` if someone holds or
+    /// waits for a lock, and so still has it open.
     pub fn forget_locks(&mut self, ino: InodeId) -> Result<bool> {
         self.with_locks(ino, |record, _| {
             let idle = record.queue.is_empty();

@@ -14,9 +14,9 @@
 //! executor, transaction                              the context of one command, and how it is rolled back
 //! ```
 //!
-//! [`apply`] uses no clock, no randomness and no information about the node, so the same commands produce the same
-//! bytes everywhere. A command that fails changes nothing but its remembered reply, unless it recalls the
-//! reservations of a quota.
+//! [`apply`] uses no clock, no randomness and no information about the node, so the same commands produce the
+//! same bytes everywhere. A command that fails changes nothing but its remembered reply, unless it recalls
+//! the reservations of a quota.
 
 mod anonymous;
 mod cluster;
@@ -68,8 +68,8 @@ pub struct Outcome {
     pub applied: Applied,
 }
 
-/// Applies one command. `now` is the cluster time set by the leader; the state's time never goes backwards. If this
-/// fails, the store is broken or damaged, and the transaction must not be committed.
+/// Applies one command. `now` is the cluster time set by the leader; the state's time never goes backwards.
+/// If this fails, the store is broken or damaged, and the transaction must not be committed.
 pub fn apply(txn: &mut dyn Write, now: Timestamp, command: &Command) -> Result<Outcome> {
     let counters: Option<Counters> = record::get(&*txn, Table::Single, key::COUNTERS)?;
     let mut counters = match counters {
@@ -172,8 +172,8 @@ fn found(txn: &mut dyn Write) -> Result<Counters> {
     Ok(counters)
 }
 
-/// Skips ids that a lost majority may have allocated after this state. Otherwise a leftover shard on some disk could be
-/// mistaken for one of a new chunk with the same id.
+/// Skips ids that a lost majority may have allocated after this state. Otherwise a leftover shard on some
+/// disk could be mistaken for one of a new chunk with the same id.
 pub fn skip_ids(txn: &mut dyn Write) -> Result<()> {
     const MANY: u64 = 1 << 32;
     let counters: Option<Counters> = record::get(&*txn, Table::Single, key::COUNTERS)?;

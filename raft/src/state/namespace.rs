@@ -8,7 +8,8 @@ use hfcache_base::limits::{LINK_MAX, SYMLINK_MAX};
 use hfcache_base::meta::{Attr, Change, FileKind, NewNode, RenameMode, Reply, SET_GID, Usage};
 use hfcache_base::{InodeId, Kind, Result};
 
-/// The first cluster version in which renaming a shared directory applies its own policy, and not that of its new parent.
+/// The first cluster version in which renaming a shared directory applies its own policy, and not that of its
+/// new parent.
 const OWN_SHARE_SINCE: u8 = 5;
 
 pub(crate) struct Create<'a> {
@@ -73,8 +74,8 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// Handles the move of an inode's name. If the inode's owner or root moves it into a shared tree, its permissions
-    /// are adapted.
+    /// Handles the move of an inode's name. If the inode's owner or root moves it into a shared tree, its
+    /// permissions are adapted.
     fn edit_home(&mut self, ino: InodeId, from: InodeId, to: InodeId, by: u32) -> Result<()> {
         let mut now = self.known_inode(ino)?;
         self.move_home(&mut now, from, to)?;
@@ -113,8 +114,8 @@ impl Executor<'_> {
             return match (ask.node, ask.exclusive, attr.kind) {
                 (NewNode::File, false, FileKind::File) => Ok(Reply::Entry { attr, created: false }),
                 (NewNode::File, false, FileKind::Directory) => Err(Kind::IsDirectory.into()),
-                // The kernel did not know this name, else it would have followed the link or opened the pipe. `Stale`
-                // makes it look again.
+                // The kernel did not know this name, else it would have followed the link or opened the pipe.
+                // `Stale` makes it look again.
                 (NewNode::File, false, _) => Err(Kind::Stale.into()),
                 _ => Err(Kind::Exists.into()),
             };
@@ -232,8 +233,8 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// Removes one name of an inode, or the only name of a directory. If it was the last one, the inode becomes an
-    /// orphan and may go to the trash.
+    /// Removes one name of an inode, or the only name of a directory. If it was the last one, the inode
+    /// becomes an orphan and may go to the trash.
     fn drop_link(&mut self, dir: InodeId, name: &[u8], ino: InodeId, hold: bool) -> Result<()> {
         let mut now = self.known_inode(ino)?;
         self.remove_name(&mut now, dir)?;
@@ -308,7 +309,8 @@ impl Executor<'_> {
         self.move_name(ask, ino, is_dir, Some(target))
     }
 
-    /// Performs a rename after all checks. Replaces `target`, if any, which is a directory exactly if `ino` is.
+    /// Performs a rename after all checks. Replaces `target`, if any, which is a directory exactly if `ino`
+    /// is.
     fn move_name(&mut self, ask: &Rename<'_>, ino: InodeId, is_dir: bool, target: Option<InodeId>) -> Step {
         let (parent, name) = ask.from;
         let (new_parent, new_name) = ask.to;

@@ -1,5 +1,5 @@
-//! The records in the tables, encoded with [`base::wire`](hfcache_base::wire). How to change one is described in
-//! `docs/formats/README.md`.
+//! The records in the tables, encoded with [`base::wire`](hfcache_base::wire). How to change one is described
+//! in `docs/formats/README.md`.
 
 use super::key;
 use crate::kv::{Read, Table};

@@ -1,8 +1,8 @@
-//! What the node of a session may do, see [`Rights`]. A node cannot be trusted to check this itself, so it is part of applying
-//! a command, also for what the node has decided in directories delegated to it.
+//! What the node of a session may do, see [`Rights`]. A node cannot be trusted to check this itself, so it is
+//! part of applying a command, also for what the node has decided in directories delegated to it.
 //!
-//! A node that is limited to some users says for whom it acts, and could lie. So what counts is whether any of its users could
-//! do this. Their groups are unknown, so they may be in all groups except that of root.
+//! A node that is limited to some users says for whom it acts, and could lie. So what counts is whether any
+//! of its users could do this. Their groups are unknown, so they may be in all groups except that of root.
 
 use super::executor::{Executor, Step};
 use super::key;
@@ -43,7 +43,8 @@ fn require(may: bool, otherwise: Kind) -> Step<()> {
 }
 
 impl Executor<'_> {
-    /// Fails if the node of this session may not do this. The leader checks what is proposed without a session.
+    /// Fails if the node of this session may not do this. The leader checks what is proposed without a
+    /// session.
     pub fn check_rights(&self, op: &Op) -> Step<()> {
         let Some(node) = owner_of(&*self.txn, self.session)? else { return Ok(()) };
         let rights = if node.is_light() {
@@ -65,8 +66,8 @@ impl Executor<'_> {
         rights.users.map_or(Ok(()), |users| self.check_users(users, op))
     }
 
-    /// Whether a node is a former membership of `me`: a machine that has lost its disk, or has none, joins as a new node, and
-    /// removes the old one.
+    /// Whether a node is a former membership of `me`: a machine that has lost its disk, or has none, joins as
+    /// a new node, and removes the old one.
     fn replaces(&self, me: NodeId, old: NodeId) -> Result<bool> {
         let map = map(&*self.txn)?;
         let Some(now) = map.nodes.get(&me) else { return Ok(false) };

@@ -18,7 +18,8 @@ const PRUNE_INTERVAL: u64 = 64;
 /// Most inodes deleted by one `Reap`. The leader proposes the next one soon.
 const REAP_MAX: usize = 1_024;
 const GRACE_NANOS: i64 = ORPHAN_GRACE.as_nanos() as i64;
-/// How much later than [`next_reap`] a `Reap` may get its time, and how many of its inodes may be claimed meanwhile.
+/// How much later than [`next_reap`] a `Reap` may get its time, and how many of its inodes may be claimed
+/// meanwhile.
 const REAP_LATE_NANOS: i64 = 1_000_000_000;
 const REAP_SPARE: usize = 256;
 
@@ -317,7 +318,8 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// Deletes inodes that have been anonymous for long enough and have no holders and no held or queued locks.
+    /// Deletes inodes that have been anonymous for long enough and have no holders and no held or queued
+    /// locks.
     pub fn reap(&mut self) -> Step {
         let now = self.now().0;
         let mut due = Vec::new();

@@ -1,6 +1,6 @@
-//! Shared trees. The policy of a directory applies to everything below it, up to a nearer one. It is looked up on the
-//! path to the root whenever an entry is created, moved or changed, so moving a directory does not require visiting its
-//! contents.
+//! Shared trees. The policy of a directory applies to everything below it, up to a nearer one. It is looked
+//! up on the path to the root whenever an entry is created, moved or changed, so moving a directory does not
+//! require visiting its contents.
 
 use super::executor::{Executor, Step};
 use super::key;

@@ -1,4 +1,5 @@
-//! What one command changes, as far as it matters at its end: overwritten values, to roll back, and differences of usage.
+//! What one command changes, as far as it matters at its end: overwritten values, to roll back, and
+//! differences of usage.
 
 use super::record::{Inode, damaged};
 use crate::kv::{PairVisitor, Read, Table, Value, Write};

@@ -8,9 +8,9 @@
 //! restored   both records are deleted, and the inode has a name again
 //! ```
 //!
-//! So the reaper has no more orphans to scan than without a trash. If someone opens such an inode again (through an
-//! existing descriptor), it becomes an orphan again. Like all anonymous inodes, it still counts for its owner, but not
-//! for any directory.
+//! So the reaper has no more orphans to scan than without a trash. If someone opens such an inode again
+//! (through an existing descriptor), it becomes an orphan again. Like all anonymous inodes, it still counts
+//! for its owner, but not for any directory.
 
 use super::executor::{Executor, Step};
 use super::key::{self, Item, check_name};
@@ -21,8 +21,8 @@ use hfcache_base::meta::{Change, Reply, Timestamp, TrashId, Usage};
 use hfcache_base::{InodeId, Kind, Result};
 use std::ops::Bound::Unbounded;
 
-/// A command that empties the trash stops after about this many changes: a large file has thousands of chunks, and
-/// other commands have to wait.
+/// A command that empties the trash stops after about this many changes: a large file has thousands of
+/// chunks, and other commands have to wait.
 const CHANGES_MAX: usize = 16_384;
 
 /// Files deleted at or before this time have expired.

@@ -1,10 +1,11 @@
 //! Usage counters, updated by the command that changes them, and quotas.
 //!
-//! Every inode counts for its payer (a user and a group), and its home directory with all directories above. The other parts of
-//! `apply` need not care: they write through [`Executor::put_inode`] and [`Executor::delete_inode`], which record the
-//! difference, and [`Executor::sum_usage`] adds up the totals at the end of the command, once per directory on the
-//! way to the root. Only then is it known whether a quota is exceeded. So while there are any quotas, the transaction
-//! keeps what it overwrites (`Transaction`) and can roll back.
+//! Every inode counts for its payer (a user and a group), and its home directory with all directories above.
+//! The other parts of `apply` need not care: they write through [`Executor::put_inode`] and
+//! [`Executor::delete_inode`], which record the difference, and [`Executor::sum_usage`] adds up the totals at
+//! the end of the command, once per directory on the way to the root. Only then is it known whether a quota
+//! is exceeded. So while there are any quotas, the transaction keeps what it overwrites (`Transaction`) and
+//! can roll back.
 //!
 //! ```text
 //! inode with a name          its home and all directories above      directory: itself and all above
@@ -87,8 +88,8 @@ impl Executor<'_> {
         self.delete(Table::Inode, &key::inode(ino))
     }
 
-    /// Adds up the changes of usage. With `limited`, fails if that exceeds a quota, and returns those of which
-    /// it needs a reserved part.
+    /// Adds up the changes of usage. With `limited`, fails if that exceeds a quota, and returns those of
+    /// which it needs a reserved part.
     fn sum_usage(&mut self, limited: bool) -> Step<Vec<Subject>> {
         let mut contested = Vec::new();
         let ledger = std::mem::take(&mut self.ledger);
@@ -172,7 +173,8 @@ impl Executor<'_> {
         Ok(growth)
     }
 
-    /// Whether a change that results in `used` only fits without the reservations. Fails if it does not fit at all.
+    /// Whether a change that results in `used` only fits without the reservations. Fails if it does not fit
+    /// at all.
     fn needs_reserved(&self, of: Subject, delta: UsageDelta, used: Usage) -> Step<bool> {
         let limit = record::limit(&*self.txn, of)?;
         if delta.is_over(limit, used) {
@@ -253,8 +255,8 @@ impl Executor<'_> {
         Ok(())
     }
 
-    /// A file with several names loses one in `dir`. If its home has no name left, the home moves to the directory with
-    /// the lowest number that has one.
+    /// A file with several names loses one in `dir`. If its home has no name left, the home moves to the
+    /// directory with the lowest number that has one.
     pub fn remove_name(&mut self, inode: &mut Inode, dir: InodeId) -> Result<()> {
         if inode.is_directory() || inode.attr.nlink < 2 {
             return Ok(());

@@ -47,7 +47,8 @@ impl<R: Read> StateView<R> {
         super::session::owner_of(&self.store, session)
     }
 
-    /// The directory whose session decides about an inode, if it is delegated; `None` for an inode without a name.
+    /// The directory whose session decides about an inode, if it is delegated; `None` for an inode without a
+    /// name.
     pub fn home(&self, ino: InodeId) -> Result<Option<InodeId>> {
         Ok(super::delegation::home(&self.inode(ino)?))
     }
@@ -125,7 +126,8 @@ impl<R: Read> StateView<R> {
 }
 
 impl<R: Read + Send> View for StateView<R> {
-    /// This is only the state. What other nodes show is known to the view that [`hfcache_base::seam::Meta`] returns.
+    /// This is only the state. What other nodes show is known to the view that [`hfcache_base::seam::Meta`]
+    /// returns.
     fn settles_at(&self) -> Option<u64> {
         None
     }

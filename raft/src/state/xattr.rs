@@ -1,5 +1,5 @@
-//! Extended attributes, including ACLs. An ACL and the permission bits are two forms of the same information; this
-//! module keeps them consistent.
+//! Extended attributes, including ACLs. An ACL and the permission bits are two forms of the same information;
+//! this module keeps them consistent.
 
 use super::executor::{Executor, Step};
 use super::key;
@@ -24,7 +24,8 @@ pub(crate) struct SetXattr<'a> {
 fn space(kind: FileKind, name: &[u8]) -> Result<XattrSpace, Kind> {
     let space = XattrSpace::of(name)?;
     match (space, kind) {
-        // For symlinks and special files, the permission bits do not control who may write to the inode itself.
+        // For symlinks and special files, the permission bits do not control who may write to the inode
+        // itself.
         (XattrSpace::User, FileKind::File | FileKind::Directory) => Ok(space),
         (XattrSpace::User, _) => Err(Kind::NotPermitted),
         (XattrSpace::Access | XattrSpace::Default, FileKind::Symlink) => Err(Kind::NotSupported),
@@ -184,7 +185,8 @@ impl Executor<'_> {
         Ok((mode, Lists { access: (!access.is_mode()).then_some(access), default }))
     }
 
-    /// Stores the ACLs of a new inode. They are no larger than those of its directory. The caller writes the inode.
+    /// Stores the ACLs of a new inode. They are no larger than those of its directory. The caller writes the
+    /// inode.
     pub fn give_lists(&mut self, inode: &mut Inode, lists: &Lists) -> Result<()> {
         for (name, list) in [(acl::ACCESS, &lists.access), (acl::DEFAULT, &lists.default)] {
             let Some(list) = list else { continue };

@@ -1,7 +1,8 @@
-//! A small cluster for the tests of single crates: the real files on any number of nodes, above the real rules of the namespace
-//! and of locks. Instead of consensus, commands take effect on all nodes at once, and chunks are in memory. So a test can let
-//! each call to the layers below fail, and notices what the real ones would forgive: freed chunks are gone at once, chunks must be
-//! put before they are committed, and missing bytes of a local file cannot be read.
+//! A small cluster for the tests of single crates: the real files on any number of nodes, above the real
+//! rules of the namespace and of locks. Instead of consensus, commands take effect on all nodes at once, and
+//! chunks are in memory. So a test can let each call to the layers below fail, and notices what the real ones
+//! would forgive: freed chunks are gone at once, chunks must be put before they are committed, and missing
+//! bytes of a local file cannot be read.
 
 pub mod chunks;
 pub mod meta;

@@ -46,7 +46,8 @@ impl Script {
         self.faults.lock().remove(&NodeId(node));
     }
 
-    /// Delays calls of a service to a node until [`Script::let_go`]. They arrive even if their callers give up.
+    /// Delays calls of a service to a node until [`Script::let_go`]. They arrive even if their callers give
+    /// up.
     pub fn hold(&self, service: ServiceId, to: NodeId) {
         self.held.lock().push((service, to));
     }

@@ -28,7 +28,8 @@ struct Step {
 struct Observation {
     fact: Fact,
     value: u32,
-    /// From the number of steps that were answered before it began to that of the steps that had begun when it ended.
+    /// From the number of steps that were answered before it began to that of the steps that had begun when
+    /// it ended.
     steps: RangeInclusive<usize>,
 }
 

@@ -1,5 +1,6 @@
-//! A writer that keeps one file open, across flushes and across the processes of its node. It also adds names next to the file.
-//! Any call may fail. But if `fsync` succeeds, everything that was accepted before must last.
+//! A writer that keeps one file open, across flushes and across the processes of its node. It also adds names
+//! next to the file. Any call may fail. But if `fsync` succeeds, everything that was accepted before must
+//! last.
 
 use super::tree::{SIZE_MAX, exists};
 use crate::clients::close;
@@ -62,7 +63,8 @@ pub struct Holder<'a> {
     is_gone: bool,
     /// How many bytes were accepted.
     size: usize,
-    /// Names that were accepted since the last `fsync` of the directory. If that fails, it has reported their loss.
+    /// Names that were accepted since the last `fsync` of the directory. If that fails, it has reported their
+    /// loss.
     names: Vec<String>,
     next_name: usize,
     synced: Synced,
@@ -104,7 +106,8 @@ impl<'a> Holder<'a> {
         let rng = self.rng;
         let most = *rng.pick(&[10, 10, 3_000]);
         let pause = *rng.pick(&[50, 200]);
-        // Dirty bytes fail a handle anyway. So some programs happen to write nothing while their node is cut off.
+        // Dirty bytes fail a handle anyway. So some programs happen to write nothing while their node is cut
+        // off.
         let is_idle_when_cut_off = rng.happens(700);
         while goes_on() && self.is_usable() && self.size < SIZE_MAX as usize / 2 && !rng.happens(3) {
             sleep(rng.millis(0..pause)).await;
@@ -130,7 +133,8 @@ impl<'a> Holder<'a> {
         !self.is_gone && self.handle.check().is_ok()
     }
 
-    /// Sends a request to the process that serves the mount, like the kernel. Returns whether it has succeeded.
+    /// Sends a request to the process that serves the mount, like the kernel. Returns whether it has
+    /// succeeded.
     async fn call(&mut self, request: impl AsyncFnOnce(&Running, &Handle) -> Result<()>) -> bool {
         if !self.node.power.is_on()
             && !self.is_gone

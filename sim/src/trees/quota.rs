@@ -1,5 +1,5 @@
-//! Two nodes fill one quota, each in a directory of its own. It must never be exceeded, and never refuse a file
-//! while it has room. Nothing is deleted, so both can be checked at the end.
+//! Two nodes fill one quota, each in a directory of its own. It must never be exceeded, and never refuse a
+//! file while it has room. Nothing is deleted, so both can be checked at the end.
 
 use crate::seeded_rng::SeededRng;
 use crate::world::{Running, World};
@@ -45,7 +45,8 @@ impl FilledQuota {
     }
 }
 
-/// Until something fails, with up to `pause` milliseconds between two. Returns whether the quota has refused one.
+/// Until something fails, with up to `pause` milliseconds between two. Returns whether the quota has refused
+/// one.
 async fn add_files(world: &World, rng: &SeededRng, top: InodeId, pause: u64) -> bool {
     let Some(node) = rng.pick(&world.machines).running() else { return false };
     let add = async {

@@ -25,7 +25,8 @@ fn a_known_bug_is_found() {
     assert!(!good && text.contains("VIOLATION"), "{text}");
 }
 
-/// Any change of the program changes the course of a seed, so this does not rely on a single one. About one in ten finds it.
+/// Any change of the program changes the course of a seed, so this does not rely on a single one. About one
+/// in ten finds it.
 #[test]
 fn a_loss_that_fsync_does_not_report_is_found() {
     let run = |seed: u64| {

@@ -29,7 +29,8 @@ impl Encoder {
         let context = NonNull::new(unsafe { sys::ZSTD_createCCtx() });
         if let Some(context) = context {
             for &(parameter, value) in parameters {
-                // SAFETY: the context is valid. A refused parameter only makes frames larger, which tests notice.
+                // SAFETY: the context is valid. A refused parameter only makes frames larger, which tests
+                // notice.
                 unsafe { sys::ZSTD_CCtx_setParameter(context.as_ptr(), parameter, value) };
             }
         }

@@ -1,5 +1,5 @@
-//! Lossless compression of floating-point weights and text (docs/formats/compression.md). Pure. A crate of its
-//! own, so that it is optimised in debug builds, too.
+//! Lossless compression of floating-point weights and text (docs/formats/compression.md). Pure. A crate of
+//! its own, so that it is optimised in debug builds, too.
 //!
 //! Each block gets the method that a sample of it suggests. Floats are split into four byte planes, so that
 //! their exponents, which carry little information, get a Huffman code of their own.

@@ -1,7 +1,8 @@
-//! Splits words of four bytes into planes, and joins them. Each half of a word is first rotated left by one bit,
-//! which moves the sign away and the whole exponent of a bf16 or fp32 into one byte.
+//! Splits words of four bytes into planes, and joins them. Each half of a word is first rotated left by one
+//! bit, which moves the sign away and the whole exponent of a bf16 or fp32 into one byte.
 //!
-//! The compiler vectorises the loops: with SSE2 or NEON, and once more with AVX2, which is chosen at run time.
+//! The compiler vectorises the loops: with SSE2 or NEON, and once more with AVX2, which is chosen at run
+//! time.
 
 pub(crate) const PLANES: usize = 4;
 

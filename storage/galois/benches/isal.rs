@@ -1,4 +1,5 @@
-//! Encodes rows of 1 MiB cells with each instruction set, beside ISA-L (Debian: libisal-dev). See docs/benchmarks.md.
+//! Encodes rows of 1 MiB cells with each instruction set, beside ISA-L (Debian: libisal-dev). See
+//! docs/benchmarks.md.
 
 use hfcache_galois::Instructions;
 use std::time::Instant;

@@ -1,7 +1,8 @@
-//! Sums of multiples of byte strings in GF(2^8), which is all that erasure coding does with data. A crate of its own, so that it is
-//! optimised in debug builds, too.
+//! Sums of multiples of byte strings in GF(2^8), which is all that erasure coding does with data. A crate of
+//! its own, so that it is optimised in debug builds, too.
 //!
-//! A product is the sum of two table entries, one for each half of the byte. Vector instructions look up 16 or 32 of them at once.
+//! A product is the sum of two table entries, one for each half of the byte. Vector instructions look up 16
+//! or 32 of them at once.
 
 mod lanes;
 

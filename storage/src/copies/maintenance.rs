@@ -93,7 +93,8 @@ impl CopyStore {
         }
     }
 
-    /// Closes the descriptors of copies that nobody has used for some time, and removes those that have stayed empty.
+    /// Closes the descriptors of copies that nobody has used for some time, and removes those that have
+    /// stayed empty.
     pub(super) fn close_unused(&self, idle: Duration) {
         let now = self.clock.now();
         let mut large = self.large.lock();

@@ -1,5 +1,5 @@
-//! Local files: what writers have staged, and *local copies* of what was read. Copies outlast the process, and stay until their space
-//! is needed; shards and staging files always take priority.
+//! Local files: what writers have staged, and *local copies* of what was read. Copies outlast the process,
+//! and stay until their space is needed; shards and staging files always take priority.
 
 mod cache_dir;
 mod checksums;
@@ -306,8 +306,8 @@ impl CopyStore {
         sparse.open(&self.myself, true).or_else(again)
     }
 
-    /// Makes a file the copy of this content, unless there is one and it need not `replace` that. Returns the copy. Unused
-    /// earlier versions go.
+    /// Makes a file the copy of this content, unless there is one and it need not `replace` that. Returns the
+    /// copy. Unused earlier versions go.
     fn keep(&self, key: LocalKey, file: Arc<SparseFile>, replace: bool) -> Arc<SparseFile> {
         let _gone: Vec<_>;
         let mut large = self.large.lock();

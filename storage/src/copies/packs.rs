@@ -1,5 +1,5 @@
-//! Copies of small files, one after the other in *packs*. Each costs a few bytes of memory, and is checked whenever it is read.
-//! See docs/formats/copies.md.
+//! Copies of small files, one after the other in *packs*. Each costs a few bytes of memory, and is checked
+//! whenever it is read. See docs/formats/copies.md.
 
 use super::cache_dir::CacheDir;
 use super::victims::EvictionPriority;
@@ -180,7 +180,8 @@ impl Packs {
         bytes
     }
 
-    /// Stores a file. `place` gets the cache directory of the current pack and makes space there, or else on one that it chooses.
+    /// Stores a file. `place` gets the cache directory of the current pack and makes space there, or else on
+    /// one that it chooses.
     pub fn add(
         &self,
         (key, EvictionInfo { dir, priority }): (LocalKey, EvictionInfo),

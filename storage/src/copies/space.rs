@@ -10,11 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// How long not to look for copies to evict after finding none. That takes time in proportion to their number.
+/// How long not to look for copies to evict after finding none. That takes time in proportion to their
+/// number.
 const EVICTION_BACKOFF: Duration = Duration::from_secs(1);
 
 impl CopyStore {
-    /// The working cache directory with the most space for a copy of this size. If all are full, files are spread over them.
+    /// The working cache directory with the most space for a copy of this size. If all are full, files are
+    /// spread over them.
     pub(super) fn cache_dir_for(&self, ino: InodeId, len: u64) -> Result<&Arc<CacheDir>> {
         let usable =
             self.cache_dirs.iter().filter(|cache_dir| cache_dir.dir.size > 0 && cache_dir.broken().is_none());
@@ -95,7 +97,8 @@ impl CopyStore {
         self.cache_dirs.iter().filter(move |cache_dir| cache_dir.dir.path.starts_with(root))
     }
 
-    /// The copies in a cache directory, each with one of its files and the time since its last use. The oldest first.
+    /// The copies in a cache directory, each with one of its files and the time since its last use. The
+    /// oldest first.
     pub(super) fn places(&self, cache_dir: &Arc<CacheDir>) -> Vec<(EvictionUnit, InodeId, Duration)> {
         let now = self.clock.now();
         let mut found = Vec::new();

@@ -1,6 +1,7 @@
 //! A sparse local file: a staging file, or the copy of a large file. See docs/formats/copies.md.
 //!
-//! Nothing is synced. Instead, each block of a copy has a checksum, and counts as missing after a start until it was checked.
+//! Nothing is synced. Instead, each block of a copy has a checksum, and counts as missing after a start until
+//! it was checked.
 
 use super::CopyStore;
 use super::cache_dir::{CacheDir, number_of};
@@ -260,7 +261,8 @@ impl SparseFile {
         Ok(())
     }
 
-    /// Records the checksums of the whole blocks in bytes that were just written. `crc` is that of all of them.
+    /// Records the checksums of the whole blocks in bytes that were just written. `crc` is that of all of
+    /// them.
     fn add_checksums(&self, data: &[u8], offset: u64, crc: Option<u32>) {
         let range = offset..offset + data.len() as u64;
         let whole: Vec<_> = {
@@ -376,7 +378,8 @@ impl SparseFile {
         }
     }
 
-    /// Saves the checksums. Those of blocks that came in parts need reading, of which it does no more than `budget` bytes.
+    /// Saves the checksums. Those of blocks that came in parts need reading, of which it does no more than
+    /// `budget` bytes.
     pub(super) fn save_checksums(&self, budget: &mut u64) -> Result<()> {
         let (key, due): (_, Vec<_>) = {
             let mut blocks = self.sparse.blocks.lock();

@@ -40,8 +40,9 @@ pub(super) struct Candidate<T> {
 
 /// The copies that may go, the first to go first.
 ///
-/// If a dataset is larger than the cache, evicting what was used least recently would always evict what the next epoch needs
-/// soonest. So ordinary files leave active ones alone, and otherwise replace the most recently used.
+/// If a dataset is larger than the cache, evicting what was used least recently would always evict what the
+/// next epoch needs soonest. So ordinary files leave active ones alone, and otherwise replace the most
+/// recently used.
 pub(super) fn victims<T>(mut all: Vec<Candidate<T>>, need: SpaceUse) -> impl Iterator<Item = T> {
     let is_forgotten = |copy: &Candidate<T>| match copy.priority {
         EvictionPriority::Deleted => true,

@@ -1,6 +1,7 @@
-//! Erasure coding of chunks. Pure. A chunk is split into cells of [`CELL`] bytes, which are striped over the `k` data
-//! shards. The `i`-th cells of all data shards form a row, and each parity shard has one cell per row, as long as the
-//! row's longest cell. Shorter cells are treated as zero-padded; the padding is neither stored nor sent.
+//! Erasure coding of chunks. Pure. A chunk is split into cells of [`CELL`] bytes, which are striped over the
+//! `k` data shards. The `i`-th cells of all data shards form a row, and each parity shard has one cell per
+//! row, as long as the row's longest cell. Shorter cells are treated as zero-padded; the padding is neither
+//! stored nor sent.
 //!
 //! ```text
 //! chunk    c0 c1 c2 c3 c4 c5 c6      k = 2, m = 1, the last cell may be short
@@ -9,9 +10,9 @@
 //! shard 2  p0    p1    p2    p3      p_r = a * c_2r + b * c_2r+1 in GF(2^8)
 //! ```
 //!
-//! This is the systematic Vandermonde code of reed-solomon-erasure. A shard depends only on `k` and its own index, not
-//! on `m`. We get the coefficients from the crate (by running it on unit vectors) and apply them to the
-//! cells in place, so nothing is padded and no data cell is copied.
+//! This is the systematic Vandermonde code of reed-solomon-erasure. A shard depends only on `k` and its own
+//! index, not on `m`. We get the coefficients from the crate (by running it on unit vectors) and apply them
+//! to the cells in place, so nothing is padded and no data cell is copied.
 
 use bytes::Bytes;
 use hfcache_base::buffer::Buffer;
@@ -108,8 +109,8 @@ pub(crate) fn checksum(parts: &[Bytes]) -> u32 {
     parts.iter().fold(0, |crc, part| crc32c::crc32c_append(crc, part))
 }
 
-/// Encodes a chunk into `k + m` shards. Data cells share memory with `data`. [`Kind::Invalid`] for an empty chunk, one
-/// larger than [`CHUNK_MAX`], or an invalid scheme.
+/// Encodes a chunk into `k + m` shards. Data cells share memory with `data`. [`Kind::Invalid`] for an empty
+/// chunk, one larger than [`CHUNK_MAX`], or an invalid scheme.
 pub fn encode(scheme: Scheme, data: &[Bytes]) -> Result<Vec<Shard>> {
     encode_cells(scheme, cut(data))
 }
@@ -189,15 +190,16 @@ impl Reconstructor {
         Ok(Self { factors })
     }
 
-    /// Computes a cell of `len` bytes from the cells of the same row, in the order of `given`. Shorter cells are
-    /// treated as zero-padded.
+    /// Computes a cell of `len` bytes from the cells of the same row, in the order of `given`. Shorter cells
+    /// are treated as zero-padded.
     pub fn cell(&self, cells: &[&[u8]], len: usize) -> Bytes {
         let cells = cells.iter().take(self.factors.len()).map(|cell| VecDeque::from([*cell])).collect();
         make(std::slice::from_ref(self), cells, len).swap_remove(0)
     }
 }
 
-/// Computes a cell of `len` bytes for each reconstructor, in one pass over the given cells. Those come in pieces, and may end early.
+/// Computes a cell of `len` bytes for each reconstructor, in one pass over the given cells. Those come in
+/// pieces, and may end early.
 fn make(reconstructors: &[Reconstructor], mut cells: Vec<VecDeque<&[u8]>>, len: usize) -> Vec<Bytes> {
     let factors = (0..cells.len())
         .map(|cell| reconstructors.iter().map(|reconstructor| reconstructor.factors[cell]).collect());
@@ -329,7 +331,8 @@ mod tests {
             let cell = CELL as usize;
             let data = bytes(usize::from(k) * cell - 77, 9);
             let shards = encode(scheme, &pieces(&data, 4)).unwrap();
-            // Each column of bytes is a code word of its own. The crate is slow, so only the last ones are compared.
+            // Each column of bytes is a code word of its own. The crate is slow, so only the last ones are
+            // compared.
             let tail = |shard| [flat(shard, 0), vec![0; 77]].concat()[cell - 1_000..cell].to_vec();
             let tails: Vec<_> = shards.iter().map(tail).collect();
             assert!(code(scheme).unwrap().verify(&tails).unwrap(), "{scheme}");

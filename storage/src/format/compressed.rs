@@ -1,5 +1,5 @@
-//! The cells of a compressed chunk. Pure. Each describes itself, so that one which was reconstructed from parity
-//! can be cut to its length and checked without the header of its lost shard.
+//! The cells of a compressed chunk. Pure. Each describes itself, so that one which was reconstructed from
+//! parity can be cut to its length and checked without the header of its lost shard.
 //!
 //! ```text
 //! 0  4   length n of the payload

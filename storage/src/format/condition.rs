@@ -1,4 +1,5 @@
-//! The redundancy of a chunk: which shards it should have, where they belong, and how well it is protected. Pure.
+//! The redundancy of a chunk: which shards it should have, where they belong, and how well it is protected.
+//! Pure.
 //!
 //! Repair, `status`, `fsck` and `why` all use this, so they cannot contradict each other.
 
@@ -31,8 +32,9 @@ pub(crate) fn members(map: &ClusterMap) -> usize {
     map.nodes.values().filter(|n| n.storage && n.state != NodeState::Leaving).count()
 }
 
-/// The shards that a chunk should have. Its recorded parity never falls, so after the cluster has shrunk, it may have more than a
-/// new chunk would get. The last shards are then surplus: the others do not depend on them.
+/// The shards that a chunk should have. Its recorded parity never falls, so after the cluster has shrunk, it
+/// may have more than a new chunk would get. The last shards are then surplus: the others do not depend on
+/// them.
 pub fn wanted(map: &ClusterMap, chunk: ChunkRef) -> Scheme {
     let placed = map.assigned_nodes(chunk.id).len();
     // Most chunks need no count of the members. Without any placed node, nothing may be given up.
@@ -48,7 +50,8 @@ pub fn assigned_nodes(map: &ClusterMap, chunk: ChunkRef) -> Vec<(NodeId, ShardKe
     row.zip(0..).map(|(node, place)| (*node, ShardKey::at(chunk.id, chunk.scheme, place))).collect()
 }
 
-/// The different pieces of a chunk among these shards. Copies count once for each node, coded shards once for each index.
+/// The different pieces of a chunk among these shards. Copies count once for each node, coded shards once for
+/// each index.
 pub(crate) fn pieces(chunk: ChunkRef, shards: impl IntoIterator<Item = (NodeId, ShardKey)>) -> BTreeSet<u64> {
     let Scheme { data, .. } = chunk.scheme;
     let useful = shards.into_iter().filter(|(_, key)| key.data == data && key.index.0 < chunk.scheme.total());
@@ -68,8 +71,8 @@ impl<'m> RedundancyCheck<'m> {
         Self { map, placed: map.storage_nodes().count(), members: members(map) }
     }
 
-    /// `found` are the intact shards of the chunk. Without them, it is taken to have what its assigned nodes should have: each node
-    /// knows what it lacks of that.
+    /// `found` are the intact shards of the chunk. Without them, it is taken to have what its assigned nodes
+    /// should have: each node knows what it lacks of that.
     pub fn condition(&self, chunk: ChunkRef, found: Option<&[(NodeId, ShardKey)]>) -> Condition {
         if let Some(found) = found {
             if pieces(chunk, found.iter().copied()).len() < usize::from(chunk.scheme.data) {

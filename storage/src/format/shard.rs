@@ -20,13 +20,14 @@
 //!    ---      cells, one after the other, to the end of the file
 //! ```
 //!
-//! The header of a large shard is one page, so that its cells are page-aligned for the page cache and direct I/O. That
-//! of a small one is 512 bytes, so that a chunk of 16 KiB takes five 4 KiB blocks of the file system and not six.
+//! The header of a large shard is one page, so that its cells are page-aligned for the page cache and direct
+//! I/O. That of a small one is 512 bytes, so that a chunk of 16 KiB takes five 4 KiB blocks of the file
+//! system and not six.
 //!
-//! A shard is written under a temporary name, synced, renamed, and its directory synced, so every file that exists
-//! after a crash is complete. The name is `shards/PARTITION/CHUNK.K.INDEX`, in hexadecimal. It includes `k` because a
-//! writer that loses a holder may write the same chunk again with another scheme, and a late shard of the first attempt
-//! must not be mistaken for one of the second.
+//! A shard is written under a temporary name, synced, renamed, and its directory synced, so every file that
+//! exists after a crash is complete. The name is `shards/PARTITION/CHUNK.K.INDEX`, in hexadecimal. It
+//! includes `k` because a writer that loses a holder may write the same chunk again with another scheme, and
+//! a late shard of the first attempt must not be mistaken for one of the second.
 
 use super::codec::{self, Shard};
 use super::compressed;
@@ -114,7 +115,8 @@ pub struct Header {
     pub parity: u8,
     /// Checksum of each cell.
     pub crcs: Vec<u32>,
-    /// Stored length of each cell; empty unless the chunk is compressed. Messages carry it next to the header.
+    /// Stored length of each cell; empty unless the chunk is compressed. Messages carry it next to the
+    /// header.
     #[serde(skip)]
     pub lens: Vec<u32>,
 }
@@ -209,8 +211,8 @@ impl Header {
         out
     }
 
-    /// Parses the header at the start of a file. [`Kind::Version`] for a newer format, [`Kind::Corrupt`] for anything
-    /// else that is invalid.
+    /// Parses the header at the start of a file. [`Kind::Version`] for a newer format, [`Kind::Corrupt`] for
+    /// anything else that is invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         Self::parse(bytes).ok_or_else(|| Error::new(Kind::Corrupt, "damaged shard header"))?
     }

@@ -1,9 +1,9 @@
-//! I/O that bypasses the page cache. The kernel requires aligned memory, aligned offsets and whole blocks, so unaligned data is
-//! copied into a buffer from the pool: copying into warm memory is several times cheaper than filling new
-//! cache pages. Measured by the test `speed` in `storage/tests/storage/put_get.rs`.
+//! I/O that bypasses the page cache. The kernel requires aligned memory, aligned offsets and whole blocks, so
+//! unaligned data is copied into a buffer from the pool: copying into warm memory is several times cheaper
+//! than filling new cache pages. Measured by the test `speed` in `storage/tests/storage/put_get.rs`.
 //!
-//! The kernel keeps direct and cached I/O coherent: a direct write first writes back dirty pages, and drops the cached
-//! pages it replaces. A partial block at the end is written through the cache, into its own page.
+//! The kernel keeps direct and cached I/O coherent: a direct write first writes back dirty pages, and drops
+//! the cached pages it replaces. A partial block at the end is written through the cache, into its own page.
 
 use bytes::Bytes;
 use hfcache_base::buffer::{ALIGNMENT, Buffer};

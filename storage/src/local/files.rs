@@ -31,8 +31,8 @@ pub struct Scan {
     pub failed: Vec<usize>,
 }
 
-/// Creates the directories of all partitions, so that the first shard of each need not wait until its directory is
-/// durable.
+/// Creates the directories of all partitions, so that the first shard of each need not wait until its
+/// directory is durable.
 fn create_partitions(disk: &dyn Disk, shards: &Path) -> Result<()> {
     let create = |partition| disk.create_dir(&shards.join(directory_of(Partition(partition))));
     let created = (0..PARTITIONS).try_for_each(create);
@@ -139,9 +139,9 @@ pub struct ShardFiles {
 }
 
 impl ShardFiles {
-    /// Prepares the directories, each on its own disk. A disk that fails is not used; only a single one must work. `unusable`:
-    /// disks that are not even there, and why. `reserve` bytes of each disk are never filled, so that the file system can
-    /// always delete.
+    /// Prepares the directories, each on its own disk. A disk that fails is not used; only a single one must
+    /// work. `unusable`: disks that are not even there, and why. `reserve` bytes of each disk are never
+    /// filled, so that the file system can always delete.
     pub fn open(
         disk: Arc<dyn Disk>,
         roots: Vec<PathBuf>,
@@ -219,7 +219,8 @@ impl ShardFiles {
         self.disks.read()[at].clone()
     }
 
-    /// Lists the shards of a partition by name, without opening files. A disk that fails is not used until it is listed again.
+    /// Lists the shards of a partition by name, without opening files. A disk that fails is not used until it
+    /// is listed again.
     pub fn scan_partition(&self, partition: Partition) -> Result<Scan> {
         let mut scan = Scan::default();
         for (at, disk) in self.readable() {
@@ -282,8 +283,8 @@ impl ShardFiles {
         self.dir(at, key).join(key.file_name())
     }
 
-    /// How many bytes shards can still fill. Local copies give way to them, but writers also need staging files, which
-    /// leave another reserve free.
+    /// How many bytes shards can still fill. Local copies give way to them, but writers also need staging
+    /// files, which leave another reserve free.
     pub fn free(&self) -> u64 {
         let free = |disk: &Arc<ShardDisk>| {
             let root = &disk.root;
@@ -306,8 +307,8 @@ impl ShardFiles {
         self.disk.space(&self.at(at).root).unwrap_or_default()
     }
 
-    /// Durably writes a shard, replacing one with the same name, and returns its disk. Each chunk tries the disks in a
-    /// different order, so that they fill evenly, and skips full ones.
+    /// Durably writes a shard, replacing one with the same name, and returns its disk. Each chunk tries the
+    /// disks in a different order, so that they fill evenly, and skips full ones.
     pub fn write(&self, header: &Header, parts: &[Bytes]) -> Result<usize> {
         let mut order = self.writable();
         if order.is_empty() {
@@ -404,8 +405,8 @@ impl ShardFiles {
         if planted(Bug::UnsyncedShard) { Ok(()) } else { file.sync() }
     }
 
-    /// Reads and verifies `count` cells starting with `first`. [`Kind::Corrupt`] for any damage; [`Kind::Invalid`] if
-    /// there are no such cells.
+    /// Reads and verifies `count` cells starting with `first`. [`Kind::Corrupt`] for any damage;
+    /// [`Kind::Invalid`] if there are no such cells.
     pub fn read(&self, at: usize, key: ShardKey, first: u32, count: u32) -> Result<(Header, Bytes)> {
         let (header, data) = self.read_unverified(at, key, first, count)?;
         if !header.cells(first, count, data.clone()).are_intact() {
@@ -466,8 +467,8 @@ impl ShardFiles {
         Ok((file, header))
     }
 
-    /// Removes a shard. It may reappear after a crash, which is harmless. On a disk with a fault it stays, and is found
-    /// again if that disk comes back.
+    /// Removes a shard. It may reappear after a crash, which is harmless. On a disk with a fault it stays,
+    /// and is found again if that disk comes back.
     pub fn remove(&self, at: usize, key: ShardKey) -> Result<()> {
         if self.at(at).fault().is_some() {
             return Ok(());

@@ -1,7 +1,8 @@
-//! Finds the shards that the disks have. That takes minutes if they are millions, so a node does not wait for it when it starts.
+//! Finds the shards that the disks have. That takes minutes if they are millions, so a node does not wait for
+//! it when it starts.
 //!
-//! Partitions are listed one by one in the background. Whoever needs a shard earlier lists its partition first, and whoever needs
-//! all of them waits. So the index is never asked or changed where it is incomplete.
+//! Partitions are listed one by one in the background. Whoever needs a shard earlier lists its partition
+//! first, and whoever needs all of them waits. So the index is never asked or changed where it is incomplete.
 
 use super::files::{Scan, ShardFiles};
 use super::index::{Entry, Index};
@@ -30,7 +31,8 @@ impl Default for Listing {
     }
 }
 
-/// Adds shards that were found on disks. With `is_back`, it was their disk that made them count as damaged. Returns second copies.
+/// Adds shards that were found on disks. With `is_back`, it was their disk that made them count as damaged.
+/// Returns second copies.
 pub(super) fn add_found(
     index: &Index,
     mut scan: Scan,
@@ -129,7 +131,8 @@ impl LocalShards {
             let files = self.files.clone();
             let index = self.index.clone();
             let scan = self.look(move || files.scan_partition(partition)).await?;
-            // Not in the job, which goes on if its caller gives up: it could add shards that were removed since.
+            // Not in the job, which goes on if its caller gives up: it could add shards that were removed
+            // since.
             scan.failed.iter().for_each(|disk| index.fail_disk(*disk));
             let unknown_files = scan.strangers;
             let extra = add_found(&index, scan, self.clock.now(), false);

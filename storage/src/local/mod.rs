@@ -104,8 +104,8 @@ impl LocalShards {
         }
     }
 
-    /// A disk hangs, and may have blocked all threads. Starts new ones for the other disks, and ends the waiting for changes. With
-    /// `reads`, the same for reads from that disk.
+    /// A disk hangs, and may have blocked all threads. Starts new ones for the other disks, and ends the
+    /// waiting for changes. With `reads`, the same for reads from that disk.
     pub(crate) fn abandon_calls(&self, reads: bool) {
         let renewed = if reads { self.readers.renew() } else { Ok(()) };
         if let Err(e) = renewed.and(self.writers.renew()) {
@@ -183,7 +183,8 @@ impl LocalShards {
         self.access(key, move |files, at| files.plain_checksum(at, key, row)).await
     }
 
-    /// Whether there is an intact shard with the same key but other content. A shard never changes, so no node may replace it.
+    /// Whether there is an intact shard with the same key but other content. A shard never changes, so no
+    /// node may replace it.
     pub async fn has_other(&self, header: &Header) -> Result<bool> {
         self.list([header.key.chunk]).await?;
         let is_other = |(old, _): (Header, _)| old.chunk_len != header.chunk_len || old.crcs != header.crcs;
@@ -204,7 +205,8 @@ impl LocalShards {
         self.access(key, move |files, at| files.read(at, key, first, count)).await
     }
 
-    /// Runs a read on the disk of a shard. Damage ([`Kind::Corrupt`]) is also counted, logged and queued for repair.
+    /// Runs a read on the disk of a shard. Damage ([`Kind::Corrupt`]) is also counted, logged and queued for
+    /// repair.
     async fn access<T: Send + 'static>(
         &self,
         key: ShardKey,
@@ -231,7 +233,8 @@ impl LocalShards {
         })
     }
 
-    /// Queues a shard for repair, unless it was replaced since it was `seen`. Returns whether the damage is news.
+    /// Queues a shard for repair, unless it was replaced since it was `seen`. Returns whether the damage is
+    /// news.
     fn mark_damaged(&self, key: ShardKey, seen: Entry) -> bool {
         let mut fresh = false;
         self.index.update(key, |entry| {
@@ -248,7 +251,8 @@ impl LocalShards {
         fresh
     }
 
-    /// A probe could not read this shard from a disk that works otherwise. If its file is gone, others probably are, too.
+    /// A probe could not read this shard from a disk that works otherwise. If its file is gone, others
+    /// probably are, too.
     pub(crate) async fn examine(&self, at: usize, key: ShardKey, error: &Error) -> Result<()> {
         // It may have been removed or moved in the meantime.
         if !self.index.get(key).is_some_and(|entry| entry.disk == at && !entry.damaged) {
@@ -325,12 +329,13 @@ impl LocalShards {
         jobs.buffer_unordered(REMOVERS).collect::<Vec<_>>().await.into_iter().collect()
     }
 
-    /// Reports which shards are here to a node that will delete others based on the reply. Fails unless `same_map`
-    /// confirms that both nodes use the same cluster map.
+    /// Reports which shards are here to a node that will delete others based on the reply. Fails unless
+    /// `same_map` confirms that both nodes use the same cluster map.
     ///
-    /// Otherwise two nodes with different maps could rely on each other, and both could delete their shard. This
-    /// function and [`LocalShards::give_up`] exclude each other, and both are bound to one map. So a node that has
-    /// confirmed a shard under a newer map cannot finish a deletion that was decided under an older one.
+    /// Otherwise two nodes with different maps could rely on each other, and both could delete their shard.
+    /// This function and [`LocalShards::give_up`] exclude each other, and both are bound to one map. So a
+    /// node that has confirmed a shard under a newer map cannot finish a deletion that was decided under an
+    /// older one.
     pub async fn confirm(&self, keys: &[ShardKey], same_map: impl FnOnce() -> bool) -> Result<Vec<bool>> {
         self.list(Vec::from_iter(keys.iter().map(|key| key.chunk))).await?;
         let _gate = self.gate.lock();
@@ -414,8 +419,8 @@ impl LocalShards {
         at.ok_or_else(|| Error::new(Kind::NotFound, format!("{} is not a disk of this node", root.display())))
     }
 
-    /// Moves all shards of a disk to the others. It gets no new ones from now on. `progress` gets the number of shards that
-    /// were moved. Fails if the others are full; a later call continues.
+    /// Moves all shards of a disk to the others. It gets no new ones from now on. `progress` gets the number
+    /// of shards that were moved. Fails if the others are full; a later call continues.
     pub async fn drain_disk(&self, root: &Path, progress: impl Fn(u64)) -> Result<()> {
         let at = self.number_of(root)?;
         self.files.set_use(at, DiskUse::Draining);
@@ -488,7 +493,8 @@ impl LocalShards {
         if self.files.has_writable() { Ok(self.space().await?.free) } else { Err(no_disk()) }
     }
 
-    /// What writers can still fill, and that plus what shards already use. After a start, the first full pass finds that out.
+    /// What writers can still fill, and that plus what shards already use. After a start, the first full pass
+    /// finds that out.
     pub async fn space(&self) -> Result<Space> {
         let files = self.files.clone();
         let free = self.readers.run(move || Ok(files.free())).await?;

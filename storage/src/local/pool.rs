@@ -1,6 +1,6 @@
-//! Threads for blocking disk calls. Submitting a job takes a few microseconds, a fraction of what the runtime's
-//! blocking pool needs, and the queue is bounded. A runtime with a single thread runs jobs at once, like
-//! [`hfcache_base::blocking`].
+//! Threads for blocking disk calls. Submitting a job takes a few microseconds, a fraction of what the
+//! runtime's blocking pool needs, and the queue is bounded. A runtime with a single thread runs jobs at once,
+//! like [`hfcache_base::blocking`].
 
 use hfcache_base::{Error, Kind, Result, blocking};
 use parking_lot::Mutex;

@@ -1,6 +1,7 @@
 //! Tests each disk every few seconds, so that a failure is noticed even if nobody reads or writes.
 //!
-//! A probe reads a marker file and one shard past the page cache, and then writes and syncs. What follows from it:
+//! A probe reads a marker file and one shard past the page cache, and then writes and syncs. What follows
+//! from it:
 //!
 //! | the disk | its shards | new shards |
 //! |---|---|---|
@@ -9,8 +10,8 @@
 //! | has no space left | stay | go elsewhere |
 //! | has lost shard files | those are rebuilt | are stored |
 //!
-//! A disk that works again is used again. The marker has a random number, so another disk in its place is never taken for it:
-//! the shards on that one may belong to another cluster.
+//! A disk that works again is used again. The marker has a random number, so another disk in its place is
+//! never taken for it: the shards on that one may belong to another cluster.
 
 use super::LocalShards;
 use super::files::{Fault, PROBE, ShardDisk, ShardFiles, is_our_shortage};
@@ -27,7 +28,8 @@ use tokio::sync::oneshot;
 
 /// A disk hangs if it completes nothing for this many intervals.
 const TIMEOUT_INTERVALS: u32 = 5;
-/// Good probes before a disk is used again that has failed to store a shard. Probes may not find what is wrong with it.
+/// Good probes before a disk is used again that has failed to store a shard. Probes may not find what is
+/// wrong with it.
 const PROBATION: u32 = 20;
 /// Some file systems keep smaller files in their metadata.
 const BLOCK: usize = 4_096;
@@ -118,8 +120,8 @@ impl Watch<'_> {
         }
     }
 
-    /// Finds out what is wrong with the disk. Fails if that is impossible now. Calls that have not returned are continued by the
-    /// next probe, so that a disk that hangs takes two threads at most.
+    /// Finds out what is wrong with the disk. Fails if that is impossible now. Calls that have not returned
+    /// are continued by the next probe, so that a disk that hangs takes two threads at most.
     async fn probe(
         &mut self,
         reading: &mut Option<Running<Read>>,
@@ -250,7 +252,8 @@ impl Watch<'_> {
         Ok(())
     }
 
-    /// Moves shards away from a disk that cannot be written, which is often the first sign of its end. Never returns.
+    /// Moves shards away from a disk that cannot be written, which is often the first sign of its end. Never
+    /// returns.
     async fn rescue(&self) {
         let local = &self.prober.local;
         if matches!(self.disk.fault(), Some(Fault::Unwritable(_)))

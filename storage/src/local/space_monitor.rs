@@ -26,7 +26,8 @@ pub struct SpaceStatus {
     pub staging_full: bool,
 }
 
-/// A write that fails gives back the space that it has taken, so the free space alone would hide that writes fail.
+/// A write that fails gives back the space that it has taken, so the free space alone would hide that writes
+/// fail.
 #[derive(Default)]
 pub(crate) struct Shortage {
     failed_writes: u64,
@@ -34,7 +35,8 @@ pub(crate) struct Shortage {
 }
 
 impl Shortage {
-    /// `failed_writes` counts writes that found no space. They are forgotten after a while, or once there is plenty.
+    /// `failed_writes` counts writes that found no space. They are forgotten after a while, or once there is
+    /// plenty.
     fn lasts(&mut self, failed_writes: u64, space: Space, now: MonotonicTime) -> bool {
         if failed_writes > self.failed_writes {
             self.failed_writes = failed_writes;

@@ -1,5 +1,6 @@
-//! Counts chunks by their schemes, which tell how well they are protected. The counts are kept for each *run* of ids, and a run is
-//! only counted again after one of its chunks has changed. A change of the cluster map needs no new count.
+//! Counts chunks by their schemes, which tell how well they are protected. The counts are kept for each *run*
+//! of ids, and a run is only counted again after one of its chunks has changed. A change of the cluster map
+//! needs no new count.
 
 use crate::format::condition::{Condition, RedundancyCheck, wanted};
 use hfcache_base::meta::{Applied, Change, ChunkRef};
@@ -38,7 +39,8 @@ impl CountsByScheme {
         }
     }
 
-    /// A chunk for each scheme that is in use. All partitions have the same number of nodes, so it stands for the others.
+    /// A chunk for each scheme that is in use. All partitions have the same number of nodes, so it stands for
+    /// the others.
     fn samples(&self) -> impl Iterator<Item = (ChunkRef, u64)> {
         let used = self.0.iter().filter(|(_, count)| *count > 0);
         used.map(|&(scheme, count)| (ChunkRef { id: ChunkId(0), len: 0, scheme, compressed: None }, count))

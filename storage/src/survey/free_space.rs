@@ -1,8 +1,9 @@
-//! Free space of the whole cluster. Every node keeps a table of the free disk space of all storage nodes, so that `statfs` is answered
-//! from memory. It is renewed often while somebody wants to know, otherwise rarely. Full and unreachable nodes do not count.
+//! Free space of the whole cluster. Every node keeps a table of the free disk space of all storage nodes, so
+//! that `statfs` is answered from memory. It is renewed often while somebody wants to know, otherwise rarely.
+//! Full and unreachable nodes do not count.
 //!
-//! Asking each of them takes a connection to each. So a node that stores nothing copies the table of one storage node, and if
-//! these are many, they copy that of the first.
+//! Asking each of them takes a connection to each. So a node that stores nothing copies the table of one
+//! storage node, and if these are many, they copy that of the first.
 
 use crate::local::space_monitor::is_full;
 use crate::transfer::free_table::{FreeTable, ROUND_TIMEOUT};
@@ -39,7 +40,8 @@ pub struct FreeSpace {
     pub table: Arc<FreeTable>,
     /// Somebody has asked since the last round.
     pub wanted: Notify,
-    /// The bytes of all files before the last two rounds. The disks may lag behind in the first after a change.
+    /// The bytes of all files before the last two rounds. The disks may lag behind in the first after a
+    /// change.
     pub used: Mutex<[u64; 2]>,
 }
 
@@ -150,8 +152,8 @@ impl FreeSpace {
     }
 }
 
-/// Bytes of data that fit on nodes with this much free space. Shards are spread evenly. Once a node is full, the others
-/// are used, as long as they are enough for the promised redundancy.
+/// Bytes of data that fit on nodes with this much free space. Shards are spread evenly. Once a node is full,
+/// the others are used, as long as they are enough for the promised redundancy.
 fn fitting(mut free: Vec<u64>) -> u64 {
     free.sort_unstable();
     let live = free.len();

@@ -1,5 +1,5 @@
-//! Compares the namespace with the shards that nodes have: chunks that cannot be read, and shards that no file needs. Reads no
-//! data: damage that nobody has found yet is up to [`crate::upkeep::scrub`].
+//! Compares the namespace with the shards that nodes have: chunks that cannot be read, and shards that no
+//! file needs. Reads no data: damage that nobody has found yet is up to [`crate::upkeep::scrub`].
 
 use super::locate::{Found, Views, find_some, reachable, survey};
 use super::losses::{LOST_MAX, files_with};
@@ -25,7 +25,8 @@ pub struct Findings {
     pub unheard: Vec<NodeId>,
 }
 
-/// Checks all chunks. Also returns the files that cannot be read. `progress` gets the number of chunks checked so far.
+/// Checks all chunks. Also returns the files that cannot be read. `progress` gets the number of chunks
+/// checked so far.
 pub async fn fsck(
     net: &dyn Net,
     map: &ClusterMap,

@@ -1,5 +1,5 @@
-//! Finds the shards of chunks by asking all nodes for theirs. The placement table is not enough, because shards may have been
-//! handed off or already rebuilt.
+//! Finds the shards of chunks by asking all nodes for theirs. The placement table is not enough, because
+//! shards may have been handed off or already rebuilt.
 
 use crate::format::shard::ShardKey;
 use crate::local::index::last_of;
@@ -47,8 +47,8 @@ pub async fn reachable(net: &dyn Net, nodes: impl IntoIterator<Item = NodeId>) -
     asked.into_iter().filter(|(_, heard)| *heard).map(|(id, _)| id).collect()
 }
 
-/// Passes all chunks with their shards on these nodes to `visit`, page by page. There may be shards of chunks that no file has.
-/// [`Kind::Unavailable`] if a node stops responding in the meantime.
+/// Passes all chunks with their shards on these nodes to `visit`, page by page. There may be shards of chunks
+/// that no file has. [`Kind::Unavailable`] if a node stops responding in the meantime.
 pub async fn survey(
     net: &dyn Net,
     nodes: &BTreeSet<NodeId>,

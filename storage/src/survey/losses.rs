@@ -62,7 +62,8 @@ impl ClusterWithout {
         let stays = pieces(chunk, found.iter().copied().filter(|(node, _)| *node != self.node));
         let mut after = stays.clone();
         let assigned_nodes = assigned_nodes(&self.map, chunk);
-        // With fewer assigned nodes than shards, a shard is given up, or some node has two, and losing it costs both.
+        // With fewer assigned nodes than shards, a shard is given up, or some node has two, and losing it
+        // costs both.
         let crowded = assigned_nodes.len() < total;
         let assigned_nodes =
             assigned_nodes.into_iter().filter(|(assigned_node, _)| self.answering.contains(assigned_node));
@@ -101,9 +102,9 @@ pub struct Losses {
     pub unheard: Vec<NodeId>,
 }
 
-/// Asks all storage nodes for their shards and assesses every chunk without `node`. `answers`: that node is still
-/// reachable and can hand over its shards. `progress` gets the number of chunks checked so far. [`hfcache_base::Kind::Unavailable`]
-/// if a node stops responding in the meantime.
+/// Asks all storage nodes for their shards and assesses every chunk without `node`. `answers`: that node is
+/// still reachable and can hand over its shards. `progress` gets the number of chunks checked so far.
+/// [`hfcache_base::Kind::Unavailable`] if a node stops responding in the meantime.
 pub async fn losses(
     net: &dyn Net,
     map: &ClusterMap,

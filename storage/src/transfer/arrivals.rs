@@ -42,7 +42,8 @@ impl Arrivals {
         self.fetched = now;
     }
 
-    /// A cell that takes about this long has no slow holder: all are. To ask more of them would make it worse.
+    /// A cell that takes about this long has no slow holder: all are. To ask more of them would make it
+    /// worse.
     pub fn usual(&self, now: MonotonicTime) -> Duration {
         if now.since(self.fetched) < MEMORY { self.usual } else { Duration::ZERO }
     }

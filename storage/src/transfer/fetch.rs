@@ -1,9 +1,10 @@
-//! Reads chunks: fetches the needed cells from their holders in parallel, and other shards if a holder is down, slow,
-//! damaged or has no shard.
+//! Reads chunks: fetches the needed cells from their holders in parallel, and other shards if a holder is
+//! down, slow, damaged or has no shard.
 //!
-//! Each shard is a *source* of cells. The sources of needed data cells start at once. A source with a problem opens
-//! others, so that each needed row gets `k` cells from whichever shards arrive first. Each source tries one node after
-//! another: this node, the shard's assigned node, then all others, with those that are probably down last.
+//! Each shard is a *source* of cells. The sources of needed data cells start at once. A source with a problem
+//! opens others, so that each needed row gets `k` cells from whichever shards arrive first. Each source tries
+//! one node after another: this node, the shard's assigned node, then all others, with those that are
+//! probably down last.
 
 use super::arrivals::{Arrivals, RequestStart};
 use super::holders::{Holders, Purpose};
@@ -215,7 +216,8 @@ impl Fetcher {
         self.permits.acquire_many(permits).await.map_err(|_| Error::from(Kind::Canceled))
     }
 
-    /// Asks one holder for a small file that shares its chunk with others. `None` if whole cells have to be fetched.
+    /// Asks one holder for a small file that shares its chunk with others. `None` if whole cells have to be
+    /// fetched.
     async fn get_part(&self, map: &ClusterMap, read: &Read, range: &Range<u32>) -> Option<Bytes> {
         let chunk = read.chunk;
         let is_part = chunk.scheme.data == 1 && chunk.len <= CELL && range.len() < chunk.len as usize;
@@ -465,7 +467,8 @@ impl Fetcher {
             let dead = source.in_flight.iter().all(|(node, _)| !self.holders.alive(*node));
             // Each further hedge waits longer, so that a slow network is not flooded.
             let due = if copies { HEDGE_AFTER } else { HEDGE_AFTER * (source.hedges + 1) };
-            // Another reader may still be waiting for the cell itself. If that takes too long, the holder sends it.
+            // Another reader may still be waiting for the cell itself. If that takes too long, the holder
+            // sends it.
             let cell = CellId::of_shard(source.key, source.target.start);
             let is_passed_on = || cell.is_some_and(|cell| self.holders.received.comes_from_reader(cell));
             let is_late = || waited >= due && arrivals.is_late(newest, now) && !is_passed_on();

@@ -1,4 +1,5 @@
-//! What the storage nodes have said about their free space. [`crate::survey::free_space`] fills it, and other nodes can ask for it.
+//! What the storage nodes have said about their free space. [`crate::survey::free_space`] fills it, and other
+//! nodes can ask for it.
 
 use hfcache_base::NodeId;
 use hfcache_base::seam::{Clock, MonotonicTime};
@@ -21,7 +22,8 @@ pub struct FreeTable {
 }
 
 impl FreeTable {
-    /// Waits for a new round if the last one is older than this. Nodes that do not answer must not delay the caller.
+    /// Waits for a new round if the last one is older than this. Nodes that do not answer must not delay the
+    /// caller.
     pub async fn refresh(&self, clock: &dyn Clock, age_max: Duration) {
         let now = clock.now();
         let mut asked = self.asked.subscribe();

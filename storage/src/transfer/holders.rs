@@ -103,7 +103,8 @@ impl Holders {
         match self.net.call(to, call, wait).await {
             Ok(answer) => Ok((wire::decode(&answer.head)?, answer.body)),
             Err(e) => {
-                // Failures of these say little about a node: it may reject them, and they may have short timeouts.
+                // Failures of these say little about a node: it may reject them, and they may have short
+                // timeouts.
                 let refused = matches!(
                     request,
                     Request::Confirm { .. }
@@ -163,8 +164,8 @@ impl Holders {
         Ok(())
     }
 
-    /// Reads and verifies consecutive cells of a shard. They arrive in one piece. [`Kind::Corrupt`] if they are
-    /// damaged. A cell that another reader passes on is plain, even if its chunk is compressed.
+    /// Reads and verifies consecutive cells of a shard. They arrive in one piece. [`Kind::Corrupt`] if they
+    /// are damaged. A cell that another reader passes on is plain, even if its chunk is compressed.
     pub async fn get(
         &self,
         from: NodeId,
@@ -282,8 +283,8 @@ impl Holders {
         self.net.call(node, call, CALL_TIMEOUT).await
     }
 
-    /// Which of these shards a node has. Pass an epoch if shards will be deleted based on the reply: then only a node
-    /// with the same map replies.
+    /// Which of these shards a node has. Pass an epoch if shards will be deleted based on the reply: then
+    /// only a node with the same map replies.
     pub async fn has(
         &self,
         node: NodeId,

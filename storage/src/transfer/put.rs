@@ -1,9 +1,9 @@
-//! Writes chunks: stores as many shards as the scheme requires, each synced on a different node, even if holders fail
-//! in the meantime.
+//! Writes chunks: stores as many shards as the scheme requires, each synced on a different node, even if
+//! holders fail in the meantime.
 //!
-//! Every shard is first sent to its assigned node. If a holder fails, stops responding or is full, the shard goes to the next
-//! live node that has none (handoff; [`crate::upkeep`] moves it there later). If there is no such node, the write starts
-//! over with a scheme for the remaining nodes.
+//! Every shard is first sent to its assigned node. If a holder fails, stops responding or is full, the shard
+//! goes to the next live node that has none (handoff; [`crate::upkeep`] moves it there later). If there is no
+//! such node, the write starts over with a scheme for the remaining nodes.
 
 use super::holders::Holders;
 use crate::format::codec::{self, CellParts, Shard};
@@ -70,8 +70,8 @@ struct Sending {
 }
 
 impl ChunkWriter {
-    /// Stores a chunk. [`Kind::NoSpace`] if too few nodes have space for the redundancy expected from the live nodes;
-    /// [`Kind::Unavailable`] if no node is reachable; [`Kind::Invalid`] for an invalid length.
+    /// Stores a chunk. [`Kind::NoSpace`] if too few nodes have space for the redundancy expected from the
+    /// live nodes; [`Kind::Unavailable`] if no node is reachable; [`Kind::Invalid`] for an invalid length.
     #[instrument(level = "debug", skip_all, fields(chunk = %id))]
     pub async fn put(&self, id: ChunkId, data: Vec<Bytes>) -> Result<ChunkRef> {
         let began = self.holders.clock.now();
@@ -257,8 +257,8 @@ impl ChunkWriter {
     }
 }
 
-/// The scheme if only `usable` of `live` nodes have space. Survives as many losses as expected from all live nodes, if
-/// necessary with fewer data shards. `None` if that is impossible even with copies.
+/// The scheme if only `usable` of `live` nodes have space. Survives as many losses as expected from all live
+/// nodes, if necessary with fewer data shards. `None` if that is impossible even with copies.
 pub fn scheme_for(live: usize, usable: usize, len: u32) -> Option<Scheme> {
     let scheme = Scheme::choose(usable, len);
     let promised = Scheme::parity_for(live);

@@ -18,7 +18,8 @@ use std::time::Duration;
 
 /// Most keys or chunks per request.
 pub const LIST_MAX: usize = 4_096;
-/// How long a shard waits for a node that is starting. Nodes that start together should not write around each other.
+/// How long a shard waits for a node that is starting. Nodes that start together should not write around each
+/// other.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 /// Readers wait long for a node that is alive, but should not for a disk that hangs.
 const DISK_TIMEOUT: Duration = Duration::from_secs(15);
@@ -131,8 +132,8 @@ pub struct ShardService {
 }
 
 impl ShardService {
-    /// Fails unless this node is the one that stores this chunk. Otherwise, it could replace data that is missing here by something
-    /// else, and nobody would notice.
+    /// Fails unless this node is the one that stores this chunk. Otherwise, it could replace data that is
+    /// missing here by something else, and nobody would notice.
     async fn check_writer(&self, from: NodeId, chunk: ChunkId) -> Result<()> {
         // A node that is starting or stopping cannot tell, so the writer has to go on without it.
         let meta = self.namespace.wait(self.local.clock.as_ref(), START_TIMEOUT).await?;

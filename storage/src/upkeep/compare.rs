@@ -9,7 +9,8 @@ use hfcache_base::{ClusterMap, NodeId};
 pub struct Difference {
     /// Should be here, but is not.
     pub missing: Option<ShardKey>,
-    /// Belongs on another node, or is more than the cluster calls for. Can be deleted once all assigned nodes confirm that they have their shards.
+    /// Belongs on another node, or is more than the cluster calls for. Can be deleted once all assigned nodes
+    /// confirm that they have their shards.
     pub surplus: Vec<ShardKey>,
     /// Has another scheme than the chunk: left over from a write that had to change the scheme.
     pub useless: Vec<ShardKey>,
@@ -41,7 +42,8 @@ pub fn compare(map: &ClusterMap, me: NodeId, chunk: ChunkRef, have: &[(ShardKey,
     difference
 }
 
-/// How many more nodes can be lost before the chunk is, if only the shards on their assigned nodes count. Lower is more urgent.
+/// How many more nodes can be lost before the chunk is, if only the shards on their assigned nodes count.
+/// Lower is more urgent.
 pub fn margin(map: &ClusterMap, chunk: ChunkRef, has: impl Fn(NodeId, ShardKey) -> bool) -> i32 {
     let good = assigned_nodes(map, chunk).into_iter().filter(|(node, key)| has(*node, *key)).count();
     good as i32 - i32::from(chunk.scheme.data)

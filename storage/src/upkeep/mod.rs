@@ -1,11 +1,12 @@
-//! Repair and cleanup: a background task that compares the shards on this node with what it should have. There is no
-//! coordinator. Each node uses the namespace and the cluster map to take care of its own shards.
+//! Repair and cleanup: a background task that compares the shards on this node with what it should have.
+//! There is no coordinator. Each node uses the namespace and the cluster map to take care of its own shards.
 //!
-//! Chunks with missing or surplus shards are left to [`repair`]. Shards of unknown chunks are deleted if the chunk
-//! was freed, or if no live session could still commit it and it has been here for a while. That is only decided on a
-//! state known to be current.
+//! Chunks with missing or surplus shards are left to [`repair`]. Shards of unknown chunks are deleted if the
+//! chunk was freed, or if no live session could still commit it and it has been here for a while. That is
+//! only decided on a state known to be current.
 //!
-//! New, freed and damaged chunks are handled as they are reported. For when others are looked at, see [`pass`].
+//! New, freed and damaged chunks are handled as they are reported. For when others are looked at, see
+//! [`pass`].
 
 pub(crate) mod compare;
 mod pass;
@@ -37,8 +38,8 @@ use tokio::sync::Notify;
 
 /// Most events and unfinished chunks to remember. Beyond that, a full pass finds the rest.
 const REMEMBER_MAX: usize = 65_536;
-/// Most freed chunks to remember: those of two minutes in which files are deleted as fast as possible. A full pass only finds
-/// the rest after the grace period.
+/// Most freed chunks to remember: those of two minutes in which files are deleted as fast as possible. A full
+/// pass only finds the rest after the grace period.
 const FREED_MAX: usize = 1 << 20;
 /// Chunks per step of a full pass, and of deleting.
 const PAGE: usize = 1_000;
@@ -414,7 +415,8 @@ impl Upkeep {
         Ok(())
     }
 
-    /// Deletes the freed chunks whose delay is over. Leaves those that become due meanwhile, so that repairs get their turn.
+    /// Deletes the freed chunks whose delay is over. Leaves those that become due meanwhile, so that repairs
+    /// get their turn.
     async fn free(&self, repairer: &Repairer, meta: &dyn Meta) -> Result<()> {
         let now = self.holders.clock.now();
         while !self.stopped() {

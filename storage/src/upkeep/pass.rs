@@ -1,4 +1,5 @@
-//! Passes over the chunks of the cluster, which find missing, surplus and unused shards that no event has reported.
+//! Passes over the chunks of the cluster, which find missing, surplus and unused shards that no event has
+//! reported.
 //!
 //! | when | which chunks |
 //! |---|---|
@@ -6,7 +7,8 @@
 //! | after a change of the cluster map | those of the partitions in which this node's duties have changed, if any |
 //! | every [`UpkeepThrottle::full_pass`](super::UpkeepThrottle::full_pass) | the next [`UpkeepThrottle::slice`](super::UpkeepThrottle::slice) |
 //!
-//! The state has its chunks in order of id, so a pass over some partitions reads all of them, but compares only those.
+//! The state has its chunks in order of id, so a pass over some partitions reads all of them, but compares
+//! only those.
 
 use super::repair::Repairer;
 use super::{FREED_MAX, Missing, PAGE, Round, Upkeep};
@@ -134,8 +136,8 @@ impl Upkeep {
         Ok(())
     }
 
-    /// Those of these shards that can be deleted. Others without a file are remembered for the next slice, because it may take days
-    /// until a pass comes by again.
+    /// Those of these shards that can be deleted. Others without a file are remembered for the next slice,
+    /// because it may take days until a pass comes by again.
     fn garbage(
         &self,
         local: &LocalShards,

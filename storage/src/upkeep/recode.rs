@@ -1,8 +1,9 @@
-//! Encodes chunks again whose scheme does not fit the cluster any more. After nodes were lost for good, there can be more
-//! shards than nodes: then some have no assigned node, or one node holds so many that its loss would destroy the chunk.
+//! Encodes chunks again whose scheme does not fit the cluster any more. After nodes were lost for good, there
+//! can be more shards than nodes: then some have no assigned node, or one node holds so many that its loss
+//! would destroy the chunk.
 //!
-//! The bytes become a new chunk, stored like that of any writer. Only then does the namespace replace the old one everywhere.
-//! So a crash leaves either one or the other, and readers never notice.
+//! The bytes become a new chunk, stored like that of any writer. Only then does the namespace replace the old
+//! one everywhere. So a crash leaves either one or the other, and readers never notice.
 
 use super::Upkeep;
 use super::throttle::CHUNKS_KIB;
@@ -59,7 +60,8 @@ impl Recoder {
         }
     }
 
-    /// Looks for outdated chunks once after each change of the cluster map. Returns whether nothing is left to do.
+    /// Looks for outdated chunks once after each change of the cluster map. Returns whether nothing is left
+    /// to do.
     async fn check(&self, checked: &mut Option<Epoch>) -> Result<bool> {
         let meta = self.holders.namespace.get()?;
         let map = meta.map();

@@ -1,5 +1,6 @@
 //! Compresses chunks that are stored plain, when an administrator asks for it. Each node takes its share, one
-//! chunk at a time, and replaces them like [`super::recode`]. Nothing is saved: a new pass skips what is done.
+//! chunk at a time, and replaces them like [`super::recode`]. Nothing is saved: a new pass skips what is
+//! done.
 
 use super::recode::{BATCH, Recoder, Uses, find_uses};
 use crate::format::condition::wanted;
@@ -14,7 +15,8 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// After each chunk, the pause is so many times as long as the work while users read. Otherwise it is as long.
+/// After each chunk, the pause is so many times as long as the work while users read. Otherwise it is as
+/// long.
 const BUSY_PAUSE: u32 = 4;
 /// So that a short outage does not fail all chunks.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);

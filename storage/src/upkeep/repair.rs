@@ -1,5 +1,6 @@
-//! Corrects the shards of chunks on this node. Missing shards are fetched from another holder or rebuilt from the other
-//! shards. Surplus shards are deleted once every node that should hold a shard of the chunk has confirmed it.
+//! Corrects the shards of chunks on this node. Missing shards are fetched from another holder or rebuilt from
+//! the other shards. Surplus shards are deleted once every node that should hold a shard of the chunk has
+//! confirmed it.
 
 use super::compare::{Difference, compare, margin};
 use super::throttle::CHUNKS_KIB;
@@ -65,7 +66,8 @@ impl Repairer {
         found
     }
 
-    /// Sorts chunks by their [`margin`], which is returned with each. Those that only have surplus shards here come last.
+    /// Sorts chunks by their [`margin`], which is returned with each. Those that only have surplus shards
+    /// here come last.
     pub async fn by_urgency(&self, map: &ClusterMap, chunks: Vec<ChunkRef>) -> Vec<(i32, ChunkRef)> {
         let (missing, others): (Vec<_>, Vec<_>) =
             chunks.into_iter().partition(|chunk| self.compare(map, *chunk).missing.is_some());
@@ -84,8 +86,8 @@ impl Repairer {
         order
     }
 
-    /// Restores missing shards of these chunks, until `stopped`. Processes at most `at_once` at the same time. Returns for how
-    /// many of them too few shards are left.
+    /// Restores missing shards of these chunks, until `stopped`. Processes at most `at_once` at the same
+    /// time. Returns for how many of them too few shards are left.
     pub async fn repair(
         &self,
         map: &ClusterMap,

@@ -1,5 +1,5 @@
-//! Scrubbing: reads every shard of this node from time to time, because nobody notices damage to data that nobody reads. Damaged
-//! shards are rebuilt by [`crate::upkeep`].
+//! Scrubbing: reads every shard of this node from time to time, because nobody notices damage to data that
+//! nobody reads. Damaged shards are rebuilt by [`crate::upkeep`].
 
 use crate::local::LocalShards;
 use crate::local::index::first_of;
@@ -17,7 +17,8 @@ const PAGE: usize = 1_000;
 /// Longest pause, because clocks can jump.
 const PAUSE_MAX: Duration = Duration::from_secs(3_600);
 
-/// What a node has scrubbed. The caller saves it, so that a restarted node continues. Times are in nanoseconds since 1970, or 0 for never.
+/// What a node has scrubbed. The caller saves it, so that a restarted node continues. Times are in
+/// nanoseconds since 1970, or 0 for never.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ScrubProgress {
@@ -141,8 +142,8 @@ impl Scrubber {
                 let took = self.clock.now().since(start);
                 let pause = {
                     let mut progress = self.progress.lock();
-                    // Also if another scrub has begun meanwhile, because that one skips shards known to be damaged. Other errors mean
-                    // that the shard was removed.
+                    // Also if another scrub has begun meanwhile, because that one skips shards known to be
+                    // damaged. Other errors mean that the shard was removed.
                     progress.damaged += u64::from(checked.is_err() && self.local.index.is_damaged(key));
                     if progress.begun != begun.begun || progress.paused {
                         return;
@@ -168,8 +169,8 @@ impl Scrubber {
         }
     }
 
-    /// How long to wait after reading `len` bytes in `took`. The scrub should end shortly before the next one is due, and leave at
-    /// least half of the time to others.
+    /// How long to wait after reading `len` bytes in `took`. The scrub should end shortly before the next one
+    /// is due, and leave at least half of the time to others.
     fn pause(&self, progress: &ScrubProgress, len: u64, took: Duration) -> Duration {
         let Some(every) = self.every else { return took };
         if progress.hurry {

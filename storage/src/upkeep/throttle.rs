@@ -1,13 +1,15 @@
 use hfcache_base::limits::CHUNK_MAX;
 use std::time::Duration;
 
-/// Most memory for the chunks that are repaired, or encoded again, at the same time. In KiB: enough for two of the largest.
+/// Most memory for the chunks that are repaired, or encoded again, at the same time. In KiB: enough for two
+/// of the largest.
 pub(crate) const CHUNKS_KIB: usize = 2 * (CHUNK_MAX as usize >> 10);
 
 /// Intervals and limits of [`crate::upkeep`] and [`crate::survey::free_space`].
 #[derive(Clone, Copy, Debug)]
 pub struct UpkeepThrottle {
-    /// How often to check the next chunks if nothing happens, and how many. In a small cluster, these are all.
+    /// How often to check the next chunks if nothing happens, and how many. In a small cluster, these are
+    /// all.
     pub full_pass: Duration,
     pub slice: usize,
     /// Delay before the first retry of failed chunks; doubles up to `retry_max`.
@@ -17,7 +19,8 @@ pub struct UpkeepThrottle {
     pub grace: Duration,
     /// Delay before the replaced chunks of a file are deleted, so that running reads can finish.
     pub freed_delay: Duration,
-    /// Most chunks repaired at once. While users read: a quarter if another failure would lose them, else one.
+    /// Most chunks repaired at once. While users read: a quarter if another failure would lose them, else
+    /// one.
     pub concurrency: usize,
     /// How often to ask for the free space of the storage nodes.
     pub free_space: Duration,

@@ -1,5 +1,5 @@
-//! Disks that fail in a running node are noticed without any read or write of a user. The disks are simulated, and so is time
-//! unless a disk hangs.
+//! Disks that fail in a running node are noticed without any read or write of a user. The disks are
+//! simulated, and so is time unless a disk hangs.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 

@@ -1,6 +1,6 @@
 #![expect(clippy::unwrap_used, reason = "this is test code")]
-//! Several stores in one process, with the network and the namespace of the simulator. Their files are real, so that tests can
-//! damage them.
+//! Several stores in one process, with the network and the namespace of the simulator. Their files are real,
+//! so that tests can damage them.
 
 use bytes::Bytes;
 use hfcache_base::meta::*;

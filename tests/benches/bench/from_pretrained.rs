@@ -1,4 +1,5 @@
-//! Measures `from_pretrained` of a cached model after `hfcache env` in a managed cache, and offline from the local disk, in turns.
+//! Measures `from_pretrained` of a cached model after `hfcache env` in a managed cache, and offline from the
+//! local disk, in turns.
 //!
 //! Needs root. Downloads 450 MB twice from the Hugging Face Hub, or from the mirror in `HF_ENDPOINT`.
 

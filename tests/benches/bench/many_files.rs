@@ -1,4 +1,5 @@
-//! Measures the CPU time per file when a gateway downloads small and large repositories, and how long `ls` takes then.
+//! Measures the CPU time per file when a gateway downloads small and large repositories, and how long `ls`
+//! takes then.
 
 use hfcache_tests::hf::{self, Hub};
 use hfcache_tests::pattern::Pattern;

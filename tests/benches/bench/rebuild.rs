@@ -2,9 +2,9 @@
 //!
 //! Eight nodes store data, so chunks have a data shard for each MiB, at most four, and two for parity.
 //! Two nodes are lost for good, one after the
-//! other, and the rest rebuild their shards: first undisturbed, then while another node, which only mounts, reads files that it
-//! has never read. All nodes share one disk, so the speed is compared with copying files of the size of a shard on that disk in
-//! the same run, each one synced.
+//! other, and the rest rebuild their shards: first undisturbed, then while another node, which only mounts,
+//! reads files that it has never read. All nodes share one disk, so the speed is compared with copying files
+//! of the size of a shard on that disk in the same run, each one synced.
 
 use crate::report;
 use hfcache_tests::pattern::Pattern;

@@ -1,5 +1,5 @@
-//! Measures whether a storage node restarts as fast and is as cheap when idle, and a light member starts as fast, with many files as
-//! with few.
+//! Measures whether a storage node restarts as fast and is as cheap when idle, and a light member starts as
+//! fast, with many files as with few.
 //!
 //! One node gets files of 100 to 8,192 random bytes in directories of 1,000, first few and then more.
 

@@ -1,4 +1,5 @@
-//! Measures programs that work with many small files, on a mount and on the local disk in turns, and what other nodes notice.
+//! Measures programs that work with many small files, on a mount and on the local disk in turns, and what
+//! other nodes notice.
 //!
 //! Three nodes store data, and two only mount. Needs `tar`, `git`, and `pip` with a package index.
 

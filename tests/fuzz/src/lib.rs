@@ -1,7 +1,8 @@
-//! Gives made-up bytes to everything in hfcache that reads bytes from outside: from disks, networks, clients and people.
+//! Gives made-up bytes to everything in hfcache that reads bytes from outside: from disks, networks, clients
+//! and people.
 //!
-//! [`TARGETS`] lists what there is. Each target calls the program's own code. That may refuse any bytes, but must not panic,
-//! use much more memory than there are bytes, or read something else than what was written.
+//! [`TARGETS`] lists what there is. Each target calls the program's own code. That may refuse any bytes, but
+//! must not panic, use much more memory than there are bytes, or read something else than what was written.
 //!
 //! ```text
 //! targets  what is called, and what must hold      memory  measures it
@@ -30,7 +31,8 @@ pub struct Target {
 
 /// Most bytes of memory for each byte of input.
 const MEMORY_PER_BYTE: u64 = 200;
-/// A message can state any length up to 64 MiB, for which zeros are allocated before it turns out to be shorter.
+/// A message can state any length up to 64 MiB, for which zeros are allocated before it turns out to be
+/// shorter.
 const MESSAGE: u64 = 65 * MIB;
 /// The target makes up a shard of up to one cell for the header, and has four copies of it.
 const SHARD: u64 = 4 * CELL as u64 + 64 * KIB;

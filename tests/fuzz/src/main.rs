@@ -1,5 +1,6 @@
-//! Looks for inputs that break a target, with libFuzzer. `HFCACHE_FUZZ_TARGET` names the target, and the arguments are those of
-//! libFuzzer. With `HFCACHE_FUZZ_SEEDS`, it only writes the seeds of the target to that directory.
+//! Looks for inputs that break a target, with libFuzzer. `HFCACHE_FUZZ_TARGET` names the target, and the
+//! arguments are those of libFuzzer. With `HFCACHE_FUZZ_SEEDS`, it only writes the seeds of the target to
+//! that directory.
 
 #![no_main]
 

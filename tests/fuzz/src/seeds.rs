@@ -330,7 +330,8 @@ const TREE: &str =
 const ENTRY: &str = r#"{"type":"file","path":"a","size":5,"oid":"0123456789012345678901234567890123456789"}"#;
 const CARD: &str = "---\nlicense: mit # free\ntags:\n- a\n  - \"b: c\"\nlanguage: [en, de]\n---\n";
 
-/// The seeds of a target. Some have none: nothing is known about their input, or the corpus has all that matters.
+/// The seeds of a target. Some have none: nothing is known about their input, or the corpus has all that
+/// matters.
 pub fn of(target: &str) -> Vec<Vec<u8>> {
     let token = TOKEN.trim_end();
     let packed = || BASE64URL_NOPAD.decode(token.strip_prefix("hfc2.")?.as_bytes()).ok();

@@ -1,5 +1,5 @@
-//! What is called, and what must hold, for everything that a crate exports anyway. The modules `fuzz` of the crates have the
-//! rest.
+//! What is called, and what must hold, for everything that a crate exports anyway. The modules `fuzz` of the
+//! crates have the rest.
 
 use crate::disk::MemoryDisk;
 use async_trait::async_trait;

@@ -1,5 +1,5 @@
-//! Cases that pass on ext4 but may fail on the mount, each with a reason. A case that passes anyway, or does not exist,
-//! fails the test, so that the list stays up to date.
+//! Cases that pass on ext4 but may fail on the mount, each with a reason. A case that passes anyway, or does
+//! not exist, fails the test, so that the list stays up to date.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Suite {

@@ -1,7 +1,7 @@
 //! Our own file system exerciser: random operations on one file, compared with the expected content.
 //!
-//! It covers what `fsx` has no mode for: O_DIRECT mixed with buffered reads, `FALLOC_FL_ZERO_RANGE`, holes reported by
-//! `lseek`, and nodes taking turns on one file.
+//! It covers what `fsx` has no mode for: O_DIRECT mixed with buffered reads, `FALLOC_FL_ZERO_RANGE`, holes
+//! reported by `lseek`, and nodes taking turns on one file.
 
 use super::calls::{self, Space};
 use crate::SeededRng;
@@ -167,7 +167,8 @@ impl Exerciser<'_> {
         if self.plan.direct { at / SECTOR * SECTOR } else { at }
     }
 
-    /// A range within the maximum size, maybe past the end of the file. Small and large ones are equally likely.
+    /// A range within the maximum size, maybe past the end of the file. Small and large ones are equally
+    /// likely.
     fn range(&mut self) -> (u64, u64) {
         let at = self.random.under(self.size_max);
         let span = [16, 5_000, SPAN][self.random.under(3) as usize];

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 const VERSION: &str = "0.3.2";
 
-/// Operations per process. fsx never unmaps what it mapped for reading. After more operations than this, each call is
-/// slow because of all the mappings, and in the end mmap fails.
+/// Operations per process. fsx never unmaps what it mapped for reading. After more operations than this, each
+/// call is slow because of all the mappings, and in the end mmap fails.
 const ROUND: u64 = 25_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,8 +32,8 @@ impl Fsx {
         Self { program: tools::from_crates_io("fsx", VERSION), scratch: scratch.into() }
     }
 
-    /// Runs operations on a file in `dir`, starting over with another seed every 25,000 operations. If a byte is wrong,
-    /// fails with the seed and the output.
+    /// Runs operations on a file in `dir`, starting over with another seed every 25,000 operations. If a byte
+    /// is wrong, fails with the seed and the output.
     pub fn run(
         &self,
         mode: Mode,
@@ -82,8 +82,9 @@ fn configuration(mode: Mode) -> String {
         Mode::Buffered => (0, 10),
         Mode::Mapped => (10, 3),
     };
-    // Mappings end at page boundaries, so a small file is enough to have many of them. Operations must not be empty:
-    // posix_fallocate returns EINVAL for those on every file system, which fsx would take for "not supported".
+    // Mappings end at page boundaries, so a small file is enough to have many of them. Operations must not be
+    // empty: posix_fallocate returns EINVAL for those on every file system, which fsx would take for "not
+    // supported".
     format!(
         "flen = 300000\n[opsize]\nmin = 1\nmax = 65536\n[weights]\nclose_open = 1\ninvalidate = {}\nmapread = {maps}\nmapwrite = \
          {maps}\nread = {plain}\nwrite = {plain}\ntruncate = 3\nfsync = 0.5\nfdatasync = 0.5\nposix_fallocate = \

@@ -41,9 +41,9 @@ fn problems(before: &[String], after: &[String]) -> Vec<String> {
     after.iter().filter(|l| !old.contains(l) && BAD.iter().any(|b| l.contains(b))).cloned().collect()
 }
 
-/// Writes a line per second to the kernel log while `doing` runs. If two readers of /proc/kmsg have both seen the last
-/// message, the slower one blocks until the next, even with `O_NONBLOCK`. stress-ng's `procfs` reads it with several
-/// threads and would hang on an idle machine.
+/// Writes a line per second to the kernel log while `doing` runs. If two readers of /proc/kmsg have both seen
+/// the last message, the slower one blocks until the next, even with `O_NONBLOCK`. stress-ng's `procfs` reads
+/// it with several threads and would hang on an idle machine.
 pub fn never_silent<T>(doing: impl FnOnce() -> T) -> T {
     thread::scope(|scope| {
         let (stop, stopped) = mpsc::channel::<()>();

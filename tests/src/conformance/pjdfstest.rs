@@ -13,8 +13,8 @@ use std::time::Duration;
 const VERSION: &str = "0.2.2";
 /// It takes seconds on ext4. If it takes longer than this, a call hangs.
 const TIMEOUT: Duration = Duration::from_secs(400);
-/// Cases that remount the file system run separately: others leave files open, and a file system with a file open for
-/// writing can't be made read-only.
+/// Cases that remount the file system run separately: others leave files open, and a file system with a file
+/// open for writing can't be made read-only.
 const REMOUNTS: &str = "erofs";
 
 /// The suite adds two directories and a name of 32 characters, and a socket's path has at most 107 bytes.
@@ -28,7 +28,8 @@ pub struct Pjdfstest {
 }
 
 impl Pjdfstest {
-    /// Installs pjdfstest. Its configuration is written to `scratch`; `other` is a file system on another device.
+    /// Installs pjdfstest. Its configuration is written to `scratch`; `other` is a file system on another
+    /// device.
     pub fn new(scratch: &Path, other: &Path) -> Self {
         let program = tools::from_crates_io("pjdfstest", VERSION);
         Self { program, scratch: scratch.into(), other: other.into() }
@@ -56,7 +57,8 @@ impl Pjdfstest {
         command.arg("-c").arg(&config).arg("-p").arg(dir).env("RUST_BACKTRACE", "0").env("NO_COLOR", "1");
         if remounts {
             command.arg(REMOUNTS);
-            // Bypass the mount helper of Debian's fuse3, which starts a new file system instead of remounting.
+            // Bypass the mount helper of Debian's fuse3, which starts a new file system instead of
+            // remounting.
             stand_in(&self.scratch, "mount", "exec \"$(PATH=${PATH#*:} command -v mount)\" -i \"$@\"");
             command.env("PATH", path_with(&self.scratch));
         }

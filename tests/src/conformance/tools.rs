@@ -1,4 +1,5 @@
-//! Provides the test suites: installs crates in pinned versions below `target/tools`, and finds Debian packages.
+//! Provides the test suites: installs crates in pinned versions below `target/tools`, and finds Debian
+//! packages.
 
 use crate::binary::target_dirs;
 use std::fs::File;
@@ -18,7 +19,8 @@ pub fn from_crates_io(name: &str, version: &str) -> PathBuf {
     }
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
-    // Outside the repository, whose flags would make a static binary. Optimising would take longer than it saves.
+    // Outside the repository, whose flags would make a static binary. Optimising would take longer than it
+    // saves.
     command
         .current_dir("/")
         .args(["install", "--quiet", "--locked", "--debug", "--version", &format!("={version}"), "--root"])

@@ -59,8 +59,9 @@ fn evaluate_with(exclusions: &[&Exclusion], native: &Outcomes, mount: &Outcomes)
     verdict
 }
 
-/// Fails the test if a case that passes on ext4 neither passes on the mount nor is excluded, or if an excluded case
-/// passes. Fewer than `least` cases passing on ext4 also fail it: then the suite itself did not run.
+/// Fails the test if a case that passes on ext4 neither passes on the mount nor is excluded, or if an
+/// excluded case passes. Fewer than `least` cases passing on ext4 also fail it: then the suite itself did not
+/// run.
 pub fn evaluate(suite: Suite, least: usize, native: &Outcomes, mount: &Outcomes) {
     let verdict = evaluate_with(&exclusions::of(suite), native, mount);
     let mut text = format!(

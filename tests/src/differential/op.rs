@@ -1,4 +1,5 @@
-//! The operations, and how they are drawn at random. There are few names, so that operations affect each other.
+//! The operations, and how they are drawn at random. There are few names, so that operations affect each
+//! other.
 
 use crate::SeededRng;
 use std::fmt;
@@ -135,7 +136,8 @@ impl Step {
             }
             77..82 => Op::Chmod { path: path(random), mode: mode(random) },
             82..86 => {
-                // At least one ID: the kernel handles `chown(-1, -1)` itself, and ignores set-id bits on FUSE.
+                // At least one ID: the kernel handles `chown(-1, -1)` itself, and ignores set-id bits on
+                // FUSE.
                 let one = |random: &SeededRng| random.one(&[0, 4_711, 4_712, 4_000]);
                 let (user, group) = random.one(&[(true, false), (false, true), (true, true)]);
                 let uid = one(random);

@@ -25,7 +25,8 @@ fn program(namespace: Option<&str>, name: &str) -> Command {
 }
 
 impl Hub {
-    /// Serves a directory of repositories: `DIR/NAMESPACE/NAME/FILES`, and `DIR/datasets/NAMESPACE/NAME/FILES`.
+    /// Serves a directory of repositories: `DIR/NAMESPACE/NAME/FILES`, and
+    /// `DIR/datasets/NAMESPACE/NAME/FILES`.
     pub fn start(repos: &Path) -> Self {
         Self::start_in(repos, None)
     }

@@ -1,4 +1,5 @@
-//! nginx in front of the small Hub, which gives it TLS and HTTP/2 like the real one, and a second host for content.
+//! nginx in front of the small Hub, which gives it TLS and HTTP/2 like the real one, and a second host for
+//! content.
 
 use super::Hub;
 use crate::eventually;

@@ -1,8 +1,8 @@
 //! Cleans up what aborted test runs of this user left behind: processes, mounts, namespaces, control
 //! groups, directories.
 //!
-//! Every [`crate::lab::Lab`] holds a lock on the file `alive` in its directory. If the file can be locked, the
-//! directory is abandoned.
+//! Every [`crate::lab::Lab`] holds a lock on the file `alive` in its directory. If the file can be locked,
+//! the directory is abandoned.
 
 use crate::{debian, mounts, netns, sys};
 use std::fs::File;
@@ -20,7 +20,8 @@ pub fn labs_root() -> PathBuf {
     root
 }
 
-/// Processes with a path below `root` in their arguments. A lab's path is unique, so these are exactly its nodes.
+/// Processes with a path below `root` in their arguments. A lab's path is unique, so these are exactly its
+/// nodes.
 pub fn processes_of(root: &Path) -> Vec<u32> {
     let needle = format!("{}/", root.display()).into_bytes();
     let mut found = Vec::new();

@@ -1,11 +1,13 @@
 //! Follows pages of the manual like a reader, so that documentation and program stay in sync.
 //!
-//! A page consists of prose and code blocks. The paragraph before a block names the machines, and the user if it is not
-//! root: `` On `node1` and `node2`: ``, `` As `alice`, on `node1`: ``. Without names, it is the machine of the last block.
+//! A page consists of prose and code blocks. The paragraph before a block names the machines, and the user if
+//! it is not root: `` On `node1` and `node2`: ``, `` As `alice`, on `node1`: ``. Without names, it is the
+//! machine of the last block.
 //!
-//! - Blocks of type `sh` are run there in a terminal, and questions are answered with "y". Variables that a block sets are kept
-//!   for the next one of the same user.
-//! - Blocks of type `text` after the words `` `hfcache status` `` show what that must print eventually, with `…` for any text.
+//! - Blocks of type `sh` are run there in a terminal, and questions are answered with "y". Variables that a
+//!   block sets are kept for the next one of the same user.
+//! - Blocks of type `text` after the words `` `hfcache
+//!   status` `` show what that must print eventually, with `…` for any text.
 //! - Blocks marked `sh,untested` and of any other type are not run.
 //!
 //! `TOKEN` is the last join token that was printed.
@@ -138,8 +140,8 @@ fn run(machine: &Machine, alice: bool, script: &str) -> String {
         "set -eu; export HOME={home}; cd; if [ -e .session ]; then . ./.session; fi; {script}\nexport -p >{home}/.session"
     );
     wait::until(&what, TIMEOUT, || {
-        // Like commands typed at a terminal, so that the program asks questions. At the end of its input, `script` would wait for
-        // two seconds.
+        // Like commands typed at a terminal, so that the program asks questions. At the end of its input,
+        // `script` would wait for two seconds.
         let quoted = session.replace('\'', r"'\''");
         let mut command = machine.command(&format!(
             "rm -f /run/answers; mkfifo -m 666 /run/answers; exec 3<>/run/answers; printf 'y\\ny\\n' >&3; \

@@ -1,4 +1,5 @@
-//! What programs can rely on because it was released. Each kind of thing has a file in `tests/released`, with one on each line.
+//! What programs can rely on because it was released. Each kind of thing has a file in `tests/released`, with
+//! one on each line.
 
 use crate::binary::workspace;
 use std::collections::BTreeSet;
@@ -10,7 +11,8 @@ pub fn check(kind: &str, present: &BTreeSet<String>) {
     check_with(kind, present, |line| present.contains(line));
 }
 
-/// Like [`check`], where `is_kept` judges each released line. With `HFCACHE_RELEASE=1`, adds `present` to what was released.
+/// Like [`check`], where `is_kept` judges each released line. With `HFCACHE_RELEASE=1`, adds `present` to
+/// what was released.
 #[track_caller]
 pub fn check_with(kind: &str, present: &BTreeSet<String>, is_kept: impl Fn(&str) -> bool) {
     let path = workspace().join(format!("tests/released/{kind}.txt"));

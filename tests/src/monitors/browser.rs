@@ -1,4 +1,5 @@
-//! A real web browser: Chromium without a window, controlled by `chromedriver` through the WebDriver protocol.
+//! A real web browser: Chromium without a window, controlled by `chromedriver` through the WebDriver
+//! protocol.
 
 use crate::http;
 use crate::lab::Lab;

@@ -18,8 +18,8 @@ pub struct Prometheus {
 }
 
 impl Prometheus {
-    /// Collects the metrics of all nodes once a second, and evaluates the alerts in `deploy/monitoring`. Returns `None` if it is
-    /// not installed.
+    /// Collects the metrics of all nodes once a second, and evaluates the alerts in `deploy/monitoring`.
+    /// Returns `None` if it is not installed.
     pub fn start(cluster: &Cluster) -> Option<Self> {
         let dir = cluster.lab().dir("prometheus");
         let targets: Vec<String> =

@@ -1,4 +1,5 @@
-//! Runs Ansible like the administrator of a cluster, on a machine with the unpacked release and SSH access to the hosts.
+//! Runs Ansible like the administrator of a cluster, on a machine with the unpacked release and SSH access to
+//! the hosts.
 
 use crate::debian::Debian;
 use crate::hf::Pins;
@@ -89,9 +90,9 @@ impl Admin {
     }
 }
 
-/// Runs a playbook of the role on this machine, with these variables, as on a host without the service. A mount namespace hides
-/// the directories in which the role installs files; `prepare` is a script that runs in it first. Needs root. Returns what Ansible
-/// has printed, and the totals.
+/// Runs a playbook of the role on this machine, with these variables, as on a host without the service. A
+/// mount namespace hides the directories in which the role installs files; `prepare` is a script that runs in
+/// it first. Needs root. Returns what Ansible has printed, and the totals.
 pub fn play_here(lab: &Lab, playbook: &str, variables: &Value, prepare: &str) -> (String, Done) {
     let home = lab.dir("admin");
     let systemctl = home.join("systemctl");
@@ -162,8 +163,8 @@ fn recap(output: &str) -> BTreeMap<String, Done> {
     lines.filter_map(host).collect()
 }
 
-/// Builds all packages from the program under test, and unpacks the archive. Returns the directories of the packages and of
-/// the unpacked release.
+/// Builds all packages from the program under test, and unpacks the archive. Returns the directories of the
+/// packages and of the unpacked release.
 pub fn release(lab: &Lab) -> (PathBuf, PathBuf) {
     let packages = lab.dir("packages");
     let mut build = Command::new(binary::workspace().join("deploy/packages/build.sh"));

@@ -88,8 +88,8 @@ fn must(command: Command, what: &str) {
     assert!(output.status.success(), "{what}: {}{}", text(&output.stdout), text(&output.stderr));
 }
 
-/// Commands for a shell that put it into a control group of its own. Without them, all machines would share the groups
-/// of their services.
+/// Commands for a shell that put it into a control group of its own. Without them, all machines would share
+/// the groups of their services.
 pub fn enter_group(machine: &str) -> String {
     let group = format!("{GROUP_PREFIX}{}-{machine}", std::process::id());
     let trees = GROUP_TREES.join(" ");

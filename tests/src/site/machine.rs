@@ -1,6 +1,6 @@
-//! Simulated machines, each with its own name, network address, disk, `/var/lib/hfcache` and `/hf`, so that commands
-//! can be run exactly as documented. They are made of namespaces, which needs root. Most have the host's programs; some
-//! have their own Debian with systemd and an SSH server.
+//! Simulated machines, each with its own name, network address, disk, `/var/lib/hfcache` and `/hf`, so that
+//! commands can be run exactly as documented. They are made of namespaces, which needs root. Most have the
+//! host's programs; some have their own Debian with systemd and an SSH server.
 
 use crate::debian::{self, Debian};
 use crate::lab::Lab;

@@ -1,5 +1,5 @@
-//! A test network: one namespace per node, connected by an isolated bridge, so that nodes can be disconnected. Needs
-//! root and iproute2.
+//! A test network: one namespace per node, connected by an isolated bridge, so that nodes can be
+//! disconnected. Needs root and iproute2.
 
 use crate::sys;
 use serde_json::Value;
@@ -123,7 +123,8 @@ impl Network {
         ip(&format!("-n {} link set eth0 gso_max_segs 1", self.namespace(Self::index(address))));
     }
 
-    /// Sets the MTU of the bridge's port for a node. The node keeps its own, and larger packets are dropped without a word.
+    /// Sets the MTU of the bridge's port for a node. The node keeps its own, and larger packets are dropped
+    /// without a word.
     pub fn set_mtu(&self, address: IpAddr, mtu: u32) {
         ip(&format!("-n {} link set n{} mtu {mtu}", self.switch(), Self::index(address)));
     }

@@ -1,4 +1,5 @@
-//! Directory listings as returned by getdents64(2), with the cookie after each name from which a listing can continue.
+//! Directory listings as returned by getdents64(2), with the cookie after each name from which a listing can
+//! continue.
 
 use std::ffi::OsString;
 use std::fs::File;

@@ -61,7 +61,8 @@ pub fn below(root: &Path) -> Vec<Mount> {
     found
 }
 
-/// Detaches everything at or below a directory, even mounts whose server is dead or hangs. What waits for them fails.
+/// Detaches everything at or below a directory, even mounts whose server is dead or hangs. What waits for
+/// them fails.
 pub fn detach_below(root: &Path) {
     // Mounts can be stacked, and detaching one may reveal the next.
     for _ in 0..4 {
@@ -83,7 +84,8 @@ pub fn detach_below(root: &Path) {
     }
 }
 
-/// The same command, in a mount namespace where `at` shows `from`: nodes on real machines all mount at the same path.
+/// The same command, in a mount namespace where `at` shows `from`: nodes on real machines all mount at the
+/// same path.
 pub fn with_bind(from: &Path, at: &Path, command: &Command) -> Command {
     let mut bound = Command::new("unshare");
     if !sys::is_root() {

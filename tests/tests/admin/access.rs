@@ -86,7 +86,8 @@ fn as_user(user: &str, program: &[&str]) -> String {
     words(&run(command, Duration::from_secs(60)).expect("the program finishes"))
 }
 
-/// Both the `--disk` and the data directory exist already and are open to everybody, like a freshly mounted disk.
+/// Both the `--disk` and the data directory exist already and are open to everybody, like a freshly mounted
+/// disk.
 #[test]
 fn other_users_find_nothing_in_the_directories_of_a_node() {
     require!(Root);
@@ -239,7 +240,8 @@ fn members_know_each_other_after_an_absence_and_removed_ones_stay_out() {
     assert_eq!(fs::read_to_string(cluster.path(1, "new")).expect("read"), "there");
     cluster.wait_healthy();
 
-    // The last node leaves, then comes back with all it had: its key, the gossip key, and a map that includes it.
+    // The last node leaves, then comes back with all it had: its key, the gossip key, and a map that includes
+    // it.
     cluster.node_mut(3).stop();
     let data = cluster.node(3).data().to_owned();
     let kept = cluster.lab().root().join("kept");

@@ -273,7 +273,8 @@ impl Drop for PutBack<'_> {
     }
 }
 
-/// Damages a file of a stopped node, checks that the node refuses to start and names the file, and restores the file.
+/// Damages a file of a stopped node, checks that the node refuses to start and names the file, and restores
+/// the file.
 fn damaged(cluster: &Cluster, file: &Path, damage: impl FnOnce(&Path), any_of: &[&str]) {
     let good = PutBack { file, good: fs::read(file).expect("read a file of a node") };
     damage(file);
@@ -310,7 +311,8 @@ fn configuration(cluster: &mut Cluster) {
     cluster.wait_healthy();
 }
 
-/// Damaged and missing state files are reported by name, with advice. The node must not panic or make up data.
+/// Damaged and missing state files are reported by name, with advice. The node must not panic or make up
+/// data.
 fn torn_state(cluster: &mut Cluster) {
     cluster.node_mut(2).stop();
     let raft = cluster.node(2).data().join("raft");
@@ -343,8 +345,8 @@ fn torn_state(cluster: &mut Cluster) {
     cluster.wait_healthy();
 }
 
-/// Cuts a state file of a stopped node in half. If this removed only unused space, the node runs and must return the
-/// right data. Otherwise it must refuse to start, and the file is restored.
+/// Cuts a state file of a stopped node in half. If this removed only unused space, the node runs and must
+/// return the right data. Otherwise it must refuse to start, and the file is restored.
 fn halved(cluster: &Cluster, file: &Path, any_of: &[&str]) {
     let good = PutBack { file, good: fs::read(file).expect("read a file of a node") };
     let handle = fs::File::options().write(true).open(file).expect("open");
@@ -379,7 +381,8 @@ fn halved(cluster: &Cluster, file: &Path, any_of: &[&str]) {
     }
 }
 
-/// A node of another cluster at the address of one of ours: neither cluster mistakes the other's nodes for its own.
+/// A node of another cluster at the address of one of ours: neither cluster mistakes the other's nodes for
+/// its own.
 fn foreign_cluster(cluster: &mut Cluster) {
     let lab = cluster.lab().clone();
     let mut other = Cluster::start_in(&lab, "b", 1);

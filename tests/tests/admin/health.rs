@@ -1,4 +1,5 @@
-//! `status`, `fsck` and `why` tell the truth, and the same one: when a disk dies, a node is replaced, or writes fail.
+//! `status`, `fsck` and `why` tell the truth, and the same one: when a disk dies, a node is replaced, or
+//! writes fail.
 
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Cluster, Lab, eventually, require, sys, wait};
@@ -47,7 +48,8 @@ fn problem(cluster: &Cluster, node: usize, what: &str) -> Value {
     })
 }
 
-/// Waits until all three commands say that redundancy is full, or all say that it is not. Returns the report of `fsck`.
+/// Waits until all three commands say that redundancy is full, or all say that it is not. Returns the report
+/// of `fsck`.
 fn all_agree(cluster: &Cluster, is_full: bool) -> Value {
     let node = cluster.node(0);
     let hub = cluster.path(0, "hub");

@@ -1,4 +1,5 @@
-//! What operators see of a real cluster: `hfcache top`, the web page, metrics, and the health check for batch systems.
+//! What operators see of a real cluster: `hfcache top`, the web page, metrics, and the health check for batch
+//! systems.
 
 use hfcache_tests::binary::{self, workspace};
 use hfcache_tests::http::{self, Reply};

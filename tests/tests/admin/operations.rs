@@ -13,8 +13,8 @@ struct World {
 }
 
 impl World {
-    /// A cluster of `nodes` machines, added as documented, with files of these sizes, and `spare` more machines. `None`
-    /// if machines can't be simulated here.
+    /// A cluster of `nodes` machines, added as documented, with files of these sizes, and `spare` more
+    /// machines. `None` if machines can't be simulated here.
     fn new(name: &str, nodes: usize, spare: usize, sizes: &[u64]) -> Option<Self> {
         require!(Namespaces);
         let lab = Lab::new(name);

@@ -1,4 +1,5 @@
-//! Rate limits of users and groups. Only minimum times are checked, because a busy machine may always be slower.
+//! Rate limits of users and groups. Only minimum times are checked, because a busy machine may always be
+//! slower.
 
 use hfcache_tests::node::run;
 use hfcache_tests::two::write;

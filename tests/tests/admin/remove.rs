@@ -31,8 +31,8 @@ fn write(cluster: &Cluster, node: usize, files: &[(String, Pattern)]) {
     }
 }
 
-/// Kills a node, deletes its data, and lets the machine join as a new member. With its old name, it would replace the old
-/// member by itself.
+/// Kills a node, deletes its data, and lets the machine join as a new member. With its old name, it would
+/// replace the old member by itself.
 fn replace(cluster: &mut Cluster, index: usize, by: usize) {
     cluster.node_mut(index).lose();
     let token = cluster.node(by).token(&[]);
@@ -168,8 +168,8 @@ fn a_node_may_stay_after_all_or_leave_while_another_is_down() {
     check(&cluster, 1, &first);
 }
 
-/// A typical application: writes files of all sizes and reads earlier ones again. Panics at the first error. Returns
-/// the number of files.
+/// A typical application: writes files of all sizes and reads earlier ones again. Panics at the first error.
+/// Returns the number of files.
 fn work(dir: &Path, stop: &AtomicBool) -> usize {
     let mut written: Vec<(String, Pattern)> = Vec::new();
     for seed in (1_000u64..).step_by(10) {

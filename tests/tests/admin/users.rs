@@ -1,5 +1,5 @@
-//! Many users of one cache: shared directories, and what a mount shows to whom. This needs root, because it uses real
-//! users of this machine.
+//! Many users of one cache: shared directories, and what a mount shows to whom. This needs root, because it
+//! uses real users of this machine.
 
 use hfcache_tests::node::{Node, run};
 use hfcache_tests::two::{errno, stat, write};

@@ -1,6 +1,7 @@
 //! Many nodes read the same large file at once, over links that are slower than the nodes.
 //!
-//! `HFCACHE_BROADCAST_NODES`, `HFCACHE_BROADCAST_MIB` and `HFCACHE_BROADCAST_MBIT` change their number, its size and the speed of the links.
+//! `HFCACHE_BROADCAST_NODES`, `HFCACHE_BROADCAST_MIB` and `HFCACHE_BROADCAST_MBIT` change their number, its
+//! size and the speed of the links.
 
 use hfcache_tests::conformance::setting;
 use hfcache_tests::pattern::Pattern;

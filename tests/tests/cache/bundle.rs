@@ -1,5 +1,5 @@
-//! Bundles with the real program: packed from caches that real clients have written, interrupted, damaged, and imported into
-//! the mount of a cluster, where clients load everything by name.
+//! Bundles with the real program: packed from caches that real clients have written, interrupted, damaged,
+//! and imported into the mount of a cluster, where clients load everything by name.
 
 use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::pattern::Pattern;

@@ -1,5 +1,5 @@
-//! What people run on a shared cache besides `huggingface_hub`, unmodified: `datasets`, `safetensors`, the input
-//! pipeline of a training job, and the Rust crate `hf-hub`, on the mounts of several nodes.
+//! What people run on a shared cache besides `huggingface_hub`, unmodified: `datasets`, `safetensors`, the
+//! input pipeline of a training job, and the Rust crate `hf-hub`, on the mounts of several nodes.
 
 use hfcache_tests::hf::{self, Client, Files, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
@@ -25,8 +25,8 @@ fn run<W>(world: &W, checks: &[Check<W>]) {
 
 const ROWS: &str = "acme/rows";
 
-/// Users of data on several nodes. Each sees its node's mount at the same path, as on real machines: `datasets`
-/// identifies prepared data by absolute path.
+/// Users of data on several nodes. Each sees its node's mount at the same path, as on real machines:
+/// `datasets` identifies prepared data by absolute path.
 struct Users {
     mounts: [PathBuf; 3],
     at: PathBuf,
@@ -428,7 +428,8 @@ fn crates_on_two_nodes_at_once_are_both_right(crates: &Crates) {
         for seen in children.map(hf::json_of) {
             hf::check_snapshot(&seen, &files);
         }
-        // Neither version checks again after waiting for the lock: it downloads the file and replaces the old one.
+        // Neither version checks again after waiting for the lock: it downloads the file and replaces the old
+        // one.
         assert!(crates.sent(repo, &files).iter().all(|n| (1..=2).contains(n)), "{version}");
         assert_eq!(crates.half(2, repo), Vec::<String>::new(), "{version}: no incomplete files are left");
         hf::check_snapshot(&crates.json(2, version, repo, &["--offline"]), &files);

@@ -1,5 +1,5 @@
-//! `hfcache ls`, `import`, `verify`, `rm`, `pin` and `evict` with caches that real clients have written, in the mount of a cluster
-//! and in ordinary directories.
+//! `hfcache ls`, `import`, `verify`, `rm`, `pin` and `evict` with caches that real clients have written, in
+//! the mount of a cluster and in ordinary directories.
 
 use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::pattern::Pattern;

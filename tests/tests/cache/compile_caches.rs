@@ -1,4 +1,5 @@
-//! Compiled kernels are shared between nodes: real compilers on several nodes at once, with `hfcache env --jit`.
+//! Compiled kernels are shared between nodes: real compilers on several nodes at once, with
+//! `hfcache env --jit`.
 
 use hfcache_tests::hf::{self, Pins};
 use hfcache_tests::{Cluster, Node};

@@ -1,4 +1,5 @@
-//! Local copies: what a node that only mounts has to fetch again after restarts and damage, and what `warm` brings there.
+//! Local copies: what a node that only mounts has to fetch again after restarts and damage, and what `warm`
+//! brings there.
 
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Checks, Cluster, Node, SeededRng, eventually, require, sys};

@@ -1,4 +1,5 @@
-//! The real `huggingface_hub` from PyPI, unmodified and in two versions, works on the mounts of several nodes.
+//! The real `huggingface_hub` from PyPI, unmodified and in two versions, works on the mounts of several
+//! nodes.
 
 use hfcache_tests::hf::{self, Client, Files, Hub, Pins};
 use hfcache_tests::pattern::{self, Pattern};

@@ -1,5 +1,5 @@
-//! What people bring to a cluster without internet access: caches that were copied badly, folders, clones, and bundles of what was
-//! wanted.
+//! What people bring to a cluster without internet access: caches that were copied badly, folders, clones,
+//! and bundles of what was wanted.
 
 use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
@@ -19,7 +19,8 @@ fn root(site: &Site) -> Login<'_> {
     site.login("root", 0).after(&format!("S={SOURCE}"))
 }
 
-/// Imports what a script has prepared in a directory, directly and through a bundle. Both must give the whole model.
+/// Imports what a script has prepared in a directory, directly and through a bundle. Both must give the whole
+/// model.
 #[track_caller]
 fn arrives(site: &Site, name: &str, prepare: &str) {
     let root = root(site).after(&format!("D={name}"));

@@ -1,5 +1,5 @@
-//! The libraries that researchers use load by name after the one line, on a machine without a route to the Hub, and compute the
-//! same as from the directories that were published.
+//! The libraries that researchers use load by name after the one line, on a machine without a route to the
+//! Hub, and compute the same as from the directories that were published.
 
 use hfcache_tests::hf::{self, Pins};
 use hfcache_tests::site::Site;

@@ -1,4 +1,5 @@
-//! Light members: what users and administrators see of them. With `HFCACHE_LIGHT`, other tests run on them, too.
+//! Light members: what users and administrators see of them. With `HFCACHE_LIGHT`, other tests run on them,
+//! too.
 
 use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::pattern::Pattern;

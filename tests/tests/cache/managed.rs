@@ -1,4 +1,5 @@
-//! The main job, as ordinary users see it: after one line, a model loads by name, is downloaded once, and stays what it was.
+//! The main job, as ordinary users see it: after one line, a model loads by name, is downloaded once, and
+//! stays what it was.
 
 use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;

@@ -1,4 +1,5 @@
-//! What administrators do with a cache: convert it, run it without a gateway, and let it look after its space.
+//! What administrators do with a cache: convert it, run it without a gateway, and let it look after its
+//! space.
 
 use hfcache_tests::hf::{Hub, Pins};
 use hfcache_tests::pattern::Pattern;

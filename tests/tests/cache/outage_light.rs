@@ -1,4 +1,5 @@
-//! An outage does not spread to compute nodes: not at its beginning, by their health check, or when they boot.
+//! An outage does not spread to compute nodes: not at its beginning, by their health check, or when they
+//! boot.
 
 use super::outage::restart_in_outage;
 use hfcache_tests::hf::Hub;

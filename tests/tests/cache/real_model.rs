@@ -1,5 +1,5 @@
-//! A published model, loaded by name with `transformers` and `torch` on nodes that did not store it. Downloads 90 MB from the
-//! Hugging Face Hub, or from the mirror in `HF_ENDPOINT`.
+//! A published model, loaded by name with `transformers` and `torch` on nodes that did not store it.
+//! Downloads 90 MB from the Hugging Face Hub, or from the mirror in `HF_ENDPOINT`.
 
 use crate::outage::restart_in_outage;
 use hfcache_tests::hf::{self, Client, Pins};

@@ -1,5 +1,6 @@
-//! Commands that could do harm: `verify --remove` only removes what the cluster has stored wrongly, imports only report success when
-//! everything is safe, and `config` accepts nothing with which the node cannot start.
+//! Commands that could do harm: `verify --remove` only removes what the cluster has stored wrongly, imports
+//! only report success when everything is safe, and `config` accepts nothing with which the node cannot
+//! start.
 
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Cluster, Node, sys};
@@ -10,7 +11,8 @@ use std::os::unix::fs::{FileExt, symlink};
 use std::path::{Path, PathBuf};
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
-/// The kernel reads the large ones from their local copies, if it can. The node checks the small one whenever it reads its copy.
+/// The kernel reads the large ones from their local copies, if it can. The node checks the small one whenever
+/// it reads its copy.
 const FILES: [(&str, Pattern); 4] = [
     ("closed.bin", Pattern::new(1, 2 << 20)),
     ("open.bin", Pattern::new(2, (9 << 20) + 5)),

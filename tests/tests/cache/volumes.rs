@@ -1,5 +1,5 @@
-//! Folders, and the CSI plugin as a kubelet calls it. The messages are encoded by the specification, and sent by `curl`.
-//! `tests/kubernetes` has a real kubelet.
+//! Folders, and the CSI plugin as a kubelet calls it. The messages are encoded by the specification, and sent
+//! by `curl`. `tests/kubernetes` has a real kubelet.
 
 use hfcache_tests::hf::Hub;
 use hfcache_tests::pattern::Pattern;

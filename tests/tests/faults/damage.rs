@@ -35,8 +35,8 @@ fn shards(data: &Path) -> Vec<PathBuf> {
     found.into_iter().rev().map(|(_, path)| path).collect()
 }
 
-/// Whether reading the whole file uses this shard, so that damage to it is found. Shards are named `CHUNK.K.I`: shard I
-/// of a code with K data shards. Parity is read only if something else is missing.
+/// Whether reading the whole file uses this shard, so that damage to it is found. Shards are named
+/// `CHUNK.K.I`: shard I of a code with K data shards. Parity is read only if something else is missing.
 fn is_read(shard: &Path) -> bool {
     let name = shard.file_name().and_then(|n| n.to_str()).expect("a UTF-8 name");
     let numbers: Vec<u64> = name

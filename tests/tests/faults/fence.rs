@@ -1,5 +1,5 @@
-//! A node that is disconnected for longer than its session lasts is fenced: its locks go to others, its dirty data is
-//! rejected with an error and never merged, and after reconnecting it starts over.
+//! A node that is disconnected for longer than its session lasts is fenced: its locks go to others, its dirty
+//! data is rejected with an error and never merged, and after reconnecting it starts over.
 
 use hfcache_tests::{Agent, Cluster, eventually, require};
 use std::fs;
@@ -15,7 +15,8 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8 names")
 }
 
-/// All must fail on a disconnected node, within the time limit. They may wait, in case the node is connected again soon.
+/// All must fail on a disconnected node, within the time limit. They may wait, in case the node is connected
+/// again soon.
 #[track_caller]
 fn refused(asked: Vec<(&mut Agent, String)>) {
     let sent = asked.into_iter().map(|(agent, command)| {

@@ -1,4 +1,5 @@
-//! A leader freezes for longer than a session lasts: all other nodes keep their open files, mappings and locks.
+//! A leader freezes for longer than a session lasts: all other nodes keep their open files, mappings and
+//! locks.
 
 use hfcache_tests::{Cluster, Held};
 use std::thread;

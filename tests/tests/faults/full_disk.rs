@@ -29,8 +29,8 @@ fn fill(disk: &Path, name: &str, left: u64) {
     file.sync_all().expect("sync");
 }
 
-/// Creates small files with large attributes on all nodes at once, and continues after errors. Returns how many were
-/// created and how many were refused.
+/// Creates small files with large attributes on all nodes at once, and continues after errors. Returns how
+/// many were created and how many were refused.
 fn small_files(cluster: &Cluster, files: u64, limit: Duration) -> (u64, u64) {
     let next = AtomicU64::new(0);
     let made = AtomicU64::new(0);

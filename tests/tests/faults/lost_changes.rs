@@ -1,4 +1,5 @@
-//! A node loses changes that it had decided by itself, while programs on its machine go on. They must be told.
+//! A node loses changes that it had decided by itself, while programs on its machine go on. They must be
+//! told.
 
 use hfcache_tests::{Cluster, binary, eventually, sys};
 use std::fs::{self, File};
@@ -14,7 +15,8 @@ const ATTEMPTS: usize = 8;
 /// It has no vote, so the cluster works without it.
 const VICTIM: usize = 1;
 
-/// Starting a program flushes all files of this process, and that waits for a node that another test has stopped.
+/// Starting a program flushes all files of this process, and that waits for a node that another test has
+/// stopped.
 fn alone() -> MutexGuard<'static, ()> {
     static ONE: Mutex<()> = Mutex::new(());
     ONE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -94,7 +96,8 @@ fn wait_writable(cluster: &Cluster) {
     eventually("the node accepts changes", TIMEOUT, || fs::write(cluster.path(VICTIM, "probe"), "").is_ok());
 }
 
-/// Looks at the file on the other node. If the victim does not answer, this waits until its session has ended.
+/// Looks at the file on the other node. If the victim does not answer, this waits until its session has
+/// ended.
 fn has_lost_bytes(cluster: &Cluster) -> bool {
     fs::read(cluster.path(0, "d/out")).expect("read on the other node").is_empty()
 }
@@ -145,7 +148,8 @@ fn programs_are_told_what_was_lost_with_the_journal() {
     });
 }
 
-/// With `HFCACHE_PREVIOUS`, that is an older version, which may have left nothing about its decisions but the journal.
+/// With `HFCACHE_PREVIOUS`, that is an older version, which may have left nothing about its decisions but the
+/// journal.
 #[test]
 fn programs_are_told_what_a_killed_process_has_lost() {
     programs_are_told("lost-process", binary::previous(), |cluster, _| {

@@ -16,7 +16,8 @@ struct World {
 }
 
 impl World {
-    /// Two nodes with an MTU of 9000, and a bridge with `mtu`. The first runs `older`. `None` if that is impossible here.
+    /// Two nodes with an MTU of 9000, and a bridge with `mtu`. The first runs `older`. `None` if that is
+    /// impossible here.
     fn new(name: &str, mtu: u32, older: Option<PathBuf>) -> Option<Self> {
         require!(Namespaces);
         let lab = Arc::new(Lab::new(&format!("mtu-{name}")));

@@ -1,4 +1,5 @@
-//! A node's process ends and another one starts: programs on its machine keep their open files, locks and dirty bytes.
+//! A node's process ends and another one starts: programs on its machine keep their open files, locks and
+//! dirty bytes.
 
 use hfcache_tests::conformance::fsx::{Fsx, Mode};
 use hfcache_tests::conformance::{seed, setting};
@@ -459,8 +460,8 @@ fn waits(process: u32, thread: &str) -> bool {
     state.into_iter().any(|stat| stat.contains(&format!("({thread}) D")))
 }
 
-/// To report a changed name to the kernel, a node waits for the lock of the directory. A program may hold that lock while it waits for an
-/// answer of this node.
+/// To report a changed name to the kernel, a node waits for the lock of the directory. A program may hold
+/// that lock while it waits for an answer of this node.
 #[test]
 fn a_process_is_replaced_while_a_program_waits_for_it_in_a_changed_directory() {
     require!(Root);

@@ -1,8 +1,8 @@
-//! One of three nodes is killed or disconnected while a large file is read on a second node and another one written on the third.
-//! Neither application may see an error.
+//! One of three nodes is killed or disconnected while a large file is read on a second node and another one
+//! written on the third. Neither application may see an error.
 //!
-//! The goal is a longest stall below 3 s. It is measured and printed, but only a stall of more than 10 s fails the
-//! test, because a busy machine is not a bug. `HFCACHE_STALL_MIB` sets another size.
+//! The goal is a longest stall below 3 s. It is measured and printed, but only a stall of more than 10 s
+//! fails the test, because a busy machine is not a bug. `HFCACHE_STALL_MIB` sets another size.
 
 use hfcache_tests::pattern::{Longest, Pattern, STEP};
 use hfcache_tests::{Checks, Cluster, Need, measure};

@@ -1,5 +1,5 @@
-//! The Hub endpoint of real nodes: what is in the cache through one node's mount is served by every node, to plain requests
-//! and to unmodified clients that know nothing but `HF_ENDPOINT`.
+//! The Hub endpoint of real nodes: what is in the cache through one node's mount is served by every node, to
+//! plain requests and to unmodified clients that know nothing but `HF_ENDPOINT`.
 
 use hfcache_tests::certificates::Authority;
 use hfcache_tests::hf::{self, Client, Hub, Pins};

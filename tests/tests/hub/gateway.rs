@@ -1,5 +1,6 @@
-//! Gateways: what the cluster does not have is downloaded from another Hub, once for everybody, and checked before anybody can
-//! take it for complete. The other Hub is `tests/hf/hub.py`, which can misbehave in many ways.
+//! Gateways: what the cluster does not have is downloaded from another Hub, once for everybody, and checked
+//! before anybody can take it for complete. The other Hub is `tests/hf/hub.py`, which can misbehave in many
+//! ways.
 
 use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::http::{self, Reply};

@@ -1,5 +1,5 @@
-//! Files that are too large for Python clients over plain HTTP. The limit is low here, for the clients and for the endpoint, which
-//! runs in this process on an in-memory cluster.
+//! Files that are too large for Python clients over plain HTTP. The limit is low here, for the clients and
+//! for the endpoint, which runs in this process on an in-memory cluster.
 
 use hfcache_hub::{Hub, HubOptions, TcpAccess, Tls, User, serve_tcp};
 use hfcache_sim::mini::{FastClock, Node, ROOT, World, noise};

@@ -1,5 +1,5 @@
-//! Whatever clients of the Hub endpoint and the upstream Hub do, the node keeps its session and its mount works. Work for a client
-//! ends when the client is gone.
+//! Whatever clients of the Hub endpoint and the upstream Hub do, the node keeps its session and its mount
+//! works. Work for a client ends when the client is gone.
 
 use hfcache_tests::hf::Hub;
 use hfcache_tests::pattern::Pattern;

@@ -1,5 +1,5 @@
-//! Uploads to the Hub endpoint of real nodes: what is pushed on one node is on all of them, in the mount, too. Unmodified
-//! clients know nothing but `HF_ENDPOINT`.
+//! Uploads to the Hub endpoint of real nodes: what is pushed on one node is on all of them, in the mount,
+//! too. Unmodified clients know nothing but `HF_ENDPOINT`.
 
 use hfcache_tests::hf::{self, Client, Pins};
 use hfcache_tests::pattern::sha256_file;

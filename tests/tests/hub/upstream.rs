@@ -1,4 +1,5 @@
-//! A gateway to a Hub that behaves like the real one: gated repositories, rate limits, passing trouble, and other names.
+//! A gateway to a Hub that behaves like the real one: gated repositories, rate limits, passing trouble, and
+//! other names.
 
 use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;

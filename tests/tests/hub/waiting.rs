@@ -1,4 +1,5 @@
-//! A job gets its model whatever the upstream Hub, the gateways and other users do meanwhile, or learns why not.
+//! A job gets its model whatever the upstream Hub, the gateways and other users do meanwhile, or learns why
+//! not.
 
 use hfcache_tests::hf::{self, Hub, Pins, TlsFront};
 use hfcache_tests::pattern::Pattern;

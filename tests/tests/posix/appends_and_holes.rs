@@ -119,7 +119,8 @@ fn records(log: &[u8]) -> BTreeMap<usize, Vec<u64>> {
     found
 }
 
-/// Writers on two nodes append without a lock: nothing is lost, torn, duplicated or out of its writer's order.
+/// Writers on two nodes append without a lock: nothing is lost, torn, duplicated or out of its writer's
+/// order.
 fn append_from_two_nodes(two: &Two) {
     const EACH: u64 = 150;
     let (a, b) = two.both("log");
@@ -154,7 +155,8 @@ fn append_from_two_nodes(two: &Two) {
     }
 }
 
-/// Appended data can be read back at once through the same descriptor and on the same node, whatever its offset.
+/// Appended data can be read back at once through the same descriptor and on the same node, whatever its
+/// offset.
 fn append_is_read_back(two: &Two) {
     let (a, b) = two.both("log");
     let mut here = appender(&a);
@@ -423,7 +425,8 @@ fn direct(two: &Two) {
     assert!(read(&a) == want, "on the other node");
 }
 
-/// Direct writes finish in the background while another thread keeps reading the file: no page may keep the old data.
+/// Direct writes finish in the background while another thread keeps reading the file: no page may keep the
+/// old data.
 fn direct_in_the_background(two: &Two) {
     const PARTS: usize = 10;
     const LEN: usize = PARTS << 16;
@@ -489,7 +492,8 @@ fn truncate_under_a_reader(two: &Two) {
     }
 }
 
-/// A process maps a file past its end, as databases do, and reads there after another node has extended the file.
+/// A process maps a file past its end, as databases do, and reads there after another node has extended the
+/// file.
 fn growth_under_a_mapping(two: &Two) {
     const PAGE: usize = 4096;
     let (a, b) = two.both("f");
@@ -507,7 +511,8 @@ fn growth_under_a_mapping(two: &Two) {
     }
 }
 
-/// A program follows a log, like `tail -f`, on the writer's node and on another one. It must not find zeros at the old end.
+/// A program follows a log, like `tail -f`, on the writer's node and on another one. It must not find zeros
+/// at the old end.
 fn growth_under_a_reader(two: &Two) {
     const LINE: [u8; 500] = [b'x'; 500];
     for (name, dir, lines, syncs) in [("here", &two.a, 5_000, false), ("there", &two.b, 100, true)] {

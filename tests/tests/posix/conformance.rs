@@ -1,5 +1,5 @@
-//! Whatever passes on ext4 must pass on the mount, according to third-party suites. They take long and need root:
-//! `make conformance`.
+//! Whatever passes on ext4 must pass on the mount, according to third-party suites. They take long and need
+//! root: `make conformance`.
 
 use hfcache_tests::conformance::exclusions::Suite;
 use hfcache_tests::conformance::kernel::{Messages, never_silent};

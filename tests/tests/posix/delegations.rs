@@ -1,4 +1,5 @@
-//! New directories belong to the node that creates them until another one looks (docs/adr/0012-directory-delegations.md).
+//! New directories belong to the node that creates them until another one looks
+//! (docs/adr/0012-directory-delegations.md).
 
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Cluster, Lab, measure, wait};
@@ -217,7 +218,8 @@ fn an_old_tree_is_deleted_with_few_log_entries() {
     cluster.stop_all();
 }
 
-/// They share a chunk, which was once freed with the first version of the first file, before the others referred to it.
+/// They share a chunk, which was once freed with the first version of the first file, before the others
+/// referred to it.
 #[test]
 fn small_files_can_be_written_again_before_they_are_recorded() {
     let mut cluster = Cluster::start("delegations-again", 3);
@@ -244,7 +246,8 @@ fn other_kernels_show_nothing_old_of_a_directory_that_was_just_delegated() {
     for round in 0..5 {
         let dir = cluster.path(0, &format!("d{round}"));
         let other = cluster.path(1, &format!("d{round}"));
-        // On a third node, so that the other kernel may cache the names, and the first node has no reason to leave them alone.
+        // On a third node, so that the other kernel may cache the names, and the first node has no reason to
+        // leave them alone.
         let third = cluster.path(2, &format!("d{round}"));
         fs::create_dir(&third).expect("mkdir");
         (0..30).for_each(|n| fs::write(third.join(n.to_string()), "").expect("write"));

@@ -1,7 +1,7 @@
 //! Random operations of several users on two nodes, compared with ext4: results and trees must be the same.
 //!
-//! `HFCACHE_SEED` and `HFCACHE_DIFFERENTIAL_RUNS` select other operations. A failing sequence is reported in its
-//! shortest form. Once fixed, it belongs in [`kept`].
+//! `HFCACHE_SEED` and `HFCACHE_DIFFERENTIAL_RUNS` select other operations. A failing sequence is reported in
+//! its shortest form. Once fixed, it belongs in [`kept`].
 
 use hfcache_tests::conformance::place::Places;
 use hfcache_tests::conformance::setting;

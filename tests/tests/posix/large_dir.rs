@@ -69,7 +69,8 @@ fn a_large_directory_is_listed_with_stable_cookies_on_every_node() {
     assert!(before == rows, "the same names, inodes and cookies, in the same order, on both");
     assert_eq!(fs::metadata(&there).expect("stat").len(), names);
 
-    // Adding and removing names does not change the cookies of others. The cookie of a removed name continues after it.
+    // Adding and removing names does not change the cookies of others. The cookie of a removed name continues
+    // after it.
     let step = (rows.len() / SAMPLES).max(2);
     for (n, row) in rows.iter().enumerate().filter(|(n, _)| n % step == 1) {
         fs::remove_file(there.join(&row.name)).expect("unlink");

@@ -114,8 +114,8 @@ fn flock_excludes(three: &Three, name: &str) {
         b.ok("flock f ex nb");
         assert_eq!(a.ask("flock f ex nb"), "busy");
         b.ok("close f");
-        // The kernel does not wait for a FUSE file system to handle a close. So an unlock has taken effect everywhere
-        // when it returns, but a close takes effect a moment later.
+        // The kernel does not wait for a FUSE file system to handle a close. So an unlock has taken effect
+        // everywhere when it returns, but a close takes effect a moment later.
         soon(&mut a, "flock f ex nb");
         a.ok("flock f un");
         b.ok(&format!("open f {} create", three.path(1, name).display()));
@@ -208,7 +208,8 @@ fn fcntl_through_a_reader(three: &Three, name: &str) {
     b.ok("range f write 0 0");
 }
 
-/// F_OFD_SETLK: the open file holds the lock until its last descriptor is closed, whatever else the process closes.
+/// F_OFD_SETLK: the open file holds the lock until its last descriptor is closed, whatever else the process
+/// closes.
 fn open_file_locks(three: &Three, name: &str) {
     let (mut a, mut b) = two(three, name);
     for _ in 0..3 {
@@ -233,8 +234,8 @@ fn open_file_locks(three: &Three, name: &str) {
     assert_eq!(b.answer(), "ok", "a dead process's lock is free");
 }
 
-/// The kernel reuses the number of an open file for the next one. A late release for the old file must not release the
-/// lock of the new one.
+/// The kernel reuses the number of an open file for the next one. A late release for the old file must not
+/// release the lock of the new one.
 fn open_file_locks_in_a_row(three: &Three, name: &str) {
     let (mut a, mut b) = two(three, name);
     a.ok("close f");
@@ -333,7 +334,8 @@ fn waiter_process_killed(three: &Three, name: &str) {
     }
 }
 
-/// filelock polls: many failing attempts on every node while one holds the lock. They must be cheap and change nothing.
+/// filelock polls: many failing attempts on every node while one holds the lock. They must be cheap and
+/// change nothing.
 fn contended_polls(three: &Three, name: &str) {
     let (mut a, _) = two(three, name);
     a.ok("flock f ex");
@@ -366,8 +368,8 @@ fn polls_write_no_log(cluster: &Cluster, three: &Three) {
     assert!(written < 500, "1,000 polls wrote {written} log entries");
 }
 
-/// Proves that locks are exclusive: a counter protected only by its lock is incremented on three nodes at once, by
-/// `HFCACHE_COUNTER_CLIENTS` clients on each node, `HFCACHE_COUNTER_ROUNDS` times each.
+/// Proves that locks are exclusive: a counter protected only by its lock is incremented on three nodes at
+/// once, by `HFCACHE_COUNTER_CLIENTS` clients on each node, `HFCACHE_COUNTER_ROUNDS` times each.
 fn counter_under_lock(three: &Three, name: &str) {
     let clients = setting("HFCACHE_COUNTER_CLIENTS", 2);
     let rounds = setting("HFCACHE_COUNTER_ROUNDS", 30);

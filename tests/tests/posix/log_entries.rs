@@ -1,5 +1,6 @@
-//! How many log entries everyday work with small files costs. Each one is a round trip to the leader that all nodes apply,
-//! so their number decides how fast archives are unpacked. `HFCACHE_SMALL_FILES` sets how many files to use.
+//! How many log entries everyday work with small files costs. Each one is a round trip to the leader that all
+//! nodes apply, so their number decides how fast archives are unpacked. `HFCACHE_SMALL_FILES` sets how many
+//! files to use.
 
 use hfcache_tests::conformance::setting;
 use hfcache_tests::{Cluster, measure, sys};

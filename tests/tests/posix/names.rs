@@ -144,8 +144,9 @@ fn refs_replaced(two: &Two) {
     }
 }
 
-/// One thread writes and two read in a loop for at least `HFCACHE_STALE_SECONDS`. No read may return less than what had been
-/// written before it began: in a file, in a symlink, and in names that are created and removed.
+/// One thread writes and two read in a loop for at least `HFCACHE_STALE_SECONDS`. No read may return less
+/// than what had been written before it began: in a file, in a symlink, and in names that are created and
+/// removed.
 fn never_stale(two: &Two) {
     let end = Instant::now() + Duration::from_secs(setting("HFCACHE_STALE_SECONDS", 3));
     let (a, b) = two.both("main");

@@ -1,5 +1,5 @@
-//! While names change on two nodes, mounts below the mount stay, an overlay on top of it works, and processes keep
-//! their working directories and the names of their open files.
+//! While names change on two nodes, mounts below the mount stay, an overlay on top of it works, and processes
+//! keep their working directories and the names of their open files.
 
 use hfcache_tests::{Checks, Cluster, eventually, require, sys};
 use std::fs::{self, File};

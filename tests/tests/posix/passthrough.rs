@@ -1,4 +1,5 @@
-//! The kernel reads files by itself if their copy on this node is complete and nobody changes them (Linux 6.9 or newer).
+//! The kernel reads files by itself if their copy on this node is complete and nobody changes them (Linux 6.9
+//! or newer).
 
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::sys::{self, Map, MapKind};
@@ -45,8 +46,8 @@ fn is_passed_within(cluster: &Cluster, node: usize, file: &File, content: &Patte
     true
 }
 
-/// Opens a file until it is passed. That takes a moment after another program has read it: the node does not know yet that it is
-/// closed.
+/// Opens a file until it is passed. That takes a moment after another program has read it: the node does not
+/// know yet that it is closed.
 fn open_passed(cluster: &Cluster, node: usize, name: &str, content: &Pattern) -> File {
     let path = cluster.path(node, name);
     // From now on, this node has a copy.
@@ -214,7 +215,8 @@ fn a_handle_from_the_first_load_does_not_keep_others_off_the_copy() {
     assert!(mapped.starts_with(b"changed") && fs::read(&path).expect("read").starts_with(b"changed"));
 }
 
-/// The kernel reads an inode either from one copy or through its page cache, as long as any program has it open.
+/// The kernel reads an inode either from one copy or through its page cache, as long as any program has it
+/// open.
 #[test]
 fn a_blob_can_be_opened_while_a_handle_that_has_lost_its_lock_stays_open() {
     let _alone = alone();

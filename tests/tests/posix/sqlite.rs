@@ -65,7 +65,8 @@ fn transactions_of_three_nodes_all_count(three: &Three) {
     let db = "counter.db";
     three.do_on(0, db, &["make"]);
     let each = EACH.to_string();
-    // Two processes each on two nodes and one on the third: locks are handed over within a node and between nodes.
+    // Two processes each on two nodes and one on the third: locks are handed over within a node and between
+    // nodes.
     let writers = [(0, "a"), (1, "b"), (0, "c"), (1, "d"), (2, "e")];
     let children = writers.map(|(node, who)| hf::start(three.on(node, db, &["add", who, &each])));
     for child in children {

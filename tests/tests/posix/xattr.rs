@@ -48,7 +48,8 @@ fn the_checks_hold_on_the_local_file_system() {
     two::on_local("xattr", CHECKS);
 }
 
-/// Runs a script as a user. Returns its output or its error messages; `None` if this process can't change users.
+/// Runs a script as a user. Returns its output or its error messages; `None` if this process can't change
+/// users.
 fn as_user(uid: u32, dir: &Path, script: &str) -> Option<Result<String, String>> {
     require!(Root);
     let mut command = Command::new("setpriv");

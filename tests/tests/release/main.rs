@@ -1,4 +1,5 @@
-//! What is shipped: the manual, the packages, what earlier releases promised, and the rules of this repository.
+//! What is shipped: the manual, the packages, what earlier releases promised, and the rules of this
+//! repository.
 
 mod ansible;
 mod ci;

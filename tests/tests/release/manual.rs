@@ -1,5 +1,5 @@
-//! The manual: its commands work in the order in which they are written, its pages are complete, and its links lead somewhere.
-//! The procedures for failures are in `operations.rs`.
+//! The manual: its commands work in the order in which they are written, its pages are complete, and its
+//! links lead somewhere. The procedures for failures are in `operations.rs`.
 
 use hfcache_tests::binary::workspace;
 use hfcache_tests::hf::Pins;

@@ -1,5 +1,6 @@
-//! What was released keeps working: the interface that `tests/released` lists, and what the released program has stored.
-//! `scripts.rs` does the same for the fields of `--json`, and `node/tests/cli.rs` for commands and options.
+//! What was released keeps working: the interface that `tests/released` lists, and what the released program
+//! has stored. `scripts.rs` does the same for the fields of `--json`, and `node/tests/cli.rs` for commands
+//! and options.
 
 use hfcache_tests::binary::{self, workspace};
 use hfcache_tests::pattern::Pattern;
@@ -13,8 +14,8 @@ use std::path::Path;
 const COMMIT: &str = "1111111111111111111111111111111111111111";
 const WEIGHTS: Pattern = Pattern::new(1, (5 << 20) + 3);
 
-/// Requests in an order in which they work: method, path and body. The addresses for uploads are made up, so the endpoint
-/// refuses them; without their routes, it would not find them.
+/// Requests in an order in which they work: method, path and body. The addresses for uploads are made up, so
+/// the endpoint refuses them; without their routes, it would not find them.
 const REQUESTS: &str = r#"
 GET /
 GET /status.css

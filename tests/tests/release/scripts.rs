@@ -65,7 +65,8 @@ fn quoted(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
-/// Reads the tables of the page. In those of `status`, each row has some of its fields; in the others, a command with all.
+/// Reads the tables of the page. In those of `status`, each row has some of its fields; in the others, a
+/// command with all.
 fn documented() -> Fields {
     let page = fs::read_to_string(workspace().join("docs/scripts.md")).expect("read the page");
     let mut found = Fields::new();
@@ -92,7 +93,8 @@ fn documented() -> Fields {
     found
 }
 
-/// All fields in a value, with their types: `a.b` for objects in objects, `a[].b` for those in lists. A list itself has no name.
+/// All fields in a value, with their types: `a.b` for objects in objects, `a[].b` for those in lists. A list
+/// itself has no name.
 fn fields(value: &Value, path: &str, found: &mut BTreeSet<(String, &'static str)>) {
     let kind = match value {
         Value::Object(object) if !object.is_empty() => {
@@ -145,7 +147,8 @@ struct World {
 }
 
 impl World {
-    /// Runs commands, each with `--json`, and records their fields. The name of the command is what is documented.
+    /// Runs commands, each with `--json`, and records their fields. The name of the command is what is
+    /// documented.
     fn run(&mut self, machine: &Machine, commands: &[(&str, &str)]) {
         for (command, arguments) in commands {
             self.run_until(machine, command, arguments, &[]);

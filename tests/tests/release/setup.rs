@@ -1,5 +1,5 @@
-//! Sets up a cluster like an admin, on machines with `/var/lib/hfcache` and `/hf`: there are no surprises, and what
-//! can't work is refused before anything is created.
+//! Sets up a cluster like an admin, on machines with `/var/lib/hfcache` and `/hf`: there are no surprises,
+//! and what can't work is refused before anything is created.
 
 use hfcache_tests::netns::Network;
 use hfcache_tests::{Checks, Lab, Machine, eventually, record_skip, require, skip, wait};
@@ -119,7 +119,8 @@ fn a_second_user_can_use_what_the_first_one_has_downloaded(world: &mut World) {
     }
 }
 
-/// The first start can be interrupted at any time and is then repeated. After that, the admin owns the directories.
+/// The first start can be interrupted at any time and is then repeated. After that, the admin owns the
+/// directories.
 fn the_first_directories_come_once(world: &mut World) {
     let one = &world.one;
     one.ok("rm -r /hf/assets; systemctl restart hfcache; test ! -e /hf/assets; test -d /hf/hub");

@@ -1,5 +1,5 @@
-//! Rules of this repository: dependencies between crates and files, names, short files, reasons for dependencies, tests
-//! for promises, documented metrics.
+//! Rules of this repository: dependencies between crates and files, names, short files, reasons for
+//! dependencies, tests for promises, documented metrics.
 
 use hfcache_tests::binary::workspace;
 use serde_json::Value;
@@ -101,8 +101,8 @@ fn fail_with(wrong: Vec<String>) {
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
 }
 
-/// The intended architecture: `files` says what an open file means, `fuse` and `hub` offer it to programs, and `node`
-/// connects all crates. Siblings never import each other.
+/// The intended architecture: `files` says what an open file means, `fuse` and `hub` offer it to programs,
+/// and `node` connects all crates. Siblings never import each other.
 fn may_depend(from: &str, on: &str) -> bool {
     if on == "hfcache-compress" {
         return true;
@@ -153,8 +153,8 @@ fn crates() -> Vec<String> {
     ours.map(|name| name.strip_prefix("hfcache-").unwrap_or("node").to_owned()).collect()
 }
 
-/// The source files of a crate by module, without unit tests: `status/mod.rs` and `status.rs` are `status`, and `lib.rs`
-/// is empty.
+/// The source files of a crate by module, without unit tests: `status/mod.rs` and `status.rs` are `status`,
+/// and `lib.rs` is empty.
 fn modules(name: &str) -> BTreeMap<String, String> {
     let root = workspace().join(name).join("src");
     let module = |path: &PathBuf| {

@@ -1,5 +1,5 @@
-//! Stores blobs. In a managed cache, equal content is stored once, whichever repositories contain it: each has a file with
-//! permissions of its own, and all of them refer to the same data.
+//! Stores blobs. In a managed cache, equal content is stored once, whichever repositories contain it: each
+//! has a file with permissions of its own, and all of them refer to the same data.
 
 use super::draft::Draft;
 use super::store::Store;

@@ -23,7 +23,8 @@ const WORD_MAX: usize = 200;
 /// Most files to name of those that a revision lacks.
 const UNCACHED_MAX: usize = 1_000;
 
-/// What people filter and sort by. Task, licence and formats are those of `main`, or else of another revision.
+/// What people filter and sort by. Task, licence and formats are those of `main`, or else of another
+/// revision.
 #[derive(Clone, Default)]
 pub struct CatalogueSummary {
     pub task: Option<String>,

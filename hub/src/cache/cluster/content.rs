@@ -42,7 +42,8 @@ impl Content {
         self.handle.ino()
     }
 
-    /// Excludes all other file handles in the cluster that lock this file. Closing the file releases the lock.
+    /// Excludes all other file handles in the cluster that lock this file. Closing the file releases the
+    /// lock.
     pub(crate) async fn lock(&self, wait: bool) -> Result<()> {
         self.files.lock(&self.handle, wait).await
     }

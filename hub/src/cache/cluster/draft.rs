@@ -34,13 +34,15 @@ impl Store {
         self.open_draft(dir, name, format!("{name}.{}{INCOMPLETE}", random_suffix()?), false).await
     }
 
-    /// Continues a blob where an earlier attempt, on any node, has ended. The caller holds the lock for its download.
+    /// Continues a blob where an earlier attempt, on any node, has ended. The caller holds the lock for its
+    /// download.
     pub(crate) async fn resume(&self, repo: &RepoId, etag: &str) -> Result<Draft> {
         let dir = self.dir(&repo.path(BLOBS)).await?;
         self.open_draft(&dir, etag, format!("{etag}{RESUMABLE}"), true).await
     }
 
-    /// Starts a blob as a copy of a file. Both refer to the same data, but later changes of that file do not reach the copy.
+    /// Starts a blob as a copy of a file. Both refer to the same data, but later changes of that file do not
+    /// reach the copy.
     pub(crate) async fn copy(&self, from: &Content, size: u64, repo: &RepoId, etag: &str) -> Result<Draft> {
         let mut draft = self.draft(&self.dir(&repo.path(BLOBS)).await?, etag).await?;
         draft.share(from, 0..size).await?;
@@ -78,8 +80,8 @@ impl Draft {
         Ok(())
     }
 
-    /// Appends a part of another file, so that both have the same place on the disks. Returns for how many bytes this was
-    /// possible.
+    /// Appends a part of another file, so that both have the same place on the disks. Returns for how many
+    /// bytes this was possible.
     pub(crate) async fn share(&mut self, from: &Content, range: Range<u64>) -> Result<u64> {
         let copied = self.content.copy(self.len, from, range).await?;
         self.len += copied;
@@ -127,7 +129,8 @@ impl Drop for Draft {
         let dir = self.dir;
         let ino = self.content.ino();
         self.store.files.runtime().spawn(async move {
-            // A rename that was given up may still have happened, so the file is only emptied once it has no name.
+            // A rename that was given up may still have happened, so the file is only emptied once it has no
+            // name.
             let removed = async {
                 files.unlink(caller, dir, temporary.as_bytes()).await?;
                 // The trash would keep its data.

@@ -1,5 +1,6 @@
-//! A commit as a folder of plain files, for containers and for programs that do not follow links. The files are hard links to the
-//! blobs, so they share their data, their local copies and the page cache. The mount shows them with one link.
+//! A commit as a folder of plain files, for containers and for programs that do not follow links. The files
+//! are hard links to the blobs, so they share their data, their local copies and the page cache. The mount
+//! shows them with one link.
 
 use super::store::Store;
 use crate::cache::io::CacheIo;
@@ -11,7 +12,8 @@ use futures::FutureExt;
 use hfcache_base::{Error, InodeId, Kind, Result};
 
 impl Store {
-    /// Makes the folder of a commit, or mends it. It appears with all files or not at all. Changes nothing if it is right.
+    /// Makes the folder of a commit, or mends it. It appears with all files or not at all. Changes nothing if
+    /// it is right.
     pub(crate) async fn make_folder(&self, id: &RepoId, commit: &str, marks: Option<&str>) -> Result<()> {
         let repo = self.repo(id);
         let name = folder_name(commit, marks);

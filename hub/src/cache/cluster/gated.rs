@@ -1,5 +1,6 @@
-//! Repositories that the other Hub shows to some users only. Their permissions here are the same: an access control list names
-//! these users, so that the mount and the endpoint of every node enforce it, also while the other Hub cannot be asked.
+//! Repositories that the other Hub shows to some users only. Their permissions here are the same: an access
+//! control list names these users, so that the mount and the endpoint of every node enforce it, also while
+//! the other Hub cannot be asked.
 
 use super::entries::if_found;
 use super::store::Store;
@@ -69,7 +70,8 @@ impl Store {
         }
     }
 
-    /// Adds a user to the lists of a directory and of everything in it. What is created meanwhile inherits the entry.
+    /// Adds a user to the lists of a directory and of everything in it. What is created meanwhile inherits
+    /// the entry.
     pub(super) async fn open_to(&self, top: &Attr, uid: u32) -> Result<()> {
         if uid == User::SUPERUSER.uid || self.acl(top, ACCESS).await?.permissions(Tag::User(uid)).is_some() {
             return Ok(());
@@ -99,7 +101,8 @@ impl Store {
         Ok(found.unwrap_or_else(|| Acl::of_mode(inode.mode)))
     }
 
-    /// In a read-only directory, the mask of the list keeps everybody from writing. The entries are the same in both kinds of cache.
+    /// In a read-only directory, the mask of the list keeps everybody from writing. The entries are the same
+    /// in both kinds of cache.
     pub(crate) async fn change_acl(
         &self,
         inode: &Attr,

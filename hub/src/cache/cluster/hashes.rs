@@ -1,5 +1,5 @@
-//! Which hash a file really has. In a shared directory, anybody can change a blob without changing its name. So each version of a
-//! file is hashed once before it is sent.
+//! Which hash a file really has. In a shared directory, anybody can change a blob without changing its name.
+//! So each version of a file is hashed once before it is sent.
 
 use super::content::Content;
 use super::node_files::NodeFiles;

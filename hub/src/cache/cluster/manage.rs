@@ -24,7 +24,8 @@ impl Store {
         self.files.fsync_names(dir.ino).await
     }
 
-    /// Renames a repository, and leaves a link at its old name. Fails with [`Kind::Exists`] if the new name is taken.
+    /// Renames a repository, and leaves a link at its old name. Fails with [`Kind::Exists`] if the new name
+    /// is taken.
     pub(crate) async fn move_repo(&self, from: &RepoId, to: &RepoId) -> Result<()> {
         let old = from.directory();
         let new = to.directory();
@@ -59,7 +60,8 @@ impl Store {
         Ok((hub, dir))
     }
 
-    /// Lets only this group use a directory and everything in it, or all users. In a managed cache, they can only read.
+    /// Lets only this group use a directory and everything in it, or all users. In a managed cache, they can
+    /// only read.
     pub(crate) async fn share(&self, dir: &Attr, share: Share) -> Result<()> {
         self.require_write(dir).await?;
         let set = |attr: &Attr, mode, gid| {

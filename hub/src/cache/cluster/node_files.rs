@@ -1,5 +1,5 @@
-//! The files of the node, as the endpoint uses them. A call that has to wait continues on the node's threads, see
-//! [`crate::threads`], and only so many at a time that the mount gets its share.
+//! The files of the node, as the endpoint uses them. A call that has to wait continues on the node's threads,
+//! see [`crate::threads`], and only so many at a time that the mount gets its share.
 
 use super::memory::{Hashes, Trees};
 use crate::budget::current_user;
@@ -74,7 +74,8 @@ impl NodeFiles {
         self.files.runtime()
     }
 
-    /// Most calls need not wait, and finish on this thread. Tasks and timers that they create belong to the node.
+    /// Most calls need not wait, and finish on this thread. Tasks and timers that they create belong to the
+    /// node.
     fn begin<T>(&self, call: &mut BoxFuture<'static, T>) -> Option<T> {
         let _node = self.runtime().enter();
         call.now_or_never()
@@ -94,7 +95,8 @@ impl NodeFiles {
         }
     }
 
-    /// Makes a call that cannot be taken back once it has begun. It keeps its place until it ends, even if the caller gives up.
+    /// Makes a call that cannot be taken back once it has begun. It keeps its place until it ends, even if
+    /// the caller gives up.
     async fn limited<T: Send + 'static, F>(
         &self,
         places: &Slots,
@@ -177,7 +179,8 @@ impl NodeFiles {
         self.files.in_use(ino).1
     }
 
-    /// Fails if the content of a file is not that of this version any more. One that was removed stays the same.
+    /// Fails if the content of a file is not that of this version any more. One that was removed stays the
+    /// same.
     pub(crate) async fn require_unchanged(&self, file: &Attr) -> Result<()> {
         let is_dirty = self.is_dirty(file.ino);
         let is_changed = match self.attr(file.ino).await {

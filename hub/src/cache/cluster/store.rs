@@ -51,8 +51,8 @@ impl Store {
         Self { user: user.cloned(), ..self.clone() }
     }
 
-    /// For work that takes a while. It cannot write to a repository that has replaced the one that it found first, because that may
-    /// have other readers.
+    /// For work that takes a while. It cannot write to a repository that has replaced the one that it found
+    /// first, because that may have other readers.
     pub(crate) fn for_one_task(&self) -> Self {
         Self { seen: Some(Arc::default()), ..self.clone() }
     }
@@ -133,7 +133,8 @@ impl Store {
         self.require_write(&dir).await.map(|()| Some((dir, found)))
     }
 
-    /// The directory of a repository. A new one is public, so this is only for work that decides who may read.
+    /// The directory of a repository. A new one is public, so this is only for work that decides who may
+    /// read.
     pub(crate) async fn ensure_repo(&self, id: &RepoId) -> Result<Attr> {
         let name = id.directory();
         if self.find(&name).await?.is_none() {

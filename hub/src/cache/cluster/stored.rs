@@ -1,5 +1,5 @@
-//! Lists what is in the cache, and what is not although somebody wants it. For overviews of the cluster. Also tells what
-//! the shards of a file contain.
+//! Lists what is in the cache, and what is not although somebody wants it. For overviews of the cluster. Also
+//! tells what the shards of a file contain.
 
 use super::node_files::NodeFiles;
 use super::store::Store;
@@ -86,8 +86,8 @@ pub fn is_immutable(path: &[u8], attr: &Attr) -> bool {
     is_published && attr.nlink > 0 && (attr.kind == FileKind::Symlink || is_public && attr.mode & 0o022 == 0)
 }
 
-/// Hashes a file as its shards have it. Afterwards, this node returns the same bytes, whatever its local copy and the page cache
-/// had before.
+/// Hashes a file as its shards have it. Afterwards, this node returns the same bytes, whatever its local copy
+/// and the page cache had before.
 pub async fn hash_stored(files: &Files, file: &Attr, is_sha256: bool) -> Result<StoredHash> {
     hash_shards(&NodeFiles::new(files), file, if is_sha256 { Naming::Sha256 } else { Naming::Git }).await
 }

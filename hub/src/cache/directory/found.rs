@@ -1,5 +1,5 @@
-//! Finds repositories in whatever people bring, for imports and bundles: a cache, one of its repositories, a folder from
-//! `hf download --local-dir`, a git clone, or any other folder. Changes nothing there.
+//! Finds repositories in whatever people bring, for imports and bundles: a cache, one of its repositories, a
+//! folder from `hf download --local-dir`, a git clone, or any other folder. Changes nothing there.
 
 mod cache;
 mod folder;

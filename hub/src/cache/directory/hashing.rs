@@ -41,13 +41,15 @@ pub(crate) fn read_small(path: &Path, max: u64) -> Result<Vec<u8>> {
     Ok(content)
 }
 
-/// For files without a hash that proves what they are. A stray link must not publish a private file of its owner.
+/// For files without a hash that proves what they are. A stray link must not publish a private file of its
+/// owner.
 pub(crate) fn require_inside(file: &File, dir: &Path) -> Result<()> {
     let path = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
     if path.starts_with(dir) { Ok(()) } else { Err(invalid("a link leads out of the repository")) }
 }
 
-/// Reads a file from its start to its end, and returns the name that its content deserves. `write` gets each piece.
+/// Reads a file from its start to its end, and returns the name that its content deserves. `write` gets each
+/// piece.
 fn read(file: &File, naming: Naming, mut write: impl FnMut(&[u8]) -> Result<()>) -> Result<String> {
     let size = file.metadata()?.size();
     let mut hash = naming.hash(size);

@@ -1,6 +1,6 @@
-//! Copies repositories from another cache or a folder, also one that jobs use at the moment. Each blob gets its name after its content was
-//! checked, files of a commit appear when their blobs are there, and branches move last. So an interrupted import can be
-//! repeated, and copies only what is absent.
+//! Copies repositories from another cache or a folder, also one that jobs use at the moment. Each blob gets
+//! its name after its content was checked, files of a commit appear when their blobs are there, and branches
+//! move last. So an interrupted import can be repeated, and copies only what is absent.
 
 use super::found::{Content, FoundCommit, FoundRepo};
 use super::hashing::{copy, guess, hash, require_inside};
@@ -181,8 +181,8 @@ impl PlainImport {
         Ok(imported)
     }
 
-    /// Imports the repository, durably. `progress` gets the number of bytes of each piece. An error means that it is not complete;
-    /// files with wrong content are only left out.
+    /// Imports the repository, durably. `progress` gets the number of bytes of each piece. An error means
+    /// that it is not complete; files with wrong content are only left out.
     pub fn run(self, options: ImportOptions, progress: &(dyn Fn(u64) + Sync)) -> Result<Imported> {
         let session = ImportSession::begin(&self.to)?;
         let is_staged =
@@ -300,8 +300,8 @@ impl PlannedFile {
 }
 
 impl Imported {
-    /// Returns the branches whose commits are imported as a whole. Clients without a network would load others and fail in the
-    /// middle.
+    /// Returns the branches whose commits are imported as a whole. Clients without a network would load
+    /// others and fail in the middle.
     fn sort_refs(&mut self, refs: RefChanges) -> Vec<(String, String)> {
         let is_whole =
             |(_, commit): &(String, String)| self.refused.iter().all(|file| file.commit != *commit);

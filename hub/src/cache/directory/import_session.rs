@@ -1,5 +1,5 @@
-//! How imports and bundles get content into a cache. Nobody may write to a managed cache, so there the blobs go to a directory of
-//! the user, from which the node takes them.
+//! How imports and bundles get content into a cache. Nobody may write to a managed cache, so there the blobs
+//! go to a directory of the user, from which the node takes them.
 
 use super::place::Place;
 use super::{PlainCache, PlainRepo, wait};

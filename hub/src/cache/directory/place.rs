@@ -1,8 +1,10 @@
-//! Reads what people bring, with their rights. Root and curators import for others, who could lead them anywhere with a link.
+//! Reads what people bring, with their rights. Root and curators import for others, who could lead them
+//! anywhere with a link.
 //!
-//! Paths are followed name by name through open directories, so nothing can be exchanged after it was checked. Whoever owns a link
-//! on the way, or a directory of the source, must have access to all that follows. Only root could let the kernel check that, so
-//! this compares modes and access control lists itself.
+//! Paths are followed name by name through open directories, so nothing can be exchanged after it was
+//! checked. Whoever owns a link on the way, or a directory of the source, must have access to all that
+//! follows. Only root could let the kernel check that, so this compares modes and access control lists
+//! itself.
 
 use super::hashing::open;
 use super::invalid;
@@ -57,7 +59,8 @@ pub(super) fn read_acl(path: &Path) -> Result<Option<Vec<u8>>> {
     }
 }
 
-/// A user with their groups. Runs `id`, because a static program cannot ask LDAP. Unknown users have no groups.
+/// A user with their groups. Runs `id`, because a static program cannot ask LDAP. Unknown users have no
+/// groups.
 fn user(uid: u32) -> User {
     static GROUPS: Mutex<BTreeMap<u32, Vec<u32>>> = Mutex::new(BTreeMap::new());
     let ask = || {
@@ -222,7 +225,8 @@ impl Place {
         Ok(content)
     }
 
-    /// A list of files; `None` if there is none that can be used. Clients create it for themselves only, and others do without.
+    /// A list of files; `None` if there is none that can be used. Clients create it for themselves only, and
+    /// others do without.
     pub(crate) fn read_tree(&self) -> Result<Option<Tree>> {
         use ErrorKind::{FileTooLarge, NotADirectory, NotFound, PermissionDenied};
         match self.read(TREE_MAX) {
@@ -233,7 +237,8 @@ impl Place {
         }
     }
 
-    /// Names with whether they are directories; none if this is no directory. Leaves out names that are not UTF-8.
+    /// Names with whether they are directories; none if this is no directory. Leaves out names that are not
+    /// UTF-8.
     fn entries(&self) -> Result<BTreeMap<String, bool>> {
         let mut found = BTreeMap::new();
         let dir = match self.walk(&self.below, READ) {

@@ -1,4 +1,5 @@
-//! Makes new names durable. Only `fsync` does that in the mount: the kernel passes neither `sync` nor `syncfs` on to it.
+//! Makes new names durable. Only `fsync` does that in the mount: the kernel passes neither `sync` nor
+//! `syncfs` on to it.
 
 use std::fs::{self, File};
 use std::io::{Error, ErrorKind, Result};

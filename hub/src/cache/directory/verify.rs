@@ -1,7 +1,8 @@
 //! Finds files whose content is damaged or absent.
 //!
-//! In the mount, a read may come from a local copy that is damaged while the cluster has the right content. So nothing counts as
-//! damaged there before the node has read its shards, neither content nor the lists that say what it should be.
+//! In the mount, a read may come from a local copy that is damaged while the cluster has the right content.
+//! So nothing counts as damaged there before the node has read its shards, neither content nor the lists that
+//! say what it should be.
 
 use super::hashing::{hash, open};
 use super::parallel::each;
@@ -21,7 +22,8 @@ pub struct StoredHash {
     pub repaired: bool,
 }
 
-/// Hashes the shards of a file, with sha256 or else as git does, and repairs its local copy. `None` if it is in no cluster.
+/// Hashes the shards of a file, with sha256 or else as git does, and repairs its local copy. `None` if it is
+/// in no cluster.
 type AskNode = Box<dyn Fn(&Path, bool) -> Result<Option<StoredHash>>>;
 
 /// Compares what was read with what is stored.
@@ -101,7 +103,8 @@ pub struct Verified {
 }
 
 impl Verification {
-    /// For a cache that may be in the mount. `ask` gets a file and whether it is named by its sha256; see [`crate::hash_stored`].
+    /// For a cache that may be in the mount. `ask` gets a file and whether it is named by its sha256; see
+    /// [`crate::hash_stored`].
     pub fn with_node(ask: impl Fn(&Path, bool) -> Result<Option<StoredHash>> + 'static) -> Self {
         Self { shards: Shards { ask: Some(Box::new(ask)), repaired: Vec::new() }, ..Self::default() }
     }

@@ -1,6 +1,6 @@
 //! Requests for the content of files. Like the Hub's own client, a gateway asks once where a file is, without
-//! `Range`, because the Hub may sign an address for the range of the request only. All ranges go to that address,
-//! and do not count for the rate limit.
+//! `Range`, because the Hub may sign an address for the range of the request only. All ranges go to that
+//! address, and do not count for the rate limit.
 
 use super::Upstream;
 use crate::gateway::message::WantedFile;
@@ -62,7 +62,8 @@ impl Upstream {
         }
     }
 
-    /// Where the content is. Only redirects within the Hub are followed: a signed address may be for GET alone.
+    /// Where the content is. Only redirects within the Hub are followed: a signed address may be for GET
+    /// alone.
     async fn locate(&self, mut url: Url) -> Result<Url, ApiError> {
         for hop in 0..REDIRECTS_MAX {
             let response = self.send(self.content_client.head(url.clone()), &url, true).await?;
@@ -101,7 +102,8 @@ impl Upstream {
         ApiError::bad_gateway(format!("{} redirects without end", self.host()))
     }
 
-    /// Refuses a response with other bytes than were asked for. The hash would only tell at the end of the file.
+    /// Refuses a response with other bytes than were asked for. The hash would only tell at the end of the
+    /// file.
     fn check(&self, response: Response, file: &WantedFile, range: &Range<u64>) -> Result<Opened, ApiError> {
         let is_part = response.status() == StatusCode::PARTIAL_CONTENT;
         let len = if is_part {

@@ -1,4 +1,5 @@
-//! What a gateway remembers to spare the upstream Hub requests: when it may ask again, and where the content of files is.
+//! What a gateway remembers to spare the upstream Hub requests: when it may ask again, and where the content
+//! of files is.
 
 use parking_lot::Mutex;
 use reqwest::Url;
@@ -70,7 +71,8 @@ impl Memory {
     }
 }
 
-/// How long a response asks to wait. The Hub says so in `RateLimit: "resolvers";r=0;t=SECONDS`, and others in `Retry-After`.
+/// How long a response asks to wait. The Hub says so in `RateLimit: "resolvers";r=0;t=SECONDS`, and others in
+/// `Retry-After`.
 pub(super) fn asked_pause(headers: &HeaderMap) -> Option<Duration> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let window = text("ratelimit").and_then(|limits| {

@@ -1,7 +1,9 @@
-//! Divides the link to the upstream Hub between the files that somebody waits for and those that are read ahead.
+//! Divides the link to the upstream Hub between the files that somebody waits for and those that are read
+//! ahead.
 //!
-//! Each of the former may have a whole window of ranges in flight. All of the latter share what those leave of one
-//! window, and at least a quarter of it: that is a fifth of a full link, and a gain if each connection is limited.
+//! Each of the former may have a whole window of ranges in flight. All of the latter share what those leave
+//! of one window, and at least a quarter of it: that is a fifth of a full link, and a gain if each connection
+//! is limited.
 
 use hfcache_base::limits::{MIB, Tuning};
 use tokio::sync::watch;

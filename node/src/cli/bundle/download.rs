@@ -13,7 +13,8 @@ const LIST_MAX: u64 = 64 << 20;
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Downloading")]
 pub struct DownloadArgs {
-    /// Download and pack what this list names, a repository or an address on each line, as from `hfcache wanted --export`
+    /// Download and pack what this list names, a repository or an address on each line, as from
+    /// `hfcache wanted --export`
     #[arg(long, value_name = "LIST", conflicts_with = "all", group = "downloads")]
     from: Option<PathBuf>,
     /// Download the named repositories from HF_ENDPOINT or the Hub first

@@ -60,8 +60,8 @@ fn create(path: &Path, content: &str, mode: u32) -> Result<()> {
 /// Who must have signed a bundle.
 #[derive(Clone, Debug, Args)]
 pub struct Trust {
-    /// Public key that must have signed the bundle, or its file; can be repeated [default: hub.bundle_keys of the running
-    /// node]
+    /// Public key that must have signed the bundle, or its file; can be repeated [default: hub.bundle_keys of
+    /// the running node]
     #[arg(long = "key", value_name = "KEY")]
     keys: Vec<String>,
 }

@@ -1,5 +1,5 @@
-//! `hfcache bundle`: carries repositories to clusters without internet access. Works on ordinary files, with or without a
-//! running node; the work is done by `hfcache_hub::bundle`.
+//! `hfcache bundle`: carries repositories to clusters without internet access. Works on ordinary files, with
+//! or without a running node; the work is done by `hfcache_hub::bundle`.
 
 pub mod create;
 pub mod download;

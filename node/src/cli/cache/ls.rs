@@ -40,7 +40,8 @@ enum Sort {
     hfcache ls --cache ~/.cache/huggingface/hub --json"
 )]
 pub struct LsCommand {
-    /// Show the revisions and files of these repositories: org/name, datasets/org/name, with @REVISION for only one
+    /// Show the revisions and files of these repositories: org/name, datasets/org/name, with @REVISION for
+    /// only one
     #[arg(value_name = "REPO")]
     repos: Vec<RepoAt>,
     /// Order of the repositories

@@ -1,6 +1,6 @@
-//! Commands for the repositories in the cache: what is there, whether it is undamaged, and what to keep. They work on ordinary
-//! files with the permissions of the user, so they need no running node for a cache elsewhere. Only a managed cache is changed by its
-//! node.
+//! Commands for the repositories in the cache: what is there, whether it is undamaged, and what to keep. They
+//! work on ordinary files with the permissions of the user, so they need no running node for a cache
+//! elsewhere. Only a managed cache is changed by its node.
 
 pub mod alias;
 pub mod copies;

@@ -74,7 +74,8 @@ impl Removal {
     }
 }
 
-/// Shows what is to be removed, asks, and removes it. Returns the exit status. With `evict`, the space is needed.
+/// Shows what is to be removed, asks, and removes it. Returns the exit status. With `evict`, the space is
+/// needed.
 pub fn remove(
     cache: &PlainCache,
     removals: &[Removal],

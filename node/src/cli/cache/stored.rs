@@ -1,4 +1,5 @@
-//! Asks the node what the cluster has stored of a file. Reading it in the mount may show a damaged local copy instead.
+//! Asks the node what the cluster has stored of a file. Reading it in the mount may show a damaged local copy
+//! instead.
 
 use super::node_of;
 use crate::cli::prelude::*;

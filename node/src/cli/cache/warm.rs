@@ -33,7 +33,8 @@ const FILES_MAX: usize = 100_000;
     hfcache warm --list"
 )]
 pub struct WarmCommand {
-    /// Repositories (org/name, datasets/org/name, with @REVISION), or paths in the mount that begin with / or .
+    /// Repositories (org/name, datasets/org/name, with @REVISION), or paths in the mount that begin with / or
+    /// .
     #[arg(value_name = "REPO|PATH", required_unless_present = "list")]
     targets: Vec<Target>,
     /// Names, IDs or patterns of nodes, or `all` [default: this node]

@@ -305,8 +305,8 @@ impl Cluster {
     }
 }
 
-/// Finds free loopback ports: two in a row for each node, and one for its Hub endpoint. Another program may take one
-/// before the node does; then the node reports an error.
+/// Finds free loopback ports: two in a row for each node, and one for its Hub endpoint. Another program may
+/// take one before the node does; then the node reports an error.
 fn free_ports(nodes: usize) -> Result<(Vec<SocketAddr>, Vec<SocketAddr>)> {
     let mut taken = BTreeSet::new();
     let mut find = |span: u16| -> Result<SocketAddr> {

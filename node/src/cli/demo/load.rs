@@ -10,7 +10,8 @@ use std::process::{Command, Stdio};
 const IS_INSTALLED: &str =
     "from importlib.util import find_spec; assert find_spec('transformers') and find_spec('torch')";
 
-/// Loads the generated model on a node with the real `transformers`, and compares its output with that from the cache `local`.
+/// Loads the generated model on a node with the real `transformers`, and compares its output with that from
+/// the cache `local`.
 pub(super) fn by_name(cluster: &Cluster, show: &Show, node: usize, local: &Path) -> Result<()> {
     let found = Command::new("python3").args(["-c", IS_INSTALLED]).stdin(Stdio::null()).output();
     if !found.is_ok_and(|found| found.status.success()) {

@@ -1,7 +1,7 @@
 //! The three-node demo, with real processes, real mounts and a real SIGKILL.
 //!
-//! The steps run on the main thread, because a node started `--with-parent` stops when the thread that started it
-//! ends. A second thread waits for signals and cleans up.
+//! The steps run on the main thread, because a node started `--with-parent` stops when the thread that
+//! started it ends. A second thread waits for signals and cleans up.
 
 pub mod cache;
 pub mod cluster;
@@ -111,8 +111,8 @@ fn make_dir(wanted: Option<&Path>) -> Result<PathBuf> {
     Ok(dir)
 }
 
-/// When a signal arrives, the main thread may be blocked in a file system that does not respond. So this thread does
-/// not wait for it but stops the nodes, which also ends all blocked calls.
+/// When a signal arrives, the main thread may be blocked in a file system that does not respond. So this
+/// thread does not wait for it but stops the nodes, which also ends all blocked calls.
 fn clean_up_on_signal(cluster: Arc<Cluster>) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let signals = {

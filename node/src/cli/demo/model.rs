@@ -1,5 +1,5 @@
-//! Generates a small but valid model in the layout of a Hugging Face cache: a Llama with four layers and random
-//! weights.
+//! Generates a small but valid model in the layout of a Hugging Face cache: a Llama with four layers and
+//! random weights.
 
 use crate::cli::prelude::*;
 use data_encoding::HEXLOWER;
@@ -115,7 +115,8 @@ fn tensors() -> Vec<(String, Vec<u64>)> {
     all
 }
 
-/// Eight bytes for the length of the header, a JSON header padded to a multiple of eight bytes, then the weights.
+/// Eight bytes for the length of the header, a JSON header padded to a multiple of eight bytes, then the
+/// weights.
 fn safetensors(seed: u64) -> Vec<u8> {
     let mut header = Map::new();
     header.insert("__metadata__".into(), json!({"format": "pt"}));

@@ -1,5 +1,5 @@
-//! `hfcache status --nhc`: whether jobs on this machine can use the mount, for health checks of batch systems. Asks no other
-//! node, so it responds at once even without a quorum.
+//! `hfcache status --nhc`: whether jobs on this machine can use the mount, for health checks of batch
+//! systems. Asks no other node, so it responds at once even without a quorum.
 
 use crate::cli::client::Client;
 use crate::client::admin::{ask, parse};

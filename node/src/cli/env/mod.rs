@@ -73,7 +73,8 @@ pub struct Env {
     /// Mount point to use [default: that of the running node]
     #[arg(long, value_name = "DIR", conflicts_with = "data")]
     mount: Option<PathBuf>,
-    /// Also share what Triton, PyTorch, vLLM and others compile between your jobs on all nodes, or with a GROUP
+    /// Also share what Triton, PyTorch, vLLM and others compile between your jobs on all nodes, or with a
+    /// GROUP
     #[arg(long, value_name = "GROUP", num_args = 0..=1, conflicts_with = "endpoint")]
     jit: Option<Option<String>>,
     /// In a managed cache, share prepared datasets and assets with this group
@@ -96,8 +97,8 @@ pub struct Env {
     shell: Shell,
 }
 
-/// Used as the mount point if no node is running. Clients fail with this path in the error; if the variables were not
-/// set, they would write to the user's home.
+/// Used as the mount point if no node is running. Clients fail with this path in the error; if the variables
+/// were not set, they would write to the user's home.
 const NOWHERE: &str = "/dev/null/hfcache-is-not-running";
 
 impl Env {
@@ -270,7 +271,8 @@ fn fixed(mount: &Path) -> Vec<Variable> {
     shared_variables(mount).into_iter().map(|(name, value)| set(name, value)).collect()
 }
 
-/// For a shared directory. Xet is disabled because it bypasses the shared files and needs the internet. Cached files do not need it.
+/// For a shared directory. Xet is disabled because it bypasses the shared files and needs the internet.
+/// Cached files do not need it.
 fn shared_variables(mount: &Path) -> Vec<(&'static str, String)> {
     let [hub, datasets, assets] =
         [HUB, DERIVED[0], DERIVED[1]].map(|name| mount.join(name).to_string_lossy().into_owned());
@@ -318,7 +320,8 @@ fn add_intercept_variables(all: &mut Vec<Variable>, node: &RegisteredNode) {
 
 const NO_PROXY: [&str; 2] = ["no_proxy", "NO_PROXY"];
 
-/// Adds the endpoint to the hosts that clients reach without a proxy. Some read one of the variables, and some the other.
+/// Adds the endpoint to the hosts that clients reach without a proxy. Some read one of the variables, and
+/// some the other.
 fn without_proxy(url: &str, variable: impl Fn(&str) -> Option<String>) -> Vec<Variable> {
     let Some(host) = Url::parse(url).ok().and_then(|url| url.host_str().map(str::to_owned)) else {
         return Vec::new();

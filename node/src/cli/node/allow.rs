@@ -9,8 +9,8 @@ use hfcache_base::{Allowed, Rights, UserRange};
 #[derive(Clone, Copy, Debug, Args)]
 #[group(skip)]
 pub struct RightsArgs {
-    /// As which users it may change files: an ID in the cluster, or a range. Only with mount or read [default: all, also
-    /// root]
+    /// As which users it may change files: an ID in the cluster, or a range. Only with mount or read
+    /// [default: all, also root]
     #[arg(long, value_name = "IDS")]
     users: Option<UserRange>,
 }

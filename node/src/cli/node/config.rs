@@ -1,4 +1,5 @@
-//! `hfcache config`: shows, changes and checks the configuration, and changes the log level of a running node.
+//! `hfcache config`: shows, changes and checks the configuration, and changes the log level of a running
+//! node.
 
 use crate::admin::ErrorReply;
 use crate::cli::prelude::*;

@@ -25,13 +25,14 @@ pub struct Join {
     /// Mount only; store nothing here
     #[arg(long, conflicts_with = "disk")]
     no_storage: bool,
-    /// Store nothing and keep no copy of the metadata: for compute nodes, which may be many and may be switched off
+    /// Store nothing and keep no copy of the metadata: for compute nodes, which may be many and may be
+    /// switched off
     #[arg(long, conflicts_with_all = ["disk", "upstream"])]
     light: bool,
 }
 
-/// Sources for a join token. An argument is the worst of them, because all users of the machine can see it in the
-/// process list.
+/// Sources for a join token. An argument is the worst of them, because all users of the machine can see it in
+/// the process list.
 #[derive(Debug, Args)]
 struct TokenArgs {
     /// Join token, or - to read it from standard input, hidden from other users [default: $HFCACHE_TOKEN]
@@ -55,7 +56,8 @@ impl TokenArgs {
         } else if let Some(file) = file {
             read_text(file, 2 * TOKEN_TEXT_MAX as u64).context("read the join token")?
         } else {
-            // The same error as for any missing argument. With clap's own `env`, the help would show the token.
+            // The same error as for any missing argument. With clap's own `env`, the help would show the
+            // token.
             self.token.or_else(|| std::env::var(TOKEN_VARIABLE).ok()).unwrap_or_else(|| {
                 let reason = "missing join token. Create one on a node of the cluster (`hfcache token create`) and pass \
                            it on standard input (`hfcache node join -`), with --token-file or in HFCACHE_TOKEN\n";

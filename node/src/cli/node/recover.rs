@@ -1,7 +1,7 @@
-//! Recovery from the permanent loss of a majority. `hfcache recover` makes one stopped survivor the only voter of a
-//! new generation of the cluster. Members of the old generation stop when they meet it. `hfcache node rejoin` brings
-//! them back: with their shards, but without their metadata, which may contain changes that the survivor never
-//! received. See docs/adr/0009-recovery-from-a-lost-majority.md.
+//! Recovery from the permanent loss of a majority. `hfcache recover` makes one stopped survivor the only
+//! voter of a new generation of the cluster. Members of the old generation stop when they meet it.
+//! `hfcache node rejoin` brings them back: with their shards, but without their metadata, which may contain
+//! changes that the survivor never received. See docs/adr/0009-recovery-from-a-lost-majority.md.
 
 use crate::cli::prelude::*;
 use crate::cli::terminal::confirm;
@@ -209,8 +209,8 @@ impl Recovery {
         Ok(Self { data: data.clone(), config: Config::load(data)?, identity, survivor, _lock: lock })
     }
 
-    /// Contacts the other members and determines what would be lost. Fails if the majority is not lost, or if another
-    /// node has newer changes.
+    /// Contacts the other members and determines what would be lost. Fails if the majority is not lost, or if
+    /// another node has newer changes.
     async fn plan(&self) -> Result<RecoveryPlan> {
         let network = Network::start(
             self.identity.clone(),

@@ -34,7 +34,8 @@ impl Parts {
         });
     }
 
-    /// Passes changes of the cluster map to the network, starting with epoch `from`. Stops this node when it was removed.
+    /// Passes changes of the cluster map to the network, starting with epoch `from`. Stops this node when it
+    /// was removed.
     pub(super) fn follow_map(
         &mut self,
         from: Epoch,
@@ -100,9 +101,9 @@ impl Parts {
         });
     }
 
-    /// Handles failures of the consensus. After losing its session, the node restarts as soon as it can reach the
-    /// cluster. Until then, the mount stays and returns errors, because otherwise programs would write to the empty
-    /// directory below.
+    /// Handles failures of the consensus. After losing its session, the node restarts as soon as it can reach
+    /// the cluster. Until then, the mount stays and returns errors, because otherwise programs would write to
+    /// the empty directory below.
     pub(super) fn watch_metadata(
         &mut self,
         metadata: &Metadata,

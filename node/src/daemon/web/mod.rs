@@ -1,4 +1,5 @@
-//! The web pages that show the cluster and its repositories, and the metrics, on the address of the Hub endpoint. Nothing here changes anything.
+//! The web pages that show the cluster and its repositories, and the metrics, on the address of the Hub
+//! endpoint. Nothing here changes anything.
 
 pub mod catalogue;
 

@@ -1,5 +1,5 @@
-//! `DATA/hfcache.toml`: written by `node init` and `node join`, read at every start. Unknown keys are errors. [`keys`]
-//! describes all keys.
+//! `DATA/hfcache.toml`: written by `node init` and `node join`, read at every start. Unknown keys are errors.
+//! [`keys`] describes all keys.
 
 pub mod copies;
 pub mod hub;

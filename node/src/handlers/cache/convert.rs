@@ -186,7 +186,8 @@ impl TurnOn {
         let report =
             |size| progress.try_send(Hashed { done: done.fetch_add(size, Ordering::Relaxed) + size, total });
         let conversion = managed_writer.conversion(&report);
-        // Users go on working during the long part. The second look only reads what they have changed meanwhile.
+        // Users go on working during the long part. The second look only reads what they have changed
+        // meanwhile.
         let found = conversion.verify().await?;
         if self.dry_run {
             return Ok(Converted::new(&found, true));

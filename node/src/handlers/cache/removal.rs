@@ -1,4 +1,5 @@
-//! Decides whether removed commits stay in the trash. Only what a gateway can download again is deleted at once.
+//! Decides whether removed commits stay in the trash. Only what a gateway can download again is deleted at
+//! once.
 
 use crate::handlers::prelude::*;
 use crate::handlers::trash::{TrashPages, is_below};
@@ -17,7 +18,8 @@ pub async fn purge_if_replaceable(
 ) -> Result<bool> {
     let repo = &removed.before;
     for revision in repo.revisions.iter().filter(|revision| removed.commits.contains(&revision.commit)) {
-        // Unless the space is needed, imports and gated downloads stay: the rules or a token may forbid their download.
+        // Unless the space is needed, imports and gated downloads stay: the rules or a token may forbid their
+        // download.
         let is_candidate = !revision.is_upload && (is_eviction || revision.is_download());
         let Some(gateways) = node.gateways().await.filter(|_| is_candidate) else { return Ok(false) };
         let is_replaceable = tokio::select! {

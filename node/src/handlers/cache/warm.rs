@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Most nodes that read at a time. They pass the data on to each other, so many hardly take longer than a few.
+/// Most nodes that read at a time. They pass the data on to each other, so many hardly take longer than a
+/// few.
 const CONCURRENT_NODES: usize = 1_024;
 /// Most files and bytes of a request, whose parts are all in memory. A sparse file can have any size.
 const FILES_MAX: u64 = 10_000_000;
@@ -24,7 +25,8 @@ fn is_off(node: &Node) -> bool {
     node.id.is_light() && node.state == NodeState::Out
 }
 
-/// The members that these names, IDs and patterns mean, with their names. A pattern leaves out light members that are off.
+/// The members that these names, IDs and patterns mean, with their names. A pattern leaves out light members
+/// that are off.
 fn members(map: &ClusterMap, typed: &[String]) -> Result<BTreeMap<NodeId, String>> {
     let mut found = BTreeMap::new();
     for typed in typed {

@@ -1,4 +1,5 @@
-//! Moves the data of a node to the others. A drained node is in the same state as one that leaves, but stays a member.
+//! Moves the data of a node to the others. A drained node is in the same state as one that leaves, but stays
+//! a member.
 
 use super::leave::{LeavePlan, consider, set_state};
 use crate::handlers::prelude::*;

@@ -53,7 +53,8 @@ pub struct LeavePlan {
     pub down: Vec<NodeId>,
 }
 
-/// Determines the consequences from the cluster map; pure. `widest` is the largest number of shards of any chunk.
+/// Determines the consequences from the cluster map; pure. `widest` is the largest number of shards of any
+/// chunk.
 fn plan(map: &ClusterMap, node: NodeId, widest: u8, shards: u64, bytes: u64) -> LeavePlan {
     let storage = map.nodes.get(&node).is_some_and(|n| n.storage);
     let taking: Vec<NodeId> = map.storage_nodes().map(|n| n.id).collect();
@@ -188,7 +189,8 @@ async fn depart(node: &RunningNode) -> Result<()> {
     Ok(())
 }
 
-/// Determines the consequences if `leaving` leaves or is drained, including what the other nodes actually hold.
+/// Determines the consequences if `leaving` leaves or is drained, including what the other nodes actually
+/// hold.
 pub async fn consider(node: &Arc<RunningNode>, leaving: NodeId, progress: &Progress) -> Result<LeavePlan> {
     let me = node.net.me();
     let map = node.meta.map();
@@ -207,8 +209,8 @@ pub async fn consider(node: &Arc<RunningNode>, leaving: NodeId, progress: &Progr
     Ok(plan)
 }
 
-/// Waits until other nodes have taken over this node's data and vote. What nodes that are down should take over is
-/// rebuilt elsewhere once they are out of the placement.
+/// Waits until other nodes have taken over this node's data and vote. What nodes that are down should take
+/// over is rebuilt elsewhere once they are out of the placement.
 async fn wait_until_unneeded(node: &RunningNode, storage: bool, progress: &Progress) -> Result<()> {
     let me = node.net.me();
     let mut now = LeaveProgress::default();
@@ -308,8 +310,8 @@ impl AdminRequest for Cancel {
     }
 }
 
-/// Whether the cluster has removed this node. The leader may stop sending the log before this node has applied the removal, so it
-/// also asks the others.
+/// Whether the cluster has removed this node. The leader may stop sending the log before this node has
+/// applied the removal, so it also asks the others.
 async fn was_removed(node: &RunningNode) -> bool {
     let until = Instant::now() + REMOVAL_TIMEOUT;
     let me = node.net.me();

@@ -1,4 +1,5 @@
-//! Removes a node that is gone for good, after checking that it is really gone and what would be lost with it.
+//! Removes a node that is gone for good, after checking that it is really gone and what would be lost with
+//! it.
 
 use crate::handlers::chunks_done::ChunksDone;
 use crate::handlers::prelude::*;

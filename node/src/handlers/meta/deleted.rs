@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, HashSet};
 /// What the trash says about the time since the backup.
 #[derive(Default)]
 pub struct Deleted {
-    /// What existed at the time to restore and was deleted later: the oldest version of each path below the one to restore. Also
-    /// directories above it.
+    /// What existed at the time to restore and was deleted later: the oldest version of each path below the
+    /// one to restore. Also directories above it.
     pub after: BTreeMap<Vec<u8>, Trashed>,
     /// All inodes in `after`.
     pub inodes: HashSet<InodeId>,
@@ -38,8 +38,8 @@ impl Deleted {
             for entry in page {
                 let is_directory = entry.attr.kind == FileKind::Directory;
                 let on_the_way = above && is_directory && is_below(from, &entry.path);
-                // Nobody knows when a file was created. Temporary files were also written after that time. Directories
-                // change when they are emptied.
+                // Nobody knows when a file was created. Temporary files were also written after that time.
+                // Directories change when they are emptied.
                 let existed = || is_directory || entry.attr.mtime <= at || then.attr(entry.id.ino).is_ok();
                 if entry.id.at <= at {
                     found.before.insert(entry.id.ino);

@@ -1,5 +1,5 @@
-//! Creates files and directories again as they were in a backup. Backups have no data of large files, only which chunks they
-//! consist of. So these must still exist: in the trash, or in another file.
+//! Creates files and directories again as they were in a backup. Backups have no data of large files, only
+//! which chunks they consist of. So these must still exist: in the trash, or in another file.
 
 use hfcache_base::acl::{ACCESS, DEFAULT};
 use hfcache_base::limits::COMMIT_PIECES_MAX;
@@ -20,7 +20,8 @@ pub fn content(now: &dyn View, then: &dyn View, ino: InodeId) -> Result<Content>
     Ok(content)
 }
 
-/// Creates an entry as it was in a backup, which must not exist. Fails like [`content`]. `share` is for a shared directory.
+/// Creates an entry as it was in a backup, which must not exist. Fails like [`content`]. `share` is for a
+/// shared directory.
 pub async fn recreate(
     meta: &dyn Meta,
     then: &LoadedBackup,
@@ -54,8 +55,8 @@ fn created(reply: Reply) -> Result<InodeId> {
     }
 }
 
-/// The file gets its name last, so that nobody sees an incomplete one. If this is dropped before, the anonymous file is deleted when
-/// this node stops.
+/// The file gets its name last, so that nobody sees an incomplete one. If this is dropped before, the
+/// anonymous file is deleted when this node stops.
 async fn recreate_file(
     meta: &dyn Meta,
     then: &LoadedBackup,
@@ -120,7 +121,8 @@ pub fn has_permissions(now: &dyn View, then: &dyn View, ino: InodeId) -> Result<
     Ok(permissions(now)? == permissions(then)?)
 }
 
-/// Gives an inode the owner, mode and ACLs of `was`. They belong together: with an ACL, the group bits are its mask.
+/// Gives an inode the owner, mode and ACLs of `was`. They belong together: with an ACL, the group bits are
+/// its mask.
 pub async fn set_permissions(meta: &dyn Meta, then: &LoadedBackup, was: &Attr, ino: InodeId) -> Result<()> {
     for name in acls(was.kind) {
         let value = then.view().xattr(was.ino, name)?;

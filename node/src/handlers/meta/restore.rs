@@ -1,8 +1,8 @@
 //! Compares a directory in a backup with what is there now, and restores what is missing.
 //!
-//! The trash knows when each file was deleted, and still has it. So its files come first: those that were deleted after the time
-//! to restore. Without them, everything that was created since the backup would be missing, and everything that was deleted
-//! between the backup and that time would come back.
+//! The trash knows when each file was deleted, and still has it. So its files come first: those that were
+//! deleted after the time to restore. Without them, everything that was created since the backup would be
+//! missing, and everything that was deleted between the backup and that time would come back.
 
 use super::deleted::Deleted;
 use super::recreate::{content, has_permissions, recreate, set_permissions};
@@ -26,8 +26,8 @@ const CHANGES_MAX: usize = 64;
 /// The mode bits that let a program run as its owner or group.
 const SET_ID: u32 = 0o6000;
 
-/// Restores what was below a path at some time and is missing now. Entries that cannot be restored are reported as progress and
-/// counted; they are not an error.
+/// Restores what was below a path at some time and is missing now. Entries that cannot be restored are
+/// reported as progress and counted; they are not an error.
 #[derive(Serialize, Deserialize)]
 pub struct Restore {
     pub path: PathBuf,
@@ -52,7 +52,8 @@ pub struct Restored {
     pub bytes: u64,
     /// Existing entries whose owner and permissions were restored.
     pub permissions: u64,
-    /// Files with other content than in the backup, and entries that were replaced. They were left as they are.
+    /// Files with other content than in the backup, and entries that were replaced. They were left as they
+    /// are.
     pub changed: u64,
     /// Files and directories that are elsewhere now. They stay there.
     pub moved: u64,

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 
 /// The directories for what clients make of repositories. Exist in every new cluster, next to the cache.
 pub const DERIVED: [&str; 2] = ["datasets", ASSETS];
-/// For compiled kernels, see `hfcache env --jit`. Every user can create a directory in it. It is not shared, because nobody
-/// should run what others have compiled.
+/// For compiled kernels, see `hfcache env --jit`. Every user can create a directory in it. It is not shared,
+/// because nobody should run what others have compiled.
 pub const JIT: &str = "jit";
 /// Maximum number of concurrent changes.
 const CHANGES_MAX: usize = 64;
@@ -86,7 +86,8 @@ impl AdminRequest for Set {
     }
 }
 
-/// The repository in this directory of a managed cache. Fails for other directories whose policy would open that cache.
+/// The repository in this directory of a managed cache. Fails for other directories whose policy would open
+/// that cache.
 async fn managed_repo(node: &RunningNode, path: &Path) -> Result<Option<RepoId>> {
     let hub = node.paths.mount.join(HUB);
     if !(path.starts_with(&hub) || hub.starts_with(path))
@@ -101,7 +102,8 @@ async fn managed_repo(node: &RunningNode, path: &Path) -> Result<Option<RepoId>>
     })
 }
 
-/// Changes the permissions of everything in a shared directory. Nested shared directories follow their own policy.
+/// Changes the permissions of everything in a shared directory. Nested shared directories follow their own
+/// policy.
 pub async fn open_below(
     meta: &dyn Meta,
     top: &Attr,

@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 
 /// Entries read per view.
 const PAGE: usize = 1_024;
-/// Entries per line sent to the command. Each has a path of up to 4 KiB, which may be six times as long in JSON.
+/// Entries per line sent to the command. Each has a path of up to 4 KiB, which may be six times as long in
+/// JSON.
 const LINE: usize = 128;
 
 /// A deleted file, as printed by `trash ls`.
@@ -161,7 +162,8 @@ async fn is_in_own_repo(node: &RunningNode, user: Option<&User>, path: &[u8]) ->
     }
 }
 
-/// Whether a managed cache stays read-only with this entry. Older ones are from when it was a shared directory.
+/// Whether a managed cache stays read-only with this entry. Older ones are from when it was a shared
+/// directory.
 fn is_read_only(entry: &Trashed) -> bool {
     entry.attr.kind == FileKind::Symlink || entry.attr.uid == 0 && entry.attr.mode & 0o022 == 0
 }

@@ -54,8 +54,8 @@ pub fn names(path: &[u8]) -> Vec<Vec<u8>> {
 /// The newest entry of each path to restore.
 type Newest = BTreeMap<Vec<u8>, Trashed>;
 
-/// Restores the newest version of a path with everything below it. Entries that cannot be restored are reported as
-/// progress and counted; they are not an error.
+/// Restores the newest version of a path with everything below it. Entries that cannot be restored are
+/// reported as progress and counted; they are not an error.
 #[derive(Serialize, Deserialize)]
 pub struct Restore {
     pub path: PathBuf,
@@ -70,7 +70,8 @@ impl AdminRequest for Restore {
     const OP: &str = "trash-restore";
     type Reply = Restored;
 
-    /// Their own files, to directories where they could create them, and their repositories in a managed cache.
+    /// Their own files, to directories where they could create them, and their repositories in a managed
+    /// cache.
     fn for_user(self, user: &User) -> Result<Self> {
         Ok(Self { user: Some(user.clone()), ..self })
     }
@@ -158,7 +159,8 @@ async fn choose(
             ));
         }
     }
-    // If the newest entry of a path is not a directory, skip the contents of an older directory with the same name.
+    // If the newest entry of a path is not a directory, skip the contents of an older directory with the same
+    // name.
     let hidden: Vec<Vec<u8>> = newest
         .keys()
         .filter(|path| {

@@ -11,7 +11,8 @@ use serde_json::json;
 /// With fewer machines, each drain costs the majority.
 const MACHINES_MIN: u64 = 3;
 
-/// One for each storage machine. That of a lost one stays, and holds drains back, until there are enough again.
+/// One for each storage machine. That of a lost one stays, and holds drains back, until there are enough
+/// again.
 pub async fn scale_sentinels(api: &Api, status: &Status) -> Result<()> {
     let secret = JoinSecret::read(api, secrets::STORAGE).await?;
     let mut machines = api.machines("hfcache/storage=true").await?;
@@ -25,7 +26,8 @@ pub async fn scale_sentinels(api: &Api, status: &Status) -> Result<()> {
     Ok(())
 }
 
-/// While a node is down, the budget lets no sentinel go. But its own machine may have to be drained for repair.
+/// While a node is down, the budget lets no sentinel go. But its own machine may have to be drained for
+/// repair.
 pub async fn release_broken(api: &Api, status: &Status) -> Result<()> {
     let lacking =
         status.nodes.iter().filter(|node| node.counts() && spare::shortfall(status, node).is_some());

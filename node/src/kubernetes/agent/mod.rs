@@ -1,5 +1,6 @@
-//! The first process of a container with a node. It restarts the node at once, because the kubelet would wait for longer than a
-//! session lasts. In a rollout, the new pod starts first and asks the old one to make way, so that pulling an image costs no time.
+//! The first process of a container with a node. It restarts the node at once, because the kubelet would wait
+//! for longer than a session lasts. In a rollout, the new pod starts first and asks the old one to make way,
+//! so that pulling an image costs no time.
 
 mod drains;
 mod duties;
@@ -34,7 +35,8 @@ use tracing::{info, warn};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long an agent that has made way lets the other one go first.
 const STEP_BACK: Duration = Duration::from_secs(2);
-/// After so many failures in a row, the container ends. Kubernetes then shows that, and an older pod takes over again.
+/// After so many failures in a row, the container ends. Kubernetes then shows that, and an older pod takes
+/// over again.
 const FAILURES_MAX: u32 = 5;
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 /// A node that has run for this long has not failed in a row.

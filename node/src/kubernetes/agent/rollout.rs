@@ -1,5 +1,5 @@
-//! When a new pod may restart the node of its machine. Kubernetes may start new pods on several machines at once,
-//! so they take turns through a conditional update of the Secret.
+//! When a new pod may restart the node of its machine. Kubernetes may start new pods on several machines at
+//! once, so they take turns through a conditional update of the Secret.
 
 use super::secrets::{self, JoinSecret};
 use crate::health::spare;

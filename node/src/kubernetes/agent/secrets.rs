@@ -22,8 +22,8 @@ pub const RESTARTING: &str = "restarting";
 /// Instead of the name of its machine, for a member that was removed because that was gone.
 pub const REMOVED: &str = "(removed)";
 
-/// It has the ID of the cluster, too, in case the Secrets are deleted. `helm template` cannot tell that from a
-/// first installation.
+/// It has the ID of the cluster, too, in case the Secrets are deleted. `helm template` cannot tell that from
+/// a first installation.
 const DRIVER_OBJECT: &str = "/apis/storage.k8s.io/v1/csidrivers/hfcache";
 const CLUSTER_ANNOTATION: &str = "hfcache/cluster";
 

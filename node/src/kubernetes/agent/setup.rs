@@ -58,7 +58,8 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Keys without a setting have their defaults. Only what the cluster knows of a node is taken from its `saved` configuration.
+    /// Keys without a setting have their defaults. Only what the cluster knows of a node is taken from its
+    /// `saved` configuration.
     pub fn config(&self, saved: Option<&Config>) -> Result<Config> {
         let port = self.port.or(saved.map(|saved| saved.listen.port())).unwrap_or(FIRST_PORT);
         let least = serde_json::json!({
@@ -137,8 +138,8 @@ impl Setup {
         }
     }
 
-    /// Joins the cluster, or creates it. Whoever wants to create one does so first and claims the Secret then, so that the ID in it
-    /// is never that of a cluster that does not exist.
+    /// Joins the cluster, or creates it. Whoever wants to create one does so first and claims the Secret
+    /// then, so that the ID in it is never that of a cluster that does not exist.
     async fn enter(&self, api: &Api, data: &DataDir, began: Instant) -> Result<Config> {
         let mut secret =
             JoinSecret::read(api, if self.light { secrets::LIGHT } else { secrets::STORAGE }).await?;

@@ -43,8 +43,8 @@ pub struct PodClients {
     pod_logs: PathBuf,
     /// Everybody can connect, and a search may look at all processes.
     searches: Semaphore,
-    /// The process that was found last, by the last byte of its address. A search begins there. The lock keeps
-    /// a pod from having more than one connection in the queue.
+    /// The process that was found last, by the last byte of its address. A search begins there. The lock
+    /// keeps a pod from having more than one connection in the queue.
     last_found: [tokio::sync::Mutex<Option<PathBuf>>; 256],
 }
 
@@ -108,7 +108,8 @@ fn find_process(first: Option<PathBuf>, from: SocketAddr, to: SocketAddr) -> Opt
     })
 }
 
-/// The UID of a pod, from `/proc/PID/cgroup`. The outermost counts, because a pod may name the groups below its own.
+/// The UID of a pod, from `/proc/PID/cgroup`. The outermost counts, because a pod may name the groups below
+/// its own.
 fn pod_in(groups: &str) -> Option<String> {
     groups.split(['/', '\n']).find_map(|name| {
         // With systemd, the names have underscores.

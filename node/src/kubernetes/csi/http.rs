@@ -25,7 +25,8 @@ pub fn listen(address: SocketAddr) -> Result<TcpListener> {
         .with_context(|| format!("listen on {address}; `ports` of the chart chooses another port"))
 }
 
-/// Calls `serve` for each connection, for at most so many at a time. Pods share them fairly, by their addresses.
+/// Calls `serve` for each connection, for at most so many at a time. Pods share them fairly, by their
+/// addresses.
 pub async fn accept<F>(
     listener: TcpListener,
     most: usize,

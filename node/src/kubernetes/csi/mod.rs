@@ -1,5 +1,5 @@
-//! `hfcache csi`: a node plugin of the Container Storage Interface. A volume is a bind mount of a directory in the mount of the
-//! node, so all pods of a machine share its local copies and the page cache.
+//! `hfcache csi`: a node plugin of the Container Storage Interface. A volume is a bind mount of a directory
+//! in the mount of the node, so all pods of a machine share its local copies and the page cache.
 
 mod clients;
 mod endpoint;
@@ -33,8 +33,8 @@ use std::sync::Arc;
 use tokio::net::UnixListener;
 use volumes::Volumes;
 
-/// The kubelet sends the percent-encoded path of the socket as the authority of its requests. HTTP/2 servers refuse that, unless
-/// an @ makes it a user name.
+/// The kubelet sends the percent-encoded path of the socket as the authority of its requests. HTTP/2 servers
+/// refuse that, unless an @ makes it a user name.
 const SOCKET: &str = "csi@hfcache.sock";
 
 #[derive(Debug, Args)]
@@ -119,7 +119,8 @@ impl CsiCommand {
     }
 }
 
-/// Takes the socket from an earlier plugin. It stays at the end, because by then it may be that of the next one.
+/// Takes the socket from an earlier plugin. It stays at the end, because by then it may be that of the next
+/// one.
 fn listen(registry: &Path) -> Result<UnixListener> {
     let bind = || {
         // The kubelet ignores names with a dot, so it only finds the socket when that is ready and private.

@@ -16,7 +16,8 @@ pub fn bind(dir: &OwnedFd, staging: &Path, volume: &VolumeRecord) -> Result<()> 
     flags.set(MountFlags::RDONLY, !volume.is_writable());
     flags.set(MountFlags::NOEXEC, volume.asked.no_exec);
     let target = &volume.asked.target;
-    // Only the flags with which a mount is made reach the kubelet's namespace. So the target is a copy of a mount that has them.
+    // Only the flags with which a mount is made reach the kubelet's namespace. So the target is a copy of a
+    // mount that has them.
     let mount = || {
         for point in [staging, target] {
             detach(point)?;

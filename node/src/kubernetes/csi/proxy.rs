@@ -1,5 +1,5 @@
-//! Lets a pod without the cache read the repositories that its namespace could have as volumes. The user of its
-//! process counts for nothing, because the author of a pod chooses that.
+//! Lets a pod without the cache read the repositories that its namespace could have as volumes. The user of
+//! its process counts for nothing, because the author of a pod chooses that.
 
 use super::{clients, http};
 use crate::kubernetes::local::LocalNode;

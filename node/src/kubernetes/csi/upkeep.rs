@@ -34,8 +34,8 @@ pub async fn run(volumes: Arc<Volumes>) {
     }
 }
 
-/// Forgets the volumes of pods that are gone. If the node has made a new mount, mounts the others again, so that their containers
-/// work when they restart.
+/// Forgets the volumes of pods that are gone. If the node has made a new mount, mounts the others again, so
+/// that their containers work when they restart.
 fn repair_mounts(volumes: &Volumes) -> Result<()> {
     let mount = volumes.node.mount().ok();
     let mounted = mountinfo::mounts()?;

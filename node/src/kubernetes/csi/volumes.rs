@@ -194,8 +194,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// Makes the pins of one repository, or of all, what the records say. Returns `false` without a majority: then nothing can be
-    /// removed either.
+    /// Makes the pins of one repository, or of all, what the records say. Returns `false` without a majority:
+    /// then nothing can be removed either.
     pub async fn pin(&self, only: Option<&RepoId>) -> anyhow::Result<bool> {
         let pin = async {
             if !self.node.has_majority().await? {

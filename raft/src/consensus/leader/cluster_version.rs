@@ -1,13 +1,15 @@
-//! The cluster version: the newest formats and operations that all members can read, see [`ClusterMap::version`].
+//! The cluster version: the newest formats and operations that all members can read, see
+//! [`ClusterMap::version`].
 //!
-//! Each node tells the leader what its program supports, until the cluster map says the same (`Follower::run_supports`).
-//! The leader records it as soon as all members can read that record (`LeaderTasks::update_versions`). Then newer operations
-//! can be proposed, and newer layouts are written.
+//! Each node tells the leader what its program supports, until the cluster map says the same
+//! (`Follower::run_supports`). The leader records it as soon as all members can read that record
+//! (`LeaderTasks::update_versions`). Then newer operations can be proposed, and newer layouts are written.
 
 use hfcache_base::meta::{COMPRESSION_SINCE, Op, Piece};
 use hfcache_base::{ClusterMap, Result};
 
-/// Fails with [`hfcache_base::Kind::Version`] if a member could not read this operation, and would have to stop.
+/// Fails with [`hfcache_base::Kind::Version`] if a member could not read this operation, and would have to
+/// stop.
 pub(crate) fn check(map: &ClusterMap, op: &Op) -> Result<()> {
     match op {
         // When this is applied, all members support what it needs.

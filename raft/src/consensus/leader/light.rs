@@ -45,8 +45,9 @@ impl Leader {
 
     /// Waits until the light members that these commands concern have responded, or have lost their leases.
     ///
-    /// A serving replica applies entries in order, and waits for its members at each one. So an entry that has to wait for a frozen member
-    /// would delay all after it. Here it waits alone. Correctness does not depend on this.
+    /// A serving replica applies entries in order, and waits for its members at each one. So an entry that
+    /// has to wait for a frozen member would delay all after it. Here it waits alone. Correctness does not
+    /// depend on this.
     pub(super) async fn wait_for_light_members(&self, from: NodeId, batch: &Batch) {
         let now = self.clock.now();
         let serving_replicas: Vec<NodeId> = {

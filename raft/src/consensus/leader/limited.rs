@@ -1,13 +1,13 @@
-//! Checks what members propose that may not do everything. The state machine checks what they do in a session. So this is about
-//! whose session it is, and about commands without one.
+//! Checks what members propose that may not do everything. The state machine checks what they do in a
+//! session. So this is about whose session it is, and about commands without one.
 
 use crate::kv::Read;
 use crate::state::StateView;
 use hfcache_base::meta::{Command, Op};
 use hfcache_base::{Error, Kind, NodeId, Result, SessionId};
 
-/// Whether the sessions of these commands belong to the node. `false` if one of them is unknown: it has ended, or this state is
-/// too old. Fails with [`Kind::Unauthorized`] if the node may not propose this.
+/// Whether the sessions of these commands belong to the node. `false` if one of them is unknown: it has
+/// ended, or this state is too old. Fails with [`Kind::Unauthorized`] if the node may not propose this.
 pub(crate) fn check<R: Read + Send>(view: &StateView<R>, from: NodeId, commands: &[Command]) -> Result<bool> {
     let mut are_known = true;
     for command in commands {

@@ -1,9 +1,9 @@
 //! Raft membership, voters and placement: pure planning from the cluster map and what the leader sees.
 //!
-//! All cluster members are in the Raft group. There are 1, 3 or 5 voters, preferably storage nodes in different failure
-//! domains. Only nodes that are caught up and recently heard from become voters. A voter that is down is only replaced
-//! after minutes of silence and if a spare is ready, or when it is removed from the cluster. No step leads to a group
-//! without a live majority.
+//! All cluster members are in the Raft group. There are 1, 3 or 5 voters, preferably storage nodes in
+//! different failure domains. Only nodes that are caught up and recently heard from become voters. A voter
+//! that is down is only replaced after minutes of silence and if a spare is ready, or when it is removed from
+//! the cluster. No step leads to a group without a live majority.
 
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::{ClusterMap, Node, NodeId, NodeState};
@@ -36,7 +36,8 @@ impl Group {
     }
 }
 
-/// Number of storage nodes that may be out of the placement in any cluster. Large clusters allow up to a quarter.
+/// Number of storage nodes that may be out of the placement in any cluster. Large clusters allow up to a
+/// quarter.
 const OUT_MIN: usize = 1;
 
 /// How many voters a cluster of this size should have.
@@ -100,8 +101,8 @@ pub fn plan(map: &ClusterMap, group: &Group) -> Option<MembershipChange> {
     (!gone.is_empty()).then_some(MembershipChange::Remove(gone))
 }
 
-/// Member states that should change. `running` nodes have a session; `silent` ones have been unreachable for so long
-/// that others should take over their shards.
+/// Member states that should change. `running` nodes have a session; `silent` ones have been unreachable for
+/// so long that others should take over their shards.
 pub fn new_states(
     map: &ClusterMap,
     running: &BTreeSet<NodeId>,
@@ -116,7 +117,8 @@ pub fn new_states(
             NodeState::Joined | NodeState::Out if running.contains(&node.id) && !is_silent => {
                 changes.push((node.id, NodeState::Active));
             }
-            // If many nodes are silent, the network is probably at fault, and moving their shards would only add load.
+            // If many nodes are silent, the network is probably at fault, and moving their shards would only
+            // add load.
             NodeState::Joined | NodeState::Active
                 if node.storage && is_silent && out < OUT_MIN.max(storage / 4) =>
             {
@@ -229,7 +231,8 @@ mod tests {
         assert_eq!(plan(&map, &group(&[1, 2, 3], &[], &[1, 2])), Some(MembershipChange::SetVoters(ids([1]))));
     }
 
-    /// Tries every group of up to five voters and two learners, with any of them down, leaving, removed or silent.
+    /// Tries every group of up to five voters and two learners, with any of them down, leaving, removed or
+    /// silent.
     #[test]
     fn no_step_leads_from_a_living_quorum_to_a_dead_one() {
         let chosen = |bits: u32, of: &BTreeSet<NodeId>| -> BTreeSet<NodeId> {

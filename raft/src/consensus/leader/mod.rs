@@ -166,8 +166,8 @@ impl Leader {
         time.stamp(now)
     }
 
-    /// Proposes a decision of this leader and waits until it is applied here. The decision is only valid in the
-    /// leader's term, so a later leader, which may know better, never applies it.
+    /// Proposes a decision of this leader and waits until it is applied here. The decision is only valid in
+    /// the leader's term, so a later leader, which may know better, never applies it.
     pub async fn decide(&self, op: Op) -> Result<Reply> {
         cluster_version::check(&self.store.map(), &op)?;
         let term = self.term.lock().as_ref().map(|t| t.term).ok_or(Kind::NotLeader)?;
@@ -183,8 +183,8 @@ impl Leader {
         first.unwrap_or(Err(Kind::Internal)).map_err(Error::from)
     }
 
-    /// Appends commands as one entry and returns once all lease holders have applied it. After [`Kind::Unavailable`]
-    /// the entry may or may not be committed.
+    /// Appends commands as one entry and returns once all lease holders have applied it. After
+    /// [`Kind::Unavailable`] the entry may or may not be committed.
     pub async fn propose(&self, from: NodeId, batch: Batch) -> Result<Proposed> {
         self.wait_for_light_members(from, &batch).await;
         let batch = Batch { now: self.time(), ..batch };
@@ -231,7 +231,8 @@ impl Leader {
         }
     }
 
-    /// The greatest index that all lease holders have applied. Waits for a moment until that is at least `index`.
+    /// The greatest index that all lease holders have applied. Waits for a moment until that is at least
+    /// `index`.
     pub async fn settled(&self, index: u64) -> Result<u64> {
         let mut moved = self.moved.subscribe();
         let end = self.clock.now().after(SETTLE_TIMEOUT);
@@ -239,8 +240,8 @@ impl Leader {
             moved.mark_unchanged();
             let now = self.clock.now();
             let (settled, until) = match self.term.lock().as_mut() {
-                // A lease that is granted later only takes effect once its holder has applied everything this leader
-                // has.
+                // A lease that is granted later only takes effect once its holder has applied everything this
+                // leader has.
                 Some(t) => {
                     let settled = t.grants.settled(self.store.applied_index(), now);
                     (settled, t.grants.blocked_until(index, now).unwrap_or(end).min(end))
@@ -318,7 +319,8 @@ impl Leader {
         voters.membership_config.membership().voter_ids().any(|voter| voter == node.0)
     }
 
-    /// Rejects nodes that are not members. Only a leader can be sure, so this reads the latest state if necessary.
+    /// Rejects nodes that are not members. Only a leader can be sure, so this reads the latest state if
+    /// necessary.
     async fn check_member(&self, node: NodeId) -> Result<()> {
         let member = || {
             if node.is_light() {
@@ -371,7 +373,8 @@ impl Leader {
         self.moved.send_replace(());
     }
 
-    /// A node reports the newest cluster version that its program supports. [`Kind::Version`] if that is too old.
+    /// A node reports the newest cluster version that its program supports. [`Kind::Version`] if that is too
+    /// old.
     pub fn supports(&self, node: NodeId, version: u8) -> Result<()> {
         self.store.map().admit(version)?;
         let mut slot = self.term.lock();
@@ -392,8 +395,9 @@ impl Leader {
         self.moved.send_replace(());
     }
 
-    /// Transfers leadership to another voter; returns whether it took over in time. Waits for this leader's leases to
-    /// expire first: the next leader does not know them, and is elected without waiting for the vote lease.
+    /// Transfers leadership to another voter; returns whether it took over in time. Waits for this leader's
+    /// leases to expire first: the next leader does not know them, and is elected without waiting for the
+    /// vote lease.
     pub async fn hand_over(&self) -> Result<bool> {
         let mut metrics = self.raft.server_metrics();
         let voters =
@@ -429,14 +433,15 @@ impl Leader {
         while self.term.lock().is_none() && moved.changed().await.is_ok() {}
     }
 
-    /// Whether this node leads and old leases have expired, so that it can start the leader's background work.
+    /// Whether this node leads and old leases have expired, so that it can start the leader's background
+    /// work.
     pub fn on_duty(&self) -> bool {
         let now = self.clock.now();
         self.term.lock().as_ref().is_some_and(|t| now >= t.grants.quarantine())
     }
 
-    /// Updates which members and sessions are silent. Requires a quorum, so that this leader does not blame others
-    /// while it is cut off itself.
+    /// Updates which members and sessions are silent. Requires a quorum, so that this leader does not blame
+    /// others while it is cut off itself.
     pub async fn listen(&self) -> Result<()> {
         let (_, term) = self.confirm(CONFIRMED_WITHIN).await?;
         // Entries of the last leader may have been applied since the election.
@@ -450,7 +455,8 @@ impl Leader {
         })
     }
 
-    /// Sessions to close because their nodes have been silent for too long, as of the last [`Leader::listen`].
+    /// Sessions to close because their nodes have been silent for too long, as of the last
+    /// [`Leader::listen`].
     pub fn expired_sessions(&self) -> Vec<SessionId> {
         let now = self.clock.now();
         self.term.lock().as_mut().map(|t| t.sessions.expire(now)).unwrap_or_default()
@@ -466,7 +472,8 @@ impl Leader {
         self.term.lock().as_mut().is_some_and(|t| t.sessions.dismiss(session))
     }
 
-    /// Members that have been silent for at least this long, not counting time in which this leader was cut off.
+    /// Members that have been silent for at least this long, not counting time in which this leader was cut
+    /// off.
     pub fn silent(&self, at_least: Duration) -> BTreeSet<NodeId> {
         let now = self.clock.now();
         self.term.lock().iter().flat_map(|t| t.silence.silent(at_least, now)).collect()

@@ -1,7 +1,8 @@
 //! Frees deleted files and empties the trash, as fast as they become due. Only works on the leader.
 //!
-//! A node that has a deleted file open says so when it applies the deletion. `Reap` frees what nobody has claimed after a while, so
-//! it is only proposed if all sessions have had their chance for all files that it would take.
+//! A node that has a deleted file open says so when it applies the deletion. `Reap` frees what nobody has
+//! claimed after a while, so it is only proposed if all sessions have had their chance for all files that it
+//! would take.
 
 use super::Leader;
 use crate::consensus::machine::Raft;
@@ -25,9 +26,11 @@ pub struct Reaper {
     store: Arc<Store>,
     clock: Arc<dyn Clock>,
     leader: Arc<Leader>,
-    /// For each round since there are orphans, a log index and the time before which all deletions are included in it.
+    /// For each round since there are orphans, a log index and the time before which all deletions are
+    /// included in it.
     marks: VecDeque<(u64, Timestamp)>,
-    /// The last inode of the last `Reap`. Files whose locks have waiters stay due, and must not cause an endless loop.
+    /// The last inode of the last `Reap`. Files whose locks have waiters stay due, and must not cause an
+    /// endless loop.
     reached: Option<InodeId>,
 }
 
@@ -119,7 +122,8 @@ impl Reaper {
         known.checked_sub(1).map_or(session.opened, |newest| self.marks[newest].1.max(session.opened))
     }
 
-    /// Ends sessions that stay alive without catching up, as on a full disk or a failing link. Their open files end with them.
+    /// Ends sessions that stay alive without catching up, as on a full disk or a failing link. Their open
+    /// files end with them.
     fn end_stuck(&self, behind: &[Session]) {
         let Some((_, oldest)) = self.marks.front().filter(|_| self.marks.len() == MARKS_MAX) else { return };
         for session in behind.iter().filter(|session| self.claimed_before(session) < *oldest) {

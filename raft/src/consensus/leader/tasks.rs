@@ -24,7 +24,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const VOTER_SILENCE: Duration = Duration::from_secs(180);
 /// A node at most this many entries behind counts as caught up.
 const CAUGHT_UP: u64 = 1_000;
-/// Chunks checked for missing parity at a time, and for how long in each round. The other duties wait meanwhile.
+/// Chunks checked for missing parity at a time, and for how long in each round. The other duties wait
+/// meanwhile.
 const RAISE_PAGE: usize = 1_024;
 const RAISE_TIME_MAX: Duration = Duration::from_millis(250);
 /// Most new chunks with missing parity to remember. Beyond that, all chunks are checked again.
@@ -42,8 +43,8 @@ pub struct LeaderTasks {
     new_chunks: Arc<NewChunks>,
 }
 
-/// Chunks that were committed with less parity than the cluster can afford. Writers pick the scheme by the nodes they
-/// see up, so this also happens after the scan of all chunks, while a node is joining or away.
+/// Chunks that were committed with less parity than the cluster can afford. Writers pick the scheme by the
+/// nodes they see up, so this also happens after the scan of all chunks, while a node is joining or away.
 struct NewChunks {
     store: Arc<Store>,
     few: Mutex<BTreeSet<ChunkId>>,

@@ -1,9 +1,9 @@
 //! The cluster time, which the leader writes into each log entry. Pure: the time is always passed in.
 //!
-//! It follows the leader's clock, unless that is too far from the median of the voters' clocks: then it follows the
-//! median, so a single wrong clock does no harm. It never jumps back and never stops, so that delays such as the grace
-//! period of deleted files always last as long as they should. While it is ahead of the clocks, it runs at half speed
-//! until they have caught up.
+//! It follows the leader's clock, unless that is too far from the median of the voters' clocks: then it
+//! follows the median, so a single wrong clock does no harm. It never jumps back and never stops, so that
+//! delays such as the grace period of deleted files always last as long as they should. While it is ahead of
+//! the clocks, it runs at half speed until they have caught up.
 
 use hfcache_base::NodeId;
 use hfcache_base::meta::Timestamp;
@@ -11,8 +11,8 @@ use hfcache_base::seam::MonotonicTime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A clock this far from the median (in nanoseconds) is considered wrong. Below that, the leader's own clock is more
-/// accurate, because reports of other clocks are old by the time they arrive.
+/// A clock this far from the median (in nanoseconds) is considered wrong. Below that, the leader's own clock
+/// is more accurate, because reports of other clocks are old by the time they arrive.
 const TOLERANCE: i128 = 1_000_000_000;
 /// A clock is ignored after its node has been silent for this long.
 const CLOCK_TTL: Duration = Duration::from_secs(60);
@@ -77,8 +77,8 @@ impl ClusterTime {
         own.filter(|own| own.abs_diff(median) < TOLERANCE.unsigned_abs()).or(Some(median))
     }
 
-    /// The median of the voters' clocks. With an even number, the lower middle one, because being behind does less
-    /// harm.
+    /// The median of the voters' clocks. With an even number, the lower middle one, because being behind does
+    /// less harm.
     fn median(&self, now: MonotonicTime) -> Option<i128> {
         let known = self.voters.iter().filter_map(|voter| self.clocks.get(voter));
         let mut offsets: Vec<i128> =

@@ -1,10 +1,10 @@
 //! The rules of read leases and session leases. Pure: the time is always passed in.
 //!
-//! A node with a read lease may read its local state. The leader acknowledges a write only after every node whose lease
-//! may still be valid has applied it, so no lease holder can miss an acknowledged write. The holder counts a lease from
-//! when it sent the request, by its own clock and a little shorter. The leader counts from when it replied, so the
-//! lease never expires there first. A new leader does not know its predecessor's leases, so it neither grants nor
-//! acknowledges anything until they must have expired.
+//! A node with a read lease may read its local state. The leader acknowledges a write only after every node
+//! whose lease may still be valid has applied it, so no lease holder can miss an acknowledged write. The
+//! holder counts a lease from when it sent the request, by its own clock and a little shorter. The leader
+//! counts from when it replied, so the lease never expires there first. A new leader does not know its
+//! predecessor's leases, so it neither grants nor acknowledges anything until they must have expired.
 
 pub(crate) mod settle;
 
@@ -30,9 +30,10 @@ pub const fn lengthened(d: Duration) -> Duration {
 /// A leader only grants leases if a quorum confirmed it within this time.
 pub const CONFIRMED_WITHIN: Duration = Duration::from_millis(300);
 
-/// How long after its election a leader must assume that its predecessor's leases are valid. If the predecessor was
-/// last confirmed at time C, it granted nothing after C + [`CONFIRMED_WITHIN`], and the voters that confirmed it
-/// elected nobody else before C + `vote_lease`. (A leader that hands over waits for its leases to expire first.)
+/// How long after its election a leader must assume that its predecessor's leases are valid. If the
+/// predecessor was last confirmed at time C, it granted nothing after C + [`CONFIRMED_WITHIN`], and the
+/// voters that confirmed it elected nobody else before C + `vote_lease`. (A leader that hands over waits for
+/// its leases to expire first.)
 pub fn quarantine(vote_lease: Duration) -> Duration {
     lengthened(READ_LEASE + CONFIRMED_WITHIN).saturating_sub(shortened(vote_lease))
 }
@@ -93,8 +94,8 @@ pub struct Grants {
     /// Leases of earlier leaders may be valid until then.
     quarantine: MonotonicTime,
     holders: BTreeMap<NodeId, Grant>,
-    /// What each node must have applied by its next renewal. A node that does not keep up gets no new lease, so it
-    /// cannot delay writes for longer than one lease.
+    /// What each node must have applied by its next renewal. A node that does not keep up gets no new lease,
+    /// so it cannot delay writes for longer than one lease.
     targets: BTreeMap<NodeId, u64>,
     /// All lease holders have applied this index.
     settled: u64,
@@ -118,8 +119,8 @@ impl Grants {
         self.quarantine
     }
 
-    /// Handles a request for a lease while the leader's newest applied index is `index`. Returns whether it is granted;
-    /// it takes effect once the node has applied `index`.
+    /// Handles a request for a lease while the leader's newest applied index is `index`. Returns whether it
+    /// is granted; it takes effect once the node has applied `index`.
     pub fn renew(&mut self, node: NodeId, applied: u64, index: u64, now: MonotonicTime) -> bool {
         self.report(node, applied);
         let target = *self.targets.entry(node).or_insert(index);
@@ -157,8 +158,8 @@ impl Grants {
         self.holders.values().filter(|grant| grant.applied < index).map(|grant| grant.until).max()
     }
 
-    /// The greatest index applied by the leader (`applied`) and all lease holders. Never decreases: leases granted
-    /// later only take effect on nodes that have applied everything the leader had by then.
+    /// The greatest index applied by the leader (`applied`) and all lease holders. Never decreases: leases
+    /// granted later only take effect on nodes that have applied everything the leader had by then.
     pub fn settled(&mut self, applied: u64, now: MonotonicTime) -> u64 {
         if now >= self.quarantine {
             self.holders.retain(|_, grant| grant.until > now);
@@ -172,8 +173,8 @@ impl Grants {
 /// A leader without a quorum for longer than this could not hear from anyone in that time.
 const ISOLATED_AFTER: Duration = Duration::from_secs(1);
 
-/// How long a leader has not heard from nodes or sessions. Does not count time in which it could not have heard them
-/// because it was suspended or cut off itself.
+/// How long a leader has not heard from nodes or sessions. Does not count time in which it could not have
+/// heard them because it was suspended or cut off itself.
 #[derive(Debug)]
 pub struct Silence<K> {
     heard: BTreeMap<K, MonotonicTime>,
@@ -222,8 +223,8 @@ impl<K: Copy + Ord> Silence<K> {
 
 /// A session that is silent for longer than this is out of contact.
 const CONTACT_GAP: Duration = IDLE_RENEW.saturating_add(Duration::from_secs(1));
-/// How long a node in contact needs to report which deleted files it has open, after it has applied their deletion. A report that
-/// was lost in a shorter gap has timed out by then.
+/// How long a node in contact needs to report which deleted files it has open, after it has applied their
+/// deletion. A report that was lost in a shorter gap has timed out by then.
 const REACTION_TIME: Duration = Duration::from_secs(3);
 const _: () = assert!(CONTACT_GAP.as_millis() + REACTION_TIME.as_millis() > CALL_TIMEOUT.as_millis());
 // Idle nodes delay nothing.
@@ -376,8 +377,8 @@ mod tests {
     #[test]
     fn no_lease_outlives_the_quarantine_of_the_next_leader() {
         let vote_lease = Duration::from_millis(750);
-        // Last confirmed at 0; a lease granted as late as possible, on the slowest clock; the next leader elected on
-        // the fastest.
+        // Last confirmed at 0; a lease granted as late as possible, on the slowest clock; the next leader
+        // elected on the fastest.
         let lease_ends = lengthened(CONFIRMED_WITHIN) + lengthened(READ_LEASE);
         let free = shortened(vote_lease) + quarantine(vote_lease);
         assert!(lease_ends <= free, "{lease_ends:?} > {free:?}");

@@ -1,10 +1,10 @@
 //! Tracks changes that are applied here, but maybe not on all nodes yet.
 //!
-//! An index is *settled* when every node with a read lease has applied it, so that every later read sees it. Newer
-//! changes can be read here, but the results must not be returned until they are settled: otherwise another node could
-//! still show the old state afterwards. [`Unsettled`] is a plain value that records which inodes and names changed.
-//! [`Settling`] shares it between the apply loop, which records changes and never waits, the readers, and the task that
-//! asks the leader.
+//! An index is *settled* when every node with a read lease has applied it, so that every later read sees it.
+//! Newer changes can be read here, but the results must not be returned until they are settled: otherwise
+//! another node could still show the old state afterwards. [`Unsettled`] is a plain value that records which
+//! inodes and names changed. [`Settling`] shares it between the apply loop, which records changes and never
+//! waits, the readers, and the task that asks the leader.
 
 use hfcache_base::InodeId;
 use hfcache_base::meta::{Applied, Change};

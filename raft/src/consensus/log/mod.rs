@@ -11,12 +11,13 @@
 //!                 "witness"           →  wire::encode(RollbackRecord), written along with the next write
 //! ```
 //!
-//! A single thread writes. It drains its queue, puts everything into one transaction, syncs once and only then reports
-//! completion. The newest entries are also kept in memory, so that they can be read as soon as they are accepted, and
-//! replication and apply do not read them back from disk. Purged rows are deleted in small steps, so that appends do
-//! not have to wait.
+//! A single thread writes. It drains its queue, puts everything into one transaction, syncs once and only
+//! then reports completion. The newest entries are also kept in memory, so that they can be read as soon as
+//! they are accepted, and replication and apply do not read them back from disk. Purged rows are deleted in
+//! small steps, so that appends do not have to wait.
 //!
-//! A *checkpoint* is a commit after which the file opens at once. It takes a second sync, so it is only made when the log is quiet.
+//! A *checkpoint* is a commit after which the file opens at once. It takes a second sync, so it is only made
+//! when the log is quiet.
 
 pub(crate) mod records;
 pub(crate) mod sizes;
@@ -148,8 +149,8 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// Opens or creates a log and starts its writer thread, which ends when the last clone is dropped. [`Kind::Busy`]
-    /// if another process has it open.
+    /// Opens or creates a log and starts its writer thread, which ends when the last clone is dropped.
+    /// [`Kind::Busy`] if another process has it open.
     pub fn open(disk: &Arc<dyn Disk>, path: &Path, keep: LogRetention) -> Result<Self> {
         let (db, file) = open_database(disk, path, CACHE_BYTES)?;
         let (memory, bytes) =

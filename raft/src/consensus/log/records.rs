@@ -1,7 +1,7 @@
 //! Log entries, votes, the membership and Raft's messages, as they are stored and sent.
 //!
-//! openraft's own types never leave this process: it is built without serde, so they cannot. When openraft is upgraded
-//! or replaced, only the conversions in this file have to follow.
+//! openraft's own types never leave this process: it is built without serde, so they cannot. When openraft is
+//! upgraded or replaced, only the conversions in this file have to follow.
 
 use crate::consensus::types::{Batch, Entry, LogId, SnapshotMeta, StoredMembership, Types, Vote};
 use hfcache_base::versioned;
@@ -189,7 +189,8 @@ pub(crate) enum RaftCall {
     SnapshotEnd {
         id: u64,
     },
-    /// How many commits the caller's log has had, or 0. Returns [`CountReply`]. Older programs do not know this call.
+    /// How many commits the caller's log has had, or 0. Returns [`CountReply`]. Older programs do not know
+    /// this call.
     Witness {
         count: u64,
     },

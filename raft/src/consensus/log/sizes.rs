@@ -1,5 +1,5 @@
-//! How long the log is, and which entries it need not keep any more. openraft can only count entries, and a hundred
-//! thousand of them may take gigabytes.
+//! How long the log is, and which entries it need not keep any more. openraft can only count entries, and a
+//! hundred thousand of them may take gigabytes.
 
 use hfcache_base::limits::{LOG_KEEP, LOG_KEEP_BYTES};
 use std::collections::VecDeque;
@@ -99,8 +99,8 @@ impl LogSizes {
         self.parts.iter().map(|part| part.bytes).sum()
     }
 
-    /// The last entry that need not be kept. A part that is too large to split, as after a restart, is removed once the
-    /// log is twice as long as it should be.
+    /// The last entry that need not be kept. A part that is too large to split, as after a restart, is
+    /// removed once the log is twice as long as it should be.
     pub fn surplus(&self) -> Option<u64> {
         let mut entries: u64 = self.parts.iter().map(|part| part.entries).sum();
         let mut bytes = self.bytes();

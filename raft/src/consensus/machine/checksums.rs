@@ -1,7 +1,8 @@
 //! A checksum of the whole state at its latest positions.
 //!
-//! It is the sum over all pairs ([`Reader::checksum`](crate::kv::on_disk::Reader::checksum)), so keeping it up to date costs little. It is
-//! not stored: a new process computes it once from all pairs, which also finds damage on disk.
+//! It is the sum over all pairs ([`Reader::checksum`](crate::kv::on_disk::Reader::checksum)), so keeping it
+//! up to date costs little. It is not stored: a new process computes it once from all pairs, which also finds
+//! damage on disk.
 
 use hfcache_base::versioned;
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,5 @@
-//! Compares the state of this node with the leader's. The same log gives the same state, but only if `apply` has no defect, all
-//! programs agree, and no memory or disk has changed a bit.
+//! Compares the state of this node with the leader's. The same log gives the same state, but only if `apply`
+//! has no defect, all programs agree, and no memory or disk has changed a bit.
 
 use super::checksums::Comparison;
 use crate::consensus::replica::follower::Follower;

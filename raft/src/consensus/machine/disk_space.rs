@@ -1,14 +1,15 @@
-//! Keeps disk space for Raft on a disk shared with cached data. A node that cannot write its log or state cannot
-//! continue, and the disks of all nodes fill up at about the same time. So there are three lines of defence:
+//! Keeps disk space for Raft on a disk shared with cached data. A node that cannot write its log or state
+//! cannot continue, and the disks of all nodes fill up at about the same time. So there are three lines of
+//! defence:
 //!
 //! 1. Local copies and shards leave some of the disk free ([`reserved`]) for names and small files.
-//! 2. When a voter runs low on that, the whole cluster rejects operations that make the state grow ([`DiskSpace::admit`]).
-//!    Deleting still works and frees space.
-//! 3. A file, the *ballast*, reserves some disk space. A database that finds the disk full takes from it ([`give_up`]).
-//!    The ballast is restored before anything else may use freed space.
+//! 2. When a voter runs low on that, the whole cluster rejects operations that make the state grow
+//!    ([`DiskSpace::admit`]). Deleting still works and frees space.
+//! 3. A file, the *ballast*, reserves some disk space. A database that finds the disk full takes from it
+//!    ([`give_up`]). The ballast is restored before anything else may use freed space.
 //!
-//! A node that has used up most of the ballast accepts no more entries: it waits for space and falls behind, but keeps
-//! running.
+//! A node that has used up most of the ballast accepts no more entries: it waits for space and falls behind,
+//! but keeps running.
 
 use hfcache_base::limits::{GIB, MIB, SESSION_LEASE};
 use hfcache_base::meta::{Op, OpEffect, Piece};
@@ -92,8 +93,8 @@ pub(crate) fn admit(is_closed: bool, op: &Op) -> Result<()> {
     Ok(())
 }
 
-/// Whether an operation makes the state grow permanently. All others must work on a full disk: they free space, are
-/// needed to do so, or only add temporary data.
+/// Whether an operation makes the state grow permanently. All others must work on a full disk: they free
+/// space, are needed to do so, or only add temporary data.
 fn grows(op: &Op) -> bool {
     match op {
         Op::Commit { pieces, .. } | Op::CommitWithAttr { pieces, .. } => {
@@ -220,8 +221,8 @@ impl DiskSpace {
         self.closed.store(full, Ordering::Relaxed);
     }
 
-    /// Leader only: records whether a node's disk is nearly full, and returns whether that of any voter is. Other nodes
-    /// just wait for space, so that one client's full disk does not stop everyone.
+    /// Leader only: records whether a node's disk is nearly full, and returns whether that of any voter is.
+    /// Other nodes just wait for space, so that one client's full disk does not stop everyone.
     pub fn heard(
         &self,
         node: NodeId,

@@ -1,8 +1,8 @@
 //! The state machine for openraft: applies batches of entries, each in one transaction.
 //!
-//! Readers see a transaction immediately, but it is only synced every [`FLUSH_INTERVAL`]: the log is already durable, and
-//! a restart replays what was lost. Everything a snapshot claims to contain is synced first, because the log may be
-//! purged up to that point.
+//! Readers see a transaction immediately, but it is only synced every [`FLUSH_INTERVAL`]: the log is already
+//! durable, and a restart replays what was lost. Everything a snapshot claims to contain is synced first,
+//! because the log may be purged up to that point.
 
 pub(crate) mod checksums;
 pub(crate) mod compare;
@@ -29,7 +29,8 @@ use store::Store;
 use tokio::time::Instant;
 
 pub const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
-/// Most commands per transaction, so that readers see progress during long replays and the runtime is not blocked.
+/// Most commands per transaction, so that readers see progress during long replays and the runtime is not
+/// blocked.
 const COMMANDS_PER_TXN: usize = 1_024;
 
 pub type Raft = openraft::Raft<Types, StateMachine>;

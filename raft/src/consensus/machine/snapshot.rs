@@ -7,8 +7,8 @@
 //!         [0xffff_ffff][pairs: u64][crc32c of everything before: u32]
 //! ```
 //!
-//! All numbers are little endian. The sender encodes a pinned state piece by piece, without a file. The receiver stores
-//! the pieces, fills a new state file from them and swaps it in.
+//! All numbers are little endian. The sender encodes a pinned state piece by piece, without a file. The
+//! receiver stores the pieces, fills a new state file from them and swaps it in.
 
 use super::store::{self, Store};
 use crate::consensus::log::records::SnapshotRecord;

@@ -1,5 +1,5 @@
-//! The state file of this node: provides snapshots for readers, serializes writes, and notifies subscribers of applied
-//! batches.
+//! The state file of this node: provides snapshots for readers, serializes writes, and notifies subscribers
+//! of applied batches.
 
 use super::checksums::{Checksums, Comparison, StateChecksum};
 use super::database::{DatabaseFile, commit_for_restart, open_database};
@@ -23,7 +23,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Mutex, watch};
 
-/// Enough for the inner pages of a large state. The kernel caches the others, and gives that memory back when jobs need it.
+/// Enough for the inner pages of a large state. The kernel caches the others, and gives that memory back when
+/// jobs need it.
 const CACHE_BYTES: usize = 16 << 20;
 pub(crate) const STATE_FILE: &str = "state.redb";
 /// A new state being built from a snapshot.
@@ -35,7 +36,8 @@ const FORMAT_KEY: &[u8] = b"raft.format";
 /// Layout version of the state file.
 const FORMAT: u8 = 3;
 
-/// Sees the rows that each transaction writes. The transaction counts as applied here once the returned future has finished.
+/// Sees the rows that each transaction writes. The transaction counts as applied here once the returned
+/// future has finished.
 pub(crate) trait RowSink: Send + Sync + 'static {
     fn written(&self, state: Reader, index: u64, rows: &Rows, applied: &[Applied]) -> Result<Option<Wait>>;
     fn replaced(&self, state: Reader, index: u64) -> Option<Wait>;
@@ -125,7 +127,8 @@ impl Store {
         (latest.pending.over(latest.reader.clone()), latest.delegated.clone())
     }
 
-    /// Whether what was read may be wrong, because the state is damaged or could not be written. This node has to start again.
+    /// Whether what was read may be wrong, because the state is damaged or could not be written. This node
+    /// has to start again.
     pub fn is_broken(&self) -> bool {
         self.db.read().1.is_broken()
     }
@@ -194,15 +197,17 @@ impl Store {
         self.sinks.write().clear();
     }
 
-    /// Runs `change` in one transaction. Readers see it at once; it is durable after the next [`Store::flush`]. Then
-    /// notifies the sinks and advances the applied index. If it fails, nothing has changed.
+    /// Runs `change` in one transaction. Readers see it at once; it is durable after the next
+    /// [`Store::flush`]. Then notifies the sinks and advances the applied index. If it fails, nothing has
+    /// changed.
     pub async fn write<T>(
         &self,
         change: impl FnOnce(&mut dyn Write) -> Result<(T, Vec<Applied>, Option<LogId>)>,
     ) -> Result<T> {
         let _gate = self.gate.lock().await;
         let db = self.db.read().0.clone();
-        // The commands of a batch change the same rows again and again, such as the directory that files are created in.
+        // The commands of a batch change the same rows again and again, such as the directory that files are
+        // created in.
         let mut state = Overlay::new(self.reader());
         let (value, all, at) = change(&mut state)?;
         let mut txn = db.begin_write().map_err(failed)?;
@@ -220,8 +225,8 @@ impl Store {
             }
         }
         if let Some(at) = at {
-            // Before the change is visible, but after the wait: until then, reads return the old values immediately,
-            // and the wait may depend on one of them.
+            // Before the change is visible, but after the wait: until then, reads return the old values
+            // immediately, and the wait may depend on one of them.
             self.settling.changed(at.index, &applied);
         }
         txn.commit().map_err(failed)?;
@@ -304,8 +309,8 @@ impl Store {
         self.checksums.lock().compare(theirs)
     }
 
-    /// Atomically replaces the whole state with what `fill` writes. Existing readers keep the old state. If it fails,
-    /// the old state remains.
+    /// Atomically replaces the whole state with what `fill` writes. Existing readers keep the old state. If
+    /// it fails, the old state remains.
     pub async fn replace(
         self: &Arc<Self>,
         fill: impl FnOnce(&Database) -> Result<()> + Send + 'static,

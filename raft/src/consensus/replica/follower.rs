@@ -1,5 +1,5 @@
-//! This node's connection to the leader, whoever that is: sends requests, renews leases, reports the applied index, and
-//! finds out when a read is linearizable.
+//! This node's connection to the leader, whoever that is: sends requests, renews leases, reports the applied
+//! index, and finds out when a read is linearizable.
 
 use crate::consensus::leader::Leader;
 use crate::consensus::lease::HeldLeases;
@@ -107,7 +107,8 @@ impl Follower {
         self.current.subscribe()
     }
 
-    /// How long reads of the current state stay linearizable without asking the leader; `None` without a lease.
+    /// How long reads of the current state stay linearizable without asking the leader; `None` without a
+    /// lease.
     pub fn leased_until(&self) -> Option<MonotonicTime> {
         let now = self.clock.now();
         let last = std::mem::replace(&mut *self.read.lock(), now);
@@ -262,8 +263,9 @@ impl Follower {
         }
     }
 
-    /// Tells the leader which cluster version this program supports, until the cluster map says so. Only returns if it is
-    /// too old for the cluster. While it `holds` the cluster version, it reports no newer one.
+    /// Tells the leader which cluster version this program supports, until the cluster map says so. Only
+    /// returns if it is too old for the cluster. While it `holds` the cluster version, it reports no newer
+    /// one.
     pub async fn run_supports(self: Arc<Self>, newest: u8, holds: impl Fn() -> bool) -> Error {
         loop {
             let version = if holds() { self.store.map().version().min(newest) } else { newest };
@@ -315,15 +317,16 @@ impl Follower {
         {
             self.held.lock().granted(asked, index);
             if self.store.applied_index() > applied || self.store.settling().newest().is_some() {
-                // Entries applied while the grant was in flight were not reported, because there was no lease yet.
+                // Entries applied while the grant was in flight were not reported, because there was no lease
+                // yet.
                 self.report.notify_one();
             }
         }
     }
 
-    /// Reports newly applied entries to the leader, which may be waiting for them, and asks which of them are settled.
-    /// That request also reports the applied index, so a single call is enough while there is only one change at a
-    /// time.
+    /// Reports newly applied entries to the leader, which may be waiting for them, and asks which of them are
+    /// settled. That request also reports the applied index, so a single call is enough while there is only
+    /// one change at a time.
     pub async fn run_reports(self: Arc<Self>) {
         let mut applied = self.store.applied();
         let mut telling: Option<BoxFuture<'static, Result<()>>> = None;

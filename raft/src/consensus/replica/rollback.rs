@@ -1,13 +1,14 @@
-//! Notices that this node runs from an old copy of its files, as after the rollback of a virtual machine, and keeps it from harming
-//! the cluster. Raft relies on voters that never forget a vote or an entry.
+//! Notices that this node runs from an old copy of its files, as after the rollback of a virtual machine, and
+//! keeps it from harming the cluster. Raft relies on voters that never forget a vote or an entry.
 //!
-//! Each node counts the commits of its log that promise something. A voter tells that count to its *peers*, the other voters,
-//! which keep it. After a start, a node exchanges no Raft message with another one before it has asked what that one knows. A greater
-//! count there, or in a file outside of the Raft directory, proves that it has forgotten something.
+//! Each node counts the commits of its log that promise something. A voter tells that count to its *peers*,
+//! the other voters, which keep it. After a start, a node exchanges no Raft message with another one before
+//! it has asked what that one knows. A greater count there, or in a file outside of the Raft directory,
+//! proves that it has forgotten something.
 //!
-//! Then it takes no part until so many sound voters have answered that each majority includes one of them. Their newest vote and
-//! entry are at least what it has promised. From then on it only follows leaders, and only elects candidates, that are as new. Once
-//! it is as new itself, it is sound again.
+//! Then it takes no part until so many sound voters have answered that each majority includes one of them.
+//! Their newest vote and entry are at least what it has promised. From then on it only follows leaders, and
+//! only elects candidates, that are as new. Once it is as new itself, it is sound again.
 
 use crate::consensus::log::LogStore;
 use crate::consensus::log::records::{CountReply, RaftCall, RollbackRecord, VoteReply};
@@ -33,12 +34,13 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const START_PAUSE: Duration = Duration::from_millis(100);
 /// How long the only voter tries to ask its peers before it elects itself.
 const ALONE_AFTER: Duration = Duration::from_millis(1_500);
-/// A node whose calls arrive, but which cannot be asked this often, is believed without that. It may have a new address, which
-/// this node only learns from the log.
+/// A node whose calls arrive, but which cannot be asked this often, is believed without that. It may have a
+/// new address, which this node only learns from the log.
 const ASKS_MAX: u32 = 20;
 /// Other members make up for missing voters.
 const PEERS_MIN: usize = 2;
-/// Rounds without hope before this node gives up. Until a newer node calls, it only knows the voters of its old copy.
+/// Rounds without hope before this node gives up. Until a newer node calls, it only knows the voters of its
+/// old copy.
 const FAILED_ROUNDS_MAX: u32 = 10;
 
 const OLD_COPY: &str = "this node runs from an old copy of its metadata";
@@ -83,7 +85,8 @@ pub(crate) struct RollbackDetector {
     detected: Notify,
 }
 
-/// A file with the count, outside of the Raft directory. It is never synced: an older count in it does no harm.
+/// A file with the count, outside of the Raft directory. It is never synced: an older count in it does no
+/// harm.
 #[derive(Clone)]
 pub(crate) struct CountFile(pub Arc<dyn Disk>, pub PathBuf);
 
@@ -175,7 +178,8 @@ impl RollbackDetector {
         wire::decode(&self.net.call(to, Call::new(ServiceId::Raft, wire::encode(call)), INTERVAL).await?.head)
     }
 
-    /// Asks a node what it knows. It is only told the count after its first answer, which has to be about earlier runs.
+    /// Asks a node what it knows. It is only told the count after its first answer, which has to be about
+    /// earlier runs.
     async fn ask(&self, node: NodeId, count: u64) -> Result<Option<CountReply>> {
         let count = if self.known.lock().told.contains_key(&node) { count } else { 0 };
         let reply = match self.call::<CountReply>(node, &RaftCall::Witness { count }).await {
@@ -263,8 +267,8 @@ impl RollbackDetector {
         rollback_detector
     }
 
-    /// Asks all peers, until they have answered or `timeout` is over. With other voters, that is only a head start: each of
-    /// them is asked before it gets a vote.
+    /// Asks all peers, until they have answered or `timeout` is over. With other voters, that is only a head
+    /// start: each of them is asked before it gets a vote.
     pub async fn ask_at_start(&self, raft: &Raft, timeout: Duration) {
         let is_alone = voters(raft).iter().all(|voters| voters.len() == 1);
         let answered = |node| async move {
@@ -278,7 +282,8 @@ impl RollbackDetector {
         }
     }
 
-    /// Keeps the peers informed, and catches up if this node has forgotten something. Only returns if that is impossible.
+    /// Keeps the peers informed, and catches up if this node has forgotten something. Only returns if that is
+    /// impossible.
     pub async fn run(&self, raft: &Raft, file: Option<&CountFile>) -> String {
         let mut noted = None;
         let mut hopeless = 0;

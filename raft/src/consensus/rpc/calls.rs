@@ -26,11 +26,12 @@ pub enum MetaCall {
     Applied(u64),
     /// The caller gives up its read lease.
     GiveBack,
-    /// Returns the greatest settled index, which all lease holders have applied. Waits for a moment until that is at
-    /// least `index`.
+    /// Returns the greatest settled index, which all lease holders have applied. Waits for a moment until
+    /// that is at least `index`.
     Settled { index: u64, applied: u64 },
-    /// The newest cluster version that the caller's program supports. Fails with [`hfcache_base::Kind::Version`] if that
-    /// is too old for the cluster. Older leaders do not know this call.
+    /// The newest cluster version that the caller's program supports. Fails with
+    /// [`hfcache_base::Kind::Version`] if that is too old for the cluster. Older leaders do not know this
+    /// call.
     Supports(u8),
     /// The caller's state at its newest positions. Returns a `Comparison`. Older leaders do not know
     /// this call.

@@ -1,9 +1,10 @@
 //! Sends Raft messages over the network seam.
 //!
-//! The head of a call is an encoded [`RaftCall`], that of the reply depends on the call. Snapshots are sent in pieces as
-//! bodies.
+//! The head of a call is an encoded [`RaftCall`], that of the reply depends on the call. Snapshots are sent
+//! in pieces as bodies.
 //!
-//! A member that is switched off gets a heartbeat now and then. Nothing is read for it until the network hears from it.
+//! A member that is switched off gets a heartbeat now and then. Nothing is read for it until the network
+//! hears from it.
 
 use crate::consensus::log::records::{AppendReply, RaftCall, SnapshotReply, TransferReply, VoteReply};
 use crate::consensus::machine::StateSnapshot;
@@ -168,7 +169,8 @@ impl Sender {
         self.is_unanswered && !self.is_up()
     }
 
-    /// Nodes without a vote elect nobody, so they only need heartbeats with updates. There may be hundreds of them.
+    /// Nodes without a vote elect nobody, so they only need heartbeats with updates. There may be hundreds of
+    /// them.
     fn needs(&self, heartbeats: &Heartbeats, heartbeat: Heartbeat) -> bool {
         self.network.voters.borrow().contains(&self.to)
             || self.network.clock.now() >= heartbeats.remind
@@ -260,7 +262,8 @@ impl Sender {
         snapshot: StateSnapshot,
     ) -> Result<SnapshotResponse<Types>, RPCError<Types>> {
         let Some(turn) = self.offer.turn.take() else {
-            // The wait may take months, so the state must not stay pinned. openraft comes back with the newest one.
+            // The wait may take months, so the state must not stay pinned. openraft comes back with the
+            // newest one.
             drop(snapshot.snapshot);
             self.offer.turn = self.wait_for_turn(vote, &snapshot.meta).await;
             return Err(self.not_now());

@@ -92,8 +92,8 @@ impl Receiver {
         }
     }
 
-    /// A vote names its candidate or leader, which must be the sender. One that is not trusted any more may still have to hand
-    /// over.
+    /// A vote names its candidate or leader, which must be the sender. One that is not trusted any more may
+    /// still have to hand over.
     fn check_sender(&self, from: NodeId, vote: &Vote) -> Result<()> {
         let named = vote.leader_id.node_id;
         if named != from.0 {

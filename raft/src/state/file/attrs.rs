@@ -95,8 +95,8 @@ const fn sets_owner(set: &SetAttr) -> bool {
     set.uid.is_some() || set.gid.is_some()
 }
 
-/// Sets owner, group and mode, by the rules of chown(2) and of the shared tree that the inode is in. Returns whether the
-/// tree's policy had to change something.
+/// Sets owner, group and mode, by the rules of chown(2) and of the shared tree that the inode is in. Returns
+/// whether the tree's policy had to change something.
 fn set_permissions<R: Read + ?Sized, I>(store: &R, inode: &mut Inode<I>, set: &SetAttr) -> Result<bool> {
     let share = if set.mode.is_some() || sets_owner(set) { share_of(store, inode)? } else { None };
     let attr = &mut inode.attr;
@@ -125,8 +125,8 @@ pub(crate) fn has_attr<I>(store: &impl Read, mut inode: Inode<I>, set: &SetAttr)
     Ok(inode.attr == before)
 }
 
-/// What a write or chown by an unprivileged user does. As on Linux, set-gid without group-execute stays: it marks
-/// mandatory locking and is no privilege.
+/// What a write or chown by an unprivileged user does. As on Linux, set-gid without group-execute stays: it
+/// marks mandatory locking and is no privilege.
 fn kill_set_id(mode: &mut u32) {
     *mode &= !SET_UID;
     if *mode & GROUP_EXEC != 0 {

@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 const CODED_PARITY_SINCE: u8 = 5;
 
 impl Executor<'_> {
-    /// Returns the chunks that these pieces add to the namespace. Each id must have been allocated to this session and
-    /// never have been part of a file, because freed chunks are being deleted.
+    /// Returns the chunks that these pieces add to the namespace. Each id must have been allocated to this
+    /// session and never have been part of a file, because freed chunks are being deleted.
     pub(super) fn check_chunks(&self, pieces: &[Piece]) -> Step<BTreeMap<ChunkId, ChunkRef>> {
         let mut lens = BTreeMap::new();
         let mut fresh = BTreeMap::new();
@@ -140,7 +140,8 @@ impl Executor<'_> {
         self.count_refs(delta)?;
         moved.dedup_by_key(|(ino, _)| *ino);
         for (ino, _) in moved {
-            // Whoever has the file open must learn where its bytes are now. Nothing else about it has changed.
+            // Whoever has the file open must learn where its bytes are now. Nothing else about it has
+            // changed.
             let mut inode = self.known_inode(ino)?;
             inode.attr.data_version = self.next_version(inode.attr.data_version);
             self.put_inode(&inode)?;

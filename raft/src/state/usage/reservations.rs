@@ -1,8 +1,8 @@
 //! Parts of quotas that sessions have reserved for their decisions (docs/adr/0012-directory-delegations.md).
 //!
 //! A session makes a subject grow by at most its reservation, and the log leaves all reservations free. So no
-//! journal exceeds a quota. A command that only fits without them recalls them, and is tried again. So nothing
-//! is refused too early.
+//! journal exceeds a quota. A command that only fits without them recalls them, and is tried again. So
+//! nothing is refused too early.
 
 use crate::kv::{Table, Write as _};
 use crate::state::delegation::session_of;
@@ -60,7 +60,8 @@ impl Executor<'_> {
             self.delete(Table::Reservation, &at)?;
             self.delete(Table::ReservedWith, &with_directory(old.dir, &at))?;
         }
-        // Half of what is free stays with the log, so that recalls are rare. Half of the rest is for other nodes.
+        // Half of what is free stays with the log, so that recalls are rare. Half of the rest is for other
+        // nodes.
         let spare = (self.free_slices(subject)? / 2).saturating_sub(self.reserved_slices(subject)?);
         let slices = (spare / 2).min(SLICES_MAX);
         if slices == 0 || session_of(&*self.txn, dir)? != Some(self.session) {

@@ -138,8 +138,8 @@ async fn a_clock_that_is_a_day_ahead_affects_nobody_else() {
     cluster.wait("the deleted file to be freed", freed).await;
 }
 
-/// Two nodes; the first is the leader. The second was told that removing the file `f` failed, but the command is still
-/// in flight, and everything it sends from now on overtakes it.
+/// Two nodes; the first is the leader. The second was told that removing the file `f` failed, but the command
+/// is still in flight, and everything it sends from now on overtakes it.
 async fn with_a_late_command() -> Cluster {
     let cluster = Cluster::founded(2).await;
     cluster.wait_leased().await;

@@ -1,5 +1,5 @@
-//! Three and more nodes on real files: any node can commit and read everything acknowledged elsewhere, and nothing
-//! acknowledged is lost or applied twice.
+//! Three and more nodes on real files: any node can commit and read everything acknowledged elsewhere, and
+//! nothing acknowledged is lost or applied twice.
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
 

@@ -1,4 +1,5 @@
-//! Several nodes in one process, on the disks, clocks and network of the simulator. Links can be cut and nodes killed.
+//! Several nodes in one process, on the disks, clocks and network of the simulator. Links can be cut and
+//! nodes killed.
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
 
@@ -207,8 +208,8 @@ impl Cluster {
     }
 }
 
-/// Looks up a name in the root like the mount does: waits for a read point if the node has no lease, and until the
-/// result is settled.
+/// Looks up a name in the root like the mount does: waits for a read point if the node has no lease, and
+/// until the result is settled.
 pub async fn lookup(node: &Consensus, name: &str) -> Result<InodeId> {
     let read = |view: &dyn View| view.lookup(InodeId::ROOT, name.as_bytes()).map(|a| a.ino);
     let node: &dyn Meta = node;

@@ -1,4 +1,5 @@
-//! The consensus: real Raft nodes on a network that tests can cut. One program, because each takes long to link.
+//! The consensus: real Raft nodes on a network that tests can cut. One program, because each takes long to
+//! link.
 
 mod absent;
 mod accidents;

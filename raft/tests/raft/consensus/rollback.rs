@@ -12,7 +12,8 @@ use tokio::time::{sleep, timeout};
 
 type Copy = [Vec<u8>; 2];
 
-/// Copies the files of running nodes, like the snapshot of a virtual machine. Then the cluster goes on for a while.
+/// Copies the files of running nodes, like the snapshot of a virtual machine. Then the cluster goes on for a
+/// while.
 async fn copy<const N: usize>(cluster: &mut Cluster, nodes: [u64; N]) -> [Copy; N] {
     sleep(Duration::from_secs(2)).await;
     let copies = nodes.map(|n| STATE_FILES.map(|name| cluster.read(n, name)));

@@ -1,4 +1,5 @@
-//! While a change has not reached one node, no other node may return it: readers there wait until all nodes show it.
+//! While a change has not reached one node, no other node may return it: readers there wait until all nodes
+//! show it.
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
 

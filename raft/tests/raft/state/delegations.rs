@@ -1,4 +1,5 @@
-//! Directories about which one session decides: the log must come to the same results, and nobody else may interfere.
+//! Directories about which one session decides: the log must come to the same results, and nobody else may
+//! interfere.
 
 #![expect(clippy::unwrap_used, reason = "a failure ends the test")]
 

@@ -1,5 +1,5 @@
-//! `LocalLocks` of several nodes on one log that each applies at its own pace: two owners never hold conflicting locks,
-//! nobody waits forever, and cancelled requests leave nothing behind.
+//! `LocalLocks` of several nodes on one log that each applies at its own pace: two owners never hold
+//! conflicting locks, nobody waits forever, and cancelled requests leave nothing behind.
 
 #![expect(clippy::unwrap_used, reason = "a failure ends the test")]
 
@@ -289,8 +289,8 @@ async fn process(
             LockKind::Flock => flock(owner, !rng.one_in(4)),
         };
         let wait = rng.one_in(2);
-        // The request may be granted at any time from now on, so the owner can no longer rely on a lock that is being
-        // changed.
+        // The request may be granted at any time from now on, so the owner can no longer rely on a lock that
+        // is being changed.
         let before: Vec<_> = all.0.lock().unwrap().clone().into_iter().collect();
         let had = before.iter().any(|((i, k, _), who)| {
             (*i, *k) == (ino, kind) && who.iter().any(|w| (w.0, w.1) == (node, owner))
@@ -379,8 +379,8 @@ async fn nobody_holds_what_another_holds_and_all_get_there() {
     assert!(passed > 100, "only {passed} locks were handed over from node to node");
 }
 
-/// The first node holds a lock on the first file as owner 1. Others wait for it in order: owner 2 on the second node,
-/// owner 3 on the third.
+/// The first node holds a lock on the first file as owner 1. Others wait for it in order: owner 2 on the
+/// second node, owner 3 on the third.
 async fn queue_up(cluster: &Cluster, others: usize) -> Vec<tokio::task::JoinHandle<Result<()>>> {
     cluster.wires.reliable.store(true, Ordering::Relaxed);
     let ino = cluster.files[0];

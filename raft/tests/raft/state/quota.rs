@@ -215,7 +215,8 @@ fn rates_are_kept_and_announced() {
     assert_eq!(world.run(session, set(slow, Rate { ops: Some(0), ..rate })), Err(Kind::Invalid));
 }
 
-/// What an operation would do without quotas, and whether one forbids it: if some subject grows beyond its limit.
+/// What an operation would do without quotas, and whether one forbids it: if some subject grows beyond its
+/// limit.
 fn without_quotas(
     before: &Memory,
     now: Timestamp,

@@ -78,8 +78,9 @@ impl World {
         view.has_attr(*ino, set).is_ok_and(|has| has).then(|| view.attr(*ino).unwrap())
     }
 
-    /// Applies a command and checks three invariants: a retry changes nothing and gets the same reply, a failed command
-    /// changes nothing but replies, and setting what an inode already has changes nothing but its ctime.
+    /// Applies a command and checks three invariants: a retry changes nothing and gets the same reply, a
+    /// failed command changes nothing but replies, and setting what an inode already has changes nothing but
+    /// its ctime.
     pub fn outcome(&mut self, session: SessionId, op: Op) -> Outcome {
         let already = self.already(&op);
         let command = self.command(session, op);

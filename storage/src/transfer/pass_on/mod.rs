@@ -1,4 +1,5 @@
-//! Nodes that read the same file at once pass its cells on to each other (docs/adr/0014-readers-pass-cells-on.md).
+//! Nodes that read the same file at once pass its cells on to each other
+//! (docs/adr/0014-readers-pass-cells-on.md).
 //!
 //! ```text
 //! reader   asks the holder of a shard for a cell
@@ -6,8 +7,9 @@
 //! reader   asks that node, which waits until it has received the cell itself
 //! ```
 //!
-//! So the readers of a cell form a tree, which [`Readers`] builds. Each cell has another one. It enters each failure domain, such as a rack,
-//! only once. A reader of a whole chunk asks once for the sources of all its cells, see [`plans`].
+//! So the readers of a cell form a tree, which [`Readers`] builds. Each cell has another one. It enters each
+//! failure domain, such as a rack, only once. A reader of a whole chunk asks once for the sources of all its
+//! cells, see [`plans`].
 
 pub(crate) mod plans;
 pub(crate) mod readers;

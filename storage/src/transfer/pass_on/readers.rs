@@ -1,9 +1,11 @@
 //! On a holder: decides from which node each reader gets a cell. Pure.
 //!
-//! A node can only pass a cell on to nodes that ask for it later. The next one goes to the reader that has recently sent least, so that
-//! all links are equally busy. Among equals, the reader nearest to the holder is chosen, so that nobody waits long.
+//! A node can only pass a cell on to nodes that ask for it later. The next one goes to the reader that has
+//! recently sent least, so that all links are equally busy. Among equals, the reader nearest to the holder is
+//! chosen, so that nobody waits long.
 //!
-//! The readers of a domain have a fixed order, and each gets cells from its neighbours. So it needs few connections, however many read.
+//! The readers of a domain have a fixed order, and each gets cells from its neighbours. So it needs few
+//! connections, however many read.
 
 use super::CellId;
 use hfcache_base::placement::mix;
@@ -27,8 +29,8 @@ const READERS_MAX: usize = 1 << 18;
 const CELL_LOAD: u32 = 256;
 /// What each step from the holder counts.
 const STEP_LOAD: u32 = CELL_LOAD / 8;
-/// What each reader between a node and its source counts, if there are more than [`NEIGHBOURS`]. A higher cost saves few
-/// connections, and makes loads slower.
+/// What each reader between a node and its source counts, if there are more than [`NEIGHBOURS`]. A higher
+/// cost saves few connections, and makes loads slower.
 const DISTANCE_LOAD: u32 = CELL_LOAD / 4;
 /// How often old cells are forgotten, and a quarter of each load.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(4);
@@ -84,7 +86,8 @@ fn around(all: Range<usize>, at: usize) -> Range<usize> {
 impl Readers {
     /// Records that a node wants a cell. Returns the node where it should get it; `None`: from the holder.
     ///
-    /// The holder has one in `shares` of the cells of the chunk. So it can send each that often in the time that a reader needs for all.
+    /// The holder has one in `shares` of the cells of the chunk. So it can send each that often in the time
+    /// that a reader needs for all.
     pub fn source(
         &mut self,
         (cell, shares): (CellId, usize),

@@ -2,10 +2,10 @@
 //!
 //! `hub-user older|newer REPO [--offline] [--start FILE] NAME...`
 //!
-//! `older` is hf-hub 0.5, which downloads single files; `newer` is 1.0, which downloads the whole repository. `NAME...` are
-//! all files of the repository. `--offline` uses only the cache. With `--start`, it creates `FILE.PID` when it is ready and
-//! waits until `FILE` exists, so that several processes start at the same time. Prints one JSON object:
-//! `{"files": {NAME: sha256}, "links": {NAME: target}}`
+//! `older` is hf-hub 0.5, which downloads single files; `newer` is 1.0, which downloads the whole repository.
+//! `NAME...` are all files of the repository. `--offline` uses only the cache. With `--start`, it creates
+//! `FILE.PID` when it is ready and waits until `FILE` exists, so that several processes start at the same
+//! time. Prints one JSON object: `{"files": {NAME: sha256}, "links": {NAME: target}}`
 //!
 //! `hub-user upload REPO DIR` creates a repository with hf-hub 1.0 and uploads a directory.
 //!
@@ -26,8 +26,8 @@ use std::time::Duration;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// Retries while a file is missing. If hf-hub 1.0 has waited for another process to download a file, it replaces the link
-/// to it. Other processes may find no link for a moment, on any file system.
+/// Retries while a file is missing. If hf-hub 1.0 has waited for another process to download a file, it
+/// replaces the link to it. Other processes may find no link for a moment, on any file system.
 fn retry<T>(mut read: impl FnMut() -> std::io::Result<T>) -> std::io::Result<T> {
     for _ in 0..100 {
         match read() {

@@ -1,4 +1,5 @@
-//! A cache that is always full, with faults, and no job notices. The workload and its checks are in `tests/hf/busy_day`.
+//! A cache that is always full, with faults, and no job notices. The workload and its checks are in
+//! `tests/hf/busy_day`.
 
 use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::{Cluster, Lab, binary, conformance, measure, require, sys};

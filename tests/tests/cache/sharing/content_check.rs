@@ -1,4 +1,5 @@
-//! The ways into and out of a managed cache: nobody gets what they may not read, a commit never changes, and the only copy is kept.
+//! The ways into and out of a managed cache: nobody gets what they may not read, a commit never changes, and
+//! the only copy is kept.
 
 use hfcache_tests::hf::{self, Hub};
 use hfcache_tests::pattern::Pattern;

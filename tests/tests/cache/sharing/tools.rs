@@ -1,4 +1,5 @@
-//! Rows of the table of tools in docs/tools.md. Each tool runs with the one line, and starts with an empty cache.
+//! Rows of the table of tools in docs/tools.md. Each tool runs with the one line, and starts with an empty
+//! cache.
 
 use hfcache_tests::binary;
 use hfcache_tests::hf::{self, Hub, Pins};

@@ -1,4 +1,5 @@
-//! A repository in the layout of a cache. Copying may have replaced its links by their content or their text, or left them out.
+//! A repository in the layout of a cache. Copying may have replaced its links by their content or their text,
+//! or left them out.
 
 use super::{Content, FoundCommit, FoundRepo, folder, is_stray};
 use crate::cache::directory::hashing::hash;

@@ -1,5 +1,5 @@
-//! A folder with the files themselves. `hf download --local-dir` has recorded their commit and hashes. Otherwise, they become a
-//! commit of this cluster.
+//! A folder with the files themselves. `hf download --local-dir` has recorded their commit and hashes.
+//! Otherwise, they become a commit of this cluster.
 
 use super::{Content, FoundCommit, FoundRepo, is_stray};
 use crate::cache::directory::hashing::{guess, hash, require_inside};

@@ -13,7 +13,8 @@ use std::process::{Command, Stdio};
 /// The sizes that pointers of LFS have.
 const POINTER_SIZES: Range<u64> = 120..160;
 
-/// A clone can name objects anywhere, so root runs git as its owner. For other users, git itself refuses a foreign clone.
+/// A clone can name objects anywhere, so root runs git as its owner. For other users, git itself refuses a
+/// foreign clone.
 fn git_of_owner(dir: &Place) -> Result<Command> {
     let Some(owner) = dir.join(".git").owner()?.filter(|_| rustix::process::geteuid().is_root()) else {
         return Ok(Command::new("git"));

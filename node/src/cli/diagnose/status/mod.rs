@@ -34,7 +34,8 @@ pub struct StatusCommand {
     /// Write the metrics to a file, for the textfile collector of Prometheus
     #[arg(long, value_name = "FILE", conflicts_with_all = ["json", "metrics"])]
     metrics_file: Option<PathBuf>,
-    /// Print one line about the mount on this machine, for Node Health Check: exit status 0 if jobs can use it, else 1
+    /// Print one line about the mount on this machine, for Node Health Check: exit status 0 if jobs can use
+    /// it, else 1
     #[arg(long, conflicts_with_all = ["json", "metrics", "metrics_file"])]
     nhc: bool,
     /// With --nhc: also fail without a quorum while cached models still load

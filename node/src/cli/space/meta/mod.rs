@@ -69,7 +69,8 @@ pub enum MetaCommand {
         /// Restore to this path instead; its parent directory must exist
         #[arg(long, value_name = "PATH")]
         to: Option<PathBuf>,
-        /// Also restore the owner and permissions of what exists and was not replaced, for example after a wrong chmod -R
+        /// Also restore the owner and permissions of what exists and was not replaced, for example after a
+        /// wrong chmod -R
         #[arg(long, conflicts_with = "to")]
         permissions: bool,
         /// Only show what would be restored

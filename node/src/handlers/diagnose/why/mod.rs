@@ -240,8 +240,8 @@ async fn origins(node: &RunningNode, asked: &[Vec<u8>], found: &[Vec<u8>]) -> BT
     if named.is_empty() { others } else { named }.into_iter().take(ORIGINS_MAX).collect()
 }
 
-/// Looks up a path and follows symbolic links, also the last one. Returns where they lead. An ordinary user must be able to search
-/// all directories on the way.
+/// Looks up a path and follows symbolic links, also the last one. Returns where they lead. An ordinary user
+/// must be able to search all directories on the way.
 fn follow(
     view: &dyn View,
     paths: &MountPaths,

@@ -1,5 +1,5 @@
-//! Opens the databases. They never use a damaged page, although opening them reads next to nothing. They can still write when the
-//! disk is full: then they free space from the ballast.
+//! Opens the databases. They never use a damaged page, although opening them reads next to nothing. They can
+//! still write when the disk is full: then they free space from the ballast.
 
 pub(crate) mod pages;
 
@@ -20,7 +20,8 @@ use tokio::sync::watch;
 
 /// Retries if the file is still open: another part of this process may be closing it.
 const BUSY_TRIES: u32 = 100;
-/// redb grows a file by at most this. The length in its header has no checksum, so a larger difference is not believed.
+/// redb grows a file by at most this. The length in its header has no checksum, so a larger difference is not
+/// believed.
 const REGION_MAX: u64 = 4 * GIB;
 /// When to check the pages that nobody has read. By then, the first checksum has read most of the state.
 const CHECK_AFTER: Duration = Duration::from_secs(15);
@@ -28,8 +29,8 @@ const CHECK_AFTER: Duration = Duration::from_secs(15);
 const CHECK_BYTES: u64 = 4 * MIB;
 const CHECK_PAUSE: Duration = Duration::from_millis(20);
 
-/// Opens or creates a redb file. [`Kind::Busy`] if another process has it open. Unless its last commit was made by
-/// [`commit_for_restart`], redb reads all of it twice.
+/// Opens or creates a redb file. [`Kind::Busy`] if another process has it open. Unless its last commit was
+/// made by [`commit_for_restart`], redb reads all of it twice.
 pub(crate) fn open_database(
     disk: &Arc<dyn Disk>,
     path: &Path,
@@ -75,7 +76,8 @@ pub(crate) fn open_database(
     open().map_err(|e: Error| e.context(format!("open {}", path.display())))
 }
 
-/// Commits durably, and saves which pages are free, so that the file opens at once even after a crash. Takes two syncs.
+/// Commits durably, and saves which pages are free, so that the file opens at once even after a crash. Takes
+/// two syncs.
 pub(crate) fn commit_for_restart(mut txn: WriteTransaction) -> Result<()> {
     txn.set_quick_repair(true);
     txn.commit().map_err(failed)
@@ -93,8 +95,8 @@ pub(crate) struct DatabaseFile {
 }
 
 impl DatabaseFile {
-    /// Whether it is damaged or could not be written. Then redb may give up changes that its readers have seen already, so nothing
-    /// that was read since may be used.
+    /// Whether it is damaged or could not be written. Then redb may give up changes that its readers have
+    /// seen already, so nothing that was read since may be used.
     pub fn is_broken(&self) -> bool {
         self.broken.load(Ordering::SeqCst)
     }
@@ -109,7 +111,8 @@ impl DatabaseFile {
         self.path.with_extension("damaged")
     }
 
-    /// Checks about this many bytes of the pages that nobody has read. Returns whether there may be more. Blocks.
+    /// Checks about this many bytes of the pages that nobody has read. Returns whether there may be more.
+    /// Blocks.
     pub fn check(&self, mut bytes: u64) -> Result<bool> {
         while bytes > 0 {
             let Some((offset, len)) = self.unchecked.lock().next() else { return Ok(false) };

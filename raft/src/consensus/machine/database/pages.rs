@@ -1,8 +1,10 @@
-//! Checks the pages that a redb file had when it was opened, each before its first use. Pure: the bytes are passed in.
+//! Checks the pages that a redb file had when it was opened, each before its first use. Pure: the bytes are
+//! passed in.
 //!
-//! redb can only check a whole file at once, and trusts what it reads afterwards. But its file (format 3) is a tree of checksums:
-//! the header has those of the roots, and each page has those of its children. Nobody finds a page without reading its parent. So
-//! it is enough to remember the children of the pages that were checked. Pages that are in use are never overwritten.
+//! redb can only check a whole file at once, and trusts what it reads afterwards. But its file (format 3) is
+//! a tree of checksums: the header has those of the roots, and each page has those of its children. Nobody
+//! finds a page without reading its parent. So it is enough to remember the children of the pages that were
+//! checked. Pages that are in use are never overwritten.
 
 use std::collections::BTreeMap;
 use twox_hash::XxHash3_128;
@@ -67,8 +69,8 @@ pub struct UncheckedPages {
 }
 
 impl UncheckedPages {
-    /// The roots of a file, and how long it should be. `None` if redb checks the whole file, because its last commit may be
-    /// incomplete, or if it refuses the header.
+    /// The roots of a file, and how long it should be. `None` if redb checks the whole file, because its last
+    /// commit may be incomplete, or if it refuses the header.
     pub fn of(header: &[u8]) -> Option<(Self, u64)> {
         let flags = *header.strip_prefix(MAGIC)?.first()?;
         let slot = header.get(if flags & SECOND_SLOT == 0 { 64..192 } else { 192..320 })?;
