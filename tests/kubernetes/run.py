@@ -165,8 +165,6 @@ def prepare():
         (k.work / "hub" / repo / "model.safetensors").write_bytes(WEIGHTS)
         (k.work / "hub" / repo / "sub/config.json").write_text(json.dumps({"name": repo}))
     (k.work / "hub/org/model/pytorch_model.bin").write_bytes(WEIGHTS[1:])
-    (k.work / "hub/org/large").mkdir()
-    (k.work / "hub/org/large/model.safetensors").write_bytes(random.Random(2).randbytes(32 << 20))
     (k.work / "hub/org/slow").mkdir()
     (k.work / "hub/org/slow/model.safetensors").write_bytes(WEIGHTS[::-1])
     hub = f"{REPOSITORY}/tests/hf/hub.py --repos {k.work}/hub --ready /run/hub"
@@ -252,7 +250,9 @@ def install_released():
     k.on(4, MAKE_DISKS)
     k.sh(block("kubectl label node").replace("hfcache-*.tgz", "released.tgz --set image.tag=released"))
     eventually(lambda: is_healthy(1, 2, 3))
-    k.hfcache("pull org/large")
+    # So that a rebuild over slow links outlasts a step of a rollout.
+    k.on(1, f"mkdir {DATA}/mnt/large; head -c 32M /dev/urandom >{DATA}/mnt/large/model.safetensors")
+    k.hfcache("import /mnt/large --as org/large")
     k.sh("kubectl create -f -", LOGS)
 
 

@@ -3,7 +3,7 @@
 import json
 import shutil
 
-from cluster import IMAGE, REPOSITORY, fails, output
+from cluster import IMAGE, REPOSITORY, eventually, fails, output
 
 # Repository, commit and path.
 VLLM = ("vllm-project/production-stack", "a6c01db05f65f556235413ba8dbcfb0c01132fff", "helm")
@@ -50,9 +50,10 @@ def run_vllm(k):
 def validate_others(k):
     for recipe, definition, field in [("kserve.yaml", KSERVE, "storageUri:"), ("kubeai.yaml", KUBEAI, "engine:")]:
         crd = source(k, *definition)
-        k.sh(f"kubectl create -f {crd}; kubectl wait --for=condition=Established -f {crd}")
+        k.sh(f"kubectl create -f {crd}")
         text = (RECIPES / recipe).read_text()
-        assert "pvc://model" in k.sh(VALIDATE, text)
+        # The API server needs a moment to serve a new definition.
+        eventually(lambda text=text: "pvc://model" in k.sh(VALIDATE, text), 60)
         wrong = text.replace(field, "misspelt:")
         fails(lambda wrong=wrong: k.sh(VALIDATE, wrong), "misspelt")
         k.sh(f"kubectl delete -f {crd}")
