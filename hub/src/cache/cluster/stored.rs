@@ -6,7 +6,7 @@ use super::store::Store;
 use crate::cache::directory::verify::StoredHash;
 use crate::layout::etag::Naming;
 use crate::layout::managed::is_managed;
-use crate::layout::paths::{BLOBS, FOLDERS, HUB, MANAGED, SNAPSHOTS};
+use crate::layout::paths::{BLOBS, FOLDERS, HUB, MANAGED, SNAPSHOTS, commit_of_folder};
 use crate::layout::paths::{PINS, WANTED};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::threads::compute;
@@ -80,7 +80,8 @@ pub fn is_immutable(path: &[u8], attr: &Attr) -> bool {
         [HUB, repo] => is_directory && RepoId::from_directory(repo.as_bytes()).is_some(),
         // Downloads in progress have a suffix.
         [HUB, _, BLOBS, name] => name.bytes().all(|byte| byte.is_ascii_hexdigit()),
-        [HUB, _, SNAPSHOTS | FOLDERS, commit, ..] => is_commit(commit),
+        [HUB, _, SNAPSHOTS, commit, ..] => is_commit(commit),
+        [HUB, _, FOLDERS, name, ..] => is_commit(commit_of_folder(name)),
         _ => false,
     };
     is_published && attr.nlink > 0 && (attr.kind == FileKind::Symlink || is_public && attr.mode & 0o022 == 0)
