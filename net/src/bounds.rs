@@ -12,10 +12,14 @@ pub const STREAMS_AT_FIRST: u32 = 32;
 pub const CONNECTION_IDLE: Duration = Duration::from_millis(1_600);
 /// The same if one end is a light member. Thousands of them would otherwise connect again whenever a replica
 /// is briefly overloaded.
-pub const LIGHT_CONNECTION_IDLE: Duration = Duration::from_secs(5);
-/// How long an attempt to connect goes on there, also after its callers have given up. To begin again would
+pub const LIGHT_CONNECTION_IDLE: Duration = limits::SESSION_LEASE;
+/// How long an attempt to connect goes on, also after its callers have given up. To begin again would
 /// add to the overload.
-pub const LIGHT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest pause between two attempts of a light member.
+pub const LIGHT_REDIAL_MAX: Duration = Duration::from_secs(3);
+/// With more handshakes in progress, new ones take turns, unless they are from replicas.
+pub const HANDSHAKES_UNPACED: usize = 16;
 /// Closes connections to peers that this node has not called for this long. Dead ones are tried again this
 /// often.
 pub const UNUSED: Duration = Duration::from_secs(10);
@@ -120,7 +124,7 @@ const _: () = {
     assert!(CONNECTION_IDLE.as_millis() > limits::SUSPECT_AFTER.as_millis());
     assert!(CONNECTION_IDLE.as_millis() < 3_000);
     assert!(INTRODUCTION_TIMEOUT.as_millis() < limits::CONNECT_TIMEOUT.as_millis());
-    assert!(LIGHT_INTRODUCTION_TIMEOUT.as_millis() < LIGHT_CONNECT_TIMEOUT.as_millis());
+    assert!(LIGHT_INTRODUCTION_TIMEOUT.as_millis() < HANDSHAKE_TIMEOUT.as_millis());
     // Then the calls of an idle light member keep its connection alive.
     assert!(limits::IDLE_RENEW.as_millis() < LIGHT_CONNECTION_IDLE.as_millis() / 2);
     assert!(UDP_PAYLOAD_MAX as usize * 10 <= DATAGRAM_MAX);

@@ -18,6 +18,7 @@
 
 use crate::bounds::{self, UNUSED};
 use crate::bulk::{BulkPool, BytesReceived};
+use crate::crypto::random;
 use crate::frame::Type;
 use crate::generation::Generation;
 use crate::identity::NodeKey;
@@ -351,10 +352,8 @@ impl Peer {
         };
         let time_limit = async {
             sleep(CONNECT_TIMEOUT).await;
-            if self.has_light_end() {
-                self.state.send_replace(State::Down);
-                sleep(bounds::LIGHT_CONNECT_TIMEOUT.saturating_sub(CONNECT_TIMEOUT)).await;
-            }
+            self.state.send_replace(State::Down);
+            sleep(bounds::HANDSHAKE_TIMEOUT.saturating_sub(CONNECT_TIMEOUT)).await;
         };
         tokio::select! {
             biased;
@@ -373,6 +372,7 @@ impl Peer {
     async fn keep(&self) {
         let mut turn = 0usize;
         let mut reported = false;
+        let mut backoff = Duration::ZERO;
         let mut restarted = false;
         loop {
             while self.is_resting() {
@@ -399,9 +399,12 @@ impl Peer {
                 Ok(connection) => {
                     debug!(op = "connect", node = %self.id, %addr, "connected");
                     reported = false;
+                    backoff = Duration::ZERO;
                     self.heard();
                     let received = self.dialer.received.clone();
-                    let bulk = received.map(|received| BulkPool::new(self.id, connection.clone(), received));
+                    let bulk = received.map(|received| {
+                        BulkPool::new(self.id, connection.clone(), received, self.has_light_end())
+                    });
                     self.observe(Arc::new(Link { connection, bulk })).await;
                     self.state.send_if_modified(|state| {
                         let is_lost = state.link().is_some();
@@ -418,6 +421,12 @@ impl Peer {
                             info!(op = "connect", node = %self.id, %addr, error = %e, "cannot reach node; retrying");
                         }
                         self.state.send_replace(State::Down);
+                    }
+                    if self.has_light_end() && !refused {
+                        // Thousands may have failed at the same moment.
+                        backoff = (backoff + PING_INTERVAL).min(bounds::LIGHT_REDIAL_MAX);
+                        let [share] = random().unwrap_or([u8::MAX]);
+                        sleep(backoff * u32::from(share) / u32::from(u8::MAX)).await;
                     }
                     // An attempt that timed out has waited long enough.
                     let has_tried_all = turn.is_multiple_of(addrs.len());

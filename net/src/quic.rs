@@ -119,7 +119,7 @@ pub(crate) fn server(crypto: Arc<QuicServerConfig>, me: NodeId) -> ServerConfig 
     let mut transport = transport(bounds::LIGHT_CONNECTION_IDLE, !me.is_light());
     transport.max_concurrent_bidi_streams(VarInt::from_u32(bounds::STREAMS_AT_FIRST));
     let mut config = ServerConfig::with_crypto(crypto);
-    config.transport_config(Arc::new(transport)).migration(false).max_incoming(bounds::HANDSHAKES_MAX);
+    config.transport_config(Arc::new(transport)).migration(false).max_incoming(4 * bounds::HANDSHAKES_MAX);
     config
 }
 

@@ -39,8 +39,12 @@ impl Outage {
 
 impl Env {
     pub(crate) fn is_in_outage(&self) -> bool {
-        self.outage.is_starting()
-            || self.outage.checks.load(Relaxed) >= CHECKS && self.meta.read_local().is_none()
+        let has_no_lease = || {
+            // A read would make all idle light members ask for leases, just when the replicas are in trouble.
+            let status = self.meta.status();
+            status.serving_replica.is_some() && !status.leased || self.meta.read_local().is_none()
+        };
+        self.outage.is_starting() || self.outage.checks.load(Relaxed) >= CHECKS && has_no_lease()
     }
 
     /// Reads the last known state, if there is an outage and this is managed.

@@ -45,11 +45,17 @@ impl Drop for ProbeOnDrop<'_> {
 }
 
 impl BulkPool {
-    pub(crate) fn new(peer: NodeId, connection: Connection, received: Arc<BytesReceived>) -> Self {
+    /// `is_lazy`: the path is not probed before the first call. Many connections of light members have none.
+    pub(crate) fn new(
+        peer: NodeId,
+        connection: Connection,
+        received: Arc<BytesReceived>,
+        is_lazy: bool,
+    ) -> Self {
         let path = Arc::new(Path::new(peer, connection.clone()));
         let mut watcher = JoinSet::new();
         let watched = path.clone();
-        watcher.spawn(async move { watched.watch().await });
+        watcher.spawn(async move { watched.watch(is_lazy).await });
         Self {
             peer,
             connection,

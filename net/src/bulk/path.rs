@@ -37,15 +37,23 @@ pub(super) struct Path {
     connection: Connection,
     verdict: watch::Sender<ProbeResult>,
     doubt: Notify,
+    used: Notify,
 }
 
 impl Path {
     pub(super) fn new(peer: NodeId, connection: Connection) -> Self {
-        Self { peer, connection, verdict: watch::Sender::new(ProbeResult::Pending), doubt: Notify::new() }
+        Self {
+            peer,
+            connection,
+            verdict: watch::Sender::new(ProbeResult::Pending),
+            doubt: Notify::new(),
+            used: Notify::new(),
+        }
     }
 
     /// Whether TCP can carry this call and its reply. Waits for the first probe.
     pub(super) async fn carries(&self, call: &Call) -> bool {
+        self.used.notify_one();
         match self.verdict.subscribe().wait_for(|verdict| *verdict != ProbeResult::Pending).await.as_deref() {
             Ok(ProbeResult::Open) => true,
             // Replies to calls with a body are short.
@@ -65,7 +73,10 @@ impl Path {
     }
 
     /// Probes at first, after each doubt, and from time to time while packets are lost. Never returns.
-    pub(super) async fn watch(&self) {
+    pub(super) async fn watch(&self, is_lazy: bool) {
+        if is_lazy {
+            self.used.notified().await;
+        }
         loop {
             let began = Instant::now();
             let is_narrow = self.check().await.is_some();

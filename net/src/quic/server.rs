@@ -22,7 +22,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 /// Sent to nodes that are not members.
@@ -61,7 +61,9 @@ impl Server {
 
     /// Runs until the endpoint is closed.
     pub(crate) async fn accept(self: Arc<Self>, endpoint: Endpoint) {
-        let handshakes = Arc::new(Semaphore::new(bounds::HANDSHAKES_MAX));
+        // Replicas have to find each other again, however many light members try to connect.
+        let [of_replicas, of_others] = [(); 2].map(|()| Arc::new(Semaphore::new(bounds::HANDSHAKES_MAX)));
+        let turns = Arc::new(Semaphore::new(1));
         let mut connections = JoinSet::new();
         loop {
             let incoming = tokio::select! {
@@ -69,6 +71,10 @@ impl Server {
                 Some(_) = connections.join_next() => continue,
             };
             let Some(incoming) = incoming else { break };
+            let is_replica = self.peers.all().iter().any(|peer| peer.addr() == incoming.remote_address());
+            let handshakes = if is_replica { &of_replicas } else { &of_others };
+            let in_progress = bounds::HANDSHAKES_MAX - handshakes.available_permits();
+            let turns = (!is_replica && in_progress >= bounds::HANDSHAKES_UNPACED).then(|| turns.clone());
             let Ok(permit) = handshakes.clone().try_acquire_owned() else {
                 counter!("hfcache_rejected_connections_total").increment(1);
                 incoming.refuse();
@@ -76,7 +82,7 @@ impl Server {
             };
             let server = self.clone();
             connections.spawn(async move {
-                let connection = handshake(incoming).await;
+                let connection = handshake(incoming, turns.as_deref()).await;
                 drop(permit);
                 if let Some(connection) = connection {
                     server.serve(connection).await;
@@ -225,10 +231,26 @@ impl Server {
     }
 }
 
-async fn handshake(incoming: Incoming) -> Option<Connection> {
+/// Handshakes that take `turns` leave most of the time to the calls of those that are connected.
+async fn handshake(incoming: Incoming, turns: Option<&Semaphore>) -> Option<Connection> {
     let from = incoming.remote_address();
-    let done = match incoming.accept() {
-        Ok(connecting) => timeout(bounds::LIGHT_CONNECT_TIMEOUT, connecting).await,
+    let accepted = if let Some(turns) = turns {
+        let Ok(_turn) = timeout(bounds::HANDSHAKE_TIMEOUT / 2, turns.acquire()).await else {
+            counter!("hfcache_rejected_connections_total").increment(1);
+            incoming.refuse();
+            return None;
+        };
+        let began = Instant::now();
+        let accepted = incoming.accept();
+        // This takes the longer, the busier the node is.
+        tokio::task::yield_now().await;
+        sleep((began.elapsed() * 3).min(bounds::INITIAL_RTT)).await;
+        accepted
+    } else {
+        incoming.accept()
+    };
+    let done = match accepted {
+        Ok(connecting) => timeout(bounds::HANDSHAKE_TIMEOUT, connecting).await,
         Err(e) => Ok(Err(e)),
     };
     let reason = match done {

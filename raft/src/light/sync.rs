@@ -36,6 +36,8 @@ const ATTACH_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 /// quorum for that long.
 const FAILING_MAX: Duration = Duration::from_millis(500);
 const NO_QUORUM_MAX: Duration = Duration::from_secs(2);
+/// Most replicas to probe. Each may cost a handshake.
+const PROBES_MAX: usize = 2;
 /// The mean time between two rounds in which no replica responds.
 const ATTACH_INTERVAL: Duration = Duration::from_millis(500);
 /// The first cluster version in which a member keeps its cache when it moves.
@@ -51,7 +53,7 @@ pub(super) struct Syncer {
     attach_timeout: Duration,
     /// Inodes that the serving replica still counts as cached.
     forgotten: Vec<InodeId>,
-    /// So many requests for a lease in a row got none.
+    /// So many requests for a lease in a row got none, up to a limit.
     refused: u32,
     /// The last serving replica, if it has stopped responding.
     silent: Option<NodeId>,
@@ -257,7 +259,7 @@ impl Syncer {
         let wants_lease = now.since(pending.read) < IDLE_AFTER;
         let timeout = match wants_lease {
             _ if !pending.wants.is_empty() => Duration::ZERO,
-            true if self.refused > 0 => LEASE_RENEW / 4 * self.refused.min(4),
+            true if self.refused > 0 => LEASE_RENEW / 4 * self.refused,
             true if lease <= now => Duration::ZERO,
             true => LEASE_RENEW,
             false => IDLE_RENEW,
@@ -298,7 +300,7 @@ impl Syncer {
     async fn until_another_is_faster(&self, serving_replica: NodeId, after: Duration) {
         self.cached_state.clock.sleep(after).await;
         let probe = ReplicaCall::Query { query: Query::Common(self.cached_state.net.me()), is_exact: false };
-        for node in self.candidates().into_iter().filter(|node| *node != serving_replica) {
+        for node in self.candidates().into_iter().filter(|node| *node != serving_replica).take(PROBES_MAX) {
             if self.cached_state.call::<QueryReply>(node, &probe, PROBE_TIMEOUT).await.is_ok() {
                 return;
             }
@@ -481,7 +483,9 @@ impl Syncer {
             .max(reply.lease.map_or(MonotonicTime::default(), |lease| sent.after(shortened(lease))));
         known.quorum = if reply.has_quorum { Some(now) } else { None };
         let is_refused = request.wants_lease && known.lease <= now;
-        self.refused = if is_refused { self.refused.saturating_add(1) } else { 0 };
+        // Without a quorum, no reply serves a read, and the replicas need their time for an election.
+        let most = if reply.has_quorum { 4 } else { 20 };
+        self.refused = if is_refused { most.min(self.refused + 1) } else { 0 };
         drop(known);
         cached_state.progress.send_modify(|progress| {
             progress.applied = reply.index;
