@@ -204,7 +204,7 @@ impl Env {
         tokio::select! {
             biased;
             result = read => result,
-            () = self.timeout_unless(READ_TIMEOUT, || self.has_slow_replica()) => {
+            () = self.timeout_unless(READ_TIMEOUT, || self.is_cluster_slow()) => {
                 let kind = if self.is_fenced() { Kind::Fenced } else { Kind::TimedOut };
                 Err(Error::new(kind, "the cluster does not respond"))
             }

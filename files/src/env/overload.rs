@@ -24,8 +24,8 @@ impl Env {
         }
     }
 
-    /// Whether this is a light member that gets replies, but too late for a lease.
-    pub(super) fn has_slow_replica(&self) -> bool {
-        self.meta.status().home_has_quorum && self.meta.read_local().is_none()
+    /// Whether holders are slow, or this is a light member whose replies come too late for a lease.
+    pub(super) fn is_cluster_slow(&self) -> bool {
+        self.chunks.is_overloaded() || self.meta.status().home_has_quorum && self.meta.read_local().is_none()
     }
 }

@@ -28,12 +28,22 @@ use hfcache_base::limits::{
     CALL_BODY_MAX, CALL_TIMEOUT, IDLE_RENEW, LEASE_RENEW, READ_LEASE, SESSION_LEASE, Tuning,
 };
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::{Answer, Service, View};
+use hfcache_base::seam::{Answer, Moment, Service, View};
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+
+/// For how long a replica pushes back after it had no lease.
+const PUSH_BACK_FOR: Duration = Duration::from_secs(10);
+/// What each further member adds to the time between renewals then. A few are no load.
+const PAUSE_PER_MEMBER: Duration = Duration::from_millis(25);
+const FEW_MEMBERS: usize = 8;
+/// Well below the time after which members look for a faster replica.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) struct ServingReplica {
     pub subscribers: Arc<Subscribers>,
@@ -44,6 +54,7 @@ pub(crate) struct ServingReplica {
     heard: Notify,
     /// See [`ServingReplica::turn_to_fetch`].
     fetches: Semaphore,
+    pushes_back_until: Mutex<Moment>,
 }
 
 impl ServingReplica {
@@ -54,7 +65,27 @@ impl ServingReplica {
         delegations: Arc<Delegations>,
     ) -> Self {
         let fetches = Semaphore::new(Tuning::get().threads.div_ceil(2));
-        Self { subscribers, follower, leader, delegations, heard: Notify::new(), fetches }
+        Self {
+            subscribers,
+            follower,
+            leader,
+            delegations,
+            heard: Notify::new(),
+            fetches,
+            pushes_back_until: Mutex::default(),
+        }
+    }
+
+    /// How long a request waits for updates. If this replica has lost its lease, the renewals of a crowd may be
+    /// the reason, and would keep it too busy to get one again. So they get slower.
+    fn pause_for(&self, request: &SyncRequest) -> Duration {
+        let asked = request.timeout.min(IDLE_RENEW);
+        let is_renewal = request.wants_lease && request.wants.is_empty() && request.attach.is_none();
+        if !is_renewal || self.follower.clock.now() >= *self.pushes_back_until.lock() {
+            return asked;
+        }
+        let crowd = self.subscribers.len().saturating_sub(FEW_MEMBERS) as u32;
+        (PAUSE_PER_MEMBER * crowd).min(PAUSE_MAX).max(asked)
     }
 
     /// Members fetch in the order in which they ask, on half of the threads. So a crowd delays neither Raft
@@ -106,7 +137,8 @@ impl ServingReplica {
             None => Vec::new(),
         };
         self.heard.notify_one();
-        if let Some(mut updates) = updates.filter(|_| !request.timeout.is_zero()) {
+        let pause = self.pause_for(&request);
+        if let Some(mut updates) = updates.filter(|_| !pause.is_zero()) {
             let awaited = async {
                 let Some(index) = request.awaits else { return std::future::pending().await };
                 store.wait_applied(index).await;
@@ -115,11 +147,14 @@ impl ServingReplica {
             tokio::select! {
                 _ = updates.changed() => {}
                 () = awaited => {}
-                () = clock.sleep(request.timeout.min(IDLE_RENEW)) => {}
+                () = clock.sleep(pause) => {}
             }
         }
         let _turn = if request.wants.is_empty() { None } else { self.turn_to_fetch().await };
         let mut lease = self.follower.leased_until();
+        if lease.is_none() {
+            *self.pushes_back_until.lock() = clock.now().after(PUSH_BACK_FOR);
+        }
         if planted(Bug::LongLease) {
             lease = Some(clock.now().after(READ_LEASE));
         }

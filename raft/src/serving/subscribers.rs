@@ -389,6 +389,10 @@ impl Subscribers {
         self.table.lock().now.1
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.table.lock().subscribers.len()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.table.lock().subscribers.is_empty()
     }
