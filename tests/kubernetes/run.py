@@ -104,7 +104,7 @@ def ports():
 
 
 def says(words):
-    eventually(lambda: words in k.sh(block("reason=Unhealthy")))
+    eventually(lambda: words in k.sh(block("logs --prefix")))
 
 
 def may_drain():
@@ -222,10 +222,9 @@ def claims():
 
 
 @step
-def recipes():
+def vllm_stack():
     claim("model", "team-b")
     assert stacks.run_vllm(k).startswith(SHA256)
-    stacks.validate_others(k)
 
 
 @step
@@ -281,7 +280,7 @@ def drains():
 @step
 def one_node_down():
     before = [facts(k, machine)["pid"] for machine in [1, 2]]
-    k.sh("kubectl -n hfcache delete events --all; ip link set node3 down")
+    k.sh("ip link set node3 down")
     says("drains of storage machines wait, because node3 does not respond")
     eventually(lambda: not may_drain())
     drain_waits(2)
@@ -509,6 +508,11 @@ def beside_slurm():
     has_model("by-name", k.within("by-name", LOAD))
 
 
+@step
+def other_recipes():
+    stacks.validate_others(k)
+
+
 def main():
     chosen = sys.argv[4:]
     try:
@@ -518,7 +522,7 @@ def main():
                 function()
                 print(f"{function.__name__}: ok, {time.monotonic() - began:.0f} s", flush=True)
     except AssertionError:
-        logs = "kubectl -n hfcache logs -l app.kubernetes.io/name=hfcache --prefix --tail 8"
+        logs = "kubectl -n hfcache logs -l app.kubernetes.io/name=hfcache --prefix --ignore-errors --tail 8"
         print(k.sh(f"{logs} || true; kubectl get events | tail; kubectl get pods -A"))
         raise
     finally:

@@ -53,10 +53,9 @@ def validate_others(k):
         k.sh(f"kubectl create -f {crd}")
         text = (RECIPES / recipe).read_text()
         # The API server needs a moment to serve a new definition.
-        eventually(lambda text=text: "pvc://model" in k.sh(VALIDATE, text), 60)
+        eventually(lambda text=text: "pvc://model" in k.sh(VALIDATE, text))
         wrong = text.replace(field, "misspelt:")
         fails(lambda wrong=wrong: k.sh(VALIDATE, wrong), "misspelt")
-        k.sh(f"kubectl delete -f {crd}")
 
     shutil.copytree(RECIPES / "llm-d", k.work / "overlay/hfcache", dirs_exist_ok=True)
     shutil.copy(source(k, *LLM_D), k.work / "overlay/base.yaml")

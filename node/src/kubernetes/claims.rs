@@ -70,8 +70,13 @@ fn volume_name(claim: &ObjectMeta) -> String {
 }
 
 fn reference(claim: &ObjectMeta) -> Value {
-    let ObjectMeta { namespace, name, uid, .. } = claim;
-    json!({ "apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": namespace, "name": name, "uid": uid })
+    json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "namespace": claim.namespace,
+        "name": claim.name,
+        "uid": claim.uid,
+    })
 }
 
 async fn provision(api: &Api, rules: &Path, claim: &ObjectMeta) -> Result<()> {
@@ -105,7 +110,8 @@ fn volume_for(claim: &ObjectMeta, spec: &Value, permissions: &Permissions) -> Re
     let own =
         |(key, value): (&String, &String)| Some((key.strip_prefix("hfcache/")?.to_owned(), value.clone()));
     let mut attributes: BTreeMap<String, String> = claim.annotations.iter().filter_map(own).collect();
-    let secret = attributes.remove("tokenSecret");
+    let secret =
+        attributes.remove("tokenSecret").map(|name| json!({ "namespace": claim.namespace, "name": name }));
     if !attributes.contains_key("repo") && !attributes.contains_key("path") {
         return Err(Status::invalid_argument("give the claim the annotation hfcache/repo or hfcache/path"));
     }
@@ -142,7 +148,7 @@ fn volume_for(claim: &ObjectMeta, spec: &Value, permissions: &Permissions) -> Re
                 "volumeHandle": volume_name(claim),
                 "readOnly": is_read_only,
                 "volumeAttributes": attributes,
-                "nodePublishSecretRef": secret.map(|name| json!({ "namespace": claim.namespace, "name": name })),
+                "nodePublishSecretRef": secret,
             },
         },
     }))

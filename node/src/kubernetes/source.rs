@@ -110,8 +110,8 @@ impl VolumeSource {
         };
         if let Some(other) = attributes.keys().find(|key| !known.contains(&key.as_str())) {
             return Err(invalid(format!(
-                "the attribute {other:?} does not belong here; use either repo with revision, include, exclude \
-                 and allFormats, or path with create; warm goes with both"
+                "the attribute {other:?} does not belong here; use either repo with revision, include, \
+                 exclude and allFormats, or path with create; warm goes with both"
             )));
         }
         let flag = |name: &str| match attributes.get(name).map(String::as_str) {

@@ -11,8 +11,8 @@ use std::time::Duration;
 use tokio::io::{AsyncWriteExt, BufReader, copy_buf, sink};
 use tokio::net::{TcpListener, TcpStream};
 
-const FORBIDDEN_MESSAGE: &str = "this endpoint only answers pods on its machine, and cannot tell which one this is; use \
-                       status.hostIP in HF_ENDPOINT, or a volume";
+const FORBIDDEN_MESSAGE: &str = "this endpoint only answers pods on its machine, and cannot tell which \
+                                 one this is; use status.hostIP in HF_ENDPOINT, or a volume";
 /// Closing a connection with unread bytes would discard the last answer.
 const LINGER: Duration = Duration::from_secs(2);
 const BUFFER: usize = 64 << 10;

@@ -51,7 +51,8 @@ impl Proxy {
         match self.try_answer(request).await {
             Ok(response) => Ok(response.map(Body::wrap)),
             Err(e) if e.code() == Code::PermissionDenied => {
-                tracing::info!(target: "hfcache_audit", namespace = self.namespace, why = e.message(), "refused");
+                let namespace = &self.namespace;
+                tracing::info!(target: "hfcache_audit", namespace, why = e.message(), "refused");
                 http::response(StatusCode::FORBIDDEN, e.message())
             }
             Err(e) => http::response(StatusCode::SERVICE_UNAVAILABLE, e.message()),
@@ -64,8 +65,8 @@ impl Proxy {
             RequestScope::Nothing => return self.send(self.own_uid(), request).await.map_err(failed),
             RequestScope::Anything => {
                 return Err(Status::permission_denied(
-                    "this pod may only read repositories by name; to search, upload or use /-/mounted, it needs \
-                     the whole hfcache cache as a volume",
+                    "this pod may only read repositories by name; to search, upload or use /-/mounted, \
+                     it needs the whole hfcache cache as a volume",
                 ));
             }
         };
