@@ -32,7 +32,12 @@ impl FilledQuota {
             admin.meta.commit(Op::SetQuota { subject: Subject::Tree(top), limit }).await.map(|_| top)
         };
         let top = admin.power.run(set_up).await?.ok()?;
-        let (slow, fast) = tokio::join!(add_files(world, rng, top, 400), add_files(world, rng, top, 10));
+        // The slow node starts first, so that it has a reservation left when the fast one reaches the limit.
+        let fast = async {
+            sleep(rng.millis(0..1_000)).await;
+            add_files(world, rng, top, 60, 10).await
+        };
+        let (slow, fast) = tokio::join!(add_files(world, rng, top, 10, 1_500), fast);
         Some(Self { top, inodes, has_refused: slow || fast })
     }
 
@@ -47,11 +52,11 @@ impl FilledQuota {
 
 /// Until something fails, with up to `pause` milliseconds between two. Returns whether the quota has refused
 /// one.
-async fn add_files(world: &World, rng: &SeededRng, top: InodeId, pause: u64) -> bool {
+async fn add_files(world: &World, rng: &SeededRng, top: InodeId, count: u32, pause: u64) -> bool {
     let Some(node) = rng.pick(&world.machines).running() else { return false };
     let add = async {
         let dir = make(&node, top, &pause.to_string(), NewNode::Directory).await?;
-        for name in 0..60 {
+        for name in 0..count {
             make(&node, dir, &name.to_string(), NewNode::File).await?;
             sleep(rng.millis(0..pause)).await;
         }

@@ -121,6 +121,18 @@ async fn it_decides_alone_until_another_node_looks() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn it_gets_an_existing_directory_in_which_it_changes_much() {
+    let s = Setup::new().await;
+    assert_eq!(count(s.replica(), s.dir).await, 0);
+    // A directory that another node has just needed is left alone.
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(s.add_files(0..8).await, 0);
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(s.add_files(8..20).await, 12);
+    assert_eq!(count(s.replica(), s.dir).await, 20);
+}
+
+#[tokio::test(start_paused = true)]
 async fn decisions_outlast_the_home() {
     let s = Setup::new().await;
     s.add_files(0..1).await;
