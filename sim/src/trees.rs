@@ -11,7 +11,7 @@ mod writer;
 
 use crate::seeded_rng::SeededRng;
 use crate::world::{Machine, Running, World};
-use hfcache_base::meta::NewNode;
+use hfcache_base::meta::{NewNode, Op};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::Caller;
 use history::Fact;
@@ -58,6 +58,10 @@ impl Trees {
         let rng = SeededRng::new(seed, "quotas");
         if rng.happens(400) {
             clients.spawn(trees.clone().fill_quotas(rng));
+        }
+        let rng = SeededRng::new(seed, "moves");
+        if !world.light_members().is_empty() && rng.happens(500) {
+            clients.spawn(trees.clone().detach_writers(rng));
         }
         for machine in &world.machines {
             clients.spawn(
@@ -155,6 +159,19 @@ impl Trees {
             let filled = FilledQuota::fill(&self.world, &rng, number).await;
             self.quotas.lock().extend(filled);
             sleep(rng.millis(0..6_000)).await;
+        }
+    }
+
+    /// Makes light members attach again while they have unrecorded decisions, which faults rarely do.
+    async fn detach_writers(self: Arc<Self>, rng: SeededRng) {
+        while self.goes_on() {
+            sleep(rng.millis(0..3_000)).await;
+            let Some(tree) = self.recent(&rng).filter(|tree| tree.node.is_light()) else { continue };
+            let Some(admin) = rng.pick(self.world.replicas()).running() else { continue };
+            // Any change of its record does that.
+            let change = Op::SetDomain { node: tree.node, domain: String::new() };
+            let outcome = admin.power.run(admin.meta.commit(change)).await;
+            tracing::debug!(node = %tree.node, ?outcome, "detached");
         }
     }
 
