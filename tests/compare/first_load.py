@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Times a job that names a model which nobody has yet, and reads all of it. See docs/benchmarks.md.
 
-Needs root, a Python with huggingface_hub, and olah-cli for the row `unlimited`. HFCACHE_BIN is the hfcache to
-measure, by default the one in PATH.
+Needs root, a Python with huggingface_hub, and olah-cli for the row `unlimited`. The rows `transformers` and `vllm`
+need these packages, and only run if they are named. HFCACHE_BIN is the hfcache to measure, by default the one in PATH.
 """
 
 import argparse
@@ -19,6 +19,7 @@ import sys
 import tempfile
 import time
 
+from frameworks import FRAMEWORKS, publish_llama
 from measurements import MIB, stamp
 from origin import SHARDS, publish
 from systems import LightHfcache, run, wait_for
@@ -34,11 +35,15 @@ ROWS = {
     "gigabit": Row("direct", 1000, 0, "snapshot"),
     "unlimited": Row("olah", 0, 0, "snapshot"),
     "one-by-one": Row("direct", 0, 200, "files"),
+    "transformers": Row("direct", 0, 200, "transformers"),
+    "vllm": Row("direct", 0, 200, "vllm"),
 }
 
 
 def job(client, repo):
     """Prints the seconds until it has touched every page of the weights."""
+    if client in FRAMEWORKS:
+        return print(FRAMEWORKS[client](repo))
     from huggingface_hub import hf_hub_download, snapshot_download
 
     began = time.monotonic()
@@ -89,15 +94,16 @@ class Site(LightHfcache):
         with tempfile.TemporaryDirectory(dir=self.root) as home:
             variables = {"PATH": os.environ["PATH"], "HOME": home, "HF_HUB_DISABLE_PROGRESS_BARS": "1"}
             os.sync()
-            return float(subprocess.check_output(self.on("reader", *command), env=variables))
+            return float(subprocess.check_output(self.on("reader", *command), env=variables).split()[-1])
 
 
 def measure(site, row, arguments):
     """Returns the cells of a row. Both systems get the same new model in each round."""
     times = {"hfcache": [], row.rival: []}
+    write_model = publish_llama if row.client in FRAMEWORKS else publish
     for number in range(arguments.rounds):
         repo = f"acme/model{number}"
-        publish(site.root / "models" / repo, arguments.mib)
+        write_model(site.root / "models" / repo, arguments.mib)
         for system, seconds in times.items():
             seconds.append(site.time_job(system, row.client, repo))
             print(f"{system}: {seconds[-1]:.2f} s", file=sys.stderr)
@@ -111,7 +117,7 @@ def measure(site, row, arguments):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS))
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=[row for row in ROWS if row not in FRAMEWORKS])
     parser.add_argument("--rounds", type=int, default=3, help="the table shows their median (default: 3)")
     parser.add_argument("--mib", type=int, default=1024, help="the size of the model (default: 1024)")
     parser.add_argument("--dir", default="/var/tmp", help="where all nodes keep their data (default: /var/tmp)")

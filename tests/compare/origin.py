@@ -22,15 +22,19 @@ SHARDS = [f"model-{number:05}-of-00004.safetensors" for number in range(1, 5)]
 def publish(folder, mebibytes):
     """Writes a new model. Each MiB of a shard begins with its number."""
     folder.mkdir(parents=True)
-    entries = []
     for name in SHARDS:
-        sha256 = hashlib.sha256()
         with open(folder / name, "wb") as shard:
             for number in range(mebibytes // len(SHARDS)):
-                block = stamp(number) + os.urandom(MIB - 8)
-                sha256.update(block)
-                shard.write(block)
-            lfs = {"oid": sha256.hexdigest(), "size": shard.tell(), "pointerSize": 134}
+                shard.write(stamp(number) + os.urandom(MIB - 8))
+    list_files(folder)
+
+
+def list_files(folder):
+    """Makes a repository of the files in a folder."""
+    entries = []
+    for name in sorted(os.listdir(folder)):
+        with open(folder / name, "rb") as file:
+            lfs = {"oid": hashlib.file_digest(file, "sha256").hexdigest(), "size": file.tell(), "pointerSize": 134}
         entries.append({"type": "file", "path": name, "size": lfs["size"], "oid": lfs["oid"][:40], "lfs": lfs})
     (folder / "tree.json").write_text(json.dumps(entries))
 
