@@ -1,6 +1,5 @@
 //! Benchmarks of real clusters on this machine. Most need root. See docs/benchmarks.md.
 
-mod from_pretrained;
 mod many_files;
 mod rebuild;
 mod scale;
@@ -11,7 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 const USAGE: &str = "\
-cargo bench -p hfcache-tests -- from-pretrained | idle | many-files [FILES] | rebuild [GIB [FILES]] \
+cargo bench -p hfcache-tests -- idle | many-files [FILES] | rebuild [GIB [FILES]] \
     | scale [FEW [MANY]] | small-files";
 
 fn percentile(values: &mut [f64], percent: usize) -> f64 {
@@ -40,7 +39,6 @@ fn main() -> ExitCode {
     let words: Vec<String> = std::env::args().skip(1).filter(|word| word != "--bench").collect();
     let number = |at: usize, default: u64| words.get(at).map_or(default, |word| word.parse().expect(USAGE));
     match words.first().map(String::as_str) {
-        Some("from-pretrained") => from_pretrained::run(),
         Some("idle") => idle(),
         Some("many-files") => many_files::run(number(1, 100_000)),
         Some("rebuild") => rebuild::run(number(1, 20), number(2, 50_000) as usize),
