@@ -1,5 +1,5 @@
 //! The Hub endpoint for pods. One that has the cache as a volume is passed on to the node as the user of its
-//! process, like a job. Any other one reads through the [proxy](super::proxy).
+//! process, like a job. Any other one reads through the [proxy].
 
 use super::clients::{PodClient, PodClients, connect};
 use super::{http, proxy};
