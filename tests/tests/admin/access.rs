@@ -1,6 +1,7 @@
 //! Who may join a cluster and read its data: join tokens, current and removed members, other users.
 
 use hfcache_tests::node::run;
+use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Cluster, Lab, binary, eventually, mounts, require};
 use std::fs::{self, Permissions};
 use std::io::Write;
@@ -102,13 +103,15 @@ fn other_users_find_nothing_in_the_directories_of_a_node() {
     cluster.add_node(&["--disk", disk]);
     // A name, a small file that is stored with the metadata, and a large one in chunks and as a local copy.
     let marker = "kept-to-myself";
-    let write = |name: &str, times: usize| {
+    let write = |name: &str, len: u64| {
         let path = cluster.path(0, name);
-        fs::write(&path, marker.repeat(times)).expect("write");
+        // Random bytes are not compressed, so the marker stays readable on the disk.
+        let random = Pattern { seed: 1, len }.bytes();
+        fs::write(&path, [marker.as_bytes(), &random].concat()).expect("write");
         fs::set_permissions(&path, Permissions::from_mode(0o600)).expect("restrict the file");
     };
-    write(&format!("name-{marker}"), 1);
-    write("large", 100_000);
+    write(&format!("name-{marker}"), 0);
+    write("large", 1_400_000);
     cluster.wait_healthy();
     let search = |user: &str| as_user(user, &["grep", "-r", "-a", "-l", marker, data, disk]);
     assert!(search("0").contains(disk), "root finds the data");
