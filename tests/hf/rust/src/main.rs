@@ -31,7 +31,9 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 fn retry<T>(mut read: impl FnMut() -> std::io::Result<T>) -> std::io::Result<T> {
     for _ in 0..100 {
         match read() {
-            Err(error) if error.kind() == ErrorKind::NotFound => std::thread::sleep(Duration::from_millis(20)),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                std::thread::sleep(Duration::from_millis(20))
+            }
             other => return other,
         }
     }
