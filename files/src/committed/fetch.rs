@@ -4,6 +4,7 @@
 
 use super::readahead::Ahead;
 use super::unwritten::Unwritten;
+use super::write_throttle::WriteMode;
 use super::{Cell, Committed};
 use crate::env::overload::OVERLOAD_MAX;
 use crate::env::{CHUNK_TIMEOUT, Env, Wanted};
@@ -28,6 +29,15 @@ pub(super) enum Reason {
     Ahead(Prefetch),
     /// Only for the local copy.
     Copy,
+}
+
+/// When a program will read a cell that is being written.
+#[derive(Clone, Copy)]
+enum NextRead {
+    /// It does not need the copy for that.
+    FromMemory,
+    Soon,
+    Later,
 }
 
 /// Result of a fetch.
@@ -193,7 +203,11 @@ impl Committed {
         };
         let room = if is_ahead { env.ready.try_acquire().ok() } else { None };
         let ready = room.map(|room| (room, self.ready.add(at, fetched.data.clone())));
-        let is_ready = ready.is_some();
+        let next = match ready {
+            Some(_) => NextRead::FromMemory,
+            None if has_reader => NextRead::Soon,
+            None => NextRead::Later,
+        };
         self.writing.send_modify(|cells| *cells += 1);
         send.send_replace(Some(result));
         let content = Arc::downgrade(&self);
@@ -201,7 +215,7 @@ impl Committed {
         let write = async move {
             let place = turn_to_write(env).await;
             make_way();
-            let is_kept = place.is_some() && self.write_in_turn(env, &cell, fetched, is_ready).await;
+            let is_kept = place.is_some() && self.write_in_turn(env, &cell, fetched, next).await;
             if is_kept {
                 drop(pending_fetch);
             } else {
@@ -225,17 +239,14 @@ impl Committed {
         futures::future::join(write, expire).await;
     }
 
-    /// `is_ready`: its reader gets it from memory.
-    async fn write_in_turn(&self, env: &Env, cell: &Cell, fetched: Fetched, is_ready: bool) -> bool {
+    async fn write_in_turn(&self, env: &Env, cell: &Cell, fetched: Fetched, next: NextRead) -> bool {
         env.write_throttle.lock().begin(env.clock.now());
         let _thread = env.write_threads.acquire().await;
-        // Fresh pages cost more than all else. They are worth it if other nodes will ask for the cell, and as
-        // a buffer for a disk that falls behind.
-        let keeps_up = env.writes.available_permits() > Tuning::get().in_flight / 4;
-        let direct = is_ready && keeps_up && !env.chunks.is_sharing();
+        let mode = write_mode(env, next);
+        let direct = mode == WriteMode::Direct;
         self.skipped_page_cache.fetch_or(direct, Ordering::Relaxed);
         let is_kept = self.write(env, cell, fetched, direct).await;
-        env.write_throttle.lock().end(env.clock.now());
+        env.write_throttle.lock().end(env.clock.now(), mode);
         is_kept
     }
 
@@ -278,6 +289,17 @@ impl Committed {
         }
         has_it
     }
+}
+
+/// Fresh pages cost more than all else. They are worth it if somebody will read the cell from the copy.
+fn write_mode(env: &Env, next: NextRead) -> WriteMode {
+    let (preferred, backlog) = match next {
+        _ if env.chunks.is_sharing() => return WriteMode::Buffered,
+        NextRead::Soon => return WriteMode::Buffered,
+        NextRead::FromMemory => (WriteMode::Direct, Tuning::get().in_flight * 3 / 4),
+        NextRead::Later => (WriteMode::Buffered, Tuning::get().in_background() / 2),
+    };
+    env.write_throttle.lock().choose(preferred, backlog)
 }
 
 /// `None` if the disk cannot keep up.

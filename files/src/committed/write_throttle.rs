@@ -1,5 +1,7 @@
-//! Tells a slow disk for copies from a busy processor. Readers wait for the second, so that the copy has no
-//! gaps.
+//! Measures the writes to local copies. Pure.
+//!
+//! It tells a slow disk from a busy processor: readers wait for the second, so that the copy has no gaps. And
+//! it finds out whether the page cache helps. In a virtual machine, fresh pages can be slower than the disk.
 
 use hfcache_base::seam::MonotonicTime;
 use std::collections::VecDeque;
@@ -8,6 +10,25 @@ use std::time::Duration;
 /// A disk is slow if it needs longer than `WINDOW` for so many cells: about 100 MB/s.
 const CELLS: usize = 48;
 const WINDOW: Duration = Duration::from_millis(500);
+/// A stall counts no more than a write to a slow disk.
+const SAMPLE_MAX: Duration = Duration::from_millis(10);
+/// An estimate shrinks by one in so many parts with each write of the other mode, so that it is tried again.
+const DECAY: u32 = 256;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WriteMode {
+    Buffered,
+    Direct,
+}
+
+impl WriteMode {
+    const fn other(self) -> Self {
+        match self {
+            Self::Buffered => Self::Direct,
+            Self::Direct => Self::Buffered,
+        }
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct WriteThrottle {
@@ -15,6 +36,8 @@ pub(crate) struct WriteThrottle {
     /// When the disk got work after it had none, and when the writes since then have ended. Only the last
     /// ones.
     marks: VecDeque<MonotonicTime>,
+    /// A moving average for each [`WriteMode`].
+    time_per_cell: [Duration; 2],
 }
 
 impl WriteThrottle {
@@ -25,12 +48,24 @@ impl WriteThrottle {
         self.running += 1;
     }
 
-    pub(super) fn end(&mut self, now: MonotonicTime) {
+    pub(super) fn end(&mut self, now: MonotonicTime, mode: WriteMode) {
+        let took = self.marks.back().map_or(Duration::ZERO, |last| now.since(*last)).min(SAMPLE_MAX);
+        let used = &mut self.time_per_cell[mode as usize];
+        *used = (*used * 7 + took) / 8;
+        let unused = &mut self.time_per_cell[mode.other() as usize];
+        *unused -= *unused / DECAY;
         self.running -= 1;
         self.marks.push_back(now);
         if self.marks.len() > CELLS {
             self.marks.pop_front();
         }
+    }
+
+    /// The preferred mode, unless more than `backlog` cells wait and the other one is twice as fast.
+    pub(super) fn choose(&self, preferred: WriteMode, backlog: usize) -> WriteMode {
+        let time = |mode: WriteMode| self.time_per_cell[mode as usize];
+        let other = preferred.other();
+        if self.running > backlog && time(other) * 2 <= time(preferred) { other } else { preferred }
     }
 
     pub(super) fn is_slow(&self, now: MonotonicTime) -> bool {
@@ -51,7 +86,7 @@ mod tests {
             for _ in 0..cells {
                 throttle.begin(now);
                 now = now.after(Duration::from_millis(millis));
-                throttle.end(now);
+                throttle.end(now, WriteMode::Direct);
             }
             throttle.is_slow(now)
         };
@@ -59,5 +94,27 @@ mod tests {
         assert!(!is_slow_after(1, 200), "a short stall");
         assert!(is_slow_after(200, 20));
         assert!(!is_slow_after(CELLS, 5));
+    }
+
+    #[test]
+    fn a_backlog_goes_to_the_page_cache_only_while_that_is_faster() {
+        let mut throttle = WriteThrottle::default();
+        let mut now = MonotonicTime(Duration::from_secs(100));
+        let mut percent_buffered = |backlog, direct_micros, buffered_micros| {
+            let mut buffered = 0;
+            for _ in 0..10_000 {
+                throttle.begin(now);
+                let mode = throttle.choose(WriteMode::Direct, backlog);
+                let micros = if mode == WriteMode::Direct { direct_micros } else { buffered_micros };
+                now = now.after(Duration::from_micros(micros));
+                throttle.end(now, mode);
+                buffered += usize::from(mode == WriteMode::Buffered);
+            }
+            buffered / 100
+        };
+        assert_eq!(percent_buffered(1, 2_500, 300), 0, "the disk keeps up");
+        assert!(percent_buffered(0, 2_500, 300) > 95, "a SATA disk");
+        assert!(percent_buffered(0, 400, 1_700) < 5, "fresh pages are slow");
+        assert!(percent_buffered(0, 2_500, 300) > 95, "and back");
     }
 }
