@@ -56,7 +56,7 @@ pub(crate) struct Env {
     pub(crate) saves_early: bool,
     pub(crate) session: Session,
     pub(crate) pages: PageVersions,
-    pub(crate) counting: TrafficCounters,
+    pub(crate) traffic: TrafficCounters,
     /// Attribute changes by this node that are in flight.
     attr_changes: AtomicUsize,
     /// Changes in flight by front ends of this node without caches.
@@ -124,7 +124,7 @@ impl Env {
         saves_early: bool,
     ) -> Self {
         Self {
-            counting: TrafficCounters::new(Arc::clone(&meta)),
+            traffic: TrafficCounters::new(Arc::clone(&meta)),
             meta,
             chunks,
             handover,
@@ -197,8 +197,7 @@ impl Env {
         }
         self.require_started()?;
         let seen = self.seen();
-        let is_light = self.meta.status().serving_replica.is_some();
-        let deadline = if is_light { OVERLOAD_MAX } else { READ_TIMEOUT };
+        let deadline = if self.meta.status().is_light() { OVERLOAD_MAX } else { READ_TIMEOUT };
         // Not cacheable: a lease may have expired by the time the caller gets the result.
         let read = self.meta.read(deadline, |view| read(view, Lease { until: None, seen }));
         tokio::select! {

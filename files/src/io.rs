@@ -30,7 +30,7 @@ pub struct Position<'a> {
 
 impl Files {
     fn traffic_of<'a>(&self, handle: &'a Handle) -> &'a HandleTraffic {
-        handle.traffic.get_or_init(|| self.env.counting.of_handle(handle.file.ino, handle.uid))
+        handle.traffic.get_or_init(|| self.env.traffic.of_handle(handle.file.ino, handle.uid))
     }
 
     /// Reads up to `size` bytes; fewer only at the end of the file.

@@ -210,7 +210,7 @@ impl Files {
 
     /// How much was read and written since the start.
     pub fn traffic(&self) -> TrafficReport {
-        self.env.counting.report()
+        self.env.traffic.report()
     }
 
     /// Saves everything. Returns the files that could not be saved; they are logged, too.

@@ -139,7 +139,7 @@ impl Export {
     /// Reads the state from which a request will be answered. An outage may begin while it waits.
     async fn read_for<T>(&self, request: &Request, read: impl Fn(&dyn View) -> Result<T>) -> Result<T> {
         // A light member with a slow replica needs several round trips for one attempt.
-        let gets_replies = || self.meta.status().home_has_quorum;
+        let gets_replies = || self.meta.status().replica_has_quorum;
         let mut seconds = 0;
         while seconds < OPERATION_TIMEOUT.as_secs() {
             if self.inner.is_served_in_outage(request) {

@@ -52,7 +52,13 @@ pub struct RaftStatus {
     pub differs: bool,
     /// The replica from which a light member gets the state.
     pub serving_replica: Option<NodeId>,
-    pub home_has_quorum: bool,
+    pub replica_has_quorum: bool,
+}
+
+impl RaftStatus {
+    pub const fn is_light(&self) -> bool {
+        self.serving_replica.is_some()
+    }
 }
 
 pub type SharedMap = std::sync::Arc<ClusterMap>;

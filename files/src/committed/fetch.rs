@@ -261,7 +261,7 @@ impl Committed {
         match fetch(env, cell).await {
             Ok(fetched) => {
                 let len = fetched.data.len() as u64;
-                env.counting.fetched(self.attr.ino, fetched.from_disk, len.saturating_sub(fetched.from_disk));
+                env.traffic.fetched(self.attr.ino, fetched.from_disk, len.saturating_sub(fetched.from_disk));
                 let is_kept =
                     len <= u64::from(COPY_MAX) && self.write(env, cell, fetched.clone(), false).await;
                 if is_kept { FetchResult::Filled } else { FetchResult::Fetched(fetched) }

@@ -97,7 +97,7 @@ async fn keep_together(env: &Arc<Env>, parts: Vec<(Arc<Committed>, Cell)>) -> Re
     let start = range.start;
     let all = Cell { file: 0..0, chunk: cell.chunk, range };
     let fetched = fetch(env, &all).await?;
-    env.counting.fetched(
+    env.traffic.fetched(
         first.attr.ino,
         fetched.from_disk,
         (fetched.data.len() as u64).saturating_sub(fetched.from_disk),

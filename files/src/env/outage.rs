@@ -42,7 +42,7 @@ impl Env {
         let has_no_lease = || {
             // A read would make all idle light members ask for leases, just when the replicas are in trouble.
             let status = self.meta.status();
-            status.serving_replica.is_some() && !status.leased || self.meta.read_local().is_none()
+            status.is_light() && !status.leased || self.meta.read_local().is_none()
         };
         self.outage.is_starting() || self.outage.checks.load(Relaxed) >= CHECKS && has_no_lease()
     }

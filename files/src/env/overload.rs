@@ -26,6 +26,7 @@ impl Env {
 
     /// Whether holders are slow, or this is a light member whose replies come too late for a lease.
     pub(super) fn is_cluster_slow(&self) -> bool {
-        self.chunks.is_overloaded() || self.meta.status().home_has_quorum && self.meta.read_local().is_none()
+        self.chunks.is_overloaded()
+            || self.meta.status().replica_has_quorum && self.meta.read_local().is_none()
     }
 }

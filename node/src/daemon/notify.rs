@@ -19,9 +19,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Whether this node can reach a majority of the voters.
 pub fn reaches_majority(meta: &dyn Meta, net: &dyn Net, me: NodeId) -> bool {
-    let RaftStatus { voters, home_has_quorum, .. } = meta.status();
+    let RaftStatus { voters, replica_has_quorum, .. } = meta.status();
     let heard = voters.iter().filter(|v| **v == me || net.health(**v) == Health::Up).count();
-    home_has_quorum || heard > voters.len() / 2
+    replica_has_quorum || heard > voters.len() / 2
 }
 
 /// Tells other nodes the status of this one, except while it runs from an old copy of its metadata. Then

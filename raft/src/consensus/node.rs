@@ -423,7 +423,7 @@ impl Consensus {
             disk_full: self.store.disk_space().is_short(),
             differs: self.follower.state_differs(),
             serving_replica: None,
-            home_has_quorum: false,
+            replica_has_quorum: false,
         }
     }
 

@@ -289,7 +289,7 @@ impl Meta for Light {
             leased: session.is_some() && (known.lease > now || has_quorum),
             epoch: known.map.epoch,
             serving_replica: known.serving_replica.map(|(serving_replica, _)| serving_replica),
-            home_has_quorum: has_quorum,
+            replica_has_quorum: has_quorum,
             ..RaftStatus::default()
         }
     }
