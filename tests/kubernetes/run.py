@@ -278,6 +278,18 @@ def drains():
 
 
 @step
+def forced_rollout():
+    before = {machine: facts(k, machine)["pid"] for machine in [1, 2, 3]}
+    k.sh("kubectl cordon node3; kubectl -n hfcache rollout restart ds/hfcache-storage")
+    says("the rollout waits: node3 is cordoned")
+    k.sh(f"{UPGRADE} --set storage.forceRollout=true")
+    rolled_out()
+    assert all(facts(k, machine)["pid"] != pid for machine, pid in before.items())
+    k.sh("kubectl uncordon node3")
+    eventually(may_drain)
+
+
+@step
 def one_node_down():
     before = [facts(k, machine)["pid"] for machine in [1, 2]]
     k.sh("ip link set node3 down")
@@ -285,7 +297,7 @@ def one_node_down():
     eventually(lambda: not may_drain())
     drain_waits(2)
     k.sh("kubectl wait node/node3 --for=condition=Ready=Unknown --timeout=120s")
-    rollout = in_background(UPGRADE.replace("helm", "helm3") + " --set copies.keepFree=2GiB")
+    rollout = in_background(UPGRADE.replace("helm", "helm3") + " --set copies.keepFree=2GiB,storage.forceRollout=false")
     says("the rollout waits: node3 does not respond")
     drain_waits(2)
     k.sh("kubectl cordon node3")
