@@ -31,15 +31,6 @@ pub(super) enum Reason {
     Copy,
 }
 
-/// When a program will read a cell that is being written.
-#[derive(Clone, Copy)]
-enum NextRead {
-    /// It does not need the copy for that.
-    FromMemory,
-    Soon,
-    Later,
-}
-
 /// Result of a fetch.
 #[derive(Clone)]
 pub(super) enum FetchResult {
@@ -203,11 +194,7 @@ impl Committed {
         };
         let room = if is_ahead { env.ready.try_acquire().ok() } else { None };
         let ready = room.map(|room| (room, self.ready.add(at, fetched.data.clone())));
-        let next = match ready {
-            Some(_) => NextRead::FromMemory,
-            None if has_reader => NextRead::Soon,
-            None => NextRead::Later,
-        };
+        let is_ready = ready.is_some();
         self.writing.send_modify(|cells| *cells += 1);
         send.send_replace(Some(result));
         let content = Arc::downgrade(&self);
@@ -215,7 +202,7 @@ impl Committed {
         let write = async move {
             let place = turn_to_write(env).await;
             make_way();
-            let is_kept = place.is_some() && self.write_in_turn(env, &cell, fetched, next).await;
+            let is_kept = place.is_some() && self.write_in_turn(env, &cell, fetched, is_ready).await;
             if is_kept {
                 drop(pending_fetch);
             } else {
@@ -239,10 +226,16 @@ impl Committed {
         futures::future::join(write, expire).await;
     }
 
-    async fn write_in_turn(&self, env: &Env, cell: &Cell, fetched: Fetched, next: NextRead) -> bool {
+    /// `is_ready`: its reader gets it from memory.
+    async fn write_in_turn(&self, env: &Env, cell: &Cell, fetched: Fetched, is_ready: bool) -> bool {
         env.write_throttle.lock().begin(env.clock.now());
         let _thread = env.write_threads.acquire().await;
-        let mode = write_mode(env, next);
+        // Fresh pages cost more than all else. They are worth it if the cell will be read from the copy.
+        let mode = if is_ready && !env.chunks.is_sharing() {
+            env.write_throttle.lock().choose(Tuning::get().in_flight * 3 / 4)
+        } else {
+            WriteMode::Buffered
+        };
         let direct = mode == WriteMode::Direct;
         self.skipped_page_cache.fetch_or(direct, Ordering::Relaxed);
         let is_kept = self.write(env, cell, fetched, direct).await;
@@ -289,17 +282,6 @@ impl Committed {
         }
         has_it
     }
-}
-
-/// Fresh pages cost more than all else. They are worth it if somebody will read the cell from the copy.
-fn write_mode(env: &Env, next: NextRead) -> WriteMode {
-    let (preferred, backlog) = match next {
-        _ if env.chunks.is_sharing() => return WriteMode::Buffered,
-        NextRead::Soon => return WriteMode::Buffered,
-        NextRead::FromMemory => (WriteMode::Direct, Tuning::get().in_flight * 3 / 4),
-        NextRead::Later => (WriteMode::Buffered, Tuning::get().in_background() / 2),
-    };
-    env.write_throttle.lock().choose(preferred, backlog)
 }
 
 /// `None` if the disk cannot keep up.

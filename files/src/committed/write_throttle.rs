@@ -21,23 +21,15 @@ pub(super) enum WriteMode {
     Direct,
 }
 
-impl WriteMode {
-    const fn other(self) -> Self {
-        match self {
-            Self::Buffered => Self::Direct,
-            Self::Direct => Self::Buffered,
-        }
-    }
-}
-
 #[derive(Default)]
 pub(crate) struct WriteThrottle {
     running: usize,
     /// When the disk got work after it had none, and when the writes since then have ended. Only the last
     /// ones.
     marks: VecDeque<MonotonicTime>,
-    /// A moving average for each [`WriteMode`].
-    time_per_cell: [Duration; 2],
+    /// Moving averages of the time for a cell.
+    buffered: Duration,
+    direct: Duration,
 }
 
 impl WriteThrottle {
@@ -50,9 +42,11 @@ impl WriteThrottle {
 
     pub(super) fn end(&mut self, now: MonotonicTime, mode: WriteMode) {
         let took = self.marks.back().map_or(Duration::ZERO, |last| now.since(*last)).min(SAMPLE_MAX);
-        let used = &mut self.time_per_cell[mode as usize];
+        let (used, unused) = match mode {
+            WriteMode::Buffered => (&mut self.buffered, &mut self.direct),
+            WriteMode::Direct => (&mut self.direct, &mut self.buffered),
+        };
         *used = (*used * 7 + took) / 8;
-        let unused = &mut self.time_per_cell[mode.other() as usize];
         *unused -= *unused / DECAY;
         self.running -= 1;
         self.marks.push_back(now);
@@ -61,11 +55,10 @@ impl WriteThrottle {
         }
     }
 
-    /// The preferred mode, unless more than `backlog` cells wait and the other one is twice as fast.
-    pub(super) fn choose(&self, preferred: WriteMode, backlog: usize) -> WriteMode {
-        let time = |mode: WriteMode| self.time_per_cell[mode as usize];
-        let other = preferred.other();
-        if self.running > backlog && time(other) * 2 <= time(preferred) { other } else { preferred }
+    /// Direct, unless more than `backlog` cells wait and the page cache is twice as fast.
+    pub(super) fn choose(&self, backlog: usize) -> WriteMode {
+        let needs_buffer = self.running > backlog && self.buffered * 2 <= self.direct;
+        if needs_buffer { WriteMode::Buffered } else { WriteMode::Direct }
     }
 
     pub(super) fn is_slow(&self, now: MonotonicTime) -> bool {
@@ -104,7 +97,7 @@ mod tests {
             let mut buffered = 0;
             for _ in 0..10_000 {
                 throttle.begin(now);
-                let mode = throttle.choose(WriteMode::Direct, backlog);
+                let mode = throttle.choose(backlog);
                 let micros = if mode == WriteMode::Direct { direct_micros } else { buffered_micros };
                 now = now.after(Duration::from_micros(micros));
                 throttle.end(now, mode);
