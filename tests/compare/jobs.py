@@ -1,11 +1,13 @@
 """What jobs do with a cache: they read the same data again and again, also after a restart of their node."""
 
 import json
+import math
 import mmap
 import multiprocessing
 import os
 import pathlib
 import random
+import statistics
 import time
 
 from measurements import GIB, MIB, seconds, stamp
@@ -58,24 +60,34 @@ def model(system, writer, reader):
     yield from in_each_state(system, "model of 1 GiB", lambda: read_model(reader))
 
 
+def direct_speed(engine, path):
+    options = "--name=load --readonly --rw=read --direct=1 --bs=1M --iodepth=32 --output-format=json"
+    report = run("fio", *options.split(), f"--ioengine={engine}", f"--filename={path}")
+    return json.loads(report)["jobs"][0]["read"]["bw_bytes"] / 1e6
+
+
 def direct(system, writer, reader):
     """fio reads a hot model with O_DIRECT and 32 reads in flight, while the first load still has it open."""
     write_model(writer)
     system.make_cold()
     path = f"{reader}/{BLOB}"
-    options = "--name=load --readonly --rw=read --direct=1 --bs=1M --iodepth=32 --loops=4 --output-format=json"
     with open(path, "rb"):
         read_model(reader)
         # Caches are completed in the background.
         time.sleep(8)
         os.sync()
+        # The speed of a virtual disk changes with time and place, so the same blocks are read in turn.
+        copies = [file for file in system.root.glob("reader/data/hot/**/*") if file.stat().st_size == GIB]
         for engine in ["libaio", "io_uring"]:
-            before = system.cpu_seconds()
-            report = run("fio", *options.split(), f"--ioengine={engine}", f"--filename={path}")
-            read = json.loads(report)["jobs"][0]["read"]
-            cpu = (system.cpu_seconds() - before) / read["io_bytes"] * GIB
-            yield f"O_DIRECT, {engine}", "MB/s", read["bw_bytes"] / 1e6
-            yield f"O_DIRECT, {engine}, CPU of all daemons", "s/GiB", cpu
+            speeds, ratios, cpu = [], [], []
+            for _ in range(9):
+                before = system.cpu_seconds()
+                speeds.append(direct_speed(engine, path))
+                cpu.append(system.cpu_seconds() - before)
+                ratios.append(speeds[-1] / direct_speed(engine, copies[0]) if copies else math.nan)
+            yield f"O_DIRECT, {engine}", "MB/s", statistics.median(speeds)
+            yield f"O_DIRECT, {engine}, against the local copy itself", "×", statistics.median(ratios)
+            yield f"O_DIRECT, {engine}, CPU of all daemons", "s/GiB", statistics.mean(cpu)
     yield "O_DIRECT, peak memory", "MiB", round(system.peak_bytes() / MIB)
 
 
