@@ -61,8 +61,6 @@ def model(system, writer, reader):
 
 
 def direct_speed(engine, path):
-    # Virtual disks are throttled after a burst.
-    time.sleep(1.5)
     options = "--name=load --readonly --rw=read --direct=1 --bs=1M --iodepth=32 --output-format=json"
     report = run("fio", *options.split(), f"--ioengine={engine}", f"--filename={path}")
     return json.loads(report)["jobs"][0]["read"]["bw_bytes"] / 1e6
