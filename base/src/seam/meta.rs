@@ -73,6 +73,11 @@ pub trait View: Send {
     /// The session that allocated this chunk id, if it is still alive: the chunk may be about to become part
     /// of a file.
     fn chunk_session(&self, id: ChunkId) -> Result<Option<SessionId>>;
+    /// Whether this state has seen the allocation of this chunk id. Not so if the id is newer, or if it is
+    /// from before a recovery, which may have lost the chunk's file.
+    fn has_allocated(&self, _id: ChunkId) -> Result<bool> {
+        Ok(false)
+    }
     /// Whether this node has allocated this chunk id, so that it alone stores the chunk. `None` if that is
     /// unknown: the id is newer than this state, or was forgotten because the whole batch is used.
     fn is_writer(&self, _node: NodeId, _id: ChunkId) -> Result<Option<bool>> {

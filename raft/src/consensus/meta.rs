@@ -167,6 +167,7 @@ impl<R: kv::Read + Send> View for Watched<'_, R> {
         fn chunk(&self, id: ChunkId) -> Result<Option<ChunkRef>>;
         fn extents(&self, after: (InodeId, u64), limit: usize) -> Result<Vec<(InodeId, u64, ChunkId)>>;
         fn chunk_session(&self, id: ChunkId) -> Result<Option<SessionId>>;
+        fn has_allocated(&self, id: ChunkId) -> Result<bool>;
         fn is_writer(&self, node: NodeId, id: ChunkId) -> Result<Option<bool>>;
         fn is_spent(&self, id: ChunkId) -> Result<bool>;
         fn kept_for(&self, session: SessionId) -> Result<BTreeSet<InodeId>>;

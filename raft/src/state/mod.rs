@@ -172,15 +172,16 @@ fn found(txn: &mut dyn Write) -> Result<Counters> {
     Ok(counters)
 }
 
+const SKIPPED_IDS: u64 = 1 << 32;
+
 /// Skips ids that a lost majority may have allocated after this state. Otherwise a leftover shard on some
 /// disk could be mistaken for one of a new chunk with the same id.
 pub fn skip_ids(txn: &mut dyn Write) -> Result<()> {
-    const MANY: u64 = 1 << 32;
     let counters: Option<Counters> = record::get(&*txn, Table::Single, key::COUNTERS)?;
     let Some(mut counters) = counters else { return Ok(()) };
-    counters.next_chunk += MANY;
-    counters.next_session += MANY;
-    counters.version += MANY;
+    counters.next_chunk += SKIPPED_IDS;
+    counters.next_session += SKIPPED_IDS;
+    counters.version += SKIPPED_IDS;
     // Smaller steps, because people read these.
     counters.next_inode += 1 << 24;
     counters.next_node += 16;

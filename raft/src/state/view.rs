@@ -270,6 +270,11 @@ impl<R: Read + Send> View for StateView<R> {
         Ok(pending.then_some(batch.session))
     }
 
+    fn has_allocated(&self, id: ChunkId) -> Result<bool> {
+        let next = self.counters()?.next_chunk;
+        Ok((next.saturating_sub(super::SKIPPED_IDS / 2)..next).contains(&id.0))
+    }
+
     fn is_writer(&self, node: NodeId, id: ChunkId) -> Result<Option<bool>> {
         let Some((_, batch)) = record::batch_of(&self.store, id)? else { return Ok(None) };
         Ok(self.owner_of(batch.session)?.map(|owner| owner == node))

@@ -271,6 +271,7 @@ impl View for Seen {
         chunk(id: ChunkId) -> Option<ChunkRef>;
         extents(after: (InodeId, u64), limit: usize) -> Vec<(InodeId, u64, ChunkId)>;
         is_writer(node: NodeId, id: ChunkId) -> Option<bool>;
+        has_allocated(id: ChunkId) -> bool;
         is_spent(id: ChunkId) -> bool;
         chunk_session(id: ChunkId) -> Option<SessionId>;
         kept_for(session: SessionId) -> BTreeSet<InodeId>;

@@ -2,8 +2,8 @@
 //! There is no coordinator. Each node uses the namespace and the cluster map to take care of its own shards.
 //!
 //! Chunks with missing or surplus shards are left to [`repair`]. Shards of unknown chunks are deleted if the
-//! chunk was freed, or if no live session could still commit it and it has been here for a while. That is
-//! only decided on a state known to be current.
+//! chunk was freed, or if no live session could still commit it. That is only decided on a state known to be
+//! current.
 //!
 //! New, freed and damaged chunks are handled as they are reported. For when others are looked at, see
 //! [`pass`].
@@ -39,7 +39,7 @@ use tokio::sync::Notify;
 /// Most events and unfinished chunks to remember. Beyond that, a full pass finds the rest.
 const REMEMBER_MAX: usize = 65_536;
 /// Most freed chunks to remember: those of two minutes in which files are deleted as fast as possible. A full
-/// pass only finds the rest after the grace period.
+/// pass finds the rest.
 const FREED_MAX: usize = 1 << 20;
 /// Chunks per step of a full pass, and of deleting.
 const PAGE: usize = 1_000;
@@ -314,7 +314,7 @@ impl Upkeep {
         }
         let Ok(map) = self.holders.map() else { return };
         let nodes = map.nodes.values().filter(|n| n.storage).map(|n| n.id);
-        // Nodes that are down keep them until the grace period is over.
+        // Nodes that are down keep them until the session of this one has ended.
         stream::iter(nodes.filter(|n| self.holders.seen_up(*n)))
             .for_each_concurrent(8, |node| {
                 let chunks = &chunks;

@@ -155,7 +155,9 @@ impl Upkeep {
                 continue;
             }
             // A damaged shard is of no use to anybody, and counts as missing while it is here.
-            let is_due = entry.damaged || now.since(entry.since) >= self.throttle.grace;
+            let is_due = entry.damaged
+                || view.has_allocated(key.chunk)?
+                || now.since(entry.since) >= self.throttle.grace;
             if is_current && is_due && view.chunk_session(key.chunk)?.is_none() {
                 garbage.push(key);
             } else if round.unused.len() < FREED_MAX {

@@ -15,7 +15,7 @@ pub struct UpkeepThrottle {
     /// Delay before the first retry of failed chunks; doubles up to `retry_max`.
     pub retry_min: Duration,
     pub retry_max: Duration,
-    /// Shards of unknown chunks are kept for at least this long.
+    /// Shards whose ids this state has not allocated are kept for at least this long.
     pub grace: Duration,
     /// Delay before the replaced chunks of a file are deleted, so that running reads can finish.
     pub freed_delay: Duration,

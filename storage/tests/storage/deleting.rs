@@ -39,6 +39,21 @@ async fn no_shard_of_a_large_deletion_has_to_wait_for_the_grace_period() {
     delete(70_000, Duration::from_secs(5)).await;
 }
 
+/// In a full cache, it needs that space for the shards that it has missed.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_returns_removes_what_was_deleted_meanwhile() {
+    let mut cluster = Cluster::new(3).await;
+    let deleted = cluster.put(1, 2 << 20).await;
+    let kept = cluster.put(1, 2 << 20).await;
+    let uncommitted = cluster.store(1, 2 << 20).await.unwrap();
+    cluster.kill(3).await;
+    cluster.free(deleted.id);
+    cluster.grace = Duration::from_secs(3_600);
+    cluster.start(3, true).await;
+    cluster.settle().await;
+    assert_eq!([deleted, kept, uncommitted].map(|chunk| cluster.files(3, chunk.id.0).len()), [0, 1, 1]);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement"]
 async fn speed() {

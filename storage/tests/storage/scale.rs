@@ -74,7 +74,6 @@ async fn an_idle_node_checks_a_slice_at_a_time_and_finds_all_garbage_in_the_end(
     start(&mut cluster, 1, |throttle| {
         throttle.full_pass = every;
         throttle.slice = 1_000;
-        throttle.grace = every / 2;
     })
     .await;
     until_idle(&cluster).await;
@@ -90,7 +89,7 @@ async fn an_idle_node_checks_a_slice_at_a_time_and_finds_all_garbage_in_the_end(
     }
     // What was deleted while it was off does not wait for its slice.
     let expected = [
-        (3_400, 1, 3_501, true),
+        (3_400, 1, 3_401, true),
         (4_400, 1, 3_401, true),
         (5_400, 1, 3_401, true),
         (6_400, 1, 3_401, true),

@@ -5,7 +5,7 @@
 use super::harness::{Cluster, DIR, create, lookup};
 use hfcache_base::meta::{Op, Reply};
 use hfcache_base::seam::Meta;
-use hfcache_base::{Allowed, Kind, NodeId, Rights};
+use hfcache_base::{Allowed, ChunkId, Kind, NodeId, Rights};
 use hfcache_raft::consensus::Survivor;
 use std::path::Path;
 
@@ -47,7 +47,10 @@ async fn a_survivor_goes_on_alone_and_others_join_it() {
         assert_eq!(lookup(cluster.node(survivor), "other").await.unwrap_err().kind(), Kind::NotFound);
         cluster.node(survivor).commit(create("after")).await.unwrap();
         // Ids that other nodes may have allocated since are skipped.
-        assert!(next_chunk(&cluster, survivor).await > chunk + 1_000_000);
+        let new = next_chunk(&cluster, survivor).await;
+        assert!(new > chunk + 1_000_000);
+        let has_allocated = |id| cluster.node(survivor).read_stale().has_allocated(ChunkId(id)).unwrap();
+        assert_eq!([chunk + 1, new, new + 1].map(has_allocated), [false, true, false]);
 
         // A member that lost its copy of the namespace gets this one.
         cluster.disks.remove(&1);
