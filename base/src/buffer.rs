@@ -4,8 +4,9 @@
 use crate::limits::Tuning;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Deref, DerefMut};
+use std::sync::{Arc, Weak};
 
 /// Every buffer starts at a multiple of this.
 pub const ALIGNMENT: usize = 4_096;
@@ -14,6 +15,8 @@ const SLACK: usize = 2 * ALIGNMENT;
 const CAPACITY_MIN: usize = 64 << 10;
 
 static POOL: Pool = Pool::new();
+/// The buffers behind [`Bytes`], by their address. `Bytes` cannot return its owner.
+static SHARED: Mutex<BTreeMap<usize, Weak<Buffer>>> = Mutex::new(BTreeMap::new());
 
 /// Goes back to the pool when it, or the last [`Bytes`] of it, is dropped.
 pub struct Buffer {
@@ -34,7 +37,29 @@ impl Buffer {
     }
 
     pub fn into_bytes(self) -> Bytes {
-        Bytes::from_owner(self)
+        let buffer = Arc::new(self);
+        SHARED.lock().insert(buffer.as_ptr().addr(), Arc::downgrade(&buffer));
+        Bytes::from_owner(Owner(buffer))
+    }
+
+    /// Makes bytes writable again, if they are the start of a buffer and nobody else has a part of it.
+    pub fn reclaim(bytes: Bytes) -> Result<Self, Bytes> {
+        let shared = SHARED.lock().get(&bytes.as_ptr().addr()).and_then(Weak::upgrade);
+        let Some(shared) = shared else { return Err(bytes) };
+        let len = bytes.len();
+        drop(bytes);
+        let mut buffer =
+            Arc::try_unwrap(shared).map_err(|shared| Bytes::from_owner(Owner(shared)).slice(..len))?;
+        buffer.truncate(len);
+        Ok(buffer)
+    }
+}
+
+struct Owner(Arc<Buffer>);
+
+impl AsRef<[u8]> for Owner {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
     }
 }
 
@@ -71,14 +96,9 @@ impl DerefMut for Buffer {
     }
 }
 
-impl AsRef<[u8]> for Buffer {
-    fn as_ref(&self) -> &[u8] {
-        self
-    }
-}
-
 impl Drop for Buffer {
     fn drop(&mut self) {
+        SHARED.lock().remove(&self.as_ptr().addr());
         self.pool.put(std::mem::take(&mut self.memory));
     }
 }
@@ -151,6 +171,18 @@ mod tests {
         assert_eq!(POOL.0.lock().bytes, 0);
         drop(part);
         assert_eq!(POOL.take((1 << 20) + 20)[0], 7);
+    }
+
+    #[test]
+    fn only_the_last_owner_can_reclaim_a_buffer() {
+        let mut buffer = Buffer::take(6);
+        buffer.copy_from_slice(b"abcdef");
+        let mut start = buffer.into_bytes();
+        let end = start.split_off(4);
+        let start = Buffer::reclaim(start).err().expect("the end is still in use");
+        assert_eq!(Buffer::reclaim(end).err().expect("it is not the start"), "ef");
+        assert_eq!(*Buffer::reclaim(start).expect("nobody else has it"), *b"abcd");
+        assert!(Buffer::reclaim(Bytes::from(vec![1; 6])).is_err());
     }
 
     #[test]

@@ -3,12 +3,12 @@
 use super::progress::BytesReceived;
 use crate::bounds::{BULK_GATHER, BULK_STALL};
 use crate::frame::{FRAME_LEN, Frame};
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use hfcache_base::buffer::Buffer;
 use hfcache_base::limits::{BULK_IDLE, BULK_RECORD};
 use hfcache_base::{Error, Kind, Result};
 use metrics::counter;
-use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, Tag, UnboundKey};
 use rustix::net::sockopt;
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -41,6 +41,15 @@ impl Direction {
         nonce[4..].copy_from_slice(&self.records.to_be_bytes());
         self.records += 1;
         Nonce::assume_unique_for_key(nonce)
+    }
+
+    /// Encrypts the content of a record. Returns what goes before and after it.
+    fn encrypt(&mut self, content: &mut [u8]) -> Result<([u8; LEN], Tag)> {
+        assert!(content.len() <= BULK_RECORD, "record too long");
+        let len = (content.len() as u32).to_le_bytes();
+        let nonce = self.nonce();
+        let tag = self.key.seal_in_place_separate_tag(nonce, Aad::from(len), content);
+        Ok((len, tag.map_err(|_| Error::new(Kind::Internal, "seal record"))?))
     }
 }
 
@@ -154,24 +163,23 @@ impl BulkConnection {
 
     /// Encrypts everything added to `out` since [`Self::begin`].
     fn end(&mut self, at: usize) -> Result<()> {
-        let plain = self.out.len() - at - LEN;
-        assert!(plain <= BULK_RECORD, "record too long");
-        let len = (plain as u32).to_le_bytes();
+        let (len, tag) = self.seal.encrypt(&mut self.out[at + LEN..])?;
         self.out[at..at + LEN].copy_from_slice(&len);
-        let nonce = self.seal.nonce();
-        let encrypted =
-            self.seal.key.seal_in_place_separate_tag(nonce, Aad::from(len), &mut self.out[at + LEN..]);
-        let tag = encrypted.map_err(|_| Error::new(Kind::Internal, "seal record"))?;
         self.out.extend_from_slice(tag.as_ref());
         Ok(())
     }
 
     async fn flush(&mut self) -> Result<()> {
-        let mut at = SKEW;
-        while at < self.out.len() {
-            match timeout(BULK_STALL, self.stream.write(&self.out[at..])).await {
+        self.flush_with(Bytes::new()).await
+    }
+
+    /// Sends `out`, and `more` behind it.
+    async fn flush_with(&mut self, more: impl Buf) -> Result<()> {
+        let mut unsent = Buf::chain(&self.out[SKEW..], more);
+        while unsent.has_remaining() {
+            match timeout(BULK_STALL, self.stream.write_buf(&mut unsent)).await {
                 Ok(Ok(0)) => return Err(broken(ErrorKind::WriteZero.into())),
-                Ok(Ok(n)) => at += n,
+                Ok(Ok(_)) => {}
                 Ok(Err(e)) => return Err(broken(e)),
                 Err(_) => return Err(idle()),
             }
@@ -180,7 +188,8 @@ impl BulkConnection {
         Ok(())
     }
 
-    pub(super) async fn send(&mut self, frame: Frame, head: &[u8], body: &[Bytes]) -> Result<()> {
+    /// Leaves the last record in `out`, to be sent with the body.
+    async fn begin_message(&mut self, frame: &Frame, head: &[u8]) -> Result<()> {
         let first = head.len().min(BULK_RECORD - FRAME_LEN);
         let at = self.begin();
         self.out.extend_from_slice(&frame.encode());
@@ -192,6 +201,26 @@ impl BulkConnection {
             self.out.extend_from_slice(part);
             self.end(at)?;
         }
+        Ok(())
+    }
+
+    /// Encrypts the body where it is if nobody else has it, as with a cell that was just read from a disk.
+    pub(super) async fn send_owned(&mut self, frame: Frame, head: &[u8], body: Bytes) -> Result<()> {
+        let mut body = match Buffer::reclaim(body) {
+            Ok(buffer) => buffer,
+            Err(shared) => return self.send(frame, head, &[shared]).await,
+        };
+        self.begin_message(&frame, head).await?;
+        for content in body.chunks_mut(BULK_RECORD) {
+            let (len, tag) = self.seal.encrypt(content)?;
+            self.out.extend_from_slice(&len);
+            self.flush_with(Buf::chain(&*content, tag.as_ref())).await?;
+        }
+        self.end_message(&frame).await
+    }
+
+    pub(super) async fn send(&mut self, frame: Frame, head: &[u8], body: &[Bytes]) -> Result<()> {
+        self.begin_message(&frame, head).await?;
         let mut pieces = body.iter();
         let mut piece: &[u8] = &[];
         let mut left = frame.body;
@@ -216,6 +245,10 @@ impl BulkConnection {
             }
             self.end(at)?;
         }
+        self.end_message(&frame).await
+    }
+
+    async fn end_message(&mut self, frame: &Frame) -> Result<()> {
         self.flush().await?;
         counter!("hfcache_sent_bytes_total", "lane" => "bulk").increment(frame.body as u64);
         Ok(())

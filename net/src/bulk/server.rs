@@ -186,5 +186,5 @@ async fn serve_one(
     drop((permit, turn));
     let (answer, _unsent) = account.reply(answer);
     let (frame, head, body) = reply(answer);
-    connection.send(frame, &head, &[body]).await
+    connection.send_owned(frame, &head, body).await
 }

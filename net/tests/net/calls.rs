@@ -139,6 +139,18 @@ async fn large_bodies_go_both_ways_on_both_lanes() {
     }
 }
 
+/// The echo is in the buffer in which it has arrived.
+#[tokio::test]
+async fn replies_that_are_encrypted_in_place_arrive_whole() {
+    let nodes = cluster(2, true).await;
+    echo(&nodes[1]);
+    for len in [1, 262_143, 262_144, 262_145, 3_000_000] {
+        let call = Call { body: vec![pattern(len)], bulk_answer: true, ..shards(b"e") };
+        let answer = nodes[0].call(NodeId(2), call, LONG).await.unwrap();
+        assert!(answer.body == pattern(len), "{len} bytes");
+    }
+}
+
 #[tokio::test]
 async fn bodies_take_quic_where_tcp_does_not_get_through() {
     let counts = Counts::default();
