@@ -3,10 +3,11 @@
 //! like [`hfcache_base::blocking`].
 
 use hfcache_base::{Error, Kind, Result, blocking};
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
+use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use tokio::sync::{Semaphore, oneshot};
 
@@ -14,8 +15,6 @@ type Job = Box<dyn FnOnce() + Send>;
 
 /// Accepted jobs run even if their caller is gone.
 pub struct IoPool {
-    /// `None` without threads, and while it is dropped.
-    jobs: Option<mpsc::Sender<Job>>,
     slots: Arc<Semaphore>,
     queue: Arc<Queue>,
     name: String,
@@ -23,8 +22,17 @@ pub struct IoPool {
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
+#[derive(Default)]
+struct Jobs {
+    waiting: VecDeque<Job>,
+    is_closed: bool,
+}
+
+/// Threads that share the receiver of a channel would need two wake-ups for each job.
+#[derive(Default)]
 struct Queue {
-    jobs: Mutex<mpsc::Receiver<Job>>,
+    jobs: Mutex<Jobs>,
+    changed: Condvar,
     /// Threads of earlier generations end after their next job.
     generation: AtomicU64,
 }
@@ -32,12 +40,10 @@ struct Queue {
 impl IoPool {
     /// Starts `threads` threads with a queue of up to `queue` jobs.
     pub fn new(what: &str, threads: usize, queue: usize) -> Result<Self> {
-        let (jobs, received) = mpsc::channel();
         let has_threads = !blocking::is_single_threaded();
         let pool = Self {
-            jobs: has_threads.then_some(jobs),
             slots: Arc::new(Semaphore::new(if has_threads { queue.max(1) } else { 1 })),
-            queue: Arc::new(Queue { jobs: Mutex::new(received), generation: AtomicU64::new(0) }),
+            queue: Arc::default(),
             name: what.into(),
             size: if has_threads { threads.max(1) } else { 0 },
             threads: Mutex::default(),
@@ -81,10 +87,11 @@ impl IoPool {
                 let _ = send.send(result);
             }
         });
-        match &self.jobs {
-            // Never fails, because the threads run as long as the pool.
-            Some(jobs) => drop(jobs.send(job)),
-            None => job(),
+        if self.size == 0 {
+            job();
+        } else {
+            self.queue.jobs.lock().waiting.push_back(job);
+            self.queue.changed.notify_one();
         }
         receive.await.map_err(|_| Error::new(Kind::Internal, "disk job panicked"))?
     }
@@ -93,7 +100,8 @@ impl IoPool {
 impl Drop for IoPool {
     fn drop(&mut self) {
         // Ends the threads after the last job.
-        self.jobs = None;
+        self.queue.jobs.lock().is_closed = true;
+        self.queue.changed.notify_all();
         let me = std::thread::current().id();
         for thread in self.threads.get_mut().drain(..) {
             // The last owner may be a job on one of these threads.
@@ -107,11 +115,11 @@ impl Drop for IoPool {
 
 fn work(queue: &Queue, generation: u64) {
     while queue.generation.load(Ordering::Relaxed) <= generation {
-        let next = queue.jobs.lock().recv();
-        match next {
-            Ok(job) => job(),
-            Err(_) => return,
-        }
+        let mut jobs = queue.jobs.lock();
+        queue.changed.wait_while(&mut jobs, |jobs| jobs.waiting.is_empty() && !jobs.is_closed);
+        let Some(job) = jobs.waiting.pop_front() else { return };
+        drop(jobs);
+        job();
     }
 }
 
