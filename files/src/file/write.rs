@@ -8,7 +8,7 @@ use crate::env::{CHUNK_TIMEOUT, log_dirty, puts_per_file};
 use bytes::Bytes;
 use hfcache_base::limits::{FILE_SIZE_MAX, MIB};
 use hfcache_base::meta::ChunkRef;
-use hfcache_base::{Backoff, Kind, Result, blocking};
+use hfcache_base::{Backoff, Error, Kind, Result, blocking};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -39,6 +39,8 @@ enum Staged {
     AfterSave,
     /// A quota has no space for so many more bytes.
     OverQuota(u64),
+    /// The local disk is full, and the staging file has a part of it.
+    DiskFull(Error),
 }
 
 /// What a task needs to store one piece.
@@ -118,6 +120,15 @@ impl OpenFile {
                         return Err(Kind::Quota.into());
                     }
                 }
+                Staged::DiskFull(error) => {
+                    rounds += 1;
+                    if rounds > ROUNDS_MAX || self.is_unlinked() {
+                        return Err(error);
+                    }
+                    // Once saved, the staged bytes are only a copy.
+                    self.save().await?;
+                    let _staging_file = self.state.lock().dirty.take_if(|dirty| dirty.is_idle());
+                }
             }
         };
         loop {
@@ -172,9 +183,11 @@ impl OpenFile {
         let unwanted = match dirty.write(self.env.chunks.as_ref(), offset, data, small, how) {
             Ok(unwanted) => unwanted,
             Err(e) => {
+                // A save would let other nodes append between the parts of a split write.
+                let can_free = !append && matches!(dirty.stage, Stage::File(_));
                 drop(state);
                 log_dirty(self.ino, &e, "write staging file");
-                return Err(e);
+                return if can_free && e.kind() == Kind::NoSpace { Ok(Staged::DiskFull(e)) } else { Err(e) };
             }
         };
         if append {

@@ -199,7 +199,7 @@ fn status_says_that_writes_fail_on_full_disks() {
 
     // Last, because the file that does not fit gives its space back, at a time that is not known.
     fill(1, 168 * MIB);
-    refused(1, 80 * MIB);
+    refused(1, 160 * MIB);
     says(0, "writes fail on ");
     assert_eq!(metric(&cluster, 1, FAIL), 1.0);
     free(1);

@@ -8,12 +8,17 @@ use crate::layout::paths::{BLOBS, INCOMPLETE, RESUMABLE};
 use crate::layout::repo_id::RepoId;
 use bytes::Bytes;
 use hfcache_base::meta::{Attr, RenameMode, SetAttr};
-use hfcache_base::{InodeId, Result};
+use hfcache_base::{InodeId, Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Bytes to read at once if data cannot be shared.
 const PIECE: u64 = 512 << 10;
+/// On a full disk, other writers give up their staging files with their next write. Waiting for that saves
+/// transferring bytes again.
+const FULL_RETRIES: u32 = 50;
+const FULL_PAUSE: Duration = Duration::from_millis(100);
 
 /// A file that is being written.
 pub(crate) struct Draft {
@@ -75,7 +80,14 @@ impl Draft {
     }
 
     pub(crate) async fn append_bytes(&mut self, data: Bytes) -> Result<()> {
-        self.content.write(self.len, data.clone()).await?;
+        let mut retries = 0;
+        while let Err(error) = self.content.write(self.len, data.clone()).await {
+            if error.kind() != Kind::NoSpace || retries == FULL_RETRIES {
+                return Err(error);
+            }
+            retries += 1;
+            tokio::time::sleep(FULL_PAUSE).await;
+        }
         self.len += data.len() as u64;
         Ok(())
     }
