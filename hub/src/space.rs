@@ -30,6 +30,8 @@ use std::time::Duration;
 pub trait SpaceHost: Send + Sync {
     /// Whether this node may change the cache.
     fn may_change(&self) -> bool;
+    /// Whether a storage node does not respond, and is still expected back.
+    fn is_storage_away(&self) -> bool;
     /// Calls [`CacheSpace::lease`] on a node that may.
     async fn lease_elsewhere(&self, repo: &RepoId, commit: &str) -> Result<()>;
     /// The directories that standing orders name.

@@ -51,13 +51,8 @@ fn key(victim: &Victim) -> (RepoId, String) {
 /// more. Requests that wait do not count, because they may still be refused.
 pub(super) fn excess(settings: &ManagedSettings, ledger: &Ledger, more: u64) -> Amounts {
     let coming = ledger.granted().saturating_add(more);
-    let excess = |of: Capacity, freeing: u64| {
-        settings.excess(of.size, of.used.saturating_add(coming).saturating_sub(freeing))
-    };
-    Amounts {
-        disks: excess(ledger.disks, ledger.freeing()).unwrap_or(0),
-        quota: ledger.quota.and_then(|quota| excess(quota, 0)).unwrap_or(0),
-    }
+    let excess = |of: Capacity| settings.excess(of.size, of.used.saturating_add(coming)).unwrap_or(0);
+    Amounts { disks: excess(ledger.usual_disks()), quota: ledger.quota.map_or(0, excess) }
 }
 
 impl CacheSpace {

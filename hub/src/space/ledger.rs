@@ -23,7 +23,7 @@ pub(super) const CLAIM_LIFETIME: Duration = Duration::from_secs(30);
 /// second.
 const FREEING_DELAY: Duration = ORPHAN_GRACE.saturating_add(Duration::from_secs(4));
 const FREED_PER_SECOND: u64 = 16 * GIB;
-/// Disks that stay smaller for longer have really shrunk.
+/// Disks that stay smaller for longer have really shrunk, unless a node is away.
 const DIP_MAX: Duration = Duration::from_secs(30);
 /// Before this cluster version, storage nodes take so much longer.
 const PROMPT_SINCE: u8 = 11;
@@ -71,8 +71,9 @@ pub(super) struct EvictionState {
 pub(super) struct Ledger {
     pub(super) file: InodeId,
     pub(super) disks: Capacity,
-    /// How much larger they were a moment ago.
+    /// How much larger they were a moment ago, or before a node went away.
     dip: u64,
+    is_storage_away: bool,
     /// The tightest one on the cache.
     pub(super) quota: Option<Capacity>,
     /// By the name of their attribute.
@@ -102,8 +103,19 @@ impl Ledger {
 
     /// What the disks get back without eviction. A transfer has a staging file and shards before its claim
     /// shrinks.
-    pub(super) fn freeing(&self) -> u64 {
-        self.deleted().saturating_add(self.dip.min(self.granted().saturating_mul(2)))
+    fn freeing(&self) -> u64 {
+        let staged = if self.is_storage_away { 0 } else { self.granted().saturating_mul(2) };
+        self.deleted().saturating_add(self.dip.min(staged))
+    }
+
+    /// The disks as they will be again, so that the restart of a node evicts nothing. A third of the free
+    /// space must be there now, for writers that reserve none.
+    pub(super) fn usual_disks(&self) -> Capacity {
+        let free = self.disks.free().saturating_add(self.freeing());
+        Capacity {
+            size: self.disks.size.saturating_add(self.dip.min(free.saturating_mul(2))),
+            used: self.disks.used.saturating_sub(self.deleted()),
+        }
     }
 
     pub(super) fn deleted(&self) -> u64 {
@@ -170,7 +182,8 @@ impl CacheSpace {
         self.chunks.refresh_space().await;
         let space = self.chunks.space();
         let disks = Capacity { size: space.total, used: space.total.saturating_sub(space.free) };
-        let dip = self.dip(disks.size);
+        let is_storage_away = self.host.is_storage_away();
+        let dip = self.dip(disks.size, is_storage_away);
         let stored = |view: &dyn View| {
             let mut claims: Vec<(String, Option<Claim>)> = Vec::new();
             let names = view.xattrs(file)?.into_iter().filter_map(|name| String::from_utf8(name).ok());
@@ -202,14 +215,26 @@ impl CacheSpace {
                 let granted = claim.granted.min(claim.target.saturating_sub(usage(view, hub, &claim.dir)?));
                 claims.insert(name, Claim { granted, ..claim });
             }
-            Ok(Ledger { file, disks, dip, quota, claims, expired, evictions: evictions.clone() })
+            Ok(Ledger {
+                file,
+                disks,
+                dip,
+                is_storage_away,
+                quota,
+                claims,
+                expired,
+                evictions: evictions.clone(),
+            })
         };
         self.meta.read_known(measure).await
     }
 
-    fn dip(&self, size: u64) -> u64 {
+    fn dip(&self, size: u64, is_storage_away: bool) -> u64 {
         let now = self.clock.now();
         let mut peak = self.peak.lock();
+        if is_storage_away {
+            peak.1 = now;
+        }
         if size >= peak.0 || now.since(peak.1) > DIP_MAX {
             *peak = (size, now);
         }

@@ -81,6 +81,10 @@ impl SpaceHost for Host {
         true
     }
 
+    fn is_storage_away(&self) -> bool {
+        false
+    }
+
     async fn lease_elsewhere(&self, _: &RepoId, _: &str) -> Result<()> {
         Err(Kind::NotSupported.into())
     }

@@ -47,6 +47,11 @@ impl SpaceHost for NodeSpaceHost {
         self.node().is_ok_and(|node| node.may_change_cache())
     }
 
+    fn is_storage_away(&self) -> bool {
+        let Ok(node) = self.node() else { return false };
+        node.meta.map().storage_nodes().any(|other| node.net.health(other.id) == Health::Suspect)
+    }
+
     async fn lease_elsewhere(&self, repo: &RepoId, commit: &str) -> Result<()> {
         let node = self.node()?;
         let request =

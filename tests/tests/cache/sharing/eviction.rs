@@ -1,4 +1,4 @@
-//! Eviction of compressed models, of very many files, and in a cluster with nodes of the last release.
+//! Space and eviction with small disks, compressed models, very many files, and nodes of the last release.
 
 use hfcache_tests::hf::Hub;
 use hfcache_tests::pattern::Pattern;
@@ -35,6 +35,74 @@ fn snapshot(cluster: &Cluster, node: usize, name: &str) -> Option<PathBuf> {
 fn set_quota(cluster: &Cluster, bytes: u64) {
     let hub = cluster.path(0, "hub");
     cluster.node(0).json(&["quota", "set", &hub.to_string_lossy(), "--bytes", &bytes.to_string()]);
+}
+
+/// A data directory on a disk of its own.
+fn small_disk(lab: &Lab, name: &str, bytes: u64) -> PathBuf {
+    let disk = lab.dir(name);
+    sys::mount_tmpfs(&disk, bytes).expect("mount a small disk");
+    disk.join("data")
+}
+
+#[test]
+fn files_can_be_larger_than_the_disk_of_their_writer() {
+    require!(Root);
+    let lab = Arc::new(Lab::new("small-gateway"));
+    let models = [("a", 50), ("b", 50), ("c", 50)];
+    let hub = Hub::start(&publish(&lab, &models));
+    let mut cluster = Cluster::empty(&lab, "", None);
+    cluster.add_node(&["--managed"]);
+    // Staging files leave 128 MiB free.
+    cluster.add_node_at(
+        Some(small_disk(&lab, "disk", 170 * MIB)),
+        &["--no-storage", "--upstream", &hub.endpoint()],
+    );
+    cluster.wait_healthy();
+    std::thread::scope(|scope| {
+        for (name, _) in models {
+            scope.spawn(|| load(&cluster, 1, name));
+        }
+    });
+    for (seed, (name, size)) in (1..).zip(models) {
+        assert_eq!(hub.count(&format!("BYTES acme/{name}/model.bin")), size * MIB, "{name} came only once");
+        let path = snapshot(&cluster, 0, name).expect("a snapshot").join("model.bin");
+        Pattern::new(seed, size * MIB).check(&path).expect("read a model");
+    }
+    let checkpoint = Pattern::new(9, 80 * MIB);
+    checkpoint.write(&cluster.path(1, "checkpoint")).expect("write through the mount");
+    for node in [0, 1] {
+        checkpoint.check(&cluster.path(node, "checkpoint")).expect("read it");
+    }
+}
+
+#[test]
+fn nothing_is_evicted_because_a_storage_node_is_away() {
+    require!(Root);
+    let lab = Arc::new(Lab::new("evict-away"));
+    let hub = Hub::start(&publish(&lab, &[("idle", 20)]));
+    let mut cluster = Cluster::empty(&lab, "", None);
+    cluster.add_node_at(
+        Some(small_disk(&lab, "disk0", 320 * MIB)),
+        &["--managed", "--upstream", &hub.endpoint()],
+    );
+    for disk in ["disk1", "disk2"] {
+        cluster.add_node_at(Some(small_disk(&lab, disk, 320 * MIB)), &[]);
+    }
+    cluster.wait_healthy();
+    load(&cluster, 0, "idle");
+    let mount = cluster.node(0).mount();
+    let percent = || 100 * 20 * MIB / sys::space(&mount).expect("statfs").total;
+    eventually("all disks are measured", SOON, || percent() < 7);
+    cluster.node(0).json(&["managed", "set", "--unused-for", "1s", "--evict-above", "8", "--evict-to", "1"]);
+    eventually("it may go", SOON, || cluster.node(0).json(&["space"])["next"][0]["repo"] == "acme/idle");
+
+    cluster.node_mut(2).stop();
+    eventually("the disks of the others are above the level", SOON, || percent() > 8);
+    // Longer than any other dip of the size is tolerated.
+    std::thread::sleep(Duration::from_secs(40));
+    assert!(snapshot(&cluster, 0, "idle").is_some());
+    cluster.node(0).json(&["managed", "set", "--evict-above", "4"]);
+    eventually("eviction still works", SOON, || snapshot(&cluster, 0, "idle").is_none());
 }
 
 #[test]
