@@ -30,7 +30,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(300);
 const FINISH_GRACE: Duration = Duration::from_secs(3);
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(500);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How long uploads and imports wait for leases to end. Their clients have timeouts of their own.
+/// Uploads and imports only wait for space that may come this soon. Their clients have timeouts of their own.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How much longer the eviction itself may take, before the caller is told to try again.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -254,7 +254,12 @@ impl CacheSpace {
             let stall_max = lease.saturating_mul(LEASES_MAX);
             let due_in = (timeout.min(stall_max) / 2).saturating_sub(waited());
             let mut pause = RETRY_PAUSE_MIN;
-            match self.make_space(booking, need, due_in, timeout.saturating_sub(waited())).await? {
+            let time_left = match need.purpose {
+                Purpose::Download | Purpose::Pull => timeout.saturating_sub(waited()),
+                // A refusal would end a training run only because the upstream Hub is down for a minute.
+                Purpose::Import | Purpose::Upload => timeout,
+            };
+            match self.make_space(booking, need, due_in, time_left).await? {
                 Availability::Coming => stalled = self.clock.now(),
                 Availability::Blocked(forecast, reason) => {
                     if forecast.as_ref().is_some_and(|it| it.needs_skipped || it.is_behind_others) {

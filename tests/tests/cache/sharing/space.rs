@@ -159,3 +159,26 @@ fn leases_of_all_members_count_and_none_is_asked() {
     }
     assert!(mapper.wait().expect("end Python").success());
 }
+
+#[test]
+fn uploads_to_a_full_cache_outlast_an_outage_of_the_upstream() {
+    let site = Site::new("upload-outage", 1, |repos| Hub::put(repos, "acme/idle", &weights(1, 30)));
+    let Some(site) = site else { return };
+    site.start("--managed --upstream $HUB");
+    let root = site.login("root", 0);
+    root.ok("hfcache quota set /hf/hub --bytes 32MiB; hfcache managed set --unused-for 1s --evict-above 99");
+    root.ok("hfcache pull acme/idle");
+    site.hub.get("/_down?kind=status503");
+    let pushes = [("alice", 0), ("bob", 1)].map(|(user, without_xet)| {
+        let push = format!("HF_HUB_DISABLE_XET={without_xet} python $TESTS/checkpoints.py {user}/run 4 1");
+        (user, site.login(user, 0).job(Pins::Hub2).start(&push))
+    });
+    // Longer than one request waits.
+    std::thread::sleep(Duration::from_secs(100));
+    root.ok("ls /hf/hub/*--idle/snapshots/*/model.bin");
+    site.hub.get("/_down");
+    for (user, push) in pushes {
+        hf::successful_output(&hf::end(push));
+        site.login(user, 0).ok(&format!("cmp model.bin /hf/hub/models--{user}--run/snapshots/*/model.bin"));
+    }
+}
