@@ -195,7 +195,10 @@ fn calls_follow_the_specification(plugin: &Plugin) {
     plugin.expect("csi.v1.Identity/GetPluginInfo", &[], OK, "hfcache");
     plugin.expect("csi.v1.Identity/Probe", &[], OK, "\n\u{2}\u{8}\u{1}");
     plugin.expect("csi.v1.Node/NodeGetInfo", &[], OK, "gpu1");
-    plugin.expect("csi.v1.Controller/CreateVolume", &[], UNIMPLEMENTED, "");
+    // The long request is still on its way when the plugin sees the method.
+    for request in [Vec::new(), field(1, "a".repeat(2 << 20))] {
+        plugin.expect("csi.v1.Controller/CreateVolume", &request, UNIMPLEMENTED, "");
+    }
     for method in ["csi.v1.Node/NodePublishVolume", "csi.v1.Node/NodeUnpublishVolume"] {
         plugin.expect(method, &[], INVALID_ARGUMENT, "volume_id");
     }

@@ -75,7 +75,11 @@ async fn answer(volumes: Arc<Volumes>, request: Request<Incoming>) -> Response<B
         }
         "/csi.v1.Node/NodePublishVolume" => call(request, move |asked| volumes.clone().publish(asked)),
         "/csi.v1.Node/NodeUnpublishVolume" => call(request, move |asked| volumes.clone().unpublish(asked)),
-        _ => return Status::unimplemented(format!("this plugin does not have {path}")).into_http(),
+        // To answer before the request is read would reset the stream, and some clients then lose the status.
+        _ => call(request, move |Empty {}| {
+            let status = Status::unimplemented(format!("this plugin does not have {path}"));
+            std::future::ready(Err::<Empty, _>(status))
+        }),
     }
     .await
 }
