@@ -181,7 +181,6 @@ impl Parts {
         self.work(&node, WatchDisks(node.clone()));
         self.work(&node, SaveScrub { node: node.clone(), saved: store.scrubbed() });
         self.work(&node, WatchActivity(node.clone()));
-        self.work(&node, RecordMajority { node: node.clone(), saved: None });
         Ok(Startup { node, network, handover, found, mounted_early: None })
     }
 
@@ -244,6 +243,7 @@ impl Parts {
             warn!("the session of the last process has ended: open files with locks or unsaved bytes fail");
         }
         store.attach(meta);
+        self.work(node, RecordMajority::start(node.clone()).await);
         self.work(node, DrainDisks(node.clone()));
         Ok(())
     }

@@ -74,24 +74,39 @@ impl Worker for WatchClock {
 
 /// Records when this node last had a majority, also for the next process.
 pub struct RecordMajority {
-    pub node: Arc<RunningNode>,
-    pub saved: Option<MonotonicTime>,
+    node: Arc<RunningNode>,
+    saved: Option<MonotonicTime>,
+}
+
+impl RecordMajority {
+    /// For a node that has just reached a majority, and may lose it before the first step.
+    pub async fn start(node: Arc<RunningNode>) -> Self {
+        let mut worker = Self { node, saved: None };
+        if let Err(error) = worker.record().await {
+            tracing::debug!(%error, "record the majority");
+        }
+        worker
+    }
+
+    async fn record(&mut self) -> Result<()> {
+        let RunningNode { clock, data, last_majority, .. } = self.node.as_ref();
+        let now = clock.now();
+        let wall = clock.wall().0;
+        last_majority.store(wall, Relaxed);
+        if self.saved.is_none_or(|saved| now.since(saved) >= SAVE_MAJORITY_INTERVAL) {
+            self.saved = Some(now);
+            save(data.last_majority(), data.clone(), wall.to_string().into()).await?;
+        }
+        Ok(())
+    }
 }
 
 impl Worker for RecordMajority {
     const NAME: &str = "majority";
 
     async fn step(&mut self) -> Result<Next> {
-        let RunningNode { meta, clock, data, last_majority, .. } = self.node.as_ref();
-        if meta.status().leased {
-            let now = clock.now();
-            let wall = clock.wall().0;
-            let data = data.clone();
-            last_majority.store(wall, Relaxed);
-            if self.saved.is_none_or(|saved| now.since(saved) >= SAVE_MAJORITY_INTERVAL) {
-                self.saved = Some(now);
-                save(data.last_majority(), data, wall.to_string().into()).await?;
-            }
+        if self.node.meta.status().leased {
+            self.record().await?;
         }
         Ok(Next::Every(STEP))
     }

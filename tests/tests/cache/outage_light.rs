@@ -38,6 +38,8 @@ fn a_light_member_stays_in_service() {
     let mount = cluster.node(0).mount();
     cluster.node(0).call_ok(&["pull", "acme/warm", "--mount", mount.to_str().expect("a UTF-8 path")]);
     cluster.node(light).json(&["warm", "acme/warm"]);
+    let newcomer = cluster.add_node(&["--light"]);
+    cluster.node_mut(newcomer).stop();
     let mut checks = Checks::default();
 
     [0, 1].into_iter().for_each(|voter| cluster.node_mut(voter).kill());
@@ -67,11 +69,16 @@ fn a_light_member_stays_in_service() {
     cluster.node_mut(light).stop();
     cluster.node_mut(2).stop();
     cluster.node_mut(light).spawn();
+    cluster.node_mut(newcomer).spawn();
     std::thread::sleep(BOOT_GAP);
     cluster.node_mut(2).spawn();
     checks.run("it boots before the replica", || {
         eventually("it has mounted", SOON, || cluster.node(light).path("hub").exists());
         serves(cluster.node(light));
+    });
+    checks.run("it has only had a majority for a moment", || {
+        let branch = cluster.path(newcomer, "hub/models--acme--warm/refs/main");
+        eventually("it reads the branch", SOON, || fs::read(&branch).is_ok_and(|commit| commit.len() == 40));
     });
     cluster.node(light).json(&["config", "set", "mount.squash=root"]);
     restart_in_outage(cluster.node_mut(light));
