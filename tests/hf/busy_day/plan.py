@@ -35,7 +35,8 @@ class Scale:
 # By the seconds of the run.
 SCALES = {
     900: Scale(
-        cache=128 * MIB,
+        # Files of a few MiB need more parity, so smaller disks would hold much less than the ideal cache.
+        cache=512 * MIB,
         models=120,
         demand=5,
         spread=64,

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-const DISK: u64 = 320 << 20;
+const DISK: u64 = 512 << 20;
 /// For the start, and for jobs that are late.
 const EXTRA_SECONDS: u64 = 840;
 
