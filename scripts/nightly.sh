@@ -11,7 +11,8 @@ set -euo pipefail
 LIMIT=30m
 # For the workload `shared`. Those of `trees` take a fraction of the time.
 SIM_SEEDS=${HFCACHE_SIM_SEEDS:-240}
-# Commits with cluster versions 8 and 7, and with data format 2.
+# Commits with cluster versions 9, 8 and 7, and with data format 2.
+VERSION_9=c8566619
 VERSION_8=63bd2d5
 VERSION_7=69920f1
 FORMAT_2=6097a03
@@ -242,13 +243,16 @@ run() {
       ;;
     upgrades)
       HFCACHE_PREVIOUS=$(program_at "$(release)")
+      version_9=$(program_at $VERSION_9)
       HFCACHE_VERSION_8=$(program_at $VERSION_8)
       HFCACHE_VERSION_7=$(program_at $VERSION_7)
       HFCACHE_FORMAT_2=$(program_at $FORMAT_2)
       export HFCACHE_PREVIOUS HFCACHE_VERSION_8 HFCACHE_VERSION_7 HFCACHE_FORMAT_2
       build_tests jq rsync
       marked upgrades
-      HFCACHE_PREVIOUS=$HFCACHE_VERSION_8 run_tests "${UPGRADES[@]}"
+      for older in "$version_9" "$HFCACHE_VERSION_8"; do
+        HFCACHE_PREVIOUS=$older run_tests "${UPGRADES[@]}"
+      done
       ;;
     fsx)
       build_tests
