@@ -9,6 +9,7 @@ pub mod acl;
 pub mod blocking;
 pub mod buffer;
 pub mod error;
+mod feature;
 pub mod handover;
 pub mod id;
 pub mod interval;
@@ -26,6 +27,7 @@ pub mod testing;
 pub mod wire;
 
 pub use error::{Error, Kind, Result};
+pub use feature::Feature;
 pub use handover::HandoverLog;
 pub use id::{ChunkId, Epoch, InodeId, NodeId, Partition, SessionId, ShardIndex};
 pub use map::{ClusterMap, LightMember, Member, Node, NodeState};

@@ -4,17 +4,12 @@
 use crate::limits::PARTITIONS;
 use crate::placement::StorageNode;
 use crate::{
-    Allowed, ChunkId, Epoch, Error, GossipKey, Kind, NodeId, Partition, Result, Rights, ShardIndex,
+    Allowed, ChunkId, Epoch, Error, Feature, GossipKey, Kind, NodeId, Partition, Result, Rights, ShardIndex,
     placement, wire,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-
-/// The first cluster version in which [`ClusterMap::versions`] is stored.
-pub const VERSIONS_SINCE: u8 = 4;
-/// The first cluster version in which the table depends on domains and capacities.
-const SPREAD_SINCE: u8 = 6;
 
 /// The cluster's decision about a member. Whether it is reachable right now is not part of Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,13 +144,22 @@ impl ClusterMap {
         supported.min().unwrap_or(wire::OLDEST)
     }
 
-    /// Fails with [`Kind::Version`] if a member does not support this cluster version, and names all those
-    /// members.
-    pub fn require(&self, version: u8) -> Result<()> {
-        if self.version() >= version {
+    /// Whether the cluster version allows a feature.
+    pub fn has(&self, feature: Feature) -> bool {
+        feature.is_in(self.version())
+    }
+
+    /// Whether the program of one member has a feature, even if the cluster version does not allow it yet.
+    pub fn member_has(&self, node: NodeId, feature: Feature) -> bool {
+        feature.is_in(self.versions.get(&node).copied().unwrap_or(wire::OLDEST))
+    }
+
+    /// Fails with [`Kind::Version`] if a member lacks a feature, and names all those members.
+    pub fn require(&self, feature: Feature) -> Result<()> {
+        if self.has(feature) {
             return Ok(());
         }
-        let is_old = |node: &&Node| self.versions.get(&node.id).is_none_or(|supported| *supported < version);
+        let is_old = |node: &&Node| !self.member_has(node.id, feature);
         let old: Vec<&str> = self.nodes.values().filter(is_old).map(|node| node.name.as_str()).collect();
         let message = format!(
             "this needs a newer version of hfcache on {}; upgrade it there first, or release its hold",
@@ -183,7 +187,7 @@ impl ClusterMap {
     pub fn update_versions(&mut self, supported: &BTreeMap<NodeId, u8>) -> Result<(), Kind> {
         let mut after = self.versions.clone();
         after.extend(supported.iter().filter(|(id, _)| self.nodes.contains_key(id)));
-        if self.lowest(&after) < self.version().max(VERSIONS_SINCE) {
+        if self.lowest(&after) < self.version().max(Feature::MemberVersions.version()) {
             return Err(Kind::Version);
         }
         self.versions = after;
@@ -197,7 +201,7 @@ impl ClusterMap {
         self.rebalance();
     }
 
-    /// The same after anything else has changed.
+    /// Balances the table and increments the epoch after a change that keeps the same storage nodes.
     pub fn rebalance(&mut self) {
         if self.spreads() {
             let place =
@@ -210,6 +214,6 @@ impl ClusterMap {
 
     /// Whether the table depends on domains and capacities.
     pub fn spreads(&self) -> bool {
-        self.version() >= SPREAD_SINCE
+        self.has(Feature::FailureDomains)
     }
 }

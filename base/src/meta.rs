@@ -17,7 +17,7 @@ mod xattr;
 
 pub use attr::{Attr, DirEntry, FileKind, SET_GID, SetAttr, SetTime, Timestamp};
 pub use change::{Applied, Change};
-pub use content::{COMPRESSION_SINCE, ChunkLengths, ChunkRef, Content, Extent, Piece};
+pub use content::{ChunkLengths, ChunkRef, Content, Extent, Piece};
 pub use lock::{Lock, LockHolder, LockKind, LockReply};
 pub use op::{
     Command, Journal, JournalEntry, NewNode, Op, OpEffect, OpInfo, RenameMode, Reply, Token, TokenUse,
@@ -25,5 +25,5 @@ pub use op::{
 pub use share::Share;
 pub use status::{RaftStatus, Session, SharedMap, Totals};
 pub use trash::{TrashId, Trashed};
-pub use usage::{Limit, PAYERS_SINCE, Payer, Quota, Rate, Subject, Usage};
+pub use usage::{Limit, Payer, Quota, Rate, Subject, Usage};
 pub use xattr::{XATTR_CAPABILITY, XattrMode, XattrSpace};

@@ -33,12 +33,10 @@ use deadline::Deadline;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
 use hfcache_base::seam::{Clock, Meta, MonotonicTime, Net};
-use hfcache_base::{Error, InodeId, Kind, Result, wire};
+use hfcache_base::{Error, Feature, InodeId, Kind, Result, wire};
 use hfcache_files::Files;
 use hyper::StatusCode;
-use message::{
-    AHEAD_SINCE, CHECK_SINCE, PREVIEW_SINCE, Reply, Request, Requester, UpstreamQuery, WantedFile,
-};
+use message::{Reply, Request, Requester, UpstreamQuery, WantedFile};
 use parking_lot::Mutex;
 use router::Router;
 use serde_json::Value;
@@ -63,9 +61,8 @@ const PASSED_BYTES_MAX: usize = 128 << 10;
 /// A gateway waits before it answers. This only keeps a faulty one from making this node spin.
 const POLL_PAUSE: Duration = Duration::from_millis(10);
 const AHEAD_RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// Before this cluster version, a gateway only evicts after a download has found the cache full. How often to
-/// ask it again, and the pause.
-const RESERVES_SINCE: u8 = 10;
+/// Without [`Feature::SpaceReservations`], a gateway only evicts after a download has found the cache full.
+/// It is then asked again this often, with a pause.
 const FULL_RETRIES: u32 = 20;
 const FULL_PAUSE: Duration = Duration::from_secs(2);
 const REGISTER_PAUSE: Duration = Duration::from_secs(1);
@@ -240,7 +237,7 @@ impl Gateways {
 
     /// Whether all gateways understand [`Gateways::preview`] and the other newer calls.
     pub(crate) fn can_preview(&self) -> bool {
-        self.router.cluster_version() >= PREVIEW_SINCE
+        self.router.has(Feature::Previews)
     }
 
     /// The commit of a revision upstream, and its files. Changes nothing.
@@ -273,7 +270,7 @@ impl Gateways {
             .filter(|_| token.is_none());
         let known = key.as_ref().and_then(|key| self.passed.lock().get(key).cloned());
         if known.as_ref().is_some_and(|(asked, _)| self.clock.now().since(*asked) < age_max)
-            || self.router.cluster_version() < query.since()
+            || !self.router.has(query.feature())
             || known.is_some() && self.upstream_failure().is_some()
         {
             return known.map(|(_, answer)| answer);
@@ -311,7 +308,7 @@ impl Gateways {
     /// Whether a gateway could download this commit now. One that is gated counts if it was downloaded
     /// before. Fails if the upstream Hub cannot be asked.
     pub async fn can_download(&self, repo: &RepoId, commit: &str, was_downloaded: bool) -> Result<bool> {
-        let request = if self.router.cluster_version() >= CHECK_SINCE {
+        let request = if self.router.has(Feature::DownloadChecks) {
             Request::Check { repo: repo.directory(), revision: commit.to_owned() }
         } else {
             Request::Preview { repo: repo.directory(), revision: commit.to_owned(), token: None }
@@ -331,7 +328,7 @@ impl Gateways {
         wanted: &FileRequest,
         deadline: &mut Deadline,
     ) -> Result<(), ApiError> {
-        let mut retries = if self.router.cluster_version() < RESERVES_SINCE { FULL_RETRIES } else { 0 };
+        let mut retries = if self.router.has(Feature::SpaceReservations) { 0 } else { FULL_RETRIES };
         loop {
             let arrival = self.fetch(wanted, None, 0, 0).await;
             if retries > 0 && arrival.as_ref().is_err_and(ApiError::is_full) {
@@ -351,7 +348,7 @@ impl Gateways {
 
     /// Whether all gateways understand [`Gateways::store_ahead`].
     pub(crate) fn can_read_ahead(&self) -> bool {
-        self.router.cluster_version() >= AHEAD_SINCE
+        self.router.has(Feature::FetchAhead)
     }
 
     /// Like [`Gateways::store`], behind all files that somebody waits for. It waits out faults.

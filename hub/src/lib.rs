@@ -90,7 +90,6 @@ pub use server::peer::{of_unix as user_of_connection, socket_in};
 pub use server::table::{ConnectionSlot, ConnectionTable};
 pub use server::tls::Tls;
 pub use server::{TcpAccess, serve_tcp, serve_unix};
-pub use space::inventory::LEASES_SINCE;
 pub use space::ledger::eviction_problem;
 pub use space::plan::{BytesByReason, SpaceReason, reasons_text};
 pub use space::report::{NextEviction, OwnerSpace, RepoSpace, SpaceReport};

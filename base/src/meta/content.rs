@@ -1,9 +1,6 @@
 use crate::{ChunkId, Scheme};
 use serde::{Deserialize, Serialize};
 
-/// The first cluster version with compressed chunks.
-pub const COMPRESSION_SINCE: u8 = 11;
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(from = "ChunkLayout", into = "ChunkLayout")]
 pub struct ChunkRef {
@@ -37,7 +34,8 @@ impl ChunkRef {
 }
 
 /// Both lengths of a chunk as one number, the compressed one in its upper half. Numbers are encoded with a
-/// variable length, so a plain chunk is written exactly as before [`COMPRESSION_SINCE`].
+/// variable length, so a plain chunk is written exactly as before
+/// [`Feature::Compression`](crate::Feature::Compression).
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub struct ChunkLengths(u64);
 

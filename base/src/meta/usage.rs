@@ -21,9 +21,6 @@ impl Subject {
     }
 }
 
-/// The first cluster version with [`Payer::XATTR`] and [`Subject::DEFAULT_USER`].
-pub const PAYERS_SINCE: u8 = 10;
-
 /// Who an inode counts for: its owner and group, unless root keeps it for somebody else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Payer {

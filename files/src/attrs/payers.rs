@@ -1,13 +1,13 @@
 //! Lets files that root keeps for a user count for that user.
 
 use crate::Files;
-use hfcache_base::meta::{Op, PAYERS_SINCE, Payer, Quota, Subject, TrashId, Usage, XattrMode};
-use hfcache_base::{InodeId, Result};
+use hfcache_base::meta::{Op, Payer, Quota, Subject, TrashId, Usage, XattrMode};
+use hfcache_base::{Feature, InodeId, Result};
 
 impl Files {
     /// Whether all members know payers.
     pub fn has_payers(&self) -> bool {
-        self.env.meta.map().version() >= PAYERS_SINCE
+        self.env.meta.map().has(Feature::Payers)
     }
 
     /// Fails with [`hfcache_base::Kind::Quota`] if the file does not fit, even in place of the payer's trash.

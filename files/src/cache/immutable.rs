@@ -12,7 +12,7 @@ use crate::env::Lease;
 use hfcache_base::handover::Topic;
 use hfcache_base::meta::{Applied, Attr, Change};
 use hfcache_base::seam::{MonotonicTime, View};
-use hfcache_base::{InodeId, Result, versioned};
+use hfcache_base::{Feature, InodeId, Result, versioned};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -24,8 +24,6 @@ const TTL: Duration = Duration::from_secs(300);
 const MARGIN: Duration = Duration::from_secs(30);
 /// Further names are cached like all others.
 const NAMES_MAX: usize = 4_096;
-/// An older program that continues with the mount would not know what the kernel has.
-const SINCE: u8 = 11;
 
 /// Decides by the path from the top of the mount, with a slash before each name. It is only asked about what
 /// is in a directory that it has accepted.
@@ -143,7 +141,7 @@ impl Cache {
         rule(path, attr)
             && !self.env.is_fenced()
             && !self.env.outage.has_begun()
-            && self.env.meta.map().version() >= SINCE
+            && self.env.meta.map().has(Feature::PublishedNames)
             && self.env.may_serve(view, *root, None)
     }
 

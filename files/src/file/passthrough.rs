@@ -16,7 +16,7 @@ use futures::FutureExt;
 use hfcache_base::handover::Topic;
 use hfcache_base::meta::{Attr, Timestamp};
 use hfcache_base::seam::LocalFile;
-use hfcache_base::{InodeId, Kind, Result, versioned};
+use hfcache_base::{Feature, InodeId, Kind, Result, versioned};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,8 +30,6 @@ const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 const EXECUTABLE: u32 = 0o111;
 /// Set in the number by which the kernel knows a twin, and in no other.
 const TWIN: u64 = 1 << 63;
-/// The cluster version from which no node can go back to a release that does not know such numbers.
-const TWINS_SINCE: u8 = 11;
 
 pub(crate) const fn twin_of(ino: InodeId) -> InodeId {
     InodeId(ino.0 | TWIN)
@@ -182,7 +180,7 @@ impl OpenFile {
         }
         let is_blocked = usage.first.handles > 0 && usage.first.copy.is_none() && !usage.had_writer;
         drop(usage);
-        if !is_blocked || !self.is_constant() || self.env.meta.map().version() < TWINS_SINCE {
+        if !is_blocked || !self.is_constant() || !self.env.meta.map().has(Feature::Twins) {
             return NextOpen::Same;
         }
         // In /proc, the old handles will look deleted. A running program could not find itself any more.

@@ -6,12 +6,10 @@ use super::{UserViews, rules};
 use crate::request::{Call, Reply};
 use hfcache_base::limits::READ_LEASE;
 use hfcache_base::meta::{Attr, FileKind};
-use hfcache_base::{InodeId, Kind, Result};
+use hfcache_base::{Feature, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
 use std::time::Duration;
 
-/// Jobs take their environment to other machines, so there are no views until all nodes have them.
-const SINCE_VERSION: u8 = 10;
 /// Most bytes in the path of a directory, which is kept in memory.
 const PATH_MAX: usize = 1_024;
 /// Most added names in one reply.
@@ -20,7 +18,7 @@ const PAGE: usize = 128;
 impl UserViews {
     /// The top of a view, if this is the directory of the cache.
     pub(super) async fn top(&self, caller: Caller, dir: InodeId, owner: u32) -> Result<Option<Entry>> {
-        if self.options.meta.map().version() < SINCE_VERSION {
+        if !self.options.meta.map().has(Feature::Views) {
             return Ok(None);
         }
         let Some(hub) = self.find(caller, InodeId::ROOT, b"hub").await?.filter(|hub| hub.attr.ino == dir)

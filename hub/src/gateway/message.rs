@@ -5,22 +5,9 @@ use crate::http::error::ApiError;
 use crate::layout::repo_id::{RepoId, is_commit, is_hex, split_path};
 use crate::layout::tree::RepoFile;
 use hfcache_base::access::User;
-use hfcache_base::{Error, Kind, Result, versioned};
+use hfcache_base::{Error, Feature, Kind, Result, versioned};
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
-
-/// The first cluster version in which nodes understand these calls.
-pub(crate) const SINCE: u8 = 5;
-/// The same for [`Request::Preview`] and those after it.
-pub(crate) const PREVIEW_SINCE: u8 = 9;
-/// The same for [`Request::Check`].
-pub(crate) const CHECK_SINCE: u8 = 10;
-/// The same for [`Request::Downloads`].
-pub(crate) const DOWNLOADS_SINCE: u8 = 11;
-/// The same for [`Request::FetchAhead`].
-pub(crate) const AHEAD_SINCE: u8 = 11;
-/// The first cluster version in which gateways understand [`UpstreamQuery::Page`].
-const PAGE_SINCE: u8 = 11;
 
 /// For whom a call is made. This is its body, which older gateways ignore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -99,11 +86,11 @@ pub(crate) enum RepoList {
 }
 
 impl UpstreamQuery {
-    /// The first cluster version in which gateways understand it.
-    pub(crate) const fn since(&self) -> u8 {
+    /// What gateways need to understand this query.
+    pub(crate) const fn feature(&self) -> Feature {
         match self {
-            Self::Refs { .. } | Self::Organization(_) => PREVIEW_SINCE,
-            Self::Page { .. } => PAGE_SINCE,
+            Self::Refs { .. } | Self::Organization(_) => Feature::Previews,
+            Self::Page { .. } => Feature::UpstreamPages,
         }
     }
 }

@@ -1,14 +1,14 @@
 //! How far the downloads of one user are, on all gateways.
 
 use super::Gateways;
-use super::message::{DOWNLOADS_SINCE, Reply, Request, Requester, Running};
+use super::message::{Reply, Request, Requester, Running};
 use crate::cache::repo::Repo;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::shards::set_of;
 use crate::layout::tree::{RepoFile, Tree};
 use crate::space::needs::SHARDS_MAX;
 use futures::future::join_all;
-use hfcache_base::{Error, Kind, Result};
+use hfcache_base::{Error, Feature, Kind, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -75,8 +75,9 @@ impl DownloadProgress {
 impl Gateways {
     /// Asks all gateways. Fails if none of them answers.
     pub(crate) async fn running(&self, requester: Requester) -> Result<Vec<Running>> {
-        if self.router.cluster_version() < DOWNLOADS_SINCE {
-            let what = format!("this needs cluster version {DOWNLOADS_SINCE}; until then, use `hfcache top`");
+        if !self.router.has(Feature::DownloadLists) {
+            let needed = Feature::DownloadLists.version();
+            let what = format!("this needs cluster version {needed}; until then, use `hfcache top`");
             return Err(Error::new(Kind::Version, what));
         }
         let gateway_list = self.router.gateway_list().await;

@@ -1,6 +1,6 @@
 //! Finds the gateways of the cluster, and takes each call to one that works.
 
-use super::message::{Reply, Request, Requester, SINCE};
+use super::message::{Reply, Request, Requester};
 use crate::cache::cluster::store::Store;
 use crate::http::error::ApiError;
 use crate::slots::Slots;
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use hfcache_base::limits::{BULK_FROM, CALLS_PER_PEER_MAX};
 use hfcache_base::seam::{Call, Clock, Health, Meta, MonotonicTime, Net, ServiceId};
-use hfcache_base::{Backoff, Error, Kind, NodeId, Result, wire};
+use hfcache_base::{Backoff, Error, Feature, Kind, NodeId, Result, wire};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -71,8 +71,8 @@ impl Router {
         }
     }
 
-    pub(super) fn cluster_version(&self) -> u8 {
-        self.meta.map().version()
+    pub(super) fn has(&self, feature: Feature) -> bool {
+        self.meta.map().has(feature)
     }
 
     /// Records whether this node is a gateway, so that the others know it while it is away.
@@ -99,7 +99,7 @@ impl Router {
         }
         let map = self.meta.map();
         let asked = map.nodes.keys().map(async |node| {
-            let understands = map.versions.get(node).is_some_and(|version| *version >= SINCE);
+            let understands = map.member_has(*node, Feature::Gateways);
             let may_respond = understands && self.net.health(*node) != Health::Suspect;
             let said = if may_respond || *node == self.net.me() { self.hello(*node).await } else { None };
             (*node, said == Some(true), said.is_none() && self.may_be_gateway(*node).await)

@@ -15,7 +15,7 @@ use crate::layout::repo_id::RepoId;
 use hfcache_base::access::User;
 use hfcache_base::meta::{Attr, Subject, Timestamp, Usage};
 use hfcache_base::seam::{MonotonicTime, View};
-use hfcache_base::{InodeId, Kind, Result};
+use hfcache_base::{Feature, InodeId, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 use tokio::task::consume_budget;
@@ -28,8 +28,6 @@ const SILENCE_MAX: Duration = Duration::from_secs(3_600);
 const TRASH_SHARE: u64 = 20;
 /// Background compression changes no counter.
 const SCAN_AGE_MAX: Duration = Duration::from_secs(300);
-/// The first cluster version in which all nodes take leases. Earlier ones only leave access times.
-pub const LEASES_SINCE: u8 = 10;
 
 /// By the directory of their repository.
 pub(super) type RepoScans = BTreeMap<InodeId, RepoScan>;
@@ -236,7 +234,7 @@ impl CacheSpace {
             has_pins: self.store.find_in(repo.dir(), PINS).await?.is_some(),
             inventory: RepoInventory { id: repo.id.clone(), commits, shares, leftovers, saving },
         };
-        if is_settled && self.meta.map().version() >= LEASES_SINCE {
+        if is_settled && self.meta.map().has(Feature::Leases) {
             self.scans.lock().insert(repo.dir().ino, scan.clone());
         }
         Ok(scan)

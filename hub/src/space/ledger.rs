@@ -9,7 +9,7 @@ use crate::layout::paths::{EVICTION_LOCK, HUB, MANAGED};
 use hfcache_base::limits::{CALL_TIMEOUT, GIB, MIB, ORPHAN_GRACE};
 use hfcache_base::meta::{Op, Subject, Timestamp, XattrMode};
 use hfcache_base::seam::View;
-use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_base::{Error, Feature, InodeId, Kind, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -25,8 +25,7 @@ const FREEING_DELAY: Duration = ORPHAN_GRACE.saturating_add(Duration::from_secs(
 const FREED_PER_SECOND: u64 = 16 * GIB;
 /// Disks that stay smaller for longer have really shrunk, unless a node is away.
 const DIP_MAX: Duration = Duration::from_secs(30);
-/// Before this cluster version, storage nodes take so much longer.
-const PROMPT_SINCE: u8 = 11;
+/// How much longer storage nodes take to free space without [`Feature::PromptFreeing`].
 const EARLIER_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -193,7 +192,7 @@ impl CacheSpace {
             Ok((claims, record::<EvictionState>(view, file, NOTES)?.unwrap_or_default()))
         };
         let (stored, mut evictions) = self.meta.read(CALL_TIMEOUT, stored).await?;
-        let delay = if self.meta.map().version() < PROMPT_SINCE { EARLIER_DELAY } else { Duration::ZERO };
+        let delay = if self.meta.map().has(Feature::PromptFreeing) { Duration::ZERO } else { EARLIER_DELAY };
         evictions.freeing.retain(|(deleted, bytes)| {
             self.age(*deleted) < FREEING_DELAY + delay + Duration::from_secs(bytes / FREED_PER_SECOND)
         });

@@ -3,9 +3,8 @@
 use crate::handlers::prelude::*;
 use crate::running::call::{StatusRequest, ask_for};
 use futures::future::join_all;
-use hfcache_base::NodeId;
 use hfcache_base::limits::CALL_TIMEOUT;
-use hfcache_base::meta::COMPRESSION_SINCE;
+use hfcache_base::{Feature, NodeId};
 use hfcache_storage::{CompressOrder, CompressProgress};
 
 #[derive(Serialize, Deserialize)]
@@ -35,7 +34,7 @@ impl AdminRequest for Compress {
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Vec<CompressingNode>> {
         let map = node.meta.map();
-        map.require(COMPRESSION_SINCE)?;
+        map.require(Feature::Compression)?;
         if self.order != CompressOrder::Status && !map.trusts(node.net.me()) {
             return Err(Error::new(Kind::NotPermitted, "this node may not give orders; run this on a voter"));
         }

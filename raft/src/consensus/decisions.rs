@@ -14,14 +14,11 @@ use async_trait::async_trait;
 use futures::future::join_all;
 use hfcache_base::meta::{Applied, Op};
 use hfcache_base::seam::{Call, ServiceId};
-use hfcache_base::wire::{self, Versioned};
-use hfcache_base::{InodeId, Kind, Result, SessionId};
+use hfcache_base::{Feature, InodeId, Kind, Result, SessionId, wire};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The first cluster version with delegated directories.
-const SINCE: u8 = 5;
 /// How long a node may take to answer a direct recall.
 const RECALL_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long to wait for a directory before asking again. Its node may have died meanwhile.
@@ -36,7 +33,7 @@ pub(crate) struct ReplicaHost {
 
 impl ReplicaHost {
     async fn recall_from(&self, session: SessionId, dirs: Vec<InodeId>, deadline: Duration) -> Result<()> {
-        if self.follower.store.map().version() < Recall::VERSION {
+        if !self.follower.store.map().has(Feature::DirectRecall) {
             return Err(Kind::Version.into());
         }
         let node = StateView::new(self.follower.store.reader()).node_of(session)?;
@@ -47,8 +44,8 @@ impl ReplicaHost {
 
 #[async_trait]
 impl DelegationHost for ReplicaHost {
-    fn since(&self) -> u8 {
-        SINCE
+    fn feature(&self) -> Feature {
+        Feature::Delegations
     }
 
     fn state(&self) -> Box<dyn DecidedState> {

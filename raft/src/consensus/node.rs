@@ -23,10 +23,9 @@ use crate::member::request_log::RequestLog;
 use crate::member::{Failure, Participant};
 use crate::serving::{ServingReplica, Subscribers};
 use hfcache_base::limits::{DOWN_OUT, RAFT_ELECTION_MAX, RAFT_ELECTION_MIN, RAFT_HEARTBEAT};
-use hfcache_base::map::VERSIONS_SINCE;
 use hfcache_base::meta::{Op, RaftStatus, Reply};
 use hfcache_base::seam::{Chunks, Clock, Disk, MonotonicTime, Net, Rng, ServiceId};
-use hfcache_base::{Error, HandoverLog, Kind, NodeId, Result, blocking, wire};
+use hfcache_base::{Error, Feature, HandoverLog, Kind, NodeId, Result, blocking, wire};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, EmptyNode, SnapshotPolicy, StepDownPolicy};
 use parking_lot::Mutex;
@@ -353,7 +352,7 @@ impl Consensus {
                 return Err(Error::new(Kind::Internal, message));
             }
         };
-        if self.version >= VERSIONS_SINCE {
+        if Feature::MemberVersions.is_in(self.version) {
             // So that all operations work from the start.
             let supported = [(self.me, self.version)].into();
             self.member.proposer.commit_for_cluster(Op::UpdateVersions(supported)).await?;

@@ -6,7 +6,7 @@ use crate::state::StateView;
 use hfcache_base::limits::{DELEGATE_MAX, DIRECTORIES_MAX, RECALL_OPEN_TIMEOUT};
 use hfcache_base::meta::{FileKind, Op};
 use hfcache_base::seam::{MonotonicTime, View};
-use hfcache_base::{InodeId, Result};
+use hfcache_base::{Feature, InodeId, Result};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -129,7 +129,7 @@ impl Delegations {
 
     /// Asks for a directory and all below it.
     async fn ask(&self, top: InodeId) -> Result<()> {
-        if self.route.map().version() < super::EXISTING_SINCE {
+        if !self.route.map().has(Feature::ExistingDelegations) {
             return Ok(());
         }
         let mut dirs = self.tree(top).await?;

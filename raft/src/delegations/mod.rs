@@ -72,10 +72,6 @@ const NUMBERED: &[u8] = b"numbered";
 /// How many numbers to take at a time.
 const NUMBERS: u32 = 1 << 16;
 
-/// The first cluster version in which a directory can be delegated again: journals take effect exactly once,
-/// and other nodes drop what they have cached of it.
-const EXISTING_SINCE: u8 = 8;
-
 /// What a decision changes on this node. Usage, totals and the trash are left to the log.
 const fn is_shown(table: Table, is_deletion: bool) -> bool {
     // The shards of a chunk that seems to be gone would be deleted, although the decision can still be lost.
@@ -241,7 +237,7 @@ impl Delegations {
 
     /// Whether the cluster version lets this node have directories.
     fn has_version(&self) -> bool {
-        self.route.map().version() >= self.host.since()
+        self.route.map().has(self.host.feature())
     }
 
     /// Asks for the delegation of a new directory.

@@ -10,14 +10,11 @@ use async_trait::async_trait;
 use futures::future::{BoxFuture, join_all};
 use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{Applied, Op, Piece};
-use hfcache_base::{InodeId, Result};
+use hfcache_base::{Feature, InodeId, Result};
 use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The first cluster version in which all serving replicas send what decisions need.
-const SINCE: u8 = 11;
 
 struct FetchingSnapshot {
     cached_state: Arc<CachedState>,
@@ -50,8 +47,8 @@ pub(super) struct LightHost(pub Arc<CachedState>);
 
 #[async_trait]
 impl DelegationHost for LightHost {
-    fn since(&self) -> u8 {
-        SINCE
+    fn feature(&self) -> Feature {
+        Feature::LightDelegations
     }
 
     fn state(&self) -> Box<dyn DecidedState> {

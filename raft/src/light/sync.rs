@@ -20,7 +20,7 @@ use hfcache_base::meta::{Applied, Change};
 use hfcache_base::placement::mix;
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{Health, MonotonicTime, View};
-use hfcache_base::{Error, InodeId, Kind, NodeId, Result, SessionId};
+use hfcache_base::{Error, Feature, InodeId, Kind, NodeId, Result, SessionId};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,8 +40,6 @@ const NO_QUORUM_MAX: Duration = Duration::from_secs(2);
 const PROBES_MAX: usize = 2;
 /// The mean time between two rounds in which no replica responds.
 const ATTACH_INTERVAL: Duration = Duration::from_millis(500);
-/// The first cluster version in which a member keeps its cache when it moves.
-const MOVES_SINCE: u8 = 11;
 
 pub(super) struct Syncer {
     cached_state: Arc<CachedState>,
@@ -182,7 +180,7 @@ impl Syncer {
     ) -> Result<(Cache, Synced)> {
         let cached_state = &self.cached_state;
         let mut cache = cached_state.cache();
-        if cached_state.map().version() < MOVES_SINCE || cache.bytes() == 0 {
+        if !cached_state.map().has(Feature::LightMoves) || cache.bytes() == 0 {
             let reply = cached_state
                 .call(serving_replica, &ReplicaCall::Sync(request.clone()), self.attach_timeout)
                 .await?;

@@ -4,9 +4,8 @@ use super::record::{Maintenance, NextKeys, encode_map, map};
 use crate::kv::{Table, Write as _};
 use hfcache_base::limits::NAME_MAX;
 use hfcache_base::meta::{Change, Reply, Timestamp, Token, TokenUse};
-use hfcache_base::wire::Versioned;
 use hfcache_base::{
-    Allowed, ClusterMap, GossipKey, Kind, Node, NodeId, NodeState, Result, Rights, Secret, wire,
+    Allowed, ClusterMap, Feature, GossipKey, Kind, Node, NodeId, NodeState, Result, Rights, Secret,
 };
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -66,10 +65,9 @@ impl Executor<'_> {
             capacity: 0,
             state: NodeState::Joined,
         };
-        let cluster_version = map.version();
-        if cluster_version > wire::OLDEST {
-            // Otherwise it would fall. A node with an older program was refused before.
-            map.versions.insert(id, cluster_version);
+        if map.has(Feature::MemberVersions) {
+            // Otherwise the cluster version would fall. A node with an older program was refused before.
+            map.versions.insert(id, map.version());
         }
         map.nodes.insert(id, node.clone());
         self.put_rights(id, &rights)?;
@@ -132,7 +130,7 @@ impl Executor<'_> {
 
     /// Somebody may know the gossip key who should not.
     fn outdate_gossip_key(&mut self, map: &ClusterMap) -> Result<()> {
-        if map.version() < GossipKey::VERSION {
+        if !map.has(Feature::KeyRotation) {
             return Ok(());
         }
         self.put(Table::Single, key::GOSSIP_KEY, &GossipKey { is_outdated: true, ..map.gossip_key })

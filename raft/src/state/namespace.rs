@@ -6,11 +6,7 @@ use super::record::{Body, Inode, Orphan, Xattrs, map};
 use crate::kv::Table;
 use hfcache_base::limits::{LINK_MAX, SYMLINK_MAX};
 use hfcache_base::meta::{Attr, Change, FileKind, NewNode, RenameMode, Reply, SET_GID, Usage};
-use hfcache_base::{InodeId, Kind, Result};
-
-/// The first cluster version in which renaming a shared directory applies its own policy, and not that of its
-/// new parent.
-const OWN_SHARE_SINCE: u8 = 5;
+use hfcache_base::{Feature, InodeId, Kind, Result};
 
 pub(crate) struct Create<'a> {
     pub parent: InodeId,
@@ -81,7 +77,7 @@ impl Executor<'_> {
         self.move_home(&mut now, from, to)?;
         let share = match self.shares()?.get(&ino) {
             // A directory that is shared with a group of its own stays so.
-            Some(own) if map(&*self.txn)?.version() >= OWN_SHARE_SINCE => Some(*own),
+            Some(own) if map(&*self.txn)?.has(Feature::OwnShare) => Some(*own),
             _ => self.share_over(to)?,
         };
         if let Some(share) = share

@@ -4,13 +4,12 @@
 use super::key;
 use crate::kv::{Read, Table};
 use hfcache_base::error::Context as _;
-use hfcache_base::map::VERSIONS_SINCE;
 use hfcache_base::meta::{
     Attr, ChunkLengths, ChunkRef, FileKind, Limit, Payer, Reply, Share, Subject, Timestamp, Totals, Usage,
 };
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{
-    ChunkId, ClusterMap, Error, GossipKey, InodeId, Kind, NodeId, Result, Rights, Scheme, SessionId,
+    ChunkId, ClusterMap, Error, Feature, GossipKey, InodeId, Kind, NodeId, Result, Rights, Scheme, SessionId,
     versioned,
 };
 use serde::{Deserialize, Serialize};
@@ -260,7 +259,7 @@ pub(crate) struct MapRecord {
 }
 
 impl Versioned for MapRecord {
-    const VERSION: u8 = VERSIONS_SINCE;
+    const VERSION: u8 = Feature::MemberVersions.version();
 
     fn upgrade(old: &[u8]) -> Result<Self> {
         Ok(Self { map: wire::decode(old)?, versions: BTreeMap::new() })
@@ -322,7 +321,7 @@ fn all_rights<R: Read + ?Sized>(store: &R) -> Result<BTreeMap<NodeId, Rights>> {
 
 /// Encodes the cluster map so that all members can read it.
 pub(crate) fn encode_map(map: ClusterMap) -> Vec<u8> {
-    let is_readable = map.version() >= MapRecord::VERSION;
+    let is_readable = map.has(Feature::MemberVersions);
     let record = MapRecord::from(map);
     if is_readable { wire::encode(&record) } else { wire::encode(&record.map) }
 }

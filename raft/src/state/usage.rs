@@ -21,9 +21,9 @@ use super::key;
 use super::record::{self, Body, Inode, InodeHead, damaged, decode};
 use super::transaction::UsageDelta;
 use crate::kv::{Read as _, Table};
-use hfcache_base::meta::{Change, FileKind, Limit, Op, OpEffect, PAYERS_SINCE, Rate, Reply, Subject, Usage};
+use hfcache_base::meta::{Change, FileKind, Limit, Op, OpEffect, Rate, Reply, Subject, Usage};
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::{InodeId, Kind, Result};
+use hfcache_base::{Feature, InodeId, Kind, Result};
 use std::collections::BTreeMap;
 
 impl Executor<'_> {
@@ -60,7 +60,7 @@ impl Executor<'_> {
     }
 
     pub fn has_payers(&self) -> Result<bool> {
-        Ok(record::map(&*self.txn)?.version() >= PAYERS_SINCE)
+        Ok(record::map(&*self.txn)?.has(Feature::Payers))
     }
 
     /// Writes an inode and records the change of usage.

@@ -13,14 +13,12 @@ use futures::FutureExt;
 use futures::stream::{self, StreamExt};
 use hfcache_base::limits::{CHUNK_TARGET, CONNECT_TIMEOUT, PARTITION_WIDTH_MAX};
 use hfcache_base::placement::mix;
-use hfcache_base::{ClusterMap, NodeId};
+use hfcache_base::{ClusterMap, Feature, NodeId};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The first cluster version in which nodes ask each other for their tables.
-const TABLE_SINCE: u8 = 9;
 /// Most nodes to ask at once.
 const CONCURRENT_ASKED: usize = 32;
 /// How many nodes to ask for their table before each is asked for its own space.
@@ -123,7 +121,7 @@ impl FreeSpace {
     fn sources(&self, map: &ClusterMap, nodes: &[NodeId]) -> Vec<NodeId> {
         let me = self.holders.me();
         let mut sources = nodes.to_vec();
-        if map.version() < TABLE_SINCE {
+        if !map.has(Feature::FreeSpaceTables) {
             sources.clear();
         } else if self.holders.local.is_none() {
             sources.sort_by_key(|node| mix(mix(me.0) ^ node.0));

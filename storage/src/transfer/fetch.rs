@@ -20,7 +20,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use hfcache_base::limits::{BULK_FROM, CELL, CHUNK_MAX, HEDGE_AFTER, Tuning};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{Fetched, MonotonicTime};
-use hfcache_base::{ClusterMap, Error, Kind, NodeId, Result, Scheme, buffer};
+use hfcache_base::{ClusterMap, Error, Feature, Kind, NodeId, Result, Scheme, buffer};
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -33,9 +33,6 @@ use tracing::instrument;
 
 /// How often to check for slow holders.
 const TICK: Duration = Duration::from_millis(40);
-
-/// The first cluster version in which holders send parts of cells.
-const PARTS_SINCE: u8 = 8;
 
 pub struct Fetcher {
     holders: Arc<Holders>,
@@ -221,7 +218,7 @@ impl Fetcher {
     async fn get_part(&self, map: &ClusterMap, read: &Read, range: &Range<u32>) -> Option<Bytes> {
         let chunk = read.chunk;
         let is_part = chunk.scheme.data == 1 && chunk.len <= CELL && range.len() < chunk.len as usize;
-        if !is_part || map.version() < PARTS_SINCE {
+        if !is_part || !map.has(Feature::CellParts) {
             return None;
         }
         let Source { key, nodes, .. } = read.sources.first()?;

@@ -1,6 +1,6 @@
 //! The nodes that hold shards, including this one: reads, writes and questions, and which nodes to avoid.
 
-use super::pass_on::{self, CellId, Received, plans};
+use super::pass_on::{CellId, Received};
 use super::service::{LIST_MAX, Reply, Request};
 use crate::format::codec;
 use crate::format::shard::{CELLS_MAX, Cells, Header, ShardKey};
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use hfcache_base::limits::{BULK_FROM, CALL_TIMEOUT};
 use hfcache_base::meta::{ChunkRef, SharedMap};
 use hfcache_base::seam::{Answer, Call, Clock, Health, MonotonicTime, Net, ServiceId};
-use hfcache_base::{ChunkId, Epoch, Error, Kind, NodeId, Result, wire};
+use hfcache_base::{ChunkId, Epoch, Error, Feature, Kind, NodeId, Result, wire};
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -189,8 +189,7 @@ impl Holders {
             return Some(local.get(key, first, count).await?).filter(is_expected).ok_or_else(bad);
         }
         let bulk = len >= BULK_FROM;
-        let can_share =
-            || purpose == Purpose::User && self.map().is_ok_and(|map| map.version() >= pass_on::SINCE);
+        let can_share = || purpose == Purpose::User && self.map().is_ok_and(|map| map.has(Feature::PassOn));
         if let Some(cell) = CellId::of_shard(key, first).filter(|_| count == 1 && bulk && can_share()) {
             let has_length = |cells: &Cells| cells.data.len() == len;
             if let Some(node) = self.planned_source(chunk, cell).await
@@ -225,7 +224,7 @@ impl Holders {
     }
 
     async fn ask_for_sources(&self, chunk: ChunkRef) -> Option<Vec<Option<NodeId>>> {
-        let map = self.map().ok().filter(|map| map.version() >= plans::SINCE)?;
+        let map = self.map().ok().filter(|map| map.has(Feature::ChunkSources))?;
         let holder = map.assigned_nodes(chunk.id).iter().copied().find(|node| self.alive(*node))?;
         self.received.promise(chunk, self.clock.now());
         let request = Request::Sources { chunk: chunk.id, data: chunk.scheme.data };

@@ -14,10 +14,10 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use hfcache_base::limits::{BULK_FROM, CHUNK_MAX, COPY_MAX};
-use hfcache_base::meta::{COMPRESSION_SINCE, ChunkRef};
+use hfcache_base::meta::ChunkRef;
 use hfcache_base::placement::mix;
 use hfcache_base::seam::MonotonicTime;
-use hfcache_base::{ChunkId, ClusterMap, Error, Kind, NodeId, Result, Scheme};
+use hfcache_base::{ChunkId, ClusterMap, Error, Feature, Kind, NodeId, Result, Scheme};
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet, VecDeque};
@@ -89,7 +89,7 @@ impl ChunkWriter {
     /// The same for each attempt with this id, because holders may have kept shards of an earlier one.
     fn may_compress(&self, id: ChunkId) -> Result<bool> {
         let mut plain_upto = self.plain_upto.lock();
-        if self.holders.map()?.version() < COMPRESSION_SINCE {
+        if !self.holders.map()?.has(Feature::Compression) {
             *plain_upto = id.max(*plain_upto);
         }
         Ok(self.compression && id > *plain_upto)

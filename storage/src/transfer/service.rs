@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::seam::{Answer, Service};
-use hfcache_base::{ChunkId, Epoch, Error, Kind, NodeId, Result, versioned, wire};
+use hfcache_base::{ChunkId, Epoch, Error, Feature, Kind, NodeId, Result, versioned, wire};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -23,8 +23,6 @@ pub const LIST_MAX: usize = 4_096;
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 /// Readers wait long for a node that is alive, but should not for a disk that hangs.
 const DISK_TIMEOUT: Duration = Duration::from_secs(15);
-/// The first cluster version in which a reader follows up a damaged reply to `Share` with a `Get`.
-const READERS_REPORT_SINCE: u8 = 11;
 
 versioned!(3: Request, Reply);
 
@@ -213,7 +211,7 @@ impl ShardService {
                     self.readers.lock().source(cell, holder, reader, self.local.clock.now())
                 });
                 let Some(node) = source else {
-                    if map.version() < READERS_REPORT_SINCE {
+                    if !map.has(Feature::DamageReports) {
                         return self.local.get(key, row, 1).await.map(send);
                     }
                     return self.local.get_unverified(key, row).await.map(send);

@@ -5,9 +5,9 @@
 use crate::harness::{Cluster, bytes};
 use bytes::Bytes;
 use hfcache_base::limits::CELL;
-use hfcache_base::meta::{COMPRESSION_SINCE, ChunkRef, Op};
+use hfcache_base::meta::{ChunkRef, Op};
 use hfcache_base::seam::Chunks;
-use hfcache_base::{Kind, NodeId, Scheme, wire};
+use hfcache_base::{Feature, Kind, NodeId, Scheme, wire};
 use hfcache_storage::{CompressOrder, CompressProgress, ScrubOrder, compressed};
 use hfcache_tests::pattern::Float;
 use std::fs;
@@ -185,7 +185,7 @@ async fn compress_all(cluster: &Cluster) -> Vec<CompressProgress> {
 #[tokio::test(flavor = "multi_thread")]
 async fn old_data_is_compressed_on_request_once_all_members_can_read_that() {
     let mut cluster = Cluster::new(0).await;
-    cluster.version = COMPRESSION_SINCE - 1;
+    cluster.version = Feature::Compression.version() - 1;
     for node in 1..=3 {
         cluster.join(node).await;
     }

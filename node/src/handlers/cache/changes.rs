@@ -3,12 +3,10 @@
 use super::removal::purge_if_replaceable;
 use crate::handlers::prelude::*;
 use crate::hub::in_cluster;
+use hfcache_base::Feature;
 use hfcache_hub::{ImportOutcome, Pinned, RepoId};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-
-/// Earlier nodes would leave the folder of a selection behind when they remove its commit.
-const SELECTIONS_SINCE: u8 = 11;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -115,7 +113,7 @@ impl ChangeRepo {
                 if user.uid != 0 {
                     return Err(Error::new(Kind::NotPermitted, "only root may make a folder of some files"));
                 }
-                if node.meta.map().version() < SELECTIONS_SINCE {
+                if !node.meta.map().has(Feature::Selections) {
                     let reason = "choosing files works once all nodes are upgraded; see `hfcache status`";
                     return Err(Error::new(Kind::Unavailable, reason));
                 }

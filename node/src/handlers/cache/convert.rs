@@ -4,15 +4,13 @@ use crate::handlers::prelude::*;
 use crate::handlers::space::share::{DERIVED, open_below};
 use crate::mount::paths::look_up;
 use crate::units::{bytes, count, list, span};
-use hfcache_base::InodeId;
 use hfcache_base::meta::{Attr, Op, SetAttr, Share, Subject};
 use hfcache_base::seam::View;
+use hfcache_base::{Feature, InodeId};
 use hfcache_hub::{Examination, HUB};
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The first cluster version in which all nodes keep a managed cache read-only.
-const SINCE: u8 = 9;
 /// How long a managed cluster keeps deleted files unless it is told otherwise, in seconds.
 pub const TRASH: u64 = 7 * 86_400;
 /// Most names in each list of the reply, which is one line.
@@ -175,7 +173,7 @@ impl TurnOn {
     async fn convert(self, node: &RunningNode, progress: &Progress) -> Result<Converted> {
         let meta = node.meta.as_ref();
         let managed_writer = node.authorized_writer()?;
-        meta.map().require(SINCE)?;
+        meta.map().require(Feature::ManagedCache)?;
         let look = |view: &dyn View| {
             let shared: HashSet<InodeId> = view.shares()?.into_iter().map(|(dir, _)| dir).collect();
             check_above(node, view, &shared)?;

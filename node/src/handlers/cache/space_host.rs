@@ -7,9 +7,9 @@ use crate::running::file_use::open_repos;
 use crate::running::orders::Order;
 use async_trait::async_trait;
 use hfcache_base::seam::Health;
-use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_base::{Error, Feature, InodeId, Kind, Result};
 use hfcache_files::Files;
-use hfcache_hub::{CacheSpace, DOWNLOAD_TIMEOUT, Gateways, LEASES_SINCE, RepoId, SpaceHost, SpaceOptions};
+use hfcache_hub::{CacheSpace, DOWNLOAD_TIMEOUT, Gateways, RepoId, SpaceHost, SpaceOptions};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -77,7 +77,7 @@ impl SpaceHost for NodeSpaceHost {
 
     async fn open_without_lease(&self) -> Result<BTreeSet<InodeId>> {
         let node = self.node()?;
-        if node.meta.map().version() >= LEASES_SINCE {
+        if node.meta.map().has(Feature::Leases) {
             return Ok(BTreeSet::new());
         }
         open_repos(&node).await

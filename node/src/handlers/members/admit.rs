@@ -4,7 +4,7 @@ use crate::running::RunningNode;
 use crate::units::utc;
 use async_trait::async_trait;
 use hfcache_base::meta::{Op, Reply, Timestamp, Token, TokenUse};
-use hfcache_base::{Error, Kind, NodeId, Result};
+use hfcache_base::{Error, Feature, Kind, NodeId, Result};
 use hfcache_net::{JoinAdmit, JoinAsk, JoinHandler, JoinRequest};
 
 #[async_trait]
@@ -46,7 +46,7 @@ impl JoinHandler for RunningNode {
 
 impl RunningNode {
     pub fn may_become_light(&self, member: NodeId) -> Result<()> {
-        self.meta.map().require(Op::MakeLight(member).describe().since)?;
+        self.meta.map().require(Feature::LightMembers)?;
         if self.meta.status().voters.contains(&member) {
             let reason = "this node votes, so it cannot become a light member. Add storage nodes until they have all votes";
             return Err(Error::new(Kind::Invalid, reason));

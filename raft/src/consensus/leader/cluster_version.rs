@@ -5,8 +5,8 @@
 //! (`Follower::run_supports`). The leader records it as soon as all members can read that record
 //! (`LeaderTasks::update_versions`). Then newer operations can be proposed, and newer layouts are written.
 
-use hfcache_base::meta::{COMPRESSION_SINCE, Op, Piece};
-use hfcache_base::{ClusterMap, Result};
+use hfcache_base::meta::{Op, Piece};
+use hfcache_base::{ClusterMap, Feature, Result};
 
 /// Fails with [`hfcache_base::Kind::Version`] if a member could not read this operation, and would have to
 /// stop.
@@ -14,8 +14,8 @@ pub(crate) fn check(map: &ClusterMap, op: &Op) -> Result<()> {
     match op {
         // When this is applied, all members support what it needs.
         Op::UpdateVersions(supported) => Ok(ClusterMap::clone(map).update_versions(supported)?),
-        _ if has_compressed_chunk(op) => map.require(COMPRESSION_SINCE),
-        _ => map.require(op.describe().since),
+        _ if has_compressed_chunk(op) => map.require(Feature::Compression),
+        _ => map.require(op.describe().feature),
     }
 }
 

@@ -7,11 +7,8 @@ use crate::state::key;
 use crate::state::record::{ChunkBatch, ChunkRecord, ExtentRecord, batch_of, damaged, map};
 use hfcache_base::limits::{CHUNK_ID_BATCH, PARTITION_WIDTH_MAX, RECODE_EXTENTS_MAX};
 use hfcache_base::meta::{Change, ChunkRef, Extent, Piece, Reply};
-use hfcache_base::{ChunkId, InodeId, Kind, Result, Scheme};
+use hfcache_base::{ChunkId, Feature, InodeId, Kind, Result, Scheme};
 use std::collections::BTreeMap;
-
-/// The first cluster version in which erasure-coded chunks get more parity.
-const CODED_PARITY_SINCE: u8 = 5;
 
 impl Executor<'_> {
     /// Returns the chunks that these pieces add to the namespace. Each id must have been allocated to this
@@ -155,7 +152,7 @@ impl Executor<'_> {
             return Err(Kind::Invalid.into());
         }
         // Earlier versions only add copies.
-        let is_coded = map(&*self.txn)?.version() >= CODED_PARITY_SINCE;
+        let is_coded = map(&*self.txn)?.has(Feature::CodedParity);
         let mut raised = 0;
         for id in chunks {
             let at = key::chunk(*id);

@@ -5,13 +5,13 @@
 use super::support::*;
 use hfcache_base::meta::*;
 use hfcache_base::seam::View as _;
-use hfcache_base::{InodeId, Kind, SessionId};
+use hfcache_base::{Feature, InodeId, Kind, SessionId};
 
 const CLUSTER: SessionId = SessionId(0);
 const PAYER: Payer = Payer { uid: 7, gid: 8 };
 
 fn upgrade(world: &mut World) {
-    let nodes = world.view().map().unwrap().nodes.keys().map(|id| (*id, PAYERS_SINCE)).collect();
+    let nodes = world.view().map().unwrap().nodes.keys().map(|id| (*id, Feature::Payers.version())).collect();
     world.run(CLUSTER, Op::UpdateVersions(nodes)).unwrap();
 }
 

@@ -5,7 +5,7 @@
 use super::support::*;
 use hfcache_base::meta::*;
 use hfcache_base::seam::View;
-use hfcache_base::{InodeId, Kind, NodeId, Scheme, SessionId};
+use hfcache_base::{Feature, InodeId, Kind, NodeId, Scheme, SessionId};
 use hfcache_raft::kv::{Read as _, Table};
 use std::collections::BTreeMap;
 
@@ -27,9 +27,9 @@ fn upgraded(nodes: u8) -> World {
     world
 }
 
-/// `Ok` if all members support this version, else the error.
-fn require(world: &World, version: u8) -> Result<(), String> {
-    let required = world.view().map().unwrap().require(version);
+/// `Ok` if all members have this feature, else the error.
+fn require(world: &World, feature: Feature) -> Result<(), String> {
+    let required = world.view().map().unwrap().require(feature);
     required.map_err(|e| {
         assert_eq!(e.kind(), Kind::Version);
         e.to_string()
@@ -42,12 +42,12 @@ fn one_older_member_holds_the_cluster_back_until_it_is_upgraded_or_removed() {
         let mut world = upgraded(3);
         world.run(CLUSTER, supports(&[(1, 5), (3, 5)])).unwrap();
         assert_eq!(world.view().map().unwrap().version(), 4);
-        assert_eq!(require(&world, 4), Ok(()));
-        let error = require(&world, 5).unwrap_err();
+        assert_eq!(require(&world, Feature::MemberVersions), Ok(()));
+        let error = require(&world, Feature::Gateways).unwrap_err();
         assert!(error.contains("node2") && !error.contains("node1") && !error.contains("node3"), "{error}");
         let next = if removed { Op::RemoveNode(NodeId(2)) } else { supports(&[(2, 5)]) };
         assert!(world.changes(CLUSTER, next).contains(&Change::Map));
-        assert_eq!(require(&world, 5), Ok(()));
+        assert_eq!(require(&world, Feature::Gateways), Ok(()));
         assert_eq!(world.view().map().unwrap().version(), 5);
     }
 }

@@ -32,8 +32,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The first cluster version in which nodes ask each other for cells.
-pub const SINCE: u8 = 6;
 /// Most cells to remember.
 const CELLS_MAX: usize = 16_384;
 /// How long to wait for a cell that is on its way here. Less than the timeout of a call.

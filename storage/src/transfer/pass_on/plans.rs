@@ -7,8 +7,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
 
-/// The first cluster version in which holders name sources for whole chunks.
-pub const SINCE: u8 = 11;
 /// More than fit into the queue of what is read ahead.
 const PLANS_MAX: usize = 256;
 
