@@ -182,6 +182,14 @@ impl Files {
         &self.env.runtime
     }
 
+    pub fn meta(&self) -> &Arc<dyn Meta> {
+        &self.env.meta
+    }
+
+    pub fn clock(&self) -> &Arc<dyn Clock> {
+        &self.env.clock
+    }
+
     /// From now on this front end hears of changes. Only the first one does.
     pub fn attach_cache(&self, front: Arc<dyn FrontCache>) {
         self.take_back_copies(front.as_ref());

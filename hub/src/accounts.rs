@@ -1,6 +1,7 @@
 //! Names of users and groups.
 
 use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::threads::compute;
 use hfcache_base::access::{NOBODY, User};
 use std::sync::Arc;
 
@@ -37,7 +38,7 @@ impl AccountNames for Unknown {
 async fn valid_name(accounts: &Arc<dyn AccountNames>, uid: u32) -> Option<String> {
     let accounts = Arc::clone(accounts);
     let name = move || accounts.user_name(uid).map(|name| name.replace('@', AT));
-    let name = tokio::task::spawn_blocking(name).await.ok().flatten();
+    let name = compute(name).await.ok().flatten();
     name.filter(|name| !name.contains('/') && RepoId::new(RepoKind::Model, name).is_some())
 }
 
@@ -71,7 +72,7 @@ pub(crate) async fn user_id(accounts: &Arc<dyn AccountNames>, name: &str) -> Opt
     let name = name.to_owned();
     let find =
         move || number.or_else(|| accounts.user(&name)).or_else(|| accounts.user(&name.replace(AT, "@")));
-    tokio::task::spawn_blocking(find).await.ok()?.filter(|uid| ![NOBODY, u32::MAX].contains(uid))
+    compute(find).await.ok()?.filter(|uid| ![NOBODY, u32::MAX].contains(uid))
 }
 
 /// The group of a namespace if this user is a member.
@@ -80,7 +81,7 @@ pub(crate) async fn own_group(accounts: &Arc<dyn AccountNames>, user: &User, nam
     let name = namespace.to_owned();
     let with_domain = name.rsplit_once(AT).map(|(name, domain)| format!("{name}@{domain}"));
     let group = move || accounts.group(&name).or_else(|| accounts.group(&with_domain?));
-    let group = tokio::task::spawn_blocking(group).await.ok().flatten();
+    let group = compute(group).await.ok().flatten();
     group.filter(|group| user.gids.contains(group))
 }
 

@@ -20,6 +20,7 @@ mod wanted;
 use crate::accounts::{self, AccountNames};
 use crate::ahead::downloads::Demands;
 use crate::budget::{Budget, Budgets, ClientId};
+use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::random_suffix;
 use crate::gateway::Gateways;
@@ -37,21 +38,21 @@ use crate::http::{audit, limits, signed_url};
 use crate::layout::card::{self, CardFault};
 use crate::space::CacheSpace;
 use crate::threads::parse_in_place;
-use crate::upload::body::{BodyLimit, Sent};
+use crate::upload::body::{BodyLimit, RequestBody, Sent};
 use crate::upload::{self, Push};
 use crate::wanted::recorder::Recorder;
 use access_cache::AccessCache;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use hfcache_base::Result;
 use hfcache_base::access::User;
 use hfcache_base::seam::Clock;
-use hfcache_base::{InodeId, Result};
-use hfcache_files::Files;
 use http_body_util::BodyExt;
 use hyper::body::Body;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, RANGE, USER_AGENT};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 use serde_json::json;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -113,9 +114,8 @@ impl HubOptions {
 }
 
 impl Hub {
-    /// Serves the cache in the directory `hub` of `root`.
-    pub fn new(files: &Files, root: InodeId, options: HubOptions) -> Arc<Self> {
-        let store = Store::new(files, root);
+    pub fn new(cache: &ClusterCache, options: HubOptions) -> Arc<Self> {
+        let store = cache.requests.clone();
         let wanted = Recorder::new(store.clone(), Arc::clone(&options.clock));
         Arc::new(Self {
             store,
@@ -137,10 +137,27 @@ impl Hub {
     }
 
     /// Answers with what this user may read or change; `None` is anybody.
-    pub async fn answer<B>(&self, user: Option<&User>, request: Request<B>) -> Response<HubBody>
+    pub fn answer<'a, B>(
+        &'a self,
+        user: Option<&'a User>,
+        request: Request<B>,
+    ) -> BoxFuture<'a, Response<HubBody>>
     where
-        B: Body<Error: Into<BoxError>>,
+        B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
     {
+        self.answer_boxed(user, request.map(|body| body.map_err(Into::into).boxed_unsync()))
+    }
+
+    /// Neither generic nor `async`, so that the endpoint is compiled once, and not again for each caller.
+    fn answer_boxed<'a>(
+        &'a self,
+        user: Option<&'a User>,
+        request: Request<RequestBody>,
+    ) -> BoxFuture<'a, Response<HubBody>> {
+        Box::pin(self.respond(user, request))
+    }
+
+    async fn respond(&self, user: Option<&User>, request: Request<RequestBody>) -> Response<HubBody> {
         let (mut head, body) = request.into_parts();
         notices::SentNotices::take(&mut head);
         let context = RequestContext { user, head: &head };
@@ -172,24 +189,16 @@ impl Hub {
         response
     }
 
-    async fn answer_within_budget<B>(&self, context: RequestContext<'_>, body: B) -> ApiResult
-    where
-        B: Body<Error: Into<BoxError>>,
-    {
+    async fn answer_within_budget(&self, context: RequestContext<'_>, body: RequestBody) -> ApiResult {
         limits::check_size(context.head)?;
         let client = ClientId::new(context.user.map(|user| user.uid), Connection::of(context.head).client);
         let budget = self.budgets.of(client);
-        let body = pin!(body);
         let mut sent = Sent::new(body, &budget);
-        // Boxed, so that idle connections do not keep room for it.
         let response = budget.run(Box::pin(self.try_answer(context, &mut sent))).await?;
         count_until_sent(response, &budget).await
     }
 
-    async fn try_answer<B>(&self, context: RequestContext<'_>, sent: &mut Sent<'_, B>) -> ApiResult
-    where
-        B: Body<Error: Into<BoxError>>,
-    {
+    async fn try_answer(&self, context: RequestContext<'_>, sent: &mut Sent<'_>) -> ApiResult {
         let RequestContext { user, head } = context;
         if let Some(route) = upload::Route::find(&head.method, head.uri.path()) {
             let push =
@@ -321,10 +330,7 @@ fn precedes_download(head: &Parts) -> bool {
 }
 
 /// Reads a body with a form or JSON.
-async fn read_form<B: Body<Error: Into<BoxError>>>(
-    head: &Parts,
-    sent: &mut Sent<'_, B>,
-) -> Result<Query, ApiError> {
+async fn read_form(head: &Parts, sent: &mut Sent<'_>) -> Result<Query, ApiError> {
     let is_json = text(head, CONTENT_TYPE).is_some_and(|kind| kind.starts_with("application/json"));
     match sent.read_all(&BodyLimit::JSON).await {
         Ok(body) if is_json => parse_in_place(body.as_slice(), Query::from_json),

@@ -22,7 +22,7 @@ pub(crate) mod service;
 pub(crate) mod updates;
 pub(crate) mod upstream;
 
-use crate::cache::cluster::store::Store;
+use crate::cache::cluster::node_cache::ClusterCache;
 use crate::http::credentials::{Token, UpstreamCredentials};
 use crate::http::error::{ApiError, GATED};
 use crate::layout::repo_id::RepoId;
@@ -33,8 +33,7 @@ use deadline::Deadline;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
 use hfcache_base::seam::{Clock, Meta, MonotonicTime, Net};
-use hfcache_base::{Error, Feature, InodeId, Kind, Result, wire};
-use hfcache_files::Files;
+use hfcache_base::{Error, Feature, Kind, Result, wire};
 use hyper::StatusCode;
 use message::{Reply, Request, Requester, UpstreamQuery, WantedFile};
 use parking_lot::Mutex;
@@ -120,16 +119,9 @@ impl Arrival {
 }
 
 impl Gateways {
-    /// `root` is the directory that contains the cache.
-    pub fn new(
-        net: Arc<dyn Net>,
-        meta: Arc<dyn Meta>,
-        clock: Arc<dyn Clock>,
-        files: &Files,
-        root: InodeId,
-    ) -> Self {
+    pub fn new(net: Arc<dyn Net>, meta: Arc<dyn Meta>, clock: Arc<dyn Clock>, cache: &ClusterCache) -> Self {
         Self {
-            router: Router::new(net, meta, Arc::clone(&clock), Store::new(files, root)),
+            router: Router::new(net, meta, Arc::clone(&clock), cache.requests.clone()),
             clock,
             answers: Mutex::default(),
             passed: Mutex::default(),

@@ -45,6 +45,7 @@ pub use budget::ClientId;
 pub use cache::add::{ImportOutcome, Unpublished};
 pub use cache::branches::NotMovedReason;
 pub use cache::cluster::catalogue::{CatalogueEntry, CatalogueReader, CatalogueSummary};
+pub use cache::cluster::node_cache::ClusterCache;
 pub use cache::cluster::published::PublishedCache;
 pub use cache::cluster::stored::{
     MissingRepo, StoredRepo, hash_stored, is_immutable, is_in_managed_cache, is_pinned, missing_repos,
@@ -66,7 +67,8 @@ pub use gateway::progress::DownloadProgress;
 pub use gateway::resolver::machine_addresses;
 pub use gateway::rules::{DownloadRules, globs as name_patterns};
 pub use gateway::service::Gateway;
-pub use gateway::upstream::{UpstreamOptions, http_client};
+pub use gateway::upstream::UpstreamOptions;
+pub use gateway::upstream::transport::{Transport, TransportError, http_client};
 pub use hfcache_base::access::User;
 pub use http::hub_names::{HUB_NAMES, INTERCEPT_ADDRESS};
 pub use http::json::parse_json;
@@ -89,7 +91,7 @@ pub use managed::restore::RestoreCheck;
 pub use server::peer::{of_unix as user_of_connection, socket_in};
 pub use server::table::{ConnectionSlot, ConnectionTable};
 pub use server::tls::Tls;
-pub use server::{TcpAccess, serve_tcp, serve_unix};
+pub use server::{Identify, TcpAccess, serve_tcp, serve_unix};
 pub use space::ledger::eviction_problem;
 pub use space::plan::{BytesByReason, SpaceReason, reasons_text};
 pub use space::report::{NextEviction, OwnerSpace, RepoSpace, SpaceReport};

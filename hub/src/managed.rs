@@ -10,6 +10,7 @@ pub(crate) mod rights;
 mod volumes;
 
 use crate::accounts::AccountNames;
+use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
 use crate::layout::managed::ManagedSettings;
@@ -19,8 +20,7 @@ use crate::layout::pins::{Pin, Pinned};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::access::User;
 use hfcache_base::meta::Share;
-use hfcache_base::{Error, InodeId, Kind, Result};
-use hfcache_files::Files;
+use hfcache_base::{Error, Kind, Result};
 use std::sync::Arc;
 
 /// Changes a managed cache for users.
@@ -30,9 +30,8 @@ pub struct ManagedWriter {
 }
 
 impl ManagedWriter {
-    /// For the cache in the directory `hub` of `root`.
-    pub fn new(files: &Files, root: InodeId, accounts: Arc<dyn AccountNames>) -> Self {
-        Self { store: Store::new(files, root), accounts }
+    pub fn new(cache: &ClusterCache, accounts: Arc<dyn AccountNames>) -> Self {
+        Self { store: cache.requests.clone(), accounts }
     }
 
     /// `None` if the cache is not managed.

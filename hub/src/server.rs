@@ -1,4 +1,6 @@
 //! Accepts connections on TCP and Unix sockets.
+//!
+//! The public functions return boxed futures, because an `async fn` is compiled in each crate that awaits it.
 
 pub(crate) mod admission;
 mod intercept;
@@ -15,7 +17,7 @@ use crate::http::mounted::Mounted;
 use crate::slots::Slots;
 use crate::threads::compute;
 use admission::Gate;
-use futures::future::ready;
+use futures::future::{BoxFuture, ready};
 use hfcache_base::access::User;
 use hyper::Request;
 use hyper::server::conn::http1;
@@ -55,6 +57,9 @@ const CROWDED_IDLE_MAX: Duration = Duration::from_secs(5);
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
+/// Finds the user of the cluster for a user of this machine.
+pub type Identify<T> = Arc<dyn Fn(T) -> Option<User> + Send + Sync>;
+
 /// Who may use a TCP port, and how.
 #[derive(Clone, Default)]
 pub struct TcpAccess {
@@ -82,11 +87,20 @@ struct Peer {
 
 /// Serves clients on TCP. `identify` returns the user of the cluster with this uid on
 /// this machine, and may block; clients on other machines are nobody in particular. Never returns.
-pub async fn serve_tcp(
+pub fn serve_tcp(
     hub: Arc<Hub>,
     listener: TcpListener,
     access: TcpAccess,
-    identify: impl Fn(u32) -> Option<User> + Clone + Send + 'static,
+    identify: Identify<u32>,
+) -> BoxFuture<'static, Infallible> {
+    Box::pin(accept_tcp(hub, listener, access, identify))
+}
+
+async fn accept_tcp(
+    hub: Arc<Hub>,
+    listener: TcpListener,
+    access: TcpAccess,
+    identify: Identify<u32>,
 ) -> Infallible {
     let TcpAccess { token, url, tls, root_secret, is_intercepted } = access;
     let lookups = Slots::new(LOOKUPS_MAX);
@@ -130,11 +144,20 @@ pub async fn serve_tcp(
 
 /// Serves users of this machine with their own permissions. `identify` translates a uid and gids to those of
 /// the cluster; `None` is a user without any rights of their own. Never returns.
-pub async fn serve_unix(
+pub fn serve_unix(
     hub: Arc<Hub>,
     listener: UnixListener,
     is_read_only: bool,
-    identify: impl Fn(User) -> Option<User>,
+    identify: Identify<User>,
+) -> BoxFuture<'static, Infallible> {
+    Box::pin(accept_unix(hub, listener, is_read_only, identify))
+}
+
+async fn accept_unix(
+    hub: Arc<Hub>,
+    listener: UnixListener,
+    is_read_only: bool,
+    identify: Identify<User>,
 ) -> Infallible {
     let mut clients = Clients::new(hub, if is_read_only { Gate::ReadOnly } else { Gate::Unix }, None);
     loop {

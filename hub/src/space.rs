@@ -13,6 +13,7 @@ pub(crate) mod plan;
 pub(crate) mod report;
 pub(crate) mod reservations;
 
+use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::layout::repo_id::RepoId;
 use async_trait::async_trait;
@@ -82,8 +83,7 @@ impl CacheSpace {
     /// How often to call [`CacheSpace::renew_leases`] and [`CacheSpace::renew_reservations`].
     pub const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
-    /// For the cache in the directory `hub` of `root`.
-    pub fn new(files: &Files, root: InodeId, options: SpaceOptions) -> Arc<Self> {
+    pub fn new(cache: &ClusterCache, options: SpaceOptions) -> Arc<Self> {
         let SpaceOptions { node, meta, chunks, clock, host, timeout } = options;
         Arc::new(Self {
             leases: Mutex::new(leases::Leases::new(clock.now())),
@@ -93,8 +93,8 @@ impl CacheSpace {
             clock,
             host,
             timeout,
-            files: files.uncached(),
-            store: Store::new(files, root),
+            files: Arc::clone(cache.upkeep.files.unlimited()),
+            store: cache.upkeep.clone(),
             bookings: Mutex::default(),
             announced: Mutex::default(),
             fitting: Mutex::default(),

@@ -9,7 +9,7 @@
 use async_trait::async_trait;
 use bytes::Bytes;
 use hfcache_base::seam::{Answer, Service};
-use hfcache_base::{Error, Kind, NodeId, Result};
+use hfcache_base::{Error, Kind, NodeId, Result, blocking};
 use rustix::process::{Resource, getrlimit};
 use std::num::NonZero;
 use std::sync::Arc;
@@ -98,6 +98,9 @@ pub(crate) async fn run_on<T: Send + 'static>(
 
 /// Runs work that blocks or takes long. It does not start if the caller gives up before its turn.
 pub(crate) async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+    if blocking::is_single_threaded() {
+        return Ok(work());
+    }
     let mut task = JoinSet::new();
     task.spawn_blocking(work);
     task.join_next().await.ok_or(Kind::Internal)?.map_err(task_failed)

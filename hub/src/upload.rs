@@ -28,7 +28,7 @@ use crate::cache::policy::CachePolicy;
 use crate::http::audit;
 use crate::http::connection::RequestContext;
 use crate::http::error::{ApiError, GATED};
-use crate::http::response::{ApiResult, BoxError, json_response};
+use crate::http::response::{ApiResult, json_response};
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::RepoId;
@@ -40,11 +40,9 @@ use body::Sent;
 use hfcache_base::access::User;
 use hfcache_base::meta::{Timestamp, Usage};
 use hyper::StatusCode;
-use hyper::body::Body;
 use hyper::http::request::Parts;
 use serde_json::json;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 /// A request to change something.
 pub(crate) struct Push<'a> {
@@ -55,11 +53,6 @@ pub(crate) struct Push<'a> {
     policy: CachePolicy,
     /// Makes the changes, as [`CachePolicy::writer`].
     store: Store,
-}
-
-fn now() -> Timestamp {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    Timestamp(now.as_millis() as i64 * 1_000_000)
 }
 
 impl<'a> Push<'a> {
@@ -75,11 +68,7 @@ impl<'a> Push<'a> {
         Ok(Self { accounts, space, user, head, policy, store: store.for_one_task() })
     }
 
-    pub(crate) async fn answer<B: Body<Error: Into<BoxError>>>(
-        &self,
-        route: Route,
-        sent: &mut Sent<'_, B>,
-    ) -> ApiResult {
+    pub(crate) async fn answer(&self, route: Route, sent: &mut Sent<'_>) -> ApiResult {
         let answered = self.act(route, sent).await;
         if answered.is_err() {
             sent.skip().await;
@@ -92,7 +81,7 @@ impl<'a> Push<'a> {
         })
     }
 
-    async fn act<B: Body<Error: Into<BoxError>>>(&self, route: Route, sent: &mut Sent<'_, B>) -> ApiResult {
+    async fn act(&self, route: Route, sent: &mut Sent<'_>) -> ApiResult {
         let answer = match route {
             Route::CreateRepo => return self.create_repo(&sent.json().await?).await,
             Route::DeleteRepo => self.delete_repo(&sent.json().await?).await?,
@@ -179,6 +168,11 @@ impl<'a> Push<'a> {
         self.policy.releases_xorbs() && self.store.files.has_payers()
     }
 
+    /// To the millisecond, as clients get it.
+    fn now(&self) -> Timestamp {
+        Timestamp(self.store.now().0 / 1_000_000 * 1_000_000)
+    }
+
     async fn user_name(&self) -> String {
         accounts::name(self.accounts, self.user, self.policy.has_namespaces()).await
     }
@@ -201,7 +195,7 @@ impl<'a> Push<'a> {
             aliases: Vec::new(),
             commits: vec![NewCommit::complete(commit, tree)],
             refs: vec![(branch.to_owned(), commit.to_owned())],
-            origin: Origin::new(CommitSource::Upload, self.user.map(|user| user.uid), now()),
+            origin: Origin::new(CommitSource::Upload, self.user.map(|user| user.uid), self.now()),
         }
     }
 

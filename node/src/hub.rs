@@ -7,14 +7,12 @@ use crate::intercept::certificate;
 use crate::socket::{bind_for_all, listen_tcp};
 use crate::units;
 use anyhow::{Context, Result};
-use hfcache_base::InodeId;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::{Clock, Meta, Net, ServiceId};
-use hfcache_files::Files;
 use hfcache_fuse::export::Ids;
 use hfcache_hub::{
-    AccountNames, CacheSpace, EndpointThreads, Gateway, Gateways, Hub, HubOptions, INTERCEPT_ADDRESS, Pages,
-    TcpAccess, Tls, User,
+    AccountNames, CacheSpace, ClusterCache, EndpointThreads, Gateway, Gateways, Hub, HubOptions,
+    INTERCEPT_ADDRESS, Pages, TcpAccess, Tls, User,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,9 +28,7 @@ const RENEW_BEFORE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// The parts of the node that the endpoint needs.
 pub struct Cluster {
-    pub files: Arc<Files>,
-    /// The directory that the node mounts.
-    pub root: InodeId,
+    pub cache: ClusterCache,
     pub net: Arc<dyn Net>,
     pub meta: Arc<dyn Meta>,
     pub clock: Arc<dyn Clock>,
@@ -93,17 +89,16 @@ fn serve(
 ) -> Result<Endpoint> {
     // All sockets and tasks below belong to these threads.
     let _threads = threads.handle().enter();
-    let Cluster { files, root, net, meta, clock, space, pages } = cluster;
+    let Cluster { cache, net, meta, clock, space, pages } = cluster;
     let upstream = config.upstream()?;
     if let Some(upstream) = &upstream {
         info!(url = upstream.url, "this node is a gateway to another Hub");
     }
-    let gateway = Gateway::new(upstream, &files, root, Arc::clone(&clock), Arc::clone(&space))
-        .context("set up hub.upstream")?;
+    let gateway = Gateway::new(upstream, &cache, Arc::clone(&space)).context("set up hub.upstream")?;
     net.serve(ServiceId::Hub, threads.service(gateway.clone()));
-    let gateways = Arc::new(Gateways::new(net, meta, Arc::clone(&clock), &files, root));
+    let gateways = Arc::new(Gateways::new(net, meta, Arc::clone(&clock), &cache));
     tokio::spawn(Arc::clone(&gateways).register(!config.upstream.is_empty()));
-    tokio::spawn(hfcache_hub::copy_next_shards(&files, root, Arc::clone(&clock)));
+    tokio::spawn(hfcache_hub::copy_next_shards(&cache));
     let endpoint =
         |url, tls| Endpoint { url, tls, gateway: Some(gateway), gateways: Some(Arc::clone(&gateways)) };
     let (Some(address), Some(url)) = (config.address()?, config.url()) else {
@@ -120,7 +115,7 @@ fn serve(
         ..HubOptions::new(clock)
     };
     let tls = config.tls()?.map(Arc::new);
-    let hub = Hub::new(&files, root, options);
+    let hub = Hub::new(&cache, options);
     let upkeep = Arc::clone(&hub);
     tokio::spawn(async move {
         loop {
@@ -135,18 +130,15 @@ fn serve(
     {
         match bind_for_all(&socket) {
             Ok(listener) => {
-                let hub = Arc::clone(&hub);
                 let ids = Arc::clone(&ids);
-                let identify = move |user| in_cluster(&ids, &user);
-                tokio::spawn(async move {
-                    match hfcache_hub::serve_unix(hub, listener, is_read_only, identify).await {}
-                });
+                let identify = Arc::new(move |user| in_cluster(&ids, &user));
+                tokio::spawn(hfcache_hub::serve_unix(Arc::clone(&hub), listener, is_read_only, identify));
             }
             Err(e) => warn!(error = %e, socket = %socket.display(), "the Hub endpoint has no Unix socket"),
         }
     }
     let accounts = Arc::<Accounts>::default();
-    let identify = move |uid| in_cluster(&ids, &User { uid, gids: accounts.groups(uid) });
+    let identify = Arc::new(move |uid| in_cluster(&ids, &User { uid, gids: accounts.groups(uid) }));
     let serve_tcp = |listener, tls: Option<Arc<Tls>>, is_intercepted| {
         if let Some(tls) = tls.clone() {
             tokio::spawn(tls.watch());

@@ -2,13 +2,14 @@
 //! most loaders ask no Hub between two shards.
 
 use super::sets::shards_of;
+use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::cache::repo::Repo;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::{RepoFile, Tree};
 use hfcache_base::seam::{Clock, MonotonicTime};
 use hfcache_base::{InodeId, Result};
-use hfcache_files::{Files, Load};
+use hfcache_files::Load;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,14 +30,12 @@ struct NextShards {
     expected: Mutex<HashMap<InodeId, MonotonicTime>>,
 }
 
-/// Runs until it is dropped. `root` is the directory that contains the cache.
-pub fn copy_next_shards(
-    files: &Files,
-    root: InodeId,
-    clock: Arc<dyn Clock>,
-) -> impl Future<Output = ()> + use<> {
-    let mut loads = files.loads();
-    let next = Arc::new(NextShards { store: Store::new(files, root), clock, expected: Mutex::default() });
+/// Runs until it is dropped.
+pub fn copy_next_shards(cache: &ClusterCache) -> impl Future<Output = ()> + use<> {
+    let store = cache.upkeep.clone();
+    let mut loads = store.files.unlimited().loads();
+    let clock = Arc::clone(store.files.clock());
+    let next = Arc::new(NextShards { store, clock, expected: Mutex::default() });
     async move {
         let mut tasks = JoinSet::new();
         loop {

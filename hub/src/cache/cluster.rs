@@ -14,6 +14,7 @@ mod hashes;
 mod in_use;
 mod manage;
 mod memory;
+pub(crate) mod node_cache;
 pub(crate) mod node_files;
 mod payer;
 pub(crate) mod published;

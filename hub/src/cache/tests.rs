@@ -2,7 +2,7 @@
 
 use super::add::{Addition, NewCommit, NotMoved};
 use super::branches::NotMovedReason;
-use super::cluster::store::Store;
+use super::cluster::node_cache::ClusterCache;
 use super::directory::PlainCache;
 use super::inspect::Defect;
 use super::io::CacheIo;
@@ -37,7 +37,7 @@ macro_rules! on_both {
             async fn $case() {
                 let node = World::empty().node();
                 node.mkdir(ROOT, HUB).await.unwrap();
-                super::$case(repo_in(Arc::new(Store::new(&node.files, ROOT)))).await;
+                super::$case(repo_in(Arc::new(ClusterCache::new(&node.files, ROOT).requests))).await;
             })*
         }
 

@@ -11,15 +11,12 @@ use crate::http::error::ApiError;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::{RepoId, is_commit};
-use hfcache_base::seam::Clock;
 use hyper::StatusCode;
 use serde_json::Value;
-use std::sync::Arc;
 
 pub(super) struct Commits {
     pub(super) store: Store,
     pub(super) rules: Rules,
-    pub(super) clock: Arc<dyn Clock>,
 }
 
 /// Runs a download if the cache lists its file. If the commit is removed, the error tells the caller to ask
@@ -139,7 +136,7 @@ impl Commits {
                 store.ensure_repo(id).await?;
             }
             let source = CommitSource::Upstream { url: upstream.url() };
-            repo.put_hub_list(&lock, &commit, &list, &Origin::new(source, None, self.clock.wall())).await?;
+            repo.put_hub_list(&lock, &commit, &list, &Origin::new(source, None, store.now())).await?;
         } else if repo.commit(&commit).await?.is_none() {
             return Err(ApiError::busy(format!("{id} was removed meanwhile; try again")));
         }

@@ -11,6 +11,7 @@ use super::message::{Reply, Request, Requester, Running, WantedFile};
 use super::pieces::Source;
 use super::rules::Rules;
 use super::upstream::{Upstream, UpstreamOptions};
+use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::http::credentials::{Token, UpstreamCredentials};
 use crate::http::error::ApiError;
@@ -26,9 +27,8 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use hfcache_base::limits::CALL_BODY_MAX;
-use hfcache_base::seam::{Answer, Clock, Service};
+use hfcache_base::seam::{Answer, Service};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result, wire};
-use hfcache_files::Files;
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::cmp::Reverse;
@@ -86,23 +86,20 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Without `upstream`, it only says that this node is no gateway. `root` is the directory that contains
-    /// the cache.
+    /// Without `upstream`, it only says that this node is no gateway.
     pub fn new(
         upstream: Option<UpstreamOptions>,
-        files: &Files,
-        root: InodeId,
-        clock: Arc<dyn Clock>,
+        cache: &ClusterCache,
         space: Arc<CacheSpace>,
     ) -> Result<Arc<Self>> {
         let rules = Rules::new(&upstream.as_ref().map(|options| options.rules.clone()).unwrap_or_default())?;
         let upstream = upstream.map(Upstream::new).transpose()?;
-        let store = Store::new(files, root);
+        let store = cache.downloads.clone();
         let slots = |most| Slots::new(within_descriptors(most, DESCRIPTORS_PER_FETCH));
         Ok(Arc::new_cyclic(|me| Self {
             me: me.clone(),
             upstream,
-            commits: Commits { store: store.clone(), rules: rules.clone(), clock },
+            commits: Commits { store: store.clone(), rules: rules.clone() },
             rules,
             store,
             fetches: Mutex::default(),

@@ -3,10 +3,10 @@
 pub(crate) mod content;
 mod memory;
 mod queries;
+pub(crate) mod transport;
 pub(super) mod window;
 
 use super::deadline::DOWNLOAD_TIMEOUT;
-use super::resolver::LikeThisMachine;
 use crate::gateway::rules::DownloadRules;
 use crate::http::credentials::Token;
 use crate::http::error::ApiError;
@@ -16,17 +16,19 @@ use crate::layout::repo_id::{RepoId, is_commit, is_hex, split_path};
 use crate::layout::tree::{RepoFile, Tree};
 use crate::slots::{Slot, Slots, Uid};
 use crate::threads::{compute, within_descriptors};
+use data_encoding::BASE64;
 use futures::StreamExt;
 use hfcache_base::{Error, Kind, Result};
 use hyper::StatusCode;
-use hyper::header::{ACCEPT_ENCODING, LINK};
+use hyper::header::{ACCEPT_ENCODING, AUTHORIZATION, HeaderValue, LINK};
 use memory::{Budget, Memory, asked_pause};
 use parking_lot::Mutex;
-use reqwest::redirect::Policy;
-use reqwest::{Certificate, Client, ClientBuilder, Proxy, RequestBuilder, Response, Url};
+use percent_encoding::percent_decode_str;
+use reqwest::{Method, Request, Response, Url};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
+use transport::{Internet, Transport, TransportError};
 use window::{DownloadWindow, window_size};
 
 /// Largest response of the API.
@@ -35,9 +37,6 @@ const JSON_MAX: usize = 64 << 20;
 const PAGES_MAX: usize = 10_000;
 /// Longest description of a repository to keep. Model cards can be long.
 const ABOUT_MAX: usize = 256 << 10;
-/// How long the other side may be silent.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
-const CONNECT_MAX: Duration = Duration::from_secs(8);
 /// Most requests for descriptions at a time, and for lists of files. Each needs a connection, and memory for
 /// its response.
 const REQUESTS_MAX: usize = 32;
@@ -64,6 +63,8 @@ pub struct UpstreamOptions {
     /// Certificates to trust in addition to those of the system, as PEM.
     pub ca: Vec<u8>,
     pub rules: DownloadRules,
+    /// Replaces the network, and with it `proxy` and `ca`.
+    pub transport: Option<Arc<dyn Transport>>,
 }
 
 impl UpstreamOptions {
@@ -71,36 +72,15 @@ impl UpstreamOptions {
     pub fn check(self) -> Result<()> {
         Upstream::new(self).map(drop)
     }
-
-    fn client(&self, client: ClientBuilder) -> Result<Client> {
-        let invalid = |what, e: reqwest::Error| Error::new(Kind::Invalid, what).with_source(e);
-        let mut client = client.connect_timeout(CONNECT_MAX).read_timeout(SILENCE_MAX);
-        if let Some(proxy) = &self.proxy {
-            client = client
-                .proxy(Proxy::all(proxy).map_err(|e| invalid("the address of the proxy is invalid", e))?);
-        }
-        if !self.ca.is_empty() {
-            let certificates = Certificate::from_pem_bundle(&self.ca);
-            client = client.tls_certs_merge(certificates.map_err(|e| invalid("parse certificates", e))?);
-        }
-        client.build().map_err(|e| invalid("set up HTTP client", e))
-    }
-}
-
-/// Prepares an HTTP client with the cryptography of the other crates.
-pub fn http_client() -> ClientBuilder {
-    // Fails if it is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    Client::builder().dns_resolver(LikeThisMachine).user_agent(concat!("hfcache/", env!("CARGO_PKG_VERSION")))
 }
 
 #[derive(Clone)]
 pub(crate) struct Upstream {
-    client: Client,
-    /// Uses HTTP/1.1, so that each range has a connection, and the window of one does not limit all.
-    content_client: Client,
+    transport: Arc<dyn Transport>,
     base: Url,
     token: Option<String>,
+    /// The name and password from the address, for requests without a token.
+    login: Option<HeaderValue>,
     /// Whose share of the slots it uses.
     uid: Uid,
     describing: Slots,
@@ -116,12 +96,16 @@ pub(crate) struct Upstream {
 impl Upstream {
     pub(crate) fn new(options: UpstreamOptions) -> Result<Self> {
         let base = Url::parse(&options.url).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
-        let base =
+        let mut base =
             base.ok_or_else(|| Error::new(Kind::Invalid, "the address must start with http:// or https://"))?;
         let slots = |most| Slots::new(within_descriptors(most, DESCRIPTORS_PER_REQUEST));
+        let transport = match options.transport {
+            Some(transport) => transport,
+            None => Arc::new(Internet::new(options.proxy.as_deref(), &options.ca)?),
+        };
         Ok(Self {
-            client: options.client(http_client())?,
-            content_client: options.client(http_client().http1_only().redirect(Policy::none()))?,
+            transport,
+            login: take_login(&mut base),
             base,
             token: options.token,
             uid: None,
@@ -197,26 +181,27 @@ impl Upstream {
 
     /// One request to the API.
     async fn get(&self, url: Url) -> Result<Response, ApiError> {
-        let response = self.send(self.client.get(url.clone()), &url, false).await?;
+        let response = self.send(Request::new(Method::GET, url), false).await?;
         if response.status().is_success() { Ok(response) } else { Err(self.error(&response)) }
     }
 
     /// Other hosts get no token, and have no rate limit.
-    async fn send(
-        &self,
-        request: RequestBuilder,
-        url: &Url,
-        is_for_files: bool,
-    ) -> Result<Response, ApiError> {
-        let budget = self.is_hub(url).then(|| self.budget(is_for_files));
+    async fn send(&self, mut request: Request, is_for_files: bool) -> Result<Response, ApiError> {
+        let budget = self.is_hub(request.url()).then(|| self.budget(is_for_files));
         if let Some(pause) = budget.as_ref().and_then(|budget| self.memory.pause(budget)) {
             return Err(self.limited(pause));
         }
-        let mut request = request.header(ACCEPT_ENCODING, "identity");
+        request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         if let Some(token) = self.token.as_ref().filter(|_| budget.is_some()) {
-            request = request.bearer_auth(token);
+            let invalid = |_| ApiError::new(StatusCode::UNAUTHORIZED, "the token has invalid characters");
+            let mut bearer = HeaderValue::from_str(&format!("Bearer {token}")).map_err(invalid)?;
+            bearer.set_sensitive(true);
+            request.headers_mut().insert(AUTHORIZATION, bearer);
+        } else if let Some(login) = self.login.clone().filter(|_| budget.is_some()) {
+            request.headers_mut().insert(AUTHORIZATION, login);
         }
-        let response = request.send().await.map_err(|e| self.unreachable(e))?;
+        let sent = if is_for_files { self.transport.download(request) } else { self.transport.ask(request) };
+        let response = sent.await.map_err(|e| self.unreachable(e))?;
         match (response.status(), budget, asked_pause(response.headers())) {
             (StatusCode::TOO_MANY_REQUESTS, Some(budget), Some(pause)) => {
                 tracing::info!(
@@ -268,18 +253,13 @@ impl Upstream {
         }
     }
 
-    fn unreachable(&self, error: reqwest::Error) -> ApiError {
-        let host = error.url().and_then(Url::host_str).unwrap_or(self.host()).to_owned();
-        if error.is_timeout() {
-            return ApiError::unavailable(format!("{host} does not respond"));
-        }
-        // A signed address is a secret.
-        let error = error.without_url();
-        let mut cause: &dyn std::error::Error = &error;
-        while let Some(source) = cause.source() {
-            cause = source;
-        }
-        ApiError::unavailable(format!("{host} cannot be reached: {cause}"))
+    fn unreachable(&self, error: impl Into<TransportError>) -> ApiError {
+        let TransportError { host, cause } = error.into();
+        let host = host.as_deref().unwrap_or(self.host());
+        ApiError::unavailable(match cause {
+            Some(cause) => format!("{host} cannot be reached: {cause}"),
+            None => format!("{host} does not respond"),
+        })
     }
 
     /// Proxies and servers under maintenance send one, also with status 200.
@@ -407,6 +387,19 @@ impl Upstream {
         files.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(Tree::new(files, json!({ "info": about })))
     }
+}
+
+/// Removes the name and password from an address, and returns them as a header.
+fn take_login(url: &mut Url) -> Option<HeaderValue> {
+    let login = format!("{}:{}", url.username(), url.password().unwrap_or_default());
+    if login == ":" {
+        return None;
+    }
+    url.set_username("").and(url.set_password(None)).ok()?;
+    let login: Vec<u8> = percent_decode_str(&login).collect();
+    let mut header = HeaderValue::from_str(&format!("Basic {}", BASE64.encode(&login))).ok()?;
+    header.set_sensitive(true);
+    Some(header)
 }
 
 pub(crate) fn is_gated(about: &Value) -> bool {

@@ -5,12 +5,12 @@ use crate::http::error::ApiError;
 use crate::http::json::parse_json;
 use crate::http::response::BoxError;
 use crate::threads::parse_in_place;
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use http_body_util::BodyExt;
+use http_body_util::combinators::UnsyncBoxBody;
 use hyper::StatusCode;
 use hyper::body::Body;
 use serde::de::DeserializeOwned;
-use std::pin::Pin;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -40,8 +40,10 @@ impl BodyLimit {
     }
 }
 
-pub(crate) struct Sent<'a, B> {
-    body: Pin<&'a mut B>,
+pub(crate) type RequestBody = UnsyncBoxBody<Bytes, BoxError>;
+
+pub(crate) struct Sent<'a> {
+    body: RequestBody,
     budget: &'a Budget,
     memory: Option<Reservation>,
     len: usize,
@@ -55,8 +57,8 @@ pub(crate) fn invalid(reason: impl Into<String>) -> ApiError {
     ApiError::new(StatusCode::BAD_REQUEST, reason)
 }
 
-impl<'a, B: Body<Error: Into<BoxError>>> Sent<'a, B> {
-    pub(crate) const fn new(body: Pin<&'a mut B>, budget: &'a Budget) -> Self {
+impl<'a> Sent<'a> {
+    pub(crate) const fn new(body: RequestBody, budget: &'a Budget) -> Self {
         Self { body, budget, memory: None, len: 0, len_max: 0, pause_left: PAUSE_MAX, pause_max: PAUSE_MAX }
     }
 
@@ -87,18 +89,18 @@ impl<'a, B: Body<Error: Into<BoxError>>> Sent<'a, B> {
             self.pause_left = timeout.saturating_sub(began.elapsed());
             let frame = match frame {
                 Ok(Some(Ok(frame))) => frame,
-                Ok(Some(Err(e))) => return Err(invalid(format!("receive the request: {}", e.into()))),
+                Ok(Some(Err(e))) => return Err(invalid(format!("receive the request: {e}"))),
                 Ok(None) => return Ok(None),
                 Err(_) => {
                     let reason = format!("the request arrives with less than {RATE_MIN} bytes per second");
                     return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, reason));
                 }
             };
-            if let Ok(mut data) = frame.into_data() {
-                self.pause_left += Duration::from_secs(data.remaining() as u64) / RATE_MIN;
-                self.len += data.remaining();
+            if let Ok(data) = frame.into_data() {
+                self.pause_left += Duration::from_secs(data.len() as u64) / RATE_MIN;
+                self.len += data.len();
                 self.check_len(self.len)?;
-                return Ok(Some(data.copy_to_bytes(data.remaining())));
+                return Ok(Some(data));
             }
         }
     }

@@ -1,11 +1,11 @@
 //! New commits. A commit that refers to content that is not here is refused, and changes nothing.
 
+use super::Push;
 use super::attributes::{self, ATTRIBUTES, IGNORE_MAX, ignored, is_ignored};
 use super::body::{BodyLimit, Sent, invalid};
 use super::operations::NOT_THERE;
 use super::operations::{Header, Line, Lines, Operation, apply, commit_id, not_uploaded};
 use super::refs::branch_ref;
-use super::{Push, now};
 use crate::cache::cluster::HeldRepo;
 use crate::cache::history::PruneRule;
 use crate::cache::pulls::pull_ref;
@@ -14,7 +14,7 @@ use crate::http::describe::{HEADS, TAGS};
 use crate::http::error::ApiError;
 use crate::http::error::NO_ENTRY;
 use crate::http::json::parse_json;
-use crate::http::response::{ApiResult, BoxError, json_response, warn};
+use crate::http::response::{ApiResult, json_response, warn};
 use crate::http::route::{PATHS_MAX, Query};
 use crate::layout::card::{self, README, README_MAX};
 use crate::layout::etag::{Naming, git_oid};
@@ -27,7 +27,6 @@ use data_encoding::BASE64;
 use hfcache_base::Kind;
 use hfcache_base::meta::{Attr, FileKind, Usage};
 use hyper::StatusCode;
-use hyper::body::Body;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::{HashMap, HashSet};
@@ -155,11 +154,11 @@ impl Push<'_> {
         }
     }
 
-    pub(super) async fn commit<B: Body<Error: Into<BoxError>>>(
+    pub(super) async fn commit(
         &self,
         id: &RepoId,
         branch: &str,
-        sent: &mut Sent<'_, B>,
+        sent: &mut Sent<'_>,
     ) -> Result<Value, ApiError> {
         let repo = self.writable(id).await?;
         self.reserve(&repo.id).await?;
@@ -260,20 +259,21 @@ impl Push<'_> {
         let commit = commit_id(None, &files, &asked.message);
         self.add(lock, &repo.id, branch, &commit, Tree::new(files, about)).await?;
         self.note(&repo.id, "squashed", Some(&commit));
-        let in_use = self.store.commits_in_use(&repo.id, now()).await?;
+        let in_use = self.store.commits_in_use(&repo.id, self.now()).await?;
+        let now = self.now();
         let squashed = self.store.repo(&repo.id);
         // Also if the client goes away, so that no commit is left in part.
         let pruned =
-            tokio::spawn(async move { squashed.prune(PruneRule::Unreachable, &in_use, now(), false).await });
+            tokio::spawn(async move { squashed.prune(PruneRule::Unreachable, &in_use, now, false).await });
         pruned.await.map_err(task_failed)??;
         Ok(json!({}))
     }
 
     /// Receives the changes, and stores small files at once.
-    async fn read_commit<B: Body<Error: Into<BoxError>>>(
+    async fn read_commit(
         &self,
         repo: &RepoId,
-        sent: &mut Sent<'_, B>,
+        sent: &mut Sent<'_>,
     ) -> Result<(Header, Vec<Operation>), ApiError> {
         sent.begin(&COMMIT).await?;
         let mut names = 0;
@@ -346,7 +346,7 @@ impl Push<'_> {
             "title": title,
             "message": message,
             "author": self.user_name().await,
-            "date": date(now()),
+            "date": date(self.now()),
             "parent": parent,
         })
     }

@@ -5,7 +5,6 @@ use super::body::{BodyLimit, Sent, invalid};
 use super::route::Part;
 use crate::cache::cluster::HeldRepo;
 use crate::http::error::ApiError;
-use crate::http::response::BoxError;
 use crate::http::route::PATHS_MAX;
 use crate::http::signed_url::{Purpose, TransferToken, today, token_of};
 use crate::layout::etag::hex;
@@ -13,7 +12,6 @@ use crate::layout::paths::UNFINISHED;
 use crate::layout::repo_id::{RepoId, is_hex};
 use hfcache_base::meta::{Attr, Usage};
 use hyper::StatusCode;
-use hyper::body::Body;
 use ring::digest::{Context, SHA256};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -101,11 +99,11 @@ impl Push<'_> {
     }
 
     /// Receives content.
-    pub(super) async fn receive<B: Body<Error: Into<BoxError>>>(
+    pub(super) async fn receive(
         &self,
         pass: &TransferToken,
         part: &Part,
-        sent: &mut Sent<'_, B>,
+        sent: &mut Sent<'_>,
     ) -> Result<Value, ApiError> {
         let repo = self.writable(&pass.repo).await?;
         if repo.dir().ino != pass.dir {
@@ -122,12 +120,12 @@ impl Push<'_> {
         }
     }
 
-    async fn receive_file<B: Body<Error: Into<BoxError>>>(
+    async fn receive_file(
         &self,
         repo: &RepoId,
         day: u64,
         oid: &str,
-        sent: &mut Sent<'_, B>,
+        sent: &mut Sent<'_>,
     ) -> Result<Value, ApiError> {
         sent.begin(&FILE).await?;
         let store = self.paying(repo).await;

@@ -2,8 +2,8 @@
 //! them; a tag is also in `refs/refs/tags`, which tells it from a branch. As in git, a name that both have
 //! means the tag; the branch is then in `refs/refs/heads`.
 
+use super::Push;
 use super::body::invalid;
-use super::{Push, now};
 use crate::cache::io::Locked;
 use crate::cache::pulls::{PullRequest, TITLE_MAX, pull_ref};
 use crate::http::describe::{HEADS, TAGS};
@@ -160,7 +160,7 @@ impl Push<'_> {
         let pull = PullRequest {
             title: title.chars().take(TITLE_MAX).collect(),
             author: self.user_name().await,
-            date: date(now()),
+            date: date(self.now()),
             base: Some(base.trim_start_matches(HEADS).to_owned()),
         };
         Ok(self.store.repo(id).record_pull(lock, &pull).await?)

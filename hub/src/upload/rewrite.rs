@@ -1,8 +1,8 @@
 //! Lists the large files of a repository, and removes some of them from its whole history.
 
+use super::Push;
 use super::body::invalid;
 use super::operations::commit_id;
-use super::{Push, now};
 use crate::cache::add::{Addition, NewCommit};
 use crate::cache::history::LoggedCommit;
 use crate::cache::io::Locked;
@@ -74,7 +74,7 @@ impl Push<'_> {
         let repo = self.writable(id).await?;
         let lock = self.lock(&repo).await?;
         let affected = affected(&repo, &deletions).await?;
-        let in_use = self.store.commits_in_use(&repo.id, now()).await?;
+        let in_use = self.store.commits_in_use(&repo.id, self.now()).await?;
         for entry in &affected {
             let reasons = [
                 (!entry.is_upload, "was not uploaded to this cluster"),
@@ -146,7 +146,7 @@ async fn rewrite(
             commits: vec![NewCommit::complete(&commit, Tree::new(files, about))],
             refs: Vec::new(),
             aliases: Vec::new(),
-            origin: origin.unwrap_or_else(|| Origin::new(CommitSource::Upload, None, now())),
+            origin: origin.unwrap_or_else(|| Origin::new(CommitSource::Upload, None, entry.time)),
         };
         repo.add(lock, &addition).await?;
         replaced.insert(entry.commit.clone(), commit);

@@ -1,7 +1,7 @@
 //! Who may read a repository: everybody, one group, or those whom its owners accept.
 
+use super::Push;
 use super::body::invalid;
-use super::{Push, now};
 use crate::accounts;
 use crate::cache::cluster::HeldRepo;
 use crate::cache::cluster::gate::{AccessStatus, Approval, RepoGate};
@@ -181,7 +181,7 @@ impl Push<'_> {
             Approval::Manual => AccessStatus::Pending,
         };
         // Asking again does not undo a decision.
-        let (status, _) = *gate.requests.entry(user.uid).or_insert((first, now().0));
+        let (status, _) = *gate.requests.entry(user.uid).or_insert((first, self.now().0));
         self.store_gate(lock, &repo, gate).await?;
         self.note(id, "asked for access", None);
         Ok(json!({ "status": status }))
@@ -203,7 +203,7 @@ impl Push<'_> {
             return Err(invalid(format!("{name} owns {id}, and always has access")));
         }
         let status = decision.status.unwrap_or(AccessStatus::Accepted);
-        let before = gate.requests.insert(uid, (status, now().0));
+        let before = gate.requests.insert(uid, (status, self.now().0));
         // Also if nothing is new, because an earlier attempt may have been interrupted.
         self.store_gate(lock, &repo, gate).await?;
         if before.is_some_and(|(before, _)| before == status) {

@@ -9,7 +9,7 @@ use crate::layout::paths::{BLOBS, GATEWAY_LOCKS, INBOXES, REMOVED_PREFIX, STAGED
 use crate::layout::repo_id::RepoId;
 use hfcache_base::Result;
 use hfcache_base::meta::FileKind;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 /// How long an interrupted import can be continued, in days.
 const IMPORT_DAYS: u32 = 7;
@@ -19,7 +19,7 @@ pub(crate) async fn clean_up(store: &Store) -> Result<()> {
     let io: &dyn CacheIo = store;
     for name in io.names("").await? {
         if name.starts_with(REMOVED_PREFIX)
-            || name.starts_with(STAGED_PREFIX) && is_older(io, &name, DAY).await?
+            || name.starts_with(STAGED_PREFIX) && is_older(store, &name, DAY).await?
         {
             io.remove_all(&name).await?;
         } else if let Some(id) = RepoId::from_directory(name.as_bytes()) {
@@ -28,7 +28,7 @@ pub(crate) async fn clean_up(store: &Store) -> Result<()> {
                 // takes.
                 let path = id.path(&format!("{UNFINISHED}/{day}"));
                 if day.parse::<u64>().ok().is_none_or(|day| day.saturating_add(1) < today())
-                    && is_older(io, &path, DAY).await?
+                    && is_older(store, &path, DAY).await?
                 {
                     if let Some(dir) = store.find(&path).await?.filter(|dir| dir.kind == FileKind::Directory)
                     {
@@ -44,14 +44,14 @@ pub(crate) async fn clean_up(store: &Store) -> Result<()> {
         {
             let path = format!("{INBOXES}/{user}/{name}");
             let age = IMPORT_DAYS * DAY;
-            if is_older(io, &path, age).await? && is_older(io, &format!("{path}/{BLOBS}"), age).await? {
+            if is_older(store, &path, age).await? && is_older(store, &format!("{path}/{BLOBS}"), age).await? {
                 io.remove_all(&path).await?;
             }
         }
     }
     for name in io.names(GATEWAY_LOCKS).await? {
         let path = format!("{GATEWAY_LOCKS}/{name}");
-        if is_older(io, &path, DAY).await? && !io.is_locked(&path).await {
+        if is_older(store, &path, DAY).await? && !io.is_locked(&path).await {
             io.remove(&path).await?;
         }
     }
@@ -59,8 +59,7 @@ pub(crate) async fn clean_up(store: &Store) -> Result<()> {
 }
 
 /// Whether nothing has changed at a path for this long.
-async fn is_older(io: &dyn CacheIo, path: &str, age: Duration) -> Result<bool> {
-    let changed = io.stat(path).await?.map_or(0, |stat| stat.modified.0.max(0).unsigned_abs());
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    Ok(now.saturating_sub(Duration::from_nanos(changed)) > age)
+async fn is_older(store: &Store, path: &str, age: Duration) -> Result<bool> {
+    let changed = store.stat(path).await?.map_or(0, |stat| stat.modified.0);
+    Ok(Duration::from_nanos(store.now().0.saturating_sub(changed).max(0).unsigned_abs()) > age)
 }

@@ -7,13 +7,12 @@ use super::xorbs::{PIECE, Xorbs, purge_all};
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
 use crate::http::error::ApiError;
-use crate::http::response::{ApiResult, BoxError};
+use crate::http::response::ApiResult;
 use crate::layout::paths::UNFINISHED;
 use crate::layout::repo_id::RepoId;
 use crate::xet::shard::{ShardFile, parse};
 use crate::xet::xorb::Unpacker;
 use hfcache_base::meta::{Attr, Subject, Usage};
-use hyper::body::Body;
 use serde_json::{Value, json};
 use std::collections::HashSet;
 
@@ -29,12 +28,12 @@ impl Push<'_> {
         Ok(self.pass(&self.writable(id).await?).await?.for_xet(self.head))
     }
 
-    pub(super) async fn receive_xorb<B: Body<Error: Into<BoxError>>>(
+    pub(super) async fn receive_xorb(
         &self,
         repo: &RepoId,
         day: u64,
         hash: &str,
-        sent: &mut Sent<'_, B>,
+        sent: &mut Sent<'_>,
     ) -> Result<Value, ApiError> {
         let xorbs = self.unfinished(repo, day).await?;
         if self.store.find_in(&xorbs, hash).await?.is_some() {
@@ -66,11 +65,11 @@ impl Push<'_> {
     }
 
     /// Stores the files of a shard. They can then be committed.
-    pub(super) async fn receive_shard<B: Body<Error: Into<BoxError>>>(
+    pub(super) async fn receive_shard(
         &self,
         repo: &RepoId,
         day: u64,
-        sent: &mut Sent<'_, B>,
+        sent: &mut Sent<'_>,
     ) -> Result<Value, ApiError> {
         let files = parse(&sent.read_all(&SHARD).await?);
         let files = files.ok_or_else(|| invalid("the shard is damaged or of an unknown version"))?;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use hfcache_base::InodeId;
 use hfcache_base::meta::SetAttr;
-use hfcache_hub::{Hub, HubBody, HubOptions, User, git_oid};
+use hfcache_hub::{ClusterCache, Hub, HubBody, HubOptions, User, git_oid};
 use hfcache_sim::mini::{FastClock, Node, ROOT, World};
 use http_body_util::{BodyExt, Full};
 use hyper::{Request, Response, StatusCode};
@@ -29,7 +29,8 @@ impl Fixture {
     /// A cache with one model: a large and a small file.
     async fn new() -> Self {
         let node = World::empty().node();
-        let hub = Hub::new(&node.files, ROOT, HubOptions::new(Arc::new(FastClock::default())));
+        let hub =
+            Hub::new(&ClusterCache::new(&node.files, ROOT), HubOptions::new(Arc::new(FastClock::default())));
         let fixture = Self { node, hub };
         fixture.put("hub/models--acme--tiny/refs/main", COMMIT.as_bytes()).await;
         fixture.put(&format!("hub/models--acme--tiny/blobs/{SHA256}"), &weights()).await;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
 use hfcache_base::meta::SetAttr;
-use hfcache_hub::{ClientId, ConnectionTable, Hub, HubBody, HubOptions, User};
+use hfcache_hub::{ClientId, ClusterCache, ConnectionTable, Hub, HubBody, HubOptions, User};
 use hfcache_sim::mini::{FastClock, Node, ROOT, World};
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
@@ -49,7 +49,8 @@ async fn text(response: Response<HubBody>) -> String {
 /// Alice has the repository `acme/tiny`, and Bob `bob/tiny`.
 async fn endpoint() -> (Node, Arc<Hub>) {
     let node = World::empty().node();
-    let hub = Hub::new(&node.files, ROOT, HubOptions::new(Arc::new(FastClock::default())));
+    let hub =
+        Hub::new(&ClusterCache::new(&node.files, ROOT), HubOptions::new(Arc::new(FastClock::default())));
     let cache = node.mkdir(ROOT, "hub").await.expect("create the cache");
     node.setattr(cache, SetAttr { mode: Some(0o777), ..SetAttr::default() }).await.expect("open it");
     let locks = node.mkdir(cache, ".locks").await.expect("create the directory for locks");

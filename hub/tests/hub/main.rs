@@ -5,6 +5,7 @@ mod directory;
 mod endpoint;
 #[path = "../../../sim/src/entropy.rs"]
 mod entropy;
+mod large_files;
 mod limits;
 mod space;
 mod threads;

@@ -10,8 +10,8 @@ use hfcache_base::seam::Clock;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Files, OpenMode, WriteFlags};
 use hfcache_hub::{
-    AccountNames, CacheSpace, DOWNLOAD_TIMEOUT, ManagedSettings, ManagedWriter, RepoId, RepoKind, SpaceHost,
-    SpaceOptions,
+    AccountNames, CacheSpace, ClusterCache, DOWNLOAD_TIMEOUT, ManagedSettings, ManagedWriter, RepoId,
+    RepoKind, SpaceHost, SpaceOptions,
 };
 use hfcache_sim::clock::SimClock;
 use hfcache_sim::faults::freeze;
@@ -66,7 +66,7 @@ impl AccountNames for NoAccounts {
 }
 
 fn managed_writer(files: &Files) -> ManagedWriter {
-    ManagedWriter::new(files, InodeId::ROOT, Arc::new(NoAccounts))
+    ManagedWriter::new(&ClusterCache::new(files, InodeId::ROOT), Arc::new(NoAccounts))
 }
 
 fn repo(model: u64) -> RepoId {
@@ -134,7 +134,7 @@ impl Node {
             host: Arc::new(Host(sim.clone(), managed_writer(&running.files))),
             timeout: DOWNLOAD_TIMEOUT,
         };
-        let space = CacheSpace::new(&running.files, InodeId::ROOT, options);
+        let space = CacheSpace::new(&ClusterCache::new(&running.files, InodeId::ROOT), options);
         Self { sim: sim.clone(), files: running.files.clone(), clock, space }
     }
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use hfcache_base::meta::{Lock, LockKind};
 use hfcache_base::seam::{Answer, Service};
 use hfcache_base::{NodeId, Result};
-use hfcache_hub::{EndpointThreads, Hub, HubOptions, User};
+use hfcache_hub::{ClusterCache, EndpointThreads, Hub, HubOptions, User};
 use hfcache_sim::mini::{FastClock, Node, ROOT, World, noise};
 use http_body_util::{BodyExt, Full};
 use hyper::{Request, StatusCode};
@@ -52,7 +52,8 @@ async fn endpoint() -> (World, Node, Arc<Hub>) {
     let world = World::empty();
     let node = world.node();
     node.mkdir(ROOT, "hub").await.expect("create the cache");
-    let hub = Hub::new(&node.files, ROOT, HubOptions::new(Arc::new(FastClock::default())));
+    let hub =
+        Hub::new(&ClusterCache::new(&node.files, ROOT), HubOptions::new(Arc::new(FastClock::default())));
     (world, node, hub)
 }
 

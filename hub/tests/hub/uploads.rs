@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use data_encoding::BASE64;
 use hfcache_base::meta::{SetAttr, SetTime, Timestamp};
-use hfcache_hub::{Hub, HubBody, HubOptions, User};
+use hfcache_hub::{ClusterCache, Hub, HubBody, HubOptions, User};
 use hfcache_sim::mini::{FastClock, Node, ROOT, World, noise};
 use http_body_util::{BodyExt, Full};
 use hyper::{Request, Response};
@@ -28,7 +28,8 @@ impl Desk {
     /// With an empty cache that all users may write.
     async fn new() -> Self {
         let node = World::empty().node();
-        let hub = Hub::new(&node.files, ROOT, HubOptions::new(Arc::new(FastClock::default())));
+        let hub =
+            Hub::new(&ClusterCache::new(&node.files, ROOT), HubOptions::new(Arc::new(FastClock::default())));
         let cache = node.mkdir(ROOT, "hub").await.expect("make the cache");
         let set = SetAttr { mode: Some(0o777), ..SetAttr::default() };
         node.setattr(cache, set).await.expect("open the cache to all users");

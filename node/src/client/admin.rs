@@ -48,6 +48,18 @@ pub fn ask<R: AdminRequest>(
     timeout: Duration,
     mut progress: impl FnMut(Value),
 ) -> Result<Value, RequestError> {
+    let text = serde_json::to_string(&RequestLine { v: VERSION, op: R::OP, request })
+        .map_err(|e| RequestError::Unreachable(format!("encode request: {e}")))?;
+    exchange(data, &text, timeout, &mut progress)
+}
+
+/// Sends the line of a request and reads the reply. It is not generic, so that it is compiled only once.
+fn exchange(
+    data: &DataDir,
+    text: &str,
+    timeout: Duration,
+    progress: &mut dyn FnMut(Value),
+) -> Result<Value, RequestError> {
     let mut stream = connect(data)?;
     let shown = data.path().display();
     let lost = |e: std::io::Error| {
@@ -60,8 +72,6 @@ pub fn ask<R: AdminRequest>(
     };
     stream.set_read_timeout(Some(timeout)).map_err(lost)?;
     stream.set_write_timeout(Some(timeout)).map_err(lost)?;
-    let text = serde_json::to_string(&RequestLine { v: VERSION, op: R::OP, request })
-        .map_err(|e| RequestError::Unreachable(format!("encode request: {e}")))?;
     match stream.write_all(format!("{text}\n").as_bytes()) {
         // The node has refused this connection and says why.
         Err(e) if e.kind() == ErrorKind::BrokenPipe => {}

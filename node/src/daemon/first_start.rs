@@ -5,11 +5,9 @@ use crate::data::{DataDir, json_file};
 use crate::handlers::space::share;
 use crate::hub;
 use anyhow::{Context, Result};
-use hfcache_base::InodeId;
 use hfcache_base::meta::{Op, Token};
 use hfcache_base::seam::Meta;
-use hfcache_files::Files;
-use hfcache_hub::{ManagedSettings, ManagedWriter};
+use hfcache_hub::{ClusterCache, ManagedSettings, ManagedWriter};
 use hfcache_net::Identity;
 use hfcache_raft::consensus::Consensus;
 use std::sync::Arc;
@@ -68,9 +66,9 @@ pub async fn set_up_cluster(meta: &dyn Meta, data: &DataDir) -> Result<()> {
 }
 
 /// Makes the cache of a new cluster a managed one, before anybody can use it.
-pub async fn set_up_managed(files: &Files, data: &DataDir) -> Result<()> {
+pub async fn set_up_managed(cache: &ClusterCache, data: &DataDir) -> Result<()> {
     if data.first_managed().exists() {
-        let managed_writer = ManagedWriter::new(files, InodeId::ROOT, Arc::new(hub::Names(Arc::default())));
+        let managed_writer = ManagedWriter::new(cache, Arc::new(hub::Names(Arc::default())));
         managed_writer.put_settings(&ManagedSettings::default()).await.context("set up the managed cache")?;
         data.remove(&data.first_managed())?;
     }

@@ -173,6 +173,7 @@ impl Parts {
             kept: Mutex::default(),
             workers: Arc::default(),
             hub: OnceLock::new(),
+            cache: OnceLock::new(),
             cache_space: OnceLock::new(),
             root: OnceLock::new(),
             light_traffic: LightTraffic::default(),

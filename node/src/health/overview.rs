@@ -8,7 +8,6 @@ use crate::units::utc;
 use hfcache_base::meta::{Subject, Usage};
 use hfcache_base::seam::View;
 use hfcache_base::{InodeId, Result};
-use hfcache_files::Files;
 use hfcache_hub::{Download, User, missing_repos, stored_repos};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -121,8 +120,9 @@ impl Collected {
             Viewer::User(user) => user,
         };
         let sees_all = user.is_some_and(|user| user.uid == 0);
-        let list = async |files: Arc<Files>, root| {
-            Ok((stored_repos(&files, root, user).await?, missing_repos(&files, root, user).await?))
+        let list = async {
+            let cache = node.cache()?;
+            Ok((stored_repos(cache, user).await?, missing_repos(cache, user).await?))
         };
         let listed = node.look(list).await;
         let is_listed = listed.is_ok();

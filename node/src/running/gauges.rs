@@ -7,9 +7,7 @@ use ::metrics::gauge;
 use hfcache_base::meta::Subject;
 use hfcache_base::seam::Health;
 use hfcache_base::{NodeState, Result};
-use hfcache_files::Files;
 use hfcache_hub::{User, missing_repos};
-use std::sync::Arc;
 use std::time::SystemTime;
 
 fn gauge_if(is: bool) -> f64 {
@@ -56,8 +54,7 @@ impl RunningNode {
         let sessions = self.meta.read_stale().sessions().unwrap_or_default();
         gauge!("hfcache_running_light_members")
             .set(sessions.iter().filter(|session| session.node.is_light()).count() as f64);
-        let missing =
-            async |files: Arc<Files>, root| missing_repos(&files, root, Some(&User::SUPERUSER)).await;
+        let missing = async { missing_repos(self.cache()?, Some(&User::SUPERUSER)).await };
         match self.look(missing).await {
             Ok(missing) => gauge!("hfcache_wanted_repositories").set(missing.len() as f64),
             // The last value stays.

@@ -31,8 +31,7 @@ use hfcache_base::seam::{Answer, Clock, Meta, MonotonicTime, Net, Service, View}
 use hfcache_base::{
     Allowed, ClusterMap, Epoch, Error, InodeId, Kind, LightMember, Member, Node, NodeId, NodeState, Result,
 };
-use hfcache_files::Files;
-use hfcache_hub::{CacheSpace, Gateways, HUB, ManagedWriter, eviction_problem};
+use hfcache_hub::{CacheSpace, ClusterCache, Gateways, HUB, ManagedWriter, eviction_problem};
 use hfcache_net::Identity;
 use hfcache_storage::{CompressOrder, Losses, SpaceStatus, Store, losses};
 use light_traffic::LightTraffic;
@@ -87,6 +86,8 @@ pub struct RunningNode {
     pub workers: WorkerStates,
     /// Unset until it has started.
     pub hub: OnceLock<Endpoint>,
+    /// Unset until it mounts.
+    pub cache: OnceLock<ClusterCache>,
     pub cache_space: OnceLock<Arc<CacheSpace>>,
     /// The directory that it has mounted.
     pub root: OnceLock<InodeId>,
@@ -182,10 +183,12 @@ impl RunningNode {
 
     /// The cache in the mount of this node.
     pub fn managed_writer(&self) -> Result<ManagedWriter> {
-        let files =
-            self.mount.files().ok_or_else(|| Error::new(Kind::Unavailable, "the node has not mounted"))?;
         let ids = self.config.mount.ids().map_err(|e| Error::new(Kind::Invalid, format!("{e:#}")))?;
-        Ok(ManagedWriter::new(&files, self.shown_root()?, Arc::new(Names(Arc::new(ids)))))
+        Ok(ManagedWriter::new(self.cache()?, Arc::new(Names(Arc::new(ids)))))
+    }
+
+    pub fn cache(&self) -> Result<&ClusterCache> {
+        self.cache.get().ok_or_else(|| Error::new(Kind::Unavailable, "the node has not mounted"))
     }
 
     pub fn cache_space(&self) -> Result<&Arc<CacheSpace>> {
@@ -297,14 +300,9 @@ impl RunningNode {
         }
     }
 
-    /// Reads the shared tree with the rights of a user. Fails soon without a quorum, where a program in the
-    /// mount would wait.
-    pub async fn look<T, F>(&self, look: impl FnOnce(Arc<Files>, InodeId) -> F) -> Result<T>
-    where
-        F: Future<Output = Result<T>>,
-    {
-        let files = self.mount.files().ok_or(Kind::Unavailable)?;
-        let found = tokio::time::timeout(READ_TIMEOUT, look(files, self.shown_root()?)).await;
+    /// Reads the cache. Fails soon without a quorum, where a program in the mount would wait.
+    pub async fn look<T>(&self, look: impl Future<Output = Result<T>>) -> Result<T> {
+        let found = tokio::time::timeout(READ_TIMEOUT, look).await;
         found.map_err(|_| Error::from(Kind::TimedOut))?
     }
 

@@ -6,7 +6,6 @@ mod endpoint;
 mod fairness;
 mod gateway;
 mod intercept;
-mod large_files;
 mod notices;
 mod overload;
 mod owners;

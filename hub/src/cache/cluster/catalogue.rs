@@ -1,6 +1,7 @@
 //! Describes a repository for people who look for a model.
 
 use super::HeldRepo;
+use super::node_cache::ClusterCache;
 use super::store::Store;
 use crate::cache::io::CacheIo;
 use crate::cache::scan::{CachedFile, CachedRepo, weights};
@@ -12,7 +13,7 @@ use crate::threads::parse_in_place;
 use hfcache_base::access::User;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{InodeId, Kind, Result};
-use hfcache_files::{Caller, Files};
+use hfcache_files::Caller;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -52,8 +53,8 @@ pub struct CatalogueEntry {
 pub struct CatalogueReader(Store);
 
 impl CatalogueReader {
-    pub fn new(files: &Files, root: InodeId, user: Option<&User>) -> Self {
-        Self(Store::new(files, root).as_user(user))
+    pub fn new(cache: &ClusterCache, user: Option<&User>) -> Self {
+        Self(cache.requests.as_user(user))
     }
 
     pub async fn summary(&self, id: &RepoId) -> Result<CatalogueSummary> {

@@ -115,7 +115,7 @@ impl CacheIo for Store {
     async fn read_tree(&self, path: &str) -> Result<Option<Arc<Tree>>> {
         let Some(file) = self.regular(path).await? else { return Ok(None) };
         self.require(&file, READ).await?;
-        if let Some(tree) = self.files.trees.get(&file) {
+        if let Some(tree) = self.files.memory.trees.get(&file) {
             return Ok(Some(tree));
         }
         if file.size > TREE_MAX {
@@ -124,7 +124,7 @@ impl CacheIo for Store {
         let _place =
             if file.size > TREE_LARGE { Some(LARGE_TREES.acquire(current_user()).await) } else { None };
         // Another request may have parsed it meanwhile.
-        if let Some(tree) = self.files.trees.get(&file) {
+        if let Some(tree) = self.files.memory.trees.get(&file) {
             return Ok(Some(tree));
         }
         let Some(json) = self.read(path, TREE_MAX).await? else { return Ok(None) };
@@ -135,7 +135,7 @@ impl CacheIo for Store {
             parse_tree(&json)
         };
         let tree = tree.map(Arc::new);
-        tree.iter().for_each(|tree| self.files.trees.put(&file, tree));
+        tree.iter().for_each(|tree| self.files.memory.trees.put(&file, tree));
         Ok(tree)
     }
 

@@ -46,7 +46,7 @@ impl NodeFiles {
     pub(crate) async fn has_hash(self: &Arc<Self>, file: &Attr, etag: &str) -> Result<bool> {
         let is_right = self.hash(file, Naming::of(etag), Some(etag)).await? == etag;
         if !is_right {
-            self.hashes.forget(file, Naming::of(etag), WRONG_AGE_MAX);
+            self.memory.hashes.forget(file, Naming::of(etag), WRONG_AGE_MAX);
         }
         Ok(is_right)
     }
@@ -62,12 +62,12 @@ impl NodeFiles {
         if let Some(hash) = self.noted_hash(file).await?.filter(|hash| Naming::of(hash) == naming) {
             return Ok(hash);
         }
-        if file.size < NOTED_MIN && self.hashes.get(file, naming).is_none() {
+        if file.size < NOTED_MIN && self.memory.hashes.get(file, naming).is_none() {
             let hash = self.read_hash(file, naming).await?;
-            drop(self.hashes.get_or_start(file, naming, || ready(Ok(hash.clone())).boxed()));
+            drop(self.memory.hashes.get_or_start(file, naming, || ready(Ok(hash.clone())).boxed()));
             return Ok(hash);
         }
-        let hashing = self.hashes.get_or_start(file, naming, || {
+        let hashing = self.memory.hashes.get_or_start(file, naming, || {
             let files = Arc::clone(self);
             let file = file.clone();
             let wanted = wanted.map(str::to_owned);
@@ -83,7 +83,7 @@ impl NodeFiles {
             task.map(|done| done.map_or(Err(Kind::Canceled), |hash| hash.map_err(|e| e.kind()))).boxed()
         });
         hashing.await.map_err(|kind| {
-            self.hashes.forget(file, naming, Duration::ZERO);
+            self.memory.hashes.forget(file, naming, Duration::ZERO);
             Error::from(kind).context("hash a file")
         })
     }

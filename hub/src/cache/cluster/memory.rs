@@ -25,6 +25,12 @@ const fn version(file: &Attr) -> Version {
     (file.ino, file.data_version, file.size, file.mtime)
 }
 
+#[derive(Default)]
+pub(crate) struct Memory {
+    pub(super) trees: Trees,
+    pub(super) hashes: Hashes,
+}
+
 /// Lists of files, with the sum of their sizes.
 #[derive(Default)]
 pub(crate) struct Trees(Mutex<(HashMap<Version, Arc<Tree>>, u64)>);

@@ -1,17 +1,17 @@
 //! The files of the node, as the endpoint uses them. A call that has to wait continues on the node's threads,
 //! see [`crate::threads`], and only so many at a time that the mount gets its share.
 
-use super::memory::{Hashes, Trees};
+use super::memory::Memory;
 use crate::budget::current_user;
 use crate::slots::Slots;
 use crate::threads::{run_on, task_failed};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use hfcache_base::limits::PROPOSALS_IN_FLIGHT_MAX;
 use hfcache_base::meta::{
     Attr, Lock, LockKind, NewNode, Payer, Quota, RenameMode, SetAttr, Share, Subject, Usage, XattrMode,
 };
+use hfcache_base::seam::Clock;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{Caller, Data, Entry, Files, Handle, OpenMode, Position, Row, StoredBytes, WriteFlags};
 use std::ops::Range;
@@ -19,18 +19,20 @@ use std::sync::Arc;
 use tokio::runtime::Handle as Runtime;
 use tokio::task::coop::consume_budget;
 
-/// Most changes at a time.
-const CHANGES_MAX: usize = PROPOSALS_IN_FLIGHT_MAX / 16;
-/// Most reads that wait for shard holders. Reading ahead keeps the network busy, so few are enough.
-const FETCHES_MAX: usize = 8;
+/// How many calls may run at a time.
+#[derive(Clone, Copy)]
+pub(super) struct Limits {
+    pub(super) changes: usize,
+    /// Reads that wait for shard holders.
+    pub(super) fetches: usize,
+}
 
 /// For the calls see [`Files`].
 pub(crate) struct NodeFiles {
     files: Arc<Files>,
     changes: Slots,
     fetches: Slots,
-    pub(super) trees: Trees,
-    pub(super) hashes: Hashes,
+    pub(super) memory: Arc<Memory>,
 }
 
 /// Closed when the last call has ended, which also releases its lock.
@@ -58,15 +60,18 @@ impl Drop for OpenHandle {
 }
 
 impl NodeFiles {
-    pub(crate) fn new(files: &Files) -> Arc<Self> {
-        let [changes, fetches] = [CHANGES_MAX, FETCHES_MAX].map(Slots::new);
-        Arc::new(Self {
-            files: files.uncached(),
-            changes,
-            fetches,
-            trees: Trees::default(),
-            hashes: Hashes::default(),
-        })
+    pub(super) fn new(files: &Files, limits: Limits, memory: Arc<Memory>) -> Arc<Self> {
+        let [changes, fetches] = [limits.changes, limits.fetches].map(Slots::new);
+        Arc::new(Self { files: files.uncached(), changes, fetches, memory })
+    }
+
+    /// The files without limits, for work that runs on the node's own threads.
+    pub(crate) const fn unlimited(&self) -> &Arc<Files> {
+        &self.files
+    }
+
+    pub(crate) fn clock(&self) -> &Arc<dyn Clock> {
+        self.files.clock()
     }
 
     /// The node's runtime.

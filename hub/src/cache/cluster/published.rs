@@ -1,5 +1,6 @@
 //! Tells the views of the mount what is published in the cache.
 
+use super::node_cache::ClusterCache;
 use super::store::Store;
 use super::stored::is_in_managed_cache;
 use crate::layout::paths::link_target;
@@ -8,17 +9,14 @@ use async_trait::async_trait;
 use hfcache_base::seam::View;
 use hfcache_base::seam::views::{Listed, Published};
 use hfcache_base::{InodeId, Result};
-use hfcache_files::Files;
 
 pub struct PublishedCache {
     store: Store,
-    root: InodeId,
 }
 
 impl PublishedCache {
-    /// For the cache in the directory `hub` of `root`.
-    pub fn new(files: &Files, root: InodeId) -> Self {
-        Self { store: Store::new(files, root), root }
+    pub fn new(cache: &ClusterCache) -> Self {
+        Self { store: cache.requests.clone() }
     }
 }
 
@@ -39,6 +37,6 @@ impl Published for PublishedCache {
     }
 
     fn is_managed(&self, view: &dyn View, ino: InodeId) -> bool {
-        is_in_managed_cache(view, self.root, ino, None)
+        is_in_managed_cache(view, self.store.root, ino, None)
     }
 }

@@ -6,9 +6,9 @@ use super::node_files::NodeFiles;
 use crate::layout::paths::{HUB, split_last};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::access::{NOBODY, READ, SEARCH, User, WRITE};
-use hfcache_base::meta::{Attr, FileKind, NewNode, Payer};
+use hfcache_base::meta::{Attr, FileKind, NewNode, Payer, Timestamp};
 use hfcache_base::{Error, InodeId, Kind, Result};
-use hfcache_files::{Caller, Files};
+use hfcache_files::Caller;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub(crate) const CONCURRENCY: usize = 32;
 pub(crate) struct Store {
     pub(crate) files: Arc<NodeFiles>,
     /// The directory that contains the cache.
-    root: InodeId,
+    pub(super) root: InodeId,
     /// `None`: somebody unknown, with the rights that everybody has.
     pub(crate) user: Option<User>,
     /// Whose quota new blobs count for, if not for their owner's.
@@ -36,15 +36,8 @@ pub(crate) struct Store {
 
 impl Store {
     /// For what the cluster does by itself.
-    pub(crate) fn new(files: &Files, root: InodeId) -> Self {
-        Self {
-            files: NodeFiles::new(files),
-            root,
-            user: Some(User::SUPERUSER),
-            payer: None,
-            seen: None,
-            staged: None,
-        }
+    pub(super) fn new(files: Arc<NodeFiles>, root: InodeId) -> Self {
+        Self { files, root, user: Some(User::SUPERUSER), payer: None, seen: None, staged: None }
     }
 
     pub(crate) fn as_user(&self, user: Option<&User>) -> Self {
@@ -78,6 +71,11 @@ impl Store {
             Some(seen) => *seen.lock().entry(name.to_owned()).or_insert(found.ino),
             None => found.ino,
         }
+    }
+
+    /// The time of day.
+    pub(crate) fn now(&self) -> Timestamp {
+        self.files.clock().wall()
     }
 
     pub(crate) fn as_root(&self) -> Self {

@@ -1,8 +1,8 @@
 //! Lists what is in the cache, and what is not although somebody wants it. For overviews of the cluster. Also
 //! tells what the shards of a file contain.
 
+use super::node_cache::ClusterCache;
 use super::node_files::NodeFiles;
-use super::store::Store;
 use crate::cache::directory::verify::StoredHash;
 use crate::layout::etag::Naming;
 use crate::layout::managed::is_managed;
@@ -14,7 +14,7 @@ use hfcache_base::access::User;
 use hfcache_base::meta::{Attr, FileKind, Timestamp};
 use hfcache_base::seam::View;
 use hfcache_base::{Error, InodeId, Kind, Result};
-use hfcache_files::{Caller, Files};
+use hfcache_files::Caller;
 
 /// Bytes to fetch at a time for a hash.
 const PIECE: u32 = 8 << 20;
@@ -27,8 +27,8 @@ pub struct StoredRepo {
 }
 
 /// All repositories that this user may read; `None` is anybody. Empty if the user may not read the cache.
-pub async fn stored_repos(files: &Files, root: InodeId, user: Option<&User>) -> Result<Vec<StoredRepo>> {
-    match Store::new(files, root).as_user(user).repos(None).await {
+pub async fn stored_repos(cache: &ClusterCache, user: Option<&User>) -> Result<Vec<StoredRepo>> {
+    match cache.requests.as_user(user).repos(None).await {
         Err(e) if e.kind() == Kind::AccessDenied => Ok(Vec::new()),
         found => Ok(found?.into_iter().map(|(id, attr)| StoredRepo { id, directory: attr.ino }).collect()),
     }
@@ -89,8 +89,8 @@ pub fn is_immutable(path: &[u8], attr: &Attr) -> bool {
 
 /// Hashes a file as its shards have it. Afterwards, this node returns the same bytes, whatever its local copy
 /// and the page cache had before.
-pub async fn hash_stored(files: &Files, file: &Attr, is_sha256: bool) -> Result<StoredHash> {
-    hash_shards(&NodeFiles::new(files), file, if is_sha256 { Naming::Sha256 } else { Naming::Git }).await
+pub async fn hash_stored(cache: &ClusterCache, file: &Attr, is_sha256: bool) -> Result<StoredHash> {
+    hash_shards(&cache.requests.files, file, if is_sha256 { Naming::Sha256 } else { Naming::Git }).await
 }
 
 pub(crate) async fn hash_shards(files: &NodeFiles, file: &Attr, naming: Naming) -> Result<StoredHash> {
@@ -124,8 +124,8 @@ pub struct MissingRepo {
 }
 
 /// Repositories that clients have asked for and the cache does not have, the newest requests first.
-pub async fn missing_repos(files: &Files, root: InodeId, user: Option<&User>) -> Result<Vec<MissingRepo>> {
-    let store = Store::new(files, root).as_user(user);
+pub async fn missing_repos(cache: &ClusterCache, user: Option<&User>) -> Result<Vec<MissingRepo>> {
+    let store = cache.requests.as_user(user);
     let find = async {
         let Some(wanted) = store.find(WANTED).await? else { return Ok(Vec::new()) };
         let mut missing = Vec::new();

@@ -5,10 +5,11 @@
 use super::Upstream;
 use crate::gateway::message::WantedFile;
 use crate::http::error::ApiError;
+use crate::http::response::value;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use hyper::StatusCode;
 use hyper::header::{CONTENT_RANGE, CONTENT_TYPE, HeaderName, LOCATION, RANGE};
-use reqwest::{Response, Url};
+use reqwest::{Method, Request, Response, Url};
 use std::ops::Range;
 
 const REDIRECTS_MAX: usize = 10;
@@ -66,7 +67,7 @@ impl Upstream {
     /// alone.
     async fn locate(&self, mut url: Url) -> Result<Url, ApiError> {
         for hop in 0..REDIRECTS_MAX {
-            let response = self.send(self.content_client.head(url.clone()), &url, true).await?;
+            let response = self.send(Request::new(Method::HEAD, url.clone()), true).await?;
             let status = response.status();
             let lacks_head = matches!(status, StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED);
             match redirect(&response) {
@@ -83,11 +84,13 @@ impl Upstream {
 
     async fn get_content(&self, mut url: Url, range: Option<&Range<u64>>) -> Result<Response, ApiError> {
         for hop in 0..REDIRECTS_MAX {
-            let mut request = self.content_client.get(url.clone());
+            let mut request = Request::new(Method::GET, url);
             if let Some(range) = range {
-                request = request.header(RANGE, format!("bytes={}-{}", range.start, range.end - 1));
+                request
+                    .headers_mut()
+                    .insert(RANGE, value(&format!("bytes={}-{}", range.start, range.end - 1)));
             }
-            let response = self.send(request, &url, true).await?;
+            let response = self.send(request, true).await?;
             match redirect(&response) {
                 Some(next) => url = next,
                 None if response.status().is_success() => return Ok(response),

@@ -19,7 +19,7 @@ use hfcache_fuse::kernel::{Mount, MountOptions};
 use hfcache_fuse::request::FileSystem;
 use hfcache_fuse::views::{UserViews, ViewsOptions};
 use hfcache_fuse::{Server, Twins};
-use hfcache_hub::PublishedCache;
+use hfcache_hub::{ClusterCache, PublishedCache};
 use std::sync::Arc;
 use tracing::{info, warn};
 
@@ -42,8 +42,9 @@ impl Parts {
         let meta = meta.clone();
         let clock = clock.clone();
         let pages = Web::new(node.clone());
-        let space = NodeSpaceHost::open(node, &files, root);
-        let cluster = hub::Cluster { files: files.clone(), root, net, meta, clock, space, pages };
+        let cache = node.cache()?.clone();
+        let space = NodeSpaceHost::open(node, &cache);
+        let cluster = hub::Cluster { cache, net, meta, clock, space, pages };
         if let Err(e) = data.create_root_secret(&RealRng::default()) {
             warn!(error = format!("{e:#}"), "the Hub endpoint cannot identify root");
         }
@@ -79,7 +80,8 @@ impl Parts {
         let files = Files::new(options, meta.clone(), store.clone())?;
         files.serve_in_outages(outage::is_managed(node, export.root), is_starting);
         files.cache_immutable(export.root, hfcache_hub::is_immutable)?;
-        first_start::set_up_managed(&files, data).await?;
+        let cache = node.cache.get_or_init(|| ClusterCache::new(&files, export.root));
+        first_start::set_up_managed(cache, data).await?;
         let mut options = crate::mount::default_options(&config.mount.point, runtime.clone());
         options.allow_other = config.mount.allow_other;
         options.read_only = read_only;
@@ -96,7 +98,7 @@ impl Parts {
         let server = Server::new(files.clone(), runtime, open);
         let serving: Arc<dyn FileSystem> =
             if export.is_plain() { server } else { Export::new(export.clone(), server, meta.clone()) };
-        let published = Box::new(PublishedCache::new(&files, export.root));
+        let published = Box::new(PublishedCache::new(cache));
         let accounts = Accounts::default();
         let views = ViewsOptions {
             export,

@@ -34,18 +34,14 @@ pub(super) struct KnownSummary {
     summary: CatalogueSummary,
 }
 
-async fn reader(node: &RunningNode, user: Option<&User>) -> Result<CatalogueReader> {
-    node.look(async |files, root| Ok(CatalogueReader::new(&files, root, user))).await
-}
-
 pub(super) async fn list(node: &RunningNode, summaries: &Summaries, user: Option<&User>) -> Result<Value> {
-    let repos = node.look(async |files, root| stored_repos(&files, root, user).await).await?;
+    let repos = node.look(stored_repos(node.cache()?, user)).await?;
     let size = |view: &dyn View, repo: &StoredRepo| {
         view.usage(Subject::Tree(repo.directory)).unwrap_or_default().bytes
     };
     let sizes: Vec<u64> =
         node.meta.read_known(|view| Ok(repos.iter().map(|repo| size(view, repo)).collect())).await?;
-    let reader = reader(node, user).await?;
+    let reader = CatalogueReader::new(node.cache()?, user);
     summaries.lock().retain(|_, known| node.clock.now().since(known.at) < SUMMARY_TTL);
     let began = node.clock.now();
     let mut rows = Vec::new();
@@ -84,8 +80,9 @@ pub(super) async fn list(node: &RunningNode, summaries: &Summaries, user: Option
 /// `null` if there is no such repository for this user.
 pub(super) async fn repository(node: &RunningNode, user: Option<&User>, name: &str) -> Result<Value> {
     let Ok(RepoAt { id, .. }) = name.parse() else { return Ok(Value::Null) };
-    let found =
-        timeout(REPO_TIMEOUT, reader(node, user).await?.entry(&id)).await.map_err(|_| Kind::TimedOut)??;
+    let found = timeout(REPO_TIMEOUT, CatalogueReader::new(node.cache()?, user).entry(&id))
+        .await
+        .map_err(|_| Kind::TimedOut)??;
     let Some(entry) = found else { return Ok(Value::Null) };
     let map = node.meta.map();
     let mut copies = Vec::new();

@@ -163,6 +163,7 @@ impl HubConfig {
             std::fs::read(&self.ca).with_context(|| format!("read hub.ca = {}", self.ca.display()))?
         };
         Ok(Some(UpstreamOptions {
+            transport: None,
             url,
             token: given(&self.upstream_token),
             proxy: given(&self.proxy),

@@ -36,7 +36,7 @@ impl AdminRequest for GetCopies {
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<LocalCopies> {
         let user = self.user.unwrap_or(User::SUPERUSER);
-        let repos = node.look(async |files, root| stored_repos(&files, root, Some(&user)).await).await?;
+        let repos = node.look(stored_repos(node.cache()?, Some(&user))).await?;
         let repos: HashMap<InodeId, _> = repos.into_iter().map(|repo| (repo.directory, repo.id)).collect();
         let map = node.map_with_light_members(true).await?;
         let mut found = LocalCopies::new();

@@ -8,8 +8,7 @@ use crate::running::orders::Order;
 use async_trait::async_trait;
 use hfcache_base::seam::Health;
 use hfcache_base::{Error, Feature, InodeId, Kind, Result};
-use hfcache_files::Files;
-use hfcache_hub::{CacheSpace, DOWNLOAD_TIMEOUT, Gateways, RepoId, SpaceHost, SpaceOptions};
+use hfcache_hub::{CacheSpace, ClusterCache, DOWNLOAD_TIMEOUT, Gateways, RepoId, SpaceHost, SpaceOptions};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -20,7 +19,7 @@ pub struct NodeSpaceHost(Weak<RunningNode>);
 
 impl NodeSpaceHost {
     /// Gives a node its account, once it has mounted.
-    pub fn open(node: &Arc<RunningNode>, files: &Files, root: InodeId) -> Arc<CacheSpace> {
+    pub fn open(node: &Arc<RunningNode>, cache: &ClusterCache) -> Arc<CacheSpace> {
         let options = SpaceOptions {
             node: node.net.me(),
             meta: node.meta.clone(),
@@ -29,7 +28,7 @@ impl NodeSpaceHost {
             host: Arc::new(Self(Arc::downgrade(node))),
             timeout: node.config.hub.timeout().unwrap_or(DOWNLOAD_TIMEOUT),
         };
-        Arc::clone(node.cache_space.get_or_init(|| CacheSpace::new(files, root, options)))
+        Arc::clone(node.cache_space.get_or_init(|| CacheSpace::new(cache, options)))
     }
 
     fn node(&self) -> Result<Arc<RunningNode>> {

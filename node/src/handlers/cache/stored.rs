@@ -24,15 +24,13 @@ impl AdminRequest for HashStored {
     }
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<StoredHash> {
-        let files =
-            node.mount.files().ok_or_else(|| Error::new(Kind::Unavailable, "the node has not mounted"))?;
         let file = node.meta.read(crate::admin::QUORUM_TIMEOUT, |view| {
             let file = node.paths.find_for(view, &self.path, self.user.as_ref())?;
             self.user.iter().try_for_each(|user| require(view, user, &file, READ))?;
             Ok(file)
         });
         let file = file.await?;
-        let stored = progress.during(hash_stored(&files, &file, self.is_sha256)).await?;
+        let stored = progress.during(hash_stored(node.cache()?, &file, self.is_sha256)).await?;
         if stored.repaired {
             tracing::warn!(path = %self.path.display(), "repaired a damaged local copy; check the disk of the data directory");
         }

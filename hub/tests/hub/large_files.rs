@@ -1,13 +1,13 @@
 //! Files that are too large for Python clients over plain HTTP. The limit is low here, for the clients and
 //! for the endpoint, which runs in this process on an in-memory cluster.
 
-use hfcache_hub::{Hub, HubOptions, TcpAccess, Tls, User, serve_tcp};
+use hfcache_hub::{ClusterCache, Hub, HubOptions, TcpAccess, Tls, User, serve_tcp};
 use hfcache_sim::mini::{FastClock, Node, ROOT, World, noise};
 use hfcache_tests::certificates::Authority;
 use hfcache_tests::hf::{self, Client, Pins};
 use hfcache_tests::pattern::hex;
+use ring::digest::{SHA256, digest};
 use serde_json::json;
-use sha2::{Digest, Sha256};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
@@ -32,7 +32,7 @@ impl Model {
     async fn new() -> Self {
         let node = World::empty().node();
         let content = noise(1, SIZE);
-        let sha256 = hex(&Sha256::digest(&content));
+        let sha256 = hex(digest(&SHA256, &content).as_ref());
         let mut dirs = vec![];
         for path in [&["refs"][..], &["blobs"], &["snapshots", COMMIT], &["trees"]] {
             let mut at = ROOT;
@@ -56,12 +56,10 @@ impl Model {
     /// Starts an endpoint, and returns its address.
     async fn serve(&self, plain_max: u64, access: TcpAccess) -> SocketAddr {
         let options = HubOptions { plain_max, ..HubOptions::new(Arc::new(FastClock::default())) };
-        let hub = Hub::new(&self.node.files, ROOT, options);
+        let hub = Hub::new(&ClusterCache::new(&self.node.files, ROOT), options);
         let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("listen");
         let address = listener.local_addr().expect("an address");
-        tokio::spawn(async move {
-            match serve_tcp(hub, listener, access, |uid| Some(User { uid, gids: vec![uid] })).await {}
-        });
+        tokio::spawn(serve_tcp(hub, listener, access, Arc::new(|uid| Some(User { uid, gids: vec![uid] }))));
         address
     }
 }

@@ -1,0 +1,35 @@
+//! The one object through which all parts of a node reach the cache, so that its limits and its memory of
+//! lists and hashes hold for the node as a whole.
+
+use super::node_files::{Limits, NodeFiles};
+use super::store::Store;
+use hfcache_base::InodeId;
+use hfcache_base::limits::PROPOSALS_IN_FLIGHT_MAX;
+use hfcache_files::Files;
+use std::sync::Arc;
+
+/// Reading ahead keeps the network busy, so a few reads at a time are enough.
+const REQUESTS: Limits = Limits { changes: PROPOSALS_IN_FLIGHT_MAX / 16, fetches: 8 };
+const DOWNLOADS: Limits = Limits { changes: PROPOSALS_IN_FLIGHT_MAX / 32, fetches: 4 };
+const UPKEEP: Limits = Limits { changes: PROPOSALS_IN_FLIGHT_MAX / 32, fetches: 2 };
+
+/// The cache of the cluster, as one node reaches it. Downloads and upkeep have shares of their own, so that
+/// requests cannot starve the work that they wait for.
+#[derive(Clone)]
+pub struct ClusterCache {
+    /// For the endpoint, the views, the web pages and commands.
+    pub(crate) requests: Store,
+    /// For the gateway.
+    pub(crate) downloads: Store,
+    /// For leases, reservations, eviction and reading ahead.
+    pub(crate) upkeep: Store,
+}
+
+impl ClusterCache {
+    /// For the cache in the directory `hub` of `root`. A node calls this once.
+    pub fn new(files: &Files, root: InodeId) -> Self {
+        let memory = Arc::default();
+        let store = |limits| Store::new(NodeFiles::new(files, limits, Arc::clone(&memory)), root);
+        Self { requests: store(REQUESTS), downloads: store(DOWNLOADS), upkeep: store(UPKEEP) }
+    }
+}

@@ -1,0 +1,94 @@
+//! How requests reach the upstream Hub. The simulator puts a Hub in memory behind this trait.
+
+use crate::gateway::resolver::LikeThisMachine;
+use async_trait::async_trait;
+use hfcache_base::{Error, Kind, Result};
+use reqwest::redirect::Policy;
+use reqwest::{Certificate, Client, ClientBuilder, Proxy, Request, Response};
+use std::time::Duration;
+
+/// How long the other side may be silent.
+const SILENCE_MAX: Duration = Duration::from_secs(20);
+const CONNECT_MAX: Duration = Duration::from_secs(8);
+
+/// Why a request has got no response, or only a part of it.
+#[derive(Debug)]
+pub struct TransportError {
+    /// The server that has failed, if that is known.
+    pub host: Option<String>,
+    /// `None` if the server was silent for too long.
+    pub cause: Option<String>,
+}
+
+#[async_trait]
+pub trait Transport: Send + Sync {
+    /// Sends a request to the API, and follows redirects.
+    async fn ask(&self, request: Request) -> Result<Response, TransportError>;
+    /// Sends a request for content. Returns a redirect as it is.
+    async fn download(&self, request: Request) -> Result<Response, TransportError>;
+}
+
+impl From<reqwest::Error> for TransportError {
+    fn from(error: reqwest::Error) -> Self {
+        let host = error.url().and_then(|url| url.host_str()).map(str::to_owned);
+        if error.is_timeout() {
+            return Self { host, cause: None };
+        }
+        // A signed address is a secret.
+        let error = error.without_url();
+        let mut cause: &dyn std::error::Error = &error;
+        while let Some(source) = cause.source() {
+            cause = source;
+        }
+        Self { host, cause: Some(cause.to_string()) }
+    }
+}
+
+/// Prepares an HTTP client with the cryptography of the other crates.
+pub fn http_client() -> ClientBuilder {
+    // Fails if it is installed already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    Client::builder().dns_resolver(LikeThisMachine).user_agent(concat!("hfcache/", env!("CARGO_PKG_VERSION")))
+}
+
+/// The real network.
+pub(super) struct Internet {
+    api: Client,
+    /// Uses HTTP/1.1, so that each range has a connection, and the window of one does not limit all.
+    content: Client,
+}
+
+impl Internet {
+    /// `ca` has certificates to trust in addition to those of the system, as PEM.
+    pub(super) fn new(proxy: Option<&str>, ca: &[u8]) -> Result<Self> {
+        let invalid = |what, e: reqwest::Error| Error::new(Kind::Invalid, what).with_source(e);
+        let build = |client: ClientBuilder| {
+            let mut client = client.connect_timeout(CONNECT_MAX).read_timeout(SILENCE_MAX);
+            if let Some(proxy) = proxy {
+                let proxy =
+                    Proxy::all(proxy).map_err(|e| invalid("the address of the proxy is invalid", e))?;
+                client = client.proxy(proxy);
+            }
+            if !ca.is_empty() {
+                let certificates = Certificate::from_pem_bundle(ca);
+                client = client.tls_certs_merge(certificates.map_err(|e| invalid("parse certificates", e))?);
+            }
+            client.build().map_err(|e| invalid("set up HTTP client", e))
+        };
+        Ok(Self {
+            api: build(http_client())?,
+            content: build(http_client().http1_only().redirect(Policy::none()))?,
+        })
+    }
+}
+
+#[async_trait]
+impl Transport for Internet {
+    async fn ask(&self, request: Request) -> Result<Response, TransportError> {
+        Ok(self.api.execute(request).await?)
+    }
+
+    async fn download(&self, request: Request) -> Result<Response, TransportError> {
+        Ok(self.content.execute(request).await?)
+    }
+}
