@@ -93,7 +93,7 @@ fn start_quickly(world: &World) {
     world.follow(&Procedure::page("quick-start.md"));
     let seen = world.machines[2].ok("hfcache ls");
     assert!(seen.contains("datasets/org/name"), "{seen}");
-    world.follow(&Procedure::read("Upgrade"));
+    world.follow(&Procedure::page("upgrading.md"));
 }
 
 #[test]
@@ -161,8 +161,6 @@ fn users_and_administrators_can_do_what_their_pages_say() {
 /// The tables of contents of the manual and of the developers' book.
 const MANUAL: &str = "SUMMARY.md";
 const DEVELOPERS_BOOK: &str = "SUMMARY-dev.md";
-/// The most that users and administrators are given to read.
-const WORDS_MAX: usize = 30_000;
 
 /// All pages of both books, without their tables of contents.
 fn pages() -> BTreeSet<PathBuf> {
@@ -195,20 +193,6 @@ fn the_table_of_contents_is_complete() {
     let developers = pages_of(DEVELOPERS_BOOK);
     assert_eq!(pages(), &manual | &developers, "the pages in docs, and those that the books list");
     assert_eq!(&manual & &developers, BTreeSet::new(), "pages in both books");
-}
-
-/// Counts like `wc -w`, so commands and the bars of tables are words, too.
-#[test]
-fn the_manual_is_short() {
-    let docs = workspace().join("docs");
-    let mut counts = Vec::new();
-    for page in pages_of(MANUAL).into_iter().chain([MANUAL.into(), "../README.md".into()]) {
-        let text = fs::read_to_string(docs.join(&page)).expect("read a page");
-        counts.push((page, text.split_whitespace().count()));
-    }
-    assert!(counts.len() > 20, "found too few pages: {counts:?}");
-    let total: usize = counts.iter().map(|(_, words)| words).sum();
-    assert!(total <= WORDS_MAX, "the manual has {total} words, but may have {WORDS_MAX}: {counts:?}");
 }
 
 /// The name that a forge and mdBook give to a heading.

@@ -1,6 +1,7 @@
 //! Rules of this repository: dependencies between crates and files, names, short files, reasons for
-//! dependencies, tests for promises, documented metrics.
+//! dependencies, tests for promises, documented metrics and features.
 
+use hfcache_base::{Feature, wire};
 use hfcache_tests::binary::workspace;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -434,6 +435,32 @@ fn metrics_are_documented() {
     assert!(!emitted.is_empty());
     let differing: Vec<_> = documented.symmetric_difference(&emitted).collect();
     assert!(differing.is_empty(), "only in docs/monitoring.md or only in the code: {differing:?}");
+}
+
+/// The cells of each row of the table in a section of `docs/upgrading.md`.
+fn upgrading_table(heading: &str) -> Vec<Vec<String>> {
+    let page = text(&workspace().join("docs/upgrading.md"));
+    let (_, section) = page.split_once(&format!("\n## {heading}\n")).expect("find the section");
+    let lines = section.lines().take_while(|line| !line.starts_with("## "));
+    let rows = lines.filter_map(|line| line.strip_prefix('|')).skip(2);
+    rows.map(|row| row.split('|').map(|cell| cell.trim().to_owned()).collect()).collect()
+}
+
+#[test]
+fn features_are_documented_with_their_versions() {
+    let documented: Vec<String> = upgrading_table("Features").iter().map(|row| row[..2].join(" ")).collect();
+    let in_code: Vec<String> =
+        Feature::ALL.iter().map(|feature| format!("{} `{feature:?}`", feature.version())).collect();
+    assert_eq!(documented, in_code, "docs/upgrading.md, and base/src/feature.rs");
+}
+
+#[test]
+fn the_table_of_releases_is_up_to_date() {
+    let releases = upgrading_table("Releases");
+    assert_eq!(releases[0][0], env!("CARGO_PKG_VERSION"));
+    assert_eq!(releases[0][2], wire::VERSION.to_string());
+    let latest = text(&workspace().join("tests/released/commit"));
+    assert!(!releases[1][1].is_empty() && latest.starts_with(&releases[1][1]), "{latest} is missing");
 }
 
 #[test]
