@@ -2,17 +2,27 @@
 //! has stored. `scripts.rs` does the same for the fields of `--json`, and `node/tests/cli.rs` for commands
 //! and options.
 
+use hfcache_base::Feature;
 use hfcache_tests::binary::{self, workspace};
-use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Checks, Cluster, http, released, xattr};
-use serde_json::json;
+use hfcache_tests::pattern::{Float, Pattern, sha256_file};
+use hfcache_tests::{Checks, Cluster, Lab, Need, Node, http, released, require, xattr};
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
-use std::path::Path;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 const COMMIT: &str = "1111111111111111111111111111111111111111";
 const WEIGHTS: Pattern = Pattern::new(1, (5 << 20) + 3);
+/// The user and group that upload. Without an account, their namespace is `uid-61001`.
+const UPLOADER: u32 = 61_001;
+/// The kinds of repositories, each with the prefix of its files.
+const KINDS: [(&str, &str); 4] =
+    [("model", ""), ("dataset", "datasets/"), ("space", "spaces/"), ("kernel", "kernels/")];
 
 /// Requests in an order in which they work: method, path and body. The addresses for uploads are made up, so
 /// the endpoint refuses them; without their routes, it would not find them.
@@ -25,6 +35,8 @@ GET /common.js
 GET /catalogue
 GET /catalogue.js
 GET /catalogue.json
+GET /space
+GET /space.js
 GET /metrics
 GET /api/organizations/org/overview
 GET /api/whoami-v2
@@ -44,9 +56,12 @@ GET /api/{type}s/org/model/commits/main
 GET /api/{type}s/org/model/auth-check
 GET /api/{type}s/org/model/xet-read-token/main
 POST /api/{type}s/org/model/paths-info/main {"paths":["model.gguf"]}
+POST /api/{type}s/org/model/reserve-space/main 11
 POST /api/{type}s/org/model/pull/main/model.gguf
 HEAD /{prefix}org/model/resolve/main/model.gguf
 GET /{prefix}org/model/resolve/main/model.gguf
+GET /-/mounted/api/{type}s/org/model
+HEAD /-/mounted/{prefix}org/model/resolve/main/model.gguf
 GET /api/{type}s/org/new/auth-check/write
 GET /api/{type}s/org/new/xet-write-token/main
 PUT /api/{type}s/org/new/settings {"private":false}
@@ -54,6 +69,12 @@ POST /api/{type}s/org/new/preupload/main {"files":[{"path":"a","sample":"","size
 POST /{prefix}org/new.git/info/lfs/objects/batch {"operation":"upload","objects":[]}
 POST /api/{type}s/org/new/commit/main {"key":"header","value":{"summary":"Add a"}}{newline}{"key":"file","value":{"path":"a","content":"YQ==","encoding":"base64"}}
 POST /api/{type}s/org/model/lfs-files/duplicate {"target":{"type":"{type}","name":"org/new"},"files":[]}
+GET /api/{type}s/org/new/lfs-files
+POST /api/{type}s/org/new/lfs-files/batch {"deletions":{"sha":[],"rewriteHistory":true}}
+POST /api/{type}s/org/new/discussions {"title":"Change a","pullRequest":true}
+GET /api/{type}s/org/new/discussions
+GET /api/{type}s/org/new/discussions/1
+POST /api/{type}s/org/new/discussions/1/comment {"comment":"Thanks"}
 POST /api/{type}s/org/new/super-squash/main {"message":"Squash"}
 POST /api/{type}s/org/new/branch/other {}
 DELETE /api/{type}s/org/new/branch/other
@@ -67,6 +88,17 @@ PUT /api/uploads/models--org--model.1.1.00/lfs/{sha256}
 POST /api/uploads/models--org--model.1.1.00/verify
 POST /api/uploads/models--org--model.1.1.00/v1/xorbs/default/{sha256}
 POST /api/uploads/models--org--model.1.1.00/v1/shards"#;
+
+/// Requests about a gated repository, which only a user that the node can identify may send.
+const GATE_REQUESTS: &str = r#"
+POST /api/repos/create {"name":"gated","organization":"uid-61001","type":"{type}"}
+PUT /api/{type}s/uid-61001/gated/settings {"gated":"manual"}
+POST /{prefix}uid-61001/gated/ask-access
+POST /api/{type}s/uid-61001/gated/user-access-request/grant {"user":"uid-61002"}
+POST /api/{type}s/uid-61001/gated/user-access-request/handle {"user":"uid-61002","status":"rejected"}
+GET /api/{type}s/uid-61001/gated/user-access-request/pending
+GET /api/{type}s/uid-61001/gated/user-access-request/accepted
+GET /api/{type}s/uid-61001/gated/user-access-request/rejected"#;
 
 /// Writes `org/model` into a cache, like a client.
 fn put_repository(cache: &Path, kind: &str) {
@@ -133,29 +165,78 @@ fn keys(cluster: &Cluster) {
 }
 
 fn routes(cluster: &Cluster) {
+    let node = cluster.node(0);
+    let as_this_user = |method: &str, path: &str, body: &[u8]| {
+        let reply = http::ask(node.hub(), method, path, "Content-Type: application/json\r\n", body);
+        (reply.status, reply.body)
+    };
+    let as_uploader = |method: &str, path: &str, body: &[u8]| {
+        ask_as_uploader(method, &format!("http://{}{path}", node.hub()), body)
+    };
+    for (kind, _) in KINDS {
+        put_repository(&node.path("hub"), kind);
+    }
+    let mut present = send_all(REQUESTS, as_this_user);
+    // Only a managed cache has a report of its space.
+    node.json(&["managed", "on"]);
+    present.extend(send_all("GET /space.json", as_this_user));
+    let can_change_user = Need::Root.is_met();
+    if can_change_user {
+        present.extend(send_all(GATE_REQUESTS, as_uploader));
+    }
+    let is_skipped = |line: &str| !can_change_user && line.contains("/uid-61001/gated/");
+    released::check_with("routes", &present, |line| present.contains(line) || is_skipped(line));
+}
+
+/// Sends the requests for each kind of repository. Returns each method and path with its status.
+fn send_all(requests: &str, ask: impl Fn(&str, &str, &[u8]) -> (u16, Vec<u8>)) -> BTreeSet<String> {
     let mut present = BTreeSet::new();
-    for (kind, prefix) in
-        [("model", ""), ("dataset", "datasets/"), ("space", "spaces/"), ("kernel", "kernels/")]
-    {
-        put_repository(&cluster.path(0, "hub"), kind);
-        for request in REQUESTS.trim().replace("{type}", kind).replace("{prefix}", prefix).lines() {
+    for (kind, prefix) in KINDS {
+        for request in requests.trim().replace("{type}", kind).replace("{prefix}", prefix).lines() {
             let mut parts = request.splitn(3, ' ');
             let [method, path, body] = std::array::from_fn(|_| parts.next().unwrap_or_default());
             let asked = path.replace("{sha256}", &WEIGHTS.sha256());
-            let body = body.replace("{newline}", "\n");
-            let headers = "Content-Type: application/json\r\n";
-            let reply = http::ask(cluster.node(0).hub(), method, &asked, headers, body.as_bytes());
-            assert_ne!(reply.status, 404, "{request}: {}", String::from_utf8_lossy(&reply.body));
-            present.insert(format!("{method} {path} {}", reply.status));
+            let (status, reply) = ask(method, &asked, body.replace("{newline}", "\n").as_bytes());
+            assert_ne!(status, 404, "{request}: {}", String::from_utf8_lossy(&reply));
+            present.insert(format!("{method} {path} {status}"));
         }
     }
-    released::check("routes", &present);
+    present
+}
+
+/// Sends a request as [`UPLOADER`]. Returns the status and the body of the reply.
+fn ask_as_uploader(method: &str, url: &str, body: &[u8]) -> (u16, Vec<u8>) {
+    let mut curl = Command::new("curl");
+    curl.args(["-q", "-sS", "--noproxy", "*", "--max-time", "60", "-w", "%{http_code}", "-X", method, url]);
+    curl.args(["-H", "Content-Type: application/json", "--data-binary", "@-"]).uid(UPLOADER).gid(UPLOADER);
+    let mut curl = curl.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("start curl");
+    curl.stdin.take().expect("a pipe").write_all(body).expect("pass the body to curl");
+    let mut output = curl.wait_with_output().expect("wait for curl");
+    assert!(output.status.success(), "{method} {url}: {}", output.status);
+    let status = output.stdout.split_off(output.stdout.len() - 3);
+    (String::from_utf8_lossy(&status).parse().expect("a status"), output.stdout)
 }
 
 #[test]
 fn what_the_release_has_stored_opens_whole() {
     let Some(release) = binary::previous() else { return };
-    let mut cluster = Cluster::start_older("release", 3, Some(release));
+    let cluster = Cluster::start_older("release", 3, Some(release.clone()));
+    // Releases that do not show their cluster version have neither compression nor payers.
+    let version = cluster.status(0)["cluster_version"].as_u64();
+    files_and_settings_open_whole(cluster);
+    if version.is_some_and(|version| Feature::Compression.is_in(version as u8)) {
+        compressed_uploads_open_whole(release);
+    }
+}
+
+/// Stops all nodes, and starts them with the program under test.
+fn replace_program(cluster: &mut Cluster) {
+    cluster.stop_all();
+    (0..cluster.len()).for_each(|node| cluster.node_mut(node).install(None));
+    cluster.start_all();
+}
+
+fn files_and_settings_open_whole(mut cluster: Cluster) {
     let outside = cluster.lab().dir("outside");
     let [cache, bundle] = ["cache", "bundle"].map(|name| outside.join(name).display().to_string());
     let [hub, team] = ["hub", "team"].map(|name| cluster.path(0, name).display().to_string());
@@ -187,9 +268,7 @@ fn what_the_release_has_stored_opens_whole() {
     let set = settings(&cluster);
     let had = files.each_ref().map(|(name, _)| attributes(&old.path(name)));
 
-    cluster.stop_all();
-    (0..3).for_each(|node| cluster.node_mut(node).install(None));
-    cluster.start_all();
+    replace_program(&mut cluster);
 
     let is_whole = |node: usize| {
         for ((name, content), had) in files.iter().zip(had) {
@@ -213,4 +292,104 @@ fn what_the_release_has_stored_opens_whole() {
     new.call_ok(&["bundle", "import", &bundle, "--cache", &hub, "--unsigned"]);
     let weights = cluster.path(2, &format!("hub/models--org--model/snapshots/{COMMIT}/model.gguf"));
     assert!(fs::read(weights).expect("read the imported model") == WEIGHTS.bytes());
+}
+
+/// Creates a repository as [`UPLOADER`], with this file as `model.safetensors`.
+fn upload(node: &Node, repo: &str, file: &Path) {
+    let send = |method: &str, url: &str, body: &[u8]| -> Value {
+        let (status, reply) = ask_as_uploader(method, url, body);
+        assert_eq!(status, 200, "{method} {url}: {}", String::from_utf8_lossy(&reply));
+        serde_json::from_slice(&reply).unwrap_or_default()
+    };
+    let post =
+        |path: &str, body: String| send("POST", &format!("http://{}/{path}", node.hub()), body.as_bytes());
+    let (owner, name) = repo.split_once('/').expect("a namespace");
+    post("api/repos/create", json!({ "organization": owner, "name": name }).to_string());
+    let oid = sha256_file(file).expect("hash the weights");
+    let size = fs::metadata(file).expect("stat").len();
+    let batch = json!({ "operation": "upload", "objects": [{ "oid": oid, "size": size }] });
+    let batch = post(&format!("{repo}.git/info/lfs/objects/batch"), batch.to_string());
+    let address = batch["objects"][0]["actions"]["upload"]["href"].as_str().expect("an address");
+    send("PUT", address, &fs::read(file).expect("read the weights"));
+    let header = json!({ "key": "header", "value": { "summary": "Add the weights" } });
+    let added = json!({ "path": "model.safetensors", "algo": "sha256", "oid": oid, "size": size });
+    let added = json!({ "key": "lfsFile", "value": added });
+    post(&format!("api/models/{repo}/commit/main"), format!("{header}\n{added}"));
+}
+
+/// Covers a managed cache with a user's upload, its compressed chunks, and a compressed bundle of it.
+fn compressed_uploads_open_whole(release: PathBuf) {
+    require!(Root);
+    let mut cluster = Cluster::empty(&Arc::new(Lab::new("release-managed")), "", None);
+    cluster.add_with(Some(release));
+    cluster.add_node(&["--managed"]);
+    cluster.grow_to(3);
+    let outside = cluster.lab().dir("outside");
+    let bundle = outside.join("bundle").display().to_string();
+    let hub = cluster.path(0, "hub").display().to_string();
+    let uid = UPLOADER.to_string();
+    let repo = format!("uid-{uid}/model");
+    let weights = Float::Bf16.weights(1, 12 << 20);
+    fs::write(outside.join("weights"), &weights).expect("write the weights");
+
+    let old = cluster.node(0);
+    old.json(&["quota", "set", "--default", "--bytes", "1GiB"]);
+    old.json(&["managed", "set", "--evict-above", "80", "--evict-to", "78"]);
+    upload(old, &repo, &outside.join("weights"));
+    let created = old.json(&["bundle", "create", &repo, "--cache", &hub, "--compress", "-o", &bundle]);
+    assert_eq!(created["compressed"], true);
+    let recorded = |node: &Node| {
+        json!({
+            "log": node.json(&["log", &repo, "--cache", &hub]),
+            "quota": node.json(&["quota", "get", "--uid", &uid])["bytes"],
+            "settings": node.json(&["managed", "status"])["settings"],
+            "saved": node.json(&["status"])["totals"]["saved"],
+        })
+    };
+    cluster.wait_healthy();
+    let before = recorded(old);
+    assert!(before["saved"].as_u64() > Some(weights.len() as u64 / 5), "{before}");
+    assert!(before["quota"]["used"].as_u64() >= Some(weights.len() as u64), "{before}");
+
+    replace_program(&mut cluster);
+    cluster.wait_healthy();
+
+    let new = cluster.node(0);
+    let after = recorded(new);
+    for (name, value) in before.as_object().expect("an object") {
+        assert!(contains(&after[name], value), "{name} was {value}, and is {}", after[name]);
+    }
+    let repo_dir = format!("hub/models--uid-{uid}--model");
+    let commit = fs::read_to_string(new.path(&format!("{repo_dir}/refs/main"))).expect("read the branch");
+    let file = format!("{repo_dir}/snapshots/{commit}/model.safetensors");
+    for node in 0..3 {
+        assert!(fs::read(cluster.path(node, &file)).expect("read the upload") == weights, "on node {node}");
+    }
+    new.call_ok(&["verify", "--cache", &hub]);
+
+    // Another cache has none of the content, so all of it must come from the bundle.
+    let empty = cluster.lab().dir("empty");
+    fs::create_dir(empty.join("hub")).expect("mkdir");
+    new.call_ok(&[
+        "bundle",
+        "import",
+        &bundle,
+        "--cache",
+        &empty.join("hub").display().to_string(),
+        "--unsigned",
+    ]);
+    assert!(fs::read(empty.join(&file)).expect("read the imported model") == weights);
+}
+
+/// Whether a value equals an earlier one, apart from fields that were added since.
+fn contains(now: &Value, earlier: &Value) -> bool {
+    match (now, earlier) {
+        (Value::Object(_), Value::Object(fields)) => {
+            fields.iter().all(|(name, value)| contains(&now[name], value))
+        }
+        (Value::Array(now), Value::Array(earlier)) => {
+            now.len() == earlier.len() && now.iter().zip(earlier).all(|(now, earlier)| contains(now, earlier))
+        }
+        _ => now == earlier,
+    }
 }

@@ -4,7 +4,7 @@ use hfcache_tests::binary::workspace;
 use hfcache_tests::hf::Hub;
 use hfcache_tests::netns::Network;
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::site::Site;
+use hfcache_tests::site::{Login, Site};
 use hfcache_tests::{Checks, Lab, Machine, help, released, require, wait};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +12,8 @@ use std::fs;
 use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(120);
+/// A file whose name shows its quantisation.
+const WEIGHTS: &str = "model-Q4_K_M.gguf";
 
 /// Creates a cache with a small repository, and asks for one that nobody has.
 const CACHE: &str = "\
@@ -56,7 +58,18 @@ const LISTS: &str = r#"'hub.allow=["org/*"]' 'hub.deny=["bad/*"]' 'hub.deny_file
 /// The type of a field that is null, or has nothing in it.
 const EMPTY: &str = "empty";
 
-const MAPS: [&str; 3] = [".counters.", ".unusable_disks.", ".unusable_copy_dirs."];
+/// Uploads a repository with three commits, of which the first has a tag.
+const UPLOADS: &str = r#"
+post() { curl -fsS -H 'Content-Type: application/json' --data-binary "$2" http://127.0.0.1:8610/api/$1; }
+post repos/create '{"organization": "alice", "name": "thesis"}'
+for content in YQ== Yg== Yw==; do
+    post models/alice/thesis/commit/main '{"key": "header", "value": {"summary": "Change a"}}
+{"key": "file", "value": {"path": "a", "encoding": "base64", "content": "'$content'"}}'
+    [ $content != YQ== ] || post models/alice/thesis/tag/main '{"tag": "v1"}'
+done"#;
+
+/// Fields whose keys are data.
+const MAPS: [&str; 5] = ["counters.", "unusable_disks.", "unusable_copy_dirs.", "reasons.", "kept."];
 
 /// The fields of each command.
 type Fields = BTreeMap<String, BTreeSet<String>>;
@@ -171,7 +184,13 @@ impl World {
         });
     }
 
-    /// The same for all commands that print the status.
+    /// Runs a command as a user, and records its fields.
+    fn run_as(&mut self, user: &Login<'_>, command: &str, arguments: &str) {
+        let value = user.json(&format!("hfcache {command} {arguments} --json"));
+        fields(&value, "", self.seen.entry(command.into()).or_default());
+    }
+
+    /// Repeats each command that prints the status until it has a value at this JSON pointer.
     fn status_until(&mut self, machine: &Machine, filled: &str) {
         self.run_until(machine, "status", "", &[filled]);
         self.run_until(machine, "node status", "", &[filled]);
@@ -233,7 +252,7 @@ fn an_empty_field_does_not_stand_in_for_a_filled_one() {
 
 /// Each kind of limit, for each kind of subject.
 fn limits(world: &mut World, machine: &Machine) {
-    for of in ["/hf/hub", "--uid 5", "--gid 5"] {
+    for of in ["/hf/hub", "--uid 5", "--gid 5", "--default"] {
         let set = format!("{of} --bytes 1GiB --inodes 1000");
         world.run(machine, &[("quota set", &set), ("quota get", of), ("quota ls", ""), ("quota clear", of)]);
     }
@@ -281,16 +300,48 @@ fn activity(world: &mut World, machine: &Machine) {
     fields(&serde_json::from_str(&locked).expect("JSON"), "", world.seen.entry("why".into()).or_default());
 }
 
-/// Needs a cluster with a gateway.
-fn downloads(world: &mut World) {
-    let files = [("weights", Pattern::new(1, 100_000))];
-    let Some(site) = Site::new("fields", 1, |repos| Hub::put(repos, "org/slow", &files)) else { return };
-    site.start("--managed --upstream $HUB");
-    site.hub.get("/_stall?on=1");
+/// Fills the fields that tell of downloads, and of branches that do not follow the Hub.
+fn downloads(world: &mut World, site: &Site) {
+    let one = site.machine(0);
+    site.hub.get("/_pace?bytes=50000");
     let mut pull = site.login("bob", 0).start("hfcache pull org/slow");
-    world.run_until(site.machine(0), "downloads", "", &["/0"]);
-    site.hub.get("/_stall?on=0");
+    world.run_until(one, "downloads", "", &["/0/seconds_left"]);
+    world.run_until(one, "top", "", &["/downloads/0"]);
+    site.hub.get("/_pace?bytes=0");
     assert!(pull.wait().expect("wait for the download").success());
+    site.hub.commit("org/slow", &[(WEIGHTS, Pattern::new(3, 100_000))]);
+    world.run_until(one, "pull", "org/slow --include config.json", &["/0/behind"]);
+    world.run(one, &[("ls", "org/slow")]);
+}
+
+/// Fills the fields that tell of the history of an upload, and of who uses the space.
+fn uploads_and_space(world: &mut World, site: &Site) {
+    let one = site.machine(0);
+    let alice = site.login("alice", 0);
+    one.ok("hfcache quota set --default --bytes 1GiB; hfcache managed set --unused-for 1s");
+    alice.ok(UPLOADS);
+    world.run(one, &[("log", "alice/thesis"), ("prune", "alice/thesis --keep 1 --dry-run")]);
+    world.run_until(one, "space", "", &["/next/0/commit"]);
+    world.run_as(&alice, "space", "");
+    world.run_as(&alice, "env --mount /hf", "");
+    world.run_as(&alice, "env --endpoint", "");
+    world.run_as(&alice, "env --jit", "");
+    one.ok("hfcache pin org/slow; hfcache quota set /hf/hub --bytes 1MiB");
+    world.run_until(one, "space", "", &["/problem"]);
+    one.ok("hfcache quota clear /hf/hub");
+}
+
+/// Runs the commands that need a managed cache with a gateway, and users.
+fn managed_site(world: &mut World) {
+    let files = [("config.json", Pattern::new(2, 700)), (WEIGHTS, Pattern::new(1, 8 << 20))];
+    let Some(site) = Site::new("fields", 3, |repos| Hub::put(repos, "org/slow", &files)) else { return };
+    site.start("--managed --upstream $HUB");
+    site.configure("hub.recheck=1s hub.intercept=true", true);
+    downloads(world, &site);
+    uploads_and_space(world, &site);
+    site.machine(0).ok("systemctl stop hfcache");
+    world.run_until(site.machine(1), "managed status", "", &["/gateways_away/0"]);
+    world.run(site.machine(1), &[("managed set", "--evict downloads")]);
 }
 
 #[test]
@@ -298,7 +349,7 @@ fn commands_print_the_documented_fields() {
     require!(Namespaces);
     let mut world = World { documented: documented(), seen: BTreeMap::new() };
     // First, because only one lab exists at a time.
-    downloads(&mut world);
+    managed_site(&mut world);
     let lab = Lab::new("scripts");
     let mut network = Network::new("f");
     let [one, two, light] = ["node1", "node2", "light"].map(|name| Machine::new(&lab, &mut network, name));
