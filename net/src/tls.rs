@@ -41,8 +41,13 @@ impl Purpose {
     }
 }
 
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but is far quicker to build")]
+fn ring_provider() -> CryptoProvider {
+    provider::default_provider()
+}
+
 fn crypto() -> Arc<CryptoProvider> {
-    let mut crypto = provider::default_provider();
+    let mut crypto = ring_provider();
     // Prefer AES-128-GCM: the cheapest cipher with hardware support, and QUIC needs it anyway.
     crypto.cipher_suites.sort_by_key(|s| s.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(crypto)
@@ -145,7 +150,7 @@ macro_rules! verify_signatures {
             certificate: &CertificateDer<'_>,
             signed: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, rustls::Error> {
-            let algorithms = provider::default_provider().signature_verification_algorithms;
+            let algorithms = ring_provider().signature_verification_algorithms;
             verify_tls13_signature(message, certificate, signed, &algorithms)
         }
 

@@ -10,6 +10,7 @@ use crate::consensus::machine::checksums::Comparison;
 use crate::consensus::machine::database::pages::{HEADER_LEN, UncheckedPages};
 use crate::consensus::machine::store;
 use crate::consensus::rpc::calls::{MetaCall, Proposed, Renewed};
+use crate::consensus::rpc::order::{check_entries, check_snapshot};
 use crate::consensus::types::{Entry, LogId, SnapshotMeta, StoredMembership, Types, Vote};
 use crate::delegations::journal_file::JournalFile;
 use crate::delegations::recall::Recall;
@@ -30,9 +31,7 @@ use hfcache_base::seam::{Disk, View};
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{ChunkId, Error, GossipKey, InodeId, NodeId, Result, Rights, SessionId};
 use openraft::EntryPayload;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderResponse, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderResponse, VoteRequest, VoteResponse};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeBounds};
 use std::path::Path;
@@ -71,9 +70,9 @@ pub fn log(bytes: &[u8]) {
 
 fn raft_call(bytes: &[u8]) {
     match value::<RaftCall>(bytes) {
-        Some(RaftCall::Append(call)) => drop(AppendEntriesRequest::<Types>::from(call)),
+        Some(RaftCall::Append(call)) => drop(check_entries(&AppendEntriesRequest::from(call))),
         Some(RaftCall::Vote(call) | RaftCall::PreVote(call)) => drop(VoteRequest::<Types>::from(call)),
-        Some(RaftCall::SnapshotStart { meta, .. }) => drop(SnapshotMeta::from(meta)),
+        Some(RaftCall::SnapshotStart { vote, meta, .. }) => drop(check_snapshot(vote.into(), &meta.into())),
         _ => {}
     }
 }
@@ -82,7 +81,7 @@ fn raft_call(bytes: &[u8]) {
 pub fn messages(bytes: &[u8]) {
     let types: [fn(&[u8]); 15] = [
         raft_call,
-        |bytes| through::<AppendReply, AppendEntriesResponse<Types>>(bytes, Into::into, Into::into),
+        |bytes| drop(value::<AppendReply>(bytes).map(|reply| reply.about(None, None))),
         |bytes| through::<VoteReply, VoteResponse<Types>>(bytes, Into::into, Into::into),
         |bytes| through::<TransferReply, TransferLeaderResponse<Types>>(bytes, Into::into, Into::into),
         check::<SnapshotReply>,

@@ -23,8 +23,7 @@ use hfcache_base::{
     Allowed, ChunkId, InodeId, Kind, NodeId, NodeState, Rights, Scheme, Secret, SessionId, UserRange, wire,
 };
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, Membership};
@@ -254,7 +253,8 @@ fn messages_are_written_as_ever() {
         entries: vec![entry(Op::Reap), entry(Op::ExpireTrash)],
         leader_commit: Some(log_id(3)),
     };
-    let ask = VoteRequest { vote: vote(), last_log_id: Some(log_id(4)), leadership_transfer: true };
+    let ask =
+        VoteRequest { vote: vote(), last_log_id: Some(log_id(4)), leadership_transfer_from: Some(vote()) };
     let meta = SnapshotMeta { last_log_id: Some(log_id(5)), last_membership: membership() };
     let calls = [
         RaftCall::Append((&append).into()),
@@ -268,12 +268,12 @@ fn messages_are_written_as_ever() {
     ];
     golden.variants("raft", calls, |call| call);
     let appended = [
-        AppendEntriesResponse::Success,
-        AppendEntriesResponse::PartialSuccess(Some(log_id(4))),
-        AppendEntriesResponse::Conflict,
-        AppendEntriesResponse::HigherVote(vote()),
+        AppendReply::from(Ok(Some(log_id(5)))),
+        AppendReply::PartialSuccess(Some(log_id(4).into())),
+        AppendReply::from(Err(AppendError::Conflict { log_id: log_id(4), hint: None })),
+        AppendReply::from(Err(AppendError::HigherVote(vote()))),
     ];
-    golden.variants("append-reply", appended.map(AppendReply::from), |reply| reply);
+    golden.variants("append-reply", appended, |reply| reply);
     golden.writes("vote-reply", &VoteReply::from(VoteResponse::new(vote(), Some(log_id(4)), true)));
     golden.writes("transfer-reply", &TransferReply(Ok(())));
     let refusals = [

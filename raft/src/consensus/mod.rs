@@ -7,6 +7,8 @@
 pub mod backup;
 mod decisions;
 #[cfg(test)]
+mod follower_tests;
+#[cfg(test)]
 mod golden;
 pub(crate) mod leader;
 pub(crate) mod lease;

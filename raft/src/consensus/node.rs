@@ -121,6 +121,8 @@ pub struct Consensus {
     pub(crate) delegations: Arc<Delegations>,
     pub(crate) serving_replica: Arc<ServingReplica>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
+    /// The task that takes any end of Raft for a failure.
+    raft_watcher: Mutex<Option<JoinHandle<()>>>,
     /// The node has a log, so it was a member before.
     had_state: bool,
     down_out: Option<Duration>,
@@ -146,7 +148,7 @@ fn config(had_state: bool) -> Result<Arc<Config>> {
         enable_elect: !had_state,
         // A node that runs from an old copy gets its entries again. See `rollback` for why that is safe.
         allow_log_reversion: Some(true),
-        backoff: "20ms 50ms 100ms ...400ms".to_owned(),
+        backoff: Some("20ms 50ms 100ms ...400ms".to_owned()),
         ..Config::default()
     };
     let config = config.validate().map_err(|e| Error::new(Kind::Internal, e.to_string()))?;
@@ -240,6 +242,7 @@ impl Consensus {
             delegations,
             serving_replica,
             tasks: Mutex::default(),
+            raft_watcher: Mutex::default(),
             had_state,
             down_out: options.down_out,
             version: options.version,
@@ -314,7 +317,7 @@ impl Consensus {
         for file in [self.log.file(), self.store.file()] {
             tasks.push(tokio::spawn(check_pages(file, clock.clone(), self.member.failure.clone())));
         }
-        tasks.push(tokio::spawn(watch_raft(raft.clone(), self.member.failure.clone())));
+        *self.raft_watcher.lock() = Some(tokio::spawn(watch_raft(raft.clone(), self.member.failure.clone())));
         tasks.push(tokio::spawn(self.member.clone().watch_session()));
         tasks.push(tokio::spawn(self.serving_replica.clone().renew_sessions()));
         let rollback_detector = self.rollback_detector.clone();
@@ -415,7 +418,7 @@ impl Consensus {
             last_log: metrics.last_log_index.unwrap_or(0),
             voters: membership.voter_ids().map(NodeId).collect(),
             changing_voters: membership.get_joint_config().len() > 1,
-            learners: membership.learner_ids().map(NodeId).collect(),
+            learners: membership.non_write_voter_ids().map(NodeId).collect(),
             session: self.follower.session.live().ok(),
             leased: self.follower.may_read(),
             epoch: self.store.map().epoch,
@@ -448,6 +451,11 @@ impl Consensus {
     /// Stops immediately, as in a crash, but closes the files.
     pub async fn stop(&self) {
         self.follower.session.closed();
+        let watcher = self.raft_watcher.lock().take();
+        if let Some(watcher) = watcher {
+            watcher.abort();
+            let _aborted = watcher.await;
+        }
         if let Err(e) = self.raft.shutdown().await {
             tracing::warn!(error = %e, "cannot stop Raft");
         }

@@ -12,7 +12,7 @@
 //! (`hfcache_net::NewerMember`). They come back with an empty log and get a snapshot.
 
 use super::log::sizes::LogRetention;
-use super::log::{LogStore, READ_BYTES};
+use super::log::{LogStore, READ_BYTES, missing};
 use super::machine::apply_entry;
 use super::machine::store::{self, Store};
 use super::node::LOG_FILE;
@@ -21,7 +21,7 @@ use crate::kv::Write;
 use crate::kv::on_disk::Reader;
 use crate::state::{self, StateView};
 use hfcache_base::seam::Disk;
-use hfcache_base::{ClusterMap, Error, Kind, NodeId, Result};
+use hfcache_base::{ClusterMap, Error, NodeId, Result};
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, LogIdOptionExt, Membership};
@@ -35,7 +35,7 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Opens the files of a stopped node: DATA/raft. [`Kind::NotFound`] if there are none.
+    /// Opens the files of a stopped node: DATA/raft. [`hfcache_base::Kind::NotFound`] if there are none.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self> {
         let log = dir.join(LOG_FILE);
         disk.open(&log, false)?;
@@ -63,7 +63,7 @@ impl Survivor {
         let mut voters = membership.membership().voter_ids().map(NodeId).collect();
         let mut next = applied.next_index();
         loop {
-            let entries = self.log.read(next, u64::MAX, READ_BYTES)?;
+            let entries = self.log.read_remaining(next, u64::MAX, READ_BYTES)?;
             let Some(last) = entries.last() else { return Ok(voters) };
             next = last.log_id.index + 1;
             for entry in &entries {
@@ -102,8 +102,8 @@ impl Survivor {
             let mut seen = Vec::new();
             while next < end {
                 let entries = rows.read(next, end, READ_BYTES)?;
-                if entries.first().is_none_or(|first| first.log_id.index != next) {
-                    return Err(Error::new(Kind::Corrupt, format!("log entry {next} is missing")));
+                if entries.is_empty() {
+                    return Err(missing(next));
                 }
                 for entry in &entries {
                     apply_entry(writer, entry, &mut seen)?;

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use redb::{ReadOnlyTable, ReadableTable, TableDefinition};
 use std::collections::HashMap;
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 pub const STATE: TableDefinition<'static, &'static [u8], &'static [u8]> = TableDefinition::new("state");
 
@@ -111,6 +111,8 @@ pub struct Reader {
     rows: Arc<ReadOnlyTable<&'static [u8], &'static [u8]>>,
     /// Pairs that were read: most operations need the same few, such as the directories above a file.
     seen: Arc<Mutex<CachedPairs>>,
+    /// The database, once only its readers need it. redb fails all reads from a closed one.
+    replaced: Arc<OnceLock<Arc<redb::Database>>>,
 }
 
 impl Reader {
@@ -118,7 +120,18 @@ impl Reader {
     pub fn new(db: &redb::Database) -> Result<Self> {
         use redb::ReadableDatabase;
         let txn = db.begin_read().map_err(failed)?;
-        Ok(Self { rows: Arc::new(txn.open_table(STATE).map_err(failed)?), seen: Arc::default() })
+        let rows = Arc::new(txn.open_table(STATE).map_err(failed)?);
+        Ok(Self { rows, seen: Arc::default(), replaced: Arc::default() })
+    }
+
+    /// The newest committed state of the same database.
+    pub(crate) fn newer(&self, db: &redb::Database) -> Result<Self> {
+        Ok(Self { replaced: self.replaced.clone(), ..Self::new(db)? })
+    }
+
+    /// Keeps the database open for this reader, and for those that it is [`Reader::newer`] than.
+    pub(crate) fn keep_open(&self, db: Arc<redb::Database>) {
+        self.replaced.get_or_init(|| db);
     }
 
     /// Visits every pair of every table in order, with full keys.

@@ -23,7 +23,7 @@ use hfcache_base::seam::{Answer, Clock, MonotonicTime, Net, Service, View};
 use hfcache_base::{Error, Kind, NodeId, Result, SessionId, wire};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use openraft::error::{ClientWriteError, LinearizableReadError, RaftError};
+use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -117,12 +117,12 @@ impl Leader {
         loop {
             let term = {
                 let now = metrics.borrow_and_update();
-                let voters: BTreeSet<NodeId> =
-                    now.membership_config.membership().voter_ids().map(NodeId).collect();
-                self.voters.send_replace(voters.clone());
-                // Without a vote, this node never starts an election, so it need not look whether one is due.
-                self.raft.runtime_config().tick(now.state != ServerState::Learner);
-                self.time.lock().set_voters(voters);
+                let voters = || now.membership_config.membership().voter_ids().map(NodeId);
+                // The metrics also change with each message from the leader.
+                if !voters().eq(self.voters.borrow().iter().copied()) {
+                    self.voters.send_replace(voters().collect());
+                    self.time.lock().set_voters(voters().collect());
+                }
                 (now.state == ServerState::Leader).then(|| now.vote.leader_id.term)
             };
             self.enter(term);
@@ -412,7 +412,8 @@ impl Leader {
         self.clock.sleep(lengthened(READ_LEASE)).await;
         let outcome = self.raft.trigger().transfer_leader(to).await;
         let moved = async {
-            while metrics.borrow_and_update().state == ServerState::Leader {
+            // If the other voter is slow, this node stands for election again, which is no handover.
+            while metrics.borrow_and_update().vote.leader_id.node_id == self.me.0 {
                 if metrics.changed().await.is_err() {
                     break;
                 }

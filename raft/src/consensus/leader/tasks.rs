@@ -172,7 +172,7 @@ impl LeaderTasks {
             .collect();
         Some(Group {
             voters: membership.voter_ids().map(NodeId).collect(),
-            learners: membership.learner_ids().map(NodeId).collect(),
+            learners: membership.non_write_voter_ids().map(NodeId).collect(),
             ready,
             silent: self.leader.silent(VOTER_SILENCE),
         })

@@ -27,6 +27,7 @@ pub(crate) mod writer;
 use super::machine::database::{DatabaseFile, commit_for_restart, open_database};
 use super::types::{Entry, LogId, Types, Vote};
 use crate::kv::on_disk::failed;
+use futures::{Stream, stream};
 use hfcache_base::seam::{Clock, Disk};
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{Error, Kind, Result, blocking};
@@ -86,6 +87,11 @@ struct Memory {
 }
 
 impl Memory {
+    /// No entry before this index can be read.
+    fn start(&self) -> u64 {
+        self.first.max(self.purged.next_index())
+    }
+
     fn first_in_tail(&self) -> Option<u64> {
         self.tail.front().map(|(entry, _)| entry.index())
     }
@@ -246,14 +252,26 @@ impl LogStore {
         wait.await.map_err(|_| stopped())?
     }
 
-    /// Entries `[from, to)` as far as they exist: at least one, then up to about `bytes`.
+    /// Like [`LogStore::read`], but begins with the oldest entry if `from` was purged.
+    pub(crate) fn read_remaining(&self, mut from: u64, to: u64, bytes: usize) -> Result<Vec<Entry>> {
+        loop {
+            let entries = self.read(from, to, bytes)?;
+            let start = self.memory.lock().start();
+            if !entries.is_empty() || start <= from {
+                return Ok(entries);
+            }
+            from = start;
+        }
+    }
+
+    /// Entries `[from, to)` as far as they exist: at least one, then up to about `bytes`. None at all if
+    /// `from` was purged, because later ones would be taken for its successors.
     pub(crate) fn read(&self, from: u64, to: u64, bytes: usize) -> Result<Vec<Entry>> {
         // Memory first: entries are on disk before they are dropped from memory.
-        let (from, split, tail) = {
+        let (split, tail) = {
             let memory = self.memory.lock();
-            let from = from.max(memory.first).max(memory.purged.next_index());
             let to = to.min(memory.last.next_index());
-            if from >= to {
+            if from >= to || from < memory.start() {
                 return Ok(Vec::new());
             }
             let split = memory.first_in_tail().unwrap_or(to).clamp(from, to);
@@ -267,7 +285,7 @@ impl LogStore {
                 size += len;
                 tail.push(entry.clone());
             }
-            (from, split, tail)
+            (split, tail)
         };
         if from == split {
             return Ok(tail);
@@ -279,12 +297,7 @@ impl LogStore {
         for row in rows.range(from..split).map_err(failed)? {
             let (index, value) = row.map_err(failed)?;
             if index.value() != from + entries.len() as u64 {
-                // The start may have been purged in the meantime; anything else is a gap.
-                let purged = self.memory.lock().purged.next_index();
-                if entries.is_empty() && index.value() <= purged {
-                    return self.read(purged, to, bytes);
-                }
-                return Err(Error::new(Kind::Corrupt, format!("log has a gap before {}", index.value())));
+                break;
             }
             let len = value.value().len();
             if size > 0 && size + len > bytes {
@@ -299,12 +312,16 @@ impl LogStore {
             }
             return Ok(entries);
         }
-        let purged = self.memory.lock().purged.next_index();
-        if purged > from {
-            return self.read(purged, to, bytes);
+        // The start may have been purged in the meantime; anything else is a gap.
+        if from < self.memory.lock().start() {
+            return Ok(Vec::new());
         }
-        Err(Error::new(Kind::Corrupt, format!("log ends at {} of {split}", from + entries.len() as u64)))
+        Err(missing(from + entries.len() as u64))
     }
+}
+
+pub(crate) fn missing(index: u64) -> Error {
+    Error::new(Kind::Corrupt, format!("log entry {index} is missing"))
 }
 
 fn stopped() -> io::Error {
@@ -391,14 +408,30 @@ fn span(range: &impl RangeBounds<u64>) -> (u64, u64) {
 }
 
 impl RaftLogReader<Types> for LogStore {
+    /// openraft wants what is left of the range, and checks the indexes where they matter.
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
         let (from, to) = span(&range);
-        self.read(from, to, usize::MAX).map_err(io::Error::other)
+        self.read_remaining(from, to, usize::MAX).map_err(io::Error::other)
     }
 
+    /// These entries are applied, and openraft does not check that they begin where it asked.
+    async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend {
+        let (from, to) = span(&range);
+        let (entries, error) = match self.read(from, to, usize::MAX) {
+            Ok(entries) if entries.is_empty() && from < to => (entries, Some(missing(from))),
+            Ok(entries) => (entries, None),
+            Err(e) => (Vec::new(), Some(e)),
+        };
+        stream::iter(entries.into_iter().map(Ok).chain(error.map(|e| Err(io::Error::other(e)))))
+    }
+
+    /// These entries are sent. In place of none, openraft sends a heartbeat, where an error would stop it.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         self.read(start, end, READ_BYTES).map_err(io::Error::other)
     }

@@ -4,9 +4,9 @@
 //! upgraded or replaced, only the conversions in this file have to follow.
 
 use crate::consensus::types::{Batch, Entry, LogId, SnapshotMeta, StoredMembership, Types, Vote};
-use hfcache_base::versioned;
+use hfcache_base::{Error, Kind, versioned};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::vote::leader_id_adv::LeaderId;
@@ -259,32 +259,40 @@ impl From<AppendCall> for AppendEntriesRequest<Types> {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum AppendReply {
     Success,
-    /// Entries up to this one are on disk.
+    /// Entries up to this one are on disk. No release sends this.
     PartialSuccess(Option<LogIdRecord>),
     /// The entry before the new ones is missing or another one.
     Conflict,
     HigherVote(VoteRecord),
 }
 
-impl From<AppendEntriesResponse<Types>> for AppendReply {
-    fn from(of: AppendEntriesResponse<Types>) -> Self {
+impl From<AppendResult<Types>> for AppendReply {
+    fn from(of: AppendResult<Types>) -> Self {
         match of {
-            AppendEntriesResponse::Success => Self::Success,
-            AppendEntriesResponse::PartialSuccess(last) => Self::PartialSuccess(last.map(Into::into)),
-            AppendEntriesResponse::Conflict => Self::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => Self::HigherVote(vote.into()),
+            Ok(_) => Self::Success,
+            // Without the hint, the leader searches for the last common entry.
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }
     }
 }
 
-impl From<AppendReply> for AppendEntriesResponse<Types> {
-    fn from(of: AppendReply) -> Self {
-        match of {
-            AppendReply::Success => Self::Success,
-            AppendReply::PartialSuccess(last) => Self::PartialSuccess(last.map(Into::into)),
-            AppendReply::Conflict => Self::Conflict,
-            AppendReply::HigherVote(vote) => Self::HigherVote(vote.into()),
-        }
+impl AppendReply {
+    /// What this says about the entries after `previous`, up to `last`. Fails if it cannot be about them.
+    pub fn about(self, previous: Option<LogId>, last: Option<LogId>) -> Result<AppendResult<Types>, Error> {
+        let unfit = || Error::new(Kind::Protocol, "the reply does not fit the entries that were sent");
+        Ok(match self {
+            Self::Success => Ok(last),
+            Self::PartialSuccess(upto) => {
+                let upto = upto.map(LogId::from);
+                if !(previous..=last).contains(&upto) {
+                    return Err(unfit());
+                }
+                Ok(upto)
+            }
+            Self::Conflict => Err(AppendError::Conflict { log_id: previous.ok_or_else(unfit)?, hint: None }),
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
+        })
     }
 }
 
@@ -292,20 +300,24 @@ impl From<AppendReply> for AppendEntriesResponse<Types> {
 pub(crate) struct VoteCall {
     vote: VoteRecord,
     last: Option<LogIdRecord>,
-    /// The leader asked for this election.
+    /// The leader that wrote `last` asked for this election.
     transfer: bool,
 }
 
 impl From<VoteRequest<Types>> for VoteCall {
     fn from(of: VoteRequest<Types>) -> Self {
         let last = of.last_log_id.map(Into::into);
-        Self { vote: of.vote.into(), last, transfer: of.leadership_transfer }
+        Self { vote: of.vote.into(), last, transfer: of.leadership_transfer_from.is_some() }
     }
 }
 
 impl From<VoteCall> for VoteRequest<Types> {
     fn from(VoteCall { vote, last, transfer }: VoteCall) -> Self {
-        Self { vote: vote.into(), last_log_id: last.map(Into::into), leadership_transfer: transfer }
+        // Each leader writes an entry, and its successor only stands once it has the leader's whole log. So
+        // the last entry tells whose vote lease may be ignored.
+        let leadership_transfer_from =
+            last.filter(|_| transfer).map(|last| Vote::new_committed(last.term, last.node));
+        Self { vote: vote.into(), last_log_id: last.map(Into::into), leadership_transfer_from }
     }
 }
 

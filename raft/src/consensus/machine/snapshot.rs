@@ -316,7 +316,8 @@ mod tests {
     #[test]
     fn what_is_written_is_read_and_damage_is_refused() {
         let file = TempFile::new(Arc::new(SimDisk::default()), "/one".into());
-        let reader = Reader::new(&sample()).unwrap();
+        let db = sample();
+        let reader = Reader::new(&db).unwrap();
         let meta = SnapshotMeta::default();
         write(&reader, &meta, file.open(true).unwrap()).unwrap();
         let len = Encoder::new(reader.clone(), &meta).unwrap().size().unwrap();

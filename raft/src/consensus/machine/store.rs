@@ -230,7 +230,7 @@ impl Store {
             self.settling.changed(at.index, &applied);
         }
         txn.commit().map_err(failed)?;
-        let reader = Reader::new(&db)?;
+        let reader = self.reader().newer(&db)?;
         self.latest.write().advance(reader, &applied);
         self.checksums.lock().changed(checksum, at.map(|at| at.index));
         self.dirty.send_replace(true);
@@ -340,7 +340,9 @@ impl Store {
             // Before the new state is visible.
             self.settling.all_changed(at.index);
         }
-        *self.db.write() = (Arc::new(db), file);
+        // Held to the end, so that the old file is not closed under a lock.
+        let old = self.reader();
+        old.keep_open(std::mem::replace(&mut *self.db.write(), (Arc::new(db), file)).0);
         *self.checksums.lock() = Checksums::default();
         let delegated = Arc::new(Delegated::read(&reader)?);
         {

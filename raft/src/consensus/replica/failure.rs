@@ -25,16 +25,13 @@ pub(crate) async fn flush_often(
     }
 }
 
-/// Reports if the Raft core panicked or lost its store: it never recovers from that.
+/// Reports if the Raft core ends: it never recovers from that. After a panic in the state machine it only says
+/// that it has stopped, so this task must be aborted before a shutdown.
 pub(crate) async fn watch_raft(raft: Raft, failure: watch::Sender<Option<Failure>>) {
     let mut metrics = raft.metrics();
     loop {
         let state = metrics.borrow_and_update().running_state.clone();
-        let reason = match state {
-            Err(openraft::error::Fatal::Stopped) => return,
-            Err(fatal) => Some(fatal.to_string()),
-            Ok(()) => None,
-        };
+        let reason = state.err().map(|fatal| fatal.to_string());
         let gone = reason.is_none() && metrics.changed().await.is_err();
         let reason = match (reason, gone) {
             (Some(reason), _) => reason,

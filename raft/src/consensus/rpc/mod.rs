@@ -2,4 +2,5 @@
 
 pub(crate) mod calls;
 pub(crate) mod network;
+pub(crate) mod order;
 pub(crate) mod receiver;

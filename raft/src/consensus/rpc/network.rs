@@ -21,12 +21,12 @@ use hfcache_base::seam::{Call, Clock, Health, MonotonicTime, Net, ServiceId};
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{Error, Kind, NodeId, Result, blocking};
 use openraft::OptionalSend;
-use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -286,7 +286,7 @@ impl RaftNetworkV2<Types> for Sender {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
         let heartbeat = (rpc.vote, rpc.prev_log_id, rpc.leader_commit);
         let deadline = match &self.heartbeats {
             None => APPEND_TIMEOUT,
@@ -294,15 +294,18 @@ impl RaftNetworkV2<Types> for Sender {
             // Not a success: the node may just have got a vote, and has not confirmed this leader with it.
             Some(_) => return Err(self.not_now()),
         };
-        // Before the call, because openraft may give up first.
+        // Before the call, because it may fail.
         self.is_unanswered = true;
         if let Some(heartbeats) = &mut self.heartbeats {
             *heartbeats = Heartbeats { last: None, remind: self.network.clock.now().after(REMIND_INTERVAL) };
         }
-        let answer = self.ask::<AppendReply, _>(RaftCall::Append((&rpc).into()), deadline).await?;
+        let reply: AppendReply =
+            self.ask::<AppendReply, _>(RaftCall::Append((&rpc).into()), deadline).await?;
         self.is_unanswered = false;
+        let answer =
+            reply.about(rpc.prev_log_id, rpc.last_log_id()).map_err(|e| self.rpc_error(&e, deadline))?;
         if let Some(heartbeats) = &mut self.heartbeats {
-            heartbeats.last = matches!(answer, AppendEntriesResponse::Success).then_some(heartbeat);
+            heartbeats.last = answer.is_ok().then_some(heartbeat);
         }
         Ok(answer)
     }
@@ -312,14 +315,11 @@ impl RaftNetworkV2<Types> for Sender {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>,
-    >
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        // Inside of the stream, where openraft can cancel the wait.
+        // Before the first request is taken, so that nothing is read for a node that is off.
         let replies = stream::once(async move {
             if self.heartbeats.is_none() {
                 self.wait_until_on().await?;

@@ -1,6 +1,7 @@
 //! Handles the Raft messages of other nodes.
 
 use super::calls::reply;
+use super::order::{check_entries, check_snapshot};
 use crate::consensus::leader::Leader;
 use crate::consensus::log::records::{AppendReply, RaftCall, SnapshotReply, TransferReply, VoteReply};
 use crate::consensus::machine::snapshot::{Image, Stream, TempFile};
@@ -196,6 +197,7 @@ impl Service for Receiver {
             RaftCall::Append(call) => {
                 let rpc = AppendEntriesRequest::from(call);
                 self.check_sender(from, &rpc.vote)?;
+                check_entries(&rpc)?;
                 self.rollback_detector.may_follow(from, rpc.vote).await?;
                 if !rpc.entries.is_empty() {
                     self.store.disk_space().check_entries()?;
@@ -229,6 +231,7 @@ impl Service for Receiver {
                 let vote = vote.into();
                 let meta = meta.into();
                 self.check_sender(from, &vote)?;
+                check_snapshot(vote, &meta)?;
                 self.rollback_detector.may_follow(from, vote).await?;
                 self.store.disk_space().check_snapshot(len)?;
                 let file = self.snapshots.file(format!("in-{}-{id}", from.0));

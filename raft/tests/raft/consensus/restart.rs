@@ -104,3 +104,28 @@ async fn pages_of_any_length_pass_the_check() {
         assert_eq!(store.reader().get(Table::Xattr, b"k").unwrap().as_deref(), Some(&value[..]));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn readers_keep_their_state_when_a_snapshot_replaces_it() {
+    let mut cluster = Cluster::new();
+    let disk = cluster.disk(1);
+    disk.create_dir(Path::new(DIR)).unwrap();
+    let store = Arc::new(Store::open(disk, Path::new(DIR)).unwrap());
+    let mut readers = Vec::new();
+    for value in [b"first", b"later"] {
+        store.write(|state| Ok((state.put(Table::Xattr, b"k", value)?, Vec::new(), None))).await.unwrap();
+        readers.push((store.reader(), value));
+    }
+    store.replace(|_| Ok(())).await.unwrap();
+    assert_eq!(store.reader().get(Table::Xattr, b"k").unwrap().as_deref(), None);
+    // The newest reader goes first.
+    for (reader, value) in readers.into_iter().rev() {
+        let mut seen = Vec::new();
+        let mut keep = |_: &[u8], found: &[u8]| {
+            seen.push(found.to_vec());
+            Ok(())
+        };
+        reader.all(&mut keep).unwrap();
+        assert!(seen.contains(&value.to_vec()));
+    }
+}

@@ -197,8 +197,9 @@ impl fmt::Debug for Backend {
 }
 
 impl StorageBackend for Backend {
+    // redb asks when a commit has to resize the file.
     fn len(&self) -> io::Result<u64> {
-        self.0.with(|file| file.len())
+        self.0.with(|file| self.0.note(file.len()))
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
