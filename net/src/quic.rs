@@ -15,6 +15,7 @@ use quinn::{
     ClientConfig, Endpoint, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, ServerConfig, TokioRuntime,
     TransportConfig, VarInt,
 };
+use quinn_proto::HashedConnectionIdGenerator;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -128,7 +129,12 @@ fn endpoint_config(reset_secret: &[u8]) -> Result<EndpointConfig> {
     // that it is gone, instead of waiting for the idle timeout.
     let key = sha256(&[b"hfcache stateless reset\0", reset_secret].concat());
     let mut config = EndpointConfig::new(Arc::new(ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &key)));
+    // quinn only answers packets whose connection id it recognises as its own. The ids give their key away, so
+    // it is another one.
+    let [a, b, c, d, e, f, g, h, ..] = sha256(&[b"hfcache connection ids\0", reset_secret].concat());
+    let id_key = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
     config
+        .cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(id_key)))
         .max_udp_payload_size(bounds::UDP_PAYLOAD_MAX)
         .map_err(|e| Error::new(Kind::Internal, "QUIC configuration").with_source(e))?
         .min_reset_interval(Duration::from_millis(5));

@@ -11,7 +11,7 @@ use futures::future::select_all;
 use hfcache_base::limits::{CALL_BODY_MAX, CALL_HEAD_MAX};
 use hfcache_base::seam::{Answer, Net, Service, ServiceId};
 use hfcache_base::{Epoch, Kind, Member, NodeId, Result};
-use quinn::{Connection, Endpoint, ReadError, ReadToEndError, RecvStream, SendStream};
+use quinn::{Connection, ConnectionError, Endpoint, ReadError, ReadToEndError, RecvStream, SendStream};
 use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 #[derive(Default)]
@@ -307,4 +308,42 @@ async fn members_that_stall_in_a_head_hold_up_nobody() {
             Err(e) => assert_eq!(e, ReadToEndError::Read(ReadError::Reset(quic::code::FULL))),
         }
     }
+}
+
+#[test]
+fn a_restarted_node_resets_the_connections_of_its_last_run() {
+    let key = NodeKey::generate().unwrap();
+    let socket = quic::bind_udp("QUIC/UDP", "127.0.0.1:0".parse().unwrap()).unwrap();
+    let start = |runtime: &Runtime| {
+        let _entered = runtime.enter();
+        let accepting = quic::server(tls::server_config(&key).unwrap(), NodeId(1));
+        quic::endpoint(socket.try_clone().unwrap(), Some(accepting), key.pkcs8()).unwrap()
+    };
+    let [first_run, rest] = [(); 2].map(|()| Runtime::new().unwrap());
+    let server = start(&first_run);
+    let accepted = first_run.spawn(async move {
+        let connection = server.accept().await.unwrap().await.unwrap();
+        let (mut send, _) = connection.accept_bi().await.unwrap();
+        send.finish().unwrap();
+        connection
+    });
+    let connection = rest.block_on(async {
+        let own = NodeKey::generate().unwrap();
+        let at = socket.local_addr().unwrap();
+        let dialed =
+            tls::connect(&endpoint(), &own, at, vec![key.hash()], Purpose::Member, quic::LightEnds::One);
+        let connection = dialed.unwrap().await.unwrap();
+        let (mut send, mut recv) = connection.open_bi().await.unwrap();
+        send.finish().unwrap();
+        recv.read_to_end(0).await.unwrap();
+        connection
+    });
+    // As in a crash, the connection is never closed.
+    let _still_open = rest.block_on(accepted).unwrap();
+    drop(first_run);
+    let _server = start(&rest);
+    rest.block_on(async {
+        timeout(LONG, quic::rpc::ping(&connection)).await.expect("no reset arrives").unwrap_err();
+        assert_eq!(connection.close_reason(), Some(ConnectionError::Reset));
+    });
 }
