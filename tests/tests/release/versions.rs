@@ -1,8 +1,11 @@
-//! An administrator sees which nodes an upgrade has reached.
+//! Clusters in the middle of an upgrade: an administrator sees which nodes it has reached, and either version
+//! takes over from a leader of the other.
 
 use hfcache_base::wire;
 use hfcache_tests::{Cluster, binary, eventually, http};
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -14,11 +17,15 @@ fn version_of(program: &Path) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-fn upgrade(cluster: &mut Cluster, node: usize) {
+fn switch(cluster: &mut Cluster, node: usize, older: Option<PathBuf>) {
     let node = cluster.node_mut(node);
-    node.install(None);
+    node.install(older);
     node.make_way();
     node.start();
+}
+
+fn upgrade(cluster: &mut Cluster, node: usize) {
+    switch(cluster, node, None);
 }
 
 #[test]
@@ -64,4 +71,82 @@ fn each_node_shows_its_version_during_an_upgrade() {
         let text = shown(&cluster);
         text.contains(&format!("; cluster version {}", wire::VERSION)) && !text.contains(" runs ")
     });
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Leaves {
+    HandsOver,
+    IsKilled,
+}
+
+/// The successor is always the only node with its version, so it needs a vote from the other version.
+#[test]
+fn either_version_takes_over_from_a_leader_of_the_other() {
+    let Some(release) = binary::previous() else { return };
+    let mut cluster = Cluster::start_older("mixed-leaders", 3, Some(release.clone()));
+    // So that nodes can go back to the release.
+    for node in 0..3 {
+        cluster.node_mut(node).install(None);
+        cluster.node(node).json(&["node", "hold"]);
+        cluster.node_mut(node).install(Some(release.clone()));
+    }
+    let term = |cluster: &Cluster, node| cluster.status(node)["term"].as_u64().expect("a term");
+    let mut is_old = [true; 3];
+    let mut made = Vec::new();
+    let mut make = |cluster: &Cluster, node| {
+        let name = format!("made-{}", made.len());
+        fs::create_dir(cluster.path(node, &name)).expect("mkdir");
+        made.push(name);
+    };
+    // Whether the leader is old, and how it leaves.
+    let mut unseen = BTreeSet::from_iter(
+        [true, false].into_iter().flat_map(|old| [(old, Leaves::HandsOver), (old, Leaves::IsKilled)]),
+    );
+    // A busy machine may cause an election of its own. That round does not count.
+    for round in 0.. {
+        let Some(&(_, any)) = unseen.first() else { break };
+        assert!(round < 12, "the other version never took over in these cases: {unseen:?}");
+        let leader = cluster.leader();
+        let old = is_old[leader];
+        let leaves = unseen.iter().find(|case| case.0 == old).map_or(any, |case| case.1);
+        // A leader hands over to the voter with the lowest id.
+        let [successor, third] = [[1, 2], [0, 2], [0, 1]][leader];
+        for (node, old) in [(successor, !old), (third, old)] {
+            if std::mem::replace(&mut is_old[node], old) != old {
+                switch(&mut cluster, node, old.then(|| release.clone()));
+            }
+        }
+        cluster.wait_healthy();
+        let before = term(&cluster, leader);
+        let mut is_as_planned = cluster.leader() == leader;
+        match leaves {
+            Leaves::HandsOver => {
+                let logged = cluster.node(leader).log_text().len();
+                cluster.node_mut(leader).make_way();
+                let log = cluster.node(leader).log_text().split_off(logged);
+                make(&cluster, third);
+                is_as_planned &= !log.contains("leadership") && term(&cluster, third) == before + 1;
+            }
+            Leaves::IsKilled => {
+                // The third node misses an entry, so it cannot win.
+                cluster.node_mut(third).make_way();
+                make(&cluster, successor);
+                cluster.node_mut(leader).kill();
+                cluster.node_mut(third).start();
+                make(&cluster, third);
+            }
+        }
+        is_as_planned &= cluster.leader() == successor;
+        println!("  round {round}: old leader: {old}, {leaves:?}, as planned: {is_as_planned}");
+        if is_as_planned {
+            unseen.remove(&(old, leaves));
+        }
+        cluster.node_mut(leader).start();
+        make(&cluster, leader);
+    }
+    cluster.wait_healthy();
+    for node in 0..3 {
+        assert!(made.iter().all(|name| cluster.path(node, name).is_dir()), "node {node}");
+    }
+    cluster.stop_all();
 }
