@@ -243,14 +243,16 @@ run() {
       ;;
     upgrades)
       HFCACHE_PREVIOUS=$(program_at "$(release)")
-      version_9=$(program_at $VERSION_9)
+      HFCACHE_VERSION_9=$(program_at $VERSION_9)
       HFCACHE_VERSION_8=$(program_at $VERSION_8)
       HFCACHE_VERSION_7=$(program_at $VERSION_7)
       HFCACHE_FORMAT_2=$(program_at $FORMAT_2)
-      export HFCACHE_PREVIOUS HFCACHE_VERSION_8 HFCACHE_VERSION_7 HFCACHE_FORMAT_2
+      export HFCACHE_PREVIOUS HFCACHE_VERSION_9 HFCACHE_VERSION_8 HFCACHE_VERSION_7 HFCACHE_FORMAT_2
       build_tests jq rsync
       marked upgrades
-      for older in "$version_9" "$HFCACHE_VERSION_8"; do
+      # Its nodes take no leases.
+      HFCACHE_PREVIOUS=$HFCACHE_VERSION_9 run_tests --include-ignored nodes_of_both_releases shows_its_version
+      for older in "$HFCACHE_VERSION_9" "$HFCACHE_VERSION_8"; do
         HFCACHE_PREVIOUS=$older run_tests "${UPGRADES[@]}"
       done
       ;;

@@ -20,8 +20,11 @@ fn restart_with(cluster: &mut Cluster, node: usize, program: Option<PathBuf>) {
 fn a_held_upgrade_is_taken_back() {
     let Some(release) = binary::previous() else { return };
     let mut cluster = Cluster::start_older("going-back", 3, Some(release.clone()));
+    // A release with this cluster version leaves nothing to hold, but must still open what this program writes.
+    let is_older = cluster.status(0)["cluster_version"] != hfcache_base::wire::VERSION;
     let raised = format!("cluster_version={}", hfcache_base::wire::VERSION);
-    let has_risen = |cluster: &Cluster| (0..3).any(|node| cluster.node(node).log_text().contains(&raised));
+    let has_risen =
+        |cluster: &Cluster| is_older && (0..3).any(|node| cluster.node(node).log_text().contains(&raised));
     // In the metadata, as copies and erasure-coded.
     let files = |age: u64| {
         [100_u64, 100_000, 3 << 20]
@@ -41,7 +44,9 @@ fn a_held_upgrade_is_taken_back() {
     cluster.node(0).json(&["warm", cluster.path(0, "0-100000").to_str().expect("UTF-8"), "--nodes", "n2,n3"]);
     (1..3).for_each(|node| restart_with(&mut cluster, node, None));
     let is_recorded = |node| cluster.node(node).log_text().contains("members were upgraded");
-    eventually("the leader knows of upgraded members", SOON, || (0..3).any(is_recorded));
+    if is_older {
+        eventually("the leader knows of upgraded members", SOON, || (0..3).any(is_recorded));
+    }
     write(&cluster, 1);
     cluster.wait_healthy();
     assert!(!has_risen(&cluster));
@@ -55,7 +60,9 @@ fn a_held_upgrade_is_taken_back() {
     (0..3).for_each(|node| restart_with(&mut cluster, node, None));
     assert!(!has_risen(&cluster));
     cluster.node(1).json(&["node", "hold", "--release"]);
-    eventually("the cluster version rises", SOON, || has_risen(&cluster));
+    if is_older {
+        eventually("the cluster version rises", SOON, || has_risen(&cluster));
+    }
 }
 
 /// Compares a file with its original, through an old and a new descriptor, until its input ends.
@@ -79,8 +86,9 @@ fn shard_bytes(cluster: &Cluster) -> usize {
 }
 
 #[test]
+#[ignore = "nightly upgrades: needs a release without compression"]
 fn weights_of_the_release_are_compressed_under_running_readers() {
-    let Some(release) = binary::previous() else { return };
+    let Some(release) = binary::older("HFCACHE_VERSION_9") else { return };
     let mut cluster = Cluster::start_older("compress-later", 3, Some(release));
     let weights = Float::Bf16.weights(1, 20 << 20);
     let original = cluster.lab().dir("original").join("weights");
