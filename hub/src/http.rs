@@ -15,3 +15,9 @@ pub(crate) mod pages;
 pub(crate) mod response;
 pub(crate) mod route;
 pub(crate) mod signed_url;
+
+/// What TLS uses, in both directions.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but is far quicker to build")]
+pub(crate) fn cryptography() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}

@@ -1,12 +1,12 @@
 //! TLS for clients on other machines. The certificate can be renewed while the node runs.
 
+use crate::http::cryptography;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{Error, Kind, Result};
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::ParsedCertificate;
@@ -118,7 +118,7 @@ fn parse([certificate, key]: &[Vec<u8>; 2]) -> Result<Usable> {
     let expires = expiry(&own);
     let key = PrivateKeyDer::from_pem_slice(key);
     let key = key.map_err(|e| Error::new(Kind::Invalid, "parse the private key").with_source(e))?;
-    let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+    let config = ServerConfig::builder_with_provider(Arc::new(cryptography()))
         .with_safe_default_protocol_versions()
         .and_then(|config| config.with_no_client_auth().with_single_cert(chain, key));
     // Also if the key belongs to another certificate.

@@ -1,6 +1,7 @@
 //! How requests reach the upstream Hub. The simulator puts a Hub in memory behind this trait.
 
 use crate::gateway::resolver::LikeThisMachine;
+use crate::http::cryptography;
 use async_trait::async_trait;
 use hfcache_base::{Error, Kind, Result};
 use reqwest::redirect::Policy;
@@ -47,7 +48,7 @@ impl From<reqwest::Error> for TransportError {
 /// Prepares an HTTP client with the cryptography of the other crates.
 pub fn http_client() -> ClientBuilder {
     // Fails if it is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = cryptography().install_default();
     Client::builder().dns_resolver(LikeThisMachine).user_agent(concat!("hfcache/", env!("CARGO_PKG_VERSION")))
 }
 
