@@ -19,6 +19,11 @@ pub trait AccountNames: Send + Sync {
     fn user(&self, _name: &str) -> Option<u32> {
         None
     }
+
+    /// The groups of a user, the primary one first. Empty if they are unknown.
+    fn groups(&self, _uid: u32) -> Vec<u32> {
+        Vec::new()
+    }
 }
 
 /// Knows nobody.
@@ -83,6 +88,12 @@ pub(crate) async fn own_group(accounts: &Arc<dyn AccountNames>, user: &User, nam
     let group = move || accounts.group(&name).or_else(|| accounts.group(&with_domain?));
     let group = compute(group).await.ok().flatten();
     group.filter(|group| user.gids.contains(group))
+}
+
+/// A user who is not the caller, with the groups that this machine knows.
+pub(crate) async fn absent_user(accounts: &Arc<dyn AccountNames>, uid: u32) -> User {
+    let accounts = Arc::clone(accounts);
+    User { uid, gids: compute(move || accounts.groups(uid)).await.unwrap_or_default() }
 }
 
 #[cfg(test)]

@@ -20,11 +20,11 @@ use crate::layout::managed::ManagedSettings;
 use crate::layout::origin::Origin;
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::{RepoAt, RepoId, RepoKind, split_path};
-use crate::layout::revision::parse_ref;
 use crate::layout::tree::{
     RepoFile, Tree, directories_above, entries_at, lfs_pointer, parse_lfs_pointer, parse_tree, tree,
     tree_file,
 };
+use crate::rules::names::parse_ref;
 use crate::server::admission::Gate;
 use crate::server::peer::socket_in;
 use crate::upload;

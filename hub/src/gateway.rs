@@ -297,7 +297,7 @@ impl Gateways {
         }
     }
 
-    /// Whether a gateway could download this commit now. One that is gated counts if it was downloaded
+    /// Whether a gateway could download all that the cache has of this commit. One that is gated counts if it was downloaded
     /// before. Fails if the upstream Hub cannot be asked.
     pub async fn can_download(&self, repo: &RepoId, commit: &str, was_downloaded: bool) -> Result<bool> {
         let request = if self.router.has(Feature::DownloadChecks) {

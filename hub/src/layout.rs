@@ -8,7 +8,6 @@ pub(crate) mod origin;
 pub(crate) mod paths;
 pub(crate) mod pins;
 pub(crate) mod repo_id;
-pub(crate) mod revision;
 pub(crate) mod shards;
 pub(crate) mod tree;
 pub(crate) mod weights;

@@ -13,6 +13,7 @@
 //! wanted  space           what could not be downloaded; reservations and eviction
 //! http                    requests, responses and errors
 //! cache                   reads and changes repositories
+//! rules                   who may read, what may go, who pays, and what a name means
 //! xet  accounts  layout   names and formats
 //! budget  slots  threads  units
 //! ```
@@ -29,6 +30,7 @@ mod gateway;
 mod http;
 mod layout;
 mod managed;
+mod rules;
 mod server;
 mod slots;
 mod space;
@@ -86,8 +88,11 @@ pub use layout::tree::RepoFile;
 pub use layout::weights::WeightSet;
 pub use managed::ManagedWriter;
 pub use managed::convert::{Conversion, Examination};
-pub use managed::removal::RemovedCommits;
+pub use managed::removal::{Removed, Remover};
 pub use managed::restore::RestoreCheck;
+pub use managed::undo::RestoredRepo;
+pub use rules::keep::KeepReason;
+pub use rules::readers::{AccessStatus, Approval, Readers, RepoGate};
 pub use server::peer::{of_unix as user_of_connection, socket_in};
 pub use server::table::{ConnectionSlot, ConnectionTable};
 pub use server::tls::Tls;

@@ -3,10 +3,10 @@
 
 mod adopt;
 pub(crate) mod convert;
-mod prune;
 pub(crate) mod removal;
 pub(crate) mod restore;
 pub(crate) mod rights;
+pub(crate) mod undo;
 mod volumes;
 
 use crate::accounts::AccountNames;
@@ -18,20 +18,24 @@ use crate::layout::origin::Origin;
 use crate::layout::paths::{EVICTION_LOCK, MANAGED};
 use crate::layout::pins::{Pin, Pinned};
 use crate::layout::repo_id::RepoId;
+use crate::rules::payer::{Holding, payer};
+use crate::rules::readers::Readers;
 use hfcache_base::access::User;
-use hfcache_base::meta::Share;
 use hfcache_base::{Error, Kind, Result};
 use std::sync::Arc;
 
 /// Changes a managed cache for users.
+#[derive(Clone)]
 pub struct ManagedWriter {
     store: Store,
+    /// For eviction, which must not wait behind requests.
+    upkeep: Store,
     accounts: Arc<dyn AccountNames>,
 }
 
 impl ManagedWriter {
     pub fn new(cache: &ClusterCache, accounts: Arc<dyn AccountNames>) -> Self {
-        Self { store: cache.requests.clone(), accounts }
+        Self { store: cache.requests.clone(), upkeep: cache.upkeep.clone(), accounts }
     }
 
     /// `None` if the cache is not managed.
@@ -88,12 +92,22 @@ impl ManagedWriter {
     /// Everybody may pin what they can read. Holding a branch changes what others load, so that needs the
     /// right to change it.
     pub async fn pin(&self, user: &User, id: &RepoId, what: Pinned) -> Result<()> {
-        self.require_managed().await?;
+        let settings = self.require_managed().await?;
         match what {
             Pinned::Branch(_) => self.authorize(user, id).await?,
             _ => self.require_visible(user, id).await?,
         }
-        self.store.repo(id).pin(&Pin { what, owner: Some(user.uid), pod: None }).await
+        self.store
+            .paid_by(payer(user, Holding::Pin, settings.curators))
+            .require_quota_for_pin(id, &what)
+            .await?;
+        let repo = self.store.repo(id);
+        repo.pin(&Pin { what, owner: Some(user.uid), pod: None }).await?;
+        // The repository may have been closed to them meanwhile.
+        if let Err(error) = self.require_visible(user, id).await {
+            return repo.unpin(None, |pin| pin.owner == Some(user.uid)).await.and(Err(error));
+        }
+        self.store.charge_pins(id, &self.accounts).await
     }
 
     /// Removes a user's pins of a commit, or all of theirs. Only root may remove those of all users. Returns
@@ -110,7 +124,10 @@ impl ManagedWriter {
             return Err(Error::new(Kind::NotPermitted, "only root may remove the pins of other users"));
         }
         let repo = self.store.repo(id);
-        if repo.unpin(commit, |pin| all_users || rights::is_own(pin, Some(user))).await? {
+        let was_pinned = repo.unpin(commit, |pin| all_users || rights::is_own(pin, Some(user))).await?;
+        // Also without a pin, because an earlier attempt may have been interrupted.
+        self.store.charge_pins(id, &self.accounts).await?;
+        if was_pinned {
             return Ok(true);
         }
         self.require_visible(user, id).await?;
@@ -124,7 +141,7 @@ impl ManagedWriter {
         // A removal that has found no rule would delete this one.
         let _lock = self.store.repo(id).lock_to_remove().await?;
         let repo = self.store.held(id).await?.ok_or(Kind::NotFound)?;
-        self.store.remove_gate(repo.dir()).await?;
-        self.store.share(repo.dir(), Share { group }).await
+        self.store.set_readers(repo.dir(), &group.map_or(Readers::Everybody, Readers::Group)).await?;
+        self.store.unpin_outsiders(id, &self.accounts).await
     }
 }

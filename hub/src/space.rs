@@ -9,6 +9,7 @@ pub(crate) mod inventory;
 mod leases;
 pub(crate) mod ledger;
 pub(crate) mod needs;
+mod open_files;
 pub(crate) mod plan;
 pub(crate) mod report;
 pub(crate) mod reservations;
@@ -26,6 +27,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// How long the upstream Hub may take to say whether it has a commit.
+pub(crate) const UPSTREAM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// What the account needs from its node.
 #[async_trait]
 pub trait SpaceHost: Send + Sync {
@@ -33,8 +37,10 @@ pub trait SpaceHost: Send + Sync {
     fn may_change(&self) -> bool;
     /// Whether a storage node does not respond, and is still expected back.
     fn is_storage_away(&self) -> bool;
-    /// Calls [`CacheSpace::lease`] on a node that may.
-    async fn lease_elsewhere(&self, repo: &RepoId, commit: &str) -> Result<()>;
+    /// Calls [`CacheSpace::lease`] on a node that may, or with `is_open` [`CacheSpace::keep_open`].
+    async fn lease_elsewhere(&self, repo: &RepoId, commit: &str, is_open: bool) -> Result<()>;
+    /// The files that programs on this machine have mapped, whether they are still open or not.
+    async fn mapped_files(&self) -> Result<BTreeSet<InodeId>>;
     /// The directories that standing orders name.
     async fn ordered(&self) -> Result<BTreeSet<InodeId>>;
     /// The directories of repositories that are open on nodes whose release takes no leases.
@@ -43,8 +49,8 @@ pub trait SpaceHost: Send + Sync {
     async fn has_gateway(&self) -> bool;
     /// See [`crate::Gateways::can_download`].
     async fn can_download(&self, repo: &RepoId, commit: &str, was_downloaded: bool) -> Result<bool>;
-    /// Removes a commit unless it is pinned. It stays in the trash unless it is replaceable.
-    async fn remove(&self, repo: &RepoId, commit: &str, is_replaceable: bool) -> Result<()>;
+    /// See [`crate::ManagedWriter::evict`].
+    async fn remove(&self, repo: &RepoId, commit: &str, is_replaceable: bool) -> Result<bool>;
 }
 
 pub struct SpaceOptions {
@@ -114,8 +120,7 @@ impl CacheSpace {
         }
     }
 
-    /// Zero for a time in the future.
     fn age(&self, time: Timestamp) -> Duration {
-        Duration::from_nanos(self.clock.wall().0.saturating_sub(time.0).max(0).unsigned_abs())
+        self.store.age(time)
     }
 }

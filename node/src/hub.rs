@@ -14,7 +14,7 @@ use hfcache_hub::{
     AccountNames, CacheSpace, ClusterCache, EndpointThreads, Gateway, Gateways, Hub, HubOptions,
     INTERCEPT_ADDRESS, Pages, TcpAccess, Tls, User,
 };
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
@@ -25,6 +25,9 @@ pub const READERS_SOCKET: &str = "read.sock";
 const CLEAN_UP_PAUSE: Duration = Duration::from_secs(6 * 60 * 60);
 /// When to warn about a certificate. The alert HfcacheCertificateExpires does so, too.
 const RENEW_BEFORE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// Remembers the groups of users for the endpoint and for commands.
+static ACCOUNTS: LazyLock<Accounts> = LazyLock::new(Accounts::default);
 
 /// The parts of the node that the endpoint needs.
 pub struct Cluster {
@@ -90,11 +93,14 @@ fn serve(
     // All sockets and tasks below belong to these threads.
     let _threads = threads.handle().enter();
     let Cluster { cache, net, meta, clock, space, pages } = cluster;
+    let ids = Arc::new(ids);
+    let names: Arc<dyn AccountNames> = Arc::new(Names(Arc::clone(&ids)));
     let upstream = config.upstream()?;
     if let Some(upstream) = &upstream {
         info!(url = upstream.url, "this node is a gateway to another Hub");
     }
-    let gateway = Gateway::new(upstream, &cache, Arc::clone(&space)).context("set up hub.upstream")?;
+    let gateway = Gateway::new(upstream, &cache, Arc::clone(&space), Arc::clone(&names))
+        .context("set up hub.upstream")?;
     net.serve(ServiceId::Hub, threads.service(gateway.clone()));
     let gateways = Arc::new(Gateways::new(net, meta, Arc::clone(&clock), &cache));
     tokio::spawn(Arc::clone(&gateways).register(!config.upstream.is_empty()));
@@ -104,9 +110,8 @@ fn serve(
     let (Some(address), Some(url)) = (config.address()?, config.url()) else {
         return Ok(endpoint("off".into(), Vec::new()));
     };
-    let ids = Arc::new(ids);
     let options = HubOptions {
-        accounts: Arc::new(Names(Arc::clone(&ids))),
+        accounts: names,
         gateways: Some(Arc::clone(&gateways)),
         recheck: config.recheck()?,
         timeout: config.timeout()?,
@@ -137,8 +142,7 @@ fn serve(
             Err(e) => warn!(error = %e, socket = %socket.display(), "the Hub endpoint has no Unix socket"),
         }
     }
-    let accounts = Arc::<Accounts>::default();
-    let identify = Arc::new(move |uid| in_cluster(&ids, &User { uid, gids: accounts.groups(uid) }));
+    let identify = Arc::new(move |uid| in_cluster(&ids, &User { uid, gids: ACCOUNTS.groups(uid) }));
     let serve_tcp = |listener, tls: Option<Arc<Tls>>, is_intercepted| {
         if let Some(tls) = tls.clone() {
             tokio::spawn(tls.watch());
@@ -184,6 +188,11 @@ impl AccountNames for Names {
 
     fn user(&self, name: &str) -> Option<u32> {
         self.0.users.to_cluster(Database::Passwd.id(name).ok()?)
+    }
+
+    fn groups(&self, uid: u32) -> Vec<u32> {
+        let local = self.0.users.to_local(uid).map(|uid| User { uid, gids: ACCOUNTS.groups(uid) });
+        local.and_then(|user| in_cluster(&self.0, &user)).map(|user| user.gids).unwrap_or_default()
     }
 
     fn group(&self, name: &str) -> Option<u32> {

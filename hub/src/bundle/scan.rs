@@ -7,8 +7,8 @@ use crate::cache::directory::hashing::{guess, hash, require_inside};
 use crate::cache::directory::place::Place;
 use crate::layout::card;
 use crate::layout::repo_id::RepoAt;
-use crate::layout::revision::{find_commit, ref_names};
 use crate::layout::tree::RepoFile;
+use crate::rules::names::{Meaning, find_commit};
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use serde_json::Value;
@@ -98,7 +98,9 @@ fn resolve(repo: &FoundRepo, at: &RepoAt) -> Result<String> {
     let revision = at.revision.as_deref().unwrap_or("main");
     let commits = || repo.commits.iter().map(|found| found.commit.as_str());
     let of_ref = |name| repo.refs.iter().find(|(other, _)| other == name).map(|(_, commit)| commit.as_str());
-    let commit = ref_names(revision)
+    let commit = Meaning::of(revision)
+        .refs
+        .into_iter()
         .into_iter()
         .find_map(of_ref)
         .or_else(|| commits().find(|commit| *commit == revision));

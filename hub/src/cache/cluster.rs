@@ -8,28 +8,29 @@ pub(crate) mod draft;
 pub(crate) mod entries;
 mod files;
 mod folders;
-pub(crate) mod gate;
-pub(crate) mod gated;
 mod hashes;
-mod in_use;
 mod manage;
 mod memory;
 pub(crate) mod node_cache;
 pub(crate) mod node_files;
-mod payer;
 pub(crate) mod published;
+mod quota;
+pub(crate) mod readers;
+pub(crate) mod removal;
 pub(crate) mod store;
 pub(crate) mod stored;
+pub(crate) mod trash;
 
 use super::io::{CacheIo, Stat};
 use super::repo::Repo;
 use crate::layout::paths::{BLOBS, LINKS_MAX};
 use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::layout::tree::RepoFile;
 use entries::if_found;
 use hfcache_base::access::{READ, SEARCH, is_private};
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::{InodeId, Result};
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::ops::Deref;
 use store::Store;
 
@@ -132,6 +133,31 @@ impl HeldRepo {
         let Some(blobs) = self.store.find(&self.id.path(BLOBS)).await? else { return Ok(HashMap::new()) };
         let entries = self.store.entries(&blobs).await?.into_iter();
         Ok(entries.filter_map(|(name, attr)| Some((String::from_utf8(name).ok()?, attr))).collect())
+    }
+
+    /// For each of these blobs, the indexes of the commits that have it.
+    pub(crate) async fn commits_with(
+        &self,
+        commits: &[String],
+        blobs: &HashMap<String, Attr>,
+    ) -> Result<HashMap<String, Vec<usize>>> {
+        let mut users: HashMap<String, Vec<usize>> = HashMap::new();
+        for (at, commit) in commits.iter().enumerate() {
+            let etags: BTreeSet<String> = match self.tree(commit).await? {
+                Some(tree) => tree
+                    .files
+                    .iter()
+                    .map(RepoFile::etag)
+                    .filter(|etag| blobs.contains_key(*etag))
+                    .map(str::to_owned)
+                    .collect(),
+                None => self.snapshot(commit).await?.into_iter().filter_map(|entry| entry.etag).collect(),
+            };
+            for etag in etags.into_iter().filter(|etag| blobs.contains_key(etag)) {
+                users.entry(etag).or_default().push(at);
+            }
+        }
+        Ok(users)
     }
 
     /// A file of a commit; `None` if it is not in the cache.

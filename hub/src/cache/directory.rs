@@ -224,7 +224,15 @@ impl PlainRepo {
     }
 
     pub fn prune(&self, rule: PruneRule, now: Timestamp, dry_run: bool) -> Result<Pruned> {
-        wait(self.repo.prune(rule, &BTreeSet::new(), now, dry_run))
+        // With the lock, a new tag or branch cannot go with its commit.
+        let lock = if dry_run { None } else { Some(wait(self.repo.lock_to_remove())?) };
+        let plan = wait(self.repo.plan_prune(rule, now))?;
+        if let Some(lock) = &lock
+            && (wait(self.repo.remove_uncommitted(lock, &plan))? || !plan.commits.is_empty())
+        {
+            wait(self.repo.remove(lock, &plan.commits, RemovalMode::AtOnce))?;
+        }
+        Ok(plan.outcome())
     }
 
     /// Moves damaged content away and removes the links to it. Returns whether it changed anything.

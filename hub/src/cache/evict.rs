@@ -1,7 +1,9 @@
-//! Decides which revisions to remove to free space. Pure.
+//! Plans `hfcache evict`, which also works on a directory without a node. Pure.
 
-use super::scan::{CachedRepo, CachedRevision};
+use super::scan::{CachedRepo, CachedRevision, Unfinished};
+use crate::layout::managed::Evictable;
 use crate::layout::repo_id::RepoId;
+use crate::rules::keep::{CommitState, KeepReason, KeepRules, keep_reason};
 use hfcache_base::meta::Timestamp;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,14 +26,7 @@ pub struct EvictionRules {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EvictionVerdict {
     Remove,
-    Pinned,
-    /// It exists nowhere else.
-    Upload,
-    /// A program has a file of the repository open, or a standing order names it.
-    Open,
-    /// Somebody downloads files of this repository.
-    Downloading,
-    RecentlyUsed,
+    Keep(KeepReason),
     /// Other revisions that are kept need all of its content.
     FreesNothing,
     /// Enough space is free without it.
@@ -49,9 +44,9 @@ pub struct Decision {
     pub verdict: EvictionVerdict,
 }
 
-/// Whether `then` is less than `span` ago.
-fn within(now: Timestamp, then: Timestamp, span: Duration) -> bool {
-    i128::from(now.0) - i128::from(then.0) < i128::try_from(span.as_nanos()).unwrap_or(i128::MAX)
+/// Zero for a time in the future.
+fn age(now: Timestamp, then: Timestamp) -> Duration {
+    Duration::from_nanos(now.0.saturating_sub(then.0).max(0).unsigned_abs())
 }
 
 /// How many revisions use each content that is left, with its size.
@@ -83,11 +78,13 @@ impl Users {
     }
 }
 
-/// Decides about each revision, the least recently used first. `keep` may have further reasons to keep one.
+/// Decides about each revision, the least recently used first. `open` are the repositories that programs use, and
+/// `kept` the commits for which the node of a managed cache knows a reason to stay.
 pub fn plan_eviction(
     repos: &[CachedRepo],
     rules: &EvictionRules,
-    keep: impl Fn(&CachedRepo, &CachedRevision) -> Option<EvictionVerdict>,
+    open: &[RepoId],
+    kept: &BTreeMap<(RepoId, String), KeepReason>,
 ) -> Vec<Decision> {
     let mut all: Vec<(&CachedRepo, &CachedRevision)> =
         repos.iter().flat_map(|repo| repo.revisions.iter().map(move |revision| (repo, revision))).collect();
@@ -101,22 +98,23 @@ pub fn plan_eviction(
     }
     all.iter().for_each(|(_, revision)| users.add(revision));
 
+    let scope = if rules.uploads { Evictable::All } else { Evictable::Imports };
+    let keep_rules = KeepRules::Evict { scope, unused_for: rules.unused_for };
     let mut freed = 0;
     let mut verdicts: Vec<EvictionVerdict> = Vec::new();
     for (repo, revision) in &all {
-        let downloading = |repo: &CachedRepo| {
-            repo.downloads.iter().any(|file| file.locked || within(rules.now, file.modified, DOWNLOAD))
+        let is_running = |file: &Unfinished| file.locked || age(rules.now, file.modified) < DOWNLOAD;
+        let state = CommitState {
+            is_pinned: repo.pins.keep(&revision.commit),
+            is_upload: revision.is_upload,
+            is_open: open.contains(&repo.id),
+            is_growing: repo.downloads.iter().any(is_running),
+            idle: revision.accessed().map(|used| age(rules.now, used)),
+            ..CommitState::default()
         };
-        verdicts.push(if repo.pins.keep(&revision.commit) {
-            EvictionVerdict::Pinned
-        } else if revision.is_upload && !rules.uploads {
-            EvictionVerdict::Upload
-        } else if let Some(verdict) = keep(repo, revision) {
-            verdict
-        } else if downloading(repo) {
-            EvictionVerdict::Downloading
-        } else if revision.accessed().is_some_and(|at| within(rules.now, at, rules.unused_for)) {
-            EvictionVerdict::RecentlyUsed
+        let by_node = kept.get(&(repo.id.clone(), revision.commit.clone())).copied();
+        verdicts.push(if let Some(reason) = keep_reason(&state, keep_rules).or(by_node) {
+            EvictionVerdict::Keep(reason)
         } else if rules.free.is_some_and(|wanted| freed >= wanted) {
             EvictionVerdict::NotNeeded
         } else {
@@ -146,7 +144,7 @@ pub fn plan_eviction(
 
 #[cfg(test)]
 mod tests {
-    use super::super::scan::{CachedFile, Unfinished};
+    use super::super::scan::CachedFile;
     use super::*;
     use crate::layout::pins::{Pin, Pinned as What};
     use crate::layout::repo_id::RepoKind;
@@ -190,7 +188,10 @@ mod tests {
     fn plan(repos: &[CachedRepo], free: Option<u64>) -> Vec<(String, EvictionVerdict)> {
         let rules =
             EvictionRules { now: NOW, free, unused_for: Duration::from_secs(2 * 86_400), uploads: false };
-        plan_eviction(repos, &rules, |_, _| None).into_iter().map(|d| (d.commit, d.verdict)).collect()
+        plan_eviction(repos, &rules, &[], &BTreeMap::new())
+            .into_iter()
+            .map(|d| (d.commit, d.verdict))
+            .collect()
     }
 
     fn expected(all: &[(&str, EvictionVerdict)]) -> Vec<(String, EvictionVerdict)> {
@@ -203,10 +204,11 @@ mod tests {
             repo("a", vec![revision("a1", 10, &[(1, 100)]), revision("a2", 30, &[(2, 50)])]),
             repo("b", vec![revision("b1", 20, &[(3, 100)]), revision("b2", 1, &[(4, 100)])]),
         ];
-        use EvictionVerdict::{NotNeeded, RecentlyUsed, Remove};
-        let wanted = [("a2", Remove), ("b1", Remove), ("a1", NotNeeded), ("b2", RecentlyUsed)];
+        use EvictionVerdict::{Keep, NotNeeded, Remove};
+        let wanted =
+            [("a2", Remove), ("b1", Remove), ("a1", NotNeeded), ("b2", Keep(KeepReason::RecentlyUsed))];
         assert_eq!(plan(&repos, Some(51)), expected(&wanted));
-        let wanted = [("a2", Remove), ("b1", Remove), ("a1", Remove), ("b2", RecentlyUsed)];
+        let wanted = [("a2", Remove), ("b1", Remove), ("a1", Remove), ("b2", Keep(KeepReason::RecentlyUsed))];
         assert_eq!(plan(&repos, None), expected(&wanted));
     }
 
@@ -223,24 +225,30 @@ mod tests {
         let old = Timestamp(NOW.0 - DAY);
         repos[2].downloads = vec![Unfinished { size: 1, modified: old, locked: true }];
         repos[3].downloads = vec![Unfinished { size: 1, modified: old, locked: false }];
-        use EvictionVerdict::{Downloading, Pinned, Remove};
-        let wanted = [("a1", Pinned), ("a2", Remove), ("b1", Pinned), ("c1", Downloading), ("d1", Remove)];
+        use EvictionVerdict::{Keep, Remove};
+        let wanted = [
+            ("a1", Keep(KeepReason::Pinned)),
+            ("a2", Remove),
+            ("b1", Keep(KeepReason::Pinned)),
+            ("c1", Keep(KeepReason::Growing)),
+            ("d1", Remove),
+        ];
         assert_eq!(plan(&repos, None), expected(&wanted));
         repos[3].downloads[0].modified = NOW;
-        assert_eq!(plan(&repos, None)[4].1, Downloading);
+        assert_eq!(plan(&repos, None)[4].1, Keep(KeepReason::Growing));
     }
 
     #[test]
     fn uploads_are_kept_unless_they_are_asked_for() {
         let repos = [repo("a", vec![CachedRevision { is_upload: true, ..revision("a1", 40, &[(1, 9)]) }])];
-        assert_eq!(plan(&repos, None)[0].1, EvictionVerdict::Upload);
+        assert_eq!(plan(&repos, None)[0].1, EvictionVerdict::Keep(KeepReason::Upload));
         let rules = EvictionRules { now: NOW, free: None, unused_for: Duration::ZERO, uploads: true };
-        assert_eq!(plan_eviction(&repos, &rules, |_, _| None)[0].verdict, EvictionVerdict::Remove);
+        assert_eq!(plan_eviction(&repos, &rules, &[], &BTreeMap::new())[0].verdict, EvictionVerdict::Remove);
     }
 
     #[test]
     fn shared_content_is_free_when_nobody_uses_it() {
-        use EvictionVerdict::{FreesNothing, NotNeeded, Pinned, Remove};
+        use EvictionVerdict::{FreesNothing, Keep, NotNeeded, Remove};
         // 1 is the large file of both; each has one of its own, except a1.
         let mut repos = [
             repo("a", vec![revision("a1", 30, &[(1, 100)]), revision("a2", 20, &[(1, 100), (2, 5)])]),
@@ -248,7 +256,10 @@ mod tests {
         ];
         assert_eq!(plan(&repos, Some(100)), expected(&[("a1", Remove), ("a2", Remove), ("b1", NotNeeded)]));
         pin(&mut repos[0], Some("a2"));
-        assert_eq!(plan(&repos, Some(5)), expected(&[("a1", FreesNothing), ("a2", Pinned), ("b1", Remove)]));
+        assert_eq!(
+            plan(&repos, Some(5)),
+            expected(&[("a1", FreesNothing), ("a2", Keep(KeepReason::Pinned)), ("b1", Remove)])
+        );
 
         // In the store of clients that use Xet.
         repos[1].revisions[0].files[0].content = "/cache/blobs/12/1234".into();

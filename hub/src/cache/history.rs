@@ -1,13 +1,15 @@
 //! Lists the commits of a repository by time, and removes old ones that nothing refers to.
 
-use super::policy::CachePolicy;
+use super::io::Locked;
 use super::repo::Repo;
 use super::scan::{CachedRepo, contents};
+use crate::rules::keep::{CommitState, KeepReason, KeepRules, keep_reason};
 use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::time::Duration;
 
 const SECOND: i64 = 1_000_000_000;
 /// Content that no commit has for so long is left over from an upload that has failed.
@@ -51,15 +53,28 @@ pub struct Pruned {
     pub bytes: u64,
 }
 
-impl LoggedCommit {
-    fn reason_not_to_move(&self, in_use: &BTreeSet<String>) -> Option<&'static str> {
-        let reasons = [
-            (!self.branches.is_empty(), "branch"),
-            (!self.tags.is_empty(), "tag"),
-            (self.is_pinned, "pinned"),
-            (in_use.contains(&self.commit), "in use"),
-        ];
-        reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
+/// What pruning would do.
+pub(crate) struct PrunePlan {
+    scanned: CachedRepo,
+    pub(crate) commits: BTreeSet<String>,
+    pub(crate) kept: BTreeMap<String, KeepReason>,
+    /// The blobs that failed uploads have left, with their sizes.
+    uncommitted: BTreeMap<String, u64>,
+}
+
+impl PrunePlan {
+    pub(crate) fn spare(&mut self, kept: BTreeMap<String, KeepReason>) {
+        self.commits.retain(|commit| !kept.contains_key(commit));
+        self.kept.extend(kept);
+    }
+
+    pub(crate) fn outcome(self) -> Pruned {
+        Pruned {
+            bytes: self.scanned.frees(&self.commits) + self.uncommitted.values().sum::<u64>(),
+            commits: self.commits,
+            kept: self.kept.into_iter().map(|(commit, reason)| (commit, reason.label().to_owned())).collect(),
+            uncommitted: self.uncommitted.len() as u64,
+        }
     }
 }
 
@@ -134,36 +149,52 @@ impl Repo {
         Ok(log)
     }
 
-    /// Decides while it has the lock for commits, so that a new tag or branch cannot go with its commit.
-    pub(crate) async fn prune(
-        &self,
-        rule: PruneRule,
-        in_use: &BTreeSet<String>,
-        now: Timestamp,
-        dry_run: bool,
-    ) -> Result<Pruned> {
-        let lock = if dry_run { None } else { Some(self.lock_to_remove().await?) };
+    /// Chooses commits, and spares those with a branch, tag or pin. It knows nothing of jobs.
+    pub(crate) async fn plan_prune(&self, rule: PruneRule, now: Timestamp) -> Result<PrunePlan> {
         let scanned = self.scan().await?;
-        let mut pruned = Pruned::default();
-        for entry in rule.select(&self.log(&scanned).await?) {
-            if let Some(reason) = entry.reason_not_to_move(in_use) {
-                pruned.kept.insert(entry.commit.clone(), reason.to_owned());
-            } else {
-                pruned.commits.insert(entry.commit.clone());
+        let log = self.log(&scanned).await?;
+        self.plan_among(scanned, rule.select(&log), now).await
+    }
+
+    /// The plan for a branch that gets a commit without a parent.
+    pub(crate) async fn plan_squash(&self, branch: &str, new: &str, now: Timestamp) -> Result<PrunePlan> {
+        let scanned = self.scan().await?;
+        let mut log = self.log(&scanned).await?;
+        // An interrupted squash has stored it already.
+        log.retain(|entry| entry.commit != new);
+        log.iter_mut().for_each(|entry| entry.branches.retain(|name| name != branch));
+        self.plan_among(scanned, PruneRule::Unreachable.select(&log), now).await
+    }
+
+    async fn plan_among(
+        &self,
+        scanned: CachedRepo,
+        chosen: Vec<&LoggedCommit>,
+        now: Timestamp,
+    ) -> Result<PrunePlan> {
+        let uncommitted = self.uncommitted(&scanned, now).await?;
+        let mut plan = PrunePlan { scanned, commits: BTreeSet::new(), kept: BTreeMap::new(), uncommitted };
+        for entry in chosen {
+            let state = CommitState {
+                has_branch: !entry.branches.is_empty(),
+                has_tag: !entry.tags.is_empty(),
+                is_pinned: entry.is_pinned,
+                ..CommitState::default()
+            };
+            match keep_reason(&state, KeepRules::Prune { unused_for: Duration::ZERO }) {
+                Some(reason) => drop(plan.kept.insert(entry.commit.clone(), reason)),
+                None => drop(plan.commits.insert(entry.commit.clone())),
             }
         }
-        let uncommitted = self.uncommitted(&scanned, now).await?;
-        pruned.uncommitted = uncommitted.len() as u64;
-        pruned.bytes = scanned.frees(&pruned.commits) + uncommitted.values().sum::<u64>();
-        let Some(lock) = lock else { return Ok(pruned) };
-        for etag in uncommitted.keys() {
+        Ok(plan)
+    }
+
+    /// Returns whether there was anything to remove. The lock is that for commits.
+    pub(crate) async fn remove_uncommitted(&self, _: &Locked, plan: &PrunePlan) -> Result<bool> {
+        for etag in plan.uncommitted.keys() {
             self.io.remove(&self.id.blob_path(etag)).await?;
         }
-        if !pruned.commits.is_empty() || !uncommitted.is_empty() {
-            let policy = CachePolicy::read(self.io.as_ref()).await?;
-            self.remove(&lock, &pruned.commits, policy.removal()).await?;
-        }
-        Ok(pruned)
+        Ok(!plan.uncommitted.is_empty())
     }
 
     /// The blobs that failed uploads have left, with their sizes.

@@ -2,6 +2,7 @@
 //! kernel enforces on every node. So a directory with a rule stays when its content goes.
 
 use super::repo::Repo;
+use crate::layout::paths::ORIGINS;
 use hfcache_base::Result;
 
 /// Reading and searching, for the group and for others.
@@ -35,12 +36,13 @@ impl Repo {
 
     /// Removes everything except the rule.
     pub(crate) async fn clear(&self) -> Result<()> {
-        if !self.is_restricted().await? {
-            return self.io.remove_all(&self.id.directory()).await;
-        }
-        for name in self.io.names(&self.id.directory()).await? {
+        let is_restricted = self.is_restricted().await?;
+        let mut names = self.io.names(&self.id.directory()).await?;
+        // The origins go last, so that the trash keeps their notes of the removal the longest.
+        names.sort_by_key(|name| name == ORIGINS);
+        for name in names {
             self.io.remove_all(&self.id.path(&name)).await?;
         }
-        Ok(())
+        if is_restricted { Ok(()) } else { self.io.remove_all(&self.id.directory()).await }
     }
 }

@@ -85,7 +85,8 @@ impl Repo {
             self.io.touch(&self.id.path(UNFINISHED)).await?;
         }
         let records = commits.iter().flat_map(|commit| {
-            [self.id.absent_path(commit), self.id.origin_path(commit), self.id.tree_path(commit)]
+            // The origin goes last, so that the trash keeps its note of the removal the longest.
+            [self.id.absent_path(commit), self.id.tree_path(commit), self.id.origin_path(commit)]
         });
         removed.extend(records);
         for path in removed {

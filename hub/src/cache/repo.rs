@@ -4,9 +4,9 @@ use super::io::{CacheIo, Locked, Stat};
 use crate::layout::etag::is_etag;
 use crate::layout::origin::Origin;
 use crate::layout::paths::{BLOBS, RECORD_MAX, REFS, RepoLock, SNAPSHOTS, TREES, split_last};
-use crate::layout::repo_id::{RepoId, is_commit, is_short_commit, split_path};
-use crate::layout::revision::{commit_of_entry, find_commit, is_ref, parse_ref, ref_names};
+use crate::layout::repo_id::{RepoId, is_commit, split_path};
 use crate::layout::tree::Tree;
+use crate::rules::names::{Meaning, commit_of_entry, find_commit, is_ref, parse_ref};
 use hfcache_base::meta::FileKind;
 use hfcache_base::{Error, Kind, Result};
 use std::collections::BTreeSet;
@@ -92,12 +92,13 @@ impl Repo {
                 || self.io.stat(&self.id.tree_path(revision)).await?.is_some();
             return Ok(is_here.then(|| revision.to_owned()));
         }
-        for name in ref_names(revision) {
+        let meaning = Meaning::of(revision);
+        for name in meaning.refs {
             if let Some(commit) = self.read_ref(name).await? {
                 return Ok(Some(commit));
             }
         }
-        if !is_short_commit(revision) {
+        if !meaning.may_be_commit {
             return Ok(None);
         }
         Ok(find_commit(revision, self.commits().await?.iter().map(String::as_str)).map(str::to_owned))

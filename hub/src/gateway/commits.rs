@@ -5,18 +5,22 @@ use super::interest::Interest;
 use super::pieces::Source;
 use super::rules::Rules;
 use super::upstream::{Upstream, is_gated, is_unknown_route, named_in};
+use crate::accounts::AccountNames;
 use crate::cache::cluster::store::Store;
 use crate::http::credentials::UpstreamCredentials;
 use crate::http::error::ApiError;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::{RepoId, is_commit};
+use crate::layout::tree::RepoFile;
 use hyper::StatusCode;
 use serde_json::Value;
+use std::sync::Arc;
 
 pub(super) struct Commits {
     pub(super) store: Store,
     pub(super) rules: Rules,
+    pub(super) accounts: Arc<dyn AccountNames>,
 }
 
 /// Runs a download if the cache lists its file. If the commit is removed, the error tells the caller to ask
@@ -54,7 +58,47 @@ impl Commits {
         Ok((commit, about))
     }
 
-    /// The same for a user. They lose their access here if the upstream Hub knows them and says no.
+    /// Fails unless this gateway could download every file that the cache has of a commit. Returns the commit
+    /// that the upstream Hub means by its name.
+    pub(super) async fn check_present(
+        &self,
+        upstream: &Upstream,
+        id: &RepoId,
+        commit: &str,
+    ) -> Result<String, ApiError> {
+        let repo = self.store.repo(id);
+        let mut list = if repo.has_hub_list(commit).await? { repo.tree(commit).await? } else { None };
+        let mut present: Vec<(String, String)> = Vec::new();
+        if let Some(list) = &list {
+            let blobs = repo.blobs().await?;
+            let stored = list.files.iter().filter(|file| blobs.contains(file.etag()));
+            present.extend(stored.map(|file| (file.path.clone(), file.etag().to_owned())));
+        } else {
+            let entries = repo.snapshot(commit).await?.into_iter().filter(|entry| entry.content.is_some());
+            present.extend(entries.map(|entry| (entry.path, entry.etag.unwrap_or_default())));
+        }
+        // First, because the caller takes the refusal for a gated repository as a yes.
+        present.iter().try_for_each(|(path, _)| self.rules.check_file(path))?;
+        let (found, about) = self.describe(upstream, id, commit).await?;
+        let list = match list.take() {
+            Some(list) => list,
+            None => Arc::new(upstream.tree(id, &found, about).await?),
+        };
+        let mut largest: Option<&RepoFile> = None;
+        for (path, etag) in &present {
+            let file = list.file(path).filter(|file| file.etag() == etag);
+            let unlisted =
+                || ApiError::new(StatusCode::NOT_FOUND, format!("{} has no such {path}", upstream.host()));
+            largest = largest.into_iter().chain([file.ok_or_else(unlisted)?]).max_by_key(|file| file.size);
+        }
+        // A Hub may still describe a repository whose content it has blocked.
+        if let Some(file) = largest {
+            upstream.probe(id, &found, &file.path).await?;
+        }
+        Ok(found)
+    }
+
+    /// Describes a repository for a user. They lose their access here if the upstream Hub knows them and says no.
     async fn describe_for(
         &self,
         upstream: &Upstream,
@@ -76,7 +120,7 @@ impl Commits {
         };
         // Other errors have other reasons, such as a token that has expired.
         if described.as_ref().is_err_and(ApiError::is_final) {
-            self.store.revoke(id, uid).await?;
+            self.store.revoke(id, uid, &self.accounts).await?;
         }
         described
     }
@@ -116,6 +160,9 @@ impl Commits {
         if let Some(credentials) = &credentials {
             store.admit(id, credentials.uid).await?;
         }
+        // Everybody gets the description of a gated repository, so a gateway can check that before eviction.
+        let is_private = about["private"] == true || !is_gated(&about);
+        let owner = credentials.as_ref().map(|credentials| credentials.uid).filter(|_| is_private);
         // A long list takes longer than any client waits, and cannot be continued. Their next attempt finds
         // it.
         let _to_the_end = interest.show();
@@ -136,7 +183,7 @@ impl Commits {
                 store.ensure_repo(id).await?;
             }
             let source = CommitSource::Upstream { url: upstream.url() };
-            repo.put_hub_list(&lock, &commit, &list, &Origin::new(source, None, store.now())).await?;
+            repo.put_hub_list(&lock, &commit, &list, &Origin::new(source, owner, store.now())).await?;
         } else if repo.commit(&commit).await?.is_none() {
             return Err(ApiError::busy(format!("{id} was removed meanwhile; try again")));
         }

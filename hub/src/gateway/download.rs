@@ -2,6 +2,7 @@
 
 use super::message::WantedFile;
 use super::pieces::{Pieces, Source};
+use crate::accounts::AccountNames;
 use crate::cache::cluster::content::Content;
 use crate::cache::cluster::draft::Draft;
 use crate::cache::cluster::store::Store;
@@ -70,10 +71,14 @@ impl From<Error> for FetchError {
 pub(super) async fn download(
     store: &Store,
     space: &Arc<CacheSpace>,
+    accounts: &Arc<dyn AccountNames>,
     source: &Arc<Source>,
     report: &watch::Sender<Progress>,
 ) -> Result<(), FetchError> {
-    let WantedFile { commit, path, .. } = &source.file;
+    let WantedFile { commit, path, size, .. } = &source.file;
+    let etag = source.file.etag();
+    let uid = if store.repo(&source.repo).blob(etag).await?.is_none() { source.upstream.uid } else { None };
+    let store = &store.for_download(&source.repo, commit, *size, uid, accounts).await?;
     let mut retries = if space.policy().await?.reserves_space() { FULL_RETRIES } else { 0 };
     let mut furthest = 0;
     loop {
@@ -81,7 +86,8 @@ pub(super) async fn download(
         let _room = reserved.map_err(error_of)?;
         match store_file(store, source, report).await {
             Err(FetchError::Refused(error)) if error.is_full() && retries > 0 => {}
-            stored => return stored,
+            Ok(()) => return Ok(store.charge_pins_of(&source.repo, Some(etag), accounts).await?),
+            failed => return failed,
         }
         let done = report.borrow().done;
         retries = if done > furthest { FULL_RETRIES } else { retries - 1 };

@@ -5,6 +5,7 @@ use super::download::{FetchError, Progress, download};
 use super::interest::Interest;
 use super::message::{Reply, WantedFile};
 use super::pieces::Source;
+use crate::accounts::AccountNames;
 use crate::cache::cluster::store::Store;
 use crate::http::error::ApiError;
 use crate::layout::repo_id::RepoId;
@@ -50,6 +51,7 @@ impl Fetch {
     pub(crate) fn start(
         store: Store,
         space: Arc<CacheSpace>,
+        accounts: Arc<dyn AccountNames>,
         source: Source,
         slots: Slots,
         ahead: Option<Slot>,
@@ -63,8 +65,11 @@ impl Fetch {
         tokio::spawn(async move {
             let in_turn = async {
                 let store = store.for_one_task();
-                let mut work =
-                    pin!(while_listed(&store, &source, download(&store, &space, &source, &report)));
+                let mut work = pin!(while_listed(
+                    &store,
+                    &source,
+                    download(&store, &space, &accounts, &source, &report)
+                ));
                 let _slot = tokio::select! {
                     slot = first_slot(&slots, asking) => slot,
                     end = &mut work, if ahead.is_some() => return end,

@@ -11,13 +11,14 @@ use super::message::{Reply, Request, Requester, Running, WantedFile};
 use super::pieces::Source;
 use super::rules::Rules;
 use super::upstream::{Upstream, UpstreamOptions};
+use crate::accounts::AccountNames;
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::http::credentials::{Token, UpstreamCredentials};
 use crate::http::error::ApiError;
 use crate::layout::etag::git_oid;
 use crate::layout::paths::RepoLock;
-use crate::layout::repo_id::RepoId;
+use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::tree_file;
 use crate::slots::{Slots, Uid};
 use crate::space::CacheSpace;
@@ -91,6 +92,7 @@ impl Gateway {
         upstream: Option<UpstreamOptions>,
         cache: &ClusterCache,
         space: Arc<CacheSpace>,
+        accounts: Arc<dyn AccountNames>,
     ) -> Result<Arc<Self>> {
         let rules = Rules::new(&upstream.as_ref().map(|options| options.rules.clone()).unwrap_or_default())?;
         let upstream = upstream.map(Upstream::new).transpose()?;
@@ -99,7 +101,7 @@ impl Gateway {
         Ok(Arc::new_cyclic(|me| Self {
             me: me.clone(),
             upstream,
-            commits: Commits { store: store.clone(), rules: rules.clone() },
+            commits: Commits { store: store.clone(), rules: rules.clone(), accounts },
             rules,
             store,
             fetches: Mutex::default(),
@@ -324,6 +326,7 @@ impl Gateway {
             Arc::new(Fetch::start(
                 self.store.clone(),
                 Arc::clone(&self.space),
+                Arc::clone(&self.commits.accounts),
                 source,
                 slots.clone(),
                 ahead,
@@ -389,8 +392,10 @@ impl Service for Gateway {
                 self.resolve(upstream, repo_id(&repo)?, revision, Some(credentials)).await.map(found)
             }
             Request::Check { repo, revision } => {
-                let described = self.commits.describe(&upstream, &repo_id(&repo)?, &revision).await;
-                described.map(|(commit, _)| found(commit))
+                if !is_commit(&revision) {
+                    return Err(Error::new(Kind::Protocol, "invalid name of a commit"));
+                }
+                self.commits.check_present(&upstream, &repo_id(&repo)?, &revision).await.map(found)
             }
             Request::Preview { repo, revision, token } => {
                 self.preview(&with(token), &repo_id(&repo)?, &revision).await

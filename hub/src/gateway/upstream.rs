@@ -82,7 +82,7 @@ pub(crate) struct Upstream {
     /// The name and password from the address, for requests without a token.
     login: Option<HeaderValue>,
     /// Whose share of the slots it uses.
-    uid: Uid,
+    pub(super) uid: Uid,
     describing: Slots,
     listing: Slots,
     ahead: Slots,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub struct Origin {
     #[serde(flatten)]
     pub source: CommitSource,
-    /// Who has brought it; `None` for gateways.
+    /// Who has brought it. A download only has one if the repository is private on the upstream Hub.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uid: Option<u32>,
     /// Seconds since 1970.
@@ -56,6 +56,14 @@ impl Origin {
             unchecked: 0,
             confirmed: false,
         }
+    }
+
+    pub(crate) const fn is_download(&self) -> bool {
+        matches!(self.source, CommitSource::Upstream { .. })
+    }
+
+    pub(crate) const fn is_private_download(&self) -> bool {
+        self.is_download() && self.uid.is_some()
     }
 
     pub(crate) fn parse(json: &[u8]) -> Option<Self> {

@@ -4,6 +4,7 @@
 use super::repo_id::{is_commit, split_path};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fmt;
 
 const ALL: &str = "all";
@@ -117,6 +118,11 @@ impl Pins {
     /// The pins that keep a commit.
     pub fn on<'a>(&'a self, commit: &'a str) -> impl Iterator<Item = &'a Pin> {
         self.0.iter().filter(move |(_, of)| of.as_ref().is_none_or(|of| of == commit)).map(|(pin, _)| pin)
+    }
+
+    /// The users who have pins. Pods and shared directories have no owners.
+    pub(crate) fn owners(&self) -> BTreeSet<u32> {
+        self.iter().filter_map(|pin| pin.owner).collect()
     }
 
     pub fn hold(&self, branch: &str) -> bool {

@@ -88,7 +88,7 @@ impl ManagedWriter {
         gateways: Option<&Gateways>,
     ) -> Result<ImportOutcome> {
         let payer = rights::payer(&self.require_managed().await?, &self.accounts, user, id).await;
-        let task = Self { store: self.store.for_one_task().paid_by(payer), accounts: self.accounts.clone() };
+        let task = Self { store: self.store.for_one_task().paid_by(payer), ..self.clone() };
         task.take_import(user, id, now, gateways).await
     }
 

@@ -6,11 +6,12 @@ use crate::cache::cluster::store::Store;
 use crate::cache::content_check::ContentCheck;
 use crate::layout::etag::is_etag;
 use crate::layout::paths::{
-    ABSENT, BLOBS, FOLDERS, REFS, SNAPSHOTS, TREE_MAX, TREES, commit_of_folder, follow, split_last,
+    ABSENT, BLOBS, FOLDERS, RECORD_MAX, REFS, SNAPSHOTS, TREE_MAX, TREES, commit_of_folder, follow,
+    split_last,
 };
 use crate::layout::repo_id::{RepoId, is_commit};
-use crate::layout::revision::commit_of_entry;
 use crate::layout::tree::parse_tree;
+use crate::rules::names::{commit_of_entry, parse_ref};
 use crate::threads::compute;
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::{Error, Kind, Result};
@@ -44,6 +45,27 @@ impl RestoreCheck {
             Some(REFS) => 3,
             _ => 0,
         }
+    }
+
+    /// Why a link or branch that is restored by itself would lead nowhere.
+    pub async fn missing_target(&self, path: &str, entry: &Attr) -> Result<Option<String>> {
+        let names: Vec<&str> = path.splitn(3, '/').collect();
+        let Some(id) = RepoId::from_directory(names[0].as_bytes()) else { return Ok(None) };
+        let is_there = match (names.get(1).copied(), entry.kind) {
+            (Some(SNAPSHOTS), FileKind::Symlink) => {
+                let target =
+                    String::from_utf8_lossy(&self.store.files.readlink(entry.ino).await?).into_owned();
+                self.store.find(&id.blob_path(split_last(&target).1)).await?.is_some()
+            }
+            (Some(REFS), FileKind::File) if entry.size <= RECORD_MAX => {
+                match parse_ref(&self.store.open(entry).await?.read_all(RECORD_MAX).await?) {
+                    Some(commit) => self.store.repo(&id).commit(&commit).await?.is_some(),
+                    None => false,
+                }
+            }
+            _ => true,
+        };
+        Ok((!is_there).then(|| "what it refers to is not in the cache; restore the whole repository".into()))
     }
 
     /// Why an entry may not get this path.

@@ -5,6 +5,7 @@ use crate::cache::pins::require_no_pods;
 use crate::layout::managed::ManagedSettings;
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::RepoId;
+use crate::rules::payer::{self, Holding, Namespace};
 use hfcache_base::access::{NOBODY, User};
 use hfcache_base::meta::Payer;
 use hfcache_base::{Error, Kind, Result};
@@ -24,42 +25,40 @@ pub(crate) async fn authorize(
                 .into(),
         );
     };
-    if user.uid == 0 || settings.curators.is_some_and(|curators| user.gids.contains(&curators)) {
+    if user.uid == 0
+        || settings.curators.is_some_and(|curators| user.gids.contains(&curators))
+        || namespace_of(accounts, user, id).await != Namespace::Other
+    {
         return Ok(());
     }
     let own = accounts::namespace(accounts, user.uid).await;
-    match id.namespace() {
-        Some(namespace)
-            if namespace == own
-                || namespace == accounts::numbered(user.uid)
-                || accounts::own_group(accounts, user, namespace).await.is_some() =>
+    refuse(format!(
+        "only root and curators may change {id}; you may use names that start with {own}/ or with the name of one of your groups"
+    ))
+}
+
+/// Whose namespace a repository is in, for this user.
+async fn namespace_of(accounts: &Arc<dyn AccountNames>, user: &User, id: &RepoId) -> Namespace {
+    let Some(name) = id.namespace() else { return Namespace::Other };
+    match accounts::own_group(accounts, user, name).await {
+        Some(gid) => Namespace::Group(gid),
+        None if name == accounts::numbered(user.uid)
+            || name == accounts::namespace(accounts, user.uid).await =>
         {
-            Ok(())
+            Namespace::Own
         }
-        _ => refuse(format!(
-            "only root and curators may change {id}; you may use names that start with {own}/ or with the name of one of your groups"
-        )),
+        None => Namespace::Other,
     }
 }
 
-/// Who pays for what a user adds to a repository: they, and the group of the namespace or else their own.
-/// What root adds, or a curator under the name of somebody else, is for everybody.
+/// Who pays for what a user adds to a repository.
 pub(crate) async fn payer(
     settings: &ManagedSettings,
     accounts: &Arc<dyn AccountNames>,
     user: &User,
     id: &RepoId,
 ) -> Option<Payer> {
-    let uid = Some(user.uid).filter(|uid| *uid != 0)?;
-    let namespace = id.namespace()?;
-    if let Some(gid) = accounts::own_group(accounts, user, namespace).await {
-        return Some(Payer { uid, gid });
-    }
-    let is_curator = settings.curators.is_some_and(|curators| user.gids.contains(&curators));
-    let pays = !is_curator
-        || namespace == accounts::numbered(uid)
-        || namespace == accounts::namespace(accounts, uid).await;
-    pays.then(|| Payer { uid, gid: user.gids.first().copied().unwrap_or(uid) })
+    payer::payer(user, Holding::Brought(namespace_of(accounts, user, id).await), settings.curators)
 }
 
 /// A pin without an owner was made by root, through the mount.

@@ -1,11 +1,10 @@
 //! Frees space, for a reservation or to keep the cache at its fill level. One node at a time does so.
 
-use super::CacheSpace;
 use super::compression::Saving;
 use super::inventory::FAILURE_BACKOFF;
-use super::leases::EVICTING;
 use super::ledger::Ledger;
 use super::plan::{Amounts, Capacity, EvictionPlan, EvictionScope, Inventory, Leftover, SpaceReason, Victim};
+use super::{CacheSpace, UPSTREAM_CHECK_TIMEOUT};
 use crate::cache::io::{CacheIo, Locked};
 use crate::layout::managed::{Evictable, ManagedSettings};
 use crate::layout::paths::{EVICTION_LOCK, RESUMABLE, RepoLock};
@@ -19,8 +18,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 
-/// How long the upstream Hub may take to say whether it has a commit.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const CONCURRENT_CHECKS: usize = 16;
 const CONCURRENT_REPOS: usize = 8;
 /// How long to pass over a commit after the upstream Hub has said that it lacks it.
@@ -90,7 +87,7 @@ impl CacheSpace {
         let mut inventory = self.inventory(&settings, &ledger).await?;
         let approved = self.approve(&settings, &mut inventory, wanted, EvictionScope::Routine).await;
         if !approved.plan.is_empty() {
-            return self.carry_out(turn, settings, approved).await.map(|()| true);
+            return self.carry_out(turn, approved).await.map(|()| true);
         }
         if !self.are_leases_current(&settings).await? {
             return Ok(true);
@@ -175,7 +172,10 @@ impl CacheSpace {
             return Some(false);
         }
         let answer = self
-            .within(CHECK_TIMEOUT, self.host.can_download(repo, &inventory.commit, inventory.is_download))
+            .within(
+                UPSTREAM_CHECK_TIMEOUT,
+                self.host.can_download(repo, &inventory.commit, inventory.is_download),
+            )
             .await;
         let answer = answer.unwrap_or_else(|| Err(Kind::TimedOut.into()));
         answer
@@ -191,21 +191,16 @@ impl CacheSpace {
     }
 
     /// Goes on if the caller gives up, so that no commit is left half removed.
-    pub(super) async fn carry_out(
-        self: &Arc<Self>,
-        turn: EvictionLock,
-        settings: ManagedSettings,
-        approved: Approved,
-    ) -> Result<()> {
+    pub(super) async fn carry_out(self: &Arc<Self>, turn: EvictionLock, approved: Approved) -> Result<()> {
         let me = Arc::clone(self);
         let task = self.files.runtime().spawn(async move {
             let _turn = turn;
-            me.remove_all(&settings, &approved).await
+            me.remove_all(&approved).await
         });
         task.await.map_err(task_failed)?
     }
 
-    async fn remove_all(&self, settings: &ManagedSettings, approved: &Approved) -> Result<()> {
+    async fn remove_all(&self, approved: &Approved) -> Result<()> {
         let Approved { plan, replaceable, saving } = approved;
         let mut deleted = 0;
         for (id, file) in &plan.leftovers {
@@ -233,9 +228,8 @@ impl CacheSpace {
             repos.entry(&victim.repo).or_default().push(victim);
         }
         for some in Vec::from_iter(repos.into_values()).chunks(CONCURRENT_REPOS) {
-            let evictions = Vec::from_iter(
-                some.iter().map(|victims| self.evict_each(settings, victims, replaceable, has_trash)),
-            );
+            let evictions =
+                Vec::from_iter(some.iter().map(|victims| self.evict_each(victims, replaceable, has_trash)));
             deleted += join_all(evictions).await.into_iter().sum::<u64>();
         }
         self.meta.recorded().await?;
@@ -249,7 +243,6 @@ impl CacheSpace {
     /// Returns the bytes that this frees on the disks.
     async fn evict_each(
         &self,
-        settings: &ManagedSettings,
         victims: &[&Victim],
         replaceable: &BTreeSet<(RepoId, String)>,
         has_trash: bool,
@@ -257,7 +250,7 @@ impl CacheSpace {
         let mut deleted = 0;
         for victim in victims {
             let is_replaceable = replaceable.contains(&key(victim));
-            match self.evict(settings, victim, is_replaceable).await {
+            match self.evict(victim, is_replaceable).await {
                 Ok(true) if is_replaceable || !has_trash => deleted += victim.frees.disks,
                 Ok(_) => {}
                 Err(error) => {
@@ -270,25 +263,18 @@ impl CacheSpace {
     }
 
     /// Returns `false` if somebody has begun to use it.
-    async fn evict(&self, settings: &ManagedSettings, victim: &Victim, is_replaceable: bool) -> Result<bool> {
+    async fn evict(&self, victim: &Victim, is_replaceable: bool) -> Result<bool> {
         let Victim { repo, inventory, frees } = victim;
         let bytes = frees.quota;
         let Some(dir) = self.store.find(&repo.directory()).await? else { return Ok(false) };
-        self.put_record(dir.ino, EVICTING, &inventory.commit).await?;
-        let remove = async {
-            let used = self.store.repo(repo).last_use(&inventory.commit).await?;
-            let is_used = used.is_none_or(|used| self.age(used) < settings.lease());
-            if is_used || self.orders().await?.0.contains(&dir.ino) {
-                return Ok(false);
-            }
-            self.host.remove(repo, &inventory.commit, is_replaceable).await?;
-            tracing::info!(target: "hfcache_audit", %repo, commits = ?BTreeSet::from([&inventory.commit]), bytes, "evicted");
-            metrics::counter!("hfcache_hub_evicted_bytes_total").increment(bytes);
-            Ok(true)
-        };
-        let removed: Result<bool> = remove.await;
-        self.remove_record(dir.ino, EVICTING).await?;
-        removed
+        if self.orders().await?.0.contains(&dir.ino)
+            || !self.host.remove(repo, &inventory.commit, is_replaceable).await?
+        {
+            return Ok(false);
+        }
+        tracing::info!(target: "hfcache_audit", %repo, commits = ?BTreeSet::from([&inventory.commit]), bytes, "evicted");
+        metrics::counter!("hfcache_hub_evicted_bytes_total").increment(bytes);
+        Ok(true)
     }
 
     /// Returns the bytes that this frees on the disks.

@@ -8,10 +8,11 @@ use super::plan::{CommitInventory, Inventory, Leftover, RepoInventory, SpaceReas
 use crate::cache::cluster::HeldRepo;
 use crate::cache::cluster::entries::if_found;
 use crate::layout::etag::is_etag;
-use crate::layout::managed::{Evictable, ManagedSettings};
-use crate::layout::origin::CommitSource;
+use crate::layout::managed::ManagedSettings;
+use crate::layout::origin::Origin;
 use crate::layout::paths::{BLOBS, DAMAGED, INCOMPLETE, PINS, RESUMABLE, RepoLock, UNFINISHED};
 use crate::layout::repo_id::RepoId;
+use crate::rules::keep::{CommitState, KeepReason, KeepRules, Replacement, keep_reason};
 use hfcache_base::access::User;
 use hfcache_base::meta::{Attr, Subject, Timestamp, Usage};
 use hfcache_base::seam::{MonotonicTime, View};
@@ -90,25 +91,6 @@ pub(super) fn ancestors(view: &dyn View, mut dir: InodeId) -> Result<Vec<InodeId
         dir = parent;
     }
     Ok(found)
-}
-
-/// For each of these blobs, the indexes of the commits that have it.
-pub(super) async fn users_of(
-    repo: &HeldRepo,
-    commits: &[String],
-    blobs: &HashMap<String, Attr>,
-) -> Result<HashMap<String, Vec<usize>>> {
-    let mut users: HashMap<String, Vec<usize>> = HashMap::new();
-    for (at, commit) in commits.iter().enumerate() {
-        let etags: BTreeSet<String> = match repo.tree(commit).await? {
-            Some(tree) => tree.files.iter().map(|file| file.etag().to_owned()).collect(),
-            None => repo.snapshot(commit).await?.into_iter().filter_map(|entry| entry.etag).collect(),
-        };
-        for etag in etags.into_iter().filter(|etag| blobs.contains_key(etag)) {
-            users.entry(etag).or_default().push(at);
-        }
-    }
-    Ok(users)
 }
 
 impl CacheSpace {
@@ -202,7 +184,7 @@ impl CacheSpace {
         let blobs = repo.blob_attrs().await?;
         // The usual case needs no list of files.
         let is_simple = matches!(commits.as_slice(), [only] if only.is_download);
-        let mut users = if is_simple { HashMap::new() } else { users_of(repo, &names, &blobs).await? };
+        let mut users = if is_simple { HashMap::new() } else { repo.commits_with(&names, &blobs).await? };
         let mut shares: BTreeMap<Vec<usize>, u64> = BTreeMap::new();
         for (name, blob) in &blobs {
             let users =
@@ -249,29 +231,39 @@ impl CacheSpace {
         let is_growing = all.ledger.claims.values().any(|claim| {
             claim.dir.ends_with(&dir) && matches!(claim.purpose, Purpose::Upload | Purpose::Import)
         });
-        let evict = all.settings.evict;
         for inventory in commits {
             let doubt = self.skipped.lock().get(&(id.clone(), inventory.commit.clone())).map(|doubt| doubt.0);
-            let is_irreplaceable = !all.has_gateway || doubt == Some(SpaceReason::Kept);
-            let lease_left = all.settings.lease().saturating_sub(self.age(inventory.used));
-            inventory.reason = if is_ordered || pins.as_ref().is_some_and(|pins| pins.keep(&inventory.commit))
-            {
-                SpaceReason::Pinned
-            } else if inventory.is_upload && evict < Evictable::All {
-                SpaceReason::Uploads
-            } else if evict == Evictable::Nothing || evict == Evictable::Downloads && is_irreplaceable {
-                SpaceReason::Kept
-            } else if is_growing || all.open.contains(&ino) {
-                SpaceReason::InUse
-            } else if !lease_left.is_zero() || !all.are_leases_current {
-                inventory.free_in = Some(lease_left);
-                SpaceReason::InUse
-            } else if doubt == Some(SpaceReason::Skipped) {
-                inventory.free_in = Some(FAILURE_BACKOFF);
-                SpaceReason::Skipped
-            } else {
-                SpaceReason::Evictable
+            let idle = self.age(inventory.used);
+            let state = CommitState {
+                is_pinned: is_ordered || pins.as_ref().is_some_and(|pins| pins.keep(&inventory.commit)),
+                is_upload: inventory.is_upload,
+                replacement: if !all.has_gateway || doubt == Some(SpaceReason::Kept) {
+                    Replacement::Unavailable
+                } else {
+                    Replacement::Downloadable
+                },
+                is_open: all.open.contains(&ino),
+                is_growing,
+                // After an outage, nodes may not have recorded their uses yet.
+                idle: Some(if all.are_leases_current { idle } else { Duration::ZERO }),
+                ..CommitState::default()
             };
+            (inventory.reason, inventory.free_in) =
+                match keep_reason(&state, KeepRules::automatic(all.settings)) {
+                    Some(KeepReason::Pinned | KeepReason::Branch | KeepReason::Tag) => {
+                        (SpaceReason::Pinned, None)
+                    }
+                    Some(KeepReason::Upload) => (SpaceReason::Uploads, None),
+                    Some(KeepReason::Irreplaceable | KeepReason::Unanswered) => (SpaceReason::Kept, None),
+                    Some(KeepReason::Open | KeepReason::Growing) => (SpaceReason::InUse, None),
+                    Some(KeepReason::RecentlyUsed) => {
+                        (SpaceReason::InUse, Some(all.settings.lease().saturating_sub(idle)))
+                    }
+                    None if doubt == Some(SpaceReason::Skipped) => {
+                        (SpaceReason::Skipped, Some(FAILURE_BACKOFF))
+                    }
+                    None => (SpaceReason::Evictable, None),
+                };
         }
         Ok(())
     }
@@ -308,8 +300,7 @@ impl CacheSpace {
 
 async fn commit_inventory(repo: &HeldRepo, commit: &str, used: Timestamp) -> Result<CommitInventory> {
     let origin = repo.origin(commit).await?;
-    let is_download =
-        origin.as_ref().is_some_and(|origin| matches!(origin.source, CommitSource::Upstream { .. }));
+    let is_download = origin.as_ref().is_some_and(Origin::is_download);
     let is_upload = !is_download && repo.tree(commit).await?.is_some_and(|tree| tree.is_local());
     Ok(CommitInventory {
         commit: commit.to_owned(),

@@ -1,16 +1,12 @@
 //! Records which commits this node uses, so that no node evicts them.
-//!
-//! A user writes the time of use and then reads the mark of eviction. Eviction writes its mark and then reads
-//! the time. So at least one of them sees the other.
+//! [`crate::cache::cluster::removal`] explains how a use and a removal see each other.
 
 use super::CacheSpace;
-use super::inventory::{ancestors, users_of};
-use crate::cache::cluster::HeldRepo;
+use super::inventory::ancestors;
 use crate::cache::cluster::entries::if_found;
-use crate::cache::io::CacheIo;
 use crate::cache::policy::CachePolicy;
 use crate::layout::managed::{LEASE_MIN, ManagedSettings};
-use crate::layout::paths::{BLOBS, EVICTION_LOCK, FOLDERS, MANAGED, SNAPSHOTS};
+use crate::layout::paths::{BLOBS, FOLDERS, MANAGED, SNAPSHOTS};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::threads::run_on;
 use hfcache_base::seam::{MonotonicTime, View};
@@ -19,8 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// On the directory of a repository: the commit that is being evicted.
-pub(super) const EVICTING: &str = "trusted.hfcache.evicting";
 const EVICTION_POLL: Duration = Duration::from_millis(100);
 const SETTINGS_AGE_MAX: Duration = Duration::from_secs(1);
 /// Files to look up in one view.
@@ -31,13 +25,17 @@ const RESTS: u32 = 20;
 pub(super) struct Leases {
     settings: Option<(MonotonicTime, ManagedSettings)>,
     /// Uses that are not recorded yet.
-    due: BTreeSet<(RepoId, String)>,
+    pub(super) due: BTreeSet<(RepoId, String)>,
     /// Commits that are certainly used here, and when last.
-    known: BTreeMap<(RepoId, String), MonotonicTime>,
+    pub(super) known: BTreeMap<(RepoId, String), MonotonicTime>,
     /// Files whose repository is not known yet.
     files: BTreeSet<InodeId>,
     /// Files that are open for an upload, as long as that lasts.
-    ignored: BTreeMap<InodeId, Weak<()>>,
+    pub(super) ignored: BTreeMap<InodeId, Weak<()>>,
+    /// The files that were mapped at the last look.
+    pub(super) mapped: BTreeSet<InodeId>,
+    /// The directories of repositories whose files may still be open or mapped, and when one last was.
+    pub(super) watched: BTreeMap<InodeId, MonotonicTime>,
     /// When a file of a repository was last open.
     last_open: MonotonicTime,
     /// By their directory.
@@ -65,6 +63,8 @@ impl Leases {
             files: BTreeSet::new(),
             repos: BTreeMap::new(),
             ignored: BTreeMap::new(),
+            mapped: BTreeSet::new(),
+            watched: BTreeMap::new(),
             last_open: now,
             connected: now,
             interruption: (now, Duration::MAX),
@@ -111,28 +111,25 @@ impl CacheSpace {
             self.queue_use(id, commit);
         }
         // A cluster that takes no changes evicts nothing either.
-        if age.is_some_and(|age| age > settings.lease() / 2) {
+        if age.is_some_and(|age| age > settings.lease() / 2)
+            || age.is_some() && self.could_be_pruned(id, commit).await?
+        {
             match self.store.files.unless_outage(self.record_use(id, commit)).await {
                 Some(Err(error)) if error.kind().is_transient() => return Err(error),
                 Some(Err(error)) => tracing::debug!(repo = %id, %error, "record the use of a commit"),
                 _ => {}
             }
         }
-        while self.is_being_evicted(id, commit).await? {
+        while !self.files.is_in_outage() && self.store.is_being_removed(id, commit).await? {
             self.clock.sleep(EVICTION_POLL).await;
         }
         Ok(repo.commit(commit).await?.is_some())
     }
 
-    async fn is_being_evicted(&self, id: &RepoId, commit: &str) -> Result<bool> {
-        if self.files.is_in_outage() {
-            return Ok(false);
-        }
-        let Some(dir) = self.store.find(&id.directory()).await? else { return Ok(false) };
-        let mark = if_found(self.store.files.xattr(dir.ino, EVICTING.as_bytes()).await)?.flatten();
-        let marked: Option<String> = mark.and_then(|json| serde_json::from_slice(&json).ok());
-        // A node that has failed leaves its mark, but not its lock.
-        Ok(marked.as_deref() == Some(commit) && self.store.is_locked(EVICTION_LOCK).await)
+    /// Pruning spares no upload that nobody has used, however new it is.
+    async fn could_be_pruned(&self, id: &RepoId, commit: &str) -> Result<bool> {
+        Ok(self.store.is_never_used(id, commit).await?
+            && self.store.repo(id).tree(commit).await?.is_some_and(|tree| tree.is_local()))
     }
 
     pub(super) fn queue_use(&self, id: &RepoId, commit: &str) {
@@ -146,9 +143,13 @@ impl CacheSpace {
         self.leases.lock().ignored.insert(file, Arc::downgrade(upload));
     }
 
-    /// Counts files as used that are not open, such as mappings of local copies.
-    pub fn record_files(&self, files: impl IntoIterator<Item = InodeId>) {
-        self.leases.lock().files.extend(files);
+    /// Counts the files that programs have mapped as open. Returns whether there are any.
+    pub async fn record_mappings(&self) -> Result<bool> {
+        let mapped = self.host.mapped_files().await?;
+        let mut leases = self.leases.lock();
+        leases.files.extend(&mapped);
+        leases.mapped = mapped;
+        Ok(!leases.mapped.is_empty())
     }
 
     /// When a file of a repository was last open on this node.
@@ -160,10 +161,14 @@ impl CacheSpace {
         if self.host.may_change() {
             return self.store.repo(id).record_use(commit).await;
         }
+        self.lease_elsewhere(id, commit, false).await
+    }
+
+    pub(super) async fn lease_elsewhere(&self, id: &RepoId, commit: &str, is_open: bool) -> Result<()> {
         let host = Arc::clone(&self.host);
         let id = id.clone();
         let commit = commit.to_owned();
-        run_on(self.files.runtime(), async move { host.lease_elsewhere(&id, &commit).await }).await
+        run_on(self.files.runtime(), async move { host.lease_elsewhere(&id, &commit, is_open).await }).await
     }
 
     /// Whether all nodes have had time to renew their leases after an outage, or after these became shorter.
@@ -201,10 +206,14 @@ impl CacheSpace {
         let mut used = Vec::from_iter(self.files.take_used_files());
         self.leases.lock().ignored.retain(|_, upload| upload.strong_count() > 0);
         used.retain(|file| !self.leases.lock().ignored.contains_key(file));
-        self.record_files(used);
+        self.leases.lock().files.extend(used);
         {
             let leases = self.leases.lock();
-            if leases.files.is_empty() && leases.due.is_empty() && leases.repos.is_empty() {
+            if leases.files.is_empty()
+                && leases.due.is_empty()
+                && leases.repos.is_empty()
+                && leases.watched.is_empty()
+            {
                 return Ok(());
             }
         }
@@ -219,6 +228,7 @@ impl CacheSpace {
         for dir in dirs {
             outcome = outcome.and(self.check_repo(dir, &settings).await);
         }
+        outcome = outcome.and(self.object_to_removals(&settings).await);
         let due = self.leases.lock().due.clone();
         for key in due {
             let renewed = self.renew(&key.0, &key.1, &settings).await;
@@ -251,6 +261,7 @@ impl CacheSpace {
                 leases.files.remove(file);
                 if let Some(dir) = dir {
                     leases.last_open = self.clock.now();
+                    leases.watched.insert(dir, self.clock.now());
                     leases.repos.entry(dir).or_default().files.insert(*file);
                 }
             }
@@ -279,11 +290,7 @@ impl CacheSpace {
             }
             open.files.clone()
         };
-        let path = if_found(self.meta.read_known(|view| view.path(dir)).await)?.unwrap_or_default();
-        let id = path.rsplit(|byte| *byte == b'/').next().and_then(RepoId::from_directory);
-        if let Some(id) = id
-            && let Some(repo) = self.store.held(&id).await?
-        {
+        if let Some(repo) = self.repo_in(dir).await? {
             self.record_commits(&repo, &files).await?;
         }
         let mut leases = self.leases.lock();
@@ -291,33 +298,6 @@ impl CacheSpace {
         open.files.retain(|file| !files.contains(file));
         open.checked = Some((now, files));
         open.rests_until = now.after((self.clock.now().since(now) * RESTS).min(settings.renewal()));
-        Ok(())
-    }
-
-    /// A file that several commits have counts for those that this node is known to use, or else for all.
-    /// Otherwise an unchanged `config.json` would keep every old revision of a popular model.
-    async fn record_commits(&self, repo: &HeldRepo, files: &BTreeSet<InodeId>) -> Result<()> {
-        let commits = Vec::from_iter(repo.commits().await?);
-        let mut groups = Vec::new();
-        if commits.len() > 1 {
-            let mut blobs = repo.blob_attrs().await?;
-            blobs.retain(|_, blob| files.contains(&blob.ino));
-            groups.extend(users_of(repo, &commits, &blobs).await?.into_values());
-        } else {
-            groups.push(Vec::from_iter(0..commits.len()));
-        }
-        groups.sort_by_key(Vec::len);
-        for group in groups {
-            let keys = Vec::from_iter(group.iter().map(|at| (repo.id.clone(), commits[*at].clone())));
-            let mut certain = keys.clone();
-            certain.retain(|key| keys.len() == 1 || self.leases.lock().known.contains_key(key));
-            if certain.is_empty() {
-                self.leases.lock().due.extend(keys);
-            }
-            for (id, commit) in certain {
-                self.queue_use(&id, &commit);
-            }
-        }
         Ok(())
     }
 }

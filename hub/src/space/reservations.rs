@@ -397,7 +397,7 @@ impl CacheSpace {
         let unmet = approved.plan.unmet.most();
         if let Some(turn) = turn.filter(|_| unmet == 0) {
             self.announce(booking, waiting).await?;
-            return self.carry_out(turn, settings, approved).await.map(|()| Availability::Coming);
+            return self.carry_out(turn, approved).await.map(|()| Availability::Coming);
         }
         ledger.claims.remove(&booking.name);
         let forecast = inventory.forecast(&ledger, &need.dir, wanted, settings.lease());

@@ -7,7 +7,6 @@ use super::operations::NOT_THERE;
 use super::operations::{Header, Line, Lines, Operation, apply, commit_id, not_uploaded};
 use super::refs::branch_ref;
 use crate::cache::cluster::HeldRepo;
-use crate::cache::history::PruneRule;
 use crate::cache::pulls::pull_ref;
 use crate::http::connection::repo_url;
 use crate::http::describe::{HEADS, TAGS};
@@ -21,7 +20,6 @@ use crate::layout::etag::{Naming, git_oid};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::{RepoFile, Tree};
 use crate::threads::parse_in_place;
-use crate::threads::task_failed;
 use crate::units::date;
 use data_encoding::BASE64;
 use hfcache_base::Kind;
@@ -37,7 +35,7 @@ const CONCURRENT_BLOBS: usize = 64;
 const SMALL_MAX: u64 = 64 << 10;
 /// Most changes in a commit, and its longest message.
 const OPERATIONS_MAX: usize = 100_000;
-const MESSAGE_MAX: usize = 64 << 10;
+pub(super) const MESSAGE_MAX: usize = 64 << 10;
 /// Most bytes of all paths and hashes in a commit.
 const NAMES_MAX: usize = 24 << 20;
 /// A commit has its changes in memory, and one line in three forms.
@@ -55,11 +53,6 @@ pub(crate) struct Preupload {
     /// The content of `.gitignore`.
     #[serde(default)]
     pub(crate) git_ignore: String,
-}
-
-#[derive(Deserialize)]
-pub(crate) struct Squash {
-    message: String,
 }
 
 #[derive(Deserialize)]
@@ -241,34 +234,6 @@ impl Push<'_> {
         Ok(answer)
     }
 
-    /// Also removes the earlier commits, unless something else refers to them.
-    pub(super) async fn squash(&self, id: &RepoId, branch: &str, asked: &Squash) -> Result<Value, ApiError> {
-        if asked.message.len() > MESSAGE_MAX {
-            return Err(invalid(format!("the message has more than {MESSAGE_MAX} bytes")));
-        }
-        let repo = self.writable(id).await?;
-        let lock = self.lock(&repo).await?;
-        self.require_free(&repo, branch).await?;
-        let newest = head(&repo.id, branch, &repo.refs().await?)?;
-        let newest = newest.ok_or_else(|| ApiError::no_revision(&repo.id, branch))?;
-        let files = known(&repo, &newest).await?;
-        let about = json!({
-            "commit": self.about_commit(&asked.message, "", None).await,
-            "info": self.info(&files, &repo.blob_attrs().await?).await?,
-        });
-        let commit = commit_id(None, &files, &asked.message);
-        self.add(lock, &repo.id, branch, &commit, Tree::new(files, about)).await?;
-        self.note(&repo.id, "squashed", Some(&commit));
-        let in_use = self.store.commits_in_use(&repo.id, self.now()).await?;
-        let now = self.now();
-        let squashed = self.store.repo(&repo.id);
-        // Also if the client goes away, so that no commit is left in part.
-        let pruned =
-            tokio::spawn(async move { squashed.prune(PruneRule::Unreachable, &in_use, now, false).await });
-        pruned.await.map_err(task_failed)??;
-        Ok(json!({}))
-    }
-
     /// Receives the changes, and stores small files at once.
     async fn read_commit(
         &self,
@@ -332,7 +297,11 @@ impl Push<'_> {
     }
 
     /// What README.md tells about the repository.
-    async fn info(&self, files: &[RepoFile], blobs: &HashMap<String, Attr>) -> Result<Value, ApiError> {
+    pub(super) async fn info(
+        &self,
+        files: &[RepoFile],
+        blobs: &HashMap<String, Attr>,
+    ) -> Result<Value, ApiError> {
         let readme = files.iter().find(|file| file.path == README).and_then(|file| blobs.get(file.etag()));
         let is_readable = |blob: &&Attr| blob.kind == FileKind::File && blob.size <= README_MAX;
         let Some(blob) = readme.filter(is_readable) else { return Ok(Value::Null) };
@@ -370,7 +339,11 @@ fn never_downloaded(path: &str, repo: &RepoId) -> String {
 }
 
 /// The newest commit of a branch. `None` in a repository without any.
-fn head(repo: &RepoId, branch: &str, refs: &[(String, String)]) -> Result<Option<String>, ApiError> {
+pub(super) fn head(
+    repo: &RepoId,
+    branch: &str,
+    refs: &[(String, String)],
+) -> Result<Option<String>, ApiError> {
     let find = |name: &str| refs.iter().find(|(found, _)| found == name).map(|(_, commit)| commit.clone());
     match find(branch) {
         Some(_) if find(&format!("{TAGS}{branch}")).is_some() => {
@@ -387,7 +360,7 @@ fn head(repo: &RepoId, branch: &str, refs: &[(String, String)]) -> Result<Option
 }
 
 /// All files of a commit. A repository that was only downloaded in part cannot be continued.
-async fn known(repo: &HeldRepo, commit: &str) -> Result<Vec<RepoFile>, ApiError> {
+pub(super) async fn known(repo: &HeldRepo, commit: &str) -> Result<Vec<RepoFile>, ApiError> {
     let tree = repo.tree(commit).await?;
     tree.map(|tree| tree.files.clone()).ok_or_else(|| {
         let message = format!(

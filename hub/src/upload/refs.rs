@@ -8,7 +8,8 @@ use crate::cache::io::Locked;
 use crate::cache::pulls::{PullRequest, TITLE_MAX, pull_ref};
 use crate::http::describe::{HEADS, TAGS};
 use crate::http::error::ApiError;
-use crate::layout::repo_id::{RepoId, is_commit, split_path};
+use crate::layout::repo_id::{RepoId, split_path};
+use crate::rules::names::Meaning;
 use crate::threads::task_failed;
 use crate::units::date;
 use hyper::StatusCode;
@@ -60,8 +61,12 @@ fn taken(name: &str, is_tag: bool) -> ApiError {
 fn check_new(name: &str, refs: &[(String, String)]) -> Result<(), ApiError> {
     // Git has no such names.
     let is_odd = name.contains(|c: char| c.is_control() || " ~^:?*[\\".contains(c)) || name.contains("..");
-    if is_odd || split_path(name).is_none() || is_commit(name) || name.starts_with("refs/") {
+    if is_odd || split_path(name).is_none() || name.starts_with("refs/") {
         return Err(invalid(format!("Invalid reference for a branch or tag: {name:?}")));
+    }
+    if Meaning::of(name).may_be_commit {
+        let advice = "it looks like a commit; add another character, as in v-";
+        return Err(invalid(format!("Invalid reference for a branch or tag: {name:?}: {advice}{name}")));
     }
     let is_below = |a: &str, b: &str| a.strip_prefix(b).is_some_and(|rest| rest.starts_with('/'));
     let conflict = refs.iter().find(|(old, _)| old == name || is_below(old, name) || is_below(name, old));
@@ -217,7 +222,7 @@ mod tests {
         let status = |name: &str| check_new(name, &refs).err().map(|error| error.status.as_u16());
         assert_eq!((status("v1"), status("release/v2"), status("mainly")), (None, None, None));
         assert_eq!((status("main"), status("main/x"), status("release")), (Some(409), Some(409), Some(409)));
-        for invalid in ["", "../x", "a//b", "refs/pr/1", &"a".repeat(40)] {
+        for invalid in ["", "../x", "a//b", "refs/pr/1", "abcdef0", &"a".repeat(40)] {
             assert_eq!(status(invalid), Some(400), "{invalid}");
         }
     }

@@ -6,9 +6,9 @@ use super::body::invalid;
 use super::operations::commit_id;
 use super::settings::Settings;
 use crate::cache::add::Addition;
-use crate::cache::cluster::gate::RepoGate;
+use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::removal::RemovalRequest;
 use crate::cache::cluster::store::Store;
-use crate::cache::cluster::{HeldRepo, is_only_rule};
 use crate::cache::io::{CacheIo, Locked, random_suffix};
 use crate::cache::pins::require_no_pods;
 use crate::cache::remove::RemovalMode;
@@ -21,12 +21,15 @@ use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::RepoFile;
 use crate::layout::tree::Tree;
 use crate::managed::rights;
+use crate::rules::keep::KeepRules;
+use crate::rules::readers::{Readers, ReadersChange};
 use crate::threads::task_failed;
-use hfcache_base::meta::{Attr, FileKind, Share};
+use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::{Kind, Result};
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::sync::Arc;
 
 #[derive(Deserialize)]
 pub(crate) struct NamedRepo {
@@ -54,17 +57,12 @@ pub(super) fn repo_id(kind: Option<&str>, name: &str) -> Result<RepoId, ApiError
     RepoId::new(kind, name).ok_or_else(|| invalid(format!("{name:?} is not a valid name for a repository")))
 }
 
-enum Readers {
-    Unchanged,
-    Group(Share),
-    Gate(RepoGate),
-}
-
 /// A repository with the first commit that it has on the Hub, so that it can be read and branched.
 struct NewRepo {
     id: RepoId,
     lock: Locked,
-    readers: Readers,
+    /// `None` if the directory has the right ones.
+    readers: Option<Readers>,
     attributes: Vec<u8>,
     addition: Addition,
 }
@@ -72,10 +70,8 @@ struct NewRepo {
 impl NewRepo {
     async fn fill(&self, store: &Store) -> Result<()> {
         let dir = store.dir(&self.id.directory()).await?;
-        match &self.readers {
-            Readers::Unchanged => {}
-            Readers::Group(share) => store.share(&dir, *share).await?,
-            Readers::Gate(gate) => store.as_root().set_gate(&dir, gate).await?,
+        if let Some(readers) = &self.readers {
+            store.set_readers(&dir, readers).await?;
         }
         store.put_blobs(&self.id, &[(git_oid(&self.attributes), self.attributes.clone())]).await?;
         store.repo(&self.id).add(&self.lock, &self.addition).await.map(drop)
@@ -144,14 +140,12 @@ impl Push<'_> {
         empty: Option<Attr>,
         settings: &Settings,
     ) -> Result<bool, ApiError> {
-        let private = settings.is_private()?.unwrap_or(false);
-        let readers = match settings.approval(None)? {
-            // It gets those that it had before its removal, or that an administrator has chosen.
-            _ if empty.as_ref().is_some_and(is_only_rule) => Readers::Unchanged,
-            Some(approval) => Readers::Gate(self.new_gate(id, approval, private).await?),
-            None if private => Readers::Group(self.private(id).await?),
-            None => Readers::Unchanged,
+        let left = match &empty {
+            Some(dir) => self.store.readers(dir).await?,
+            None => Readers::Everybody,
         };
+        let readers = self.readers_after(id, &left, ReadersChange::Create(settings.wish()?)).await?;
+        let readers = (readers != left).then_some(readers);
         if empty.is_some() {
             self.writable(id).await?;
         }
@@ -185,24 +179,14 @@ impl Push<'_> {
     }
 
     pub(super) async fn delete_repo(&self, named: &NamedRepo) -> Result<Value, ApiError> {
-        let repo = self.writable(&self.named(named).await?).await?;
-        let removed = self.store.repo(&repo.id);
-        let lock = removed.lock_to_remove().await?;
+        let (repo, lock) = self.locked(&self.named(named).await?).await?;
         self.require_unpinned(&repo).await?;
-        // As on the Hub, an upload goes with its settings. Anything else can come back through a gateway.
-        let commits = removed.commits().await?;
-        let mut is_upload = !commits.is_empty();
-        for commit in &commits {
-            is_upload &= removed.tree(commit).await?.is_some_and(|tree| tree.is_local());
-        }
-        if self.policy.removal() == RemovalMode::AtOnce && (is_upload || !removed.is_restricted().await?) {
-            self.store.remove_repo(&repo.id).await?;
-        } else {
-            removed.remove(&lock, &commits, RemovalMode::InPlace).await?;
-            if is_upload {
-                self.store.remove_dir(&repo.id.directory()).await?;
-            }
-        }
+        let store = self.store.clone();
+        let id = repo.id.clone();
+        let how = self.policy.removal();
+        // Also if the client goes away, so that no commit is left in part.
+        let deleted = tokio::spawn(async move { delete(&store, &lock, &id, how).await });
+        deleted.await.map_err(task_failed)??;
         self.note(&repo.id, "deleted", None);
         Ok(json!({}))
     }
@@ -211,20 +195,81 @@ impl Push<'_> {
         let kind = wanted.kind.as_deref();
         let from = repo_id(kind, &wanted.from_repo)?;
         let to = repo_id(kind, &wanted.to_repo)?;
-        let repo = self.writable(&from).await?;
+        self.writable(&from).await?;
         self.authorize(&to).await?;
-        let _lock = self.lock(&repo).await?;
+        let (repo, lock) = self.locked(&from).await?;
         self.require_unpinned(&repo).await?;
-        match self.store.move_repo(&repo.id, &to).await {
-            Err(e) if e.kind() == Kind::Exists => Err(ApiError::new(
-                StatusCode::CONFLICT,
-                format!("A {} repository called {} already exists", to.kind.singular(), to.name),
-            )),
-            moved => {
-                moved?;
-                self.note(&repo.id, "renamed", Some(&to.name));
-                Ok(json!({}))
-            }
+        let taken = ApiError::new(
+            StatusCode::CONFLICT,
+            format!("A {} repository called {} already exists", to.kind.singular(), to.name),
+        );
+        // Names that only differ in letter case are the same name.
+        let root = self.store.as_root();
+        let other = root.stored_name(&to).await?;
+        if to == repo.id || other != repo.id && root.find(&other.directory()).await?.is_some() {
+            return Err(taken);
         }
+        let old = self.store.readers(repo.dir()).await?;
+        let mut readers = old.clone();
+        if to.namespace() != repo.id.namespace() {
+            self.own_gate(&repo).await?;
+            readers = self.readers_after(&to, &old, ReadersChange::Move).await?;
+        }
+        let store = self.store.clone();
+        let accounts = Arc::clone(self.accounts);
+        let (id, dir, name) = (repo.id.clone(), repo.dir().clone(), to.clone());
+        // Also if the client goes away. The readers change first, so that repeating the call completes both.
+        let moved = tokio::spawn(async move {
+            let _lock = lock;
+            if readers != old || matches!(readers, Readers::Gate(_)) {
+                store.set_readers(&dir, &readers).await?;
+            }
+            let moved = store.move_repo(&id, &name).await;
+            if moved.is_err() && readers != old {
+                store.set_readers(&dir, &old).await?;
+            }
+            moved.and(store.unpin_outsiders(&name, &accounts).await)
+        });
+        match moved.await.map_err(task_failed)? {
+            Err(e) if e.kind() == Kind::Exists => return Err(taken),
+            moved => moved?,
+        }
+        self.note(&repo.id, "renamed", Some(&to.name));
+        Ok(json!({}))
     }
+}
+
+/// As on the Hub, an upload goes with its settings. Anything else can come back through a gateway, and keeps
+/// its readers for that.
+async fn delete(store: &Store, lock: &Locked, id: &RepoId, how: RemovalMode) -> Result<(), ApiError> {
+    let repo = store.repo(id);
+    let commits = repo.commits().await?;
+    let mut is_upload = !commits.is_empty();
+    for commit in &commits {
+        is_upload &= repo.tree(commit).await?.is_some_and(|tree| tree.is_local());
+    }
+    if how == RemovalMode::AtOnce {
+        if is_upload || !repo.is_restricted().await? {
+            return Ok(store.remove_repo(id).await?);
+        }
+        return Ok(repo.remove(lock, &commits, RemovalMode::InPlace).await?);
+    }
+    // The caller has checked the pins.
+    let request = RemovalRequest {
+        pins: &|_| false,
+        ..RemovalRequest::new(id, &commits, KeepRules::Remove { spares_open: true })
+    };
+    let claim = store.claim(lock, &request).await?;
+    if !claim.kept.is_empty() {
+        claim.give_up().await?;
+        let message = format!(
+            "a program has files of {id} open; wait until it has ended, or run `hfcache rm {id} --force`"
+        );
+        return Err(ApiError::new(StatusCode::CONFLICT, message));
+    }
+    claim.carry_out().await?;
+    if is_upload {
+        store.remove_dir(&id.directory()).await?;
+    }
+    Ok(())
 }

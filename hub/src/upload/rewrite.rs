@@ -1,19 +1,23 @@
-//! Lists the large files of a repository, and removes some of them from its whole history.
+//! Deletes from the history of a repository: all earlier commits of a branch, or some large files. People do
+//! this to get rid of secrets, so each call takes effect wholly, or changes nothing and says why.
 
 use super::Push;
 use super::body::invalid;
+use super::commit::{MESSAGE_MAX, head, known};
 use super::operations::commit_id;
 use crate::cache::add::{Addition, NewCommit};
+use crate::cache::cluster::removal::{RemovalClaim, RemovalRequest};
+use crate::cache::cluster::store::Store;
 use crate::cache::history::LoggedCommit;
 use crate::cache::io::Locked;
-use crate::cache::remove::RemovalMode;
 use crate::cache::repo::Repo;
 use crate::http::error::ApiError;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{RepoFile, Tree};
+use crate::rules::keep::{KeepReason, KeepRules};
 use crate::threads::task_failed;
-use crate::units::date;
+use crate::units::{date, rough};
 use hfcache_base::{Kind, Result};
 use hyper::StatusCode;
 use serde::Deserialize;
@@ -32,13 +36,83 @@ struct Deletions {
     rewrite_history: bool,
 }
 
+#[derive(Deserialize)]
+pub(crate) struct Squash {
+    message: String,
+}
+
 impl Deletions {
     fn contain(&self, file: &RepoFile) -> bool {
         file.sha256.as_ref().is_some_and(|sha256| self.sha.contains(sha256))
     }
 }
 
+fn must_stay(id: &RepoId, commit: &str, reason: &str) -> ApiError {
+    ApiError::new(
+        StatusCode::CONFLICT,
+        format!("commit {commit} {reason}, so nothing was deleted; see `hfcache ls {id}`"),
+    )
+}
+
+/// Fails if one of the commits must stay.
+async fn claim_all<'a>(
+    store: &'a Store,
+    lock: &'a Locked,
+    request: &RemovalRequest<'a>,
+) -> Result<RemovalClaim<'a>, ApiError> {
+    let claim = store.claim(lock, request).await?;
+    let Some((commit, reason)) = claim.kept.first_key_value() else { return Ok(claim) };
+    let mut refusal = must_stay(request.id, commit, &format!("is {}", reason.label()));
+    if *reason != KeepReason::Pinned {
+        let lease = rough(store.lease().await?.as_secs());
+        refusal.message += &format!(". Try again when no program has loaded it for {lease}");
+    }
+    claim.give_up().await?;
+    Err(refusal)
+}
+
 impl Push<'_> {
+    /// Replaces the history of a branch by one commit. As in git, commits stay if they have a tag, or are in
+    /// the history of another branch.
+    pub(super) async fn squash(&self, id: &RepoId, branch: &str, asked: &Squash) -> Result<Value, ApiError> {
+        if asked.message.len() > MESSAGE_MAX {
+            return Err(invalid(format!("the message has more than {MESSAGE_MAX} bytes")));
+        }
+        let repo = self.writable(id).await?;
+        let lock = self.lock(&repo).await?;
+        self.require_free(&repo, branch).await?;
+        let newest = head(&repo.id, branch, &repo.refs().await?)?;
+        let newest = newest.ok_or_else(|| ApiError::no_revision(&repo.id, branch))?;
+        let files = known(&repo, &newest).await?;
+        let about = json!({
+            "commit": self.about_commit(&asked.message, "", None).await,
+            "info": self.info(&files, &repo.blob_attrs().await?).await?,
+        });
+        let commit = commit_id(None, &files, &asked.message);
+        let mut plan = repo.plan_squash(branch, &commit, self.now()).await?;
+        plan.commits.extend(
+            plan.kept
+                .iter()
+                .filter(|(_, reason)| **reason == KeepReason::Pinned)
+                .map(|(commit, _)| commit.clone()),
+        );
+        let addition = self.addition(branch, &commit, Tree::new(files, about));
+        let store = self.store.clone();
+        let id = repo.id.clone();
+        // Also if the client goes away, so that no commit is left in part.
+        let squashed = tokio::spawn(async move {
+            let rules = KeepRules::Prune { unused_for: store.lease().await? };
+            let claim = claim_all(&store, &lock, &RemovalRequest::new(&id, &plan.commits, rules)).await?;
+            let repo = store.repo(&id);
+            repo.add(&lock, &addition).await?;
+            repo.remove_uncommitted(&lock, &plan).await?;
+            Ok::<_, ApiError>(claim.carry_out().await?)
+        });
+        squashed.await.map_err(task_failed)??;
+        self.note(&repo.id, "squashed", Some(&commit));
+        Ok(json!({}))
+    }
+
     /// Each stored content once, with the first branch that has it now: `main`, if that does.
     pub(super) async fn lfs_files(&self, id: &RepoId) -> Result<Value, ApiError> {
         let repo = self.writable(id).await?;
@@ -74,29 +148,24 @@ impl Push<'_> {
         let repo = self.writable(id).await?;
         let lock = self.lock(&repo).await?;
         let affected = affected(&repo, &deletions).await?;
-        let in_use = self.store.commits_in_use(&repo.id, self.now()).await?;
-        for entry in &affected {
-            let reasons = [
-                (!entry.is_upload, "was not uploaded to this cluster"),
-                (entry.is_pinned, "is pinned"),
-                (in_use.contains(&entry.commit), "is in use"),
-            ];
-            if let Some((_, reason)) = reasons.iter().find(|(applies, _)| *applies) {
-                let message = format!(
-                    "commit {} {reason}, so nothing was deleted; see `hfcache ls {id}`",
-                    entry.commit
-                );
-                return Err(ApiError::new(StatusCode::CONFLICT, message));
-            }
+        if let Some(entry) = affected.iter().find(|entry| !entry.is_upload) {
+            return Err(must_stay(&repo.id, &entry.commit, "was not uploaded to this cluster"));
         }
         if affected.is_empty() {
             return Ok(json!({}));
         }
-        let changed = self.store.repo(&repo.id);
-        let how = self.policy.removal();
+        let store = self.store.clone();
+        let id = repo.id.clone();
         // Also if the client goes away, so that no commit is left in part.
-        let rewritten =
-            tokio::spawn(async move { rewrite(&changed, &lock, &affected, &deletions, how).await });
+        let rewritten = tokio::spawn(async move {
+            let commits = affected.iter().map(|entry| entry.commit.clone()).collect();
+            let rules = KeepRules::Rewrite { unused_for: store.lease().await? };
+            let claim = claim_all(&store, &lock, &RemovalRequest::new(&id, &commits, rules)).await?;
+            let repo = store.repo(&id);
+            rewrite(&repo, &lock, &affected, &deletions).await?;
+            claim.carry_out().await?;
+            Ok::<_, ApiError>(repo.sync([id.ref_path("")].into_iter()).await?)
+        });
         rewritten.await.map_err(task_failed)??;
         self.note(&repo.id, "deleted large files", None);
         Ok(json!({}))
@@ -123,14 +192,8 @@ async fn affected(repo: &Repo, deletions: &Deletions) -> Result<Vec<LoggedCommit
     Ok(found)
 }
 
-/// Adds the new commits, moves the branches, and then removes the old commits. It can be repeated.
-async fn rewrite(
-    repo: &Repo,
-    lock: &Locked,
-    affected: &[LoggedCommit],
-    deletions: &Deletions,
-    how: RemovalMode,
-) -> Result<()> {
+/// Adds the new commits, and moves the branches and tags to them. It can be repeated.
+async fn rewrite(repo: &Repo, lock: &Locked, affected: &[LoggedCommit], deletions: &Deletions) -> Result<()> {
     let mut replaced: BTreeMap<String, String> = BTreeMap::new();
     for entry in affected {
         let old = repo.tree(&entry.commit).await?.ok_or(Kind::Changed)?;
@@ -156,6 +219,5 @@ async fn rewrite(
             repo.set_ref(&name, new).await?;
         }
     }
-    repo.remove(lock, &replaced.into_keys().collect(), how).await?;
-    repo.sync([repo.id.ref_path("")].into_iter()).await
+    Ok(())
 }

@@ -1,9 +1,9 @@
 //! What a request to change something asks for, by its method and path. Pure.
 
-use crate::cache::cluster::gate::AccessStatus;
 use crate::http::route::{of_repo, parts};
 use crate::http::signed_url::{Purpose, TransferToken};
 use crate::layout::repo_id::{RepoId, RepoKind, is_hex};
+use crate::rules::readers::AccessStatus;
 use hyper::Method;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,17 +4,20 @@ use super::Push;
 use super::body::invalid;
 use crate::accounts;
 use crate::cache::cluster::HeldRepo;
-use crate::cache::cluster::gate::{AccessStatus, Approval, RepoGate};
 use crate::cache::io::Locked;
 use crate::http::error::ApiError;
 use crate::layout::repo_id::RepoId;
+use crate::rules::readers::{
+    AccessStatus, Approval, Owners, Readers, ReadersChange, ReadersRefusal, RepoGate, Wish,
+};
 use crate::threads::task_failed;
 use crate::units::date;
-use hfcache_base::access::{NOBODY, is_private};
-use hfcache_base::meta::{Share, Timestamp};
+use hfcache_base::access::NOBODY;
+use hfcache_base::meta::Timestamp;
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::sync::Arc;
 
 /// Most users with a request for one repository. They must fit into an access control list.
 const REQUESTS_MAX: usize = 500;
@@ -37,23 +40,21 @@ pub(crate) struct AccessDecision {
 }
 
 impl Settings {
-    /// `None` leaves it as it is.
-    pub(super) fn is_private(&self) -> Result<Option<bool>, ApiError> {
-        match self.visibility.as_deref() {
-            None => Ok(self.private),
-            Some("private") => Ok(Some(true)),
-            Some("public") => Ok(Some(false)),
-            Some(other) => Err(invalid(format!("visibility must be public or private, not {other}"))),
-        }
-    }
-
-    /// `None` for no gate.
-    pub(super) fn approval(&self, current: Option<Approval>) -> Result<Option<Approval>, ApiError> {
-        match &self.gated {
-            Value::Null => Ok(current),
-            Value::Bool(false) => Ok(None),
-            other => Option::deserialize(other).map_err(|_| invalid("gated must be auto, manual or false")),
-        }
+    pub(super) fn wish(&self) -> Result<Wish, ApiError> {
+        let private = match self.visibility.as_deref() {
+            None => self.private,
+            Some("private") => Some(true),
+            Some("public") => Some(false),
+            Some(other) => return Err(invalid(format!("visibility must be public or private, not {other}"))),
+        };
+        let approval = match &self.gated {
+            Value::Null => None,
+            Value::Bool(false) => Some(None),
+            other => {
+                Some(Option::deserialize(other).map_err(|_| invalid("gated must be auto, manual or false"))?)
+            }
+        };
+        Ok(Wish { private, approval })
     }
 }
 
@@ -70,31 +71,34 @@ fn no_gate(id: &RepoId) -> ApiError {
 }
 
 impl Push<'_> {
-    /// Who may use a private repository.
-    pub(super) async fn private(&self, id: &RepoId) -> Result<Share, ApiError> {
-        let user = self.user.ok_or_else(unidentified)?;
-        let group = accounts::own_group(self.accounts, user, id.namespace().unwrap_or_default()).await;
-        let group = group.or(user.gids.first().copied()).ok_or_else(unidentified)?;
-        Ok(Share { group: Some(group) })
-    }
-
-    /// Its owners are this user and the namespace. Not their primary group, which may contain everybody.
-    pub(super) async fn new_gate(
+    /// Who may read a repository once this user has changed it, and it has this name.
+    pub(super) async fn readers_after(
         &self,
         id: &RepoId,
-        approval: Approval,
-        private: bool,
-    ) -> Result<RepoGate, ApiError> {
-        let user = self.user.filter(|user| user.uid != NOBODY).ok_or_else(unidentified)?;
-        let namespace = id.namespace().unwrap_or_default();
-        let owners =
-            accounts::user_id(self.accounts, namespace).await.into_iter().chain([user.uid]).collect();
-        let group = accounts::own_group(self.accounts, user, namespace).await.unwrap_or(0);
-        Ok(RepoGate { approval, private, owners, group, requests: Default::default() })
+        old: &Readers,
+        change: ReadersChange,
+    ) -> Result<Readers, ApiError> {
+        let mut owners = Owners::default();
+        if let Some(user) = self.user {
+            let namespace = id.namespace().unwrap_or_default();
+            owners.group = accounts::own_group(self.accounts, user, namespace).await;
+            owners.primary_group = user.gids.first().copied();
+            if user.uid != NOBODY {
+                owners
+                    .users
+                    .extend(accounts::user_id(self.accounts, namespace).await.into_iter().chain([user.uid]));
+            }
+        }
+        old.after(change, &owners).map_err(|refusal| match refusal {
+            ReadersRefusal::UnknownUser => unidentified(),
+            ReadersRefusal::UpstreamDecides => {
+                forbidden(format!("the upstream Hub decides who may read {id}"))
+            }
+        })
     }
 
     /// Fails unless this user may change it. In a shared directory, accepted users can write, too.
-    async fn own_gate(&self, repo: &HeldRepo) -> Result<Option<RepoGate>, ApiError> {
+    pub(super) async fn own_gate(&self, repo: &HeldRepo) -> Result<Option<RepoGate>, ApiError> {
         let Some(gate) = self.store.gate(repo.dir()).await? else { return Ok(None) };
         let user = self.user.ok_or_else(unidentified)?;
         if self.policy.users_write() && !gate.owners.contains(&user.uid) && !user.gids.contains(&gate.group) {
@@ -104,7 +108,7 @@ impl Push<'_> {
     }
 
     /// The repository as it is once nobody else changes it.
-    async fn locked(&self, id: &RepoId) -> Result<(HeldRepo, Locked), ApiError> {
+    pub(super) async fn locked(&self, id: &RepoId) -> Result<(HeldRepo, Locked), ApiError> {
         let id = self.writable(id).await?.id.clone();
         // Also a full cache must be able to keep somebody out.
         let lock = self.store.repo(&id).lock_to_remove().await?;
@@ -113,52 +117,45 @@ impl Push<'_> {
 
     pub(super) async fn change_settings(&self, id: &RepoId, settings: &Settings) -> Result<Value, ApiError> {
         let (repo, lock) = self.locked(id).await?;
-        let old = self.own_gate(&repo).await?;
-        let old_approval = old.as_ref().map(|gate| gate.approval);
-        let was_private = old.as_ref().map_or(is_private(repo.dir()), |gate| gate.private);
-        let private = settings.is_private()?.unwrap_or(was_private);
-        let approval = settings.approval(old_approval)?;
-        if private == was_private && approval == old_approval {
+        self.own_gate(&repo).await?;
+        let old = self.store.readers(repo.dir()).await?;
+        let readers = self.readers_after(&repo.id, &old, ReadersChange::Settings(settings.wish()?)).await?;
+        // An interrupted change of a gate has stored its record, but maybe not yet its list.
+        if readers == old && !matches!(readers, Readers::Gate(_)) {
+            self.store.unpin_outsiders(&repo.id, self.accounts).await?;
             return Ok(json!({}));
         }
-        // Others would lose it.
-        self.require_unpinned(&repo).await?;
-        if let Some(approval) = approval {
-            if self.store.is_gated(repo.dir()).await? {
-                return Err(forbidden(format!("the upstream Hub decides who may read {}", repo.id)));
-            }
-            let gate = match old {
-                Some(old) => RepoGate { approval, private, ..old },
-                None => self.new_gate(&repo.id, approval, private).await?,
-            };
-            self.store_gate(lock, &repo, gate).await?;
-            self.note(&repo.id, "gated", None);
-            return Ok(json!({}));
+        let what = match readers {
+            Readers::Everybody => "made public",
+            Readers::Gate(_) => "gated",
+            _ => "made private",
+        };
+        let is_changed = readers != old;
+        self.store_readers(lock, &repo, readers).await?;
+        if is_changed {
+            self.note(&repo.id, what, None);
         }
-        let share = if private { self.private(&repo.id).await? } else { Share { group: None } };
-        let store = if old.is_some() { self.store.as_root() } else { self.store.clone() };
-        let dir = repo.dir().clone();
-        let changed = tokio::spawn(async move {
-            let _lock = lock;
-            store.share(&dir, share).await?;
-            store.remove_gate(&dir).await
-        });
-        changed.await.map_err(task_failed)??;
-        self.note(&repo.id, if private { "made private" } else { "made public" }, None);
         Ok(json!({}))
     }
 
-    /// Goes on if the client goes away.
     async fn store_gate(&self, lock: Locked, repo: &HeldRepo, gate: RepoGate) -> Result<(), ApiError> {
         if gate.requests.len() > REQUESTS_MAX {
             let advice = "an administrator can open it to a group with `hfcache share set`";
             return Err(forbidden(format!("{} has requests of {REQUESTS_MAX} users; {advice}", repo.id)));
         }
-        let store = self.store.as_root();
+        self.store_readers(lock, repo, Readers::Gate(gate)).await
+    }
+
+    /// Goes on if the client goes away.
+    async fn store_readers(&self, lock: Locked, repo: &HeldRepo, readers: Readers) -> Result<(), ApiError> {
+        let store = self.store.clone();
+        let accounts = Arc::clone(self.accounts);
+        let id = repo.id.clone();
         let dir = repo.dir().clone();
         let stored = tokio::spawn(async move {
             let _lock = lock;
-            store.set_gate(&dir, &gate).await
+            store.set_readers(&dir, &readers).await?;
+            store.unpin_outsiders(&id, &accounts).await
         });
         Ok(stored.await.map_err(task_failed)??)
     }

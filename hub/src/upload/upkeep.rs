@@ -60,6 +60,5 @@ pub(crate) async fn clean_up(store: &Store) -> Result<()> {
 
 /// Whether nothing has changed at a path for this long.
 async fn is_older(store: &Store, path: &str, age: Duration) -> Result<bool> {
-    let changed = store.stat(path).await?.map_or(0, |stat| stat.modified.0);
-    Ok(Duration::from_nanos(store.now().0.saturating_sub(changed).max(0).unsigned_abs()) > age)
+    Ok(store.age(store.stat(path).await?.map(|stat| stat.modified).unwrap_or_default()) > age)
 }

@@ -85,8 +85,12 @@ impl SpaceHost for Host {
         false
     }
 
-    async fn lease_elsewhere(&self, _: &RepoId, _: &str) -> Result<()> {
+    async fn lease_elsewhere(&self, _: &RepoId, _: &str, _: bool) -> Result<()> {
         Err(Kind::NotSupported.into())
+    }
+
+    async fn mapped_files(&self) -> Result<BTreeSet<InodeId>> {
+        Ok(BTreeSet::new())
     }
 
     async fn ordered(&self) -> Result<BTreeSet<InodeId>> {
@@ -107,11 +111,11 @@ impl SpaceHost for Host {
         Ok(true)
     }
 
-    async fn remove(&self, id: &RepoId, commit: &str, _: bool) -> Result<()> {
+    async fn remove(&self, id: &RepoId, commit: &str, is_replaceable: bool) -> Result<bool> {
         sleep(self.0.rng.millis(1..2_000)).await;
-        self.1.remove(None, id, &BTreeSet::from([commit.to_owned()])).await?;
-        self.0.evicted.lock().push(id.to_string());
-        Ok(())
+        let is_evicted = self.1.evict(id, commit, is_replaceable).await?;
+        self.0.evicted.lock().extend(is_evicted.then(|| id.to_string()));
+        Ok(is_evicted)
     }
 }
 

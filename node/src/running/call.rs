@@ -32,6 +32,8 @@ pub struct StatusRequest {
     pub open_repos: bool,
     /// Record the use of this commit for the caller, which may not write. Send whether it is still there.
     pub lease: Option<(RepoId, String)>,
+    /// A program of the caller has a file of that commit open, so stop its removal.
+    pub is_open: bool,
     /// Send whether the caller, which was a member at this epoch of the map, has been removed.
     pub removed_since: Option<Epoch>,
     /// Send the [`Status`](crate::health::report::Status) of the cluster, which a light member cannot work

@@ -341,7 +341,10 @@ impl Service for RunningNode {
             }
             StatusRequest { file_use: Some(ino), .. } => serde_json::to_vec(&self.file_use(ino).await?),
             StatusRequest { open_repos: true, .. } => serde_json::to_vec(&self.open_places().await?),
-            StatusRequest { lease: Some((repo, commit)), .. } if self.may_change_cache() => {
+            StatusRequest { lease: Some((repo, commit)), is_open, .. } if self.may_change_cache() => {
+                if is_open {
+                    self.cache_space()?.keep_open(&repo, &commit).await?;
+                }
                 serde_json::to_vec(&self.cache_space()?.lease(&repo, &commit).await?)
             }
             StatusRequest { removed_since: Some(epoch), .. } => {

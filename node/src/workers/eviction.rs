@@ -91,9 +91,7 @@ impl Worker for FindMappings {
             return Ok(Next::Every(CHECK_INTERVAL));
         };
         if self.last.is_none_or(|(looked, _)| now.since(looked) >= settings.lease() / SCANS_PER_LEASE) {
-            let mapped = self.node.mapped_files().await?;
-            self.last = Some((now, !mapped.is_empty()));
-            space.record_files(mapped);
+            self.last = Some((now, space.record_mappings().await?));
         }
         Ok(Next::Every(CHECK_INTERVAL))
     }

@@ -76,7 +76,20 @@ impl Store {
         }
         // The directory itself decides who gets to what is in it.
         set(dir, if share.group.is_some() { 0o750 } else { DIRECTORY_MODE }, share.group).await?;
+        self.make_readable(dir).await
+    }
+
+    /// Lets whoever gets into a directory of a managed cache read everything in it.
+    pub(crate) async fn make_readable(&self, dir: &Attr) -> Result<()> {
         let readable = |attr: &Attr| attr.mode | if attr.kind == FileKind::Directory { 0o555 } else { 0o444 };
-        self.change_below(dir, |attr| set(&attr, readable(&attr), None)).await
+        let open = |attr: Attr| async move {
+            if readable(&attr) != attr.mode {
+                self.files
+                    .set_attr(attr.ino, SetAttr { mode: Some(readable(&attr)), ..SetAttr::default() })
+                    .await?;
+            }
+            Ok(())
+        };
+        self.change_below(dir, open).await
     }
 }

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hfcache_base::meta::{
-    Attr, Lock, LockKind, NewNode, Payer, Quota, RenameMode, SetAttr, Share, Subject, Usage, XattrMode,
+    Attr, Lock, LockKind, NewNode, Op, Payer, Quota, RenameMode, SetAttr, Share, Subject, TrashId, Trashed,
+    Usage, XattrMode,
 };
 use hfcache_base::seam::Clock;
 use hfcache_base::{Error, InodeId, Kind, Result};
@@ -209,6 +210,48 @@ impl NodeFiles {
         let set =
             async move |files: Arc<Files>| files.set_xattr(ino, &name, &value, XattrMode::Any, false).await;
         self.limited(&self.changes, set).await
+    }
+
+    /// Does nothing if there is no such attribute.
+    pub(crate) async fn remove_xattr(&self, ino: InodeId, name: &[u8]) -> Result<()> {
+        let name = name.to_vec();
+        match self.limited(&self.changes, async move |files| files.remove_xattr(ino, &name).await).await {
+            Err(e) if e.kind() == Kind::NoData => Ok(()),
+            removed => removed,
+        }
+    }
+
+    /// `None` if the file counts for its owner.
+    pub(crate) async fn payer(&self, ino: InodeId) -> Result<Option<Payer>> {
+        let read = async move |files: Arc<Files>| {
+            files.meta().read_known(|view| view.xattr(ino, Payer::XATTR)).await
+        };
+        Ok(self.call(read).await?.and_then(|bytes| Payer::parse(&bytes)))
+    }
+
+    /// A page of the trash, oldest first. The first page waits until all deletions are in the log.
+    pub(crate) async fn trash(&self, after: Option<TrashId>, limit: usize) -> Result<Vec<Trashed>> {
+        let read = async move |files: Arc<Files>| {
+            if after.is_none() {
+                files.meta().recorded().await?;
+            }
+            files.meta().read_known(|view| view.trash(after, limit)).await
+        };
+        self.call(read).await
+    }
+
+    pub(crate) async fn has_trash(&self) -> Result<bool> {
+        Ok(self.call(async |files| files.meta().read_known(|view| view.trash_retention()).await).await? > 0)
+    }
+
+    pub(crate) async fn empty_trash(&self, ids: Vec<TrashId>) -> Result<()> {
+        self.limited(&self.changes, async move |files| files.meta().empty_trash(ids).await).await
+    }
+
+    /// Gives an entry of the trash a name again.
+    pub(crate) async fn restore(&self, id: TrashId, parent: InodeId, name: &[u8]) -> Result<()> {
+        let op = Op::Restore { id, parent, name: name.to_vec() };
+        self.limited(&self.changes, async move |files| files.meta().commit(op).await.map(drop)).await
     }
 
     pub(crate) async fn set_attr(&self, ino: InodeId, set: SetAttr) -> Result<Entry> {

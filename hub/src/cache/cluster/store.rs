@@ -10,8 +10,11 @@ use hfcache_base::meta::{Attr, FileKind, NewNode, Payer, Timestamp};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::Caller;
 use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Before the policy of a shared directory applies, see `hfcache share`.
 pub(crate) const DIRECTORY_MODE: u32 = 0o755;
@@ -76,6 +79,11 @@ impl Store {
     /// The time of day.
     pub(crate) fn now(&self) -> Timestamp {
         self.files.clock().wall()
+    }
+
+    /// Zero for a time in the future.
+    pub(crate) fn age(&self, time: Timestamp) -> Duration {
+        Duration::from_nanos(self.now().0.saturating_sub(time.0).max(0).unsigned_abs())
     }
 
     pub(crate) fn as_root(&self) -> Self {
@@ -179,6 +187,27 @@ impl Store {
             Err(e) if e.kind() == Kind::Exists => Ok(None),
             made => made.map(|made| Some(made.attr)),
         }
+    }
+
+    /// An extended attribute with JSON; `None` also if it is damaged, or its inode is gone.
+    pub(crate) async fn attribute<T: DeserializeOwned>(
+        &self,
+        ino: InodeId,
+        name: &[u8],
+    ) -> Result<Option<T>> {
+        let json = if_found(self.files.xattr(ino, name).await)?.flatten();
+        Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
+    }
+
+    pub(crate) async fn put_attribute(
+        &self,
+        ino: InodeId,
+        name: &[u8],
+        value: &(impl Serialize + Sync),
+    ) -> Result<()> {
+        let json = serde_json::to_vec(value)
+            .map_err(|e| Error::new(Kind::Internal, "encode an attribute").with_source(e))?;
+        self.files.set_xattr(ino, name, &json).await
     }
 
     /// Opens a file for reading.

@@ -29,15 +29,24 @@ impl Upstream {
         file: &WantedFile,
         range: &Range<u64>,
     ) -> Result<Opened, ApiError> {
-        let kind = Some(repo.kind.plural()).filter(|_| repo.kind != RepoKind::Model);
-        let names = kind.into_iter().chain(repo.name.split('/')).chain(["resolve", file.commit.as_str()]);
-        let url = self.address(names.chain(file.path.split('/')));
+        let url = self.file_address(repo, &file.commit, &file.path);
         let response = if *range == (0..file.size) {
             self.get_content(url, None).await?
         } else {
             self.get_range(url, range).await?
         };
         self.check(response, file, range)
+    }
+
+    /// Fails if the Hub refuses a file. Transfers none of it.
+    pub(crate) async fn probe(&self, repo: &RepoId, commit: &str, path: &str) -> Result<(), ApiError> {
+        self.locate(self.file_address(repo, commit, path)).await.map(drop)
+    }
+
+    fn file_address(&self, repo: &RepoId, commit: &str, path: &str) -> Url {
+        let kind = Some(repo.kind.plural()).filter(|_| repo.kind != RepoKind::Model);
+        let names = kind.into_iter().chain(repo.name.split('/')).chain(["resolve", commit]);
+        self.address(names.chain(path.split('/')))
     }
 
     async fn get_range(&self, url: Url, range: &Range<u64>) -> Result<Response, ApiError> {

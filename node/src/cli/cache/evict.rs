@@ -1,12 +1,17 @@
 //! `hfcache evict`.
 
+use super::managed::changes::ManagedCache;
 use super::rm::{Removal, remove};
-use super::{CacheOptions, ago, node_of, now, scan, select, short};
+use super::{CacheOptions, ago, managed, node_of, now, scan, select, short};
 use crate::cli::prelude::*;
+use crate::handlers::cache::changes::Action;
 use crate::handlers::cache::managed::GetManaged;
 use crate::handlers::cache::usage::GetReposInUse;
 use crate::units::{parse_size, parse_span, utc};
-use hfcache_hub::{Decision, EvictionRules, EvictionVerdict, plan_eviction};
+use hfcache_hub::{
+    CachedRepo, Decision, EvictionRules, EvictionVerdict, KeepReason, Remover, RepoId, plan_eviction,
+};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// File systems record a read once a day, so a file may have been in use a day after its access time.
@@ -15,7 +20,7 @@ const UNUSED_FOR: Duration = Duration::from_secs(2 * 86_400);
 #[derive(Debug, Args)]
 #[command(
     after_help = "Removes whole revisions, the least recently used first. Keeps what is pinned, uploads, and repositories that somebody \
-    downloads from or has open. With --free, stops as soon as enough space is free; the exit status is 1 if that was not possible.\n\n\
+    downloads from or has open. A managed cache also keeps what no gateway can download again, unless its --evict allows more. With --free, stops as soon as enough space is free; the exit status is 1 if that was not possible.\n\n\
     A managed cache knows the last use to a minute; elsewhere, access times are accurate to a day. \
     On a file system without them (`noatime`), the time of the download counts.\n\n\
     EXAMPLES:\n  \
@@ -29,7 +34,7 @@ pub struct EvictCommand {
     /// Keep what was used in this time: 12h, 30d [default: 2d]
     #[arg(long, value_name = "DURATION", value_parser = parse_span)]
     unused_for: Option<Duration>,
-    /// Also remove uploads, which may exist nowhere else
+    /// Also remove uploads, and anything else that may exist nowhere else
     #[arg(long)]
     uploads: bool,
     /// Only show what would be removed, and why the rest is kept
@@ -57,13 +62,44 @@ struct Decided<'a> {
 const fn reason(verdict: EvictionVerdict) -> &'static str {
     match verdict {
         EvictionVerdict::Remove => "not used recently",
-        EvictionVerdict::Pinned => "pinned",
-        EvictionVerdict::Upload => "uploaded; --uploads removes it",
-        EvictionVerdict::Open => "in use",
-        EvictionVerdict::Downloading => "a download is running",
-        EvictionVerdict::RecentlyUsed => "used recently",
+        EvictionVerdict::Keep(KeepReason::Upload) => "uploaded; --uploads removes it",
+        EvictionVerdict::Keep(KeepReason::Irreplaceable) => {
+            "cannot be downloaded again; --uploads removes it"
+        }
+        EvictionVerdict::Keep(KeepReason::Unanswered) => "the upstream Hub has not said whether it has it",
+        EvictionVerdict::Keep(KeepReason::Growing) => "a download is running",
+        EvictionVerdict::Keep(KeepReason::RecentlyUsed) => "used recently",
+        EvictionVerdict::Keep(reason) => reason.label(),
         EvictionVerdict::FreesNothing => "other revisions need its content",
         EvictionVerdict::NotNeeded => "enough space is free without it",
+    }
+}
+
+/// Plans, asks the node of a managed cache about the chosen commits, and plans again without those that must
+/// stay.
+fn decide(
+    repos: &[CachedRepo],
+    rules: &EvictionRules,
+    open: &[RepoId],
+    node: Option<&ManagedCache>,
+    remover: Remover,
+) -> Vec<Decision> {
+    let mut asked = BTreeSet::new();
+    let mut kept = BTreeMap::new();
+    loop {
+        let decisions = plan_eviction(repos, rules, open, &kept);
+        let mut chosen: BTreeMap<&RepoId, BTreeSet<String>> = BTreeMap::new();
+        for Decision { repo, commit, verdict, .. } in &decisions {
+            if *verdict == EvictionVerdict::Remove && asked.insert((repo.clone(), commit.clone())) {
+                chosen.entry(repo).or_default().insert(commit.clone());
+            }
+        }
+        let Some(node) = node.filter(|_| !chosen.is_empty()) else { return decisions };
+        for (repo, commits) in chosen {
+            // The removal itself reports a refusal.
+            let planned = node.ask(repo, Action::PlanRemoval { commits, remover }).unwrap_or_default();
+            kept.extend(planned.kept.into_iter().map(|(commit, reason)| ((repo.clone(), commit), reason)));
+        }
     }
 }
 
@@ -83,11 +119,9 @@ impl EvictCommand {
             }
             None => Vec::new(),
         };
-        let decisions = plan_eviction(
-            &repos,
-            &EvictionRules { now: now(), free: self.free, unused_for, uploads: self.uploads },
-            |repo, _| in_use.contains(&repo.id).then_some(EvictionVerdict::Open),
-        );
+        let rules = EvictionRules { now: now(), free: self.free, unused_for, uploads: self.uploads };
+        let remover = Remover::Evict { unused_for, uploads: self.uploads };
+        let decisions = decide(&repos, &rules, &in_use, managed(&cache)?.as_ref(), remover);
         let mut removals = Vec::new();
         for repo in repos {
             let of_repo =
@@ -101,8 +135,15 @@ impl EvictCommand {
         if let Some(wanted) = too_little {
             note(&format!("only {} of {} can be freed; --dry-run shows why", bytes(freed), bytes(wanted)));
         }
-        let status = client.map(|client| client.ask(GetManaged {}));
-        if !removals.is_empty() && status.is_some_and(|status| status.is_ok_and(|status| !status.gateway)) {
+        let has_no_gateway =
+            || client.is_some_and(|client| client.ask(GetManaged {}).is_ok_and(|status| !status.gateway));
+        let is_irreplaceable =
+            |decision: &Decision| decision.verdict == EvictionVerdict::Keep(KeepReason::Irreplaceable);
+        if decisions.iter().any(is_irreplaceable) {
+            note(
+                "what cannot be downloaded again stays; --uploads or `hfcache managed set --evict imports` lets it go",
+            );
+        } else if !removals.is_empty() && has_no_gateway() {
             note("this cluster has no gateway, so it cannot download again what you remove");
         }
         let status = if self.dry_run && !self.options.quiet {
@@ -111,7 +152,7 @@ impl EvictCommand {
             note("there is nothing to remove");
             0
         } else {
-            remove(&cache, &removals, self.dry_run, self.yes || removals.is_empty(), true, &self.options)?
+            remove(&cache, &removals, self.dry_run, self.yes || removals.is_empty(), remover, &self.options)?
         };
         Ok(status.max(u8::from(too_little.is_some())))
     }

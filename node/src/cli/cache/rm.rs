@@ -4,9 +4,9 @@ use super::managed;
 use super::{CacheOptions, require_commit, select};
 use crate::cli::prelude::*;
 use crate::cli::terminal::confirm;
-use crate::handlers::cache::changes::Action;
+use crate::handlers::cache::changes::{Action, CacheChanged};
 use crate::units::quote;
-use hfcache_hub::{CachedRepo, PlainCache, RepoAt};
+use hfcache_hub::{CachedRepo, PlainCache, Remover, RepoAt};
 use indicatif::ProgressBar;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use std::time::Duration;
 #[command(
     after_help = "Removes revisions with their branches, and the content that no other revision needs. Without @REVISION, \
     removes all revisions. Programs that have a file open can still read it. Removes pinned revisions, too.\n\n\
-    In a managed cache, you can remove your own repositories and those of your groups, unless somebody else has pinned them. \
+    In a managed cache, you can remove your own repositories, those of your groups, and your private downloads, unless somebody else \
+    has pinned them or a program has one of their files open. \
     They go to the trash, unless they were downloaded and the Hub says that it still has them. A repository that only some users \
     may read keeps its empty directory, and so has the same readers when it comes back.\n\n\
     EXAMPLES:\n  \
@@ -29,6 +30,9 @@ pub struct RmCommand {
     /// Only show what would be removed
     #[arg(long)]
     dry_run: bool,
+    /// Also remove what programs have open; they fail at their next file
+    #[arg(long)]
+    force: bool,
     /// Do not ask for confirmation
     #[arg(long, short, conflicts_with = "dry_run")]
     yes: bool,
@@ -74,23 +78,31 @@ impl Removal {
     }
 }
 
-/// Shows what is to be removed, asks, and removes it. Returns the exit status. With `evict`, the space is
-/// needed.
+/// How many revisions there are, and their size, as text.
+fn totals<'a>(repos: impl Iterator<Item = (&'a BTreeSet<String>, u64)>) -> (String, String) {
+    let (revisions, size) =
+        repos.fold((0, 0), |sum, (commits, size)| (sum.0 + commits.len() as u64, sum.1 + size));
+    (count(revisions, "revision", "revisions"), bytes(size))
+}
+
+/// Shows what is to be removed, asks, and removes it. Returns the exit status.
 pub fn remove(
     cache: &PlainCache,
     removals: &[Removal],
     dry_run: bool,
     yes: bool,
-    evict: bool,
+    remover: Remover,
     options: &CacheOptions,
 ) -> Result<u8> {
     let node = managed(cache)?;
     for (node, removal) in node.iter().flat_map(|node| removals.iter().map(move |removal| (node, removal))) {
-        node.ask(&removal.repo.id, Action::Check)?;
+        let Removal { repo, commits } = removal;
+        // Nodes of version 0.2.0 only know the first question, which says no to private downloads.
+        node.ask(&repo.id, Action::Check).or_else(|refusal| {
+            node.ask(&repo.id, Action::PlanRemoval { commits: commits.clone(), remover }).map_err(|_| refusal)
+        })?;
     }
-    let size = bytes(removals.iter().map(Removal::bytes).sum());
-    let revisions: usize = removals.iter().map(|removal| removal.commits.len()).sum();
-    let what = count(revisions as u64, "revision", "revisions");
+    let (what, size) = totals(removals.iter().map(|removal| (&removal.commits, removal.bytes())));
     let talk = !options.json && !options.quiet;
     if talk {
         removals.iter().try_for_each(|removal| print(removal.describe()))?;
@@ -107,28 +119,37 @@ pub fn remove(
         bar.set_message(format!("removing {}", removal.repo.id));
         let Removal { repo: CachedRepo { id, .. }, commits } = removal;
         let removed = match &node {
-            _ if dry_run => Ok(false),
+            _ if dry_run => Ok(CacheChanged::default()),
             Some(node) => {
-                node.ask(id, Action::Remove { commits: commits.clone(), evict }).map(|done| done.is_in_trash)
+                let evict = matches!(remover, Remover::Evict { .. });
+                node.ask(id, Action::Remove { commits: commits.clone(), evict, remover: Some(remover) })
             }
-            None => cache.repo(id.clone()).remove(commits).map(|()| false).map_err(Into::into),
+            None => {
+                cache.repo(id.clone()).remove(commits).map(|()| CacheChanged::default()).map_err(Into::into)
+            }
         };
-        if matches!(removed, Ok(true)) {
-            in_trash.push(cache.repo(id.clone()));
-        }
-        if let Err(e) = &removed {
-            note(&format!("cannot remove {}: {e}", removal.repo.id));
+        let mut commits = commits.clone();
+        match &removed {
+            Ok(changed) => {
+                in_trash.extend(changed.is_in_trash.then(|| cache.repo(id.clone())));
+                for (commit, reason) in &changed.kept {
+                    note(&format!("{} stays after all: {}", super::short(id, commit), reason.label()));
+                    commits.remove(commit);
+                }
+            }
+            Err(e) => note(&format!("cannot remove {id}: {e}")),
         }
         done.push(RemovedRepo {
-            repo: removal.repo.id.to_string(),
-            commits: removal.commits.clone(),
-            all: removal.all(),
-            bytes: removal.bytes(),
-            removed: removed.is_ok() && !dry_run,
+            repo: id.to_string(),
+            all: removal.all() && commits == removal.commits,
+            bytes: removal.repo.frees(&commits),
+            removed: removed.is_ok() && !dry_run && (!commits.is_empty() || removal.commits.is_empty()),
+            commits,
         });
     }
     bar.finish_and_clear();
     let failed = !dry_run && done.iter().any(|repo| !repo.removed);
+    let (what, size) = totals(done.iter().map(|repo| (&repo.commits, repo.bytes)));
     if options.json {
         print_json(&done)?;
     } else if options.quiet {
@@ -176,6 +197,13 @@ impl RmCommand {
             }
             removals.push(Removal { repo, commits });
         }
-        remove(&cache, &removals, self.dry_run, self.yes, false, &self.options)
+        remove(
+            &cache,
+            &removals,
+            self.dry_run,
+            self.yes,
+            if self.force { Remover::Forced } else { Remover::Command },
+            &self.options,
+        )
     }
 }

@@ -1,11 +1,10 @@
 //! Changes repositories in a managed cache for users.
 
-use super::removal::purge_if_replaceable;
 use crate::handlers::prelude::*;
 use crate::hub::in_cluster;
 use hfcache_base::Feature;
-use hfcache_hub::{ImportOutcome, Pinned, RepoId};
-use std::collections::BTreeSet;
+use hfcache_hub::{ImportOutcome, KeepReason, Pinned, Removed, Remover, RepoId};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -17,10 +16,17 @@ pub enum Action {
     /// Make space for so many more bytes in the inbox.
     Reserve(u64),
     Adopt,
+    /// Only ask whether the user may remove these commits, and which would stay.
+    PlanRemoval {
+        commits: BTreeSet<String>,
+        remover: Remover,
+    },
     Remove {
         commits: BTreeSet<String>,
-        /// The space is needed.
+        /// Tells a node of version 0.2.0 that the space is needed.
         evict: bool,
+        /// `None` from a command of version 0.2.0.
+        remover: Option<Remover>,
     },
     /// Make the folder of this commit. This also works in a shared directory.
     MakeFolder(String),
@@ -44,6 +50,7 @@ pub struct CacheChanged {
     pub inbox: PathBuf,
     #[serde(flatten)]
     pub delivered: ImportOutcome,
+    pub kept: BTreeMap<String, KeepReason>,
     pub is_in_trash: bool,
     pub was_pinned: bool,
 }
@@ -77,6 +84,7 @@ impl ChangeRepo {
         let repo = &self.repo;
         let user = &self.user.clone().unwrap_or(User::SUPERUSER);
         let mut outcome = CacheChanged::default();
+        let gateways = node.hub.get().and_then(|hub| hub.gateways.as_deref());
         match self.action {
             Action::Check => managed_writer.authorize(user, repo).await?,
             Action::OpenInbox => {
@@ -101,11 +109,20 @@ impl ChangeRepo {
                     adopted => adopted?,
                 };
             }
-            Action::Remove { commits, evict } => {
-                let removed = managed_writer.remove(Some(user), repo, &commits).await?;
+            Action::PlanRemoval { commits, remover } => {
+                outcome.kept = managed_writer.plan_removal(user, repo, &commits, remover, gateways).await?;
+            }
+            Action::Remove { mut commits, remover, .. } => {
+                // Commits that jobs on this node have only just opened count as used, too.
+                if let Err(error) = node.cache_space()?.renew_leases().await {
+                    tracing::debug!(%error, "renew leases before a removal");
+                }
+                let remover = remover.unwrap_or(Remover::Command);
+                let Removed { kept, is_in_trash } =
+                    managed_writer.remove(user, repo, &commits, remover, gateways).await?;
+                commits.retain(|commit| !kept.contains_key(commit));
                 tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, ?commits, "removed");
-                outcome.is_in_trash = !purge_if_replaceable(node, &removed, evict).await?
-                    && node.meta.read_known(|view| view.trash_retention()).await? > 0;
+                outcome = CacheChanged { kept, is_in_trash, ..outcome };
             }
             Action::MakeFolder(commit) => managed_writer.make_folder(user, repo, &commit, None).await?,
             Action::MakeSelection { commit, marks } => {

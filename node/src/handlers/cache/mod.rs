@@ -7,7 +7,6 @@ pub mod downloads;
 pub mod managed;
 pub mod pods;
 pub mod prune;
-pub mod removal;
 pub mod space_host;
 pub mod stored;
 pub mod usage;

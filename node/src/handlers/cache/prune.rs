@@ -26,8 +26,7 @@ impl AdminRequest for Prune {
         let Self { repo, rule, dry_run, user } = self;
         let user = user.unwrap_or(User::SUPERUSER);
         let managed_writer = node.authorized_writer()?;
-        let pruned =
-            progress.during(managed_writer.prune(&user, &repo, rule, node.clock.wall(), dry_run)).await?;
+        let pruned = progress.during(managed_writer.prune(&user, &repo, rule, dry_run)).await?;
         if !dry_run {
             tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, commits = ?pruned.commits, "pruned");
         }

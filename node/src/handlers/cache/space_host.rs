@@ -1,6 +1,5 @@
 //! Does for the account of space what needs a whole node.
 
-use super::removal::purge;
 use crate::running::RunningNode;
 use crate::running::call::{StatusRequest, ask_for};
 use crate::running::file_use::open_repos;
@@ -51,10 +50,13 @@ impl SpaceHost for NodeSpaceHost {
         node.meta.map().storage_nodes().any(|other| node.net.health(other.id) == Health::Suspect)
     }
 
-    async fn lease_elsewhere(&self, repo: &RepoId, commit: &str) -> Result<()> {
+    async fn lease_elsewhere(&self, repo: &RepoId, commit: &str, is_open: bool) -> Result<()> {
         let node = self.node()?;
-        let request =
-            StatusRequest { lease: Some((repo.clone(), commit.to_owned())), ..StatusRequest::default() };
+        let request = StatusRequest {
+            lease: Some((repo.clone(), commit.to_owned())),
+            is_open,
+            ..StatusRequest::default()
+        };
         let map = node.meta.map();
         let serving_replica = node.meta.status().serving_replica;
         let mut others = Vec::from_iter(map.nodes.keys().copied().filter(|id| map.trusts(*id)));
@@ -66,6 +68,10 @@ impl SpaceHost for NodeSpaceHost {
             }
         }
         Err(Error::new(Kind::Busy, "no node records the use of models for this one"))
+    }
+
+    async fn mapped_files(&self) -> Result<BTreeSet<InodeId>> {
+        self.node()?.mapped_files().await
     }
 
     async fn ordered(&self) -> Result<BTreeSet<InodeId>> {
@@ -92,13 +98,7 @@ impl SpaceHost for NodeSpaceHost {
         gateways.can_download(repo, commit, was_downloaded).await
     }
 
-    async fn remove(&self, repo: &RepoId, commit: &str, is_replaceable: bool) -> Result<()> {
-        let node = self.node()?;
-        let removed =
-            node.authorized_writer()?.remove(None, repo, &BTreeSet::from([commit.to_owned()])).await?;
-        if is_replaceable {
-            purge(&node, &removed).await?;
-        }
-        Ok(())
+    async fn remove(&self, repo: &RepoId, commit: &str, is_replaceable: bool) -> Result<bool> {
+        self.node()?.authorized_writer()?.evict(repo, commit, is_replaceable).await
     }
 }

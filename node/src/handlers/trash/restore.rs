@@ -4,14 +4,15 @@ use super::{TrashPages, describe, is_below, is_in_own_repo, is_read_only, is_sho
 use crate::handlers::exposure::{Destination, PRIVATE, REPLACED, check_directories, levels};
 use crate::handlers::prelude::*;
 use crate::mount::paths::{MountPaths, look_up, require};
+use crate::units::escape;
 use futures::future::OptionFuture;
 use hfcache_base::InodeId;
 use hfcache_base::access::{SEARCH, WRITE};
 use hfcache_base::meta::{FileKind, Op, Reply, Trashed};
 use hfcache_base::seam::Meta;
 use hfcache_base::seam::View;
-use hfcache_hub::{HUB, RestoreCheck};
-use std::collections::{BTreeMap, HashMap, HashSet};
+use hfcache_hub::{HUB, RepoId, RestoreCheck};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
 
 /// Maximum number of concurrent changes.
@@ -87,12 +88,21 @@ impl AdminRequest for Restore {
         let from = tree_path(paths, &self.path)?;
         let to = self.to.map(|to| tree_path(paths, &to)).transpose()?;
         let most = if user.is_some() { USER_RESTORE_MAX } else { RESTORE_MAX };
+        let check = node.managed_writer()?.restore_check().await?;
+        let mut done = Restored::default();
+        let in_place = check.is_some() && to.is_none();
+        if in_place
+            && let Some((repo, commit)) = in_cache(paths, &from).as_deref().and_then(removal_at)
+            && undo(node, user.as_ref(), &repo, commit.as_deref(), dry_run, progress, &mut done).await?
+        {
+            return Ok(done);
+        }
         let is_own = to.is_none() && is_in_own_repo(node, user.as_ref(), &from).await;
         let user = user.filter(|_| !is_own);
         let shown = |entry: &Trashed| {
             if is_own { is_read_only(entry) } else { is_shown(entry, paths, user.as_ref()) }
         };
-        let newest = choose(meta, &from, to.is_none(), most, shown).await?;
+        let mut newest = choose(meta, &from, to.is_none(), most, shown).await?;
         if !newest.keys().any(|path| is_below(path, &from)) {
             let shown = describe(paths, &from);
             return Err(Error::new(
@@ -100,12 +110,27 @@ impl AdminRequest for Restore {
                 format!("{shown} is not in the trash; `hfcache trash ls` lists its contents"),
             ));
         }
+        if in_place && user.is_none() && in_cache(paths, &from).is_none() {
+            let repo_of =
+                |path: &[u8]| RepoId::from_directory(in_cache(paths, path)?.split('/').next()?.as_bytes());
+            for repo in newest.keys().filter_map(|path| repo_of(path)).collect::<BTreeSet<_>>() {
+                let is_undone = match undo(node, None, &repo, None, dry_run, progress, &mut done).await {
+                    Err(e) if e.kind() == Kind::NotPermitted => {
+                        done.failed += 1;
+                        progress.send(Failed { path: repo.to_string(), why: e.to_string() }).await;
+                        true
+                    }
+                    // Its last removal is undone already.
+                    Err(e) if e.kind() == Kind::NotFound => true,
+                    undone => undone?,
+                };
+                newest.retain(|path, _| !is_undone || repo_of(path).as_ref() != Some(&repo));
+            }
+        }
         let (dirs, mut rest): (Vec<_>, Vec<_>) =
             newest.into_values().partition(|t| t.attr.kind == FileKind::Directory);
         let known = HashMap::new();
         let made = HashSet::new();
-        let done = Restored::default();
-        let check = node.managed_writer()?.restore_check().await?;
         let mut work = Restoring { check, meta, paths, user, from, to, dry_run, progress, known, made, done };
         // Sorted by path, so each directory comes before its contents.
         for some in dirs.chunks(CHANGES_MAX) {
@@ -129,6 +154,45 @@ impl AdminRequest for Restore {
         }
         Ok(work.done)
     }
+}
+
+/// The repository, and maybe the commit, whose directory has this path in the cache.
+fn removal_at(path: &str) -> Option<(RepoId, Option<String>)> {
+    let (repo, commit) = match path.split('/').collect::<Vec<_>>()[..] {
+        [repo] | [repo, "snapshots"] => (repo, None),
+        [repo, "snapshots", commit] => (repo, Some(commit.to_owned())),
+        _ => return None,
+    };
+    Some((RepoId::from_directory(repo.as_bytes())?, commit))
+}
+
+/// Undoes a removal from a managed cache. Returns `false` if the trash has no commit for that.
+async fn undo(
+    node: &RunningNode,
+    user: Option<&User>,
+    repo: &RepoId,
+    commit: Option<&str>,
+    dry_run: bool,
+    progress: &Progress,
+    done: &mut Restored,
+) -> Result<bool> {
+    let user = &user.cloned().unwrap_or(User::SUPERUSER);
+    let writer = node.authorized_writer()?;
+    let Some(restored) = progress.during(writer.restore(user, repo, commit, dry_run)).await? else {
+        return Ok(false);
+    };
+    done.files += restored.files;
+    done.directories += restored.directories;
+    done.bytes += restored.bytes;
+    for (path, why) in restored.failed {
+        done.failed += 1;
+        let path = node.paths.mount.join(HUB).join(repo.directory()).join(path);
+        progress.send(Failed { path: escape(&path.to_string_lossy()), why }).await;
+    }
+    if !dry_run {
+        tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, commit, "restored");
+    }
+    Ok(true)
 }
 
 /// The newest entry of each path at or below `from`. With `above`, also the deleted parent directories.
@@ -269,7 +333,12 @@ impl Restoring<'_> {
         let Some((check, below)) = self.check.as_mut().zip(in_cache(self.paths, path)) else {
             return Ok(false);
         };
-        let Some(reason) = check.objection(&below, &entry.attr).await? else { return Ok(false) };
+        let mut reason = check.objection(&below, &entry.attr).await?;
+        // A dry run has not restored the targets.
+        if reason.is_none() && !self.dry_run {
+            reason = check.missing_target(&below, &entry.attr).await?;
+        }
+        let Some(reason) = reason else { return Ok(false) };
         self.done.failed += 1;
         self.progress.send(Failed { path: describe(self.paths, path), why: reason }).await;
         Ok(true)

@@ -7,7 +7,7 @@ use crate::cache::directory::place::Place;
 use crate::layout::etag::{Naming, is_etag};
 use crate::layout::origin::Origin;
 use crate::layout::paths::{ABSENT, BLOBS, ORIGINS, REFS, SNAPSHOTS, TREES};
-use crate::layout::revision::{commit_of_entry, is_ref, parse_ref};
+use crate::rules::names::{commit_of_entry, is_ref, parse_ref};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Error, ErrorKind, Result};
 

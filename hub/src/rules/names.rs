@@ -3,10 +3,23 @@
 
 use crate::layout::repo_id::{is_commit, is_short_commit};
 
-/// The names below `refs` that a revision can mean, the likeliest first.
-pub(crate) fn ref_names(revision: &str) -> impl Iterator<Item = &str> {
-    let short = ["refs/heads/", "refs/tags/"].iter().find_map(|prefix| revision.strip_prefix(prefix));
-    [Some(revision), short].into_iter().flatten().filter(|name| !is_commit(name))
+/// How to look a revision up.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Meaning<'a> {
+    /// The names below `refs` that it can mean, the likeliest first.
+    pub(crate) refs: Vec<&'a str>,
+    /// Whether it names a commit or the start of one, if none of these exists.
+    pub(crate) may_be_commit: bool,
+}
+
+impl<'a> Meaning<'a> {
+    pub(crate) fn of(revision: &'a str) -> Self {
+        let short = ["refs/heads/", "refs/tags/"].iter().find_map(|prefix| revision.strip_prefix(prefix));
+        Self {
+            refs: [Some(revision), short].into_iter().flatten().filter(|name| !is_commit(name)).collect(),
+            may_be_commit: is_commit(revision) || is_short_commit(revision),
+        }
+    }
 }
 
 /// The commit in a file below `refs`; `None` if it is damaged.
@@ -18,7 +31,7 @@ pub(crate) fn parse_ref(content: &[u8]) -> Option<String> {
 /// Whether a name below `refs` is a branch, tag or pull request. Clients also store there which commit an
 /// abbreviation means.
 pub(crate) fn is_ref(name: &str, commit: &str) -> bool {
-    !commit.starts_with(name)
+    !(Meaning::of(name).may_be_commit && commit.starts_with(name))
 }
 
 /// The commit of a name in `snapshots` or `trees`.
@@ -29,7 +42,7 @@ pub(crate) fn commit_of_entry(name: &str) -> Option<&str> {
 /// The commit with this full or abbreviated name. `None` if there is none, or if it is not clear which one.
 pub(crate) fn find_commit<'a>(revision: &str, commits: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let mut matching = commits.into_iter().filter(|commit| commit.starts_with(revision));
-    let found = matching.next().filter(|_| is_commit(revision) || is_short_commit(revision))?;
+    let found = matching.next().filter(|_| Meaning::of(revision).may_be_commit)?;
     matching.all(|other| other == found).then_some(found)
 }
 
@@ -41,7 +54,7 @@ mod tests {
 
     #[test]
     fn a_revision_can_have_a_full_name() {
-        let names = |revision| ref_names(revision).collect::<Vec<_>>();
+        let names = |revision| Meaning::of(revision).refs;
         assert_eq!((names("main"), names("refs/pr/1")), (vec!["main"], vec!["refs/pr/1"]));
         assert_eq!(names("refs/heads/try/it"), ["refs/heads/try/it", "try/it"]);
         assert_eq!(names("refs/tags/v1"), ["refs/tags/v1", "v1"]);
@@ -55,6 +68,7 @@ mod tests {
             assert_eq!(parse_ref(damaged.as_bytes()), None, "{damaged}");
         }
         assert!(is_ref("main", COMMIT) && !is_ref(&COMMIT[..7], COMMIT));
+        assert!(is_ref("0", COMMIT) && is_ref(&COMMIT[..6], COMMIT), "too short for an abbreviation");
     }
 
     #[test]

@@ -1,0 +1,270 @@
+//! Reads and sets who may read a repository. A restricted directory is closed, and its group and access
+//! control list name the readers. So the mount and the endpoint of every node enforce the rule, whatever
+//! their version, and also while the upstream Hub cannot be asked.
+//!
+//! All changes need the lock for commits. If one is interrupted, nobody can read who may neither before nor
+//! after it, and it can be repeated.
+
+use super::entries::if_found;
+use super::store::Store;
+use crate::accounts::{AccountNames, absent_user};
+use crate::layout::paths::RepoLock;
+use crate::layout::repo_id::RepoId;
+use crate::rules::readers::{GATE, GATED_UPSTREAM, GateRecord, Readers, RepoGate, named_users};
+use hfcache_base::access::{User, is_private};
+use hfcache_base::acl::{ACCESS, Acl, DEFAULT, Tag};
+use hfcache_base::meta::{Attr, FileKind, SetAttr, Share};
+use hfcache_base::{Error, Kind, Result};
+use std::sync::Arc;
+
+const ALL: u32 = 7;
+
+/// Why a user could not be let into a repository.
+pub(crate) enum AdmitError {
+    /// The cache has it from a time when everybody could read it.
+    WasPublic(RepoId),
+    TooManyShares,
+    Other(Error),
+}
+
+impl From<Error> for AdmitError {
+    fn from(error: Error) -> Self {
+        Self::Other(error)
+    }
+}
+
+impl Store {
+    pub(crate) async fn readers(&self, dir: &Attr) -> Result<Readers> {
+        let acl = self.files.xattr(dir.ino, ACCESS).await?;
+        let gate = if is_private(dir) { self.files.xattr(dir.ino, GATE).await? } else { None };
+        let is_upstream = is_private(dir) && self.is_gated(dir).await?;
+        Ok(Readers::of(dir.into(), acl.as_deref(), gate.as_deref(), is_upstream))
+    }
+
+    /// `None` unless the owners of the repository decide who may read it.
+    pub(crate) async fn gate(&self, dir: &Attr) -> Result<Option<RepoGate>> {
+        Ok(if let Readers::Gate(gate) = self.readers(dir).await? { Some(gate) } else { None })
+    }
+
+    /// Whether the upstream Hub decides who may use the repository in this directory.
+    pub(crate) async fn is_gated(&self, dir: &Attr) -> Result<bool> {
+        Ok(self.files.xattr(dir.ino, GATED_UPSTREAM).await?.is_some())
+    }
+
+    /// Replaces the rule of a repository, and returns when that is durable.
+    pub(crate) async fn set_readers(&self, dir: &Attr, readers: &Readers) -> Result<()> {
+        let dir = &self.files.attr(dir.ino).await?.attr;
+        let old = self.readers(dir).await?;
+        // Only root can set the attributes, and the caller has checked who owns a gate.
+        let root = self.as_root();
+        match (readers, &old) {
+            (Readers::Gate(gate), _) => root.set_gate(dir, gate, &old).await?,
+            // In this order, the owners of the gate keep their access all the time.
+            (Readers::Everybody, Readers::Gate(_)) => {
+                root.share(dir, Share { group: None }).await?;
+                root.remove_lists(dir).await?;
+            }
+            (Readers::Group(gid), Readers::Gate(gate)) => {
+                root.put_gate(dir, gate, Some(*gid)).await?;
+                root.share(dir, Share { group: Some(*gid) }).await?;
+                root.remove_lists(dir).await?;
+            }
+            (Readers::Everybody | Readers::Group(_), _) => {
+                self.require_write(dir).await?;
+                root.remove_lists(dir).await?;
+                let group = if let Readers::Group(gid) = readers { Some(*gid) } else { None };
+                self.share(dir, Share { group }).await?;
+            }
+            (Readers::Upstream(users), _) => {
+                root.remove_lists(dir).await?;
+                root.files.set_xattr(dir.ino, GATED_UPSTREAM, b"1").await?;
+                root.share(dir, Share { group: Some(0) }).await?;
+                for uid in users {
+                    root.open_to(&self.files.attr(dir.ino).await?.attr, *uid).await?;
+                }
+            }
+            (Readers::Custom { mode, gid, acl, .. }, _) => {
+                root.remove_lists(dir).await?;
+                let mut list = acl
+                    .as_deref()
+                    .map(Acl::parse)
+                    .transpose()?
+                    .flatten()
+                    .unwrap_or_else(|| Acl::of_mode(*mode));
+                if !self.policy().await?.users_write() {
+                    list.set_mode(list.mode() & !0o022);
+                }
+                let closed = SetAttr { mode: Some(0o700), gid: Some(*gid), ..SetAttr::default() };
+                self.files.set_attr(dir.ino, closed).await?;
+                self.files.set_xattr(dir.ino, ACCESS, &list.to_bytes()).await?;
+            }
+        }
+        self.files.fsync_names(dir.ino).await
+    }
+
+    /// Removes the pins of users who may not read a repository, so that they cannot keep its owners from
+    /// removing it.
+    pub(crate) async fn unpin_outsiders(&self, id: &RepoId, accounts: &Arc<dyn AccountNames>) -> Result<()> {
+        let store = self.as_root();
+        let Some(dir) = store.find(&id.directory()).await? else { return Ok(()) };
+        let readers = store.readers(&dir).await?;
+        let repo = store.repo(id);
+        for uid in repo.pins().await?.owners() {
+            if !readers.admit(&absent_user(accounts, uid).await) {
+                repo.unpin(None, |pin| pin.owner == Some(uid)).await?;
+                store.charge_pins(id, accounts).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn set_gate(&self, dir: &Attr, gate: &RepoGate, old: &Readers) -> Result<()> {
+        let is_new = !matches!(old, Readers::Gate(_));
+        if is_new {
+            self.remove_lists(dir).await?;
+        }
+        let dir = &self.files.attr(dir.ino).await?.attr;
+        let is_managed = !self.policy().await?.users_write();
+        // Nobody has more access than the record says: they lose it before, and get it afterwards.
+        let listed: Vec<u32> = named_users(&self.acl(dir, ACCESS).await?).collect();
+        for uid in listed.iter().filter(|uid| !gate.admits(**uid)) {
+            self.change_acl(dir, ACCESS, *uid, None, is_managed).await?;
+        }
+        let other_group = Some(dir.gid).filter(|gid| *gid != gate.group && !is_new);
+        self.put_gate(dir, gate, other_group).await?;
+        for uid in gate.admitted().filter(|uid| !listed.contains(uid)).collect::<Vec<_>>() {
+            if is_managed {
+                // The directory itself decides who gets to what is in it.
+                self.change_acl(dir, ACCESS, uid, Some(ALL), true).await?;
+            } else {
+                self.open_to(dir, uid).await?;
+            }
+        }
+        if is_new || other_group.is_some() {
+            self.share(dir, Share { group: Some(gate.group) }).await?;
+        }
+        if other_group.is_some() {
+            self.put_gate(dir, gate, None).await?;
+        }
+        Ok(())
+    }
+
+    async fn put_gate(&self, dir: &Attr, gate: &RepoGate, other_group: Option<u32>) -> Result<()> {
+        self.put_attribute(dir.ino, GATE, &GateRecord { gate: gate.clone(), other_group }).await
+    }
+
+    /// Leaves the decision to the mode and the group of the directory.
+    async fn remove_lists(&self, dir: &Attr) -> Result<()> {
+        let is_upstream = self.is_gated(dir).await?;
+        let has_gate = self.files.xattr(dir.ino, GATE).await?.is_some();
+        if !is_upstream && !has_gate && self.policy().await?.users_write() {
+            // Its list may be that of the whole shared directory.
+            return Ok(());
+        }
+        if self.files.xattr(dir.ino, ACCESS).await?.is_some() {
+            let mode = self.files.attr(dir.ino).await?.attr.mode;
+            self.files.set_xattr(dir.ino, ACCESS, &Acl::of_mode(mode).to_bytes()).await?;
+        }
+        if is_upstream {
+            // New files would inherit a list that keeps the new readers out.
+            let forget = |inode: Attr| async move {
+                match inode.kind {
+                    FileKind::Directory => self.files.remove_xattr(inode.ino, DEFAULT).await,
+                    _ => Ok(()),
+                }
+            };
+            forget(dir.clone()).await?;
+            self.change_below(dir, forget).await?;
+            self.files.remove_xattr(dir.ino, GATED_UPSTREAM).await?;
+        }
+        if has_gate {
+            self.files.remove_xattr(dir.ino, GATE).await?;
+        }
+        Ok(())
+    }
+
+    /// Lets a user use a repository to which the other Hub gives them access. The first one creates it.
+    pub(crate) async fn admit(&self, repo: &RepoId, uid: u32) -> Result<(), AdmitError> {
+        let _lock = self.repo(repo).lock(RepoLock::Commit).await?;
+        let dir = self.ensure_repo(repo).await?;
+        let is_open = !is_private(&dir);
+        if !self.is_gated(&dir).await? {
+            if !is_open {
+                // An administrator has decided which group may use it.
+                return Ok(());
+            }
+            if !self.entries(&dir).await?.is_empty() {
+                return Err(AdmitError::WasPublic(repo.clone()));
+            }
+            self.files.set_xattr(dir.ino, GATED_UPSTREAM, b"1").await?;
+        }
+        if is_open {
+            let closed = self.share(&dir, Share { group: Some(0) }).await;
+            closed.map_err(|e| match e.kind() {
+                Kind::NoSpace => AdmitError::TooManyShares,
+                _ => e.into(),
+            })?;
+        }
+        Ok(self.open_to(&self.dir(&repo.directory()).await?, uid).await?)
+    }
+
+    /// Shuts out a user whom the upstream Hub no longer lets in.
+    pub(crate) async fn revoke(
+        &self,
+        repo: &RepoId,
+        uid: u32,
+        accounts: &Arc<dyn AccountNames>,
+    ) -> Result<()> {
+        let _lock = self.repo(repo).lock(RepoLock::Commit).await?;
+        match self.find(&repo.directory()).await? {
+            // Nobody gets past it.
+            Some(dir) if self.is_gated(&dir).await? => {
+                self.change_acl(&dir, ACCESS, uid, None, false).await?;
+                self.unpin_outsiders(repo, accounts).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Adds a user to the lists of a directory and of everything in it. What is created meanwhile inherits
+    /// the entry.
+    async fn open_to(&self, top: &Attr, uid: u32) -> Result<()> {
+        if uid == User::SUPERUSER.uid || self.acl(top, ACCESS).await?.permissions(Tag::User(uid)).is_some() {
+            return Ok(());
+        }
+        let is_managed = !self.policy().await?.users_write();
+        let open = |inode: Attr, lists: &'static [&'static [u8]]| async move {
+            for name in lists.iter().filter(|name| **name == ACCESS || inode.kind == FileKind::Directory) {
+                self.change_acl(&inode, name, uid, Some(ALL), is_managed).await?;
+            }
+            Ok(())
+        };
+        open(top.clone(), &[DEFAULT]).await?;
+        self.change_below(top, |inode| open(inode, &[DEFAULT, ACCESS])).await?;
+        // Last, so that an interrupted change is repeated.
+        open(top.clone(), &[ACCESS]).await
+    }
+
+    async fn acl(&self, inode: &Attr, name: &[u8]) -> Result<Acl> {
+        let found = if_found(self.files.xattr(inode.ino, name).await)?.flatten();
+        let found = found.map(|value| Acl::parse(&value)).transpose()?.flatten();
+        Ok(found.unwrap_or_else(|| Acl::of_mode(inode.mode)))
+    }
+
+    /// In a read-only directory, the mask of the list keeps everybody from writing. The entries are the same
+    /// in both kinds of cache.
+    pub(crate) async fn change_acl(
+        &self,
+        inode: &Attr,
+        name: &[u8],
+        uid: u32,
+        permissions: Option<u32>,
+        is_managed: bool,
+    ) -> Result<()> {
+        let mut list = self.acl(inode, name).await?.with_user(uid, permissions);
+        if is_managed {
+            list.set_mode(list.mode() & !0o022);
+        }
+        if_found(self.files.set_xattr(inode.ino, name, &list.to_bytes()).await).map(drop)
+    }
+}

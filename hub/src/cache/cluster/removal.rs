@@ -1,0 +1,268 @@
+//! The one way in which commits leave the cache of a cluster: lock, mark, look again, remove.
+//!
+//! A job records its use and then reads the mark. A removal writes the mark and then reads the use. So at
+//! least one of them sees the other. A removal that may take recently used commits also waits a moment: a
+//! node on which one of their files is open objects by taking the mark away.
+
+use super::entries::if_found;
+use super::store::Store;
+use crate::cache::history::{PruneRule, Pruned};
+use crate::cache::io::{CacheIo, Locked};
+use crate::layout::paths::{EVICTION_LOCK, RepoLock};
+use crate::layout::pins::Pin;
+use crate::layout::repo_id::RepoId;
+use crate::rules::keep::{CommitState, KeepReason, KeepRules, Replacement, keep_reason};
+use crate::rules::readers::Readers;
+use hfcache_base::meta::{Attr, Timestamp};
+use hfcache_base::{InodeId, Result};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// On the directory of a repository: the commits that are about to go, separated by spaces, or [`ANY`].
+const MARK: &[u8] = b"trusted.hfcache.evicting";
+const ANY: &str = "*";
+/// Most commits that a mark names.
+const MARKED_MAX: usize = 100;
+/// Nodes look for marks once a second.
+const OBJECTION_WAIT: Duration = Duration::from_millis(2_500);
+/// On the origin of a removed commit: its [`RemovalNote`].
+pub(crate) const NOTE: &[u8] = b"trusted.hfcache.removal";
+/// On the directory of a repository: when its last removal began.
+pub(crate) const LAST_REMOVAL: &[u8] = b"trusted.hfcache.last-removal";
+
+/// What a restore needs to know about a commit, because the trash may lose any of its files.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct RemovalNote {
+    /// The same for all commits that go together.
+    pub(crate) began: Timestamp,
+    pub(crate) files: usize,
+    pub(crate) refs: Vec<String>,
+    pub(crate) readers: Readers,
+}
+
+/// Which commits to remove, and by which rules.
+pub(crate) struct RemovalRequest<'a> {
+    pub(crate) id: &'a RepoId,
+    pub(crate) commits: &'a BTreeSet<String>,
+    pub(crate) rules: KeepRules,
+    /// The pins that count.
+    pub(crate) pins: &'a (dyn Fn(&Pin) -> bool + Sync),
+    /// What the upstream Hub has said, if it was asked.
+    pub(crate) replacements: BTreeMap<String, Replacement>,
+}
+
+/// Commits that no job begins to use until the claim ends. If it is dropped, its mark ends with the lock.
+#[must_use]
+pub(crate) struct RemovalClaim<'a> {
+    store: &'a Store,
+    lock: &'a Locked,
+    id: &'a RepoId,
+    dir: Option<InodeId>,
+    pub(crate) commits: BTreeSet<String>,
+    /// The commits that were asked for, but must stay.
+    pub(crate) kept: BTreeMap<String, KeepReason>,
+}
+
+impl<'a> RemovalRequest<'a> {
+    pub(crate) fn new(id: &'a RepoId, commits: &'a BTreeSet<String>, rules: KeepRules) -> Self {
+        Self { id, commits, rules, pins: &|_| true, replacements: BTreeMap::new() }
+    }
+}
+
+impl Store {
+    /// Recording a use sets both times of the origin, whereas a new one got its name after it was written.
+    pub(crate) async fn is_never_used(&self, id: &RepoId, commit: &str) -> Result<bool> {
+        Ok(self.find(&id.origin_path(commit)).await?.is_some_and(|origin| origin.mtime != origin.ctime))
+    }
+
+    /// How long a commit stays after a use. A shared directory records none.
+    pub(crate) async fn lease(&self) -> Result<Duration> {
+        Ok(self.policy().await?.settings().map(|settings| settings.lease()).unwrap_or_default())
+    }
+
+    /// Those of the commits that exist. Branches and tags are left to the caller.
+    async fn states(&self, request: &RemovalRequest<'_>) -> Result<BTreeMap<String, CommitState>> {
+        let repo = self.repo(request.id);
+        let pins = repo.pins().await?;
+        let records_use = self.policy().await?.records_use();
+        let mut states = BTreeMap::new();
+        for commit in repo.commits().await?.intersection(request.commits) {
+            let is_download = repo.origin(commit).await?.is_some_and(|origin| origin.is_download());
+            let used = if records_use { repo.last_use(commit).await? } else { None };
+            let is_pinned = pins.on(commit).any(request.pins);
+            let state = CommitState {
+                is_pinned,
+                is_upload: !is_download && repo.tree(commit).await?.is_some_and(|tree| tree.is_local()),
+                replacement: request.replacements.get(commit).copied().unwrap_or_default(),
+                idle: used.map(|used| self.age(used)),
+                is_unread: self.is_never_used(request.id, commit).await?,
+                ..CommitState::default()
+            };
+            states.insert(commit.clone(), state);
+        }
+        Ok(states)
+    }
+
+    /// The commits that would stay, as far as that is known without asking the nodes. Changes nothing.
+    pub(crate) async fn would_keep(
+        &self,
+        request: &RemovalRequest<'_>,
+    ) -> Result<BTreeMap<String, KeepReason>> {
+        Ok(kept(&self.states(request).await?, request.rules))
+    }
+
+    /// Marks commits, and then decides which of them may go. The lock is that for commits.
+    pub(crate) async fn claim<'a>(
+        &'a self,
+        lock: &'a Locked,
+        request: &RemovalRequest<'a>,
+    ) -> Result<RemovalClaim<'a>> {
+        let RemovalRequest { id, rules, .. } = *request;
+        let lease = self.lease().await?;
+        let has_jobs = !lease.is_zero() && !request.commits.is_empty();
+        let dir = if has_jobs { self.find(&id.directory()).await?.map(|dir| dir.ino) } else { None };
+        self.mark(dir, request.commits).await?;
+        let mut states = self.states(request).await?;
+        let may_be_open = |state: &CommitState| {
+            !state.is_unread
+                && state.idle.is_some_and(|idle| idle < lease)
+                && keep_reason(state, rules).is_none()
+                && keep_reason(&CommitState { is_open: true, ..*state }, rules).is_some()
+        };
+        let doubtful: BTreeSet<String> =
+            states.iter().filter(|(_, state)| may_be_open(state)).map(|(commit, _)| commit.clone()).collect();
+        if let Some(ino) = dir
+            && !doubtful.is_empty()
+        {
+            self.files.clock().sleep(OBJECTION_WAIT).await;
+            let is_open = self.attribute::<String>(ino, MARK).await?.is_none();
+            if is_open {
+                self.mark(dir, &(request.commits - &doubtful)).await?;
+            }
+            states = self.states(request).await?;
+            for (commit, state) in &mut states {
+                state.is_open = is_open && doubtful.contains(commit);
+            }
+        }
+        let kept = kept(&states, rules);
+        let commits = states.into_keys().filter(|commit| !kept.contains_key(commit)).collect();
+        Ok(RemovalClaim { store: self, lock, id, dir, commits, kept })
+    }
+
+    async fn mark(&self, dir: Option<InodeId>, commits: &BTreeSet<String>) -> Result<()> {
+        let Some(dir) = dir else { return Ok(()) };
+        let names: Vec<&str> = commits.iter().map(String::as_str).collect();
+        self.put_attribute(dir, MARK, &if names.len() > MARKED_MAX { ANY.into() } else { names.join(" ") })
+            .await?;
+        // A node that decides alone in this directory would keep the mark to itself.
+        self.files.fsync_names(dir).await
+    }
+
+    /// Whether a directory has a mark, which a node that has failed may have left.
+    pub(crate) async fn is_marked(&self, dir: InodeId) -> Result<bool> {
+        Ok(self.attribute::<String>(dir, MARK).await?.is_some())
+    }
+
+    pub(crate) async fn is_being_removed(&self, id: &RepoId, commit: &str) -> Result<bool> {
+        let Some(dir) = self.find(&id.directory()).await? else { return Ok(false) };
+        let mark: String = self.attribute(dir.ino, MARK).await?.unwrap_or_default();
+        // A node that has failed leaves its mark, but not its lock.
+        Ok(mark.split(' ').any(|marked| marked == commit || marked == ANY)
+            && (self.is_locked(&id.lock_path(RepoLock::Commit)).await || self.is_locked(EVICTION_LOCK).await))
+    }
+
+    /// Tells a removal that waits that a file of this commit is open.
+    pub(crate) async fn object(&self, id: &RepoId, commit: &str) -> Result<()> {
+        if self.is_being_removed(id, commit).await?
+            && let Some(dir) = self.find(&id.directory()).await?
+        {
+            self.files.remove_xattr(dir.ino, MARK).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the old commits that nothing refers to and nobody uses.
+    pub(crate) async fn prune(&self, id: &RepoId, rule: PruneRule, dry_run: bool) -> Result<Pruned> {
+        let repo = self.repo(id);
+        // With the lock, a new tag or branch cannot go with its commit.
+        let lock = if dry_run { None } else { Some(repo.lock_to_remove().await?) };
+        let mut plan = repo.plan_prune(rule, self.now()).await?;
+        let candidates = plan.commits.clone();
+        let request =
+            RemovalRequest::new(id, &candidates, KeepRules::Prune { unused_for: self.lease().await? });
+        let Some(lock) = lock else {
+            plan.spare(self.would_keep(&request).await?);
+            return Ok(plan.outcome());
+        };
+        let claim = self.claim(&lock, &request).await?;
+        plan.spare(claim.kept.clone());
+        if repo.remove_uncommitted(&lock, &plan).await? || !claim.commits.is_empty() {
+            claim.carry_out().await?;
+        } else {
+            claim.give_up().await?;
+        }
+        Ok(plan.outcome())
+    }
+}
+
+fn kept(states: &BTreeMap<String, CommitState>, rules: KeepRules) -> BTreeMap<String, KeepReason> {
+    states.iter().filter_map(|(commit, state)| Some((commit.clone(), keep_reason(state, rules)?))).collect()
+}
+
+impl RemovalClaim<'_> {
+    /// Removes the commits with their branches and pins. If this is interrupted, it can be repeated.
+    pub(crate) async fn carry_out(self) -> Result<()> {
+        let removed = async {
+            let policy = self.store.policy().await?;
+            if policy.checks_restores() && !self.commits.is_empty() && self.store.files.has_trash().await? {
+                self.write_notes().await?;
+            }
+            self.store.repo(self.id).remove(self.lock, &self.commits, policy.removal()).await
+        };
+        let removed = removed.await;
+        removed.and(self.give_up().await)
+    }
+
+    /// Lets jobs use the commits again.
+    pub(crate) async fn give_up(self) -> Result<()> {
+        let Some(dir) = self.dir else { return Ok(()) };
+        if_found(self.store.files.remove_xattr(dir, MARK).await).map(drop)
+    }
+
+    async fn write_notes(&self) -> Result<()> {
+        let Self { store, id, .. } = *self;
+        let repo = store.repo(id);
+        let Some(dir) = store.find(&id.directory()).await? else { return Ok(()) };
+        let readers = store.readers(&dir).await?;
+        let refs = repo.refs().await?;
+        // The mark has just set this time, by the clock of the trash.
+        let mut began = dir.ctime;
+        let mut origins: Vec<(&String, Attr)> = Vec::new();
+        for commit in &self.commits {
+            let Some(origin) = store.find(&id.origin_path(commit)).await? else { continue };
+            match store.attribute::<RemovalNote>(origin.ino, NOTE).await? {
+                // This continues an interrupted removal, which knew the commit as it was.
+                Some(note) => began = began.min(note.began),
+                None => origins.push((commit, origin)),
+            }
+        }
+        store.put_attribute(dir.ino, LAST_REMOVAL, &began).await?;
+        for (commit, origin) in origins {
+            let note = RemovalNote {
+                began,
+                files: repo.io.names_below(&id.snapshot_path(commit)).await?.len(),
+                refs: refs.iter().filter(|(_, at)| at == commit).map(|(name, _)| name.clone()).collect(),
+                readers: readers.clone(),
+            };
+            match store.put_attribute(origin.ino, NOTE, &note).await {
+                // Removing is how people get space again. A restore then goes by the times in the trash.
+                Err(error) if !error.kind().is_transient() => {
+                    tracing::debug!(repo = %id, %error, "note a removal")
+                }
+                noted => noted?,
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,447 @@
+//! Undoes a removal. The trash has single files of all earlier states of a repository, so this finds those
+//! that went together. A commit comes back whole or not at all, and never to more readers than it had.
+
+use super::ManagedWriter;
+use super::restore::RestoreCheck;
+use crate::cache::cluster::entries::if_found;
+use crate::cache::cluster::removal::{LAST_REMOVAL, NOTE, RemovalNote};
+use crate::cache::cluster::store::{CONCURRENCY, Store};
+use crate::cache::cluster::trash::TrashEntry;
+use crate::cache::io::CacheIo;
+use crate::layout::origin::Origin;
+use crate::layout::paths::{
+    ABSENT, BLOBS, FOLDERS, ORIGINS, PINS, RECORD_MAX, REFS, SNAPSHOTS, TREES, commit_of_folder, split_last,
+};
+use crate::layout::repo_id::RepoId;
+use crate::rules::names::{commit_of_entry, parse_ref};
+use crate::rules::readers::Readers;
+use futures::future::try_join_all;
+use hfcache_base::access::User;
+use hfcache_base::meta::{FileKind, Timestamp};
+use hfcache_base::{Error, Kind, Result};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+/// Removals by hand or by an earlier release have no notes. A longer pause, in nanoseconds, ends one.
+const PAUSE_MAX: i64 = 2_000_000_000;
+
+/// What has come back, or would.
+#[derive(Debug, Default)]
+pub struct RestoredRepo {
+    /// Also links.
+    pub files: u64,
+    pub directories: u64,
+    pub bytes: u64,
+    /// What could not come back, by its path in the directory of the repository, and why.
+    pub failed: Vec<(String, String)>,
+}
+
+/// A commit that the trash has.
+struct TrashedCommit {
+    /// When the last of its records went.
+    ended: Timestamp,
+    origin: Option<TrashEntry>,
+    note: Option<RemovalNote>,
+}
+
+struct Removal {
+    times: RangeInclusive<Timestamp>,
+    commits: BTreeMap<String, TrashedCommit>,
+}
+
+/// The commit to which alone a path in a repository belongs.
+fn commit_of(path: &str) -> Option<&str> {
+    let mut names = path.split('/');
+    let (dir, name) = names.next().zip(names.next())?;
+    match dir {
+        SNAPSHOTS | TREES | ORIGINS | ABSENT => commit_of_entry(name),
+        FOLDERS => commit_of_entry(commit_of_folder(name.trim_start_matches('.').split('.').next()?)),
+        PINS => commit_of_entry(name.split('@').next()?),
+        _ => None,
+    }
+}
+
+fn is_in(path: &str, dir: &str) -> bool {
+    path.split_once('/').is_some_and(|(first, _)| first == dir)
+}
+
+impl ManagedWriter {
+    /// Undoes the last removal from a repository, or that of one commit. `None` if the trash has no such
+    /// commit. If this is interrupted, it can be repeated.
+    pub async fn restore(
+        &self,
+        user: &User,
+        id: &RepoId,
+        commit: Option<&str>,
+        dry_run: bool,
+    ) -> Result<Option<RestoredRepo>> {
+        let Some(check) = self.restore_check().await? else { return Ok(None) };
+        let store = &self.store;
+        let refusal = self.authorize(user, id).await.err();
+        if refusal.is_some()
+            && (self.require_visible(user, id).await.is_err() || store.find(&id.directory()).await?.is_none())
+        {
+            return refusal.map_or(Ok(None), Err);
+        }
+        let _lock = if dry_run { None } else { Some(store.repo(id).lock_to_remove().await?) };
+        let entries = store.trashed(id).await?;
+        let removal = find_removal(store, id, &entries, commit).await?;
+        if let Some(refusal) = refusal
+            && !is_private_download(store, removal.as_ref()).await?
+        {
+            return Err(refusal);
+        }
+        let Some(removal) = removal else { return Ok(None) };
+        let readers = former_readers(store, &entries, &removal).await?;
+        let dir = store.find(&id.directory()).await?;
+        if let Some(dir) = &dir {
+            let last: Option<Timestamp> = store.attribute(dir.ino, LAST_REMOVAL).await?;
+            if commit.is_none() && last.is_some_and(|last| last > *removal.times.end()) {
+                let example = removal.commits.keys().next().cloned().unwrap_or_default();
+                let reason = format!(
+                    "the trash only has commits from before the last removal from {id}. To get one of them, \
+                     add {SNAPSHOTS}/COMMIT to the path, such as {SNAPSHOTS}/{example}"
+                );
+                return Err(Error::new(Kind::NotFound, reason));
+            }
+            // An interrupted restore may have left an empty directory without its rule.
+            if let Some(readers) = &readers
+                && (dir.size > 0 || store.readers(dir).await? != Readers::Everybody)
+                && !store.readers(dir).await?.is_within(readers)
+            {
+                let reason = format!(
+                    "more users can read {id} now than when these commits were removed. Restrict it as it \
+                     was, or let root restore them elsewhere with --to"
+                );
+                return Err(Error::new(Kind::NotPermitted, reason));
+            }
+        }
+        let mut undo =
+            Undo { store, id, check, dry_run, entries: &entries, removal, done: RestoredRepo::default() };
+        let whole = undo.whole_commits().await?;
+        if whole.is_empty() {
+            return Ok(Some(undo.done));
+        }
+        if !dry_run {
+            let dir = store.ensure_repo(id).await?;
+            if let Some(readers) = readers.filter(|readers| dir.size == 0 && *readers != Readers::Everybody)
+                && store.readers(&dir).await? == Readers::Everybody
+            {
+                store.set_readers(&dir, &readers).await?;
+            }
+            let last: Option<Timestamp> = store.attribute(dir.ino, LAST_REMOVAL).await?;
+            store
+                .put_attribute(
+                    dir.ino,
+                    LAST_REMOVAL,
+                    &last.unwrap_or_default().max(*undo.removal.times.start()),
+                )
+                .await?;
+        }
+        undo.run(whole, commit.is_none()).await?;
+        if !dry_run {
+            let dir = store.dir(&id.directory()).await?;
+            // Files of a gated download only name the users that it had when they went.
+            store.make_readable(&dir).await?;
+            store.unpin_outsiders(id, &self.accounts).await?;
+            store.charge_pins(id, &self.accounts).await?;
+            store.files.fsync_names(dir.ino).await?;
+        }
+        Ok(Some(undo.done))
+    }
+}
+
+async fn is_private_download(store: &Store, removal: Option<&Removal>) -> Result<bool> {
+    let Some(removal) = removal else { return Ok(false) };
+    for commit in removal.commits.values() {
+        let Some(origin) = &commit.origin else { return Ok(false) };
+        let json = store.open(&origin.attr).await?.read_all(RECORD_MAX).await?;
+        if !Origin::parse(&json).is_some_and(|origin| origin.is_private_download()) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// The last removal, or the part of one that has taken this commit.
+async fn find_removal(
+    store: &Store,
+    id: &RepoId,
+    entries: &[TrashEntry],
+    wanted: Option<&str>,
+) -> Result<Option<Removal>> {
+    let mut commits: BTreeMap<String, TrashedCommit> = BTreeMap::new();
+    for entry in entries {
+        let (dir, name) = split_last(&entry.path);
+        let Some(commit) = commit_of_entry(name).filter(|_| [SNAPSHOTS, TREES, ORIGINS].contains(&dir))
+        else {
+            continue;
+        };
+        let new = TrashedCommit { ended: entry.id.at, origin: None, note: None };
+        let trashed = commits.entry(commit.to_owned()).or_insert(new);
+        trashed.ended = entry.id.at;
+        if dir == ORIGINS {
+            trashed.origin = Some(entry.clone());
+            trashed.note = store.attribute(entry.id.ino, NOTE).await?;
+        }
+    }
+    // The records of a commit also go to the trash when they are replaced.
+    for commit in store.repo(id).commits().await? {
+        if commits.get(&commit).is_some_and(|trashed| trashed.note.is_none())
+            && store.find(&id.origin_path(&commit)).await?.is_some()
+        {
+            commits.remove(&commit);
+        }
+    }
+    commits.retain(|commit, _| wanted.is_none_or(|wanted| wanted == commit));
+    let Some(last) = commits.values().max_by_key(|commit| commit.ended) else { return Ok(None) };
+    let began = last.note.as_ref().map(|note| note.began);
+    let (mut start, mut end) = (began.unwrap_or(last.ended), last.ended);
+    let times = || entries.iter().map(|entry| entry.id.at);
+    if began.is_none() {
+        for at in times().rev().filter(|at| *at < last.ended) {
+            start = if start.0 - at.0 < PAUSE_MAX { at } else { break };
+        }
+    }
+    // Directories follow the last record, and without a note so may any file.
+    for entry in entries.iter().filter(|entry| entry.id.at > last.ended) {
+        if entry.id.at.0 - end.0 >= PAUSE_MAX || began.is_some() && entry.attr.kind != FileKind::Directory {
+            break;
+        }
+        end = entry.id.at;
+    }
+    commits.retain(|_, commit| commit.note.as_ref().map(|note| note.began) == began && commit.ended >= start);
+    Ok(Some(Removal { times: start..=end, commits }))
+}
+
+/// Who could read the commits when they went. `None` if nobody has noted that, and their directory is still
+/// there.
+async fn former_readers(store: &Store, entries: &[TrashEntry], removal: &Removal) -> Result<Option<Readers>> {
+    if let Some(note) = removal.commits.values().find_map(|commit| commit.note.as_ref()) {
+        return Ok(Some(note.readers.clone()));
+    }
+    let is_top = |entry: &&TrashEntry| entry.path.is_empty() && entry.attr.kind == FileKind::Directory;
+    match entries.iter().filter(is_top).find(|entry| entry.id.at >= *removal.times.start()) {
+        Some(dir) => store.readers(&dir.attr).await.map(Some),
+        None => Ok(None),
+    }
+}
+
+struct Undo<'a> {
+    store: &'a Store,
+    id: &'a RepoId,
+    check: RestoreCheck,
+    dry_run: bool,
+    /// All that the trash has of the repository, oldest first.
+    entries: &'a [TrashEntry],
+    removal: Removal,
+    done: RestoredRepo,
+}
+
+/// The newest entry of each path.
+type Newest<'a> = BTreeMap<&'a str, &'a TrashEntry>;
+
+impl<'a> Undo<'a> {
+    /// What has gone with this removal.
+    fn removed(&self) -> Newest<'a> {
+        let entries = self.entries.iter().filter(|entry| self.removal.times.contains(&entry.id.at));
+        entries.map(|entry| (entry.path.as_str(), entry)).collect()
+    }
+
+    async fn exists(&self, path: &str) -> Result<bool> {
+        Ok(self.store.find(&self.id.path(path)).await?.is_some())
+    }
+
+    fn fail(&mut self, path: &str, reason: impl Into<String>) {
+        self.done.failed.push((path.to_owned(), reason.into()));
+    }
+
+    /// The commits that have all their content, each with the blobs that it needs from the trash. A blob that
+    /// several commits had has gone with the last of them, so it may be from another removal.
+    async fn whole_commits(&mut self) -> Result<BTreeMap<String, Newest<'a>>> {
+        let all_blobs: Newest<'a> = self
+            .entries
+            .iter()
+            .filter(|entry| is_in(&entry.path, BLOBS))
+            .map(|entry| (entry.path.as_str(), entry))
+            .collect();
+        let removed = self.removed();
+        let mut whole = BTreeMap::new();
+        let counts: Vec<(String, usize)> = self
+            .removal
+            .commits
+            .iter()
+            .map(|(commit, trashed)| (commit.clone(), trashed.note.as_ref().map_or(0, |note| note.files)))
+            .collect();
+        for (commit, count) in counts {
+            let snapshot = format!("{SNAPSHOTS}/{commit}");
+            let below = format!("{snapshot}/");
+            let mut found: BTreeSet<String> = self.store.repo(self.id).held(&commit).await?;
+            let mut blobs = Newest::new();
+            let mut lost = Vec::new();
+            for (path, link) in
+                removed.range(below.as_str()..).take_while(|(path, _)| path.starts_with(&below))
+            {
+                let name = &path[below.len()..];
+                if link.attr.kind == FileKind::Directory || !found.insert(name.to_owned()) {
+                    continue;
+                }
+                let Some(blob) = self.store.blob_of(link).await? else { continue };
+                if self.exists(&blob).await? {
+                    continue;
+                }
+                match all_blobs.get(blob.as_str()) {
+                    Some(entry) => match self.check.objection(&self.id.path(&blob), &entry.attr).await? {
+                        Some(reason) => lost.push(format!("{name}: {reason}")),
+                        None => drop(blobs.insert(&entry.path, entry)),
+                    },
+                    None => lost.push(format!("the content of {name} is no longer in the trash")),
+                }
+            }
+            match (lost.first(), lost.len() + count.saturating_sub(found.len())) {
+                (_, 0) => drop(whole.insert(commit, blobs)),
+                (Some(reason), 1) => self.fail(&snapshot, reason),
+                (Some(reason), count) => {
+                    self.fail(&snapshot, format!("{count} of its files are lost; {reason}"))
+                }
+                (None, count) => {
+                    self.fail(&snapshot, format!("the trash no longer has {count} of its files"))
+                }
+            }
+        }
+        Ok(whole)
+    }
+
+    /// In the order in which commits are added. Origins come last, because their notes are needed if this is
+    /// interrupted.
+    async fn run(&mut self, whole: BTreeMap<String, Newest<'a>>, is_all: bool) -> Result<()> {
+        let mut commits = BTreeSet::new();
+        for (commit, blobs) in whole {
+            match self.put_back(blobs.into_values().collect()).await {
+                Err(e) if e.kind().is_full() => {
+                    self.fail(&format!("{SNAPSHOTS}/{commit}"), format!("the cache has no space for it: {e}"))
+                }
+                restored => {
+                    restored?;
+                    commits.insert(commit);
+                }
+            }
+        }
+        let is_complete = is_all && self.done.failed.is_empty();
+        let is_wanted = |entry: &&TrashEntry| match commit_of(&entry.path) {
+            // A folder is only a second name for blobs, and is made again when somebody asks for it.
+            _ if is_in(&entry.path, FOLDERS) => false,
+            Some(commit) => commits.contains(commit),
+            None => is_in(&entry.path, REFS) || is_complete,
+        };
+        let (dirs, files): (Vec<_>, Vec<_>) = self
+            .removed()
+            .into_values()
+            .filter(is_wanted)
+            .partition(|entry| entry.attr.kind == FileKind::Directory);
+        let (refs, files): (Vec<_>, Vec<_>) = files.into_iter().partition(|entry| is_in(&entry.path, REFS));
+        let (origins, mut files): (Vec<_>, Vec<_>) =
+            files.into_iter().partition(|entry| is_in(&entry.path, ORIGINS));
+        let stage = |entry: &TrashEntry| RestoreCheck::stage(&self.id.path(&entry.path));
+        files.sort_by_cached_key(|entry| stage(entry));
+        let stages: Vec<Vec<_>> = files.chunk_by(|a, b| stage(a) == stage(b)).map(<[_]>::to_vec).collect();
+        for entries in stages {
+            self.put_back(entries).await?;
+        }
+        self.put_back_refs(refs, &commits).await?;
+        for origin in origins {
+            if !self.dry_run {
+                if_found(self.store.files.remove_xattr(origin.id.ino, NOTE).await)?;
+            }
+            self.put_back(vec![origin]).await?;
+        }
+        for dir in dirs.iter().filter(|dir| is_complete || commit_of(&dir.path).is_some()) {
+            self.done.directories += 1;
+            if !self.dry_run {
+                // Only a commit without files has a directory that nothing has made again.
+                if split_last(&dir.path).0 == SNAPSHOTS {
+                    self.store.dir(&self.id.path(&dir.path)).await?;
+                }
+                self.store.files.empty_trash(vec![dir.id]).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Restores files and links, except those whose names exist. Published names never change their content.
+    async fn put_back(&mut self, entries: Vec<&TrashEntry>) -> Result<()> {
+        for some in entries.chunks(CONCURRENCY) {
+            let mut changes = Vec::new();
+            for entry in some {
+                let path = self.id.path(&entry.path);
+                if self.exists(&entry.path).await? {
+                    continue;
+                }
+                if let Some(reason) = self.check.objection(&path, &entry.attr).await? {
+                    self.fail(&entry.path, reason);
+                    continue;
+                }
+                self.done.files += 1;
+                self.done.bytes += entry.attr.size;
+                if !self.dry_run {
+                    let dir = self.store.dir(split_last(&path).0).await?;
+                    changes.push(self.store.files.restore(
+                        entry.id,
+                        dir.ino,
+                        split_last(&entry.path).1.as_bytes(),
+                    ));
+                }
+            }
+            try_join_all(changes).await?;
+        }
+        Ok(())
+    }
+
+    /// Gives these commits their branches and tags again. One that exists stays where it is.
+    async fn put_back_refs(&mut self, entries: Vec<&TrashEntry>, commits: &BTreeSet<String>) -> Result<()> {
+        let mut refs: BTreeMap<String, (String, Option<&TrashEntry>)> = BTreeMap::new();
+        for (commit, trashed) in &self.removal.commits {
+            let names = trashed.note.iter().flat_map(|note| &note.refs);
+            refs.extend(names.map(|name| (name.clone(), (commit.clone(), None))));
+        }
+        for entry in entries
+            .into_iter()
+            .filter(|entry| entry.attr.kind == FileKind::File && entry.attr.size <= RECORD_MAX)
+        {
+            let Some(content) = if_found(self.store.open(&entry.attr).await)? else { continue };
+            let commit = parse_ref(&content.read_all(RECORD_MAX).await?);
+            refs.extend(
+                commit.map(|commit| (entry.path[REFS.len() + 1..].to_owned(), (commit, Some(entry)))),
+            );
+        }
+        refs.retain(|_, (commit, _)| commits.contains(commit));
+        let repo = self.store.repo(self.id);
+        let present = repo.all_refs().await?;
+        let is_below = |a: &str, b: &str| a.strip_prefix(b).is_some_and(|rest| rest.starts_with('/'));
+        for (name, (commit, entry)) in refs {
+            // A tag has two names, and must not turn a new branch of its name into a tag.
+            let short = name.strip_prefix("refs/tags/").unwrap_or(&name);
+            let is_in_the_way = |(other, at): &(String, String)| {
+                (*other == name || other == short) && *at != commit
+                    || is_below(other, short)
+                    || is_below(short, other)
+            };
+            match entry {
+                _ if present.iter().any(is_in_the_way) => {
+                    self.fail(
+                        &format!("{REFS}/{name}"),
+                        format!("already exists; the commit is back as {commit}"),
+                    );
+                }
+                Some(entry) => self.put_back(vec![entry]).await?,
+                None if self.dry_run || repo.read_ref(&name).await?.is_some() => {}
+                None => repo.set_ref(&name, &commit).await?,
+            }
+        }
+        if self.dry_run {
+            return Ok(());
+        }
+        let dirs = [REFS, BLOBS, TREES, SNAPSHOTS].map(|dir| self.id.path(dir));
+        self.store.sync(&dirs).await
+    }
+}
