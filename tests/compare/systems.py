@@ -203,6 +203,13 @@ class LightHfcache(Hfcache):
     client_option = "--light"
 
 
+class PreviousHfcache(LightHfcache):
+    """The program in HFCACHE_PREVIOUS, to compare with `hfcache-light`."""
+
+    binary = os.environ.get("HFCACHE_PREVIOUS", "hfcache-previous")
+    programs = [binary]
+
+
 class QuotaHfcache(LightHfcache):
     """Everything is under a quota."""
 
@@ -323,6 +330,7 @@ SYSTEMS = {
     "hfcache": Hfcache,
     "hfcache-light": LightHfcache,
     "hfcache-light-quota": QuotaHfcache,
+    "hfcache-light-previous": PreviousHfcache,
     "hfcache-slow-disk": SlowDiskHfcache,
     "moosefs": MooseFS,
     "juicefs": JuiceFS,
