@@ -67,7 +67,7 @@ fn is_in(path: &str, dir: &str) -> bool {
 
 impl ManagedWriter {
     /// Undoes the last removal from a repository, or that of one commit. `None` if the trash has no such
-    /// commit. If this is interrupted, it can be repeated.
+    /// commit that this user may restore. If this is interrupted, it can be repeated.
     pub async fn restore(
         &self,
         user: &User,
@@ -77,21 +77,16 @@ impl ManagedWriter {
     ) -> Result<Option<RestoredRepo>> {
         let Some(check) = self.restore_check().await? else { return Ok(None) };
         let store = &self.store;
-        let refusal = self.authorize(user, id).await.err();
-        if refusal.is_some()
-            && (self.require_visible(user, id).await.is_err() || store.find(&id.directory()).await?.is_none())
-        {
-            return refusal.map_or(Ok(None), Err);
+        let may_change = self.authorize(user, id).await.is_ok();
+        if !may_change && !matches!(store.as_user(Some(user)).held(id).await, Ok(Some(_))) {
+            return Ok(None);
         }
         let _lock = if dry_run { None } else { Some(store.repo(id).lock_to_remove().await?) };
         let entries = store.trashed(id).await?;
-        let removal = find_removal(store, id, &entries, commit).await?;
-        if let Some(refusal) = refusal
-            && !is_private_download(store, removal.as_ref()).await?
-        {
-            return Err(refusal);
+        let Some(removal) = find_removal(store, id, &entries, commit).await? else { return Ok(None) };
+        if !may_change && !is_private_download(store, &removal).await? {
+            return Ok(None);
         }
-        let Some(removal) = removal else { return Ok(None) };
         let readers = former_readers(store, &entries, &removal).await?;
         let dir = store.find(&id.directory()).await?;
         if let Some(dir) = &dir {
@@ -151,8 +146,7 @@ impl ManagedWriter {
     }
 }
 
-async fn is_private_download(store: &Store, removal: Option<&Removal>) -> Result<bool> {
-    let Some(removal) = removal else { return Ok(false) };
+async fn is_private_download(store: &Store, removal: &Removal) -> Result<bool> {
     for commit in removal.commits.values() {
         let Some(origin) = &commit.origin else { return Ok(false) };
         let json = store.open(&origin.attr).await?.read_all(RECORD_MAX).await?;

@@ -86,7 +86,7 @@ impl Nodes {
 async fn entries_that_do_not_follow_their_predecessor_are_refused() {
     let nodes = Nodes::start().await;
     let last = Some(id(5, 1));
-    let cases: [(&str, Vote, Option<LogId>, &[LogId], Option<LogId>); 11] = [
+    let cases: [(_, _, _, &[LogId], _); 11] = [
         ("a gap at the start", leader(6), last, &[id(5, 3)], None),
         ("a gap in the middle", leader(6), last, &[id(5, 2), id(5, 4)], None),
         ("no predecessor", leader(6), None, &[id(5, 2)], None),

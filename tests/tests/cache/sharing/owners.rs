@@ -105,8 +105,9 @@ fn pruning_keeps_what_is_needed(site: &Site) {
     eventually("the use is recorded", SOON, || {
         carol.json("hfcache prune lab/run --keep 1 --dry-run --json")["kept"][commit(3)] == "in use"
     });
-    carol.ok(&format!("{PUSH} lab/run 1 prune squash"));
-    assert!(titles(&bob, "lab/run").contains(&"step 1".to_owned()));
+    carol.ok(&format!("{PUSH} lab/run 1 prune"));
+    carol.refused(&format!("{PUSH} lab/run 1 squash"), "is in use, so nothing was deleted");
+    assert_eq!(titles(&bob, "lab/run"), ["step 5", "step 1", "step 2"]);
     carol.ok("hfcache verify lab/run");
 }
 
