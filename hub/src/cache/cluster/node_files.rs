@@ -8,6 +8,7 @@ use crate::threads::{run_on, task_failed};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{
     Attr, Lock, LockKind, NewNode, Op, Payer, Quota, RenameMode, SetAttr, Share, Subject, TrashId, Trashed,
     Usage, XattrMode,
@@ -233,11 +234,16 @@ impl NodeFiles {
     pub(crate) async fn trash(&self, after: Option<TrashId>, limit: usize) -> Result<Vec<Trashed>> {
         let read = async move |files: Arc<Files>| {
             if after.is_none() {
-                files.meta().recorded().await?;
+                files.meta().catch_up(OPERATION_TIMEOUT).await?;
             }
             files.meta().read_known(|view| view.trash(after, limit)).await
         };
         self.call(read).await
+    }
+
+    /// The path of a directory from the root of the tree, as the trash has it.
+    pub(crate) async fn path(&self, dir: InodeId) -> Result<Vec<u8>> {
+        self.call(async move |files| files.meta().read_known(|view| view.path(dir)).await).await
     }
 
     pub(crate) async fn has_trash(&self) -> Result<bool> {

@@ -25,8 +25,8 @@ pub(crate) struct TrashEntry {
 impl Store {
     /// Oldest first.
     pub(crate) async fn trashed(&self, id: &RepoId) -> Result<Vec<TrashEntry>> {
-        let hub = self.files.directory_path(self.dir("").await?.ino).await?;
-        let top = [hub.strip_prefix(b"/").unwrap_or(&hub), id.directory().as_bytes()].join(&b'/');
+        let hub = self.files.path(self.dir("").await?.ino).await?;
+        let top = [hub.as_slice(), id.directory().as_bytes()].join(&b'/');
         let mut found = Vec::new();
         let mut after = None;
         loop {

@@ -115,6 +115,7 @@ pub fn remove(
     bar.enable_steady_tick(Duration::from_millis(100));
     let mut done = Vec::new();
     let mut in_trash = Vec::new();
+    let mut failed = false;
     for removal in removals {
         bar.set_message(format!("removing {}", removal.repo.id));
         let Removal { repo: CachedRepo { id, .. }, commits } = removal;
@@ -137,7 +138,10 @@ pub fn remove(
                     commits.remove(commit);
                 }
             }
-            Err(e) => note(&format!("cannot remove {id}: {e}")),
+            Err(e) => {
+                failed = true;
+                note(&format!("cannot remove {id}: {e}"));
+            }
         }
         done.push(RemovedRepo {
             repo: id.to_string(),
@@ -148,7 +152,6 @@ pub fn remove(
         });
     }
     bar.finish_and_clear();
-    let failed = !dry_run && done.iter().any(|repo| !repo.removed);
     let (what, size) = totals(done.iter().map(|repo| (&repo.commits, repo.bytes)));
     if options.json {
         print_json(&done)?;

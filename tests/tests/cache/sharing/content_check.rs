@@ -26,10 +26,10 @@ published() {
   C=$(curl -sI $HUB/acme/$1/resolve/main/config.json | grep -i ^x-repo-commit | grep -oE '[0-9a-f]{40}')
   R=models--acme--$1; S=$H/$R/snapshots/$C
 }
-# evict NAME: as soon as the node has recorded its last use
+# evict NAME [OPTION]: as soon as the node has recorded its last use
 evict() {
-  D=$H/models--acme--$1 timeout 60 sh -ec 'while test -e $D/blobs; do
-    touch -c -d "90 days ago" $D/blobs/* $D/.origins/*; hfcache evict --unused-for 80d --yes; sleep 0.2; done'
+  D=$H/models--acme--$1 O=${2-} timeout 60 sh -ec 'while test -e $D/blobs; do
+    touch -c -d "90 days ago" $D/blobs/* $D/.origins/*; hfcache evict --unused-for 80d --yes $O; sleep 0.2; done'
 }
 # repos METHOD ACTION JSON
 repos() { curl -sSf -X $1 $E/api/repos/$2 -H 'Content-Type: application/json' -d "$3"; }
@@ -268,7 +268,12 @@ fn what_cannot_be_fetched_again_goes_to_the_trash(site: &Site) {
     };
     site.hub.get("/_hide?repo=acme/gone&tokens=nobody");
     comes_back("gone", "hfcache rm acme/gone --yes");
-    comes_back("gone", "evict gone");
+    let age = "touch -d '90 days ago' $H/models--acme--gone/blobs/* $H/models--acme--gone/.origins/*";
+    eventually("eviction spares it", SOON, || {
+        root.ok(&format!("{age}; hfcache evict --unused-for 80d --dry-run"))
+            .contains("cannot be downloaded again")
+    });
+    comes_back("gone", "evict gone --uploads");
     site.hub.get("/_api?route=revision&kind=status502&times=1000");
     comes_back("unsure", "hfcache rm acme/unsure --yes");
 }
