@@ -22,8 +22,6 @@ const PAGE_IN_PAUSE: Duration = Duration::from_millis(200);
 /// Committed bytes as the shards have them.
 pub struct StoredBytes {
     pub bytes: Vec<u8>,
-    /// The version of the content that they belong to.
-    pub version: u64,
     /// A local copy had other bytes, or could not be read.
     pub repaired: bool,
 }
@@ -52,6 +50,8 @@ impl Files {
     /// happens in place, because the kernel may be reading it for programs, and takes no other copy
     /// meanwhile.
     pub async fn read_stored(&self, handle: &Handle, offset: u64, size: u32) -> Result<StoredBytes> {
+        // The chunks that it had when it was opened may have been replaced.
+        handle.file.refresh().await?;
         let open = handle.file.committed();
         let range = offset..offset.saturating_add(size.into()).min(open.size()).max(offset);
         let stored = Arc::new(Committed::without_local(open.attr.clone(), open.content.clone()));
@@ -68,7 +68,7 @@ impl Files {
             for copy in [open.local(&env), next.local(&env)].into_iter().flatten() {
                 repaired |= repair(copy.as_ref(), range.clone(), &bytes)?;
             }
-            Ok(StoredBytes { bytes, version: open.version(), repaired })
+            Ok(StoredBytes { bytes, repaired })
         };
         blocking::run_in(&self.env.runtime, compare).await
     }

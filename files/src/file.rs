@@ -241,7 +241,7 @@ impl OpenFile {
     }
 
     /// Brings the content up to date with everything committed before this call.
-    async fn refresh(self: &Arc<Self>) -> Result<()> {
+    pub(crate) async fn refresh(self: &Arc<Self>) -> Result<()> {
         loop {
             match self.refresh_unless_committing().await {
                 Err(e) if e.kind() == Kind::WouldBlock => {

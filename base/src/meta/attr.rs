@@ -38,7 +38,8 @@ pub struct Attr {
     pub atime: Timestamp,
     pub mtime: Timestamp,
     pub ctime: Timestamp,
-    /// Changes exactly when the content changes. Cached pages and local copies are valid for one version.
+    /// Changes when the content changes or moves to other chunks. Cached pages and local copies are valid for
+    /// one version. [`Attr::has_content_of`] tells whether the bytes are the same.
     pub data_version: u64,
 }
 
@@ -46,6 +47,13 @@ pub struct Attr {
 const ATIME_INTERVAL: i64 = 24 * 3_600 * 1_000_000_000;
 
 impl Attr {
+    /// Whether this file certainly has the bytes that it had with the `earlier` attributes. A write always
+    /// sets ctime, but compression and recoding, which only move the bytes, leave it alone.
+    pub fn has_content_of(&self, earlier: &Self) -> bool {
+        let stamp = |attr: &Self| (attr.size, attr.mtime, attr.ctime);
+        self.data_version == earlier.data_version || stamp(self) == stamp(earlier)
+    }
+
     /// Whether a read at this time should update atime, by the rules of `relatime`: the first read after a
     /// change, then once a day.
     pub fn atime_due(&self, read: Timestamp) -> bool {

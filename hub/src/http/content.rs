@@ -19,9 +19,10 @@ impl Content {
 
     /// Sends a range. Ends early if the client goes away.
     pub(crate) async fn send_to(&self, sender: &Sender, version: &Attr, mut range: Range<u64>) -> Result<()> {
+        let mut seen = version.clone();
         while !range.is_empty() {
             let parts = self.read(range.start, piece_size(PIECE).min(range.end - range.start)).await?;
-            self.require_unchanged(version).await?;
+            seen = self.require_unchanged(&seen).await?;
             if parts.is_empty() {
                 return Err(Error::new(Kind::Changed, "the file became shorter"));
             }

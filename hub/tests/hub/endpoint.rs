@@ -2,13 +2,15 @@
 
 use bytes::Bytes;
 use hfcache_base::InodeId;
-use hfcache_base::meta::SetAttr;
+use hfcache_base::meta::{Op, SetAttr, SetTime};
+use hfcache_base::seam::{Chunks, Meta};
 use hfcache_hub::{ClusterCache, Hub, HubBody, HubOptions, User, git_oid};
 use hfcache_sim::mini::{FastClock, Node, ROOT, World};
 use http_body_util::{BodyExt, Full};
 use hyper::{Request, Response, StatusCode};
 use serde_json::{Value, json};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 const OLDER: &str = "0123456fffffffffffffffffffffffffffffffff";
@@ -73,6 +75,33 @@ impl Fixture {
         let files: Value = large.chain(small.iter().map(|(path, content)| (*path, git(content)))).collect();
         let tree = json!({ "format_version": 1, "files": files }).to_string();
         self.put(&format!("hub/models--acme--tiny/trees/{COMMIT}.json"), tree.as_bytes()).await;
+    }
+
+    /// The blob of the large file.
+    async fn blob(&self) -> InodeId {
+        let blobs = self.dir("hub/models--acme--tiny/blobs").await;
+        self.node.lookup(blobs, SHA256).await.expect("find the blob").attr.ino
+    }
+
+    /// Moves the large file to another chunk, as compression does.
+    async fn recode(&self) {
+        let ino = self.blob().await;
+        let (attr, content) = self.node.meta.read_stale().content(ino).expect("read extents");
+        let id = self.node.meta.chunk_id().await.expect("allocate a chunk");
+        let to = self.node.chunks.put(id, vec![weights().into()]).await.expect("store a chunk");
+        let op = Op::Recode { from: content.extents[0].chunk.id, to, extents: vec![(ino, attr.size)] };
+        self.node.meta.apply(op).expect("recode");
+    }
+
+    /// Changes the last byte of the large file. With `keeps_mtime`, only its ctime shows that.
+    async fn overwrite(&self, keeps_mtime: bool) {
+        let ino = self.blob().await;
+        let before = self.node.getattr(ino).await.expect("stat");
+        let handle = self.node.open(ino, libc::O_WRONLY).await.expect("open the blob").handle;
+        self.node.write(ino, handle, before.size - 1, b"\xff").await.expect("write");
+        self.node.close(ino, handle).await.expect("close the blob");
+        let mtime = keeps_mtime.then_some(SetTime::To(before.mtime));
+        self.node.setattr(ino, SetAttr { mtime, ..SetAttr::default() }).await.expect("set mtime");
     }
 
     async fn set_mode(&self, path: &str, mode: u32) {
@@ -360,6 +389,42 @@ async fn no_content_is_served_under_a_hash_that_it_does_not_have() {
         let response = fixture.ask(None, "GET", config, &[("range", range)]).await;
         assert!(!response.status().is_success(), "{range}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_download_outlasts_moved_chunks_but_not_other_bytes() {
+    let fixture = Fixture::new().await;
+    let begin = async || {
+        let mut rest = fixture.ask(None, "GET", MODEL, &[]).await.into_body();
+        let first = rest.frame().await.expect("a frame").expect("no error").into_data().expect("data");
+        (first, rest)
+    };
+    let (first, rest) = begin().await;
+    fixture.recode().await;
+    assert!([first, rest.collect().await.expect("the whole file").to_bytes()].concat() == weights());
+
+    let (_, rest) = begin().await;
+    fixture.overwrite(true).await;
+    assert!(rest.collect().await.is_err());
+    assert!(!fixture.ask(None, "GET", MODEL, &[]).await.status().is_success());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_of_root_is_not_hashed_again_after_its_chunks_have_moved() {
+    let mut fixture = Fixture::new().await;
+    let sealed = SetAttr { uid: Some(0), mode: Some(0o644), ..SetAttr::default() };
+    fixture.node.setattr(fixture.blob().await, sealed).await.expect("give it to root");
+    assert!(body(fixture.ask(None, "GET", MODEL, &[]).await).await == weights());
+    fixture.recode().await;
+    // It remembers no hashes, as after a restart.
+    let options = HubOptions::new(Arc::new(FastClock::default()));
+    fixture.hub = Hub::new(&ClusterCache::new(&fixture.node.files, ROOT), options);
+    let read = fixture.node.chunks.gets.load(Ordering::SeqCst);
+    assert_eq!(fixture.ask(None, "HEAD", MODEL, &[]).await.status(), StatusCode::OK);
+    assert_eq!(fixture.node.chunks.gets.load(Ordering::SeqCst), read);
+
+    fixture.overwrite(false).await;
+    assert!(!fixture.ask(None, "GET", MODEL, &[]).await.status().is_success());
 }
 
 #[tokio::test(flavor = "multi_thread")]

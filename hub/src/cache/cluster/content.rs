@@ -103,8 +103,8 @@ impl Content {
         }
     }
 
-    /// Fails if the file no longer has this version.
-    pub(crate) async fn require_unchanged(&self, version: &Attr) -> Result<()> {
+    /// See [`NodeFiles::require_unchanged`].
+    pub(crate) async fn require_unchanged(&self, version: &Attr) -> Result<Attr> {
         self.files.require_unchanged(version).await
     }
 }

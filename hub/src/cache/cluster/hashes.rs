@@ -2,12 +2,14 @@
 //! So each version of a file is hashed once before it is sent.
 
 use super::content::Content;
+use super::memory::is_sealed;
 use super::node_files::NodeFiles;
 use crate::budget::current_user;
 use crate::layout::etag::{Naming, TEXT_PROBE};
 use crate::slots::Slots;
 use crate::threads::compute;
 use futures::FutureExt;
+use futures::future::try_join_all;
 use hfcache_base::meta::Attr;
 use hfcache_base::{Error, Kind, Result};
 use std::future::ready;
@@ -16,6 +18,9 @@ use std::time::Duration;
 
 /// Attribute with the inode, the version of its content, and the hash of that. Users cannot set it.
 const NOTE: &[u8] = b"trusted.hfcache.hash";
+/// Like [`NOTE`], with the size and mtime of a sealed file in place of its version. So it stays valid when the
+/// content is compressed or recoded.
+const SEALED_NOTE: &[u8] = b"trusted.hfcache.sealed-hash";
 /// Hashing a smaller file on each node is cheaper than a note for all.
 const NOTED_MIN: u64 = 1 << 20;
 const PIECE: u64 = 4 << 20;
@@ -24,23 +29,37 @@ const WRONG_AGE_MAX: Duration = Duration::from_secs(10);
 /// Larger files that are hashed at a time.
 static HASHING: LazyLock<Slots> = LazyLock::new(|| Slots::new(8));
 
-fn record_prefix(file: &Attr) -> String {
-    format!("{} {} ", file.ino.0, file.data_version)
+/// The attributes that can have the hash of a file, each with the text before it.
+fn notes(file: &Attr) -> Vec<(&'static [u8], String)> {
+    let mut notes = vec![(NOTE, format!("{} {} ", file.ino.0, file.data_version))];
+    if is_sealed(file) {
+        notes.push((SEALED_NOTE, format!("{} {} {} ", file.ino.0, file.size, file.mtime.0)));
+    }
+    notes
 }
 
 impl NodeFiles {
     /// Records that this version of a file has this hash. Nodes that may not change anything do without.
     pub(crate) async fn record_hash(&self, file: &Attr, hash: &str) {
-        if file.size >= NOTED_MIN
-            && let Err(error) = self.set_xattr(file.ino, NOTE, (record_prefix(file) + hash).as_bytes()).await
-        {
+        if file.size < NOTED_MIN {
+            return;
+        }
+        let notes: Vec<_> = notes(file).into_iter().map(|(name, prefix)| (name, prefix + hash)).collect();
+        let recorded: Vec<_> =
+            notes.iter().map(|(name, note)| self.set_xattr(file.ino, name, note.as_bytes())).collect();
+        if let Err(error) = try_join_all(recorded).await {
             tracing::debug!(ino = %file.ino, %error, "record the hash of a file");
         }
     }
 
     pub(crate) async fn noted_hash(&self, file: &Attr) -> Result<Option<String>> {
-        let note = self.xattr(file.ino, NOTE).await?.and_then(|note| String::from_utf8(note).ok());
-        Ok(note.and_then(|note| note.strip_prefix(&record_prefix(file)).map(str::to_owned)))
+        for (name, prefix) in notes(file) {
+            let note = self.xattr(file.ino, name).await?.and_then(|note| String::from_utf8(note).ok());
+            if let Some(hash) = note.as_ref().and_then(|note| note.strip_prefix(&prefix)) {
+                return Ok(Some(hash.to_owned()));
+            }
+        }
+        Ok(None)
     }
 
     pub(crate) async fn has_hash(self: &Arc<Self>, file: &Attr, etag: &str) -> Result<bool> {
@@ -62,7 +81,7 @@ impl NodeFiles {
         if let Some(hash) = self.noted_hash(file).await?.filter(|hash| Naming::of(hash) == naming) {
             return Ok(hash);
         }
-        if file.size < NOTED_MIN && self.memory.hashes.get(file, naming).is_none() {
+        if file.size < NOTED_MIN && !self.memory.hashes.has(file, naming) {
             let hash = self.read_hash(file, naming).await?;
             drop(self.memory.hashes.get_or_start(file, naming, || ready(Ok(hash.clone())).boxed()));
             return Ok(hash);
@@ -90,7 +109,7 @@ impl NodeFiles {
 
     async fn read_hash(self: &Arc<Self>, file: &Attr, naming: Naming) -> Result<String> {
         let hash = Content::open(self, file.ino).await?.hash(file.size, naming).await?;
-        self.require_unchanged(file).await.map(|()| hash)
+        self.require_unchanged(file).await.map(|_| hash)
     }
 }
 

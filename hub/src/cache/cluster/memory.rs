@@ -18,8 +18,27 @@ const HASHES_MAX: usize = 50_000;
 
 /// Size and time also show changes that are not saved yet.
 type Version = (InodeId, u64, u64, Timestamp);
+type HashKey = (InodeId, u64, Timestamp, Naming);
 type Hashing = BoxFuture<'static, Result<String, Kind>>;
-type Started = (Instant, Shared<Hashing>);
+
+/// A hash that is known or being computed.
+struct Started {
+    since: Instant,
+    file: Attr,
+    hashing: Shared<Hashing>,
+}
+
+/// Whether only root can write to a file or set its times. Size and mtime then identify its content.
+pub(super) const fn is_sealed(file: &Attr) -> bool {
+    file.uid == 0 && file.mode & 0o022 == 0
+}
+
+/// Whether a file has the same bytes with both attributes, in whichever chunks. The ctime of a sealed file
+/// does not count, because links and attributes change it.
+pub(super) fn is_same_content(now: &Attr, earlier: &Attr) -> bool {
+    let is_untouched = now.size == earlier.size && now.mtime == earlier.mtime;
+    now.has_content_of(earlier) || is_untouched && is_sealed(now) && is_sealed(earlier)
+}
 
 const fn version(file: &Attr) -> Version {
     (file.ino, file.data_version, file.size, file.mtime)
@@ -50,8 +69,12 @@ impl Trees {
     }
 }
 
+const fn hash_key(file: &Attr, naming: Naming) -> HashKey {
+    (file.ino, file.size, file.mtime, naming)
+}
+
 #[derive(Default)]
-pub(crate) struct Hashes(Mutex<HashMap<(Version, Naming), Started>>);
+pub(crate) struct Hashes(Mutex<HashMap<HashKey, Started>>);
 
 impl Hashes {
     pub(super) fn get_or_start(
@@ -61,21 +84,27 @@ impl Hashes {
         start: impl FnOnce() -> Hashing,
     ) -> Shared<Hashing> {
         let mut all = self.0.lock();
+        let key = hash_key(file, naming);
+        if let Some(started) = all.get(&key).filter(|started| is_same_content(file, &started.file)) {
+            return started.hashing.clone();
+        }
         if all.len() >= HASHES_MAX {
             all.clear();
         }
-        all.entry((version(file), naming)).or_insert_with(|| (Instant::now(), start().shared())).1.clone()
+        let hashing = start().shared();
+        all.insert(key, Started { since: Instant::now(), file: file.clone(), hashing: hashing.clone() });
+        hashing
     }
 
-    pub(super) fn get(&self, file: &Attr, naming: Naming) -> Option<Shared<Hashing>> {
-        self.0.lock().get(&(version(file), naming)).map(|(_, hashing)| hashing.clone())
+    pub(super) fn has(&self, file: &Attr, naming: Naming) -> bool {
+        self.0.lock().get(&hash_key(file, naming)).is_some_and(|started| is_same_content(file, &started.file))
     }
 
     /// Forgets a hash if it is at least this old.
     pub(super) fn forget(&self, file: &Attr, naming: Naming, age: Duration) {
         let mut all = self.0.lock();
-        let key = (version(file), naming);
-        if all.get(&key).is_some_and(|(since, _)| since.elapsed() >= age) {
+        let key = hash_key(file, naming);
+        if all.get(&key).is_some_and(|started| started.since.elapsed() >= age) {
             all.remove(&key);
         }
     }

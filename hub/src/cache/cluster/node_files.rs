@@ -1,7 +1,7 @@
 //! The files of the node, as the endpoint uses them. A call that has to wait continues on the node's threads,
 //! see [`crate::threads`], and only so many at a time that the mount gets its share.
 
-use super::memory::Memory;
+use super::memory::{Memory, is_same_content};
 use crate::budget::current_user;
 use crate::slots::Slots;
 use crate::threads::{run_on, task_failed};
@@ -186,19 +186,23 @@ impl NodeFiles {
         self.files.in_use(ino).1
     }
 
-    /// Fails if the content of a file is not that of this version any more. One that was removed stays the
-    /// same.
-    pub(crate) async fn require_unchanged(&self, file: &Attr) -> Result<()> {
+    /// Fails if a file does not have the content any more that it had with these attributes. One that was
+    /// removed stays the same. Returns the attributes to compare with next time.
+    pub(crate) async fn require_unchanged(&self, file: &Attr) -> Result<Attr> {
         let is_dirty = self.is_dirty(file.ino);
-        let is_changed = match self.attr(file.ino).await {
-            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => false,
-            now => now?.attr.data_version != file.data_version,
+        let now = match self.attr(file.ino).await {
+            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => file.clone(),
+            now => now?.attr,
         };
-        if is_dirty || is_changed {
-            Err(Error::new(Kind::Changed, "the file changed while it was read"))
-        } else {
-            Ok(())
+        if is_dirty || !is_same_content(&now, file) {
+            return Err(Error::new(Kind::Changed, "the file changed while it was read"));
         }
+        Ok(now)
+    }
+
+    /// The names of all attributes.
+    pub(crate) async fn xattrs(&self, ino: InodeId) -> Result<Vec<Vec<u8>>> {
+        self.call(async move |files| files.xattrs(Caller::default(), ino).await).await
     }
 
     pub(crate) async fn fsync_names(&self, dir: InodeId) -> Result<()> {

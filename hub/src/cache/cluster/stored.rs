@@ -97,11 +97,10 @@ pub(crate) async fn hash_shards(files: &NodeFiles, file: &Attr, naming: Naming) 
     let open = files.open(Caller::default(), file.ino).await?;
     let mut hash = naming.hash(file.size);
     let mut repaired = false;
+    let mut seen = file.clone();
     for offset in (0..file.size).step_by(PIECE as usize) {
         let stored = files.read_stored(&open, offset, PIECE).await?;
-        if stored.version != file.data_version {
-            return Err(Error::new(Kind::Changed, "the file changed while it was read"));
-        }
+        seen = files.require_unchanged(&seen).await?;
         repaired |= stored.repaired;
         hash = compute(move || {
             hash.update(&stored.bytes);

@@ -184,7 +184,7 @@ fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
 
 /// Whether an inode has the content that it had. The entries of directories are compared one by one.
 fn has_content(now: &Attr, was: &Attr) -> bool {
-    now.kind != FileKind::File || now.data_version == was.data_version
+    now.kind != FileKind::File || now.has_content_of(was)
 }
 
 /// Whether an inode was given to another user and was written to, so that it is not the old owner's any more.
