@@ -124,6 +124,10 @@ impl<'a> Push<'a> {
         self.store.as_user(self.user).held(&name).await?.ok_or_else(missing)
     }
 
+    fn uid(&self) -> u32 {
+        self.user.map_or(hfcache_base::access::NOBODY, |user| user.uid)
+    }
+
     /// Records a change, see [`audit::changed`].
     fn note(&self, repo: &RepoId, what: &'static str, name: Option<&str>) {
         audit::changed(RequestContext { user: self.user, head: self.head }, repo, what, name);
@@ -154,13 +158,13 @@ impl<'a> Push<'a> {
     async fn admit(&self, id: &RepoId, bytes: u64) -> Result<(), ApiError> {
         self.paying(id).await.require_quota(id, Usage::of_bytes(bytes)).await?;
         let Some(space) = self.space else { return Ok(()) };
-        space.announce_upload(id, bytes).await
+        space.announce_upload(self.uid(), id, bytes).await
     }
 
     /// Makes space for what was admitted.
     async fn reserve(&self, id: &RepoId) -> Result<(), ApiError> {
         let Some(space) = self.space else { return Ok(()) };
-        space.reserve_upload(id).await
+        space.reserve_upload(self.uid(), id).await
     }
 
     /// Whether xorbs are removed once they are joined. Nodes from before payers could not do without them.

@@ -31,8 +31,8 @@ const FITTING_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Splits of datasets that were found to fit, and when.
 pub(super) type FittingSplits = BTreeMap<String, MonotonicTime>;
-/// Uploads that have not begun: when they were announced, and their bytes.
-pub(super) type Announced = BTreeMap<RepoId, (MonotonicTime, u64)>;
+/// Uploads that have not begun, by user and repository: when they were announced, and their bytes.
+pub(super) type Announced = BTreeMap<(u32, RepoId), (MonotonicTime, u64)>;
 
 /// For clients of the endpoint.
 pub(crate) fn error_of(error: Error) -> ApiError {
@@ -174,8 +174,25 @@ impl CacheSpace {
         self.reserve(need).await.map(drop)
     }
 
+    /// Ends the reservation of an import whose inbox is complete. Once that is emptied, its bytes would look
+    /// as if they were still to come.
+    pub async fn finish_import(self: &Arc<Self>, uid: u32, id: &RepoId) {
+        let me = Arc::clone(self);
+        let dir = inbox(uid, id);
+        let released = run_on(self.files.runtime(), async move { me.release(dir, Purpose::Import).await });
+        if let Err(error) = released.await {
+            // The next renewal tries again.
+            tracing::debug!(repo = %id, %error, "end the reservation of an import");
+        }
+    }
+
     /// Refuses files that cannot fit. An announcement alone costs others nothing.
-    pub(crate) async fn announce_upload(self: &Arc<Self>, id: &RepoId, bytes: u64) -> Result<(), ApiError> {
+    pub(crate) async fn announce_upload(
+        self: &Arc<Self>,
+        uid: u32,
+        id: &RepoId,
+        bytes: u64,
+    ) -> Result<(), ApiError> {
         let Some(settings) = self.settings().await?.filter(|_| bytes > 0) else { return Ok(()) };
         let me = Arc::clone(self);
         let need = Need::new(id, Purpose::Upload, bytes);
@@ -186,21 +203,23 @@ impl CacheSpace {
         let mut announced = self.announced.lock();
         announced.retain(|_, (at, _)| now.since(*at) < ANNOUNCED_AGE_MAX);
         // Clients name the same files in several requests.
-        let earlier = announced.get(id).filter(|(at, _)| now.since(*at) < BETWEEN_FILES);
+        let upload = (uid, id.clone());
+        let earlier = announced.get(&upload).filter(|(at, _)| now.since(*at) < BETWEEN_FILES);
         let bytes = earlier.map_or(bytes, |(_, earlier)| bytes.max(*earlier));
-        announced.insert(id.clone(), (now, bytes));
+        announced.insert(upload, (now, bytes));
         Ok(())
     }
 
     /// For what was announced, when its first content comes. It lasts as long as more arrives.
-    pub(crate) async fn reserve_upload(self: &Arc<Self>, id: &RepoId) -> Result<(), ApiError> {
-        let announced = self.announced.lock().get(id).copied();
+    pub(crate) async fn reserve_upload(self: &Arc<Self>, uid: u32, id: &RepoId) -> Result<(), ApiError> {
+        let upload = (uid, id.clone());
+        let announced = self.announced.lock().get(&upload).copied();
         let Some((at, bytes)) = announced else { return Ok(()) };
-        let key = Some(format!("{at:?}"));
+        let key = Some(format!("{uid} {at:?}"));
         let need = Need { key, linger: PAUSE_MAX, ..Need::new(id, Purpose::Upload, bytes) };
         let reserved = self.reserve(need).await.map(drop).map_err(error_of);
         if !reserved.as_ref().is_err_and(ApiError::is_transient) {
-            self.announced.lock().retain(|other, (since, _)| other != id || *since != at);
+            self.announced.lock().retain(|other, (since, _)| *other != upload || *since != at);
         }
         reserved
     }

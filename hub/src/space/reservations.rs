@@ -463,6 +463,15 @@ impl CacheSpace {
         requests.len() < before
     }
 
+    /// Gives back at once what this node has been granted in a directory.
+    pub(super) async fn release(&self, dir: String, purpose: Purpose) -> Result<()> {
+        let Some(booking) = self.bookings.lock().get(&(dir, purpose)).cloned() else { return Ok(()) };
+        let mut claim = booking.claim.lock().await;
+        booking.requests.lock().retain(|request| !request.is_granted);
+        self.settle(&booking, &mut claim).await?;
+        self.publish(&booking, &mut claim).await
+    }
+
     /// Renews the claims of this node, and gives back what nobody needs any more.
     pub async fn renew_reservations(&self) -> Result<()> {
         let bookings = self.bookings.lock().clone();

@@ -3,7 +3,8 @@
 
 use super::Push;
 use super::body::{BodyLimit, Sent, invalid};
-use super::xorbs::{PIECE, Xorbs, purge_all};
+use super::xorbs::{PIECE, Sender, Xorbs};
+use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
 use crate::http::error::ApiError;
@@ -12,6 +13,7 @@ use crate::layout::paths::UNFINISHED;
 use crate::layout::repo_id::RepoId;
 use crate::xet::shard::{ShardFile, parse};
 use crate::xet::xorb::Unpacker;
+use hfcache_base::InodeId;
 use hfcache_base::meta::{Attr, Subject, Usage};
 use serde_json::{Value, json};
 use std::collections::HashSet;
@@ -36,13 +38,14 @@ impl Push<'_> {
         sent: &mut Sent<'_>,
     ) -> Result<Value, ApiError> {
         let xorbs = self.unfinished(repo, day).await?;
-        if self.store.find_in(&xorbs, hash).await?.is_some() {
+        if self.adopt_xorb(&xorbs, hash).await? {
             sent.skip().await;
             return Ok(json!({ "was_inserted": false }));
         }
         self.limit_xorbs(repo, &xorbs).await?;
         sent.begin(&XORB).await?;
         let mut draft = self.store.draft(&xorbs, hash).await?;
+        self.mark_xorb(draft.content().ino()).await?;
         let mut unpacker = Unpacker::default();
         let mut content = Vec::new();
         while let Some(piece) = sent.next().await? {
@@ -58,10 +61,27 @@ impl Push<'_> {
         if found != hash {
             return Err(invalid("the xorb was damaged on its way: it has another hash"));
         }
+        if self.adopt_xorb(&xorbs, hash).await? {
+            // Somebody else was faster. Replacing their file would lose their mark.
+            return Ok(json!({ "was_inserted": false }));
+        }
         content.extend(chunks.to_bytes());
         draft.append(&content).await?;
         draft.publish().await?;
         Ok(json!({ "was_inserted": true }))
+    }
+
+    /// Whether a xorb is stored. It then counts as sent by this user, too.
+    async fn adopt_xorb(&self, dir: &Attr, hash: &str) -> Result<bool, ApiError> {
+        let Some(xorb) = self.store.find_in(dir, hash).await? else { return Ok(false) };
+        Ok(if_found(self.mark_xorb(xorb.ino).await)?.is_some())
+    }
+
+    async fn mark_xorb(&self, xorb: InodeId) -> hfcache_base::Result<()> {
+        if !self.releases_xorbs() {
+            return Ok(());
+        }
+        Sender::new(&self.store, self.uid()).mark(xorb).await
     }
 
     /// Stores the files of a shard. They can then be committed.
@@ -86,7 +106,7 @@ impl Push<'_> {
                 Ok(()) => xorbs.release().await,
                 // The client tries again.
                 Err(api_error) if api_error.status.is_server_error() => Ok(()),
-                Err(_) => xorbs.discard().await,
+                Err(_) => xorbs.discard(self.uid()).await,
             };
             if let Err(error) = released {
                 tracing::debug!(%repo, %error, "remove the parts of an upload");
@@ -95,17 +115,26 @@ impl Push<'_> {
         joined.map(|()| json!({ "result": 1 }))
     }
 
-    /// Xorbs count for nobody, so those of a repository may not be more than all that the user may have.
+    /// Xorbs count for nobody, so what a user has sent to a repository may not be more than all that they may
+    /// have.
     async fn limit_xorbs(&self, repo: &RepoId, dir: &Attr) -> Result<(), ApiError> {
         let store = self.paying(repo).await;
         let limit = store.payer_limit().await?;
         if limit == u64::MAX {
             return Ok(());
         }
-        let sent = store.files.quota(Subject::Tree(dir.ino)).await?.used.bytes;
+        if store.files.quota(Subject::Tree(dir.ino)).await?.used.bytes <= limit {
+            // The xorbs of all users fit, so there is no need to look at each.
+            return Ok(());
+        }
+        let sender = Sender::new(&store, self.uid());
+        let own = sender.xorbs(dir).await?;
+        let sent = own.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
         if sent > limit {
             store.touch(&repo.path(UNFINISHED)).await?;
-            purge_all(&store, dir).await?;
+            for (name, _) in &own {
+                sender.give_up(dir, name).await?;
+            }
             store.require_quota(repo, Usage::of_bytes(sent)).await?;
         }
         Ok(())

@@ -16,9 +16,9 @@ use crate::space::CacheSpace;
 use crate::xet::shard::{FilePart, ShardFile};
 use crate::xet::xorb::{Chunks, Hash, text};
 use futures::future::try_join_all;
-use hfcache_base::Result;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::{InodeId, Result};
 use hyper::StatusCode;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
@@ -33,6 +33,8 @@ pub(super) const PIECE: u64 = 512 << 10;
 const SHARED_MIN: u64 = 4 << 20;
 /// Enough for an entry for each chunk.
 const INDEX_MAX: u64 = 2 << 20;
+/// With a uid, an attribute of a xorb that this user has sent. It is empty once they have given the xorb up.
+const SENT_BY: &str = "trusted.hfcache.sent-by.";
 
 /// These bytes of a xorb are at an offset of a blob.
 #[derive(Clone, Serialize, Deserialize)]
@@ -243,12 +245,58 @@ impl<'a> Xorbs<'a> {
 
     /// Removes the xorbs of a shard that was refused. The next upload gets a new address, and sends all
     /// again.
-    pub(super) async fn discard(self) -> Result<()> {
+    pub(super) async fn discard(self, uid: u32) -> Result<()> {
+        let sender = Sender::new(self.store, uid);
         self.store.touch(&self.repo.path(UNFINISHED)).await?;
         for hash in self.used.keys() {
-            purge(self.store, &self.dir, &text(hash)).await?;
+            sender.give_up(&self.dir, &text(hash)).await?;
         }
         Ok(())
+    }
+}
+
+/// One user's part of the xorbs of a repository. Several users can send the same xorb, which is stored once.
+pub(super) struct Sender<'a> {
+    store: &'a Store,
+    mark: Vec<u8>,
+}
+
+impl<'a> Sender<'a> {
+    pub(super) fn new(store: &'a Store, uid: u32) -> Self {
+        Self { store, mark: format!("{SENT_BY}{uid}").into_bytes() }
+    }
+
+    pub(super) async fn mark(&self, xorb: InodeId) -> Result<()> {
+        self.store.files.set_xattr(xorb, &self.mark, b"1").await
+    }
+
+    async fn has_mark(&self, xorb: InodeId, mark: &[u8]) -> Result<bool> {
+        let value = if_found(self.store.files.xattr(xorb, mark).await)?.flatten();
+        Ok(value.is_some_and(|value| !value.is_empty()))
+    }
+
+    /// The names and sizes of this user's xorbs in the directory of a day.
+    pub(super) async fn xorbs(&self, dir: &Attr) -> Result<Vec<(String, u64)>> {
+        let mut own = Vec::new();
+        for (name, attr) in self.store.entries(dir).await? {
+            if self.has_mark(attr.ino, &self.mark).await? {
+                own.push((String::from_utf8_lossy(&name).into_owned(), attr.allocated));
+            }
+        }
+        Ok(own)
+    }
+
+    /// Removes a xorb, unless another user needs it.
+    pub(super) async fn give_up(&self, dir: &Attr, name: &str) -> Result<()> {
+        let Some(xorb) = self.store.find_in(dir, name).await? else { return Ok(()) };
+        let files = &self.store.files;
+        for other in if_found(files.xattrs(xorb.ino).await)?.unwrap_or_default() {
+            let is_sender = other.starts_with(SENT_BY.as_bytes()) && other != self.mark;
+            if is_sender && self.has_mark(xorb.ino, &other).await? {
+                return if_found(files.set_xattr(xorb.ino, &self.mark, b"").await).map(drop);
+            }
+        }
+        purge(self.store, dir, name).await
     }
 }
 
@@ -259,7 +307,7 @@ async fn purge(store: &Store, dir: &Attr, name: &str) -> Result<()> {
     if_found(store.files.purge(file.ino).await).map(drop)
 }
 
-/// The same for all files that were sent on a day.
+/// Removes all files that were sent on a day, without the trash.
 pub(super) async fn purge_all(store: &Store, dir: &Attr) -> Result<()> {
     for (name, attr) in store.entries(dir).await? {
         if attr.kind == FileKind::File {

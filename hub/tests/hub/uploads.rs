@@ -1,5 +1,7 @@
 //! Uploads to the endpoint on an in-memory cluster: what takes effect, and what is refused.
 
+mod senders;
+
 use bytes::Bytes;
 use data_encoding::BASE64;
 use hfcache_base::meta::{SetAttr, SetTime, Timestamp};

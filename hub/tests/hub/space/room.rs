@@ -1,13 +1,16 @@
 //! Who gets space, who waits and who is refused, on one machine with the default lease of an hour.
 
 use super::{COMMIT, Fault, Node, QUOTA, found, managed_writer};
+use bytes::Bytes;
 use hfcache_base::limits::MIB;
 use hfcache_base::meta::{SetAttr, SetTime, Timestamp};
 use hfcache_base::seam::{Chunks, Clock};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::Caller;
-use hfcache_hub::{ManagedSettings, RepoId, RepoKind};
-use serde_json::json;
+use hfcache_hub::{ClusterCache, Hub, HubOptions, ManagedSettings, RepoId, RepoKind, SpaceReason, User};
+use http_body_util::{BodyExt, Full};
+use hyper::Request;
+use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -16,6 +19,11 @@ const SECOND: Duration = Duration::from_secs(1);
 impl Node {
     fn evicted(&self) -> String {
         self.sim.evicted.lock().join(" ")
+    }
+
+    async fn reserved(&self) -> u64 {
+        let report = self.space.report().await.expect("get the report");
+        report.reasons.get(&SpaceReason::Reserved).copied().unwrap_or(0)
     }
 
     /// Stores a model that was used so long ago that its lease ends after these seconds.
@@ -174,4 +182,47 @@ async fn the_size_of_the_disks_stays_while_files_come_and_go() {
         assert!(now.total.abs_diff(before.total) < 2 * MIB, "{before:?} became {now:?}");
     }
     assert!(measure().await.free.abs_diff(before.free) < 2 * MIB, "the space is back after 13 seconds");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_finished_import_reserves_nothing() {
+    with_defaults(async |node| {
+        let id = super::repo(1);
+        node.space.reserve_import(7, &id, 4 * MIB).await.unwrap();
+        sleep(5 * SECOND).await;
+        assert_eq!(node.reserved().await, 4 * MIB);
+        node.space.finish_import(7, &id).await;
+        assert_eq!(node.reserved().await, 0);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_reserves_what_its_own_user_has_announced() {
+    with_defaults(async |node| {
+        let settings = ManagedSettings { curators: Some(100), ..ManagedSettings::default() };
+        managed_writer(&node.files).put_settings(&settings).await.unwrap();
+        let options = HubOptions { space: Some(node.space.clone()), ..HubOptions::new(node.clock.clone()) };
+        let hub = Hub::new(&ClusterCache::new(&node.files, InodeId::ROOT), options);
+        let post = async |uid, path: &str, body: Value| -> Value {
+            let request = Request::post(path.trim_start_matches("http://node")).header("host", "node");
+            let request = request.body(Full::new(Bytes::from(body.to_string()))).unwrap();
+            let response = Box::pin(hub.answer(Some(&User { uid, gids: vec![100] }), request)).await;
+            serde_json::from_slice(&response.into_body().collect().await.unwrap().to_bytes()).unwrap()
+        };
+        post(1, "/api/repos/create", json!({ "name": "m", "organization": "lab" })).await;
+        let object = |size| json!({ "oid": "5".repeat(64), "size": size });
+        let mut addresses = Vec::new();
+        for (uid, size) in [(1, 10 * MIB), (2, 2 * MIB)] {
+            let batch = json!({ "operation": "upload", "objects": [object(size)] });
+            let answer = post(uid, "/lab/m.git/info/lfs/objects/batch", batch).await;
+            addresses.push(answer["objects"][0]["actions"]["verify"]["href"].as_str().unwrap().to_owned());
+        }
+        // The first request to the address of an upload reserves its space.
+        post(2, &addresses[1], object(0)).await;
+        assert_eq!(node.reserved().await, 2 * MIB);
+        post(1, &addresses[0], object(0)).await;
+        assert!(node.reserved().await >= 10 * MIB);
+    })
+    .await;
 }

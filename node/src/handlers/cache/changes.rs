@@ -99,6 +99,9 @@ impl ChangeRepo {
                 node.cache_space()?.reserve_import(user.uid, repo, bytes).await?;
             }
             Action::Adopt => {
+                if let Ok(space) = node.cache_space() {
+                    space.finish_import(user.uid, repo).await;
+                }
                 let gateways = node.gateways().await.map(Arc::as_ref);
                 let adopt = || managed_writer.adopt(user, repo, node.clock.wall(), gateways);
                 outcome.delivered = match adopt().await {
