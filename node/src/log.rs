@@ -9,6 +9,7 @@
 
 use crate::chart;
 use crate::data::config::{LogConfig, LogFormat};
+use crate::units::escape;
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 use std::ffi::OsString;
@@ -85,7 +86,13 @@ fn is_journal() -> bool {
 /// Prints an error message. In the journal, each of its lines is an error.
 pub fn print_error(message: &str) {
     let mark = if is_journal() { "<3>" } else { "" };
-    eprintln!("{mark}hfcache: {}", chart::reword(message).replace('\n', &format!("\n{mark}")));
+    eprintln!("{}", error_text(&chart::reword(message), mark));
+}
+
+/// Escapes control characters except line breaks, because messages contain names that other users have chosen.
+fn error_text(message: &str, mark: &str) -> String {
+    let lines: Vec<String> = message.split('\n').map(escape).collect();
+    format!("{mark}hfcache: {}", lines.join(&format!("\n{mark}")))
 }
 
 /// Prefixes the lines of another format with their syslog priority.
@@ -126,6 +133,12 @@ pub fn filter(level: &str) -> Result<EnvFilter> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_error_has_lines_but_no_other_control_characters() {
+        let text = error_text("download \x1b[31mloss\r\u{9b}\nTry again", "<3>");
+        assert_eq!(text, "<3>hfcache: download \\u{1b}[31mloss\\r\\u{9b}\n<3>Try again");
+    }
 
     #[test]
     fn levels_and_filters_are_understood_and_nonsense_is_not() {

@@ -166,6 +166,10 @@ pub(crate) fn apply(
 }
 
 fn checked(path: &str) -> Result<String, String> {
+    // Other users' terminals would obey them.
+    if path.contains(char::is_control) {
+        return Err(format!("{path:?} contains a control character; rename the file"));
+    }
     if path.split('/').nth(DEPTH_MAX).is_some() {
         return Err(format!("a path can have at most {DEPTH_MAX} parts, but this has more: {path}"));
     }
@@ -242,6 +246,8 @@ mod tests {
         for refused in [
             vec![small("b/x", "5")],
             vec![small("../x", "5")],
+            vec![small("loss\n.txt", "5")],
+            vec![large("\x1b[31m/x", "held", None)],
             vec![Operation::DeleteFile("absent".into())],
             vec![folder.clone(), folder],
             vec![large("f", "gone", None)],

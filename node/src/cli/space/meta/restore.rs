@@ -42,7 +42,7 @@ pub fn restore(request: Restore, client: &Client) -> anyhow::Result<u8> {
             if client.json {
                 failures.push(progress)
             } else {
-                bar.suspend(|| eprintln!("hfcache: {}: {reason}", escape(&path)))
+                bar.suspend(|| note(&format!("{path}: {reason}")))
             }
         } else if let Ok(Restored { files, .. }) = parse(progress) {
             bar.set_message(format!("restored {}", count(files, "file", "files")));

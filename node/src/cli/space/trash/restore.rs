@@ -14,7 +14,7 @@ pub fn restore(request: Restore, client: &Client) -> anyhow::Result<u8> {
         if client.json {
             failures.push(progress);
         } else {
-            eprintln!("hfcache: {}: {reason}", escape(&path));
+            note(&format!("{path}: {reason}"));
         }
     })?;
     let Restored { files, directories, bytes: size, failed } = parse(reply.clone())?;
