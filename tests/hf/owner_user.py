@@ -146,6 +146,28 @@ def lfs(repo):
     assert commits == [["right.bin", "text"], ["right.bin"], [], []], commits
 
 
+def requests(repo):
+    """Needs a client that knows the ids of requests, and a user called bob."""
+    lists = api.list_pending_access_requests, api.list_accepted_access_requests, api.list_rejected_access_requests
+
+    def names():
+        return [[request.username for request in listed(repo)] for listed in lists]
+
+    api.update_repo_settings(repo, gated="manual")
+    api.grant_access(repo, "bob")
+    [request] = api.list_accepted_access_requests(repo)
+    assert (request.username, request.status) == ("bob", "accepted")
+    for who in {"user": "bob"}, {"request_id": request.request_id}:
+        api.cancel_access_request(repo, **who)
+        assert names() == [["bob"], [], []]
+        api.reject_access_request(repo, rejection_reason="not yet", **who)
+        assert names() == [[], [], ["bob"]]
+        api.accept_access_request(repo, **who)
+        assert names() == [[], ["bob"], []]
+    with refused("404"):
+        api.accept_access_request(repo, request_id="unknown")
+
+
 def xet(repo):
     """Needs the address for clients with a cache of their own."""
     put(repo, "model.bin", b"weights")

@@ -34,6 +34,8 @@ pub(crate) struct Settings {
 
 #[derive(Deserialize)]
 pub(crate) struct AccessDecision {
+    /// The id of a request is the numbered name of its user.
+    #[serde(alias = "requestId")]
     user: String,
     /// Absent if access is granted without a request.
     status: Option<AccessStatus>,
@@ -218,7 +220,12 @@ impl Push<'_> {
             if status == wanted {
                 let name = accounts::namespace(self.accounts, uid).await;
                 let user = json!({ "user": name, "fullname": name });
-                found.push(json!({ "user": user, "status": status, "timestamp": date(Timestamp(time)) }));
+                found.push(json!({
+                    "requestId": accounts::numbered(uid),
+                    "user": user,
+                    "status": status,
+                    "timestamp": date(Timestamp(time)),
+                }));
             }
         }
         Ok(found.into())

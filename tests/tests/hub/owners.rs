@@ -23,15 +23,16 @@ fn owners(name: &str, init: &str, env: &str) {
         return;
     };
     site.start(init);
-    let client = |env: &str, checks: &str| {
-        let alice = site.login("alice", 1).using(Pins::Hub2);
+    let client = |pins, env: &str, checks: &str| {
+        let alice = site.login("alice", 1).using(pins);
         let passed =
             alice.ok(&format!("eval \"$(hfcache env {env})\"; python $TESTS/owner_user.py {checks}"));
         assert_eq!(passed.trim(), checks);
     };
     let mut checks = Checks::default();
-    checks.run("the client", || client(env, CHECKS));
-    checks.run("xet", || client("--endpoint", "xet"));
+    checks.run("the client", || client(Pins::Hub2, env, CHECKS));
+    checks.run("xet", || client(Pins::Hub2, "--endpoint", "xet"));
+    checks.run("access requests", || client(Pins::Newest, env, "requests"));
     checks.run("gates", || gates(&site));
     checks.finish();
 }
