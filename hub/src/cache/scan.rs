@@ -1,9 +1,10 @@
 //! What is in a repository of the cache, for lists and decisions.
 
+use super::policy::CachePolicy;
 use super::repo::{Repo, SnapshotEntry};
 use crate::layout::etag::is_etag;
 use crate::layout::origin::{CommitSource, Origin};
-use crate::layout::paths::{BLOBS, INCOMPLETE, MANAGED, RepoLock};
+use crate::layout::paths::{BLOBS, INCOMPLETE, RepoLock};
 use crate::layout::pins::Pins;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::Tree;
@@ -237,10 +238,11 @@ impl Repo {
         for name in &refs {
             behind.extend(self.behind(name).await?);
         }
+        let records_use = CachePolicy::read(self.io.as_ref()).await?.records_use();
         Ok(CachedRevision {
             refs,
             behind,
-            used: if self.io.stat(MANAGED).await?.is_some() { self.last_use(&commit).await? } else { None },
+            used: if records_use { self.last_use(&commit).await? } else { None },
             is_upload: tree.is_some_and(Tree::is_local),
             origin: self.origin(&commit).await?,
             commit,

@@ -4,8 +4,9 @@
 use super::CacheSpace;
 use super::plan::{Amounts, Capacity};
 use crate::cache::cluster::entries::if_found;
+use crate::cache::cluster::stored::is_in_managed_cache;
 use crate::cache::io::CacheIo;
-use crate::layout::paths::{EVICTION_LOCK, HUB, MANAGED};
+use crate::layout::paths::{EVICTION_LOCK, HUB};
 use hfcache_base::limits::{CALL_TIMEOUT, GIB, MIB, ORPHAN_GRACE};
 use hfcache_base::meta::{Op, Subject, Timestamp, XattrMode};
 use hfcache_base::seam::View;
@@ -162,8 +163,7 @@ fn usage(view: &dyn View, hub: InodeId, path: &str) -> Result<u64> {
 
 /// Why eviction does not reach its goal in the managed cache in `root`.
 pub fn eviction_problem(view: &dyn View, root: InodeId) -> Option<String> {
-    let hub = find(view, root, HUB).ok()?;
-    find(view, hub, MANAGED).ok()?;
+    let hub = find(view, root, HUB).ok().filter(|hub| is_in_managed_cache(view, root, *hub, None))?;
     record::<EvictionState>(view, find(view, hub, EVICTION_LOCK).ok()?, NOTES).ok()??.problem
 }
 

@@ -8,7 +8,7 @@ use hfcache_hub::{
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
 const OLD: &str = "1111111111111111111111111111111111111111";
@@ -314,4 +314,15 @@ fn links_lead_nobody_out_of_a_repository() {
     repo.remove(&BTreeSet::from([OLD.to_owned(), NEW.to_owned()])).unwrap();
     assert!(!repo.dir().exists());
     assert_eq!(fs::read_dir(&outside).unwrap().count(), 2);
+}
+
+#[test]
+fn a_planted_file_does_not_make_a_shared_directory_managed() {
+    let scratch = Scratch::new();
+    let repo = scratch.repo("shared");
+    download(&repo, NEW, &[("a", "a")]);
+    let cache = scratch.0.path().join("shared");
+    fs::set_permissions(&cache, fs::Permissions::from_mode(0o777)).unwrap();
+    write(&cache.join(".managed"), "{}");
+    assert_eq!(repo.scan().unwrap().revisions[0].used, None, "only a managed cache records use");
 }
