@@ -201,6 +201,9 @@ impl UserViews {
         let is_private = matches!(node.backing, Backing::Private(_));
         match call {
             Call::Setattr { .. } if caller.uid != node.owner => Err(Kind::AccessDenied.into()),
+            _ if is_private && caller.uid != node.owner && rules::is_for_owner(&call) => {
+                Err(Kind::AccessDenied.into())
+            }
             Call::Getattr | Call::Setattr { .. } => {
                 let mut entry =
                     self.entry(caller, ino, if is_private { call } else { Call::Getattr }).await?;

@@ -55,6 +55,11 @@ def bookkeeping():
 
 
 def limits():
+    fails(errno.EDQUOT, (CACHE / "tmp_results.pt").write_bytes, bytes(100_000))
+    fails(errno.EACCES, (CACHE / "tmp_results").write_bytes, bytes(100_000))
+    fails(errno.EDQUOT, BLOB.with_suffix(".old").write_bytes, bytes(100_000))
+    with tempfile.NamedTemporaryFile(dir=CACHE) as download:
+        download.write(bytes(100_000))
     with tempfile.TemporaryDirectory(dir=CACHE) as name:
         fails(errno.EDQUOT, Path(name, "large").write_bytes, bytes(100_000))
         fails(errno.EDQUOT, lambda: [Path(name, str(n)).write_bytes(bytes(60_000)) for n in range(40)])

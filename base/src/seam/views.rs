@@ -1,7 +1,8 @@
 //! What the mount and the cache share about the views of users (docs/adr/0023-a-view-for-each-user.md).
 
+use crate::meta::Attr;
 use crate::seam::View;
-use crate::{InodeId, Result};
+use crate::{InodeId, Kind, Result};
 use async_trait::async_trait;
 use std::path::{Path, PathBuf};
 
@@ -66,4 +67,15 @@ pub fn private_name(commit: &[u8], snapshot: InodeId) -> Vec<u8> {
 /// The reverse of [`private_name`].
 pub fn snapshot_of(name: &[u8]) -> Option<InodeId> {
     std::str::from_utf8(name).ok()?.rsplit_once('-')?.1.parse().ok().map(InodeId)
+}
+
+/// The snapshot beside which a path is shown, by its names from the top of the mount.
+pub fn snapshot_beside(names: &[Vec<u8>]) -> Option<InodeId> {
+    let [assets, _, private, name, ..] = names else { return None };
+    if assets == ASSETS.as_bytes() && private == PRIVATE.as_bytes() { snapshot_of(name) } else { None }
+}
+
+/// Whether a snapshot was removed, by the result of asking for it. What is beside it is then removed, too.
+pub fn is_gone(snapshot: Result<Attr>) -> bool {
+    snapshot.map_or_else(|e| e.kind() == Kind::NotFound, |attr| attr.nlink == 0)
 }

@@ -140,8 +140,12 @@ impl UserViews {
                 self.require_allowed(caller, dir, &name, kind).await?;
                 Ok(Reply::Entry(self.scratch.lock().make(caller, dir, &name, kind, mode, target)?))
             }
-            Call::Create { name, mode, .. } => {
-                self.require_allowed(caller, dir, &name, FileKind::File).await?;
+            Call::Create { name, mode, flags } => {
+                let is_temporary =
+                    rules::addition(&dir.path_of(&name), FileKind::File) == Addition::Temporary;
+                if !is_temporary || !rules::creates_temporary(flags) {
+                    self.require_allowed(caller, dir, &name, FileKind::File).await?;
+                }
                 Ok(self.scratch.lock().create(caller, dir, &name, mode)?)
             }
             Call::Unlink { name } | Call::Rmdir { name } => {
@@ -187,9 +191,10 @@ impl UserViews {
             return Err(Kind::NameTooLong.into());
         }
         let is_allowed = match rules::addition(&dir.path_of(name), kind) {
-            Addition::Small | Addition::Temporary => true,
+            Addition::Small => true,
             Addition::ForBlob(blob) => !blob.is_empty() && self.published(caller, dir, blob).await?.is_some(),
-            Addition::Refused => false,
+            // A file that only happens to have the name of a temporary one would lose its content.
+            Addition::Temporary | Addition::Refused => false,
         };
         if is_allowed { Ok(()) } else { Err(Kind::AccessDenied.into()) }
     }

@@ -1,7 +1,8 @@
 //! Finds and lists names in a view. A published name always wins. What the owner has added is for them alone,
-//! and its names are never cached, so that others can use the same path.
+//! and its names are never cached, so that others can use the same path. Others only find added directories,
+//! and cannot open them.
 
-use super::nodes::{Backing, Node};
+use super::nodes::{Backing, Node, Numbered};
 use super::{UserViews, rules};
 use crate::request::{Call, Reply};
 use hfcache_base::limits::READ_LEASE;
@@ -54,14 +55,21 @@ impl UserViews {
             };
             return self.numbered(caller, node, entry).await;
         }
-        if caller.uid != dir.owner {
-            return Err(Kind::NotFound.into());
+        let added = self.added(caller, dir, &name).await;
+        if caller.uid == dir.owner {
+            return added;
         }
+        // After a failed lookup, the kernel drops the name for everybody. It may be the owner's working
+        // directory, which would then have no path any more.
+        added.ok().filter(|entry| entry.attr.kind == FileKind::Directory).ok_or_else(|| Kind::NotFound.into())
+    }
+
+    async fn added(&self, caller: Caller, dir: &Node, name: &[u8]) -> Result<Entry> {
         if dir.snapshot.is_none() {
-            return Ok(self.scratch.lock().lookup(dir, &name)?);
+            return Ok(self.scratch.lock().lookup(dir, name)?);
         }
-        let entry = self.private_entry(caller, dir, &name).await?;
-        self.as_private(caller, dir, &name, entry).await
+        let entry = self.private_entry(Caller { uid: dir.owner, ..caller }, dir, name).await?;
+        self.as_private(caller, dir, name, entry).await
     }
 
     /// How the view shows what the owner has added to a snapshot.
@@ -83,7 +91,10 @@ impl UserViews {
     async fn numbered(&self, caller: Caller, node: Node, mut entry: Entry) -> Result<Entry> {
         check_length(&node.path)?;
         self.show(caller, &node, &mut entry.attr).await?;
-        let (id, is_new) = self.nodes.lock().number(caller.uid, node);
+        let Numbered { id, is_new, forgotten } = self.nodes.lock().number(caller.uid, node);
+        if let Some(notifications) = self.notifications.get() {
+            notifications.forgotten(&forgotten);
+        }
         self.renumber(&mut entry, id);
         if is_new {
             // Until now, no invalidation was repeated for this number.

@@ -77,6 +77,14 @@ struct Slot {
     ref_use: RefUse,
 }
 
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Numbered {
+    pub(super) id: InodeId,
+    pub(super) is_new: bool,
+    /// The numbers that had to give way.
+    pub(super) forgotten: Vec<InodeId>,
+}
+
 pub(super) struct Nodes {
     slots: HashMap<InodeId, Slot>,
     /// By stored inode and owner.
@@ -114,8 +122,8 @@ impl Nodes {
         self.ids.range((ino, 0)..=(ino, u32::MAX)).map(|(_, id)| *id).collect()
     }
 
-    /// The number of what a user has found, and whether it is new.
-    pub(super) fn number(&mut self, user: u32, node: Node) -> (InodeId, bool) {
+    /// The number of what a user has found.
+    pub(super) fn number(&mut self, user: u32, node: Node) -> Numbered {
         self.uses += 1;
         if let Some(id) = node.backing.ino().and_then(|ino| self.ids.get(&(ino, node.owner))).copied()
             && let Some(slot) = self.slots.get_mut(&id).filter(|slot| slot.node.backing == node.backing)
@@ -129,15 +137,13 @@ impl Nodes {
                 slot.node = Arc::new(node.clone());
                 self.record(id, node);
             }
-            return (id, false);
+            return Numbered { id, is_new: false, forgotten: Vec::new() };
         }
-        if self.slots.len() >= NODES_MAX {
-            self.make_space();
-        }
+        let forgotten = if self.slots.len() >= NODES_MAX { self.make_space() } else { Vec::new() };
         let id = InodeId(self.next);
         self.record(id, node.clone());
         self.insert(id, user, node);
-        (id, true)
+        Numbered { id, is_new: true, forgotten }
     }
 
     pub(super) fn ref_use(&mut self, id: InodeId) -> Option<&mut RefUse> {
@@ -162,21 +168,23 @@ impl Nodes {
         self.slots.remove(&id)
     }
 
-    /// Forgets the older half of the user who has the most, except open refs.
-    fn make_space(&mut self) {
+    /// Forgets the older half of the user who has the most, except open refs. Returns these numbers.
+    fn make_space(&mut self) -> Vec<InodeId> {
         let mut by_user = BTreeMap::<u32, Vec<(u64, InodeId)>>::new();
         for (id, slot) in self.slots.iter().filter(|(_, slot)| slot.ref_use.handles.is_empty()) {
             by_user.entry(slot.user).or_default().push((slot.used, *id));
         }
         let mut most = by_user.into_values().max_by_key(Vec::len).unwrap_or_default();
         most.sort_unstable();
-        for (_, id) in &most[..most.len().div_ceil(2)] {
+        let older: Vec<InodeId> = most[..most.len().div_ceil(2)].iter().map(|(_, id)| *id).collect();
+        for id in &older {
             if let Some(Slot { node, .. }) = self.forget(*id)
                 && let Some(ino) = node.backing.ino()
             {
                 self.ids.remove(&(ino, node.owner));
             }
         }
+        older
     }
 }
 
@@ -193,13 +201,15 @@ mod tests {
             backing: Backing::Published(InodeId(ino)),
             snapshot: None,
         };
-        let (of_owner, _) = nodes.number(1, node(2));
-        let (of_visitor, _) = nodes.number(2, node(3));
+        let of_owner = nodes.number(1, node(2)).id;
+        let of_visitor = nodes.number(2, node(3)).id;
+        let mut forgotten = Vec::new();
         for ino in 0..NODES_MAX as u64 {
-            nodes.number(2, node(ino + 4));
+            forgotten.extend(nodes.number(2, node(ino + 4)).forgotten);
         }
         assert!(nodes.slots.len() <= NODES_MAX && nodes.ids.len() == nodes.slots.len());
-        assert_eq!(nodes.number(1, node(2)), (of_owner, false));
+        assert_eq!(nodes.number(1, node(2)), Numbered { id: of_owner, is_new: false, forgotten: Vec::new() });
+        assert!(forgotten.contains(&of_visitor) && forgotten.len() + nodes.slots.len() == NODES_MAX + 2);
         assert_eq!(nodes.get(of_visitor), None);
     }
 }

@@ -62,6 +62,12 @@ impl Notifications {
         wait_for(invalidate, runtime, clock).await;
     }
 
+    /// These numbers get no further invalidations, although the kernel may keep their names for minutes.
+    /// Without attributes, it asks before it uses them, is told that they are stale, and looks the path up again.
+    pub(super) fn forgotten(&self, ids: &[InodeId]) {
+        ids.iter().for_each(|id| self.cache.attr_changed(*id));
+    }
+
     pub(super) async fn drop_pages(&self, ino: InodeId, runtime: &Runtime, clock: &dyn Clock) {
         let cache = Arc::clone(&self.cache);
         wait_for(move || cache.data_changed(ino), runtime, clock).await;

@@ -2,7 +2,7 @@
 //! majority. They are found by owner and path, so they stay in place when their directory is published.
 
 use super::nodes::{Backing, Node, Path, first_number};
-use super::rules::{self, Addition};
+use super::rules;
 use crate::request::{Call, Opened, Reply};
 use bytes::Bytes;
 use hfcache_base::handover::Topic;
@@ -106,7 +106,7 @@ impl Item {
         if size == 0 || size <= FILE_MAX && !self.is_dropped() {
             self.data.resize(size as usize, 0);
             self.data.shrink_to_fit();
-        } else if rules::addition(&self.path(), self.kind) == Addition::Small {
+        } else if !rules::is_download(&self.path()) {
             return Err(Kind::Quota);
         } else {
             self.data = Vec::new();
@@ -347,6 +347,9 @@ impl Scratch {
     /// Calls about an item itself.
     pub(super) fn serve(&mut self, caller: Caller, id: InodeId, call: &Call) -> Result<Reply, Kind> {
         let item = self.items.get_mut(&id).ok_or(Kind::Stale)?;
+        if item.kind == FileKind::Directory && caller.uid != item.key.0 && rules::is_for_owner(call) {
+            return Err(Kind::AccessDenied);
+        }
         item.used = self.clock.wall();
         if let Some(reply) = item.read(call)? {
             return Ok(reply);

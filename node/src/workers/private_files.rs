@@ -4,8 +4,8 @@ use super::{Next, Worker};
 use crate::running::RunningNode;
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, DirEntry, FileKind};
-use hfcache_base::seam::views::{ASSETS, PRIVATE, snapshot_of};
-use hfcache_base::{InodeId, Kind, Result};
+use hfcache_base::seam::views::{ASSETS, PRIVATE, is_gone, snapshot_of};
+use hfcache_base::{InodeId, Result};
 use hfcache_files::{Caller, Files};
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,10 +41,6 @@ impl Worker for RemovePrivateFiles {
         }
         Ok(Next::Every(CHECK_INTERVAL))
     }
-}
-
-fn is_gone(snapshot: Result<Attr>) -> bool {
-    snapshot.map_or_else(|e| e.kind() == Kind::NotFound, |attr| attr.nlink == 0)
 }
 
 /// They look at the last known state, which recalls no directory from a node that works in it.

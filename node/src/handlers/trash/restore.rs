@@ -11,6 +11,7 @@ use hfcache_base::access::{SEARCH, WRITE};
 use hfcache_base::meta::{FileKind, Op, Reply, Trashed};
 use hfcache_base::seam::Meta;
 use hfcache_base::seam::View;
+use hfcache_base::seam::views::{is_gone, snapshot_beside};
 use hfcache_hub::{HUB, RepoId, RestoreCheck};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
@@ -328,6 +329,21 @@ impl Restoring<'_> {
         Ok(Some(directory))
     }
 
+    /// Whether a path is beside a model that is gone, so that it would be deleted again. Reports that.
+    async fn would_not_stay(&mut self, path: &[u8]) -> Result<bool> {
+        let names = names(path);
+        let shown = names.strip_prefix(self.paths.subdir.as_slice());
+        let Some(snapshot) = shown.and_then(snapshot_beside) else { return Ok(false) };
+        if !is_gone(self.meta.read_known(|view| view.attr(snapshot)).await) {
+            return Ok(false);
+        }
+        self.done.failed += 1;
+        let why =
+            "its model was removed, so it would be deleted again; choose another place with --to".into();
+        self.progress.send(Failed { path: describe(self.paths, path), why }).await;
+        Ok(true)
+    }
+
     /// Whether a managed cache refuses an entry at this path. Reports that.
     async fn is_refused(&mut self, entry: &Trashed, path: &[u8]) -> Result<bool> {
         let Some((check, below)) = self.check.as_mut().zip(in_cache(self.paths, path)) else {
@@ -348,7 +364,7 @@ impl Restoring<'_> {
         let path = self.target(&entry.path);
         let (above, name) = split(&path);
         // The root always exists.
-        if name.is_empty() {
+        if name.is_empty() || self.would_not_stay(&path).await? {
             return Ok(());
         }
         let parent = match self.parent(above).await {
@@ -393,6 +409,9 @@ impl Restoring<'_> {
         let mut tries = Vec::new();
         for entry in entries {
             let path = self.target(&entry.path);
+            if self.would_not_stay(&path).await? {
+                continue;
+            }
             let parent = self.place_for(entry, &path).await;
             let name = split(&path).1.to_vec();
             if parent.is_ok() && self.is_refused(entry, &path).await? {

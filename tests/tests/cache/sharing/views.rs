@@ -118,6 +118,26 @@ fn files_beside_the_model_are_private(site: &Site) {
     elsewhere.ok("test ! -e $S/made");
 }
 
+fn a_visitor_leaves_the_working_directory_alone(site: &Site) {
+    pull(site, "plain");
+    let alice = job(site, "alice", 1, "plain");
+    for (round, place) in ["$S", "$R"].into_iter().enumerate() {
+        let dir =
+            alice.ok(&format!("mkdir -p {place}/work/deep; cd {place}/work/deep; echo mine >a; pwd -P"));
+        let running = alice.start(&format!(
+            "cd {dir}; touch ~/in{round}; until test -e ~/visited{round}; do sleep 0.1; done
+             test $(readlink /proc/self/cwd) = {dir}; cat a"
+        ));
+        eventually("the job runs", SOON, || alice.run(&format!("test -e in{round}")).status.success());
+        let visits = ["bob", "root"].map(|user| site.login(user, 1)).map(|visitor| {
+            [format!("ls {dir}"), format!("cat {dir}/a")].map(|visit| visitor.run(&visit).status.success())
+        });
+        alice.ok(&format!("touch visited{round}"));
+        finish(running);
+        assert_eq!(visits, [[false; 2]; 2], "{place}");
+    }
+}
+
 fn a_file_that_is_not_fetched_yet_cannot_be_replaced(site: &Site) {
     pull(site, "partly --include model.bin");
     let alice = job(site, "alice", 1, "partly");
@@ -139,13 +159,19 @@ fn they_go_with_their_commit(site: &Site) {
     let bob = job(site, "bob", 1, "gone");
     bob.ok("mkdir $S/dir; echo mine >$S/dir/leaving");
     let stored = "find $HF_ASSETS_CACHE -name leaving";
-    assert_ne!(bob.ok(stored), "");
+    let path = bob.ok(stored);
+    assert_ne!(path, "");
     site.login("root", 0).ok("hfcache rm acme/gone --yes");
     bob.ok("test ! -e $R");
     pull(site, "gone");
     bob.ok("test -e $S/model.bin; test ! -e $S/dir");
     eventually("the files are removed", SOON, || bob.run(stored).stdout.is_empty());
     kept.ok("test -e $S/kept");
+    bob.refused(&format!("hfcache trash restore {path}"), "choose another place with --to");
+    bob.sees(
+        &format!("hfcache trash restore {path} --to $HF_ASSETS_CACHE/back; cat $HF_ASSETS_CACHE/back"),
+        "mine",
+    );
 }
 
 fn a_view_gives_no_access(site: &Site) {
@@ -206,6 +232,7 @@ const CHECKS: &[Check<Site>] = &[
     ("users_of_one_machine_write_at_the_same_time", users_of_one_machine_write_at_the_same_time),
     ("files_beside_the_model_are_private", files_beside_the_model_are_private),
     ("a_file_that_is_not_fetched_yet_cannot_be_replaced", a_file_that_is_not_fetched_yet_cannot_be_replaced),
+    ("a_visitor_leaves_the_working_directory_alone", a_visitor_leaves_the_working_directory_alone),
     ("they_go_with_their_commit", they_go_with_their_commit),
     ("a_view_gives_no_access", a_view_gives_no_access),
     ("a_view_follows_the_cache_at_once", a_view_follows_the_cache_at_once),
