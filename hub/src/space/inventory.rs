@@ -14,6 +14,7 @@ use crate::layout::paths::{BLOBS, DAMAGED, INCOMPLETE, PINS, RESUMABLE, RepoLock
 use crate::layout::repo_id::RepoId;
 use crate::rules::keep::{CommitState, KeepReason, KeepRules, Replacement, keep_reason};
 use hfcache_base::access::User;
+use hfcache_base::limits::TRASH_SHARE;
 use hfcache_base::meta::{Attr, Subject, Timestamp, Usage};
 use hfcache_base::seam::{MonotonicTime, View};
 use hfcache_base::{Feature, InodeId, Kind, Result};
@@ -25,8 +26,6 @@ use tokio::task::consume_budget;
 pub(super) const FAILURE_BACKOFF: Duration = Duration::from_secs(15);
 /// An unfinished file without a lock, such as that of an upload, is given up after this time.
 const SILENCE_MAX: Duration = Duration::from_secs(3_600);
-/// The trash may take this part of the disks at the cost of models.
-const TRASH_SHARE: u64 = 20;
 /// Background compression changes no counter.
 const SCAN_AGE_MAX: Duration = Duration::from_secs(300);
 

@@ -262,7 +262,16 @@ impl Parts {
         self.work(node, RetireKey(node.clone()));
         self.work(node, RemoveOldMembers { meta: meta.clone(), net: net.clone() });
         if config.storage {
-            self.work(node, TrimTrash::new(meta.clone(), store.clone(), clock.clone()));
+            self.work(
+                node,
+                TrimTrash::new(
+                    net.me(),
+                    meta.clone(),
+                    store.clone(),
+                    clock.clone(),
+                    node.paths.subdir.clone(),
+                ),
+            );
             if let Some(every) = config.backup()? {
                 self.work(node, WriteBackups { node: node.clone(), every });
             }
