@@ -211,7 +211,8 @@ impl Files {
         self.table.inodes()
     }
 
-    /// The files that are open, and those that programs have opened since the last call.
+    /// The files that programs have opened since the last call, and those that were open then and still are.
+    /// What the node itself has open for a moment is not in use.
     pub fn take_used_files(&self) -> Vec<InodeId> {
         self.table.take_used()
     }

@@ -26,6 +26,8 @@ pub(crate) struct Table {
     last_handle: AtomicU64,
     /// What programs have opened since the last [`Table::take_used`].
     opened: Mutex<HashSet<InodeId>>,
+    /// What was open at that call.
+    was_open: Mutex<HashSet<InodeId>>,
 }
 
 impl Table {
@@ -54,7 +56,11 @@ impl Table {
 
     pub(crate) fn take_used(&self) -> Vec<InodeId> {
         let opened = std::mem::take(&mut *self.opened.lock());
-        opened.into_iter().chain(self.inodes()).collect()
+        let open: HashSet<InodeId> = self.inodes().into_iter().collect();
+        let mut was_open = self.was_open.lock();
+        let used = opened.into_iter().chain(open.intersection(&was_open).copied()).collect();
+        *was_open = open;
+        used
     }
 
     /// Registers an open of an inode. If the file is already open with newer content, it keeps that.

@@ -270,3 +270,15 @@ async fn parallel_page_faults_are_all_answered() {
     assert!(cells.values().all(|n| *n == 1), "each cell is fetched once");
     until("all fetches end", || b.chunks.gets.load(Ordering::SeqCst) == cells.len()).await;
 }
+
+/// Otherwise an upload, which reads `.gitattributes`, could keep the commits before it from being squashed.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_the_node_has_open_for_a_moment_is_not_in_use() {
+    let node = World::empty().node();
+    let ino = node.put(ROOT, "blob", b"x").await;
+    node.files.take_used_files();
+    let own = node.files.uncached();
+    let _open = own.open(Default::default(), ino, Default::default()).await.expect("open");
+    assert_eq!(node.files.take_used_files(), []);
+    assert_eq!(node.files.take_used_files(), [ino]);
+}
