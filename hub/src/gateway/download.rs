@@ -121,7 +121,9 @@ async fn store_file(
             store.keep_blob(draft, &repo.id, etag).await?;
         }
     }
-    Ok(link(&repo, &source.file).await?)
+    let linked = link(&repo, &source.file).await;
+    store.tidy_after_download(&repo.id, &source.file.commit, &source.file.path, etag).await?;
+    Ok(linked?)
 }
 
 /// Puts a blob that has arrived into the snapshot, also at other paths with this content: clients do not ask

@@ -14,7 +14,7 @@ use crate::layout::repo_id::RepoId;
 use crate::rules::keep::{CommitState, KeepReason, KeepRules, Replacement, keep_reason};
 use crate::rules::readers::Readers;
 use hfcache_base::meta::{Attr, Timestamp};
-use hfcache_base::{InodeId, Result};
+use hfcache_base::{InodeId, Kind, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,6 +24,7 @@ const MARK: &[u8] = b"trusted.hfcache.evicting";
 const ANY: &str = "*";
 /// Most commits that a mark names.
 const MARKED_MAX: usize = 100;
+const TRIES_MAX: u32 = 5;
 /// Nodes look for marks once a second.
 const OBJECTION_WAIT: Duration = Duration::from_millis(2_500);
 /// On the origin of a removed commit: its [`RemovalNote`].
@@ -182,6 +183,32 @@ impl Store {
         Ok(())
     }
 
+    /// A download adds its file without the lock, so a removal can miss the link, or take the blob. This
+    /// waits for such a removal, and takes away what it has left.
+    pub(crate) async fn tidy_after_download(
+        &self,
+        id: &RepoId,
+        commit: &str,
+        path: &str,
+        etag: &str,
+    ) -> Result<()> {
+        let repo = self.repo(id);
+        let Some(dir) = self.find(&id.directory()).await? else { return Ok(()) };
+        if !self.is_marked(dir.ino).await?
+            && repo.tree(commit).await?.is_some()
+            && repo.blob(etag).await?.is_some()
+        {
+            return Ok(());
+        }
+        let lock = repo.lock_to_remove().await?;
+        if repo.tree(commit).await?.is_none() && repo.origin(commit).await?.is_none() {
+            repo.remove(&lock, &BTreeSet::from([commit.to_owned()]), self.policy().await?.removal()).await?;
+        } else if repo.blob(etag).await?.is_none() {
+            self.remove(&id.file_path(commit, path)).await?;
+        }
+        Ok(())
+    }
+
     /// Removes the old commits that nothing refers to and nobody uses.
     pub(crate) async fn prune(&self, id: &RepoId, rule: PruneRule, dry_run: bool) -> Result<Pruned> {
         let repo = self.repo(id);
@@ -218,7 +245,15 @@ impl RemovalClaim<'_> {
             if policy.checks_restores() && !self.commits.is_empty() && self.store.files.has_trash().await? {
                 self.write_notes().await?;
             }
-            self.store.repo(self.id).remove(self.lock, &self.commits, policy.removal()).await
+            let repo = self.store.repo(self.id);
+            let mut tries = 1;
+            loop {
+                match repo.remove(self.lock, &self.commits, policy.removal()).await {
+                    // Downloads that were running have added files meanwhile.
+                    Err(e) if e.kind() == Kind::NotEmpty && tries < TRIES_MAX => tries += 1,
+                    removed => return removed,
+                }
+            }
         };
         let removed = removed.await;
         removed.and(self.give_up().await)
