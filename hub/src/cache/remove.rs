@@ -51,8 +51,18 @@ impl Repo {
                 self.io.remove_all(&draft).await?;
             }
         }
-        for (name, _) in self.all_refs().await?.iter().filter(|(_, commit)| commits.contains(commit)) {
+        let (gone, other_refs): (Vec<_>, Vec<_>) =
+            self.all_refs().await?.into_iter().partition(|(_, commit)| commits.contains(commit));
+        for (name, _) in &gone {
             self.remove_ref(name).await?;
+        }
+        // A branch that had to leave its short name to a tag gets it now.
+        for tag in gone.iter().filter_map(|(name, _)| name.strip_prefix("refs/tags/")) {
+            let long = format!("refs/heads/{tag}");
+            if let Some((_, commit)) = other_refs.iter().find(|(name, _)| *name == long) {
+                self.set_ref(tag, commit).await?;
+                self.remove_ref(&long).await?;
+            }
         }
         let mut removed = vec![self.id.path(REMOVED)];
         for commit in commits {
