@@ -114,10 +114,11 @@ impl Push<'_> {
         }
         let lock = self.store.repo(&repo).lock(RepoLock::Commit).await?;
         let dir = self.store.find(&repo.directory()).await?.filter(|dir| dir.kind != FileKind::Symlink);
-        // The size of a directory is the number of its entries.
-        if dir.as_ref().is_some_and(|dir| dir.size > 0)
-            || !self.create(lock, &repo, dir, &wanted.settings).await?
-        {
+        // A refused upload leaves content, but no commit. In a shared directory, a client may be downloading.
+        let has_entries = dir.as_ref().is_some_and(|dir| dir.size > 0);
+        let is_taken = has_entries
+            && (self.policy.users_write() || !self.store.as_root().repo(&repo).commits().await?.is_empty());
+        if is_taken || !self.create(lock, &repo, dir, &wanted.settings).await? {
             return self.exists(&repo);
         }
         self.note(&repo, "created", None);
@@ -131,7 +132,7 @@ impl Push<'_> {
         Ok(json_response(StatusCode::CONFLICT, &answer))
     }
 
-    /// Builds a repository under another name, unless it has an empty directory. Returns `false` if a client
+    /// Builds a repository under another name, unless it has a directory already. Returns `false` if a client
     /// of the mount has taken the name meanwhile.
     async fn create(
         &self,
