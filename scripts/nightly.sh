@@ -50,6 +50,7 @@ sim-shared   new seeds of the simulator, with shared files
 sim-trees    new seeds of the simulator, with delegated directories
 sim-light    new seeds of the simulator, with light members
 sim-planted  the simulator finds each planted bug
+model        100,000 steps of random histories against the model of a managed cache
 fuzz         every fuzz target for a minute"
 
 names() { cut -d ' ' -f 1 <<<"$PARTS"; }
@@ -126,7 +127,7 @@ arm64() {
   export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
   cargo build --workspace --locked --bin hfcache "${options[@]}"
   HFCACHE_BIN=$TARGET/$target/emulated/hfcache on_kernel arm64 appends_and_holes:: "${options[@]}"
-  options+=(--lib --exclude=hfcache-{tests,jepsen,sim})
+  options+=(--lib --exclude=hfcache-{tests,jepsen,sim,model})
   hub=$(test_program hfcache_hub "${options[@]}")
   net=$(test_program hfcache_net "${options[@]}")
   # Two unit tests need the guest: one for sock_diag, the other for its clock. Others need files and programs that it lacks.
@@ -271,6 +272,11 @@ run() {
       simulate --count $((SIM_SEEDS * 2)) --workload trees --light
       ;;
     sim-planted) simulate --planted ;;
+    model)
+      need_basics
+      cargo build --profile sim --locked -p hfcache-model
+      limited cargo run --profile sim --locked -p hfcache-model -- --seconds 1500 --at-least 100000
+      ;;
     fuzz)
       need_basics g++
       HFCACHE_FUZZ_SECONDS=60 limited tests/fuzz/run.py

@@ -82,12 +82,16 @@ pub(crate) async fn user_id(accounts: &Arc<dyn AccountNames>, name: &str) -> Opt
 
 /// The group of a namespace if this user is a member.
 pub(crate) async fn own_group(accounts: &Arc<dyn AccountNames>, user: &User, namespace: &str) -> Option<u32> {
+    group_id(accounts, namespace).await.filter(|group| user.gids.contains(group))
+}
+
+/// The group with the name of a namespace.
+pub(crate) async fn group_id(accounts: &Arc<dyn AccountNames>, namespace: &str) -> Option<u32> {
     let accounts = Arc::clone(accounts);
     let name = namespace.to_owned();
     let with_domain = name.rsplit_once(AT).map(|(name, domain)| format!("{name}@{domain}"));
     let group = move || accounts.group(&name).or_else(|| accounts.group(&with_domain?));
-    let group = compute(group).await.ok().flatten();
-    group.filter(|group| user.gids.contains(group))
+    compute(group).await.ok().flatten()
 }
 
 /// A user who is not the caller, with the groups that this machine knows.

@@ -157,7 +157,11 @@ impl Hub {
         Box::pin(self.respond(user, request))
     }
 
-    async fn respond(&self, user: Option<&User>, request: Request<RequestBody>) -> Response<HubBody> {
+    async fn respond(&self, user: Option<&User>, mut request: Request<RequestBody>) -> Response<HubBody> {
+        if request.extensions().get::<Mounted>().is_none() {
+            // It has not come through the server, which removes the prefix early.
+            Mounted::take(&mut request);
+        }
         let (mut head, body) = request.into_parts();
         notices::SentNotices::take(&mut head);
         let context = RequestContext { user, head: &head };

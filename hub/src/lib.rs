@@ -92,6 +92,7 @@ pub use managed::removal::{Removed, Remover};
 pub use managed::restore::RestoreCheck;
 pub use managed::undo::RestoredRepo;
 pub use rules::keep::KeepReason;
+pub use rules::planted::RepoBug;
 pub use rules::readers::{AccessStatus, Approval, Readers, RepoGate};
 pub use server::peer::{of_unix as user_of_connection, socket_in};
 pub use server::table::{ConnectionSlot, ConnectionTable};

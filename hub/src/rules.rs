@@ -11,4 +11,5 @@
 pub(crate) mod keep;
 pub(crate) mod names;
 pub(crate) mod payer;
+pub(crate) mod planted;
 pub(crate) mod readers;

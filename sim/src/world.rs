@@ -9,7 +9,7 @@ use crate::seeded_rng::SeededRng;
 use futures::future::try_join_all;
 use hfcache_base::limits::{GIB, MIB};
 use hfcache_base::meta::{Applied, Change, Op, Reply, Timestamp, Token, TokenUse};
-use hfcache_base::seam::{ChangeSink, Chunks, Clock, Disk, Meta};
+use hfcache_base::seam::{ChangeSink, Chunks, Clock, Disk, Meta, Net};
 use hfcache_base::{Error, HandoverLog, Kind, NodeId, Result, SessionId};
 use hfcache_files::{Files, FilesOptions, Handle};
 use hfcache_raft::consensus::{Consensus, LogRetention, OpenOptions};
@@ -35,6 +35,7 @@ const LATE: Duration = Duration::from_secs(20);
 #[derive(Clone)]
 pub struct Running {
     pub power: Power,
+    pub net: Arc<dyn Net>,
     pub meta: Arc<dyn Meta>,
     /// One of these two is set.
     pub consensus: Option<Arc<Consensus>>,
@@ -406,7 +407,7 @@ impl World {
         *machine.session.lock() = None;
         meta.subscribe(Arc::new(ClosedSessions(Arc::downgrade(self))));
         self.watch(machine, power, &member);
-        let mut options = StoreOptions::new(DATA.into(), disk, net, clock.clone(), rng);
+        let mut options = StoreOptions::new(DATA.into(), disk, net.clone(), clock.clone(), rng);
         options.reserve = 64 * MIB;
         options.copies_floor = GIB / 4;
         options.throttle = UpkeepThrottle { full_pass: Duration::from_secs(30), ..UpkeepThrottle::default() };
@@ -448,7 +449,7 @@ impl World {
             machine.is_away(Duration::ZERO);
         }
         machine.has_mount.store(self.keeps_mounts, Ordering::Relaxed);
-        Ok(Running { power: power.clone(), meta, consensus, light, store, files, kernel, reopened })
+        Ok(Running { power: power.clone(), net, meta, consensus, light, store, files, kernel, reopened })
     }
 
     fn handover(&self, disk: Arc<dyn Disk>, takes_over: bool) -> Result<Arc<HandoverLog>> {

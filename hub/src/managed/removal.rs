@@ -9,6 +9,7 @@ use crate::layout::managed::Evictable;
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::RepoId;
 use crate::rules::keep::{KeepReason, KeepRules, Replacement};
+use crate::rules::planted::RepoBug;
 use crate::space::UPSTREAM_CHECK_TIMEOUT;
 use hfcache_base::access::User;
 use hfcache_base::{Error, Kind, Result};
@@ -88,7 +89,7 @@ impl ManagedWriter {
             return claim.give_up().await.map(|()| Removed { kept, is_in_trash: false });
         }
         let is_replaceable = |commit| request.replacements.get(commit) == Some(&Replacement::Downloadable);
-        let skips_trash = claim.commits.iter().all(is_replaceable);
+        let skips_trash = claim.commits.iter().all(is_replaceable) || RepoBug::SkippedTrash.is_planted();
         self.carry_out(id, claim, skips_trash).await?;
         if !pins.owners().is_empty() {
             self.store.charge_pins(id, &self.accounts).await?;

@@ -1,6 +1,7 @@
 //! Whether a commit may go. Eviction, `hfcache evict`, `rm`, `prune` and the calls that shorten a history
 //! only differ in their [`KeepRules`]. Pure.
 
+use super::planted::RepoBug;
 use crate::layout::managed::{Evictable, ManagedSettings};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -80,6 +81,7 @@ pub(crate) fn keep_reason(commit: &CommitState, rules: KeepRules) -> Option<Keep
         _ => (Evictable::All, Duration::ZERO),
     };
     let spares_names = matches!(rules, KeepRules::Prune { .. });
+    let spares_open = rules != KeepRules::Remove { spares_open: false } && !RepoBug::IgnoredJob.is_planted();
     let lacks = |replacement| scope == Evictable::Downloads && commit.replacement == replacement;
     let reasons = [
         (KeepReason::Branch, spares_names && commit.has_branch),
@@ -87,7 +89,7 @@ pub(crate) fn keep_reason(commit: &CommitState, rules: KeepRules) -> Option<Keep
         (KeepReason::Pinned, commit.is_pinned),
         (KeepReason::Upload, commit.is_upload && scope < Evictable::All),
         (KeepReason::Irreplaceable, scope == Evictable::Nothing || lacks(Replacement::Unavailable)),
-        (KeepReason::Open, commit.is_open && rules != KeepRules::Remove { spares_open: false }),
+        (KeepReason::Open, commit.is_open && spares_open),
         (KeepReason::Growing, commit.is_growing && matches!(rules, KeepRules::Evict { .. })),
         (KeepReason::RecentlyUsed, commit.idle.is_some_and(|idle| idle < unused_for)),
         (KeepReason::Unanswered, lacks(Replacement::Unanswered)),

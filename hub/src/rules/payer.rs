@@ -1,5 +1,6 @@
 //! Whose quota content counts for. Whatever a user keeps from being evicted counts for them. Pure.
 
+use super::planted::RepoBug;
 use hfcache_base::access::User;
 use hfcache_base::meta::Payer;
 
@@ -29,6 +30,7 @@ pub(crate) fn payer(user: &User, holding: Holding, curators: Option<u32>) -> Opt
     let gid = match holding {
         _ if user.uid == 0 => return None,
         Holding::Brought(Namespace::Other) | Holding::Pin if is_curator => return None,
+        Holding::Brought(_) if RepoBug::FreeUpload.is_planted() => return None,
         Holding::Brought(Namespace::Group(gid)) => gid,
         _ => user.gids.first().copied().unwrap_or(user.uid),
     };

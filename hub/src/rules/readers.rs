@@ -1,6 +1,7 @@
 //! Who may read a repository. The answer is stored as the permissions of its directory, which the kernel and
 //! the endpoint of every node enforce. Pure.
 
+use super::planted::RepoBug;
 use hfcache_base::access::{Ownership, READ, SEARCH, User, is_private, may};
 use hfcache_base::acl::{Acl, Tag};
 use serde::{Deserialize, Serialize};
@@ -101,8 +102,9 @@ pub(crate) enum ReadersChange {
 pub(crate) struct Owners {
     /// That user, and the user of the namespace. Empty if the former is unknown.
     pub(crate) users: BTreeSet<u32>,
-    /// The group of the namespace, if that user is a member.
+    /// The group of the namespace, and whether that user is in it.
     pub(crate) group: Option<u32>,
+    pub(crate) is_member: bool,
     pub(crate) primary_group: Option<u32>,
 }
 
@@ -135,7 +137,8 @@ impl RepoGate {
 
 impl Owners {
     fn private(&self) -> Result<Readers, ReadersRefusal> {
-        self.group.or(self.primary_group).map(Readers::Group).ok_or(ReadersRefusal::UnknownUser)
+        let group = self.group.filter(|_| self.is_member).or(self.primary_group);
+        group.map(Readers::Group).ok_or(ReadersRefusal::UnknownUser)
     }
 
     /// The primary group is no owner of a gate, because it may contain everybody.
@@ -178,7 +181,7 @@ impl Readers {
                 restricted => Ok(restricted),
             },
             (ReadersChange::Settings(wish), _) => self.granted(wish, owners),
-            (ReadersChange::Move, Self::Group(_)) => owners.private(),
+            (ReadersChange::Move, Self::Group(_)) if !RepoBug::KeptReaders.is_planted() => owners.private(),
             (ReadersChange::Move, Self::Gate(old)) => {
                 let mut new =
                     RepoGate { requests: old.requests.clone(), ..owners.gate(old.approval, old.private)? };
@@ -261,7 +264,7 @@ mod tests {
     const PUBLIC: Wish = Wish { private: Some(false), approval: None };
 
     fn alice(group: Option<u32>) -> Owners {
-        Owners { users: BTreeSet::from([1]), group, primary_group: Some(100) }
+        Owners { users: BTreeSet::from([1]), group, is_member: group.is_some(), primary_group: Some(100) }
     }
 
     fn gate(approval: Approval, requests: &[(u32, AccessStatus)]) -> RepoGate {

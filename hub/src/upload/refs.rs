@@ -10,6 +10,7 @@ use crate::http::describe::{HEADS, TAGS};
 use crate::http::error::ApiError;
 use crate::layout::repo_id::{RepoId, split_path};
 use crate::rules::names::Meaning;
+use crate::rules::planted::RepoBug;
 use crate::threads::task_failed;
 use crate::units::date;
 use hyper::StatusCode;
@@ -105,6 +106,7 @@ impl Push<'_> {
     ) -> Result<Value, ApiError> {
         let repo = self.writable(id).await?;
         let lock = self.lock(&repo).await?;
+        let start = if RepoBug::WrongStart.is_planted() { "main" } else { start };
         let commit = repo.commit(start).await?.ok_or_else(|| ApiError::no_revision(&repo.id, start))?;
         let refs = repo.refs().await?;
         let stored = branch_ref(name, &refs);

@@ -83,7 +83,8 @@ impl Push<'_> {
         let mut owners = Owners::default();
         if let Some(user) = self.user {
             let namespace = id.namespace().unwrap_or_default();
-            owners.group = accounts::own_group(self.accounts, user, namespace).await;
+            owners.group = accounts::group_id(self.accounts, namespace).await;
+            owners.is_member = owners.group.is_some_and(|group| user.gids.contains(&group));
             owners.primary_group = user.gids.first().copied();
             if user.uid != NOBODY {
                 owners

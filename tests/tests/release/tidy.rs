@@ -113,9 +113,9 @@ fn may_depend(from: &str, on: &str) -> bool {
         return from == "hfcache-storage";
     }
     match from {
-        _ if on == "hfcache-fuzz" => false,
+        _ if on == "hfcache-fuzz" || on == "hfcache-model" => false,
         "hfcache-jepsen" => true,
-        "hfcache-sim" => on != "hfcache",
+        "hfcache-sim" | "hfcache-model" => on != "hfcache",
         "hfcache-tests" => on != "hfcache-jepsen",
         "hfcache" | "hfcache-fuzz" => !["hfcache-tests", "hfcache-jepsen", "hfcache-sim"].contains(&on),
         "hfcache-net" | "hfcache-raft" | "hfcache-storage" | "hfcache-files" => on == "hfcache-base",

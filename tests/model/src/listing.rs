@@ -1,0 +1,103 @@
+//! Finds out what a repository has, by the layout that all clients share. It opens no content, which would count
+//! as use.
+
+use crate::spec::{Listed, Listing, Pinned};
+use crate::steps::{File, Name, Who};
+use anyhow::{Context, Result};
+use async_trait::async_trait;
+use serde_json::Value;
+use std::collections::BTreeSet;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Found {
+    Directory,
+    File,
+    Link(String),
+}
+
+/// A mount, as root sees it. Paths start at its top.
+#[async_trait(?Send)]
+pub trait Mounted {
+    /// Empty if there is no such directory.
+    async fn entries(&self, path: &str) -> Result<Vec<(String, Found)>>;
+
+    async fn text(&self, path: &str) -> Result<String>;
+
+    /// Those who can get into a directory.
+    async fn readers(&self, path: &str) -> Result<BTreeSet<Who>>;
+}
+
+/// All files and links below a directory, by their paths in it.
+async fn below(mount: &dyn Mounted, top: &str) -> Result<Vec<(String, Found)>> {
+    let mut all = Vec::new();
+    let mut todo = vec![String::new()];
+    while let Some(dir) = todo.pop() {
+        for (name, found) in mount.entries(&format!("{top}/{dir}")).await? {
+            match found {
+                Found::Directory => todo.push(format!("{dir}{name}/")),
+                _ => all.push((format!("{dir}{name}"), found)),
+            }
+        }
+    }
+    Ok(all)
+}
+
+pub async fn list(mount: &dyn Mounted, name: Name) -> Result<Listing> {
+    let mut listing = Listing::default();
+    match mount.entries("hub").await?.into_iter().find(|(found, _)| *found == name.directory()) {
+        None => return Ok(listing),
+        Some((_, Found::Link(target))) => {
+            listing.moved_to =
+                Some(Name::ALL.into_iter().find(|name| name.directory() == target).context(target)?);
+            return Ok(listing);
+        }
+        Some(_) => {}
+    }
+    let repo = format!("hub/{}", name.directory());
+    listing.readers = Some(mount.readers(&repo).await?);
+    let blobs = mount.entries(&format!("{repo}/blobs")).await?;
+    listing.blobs = blobs.iter().filter_map(|(hash, _)| File::with_hash(hash)).collect();
+    for (list, _) in mount.entries(&format!("{repo}/trees")).await? {
+        let Some(id) = list.strip_suffix(".json") else { continue };
+        let tree: Value = serde_json::from_str(&mount.text(&format!("{repo}/trees/{list}")).await?)?;
+        let title = tree["hfcache"]["commit"]["title"].as_str().unwrap_or_default().to_owned();
+        listing.commits.insert(id.to_owned(), Listed { title, ..Listed::default() });
+    }
+    for (path, found) in below(mount, &format!("{repo}/snapshots")).await? {
+        let (id, path) = path.split_once('/').context("a file is beside the snapshots")?;
+        let commit = listing.commits.entry(id.to_owned()).or_default();
+        let hash = if let Found::Link(target) = &found { target.rsplit('/').next() } else { None };
+        let is_stored = |hash: &&str| blobs.iter().any(|(blob, _)| blob == hash);
+        match hash.filter(is_stored).map(File::with_hash) {
+            Some(Some((file, version))) if file.path() == path => drop(commit.files.insert(file, version)),
+            Some(None) if path == ".gitattributes" => {}
+            _ => drop(commit.broken.insert(path.to_owned())),
+        }
+    }
+    for (pin, _) in mount.entries(&format!("{repo}/.pins")).await? {
+        let (what, uid) = pin.split_once('@').context("a pin has no owner")?;
+        let owner = Who::ALL
+            .into_iter()
+            .find(|who| who.uid().to_string() == uid)
+            .context("find the owner of a pin")?;
+        let what = match what.strip_prefix("branch-") {
+            Some(branch) => Pinned::Branch(branch.replace("%2F", "/")),
+            None if what == "all" => Pinned::All,
+            None => Pinned::Commit(what.to_owned()),
+        };
+        listing.pins.insert((owner, what));
+    }
+    for (path, _) in below(mount, &format!("{repo}/refs")).await? {
+        let id = mount.text(&format!("{repo}/refs/{path}")).await?;
+        match path.strip_prefix("refs/tags/") {
+            Some(tag) => listing.tags.insert(tag.to_owned(), id),
+            None => listing.branches.insert(path, id),
+        };
+    }
+    // A tag also has its short name, and a branch of that name has a long one.
+    let branches = std::mem::take(&mut listing.branches).into_iter();
+    let branches = branches.filter(|(name, id)| listing.tags.get(name) != Some(id));
+    listing.branches =
+        branches.map(|(name, id)| (name.trim_start_matches("refs/heads/").to_owned(), id)).collect();
+    Ok(listing)
+}

@@ -1,0 +1,104 @@
+//! `model` plays new random histories in the simulator until one violates a promise.
+
+#[path = "../../../sim/src/entropy.rs"]
+mod entropy;
+
+use anyhow::{Result, ensure};
+use clap::Parser;
+use hfcache_hub::RepoBug;
+use hfcache_model::search::{Search, simulate};
+use hfcache_model::sim::SimSite;
+use hfcache_model::steps::Step;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tracing_subscriber::EnvFilter;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Checks a managed cache against a model of what it promises
+#[derive(Parser)]
+struct Options {
+    /// Play only this history. It takes the same course each time
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Try seeds from this one on [default: a random one]
+    #[arg(long, conflicts_with = "seed")]
+    from: Option<u64>,
+    /// Begin no history after this time
+    #[arg(long, default_value_t = 60)]
+    seconds: u64,
+    /// The average number of steps in a history
+    #[arg(long, default_value_t = 60)]
+    length: usize,
+    /// How many histories to play at a time [default: the number of processors]
+    #[arg(long)]
+    jobs: Option<usize>,
+    /// Fail if fewer steps were checked
+    #[arg(long, default_value_t = 1)]
+    at_least: u64,
+    /// Use only these kinds of operations, such as Commit,Squash,Load
+    #[arg(long)]
+    only: Option<String>,
+    /// Leave out these kinds of operations, such as Crash
+    #[arg(long, value_delimiter = ',')]
+    without: Vec<String>,
+    /// Go on after a failure, and show each kind of failure once
+    #[arg(long)]
+    keep_going: bool,
+    /// Plant a bug, to see that it is found
+    #[arg(long)]
+    plant: Option<String>,
+    /// Play the history that comes as JSON on the standard input
+    #[arg(long, hide = true)]
+    play: bool,
+    /// Skip most of its steps that name something that does not exist
+    #[arg(long, hide = true)]
+    thrifty: bool,
+}
+
+fn play(is_thrifty: bool) -> Result<()> {
+    entropy::set_seed(1);
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("off"));
+    tracing_subscriber::fmt().with_env_filter(filter).without_time().with_writer(std::io::stderr).init();
+    let history: Vec<Step> = serde_json::from_reader(std::io::stdin().lock())?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
+    let played = runtime.block_on(Box::pin(async {
+        anyhow::Ok(hfcache_model::play::play(&SimSite::found().await?, &history, is_thrifty).await)
+    }))?;
+    println!("{}", serde_json::to_string(&played)?);
+    std::process::exit(0)
+}
+
+fn main() -> Result<()> {
+    let options = Options::parse();
+    if let Some(name) = &options.plant {
+        let bug: RepoBug = serde_json::from_value(name.as_str().into())?;
+        ensure!(bug.plant(), "only builds with debug assertions have planted bugs; use the profile sim");
+    }
+    if options.play {
+        return play(options.thrifty);
+    }
+    let first = options
+        .seed
+        .or(options.from)
+        .unwrap_or(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64);
+    let search = Search {
+        seeds: first..options.seed.map_or(u64::MAX, |seed| seed + 1),
+        time: Duration::from_secs(options.seconds),
+        length: options.length,
+        jobs: options.jobs.unwrap_or(std::thread::available_parallelism()?.get()),
+        only: options.only,
+        without: options.without,
+        keeps_going: options.keep_going,
+    };
+    let program = std::env::current_exe()?;
+    let flags =
+        Vec::from_iter(options.plant.iter().map(|bug| format!("--plant={bug}")).chain(["--thrifty".into()]));
+    let findings = search.run(&|history| simulate(&program, &flags, history))?;
+    let counts = findings.counts.iter().map(|(kind, (done, refused))| format!("{kind} {done}/{refused}"));
+    println!("Done/refused: {}", Vec::from_iter(counts).join(", "));
+    println!("{} steps in {} histories, from seed {first}", findings.steps(), findings.histories);
+    ensure!(findings.failures.is_empty(), "a promise was violated");
+    ensure!(findings.steps() >= options.at_least, "fewer than {} steps were checked", options.at_least);
+    Ok(())
+}

@@ -1,0 +1,243 @@
+//! A site on the simulator's machines and clock, with the real code of consensus, storage, files, views,
+//! endpoint, gateway and eviction.
+//!
+//! ```text
+//! this file  the cluster, and who performs which action
+//! client     the requests of `huggingface_hub`
+//! commands   what a node does for commands
+//! node       wires the parts, as a node does
+//! mount      stands in for the kernel
+//! ```
+
+mod client;
+mod commands;
+mod mount;
+mod node;
+
+use crate::listing::list;
+use crate::mock_hub::MockHub;
+use crate::site::Site;
+use crate::spec::{Action, Listing, Outcome, Report, UNUSED_FOR};
+use crate::steps::{CURATORS, Door, File, Name, Node, Op, Place, Policy, VERSIONS, Who};
+use anyhow::{Context, Result, bail};
+use async_trait::async_trait;
+use client::{Client, Upload};
+use hfcache_base::InodeId;
+use hfcache_base::meta::{self, Limit, NewNode, Subject};
+use hfcache_files::Caller;
+use hfcache_hub::{Evictable, HubBody, ManagedSettings};
+use hfcache_sim::world::World;
+use hfcache_storage::CompressOrder;
+use http_body_util::BodyExt;
+use mount::OpenFile;
+use node::Parts;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// A light member needs this long to find a replica again.
+const RECOVERY: Duration = Duration::from_secs(20);
+
+pub struct SimSite {
+    world: Arc<World>,
+    hub: Arc<MockHub>,
+    nodes: Mutex<BTreeMap<Node, Arc<Parts>>>,
+    jobs: Mutex<BTreeMap<Who, (Arc<Parts>, Job)>>,
+    uploads: Mutex<BTreeMap<Who, Upload>>,
+}
+
+enum Job {
+    File(OpenFile),
+    Transfer(HubBody),
+}
+
+impl SimSite {
+    pub async fn found() -> Result<Self> {
+        let world = World::found(1, (1, 1), false).await?;
+        let first = world.machines[0].running().context("start the replica")?;
+        for (name, mode) in [("hub", 0o755), ("assets", 0o1777)] {
+            first
+                .files
+                .make(Caller::default(), InodeId::ROOT, name.as_bytes(), NewNode::Directory, mode)
+                .await?;
+        }
+        first.meta.commit(meta::Op::SetTrash { retention: 7 * 86_400 }).await?;
+        let site = Self {
+            world,
+            hub: Arc::default(),
+            nodes: Mutex::default(),
+            jobs: Mutex::default(),
+            uploads: Mutex::default(),
+        };
+        site.node(Node::Replica).await?.writer.put_settings(&settings(Policy::default())).await?;
+        site.node(Node::Light).await?;
+        // The gateway registers.
+        sleep(Duration::from_secs(1)).await;
+        Ok(site)
+    }
+
+    /// Waits until it runs.
+    async fn node(&self, node: Node) -> Result<Arc<Parts>> {
+        let machine = &self.world.machines[node as usize];
+        for _ in 0..1_000 {
+            if let Some(parts) = self.nodes.lock().get(&node).filter(|parts| parts.running.power.is_on()) {
+                return Ok(parts.clone());
+            }
+            match machine.running() {
+                Some(running) => {
+                    drop(self.nodes.lock().insert(node, Parts::start(machine, running, &self.hub)?))
+                }
+                None => sleep(Duration::from_millis(100)).await,
+            }
+        }
+        bail!("{node:?} does not start")
+    }
+
+    async fn set_quota(&self, subject: Subject, files: Option<u64>) -> Result<()> {
+        let limit = Limit { bytes: files.map(crate::steps::room_for), inodes: None };
+        self.node(Node::Replica).await?.running.meta.commit(meta::Op::SetQuota { subject, limit }).await?;
+        Ok(())
+    }
+
+    async fn try_to(&self, parts: &Arc<Parts>, action: &Action) -> Result<Report> {
+        let Action { who, name, op, revision, .. } = action;
+        let client = Client { hub: &parts.hub, who: *who };
+        match op {
+            Op::Load(_, file, door) => return parts.load((*who, *door), *name, revision, *file).await,
+            Op::Open(_, file, Door::Endpoint) => {
+                let body = client.download(*name, revision, *file, Door::Endpoint).await?.1;
+                self.jobs.lock().insert(*who, (parts.clone(), Job::Transfer(body)));
+            }
+            Op::Open(_, file, door) => {
+                let path =
+                    format!("{}/snapshots/{revision}/{}", mount::repo_path(*who, *door, *name), file.path());
+                let open = parts.mount.open(*who, &path).await?;
+                self.jobs.lock().insert(*who, (parts.clone(), Job::File(open)));
+                sleep(crate::spec::NOTICE).await;
+            }
+            Op::Close => {
+                let (parts, job) = self.jobs.lock().remove(who).context("find the job")?;
+                anyhow::ensure!(parts.running.power.is_on(), "its node has restarted");
+                let bytes = match job {
+                    Job::File(open) => parts.mount.read_and_close(open).await?,
+                    Job::Transfer(body) => {
+                        body.collect().await.map_err(|e| anyhow::anyhow!("{e}"))?.to_bytes().into()
+                    }
+                };
+                return Ok(Report { bytes: Some(bytes), ..Report::default() });
+            }
+            Op::Write(place) => {
+                let snapshot = format!("{}/snapshots/{revision}", mount::repo_path(*who, Door::View, *name));
+                let path = match place {
+                    Place::Published => format!("{snapshot}/{}", File::Config.path()),
+                    Place::Snapshot => format!("{snapshot}/results.pt"),
+                    Place::Top => format!("hub/.uid-{}/tmp_results.pt", who.uid()),
+                };
+                parts.mount.write(*who, &path, &File::Weights.content(0).bytes).await?;
+                return Ok(Report { bytes: parts.mount.read(*who, &path).await.ok(), ..Report::default() });
+            }
+            Op::Send(_) => {
+                let upload = client.send_parts(action).await?;
+                self.uploads.lock().insert(*who, upload);
+            }
+            Op::Commit(_, _, crate::steps::Via::Sent) => {
+                let upload = self.uploads.lock().remove(who).context("find the upload")?;
+                client.join_parts(upload).await?;
+                return client.call(action).await;
+            }
+            Op::Publish(_) | Op::Allow(_) | Op::Forget(_) | Op::Damage => self.hub.change(action),
+            Op::Quota(files) => {
+                let subject = Subject::User(who.uid());
+                self.set_quota(subject, *files).await?;
+            }
+            Op::Capacity(files) => {
+                let subject = Subject::Tree(parts.mount.find(Who::Root, "hub").await?.ino);
+                self.set_quota(subject, *files).await?;
+            }
+            Op::Policy(policy) => {
+                parts.writer.put_settings(&settings(*policy)).await?;
+                // Nodes remember the settings for a second.
+                sleep(Duration::from_secs(2)).await;
+            }
+            Op::Compress => {
+                self.node(Node::Replica).await?.running.store.compress(CompressOrder::Start)?;
+                sleep(Duration::from_secs(2)).await;
+            }
+            Op::Wait(seconds) => sleep(Duration::from_secs(*seconds)).await,
+            _ if op.is_command() => return parts.command(action).await,
+            _ => return client.call(action).await,
+        }
+        Ok(Report::default())
+    }
+}
+
+fn settings(policy: Policy) -> ManagedSettings {
+    let evict =
+        [Evictable::Nothing, Evictable::Downloads, Evictable::Imports, Evictable::All][policy as usize];
+    ManagedSettings {
+        curators: Some(CURATORS),
+        evict,
+        unused_for_seconds: UNUSED_FOR.as_secs(),
+        ..ManagedSettings::default()
+    }
+}
+
+#[async_trait(?Send)]
+impl Site for SimSite {
+    fn now(&self) -> Duration {
+        self.world.elapsed()
+    }
+
+    async fn perform(&self, action: &Action) -> Outcome {
+        let performed = async {
+            let parts = self.node(action.node).await?;
+            parts
+                .running
+                .power
+                .run(Box::pin(self.try_to(&parts, action)))
+                .await
+                .context("the node has lost power")?
+        };
+        performed.await.map_or_else(|e| Outcome::Refused(format!("{e:#}")), Outcome::Done)
+    }
+
+    async fn crash(&self, node: Node) -> Result<()> {
+        self.world.machines.iter().for_each(|machine| machine.is_away(RECOVERY));
+        self.world.restart(&self.world.machines[node as usize], true);
+        self.node(node).await?;
+        sleep(RECOVERY).await;
+        self.node(Node::Light).await?;
+        self.world.first_wrong().map_or(Ok(()), |wrong| bail!(wrong))
+    }
+
+    async fn list(&self, name: Name) -> Result<Listing> {
+        list(&self.node(Node::Replica).await?.observer.mount, name).await
+    }
+
+    async fn peek(
+        &self,
+        (who, node, door): (Who, Node, Door),
+        name: Name,
+        revision: &str,
+        file: File,
+    ) -> Result<Option<u8>> {
+        let observer = &self.node(node).await?.observer;
+        let Ok(read) = node::load(&observer.hub, &observer.mount, (who, door), name, revision, file).await
+        else {
+            return Ok(None);
+        };
+        let version =
+            (0..VERSIONS).find(|version| read.bytes.as_ref() == Some(&file.content(*version).bytes));
+        version.context("the bytes are wrong").map(Some)
+    }
+
+    async fn paid(&self) -> Result<BTreeMap<Who, u64>> {
+        let meta = &self.node(Node::Replica).await?.running.meta;
+        let of = |view: &dyn hfcache_base::seam::View| {
+            Who::ALL.into_iter().map(|who| Ok((who, view.usage(Subject::User(who.uid()))?.bytes))).collect()
+        };
+        Ok(meta.read_known(of).await?)
+    }
+}

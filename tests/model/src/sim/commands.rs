@@ -1,0 +1,102 @@
+//! Makes the calls with which a node answers commands.
+
+use super::mount::user;
+use super::node::Parts;
+use crate::mock_hub::describe;
+use crate::spec::{Action, Report, UNUSED_FOR};
+use crate::steps::{Op, Who};
+use anyhow::{Context, Result, bail, ensure};
+use hfcache_base::limits::OPERATION_TIMEOUT;
+use hfcache_hub::{Pinned, PruneRule, Remover, RepoId, RepoKind};
+use serde_json::{Value, json};
+
+impl Parts {
+    pub async fn command(&self, action: &Action) -> Result<Report> {
+        let Action { who, name, op, revision, commits, .. } = action;
+        let Self { writer, running, .. } = self;
+        let user = &user(*who);
+        let id = &RepoId::new(RepoKind::Model, name.text()).context("parse the name")?;
+        let commit = commits.first().cloned();
+        let now = self.clock.wall();
+        let mut report = Report::default();
+        match op {
+            Op::Import(_) => self.import(action, id).await?,
+            Op::Remove(_) | Op::Evict(_) => {
+                let evict = Remover::Evict { unused_for: UNUSED_FOR, uploads: false };
+                let remover = if matches!(op, Op::Evict(_)) { evict } else { Remover::Command };
+                let _recorded = self.space.renew_leases().await;
+                let kept = writer.remove(user, id, commits, remover, Some(&self.gateways)).await?.kept;
+                ensure!(kept.is_empty(), "it keeps {kept:?}");
+            }
+            Op::Prune(keep) => {
+                let rule = PruneRule::Old { keep: *keep, before: now };
+                report.pruned = writer.prune(user, id, rule, false).await?.commits;
+            }
+            Op::Restore(_) => {
+                let restored = writer.restore(user, id, commit.as_deref(), false).await?;
+                report.is_incomplete = !restored.context("it is not in the trash")?.failed.is_empty();
+            }
+            Op::EmptyTrash => {
+                let trash =
+                    running.meta.read_recorded(OPERATION_TIMEOUT, |view| view.trash(None, 100_000)).await?;
+                let own = trash.iter().filter(|entry| *who == Who::Root || entry.payer.uid == user.uid);
+                running.meta.empty_trash(own.map(|entry| entry.id).collect()).await?;
+            }
+            Op::Pin(None) => writer.pin(user, id, Pinned::All).await?,
+            Op::Pin(Some(_)) => {
+                writer.pin(user, id, Pinned::Commit(commit.context("choose a commit")?)).await?
+            }
+            Op::Hold(_) => writer.pin(user, id, Pinned::Branch(revision.clone())).await?,
+            Op::Unpin => drop(writer.unpin(user, id, None, false).await?),
+            _ => bail!("{op:?} is no command"),
+        }
+        Ok(report)
+    }
+
+    /// The command itself needs a real file system. This puts the same into the user's inbox.
+    async fn import(&self, action: &Action, id: &RepoId) -> Result<()> {
+        let Action { who, name, revision, files, .. } = action;
+        let Self { writer, mount, space, .. } = self;
+        let user = &user(*who);
+        let stored = format!("hub/{}", name.directory());
+        let staged = format!("hub/{}/{}", writer.open_inbox(user, user.uid, id).await?, name.directory());
+        let mut missing = Vec::new();
+        let mut list = json!({});
+        for (file, version) in files {
+            let content = file.content(*version);
+            if mount.find(*who, &format!("{stored}/blobs/{}", content.hash)).await.is_err() {
+                missing.push(content);
+            }
+            let entry = describe(*file, *version);
+            list[file.path()] =
+                json!({ "size": entry["size"], "blob_id": entry["oid"], "lfs_sha256": entry["lfs"]["oid"] });
+        }
+        let bytes = missing.iter().map(|content| content.bytes.len() as u64).sum();
+        writer.admit_import(user, id, bytes).await?;
+        space.reserve_import(user.uid, id, bytes).await?;
+        mount.make_dir(*who, &staged).await?;
+        mount.make_dir(*who, &format!("{staged}/blobs")).await?;
+        for content in missing {
+            mount.write(*who, &format!("{staged}/blobs/{}", content.hash), &content.bytes).await?;
+        }
+        let has_main = mount.find(*who, &format!("{stored}/refs/main")).await.is_ok();
+        let links = Value::from_iter(
+            files.iter().map(|(file, version)| json!([file.path(), file.content(*version).hash])),
+        );
+        let addition = json!({
+            "commits": [{ "commit": revision, "tree": { "format_version": 1, "files": list }, "files": links, "absent": [] }],
+            "refs": Vec::from_iter((!has_main).then_some(["main", revision])),
+            "origin": { "source": "import", "path": "/home/cache", "time": 0 },
+        });
+        mount.write(*who, &format!("{staged}/addition.json"), addition.to_string().as_bytes()).await?;
+        let adopt = || writer.adopt(user, id, self.clock.wall(), Some(&self.gateways));
+        match adopt().await {
+            Err(e) if e.kind().is_full() => {
+                let _room = space.reserve_copy(Some(user.uid), id).await?;
+                adopt().await?
+            }
+            adopted => adopted?,
+        };
+        Ok(())
+    }
+}

@@ -1,0 +1,219 @@
+//! Stands in for the kernel: it follows paths and checks permissions, and sends the rest to the mount's stack. It
+//! caches nothing.
+
+use crate::listing::{Found, Mounted};
+use crate::steps::{Door, LARGE, Name, Who};
+use async_trait::async_trait;
+use bytes::Bytes;
+use hfcache_base::access::{READ, SEARCH, User, WRITE, depends_on_acl, may};
+use hfcache_base::acl::{ACCESS, Acl};
+use hfcache_base::meta::{Attr, FileKind, NewNode};
+use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_files::{Caller, WriteFlags};
+use hfcache_fuse::request::{Call, FileSystem, Reply, Request};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+const LINKS_MAX: usize = 40;
+
+pub struct Mount(pub Arc<dyn FileSystem>);
+
+pub struct OpenFile {
+    who: Who,
+    ino: InodeId,
+    handle: u64,
+}
+
+pub fn user(who: Who) -> User {
+    User { uid: who.uid(), gids: who.groups().to_vec() }
+}
+
+/// Root has no view.
+pub fn repo_path(who: Who, door: Door, name: Name) -> String {
+    let view =
+        if door == Door::Mount || who == Who::Root { String::new() } else { format!(".uid-{}/", who.uid()) };
+    format!("hub/{view}{}", name.directory())
+}
+
+fn unexpected() -> Error {
+    Error::new(Kind::Internal, "the reply does not fit the request")
+}
+
+impl Mount {
+    async fn ask(&self, who: Who, ino: InodeId, call: Call) -> Result<Reply> {
+        let caller = Caller { uid: who.uid(), gid: who.groups()[0], umask: 0o022, request: 0 };
+        self.0.serve(Request { caller, ino, call }).await
+    }
+
+    async fn attr(&self, who: Who, ino: InodeId, call: Call) -> Result<Attr> {
+        let (Reply::Entry(entry) | Reply::Attr(entry)) = self.ask(who, ino, call).await? else {
+            return Err(unexpected());
+        };
+        Ok(entry.attr)
+    }
+
+    async fn value(&self, who: Who, ino: InodeId, call: Call) -> Result<Vec<u8>> {
+        let Reply::Value(value) = self.ask(who, ino, call).await? else { return Err(unexpected()) };
+        Ok(value)
+    }
+
+    async fn permit(&self, who: Who, attr: &Attr, want: u32) -> Result<()> {
+        let user = user(who);
+        let mut acl = None;
+        if depends_on_acl(Some(&user), attr) {
+            acl = match self.value(who, attr.ino, Call::Getxattr { name: ACCESS.to_vec(), size: 4_096 }).await
+            {
+                Err(e) if matches!(e.kind(), Kind::NoData | Kind::NotSupported) => None,
+                value => Acl::parse(&value?)?,
+            };
+        }
+        if may(Some(&user), attr, acl.as_ref(), want) { Ok(()) } else { Err(Kind::AccessDenied.into()) }
+    }
+
+    /// Follows all links.
+    pub async fn find(&self, who: Who, path: &str) -> Result<Attr> {
+        let names =
+            |path: &str| Vec::from_iter(path.rsplit('/').filter(|name| !name.is_empty()).map(str::to_owned));
+        let mut at = self.attr(who, InodeId::ROOT, Call::Getattr).await?;
+        let mut above = Vec::new();
+        let mut todo = names(path);
+        let mut links = 0;
+        while let Some(name) = todo.pop() {
+            self.permit(who, &at, SEARCH).await?;
+            if name == ".." {
+                at = above.pop().unwrap_or(at);
+                continue;
+            }
+            let found = self.attr(who, at.ino, Call::Lookup { name: name.into_bytes() }).await?;
+            if found.kind != FileKind::Symlink {
+                above.push(std::mem::replace(&mut at, found));
+            } else if links < LINKS_MAX {
+                links += 1;
+                todo.extend(names(&String::from_utf8_lossy(
+                    &self.value(who, found.ino, Call::Readlink).await?,
+                )));
+            } else {
+                return Err(Kind::TooManyLinks.into());
+            }
+        }
+        Ok(at)
+    }
+
+    async fn open_as(&self, who: Who, file: &Attr, want: u32, flags: i32) -> Result<OpenFile> {
+        self.permit(who, file, want).await?;
+        let Reply::Opened(opened) = self.ask(who, file.ino, Call::Open { flags: flags as u32 }).await? else {
+            return Err(unexpected());
+        };
+        Ok(OpenFile { who, ino: file.ino, handle: opened.handle })
+    }
+
+    pub async fn open(&self, who: Who, path: &str) -> Result<OpenFile> {
+        self.open_as(who, &self.find(who, path).await?, READ, libc::O_RDONLY).await
+    }
+
+    async fn close(&self, OpenFile { who, ino, handle }: OpenFile) -> Result<()> {
+        let flushed = self.ask(who, ino, Call::Flush { handle, lock_owner: 1 }).await;
+        flushed.and(self.ask(who, ino, Call::Release { handle, flocked: false }).await).map(drop)
+    }
+
+    pub async fn read_and_close(&self, open: OpenFile) -> Result<Vec<u8>> {
+        let read = self
+            .ask(open.who, open.ino, Call::Read { handle: open.handle, offset: 0, size: 2 * LARGE as u32 })
+            .await;
+        let bytes =
+            read.and_then(
+                |reply| if let Reply::Data(data) = reply { data.into_vec() } else { Err(unexpected()) },
+            );
+        self.close(open).await.and(bytes)
+    }
+
+    pub async fn read(&self, who: Who, path: &str) -> Result<Vec<u8>> {
+        self.read_and_close(self.open(who, path).await?).await
+    }
+
+    /// Creates or replaces the content of a file, and saves it.
+    pub async fn write(&self, who: Who, path: &str, content: &[u8]) -> Result<()> {
+        let flags = libc::O_WRONLY | libc::O_TRUNC;
+        let open = match self.find(who, path).await {
+            Err(e) if e.kind() == Kind::NotFound => {
+                let (dir, name) = self.place(who, path).await?;
+                let create = Call::Create { name, mode: 0o666, flags: (flags | libc::O_CREAT) as u32 };
+                let Reply::Created(entry, opened) = self.ask(who, dir, create).await? else {
+                    return Err(unexpected());
+                };
+                OpenFile { who, ino: entry.attr.ino, handle: opened.handle }
+            }
+            found => self.open_as(who, &found?, WRITE, flags).await?,
+        };
+        let OpenFile { ino, handle, .. } = open;
+        let data = Bytes::copy_from_slice(content);
+        let written = self
+            .ask(
+                who,
+                ino,
+                Call::Write { handle, offset: 0, data, flags: WriteFlags::default(), cached: false },
+            )
+            .await;
+        let saved = written.and(self.ask(who, ino, Call::Fsync { handle }).await);
+        saved.and(self.close(open).await)
+    }
+
+    /// Does nothing if it exists.
+    pub async fn make_dir(&self, who: Who, path: &str) -> Result<()> {
+        if self.find(who, path).await.is_ok() {
+            return Ok(());
+        }
+        let (dir, name) = self.place(who, path).await?;
+        self.ask(who, dir, Call::Make { name, node: NewNode::Directory, mode: 0o777 }).await.map(drop)
+    }
+
+    /// The directory and the name for something new.
+    async fn place(&self, who: Who, path: &str) -> Result<(InodeId, Vec<u8>)> {
+        let (dir, name) = path.rsplit_once('/').ok_or(Kind::Invalid)?;
+        let dir = self.find(who, dir).await?;
+        self.permit(who, &dir, WRITE | SEARCH).await?;
+        Ok((dir.ino, name.into()))
+    }
+}
+
+#[async_trait(?Send)]
+impl Mounted for Mount {
+    async fn entries(&self, path: &str) -> anyhow::Result<Vec<(String, Found)>> {
+        let dir = match self.find(Who::Root, path).await {
+            Err(e) if e.kind() == Kind::NotFound => return Ok(Vec::new()),
+            found => found?.ino,
+        };
+        let page = Call::Readdir { handle: 0, cookie: 0, size: 1 << 20, plus: false };
+        let Reply::Rows(rows) = self.ask(Who::Root, dir, page).await? else {
+            return Err(unexpected().into());
+        };
+        let mut entries = Vec::new();
+        for row in rows.into_iter().filter(|row| row.name != b"." && row.name != b"..") {
+            let found = match row.kind {
+                FileKind::Directory => Found::Directory,
+                FileKind::Symlink => {
+                    Found::Link(String::from_utf8(self.value(Who::Root, row.ino, Call::Readlink).await?)?)
+                }
+                _ => Found::File,
+            };
+            entries.push((String::from_utf8(row.name)?, found));
+        }
+        Ok(entries)
+    }
+
+    async fn text(&self, path: &str) -> anyhow::Result<String> {
+        Ok(String::from_utf8(self.read(Who::Root, path).await?)?)
+    }
+
+    async fn readers(&self, path: &str) -> anyhow::Result<BTreeSet<Who>> {
+        let dir = self.find(Who::Root, path).await?;
+        let mut readers = BTreeSet::new();
+        for who in Who::ALL {
+            match self.permit(who, &dir, SEARCH).await {
+                Err(e) if e.kind() == Kind::AccessDenied => {}
+                permitted => readers.extend([permitted.map(|()| who)?]),
+            }
+        }
+        Ok(readers)
+    }
+}

@@ -1,0 +1,248 @@
+//! One run of a node's program, wired as the real one is.
+
+use super::client::Client;
+use super::mount::{Mount, repo_path};
+use crate::mock_hub::MockHub;
+use crate::spec::{RECHECK, Report};
+use crate::steps::{Door, File, LAB, Name, Who};
+use anyhow::Result;
+use async_trait::async_trait;
+use hfcache_base::seam::{Clock, ServiceId};
+use hfcache_base::{HandoverLog, InodeId, Kind};
+use hfcache_files::{Files, FilesOptions};
+use hfcache_fuse::Server;
+use hfcache_fuse::export::{ExportOptions, Ids};
+use hfcache_fuse::views::{UserViews, ViewsOptions};
+use hfcache_hub::{
+    AccountNames, CacheSpace, ClusterCache, DownloadRules, Gateway, Gateways, Hub, HubOptions, ManagedWriter,
+    PublishedCache, RepoId, SpaceHost, SpaceOptions, UpstreamOptions,
+};
+use hfcache_sim::clock::SimClock;
+use hfcache_sim::world::{Machine, Running};
+use http_body_util::BodyExt;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Handle;
+
+/// The setting `hub.timeout`.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+pub struct Parts {
+    pub running: Running,
+    pub clock: Arc<dyn Clock>,
+    pub hub: Arc<Hub>,
+    pub mount: Mount,
+    pub writer: Arc<ManagedWriter>,
+    pub gateways: Arc<Gateways>,
+    pub space: Arc<CacheSpace>,
+    pub observer: Observer,
+}
+
+/// The same doors, with files of their own and without leases or gateways, so that looking changes nothing.
+pub struct Observer {
+    pub hub: Arc<Hub>,
+    pub mount: Mount,
+}
+
+struct Accounts;
+
+impl AccountNames for Accounts {
+    fn user_name(&self, uid: u32) -> Option<String> {
+        Who::ALL.into_iter().find(|who| who.uid() == uid).map(|who| who.login().to_owned())
+    }
+
+    fn group(&self, name: &str) -> Option<u32> {
+        (name == "lab").then_some(LAB)
+    }
+
+    fn groups(&self, uid: u32) -> Vec<u32> {
+        Who::ALL.into_iter().filter(|who| who.uid() == uid).flat_map(Who::groups).copied().collect()
+    }
+
+    fn user(&self, name: &str) -> Option<u32> {
+        Who::ALL.into_iter().find(|who| who.login() == name).map(Who::uid)
+    }
+}
+
+struct Host {
+    writer: Arc<ManagedWriter>,
+    gateways: Arc<Gateways>,
+}
+
+#[async_trait]
+impl SpaceHost for Host {
+    fn may_change(&self) -> bool {
+        true
+    }
+
+    fn is_storage_away(&self) -> bool {
+        false
+    }
+
+    async fn lease_elsewhere(&self, _: &RepoId, _: &str, _: bool) -> hfcache_base::Result<()> {
+        Err(Kind::NotSupported.into())
+    }
+
+    async fn mapped_files(&self) -> hfcache_base::Result<BTreeSet<InodeId>> {
+        Ok(BTreeSet::new())
+    }
+
+    async fn ordered(&self) -> hfcache_base::Result<BTreeSet<InodeId>> {
+        Ok(BTreeSet::new())
+    }
+
+    async fn open_without_lease(&self) -> hfcache_base::Result<BTreeSet<InodeId>> {
+        Ok(BTreeSet::new())
+    }
+
+    async fn has_gateway(&self) -> bool {
+        self.gateways.exist().await
+    }
+
+    async fn can_download(
+        &self,
+        id: &RepoId,
+        commit: &str,
+        was_downloaded: bool,
+    ) -> hfcache_base::Result<bool> {
+        self.gateways.can_download(id, commit, was_downloaded).await
+    }
+
+    async fn remove(&self, id: &RepoId, commit: &str, is_replaceable: bool) -> hfcache_base::Result<bool> {
+        self.writer.evict(id, commit, is_replaceable).await
+    }
+}
+
+fn mount(running: &Running, files: &Arc<Files>, cache: &ClusterCache) -> Result<Mount> {
+    let options = ViewsOptions {
+        export: ExportOptions { root: InodeId::ROOT, ids: Ids::default() },
+        published: Box::new(PublishedCache::new(cache)),
+        groups: Arc::new(|uid| Accounts.groups(uid)),
+        files: files.clone(),
+        meta: running.meta.clone(),
+        clock: files.clock().clone(),
+        handover: HandoverLog::unread(),
+    };
+    Ok(Mount(UserViews::new(options, Server::new(files.clone(), Handle::current(), Vec::new()))?))
+}
+
+impl Observer {
+    fn new(running: &Running, clock: &Arc<dyn Clock>) -> Result<Self> {
+        let options = FilesOptions {
+            read_only: true,
+            atime: false,
+            write_back: None,
+            handover: HandoverLog::unread(),
+            clock: clock.clone(),
+            runtime: Handle::current(),
+        };
+        let files = Files::new(options, running.meta.clone(), running.store.clone())?;
+        let cache = ClusterCache::new(&files, InodeId::ROOT);
+        let hub =
+            Hub::new(&cache, HubOptions { accounts: Arc::new(Accounts), ..HubOptions::new(clock.clone()) });
+        Ok(Self { hub, mount: mount(running, &files, &cache)? })
+    }
+}
+
+impl Parts {
+    pub fn start(machine: &Machine, running: Running, upstream: &Arc<MockHub>) -> Result<Arc<Self>> {
+        let Running { power, meta, net, files, store, .. } = running.clone();
+        let clock: Arc<dyn Clock> =
+            Arc::new(SimClock { machine: machine.clock.clone(), power: power.clone() });
+        files.cache_immutable(InodeId::ROOT, hfcache_hub::is_immutable)?;
+        let cache = ClusterCache::new(&files, InodeId::ROOT);
+        let writer = Arc::new(ManagedWriter::new(&cache, Arc::new(Accounts)));
+        let gateways = Arc::new(Gateways::new(net.clone(), meta.clone(), clock.clone(), &cache));
+        let host = Arc::new(Host { writer: writer.clone(), gateways: gateways.clone() });
+        let options = SpaceOptions {
+            node: machine.id,
+            meta,
+            chunks: store,
+            clock: clock.clone(),
+            host,
+            timeout: TIMEOUT,
+        };
+        let space = CacheSpace::new(&cache, options);
+        let is_gateway = !machine.id.is_light();
+        let upstream = is_gateway.then(|| UpstreamOptions {
+            url: "https://hub.invalid".into(),
+            rules: DownloadRules { deny_files: vec!["*.bin".into()], ..DownloadRules::default() },
+            transport: Some(upstream.clone()),
+            ..UpstreamOptions::default()
+        });
+        net.serve(ServiceId::Hub, Gateway::new(upstream, &cache, space.clone(), Arc::new(Accounts))?);
+        let options = HubOptions {
+            accounts: Arc::new(Accounts),
+            gateways: Some(gateways.clone()),
+            space: Some(space.clone()),
+            recheck: RECHECK,
+            timeout: TIMEOUT,
+            ..HubOptions::new(clock.clone())
+        };
+        let parts = Arc::new(Self {
+            hub: Hub::new(&cache, options),
+            mount: mount(&running, &files, &cache)?,
+            observer: Observer::new(&running, &clock)?,
+            running,
+            clock,
+            writer,
+            gateways,
+            space,
+        });
+        let working = parts.clone();
+        tokio::spawn(async move { power.run(working.work(is_gateway)).await });
+        Ok(parts)
+    }
+
+    /// Like a worker of a node, it goes on after errors.
+    async fn repeat<T, F: Future<Output = hfcache_base::Result<T>>>(
+        &self,
+        pause: Duration,
+        step: impl Fn() -> F,
+    ) {
+        loop {
+            self.clock.sleep(pause).await;
+            let _failed = step().await;
+        }
+    }
+
+    async fn work(&self, is_gateway: bool) {
+        let evict = async || if is_gateway { self.space.keep_level().await } else { Ok(true) };
+        tokio::join!(
+            self.gateways.clone().register(is_gateway),
+            self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_leases()),
+            self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_reservations()),
+            self.repeat(Duration::from_secs(2), || evict()),
+        );
+    }
+
+    pub async fn load(&self, reader: (Who, Door), name: Name, revision: &str, file: File) -> Result<Report> {
+        load(&self.hub, &self.mount, reader, name, revision, file).await
+    }
+}
+
+/// Reads a file as a client does.
+pub async fn load(
+    hub: &Hub,
+    mount: &Mount,
+    (who, door): (Who, Door),
+    name: Name,
+    revision: &str,
+    file: File,
+) -> Result<Report> {
+    let repo = repo_path(who, door, name);
+    let mut commit = revision.to_owned();
+    if door.is_online() {
+        let body;
+        (commit, body) = Client { hub, who }.download(name, revision, file, door).await?;
+        if door != Door::Job {
+            let bytes = body.collect().await.map_err(|e| anyhow::anyhow!("{e}"))?.to_bytes();
+            return Ok(Report { commit: Some(commit), bytes: Some(bytes.into()), ..Report::default() });
+        }
+    } else if revision.len() != 40 {
+        commit = String::from_utf8(mount.read(who, &format!("{repo}/refs/{revision}")).await?)?;
+    }
+    let bytes = mount.read(who, &format!("{repo}/snapshots/{commit}/{}", file.path())).await?;
+    Ok(Report { commit: Some(commit), bytes: Some(bytes), ..Report::default() })
+}

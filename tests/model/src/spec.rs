@@ -1,0 +1,397 @@
+//! What a managed cache promises, by the manual and by what the Hub does. Pure, and it knows nothing of our
+//! code.
+//!
+//! ```text
+//! this file  the state, and who may read, what must stay and who pays
+//! plan       what a step means in this state
+//! verdict    whether it must succeed, may succeed, or must fail
+//! effect     what its success changes
+//! restore    what comes back from the trash
+//! compare    what the cache may look like afterwards
+//! upstream   the other Hub
+//! ```
+
+mod compare;
+mod effect;
+mod plan;
+mod restore;
+pub mod upstream;
+mod verdict;
+
+pub use compare::{Listed, Listing};
+pub use effect::{Outcome, Report};
+pub use plan::Action;
+
+use crate::steps::{Access, Approval, CURATORS, Door, File, Files, Name, Node, Policy, Who};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use upstream::Upstream;
+
+/// The settings `--unused-for` and `hub.recheck`.
+pub const UNUSED_FOR: Duration = Duration::from_secs(10);
+pub const RECHECK: Duration = Duration::from_secs(2);
+/// How long a node may take to notice that a file was opened or closed.
+pub const NOTICE: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Promise {
+    /// Exactly those can read who may.
+    Privacy,
+    /// What cannot be fetched again only goes when somebody with the right removes it.
+    Durability,
+    /// A reader gets the published bytes or an error, and names keep their meaning.
+    Integrity,
+    /// What a job uses stays.
+    Use,
+    /// What cannot be evicted counts for somebody, and no user makes another fail.
+    Fairness,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Violation {
+    pub promise: Promise,
+    /// The same words for each case of a kind.
+    pub rule: String,
+    pub details: String,
+}
+
+pub fn require(
+    holds: bool,
+    promise: Promise,
+    rule: &str,
+    details: impl FnOnce() -> String,
+) -> Result<(), Violation> {
+    if holds { Ok(()) } else { Err(Violation { promise, rule: rule.to_owned(), details: details() }) }
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Model {
+    pub repos: [Repo; Name::ALL.len()],
+    upstream: Upstream,
+    /// The removals from each repository, the last one last.
+    trash: [Vec<Removal>; Name::ALL.len()],
+    jobs: BTreeMap<Who, Job>,
+    /// Uploads that wait for their `Finish`, and whether anything has happened that may end them.
+    sending: BTreeMap<Who, (Action, bool)>,
+    /// Who has ever brought a content to a repository, and so may pay for it. `None` is nobody.
+    bringers: BTreeMap<(Name, File, u8), BTreeSet<Option<Who>>>,
+    /// Of each user who has ever had one.
+    quotas: BTreeMap<Who, u64>,
+    paid: BTreeMap<Who, u64>,
+    has_capacity: bool,
+    policy: Policy,
+    /// Counts the commits, to keep their order.
+    serial: u64,
+    /// When the current step began and ended.
+    pub began: Duration,
+    pub now: Duration,
+}
+
+/// One without commits does not exist, but can have readers.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Repo {
+    /// The repository that had this name before a move.
+    pub moved_to: Option<Name>,
+    pub readers: Readers,
+    pub commits: BTreeMap<String, Commit>,
+    /// Pull requests are branches, too.
+    pub branches: BTreeMap<String, String>,
+    pub tags: BTreeMap<String, String>,
+    pins: BTreeSet<(Who, Pinned)>,
+    /// Pins that a restore may have brought back.
+    optional_pins: BTreeSet<(Who, Pinned)>,
+    /// Whether it had any content before this step. Until then, the Hub decides who may read a download.
+    is_established: bool,
+    /// Content that this step has removed.
+    dropped: BTreeSet<(File, u8)>,
+    /// When anybody last did something that may count as use.
+    touched: Option<Duration>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Commit {
+    pub files: Files,
+    /// The files that are in the cluster.
+    pub present: BTreeSet<File>,
+    source: Source,
+    parent: Option<String>,
+    title: String,
+    serial: u64,
+    /// When a job has certainly used it last.
+    used: Option<Duration>,
+    /// The promises leave open whether it is there, so the next look decides.
+    is_optional: bool,
+    /// It has come from the Hub, and nobody has checked yet who can read it.
+    is_arriving: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    Upload,
+    Import,
+    Download,
+    /// From a repository that was private on the Hub.
+    PrivateDownload,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Pinned {
+    All,
+    Commit(String),
+    Branch(String),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Readers {
+    #[default]
+    All,
+    Group(u32),
+    Gate(Gate),
+    /// Those whom the upstream Hub has let in.
+    Admitted(BTreeSet<Who>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Gate {
+    approval: Approval,
+    is_private: bool,
+    owners: BTreeSet<Who>,
+    /// Whether each request was accepted; `None` while it is pending.
+    requests: BTreeMap<Who, Option<bool>>,
+}
+
+/// What one removal has taken. Its optional commits may have left the trash.
+#[derive(Clone, Debug, PartialEq)]
+struct Removal {
+    taken: Repo,
+    is_undone: bool,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+struct Job {
+    node: Node,
+    name: Name,
+    door: Door,
+    /// `None` once it has gone.
+    commit: Option<String>,
+    content: (File, u8),
+    since: Duration,
+}
+
+impl Readers {
+    pub fn include(&self, who: Who) -> bool {
+        who == Who::Root
+            || match self {
+                Self::All => true,
+                Self::Group(group) => who.groups().contains(group),
+                Self::Gate(gate) => {
+                    gate.owners.contains(&who)
+                        || !gate.is_private && gate.requests.get(&who) == Some(&Some(true))
+                }
+                Self::Admitted(admitted) => admitted.contains(&who),
+            }
+    }
+
+    pub fn users(&self) -> BTreeSet<Who> {
+        Who::ALL.into_iter().filter(|who| self.include(*who)).collect()
+    }
+
+    /// A private repository belongs to the group in its name if the user is a member, or else to their own.
+    fn private(who: Who, name: Name) -> Self {
+        Self::Group(name.group().filter(|group| who.groups().contains(group)).unwrap_or(who.groups()[0]))
+    }
+}
+
+/// The user and the members of the group that a name starts with.
+fn is_namesake(who: Who, name: Name) -> bool {
+    name.user() == Some(who) || name.group().is_some_and(|group| who.groups().contains(&group))
+}
+
+fn owners_of_gate(who: Who, name: Name) -> BTreeSet<Who> {
+    Who::ALL.into_iter().filter(|other| *other == who || is_namesake(*other, name)).collect()
+}
+
+fn may_change(who: Who, name: Name) -> bool {
+    is_namesake(who, name) || who == Who::Root || who.groups().contains(&CURATORS)
+}
+
+/// Root pays for nothing, and a curator for nothing under the name of somebody else.
+fn payer(who: Who, name: Name) -> Option<Who> {
+    is_namesake(who, name).then_some(who)
+}
+
+impl Repo {
+    /// As in git, a name that both have means the tag.
+    pub fn meaning(&self, revision: &str) -> Option<&String> {
+        let commit = || self.commits.get_key_value(revision).map(|(id, _)| id);
+        self.tags.get(revision).or(self.branches.get(revision)).or_else(commit)
+    }
+
+    fn is_named(&self, id: &str) -> bool {
+        self.branches.values().chain(self.tags.values()).any(|named| named == id)
+    }
+
+    fn is_held(&self, branch: &str) -> bool {
+        self.pins.iter().any(|(_, pinned)| *pinned == Pinned::Branch(branch.to_owned()))
+    }
+
+    fn pinners(&self, id: &str) -> BTreeSet<Who> {
+        let keeps = |pinned: &Pinned| match pinned {
+            Pinned::All => true,
+            Pinned::Commit(commit) => commit == id,
+            Pinned::Branch(branch) => self.meaning(branch).is_some_and(|commit| commit == id),
+        };
+        self.pins.iter().filter(|(_, pinned)| keeps(pinned)).map(|(who, _)| *who).collect()
+    }
+
+    /// A commit and those before it.
+    fn history<'a>(&'a self, id: &'a String) -> impl Iterator<Item = &'a String> {
+        let all = std::iter::successors(Some(id), |id| self.commits.get(*id)?.parent.as_ref());
+        all.take_while(|id| self.commits.contains_key(*id))
+    }
+
+    fn ids(&self, is_wanted: impl Fn(&String, &Commit) -> bool) -> BTreeSet<String> {
+        self.commits.iter().filter(|(id, commit)| is_wanted(id, commit)).map(|(id, _)| id.clone()).collect()
+    }
+
+    /// What a squash removes: all uploads that no tag names, and that no other branch has in its history.
+    fn squashed(&self, branch: &str) -> BTreeSet<String> {
+        let others = self.branches.iter().filter(|(name, _)| *name != branch);
+        let kept = BTreeSet::from_iter(others.flat_map(|(_, id)| self.history(id)).chain(self.tags.values()));
+        self.ids(|id, commit| commit.source == Source::Upload && !kept.contains(id))
+    }
+
+    /// What the deletion of these weights rewrites: the commits that have them, and all after those.
+    fn rewritten(&self, version: Option<&u8>) -> BTreeSet<String> {
+        self.ids(|id, _| self.history(id).any(|id| self.commits[id].files.get(&File::Weights) == version))
+    }
+
+    /// Commits go with their branches, tags and pins.
+    fn take(&mut self, ids: &BTreeSet<String>) -> Self {
+        let is_taken = |_: &String, id: &mut String| ids.contains(id);
+        let mut taken = Self {
+            readers: self.readers.clone(),
+            commits: self.commits.extract_if(.., |id, _| ids.contains(id)).collect(),
+            branches: self.branches.extract_if(.., is_taken).collect(),
+            tags: self.tags.extract_if(.., is_taken).collect(),
+            ..Self::default()
+        };
+        let goes = |(_, pinned): &(Who, Pinned)| match pinned {
+            Pinned::All => self.commits.is_empty(),
+            Pinned::Commit(id) => ids.contains(id),
+            Pinned::Branch(branch) => !self.branches.contains_key(branch),
+        };
+        taken.pins = self.pins.extract_if(.., goes).collect();
+        taken
+    }
+
+    /// As in git, `a` and `a/b` cannot both be names.
+    fn is_in_the_way(&self, name: &str) -> bool {
+        let is_below = |a: &str, b: &str| format!("{a}/").starts_with(&format!("{b}/"));
+        self.branches.keys().chain(self.tags.keys()).any(|old| is_below(old, name) || is_below(name, old))
+    }
+
+    fn contents(&self) -> BTreeSet<(File, u8)> {
+        self.commits.values().flat_map(Commit::contents).collect()
+    }
+}
+
+impl Commit {
+    fn contents(&self) -> impl Iterator<Item = (File, u8)> {
+        self.present.iter().map(|file| (*file, self.files[file]))
+    }
+}
+
+impl Model {
+    pub fn repo(&self, name: Name) -> &Repo {
+        &self.repos[name as usize]
+    }
+
+    fn repo_mut(&mut self, name: Name) -> &mut Repo {
+        &mut self.repos[name as usize]
+    }
+
+    /// Old names lead to the new one.
+    pub fn follow(&self, name: Name) -> Name {
+        let names = std::iter::successors(Some(name), |name| self.repo(*name).moved_to);
+        names.take(Name::ALL.len()).last().unwrap_or(name)
+    }
+
+    /// Whether a job has had a file of this commit open for long enough to be noticed.
+    fn is_open(&self, name: Name, id: &str) -> bool {
+        let is_noticed = |job: &&Job| job.door != Door::Endpoint && job.since <= self.began;
+        self.jobs.values().filter(is_noticed).any(|job| job.name == name && job.commit.as_deref() == Some(id))
+    }
+
+    /// The rule that keeps a commit against eviction, pruning and the rewriting of history.
+    fn protection(&self, name: Name, id: &str) -> Option<&'static str> {
+        let repo = self.repo(name);
+        let is_recent = repo.commits.get(id)?.used.is_some_and(|used| self.now + NOTICE < used + UNUSED_FOR);
+        let rules = [
+            (!repo.pinners(id).is_empty(), "what is pinned stays"),
+            (self.is_open(name, id), "what a job has open stays"),
+            (is_recent, "what was used a moment ago stays"),
+        ];
+        rules.into_iter().find_map(|(applies, rule)| applies.then_some(rule))
+    }
+
+    /// Revisions share files, so the cache may take any use of a repository for one of each commit.
+    fn may_seem_used(&self, name: Name) -> bool {
+        self.jobs.values().any(|job| job.name == name)
+            || self.repo(name).touched.is_some_and(|touched| self.began < touched + UNUSED_FOR + 2 * NOTICE)
+    }
+
+    /// Whether a gateway could download all that the cluster has of a commit.
+    fn may_be_replaceable(&self, name: Name, id: &str) -> bool {
+        let commit = &self.repo(name).commits[id];
+        let is_offered = self.upstream.lately(name, self.began).any(|hub| {
+            hub.files(id).is_some()
+                && match hub.access {
+                    Access::Public => true,
+                    Access::Gated(..) => commit.source != Source::Import,
+                    Access::Hidden(..) => false,
+                }
+        });
+        commit.present.is_empty() && commit.source != Source::Upload
+            || is_offered && !commit.present.contains(&File::Pickle)
+    }
+
+    fn is_evictable(&self, name: Name, id: &str, policy: Policy) -> bool {
+        match policy {
+            Policy::Nothing => false,
+            Policy::Downloads => self.may_be_replaceable(name, id),
+            Policy::Imports => self.repo(name).commits[id].source != Source::Upload,
+            Policy::All => true,
+        }
+    }
+
+    /// Whether the cluster may remove a commit by itself.
+    fn may_evict(&self, name: Name, id: &str) -> bool {
+        self.has_capacity && self.is_evictable(name, id, self.policy) && self.protection(name, id).is_none()
+    }
+
+    /// Whether things can change without a step that names them.
+    pub const fn evicts(&self) -> bool {
+        self.has_capacity
+    }
+
+    /// Who can be the one that pays for a content. Empty if it may count for nobody.
+    fn payers(&self, name: Name, content: (File, u8)) -> BTreeSet<Who> {
+        let repo = self.repo(name);
+        let having = repo.ids(|_, commit| commit.contents().any(|other| other == content));
+        let bringers = self.bringers.get(&(name, content.0, content.1)).cloned().unwrap_or_default();
+        let pinners: BTreeSet<Who> = having.iter().flat_map(|id| repo.pinners(id)).collect();
+        // Root and curators pin for everybody, and a file that arrives later may fit into no quota.
+        let pays_for_pin =
+            |who: &Who| !matches!(who, Who::Root | Who::Curator) && !self.quotas.contains_key(who);
+        let is_pinned_download = repo.readers == Readers::All
+            && having.iter().all(|id| repo.commits[id].source == Source::Download)
+            && !pinners.is_empty()
+            && pinners.iter().all(pays_for_pin);
+        if bringers.contains(&None) && !is_pinned_download || bringers.contains(&Some(Who::Root)) {
+            return BTreeSet::new();
+        }
+        pinners.into_iter().chain(bringers.into_iter().flatten()).collect()
+    }
+}

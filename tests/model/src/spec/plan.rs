@@ -1,0 +1,166 @@
+//! Fills in the commits and contents that a step means.
+
+use super::{Model, Readers};
+use crate::steps::{File, Files, Name, Node, Op, Place, Ref, Rev, Step, Via, Who, changed, git_id};
+use std::collections::BTreeSet;
+
+/// A step as a site can perform it.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Action {
+    pub who: Who,
+    pub node: Node,
+    pub name: Name,
+    pub op: Op,
+    /// For the commit that it makes. No other action has the same.
+    pub title: String,
+    /// The revision that it names, as a user would type it.
+    pub revision: String,
+    pub commits: BTreeSet<String>,
+    /// The content that it brings, copies or deletes.
+    pub files: Files,
+}
+
+impl Model {
+    /// `None` if the step means nothing now, such as closing a file that is not open.
+    pub fn plan(&self, step: &Step, title: String) -> Option<Action> {
+        let Step(who, node, name, op) = step.clone();
+        let target = self.follow(name);
+        let repo = self.repo(target);
+        let hub = self.upstream.now(target);
+        let revision = |rev: &Rev| match rev {
+            Rev::Named(name) => Some(name.text().to_owned()),
+            Rev::Back(back) => {
+                let mut own = Vec::from_iter(&repo.commits);
+                own.sort_by_key(|(_, commit)| commit.serial);
+                let absent =
+                    hub.commits.iter().map(|(id, _)| id).filter(|id| !repo.commits.contains_key(*id));
+                let all = Vec::from_iter(absent.chain(own.into_iter().map(|(id, _)| id)));
+                all.iter().rev().nth(back.checked_rem(all.len())?).map(|id| (*id).clone())
+            }
+        };
+        let commit = |rev: &Rev| repo.meaning(&revision(rev)?).cloned();
+        let weights = |files: &Files| Some(Files::from([(File::Weights, *files.get(&File::Weights)?)]));
+        let (commits, files) = Default::default();
+        let mut action =
+            Action { who, node, name, op: op.clone(), title, revision: "main".into(), commits, files };
+        match &op {
+            Op::Commit(branch, changes, via) => {
+                action.revision = branch.text().into();
+                action.files = changed(Files::new(), changes);
+                let old = repo.branches.get(branch.text()).map(|id| &repo.commits[id].files);
+                let deleted = old.into_iter().flatten().filter(|(file, _)| {
+                    changes.contains(&(**file, None)) && !action.files.contains_key(file)
+                });
+                let added = action.files.iter().map(|(file, version)| (*file, Some(*version)));
+                action.op =
+                    Op::Commit(*branch, deleted.map(|(file, _)| (*file, None)).chain(added).collect(), *via);
+            }
+            Op::Send(changes) => {
+                action.files = changed(Files::new(), changes);
+                return (!self.sending.contains_key(&who)).then_some(action);
+            }
+            Op::Finish => {
+                action = self.sending.get(&who).or(self.sending.values().next())?.0.clone();
+                let changes = action.files.iter().map(|(file, version)| (*file, Some(*version))).collect();
+                action.op = Op::Commit(Ref::Main, changes, Via::Sent);
+            }
+            Op::CopyFrom(source) => {
+                let source = self.repo(self.follow(*source));
+                action.files = weights(&source.commits[source.meaning("main")?].files)?;
+            }
+            Op::Branch(_, rev) | Op::Tag(_, rev) | Op::Load(rev, ..) => action.revision = revision(rev)?,
+            Op::DeleteBranch(name) | Op::DeleteTag(name) | Op::Squash(name) => {
+                action.revision = name.text().into()
+            }
+            Op::Hold(name) => action.revision = repo.branches.get_key_value(name.text())?.0.clone(),
+            Op::Purge(rev) => action.files = weights(&repo.commits[&commit(rev)?].files)?,
+            // The manual does not say what these mean for a download that the Hub restricts.
+            Op::Private(_) | Op::Gate(_) | Op::Move(_) if matches!(repo.readers, Readers::Admitted(_)) => {
+                return None;
+            }
+            Op::Import(changes) => {
+                let own = || (git_id(action.title.as_bytes()), changed(Files::new(), changes));
+                (action.revision, action.files) = hub.commits.last().cloned().unwrap_or_else(own);
+                if action.files.is_empty() || action.files.contains_key(&File::Escape) {
+                    return None;
+                }
+            }
+            Op::Remove(None) | Op::Pin(None) | Op::Prune(_) => {
+                action.commits = Some(repo.ids(|_, _| true)).filter(|all| !all.is_empty())?;
+            }
+            Op::Remove(Some(rev)) | Op::Evict(rev) | Op::Pin(Some(rev)) => {
+                action.commits = [commit(rev)?].into()
+            }
+            Op::Restore(Some(back)) => {
+                let all =
+                    self.trash[target as usize].iter().rev().flat_map(|removal| removal.taken.commits.keys());
+                let all = Vec::from_iter(all.filter(|id| !repo.commits.contains_key(*id)));
+                action.commits = [all[back.checked_rem(all.len())?].clone()].into();
+            }
+            Op::Open(rev, file, _) => {
+                action.revision = commit(rev).filter(|id| repo.commits[id].present.contains(file))?;
+                return (!self.jobs.contains_key(&who)).then_some(action);
+            }
+            Op::Close => {
+                let (who, job) = self.jobs.get_key_value(&who).or(self.jobs.iter().next())?;
+                (action.who, action.node, action.name) = (*who, job.node, job.name);
+            }
+            // Root has no view.
+            Op::Write(_) | Op::Quota(_) if who == Who::Root => return None,
+            Op::Write(Place::Published | Place::Snapshot) => {
+                let is_here = |id: &&String| repo.commits[*id].present.contains(&File::Config);
+                action.revision = repo.meaning("main").filter(is_here)?.clone();
+            }
+            Op::Publish(changes) if changes.iter().any(|(file, _)| *file == File::Escape) => return None,
+            _ => {}
+        }
+        if op.is_command() {
+            action.name = target;
+        }
+        Some(action)
+    }
+
+    /// Whether an action names something that does not exist, so that little can be learnt from it.
+    pub fn is_futile(&self, action: &Action) -> bool {
+        let name = self.target(action);
+        let repo = self.repo(name);
+        let local = repo.meaning(&action.revision).map(|id| &repo.commits[id]);
+        match &action.op {
+            Op::Create(_) => !repo.commits.is_empty(),
+            Op::Load(_, file, door) => {
+                let remote = self.upstream.now(name).meaning(&action.revision).filter(|_| door.is_online());
+                local.is_none_or(|local| !local.present.contains(file))
+                    && remote.is_none_or(|(_, files)| !files.contains_key(file))
+            }
+            Op::Commit(..) | Op::Send(_) | Op::Squash(_) | Op::DeleteBranch(_) => local.is_none(),
+            Op::Branch(new, _) | Op::Tag(new, _) => local.is_none() || repo.meaning(new.text()).is_some(),
+            Op::DeleteTag(_) => !repo.tags.contains_key(&action.revision),
+            Op::Ask | Op::Accept(_) | Op::Reject(_) | Op::ListRequests => {
+                !matches!(repo.readers, Readers::Gate(_))
+            }
+            Op::Move(to) => repo.commits.is_empty() || !self.repo(*to).commits.is_empty(),
+            Op::Delete | Op::Private(_) | Op::Gate(_) => repo.commits.is_empty(),
+            Op::Restore(_) => self.restorable(action).is_none(),
+            Op::Unpin => repo.pins.is_empty(),
+            _ => false,
+        }
+    }
+}
+
+impl Op {
+    /// Commands look up the current name of a repository before they ask the node.
+    pub const fn is_command(&self) -> bool {
+        matches!(
+            self,
+            Self::Import(_)
+                | Self::Remove(_)
+                | Self::Evict(_)
+                | Self::Prune(_)
+                | Self::Restore(_)
+                | Self::EmptyTrash
+                | Self::Pin(_)
+                | Self::Hold(_)
+                | Self::Unpin
+        )
+    }
+}

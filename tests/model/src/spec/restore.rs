@@ -1,0 +1,93 @@
+//! What a restore brings back: the last removal, or one commit, and never to more readers than it had.
+
+use super::{Action, Commit, Model, Readers, Removal, Report};
+use crate::steps::Name;
+
+impl Removal {
+    fn has(&self, action: &Action) -> bool {
+        action.commits.iter().all(|id| self.taken.commits.contains_key(id))
+    }
+}
+
+impl Model {
+    /// The removal that a restore is about.
+    pub(super) fn restorable(&self, action: &Action) -> Option<&Removal> {
+        self.trash[action.name as usize].iter().rfind(|removal| removal.has(action))
+    }
+
+    /// Whether a name has neither commits nor readers of its own.
+    fn is_vacant(&self, name: Name) -> bool {
+        self.repo(name).commits.is_empty() && self.repo(name).readers == Readers::All
+    }
+
+    fn would_expose(&self, name: Name, removal: &Removal) -> bool {
+        match (&self.repo(name).readers, &removal.taken.readers) {
+            (Readers::Admitted(_), Readers::Admitted(_)) => false,
+            (now, then) => !self.is_vacant(name) && !now.users().is_subset(&then.users()),
+        }
+    }
+
+    /// Whether nothing can keep this removal from being undone.
+    pub(super) fn is_certain(&self, action: &Action, removal: &Removal) -> bool {
+        let Removal { taken, is_undone } = removal;
+        let repo = self.repo(action.name);
+        // A download can come and be evicted without being seen, and is then the last removal.
+        let may_be_older = self.has_capacity && self.is_on_hub(action.name);
+        let has_same_readers =
+            self.is_vacant(action.name) || [&Readers::All, &repo.readers].contains(&&taken.readers);
+        !is_undone
+            && !may_be_older
+            && has_same_readers
+            && taken.readers.include(action.who)
+            && taken.commits.iter().all(|(id, old)| !old.is_optional && !repo.commits.contains_key(id))
+    }
+
+    /// If the trash has nothing of a removal any more, an earlier one can be the last.
+    pub(super) fn restore(self, action: &Action, report: &Report) -> Vec<Self> {
+        let mut states = Vec::new();
+        for (at, removal) in self.trash[action.name as usize].iter().enumerate().rev() {
+            if !removal.has(action) {
+                continue;
+            }
+            let mut next = self.clone();
+            if !self.would_expose(action.name, removal) {
+                let may_lack =
+                    report.is_incomplete && (self.has_capacity || !self.is_certain(action, removal));
+                next.undo(action, at, may_lack);
+            }
+            states.push(next);
+            if action.commits.is_empty() && removal.taken.commits.values().any(|old| !old.is_optional) {
+                break;
+            }
+        }
+        // It may have said that nothing could come back.
+        states.extend(report.is_incomplete.then_some(self.clone()).filter(|_| {
+            self.restorable(action)
+                .is_none_or(|removal| self.has_capacity || !self.is_certain(action, removal))
+        }));
+        if states.is_empty() { vec![self] } else { states }
+    }
+
+    /// A name that exists stays where it is.
+    fn undo(&mut self, action: &Action, at: usize, may_lack: bool) {
+        let is_vacant = self.is_vacant(action.name);
+        let removal = &mut self.trash[action.name as usize][at];
+        let was_undone = std::mem::replace(&mut removal.is_undone, true);
+        let taken = removal.taken.clone();
+        let repo = self.repo_mut(action.name);
+        let before = repo.clone();
+        if is_vacant {
+            repo.readers = taken.readers;
+        }
+        let is_wanted = |id: &String| action.commits.is_empty() || action.commits.contains(id);
+        for (id, old) in taken.commits.into_iter().filter(|(id, _)| is_wanted(id)) {
+            let is_optional = may_lack || was_undone || old.is_optional;
+            let commit = repo.commits.entry(id).or_insert(Commit { is_optional, used: None, ..old.clone() });
+            commit.present.extend(old.present.iter().filter(|_| !is_optional));
+        }
+        let is_back = |(name, id): &(String, String)| is_wanted(id) && !before.is_in_the_way(name);
+        repo.branches.extend(taken.branches.into_iter().filter(is_back));
+        repo.tags.extend(taken.tags.into_iter().filter(is_back));
+        repo.optional_pins = taken.pins;
+    }
+}

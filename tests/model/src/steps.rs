@@ -1,0 +1,364 @@
+//! The words of a history. There are few of each kind, so that they collide.
+
+use data_encoding::HEXLOWER;
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+/// Somebody does something on a node, usually to a repository.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Step(pub Who, pub Node, pub Name, pub Op);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Op {
+    // Calls of `huggingface_hub`.
+    /// With a wish whether it is private.
+    Create(Option<bool>),
+    Commit(Ref, Changes, Via),
+    /// Sends the large files of a commit to `main`. The client only goes on at `Finish`.
+    Send(Changes),
+    Finish,
+    /// Commits the weights that `main` of another repository has, without sending them.
+    CopyFrom(Name),
+    Branch(Ref, Rev),
+    Tag(Ref, Rev),
+    DeleteBranch(Ref),
+    DeleteTag(Ref),
+    Squash(Ref),
+    /// `permanently_delete_lfs_files`, for the weights of a revision.
+    Purge(Rev),
+    Move(Name),
+    Delete,
+    Private(bool),
+    Gate(Option<Approval>),
+    Ask,
+    Accept(Who),
+    Reject(Who),
+    ListRequests,
+
+    // Commands.
+    /// Imports a commit of the Hub's repository of this name, or one with these files if it has none.
+    Import(Changes),
+    /// Without a revision, the whole repository.
+    Remove(Option<Rev>),
+    Evict(Rev),
+    Prune(usize),
+    /// The last removal, or the commit with this number among those that were removed.
+    Restore(Option<usize>),
+    EmptyTrash,
+    Pin(Option<Rev>),
+    Hold(Ref),
+    Unpin,
+
+    // Jobs.
+    Load(Rev, File, Door),
+    /// Keeps a file open, or receives it slowly, until this user's `Close`.
+    Open(Rev, File, Door),
+    Close,
+    /// Writes a file in the user's view.
+    Write(Place),
+
+    // The upstream Hub.
+    Publish(Changes),
+    Allow(Access),
+    /// Forgets all commits but so many of the newest.
+    Forget(usize),
+    /// Damages its next transfer.
+    Damage,
+
+    // The administrator. Sizes are numbers of large files.
+    Quota(Option<u64>),
+    Capacity(Option<u64>),
+    Policy(Policy),
+    Compress,
+
+    /// So many seconds pass.
+    Wait(u64),
+    /// The next two steps overlap. The second begins so many milliseconds after the first.
+    Overlap(u64),
+    /// The node loses power so many milliseconds into the next step.
+    Crash(u64),
+}
+
+impl Op {
+    /// Whether the name in its step means nothing.
+    pub const fn is_for_all_repos(&self) -> bool {
+        matches!(
+            self,
+            Self::Finish | Self::Close | Self::EmptyTrash | Self::Damage | Self::Compress | Self::Wait(_)
+        ) || matches!(
+            self,
+            Self::Quota(_) | Self::Capacity(_) | Self::Policy(_) | Self::Overlap(_) | Self::Crash(_)
+        )
+    }
+
+    /// Its name, without the values.
+    pub fn kind(&self) -> String {
+        format!("{self:?}").split('(').next().unwrap_or_default().to_owned()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Who {
+    Alice,
+    Bob,
+    Carol,
+    Curator,
+    Root,
+}
+
+pub const STAFF: u32 = 100;
+pub const LAB: u32 = 200;
+pub const CURATORS: u32 = 300;
+
+impl Who {
+    pub const ALL: [Self; 5] = [Self::Alice, Self::Bob, Self::Carol, Self::Curator, Self::Root];
+
+    pub const fn login(self) -> &'static str {
+        ["alice", "bob", "carol", "curator", "root"][self as usize]
+    }
+
+    pub const fn uid(self) -> u32 {
+        [1001, 1002, 1003, 1004, 0][self as usize]
+    }
+
+    /// The primary one first.
+    pub const fn groups(self) -> &'static [u32] {
+        match self {
+            Self::Alice => &[STAFF, LAB],
+            Self::Bob => &[101, LAB],
+            Self::Carol => &[STAFF],
+            Self::Curator => &[102, CURATORS],
+            Self::Root => &[0],
+        }
+    }
+
+    /// Their token for the upstream Hub.
+    pub fn token(self) -> String {
+        format!("hf_{}", self.login())
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Node {
+    /// It is also the gateway.
+    Replica,
+    Light,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Name {
+    AliceM,
+    LabM,
+    LabOdd,
+    OrgM,
+    OrgN,
+}
+
+impl Name {
+    pub const ALL: [Self; 5] = [Self::AliceM, Self::LabM, Self::LabOdd, Self::OrgM, Self::OrgN];
+
+    pub const fn text(self) -> &'static str {
+        ["alice/m", "lab/m", "lab/Tree.v-2_", "org/m", "org/n"][self as usize]
+    }
+
+    pub fn namespace(self) -> &'static str {
+        self.text().split('/').next().unwrap_or_default()
+    }
+
+    pub fn user(self) -> Option<Who> {
+        Who::ALL.into_iter().find(|who| who.login() == self.namespace())
+    }
+
+    pub fn group(self) -> Option<u32> {
+        (self.namespace() == "lab").then_some(LAB)
+    }
+
+    pub fn directory(self) -> String {
+        format!("models--{}", self.text().replace('/', "--"))
+    }
+}
+
+/// The name of a branch or tag.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Ref {
+    Main,
+    Dev,
+    Nested,
+    Digit,
+    /// It looks like an abbreviated commit.
+    Hex,
+    Pull,
+}
+
+impl Ref {
+    pub const ALL: [Self; 6] = [Self::Main, Self::Dev, Self::Nested, Self::Digit, Self::Hex, Self::Pull];
+
+    pub const fn text(self) -> &'static str {
+        ["main", "dev", "dev/v1", "3", "abcdef0", "refs/pr/1"][self as usize]
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Rev {
+    Named(Ref),
+    /// The commit that is so many behind the newest of the repository.
+    Back(usize),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum File {
+    Config,
+    Secret,
+    Odd,
+    /// Its name has control characters.
+    Escape,
+    Weights,
+    /// No gateway may download it.
+    Pickle,
+}
+
+/// How many different contents each file can have.
+pub const VERSIONS: u8 = 4;
+/// The size of large files.
+pub const LARGE: u64 = 120 << 10;
+
+/// A quota for so many large files, and the small ones around them.
+pub const fn room_for(files: u64) -> u64 {
+    files * LARGE + LARGE / 2
+}
+
+/// Files with the versions of their content.
+pub type Files = BTreeMap<File, u8>;
+/// A file without a version is deleted.
+pub type Changes = Vec<(File, Option<u8>)>;
+
+impl File {
+    pub const ALL: [Self; 6] =
+        [Self::Config, Self::Secret, Self::Odd, Self::Escape, Self::Weights, Self::Pickle];
+
+    pub const fn path(self) -> &'static str {
+        ["config.json", ".env", "a b/ü#1%.txt", "x\n\x1b[2J", "model.safetensors", "pytorch_model.bin"]
+            [self as usize]
+    }
+
+    pub const fn is_large(self) -> bool {
+        matches!(self, Self::Weights | Self::Pickle)
+    }
+
+    pub fn content(self, version: u8) -> &'static Content {
+        static ALL: LazyLock<Vec<Vec<Content>>> = LazyLock::new(|| {
+            File::ALL.map(|file| (0..VERSIONS).map(|version| Content::new(file, version)).collect()).into()
+        });
+        &ALL[self as usize][usize::from(version)]
+    }
+
+    /// The file and version that a blob with this name has.
+    pub fn with_hash(hash: &str) -> Option<(Self, u8)> {
+        let mut all =
+            Self::ALL.into_iter().flat_map(|file| (0..VERSIONS).map(move |version| (file, version)));
+        all.find(|(file, version)| file.content(*version).hash == hash)
+    }
+}
+
+pub struct Content {
+    pub bytes: Vec<u8>,
+    /// As on the Hub: the sha256 of a large file, or else its id in git.
+    pub hash: String,
+}
+
+impl Content {
+    fn new(file: File, version: u8) -> Self {
+        let line = format!("version {version} of {file:?}\n").into_bytes();
+        if !file.is_large() {
+            return Self { hash: git_id(&line), bytes: line };
+        }
+        let mut bytes = line.repeat(LARGE as usize / line.len() + 1);
+        bytes.truncate(LARGE as usize);
+        Self { hash: HEXLOWER.encode(digest(&SHA256, &bytes).as_ref()), bytes }
+    }
+}
+
+pub fn git_id(bytes: &[u8]) -> String {
+    let object = [format!("blob {}\0", bytes.len()).as_bytes(), bytes].concat();
+    HEXLOWER.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, &object).as_ref())
+}
+
+pub fn changed(mut files: Files, changes: &Changes) -> Files {
+    for (file, version) in changes {
+        match version {
+            Some(version) => files.insert(*file, *version),
+            None => files.remove(file),
+        };
+    }
+    files
+}
+
+/// How a commit arrives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Via {
+    Lfs,
+    Xet,
+    PullRequest,
+    /// Its large files have come with `Send`.
+    Sent,
+}
+
+/// How a program gets at a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Door {
+    Endpoint,
+    /// It asks the endpoint for [`RANGE`] only.
+    Range,
+    /// It asks the endpoint about the file, and reads it in its view.
+    Job,
+    /// It reads in its view without asking.
+    View,
+    Mount,
+}
+
+pub const RANGE: std::ops::Range<usize> = 3..11;
+
+impl Door {
+    pub const fn is_online(self) -> bool {
+        !matches!(self, Self::View | Self::Mount)
+    }
+}
+
+/// Where a program writes in its view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Place {
+    /// Over `config.json` of `main`.
+    Published,
+    /// Beside the files of `main`.
+    Snapshot,
+    /// Beside the repositories, under a name like that of a temporary file.
+    Top,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Approval {
+    Auto,
+    Manual,
+}
+
+/// Who may download a repository from the upstream Hub.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Access {
+    #[default]
+    Public,
+    Gated(Who, Who),
+    /// It is private there.
+    Hidden(Who, Who),
+}
+
+/// The values of `hfcache managed set --evict`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Policy {
+    Nothing,
+    #[default]
+    Downloads,
+    Imports,
+    All,
+}

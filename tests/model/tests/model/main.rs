@@ -1,0 +1,6 @@
+//! The managed cache keeps the promises of its model.
+
+mod scripts;
+mod seeds;
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_model");

@@ -1,0 +1,252 @@
+//! Short histories that have once violated a promise. The model knows what must happen in each.
+
+use crate::PROGRAM;
+use hfcache_model::search::{describe, simulate};
+use hfcache_model::steps::Step;
+use hfcache_model::steps::{
+    Access::*, Approval::*, Door::*, File::*, Name::*, Node::*, Op::*, Place::*, Ref::*, Rev::*, Via::*,
+    Who::*,
+};
+
+#[track_caller]
+fn holds(history: &[Step]) {
+    let played = simulate(PROGRAM.as_ref(), &[], history).expect("play a history");
+    assert!(played.failure.is_none(), "\n{}", describe(history, &played));
+    let actions = history.iter().filter(|step| !matches!(step.3, Overlap(_) | Crash(_))).count();
+    assert!(played.log.len() >= actions, "a step has meant nothing:\n{}", describe(history, &played));
+}
+
+#[test]
+fn eviction_spares_a_file_that_no_gateway_may_download() {
+    holds(&[
+        Step(Root, Replica, OrgM, Publish(vec![(Pickle, Some(1)), (Weights, Some(2))])),
+        Step(Curator, Replica, OrgM, Import(vec![])),
+        Step(Root, Replica, OrgM, Capacity(Some(1))),
+        Step(Root, Replica, OrgM, Wait(30)),
+    ]);
+}
+
+#[test]
+fn a_squash_fails_if_a_commit_must_stay() {
+    holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Secret, Some(0))], Lfs)),
+        Step(Bob, Light, LabM, Open(Back(0), Secret, View)),
+        Step(Alice, Replica, LabM, Squash(Main)),
+    ]);
+}
+
+#[test]
+fn a_restore_gives_history_no_new_readers() {
+    holds(&[
+        Step(Alice, Light, AliceM, Create(Some(true))),
+        Step(Alice, Replica, AliceM, Commit(Main, vec![(Secret, Some(2))], Lfs)),
+        Step(Root, Light, AliceM, Prune(1)),
+        Step(Alice, Replica, AliceM, Private(false)),
+        Step(Alice, Light, AliceM, Restore(None)),
+    ]);
+}
+
+#[test]
+fn a_restore_only_undoes_the_last_removal() {
+    holds(&[
+        Step(Curator, Replica, OrgM, Import(vec![(Weights, Some(0))])),
+        Step(Root, Light, OrgM, Remove(None)),
+        Step(Curator, Light, OrgM, Create(None)),
+        Step(Curator, Replica, OrgM, Remove(None)),
+        Step(Root, Light, OrgM, Restore(None)),
+    ]);
+}
+
+#[test]
+fn a_restore_brings_no_commit_without_its_content() {
+    holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Weights, Some(1))], Lfs)),
+        Step(Alice, Replica, LabM, Remove(None)),
+        Step(Alice, Replica, LabM, EmptyTrash),
+        Step(Alice, Replica, LabM, Restore(None)),
+    ]);
+}
+
+#[test]
+fn a_new_private_repository_does_not_get_an_old_gate() {
+    holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Alice, Replica, LabM, Gate(Some(Auto))),
+        Step(Alice, Replica, LabM, Remove(None)),
+        Step(Alice, Replica, LabM, Create(Some(true))),
+        Step(Carol, Replica, LabM, Ask),
+    ]);
+}
+
+#[test]
+fn the_readers_follow_a_move() {
+    holds(&[Step(Alice, Light, AliceM, Create(Some(true))), Step(Alice, Replica, AliceM, Move(LabOdd))]);
+}
+
+#[test]
+fn a_branch_may_begin_like_its_commit() {
+    holds(&[
+        Step(Bob, Replica, LabM, Create(Some(true))),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Config, Some(0))], Lfs)),
+        Step(Bob, Replica, LabM, Branch(Digit, Back(0))),
+        Step(Bob, Replica, LabM, Commit(Digit, vec![(Odd, Some(1)), (Pickle, Some(1))], Lfs)),
+        Step(
+            Bob,
+            Replica,
+            LabM,
+            Commit(Digit, vec![(Config, Some(1)), (Odd, Some(2)), (Pickle, Some(1))], Lfs),
+        ),
+        Step(Alice, Replica, LabM, Commit(Digit, vec![(Config, Some(3))], Xet)),
+    ]);
+}
+
+#[test]
+fn no_branch_looks_like_a_commit() {
+    holds(&[Step(Alice, Replica, LabM, Create(None)), Step(Alice, Replica, LabM, Branch(Hex, Named(Main)))]);
+}
+
+#[test]
+fn an_open_file_keeps_a_revision_that_shares_it() {
+    holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Weights, Some(1))], Lfs)),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Config, Some(1))], Lfs)),
+        Step(Alice, Replica, LabM, Open(Back(1), Weights, View)),
+        Step(Bob, Replica, LabM, Load(Back(0), Weights, Job)),
+        Step(Bob, Replica, LabM, Wait(16)),
+        Step(Bob, Replica, LabM, Prune(1)),
+    ]);
+}
+
+#[test]
+fn a_removal_spares_an_open_file() {
+    holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Weights, Some(1))], Lfs)),
+        Step(Bob, Light, LabM, Open(Back(0), Weights, View)),
+        Step(Alice, Replica, LabM, Remove(None)),
+    ]);
+}
+
+#[test]
+fn pruning_spares_what_was_just_asked_for() {
+    holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Weights, Some(1))], Lfs)),
+        Step(Bob, Replica, LabM, Load(Named(Main), Weights, Endpoint)),
+        Step(Alice, Light, LabM, Commit(Main, vec![(Weights, Some(0))], Lfs)),
+        Step(Bob, Replica, LabM, Prune(1)),
+    ]);
+}
+
+#[test]
+fn deleting_large_files_spares_what_was_just_asked_for() {
+    holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Weights, Some(1))], Lfs)),
+        Step(Bob, Replica, LabM, Load(Back(0), Weights, Job)),
+        Step(Alice, Replica, LabM, Purge(Back(0))),
+    ]);
+}
+
+#[test]
+fn a_private_download_counts_for_its_user() {
+    holds(&[
+        Step(Root, Replica, OrgM, Publish(vec![(Weights, Some(2))])),
+        Step(Root, Replica, OrgM, Allow(Hidden(Bob, Alice))),
+        Step(Bob, Replica, OrgM, Load(Named(Main), Weights, Job)),
+    ]);
+}
+
+#[test]
+fn a_pinned_download_counts_for_its_user() {
+    holds(&[
+        Step(Root, Replica, OrgN, Publish(vec![(Weights, Some(1))])),
+        Step(Bob, Replica, OrgN, Load(Back(0), Weights, Range)),
+        Step(Bob, Replica, OrgN, Pin(None)),
+        Step(Root, Light, OrgN, Wait(4)),
+    ]);
+}
+
+#[test]
+fn one_upload_does_not_end_another() {
+    holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Bob, Replica, LabM, Quota(Some(1))),
+        Step(Alice, Replica, LabM, Send(vec![(Weights, Some(1)), (Pickle, Some(1))])),
+        Step(Bob, Replica, LabM, Commit(Main, vec![(Weights, Some(2))], Xet)),
+        Step(Alice, Replica, LabM, Finish),
+    ]);
+}
+
+#[test]
+fn names_have_no_control_characters() {
+    holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Escape, Some(1))], Lfs)),
+    ]);
+}
+
+#[test]
+fn a_pin_does_not_keep_a_repository_open() {
+    holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Carol, Light, LabM, Pin(None)),
+        Step(Bob, Light, LabM, Gate(Some(Manual))),
+        Step(Bob, Light, LabM, Remove(None)),
+    ]);
+}
+
+#[test]
+fn owners_can_list_requests() {
+    holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Alice, Replica, LabM, Gate(Some(Manual))),
+        Step(Carol, Replica, LabM, Ask),
+        Step(Bob, Light, LabM, ListRequests),
+    ]);
+}
+
+#[test]
+fn a_view_loses_no_file() {
+    holds(&[Step(Carol, Light, LabM, Write(Top))]);
+}
+
+#[test]
+fn a_removal_during_a_download_leaves_nothing() {
+    holds(&[
+        Step(Root, Replica, OrgM, Publish(vec![(Config, Some(1)), (Config, Some(0))])),
+        Step(Root, Light, OrgM, Load(Back(0), Config, Range)),
+        Step(Curator, Replica, OrgM, Remove(None)),
+        Step(Root, Replica, OrgM, Wait(1)),
+    ]);
+}
+
+#[test]
+fn a_refused_commit_does_not_take_a_name() {
+    holds(&[
+        Step(Alice, Light, LabM, Create(Some(true))),
+        Step(Alice, Light, LabM, Remove(None)),
+        Step(Alice, Replica, LabM, Commit(Dev, vec![(Config, Some(1))], Lfs)),
+        Step(Bob, Light, LabM, Create(None)),
+    ]);
+}
+
+#[test]
+fn a_group_owns_the_gate_that_a_curator_sets() {
+    holds(&[Step(Alice, Replica, LabM, Create(None)), Step(Curator, Replica, LabM, Gate(Some(Manual)))]);
+}
+
+#[test]
+fn a_branch_gets_its_name_when_a_tag_of_that_name_is_removed() {
+    holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Alice, Replica, LabM, Tag(Dev, Back(0))),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Config, Some(1))], Lfs)),
+        Step(Alice, Replica, LabM, Branch(Dev, Back(0))),
+        Step(Alice, Replica, LabM, Remove(Some(Back(1)))),
+        Step(Bob, Light, LabM, Load(Named(Dev), Config, Mount)),
+    ]);
+}

@@ -1,0 +1,54 @@
+//! Random histories show no violation, unless a bug is planted.
+
+use crate::PROGRAM;
+use std::process::Command;
+
+/// What the program has printed, and whether it has succeeded.
+fn search(arguments: &[&str]) -> (String, bool) {
+    let output = Command::new(PROGRAM).args(arguments).args(["--jobs", "1"]).output().expect("run the model");
+    (String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(), output.status.success())
+}
+
+/// The seeds depend on the commit, so that a failure can be repeated.
+#[test]
+fn new_seeds_show_no_violation() {
+    let commit = Command::new("git").args(["rev-parse", "HEAD"]).output().map(|git| git.stdout);
+    let commit = String::from_utf8_lossy(&commit.unwrap_or_default()).into_owned();
+    // Without a repository, any seeds will do.
+    let first = commit.get(..8).and_then(|start| u32::from_str_radix(start, 16).ok());
+    let first = first.unwrap_or_else(std::process::id).to_string();
+    let (text, is_good) = search(&["--from", &first, "--seconds", "60"]);
+    assert!(is_good, "{text}");
+    println!("{text}");
+}
+
+#[test]
+fn a_search_that_checks_too_little_fails() {
+    let (text, is_good) = search(&["--seed", "1", "--length", "2", "--at-least", "1000"]);
+    assert!(!is_good && text.contains("fewer than 1000 steps"), "{text}");
+}
+
+#[test]
+fn each_promise_has_a_planted_bug_that_is_found() {
+    for (bug, promise, operations) in [
+        ("kept-readers", "Privacy", "Private,Move"),
+        ("skipped-trash", "Durability", "Commit,Remove,Restore"),
+        ("wrong-start", "Integrity", "Commit,Branch,Tag"),
+        ("ignored-job", "Use", "Commit,Open,Remove"),
+        ("free-upload", "Fairness", "Commit"),
+    ] {
+        let (text, is_good) = search(&[
+            "--plant",
+            bug,
+            "--only",
+            operations,
+            "--from",
+            "1",
+            "--length",
+            "8",
+            "--seconds",
+            "600",
+        ]);
+        assert!(!is_good && text.contains(&format!("\n{promise}, after ")), "{bug}: {text}");
+    }
+}
