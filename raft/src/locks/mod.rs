@@ -41,6 +41,7 @@ use hfcache_base::{Error, HandoverLog, InodeId, Kind, Result, SessionId};
 use local_log::LocalLockLog;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use table::{Attempt, LockOutcome, LockTable, Place};
 use tokio::runtime::Handle;
@@ -111,6 +112,8 @@ struct Inner {
     table: Mutex<LockTable>,
     /// Signalled when the table or a delegation in the state changes.
     changed: Notify,
+    /// How often the state was replaced.
+    replacements: AtomicU64,
 }
 
 impl LocalLocks {
@@ -126,7 +129,8 @@ impl LocalLocks {
         let table = LockTable::new(LocalLockLog::new(handover));
         let table = Mutex::new(table);
         let changed = Notify::new();
-        Self(Arc::new(Inner { propose, replica, neighbours, clock, runtime, table, changed }))
+        let replacements = AtomicU64::new(0);
+        Self(Arc::new(Inner { propose, replica, neighbours, clock, runtime, table, changed, replacements }))
     }
 
     /// Sets this node's session. Clears the table if it changed.
@@ -303,6 +307,7 @@ impl LocalLocks {
     /// A snapshot replaced the state: compare everything with it, because changes in between were not
     /// reported.
     pub fn on_replaced(&self) {
+        self.0.replacements.fetch_add(1, Ordering::SeqCst);
         self.0.reconcile();
         self.0.changed.notify_waiters();
     }

@@ -7,6 +7,7 @@ use hfcache_base::meta::{Lock, LockHolder, LockKind, LockReply, Op, Reply};
 use hfcache_base::seam::Unlocked;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 
 impl Inner {
@@ -111,6 +112,7 @@ impl Inner {
                 let (id, outcome) = table.register(ino, lock, Place::Proposed);
                 (table.session, id, outcome)
             };
+            let replacements = self.replacements.load(Ordering::SeqCst);
             let reply = self.propose_lock(ino, lock, wait).await;
             {
                 let mut table = self.table.lock();
@@ -138,6 +140,13 @@ impl Inner {
                     }
                 }
                 LockReply::Queued(_) => {
+                    if let Some(request) = self.table.lock().requests.get_mut(&id) {
+                        request.place = Place::State;
+                    }
+                    // A state that has arrived before this reply may contain the grant, which nobody reports.
+                    if self.replacements.load(Ordering::SeqCst) != replacements {
+                        self.reconcile();
+                    }
                     if self.wait_there(id, ino, lock, outcome, caller).await? {
                         return Ok(());
                     }
@@ -183,9 +192,6 @@ impl Inner {
         mut outcome: oneshot::Receiver<LockOutcome>,
         caller: &mut oneshot::Sender<Result<()>>,
     ) -> Result<bool> {
-        if let Some(request) = self.table.lock().requests.get_mut(&id) {
-            request.place = Place::State;
-        }
         tokio::select! {
             biased;
             answer = &mut outcome => return heard(answer),
