@@ -1,5 +1,6 @@
 //! Fills in the commits and contents that a step means.
 
+use super::effect::UNKNOWN;
 use super::{Model, Readers};
 use crate::steps::{File, Files, Name, Node, Op, Place, Ref, Rev, Step, Via, Who, changed, git_id};
 use std::collections::BTreeSet;
@@ -94,7 +95,9 @@ impl Model {
             Op::Restore(Some(back)) => {
                 let all =
                     self.trash[target as usize].iter().rev().flat_map(|removal| removal.taken.commits.keys());
-                let all = Vec::from_iter(all.filter(|id| !repo.commits.contains_key(*id)));
+                let all = Vec::from_iter(
+                    all.filter(|id| !repo.commits.contains_key(*id) && !id.starts_with(UNKNOWN)),
+                );
                 action.commits = [all[back.checked_rem(all.len())?].clone()].into();
             }
             Op::Open(rev, file, _) => {

@@ -8,12 +8,14 @@ use hfcache_model::steps::{
     Who::*,
 };
 
+/// Returns what has happened.
 #[track_caller]
-fn holds(history: &[Step]) {
+fn holds(history: &[Step]) -> Vec<String> {
     let played = simulate(PROGRAM.as_ref(), &[], history).expect("play a history");
     assert!(played.failure.is_none(), "\n{}", describe(history, &played));
     let actions = history.iter().filter(|step| !matches!(step.3, Overlap(_) | Crash(_))).count();
     assert!(played.log.len() >= actions, "a step has meant nothing:\n{}", describe(history, &played));
+    played.log
 }
 
 #[test]
@@ -87,19 +89,25 @@ fn the_readers_follow_a_move() {
 
 #[test]
 fn a_branch_may_begin_like_its_commit() {
-    holds(&[
+    let log = holds(&[
         Step(Bob, Replica, LabM, Create(Some(true))),
-        Step(Alice, Replica, LabM, Commit(Main, vec![(Config, Some(0))], Lfs)),
+        Step(
+            Alice,
+            Replica,
+            LabM,
+            Commit(Main, vec![(Pickle, None), (Config, Some(1)), (Config, Some(0))], Lfs),
+        ),
         Step(Bob, Replica, LabM, Branch(Digit, Back(0))),
         Step(Bob, Replica, LabM, Commit(Digit, vec![(Odd, Some(1)), (Pickle, Some(1))], Lfs)),
         Step(
             Bob,
             Replica,
             LabM,
-            Commit(Digit, vec![(Config, Some(1)), (Odd, Some(2)), (Pickle, Some(1))], Lfs),
+            Commit(Digit, vec![(Odd, Some(2)), (Pickle, Some(1)), (Config, Some(1))], Lfs),
         ),
         Step(Alice, Replica, LabM, Commit(Digit, vec![(Config, Some(3))], Xet)),
     ]);
+    assert!(log[4].contains("done 3"), "the commit must begin like the branch: {log:#?}");
 }
 
 #[test]
@@ -248,5 +256,17 @@ fn a_branch_gets_its_name_when_a_tag_of_that_name_is_removed() {
         Step(Alice, Replica, LabM, Branch(Dev, Back(0))),
         Step(Alice, Replica, LabM, Remove(Some(Back(1)))),
         Step(Bob, Light, LabM, Load(Named(Dev), Config, Mount)),
+    ]);
+}
+
+#[test]
+fn a_lock_is_granted_while_a_light_member_is_cut_off() {
+    holds(&[
+        Step(Alice, Light, AliceM, Create(Some(false))),
+        Step(Alice, Replica, AliceM, Delete),
+        Step(Alice, Light, AliceM, Restore(None)),
+        Step(Alice, Replica, AliceM, Remove(Some(Named(Main)))),
+        Step(Alice, Replica, AliceM, Crash(6)),
+        Step(Alice, Light, AliceM, Restore(None)),
     ]);
 }
