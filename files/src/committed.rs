@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use ready::ReadyCells;
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
@@ -67,6 +67,8 @@ pub(crate) struct Committed {
     writing: watch::Sender<usize>,
     /// Some cells were written straight to the disk.
     pub(crate) skipped_page_cache: AtomicBool,
+    /// Cleared while only backups read it, so that it pushes out no other copy.
+    pub(crate) wants_copy: AtomicBool,
 }
 
 impl Committed {
@@ -79,6 +81,7 @@ impl Committed {
             ready: ReadyCells::default(),
             writing: watch::Sender::new(0),
             skipped_page_cache: AtomicBool::new(false),
+            wants_copy: AtomicBool::new(true),
         }
     }
 
@@ -127,7 +130,7 @@ impl Committed {
 
     /// The local file, if the content needs one and there is space for it.
     pub(crate) fn local(&self, env: &Env) -> Option<&Arc<dyn LocalFile>> {
-        if self.content.extents.is_empty() {
+        if self.content.extents.is_empty() || !self.wants_copy.load(Ordering::Relaxed) {
             return None;
         }
         let open = || match env.chunks.local(self.key(), self.attr.size) {

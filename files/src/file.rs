@@ -58,6 +58,8 @@ pub(crate) struct OpenFile {
     saving_late: AtomicBool,
     /// Known to have no set-id bits; reset when the inode changes.
     no_set_id: AtomicBool,
+    /// Somebody has opened it for more than a backup.
+    in_use: AtomicBool,
     usage: Mutex<passthrough::Usage>,
     readahead: Mutex<Readahead>,
     pub(crate) lock_owners: LockOwners,
@@ -108,6 +110,7 @@ impl State {
         if let Some(dirty) = self.dirty.as_mut().filter(|u| !u.kept.is_empty()) {
             dirty.kept = local_copy::unchanged(&self.committed.content, &newer.content, &dirty.kept);
         }
+        newer.wants_copy.fetch_or(self.committed.wants_copy.load(Ordering::Relaxed), Ordering::Relaxed);
         self.committed = newer;
         true
     }
@@ -142,6 +145,7 @@ impl OpenFile {
             slots: Semaphore::new(puts_per_file()),
             saving_late: AtomicBool::new(false),
             no_set_id: AtomicBool::new(false),
+            in_use: AtomicBool::new(false),
             usage: Mutex::default(),
             readahead: Mutex::default(),
             lock_owners: LockOwners::default(),
@@ -152,6 +156,16 @@ impl OpenFile {
     /// The newest committed content this node has read.
     pub(crate) fn committed(&self) -> Arc<Committed> {
         Arc::clone(&self.state.lock().committed)
+    }
+
+    /// Call this for each open that [is a use](crate::OpenMode::is_use).
+    pub(crate) fn mark_in_use(&self) {
+        self.in_use.store(true, Ordering::Relaxed);
+        self.state.lock().committed.wants_copy.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.in_use.load(Ordering::Relaxed)
     }
 
     /// Takes over what the last process has not saved.

@@ -23,6 +23,13 @@ pub struct OpenMode {
     pub twin: bool,
 }
 
+impl OpenMode {
+    /// Backups read with `O_NOATIME`. That keeps no model from eviction, and makes no local copy.
+    pub const fn is_use(self) -> bool {
+        !self.no_atime || self.write || self.truncate
+    }
+}
+
 /// A handle, for the next process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HandleRecord {

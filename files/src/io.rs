@@ -40,9 +40,10 @@ impl Files {
             self.was_read(self.env.meta.read_stale().as_ref(), handle.file.ino);
         }
         // Clients of the endpoint say what they want, and keep it themselves.
-        let data = handle.file.read(offset, size, self.for_cache).await?;
+        let is_load = self.for_cache && handle.file.is_in_use();
+        let data = handle.file.read(offset, size, is_load).await?;
         self.traffic_of(handle).read(data.size());
-        if self.for_cache && handle.file.passes_half(offset..offset + data.size()) {
+        if is_load && handle.file.passes_half(offset..offset + data.size()) {
             self.report_load(Load::MostlyRead(handle.ino()));
         }
         Ok(data)

@@ -212,7 +212,7 @@ impl Files {
     }
 
     /// The files that programs have opened since the last call, and those that were open then and still are.
-    /// What the node itself has open for a moment is not in use.
+    /// What a backup reads, or the node itself has open for a moment, is not in use.
     pub fn take_used_files(&self) -> Vec<InodeId> {
         self.table.take_used()
     }

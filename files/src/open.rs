@@ -16,7 +16,7 @@ use crate::{Caller, Files, FrontCache};
 use hfcache_base::meta::{Attr, FileKind, Lock, LockKind, NewNode, Op, Reply, SetAttr, SetTime};
 use hfcache_base::seam::View;
 use hfcache_base::{Error, InodeId, Kind, Result};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -58,9 +58,11 @@ impl Files {
         ino: InodeId,
         mode: OpenMode,
     ) -> Result<(Arc<OpenFile>, Option<Use>)> {
-        let mut opening = self.begin_open(ino, mode.write || mode.truncate).await?;
+        let mut opening = self.begin_open(ino, mode).await?;
         if self.for_cache {
-            self.table.record_opened(ino);
+            if mode.is_use() {
+                self.table.record_opened(ino);
+            }
             opening.kernel = Some(opening.used(mode).await?);
         }
         opening.prepare(caller, mode).await?;
@@ -69,7 +71,7 @@ impl Files {
 
     /// Opens a file that the kernel has open already.
     pub(crate) async fn reopen_file(self: &Arc<Self>, caller: Caller, ino: InodeId) -> Result<Arc<OpenFile>> {
-        let opening = self.begin_open(ino, false).await?;
+        let opening = self.begin_open(ino, OpenMode::default()).await?;
         opening.prepare(caller, OpenMode::default()).await?;
         opening.finish().map(|(file, _)| file)
     }
@@ -78,7 +80,7 @@ impl Files {
     /// space.
     pub async fn fill(self: &Arc<Self>, ino: InodeId) -> Result<()> {
         // It counts as open, so that readers find the cells that are on their way.
-        let opening = self.begin_open(ino, false).await?;
+        let opening = self.begin_open(ino, OpenMode::default()).await?;
         let committed = opening.file.as_ref().ok_or(Kind::Internal)?.committed();
         committed.fill(&self.env, 0..committed.size()).await
     }
@@ -87,20 +89,21 @@ impl Files {
     pub(crate) fn attach_unread(&self, ino: InodeId) -> Result<Arc<OpenFile>> {
         let committed = Arc::new(Committed::unread(ino));
         let unlinked = !self.has_name(ino);
-        let file = self.attach(Found { committed, unlinked, seen: self.env.seen() })?;
+        let file = self.attach(Found { committed, unlinked, seen: self.env.seen() }, OpenMode::default())?;
         file.mark_stale();
         Ok(file)
     }
 
-    async fn begin_open(self: &Arc<Self>, ino: InodeId, writes: bool) -> Result<Opening<'_>> {
-        let find = |view: &dyn View, lease| self.find(view, ino, lease);
+    async fn begin_open(self: &Arc<Self>, ino: InodeId, mode: OpenMode) -> Result<Opening<'_>> {
+        let find = |view: &dyn View, lease| self.find(view, ino, mode, lease);
+        let writes = mode.write || mode.truncate;
         let found =
             if writes { self.env.view(find).await? } else { self.view_for_load(ino, None, find).await? };
-        Ok(Opening { files: self, file: Some(self.attach(found)?), kernel: None })
+        Ok(Opening { files: self, file: Some(self.attach(found, mode)?), kernel: None })
     }
 
     /// The content as of this view.
-    fn find(&self, view: &dyn View, ino: InodeId, lease: Lease) -> Result<Found> {
+    fn find(&self, view: &dyn View, ino: InodeId, mode: OpenMode, lease: Lease) -> Result<Found> {
         let attr = view.attr(ino)?;
         match attr.kind {
             FileKind::File => {}
@@ -113,16 +116,22 @@ impl Files {
             Some(committed) if committed.version() == attr.data_version => committed,
             _ => {
                 let (attr, content) = view.content(ino)?;
-                Arc::new(Committed::new(attr, content))
+                let committed = Committed::new(attr, content);
+                let wants_copy = mode.is_use() || self.env.chunks.has_copy(committed.key());
+                committed.wants_copy.store(wants_copy, Ordering::Relaxed);
+                Arc::new(committed)
             }
         };
         Ok(Found { committed, unlinked, seen: lease.seen })
     }
 
     /// Registers an open of an inode.
-    fn attach(&self, found: Found) -> Result<Arc<OpenFile>> {
+    fn attach(&self, found: Found, mode: OpenMode) -> Result<Arc<OpenFile>> {
         let Found { committed, unlinked, seen } = found;
         let file = self.table.open(&self.env, committed)?;
+        if mode.is_use() {
+            file.mark_in_use();
+        }
         if unlinked {
             file.unlinked();
         }
@@ -138,7 +147,7 @@ impl Files {
 
     fn opened(&self, caller: Caller, file: Arc<OpenFile>, mode: OpenMode, kernel: Option<Use>) -> Opened {
         let has_copy = kernel.as_ref().is_some_and(|kernel| kernel.copy.is_some());
-        if has_copy {
+        if has_copy && mode.is_use() {
             self.report_load(Load::OpenedCopy(file.ino));
         }
         // Records which version the pages have from now on.
@@ -235,7 +244,8 @@ impl Files {
 
     fn open_new(self: &Arc<Self>, caller: Caller, attr: &Attr, mode: OpenMode) -> Result<Opened> {
         let committed = Arc::new(Committed::new(attr.clone(), Default::default()));
-        let file = self.attach(Found { committed, unlinked: attr.nlink == 0, seen: self.env.seen() })?;
+        let file =
+            self.attach(Found { committed, unlinked: attr.nlink == 0, seen: self.env.seen() }, mode)?;
         // Changes from before the file was in the table were missed.
         match self.env.meta.read_stale().attr(attr.ino) {
             Ok(now) if now.nlink == 0 && attr.nlink > 0 => self.last_name_removed(attr.ino),

@@ -56,7 +56,8 @@ impl Table {
 
     pub(crate) fn take_used(&self) -> Vec<InodeId> {
         let opened = std::mem::take(&mut *self.opened.lock());
-        let open: HashSet<InodeId> = self.inodes().into_iter().collect();
+        let open = self.files().into_iter().filter(|file| file.is_in_use());
+        let open: HashSet<InodeId> = open.map(|file| file.ino).collect();
         let mut was_open = self.was_open.lock();
         let used = opened.into_iter().chain(open.intersection(&was_open).copied()).collect();
         *was_open = open;
