@@ -8,9 +8,11 @@
 //! checksums   hashes of blobs                   signature
 //! stream      input and output of parts         download gets what to pack from a Hub
 //! cells       compressed parts                  archive  a bundle from a pipe
+//!                                               backup   a bundle that is kept up to date
 //! ```
 
 mod archive;
+mod backup;
 mod cells;
 mod checksums;
 mod create;
@@ -24,10 +26,11 @@ mod stream;
 mod verify;
 
 pub use archive::{ArchivedParts, BundleArchive};
+pub use backup::{BackedUp, BackupNode, CacheBackup};
 pub use create::{BundlePlan, blobs_of, parse_blobs};
 pub use download::{Downloader, Remote};
 pub use import::{BundleImport, RefChange};
-pub use manifest::{BundlePart, BundledFile, BundledRepo, Manifest};
+pub use manifest::{BundlePart, BundledFile, BundledRecords, BundledRepo, Manifest};
 pub use scan::Chosen;
 pub use signature::{BundleKey, BundleSigner, generate_key};
 pub use verify::verify;
@@ -35,6 +38,7 @@ pub use verify::verify;
 use crate::cache::directory::place::Place;
 use crate::layout::etag::hex;
 use crate::layout::origin::CommitSource;
+use crate::rules::imported::Author;
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use ring::digest::{SHA256, digest};
@@ -55,16 +59,34 @@ pub struct Bundle {
     pub dir: PathBuf,
     pub(crate) manifest: Vec<u8>,
     pub(crate) signature: Option<String>,
+    /// Who could have written its manifest.
+    pub author: Author,
 }
 
-fn read_file(path: &Path, max: u64) -> Result<Vec<u8>> {
-    let dir = Place::new(path.parent().unwrap_or(path))?;
-    dir.join(path.file_name().unwrap_or_default()).read(max).map_err(|e| match e.kind() {
+/// The content of a file, and who could have written it.
+fn read_file(path: &Path, max: u64) -> Result<(Vec<u8>, Author)> {
+    let file = Place::new(path.parent().unwrap_or(path))?.join(path.file_name().unwrap_or_default());
+    let before = file.author()?;
+    let content = file.read(max).map_err(|e| match e.kind() {
         ErrorKind::FileTooLarge => {
             Error::new(Kind::TooLarge, format!("it is larger than the limit of {} KiB", max >> 10))
         }
         _ => e.into(),
-    })
+    })?;
+    Ok((content, if file.author()? == before { before } else { Author::Anybody }))
+}
+
+/// The name of a file until it is complete.
+fn draft_of(path: &Path) -> PathBuf {
+    path.with_added_extension("incomplete")
+}
+
+/// Where the signature of a manifest is. A backup replaces the manifest first, and can end before the signature
+/// has its name.
+fn signature_of(manifest: &Path) -> PathBuf {
+    let signature = manifest.with_added_extension("minisig");
+    let draft = draft_of(&signature);
+    if draft.exists() && !draft_of(manifest).exists() { draft } else { signature }
 }
 
 impl Bundle {
@@ -72,7 +94,7 @@ impl Bundle {
     pub fn open(path: &Path) -> Result<Self> {
         let dir = if path.is_dir() { path } else { path.parent().unwrap_or(path) };
         let path = if path.is_dir() { path.join(MANIFEST) } else { path.to_owned() };
-        let manifest = match read_file(&path, manifest::MANIFEST_MAX) {
+        let (manifest, author) = match read_file(&path, manifest::MANIFEST_MAX) {
             Err(e) if e.kind() == Kind::NotFound => {
                 let what =
                     format!("{} does not exist; use the directory of a complete bundle", path.display());
@@ -80,13 +102,13 @@ impl Bundle {
             }
             read => read.doing(|| format!("read {}", path.display()))?,
         };
-        let signature = path.with_added_extension("minisig");
+        let signature = signature_of(&path);
         let signature = match read_file(&signature, SIGNATURE_MAX) {
             Err(e) if e.kind() == Kind::NotFound => None,
             read => Some(read.doing(|| format!("read {}", signature.display()))?),
         };
-        let signature = signature.map(|text| String::from_utf8_lossy(&text).into_owned());
-        Ok(Self { dir: dir.to_owned(), manifest, signature })
+        let signature = signature.map(|(text, _)| String::from_utf8_lossy(&text).into_owned());
+        Ok(Self { dir: dir.to_owned(), manifest, signature, author })
     }
 
     /// As the origin of its commits. `key` has signed it.

@@ -17,6 +17,7 @@ pub(crate) mod pins;
 pub(crate) mod policy;
 pub(crate) mod pulls;
 mod readers;
+pub(crate) mod records;
 pub(crate) mod remove;
 pub(crate) mod repo;
 pub(crate) mod scan;

@@ -24,6 +24,7 @@ use crate::layout::tree::{
     RepoFile, Tree, directories_above, entries_at, lfs_pointer, parse_lfs_pointer, parse_tree, tree,
     tree_file,
 };
+use crate::rules::imported::Author;
 use crate::rules::names::parse_ref;
 use crate::server::admission::Gate;
 use crate::server::peer::socket_in;
@@ -240,7 +241,12 @@ pub fn signature(text: &str) {
         assert_eq!(key.to_file().parse().ok(), Some(key));
     }
     let keys: Vec<BundleKey> = KEY.parse().into_iter().collect();
-    let bundle = Bundle { dir: PathBuf::new(), manifest: b"{}".into(), signature: Some(text.into()) };
+    let bundle = Bundle {
+        dir: PathBuf::new(),
+        manifest: b"{}".into(),
+        signature: Some(text.into()),
+        author: Author::Anybody,
+    };
     assert!(keys.len() == 1 && bundle.check_signature(&keys).is_err(), "forged: {text}");
 }
 

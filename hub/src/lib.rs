@@ -55,7 +55,7 @@ pub use cache::cluster::stored::{
 };
 pub use cache::directory::found::{FoundCache, FoundRepo};
 pub use cache::directory::import::{ImportOptions, Imported, PlainImport, Refused};
-pub use cache::directory::import_session::ImportSink;
+pub use cache::directory::import_session::{ImportGuard, ImportSink};
 pub use cache::directory::verify::{StoredHash, Verification, Verified};
 pub use cache::directory::{PlainCache, PlainRepo};
 pub use cache::evict::{Decision, EvictionRules, EvictionVerdict, plan_eviction};
@@ -91,6 +91,7 @@ pub use managed::convert::{Conversion, Examination};
 pub use managed::removal::{Removed, Remover};
 pub use managed::restore::RestoreCheck;
 pub use managed::undo::RestoredRepo;
+pub use rules::imported::{Author, Restriction};
 pub use rules::keep::KeepReason;
 pub use rules::planted::RepoBug;
 pub use rules::readers::{AccessStatus, Approval, Readers, RepoGate};

@@ -3,6 +3,7 @@
 
 mod adopt;
 pub(crate) mod convert;
+mod imported;
 pub(crate) mod removal;
 pub(crate) mod restore;
 pub(crate) mod rights;

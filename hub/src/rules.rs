@@ -3,11 +3,13 @@
 //!
 //! ```text
 //! readers   Who may read this repository, after this change?   Readers::after
+//! imported  Who may read what this import brings?              Restriction::readers_for
 //! keep      May this commit go?                                keep_reason
 //! payer     Whose quota does this content count for?           payer
 //! names     What does this revision mean?                      Meaning::of
 //! ```
 
+pub(crate) mod imported;
 pub(crate) mod keep;
 pub(crate) mod names;
 pub(crate) mod payer;

@@ -200,6 +200,7 @@ impl<'a> Push<'a> {
             commits: vec![NewCommit::complete(commit, tree)],
             refs: vec![(branch.to_owned(), commit.to_owned())],
             origin: Origin::new(CommitSource::Upload, self.user.map(|user| user.uid), self.now()),
+            claims: Default::default(),
         }
     }
 

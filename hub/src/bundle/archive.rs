@@ -5,6 +5,7 @@ use super::manifest::{BundlePart, MANIFEST_MAX};
 use super::part::part_size;
 use super::stream::BUFFER;
 use super::{Bundle, MANIFEST, SIGNATURE, SIGNATURE_MAX};
+use crate::rules::imported::Author;
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use std::fs::File;
@@ -56,7 +57,7 @@ impl<R: Read> BundleArchive<R> {
         }
         let manifest = manifest.ok_or_else(|| invalid(format!("it does not begin with {MANIFEST}")))?;
         let signature = signature.map(|text| String::from_utf8_lossy(&text).into_owned());
-        Ok((Bundle { dir: PathBuf::new(), manifest, signature }, parts))
+        Ok((Bundle { dir: PathBuf::new(), manifest, signature, author: Author::Anybody }, parts))
     }
 }
 

@@ -85,7 +85,11 @@ mod tests {
         for etag in [GIT, SHA256] {
             let mut checksums = BlobChecksums::default();
             for (piece, data) in [(1, "he"), (2, "llo")] {
-                let entry = PartEntry { name: format!("blobs/{etag}.000{piece}"), size: data.len() as u64 };
+                let entry = PartEntry {
+                    name: format!("blobs/{etag}.000{piece}"),
+                    size: data.len() as u64,
+                    unused: false,
+                };
                 checksums
                     .entry(&entry, 5, |checksum| {
                         checksum.update(data.as_bytes());

@@ -3,7 +3,7 @@
 use super::cells::index_size;
 use super::checksums::BlobChecksums;
 use super::import::public_blobs;
-use super::manifest::{BundlePart, Manifest};
+use super::manifest::{BundlePart, Manifest, is_guarded};
 use super::part::{
     BLOCK, END, PartEntry, header, parse_entry_name, part_name, part_size, plan as plan_parts,
 };
@@ -12,17 +12,18 @@ use super::scan::Scan;
 use super::signature::BundleSigner;
 use super::stream::write_part;
 use super::verify::check_part;
-use super::{BundleProgress, MANIFEST, SIGNATURE, explain_full, require_space};
+use super::{BundleProgress, MANIFEST, SIGNATURE, draft_of, explain_full, require_space};
 use crate::cache::directory::PlainCache;
 use crate::cache::directory::sync::{create_dirs, sync_dir};
-use crate::layout::repo_id::is_hex;
+use crate::layout::repo_id::{RepoId, is_hex};
 use crate::units::date;
 use hfcache_base::error::Context;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{Error, Kind, Result};
-use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::{ErrorKind, Seek, SeekFrom};
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::SystemTime;
 
@@ -56,6 +57,37 @@ pub struct BundlePlan {
     parts: Vec<Vec<PartEntry>>,
     part_max: Option<u64>,
     is_compressed: bool,
+    /// See [`Manifest::backup_of`].
+    backup_of: Option<String>,
+    /// The parts of earlier runs of that backup, which come before the new ones.
+    kept: Vec<BundlePart>,
+    /// The number of the first new part.
+    first: usize,
+    /// The sha256 of the blobs in the kept parts.
+    checksums: BlobChecksums,
+}
+
+/// The blobs that a backup could not read, with the repository and the reason.
+pub(super) type Lost = HashMap<(RepoId, String), String>;
+
+/// Reads zeros after an error, so that the entry of a backup keeps its size.
+struct Padded(io::Result<File>);
+
+impl Read for Padded {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self.0.as_mut().map(|file| file.read(buffer)) {
+            Ok(Ok(0)) if !buffer.is_empty() => self.0 = Err(ErrorKind::UnexpectedEof.into()),
+            Ok(Err(e)) if e.kind() != ErrorKind::Interrupted => self.0 = Err(e),
+            Ok(read) => return read,
+            Err(_) => {}
+        }
+        buffer.fill(0);
+        Ok(buffer.len())
+    }
+}
+
+fn etag_of(entry: &PartEntry) -> &str {
+    parse_entry_name(&entry.name).map_or("", |(etag, _)| etag)
 }
 
 impl BundlePlan {
@@ -67,13 +99,51 @@ impl BundlePlan {
         part_max: Option<u64>,
         partial: bool,
     ) -> Result<Self> {
+        let mut scan = Scan::new(chosen, partial)?;
+        scan.order.retain(|etag| !have.contains(etag));
+        Self::of(scan, part_max)
+    }
+
+    fn of(scan: Scan, part_max: Option<u64>) -> Result<Self> {
         if part_max.is_some_and(|max| max < PART_MIN) {
             return Err(Error::new(Kind::Invalid, "parts must have at least 1 MiB"));
         }
-        let mut scan = Scan::new(chosen, partial)?;
-        scan.order.retain(|etag| !have.contains(etag));
         let parts = plan_parts(scan.blobs(), part_max);
-        Ok(Self { scan, parts, part_max, is_compressed: false })
+        let (backup_of, kept, first, checksums) = Default::default();
+        Ok(Self { scan, parts, part_max, is_compressed: false, backup_of, kept, first, checksums })
+    }
+
+    /// Packs what a backup does not have in its `kept` parts. The new ones begin with the number `first`.
+    pub(super) fn continuing(
+        mut scan: Scan,
+        source: String,
+        kept: Vec<BundlePart>,
+        first: usize,
+        part_max: Option<u64>,
+    ) -> Result<Self> {
+        let have: HashSet<&str> =
+            kept.iter().flat_map(|part| &part.entries).filter(|entry| !entry.unused).map(etag_of).collect();
+        let files = scan.repositories.iter().flat_map(|repo| repo.present());
+        let wanted: HashSet<&str> = files.map(|file| file.etag()).collect();
+        scan.order.retain(|etag| wanted.contains(etag.as_str()) && !have.contains(etag.as_str()));
+        Ok(Self { backup_of: Some(source), kept, first, ..Self::of(scan, part_max)? })
+    }
+
+    /// Takes the hashes of the blobs in the kept parts from the manifest that had them.
+    pub(super) fn take_checksums(&mut self, last: &Manifest) {
+        let files = last.repositories.iter().flat_map(|repo| repo.present());
+        self.checksums
+            .right
+            .extend(files.filter_map(|file| Some((file.etag().to_owned(), file.sha256.clone()?))));
+    }
+
+    /// Distributes the blobs in another way.
+    pub(super) fn group(&mut self, group: impl FnOnce(Vec<(&str, u64)>) -> Vec<Vec<PartEntry>>) {
+        self.parts = group(self.scan.blobs().collect());
+    }
+
+    fn is_private(&self) -> bool {
+        is_guarded(self.backup_of.as_deref(), &self.scan.records)
     }
 
     /// Compresses the parts. Version 0.1.0 cannot read such a bundle.
@@ -97,22 +167,49 @@ impl BundlePlan {
     ) -> Result<Manifest> {
         create_dirs(dir).doing(|| format!("create {}", dir.display()))?;
         self.check_directory(dir)?;
+        let is_private = self.is_private();
+        let (manifest, _) = self.write_parts(dir, progress)?;
+        let json = manifest.to_json()?;
+        // The bundle is complete when it has a manifest.
+        let signature = dir.join(SIGNATURE);
+        match signer {
+            Some(signer) => {
+                put_draft(dir, SIGNATURE, signer.sign(&json)?.as_bytes(), is_private)?;
+                fs::rename(draft_of(&signature), &signature)?;
+            }
+            // An interrupted run may have left one.
+            None => [draft_of(&signature), signature].iter().try_for_each(|path| remove(path))?,
+        }
+        sync_dir(dir)?;
+        put_draft(dir, MANIFEST, &json, is_private)?;
+        fs::rename(draft_of(&dir.join(MANIFEST)), dir.join(MANIFEST))?;
+        sync_dir(dir)?;
+        Ok(manifest)
+    }
+
+    /// Writes the new parts, and returns the manifest for them.
+    pub(super) fn write_parts(
+        mut self,
+        dir: &Path,
+        progress: BundleProgress<'_>,
+    ) -> Result<(Manifest, Lost)> {
+        let mut checksums = std::mem::take(&mut self.checksums);
+        let mut parts = std::mem::take(&mut self.kept);
         let mut left: u64 = self.parts.iter().map(|part| part_size(part)).sum();
-        let name = |number| part_name(number, self.is_compressed);
+        let name = |number| part_name(self.first + number, self.is_compressed);
         let old = |number| fs::metadata(dir.join(name(number))).map_or(0, |found| found.len());
         // Nobody knows yet how much the parts will shrink.
         if !self.is_compressed {
             require_space(dir, left.saturating_sub((0..self.parts.len()).map(old).sum()))?;
         }
-        let mut checksums = BlobChecksums::default();
-        let mut parts = Vec::new();
+        let mut lost = Lost::new();
         for (number, entries) in self.parts.iter().enumerate() {
             let name = name(number);
             let path = dir.join(&name);
             let sha256 = match self.keep(&path, entries, &mut checksums, progress) {
                 Some(sha256) => sha256,
                 None => {
-                    let written = self.part(&path, entries, &mut checksums, progress);
+                    let written = self.part(&path, entries, &mut checksums, &mut lost, progress);
                     written.map_err(|e| explain_full(e, dir, left)).doing(|| format!("write {name}"))?
                 }
             };
@@ -120,30 +217,26 @@ impl BundlePlan {
             let size = fs::metadata(&path)?.len();
             parts.push(BundlePart { name, size, sha256, entries: entries.clone() });
         }
-        let mut repositories = self.scan.repositories;
+        sync_dir(dir)?;
+        let is_lost: HashSet<&str> = lost.keys().map(|(_, etag)| etag.as_str()).collect();
+        for entry in parts.iter_mut().flat_map(|part| &mut part.entries) {
+            entry.unused |= is_lost.contains(etag_of(entry));
+        }
+        let packed: HashSet<&str> =
+            parts.iter().flat_map(|part| &part.entries).filter(|entry| !entry.unused).map(etag_of).collect();
+        let Scan { mut repositories, records, .. } = self.scan;
         for file in repositories.iter_mut().flat_map(|repo| &mut repo.files).filter(|file| !file.missing) {
+            // A backup continues no other bundle.
+            file.missing = self.backup_of.is_some() && !packed.contains(file.etag());
             if let Some(sha256) = checksums.right.get(file.etag()) {
                 file.sha256 = Some(sha256.clone());
             }
         }
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let now = date(Timestamp(now as i64 * 1_000_000_000));
-        let manifest = Manifest::new(now, repositories, parts, self.is_compressed);
+        let manifest = Manifest::new(now, self.backup_of, repositories, records, parts, self.is_compressed);
         manifest.blobs()?;
-        let json = manifest.to_json()?;
-        // The bundle is complete when it has a manifest.
-        match signer {
-            Some(signer) => put(dir, SIGNATURE, signer.sign(&json)?.as_bytes())?,
-            // An interrupted run may have left one.
-            None => match fs::remove_file(dir.join(SIGNATURE)) {
-                Err(e) if e.kind() != ErrorKind::NotFound => return Err(e.into()),
-                _ => {}
-            },
-        }
-        sync_dir(dir)?;
-        put(dir, MANIFEST, &json)?;
-        sync_dir(dir)?;
-        Ok(manifest)
+        Ok((manifest, lost))
     }
 
     /// Refuses a directory with another bundle, or with parts of one that would stay.
@@ -173,9 +266,15 @@ impl BundlePlan {
         if !self.is_compressed && fs::metadata(path).ok()?.len() != part_size(entries) {
             return None;
         }
+        if !path.is_file() {
+            return None;
+        }
         let mut kept = checksums.clone();
         let sha256 =
             check_part(path, entries, self.is_compressed, |etag| self.size(etag), &mut kept, &|_| ()).ok()?;
+        if self.is_private() && fs::metadata(path).ok()?.permissions().mode() & 0o077 != 0 {
+            fs::set_permissions(path, Permissions::from_mode(0o600)).ok()?;
+        }
         *checksums = kept;
         progress(entries.iter().map(|entry| entry.size).sum());
         Some(sha256)
@@ -186,28 +285,42 @@ impl BundlePlan {
         path: &Path,
         entries: &[PartEntry],
         checksums: &mut BlobChecksums,
+        lost: &mut Lost,
         progress: BundleProgress<'_>,
     ) -> Result<String> {
-        let temporary = path.with_added_extension("incomplete");
-        let sha256 = write_part(&temporary, self.is_compressed, |writer| {
+        let temporary = draft_of(path);
+        let sha256 = write_part(create_file(&temporary, self.is_private())?, self.is_compressed, |writer| {
             for entry in entries {
-                let Some((etag, _)) = parse_entry_name(&entry.name) else { continue };
-                let Some(source) = self.scan.sources.get(etag) else { continue };
+                let Some(source) = self.scan.sources.get(etag_of(entry)) else { continue };
                 writer.write(header(entry)?.as_bytes())?;
-                checksums.entry(entry, source.size, |checksum| {
-                    let mut file = source.place.open()?;
-                    file.seek(SeekFrom::Start(source.size - checksum.left()))?;
-                    writer.copy(&mut file, entry.size, |data| {
+                let mut reason = None;
+                let copied = checksums.entry(entry, source.size, |checksum| {
+                    let at = SeekFrom::Start(source.size - checksum.left());
+                    let file = source.place.open().and_then(|mut file| file.seek(at).map(|_| file));
+                    let seen = |data: &[u8]| {
                         checksum.update(data);
                         progress(data.len() as u64);
-                    })
-                })
-                .doing(|| {
-                    format!(
-                        "{}; if `hfcache verify` finds it damaged, too, download it again with `hf download --force-download`",
-                        source.file
-                    )
-                })?;
+                    };
+                    if self.backup_of.is_none() {
+                        return writer.copy(&mut file?, entry.size, seen);
+                    }
+                    let mut padded = Padded(file);
+                    writer.copy(&mut padded, entry.size, seen)?;
+                    reason = padded.0.err().map(|e| format!("{} cannot be read: {e}", source.file));
+                    Ok(())
+                });
+                match copied {
+                    Err(e) if e.kind() == Kind::Corrupt && self.backup_of.is_some() => {
+                        let damaged = || format!("{} is damaged; run `hfcache verify {}`", source.file, source.repo);
+                        lost.insert((source.repo.clone(), etag_of(entry).to_owned()), reason.unwrap_or_else(damaged));
+                    }
+                    copied => copied.doing(|| {
+                        format!(
+                            "{}; if `hfcache verify` finds it damaged, too, download it again with `hf download --force-download`",
+                            source.file
+                        )
+                    })?,
+                }
                 writer.write(
                     &[0; BLOCK as usize][..(entry.size.next_multiple_of(BLOCK) - entry.size) as usize],
                 )?;
@@ -219,12 +332,30 @@ impl BundlePlan {
     }
 }
 
-fn put(dir: &Path, name: &str, content: &[u8]) -> Result<()> {
-    let temporary = dir.join(format!("{name}.incomplete"));
+/// Does nothing if there is no such file.
+pub(super) fn remove(path: &Path) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(e) if e.kind() != ErrorKind::NotFound => Err(e.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Never writes to an older file, which others may have open.
+pub(super) fn create_file(path: &Path, is_private: bool) -> Result<File> {
+    remove(path)?;
+    Ok(File::options()
+        .write(true)
+        .create_new(true)
+        .mode(if is_private { 0o600 } else { 0o644 })
+        .open(path)?)
+}
+
+/// Writes a file durably, under the name of its draft.
+pub(super) fn put_draft(dir: &Path, name: &str, content: &[u8], is_private: bool) -> Result<()> {
     let write = || {
-        fs::write(&temporary, content)?;
-        File::open(&temporary)?.sync_all()?;
-        fs::rename(&temporary, dir.join(name))
+        let mut file = create_file(&draft_of(&dir.join(name)), is_private)?;
+        file.write_all(content)?;
+        Result::<()>::Ok(file.sync_all()?)
     };
     write().doing(|| format!("write {name}"))
 }

@@ -109,7 +109,13 @@ impl Downloader {
         };
         let source = CommitSource::Upstream { url: self.upstream.url() };
         let aliases = vec![remote.asked.id.clone()];
-        let addition = Addition { commits: vec![commit], refs: Vec::new(), aliases, origin: origin(source) };
+        let addition = Addition {
+            commits: vec![commit],
+            refs: Vec::new(),
+            aliases,
+            origin: origin(source),
+            claims: Default::default(),
+        };
         repo.repo.add(&repo.repo.lock(RepoLock::Commit).await?, &addition).await?;
         match remote.asked.revision.as_deref().unwrap_or("main") {
             commit if is_commit(commit) => Ok(()),

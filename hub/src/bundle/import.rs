@@ -8,7 +8,7 @@ use super::manifest::{BlobInfo, BundlePart, BundledRepo, Manifest, Piece};
 use super::part::{BLOCK, PartEntry, check_header, entry_name, part_size};
 use super::stream::BUFFER;
 use super::verify::check_size;
-use super::{BundleProgress, explain_full, require_space};
+use super::{Bundle, BundleProgress, explain_full, require_space};
 use crate::cache::add::{Addition, ImportOutcome, NewCommit, Unpublished};
 use crate::cache::branches::NotMovedReason;
 use crate::cache::directory::import_session::{ImportSession, origin};
@@ -16,8 +16,11 @@ use crate::cache::directory::parallel::each_on;
 use crate::cache::directory::place::Place;
 use crate::cache::directory::sync::create_dirs;
 use crate::cache::directory::{PlainCache, PlainRepo, wait};
+use crate::cache::records::Claims;
 use crate::layout::origin::CommitSource;
 use crate::layout::repo_id::RepoId;
+use crate::rules::imported::{Author, Restriction};
+use crate::rules::readers::Readers;
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use serde::Serialize;
@@ -77,7 +80,10 @@ pub struct BundleImport<'a> {
     repos: Vec<(PlainRepo, &'a BundledRepo)>,
     jobs: Vec<Job<'a>>,
     refs: Vec<RefChange>,
+    /// By the name that the repository has in the cache.
+    claims: BTreeMap<RepoId, Claims>,
     unpublished: Vec<(RepoId, Unpublished)>,
+    notes: Vec<String>,
     /// For compressed parts, by their numbers.
     indexes: HashMap<usize, CellIndex>,
 }
@@ -106,10 +112,37 @@ fn new_commit(bundled: &BundledRepo) -> NewCommit {
     }
 }
 
+/// What a bundle says about readers and users, as far as its author may.
+fn claims(bundle: &Bundle, cache: &PlainCache, manifest: &Manifest) -> Result<BTreeMap<RepoId, Claims>> {
+    let author = bundle.author;
+    // Going on would lose its payers and origins for good.
+    if manifest.backup_of.is_some() && author != Author::Root && rustix::process::geteuid().is_root() {
+        let what = "a backup names readers and payers, so it must be in a directory that only root can change; if you \
+                    trust it, run `chown -R root DIR; chmod 600 DIR/*` and import DIR";
+        return Err(Error::new(Kind::NotPermitted, what));
+    }
+    let mut all = BTreeMap::new();
+    for bundled in &manifest.records {
+        let mut records = bundled.records.clone();
+        records.limit_to(author);
+        let restriction = records
+            .readers
+            .take()
+            .filter(|readers| *readers != Readers::Everybody)
+            .map(|readers| Restriction { readers, author });
+        let id = cache.find(&bundled.id()?)?.id;
+        if all.insert(id.clone(), Claims::new(restriction, records)).is_some() {
+            let what = format!("two repositories of the bundle are called {id} here; remove its alias first");
+            return Err(Error::new(Kind::Exists, what));
+        }
+    }
+    Ok(all)
+}
+
 impl<'a> BundleImport<'a> {
     /// Finds out what the cache lacks. `update_refs` allows to move branches that exist.
     pub fn plan(
-        dir: &'a Path,
+        bundle: &'a Bundle,
         cache: &'a PlainCache,
         manifest: &'a Manifest,
         update_refs: bool,
@@ -163,7 +196,9 @@ impl<'a> BundleImport<'a> {
             );
             return Err(Error::new(Kind::NotFound, what));
         }
-        Ok(Self { dir, cache, manifest, repos, jobs, refs, unpublished: Vec::new(), indexes: HashMap::new() })
+        let claims = claims(bundle, cache, manifest)?;
+        let (unpublished, notes, indexes) = Default::default();
+        Ok(Self { dir: &bundle.dir, cache, manifest, repos, jobs, refs, claims, unpublished, notes, indexes })
     }
 
     /// The number of blobs to add.
@@ -183,6 +218,11 @@ impl<'a> BundleImport<'a> {
     /// What [`BundleImport::run`] has left out.
     pub fn unpublished(&self) -> &[(RepoId, Unpublished)] {
         &self.unpublished
+    }
+
+    /// What else the user should know about it.
+    pub fn notes(&self) -> &[String] {
+        &self.notes
     }
 
     /// Continues where an interrupted import has stopped. Returns when everything is durable.
@@ -236,11 +276,17 @@ impl<'a> BundleImport<'a> {
     fn begin(&self) -> Result<Intakes> {
         let root = self.cache.path();
         create_dirs(root).doing(|| format!("create {}", root.display()))?;
-        let repos: BTreeMap<&RepoId, &PlainRepo> =
-            self.repos.iter().map(|(repo, _)| (&repo.id, repo)).collect();
-        let begin =
-            |(id, repo): (&RepoId, _)| Ok((id.clone(), ImportSession::begin(repo).doing(|| id.to_string())?));
-        repos.into_iter().map(begin).collect()
+        let mut ids = BTreeSet::from_iter(self.repos.iter().map(|(repo, _)| &repo.id));
+        // A repository without commits may still have a rule.
+        ids.extend(self.claims.iter().filter(|(_, claims)| claims.restriction.is_some()).map(|(id, _)| id));
+        let begin = |id: &RepoId| {
+            let restriction = self.claims.get(id).and_then(|claims| claims.restriction.as_ref());
+            Ok((
+                id.clone(),
+                ImportSession::begin(&self.cache.repo(id.clone()), restriction).doing(|| id.to_string())?,
+            ))
+        };
+        ids.into_iter().map(begin).collect()
     }
 
     fn finish(&mut self, sessions: &Intakes, source: &CommitSource) -> Result<()> {
@@ -255,9 +301,17 @@ impl<'a> BundleImport<'a> {
             for (_, bundled) in self.repos.iter().filter(|(repo, _)| repo.id == *id) {
                 aliases.extend(bundled.alias_ids()?.into_iter().chain([bundled.id()?]));
             }
-            let addition =
-                Addition { commits: commits.collect(), refs, aliases, origin: origin(source.clone()) };
-            let ImportOutcome { stayed, unpublished } = session.finish(&addition).doing(|| name.clone())?;
+            let claims = self.claims.get(id).cloned().unwrap_or_default();
+            let addition = Addition {
+                commits: commits.collect(),
+                refs,
+                aliases,
+                origin: origin(source.clone()),
+                claims,
+            };
+            let outcome = session.finish(&addition).doing(|| name.clone())?;
+            self.notes.extend(session.notes(&outcome).iter().map(|note| format!("{id}: {note}")));
+            let ImportOutcome { stayed, unpublished, .. } = outcome;
             self.unpublished.extend(unpublished.into_iter().map(|file| (id.clone(), file)));
             for change in changes {
                 change.reason = stayed.get(&change.name).copied();
@@ -357,7 +411,7 @@ impl<'a> BundleImport<'a> {
         for (number, piece) in pieces.iter().enumerate() {
             let Some(part) = self.manifest.parts.get(piece.part) else { continue };
             let name = entry_name(job.etag, (pieces.len() > 1).then_some(number));
-            let mut expected = Some(PartEntry { name, size: piece.size });
+            let mut expected = Some(PartEntry { name, size: piece.size, unused: false });
             let mut entry = |data: &[u8]| match expected.take() {
                 Some(entry) => {
                     let (header, content) = data.split_at(BLOCK as usize);

@@ -2,20 +2,26 @@
 //! docs/formats/bundle.md.
 
 use super::cells::index_size;
-use super::part::{BLOCK, PartEntry, entry_name, parse_entry_name, part_name, part_size};
+use super::part::{BLOCK, PartEntry, entry_name, parse_entry_name, part_name, part_number, part_size};
+use crate::cache::records::Records;
 use crate::layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
 use crate::layout::tree::{RepoFile, Tree, directories_above};
+use crate::rules::imported::describe;
 use hfcache_base::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// The versions of the format. They differ in their parts only. Others are refused.
+/// The versions of the format. Others are refused.
 const PLAIN: u32 = 1;
 const COMPRESSED: u32 = 2;
+/// Backups and bundles with restricted repositories have these, because programs that only know the first two
+/// would publish them.
+const GUARDED: u32 = 3;
+const GUARDED_COMPRESSED: u32 = 4;
 /// Largest manifest to read, with about a million files.
 pub(super) const MANIFEST_MAX: u64 = 256 << 20;
-/// Largest file. No manifest is long enough for two million of them, so that sums of sizes fit.
+/// Largest file. No manifest is long enough for three million of them, so that sums of sizes fit.
 const SIZE_MAX: u64 = 1 << 42;
 /// Endings of files that can run code when they are loaded.
 const RUNS_CODE: [&str; 13] =
@@ -28,8 +34,21 @@ pub struct Manifest {
     pub created: String,
     /// The program that created it.
     pub tool: String,
+    /// If it is a backup: the cluster or directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_of: Option<String>,
     pub repositories: Vec<BundledRepo>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub records: Vec<BundledRecords>,
     pub parts: Vec<BundlePart>,
+}
+
+/// What a repository has besides its commits. A restricted one need not have any of those.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct BundledRecords {
+    kind: RepoKind,
+    name: String,
+    pub(super) records: Records,
 }
 
 /// A repository at one commit.
@@ -139,10 +158,28 @@ impl BundledFile {
     }
 }
 
+fn repo_id(kind: RepoKind, name: &str) -> Result<RepoId> {
+    RepoId::new(kind, name).ok_or_else(|| wrong(format!("{name:?} is not the name of a repository")))
+}
+
+impl BundledRecords {
+    pub(super) fn new(id: &RepoId, records: Records) -> Self {
+        Self { kind: id.kind, name: id.name.clone(), records }
+    }
+
+    pub fn id(&self) -> Result<RepoId> {
+        repo_id(self.kind, &self.name)
+    }
+
+    /// Who may read it, in words; `None` if everybody may.
+    pub fn readers(&self) -> Option<String> {
+        self.records.readers.as_ref().map(describe)
+    }
+}
+
 impl BundledRepo {
     pub fn id(&self) -> Result<RepoId> {
-        RepoId::new(self.kind, &self.name)
-            .ok_or_else(|| wrong(format!("{:?} is not the name of a repository", self.name)))
+        repo_id(self.kind, &self.name)
     }
 
     pub(super) fn alias_ids(&self) -> Result<Vec<RepoId>> {
@@ -170,7 +207,7 @@ impl BundledRepo {
         self.files.iter().filter(|file| !file.missing)
     }
 
-    fn check(&self) -> Result<()> {
+    pub(super) fn check(&self) -> Result<()> {
         let name = self.id()?.name;
         self.alias_ids()?;
         if !is_commit(&self.commit) {
@@ -192,20 +229,32 @@ impl BundledRepo {
     }
 }
 
+/// Whether such a bundle is only for its owner, and for programs that know restrictions.
+pub(super) fn is_guarded(backup_of: Option<&str>, records: &[BundledRecords]) -> bool {
+    backup_of.is_some() || records.iter().any(|repo| repo.records.readers.is_some())
+}
+
 impl Manifest {
     pub(super) fn new(
         created: String,
+        backup_of: Option<String>,
         repositories: Vec<BundledRepo>,
+        records: Vec<BundledRecords>,
         parts: Vec<BundlePart>,
         is_compressed: bool,
     ) -> Self {
-        let format_version = if is_compressed { COMPRESSED } else { PLAIN };
+        let format_version = match (is_guarded(backup_of.as_deref(), &records), is_compressed) {
+            (false, false) => PLAIN,
+            (false, true) => COMPRESSED,
+            (true, false) => GUARDED,
+            (true, true) => GUARDED_COMPRESSED,
+        };
         let tool = format!("hfcache {}", env!("CARGO_PKG_VERSION"));
-        Self { format_version, created, tool, repositories, parts }
+        Self { format_version, created, tool, backup_of, repositories, records, parts }
     }
 
     pub const fn is_compressed(&self) -> bool {
-        self.format_version == COMPRESSED
+        matches!(self.format_version, COMPRESSED | GUARDED_COMPRESSED)
     }
 
     /// Parses and checks a manifest. It may come from anybody.
@@ -216,9 +265,9 @@ impl Manifest {
         }
         let json = json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json);
         let version: Version = serde_json::from_slice(json).map_err(wrong)?;
-        if ![PLAIN, COMPRESSED].contains(&version.format_version) {
+        if !(PLAIN..=GUARDED_COMPRESSED).contains(&version.format_version) {
             let what = format!(
-                "the bundle has format version {}, and this hfcache reads {PLAIN} and {COMPRESSED}; use \
+                "the bundle has format version {}, and this hfcache reads {PLAIN} to {GUARDED_COMPRESSED}; use \
                  another version of hfcache",
                 version.format_version
             );
@@ -236,11 +285,16 @@ impl Manifest {
     }
 
     pub(super) fn to_json(&self) -> Result<Vec<u8>> {
-        let mut json = serde_json::to_vec_pretty(self)
-            .map_err(|e| Error::new(Kind::Internal, "encode the manifest").with_source(e))?;
+        // A backup lists every commit, and more of them fit without indentation.
+        let json =
+            if self.backup_of.is_some() { serde_json::to_vec(self) } else { serde_json::to_vec_pretty(self) };
+        let mut json = json.map_err(|e| Error::new(Kind::Internal, "encode the manifest").with_source(e))?;
         json.push(b'\n');
         if json.len() as u64 > MANIFEST_MAX {
-            let what = "too many files for one bundle; create several with fewer repositories";
+            let what = match self.backup_of {
+                Some(_) => "too many files for a backup; remove old commits with `hfcache prune`",
+                None => "too many files for one bundle; create several with fewer repositories",
+            };
             return Err(Error::new(Kind::TooLarge, what));
         }
         Ok(json)
@@ -273,20 +327,38 @@ impl Manifest {
                 }
             }
         }
+        let mut named = BTreeSet::new();
+        for repo in &self.records {
+            if !named.insert(repo.id()?) {
+                return Err(wrong(format!("the records of {} are listed twice", repo.name)));
+            }
+        }
         self.add_pieces(&mut blobs)?;
         Ok(blobs)
     }
 
     fn add_pieces<'a>(&'a self, blobs: &mut Blobs<'a>) -> Result<()> {
         let mut unfinished = None;
+        let is_backup = self.backup_of.is_some();
+        let mut next = 0;
         for (number, part) in self.parts.iter().enumerate() {
-            if part.name != part_name(number, self.is_compressed()) || !is_hex(&part.sha256, 64) {
+            // A backup leaves gaps where it has removed parts.
+            let own = part_number(&part.name).filter(|own| is_backup && *own > next).unwrap_or(next);
+            if part.name != part_name(own, self.is_compressed()) || !is_hex(&part.sha256, 64) {
                 return Err(wrong(format!("part {:?}", part.name)));
             }
+            next = own + 1;
             let mut offset = 0;
             for entry in &part.entries {
                 let unexpected = || wrong(format!("entry {:?} of {}", entry.name, part.name));
                 let (etag, _) = parse_entry_name(&entry.name).ok_or_else(unexpected)?;
+                if entry.unused {
+                    if !is_backup || unfinished.is_some() || entry.size > SIZE_MAX {
+                        return Err(unexpected());
+                    }
+                    offset += BLOCK + entry.size.next_multiple_of(BLOCK);
+                    continue;
+                }
                 let blob = blobs.get_mut(etag).ok_or_else(unexpected)?;
                 let before: u64 = blob.pieces.iter().map(|piece| piece.size).sum();
                 let continues = !blob.pieces.is_empty();

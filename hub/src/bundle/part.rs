@@ -17,10 +17,20 @@ pub struct PartEntry {
     /// `blobs/ETAG`, or `blobs/ETAG.NNNN` for a piece of a blob that continues in the next part.
     pub name: String,
     pub size: u64,
+    /// No file of this backup has the content any more.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unused: bool,
 }
 
 pub(super) fn part_name(number: usize, is_compressed: bool) -> String {
     format!("part-{:04}.{}", number + 1, if is_compressed { "hfz" } else { "tar" })
+}
+
+/// The opposite of [`part_name`].
+pub(super) fn part_number(name: &str) -> Option<usize> {
+    let (digits, _) = name.strip_prefix("part-")?.split_once('.')?;
+    let number = digits.parse::<u32>().ok()?.checked_sub(1)? as usize;
+    [false, true].iter().any(|is_compressed| part_name(number, *is_compressed) == name).then_some(number)
 }
 
 /// `piece` counts the pieces of a blob from 0; `None` for a whole one.
@@ -97,7 +107,7 @@ pub(super) fn plan<'a>(
             let now = left.min(room(used).unwrap_or(0));
             let name = entry_name(etag, is_divided.then_some(piece));
             if let Some(part) = parts.last_mut() {
-                part.push(PartEntry { name, size: now });
+                part.push(PartEntry { name, size: now, unused: false });
             }
             used += BLOCK + now.next_multiple_of(BLOCK);
             left -= now;
@@ -163,7 +173,7 @@ mod tests {
 
     #[test]
     fn other_entries_are_refused() {
-        let entry = PartEntry { name: entry_name(&"ab".repeat(32), None), size: 20 << 30 };
+        let entry = PartEntry { name: entry_name(&"ab".repeat(32), None), size: 20 << 30, unused: false };
         let right = header(&entry).unwrap();
         check_header(right.as_bytes(), &entry).unwrap();
         let change = |change: &dyn Fn(&mut Header)| {

@@ -1,18 +1,21 @@
 //! What a new bundle should contain: looks up revisions in a cache and describes them.
 
-use super::manifest::{BundledFile, BundledRepo};
+use super::manifest::{BundledFile, BundledRecords, BundledRepo, Manifest};
 use crate::cache::directory::PlainCache;
 use crate::cache::directory::found::{Content, FoundCache, FoundCommit, FoundRepo};
 use crate::cache::directory::hashing::{guess, hash, require_inside};
 use crate::cache::directory::place::Place;
+use crate::cache::records::{Records, bringer};
 use crate::layout::card;
-use crate::layout::repo_id::RepoAt;
+use crate::layout::etag::Naming;
+use crate::layout::repo_id::{RepoAt, RepoId};
 use crate::layout::tree::RepoFile;
+use crate::rules::imported::Author;
 use crate::rules::names::{Meaning, find_commit};
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use serde_json::Value;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io::Read;
 
 /// How much of a model card to search for its license.
@@ -24,6 +27,7 @@ const NAMES_MAX: usize = 5;
 pub(super) struct Source {
     pub(super) size: u64,
     pub(super) place: Place,
+    pub(super) repo: RepoId,
     /// For errors: a file with this content.
     pub(super) file: String,
 }
@@ -34,6 +38,19 @@ pub(super) struct Scan {
     pub(super) sources: HashMap<String, Source>,
     /// The names of the blobs, in the order of the files.
     pub(super) order: Vec<String>,
+    pub(super) records: Vec<BundledRecords>,
+    /// The blobs that several repositories have. A bundle stores them once.
+    shared: HashSet<String>,
+    /// Blobs with their sizes, of which a repository is known to have the content.
+    proven: HashSet<(RepoId, String, u64)>,
+    /// A backup goes on without what it cannot read.
+    is_backup: bool,
+    /// What that is, and why.
+    pub(super) failed: Vec<String>,
+    /// The blobs that an earlier attempt could not read, with the reasons.
+    unreadable: HashMap<(RepoId, String), String>,
+    /// The commits of which a backup only has the lists.
+    pub(super) left_out: HashSet<(RepoId, String)>,
 }
 
 fn not_found(what: String) -> Error {
@@ -132,17 +149,87 @@ fn described(repo: &FoundRepo, path: &str, content: &Content) -> Result<RepoFile
     Ok(RepoFile::of_blob(path.to_owned(), etag, content.size))
 }
 
+/// The blobs that are in more than one of these repositories.
+fn shared<'a>(
+    repos: impl Iterator<Item = &'a FoundRepo>,
+    more: &HashSet<(RepoId, String, u64)>,
+) -> HashSet<String> {
+    let mut first: HashMap<&String, &RepoId> = HashMap::new();
+    let mut shared = HashSet::new();
+    let mut all = Vec::from_iter(more.iter().map(|(id, etag, _)| (id, etag)));
+    for repo in repos {
+        let files = repo.commits.iter().flat_map(|commit| &commit.files);
+        all.extend(files.filter_map(|(_, content)| Some((&repo.id, content.as_ref().ok()?.etag.as_ref()?))));
+    }
+    for (id, etag) in all {
+        if *first.entry(etag).or_insert(id) != id {
+            shared.insert(etag.clone());
+        }
+    }
+    shared
+}
+
 impl Scan {
     pub(super) fn new(chosen: &Chosen, partial: bool) -> Result<Self> {
-        let mut scan = Self::default();
+        let shared = shared(chosen.0.iter().map(|(repo, _)| repo), &HashSet::new());
+        let mut scan = Self { shared, ..Self::default() };
         for (repo, commits) in &chosen.0 {
             for commit in commits {
                 let nothing = FoundCommit { commit: commit.clone(), ..FoundCommit::default() };
                 let found = repo.commits.iter().find(|found| found.commit == *commit).unwrap_or(&nothing);
                 scan.add(repo, found, partial).doing(|| repo.id.to_string())?;
             }
+            let readers = repo.restriction.as_ref().map(|restriction| restriction.readers.clone());
+            let mut records = Records { readers, ..repo.records.clone() };
+            records.origins.retain(|commit, _| commits.contains(commit));
+            if !records.origins.values().any(|origin| bringer(origin).is_some()) {
+                records.origins.clear();
+            }
+            if !commits.is_empty() && records != Records::default() {
+                scan.records.push(BundledRecords::new(&repo.id, records));
+            }
         }
         Ok(scan)
+    }
+
+    /// An empty one to which these repositories will be added. `last` is the backup that it continues.
+    pub(super) fn for_backup<'a>(
+        repos: impl Iterator<Item = &'a FoundRepo>,
+        last: Option<&Manifest>,
+        unreadable: HashMap<(RepoId, String), String>,
+    ) -> Self {
+        let mut proven = HashSet::new();
+        for repo in last.iter().flat_map(|last| &last.repositories) {
+            let Ok(id) = repo.id() else { continue };
+            proven.extend(repo.present().map(|file| (id.clone(), file.etag().to_owned(), file.size)));
+        }
+        Self { shared: shared(repos, &proven), proven, unreadable, is_backup: true, ..Self::default() }
+    }
+
+    /// Fails unless a file may be packed. Whoever can write to a repository could give any file the name of a
+    /// private blob, and would get its content with the import.
+    fn admit(&mut self, repo: &RepoId, content: &Content, listed: Option<&RepoFile>) -> Result<(), String> {
+        let Some(etag) = &content.etag else { return Ok(()) };
+        if let Some(reason) = self.unreadable.get(&(repo.clone(), etag.clone())) {
+            return Err(reason.clone());
+        }
+        if self.is_backup && listed.is_some_and(|listed| listed.size != content.size) {
+            return Err("it does not have the size that the list of files names".into());
+        }
+        let key = (repo.clone(), etag.clone(), content.size);
+        if !self.shared.contains(etag) || self.proven.contains(&key) {
+            return Ok(());
+        }
+        let me = Author::User(rustix::process::geteuid().as_raw());
+        let is_right = || {
+            let is_ours = [Author::Root, me].contains(&content.place.author()?);
+            std::io::Result::Ok(is_ours || hash(&content.place.open()?, Naming::of(etag), &|_| ())? == *etag)
+        };
+        if !is_right().map_err(|e| e.to_string())? {
+            return Err("the content is damaged".into());
+        }
+        self.proven.insert(key);
+        Ok(())
     }
 
     /// Names and sizes, in their order.
@@ -150,13 +237,18 @@ impl Scan {
         self.order.iter().filter_map(|etag| Some((etag.as_str(), self.sources.get(etag)?.size)))
     }
 
-    fn add(&mut self, repo: &FoundRepo, found: &FoundCommit, partial: bool) -> Result<()> {
+    pub(super) fn add(&mut self, repo: &FoundRepo, found: &FoundCommit, partial: bool) -> Result<()> {
         let refs =
             repo.refs.iter().filter(|(_, at)| *at == found.commit).map(|(name, _)| name.clone()).collect();
         let mut held = BTreeMap::new();
         for (path, content) in &found.files {
-            match content {
-                Ok(content) => drop(held.insert(path.clone(), content.clone())),
+            let listed = found.tree.as_ref().and_then(|tree| tree.file(path));
+            match content.clone().and_then(|content| self.admit(&repo.id, &content, listed).map(|()| content))
+            {
+                Ok(content) => drop(held.insert(path.clone(), content)),
+                Err(error) if self.is_backup => {
+                    self.failed.push(format!("{path} of {}@{:.8}: {error}", repo.id, found.commit));
+                }
                 Err(error) if !partial => {
                     return Err(Error::new(
                         Kind::Corrupt,
@@ -166,7 +258,9 @@ impl Scan {
                 Err(_) => {}
             }
         }
-        let card = held.get("README.md").map(read_start).transpose()?.unwrap_or_default();
+        // A backup would read all cards in each run.
+        let card = held.get("README.md").filter(|_| !self.is_backup);
+        let card = card.map(read_start).transpose()?.unwrap_or_default();
         let about = found.tree.as_ref().map(|tree| tree.about.clone()).unwrap_or_default();
         let complete_list = found.tree.is_some() || found.is_whole && held.len() == found.files.len();
         let listed = match &found.tree {
@@ -179,7 +273,8 @@ impl Scan {
             listed.into_iter().map(|file| self.file(repo, file, &mut held)).collect();
         let missing: Vec<&str> =
             files.iter().filter(|file| file.missing).map(|file| file.path.as_str()).collect();
-        if missing.len() == files.len() || (!missing.is_empty() && !partial) {
+        let is_useless = missing.len() == files.len() && !found.is_empty() && !self.is_backup;
+        if is_useless || (!missing.is_empty() && !partial) {
             let names = missing.iter().take(NAMES_MAX).copied().collect::<Vec<_>>().join(", ");
             let more = if missing.len() > NAMES_MAX { ", …" } else { "" };
             return Err(not_found(format!(
@@ -189,7 +284,7 @@ impl Scan {
                 files.len(),
             )));
         }
-        self.repositories.push(BundledRepo {
+        let bundled = BundledRepo {
             kind: repo.id.kind,
             name: repo.id.name.clone(),
             commit: found.commit.clone(),
@@ -205,7 +300,9 @@ impl Scan {
             absent: found.absent.clone(),
             aliases: repo.aliases.iter().map(|alias| alias.name.clone()).collect(),
             unchecked: Some(found.unchecked).filter(|files| *files > 0),
-        });
+        };
+        bundled.check()?;
+        self.repositories.push(bundled);
         Ok(())
     }
 
@@ -223,7 +320,12 @@ impl Scan {
         if let Some(content) = content
             && !self.sources.contains_key(file.etag())
         {
-            let source = Source { size, place: content.place, file: format!("{} of {}", file.path, repo.id) };
+            let source = Source {
+                size,
+                place: content.place,
+                repo: repo.id.clone(),
+                file: format!("{} of {}", file.path, repo.id),
+            };
             self.sources.insert(file.etag().to_owned(), source);
             self.order.push(file.etag().to_owned());
         }

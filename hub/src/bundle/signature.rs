@@ -114,7 +114,12 @@ mod tests {
         let signature = BundleSigner::new(&secret).unwrap().sign(b"{}").unwrap();
         let check = |manifest: &str, signature: Option<&str>, keys: &[BundleKey]| {
             let signature = signature.map(str::to_owned);
-            let bundle = Bundle { dir: PathBuf::new(), manifest: manifest.into(), signature };
+            let bundle = Bundle {
+                dir: PathBuf::new(),
+                manifest: manifest.into(),
+                signature,
+                author: crate::Author::Anybody,
+            };
             bundle.check_signature(keys).map_err(|e| e.to_string())
         };
         assert_eq!(check("{}", Some(&signature), &[other.clone(), key.clone()]), Ok(key.clone()));

@@ -76,13 +76,12 @@ impl PartWriter {
     }
 }
 
-/// Creates a file, replacing an older one, and makes it durable. Returns its sha256.
+/// Fills an empty file, and makes it durable. Returns its sha256.
 pub(super) fn write_part(
-    path: &Path,
+    mut file: File,
     is_compressed: bool,
     content: impl FnOnce(&mut PartWriter) -> Result<()>,
 ) -> Result<String> {
-    let mut file = File::create(path)?;
     let (full, buffers) = sync_channel::<Vec<u8>>(QUEUE);
     thread::scope(|scope| {
         let output = scope.spawn(move || -> io::Result<String> {

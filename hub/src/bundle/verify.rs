@@ -24,6 +24,10 @@ pub(super) fn check_part(
             let mut header = Vec::with_capacity(BLOCK as usize);
             reader.read(BLOCK, |data| header.extend_from_slice(data))?;
             check_header(&header, entry)?;
+            if entry.unused {
+                reader.read(entry.size.next_multiple_of(BLOCK), |_| ())?;
+                continue;
+            }
             let size = parse_entry_name(&entry.name).map_or(0, |(etag, _)| size(etag));
             checksums.entry(entry, size, |checksum| {
                 reader.read(entry.size, |data| {

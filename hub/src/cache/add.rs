@@ -5,15 +5,19 @@
 use super::branches::NotMovedReason;
 use super::content_check::ContentCheck;
 use super::io::{Locked, random_suffix};
+use super::pulls::pull_ref;
+use super::records::{Charge, Claims, bringer};
 use super::repo::{Repo, require_path};
 use crate::layout::etag::{Naming, is_etag};
 use crate::layout::origin::{CommitSource, Origin};
-use crate::layout::paths::{BLOBS, TREE_MAX, link_target};
+use crate::layout::paths::{BLOBS, RECORD_MAX, TREE_MAX, link_target};
+use crate::layout::pins::{Pin, Pinned};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::{RepoFile, Tree, directories_above, tree_file};
 use futures::FutureExt;
 use hfcache_base::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What an import or upload adds to a repository, once its blobs are stored.
@@ -25,7 +29,10 @@ pub(crate) struct Addition {
     /// Other names, which are added unless they are taken.
     #[serde(default)]
     pub(crate) aliases: Vec<RepoId>,
+    /// Of the commits that do not keep their own.
     pub(crate) origin: Origin,
+    #[serde(default)]
+    pub(crate) claims: Claims,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -52,6 +59,8 @@ pub(crate) type NotMoved = BTreeMap<String, NotMovedReason>;
 pub struct ImportOutcome {
     pub stayed: NotMoved,
     pub unpublished: Vec<Unpublished>,
+    /// How many blobs count for nobody, because they do not fit into the quotas of their payers.
+    pub unpaid: u64,
 }
 
 /// A file that was left out, because the upstream Hub has published its commit without it.
@@ -92,6 +101,26 @@ impl Addition {
         self.commits.iter().flat_map(|new| &new.files).map(|(_, etag)| etag.as_str()).collect()
     }
 
+    /// The blobs that count for somebody other than the importer. Unless a backup names their payers, that is
+    /// whoever brought the oldest commit that has them.
+    pub(crate) fn charges(&self) -> Vec<(String, Charge)> {
+        let records = &self.claims.records;
+        if let Some(payers) = &records.payers {
+            let named = |etag: &str| Some((etag.to_owned(), Charge::Named(payers.of(etag)?)));
+            return self.blobs().into_iter().filter_map(named).collect();
+        }
+        let mut commits =
+            Vec::from_iter(self.commits.iter().map(|new| (records.origins.get(&new.commit), new)));
+        commits.sort_by_key(|(origin, _)| origin.map(|origin| origin.time));
+        let mut first = BTreeMap::new();
+        for (origin, new) in commits {
+            for (_, etag) in &new.files {
+                first.entry(etag).or_insert(origin.and_then(bringer));
+            }
+        }
+        first.into_iter().filter_map(|(etag, uid)| Some((etag.clone(), Charge::BroughtBy(uid?)))).collect()
+    }
+
     /// Fails unless all names are valid. They become paths in the cache.
     pub(crate) fn check(&self) -> Result<()> {
         let is_added = |commit: &String| self.commits.iter().any(|new| new.commit == *commit);
@@ -118,7 +147,8 @@ impl Repo {
             return Err(Error::new(Kind::Changed, what));
         }
         for new in &addition.commits {
-            self.add_commit(lock, new, &addition.origin).await?;
+            let origin = addition.claims.records.kept_origin(&new.commit).unwrap_or(&addition.origin);
+            self.add_commit(lock, new, origin).await?;
         }
         let mut stayed = NotMoved::new();
         for (name, commit) in &addition.refs {
@@ -127,9 +157,38 @@ impl Repo {
         for alias in &addition.aliases {
             self.add_alias(alias).await?;
         }
+        let mut paths = self.add_records(addition).await?;
         // Also those that an interrupted command has moved.
-        self.sync(self.all_refs().await?.iter().map(|(name, _)| self.id.ref_path(name))).await?;
+        paths.extend(self.all_refs().await?.iter().map(|(name, _)| self.id.ref_path(name)));
+        self.sync(paths.into_iter()).await?;
         Ok(stayed)
+    }
+
+    /// Stores the pull requests and pins of an addition, once its branches are there. Returns their paths.
+    async fn add_records(&self, addition: &Addition) -> Result<Vec<String>> {
+        let records = &addition.claims.records;
+        let mut paths = Vec::new();
+        for (number, pull) in &records.pulls {
+            let path = self.pull_path(*number);
+            let json = json!(pull).to_string();
+            let is_added = addition.refs.iter().any(|(name, _)| *name == pull_ref(*number));
+            if is_added && json.len() as u64 <= RECORD_MAX && self.io.stat(&path).await?.is_none() {
+                self.io.put(&path, json.as_bytes()).await?;
+                paths.push(path);
+            }
+        }
+        for pin in records.pins.iter().filter_map(|name| Pin::parse(name)).filter(|pin| pin.pod.is_none()) {
+            let exists = match &pin.what {
+                Pinned::All => true,
+                Pinned::Commit(commit) => self.commit(commit).await?.is_some(),
+                Pinned::Branch(name) => self.read_ref(name).await?.is_some(),
+            };
+            if exists {
+                self.io.mark(&self.pin_path(&pin)).await?;
+                paths.push(self.pin_path(&pin));
+            }
+        }
+        Ok(paths)
     }
 
     /// Fails if a commit contradicts the cache. Changes nothing.

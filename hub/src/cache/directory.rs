@@ -7,6 +7,7 @@ pub(crate) mod import;
 pub(crate) mod import_session;
 pub(crate) mod parallel;
 pub(crate) mod place;
+mod readers;
 pub(crate) mod sync;
 pub(crate) mod verify;
 
@@ -24,7 +25,7 @@ use crate::layout::tree::RepoFile;
 use files::Directory;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::views::outside_view;
-use import_session::ImportSink;
+use import_session::{ImportGuard, ImportSink};
 use std::collections::BTreeSet;
 use std::io::{Error, ErrorKind, Result};
 use std::path::{Path, PathBuf};
@@ -45,18 +46,24 @@ fn invalid(what: impl Into<String>) -> Error {
 pub struct PlainCache {
     files: Arc<Directory>,
     sink: Option<Arc<dyn ImportSink>>,
+    guard: Option<Arc<dyn ImportGuard>>,
 }
 
 impl PlainCache {
     /// For a user's view, it is the cache itself, without what they have added.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         let path: PathBuf = path.into();
-        Self { files: Arc::new(Directory::new(outside_view(&path))), sink: None }
+        Self { files: Arc::new(Directory::new(outside_view(&path))), sink: None, guard: None }
     }
 
     /// For imports into a managed cache.
     pub fn with_sink(self, sink: Arc<dyn ImportSink>) -> Self {
         Self { sink: Some(sink), ..self }
+    }
+
+    /// For imports into the cache of a cluster, whether it is managed or not.
+    pub fn with_guard(self, guard: Arc<dyn ImportGuard>) -> Self {
+        Self { guard: Some(guard), ..self }
     }
 
     pub fn path(&self) -> &Path {

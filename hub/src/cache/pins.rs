@@ -19,7 +19,7 @@ pub(crate) fn require_no_pods<'a>(id: &RepoId, pins: impl Iterator<Item = &'a Pi
 }
 
 impl Repo {
-    fn pin_path(&self, pin: &Pin) -> String {
+    pub(super) fn pin_path(&self, pin: &Pin) -> String {
         self.id.path(&format!("{PINS}/{}", pin.file_name()))
     }
 

@@ -11,7 +11,7 @@ const PREFIX: &str = "refs/pr/";
 /// Most characters of a title, so that a list stays small.
 pub(crate) const TITLE_MAX: usize = 256;
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct PullRequest {
     pub(crate) title: String,
     pub(crate) author: String,
@@ -50,7 +50,7 @@ impl Repo {
         Ok(self.tree(&commit).await?.and_then(|tree| PullRequest::deserialize(&tree.about["commit"]).ok()))
     }
 
-    fn pull_path(&self, number: u64) -> String {
+    pub(super) fn pull_path(&self, number: u64) -> String {
         self.id.path(&format!("{PULLS}/{number}.json"))
     }
 }

@@ -85,6 +85,7 @@ fn tree(files: Files<'_>) -> Tree {
 fn addition(commit: NewCommit, source: CommitSource) -> Addition {
     let refs = vec![("main".into(), commit.commit.clone())];
     Addition {
+        claims: Default::default(),
         commits: vec![commit],
         refs,
         aliases: Vec::new(),

@@ -10,7 +10,7 @@ use std::str::FromStr;
 /// Longest part of a repository's name.
 const REPO_NAME_MAX: usize = 96;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RepoKind {
     Model,
@@ -44,7 +44,7 @@ impl RepoKind {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RepoId {
     pub kind: RepoKind,
     /// `NAME` or `NAMESPACE/NAME`.

@@ -13,6 +13,7 @@ use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::{ADDITION, INBOXES, RepoLock, TREE_MAX};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::folder_commit;
+use crate::rules::imported::Author;
 use crate::threads::compute;
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_base::access::User;
@@ -41,6 +42,10 @@ async fn conform(
     addition: &mut Addition,
 ) -> Result<Vec<Unpublished>> {
     let mut unpublished = Vec::new();
+    // Root's backup has what a cluster has checked before.
+    if addition.claims.records.payers.is_some() {
+        return Ok(unpublished);
+    }
     for new in &mut addition.commits {
         let is_folder = new.tree.as_ref().is_some_and(|tree| folder_commit(&tree.files) == new.commit);
         if is_folder || gateways.upstream_failure().is_some() || repo.has_hub_list(&new.commit).await? {
@@ -113,6 +118,9 @@ impl ManagedWriter {
             _ => return Err(Error::new(Kind::Invalid, "an import must come from a cache or a bundle")),
         };
         addition.origin = Origin::new(source, Some(user.uid), now);
+        if user.uid != 0 {
+            addition.claims.records.limit_to(Author::Anybody);
+        }
         for alias in std::mem::take(&mut addition.aliases) {
             // With a name, a user could plant their files under it.
             if self.authorize(user, &alias).await.is_ok() {
@@ -128,10 +136,18 @@ impl ManagedWriter {
         for new in addition.commits.iter().filter(|new| !new.is_from_hub) {
             repo.admit(new).await?;
         }
-        self.store.ensure_repo(id).await?;
+        if let Some(restriction) = &addition.claims.restriction {
+            self.restrict_import(user, id, restriction).await?;
+        }
+        let dir = self.store.ensure_repo(id).await?;
+        if let Some(restriction) = &addition.claims.restriction {
+            // From here on, this task only writes to that very directory.
+            self.require_within(user, id, &dir, restriction).await?;
+        }
         let blobs: Vec<String> = addition.blobs().into_iter().map(str::to_owned).collect();
         let taken = stream::iter(blobs).map(|etag| self.take(&theirs, staged(id.blob_path(&etag)), id, etag));
         taken.buffer_unordered(CONCURRENT_BLOBS).try_collect::<()>().await?;
+        let unpaid = self.charge_others(id, &addition).await?;
         let known = repo.commits().await?;
         let stayed = repo.add(&repo.lock(RepoLock::Commit).await?, &addition).await?;
         for new in &addition.commits {
@@ -141,7 +157,7 @@ impl ManagedWriter {
         }
         theirs.remove_all(&staged(id.directory())).await?;
         tracing::info!(target: "hfcache_audit", uid = user.uid, repo = %id, "imported");
-        Ok(ImportOutcome { stayed, unpublished })
+        Ok(ImportOutcome { stayed, unpublished, unpaid })
     }
 
     async fn take(&self, theirs: &Store, path: String, id: &RepoId, etag: String) -> Result<()> {

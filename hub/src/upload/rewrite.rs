@@ -210,6 +210,7 @@ async fn rewrite(repo: &Repo, lock: &Locked, affected: &[LoggedCommit], deletion
             refs: Vec::new(),
             aliases: Vec::new(),
             origin: origin.unwrap_or_else(|| Origin::new(CommitSource::Upload, None, entry.time)),
+            claims: Default::default(),
         };
         repo.add(lock, &addition).await?;
         replaced.insert(entry.commit.clone(), commit);

@@ -2,6 +2,8 @@
 
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
+mod backup;
+
 use hfcache_hub::bundle::{
     Bundle, BundleArchive, BundleImport, BundlePlan, BundleSigner, Chosen, Manifest, generate_key, verify,
 };
@@ -119,8 +121,9 @@ fn create(cache: &PlainCache, dir: &Path, part_max: Option<u64>) -> Manifest {
 
 fn import_with(dir: &Path, cache: &PlainCache, update_refs: bool) -> Result<(usize, usize), String> {
     let run = || {
-        let manifest = Bundle::open(dir)?.manifest()?;
-        let mut import = BundleImport::plan(dir, cache, &manifest, update_refs)?;
+        let bundle = Bundle::open(dir)?;
+        let manifest = bundle.manifest()?;
+        let mut import = BundleImport::plan(&bundle, cache, &manifest, update_refs)?;
         import.run(CommitSource::Bundle { manifest: "0".repeat(64), key: None }, &|_| ())?;
         Ok((import.files(), import.refs().len()))
     };
@@ -225,7 +228,7 @@ fn import_archive(archive: &[u8], cache: &PlainCache) -> hfcache_base::Result<()
     let mut archive = BundleArchive::new(archive);
     let (bundle, parts) = archive.open(tempfile::tempfile().unwrap())?;
     let manifest = bundle.manifest()?;
-    BundleImport::plan(&bundle.dir, cache, &manifest, false)?.run_from(parts, &bundle.source(None), &|_| ())
+    BundleImport::plan(&bundle, cache, &manifest, false)?.run_from(parts, &bundle.source(None), &|_| ())
 }
 
 #[test]
@@ -410,7 +413,7 @@ fn forged_manifests_are_refused() {
     let file =
         |manifest: &mut Value, key: &str, value: Value| manifest["repositories"][1]["files"][1][key] = value;
     let cases: [(&str, Change<'_>); 18] = [
-        ("version", &|m| m["format_version"] = 3.into()),
+        ("version", &|m| m["format_version"] = 5.into()),
         ("compression", &|m| m["format_version"] = 2.into()),
         ("name of a repository", &|m| m["repositories"][0]["name"] = "../../x".into()),
         ("commit", &|m| m["repositories"][0]["commit"] = "../x".into()),

@@ -137,6 +137,7 @@ impl Handler for Requests {
             entry::<managed::GetManaged>(),
             entry::<managed::SetManaged>(),
             entry::<changes::ChangeRepo>(),
+            entry::<cache::backup::AskForBackup>(),
             entry::<cache::prune::Prune>(),
             entry::<pods::SetPodPins>(),
             entry::<pods::GetPinningMachines>(),

@@ -350,8 +350,9 @@ pub fn bundle(bytes: &[u8]) {
     let cache = PlainCache::new(outside.0.path().join("cache"));
     dir.write("manifest.json", json);
     dir.write("part-0001.tar", part);
-    let damage = Bundle::open(dir.0.path()).and_then(|bundle| verify(&bundle, &manifest, &|_| ()));
-    let import = BundleImport::plan(dir.0.path(), &cache, &manifest, true);
+    let bundle = Bundle::open(dir.0.path()).expect("open a bundle");
+    let damage = verify(&bundle, &manifest, &|_| ());
+    let import = BundleImport::plan(&bundle, &cache, &manifest, true);
     if let Ok(mut import) = import {
         let imported = import.run(CommitSource::Bundle { manifest: "0".repeat(64), key: None }, &|_| ());
         if damage.is_ok_and(|damage| damage.is_empty()) {

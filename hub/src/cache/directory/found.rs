@@ -4,13 +4,16 @@
 mod cache;
 mod folder;
 mod git;
+mod records;
 
 use super::place::Place;
 use super::{PlainCache, invalid, wait};
+use crate::cache::records::Records;
 use crate::layout::etag::is_etag;
 use crate::layout::paths::{ABSENT, BLOBS, PINS, REFS, SHARED_BLOBS, SNAPSHOTS, TREES, UNFINISHED};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
+use crate::rules::imported::Restriction;
 use std::io::Result;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -22,12 +25,16 @@ pub struct FoundRepo {
     pub id: RepoId,
     /// With all links resolved.
     pub(crate) dir: PathBuf,
-    place: Place,
+    pub(crate) place: Place,
     pub(crate) commits: Vec<FoundCommit>,
     pub(crate) refs: Vec<(String, String)>,
     pub(crate) aliases: Vec<RepoId>,
     /// Files that do not belong to it.
     pub(crate) skipped: Vec<String>,
+    /// `None` if it is public.
+    pub(crate) restriction: Option<Restriction>,
+    /// Without the readers.
+    pub(crate) records: Records,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -51,6 +58,13 @@ pub(crate) struct Content {
     /// The hash that it must have, if anything tells.
     pub(crate) etag: Option<String>,
     pub(crate) inode: (u64, u64),
+}
+
+impl FoundCommit {
+    /// Whether it is known to have no files, as after an upload that has deleted all.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.tree.as_ref().is_some_and(|tree| tree.is_local() && tree.files.is_empty())
+    }
 }
 
 impl Content {
@@ -154,9 +168,19 @@ impl FoundRepo {
                  --as ORG/NAME",
             )
         })?;
-        let (commits, refs, aliases, skipped) = Default::default();
-        let mut repo = Self { id, dir, place, commits, refs, aliases, skipped };
-        if has_layout_of_cache(&repo) {
+        let (commits, refs, aliases, skipped, restriction, records) = Default::default();
+        let mut repo = Self { id, dir, place, commits, refs, aliases, skipped, restriction, records };
+        let is_cached = has_layout_of_cache(&repo);
+        // A snapshot or folder has the readers of the repository that it is in.
+        let is_repo = |dir: &Path| {
+            dir.file_name().is_some_and(|name| RepoId::from_directory(name.as_encoded_bytes()).is_some())
+        };
+        let top = match repo.dir.ancestors().position(is_repo).filter(|_| !is_cached) {
+            Some(depth) => Some(repo.place.join("../".repeat(depth))),
+            None => is_cached.then(|| repo.place.clone()),
+        };
+        let before = top.as_ref().map(records::read).transpose()?;
+        if is_cached {
             cache::read(&mut repo)?;
         } else if is_clone {
             git::read(&mut repo)?;
@@ -168,6 +192,15 @@ impl FoundRepo {
                 repo.commits.clear();
                 repo.refs.clear();
             }
+        }
+        if let Some((top, (before, _))) = top.zip(before) {
+            (repo.restriction, repo.records) = records::read(&top)?;
+            // It may have been opened after a secret was removed, or closed before one was added.
+            repo.restriction = repo.restriction.or(before);
+        }
+        // Nobody pays for a second copy that somebody else makes under another name.
+        if !is_cached || !repo.dir.ends_with(repo.id.directory()) {
+            repo.records.origins.clear();
         }
         Ok(repo)
     }

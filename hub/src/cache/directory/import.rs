@@ -9,6 +9,7 @@ use super::parallel::each;
 use super::{PlainRepo, invalid, wait};
 use crate::cache::add::{Addition, ImportOutcome, NewCommit, Unpublished};
 use crate::cache::branches::NotMovedReason;
+use crate::cache::records::Claims;
 use crate::layout::etag::Naming;
 use crate::layout::origin::CommitSource;
 use crate::layout::repo_id::RepoId;
@@ -54,6 +55,8 @@ pub struct Imported {
     /// Files that do not belong to the repository.
     pub skipped: Vec<String>,
     pub refused: Vec<Refused>,
+    /// What else the user should know.
+    pub notes: Vec<String>,
 }
 
 /// A file of a commit.
@@ -154,9 +157,10 @@ impl PlainImport {
         let old: BTreeMap<String, String> = self.to.refs()?.into_iter().collect();
         let mut changes = RefChanges::default();
         for (name, commit) in self.from.refs.iter().cloned() {
+            let is_empty = self.from.commits.iter().any(|found| found.commit == commit && found.is_empty());
             match old.get(&name) {
                 // Clients take a branch without files for damage.
-                _ if self.files.iter().all(|file| file.commit != commit) => {}
+                _ if !is_empty && self.files.iter().all(|file| file.commit != commit) => {}
                 Some(old) if *old == commit => {}
                 Some(_) if !options.update_refs => changes.kept.push(name),
                 _ => changes.new.push((name, commit)),
@@ -184,7 +188,7 @@ impl PlainImport {
     /// Imports the repository, durably. `progress` gets the number of bytes of each piece. An error means
     /// that it is not complete; files with wrong content are only left out.
     pub fn run(self, options: ImportOptions, progress: &(dyn Fn(u64) + Sync)) -> Result<Imported> {
-        let session = ImportSession::begin(&self.to)?;
+        let session = ImportSession::begin(&self.to, self.from.restriction.as_ref())?;
         let is_staged =
             |new: &Content| new.etag.as_ref().is_some_and(|etag| session.has_blob(etag, new.size));
         let missing = self.sources.iter().filter(|source| !source.held && !is_staged(&source.content));
@@ -219,9 +223,11 @@ impl PlainImport {
         }
         imported.linked = (self.files.len() - imported.refused.len()) as u64;
         let mut commits = Vec::new();
-        for FoundCommit { commit, tree, is_whole, absent, unchecked, .. } in self.from.commits.iter().cloned()
-        {
-            let Some(files) = files.remove(commit.as_str()) else { continue };
+        for found in &self.from.commits {
+            let Some(files) = files.remove(found.commit.as_str()).or(found.is_empty().then(Vec::new)) else {
+                continue;
+            };
+            let FoundCommit { commit, tree, is_whole, absent, unchecked, .. } = found.clone();
             let is_whole = is_whole && imported.refused.iter().all(|file| file.commit != commit);
             let links = files.iter().map(|file| (file.path.clone(), file.etag().to_owned())).collect();
             let tree = tree.or(is_whole.then(|| Tree::of(files)));
@@ -230,8 +236,16 @@ impl PlainImport {
         }
         let refs = imported.sort_refs(self.refs(options)?);
         let origin = origin(CommitSource::Import { path: self.from.dir.display().to_string() });
-        let ImportOutcome { stayed, unpublished } =
-            session.finish(&Addition { commits, refs, aliases: self.from.aliases.clone(), origin })?;
+        let claims = Claims::new(self.from.restriction.clone(), self.from.records.clone());
+        let outcome = session.finish(&Addition {
+            commits,
+            refs,
+            aliases: self.from.aliases.clone(),
+            origin,
+            claims,
+        })?;
+        imported.notes = session.notes(&outcome);
+        let ImportOutcome { stayed, unpublished, .. } = outcome;
         imported.refs.retain(|name| !stayed.contains_key(name));
         imported.stayed = stayed.into_iter().collect();
         imported.unlisted.retain(|commit| !wait(self.to.repo.has_hub_list(commit)).unwrap_or(false));

@@ -1,15 +1,18 @@
 //! How imports and bundles get content into a cache. Nobody may write to a managed cache, so there the blobs
 //! go to a directory of the user, from which the node takes them.
 
-use super::place::Place;
-use super::{PlainCache, PlainRepo, wait};
+use super::place::{Place, user};
+use super::{PlainCache, PlainRepo, readers, wait};
 use crate::cache::add::{Addition, ImportOutcome};
 use crate::cache::io::{Locked, random_suffix};
+use crate::cache::records::{Charge, Claims, Records};
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::{ADDITION, BLOBS, IMPORTING, RepoLock};
 use crate::layout::repo_id::RepoId;
+use crate::rules::imported::{Author, Restriction, describe};
 use std::fs::{self, File};
 use std::io::{Error, ErrorKind, Result};
+use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::PathBuf;
 use std::time::SystemTime;
 
@@ -23,11 +26,19 @@ pub trait ImportSink: Send + Sync {
     fn deliver(&self, repo: &RepoId) -> Result<ImportOutcome>;
 }
 
+/// Asks the node of a cluster, where only it can close a directory.
+pub trait ImportGuard: Send + Sync {
+    /// See [`crate::ManagedWriter::restrict_import`].
+    fn restrict(&self, repo: &RepoId, restriction: &Restriction) -> Result<String>;
+}
+
 /// Lets only one import write to a repository.
 pub(crate) struct ImportSession {
     target: PlainRepo,
     /// Where the blobs go.
     staging: PlainRepo,
+    /// Who may read it, in words, if the source is restricted.
+    readers: Option<String>,
     _lock: Locked,
 }
 
@@ -37,8 +48,26 @@ pub(crate) fn origin(source: CommitSource) -> Origin {
     Origin { source, uid: Some(rustix::process::geteuid().as_raw()), time, unchecked: 0, confirmed: false }
 }
 
+impl Claims {
+    /// Only root may name other users. The node of a managed cache checks that again.
+    pub(crate) fn new(restriction: Option<Restriction>, mut records: Records) -> Self {
+        if !rustix::process::geteuid().is_root() {
+            records.limit_to(Author::Anybody);
+        }
+        Self { restriction, records }
+    }
+}
+
 impl ImportSession {
-    pub(crate) fn begin(target: &PlainRepo) -> Result<Self> {
+    /// Closes a restricted repository before any of its content arrives.
+    pub(crate) fn begin(target: &PlainRepo, restriction: Option<&Restriction>) -> Result<Self> {
+        let readers = match (restriction, &target.cache.guard) {
+            (Some(restriction), Some(guard)) => Some(guard.restrict(&target.id, restriction)?),
+            (Some(restriction), None) if target.cache.sink.is_none() => {
+                Some(describe(&readers::close(target, restriction)?))
+            }
+            _ => None,
+        };
         let staging = match &target.cache.sink {
             Some(sink) => PlainCache::new(sink.open(&target.id)?).repo(target.id.clone()),
             None => target.clone(),
@@ -57,7 +86,20 @@ impl ImportSession {
         for name in wait(io.names(&id.path(BLOBS)))?.iter().filter(|name| name.ends_with(IMPORTING)) {
             wait(io.remove(&id.blob_path(name)))?;
         }
-        Ok(Self { target: target.clone(), staging, _lock: lock })
+        Ok(Self { target: target.clone(), staging, readers, _lock: lock })
+    }
+
+    /// What the user should know about an import that has ended like this.
+    pub(crate) fn notes(&self, outcome: &ImportOutcome) -> Vec<String> {
+        let readers =
+            self.readers.iter().map(|readers| format!("it is restricted, so only {readers} may read it"));
+        let unpaid = (outcome.unpaid > 0).then(|| {
+            format!(
+                "{} files do not fit into the quotas of their users, and count for nobody; raise the quotas and repeat the import",
+                outcome.unpaid
+            )
+        });
+        readers.chain(unpaid).collect()
     }
 
     /// Lets a managed cache make space for blobs of this size.
@@ -106,10 +148,33 @@ impl ImportSession {
             return Ok(ImportOutcome::default());
         }
         let Some(sink) = &self.target.cache.sink else {
+            let unpaid = if self.target.cache.guard.is_some() { self.give_away(addition)? } else { 0 };
             let stayed = wait(async { repo.add(&repo.lock(RepoLock::Commit).await?, addition).await })?;
-            return Ok(ImportOutcome { stayed, ..ImportOutcome::default() });
+            return Ok(ImportOutcome { stayed, unpaid, ..ImportOutcome::default() });
         };
         wait(repo.io.put(&repo.id.path(ADDITION), &serde_json::to_vec(addition)?))?;
         sink.deliver(&repo.id)
+    }
+
+    /// In a shared directory, a blob counts for its owner. Returns how many do not fit into a quota.
+    fn give_away(&self, addition: &Addition) -> Result<u64> {
+        let mut unpaid = 0;
+        for (etag, charge) in addition.charges() {
+            let (uid, gid) = match charge {
+                Charge::Named(payer) => (payer.uid, Some(payer.gid)),
+                Charge::BroughtBy(uid) => (uid, user(uid).gids.first().copied()),
+            };
+            let given = self.target.cache.files.create(&self.target.id.blob_path(&etag), |blob| {
+                let about = fs::symlink_metadata(blob)?;
+                // Anybody can put a link to another file of root here.
+                let is_ours = about.is_file() && about.uid() == 0 && about.nlink() == 1;
+                if is_ours { lchown(blob, Some(uid), gid) } else { Ok(()) }
+            });
+            match given {
+                Err(e) if e.kind() == ErrorKind::QuotaExceeded => unpaid += 1,
+                given => given?,
+            }
+        }
+        Ok(unpaid)
     }
 }

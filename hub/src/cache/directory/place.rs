@@ -10,6 +10,7 @@ use super::hashing::open;
 use super::invalid;
 use crate::layout::paths::{FILES_MAX, TREE_MAX};
 use crate::layout::tree::{Tree, parse_tree};
+use crate::rules::imported::Author;
 use hfcache_base::access::{NOBODY, READ, SEARCH, User, may};
 use hfcache_base::acl::{ACCESS, Acl};
 use parking_lot::Mutex;
@@ -51,8 +52,12 @@ struct Walk {
 }
 
 pub(super) fn read_acl(path: &Path) -> Result<Option<Vec<u8>>> {
+    read_xattr(path, ACCESS)
+}
+
+fn read_xattr(path: &Path, name: &[u8]) -> Result<Option<Vec<u8>>> {
     let mut value = Vec::with_capacity(ACL_MAX);
-    match rustix::fs::getxattr(path, ACCESS, rustix::buffer::spare_capacity(&mut value)) {
+    match rustix::fs::getxattr(path, name, rustix::buffer::spare_capacity(&mut value)) {
         Ok(_) => Ok(Some(value)),
         Err(Errno::NODATA | Errno::NOTSUP) => Ok(None),
         Err(e) => Err(e.into()),
@@ -61,7 +66,12 @@ pub(super) fn read_acl(path: &Path) -> Result<Option<Vec<u8>>> {
 
 /// A user with their groups. Runs `id`, because a static program cannot ask LDAP. Unknown users have no
 /// groups.
-fn user(uid: u32) -> User {
+pub(super) fn user(uid: u32) -> User {
+    if uid == rustix::process::geteuid().as_raw() {
+        let groups =
+            [rustix::process::getegid()].into_iter().chain(rustix::process::getgroups().unwrap_or_default());
+        return User { uid, gids: groups.map(|group| group.as_raw()).collect() };
+    }
     static GROUPS: Mutex<BTreeMap<u32, Vec<u32>>> = Mutex::new(BTreeMap::new());
     let ask = || {
         let said = Command::new("id").args(["-G", &uid.to_string()]).output().map(|said| said.stdout);
@@ -192,6 +202,25 @@ impl Place {
     /// The user whose rights count here, unless that is the one who runs this.
     pub(crate) fn owner(&self) -> Result<Option<User>> {
         Ok(self.walk(&self.below, READ)?.owners.first().copied().map(user))
+    }
+
+    /// Who could have written this file, or chosen the permissions of this directory.
+    pub(crate) fn author(&self) -> Result<Author> {
+        let Walk { about, mut owners, .. } = self.walk(&self.below, READ)?;
+        owners.push(about.uid());
+        owners.retain(|uid| *uid != 0);
+        owners.dedup();
+        // A file system without owners, such as FAT, shows its files as programs of root.
+        let is_open = !about.is_dir() && about.mode() & 0o122 != 0;
+        Ok(match owners[..] {
+            [] if !is_open => Author::Root,
+            [uid] if uid != NOBODY => Author::User(uid),
+            _ => Author::Anybody,
+        })
+    }
+
+    pub(super) fn xattr(&self, name: &[u8]) -> Result<Option<Vec<u8>>> {
+        read_xattr(&self.walk(&self.below, READ)?.handle(), name)
     }
 
     /// Follows links. Fails if it may not be read.

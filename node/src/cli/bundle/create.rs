@@ -1,5 +1,6 @@
 //! `hfcache bundle create` and `hfcache bundle have`.
 
+use super::backup::identify;
 use super::download::{DownloadArgs, Downloaded};
 use super::inspect::Summary;
 use super::keys::KEY_MAX;
@@ -8,7 +9,9 @@ use crate::cli::client::NodeChoice;
 use crate::cli::prelude::*;
 use crate::parse::read_text;
 use crate::units::parse_size;
-use hfcache_hub::bundle::{Bundle, BundlePlan, BundleSigner, Chosen, blobs_of, parse_blobs};
+use hfcache_hub::bundle::{
+    BackedUp, BackupNode, Bundle, BundlePlan, BundleSigner, CacheBackup, Chosen, blobs_of, parse_blobs,
+};
 use hfcache_hub::{FoundRepo, PlainCache, RepoAt};
 use std::collections::BTreeSet;
 
@@ -25,15 +28,20 @@ const HAVE_MAX: u64 = 256 << 20;
     hfcache bundle create --from wanted.txt --sign hfcache-bundle.key -o /media/usb/wanted\n  \
     hfcache bundle create --folder ./checkpoint --as org/name -o /media/usb/mine\n  \
     hfcache bundle create org/model datasets/org/data@v2 -o /media/usb/first\n  \
-    hfcache bundle create --all --since /media/usb/first --split 4GiB -o /media/usb/second"
+    hfcache bundle create --all --since /media/usb/first --split 4GiB -o /media/usb/second\n  \
+    hfcache bundle create --backup -o /backup/hfcache"
 )]
 pub struct CreateBundle {
     /// Repositories to pack: ORG/NAME, datasets/ORG/NAME, spaces/ORG/NAME, each with an optional @REVISION
-    #[arg(value_name = "REPO", required_unless_present_any = ["all", "from", "folder"])]
+    #[arg(value_name = "REPO", required_unless_present_any = ["all", "from", "folder", "backup"])]
     repos: Vec<RepoAt>,
     /// Pack all branches and tags of all repositories
     #[arg(long, conflicts_with = "repos")]
     all: bool,
+    /// Save everything that cannot be downloaded again, with history, readers and payers. Repeat it with the
+    /// same directory to bring that up to date
+    #[arg(long, conflicts_with_all = ["repos", "all", "folder", "downloads", "since", "have", "partial", "complete"])]
+    backup: bool,
     /// Pack a git clone or another folder with the files of one repository, as `hfcache import` takes it
     #[arg(long, value_name = "DIR", conflicts_with_all = ["repos", "all", "cache", "downloads"])]
     folder: Option<PathBuf>,
@@ -79,7 +87,7 @@ pub struct CreateBundle {
 struct Created {
     #[serde(flatten)]
     summary: Summary,
-    /// What could not be downloaded, and why.
+    /// What could not be downloaded or saved, and why.
     failed: Vec<String>,
 }
 
@@ -87,6 +95,9 @@ impl CreateBundle {
     pub fn run(self) -> Result<u8> {
         let key = self.sign.as_deref().map(|path| read_text(path, KEY_MAX)).transpose()?;
         let signer = key.as_deref().map(BundleSigner::new).transpose()?;
+        if self.backup {
+            return self.back_up(signer.as_ref());
+        }
         let have = self.left_out()?;
         let (mut chosen, failed) = self.choose()?;
         if self.complete {
@@ -116,6 +127,9 @@ impl CreateBundle {
                     count(unsure, "repository", "repositories")
                 );
             }
+            if summary.repositories.iter().any(|repo| repo.readers.is_some()) {
+                text += "\nIt has restricted repositories, so only you may read its files.";
+            }
             if signer.is_none() {
                 text += "\nThe bundle is not signed, so it can only be imported with --unsigned.";
             }
@@ -125,6 +139,37 @@ impl CreateBundle {
             text
         })?;
         Ok((!failed.is_empty()).into())
+    }
+
+    fn back_up(&self, signer: Option<&BundleSigner>) -> Result<u8> {
+        if self.download.has_patterns() {
+            bail!("a backup has all files; leave out --include and --exclude");
+        }
+        let cache = source(self.cache.as_deref(), &self.node)?;
+        let (source, node) = identify(&cache)?;
+        let backup = CacheBackup {
+            cache: &cache,
+            node: node.as_ref().map(|node| node as &dyn BackupNode),
+            source,
+            part_max: self.split.map(|size| size.saturating_sub(1)),
+            compress: self.compress,
+            signer,
+        };
+        let bar = self.output.bar(0, "saving")?;
+        let done = backup.run(&self.dir, &|n| bar.inc_length(n), &|n| bar.inc(n));
+        bar.finish_and_clear();
+        let BackedUp { manifest, written, failed } = done?;
+        failed.iter().for_each(|what| note(&format!("could not save {what}")));
+        let created = Created { summary: Summary::new(&manifest, signer.is_some()), failed };
+        self.output.show(&created, || {
+            format!(
+                "Saved {} of new content in {}: {}",
+                bytes(written),
+                self.dir.display(),
+                created.summary.describe_size()
+            )
+        })?;
+        Ok((!created.failed.is_empty()).into())
     }
 
     /// What to pack, and what could not be downloaded.

@@ -3,7 +3,7 @@
 use super::Output;
 use crate::cli::cache::managed::changes::ManagedCache;
 use crate::cli::cache::stored::is_in_cluster;
-use crate::cli::cache::{describe_not_moved, managed};
+use crate::cli::cache::{describe_not_moved, for_import, managed};
 use crate::cli::client::NodeChoice;
 use crate::cli::prelude::*;
 use crate::handlers::cache::changes::Action;
@@ -11,12 +11,12 @@ use crate::handlers::diagnose::status::GetNodeInfo;
 use hfcache_hub::bundle::{Bundle, BundleArchive, BundleImport, RefChange};
 use hfcache_hub::{HUB, PlainCache};
 use std::io::{IsTerminal, copy, sink, stdin};
-use std::sync::Arc;
 
 #[derive(Debug, Args)]
 #[command(
     after_help = "Each file is checked before it appears in the cache, and branches change last. If the command is \
-    interrupted, repeat it to continue.\n\n\
+    interrupted, repeat it to continue. Private and gated repositories stay closed. Root's import of a backup also restores \
+    payers, origins and pins.\n\n\
     EXAMPLES:\n  \
     hfcache bundle import /media/usb/models --key hfcache-bundle.pub\n  \
     hfcache bundle import /media/usb/models --unsigned --dry-run\n  \
@@ -119,8 +119,8 @@ impl ImportBundle {
         {
             node.ask(&repo.id()?, Action::Check)?;
         }
-        let cache = node.into_iter().fold(cache, |cache, node| cache.with_sink(Arc::new(node)));
-        let mut import = BundleImport::plan(&bundle.dir, &cache, &manifest, self.update_refs)?;
+        let cache = for_import(cache, node.as_ref());
+        let mut import = BundleImport::plan(&bundle, &cache, &manifest, self.update_refs)?;
         if !self.dry_run {
             let bar = self.output.bar(import.bytes(), "importing")?;
             let source = bundle.source(key.as_ref());
@@ -143,6 +143,7 @@ impl ImportBundle {
             refs: import.refs(),
         };
         self.output.show(&imported, || imported.describe())?;
+        import.notes().iter().for_each(|text| note(text));
         for (repo, file) in import.unpublished() {
             note(&format!(
                 "left out {} of {repo}, which the Hub has not published in this commit",

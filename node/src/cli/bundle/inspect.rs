@@ -3,7 +3,9 @@
 use super::{Output, packed};
 use crate::cli::prelude::*;
 use crate::units::list;
+use hfcache_hub::RepoId;
 use hfcache_hub::bundle::{Bundle, BundlePart, BundledFile, BundledRepo, Manifest};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// How many files to name per repository.
 const NAMES_MAX: usize = 5;
@@ -41,6 +43,9 @@ pub struct RepoSummary {
     refs: Vec<String>,
     license: Option<String>,
     gated: Option<bool>,
+    /// Who may read it, if not everybody.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub readers: Option<String>,
     files: u64,
     bytes: u64,
     missing: Vec<String>,
@@ -57,7 +62,7 @@ struct PartSummary {
 }
 
 impl RepoSummary {
-    fn new(repo: &BundledRepo) -> Self {
+    fn new(repo: &BundledRepo, restricted: &BTreeMap<RepoId, String>) -> Self {
         let paths = |wanted: &dyn Fn(&BundledFile) -> bool| {
             repo.files.iter().filter(|file| wanted(file)).map(|file| file.path.clone()).collect()
         };
@@ -68,6 +73,7 @@ impl RepoSummary {
             refs: repo.refs.clone(),
             license: repo.license.clone(),
             gated: repo.gated,
+            readers: repo.id().ok().and_then(|id| restricted.get(&id).cloned()),
             files: present().count() as u64,
             bytes: present().map(|file| file.size).sum(),
             missing: paths(&|file| file.missing),
@@ -87,6 +93,7 @@ impl RepoSummary {
             self.files,
             bytes(self.bytes)
         );
+        text.extend(self.readers.iter().map(|readers| format!("\n  readers   only {readers}")));
         for (what, paths) in [("missing ", &self.missing), ("can run code when loaded: ", &self.can_run_code)]
         {
             if !paths.is_empty() {
@@ -106,19 +113,26 @@ impl Summary {
             bytes: part.size,
             sha256: part.sha256.clone(),
         };
+        let restricted =
+            manifest.records.iter().filter_map(|repo| repo.id().ok().zip(repo.readers())).collect();
         Self {
             created: manifest.created.clone(),
             tool: manifest.tool.clone(),
             signed,
             compressed: manifest.is_compressed(),
             bytes: packed(manifest),
-            repositories: manifest.repositories.iter().map(RepoSummary::new).collect(),
+            repositories: manifest
+                .repositories
+                .iter()
+                .map(|repo| RepoSummary::new(repo, &restricted))
+                .collect(),
             parts: manifest.parts.iter().map(part).collect(),
         }
     }
 
     pub fn describe_size(&self) -> String {
-        let repos = count(self.repositories.len() as u64, "repository", "repositories");
+        let names = BTreeSet::from_iter(self.repositories.iter().map(|repo| &repo.repository));
+        let repos = count(names.len() as u64, "repository", "repositories");
         let mut text =
             format!("{repos}, {} in {}", bytes(self.bytes), count(self.parts.len() as u64, "part", "parts"));
         if self.compressed {

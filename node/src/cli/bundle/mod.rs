@@ -1,6 +1,7 @@
 //! `hfcache bundle`: carries repositories to clusters without internet access. Works on ordinary files, with
 //! or without a running node; the work is done by `hfcache_hub::bundle`.
 
+mod backup;
 pub mod create;
 pub mod download;
 pub mod import;
@@ -20,7 +21,7 @@ use indicatif::ProgressBar;
 
 #[derive(Debug, Subcommand)]
 pub enum BundleCommand {
-    /// Pack repositories from a cache, a folder or the Hub
+    /// Pack repositories from a cache, a folder or the Hub, or back up the cache
     Create(Box<create::CreateBundle>),
     /// Show what is in a bundle
     Inspect(inspect::InspectBundle),
@@ -96,7 +97,13 @@ fn source(cache: Option<&Path>, node: &NodeChoice) -> Result<PlainCache> {
 }
 
 fn packed(manifest: &Manifest) -> u64 {
-    manifest.parts.iter().flat_map(|part| &part.entries).map(|entry| entry.size).sum()
+    manifest
+        .parts
+        .iter()
+        .flat_map(|part| &part.entries)
+        .filter(|entry| !entry.unused)
+        .map(|entry| entry.size)
+        .sum()
 }
 
 #[derive(Debug, Args)]

@@ -1,7 +1,7 @@
 //! `hfcache import`.
 
 use super::managed;
-use super::{CacheOptions, describe_not_moved, select, stored};
+use super::{CacheOptions, describe_not_moved, for_import, select, stored};
 use crate::cli::prelude::*;
 use crate::cli::terminal::progress_bar;
 use crate::handlers::cache::changes::Action;
@@ -11,14 +11,14 @@ use hfcache_hub::{
     FoundCache, FoundRepo, ImportOptions, Imported, NotMovedReason, PlainCache, PlainImport, RepoAt, RepoId,
 };
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 #[derive(Debug, Args)]
 #[command(
     after_help = "DIR is a cache with directories like `models--org--name`, one of these, a folder from `hf download --local-dir`, \
     a git clone, or any folder with the files of a repository. It may be in use, and is not changed. Each file is checked against \
     its hash, if anything tells that; damaged ones are refused and reported, and the exit status is 1. What the cache has already \
-    is not copied again, so you can repeat an interrupted import. What the owner of DIR may not read is refused, also for root.\n\n\
+    is not copied again, so you can repeat an interrupted import. What the owner of DIR may not read is refused, also for root. \
+    A private or gated repository stays closed.\n\n\
     EXAMPLES:\n  \
     hfcache import ~/.cache/huggingface/hub --dry-run\n  \
     hfcache import /scratch/hub org/name datasets/org/name\n  \
@@ -68,6 +68,8 @@ struct ImportedRepo {
     refused: Vec<RefusedFile>,
     /// Why the import stopped.
     error: Option<String>,
+    #[serde(skip)]
+    notes: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -100,6 +102,7 @@ impl ImportedRepo {
             skipped: done.skipped,
             refused: refused.collect(),
             error,
+            notes: done.notes,
         }
     }
 
@@ -112,7 +115,7 @@ impl ImportCommand {
     pub fn run(self) -> Result<u8> {
         let to = self.options.open()?;
         let node = managed(&to)?;
-        let to = node.iter().fold(to, |to, node| to.with_sink(Arc::new(node.clone())));
+        let to = for_import(to, node.as_ref());
         let from = self.from.canonicalize().with_context(|| format!("open {}", self.from.display()))?;
         if outside_view(&from) == to.path() {
             bail!("{} is the cache to import into", from.display());
@@ -157,6 +160,7 @@ impl ImportCommand {
         bar.finish_and_clear();
         if self.options.json {
             print_json(&done)?;
+            done.iter().for_each(ImportedRepo::print_notes);
         } else if self.options.quiet {
             done.iter().filter(|repo| repo.error.is_none()).try_for_each(|repo| print(&repo.repo))?;
             done.iter().for_each(ImportedRepo::explain);
@@ -235,8 +239,13 @@ impl ImportCommand {
 }
 
 impl ImportedRepo {
+    fn print_notes(&self) {
+        self.notes.iter().for_each(|text| note(&format!("{}: {text}", self.repo)));
+    }
+
     /// Says on stderr what was not imported.
     fn explain(&self) {
+        self.print_notes();
         if let Some(error) = &self.error {
             note(&format!("{}: {error}", self.repo));
         }

@@ -27,8 +27,9 @@ use crate::data::registry::{self, RegisteredNode};
 use crate::parse::read_text;
 use crate::units::rough;
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::{CachedRepo, NotMovedReason, PlainCache, PlainRepo, RepoAt, RepoId};
+use hfcache_hub::{CachedRepo, HUB, NotMovedReason, PlainCache, PlainRepo, RepoAt, RepoId};
 use managed::changes::ManagedCache;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 /// Options of all commands for the cache.
@@ -76,6 +77,21 @@ pub fn managed(cache: &PlainCache) -> Result<Option<ManagedCache>> {
         )
     })?;
     Ok(Some(ManagedCache { client: Client { data: Some(node.data), json: false }, path: path.to_owned() }))
+}
+
+/// The node whose cache is at this path, whether that is managed or not.
+pub fn node_with_cache(path: &Path) -> Option<ManagedCache> {
+    let path = path.canonicalize().ok().filter(|path| stored::is_in_cluster(path).unwrap_or(false))?;
+    let node =
+        node_of(&path).filter(|node| node.mount.join(HUB).canonicalize().is_ok_and(|hub| hub == path))?;
+    Some(ManagedCache { client: Client { data: Some(node.data), json: false }, path })
+}
+
+/// Lets imports ask the node of a cache. `managed` is that node if the cache is managed.
+pub fn for_import(cache: PlainCache, managed: Option<&ManagedCache>) -> PlainCache {
+    let guard = managed.cloned().or_else(|| node_with_cache(cache.path()));
+    let cache = guard.into_iter().fold(cache, |cache, node| cache.with_guard(Arc::new(node)));
+    managed.into_iter().fold(cache, |cache, node| cache.with_sink(Arc::new(node.clone())))
 }
 
 /// An environment variable with a path.

@@ -3,7 +3,7 @@
 use crate::handlers::prelude::*;
 use crate::hub::in_cluster;
 use hfcache_base::Feature;
-use hfcache_hub::{ImportOutcome, KeepReason, Pinned, Removed, Remover, RepoId};
+use hfcache_hub::{ImportOutcome, KeepReason, Pinned, Removed, Remover, RepoId, Restriction};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
@@ -12,6 +12,8 @@ use std::path::PathBuf;
 pub enum Action {
     /// Only ask whether the user may change the repository.
     Check,
+    /// Close it for an import. This also works in a shared directory.
+    Restrict(Restriction),
     OpenInbox,
     /// Make space for so many more bytes in the inbox.
     Reserve(u64),
@@ -48,6 +50,8 @@ pub enum Action {
 pub struct CacheChanged {
     /// In the cache.
     pub inbox: PathBuf,
+    /// Who may read the repository, in words.
+    pub readers: String,
     #[serde(flatten)]
     pub delivered: ImportOutcome,
     pub kept: BTreeMap<String, KeepReason>,
@@ -87,6 +91,9 @@ impl ChangeRepo {
         let gateways = node.hub.get().and_then(|hub| hub.gateways.as_deref());
         match self.action {
             Action::Check => managed_writer.authorize(user, repo).await?,
+            Action::Restrict(restriction) => {
+                outcome.readers = managed_writer.restrict_import(user, repo, &restriction).await?;
+            }
             Action::OpenInbox => {
                 // Who runs the node counts as root, but has their own permissions in the mount.
                 let runner = User { uid: rustix::process::geteuid().as_raw(), gids: Vec::new() };

@@ -1,5 +1,6 @@
 //! Requests about the Hugging Face cache.
 
+pub mod backup;
 pub mod changes;
 pub mod convert;
 pub mod copies;

@@ -1,5 +1,6 @@
 //! Many users share a managed cache: what they may add, read and write, and how much space they get.
 
+mod backup;
 mod busy_day;
 mod content_check;
 mod eviction;

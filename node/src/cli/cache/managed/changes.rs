@@ -3,7 +3,7 @@
 use crate::cli::client::Client;
 use crate::client::admin::RequestError;
 use crate::handlers::cache::changes::{Action, CacheChanged, ChangeRepo};
-use hfcache_hub::{ImportOutcome, ImportSink, RepoId};
+use hfcache_hub::{ImportGuard, ImportOutcome, ImportSink, RepoId, Restriction};
 use std::io;
 use std::path::PathBuf;
 
@@ -26,6 +26,12 @@ impl ManagedCache {
             }
             _ => io::Error::other(format!("{e:#}")),
         })
+    }
+}
+
+impl ImportGuard for ManagedCache {
+    fn restrict(&self, repo: &RepoId, restriction: &Restriction) -> io::Result<String> {
+        Ok(self.ask_io(repo, Action::Restrict(restriction.clone()))?.readers)
     }
 }
 

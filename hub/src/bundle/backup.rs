@@ -1,0 +1,390 @@
+//! A backup is a bundle with everything that cannot be downloaded again, which each run brings up to date.
+//! Parts never change. A run adds new ones, replaces the manifest, and only then removes those that it no
+//! longer needs. So the last backup stays usable, whenever a run ends.
+
+use super::create::{BundlePlan, Lost, create_file, put_draft, remove};
+use super::manifest::{BundlePart, BundledRecords, Manifest};
+use super::part::{PartEntry, parse_entry_name, part_number, plan as plan_parts};
+use super::scan::Scan;
+use super::signature::BundleSigner;
+use super::verify::check_size;
+use super::{Bundle, BundleProgress, MANIFEST, SIGNATURE, draft_of};
+use crate::cache::directory::found::{FoundCache, FoundRepo};
+use crate::cache::directory::place::Place;
+use crate::cache::directory::sync::{create_dirs, sync_dir};
+use crate::cache::directory::{PlainCache, PlainRepo, wait};
+use crate::cache::records::{Payers, Records};
+use crate::layout::paths::PINS;
+use crate::layout::pins::Pin;
+use crate::layout::repo_id::RepoId;
+use crate::rules::imported::{Author, Restriction};
+use hfcache_base::error::Context;
+use hfcache_base::meta::FileKind;
+use hfcache_base::{Error, Kind, Result};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::fs::{self, File, Permissions, TryLockError};
+use std::io::ErrorKind;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
+
+const LOCK: &str = "backup.lock";
+/// Without a limit, a part ends with the file that makes it this large, so that a removal frees whole parts.
+const PART_SIZE: u64 = 1 << 30;
+/// How often to look at what changes while it is read.
+const ATTEMPTS: usize = 3;
+/// Most blobs in one question to the node.
+const QUESTION_MAX: usize = 10_000;
+
+/// What only a node knows about its cache.
+pub trait BackupNode {
+    /// `None` for a public repository.
+    fn restriction(&self, repo: &RepoId) -> Result<Option<Restriction>>;
+    /// The user and group for which each of these blobs counts.
+    fn payers(&self, repo: &RepoId, blobs: &[String]) -> Result<Vec<(u32, u32)>>;
+    /// Whether a gateway says that anybody can download this commit.
+    fn can_download(&self, repo: &RepoId, commit: &str) -> Result<bool>;
+}
+
+/// One run of a backup.
+pub struct CacheBackup<'a> {
+    pub cache: &'a PlainCache,
+    /// `None` for a cache outside of a cluster.
+    pub node: Option<&'a dyn BackupNode>,
+    /// Tells this cache from all others, above all from the empty one that replaces it.
+    pub source: String,
+    pub part_max: Option<u64>,
+    pub compress: bool,
+    pub signer: Option<&'a BundleSigner>,
+}
+
+/// What a run has done.
+pub struct BackedUp {
+    pub manifest: Manifest,
+    /// The size of the content that it has added.
+    pub written: u64,
+    /// What it could not save, and why.
+    pub failed: Vec<String>,
+}
+
+/// A repository as it is now.
+struct Surveyed {
+    found: FoundRepo,
+    /// Commits whose content is left out.
+    replaceable: BTreeSet<String>,
+    records: Records,
+}
+
+fn changed() -> Error {
+    Error::new(Kind::Changed, "it changes while it is read; repeat the command")
+}
+
+impl CacheBackup<'_> {
+    /// `begin` gets the number of bytes that are about to be written.
+    pub fn run(&self, dir: &Path, begin: &dyn Fn(u64), progress: BundleProgress<'_>) -> Result<BackedUp> {
+        let _lock = lock(dir)?;
+        let saved = self.last(dir)?;
+        let saved_blobs = saved.as_ref().map(Manifest::blob_names).unwrap_or_default();
+        let mut last = saved.clone();
+        let mut unreadable = Lost::new();
+        let mut written = 0;
+        let mut attempts = 1;
+        let (manifest, failed) = loop {
+            let (scan, mut failed) = self.scan(last.as_ref(), &unreadable)?;
+            let plan = self.plan(dir, scan, last.as_ref())?;
+            begin(plan.bytes());
+            written += plan.bytes();
+            let (manifest, lost) = plan.write_parts(dir, progress)?;
+            // A part that was to be rewritten may have the last good copy.
+            let is_step_back = lost.keys().any(|(_, etag)| saved_blobs.contains(etag));
+            if lost.is_empty() || attempts == ATTEMPTS && !is_step_back {
+                failed.extend(lost.into_values());
+                break (manifest, failed);
+            }
+            if attempts == ATTEMPTS {
+                return Err(changed().context("read the cache"));
+            }
+            // Mostly somebody has removed them meanwhile, and another look finds what has replaced them.
+            attempts += 1;
+            unreadable.extend(lost);
+            last = if is_step_back { saved.clone() } else { Some(manifest) };
+        };
+        let json = manifest.to_json()?;
+        // The draft of the signature counts as soon as that of the manifest is gone.
+        remove(&draft_of(&dir.join(SIGNATURE)))?;
+        sync_dir(dir)?;
+        put_draft(dir, MANIFEST, &json, true)?;
+        sync_dir(dir)?;
+        match self.signer {
+            Some(signer) => put_draft(dir, SIGNATURE, signer.sign(&json)?.as_bytes(), true)?,
+            None => remove(&dir.join(SIGNATURE))?,
+        }
+        sync_dir(dir)?;
+        fs::rename(draft_of(&dir.join(MANIFEST)), dir.join(MANIFEST))?;
+        sync_dir(dir)?;
+        settle_signature(dir)?;
+        let needed: HashSet<&str> = manifest.parts.iter().map(|part| part.name.as_str()).collect();
+        for name in Place::new(dir)?.names()? {
+            if part_number(name.trim_end_matches(".incomplete")).is_some() && !needed.contains(name.as_str())
+            {
+                remove(&dir.join(name))?;
+            }
+        }
+        Ok(BackedUp { manifest, written, failed })
+    }
+
+    /// The manifest of the last run.
+    fn last(&self, dir: &Path) -> Result<Option<Manifest>> {
+        if !dir.join(MANIFEST).try_exists()? {
+            return Ok(None);
+        }
+        let manifest = Bundle::open(dir)?.manifest()?;
+        let what = match &manifest.backup_of {
+            Some(source) if *source != self.source => {
+                format!("the backup of {source}, and this is {}", self.source)
+            }
+            Some(_) if manifest.is_compressed() != self.compress => {
+                format!(
+                    "a backup that was made {} --compress",
+                    if self.compress { "without" } else { "with" }
+                )
+            }
+            Some(_) => return settle_signature(dir).map(|()| Some(manifest)),
+            None => "a bundle that is no backup".to_owned(),
+        };
+        Err(Error::new(Kind::Exists, format!("{} has {what}; choose an empty directory", dir.display())))
+    }
+
+    /// Describes everything. One repository that fails does not keep the others from being saved.
+    fn scan(&self, last: Option<&Manifest>, unreadable: &Lost) -> Result<(Scan, Vec<String>)> {
+        let source = FoundCache::new(self.cache).doing(|| format!("open {}", self.cache.path().display()))?;
+        let mut surveyed = Vec::new();
+        let mut broken = Vec::new();
+        for (name, kind) in wait(self.cache.io().list(""))? {
+            let Some(id) = RepoId::from_directory(name.as_bytes()).filter(|_| kind == FileKind::Directory)
+            else {
+                continue;
+            };
+            let repo = self.cache.repo(id);
+            let mut outcome = Err(changed());
+            for _ in 0..ATTEMPTS {
+                outcome = if repo.dir().try_exists()? { self.survey(&source, &repo) } else { Ok(None) };
+                if outcome.is_ok() {
+                    break;
+                }
+            }
+            match outcome {
+                Ok(repo) => surveyed.extend(repo),
+                Err(error) => broken.push((repo.id, error)),
+            }
+        }
+        let mut scan = Scan::for_backup(surveyed.iter().map(|repo| &repo.found), last, unreadable.clone());
+        for Surveyed { found, replaceable, records } in surveyed {
+            scan.add_all(&found, &replaceable, records);
+        }
+        let mut failed = std::mem::take(&mut scan.failed);
+        last.iter().for_each(|last| scan.keep_lost_files(last));
+        for (id, error) in broken {
+            failed.push(format!("{id}: {error}"));
+            let Some(last) = last else { continue };
+            let commits = last.repositories.iter().filter(|repo| repo.id().is_ok_and(|of| of == id));
+            scan.repositories.extend(commits.cloned());
+            for mut old in last.records.iter().filter(|old| old.id().is_ok_and(|of| of == id)).cloned() {
+                // Who has lost access since must not get it back.
+                if let Some(Ok(Some(now))) = self.node.map(|node| node.restriction(&id)) {
+                    old.records.readers = Some(now.readers);
+                }
+                scan.records.push(old);
+            }
+        }
+        Ok((scan, failed))
+    }
+
+    /// `None` if nothing of it has to be saved.
+    fn survey(&self, source: &FoundCache, repo: &PlainRepo) -> Result<Option<Surveyed>> {
+        // Branches move last, so the commits of these are complete when they are read.
+        let refs = repo.refs()?;
+        let commits = BTreeSet::from_iter(repo.commits()?);
+        let mut found = source.repo(&repo.id)?;
+        found.commits.retain(|found| commits.contains(&found.commit));
+        found.refs = refs;
+        let mut records = std::mem::take(&mut found.records);
+        let now = self.node.map(|node| node.restriction(&repo.id)).transpose()?.flatten();
+        records.readers = now.or(found.restriction.take()).map(|restriction| restriction.readers);
+        let pins = repo.pins()?;
+        for pin in pins.iter().filter(|pin| pin.pod.is_none()) {
+            let file = found.place.join(PINS).join(pin.file_name());
+            // In a shared directory, anybody can write any name.
+            let owner = match (file.author()?, file.metadata()?.uid()) {
+                (Author::Root, _) => pin.owner,
+                (_, uid) => Some(uid).filter(|uid| *uid != 0),
+            };
+            records.pins.push(Pin { owner, ..pin.clone() }.file_name());
+        }
+        let payers = self.payers(repo)?;
+        if !commits.is_subset(&BTreeSet::from_iter(repo.commits()?)) {
+            return Err(changed());
+        }
+        records.payers = Some(payers);
+        let mut replaceable = BTreeSet::new();
+        for commit in &found.commits {
+            let origin = wait(repo.repo.origin(&commit.commit))?;
+            let is_download = !commit.tree.as_ref().is_some_and(|tree| tree.is_local())
+                && origin.is_none_or(|of| of.is_download() && !of.is_private_download());
+            if let Some(node) = self.node.filter(|_| is_download && records.readers.is_none())
+                && !pins.keep(&commit.commit)
+                && node.can_download(&repo.id, &commit.commit)?
+            {
+                replaceable.insert(commit.commit.clone());
+            }
+        }
+        let has_own_names =
+            !found.aliases.is_empty() || found.refs.iter().any(|(name, _)| name.starts_with("refs/tags/"));
+        let is_needed = replaceable.len() < found.commits.len() || has_own_names || records.readers.is_some();
+        Ok(is_needed.then_some(Surveyed { found, replaceable, records }))
+    }
+
+    fn payers(&self, repo: &PlainRepo) -> Result<Payers> {
+        let Some(node) = self.node else { return Ok(Payers::default()) };
+        let mut payers = BTreeMap::new();
+        for blobs in Vec::from_iter(wait(repo.repo.blobs())?).chunks(QUESTION_MAX) {
+            payers.extend(blobs.iter().cloned().zip(node.payers(&repo.id, blobs)?));
+        }
+        Ok(Payers::new(payers))
+    }
+
+    /// Keeps the parts that are still worth their space, and puts all other content into new ones.
+    fn plan(&self, dir: &Path, scan: Scan, last: Option<&Manifest>) -> Result<BundlePlan> {
+        let kept = last.map(|last| self.kept_parts(dir, &scan, last)).transpose()?.unwrap_or_default();
+        let numbers = last.iter().flat_map(|last| &last.parts).filter_map(|part| part_number(&part.name));
+        let first = numbers.max().map_or(0, |number| number + 1);
+        let mut plan = BundlePlan::continuing(scan, self.source.clone(), kept, first, self.part_max)?;
+        last.iter().for_each(|last| plan.take_checksums(last));
+        if self.compress {
+            plan.compress();
+        }
+        if self.part_max.is_none() {
+            plan.group(group);
+        }
+        Ok(plan)
+    }
+
+    /// The parts of the last run that stay, with the entries marked that no file has any more.
+    fn kept_parts(&self, dir: &Path, scan: &Scan, last: &Manifest) -> Result<Vec<BundlePart>> {
+        let mut wanted: HashMap<&str, u64> = scan
+            .repositories
+            .iter()
+            .flat_map(|repo| repo.present())
+            .map(|file| (file.etag(), file.size))
+            .collect();
+        let blobs = last.blobs()?;
+        wanted.retain(|etag, size| blobs.get(etag).is_some_and(|blob| blob.size == *size));
+        let etag = |entry: &PartEntry| parse_entry_name(&entry.name).map_or("", |(etag, _)| etag).to_owned();
+        let mut parts = last.parts.clone();
+        // A divided blob goes with each of its parts, which can leave the next one unused.
+        loop {
+            for entry in parts.iter_mut().flat_map(|part| &mut part.entries) {
+                entry.unused |= !wanted.contains_key(etag(entry).as_str());
+            }
+            let is_spent = |part: &mut BundlePart| {
+                let used = || part.entries.iter().filter(|entry| !entry.unused);
+                let all: u64 = part.entries.iter().map(|entry| entry.size).sum();
+                let is_wasteful =
+                    used().next().is_none() || used().map(|entry| entry.size).sum::<u64>() * 2 < all;
+                // Otherwise, this part has the only copy of something.
+                let can_go = used().all(|entry| scan.sources.contains_key(&etag(entry)));
+                is_wasteful && can_go || check_size(dir, part).is_err_and(|e| e.kind() == Kind::Corrupt)
+            };
+            let spent = Vec::from_iter(parts.extract_if(.., is_spent));
+            if spent.is_empty() {
+                return Ok(parts);
+            }
+            for entry in spent.iter().flat_map(|part| &part.entries).filter(|entry| !entry.unused) {
+                wanted.remove(etag(entry).as_str());
+            }
+        }
+    }
+}
+
+impl Scan {
+    /// Adds all commits of a repository. Of the `replaceable` ones, it only takes the lists.
+    fn add_all(&mut self, repo: &FoundRepo, replaceable: &BTreeSet<String>, records: Records) {
+        for commit in &repo.commits {
+            let mut commit = commit.clone();
+            if replaceable.contains(&commit.commit) {
+                self.left_out.insert((repo.id.clone(), commit.commit.clone()));
+                commit.files.clear();
+            }
+            if (commit.tree.is_some() || !commit.files.is_empty())
+                && let Err(error) = self.add(repo, &commit, true)
+            {
+                self.failed.push(format!("{}@{}: {error}", repo.id, commit.commit));
+            }
+        }
+        self.records.push(BundledRecords::new(&repo.id, records));
+    }
+
+    /// A file that the cache has lost or damaged since the last run stays in the backup.
+    fn keep_lost_files(&mut self, last: &Manifest) {
+        let old: HashMap<_, _> =
+            last.repositories.iter().map(|old| ((old.id().ok(), &old.commit), old)).collect();
+        for new in &mut self.repositories {
+            let Ok(id) = new.id() else { continue };
+            let is_left_out = self.left_out.contains(&(id.clone(), new.commit.clone()));
+            let Some(old) = old.get(&(Some(id), &new.commit)).filter(|_| !is_left_out) else { continue };
+            let saved: HashSet<(&str, u64)> = old.present().map(|file| (file.etag(), file.size)).collect();
+            for file in &mut new.files {
+                file.missing &= !saved.contains(&(file.etag(), file.size));
+            }
+        }
+    }
+}
+
+/// Distributes blobs over parts without dividing any.
+fn group(blobs: Vec<(&str, u64)>) -> Vec<Vec<PartEntry>> {
+    let mut size = 0;
+    let is_last = |(_, more): &(&str, u64)| {
+        size = if size >= PART_SIZE { *more } else { size + more };
+        size >= PART_SIZE
+    };
+    blobs.split_inclusive(is_last).flat_map(|blobs| plan_parts(blobs.iter().copied(), None)).collect()
+}
+
+/// Creates the directory for its owner alone, and keeps other runs out.
+fn lock(dir: &Path) -> Result<File> {
+    if !dir.try_exists()? {
+        create_dirs(dir).doing(|| format!("create {}", dir.display()))?;
+        fs::set_permissions(dir, Permissions::from_mode(0o700))?;
+    }
+    // A new file shows what this file system makes of owners and permissions.
+    let probe = dir.join(format!("{LOCK}.{}", std::process::id()));
+    let new = create_file(&probe, true).doing(|| format!("write to {}", dir.display()))?.metadata()?;
+    remove(&probe)?;
+    let about = fs::metadata(dir)?;
+    if new.mode() & 0o177 != 0 || about.uid() != new.uid() || about.mode() & 0o022 != 0 {
+        let what = format!(
+            "other users could read or change a backup in {}; choose a new directory on a file system with permissions",
+            dir.display()
+        );
+        return Err(Error::new(Kind::NotPermitted, what));
+    }
+    let file = File::options().write(true).create(true).truncate(false).open(dir.join(LOCK))?;
+    file.set_permissions(Permissions::from_mode(0o600))?;
+    match file.try_lock() {
+        Err(TryLockError::WouldBlock) => {
+            let what = format!("another backup is writing to {}; wait until it has finished", dir.display());
+            Err(Error::new(Kind::Busy, what))
+        }
+        Err(TryLockError::Error(e)) if e.kind() != ErrorKind::Unsupported => Err(e.into()),
+        _ => Ok(file),
+    }
+}
+
+/// Gives the signature of the manifest its name, if it still has that of a draft.
+fn settle_signature(dir: &Path) -> Result<()> {
+    let signature = super::signature_of(&dir.join(MANIFEST));
+    if signature != dir.join(SIGNATURE) {
+        fs::rename(signature, dir.join(SIGNATURE))?;
+        sync_dir(dir)?;
+    }
+    Ok(())
+}

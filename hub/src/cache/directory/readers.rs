@@ -1,0 +1,94 @@
+//! Who may read a repository in an ordinary directory: what a source says, and how a target is closed if no
+//! node can do that.
+
+use super::PlainRepo;
+use super::place::{Place, user};
+use crate::rules::imported::Restriction;
+use crate::rules::readers::{GATE, GATED_UPSTREAM, Readers};
+use hfcache_base::acl::ACCESS;
+use hfcache_base::meta::SET_GID;
+use rustix::io::Errno;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{Error, ErrorKind, Result};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+
+/// What tells that a cluster has had a repository.
+#[derive(Clone, Copy)]
+pub(super) struct Traces {
+    pub(super) has_origins: bool,
+    /// One of them is of a kind that only nodes write.
+    pub(super) is_from_node: bool,
+}
+
+/// What the permissions of a directory say.
+fn readers_of(dir: &Place) -> Result<Readers> {
+    let about = dir.metadata()?;
+    let [acl, gate, gated] = [ACCESS, GATE, GATED_UPSTREAM].map(|name| dir.xattr(name));
+    Ok(Readers::of((&about).into(), acl?.as_deref(), gate?.as_deref(), gated?.is_some()))
+}
+
+/// The restriction of a repository in a source. A umask closes directories, too, but all of a cache alike,
+/// and that does not make the public models in it private.
+pub(super) fn restriction(dir: &Place, traces: Traces) -> Result<Option<Restriction>> {
+    let mut readers = readers_of(dir)?;
+    if readers == Readers::Everybody {
+        return Ok(None);
+    }
+    let about = dir.metadata()?;
+    let acl = dir.xattr(ACCESS)?;
+    let rule = |about: &fs::Metadata| {
+        (about.mode() & (SET_GID | 0o055), (about.mode() & 0o050 != 0).then(|| about.gid()))
+    };
+    let cache = dir.join("..");
+    let is_like_cache = cache.metadata().is_ok_and(|cache| rule(&cache) == rule(&about))
+        && cache.xattr(ACCESS).is_ok_and(|of_cache| of_cache == acl);
+    let is_roots = about.uid() == 0;
+    let is_marked = traces.has_origins || is_roots || about.mode() & SET_GID != 0 || acl.is_some();
+    let is_for_group = traces.has_origins && is_roots && about.gid() != 0;
+    if !(traces.is_from_node || is_for_group || is_marked && !is_like_cache) {
+        return Ok(None);
+    }
+    // A user's copy gets their primary group if they are not in the right one, and that may be everybody's.
+    if !is_roots
+        && matches!(readers, Readers::Group(_))
+        && user(about.uid()).gids.first().is_none_or(|primary| *primary == about.gid())
+    {
+        readers = Readers::Custom { mode: about.mode() & 0o7777, uid: about.uid(), gid: about.gid(), acl };
+    }
+    Ok(Some(Restriction { readers, author: dir.author()? }))
+}
+
+/// Creates the directory of a repository for its group, or else for this user alone. Fails if there is one with
+/// more readers. Returns the readers.
+pub(super) fn close(repo: &PlainRepo, restriction: &Restriction) -> Result<Readers> {
+    let me = user(rustix::process::geteuid().as_raw());
+    let group = match restriction.readers_for(&me, None) {
+        Readers::Group(group) => Some(group),
+        _ => None,
+    };
+    let cache = &repo.cache;
+    cache.files.create(&repo.id.directory(), |path| {
+        match DirBuilder::new().mode(0o700).create(path) {
+            Err(e) if e.kind() == ErrorKind::AlreadyExists => return Ok(()),
+            created => created?,
+        }
+        let dir = File::options().read(true).custom_flags(libc::O_DIRECTORY | libc::O_NOFOLLOW).open(path)?;
+        match rustix::fs::fremovexattr(&dir, ACCESS) {
+            Ok(()) | Err(Errno::NODATA | Errno::NOTSUP) => {}
+            Err(e) => return Err(e.into()),
+        }
+        let has_group = group.is_some() && fchown(&dir, None, group).is_ok();
+        let writes = fs::metadata(cache.path())?.mode() & 0o020;
+        // The set-group-id bit tells the next import that this is no effect of a umask.
+        dir.set_permissions(Permissions::from_mode(SET_GID | if has_group { 0o750 | writes } else { 0o700 }))
+    })?;
+    // Not every file system keeps permissions.
+    let dir = Place::new(cache.path())?.join(repo.id.directory());
+    let about = dir.metadata()?;
+    let present = readers_of(&dir)?;
+    if about.uid() != me.uid || about.mode() & 0o077 != 0 {
+        let chosen = group.map_or_else(|| restriction.readers.clone(), Readers::Group);
+        restriction.require_within(&repo.id, &present, &chosen).map_err(Error::other)?;
+    }
+    Ok(present)
+}

@@ -1,0 +1,167 @@
+//! Who may read what an import brings. Its source says who could read it before. That is believed as far as
+//! it keeps people out, but only root's own files may give rights that the importer could not give.
+
+use super::readers::{AccessStatus, Approval, Readers, RepoGate, named_users};
+use crate::layout::repo_id::RepoId;
+use hfcache_base::access::{Ownership, READ, SEARCH, User, may};
+use hfcache_base::acl::Acl;
+use hfcache_base::{Error, Kind, Result};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Who could have written a file of a source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Author {
+    Root,
+    /// This user, or root.
+    User(u32),
+    Anybody,
+}
+
+/// What a source says about the readers of a repository that is not public.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Restriction {
+    pub(crate) readers: Readers,
+    pub(crate) author: Author,
+}
+
+impl Restriction {
+    /// The readers of a repository that this import creates. `namesake` is the user whose namespace it is in.
+    pub(crate) fn readers_for(&self, importer: &User, namesake: Option<u32>) -> Readers {
+        let owner = match self.author {
+            Author::Root if importer.uid == 0 => return self.readers.clone(),
+            Author::User(uid) if importer.uid == 0 => uid,
+            _ => importer.uid,
+        };
+        let may_name = |group: u32| importer.uid == 0 || importer.gids.contains(&group);
+        let mut gate = RepoGate {
+            approval: Approval::Manual,
+            private: true,
+            owners: BTreeSet::from([owner]),
+            group: 0,
+            requests: BTreeMap::new(),
+        };
+        match &self.readers {
+            Readers::Everybody => return Readers::Everybody,
+            Readers::Group(group) if may_name(*group) => return Readers::Group(*group),
+            Readers::Group(_) => gate.owners.extend(namesake),
+            // The other Hub has admitted each of them personally.
+            Readers::Upstream(_) => {}
+            Readers::Gate(old) => {
+                gate.owners.extend(namesake.filter(|uid| old.owners.contains(uid)));
+                let group = if may_name(old.group) { old.group } else { 0 };
+                gate = RepoGate { owners: gate.owners, group, ..old.clone() };
+            }
+            // A gate looks like this to those who cannot read its attribute.
+            Readers::Custom { mode, uid, gid, acl } => {
+                let acl = acl.as_deref().and_then(|acl| Acl::parse(acl).ok().flatten());
+                let dir = Ownership { mode: *mode, uid: *uid, gid: *gid };
+                let reads = |uid, gids| may(Some(&User { uid, gids }), dir, acl.as_ref(), READ | SEARCH);
+                let named = acl.iter().flat_map(named_users);
+                let (readers, denied): (Vec<u32>, Vec<u32>) = named.partition(|uid| reads(*uid, Vec::new()));
+                gate.owners.extend(namesake.filter(|uid| readers.contains(uid)));
+                gate.requests.extend(readers.into_iter().map(|uid| (uid, (AccessStatus::Accepted, 0))));
+                gate.private = gate.requests.keys().all(|uid| gate.owners.contains(uid));
+                // A copy gets the primary group of whoever may not give it the right one.
+                let is_chosen = importer.gids.first() != Some(gid) && importer.gids.contains(gid);
+                if is_chosen && denied.is_empty() && reads(u32::MAX, vec![*gid]) {
+                    gate.group = *gid;
+                }
+            }
+        }
+        gate.requests.retain(|uid, _| !gate.owners.contains(uid));
+        Readers::Gate(gate)
+    }
+
+    /// Fails unless the content may enter a repository that exists. An import never changes its readers.
+    /// `chosen` are those that a new one would get.
+    pub(crate) fn require_within(&self, id: &RepoId, present: &Readers, chosen: &Readers) -> Result<()> {
+        // A user's copy does not prove its group, but the repository that it was made of does.
+        let is_same_group = matches!(
+            (present, &self.readers),
+            (Readers::Group(group), Readers::Custom { mode, gid, acl: None, .. }) if group == gid && mode & 0o050 == 0o050
+        );
+        if present.is_within(&self.readers) || present.is_within(chosen) || is_same_group {
+            return Ok(());
+        }
+        let reason = format!(
+            "{} may read {id} here, but only {} in the source; restrict or remove it here first, and repeat the import",
+            describe(present),
+            describe(&self.readers)
+        );
+        Err(Error::new(Kind::NotPermitted, reason))
+    }
+}
+
+/// Completes the sentence "Only … may read it".
+pub(crate) fn describe(readers: &Readers) -> String {
+    let users =
+        |uids: &BTreeSet<u32>| Vec::from_iter(uids.iter().map(|uid| format!("user {uid}"))).join(", ");
+    match readers {
+        Readers::Everybody => "everybody".into(),
+        Readers::Group(0) => "root".into(),
+        Readers::Group(group) => format!("group {group}"),
+        Readers::Upstream(_) => "users whom the upstream Hub admits".into(),
+        Readers::Gate(gate) => {
+            let group = if gate.group == 0 { String::new() } else { format!(", group {}", gate.group) };
+            let accepted = if gate.private { "" } else { " and accepted users" };
+            format!("{}{group}{accepted}", users(&gate.owners))
+        }
+        Readers::Custom { mode, uid, gid, acl } => {
+            let list = if acl.is_some() { " and an access control list" } else { "" };
+            format!("users admitted by mode {:o} of {uid}:{gid}{list}", mode & 0o777)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ALICE: u32 = 11;
+    const BOB: u32 = 12;
+    const CAROL: u32 = 13;
+    const STAFF: u32 = 100;
+    const LAB: u32 = 200;
+
+    fn gate(owners: &[u32], group: u32, accepted: &[u32]) -> Readers {
+        Readers::Gate(RepoGate {
+            approval: Approval::Manual,
+            private: accepted.is_empty(),
+            owners: owners.iter().copied().collect(),
+            group,
+            requests: accepted.iter().map(|uid| (*uid, (AccessStatus::Accepted, 0))).collect(),
+        })
+    }
+
+    fn copied(gid: u32, named: &[u32]) -> Readers {
+        let acl = named.iter().fold(Acl::of_mode(0o750), |acl, uid| acl.with_user(*uid, Some(5)));
+        Readers::Custom { mode: 0o750, uid: ALICE, gid, acl: (!named.is_empty()).then(|| acl.to_bytes()) }
+    }
+
+    #[test]
+    fn only_the_files_of_root_give_rights_that_the_importer_could_not() {
+        let root = User::SUPERUSER;
+        let alice = User { uid: ALICE, gids: vec![STAFF, LAB] };
+        let upstream = Readers::Upstream([BOB].into());
+        let bobs = gate(&[BOB], 7, &[CAROL]);
+        for (importer, author, source, namesake, wanted) in [
+            (&root, Author::Root, bobs.clone(), None, bobs.clone()),
+            (&root, Author::Root, upstream.clone(), None, upstream.clone()),
+            (&root, Author::User(ALICE), upstream.clone(), None, gate(&[ALICE], 0, &[])),
+            (&root, Author::User(ALICE), bobs.clone(), None, gate(&[ALICE], 7, &[CAROL])),
+            (&root, Author::Anybody, bobs.clone(), Some(BOB), gate(&[0, BOB], 7, &[CAROL])),
+            (&alice, Author::Root, bobs.clone(), Some(ALICE), gate(&[ALICE], 0, &[CAROL])),
+            (&alice, Author::User(BOB), upstream, Some(BOB), gate(&[ALICE], 0, &[])),
+            (&alice, Author::Root, Readers::Group(LAB), None, Readers::Group(LAB)),
+            (&alice, Author::Root, Readers::Group(7), Some(BOB), gate(&[ALICE, BOB], 0, &[])),
+            (&alice, Author::User(ALICE), copied(STAFF, &[]), None, gate(&[ALICE], 0, &[])),
+            (&alice, Author::User(ALICE), copied(STAFF, &[ALICE, BOB]), None, gate(&[ALICE], 0, &[BOB])),
+            (&alice, Author::User(ALICE), copied(LAB, &[ALICE]), None, gate(&[ALICE], LAB, &[])),
+        ] {
+            let restriction = Restriction { readers: source, author };
+            assert_eq!(restriction.readers_for(importer, namesake), wanted, "{importer:?} {restriction:?}");
+        }
+    }
+}

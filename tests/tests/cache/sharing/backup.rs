@@ -1,0 +1,320 @@
+//! The ways out of a cluster and into another one: a backup brings everything back, and no way opens a
+//! restricted repository or lets it count for nobody.
+
+use hfcache_tests::hf::{Hub, Pins};
+use hfcache_tests::pattern::Pattern;
+use hfcache_tests::site::{Login, Site};
+use hfcache_tests::{Checks, Procedure, eventually, wait};
+use std::time::Duration;
+
+const SOON: Duration = Duration::from_secs(60);
+const TOOLS: &str = r#"
+umask 022; H=/hf/hub; E=http://127.0.0.1:8610; B=/mnt/backup
+api() { python -c "
+import os
+from huggingface_hub import HfApi
+api = HfApi(token='hf_any')
+def push(repo, **more):
+    api.upload_file(path_or_fileobj=os.urandom(2 << 20), path_in_repo='model.bin', repo_id=repo, **more)
+$1"; }
+# Everything about the repositories that has to come back.
+state() (
+  cd $H; ls -d models--* | grep -v acme--plain | while read -r repo; do
+    stat -c '%N %a %u %g' $repo
+    find $repo -path '*/blobs' -prune -o -xtype f -print | sort | xargs -r sha256sum
+  done
+  /usr/bin/python3 -c 'import os; print(os.getxattr("models--alice--gated", "trusted.hfcache.gate"))'
+)
+# Removes these repositories with their rules.
+forget() { for repo; do rm -rf $H/models--$repo; done; hfcache trash empty --yes >/dev/null; }
+"#;
+const ALICES_UPLOADS: &str = "
+for repo in 'alice/public', 'alice/gone', 'alice/squashed', 'alice/gated', 'alice/closed':
+    api.create_repo(repo); push(repo)
+for repo in 'alice/private', 'lab/private':
+    api.create_repo(repo, private=True); push(repo)
+api.create_tag('alice/public', tag='v1'); api.create_branch('alice/public', branch='dev')
+push('alice/public'); push('alice/public', revision='dev'); push('alice/public', create_pr=True)
+push('alice/squashed')
+api.update_repo_settings('alice/gated', gated='manual')
+api.grant_access('alice/gated', 'bob'); api.grant_access('alice/gated', 'carol')";
+const ALICES_CHANGES: &str = "
+api.delete_repo('alice/gone'); api.super_squash_history('alice/squashed')
+api.update_repo_settings('alice/closed', private=True); api.reject_access_request('alice/gated', 'carol', rejection_reason=None)
+push('alice/private')";
+/// The restricted repositories that all ways carry, with their readers.
+const RESTRICTED: [(&str, &str); 3] =
+    [("alice--private", "alice"), ("lab--private", "alice carol"), ("alice--gated", "alice bob")];
+const NAMES: &str = "alice/private lab/private alice/gated";
+const FORGET: &str = "forget alice--private lab--private alice--gated";
+
+/// The only node of a cluster.
+struct Node<'a> {
+    site: &'a Site,
+    machine: usize,
+}
+
+fn shell<'a>(node: &Node<'a>, user: &'static str) -> Login<'a> {
+    node.site.login(user, node.machine).after(TOOLS)
+}
+
+fn wait_for_gateway(node: &Node<'_>) {
+    let has_gateway =
+        || shell(node, "root").run("hfcache managed status | grep 'gateway *yes'").status.success();
+    eventually("the node is a gateway", SOON, has_gateway);
+}
+
+/// The users who find content in a directory of the cache.
+fn readers(node: &Node<'_>, repo: &str) -> String {
+    let reads = |user: &&'static str| {
+        shell(node, user)
+            .run(&format!("cat $H/models--{repo}/snapshots/*/model.bin >/dev/null"))
+            .status
+            .success()
+    };
+    Vec::from_iter(["alice", "bob", "carol"].into_iter().filter(reads)).join(" ")
+}
+
+#[track_caller]
+fn assert_closed(node: &Node<'_>, way: &str) {
+    for (repo, wanted) in RESTRICTED {
+        assert_eq!(readers(node, repo), wanted, "{repo} after {way}");
+    }
+}
+
+/// In whole MiB, without the trash.
+fn used(node: &Node<'_>, subject: &str) -> u64 {
+    let quota = shell(node, "root").json(&format!("hfcache quota get {subject} --json"));
+    (quota["bytes"]["used"].as_u64().expect("a size") - quota["trash_bytes"].as_u64().expect("a size")) >> 20
+}
+
+fn usage(node: &Node<'_>) -> [u64; 4] {
+    ["--uid alice", "--uid bob", "--uid carol", "--gid lab"].map(|subject| used(node, subject))
+}
+
+/// Removed files count for a moment longer.
+#[track_caller]
+fn assert_usage(node: &Node<'_>, wanted: [u64; 4], way: &str) {
+    wait::until(&format!("the usage after {way} is {wanted:?}"), SOON, || {
+        Some(usage(node)).filter(|found| *found != wanted).map_or(Ok(()), |found| Err(format!("{found:?}")))
+    });
+}
+
+fn a_backup_is_no_use(old: &Node<'_>) {
+    let root = shell(old, "root");
+    root.ok("systemctl stop hfcache; rm -rf /var/lib/hfcache/hot/*; systemctl start hfcache");
+    wait_for_gateway(old);
+    root.ok("touch -d '3 days ago' $H/models--*/.origins/*");
+    let created = root.json("hfcache bundle create --backup -o $B/hfcache --json");
+    let has = |name: &str| created["repositories"].to_string().contains(&format!("\"{name}\""));
+    assert!(has("acme/held") && has("org/imported") && !has("acme/plain"), "{created}");
+    // When this use is recorded, earlier ones are, too.
+    root.ok("cat $H/models--acme--plain/snapshots/*/model.bin >/dev/null");
+    let used = || root.ok("cd $H; find models--*/.origins -type f -mtime -1 | cut -d / -f 1 | uniq");
+    eventually("the use is recorded", SOON, || !used().is_empty());
+    assert_eq!(used(), "models--acme--plain");
+    let copied = || {
+        let all = root.json("hfcache ls --copies --json");
+        let has_copy = |repo: &&serde_json::Value| repo["copies"][0]["bytes"].as_u64() > Some(1 << 20);
+        Vec::from_iter(
+            all.as_array().expect("a list").iter().filter(has_copy).map(|repo| repo["repo"].to_string()),
+        )
+    };
+    eventually("the reader has left a copy", SOON, || !copied().is_empty());
+    assert_eq!(copied(), ["\"acme/plain\""]);
+    assert_eq!(root.ok("find $B/hfcache -perm /077"), "");
+    shell(old, "alice").refused("hfcache bundle create --backup -o mine", "only root");
+}
+
+fn the_manual_brings_everything_back(old: &Node<'_>, new: &Node<'_>) {
+    shell(old, "alice").job(Pins::Hub2).ok(&format!("api \"{ALICES_CHANGES}\""));
+    let machines = [("node1", old.site.machine(old.machine)), ("node4", new.site.machine(new.machine))];
+    Procedure::read("The whole cluster is lost").follow(&machines);
+    let state = shell(old, "root").ok("state");
+    for part in
+        ["refs/tags/v1", ".pulls/1.json", ".pins/branch-main", "'models--short' ->", "org--ruled", "rejected"]
+    {
+        assert!(state.contains(part), "{part} is not in {state}");
+    }
+    assert_eq!(shell(new, "root").ok("state"), state);
+    assert_closed(new, "the backup");
+    assert_eq!([readers(new, "alice--closed"), readers(new, "alice--public")], ["alice", "alice bob carol"]);
+    assert_usage(new, usage(old), "the backup");
+    shell(new, "root").refused("hfcache bundle create --backup -o $B/hfcache", "the backup of cluster");
+    // Without a gateway, nothing can be downloaded again.
+    shell(new, "root").sees(
+        "hfcache unpin acme/held --all-users; hfcache bundle create --backup -o next --json",
+        "acme/held",
+    );
+}
+
+fn a_small_quota_does_not_stop_it(old: &Node<'_>, new: &Node<'_>) {
+    let root = shell(new, "root");
+    root.ok(&format!("{FORGET}; hfcache quota set --default --bytes 1MiB"));
+    root.sees("hfcache bundle import $B/hfcache --unsigned", "count for nobody");
+    assert_closed(new, "a backup that exceeds a quota");
+    root.ok("hfcache quota clear --default; hfcache bundle import $B/hfcache --unsigned");
+    assert_usage(new, usage(old), "the backup");
+}
+
+fn copy_out(old: &Node<'_>) {
+    let copy = "cp -a $H/models--alice--private $H/models--lab--private $H/models--alice--gated";
+    shell(old, "root").ok(&format!(
+        "mkdir -m 700 $B/copied; {copy} $B/copied; hfcache bundle create {NAMES} -o $B/packed; \
+         install -d -m 700 -o alice $B/alice; mkdir -m 750 $B/bare; {copy} $B/bare --no-preserve=xattr"
+    ));
+    shell(old, "alice").ok(&format!(
+        "mkdir $B/alice/copied; {copy} $B/alice/copied; hfcache bundle create {NAMES} -o $B/alice/packed"
+    ));
+    // Programs that know no readers only read the versions 1 and 2.
+    assert_eq!(shell(old, "root").json("cat $B/packed/manifest.json")["format_version"], 3);
+    assert_eq!(shell(old, "root").ok("find $B/packed $B/alice/packed -type f -perm /077"), "");
+}
+
+fn no_way_opens_a_repository(new: &Node<'_>) {
+    shell(new, "root").ok("rm -rf $H/models--alice--* $H/models--acme--*");
+    // A bundle has the newest commits only.
+    for (user, way, mebibytes) in [
+        ("root", "import $B/copied", 8),
+        ("root", "import $B/bare", 8),
+        ("root", "bundle import $B/packed --unsigned", 6),
+        ("alice", "import $B/alice/copied", 8),
+        ("alice", "bundle import $B/alice/packed --unsigned", 6),
+    ] {
+        shell(new, "root").ok(FORGET);
+        assert_usage(new, [0; 4], "the removal");
+        // The second one finds the repositories.
+        shell(new, user).sees(&format!("hfcache {way}; hfcache {way}"), "it is restricted");
+        assert_closed(new, way);
+        assert_usage(new, [mebibytes, 0, 0, 2], way);
+    }
+    for way in ["import $B/alice/copied", "bundle import $B/alice/packed --unsigned"] {
+        shell(new, "root").ok(&format!("{FORGET}; hfcache {way}"));
+        assert_eq!(readers(new, "alice--private"), "alice", "{way}");
+        assert_eq!(readers(new, "alice--gated"), "alice bob", "{way}");
+    }
+}
+
+fn a_curator_keeps_it_closed(new: &Node<'_>) {
+    shell(new, "root").ok(&format!(
+        "{FORGET}; hfcache managed set --curators librarians; cp -a $B/packed ~carol; chown -R carol ~carol/packed"
+    ));
+    shell(new, "carol").ok("hfcache bundle import packed --unsigned");
+    // She has the content anyway.
+    assert_eq!(
+        RESTRICTED.map(|(repo, _)| readers(new, repo)),
+        ["alice carol", "alice carol", "alice bob carol"]
+    );
+}
+
+fn more_readers_are_refused(new: &Node<'_>) {
+    let root = shell(new, "root");
+    root.ok(&format!(
+        "{FORGET}; mkdir -p open; echo open >open/README.md; hfcache import open --as alice/private"
+    ));
+    for way in ["import $B/copied alice/private", "bundle import $B/packed --unsigned"] {
+        root.refused(&format!("hfcache {way}"), "everybody may read alice/private here");
+        assert_eq!(root.ok("find $H/models--alice--private -size +1M"), "", "{way}");
+    }
+    root.ok(&format!("{FORGET}; hfcache import $B/copied; hfcache import open --as alice/private"));
+    assert_closed(new, "a public import");
+    root.ok(
+        "R=models--lab--private; cp -a $B/copied/$R .; cp -rL $R/snapshots/$(cat $R/refs/main) $R/folder; \
+             hfcache import $R/folder --as org/copy",
+    );
+    assert_eq!(readers(new, "org--copy"), "alice carol");
+    root.ok("forget org--copy");
+}
+
+fn only_the_files_of_root_name_others(new: &Node<'_>) {
+    let root = shell(new, "root");
+    let alice = shell(new, "alice");
+    alice.ok("cp -a $B/alice/copied $B/alice/packed .; \
+              sed -i 's/\\(\"uid\": *\\)61001/\\161002/' copied/*/.origins/* packed/manifest.json; \
+              grep -q 61002 copied/models--alice--private/.origins/*");
+    for (user, way) in [
+        (&root, "import ~alice/copied"),
+        (&root, "bundle import ~alice/packed --unsigned"),
+        (&alice, "import copied"),
+        (&alice, "bundle import packed --unsigned"),
+    ] {
+        root.ok(FORGET);
+        user.ok(&format!("hfcache {way}"));
+        assert_eq!((used(new, "--uid bob"), readers(new, "alice--private").as_str()), (0, "alice"), "{way}");
+    }
+    root.refused(
+        "cp -a $B/hfcache theirs; chown -R alice theirs; hfcache bundle import theirs --unsigned",
+        "only root can change",
+    );
+}
+
+fn a_umask_restricts_nothing(new: &Node<'_>) {
+    let alice = shell(new, "alice");
+    for umask in ["077", "027"] {
+        alice.ok(&format!(
+            "umask {umask}; rm -rf own usb; hfcache bundle create org/imported -o usb; hfcache bundle import usb --unsigned --cache own"
+        ));
+        for way in ["hfcache import own", "rm -r own/*/.origins; chmod 700 own; hfcache import own"] {
+            shell(new, "root").ok(&format!("forget org--imported; cd ~alice; {way}"));
+            assert_eq!(readers(new, "org--imported"), "alice bob carol", "{umask}: {way}");
+        }
+    }
+    // A restricted one stays so on its way through such a cache.
+    shell(new, "root").ok(FORGET);
+    alice.ok(
+        "umask 077; hfcache bundle import $B/alice/packed --unsigned --cache between; hfcache import between",
+    );
+    assert_eq!(RESTRICTED.map(|(repo, _)| readers(new, repo)), ["alice", "alice carol", "alice"]);
+}
+
+fn a_shared_directory_is_no_different(old: &Node<'_>, new: &Node<'_>) {
+    shell(new, "root").ok("hfcache managed off");
+    no_way_opens_a_repository(new);
+    shell(new, "root").ok(&format!(
+        "{FORGET}; hfcache bundle import $B/hfcache --unsigned; hfcache bundle create --backup -o shared"
+    ));
+    assert_closed(new, "a backup into a shared directory");
+    let wanted = usage(old);
+    shell(new, "root").ok("rm -rf $H/models--*; hfcache bundle import shared --unsigned");
+    assert_closed(new, "a backup of a shared directory");
+    assert_usage(new, wanted, "a backup of a shared directory");
+}
+
+#[test]
+fn repositories_leave_a_cluster_and_enter_another_one() {
+    let Some(site) = Site::new("lost", 2, |repos| {
+        for (seed, repo) in [(1, "acme/plain"), (2, "acme/held")] {
+            Hub::put(repos, repo, &[("model.bin", Pattern::new(seed, 2 << 20))]);
+        }
+    }) else {
+        return;
+    };
+    let [old, new] = [0, 1].map(|machine| Node { site: &site, machine });
+    let disk = site.dir("disk");
+    for node in [&old, &new] {
+        shell(node, "root").ok(&format!("mount --bind {} /mnt; chmod 755 /mnt; mkdir -p $B", disk.display()));
+    }
+    shell(&old, "root")
+        .ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run --managed --upstream $HUB; \
+         hfcache config set copies.keep_free=0; systemctl start hfcache");
+    wait_for_gateway(&old);
+    shell(&old, "alice").job(Pins::Hub2).ok(&format!("api \"{ALICES_UPLOADS}\""));
+    shell(&old, "root").ok(
+        "hfcache pull acme/plain acme/held; hfcache pin acme/held@main --hold; hfcache alias short acme/held; \
+         mkdir folder; head -c 2M /dev/urandom >folder/model.bin; hfcache import folder --as org/imported; \
+         mkdir $H/models--org--ruled; hfcache share set $H/models--org--ruled --group lab",
+    );
+    shell(&old, "bob").ok("hfcache pin alice/public");
+    let mut checks = Checks::default();
+    checks.run("a_backup_is_no_use", || a_backup_is_no_use(&old));
+    the_manual_brings_everything_back(&old, &new);
+    checks.run("a_small_quota_does_not_stop_it", || a_small_quota_does_not_stop_it(&old, &new));
+    copy_out(&old);
+    checks.run("no_way_opens_a_repository", || no_way_opens_a_repository(&new));
+    checks.run("a_curator_keeps_it_closed", || a_curator_keeps_it_closed(&new));
+    checks.run("more_readers_are_refused", || more_readers_are_refused(&new));
+    checks.run("only_the_files_of_root_name_others", || only_the_files_of_root_name_others(&new));
+    checks.run("a_umask_restricts_nothing", || a_umask_restricts_nothing(&new));
+    checks.run("a_shared_directory_is_no_different", || a_shared_directory_is_no_different(&old, &new));
+    checks.finish();
+}
