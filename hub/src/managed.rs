@@ -25,6 +25,9 @@ use hfcache_base::access::User;
 use hfcache_base::{Error, Kind, Result};
 use std::sync::Arc;
 
+/// The settings are padded to this length, so that new ones fit into their file when the cache is full.
+const SETTINGS_LEN: usize = 160;
+
 /// Changes a managed cache for users.
 #[derive(Clone)]
 pub struct ManagedWriter {
@@ -53,7 +56,14 @@ impl ManagedWriter {
             .map(drop)
             .or_else(|e| if e.kind() == Kind::WouldBlock { Ok(()) } else { Err(e) })?;
         // Numbers and words always have a JSON form.
-        self.store.put(MANAGED, &serde_json::to_vec(settings).unwrap_or_default()).await?;
+        let mut json = serde_json::to_vec(settings).unwrap_or_default();
+        json.resize(json.len().max(SETTINGS_LEN), b' ');
+        match self.store.put(MANAGED, &json).await {
+            Err(e) if e.kind().is_full() => self.store.overwrite(MANAGED, json.trim_ascii_end()).await.map_err(|_| {
+                Error::new(e.kind(), "the cache is too full to store its settings; raise its quota, or remove a repository")
+            })?,
+            stored => stored?,
+        }
         self.store.files.fsync_names(self.store.dir("").await?.ino).await
     }
 

@@ -7,7 +7,7 @@ use crate::budget::current_user;
 use crate::cache::io::{CacheIo, Locked, Stat};
 use crate::cache::policy::CachePolicy;
 use crate::cache::repo::Repo;
-use crate::layout::paths::{LINKS_MAX, SHARED_BLOBS, TREE_MAX, follow, split_last};
+use crate::layout::paths::{LINKS_MAX, RECORD_MAX, SHARED_BLOBS, TREE_MAX, follow, split_last};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{Tree, parse_tree};
 use crate::slots::Slots;
@@ -47,6 +47,16 @@ impl Store {
         let Some(origin) = self.find(&id.origin_path(commit)).await? else { return Ok(()) };
         let never = SetAttr { mtime: Some(SetTime::To(Timestamp(0))), ..SetAttr::default() };
         self.files.set_attr(origin.ino, never).await.map(drop)
+    }
+
+    /// Replaces the content of a small JSON file without taking space for another one. Pads it with spaces.
+    pub(crate) async fn overwrite(&self, path: &str, json: &[u8]) -> Result<()> {
+        let old = self.regular(path).await?.filter(|old| old.size <= RECORD_MAX).ok_or(Kind::NotFound)?;
+        let mut padded = json.to_vec();
+        padded.resize(json.len().max(old.size as usize), b' ');
+        let file = self.create(path, FILE_MODE).await?;
+        file.write(0, padded.into()).await?;
+        file.save().await
     }
 
     async fn regular(&self, path: &str) -> Result<Option<Attr>> {

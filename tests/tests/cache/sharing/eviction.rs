@@ -5,6 +5,7 @@ use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Cluster, Lab, binary, eventually, http, measure, require, sys};
 use std::fs;
 use std::net::TcpStream;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -42,6 +43,60 @@ fn small_disk(lab: &Lab, name: &str, bytes: u64) -> PathBuf {
     let disk = lab.dir(name);
     sys::mount_tmpfs(&disk, bytes).expect("mount a small disk");
     disk.join("data")
+}
+
+#[test]
+fn no_command_removes_what_a_job_on_another_node_has_open() {
+    require!(Root);
+    let lab = Arc::new(Lab::new("remove-open"));
+    let hub = Hub::start(&publish(&lab, &[("open", 2), ("mapped", 2), ("closed", 2)]));
+    let mut cluster = Cluster::empty(&lab, "", None);
+    cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+    cluster.add_node(&["--light"]);
+    // This one cannot write to the cache, so another node has to speak for it.
+    cluster.add_node(&["--light", "--read-only"]);
+    let open = |node, name| {
+        load(&cluster, 0, name);
+        let path = snapshot(&cluster, node, name).expect("a snapshot").join("model.bin");
+        // With a complete local copy, a mapping keeps no file of the mount open.
+        fs::read(&path).expect("read a model");
+        fs::File::open(path).expect("open a model")
+    };
+    let _open = open(2, "open");
+    let mapped = sys::Map::new(&open(1, "mapped"), MIB as usize, sys::MapKind::Read).expect("map a model");
+    drop(open(1, "closed"));
+    let is_used = |name: &str| {
+        let dir = cluster.path(0, &format!("hub/models--acme--{name}/.origins"));
+        let origin = fs::read_dir(dir).expect("list origins").flatten().next().expect("an origin");
+        let origin = origin.metadata().expect("stat an origin");
+        (origin.mtime(), origin.mtime_nsec()) == (origin.ctime(), origin.ctime_nsec())
+    };
+    eventually("the uses are recorded", SOON, || ["open", "mapped", "closed"].into_iter().all(is_used));
+    let cache = cluster.path(0, "hub").display().to_string();
+    let run = |args: &[&str]| cluster.node(0).call(&[args, &["--yes", "--cache", &cache]].concat());
+
+    for name in ["acme/open", "acme/mapped"] {
+        let refusal = String::from_utf8_lossy(&run(&["rm", name]).stderr).into_owned();
+        assert!(refusal.contains("a program has files") && refusal.contains("--force"), "{name}: {refusal}");
+    }
+    assert!(run(&["evict", "--unused-for", "1s"]).status.success());
+    let is_there = |name| snapshot(&cluster, 0, name).is_some();
+    assert_eq!(["open", "mapped", "closed"].map(is_there), [true, true, false]);
+
+    drop(mapped);
+    assert!(
+        run(&["rm", "acme/mapped"]).status.success() && run(&["rm", "acme/open", "--force"]).status.success()
+    );
+    assert!(!is_there("open") && !is_there("mapped"));
+
+    // An administrator needs the settings most when the cache is over its quota.
+    set_quota(&cluster, 1);
+    for scope in ["all", "downloads"] {
+        assert_eq!(cluster.node(0).tell(&["managed", "set", "--evict", scope]).0, Some(0));
+        assert!(
+            fs::read_to_string(cluster.path(1, "hub/.managed")).expect("read the settings").contains(scope)
+        );
+    }
 }
 
 #[test]
