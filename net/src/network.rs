@@ -15,6 +15,7 @@ use crate::services::Services;
 use crate::tls;
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use hfcache_base::limits::{CALL_BODY_MAX, CALL_HEAD_MAX};
 use hfcache_base::seam::{Answer, Call, Health, MtuFault, Net, Service, ServiceId};
 use hfcache_base::{Epoch, Error, Kind, Member, NodeId, Result};
@@ -70,7 +71,12 @@ impl Drop for Network {
 
 impl Network {
     /// Binds all ports and starts. [`Kind::Busy`] with the address if a port is in use.
-    pub async fn start(identity: Identity, config: NetConfig) -> Result<Arc<Self>> {
+    pub fn start(identity: Identity, config: NetConfig) -> BoxFuture<'static, Result<Arc<Self>>> {
+        // Boxed, so that its tasks are compiled and optimised in this crate.
+        Box::pin(Self::start_parts(identity, config))
+    }
+
+    async fn start_parts(identity: Identity, config: NetConfig) -> Result<Arc<Self>> {
         let mut tries = 0;
         loop {
             let started = Self::start_once(identity.clone(), &config).await;

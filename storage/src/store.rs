@@ -23,6 +23,7 @@ use crate::upkeep::scrub::{ScrubProgress, Scrubber};
 use crate::upkeep::throttle::UpkeepThrottle;
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{MIB, Tuning};
 use hfcache_base::meta::ChunkRef;
@@ -164,7 +165,12 @@ fn eviction_info(
 impl Store {
     /// Opens the directories and starts serving their shards. Chunks can be read and written after
     /// [`Store::attach`].
-    pub async fn open(options: StoreOptions) -> Result<Arc<Self>> {
+    pub fn open(options: StoreOptions) -> BoxFuture<'static, Result<Arc<Self>>> {
+        // Boxed, so that its tasks are compiled and optimised in this crate.
+        Box::pin(Self::start_parts(options))
+    }
+
+    async fn start_parts(options: StoreOptions) -> Result<Arc<Self>> {
         let StoreOptions { dir, disks, storage, disk, net, clock, rng, priority, .. } = options;
         let StoreOptions { copies_size, copy_dirs, salt, .. } = options;
         let StoreOptions {

@@ -11,6 +11,7 @@ use crate::layout::repo_id::RepoId;
 use crate::rules::keep::{KeepReason, KeepRules, Replacement};
 use crate::rules::planted::RepoBug;
 use crate::space::UPSTREAM_CHECK_TIMEOUT;
+use futures::future::BoxFuture;
 use hfcache_base::access::User;
 use hfcache_base::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
@@ -37,86 +38,107 @@ pub struct Removed {
 
 impl ManagedWriter {
     /// Fails unless this user may remove commits. Returns those that would stay, and changes nothing.
-    pub async fn plan_removal(
-        &self,
-        user: &User,
-        id: &RepoId,
-        commits: &BTreeSet<String>,
+    pub fn plan_removal<'a>(
+        &'a self,
+        user: &'a User,
+        id: &'a RepoId,
+        commits: &'a BTreeSet<String>,
         remover: Remover,
-        gateways: Option<&Gateways>,
-    ) -> Result<BTreeMap<String, KeepReason>> {
-        self.authorize_removal(user, id, commits).await?;
-        let mut request = RemovalRequest::new(id, commits, self.rules_of(remover).await?);
-        if matches!(request.rules, KeepRules::Evict { scope: Evictable::Downloads, .. }) {
-            request.replacements = self.replacements(&request, gateways).await?;
-        }
-        self.store.would_keep(&request).await
+        gateways: Option<&'a Gateways>,
+    ) -> BoxFuture<'a, Result<BTreeMap<String, KeepReason>>> {
+        Box::pin(async move {
+            self.authorize_removal(user, id, commits).await?;
+            let mut request = RemovalRequest::new(id, commits, self.rules_of(remover).await?);
+            if matches!(request.rules, KeepRules::Evict { scope: Evictable::Downloads, .. }) {
+                request.replacements = self.replacements(&request, gateways).await?;
+            }
+            self.store.would_keep(&request).await
+        })
     }
 
-    pub async fn remove(
-        &self,
-        user: &User,
-        id: &RepoId,
-        commits: &BTreeSet<String>,
+    pub fn remove<'a>(
+        &'a self,
+        user: &'a User,
+        id: &'a RepoId,
+        commits: &'a BTreeSet<String>,
         remover: Remover,
-        gateways: Option<&Gateways>,
-    ) -> Result<Removed> {
-        self.authorize_removal(user, id, commits).await?;
-        let is_eviction = matches!(remover, Remover::Evict { .. });
-        let counts = |pin: &Pin| is_eviction || !rights::is_own(pin, Some(user));
-        let mut request = RemovalRequest {
-            pins: &counts,
-            ..RemovalRequest::new(id, commits, self.rules_of(remover).await?)
-        };
-        request.replacements = self.replacements(&request, gateways).await?;
-        let repo = self.store.repo(id);
-        let lock = repo.lock_to_remove().await?;
-        // It may have got other readers meanwhile.
-        self.authorize_removal(user, id, commits).await?;
-        let pins = repo.pins().await?;
-        if !is_eviction {
-            let named = commits.iter().flat_map(|commit| pins.on(commit)).collect();
-            rights::require_unpinned(&self.accounts, Some(user), id, named).await?;
-        }
-        let claim = self.store.claim(&lock, &request).await?;
-        let kept = claim.kept.clone();
-        if !kept.is_empty() && !is_eviction {
-            claim.give_up().await?;
-            let reason = format!("a program has files of {id} open; wait until it has ended, or add --force");
-            return Err(Error::new(Kind::NotPermitted, reason));
-        }
-        if !kept.is_empty() && claim.commits.is_empty() {
-            return claim.give_up().await.map(|()| Removed { kept, is_in_trash: false });
-        }
-        let is_replaceable = |commit| request.replacements.get(commit) == Some(&Replacement::Downloadable);
-        let skips_trash = claim.commits.iter().all(is_replaceable) || RepoBug::SkippedTrash.is_planted();
-        self.carry_out(id, claim, skips_trash).await?;
-        if !pins.owners().is_empty() {
-            self.store.charge_pins(id, &self.accounts).await?;
-        }
-        Ok(Removed { kept, is_in_trash: !skips_trash && self.store.files.has_trash().await? })
+        gateways: Option<&'a Gateways>,
+    ) -> BoxFuture<'a, Result<Removed>> {
+        Box::pin(async move {
+            self.authorize_removal(user, id, commits).await?;
+            let is_eviction = matches!(remover, Remover::Evict { .. });
+            let counts = |pin: &Pin| is_eviction || !rights::is_own(pin, Some(user));
+            let mut request = RemovalRequest {
+                pins: &counts,
+                ..RemovalRequest::new(id, commits, self.rules_of(remover).await?)
+            };
+            request.replacements = self.replacements(&request, gateways).await?;
+            let repo = self.store.repo(id);
+            let lock = repo.lock_to_remove().await?;
+            // It may have got other readers meanwhile.
+            self.authorize_removal(user, id, commits).await?;
+            let pins = repo.pins().await?;
+            if !is_eviction {
+                let named = commits.iter().flat_map(|commit| pins.on(commit)).collect();
+                rights::require_unpinned(&self.accounts, Some(user), id, named).await?;
+            }
+            let claim = self.store.claim(&lock, &request).await?;
+            let kept = claim.kept.clone();
+            if !kept.is_empty() && !is_eviction {
+                claim.give_up().await?;
+                let reason =
+                    format!("a program has files of {id} open; wait until it has ended, or add --force");
+                return Err(Error::new(Kind::NotPermitted, reason));
+            }
+            if !kept.is_empty() && claim.commits.is_empty() {
+                return claim.give_up().await.map(|()| Removed { kept, is_in_trash: false });
+            }
+            let is_replaceable =
+                |commit| request.replacements.get(commit) == Some(&Replacement::Downloadable);
+            let skips_trash = claim.commits.iter().all(is_replaceable) || RepoBug::SkippedTrash.is_planted();
+            self.carry_out(id, claim, skips_trash).await?;
+            if !pins.owners().is_empty() {
+                self.store.charge_pins(id, &self.accounts).await?;
+            }
+            Ok(Removed { kept, is_in_trash: !skips_trash && self.store.files.has_trash().await? })
+        })
     }
 
     /// Removes a commit that the cluster has chosen to evict. Returns `false` if it must stay after all.
-    pub async fn evict(&self, id: &RepoId, commit: &str, is_replaceable: bool) -> Result<bool> {
-        let writer = Self { store: self.upkeep.clone(), ..self.clone() };
-        let commits = BTreeSet::from([commit.to_owned()]);
-        let mut request =
-            RemovalRequest::new(id, &commits, KeepRules::automatic(&writer.require_managed().await?));
-        if !is_replaceable {
-            request.replacements.insert(commit.to_owned(), Replacement::Unavailable);
-        }
-        let lock = writer.store.repo(id).lock_to_remove().await?;
-        let claim = writer.store.claim(&lock, &request).await?;
-        if claim.commits.is_empty() {
-            return claim.give_up().await.map(|()| false);
-        }
-        writer.carry_out(id, claim, is_replaceable).await.map(|()| true)
+    pub fn evict<'a>(
+        &'a self,
+        id: &'a RepoId,
+        commit: &'a str,
+        is_replaceable: bool,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let writer = Self { store: self.upkeep.clone(), ..self.clone() };
+            let commits = BTreeSet::from([commit.to_owned()]);
+            let mut request =
+                RemovalRequest::new(id, &commits, KeepRules::automatic(&writer.require_managed().await?));
+            if !is_replaceable {
+                request.replacements.insert(commit.to_owned(), Replacement::Unavailable);
+            }
+            let lock = writer.store.repo(id).lock_to_remove().await?;
+            let claim = writer.store.claim(&lock, &request).await?;
+            if claim.commits.is_empty() {
+                return claim.give_up().await.map(|()| false);
+            }
+            writer.carry_out(id, claim, is_replaceable).await.map(|()| true)
+        })
     }
 
-    pub async fn prune(&self, user: &User, id: &RepoId, rule: PruneRule, dry_run: bool) -> Result<Pruned> {
-        self.authorize(user, id).await?;
-        self.store.prune(id, rule, dry_run).await
+    pub fn prune<'a>(
+        &'a self,
+        user: &'a User,
+        id: &'a RepoId,
+        rule: PruneRule,
+        dry_run: bool,
+    ) -> BoxFuture<'a, Result<Pruned>> {
+        Box::pin(async move {
+            self.authorize(user, id).await?;
+            self.store.prune(id, rule, dry_run).await
+        })
     }
 
     async fn rules_of(&self, remover: Remover) -> Result<KeepRules> {

@@ -10,6 +10,7 @@ use crate::layout::managed::{Evictable, ManagedSettings};
 use crate::layout::paths::{EVICTION_LOCK, RESUMABLE, RepoLock};
 use crate::layout::repo_id::RepoId;
 use crate::threads::task_failed;
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use hfcache_base::meta::{SetAttr, Usage};
 use hfcache_base::{Kind, Result};
@@ -66,39 +67,41 @@ impl CacheSpace {
 
     /// Evicts if the cache is above its upper level. Returns `false` if it is, and nothing can go for a
     /// while.
-    pub async fn keep_level(self: &Arc<Self>) -> Result<bool> {
-        let Some(settings) = self.settings().await? else { return Ok(true) };
-        let ledger = self.ledger().await?;
-        // A node that is still alive writes its claim again.
-        for name in &ledger.expired {
-            self.remove_record(ledger.file, name).await?;
-        }
-        if excess(&settings, &ledger, 0).most() == 0 && ledger.evictions.problem.is_none() {
-            return Ok(true);
-        }
-        let turn = self.take_turn().await?;
-        // Another node may have had its turn meanwhile.
-        let Some(settings) = self.store.policy().await?.settings() else { return Ok(true) };
-        let mut ledger = self.ledger().await?;
-        let wanted = excess(&settings, &ledger, 0);
-        if wanted.most() == 0 {
-            return self.put_problem(&mut ledger, None).await.map(|()| true);
-        }
-        let mut inventory = self.inventory(&settings, &ledger).await?;
-        let approved = self.approve(&settings, &mut inventory, wanted, EvictionScope::Routine).await;
-        if !approved.plan.is_empty() {
-            return self.carry_out(turn, approved).await.map(|()| true);
-        }
-        if !self.are_leases_current(&settings).await? {
-            return Ok(true);
-        }
-        let problem = format!(
-            "the cache is more than {}% full, and nothing can be evicted: {}",
-            settings.evict_above,
-            inventory.summary(&ledger)
-        );
-        self.put_problem(&mut ledger, Some(problem)).await?;
-        Ok(!inventory.plan(wanted, EvictionScope::Within(FAILURE_BACKOFF)).victims.is_empty())
+    pub fn keep_level(self: &Arc<Self>) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move {
+            let Some(settings) = self.settings().await? else { return Ok(true) };
+            let ledger = self.ledger().await?;
+            // A node that is still alive writes its claim again.
+            for name in &ledger.expired {
+                self.remove_record(ledger.file, name).await?;
+            }
+            if excess(&settings, &ledger, 0).most() == 0 && ledger.evictions.problem.is_none() {
+                return Ok(true);
+            }
+            let turn = self.take_turn().await?;
+            // Another node may have had its turn meanwhile.
+            let Some(settings) = self.store.policy().await?.settings() else { return Ok(true) };
+            let mut ledger = self.ledger().await?;
+            let wanted = excess(&settings, &ledger, 0);
+            if wanted.most() == 0 {
+                return self.put_problem(&mut ledger, None).await.map(|()| true);
+            }
+            let mut inventory = self.inventory(&settings, &ledger).await?;
+            let approved = self.approve(&settings, &mut inventory, wanted, EvictionScope::Routine).await;
+            if !approved.plan.is_empty() {
+                return self.carry_out(turn, approved).await.map(|()| true);
+            }
+            if !self.are_leases_current(&settings).await? {
+                return Ok(true);
+            }
+            let problem = format!(
+                "the cache is more than {}% full, and nothing can be evicted: {}",
+                settings.evict_above,
+                inventory.summary(&ledger)
+            );
+            self.put_problem(&mut ledger, Some(problem)).await?;
+            Ok(!inventory.plan(wanted, EvictionScope::Within(FAILURE_BACKOFF)).victims.is_empty())
+        })
     }
 
     async fn put_problem(&self, ledger: &mut Ledger, problem: Option<String>) -> Result<()> {
@@ -113,18 +116,20 @@ impl CacheSpace {
     }
 
     /// Removes old unfinished files.
-    pub async fn expire(self: &Arc<Self>) -> Result<()> {
-        let Some(settings) = self.settings().await? else { return Ok(()) };
-        let _turn = self.take_turn().await?;
-        let ledger = self.ledger().await?;
-        for repo in self.inventory(&settings, &ledger).await?.repos {
-            for file in &repo.leftovers {
-                if self.age(file.modified) > LEFTOVER_AGE_MAX {
-                    self.remove_leftover(&repo.id, file).await?;
+    pub fn expire(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let Some(settings) = self.settings().await? else { return Ok(()) };
+            let _turn = self.take_turn().await?;
+            let ledger = self.ledger().await?;
+            for repo in self.inventory(&settings, &ledger).await?.repos {
+                for file in &repo.leftovers {
+                    if self.age(file.modified) > LEFTOVER_AGE_MAX {
+                        self.remove_leftover(&repo.id, file).await?;
+                    }
                 }
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Asks the upstream Hub about the commits whose turn has come, and plans again without those that must

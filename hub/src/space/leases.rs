@@ -9,6 +9,7 @@ use crate::layout::managed::{LEASE_MIN, ManagedSettings};
 use crate::layout::paths::{BLOBS, FOLDERS, MANAGED, SNAPSHOTS};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::threads::run_on;
+use futures::future::BoxFuture;
 use hfcache_base::seam::{MonotonicTime, View};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,30 +101,32 @@ impl CacheSpace {
     }
 
     /// Keeps a commit that somebody asks for. Returns `false` if it was evicted just now: look it up again.
-    pub async fn lease(&self, id: &RepoId, commit: &str) -> Result<bool> {
-        if !is_commit(commit) {
-            return Err(Error::new(Kind::Invalid, "a lease needs the full name of a commit"));
-        }
-        let Some(settings) = self.settings().await? else { return Ok(true) };
-        let repo = self.store.repo(id);
-        let age = repo.last_use(commit).await?.map(|used| self.age(used));
-        if age.is_some() {
-            self.queue_use(id, commit);
-        }
-        // A cluster that takes no changes evicts nothing either.
-        if age.is_some_and(|age| age > settings.lease() / 2)
-            || age.is_some() && self.could_be_pruned(id, commit).await?
-        {
-            match self.store.files.unless_outage(self.record_use(id, commit)).await {
-                Some(Err(error)) if error.kind().is_transient() => return Err(error),
-                Some(Err(error)) => tracing::debug!(repo = %id, %error, "record the use of a commit"),
-                _ => {}
+    pub fn lease<'a>(&'a self, id: &'a RepoId, commit: &'a str) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            if !is_commit(commit) {
+                return Err(Error::new(Kind::Invalid, "a lease needs the full name of a commit"));
             }
-        }
-        while !self.files.is_in_outage() && self.store.is_being_removed(id, commit).await? {
-            self.clock.sleep(EVICTION_POLL).await;
-        }
-        Ok(repo.commit(commit).await?.is_some())
+            let Some(settings) = self.settings().await? else { return Ok(true) };
+            let repo = self.store.repo(id);
+            let age = repo.last_use(commit).await?.map(|used| self.age(used));
+            if age.is_some() {
+                self.queue_use(id, commit);
+            }
+            // A cluster that takes no changes evicts nothing either.
+            if age.is_some_and(|age| age > settings.lease() / 2)
+                || age.is_some() && self.could_be_pruned(id, commit).await?
+            {
+                match self.store.files.unless_outage(self.record_use(id, commit)).await {
+                    Some(Err(error)) if error.kind().is_transient() => return Err(error),
+                    Some(Err(error)) => tracing::debug!(repo = %id, %error, "record the use of a commit"),
+                    _ => {}
+                }
+            }
+            while !self.files.is_in_outage() && self.store.is_being_removed(id, commit).await? {
+                self.clock.sleep(EVICTION_POLL).await;
+            }
+            Ok(repo.commit(commit).await?.is_some())
+        })
     }
 
     /// Pruning spares no upload that nobody has used, however new it is.
@@ -199,45 +202,47 @@ impl CacheSpace {
 
     /// Records what was asked for or opened since the last call, and what is open. An idle node reads
     /// nothing.
-    pub async fn renew_leases(&self) -> Result<()> {
-        if !self.record_connection() {
-            return Ok(());
-        }
-        let mut used = Vec::from_iter(self.files.take_used_files());
-        self.leases.lock().ignored.retain(|_, upload| upload.strong_count() > 0);
-        used.retain(|file| !self.leases.lock().ignored.contains_key(file));
-        self.leases.lock().files.extend(used);
-        {
-            let leases = self.leases.lock();
-            if leases.files.is_empty()
-                && leases.due.is_empty()
-                && leases.repos.is_empty()
-                && leases.watched.is_empty()
-            {
+    pub fn renew_leases(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            if !self.record_connection() {
                 return Ok(());
             }
-        }
-        let Some(settings) = self.settings().await? else {
-            *self.leases.lock() = Leases::new(self.clock.now());
-            return Ok(());
-        };
-        self.leases.lock().known.retain(|_, used| self.clock.now().since(*used) < settings.lease());
-        // One repository that fails must not cost the others their leases.
-        let mut outcome = self.sort_files().await;
-        let dirs = Vec::from_iter(self.leases.lock().repos.keys().copied());
-        for dir in dirs {
-            outcome = outcome.and(self.check_repo(dir, &settings).await);
-        }
-        outcome = outcome.and(self.object_to_removals(&settings).await);
-        let due = self.leases.lock().due.clone();
-        for key in due {
-            let renewed = self.renew(&key.0, &key.1, &settings).await;
-            if !renewed.as_ref().is_err_and(|e| e.kind().is_transient()) {
-                self.leases.lock().due.remove(&key);
+            let mut used = Vec::from_iter(self.files.take_used_files());
+            self.leases.lock().ignored.retain(|_, upload| upload.strong_count() > 0);
+            used.retain(|file| !self.leases.lock().ignored.contains_key(file));
+            self.leases.lock().files.extend(used);
+            {
+                let leases = self.leases.lock();
+                if leases.files.is_empty()
+                    && leases.due.is_empty()
+                    && leases.repos.is_empty()
+                    && leases.watched.is_empty()
+                {
+                    return Ok(());
+                }
             }
-            outcome = outcome.and(renewed);
-        }
-        outcome
+            let Some(settings) = self.settings().await? else {
+                *self.leases.lock() = Leases::new(self.clock.now());
+                return Ok(());
+            };
+            self.leases.lock().known.retain(|_, used| self.clock.now().since(*used) < settings.lease());
+            // One repository that fails must not cost the others their leases.
+            let mut outcome = self.sort_files().await;
+            let dirs = Vec::from_iter(self.leases.lock().repos.keys().copied());
+            for dir in dirs {
+                outcome = outcome.and(self.check_repo(dir, &settings).await);
+            }
+            outcome = outcome.and(self.object_to_removals(&settings).await);
+            let due = self.leases.lock().due.clone();
+            for key in due {
+                let renewed = self.renew(&key.0, &key.1, &settings).await;
+                if !renewed.as_ref().is_err_and(|e| e.kind().is_transient()) {
+                    self.leases.lock().due.remove(&key);
+                }
+                outcome = outcome.and(renewed);
+            }
+            outcome
+        })
     }
 
     /// Of the many nodes that use a commit, only the first writes.

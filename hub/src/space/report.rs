@@ -7,6 +7,7 @@ use crate::layout::managed::Evictable;
 use crate::layout::repo_id::RepoId;
 use crate::threads::run_on;
 use crate::units;
+use futures::future::BoxFuture;
 use hfcache_base::access::User;
 use hfcache_base::meta::{Subject, Timestamp, TrashId, Usage};
 use hfcache_base::{Error, Kind, Result};
@@ -114,9 +115,11 @@ impl Inventory {
 
 impl CacheSpace {
     /// Everything, as root may see it.
-    pub async fn report(self: &Arc<Self>) -> Result<SpaceReport> {
-        let me = Arc::clone(self);
-        run_on(self.files.runtime(), async move { me.make_report().await }).await
+    pub fn report(self: &Arc<Self>) -> BoxFuture<'_, Result<SpaceReport>> {
+        Box::pin(async move {
+            let me = Arc::clone(self);
+            run_on(self.files.runtime(), async move { me.make_report().await }).await
+        })
     }
 
     /// Keeps the totals, the repositories that this user may read, and their own share. `None` is anybody.

@@ -22,6 +22,7 @@ use crate::member::propose::{ProposalQueue, Proposer};
 use crate::member::request_log::RequestLog;
 use crate::member::{Failure, Participant};
 use crate::serving::{ServingReplica, Subscribers};
+use futures::future::BoxFuture;
 use hfcache_base::limits::{DOWN_OUT, RAFT_ELECTION_MAX, RAFT_ELECTION_MIN, RAFT_HEARTBEAT};
 use hfcache_base::meta::{Op, RaftStatus, Reply};
 use hfcache_base::seam::{Chunks, Clock, Disk, MonotonicTime, Net, Rng, ServiceId};
@@ -158,7 +159,12 @@ fn config(had_state: bool) -> Result<Arc<Config>> {
 impl Consensus {
     /// Opens a node's files and starts it. A new node then waits to be added by a leader, or for
     /// [`Consensus::initialize`]. [`Kind::Busy`] if another process has the files open.
-    pub async fn open(options: OpenOptions) -> Result<Arc<Self>> {
+    pub fn open(options: OpenOptions) -> BoxFuture<'static, Result<Arc<Self>>> {
+        // Boxed, so that its tasks are compiled and optimised in this crate.
+        Box::pin(Self::start_parts(options))
+    }
+
+    async fn start_parts(options: OpenOptions) -> Result<Arc<Self>> {
         let dir = options.dir.clone();
         let disk = options.disk.clone();
         let keep = options.log_keep;
@@ -365,8 +371,8 @@ impl Consensus {
 
     /// Records what the last run of this node decided by itself. From then on, this node decides about
     /// directories that it creates, until another one looks into them; with `enabled: false` it does not.
-    pub async fn decide_with(&self, chunks: Arc<dyn Chunks>, enabled: bool) -> Result<()> {
-        self.delegations.start(self.follower.session.live()?, chunks, enabled).await
+    pub fn decide_with(&self, chunks: Arc<dyn Chunks>, enabled: bool) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move { self.delegations.start(self.follower.session.live()?, chunks, enabled).await })
     }
 
     /// Proposes an idempotent operation of the cluster itself, such as changes of members and tokens. Needs

@@ -32,6 +32,7 @@ use crate::serving::calls::{ReplicaCall, Want};
 use async_trait::async_trait;
 use cached_state::CachedState;
 use decisions::LightHost;
+use futures::future::BoxFuture;
 use hfcache_base::limits::{IDLE_RENEW, READ_LEASE};
 use hfcache_base::meta::{LockHolder, Op, RaftStatus, Reply, SharedMap};
 use hfcache_base::planted::{Bug, planted};
@@ -149,11 +150,13 @@ impl Light {
     }
 
     /// See [`Consensus::decide_with`](crate::consensus::Consensus::decide_with).
-    pub async fn decide_with(&self, chunks: Arc<dyn Chunks>, enabled: bool) -> Result<()> {
-        // The serving replica has to learn the session: it addresses delegations to it.
-        self.cached_state.requested.notify_one();
-        let session = self.cached_state.session.state().id.ok_or_else(session_ended)?;
-        self.delegations.start(session, chunks, enabled).await
+    pub fn decide_with(&self, chunks: Arc<dyn Chunks>, enabled: bool) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            // The serving replica has to learn the session: it addresses delegations to it.
+            self.cached_state.requested.notify_one();
+            let session = self.cached_state.session.state().id.ok_or_else(session_ended)?;
+            self.delegations.start(session, chunks, enabled).await
+        })
     }
 
     /// Shuts down cleanly. Closes the session, unless the next process is to continue it.

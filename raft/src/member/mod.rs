@@ -13,6 +13,7 @@ use crate::locks::{LocalLocks, Neighbours, Propose};
 use crate::state;
 use async_trait::async_trait;
 use chunk_ids::ChunkIds;
+use futures::future::BoxFuture;
 use hfcache_base::handover::{OLD_FILES, Topic};
 use hfcache_base::meta::{Lock, LockHolder, LockKind, Op, Reply};
 use hfcache_base::seam::{ChangeSink, Clock, FileLocks, Unlocked};
@@ -136,51 +137,53 @@ impl Participant {
     /// Opens the session of this run, or continues that of the last process if there is a handover log and it
     /// has not ended. Waits for the cluster as long as necessary. [`Kind::NotFound`] if this node is no
     /// longer a member; [`Kind::Fenced`].
-    pub async fn open_session(&self) -> Result<OpenedSession> {
-        let mut last: Option<OwnSessionRecord> = self.handover.get(Topic::Session, OF_PROCESS)?;
-        let is_first = last.is_none();
-        let mut nonce = last.map(|last| last.nonce);
-        loop {
-            let asked = self.clock.now();
-            match self.ask_for_session(&mut nonce).await {
-                Ok((Reply::Session(id), nonce)) => {
-                    if let Some(last) = last.filter(|last| last.session == id) {
-                        self.continue_session(last).await.map_err(|e| e.context("continue session"))?;
-                        tracing::info!(session = %id, "continuing the session of the last process");
-                        return Ok(OpenedSession { id, is_continued: true });
+    pub fn open_session(&self) -> BoxFuture<'_, Result<OpenedSession>> {
+        Box::pin(async move {
+            let mut last: Option<OwnSessionRecord> = self.handover.get(Topic::Session, OF_PROCESS)?;
+            let is_first = last.is_none();
+            let mut nonce = last.map(|last| last.nonce);
+            loop {
+                let asked = self.clock.now();
+                match self.ask_for_session(&mut nonce).await {
+                    Ok((Reply::Session(id), nonce)) => {
+                        if let Some(last) = last.filter(|last| last.session == id) {
+                            self.continue_session(last).await.map_err(|e| e.context("continue session"))?;
+                            tracing::info!(session = %id, "continuing the session of the last process");
+                            return Ok(OpenedSession { id, is_continued: true });
+                        }
+                        self.requests.load()?;
+                        self.requests.session_ended();
+                        for of_session in [Topic::Session, Topic::Lock] {
+                            self.handover.remove(of_session, &[]);
+                        }
+                        if !is_first {
+                            self.handover.put(Topic::Session, OLD_FILES, &true);
+                        }
+                        self.handover.put(
+                            Topic::Session,
+                            OF_PROCESS,
+                            &OwnSessionRecord { session: id, nonce, restarts: 0 },
+                        );
+                        self.locks.set_session(Some(id));
+                        self.route.session().opened(id, asked);
+                        tracing::info!(session = %id, "opened session");
+                        return Ok(OpenedSession { id, is_continued: false });
                     }
-                    self.requests.load()?;
-                    self.requests.session_ended();
-                    for of_session in [Topic::Session, Topic::Lock] {
-                        self.handover.remove(of_session, &[]);
+                    // The session of the last process has ended.
+                    Err(e) if e.kind() == Kind::Fenced && last.take().is_some() => nonce = None,
+                    Ok((other, _)) => {
+                        return Err(Error::new(
+                            Kind::Internal,
+                            format!("unexpected reply to opening a session: {other:?}"),
+                        ));
                     }
-                    if !is_first {
-                        self.handover.put(Topic::Session, OLD_FILES, &true);
+                    Err(e) if e.kind().is_transient() => {
+                        tracing::warn!(error = %e, "cannot open session yet; retrying");
                     }
-                    self.handover.put(
-                        Topic::Session,
-                        OF_PROCESS,
-                        &OwnSessionRecord { session: id, nonce, restarts: 0 },
-                    );
-                    self.locks.set_session(Some(id));
-                    self.route.session().opened(id, asked);
-                    tracing::info!(session = %id, "opened session");
-                    return Ok(OpenedSession { id, is_continued: false });
+                    Err(e) => return Err(e.context("open session")),
                 }
-                // The session of the last process has ended.
-                Err(e) if e.kind() == Kind::Fenced && last.take().is_some() => nonce = None,
-                Ok((other, _)) => {
-                    return Err(Error::new(
-                        Kind::Internal,
-                        format!("unexpected reply to opening a session: {other:?}"),
-                    ));
-                }
-                Err(e) if e.kind().is_transient() => {
-                    tracing::warn!(error = %e, "cannot open session yet; retrying");
-                }
-                Err(e) => return Err(e.context("open session")),
             }
-        }
+        })
     }
 
     /// Without a nonce, it takes the next one of this node. An earlier process that ended while it was asking
