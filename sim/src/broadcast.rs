@@ -7,7 +7,7 @@ use hfcache_base::placement::mix;
 use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{ChunkId, NodeId};
 use hfcache_files::{Prefetches, Readahead};
-use hfcache_storage::{ARRIVAL_TIMEOUT, CellId, NodeInDomain, Readers, SHARING};
+use hfcache_storage::{ARRIVAL_TIMEOUT, CellId, CellReaders, NodeInDomain, SHARING};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::time::Duration;
@@ -93,7 +93,7 @@ struct Cluster {
     load: Load,
     now: u32,
     nodes: Vec<Node>,
-    holders: Vec<Readers>,
+    holders: Vec<CellReaders>,
     racks: Vec<String>,
     /// How many cells have entered each rack.
     entered: Vec<usize>,
@@ -120,7 +120,7 @@ impl Load {
             load: self,
             now: 0,
             nodes: (0..self.nodes).map(node).collect(),
-            holders: (0..self.holders).map(|_| Readers::default()).collect(),
+            holders: (0..self.holders).map(|_| CellReaders::default()).collect(),
             racks: (0..racks).map(|rack| format!("rack{rack}")).collect(),
             entered: vec![0; racks],
             timeouts: 0,

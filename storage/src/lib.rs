@@ -40,7 +40,7 @@ pub use store::{PriorityOf, Store, StoreOptions};
 pub use survey::chunk_counts::SchemeCounts;
 pub use survey::fsck::{Findings, Held, Located, fsck, locate};
 pub use survey::losses::{Losses, losses, serve_stopped};
-pub use transfer::pass_on::{ARRIVAL_TIMEOUT, CellId, NodeInDomain, Readers, SHARING};
+pub use transfer::pass_on::{ARRIVAL_TIMEOUT, CellId, CellReaders, NodeInDomain, SHARING};
 pub use transfer::put::scheme_for;
 pub use transfer::service::{Reply, Request, ShardService};
 pub use upkeep::scrub::ScrubProgress;

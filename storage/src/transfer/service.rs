@@ -1,7 +1,7 @@
 //! The protocol for shards between nodes, and its server side.
 
 use super::free_table::FreeTable;
-use super::pass_on::{CellId, NodeInDomain, Readers};
+use super::pass_on::{CellId, CellReaders, NodeInDomain};
 use crate::format::shard::{CELLS_MAX, Cells, Header, ShardKey};
 use crate::local::LocalShards;
 use crate::namespace::Namespace;
@@ -124,7 +124,7 @@ pub struct ShardService {
     pub me: NodeId,
     pub local: Arc<LocalShards>,
     pub namespace: Arc<Namespace>,
-    pub readers: Mutex<Readers>,
+    pub readers: Mutex<CellReaders>,
     pub free: Arc<FreeTable>,
     pub status: Box<dyn Fn() -> Redundancy + Send + Sync>,
 }

@@ -26,7 +26,7 @@ const FOLDER_CYCLES: [&str; 4] = ["files", "net", "raft", "storage"];
 const HUB_LAYERS: &str = "fuzz server api upload bundle ahead managed gateway wanted space http cache rules xet \
                           accounts layout budget slots threads units";
 /// Names that public types of several crates share, and why.
-const SHARED_NAMES: [(&str, &str); 6] = [
+const SHARED_NAMES: [(&str, &str); 5] = [
     (
         "Answer Call Header Reply Request",
         "the kernel's protocol, the one between nodes and the one for shards",
@@ -34,7 +34,6 @@ const SHARED_NAMES: [(&str, &str); 6] = [
     ("Entry Network Store", "raft: terms of openraft"),
     ("Lock", "base: a lock on a file in the tree; node: the lock of the data directory"),
     ("Opened", "what opening a file returns, in files and to the kernel"),
-    ("Readers", "hub: who may read a repository; storage: the nodes that are reading a cell"),
     ("Reader", "fuse: reads a request; raft: reads the state"),
 ];
 

@@ -7,14 +7,14 @@
 //! reader   asks that node, which waits until it has received the cell itself
 //! ```
 //!
-//! So the readers of a cell form a tree, which [`Readers`] builds. Each cell has another one. It enters each
+//! So the readers of a cell form a tree, which [`CellReaders`] builds. Each cell has another one. It enters each
 //! failure domain, such as a rack, only once. A reader of a whole chunk asks once for the sources of all its
 //! cells, see [`plans`].
 
 pub(crate) mod plans;
 pub(crate) mod readers;
 
-pub use readers::{NodeInDomain, Readers};
+pub use readers::{CellReaders, NodeInDomain};
 
 use crate::format::shard::ShardKey;
 use crate::local::pool::IoPool;

@@ -10,7 +10,7 @@ use tokio::sync::OnceCell;
 /// More than fit into the queue of what is read ahead.
 const PLANS_MAX: usize = 256;
 
-/// See [`super::Readers::sources`].
+/// See [`super::CellReaders::sources`].
 type Sources = Arc<OnceCell<Vec<Option<NodeId>>>>;
 
 struct Plan {

@@ -43,7 +43,7 @@ pub struct NodeInDomain<'a> {
 }
 
 #[derive(Default)]
-pub struct Readers {
+pub struct CellReaders {
     cells: BTreeMap<CellId, ReadBy>,
     /// Readers of all cells.
     count: usize,
@@ -66,7 +66,7 @@ struct ReadBy {
 
 struct Reader {
     node: NodeId,
-    /// Position in [`Readers::loads`].
+    /// Position in [`CellReaders::loads`].
     number: usize,
     domain: usize,
     /// The same on all holders, and unrelated to the order in which nodes boot or ask.
@@ -83,7 +83,7 @@ fn around(all: Range<usize>, at: usize) -> Range<usize> {
     start..all.end.min(start + NEIGHBOURS)
 }
 
-impl Readers {
+impl CellReaders {
     /// Records that a node wants a cell. Returns the node where it should get it; `None`: from the holder.
     ///
     /// The holder has one in `shares` of the cells of the chunk. So it can send each that often in the time
@@ -132,7 +132,7 @@ impl Readers {
         source
     }
 
-    /// Like [`Readers::source`], for a node that wants a whole chunk. Its cells take turns among the results.
+    /// Like [`CellReaders::source`], for a node that wants a whole chunk. Its cells take turns among the results.
     pub fn sources(
         &mut self,
         (chunk, shares): (ChunkId, usize),
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     fn ask(
-        readers: &mut Readers,
+        readers: &mut CellReaders,
         number: u32,
         node: u64,
         domain: &str,
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn readers_share_the_work_even_if_they_always_ask_in_the_same_order() {
-        let mut readers = Readers::default();
+        let mut readers = CellReaders::default();
         let mut sent: BTreeMap<Option<NodeId>, u32> = BTreeMap::new();
         for number in 0..50 {
             let mut depth: BTreeMap<Option<NodeId>, u32> = [(None, 0)].into();
@@ -220,7 +220,7 @@ mod tests {
 
     #[test]
     fn a_reader_gets_its_cells_from_few_others_in_whatever_order_they_ask() {
-        let mut readers = Readers::default();
+        let mut readers = CellReaders::default();
         let mut pairs = std::collections::BTreeSet::new();
         let mut order = Vec::from_iter(1..=1_000);
         for number in 0..300 {
@@ -235,7 +235,7 @@ mod tests {
 
     #[test]
     fn a_cell_enters_each_domain_once() {
-        let mut readers = Readers::default();
+        let mut readers = CellReaders::default();
         let rack = |node: u64| node % 10;
         let mut entered = Vec::new();
         for node in 0..200 {
@@ -247,7 +247,7 @@ mod tests {
 
     #[test]
     fn memory_is_bounded_and_the_newest_cells_stay() {
-        let mut readers = Readers::default();
+        let mut readers = CellReaders::default();
         let cells = READERS_MAX as u32;
         for number in 0..cells {
             for node in 1..=2 {
