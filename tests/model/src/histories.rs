@@ -70,9 +70,12 @@ fn access() -> BoxedStrategy<Access> {
     (0..3_usize, anybody(), anybody()).prop_map(choose).boxed()
 }
 
+/// Choices with their weights.
+type Weighted<T> = Vec<(u32, T)>;
+
 impl Swarm {
     /// Operations that only make sense together are in one group. Each group has its chance to be in a history.
-    fn groups(&self) -> Vec<(u32, Vec<(u32, BoxedStrategy<Op>)>)> {
+    fn groups(&self) -> Weighted<Weighted<BoxedStrategy<Op>>> {
         let Self { name, other, changes, file, branch, rev } = self;
         let (changes, rev, branch) = (|| changes.clone(), || rev.clone(), || branch.clone());
         let just = |op: Op| Just(op).boxed();

@@ -208,12 +208,12 @@ impl Parts {
     }
 
     async fn work(&self, is_gateway: bool) {
-        let evict = async || if is_gateway { self.space.keep_level().await } else { Ok(true) };
+        let evict = || async move { if is_gateway { self.space.keep_level().await } else { Ok(true) } };
         tokio::join!(
             self.gateways.clone().register(is_gateway),
             self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_leases()),
             self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_reservations()),
-            self.repeat(Duration::from_secs(2), || evict()),
+            self.repeat(Duration::from_secs(2), evict),
         );
     }
 

@@ -112,12 +112,10 @@ impl Model {
                 let has_right = may_change(*who, name);
                 v.never_if(!has_right && !is_theirs, Durability, "only its owners change a repository");
                 v.may_fail_if(!can_read);
-                v.may_fail_if(
-                    !has_right
-                        && !(matches!(op, Op::Remove(_))
-                            && repo.commits.values().all(is_private_download)
-                            && self.upstream.ever(name).all(|hub| matches!(hub.access, Access::Hidden(..)))),
-                );
+                let removes_own_download = matches!(op, Op::Remove(_))
+                    && repo.commits.values().all(is_private_download)
+                    && self.upstream.ever(name).all(|hub| matches!(hub.access, Access::Hidden(..)));
+                v.may_fail_if(!has_right && !removes_own_download);
                 self.judge_change(&mut v, action, name);
             }
         }
@@ -265,7 +263,8 @@ impl Model {
         };
         let hub_decides = matches!(repo.readers, Readers::Admitted(_));
         let is_download = repo.commits.values().all(|commit| commit.source == Source::Download);
-        v.never_if(!can_read && !(hub_decides && hubs().any(admits)), Privacy, "only readers get a file");
+        let is_admitted = hub_decides && hubs().any(admits);
+        v.never_if(!can_read && !is_admitted, Privacy, "only readers get a file");
         let is_shut_out = hub_decides && is_download && *who != Who::Root && hubs().all(shuts_out);
         v.never_if(is_shut_out, Privacy, "who loses access on the Hub loses it here");
         v.may_fail_if(hub_decides && !hubs().all(|hub| admits(hub) && !hub.commits.is_empty()));
