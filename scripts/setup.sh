@@ -71,7 +71,7 @@ program_at() (
     sed -n '/^\[profile\./,$p' Cargo.toml >>"$source/Cargo.toml"
     find "$source" -type f -exec touch {} +
     (cd "$source" && cargo build --workspace --bin hfcache --examples --locked --target-dir "$TARGET" \
-      --config profile.dev.debug=false --config profile.dev.package.hfcache-raft.opt-level=0) || exit
+      --config profile.dev.package.hfcache-raft.opt-level=0) || exit
     mkdir -p "${built%/*}" && mv "$(program debug)" "$built" || exit
   fi
   echo "$built"

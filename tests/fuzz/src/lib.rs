@@ -12,7 +12,7 @@
 //! `tests/replay.rs` repeats all saved inputs; `main.rs` finds new ones with libFuzzer (docs/dev/testing.md).
 
 mod disk;
-mod memory;
+pub mod memory;
 pub mod seeds;
 mod targets;
 

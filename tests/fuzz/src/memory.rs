@@ -56,16 +56,3 @@ pub fn most_used(work: impl FnOnce()) -> u64 {
     work();
     MOST.get().abs_diff(before)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn memory_counts_until_it_is_freed() {
-        let allocate = |len: usize| drop(std::hint::black_box(vec![1_u8; len]));
-        let used = most_used(|| (1..=3).for_each(|times| allocate(times * 100_000)));
-        assert!((300_000..310_000).contains(&used), "{used}");
-        assert_eq!(most_used(|| ()), 0);
-    }
-}

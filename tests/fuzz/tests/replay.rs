@@ -1,5 +1,6 @@
 //! Repeats all saved inputs, and real values.
 
+use hfcache_fuzz::memory::most_used;
 use hfcache_fuzz::{TARGETS, seeds};
 use std::collections::BTreeSet;
 use std::fs;
@@ -40,4 +41,12 @@ fn every_corpus_belongs_to_a_target() {
     let corpora: BTreeSet<_> =
         corpora.flatten().filter_map(|dir| dir.file_name().into_string().ok()).collect();
     assert_eq!(corpora, TARGETS.iter().map(|target| target.name.to_owned()).collect());
+}
+
+#[test]
+fn memory_counts_until_it_is_freed() {
+    let allocate = |len: usize| drop(std::hint::black_box(vec![1_u8; len]));
+    let used = most_used(|| (1..=3).for_each(|times| allocate(times * 100_000)));
+    assert!((300_000..310_000).contains(&used), "{used}");
+    assert_eq!(most_used(|| ()), 0);
 }
