@@ -125,6 +125,17 @@ features! {
         /// A node reserves a part of a quota, so that it can decide alone under that quota.
         QuotaReservations,
     }
+    12 => {
+        /// Gateways use the token of the asking user for public repositories, too, and let the readers of a
+        /// download follow the upstream Hub. An older gateway would close whatever came with a user's token.
+        UserTokens,
+        /// Gateways store a commit with very many files without its list, and ask about single files.
+        SingleFiles,
+        /// Gateways pass on the chat templates that the upstream Hub makes for Ollama.
+        OllamaLayers,
+        /// Gateways record who has received bytes of a file before its hash was checked.
+        UncheckedMarks,
+    }
 }
 
 impl Feature {

@@ -104,6 +104,14 @@ groups:
           summary: "the certificate of the Hub endpoint on {{ $labels.instance }} expires within a week"
           runbook: docs/runbook.md#hfcachecertificateexpires
 
+      - alert: HfcacheUpstreamFailing
+        expr: hfcache_upstream_failing > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "the gateway {{ $labels.instance }} has trouble with its upstream Hub; `hfcache status` shows the last error"
+          runbook: docs/runbook.md#hfcacheupstreamfailing
+
       - alert: HfcacheBackupOld
         expr: time() - max by (job) (hfcache_backup_timestamp_seconds) > 2 * 24 * 3600
         for: 1h

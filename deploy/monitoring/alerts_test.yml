@@ -18,6 +18,7 @@ tests:
       - { series: 'hfcache_writes_fail{job="hfcache", instance="node1", reason="space"}', values: "0x600" }
       - { series: 'hfcache_metadata_differs{job="hfcache", instance="node1"}', values: "0x600" }
       - { series: 'hfcache_wanted_repositories{job="hfcache", instance="node1"}', values: "0x600" }
+      - { series: 'hfcache_upstream_failing{job="hfcache", instance="node1"}', values: "0x100 1x5 0x495" }
       - { series: 'hfcache_clock_offset_seconds{job="hfcache", instance="node1"}', values: "-0.3x600" }
       - { series: 'hfcache_certificate_expiry_timestamp_seconds{job="hfcache", instance="node1"}', values: "700000x600" }
     promql_expr_test:
@@ -178,6 +179,20 @@ tests:
             exp_annotations:
               summary: the certificate of the Hub endpoint on node1 expires within a week
               runbook: docs/runbook.md#hfcachecertificateexpires
+
+  - name: a gateway cannot download
+    interval: 1m
+    input_series:
+      - { series: 'hfcache_upstream_failing{job="hfcache", instance="node1"}', values: "1x30" }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: HfcacheUpstreamFailing }
+      - eval_time: 15m
+        alertname: HfcacheUpstreamFailing
+        exp_alerts:
+          - exp_labels: { severity: warning, job: hfcache, instance: node1 }
+            exp_annotations:
+              summary: the gateway node1 has trouble with its upstream Hub; `hfcache status` shows the last error
+              runbook: docs/runbook.md#hfcacheupstreamfailing
 
   - name: eviction is blocked for longer than a lease
     interval: 1m

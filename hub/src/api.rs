@@ -1,6 +1,6 @@
 //! Answers requests.
 
-mod access_cache;
+mod continued;
 mod files;
 mod gated;
 mod history;
@@ -11,8 +11,10 @@ mod mounted;
 mod notices;
 mod ollama;
 mod passed;
+mod recent;
 mod resolve;
 mod space;
+mod unlisted;
 mod unsupported;
 mod waiting;
 mod wanted;
@@ -23,11 +25,11 @@ use crate::budget::{Budget, Budgets, ClientId};
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::random_suffix;
-use crate::gateway::Gateways;
-use crate::gateway::damaged::Damaged;
-use crate::gateway::deadline::DOWNLOAD_TIMEOUT;
-use crate::gateway::message::RepoList;
+use crate::gateway::error::Cause;
+use crate::gateway::message::{RepoList, Requester};
+use crate::gateway::retry::DOWNLOAD_TIMEOUT;
 use crate::gateway::updates::Updates;
+use crate::gateway::{Asker, Gateways};
 use crate::http::connection::{Connection, RequestContext};
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
@@ -41,7 +43,6 @@ use crate::threads::parse_in_place;
 use crate::upload::body::{BodyLimit, RequestBody, Sent};
 use crate::upload::{self, Push};
 use crate::wanted::recorder::Recorder;
-use access_cache::AccessCache;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use hfcache_base::Result;
@@ -52,6 +53,8 @@ use hyper::body::Body;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, RANGE, USER_AGENT};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
+use ollama::SmallLayers;
+use recent::Recent;
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,15 +70,17 @@ pub struct Hub {
     store: Store,
     options: HubOptions,
     budgets: Budgets,
-    damaged: Damaged,
     demands: Demands,
     /// Whom the upstream Hub has let into repositories that are not public.
-    access_cache: AccessCache,
+    checked_in: Recent,
+    /// Who has asked about a blob that was missing, as clients do before a download.
+    announced: Recent,
+    small_layers: SmallLayers,
     /// Whose jobs have waited in vain.
-    timed_out: AccessCache,
+    timed_out: Recent,
     updates: Updates,
     /// Who has asked for a list of files.
-    listings: AccessCache,
+    listings: Recent,
     wanted: Arc<Recorder>,
 }
 
@@ -117,17 +122,19 @@ impl Hub {
     pub fn new(cache: &ClusterCache, options: HubOptions) -> Arc<Self> {
         let store = cache.requests.clone();
         let wanted = Recorder::new(store.clone(), Arc::clone(&options.clock));
+        let recent = || Recent::new(&options.clock);
         Arc::new(Self {
             store,
-            options,
             budgets: Budgets::default(),
-            damaged: Damaged::default(),
             demands: Demands::new(),
-            access_cache: AccessCache::default(),
-            timed_out: AccessCache::default(),
+            checked_in: recent(),
+            announced: recent(),
+            small_layers: SmallLayers::default(),
+            timed_out: recent(),
             updates: Updates::default(),
-            listings: AccessCache::default(),
+            listings: recent(),
             wanted,
+            options,
         })
     }
 
@@ -230,8 +237,15 @@ impl Hub {
                 return self.mounted_head(context, repo, &revision, &path).await;
             }
             Route::File { repo, revision, path } => {
-                let (repo, commit) = self.revision(context, repo, &revision).await?;
-                return self.file(&repo, &commit, &path, context).await;
+                let (found, commit) = self.revision(context, repo.clone(), &revision).await?;
+                return match self.file(&found, &commit, &path, context).await {
+                    // The upstream Hub has lost that commit, and the gateway has checked the branch again.
+                    Err(error) if Cause::of_response(&error) == Cause::NoRevision && commit != revision => {
+                        let (found, commit) = Box::pin(self.revision(context, repo, &revision)).await?;
+                        Box::pin(self.file(&found, &commit, &path, context)).await
+                    }
+                    sent => sent,
+                };
             }
             Route::OllamaManifest { repo, tag } => {
                 let (repo, commit) = self.revision(context, repo, DEFAULT_BRANCH).await?;
@@ -261,20 +275,26 @@ impl Hub {
                 let (repo, commit) = self.revision(context, repo, &revision).await?;
                 self.paths_info(context, &repo, &commit, &query).await?
             }
-            Route::Refs { repo } => self.refs(context, repo, query.is_set("include_prs")).await?,
+            Route::Refs { repo } => return self.refs(context, repo, query.is_set("include_prs")).await,
             Route::Organization(name) => self.organization(context, name).await,
             Route::Commits { repo, revision } => {
                 let (repo, commit) = self.revision(context, repo, &revision).await?;
                 match self.upstream_page(context, &repo, RepoList::Commits(commit.clone())).await? {
                     Some(page) => return Ok(page),
-                    None => history::commits(&repo, commit, &query).await?,
+                    None => {
+                        let here = history::commits(&repo, commit, &query).await?;
+                        return passed::only_here(&repo, "commits", &here).await;
+                    }
                 }
             }
             Route::PullRequests { repo } => {
                 let repo = self.repo(context, repo).await?;
                 match self.upstream_page(context, &repo, RepoList::Discussions).await? {
                     Some(page) => return Ok(page),
-                    None => history::pull_requests(&repo, &query).await?,
+                    None => {
+                        let here = history::pull_requests(&repo, &query).await?;
+                        return passed::only_here(&repo, "pull requests", &here).await;
+                    }
                 }
             }
             Route::PullRequest { repo, number } => {
@@ -303,6 +323,10 @@ impl Hub {
             Route::Telemetry => json!({}),
         };
         Ok(json_response(StatusCode::OK, &answer))
+    }
+
+    fn asker(context: RequestContext<'_>) -> Asker {
+        Asker { requester: Requester::of(context.user), token: context.token() }
     }
 
     async fn user_name(&self, user: Option<&User>) -> Result<String> {

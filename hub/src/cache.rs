@@ -15,6 +15,7 @@ mod last_use;
 mod names;
 pub(crate) mod pins;
 pub(crate) mod policy;
+pub(crate) mod published_refs;
 pub(crate) mod pulls;
 mod readers;
 pub(crate) mod records;

@@ -5,7 +5,7 @@ use crate::api::info::page;
 use crate::bundle::{Bundle, BundleKey};
 use crate::gateway::message::{Reply, Request as Call};
 use crate::gateway::upstream::content::part_len;
-use crate::gateway::upstream::{file_of, next_page};
+use crate::gateway::upstream::repos::{file_of, next_page};
 use crate::http::connection::Connection;
 use crate::http::content::{Part, part};
 use crate::http::describe::{has_tags, is_found, wanted_tags};
@@ -228,7 +228,7 @@ pub fn message(bytes: &[u8]) {
     };
     let reply: fn(&[u8]) = |bytes| {
         if let Some(Reply::Refused(error)) = value::<Reply>(bytes) {
-            let _ = refused(error.into(), true);
+            let _ = refused(error.into_error(bytes).into(), true);
         }
     };
     one_of(&[call, reply], bytes);

@@ -2,13 +2,14 @@
 //! huggingface.co, and download from it into the cache. Every node asks them for what is missing, also a
 //! gateway itself.
 //!
-//! This module asks them, through `router`; `service` answers there.
+//! This module asks them, through `router`; `service` answers there. All of them report an [`error`] of one
+//! type, and [`retry`] says who repeats what.
 
+mod access;
 mod behind;
 mod commits;
-pub(crate) mod damaged;
-pub(crate) mod deadline;
 mod download;
+pub(crate) mod error;
 pub(crate) mod fetch;
 pub(crate) mod interest;
 pub(crate) mod message;
@@ -16,6 +17,7 @@ pub(crate) mod pieces;
 pub(crate) mod progress;
 pub(crate) mod relay;
 pub(crate) mod resolver;
+pub(crate) mod retry;
 mod router;
 pub(crate) mod rules;
 pub(crate) mod service;
@@ -23,20 +25,20 @@ pub(crate) mod updates;
 pub(crate) mod upstream;
 
 use crate::cache::cluster::node_cache::ClusterCache;
-use crate::http::credentials::{Token, UpstreamCredentials};
-use crate::http::error::{ApiError, GATED};
+use crate::http::credentials::{Token, TokenHash, UpstreamCredentials};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{Tree, parse_tree};
+use crate::slots::Uid;
 use crate::threads::compute;
 use bytes::Bytes;
-use deadline::Deadline;
+use error::{Cause, DownloadError};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
 use hfcache_base::seam::{Clock, Meta, MonotonicTime, Net};
 use hfcache_base::{Error, Feature, Kind, Result, wire};
-use hyper::StatusCode;
 use message::{Reply, Request, Requester, UpstreamQuery, WantedFile};
 use parking_lot::Mutex;
+use retry::{Retried, Retry};
 use router::Router;
 use serde_json::Value;
 use std::collections::HashMap;
@@ -59,33 +61,49 @@ const PASSED_MAX: usize = 1_000;
 const PASSED_BYTES_MAX: usize = 128 << 10;
 /// A gateway waits before it answers. This only keeps a faulty one from making this node spin.
 const POLL_PAUSE: Duration = Duration::from_millis(10);
-const AHEAD_RETRY_PAUSE: Duration = Duration::from_secs(2);
-/// Without [`Feature::SpaceReservations`], a gateway only evicts after a download has found the cache full.
-/// It is then asked again this often, with a pause.
-const FULL_RETRIES: u32 = 20;
-const FULL_PAUSE: Duration = Duration::from_secs(2);
 const REGISTER_PAUSE: Duration = Duration::from_secs(1);
 
+/// The repository, the revision, whether its list is needed, and who asks with which token.
+type ResolveKey = (RepoId, String, bool, Option<(Uid, TokenHash)>);
+/// An encoded question, and the token that it was asked with.
+type PassedKey = (Vec<u8>, Option<TokenHash>);
 /// The commit of a revision, and when a gateway said so.
-type Resolved = (MonotonicTime, Result<String, ApiError>);
+type Resolved = (MonotonicTime, Result<String, DownloadError>);
 
 /// The answer to a request for a part of a file.
-type Fetching = BoxFuture<'static, Result<Arrival, ApiError>>;
+type Fetching = BoxFuture<'static, Result<Arrival, DownloadError>>;
 /// Who asks, and the encoded request.
 type FetchKey = (Requester, Vec<u8>);
 
 /// Asks the gateways of the cluster.
 pub struct Gateways {
     router: Router,
-    clock: Arc<dyn Clock>,
+    pub(crate) clock: Arc<dyn Clock>,
     /// What was found out about revisions a moment ago.
-    answers: Mutex<HashMap<String, Resolved>>,
+    answers: Mutex<HashMap<ResolveKey, Resolved>>,
     /// The upstream Hub's answers to other questions.
-    passed: Mutex<HashMap<Vec<u8>, (MonotonicTime, Value)>>,
+    passed: Mutex<HashMap<PassedKey, (MonotonicTime, Value)>>,
     /// Why the upstream Hub could not be asked last time.
     failure: Mutex<Option<(MonotonicTime, String)>>,
     /// Requests for parts of files that clients wait for.
     fetching: Mutex<HashMap<FetchKey, WeakShared<Fetching>>>,
+}
+
+/// Somebody who asks the upstream Hub a question.
+#[derive(Clone)]
+pub(crate) struct Asker {
+    pub(crate) requester: Requester,
+    /// Their own, for the upstream Hub.
+    pub(crate) token: Option<Token>,
+}
+
+/// How to look up a revision.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Lookup {
+    /// The cache can do without the answer, so one from a moment ago will do, and nobody waits for long.
+    pub(crate) is_optional: bool,
+    /// The commit must get its list of files, however long that is.
+    pub(crate) needs_list: bool,
 }
 
 /// A file that somebody wants.
@@ -163,35 +181,51 @@ impl Gateways {
         Some(reason)
     }
 
-    /// Stores the commit of a revision and its list of files in the cache. `is_held` says whether there is an
-    /// older one, for which an answer from a moment ago will do.
+    /// Whether all gateways have a feature.
+    pub(crate) fn has(&self, feature: Feature) -> bool {
+        self.router.has(feature)
+    }
+
+    /// The token to send with a call about a repository that is in the cache. An older gateway would use it
+    /// without asking whether the repository is still public.
+    pub(crate) fn token_for(&self, asker: &Asker, is_private: bool) -> Option<Token> {
+        asker.token.clone().filter(|_| is_private || self.has(Feature::UserTokens))
+    }
+
+    /// Stores the commit of a revision in the cache. The asker gets the permissions here that they have on the
+    /// upstream Hub.
     pub(crate) async fn resolve(
         &self,
-        requester: Requester,
+        asker: &Asker,
         repo: &RepoId,
         revision: &str,
-        is_held: bool,
-    ) -> Result<String, ApiError> {
-        let key = format!("{}@{revision}", repo.directory());
+        lookup: Lookup,
+    ) -> Result<String, DownloadError> {
+        let who = asker.token.as_ref().map(|token| (asker.requester.uid, token.hash()));
+        let key = (repo.clone(), revision.to_owned(), lookup.needs_list, who);
         let known = self.answers.lock().get(&key).cloned();
         if let Some((answered, answer)) = known {
             let age_max = match &answer {
-                _ if is_held => ANSWER_AGE_MAX,
+                _ if lookup.is_optional => ANSWER_AGE_MAX,
                 Ok(_) => Duration::ZERO,
-                Err(error) if error.is_transient() => FAULT_AGE_MAX,
+                // They may just have been given access.
+                Err(error) if error.cause.is_refusal() && asker.token.is_some() => Duration::ZERO,
+                Err(error) if error.cause.is_transient() || error.cause.is_wrong_set_up() => FAULT_AGE_MAX,
                 Err(_) => ANSWER_AGE_MAX,
             };
             if self.clock.now().since(answered) < age_max {
                 return answer;
             }
         }
-        let request = Request::Resolve { repo: repo.directory(), revision: revision.to_owned() };
-        let asked = self.ask_commit(requester, repo, &request);
-        let answer = if is_held && !requester.is_background { briefly(asked).await } else { asked.await };
+        let asked = self.ask_revision(asker, repo, revision, lookup.needs_list);
+        let is_brief = lookup.is_optional && !asker.requester.is_background;
+        let answer = if is_brief { self.briefly(asked).await } else { asked.await };
         let now = self.clock.now();
         match &answer {
-            Err(error) if error.is_busy() => {}
-            Err(error) if error.is_unavailable() => *self.failure.lock() = Some((now, error.message.clone())),
+            Err(error) if error.cause.is_cut_off() => {
+                *self.failure.lock() = Some((now, error.message.clone()))
+            }
+            Err(error) if error.cause.is_transient() => {}
             _ => *self.failure.lock() = None,
         }
         let mut answers = self.answers.lock();
@@ -202,92 +236,116 @@ impl Gateways {
         answer
     }
 
+    async fn ask_revision(
+        &self,
+        asker: &Asker,
+        id: &RepoId,
+        revision: &str,
+        needs_list: bool,
+    ) -> Result<String, DownloadError> {
+        let Asker { requester, token } = asker.clone();
+        let repo = id.directory();
+        let revision = revision.to_owned();
+        if self.has(Feature::UserTokens) {
+            return self
+                .ask_commit(requester, id, &Request::ResolveWith { repo, revision, token, needs_list })
+                .await;
+        }
+        // An older gateway closes whatever comes with a user's token, so that is the second attempt.
+        let request = Request::Resolve { repo: repo.clone(), revision: revision.clone() };
+        match (self.ask_commit(requester, id, &request).await, requester.uid.zip(token)) {
+            (Err(error), Some((uid, token))) if error.cause.is_refusal() => {
+                let request =
+                    Request::ResolveFor { repo, revision, credentials: UpstreamCredentials { uid, token } };
+                self.ask_commit(requester, id, &request).await
+            }
+            (answer, _) => answer,
+        }
+    }
+
     async fn ask_commit(
         &self,
         requester: Requester,
         repo: &RepoId,
         request: &Request,
-    ) -> Result<String, ApiError> {
+    ) -> Result<String, DownloadError> {
         match self.router.ask(requester, &repo.directory(), request).await? {
             (Reply::Commit(commit), _) => Ok(commit),
             _ => Err(unexpected()),
         }
     }
 
-    /// The same for a user, who gets the permissions here that they have there.
-    pub(crate) async fn resolve_for(
-        &self,
-        credentials: UpstreamCredentials,
-        repo: &RepoId,
-        revision: &str,
-    ) -> Result<String, ApiError> {
-        let requester = Requester { uid: Some(credentials.uid), is_background: false };
-        let request =
-            Request::ResolveFor { repo: repo.directory(), revision: revision.to_owned(), credentials };
-        self.ask_commit(requester, repo, &request).await
-    }
-
-    /// Whether all gateways understand [`Gateways::preview`] and the other newer calls.
-    pub(crate) fn can_preview(&self) -> bool {
-        self.router.has(Feature::Previews)
-    }
-
     /// The commit of a revision upstream, and its files. Changes nothing.
     pub(crate) async fn preview(
         &self,
-        requester: Requester,
+        asker: &Asker,
         repo: &RepoId,
         revision: &str,
-        token: Option<Token>,
-    ) -> Result<(String, Tree), ApiError> {
-        let request = Request::Preview { repo: repo.directory(), revision: revision.to_owned(), token };
-        match self.router.ask(requester, &repo.directory(), &request).await? {
-            (Reply::Commit(commit), json) => {
-                Ok((commit, compute(move || parse_tree(&json)).await?.ok_or_else(unexpected)?))
-            }
-            _ => Err(unexpected()),
+    ) -> Result<(String, Tree), DownloadError> {
+        let key = repo.directory();
+        let request =
+            |token| Request::Preview { repo: repo.directory(), revision: revision.to_owned(), token };
+        let first = self.token_for(asker, false);
+        let mut answer = self.router.ask(asker.requester, &key, &request(first.clone())).await;
+        if first != asker.token && answer.as_ref().is_err_and(|error| error.cause.is_refusal()) {
+            answer = self.router.ask(asker.requester, &key, &request(asker.token.clone())).await;
         }
+        let (Reply::Commit(commit), json) = answer? else { return Err(unexpected()) };
+        Ok((commit, compute(move || parse_tree(&json)).await?.ok_or_else(unexpected)?))
     }
 
-    /// The upstream Hub's answer, which may be up to `age_max` old. `None` if there is none in time.
+    /// The upstream Hub's answer, which may be up to `age_max` old. During a fault, an older one will do.
     pub(crate) async fn pass_on(
         &self,
-        requester: Requester,
+        asker: &Asker,
         query: UpstreamQuery,
-        token: Option<Token>,
         age_max: Duration,
-    ) -> Option<Value> {
-        // Answers for a token are not kept, and neither is the token.
-        let key = Some(wire::encode(&Request::PassOn { query: query.clone(), token: None }))
-            .filter(|_| token.is_none());
-        let known = key.as_ref().and_then(|key| self.passed.lock().get(key).cloned());
-        if known.as_ref().is_some_and(|(asked, _)| self.clock.now().since(*asked) < age_max)
-            || !self.router.has(query.feature())
-            || known.is_some() && self.upstream_failure().is_some()
+    ) -> Result<Value, DownloadError> {
+        let question = wire::encode(&Request::PassOn { query: query.clone(), token: None });
+        let key = (question.clone(), asker.token.as_ref().map(Token::hash));
+        let known =
+            [&key, &(question, None)].into_iter().find_map(|key| self.passed.lock().get(key).cloned());
+        if let Some((asked, answer)) = &known
+            && (self.clock.now().since(*asked) < age_max || self.upstream_failure().is_some())
         {
-            return known.map(|(_, answer)| answer);
+            return Ok(answer.clone());
         }
-        let request = Request::PassOn { query, token };
-        let asked = briefly(self.router.ask(requester, "", &request)).await;
-        let json = match asked {
+        if !self.has(query.feature()) {
+            return Err(DownloadError::new(Cause::NoRoute, "an older gateway does not know this question"));
+        }
+        let is_optional = query.feature() != Feature::SingleFiles;
+        let request = Request::PassOn { query, token: asker.token.clone() };
+        let asked = self.router.ask(asker.requester, "", &request);
+        let json = match if is_optional { self.briefly(asked).await } else { asked.await } {
             Ok((Reply::Answered, json)) => json,
-            Err(error) if error.is_transient() => return known.map(|(_, answer)| answer),
-            _ => return None,
+            Ok(_) => return Err(unexpected()),
+            Err(error) if error.cause.is_transient() => return known.map(|(_, answer)| answer).ok_or(error),
+            Err(error) => return Err(error),
         };
-        let key = key.filter(|_| json.len() <= PASSED_BYTES_MAX);
-        let answer: Value = compute(move || serde_json::from_slice(&json).ok()).await.ok()??;
+        let key = Some(key).filter(|_| json.len() <= PASSED_BYTES_MAX);
+        let answer: Value =
+            compute(move || serde_json::from_slice(&json).ok()).await?.ok_or_else(unexpected)?;
         let mut passed = self.passed.lock();
         if passed.len() >= PASSED_MAX {
             passed.clear();
         }
         passed.extend(key.map(|key| (key, (self.clock.now(), answer.clone()))));
-        Some(answer)
+        Ok(answer)
+    }
+
+    /// Limits a question that a client can do without.
+    pub(crate) async fn briefly<T>(
+        &self,
+        asked: impl Future<Output = Result<T, DownloadError>>,
+    ) -> Result<T, DownloadError> {
+        let answer = self.clock.within(OPTIONAL_WAIT, asked).await;
+        answer.unwrap_or_else(|| Err(DownloadError::busy("the upstream Hub is slow")))
     }
 
     /// Bytes of a file straight from the upstream Hub, at most `max`. `None` if they can only be had by
     /// downloading it.
     pub(crate) async fn range(&self, wanted: &FileRequest, offset: u64, max: u32) -> Option<Bytes> {
-        if !self.can_preview() {
+        if !self.has(Feature::Previews) {
             return None;
         }
         let request = Request::Range { token: wanted.token.clone(), file: wanted.file.clone(), offset, max };
@@ -307,54 +365,50 @@ impl Gateways {
         };
         match self.ask_commit(Requester::default(), repo, &request).await {
             Ok(found) => Ok(found == commit),
-            Err(error) if error.is_transient() || error.status == StatusCode::BAD_GATEWAY => {
+            Err(error)
+                if error.cause.is_transient()
+                    || error.cause.is_wrong_set_up()
+                    || error.cause == Cause::WrongResponse =>
+            {
                 Err(Error::new(Kind::Unavailable, error.message))
             }
-            Err(error) => Ok(was_downloaded && error.code == Some(GATED)),
+            Err(error) => Ok(was_downloaded && error.is_gated()),
         }
     }
 
-    /// Waits until the cache has a file, or until the first fault. Tells the deadline about the progress.
+    /// Waits until the cache has a file, or until the first fault. Tells `retry` about the progress.
     pub(crate) async fn store(
         self: &Arc<Self>,
         wanted: &FileRequest,
-        deadline: &mut Deadline,
-    ) -> Result<(), ApiError> {
-        let mut retries = if self.router.has(Feature::SpaceReservations) { 0 } else { FULL_RETRIES };
+        retry: &mut Retry,
+    ) -> Result<(), DownloadError> {
+        let mut storing = Retry::new(&self.clock, Retried::Storing);
         loop {
-            let arrival = self.fetch(wanted, None, 0, 0).await;
-            if retries > 0 && arrival.as_ref().is_err_and(ApiError::is_full) {
-                retries -= 1;
-                self.clock.sleep(FULL_PAUSE).await;
-                continue;
-            }
-            match arrival? {
-                Arrival::Stored => return Ok(()),
+            match self.fetch(wanted, None, 0, 0).await {
+                Ok(Arrival::Stored) => return Ok(()),
                 // A gateway refuses a file that is damaged again.
-                Arrival::Damaged => {}
-                Arrival::Some { done, .. } => deadline.advance(done),
+                Ok(Arrival::Damaged) => {}
+                Ok(Arrival::Some { done, .. }) => retry.advance(done),
+                // An older gateway only evicts after a download has found the cache full.
+                Err(error) if !self.has(Feature::SpaceReservations) => storing.after(error).await?,
+                Err(error) => return Err(error),
             }
             self.clock.sleep(POLL_PAUSE).await;
         }
     }
 
-    /// Whether all gateways understand [`Gateways::store_ahead`].
-    pub(crate) fn can_read_ahead(&self) -> bool {
-        self.router.has(Feature::FetchAhead)
-    }
-
     /// Like [`Gateways::store`], behind all files that somebody waits for. It waits out faults.
-    pub(crate) async fn store_ahead(&self, wanted: &FileRequest) -> Result<(), ApiError> {
+    pub(crate) async fn store_ahead(&self, wanted: &FileRequest) -> Result<(), DownloadError> {
         let request = Request::FetchAhead { token: wanted.token.clone(), file: wanted.file.clone() };
+        // It ends with the clients for whom it reads ahead.
+        let mut retry = Retry::new(&self.clock, Retried::Job(Duration::MAX));
         loop {
-            let pause = match self.ask_part(wanted.requester, wanted.file.etag(), &request).await {
+            match self.ask_part(wanted.requester, wanted.file.etag(), &request).await {
                 // Whoever needs a damaged file gets the second attempt.
                 Ok(Arrival::Stored | Arrival::Damaged) => return Ok(()),
-                Ok(Arrival::Some { .. }) => POLL_PAUSE,
-                Err(error) if error.is_transient() => AHEAD_RETRY_PAUSE,
-                Err(error) => return Err(error),
-            };
-            self.clock.sleep(pause).await;
+                Ok(Arrival::Some { .. }) => self.clock.sleep(POLL_PAUSE).await,
+                Err(error) => retry.after(error).await?,
+            }
         }
     }
 
@@ -367,7 +421,7 @@ impl Gateways {
         damages: Option<u32>,
         offset: u64,
         max: u32,
-    ) -> Result<Arrival, ApiError> {
+    ) -> Result<Arrival, DownloadError> {
         let FileRequest { requester, file, token } = wanted.clone();
         let etag = file.etag().to_owned();
         let request = match token {
@@ -398,7 +452,7 @@ impl Gateways {
         requester: Requester,
         etag: &str,
         request: &Request,
-    ) -> Result<Arrival, ApiError> {
+    ) -> Result<Arrival, DownloadError> {
         match self.router.ask(requester, etag, request).await? {
             (Reply::Arrived { done, damages }, next) => Ok(Arrival::Some { done, damages, next }),
             (Reply::Stored, _) => Ok(Arrival::Stored),
@@ -408,12 +462,6 @@ impl Gateways {
     }
 }
 
-/// Limits a question that a client can do without.
-pub(crate) async fn briefly<T>(asked: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
-    let answer = tokio::time::timeout(OPTIONAL_WAIT, asked).await;
-    answer.unwrap_or_else(|_| Err(ApiError::busy("the upstream Hub is slow")))
-}
-
-fn unexpected() -> ApiError {
+fn unexpected() -> DownloadError {
     Error::new(Kind::Protocol, "unexpected reply of a gateway").into()
 }

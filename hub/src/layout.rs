@@ -3,6 +3,7 @@
 pub(crate) mod branch;
 pub(crate) mod card;
 pub(crate) mod etag;
+pub(crate) mod gguf;
 pub(crate) mod managed;
 pub(crate) mod origin;
 pub(crate) mod paths;

@@ -111,15 +111,6 @@ impl CacheSpace {
         })
     }
 
-    /// `None` if the work takes longer.
-    async fn within<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
-        tokio::select! {
-            biased;
-            done = work => Some(done),
-            () = self.clock.sleep(limit) => None,
-        }
-    }
-
     fn age(&self, time: Timestamp) -> Duration {
         self.store.age(time)
     }

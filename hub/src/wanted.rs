@@ -38,6 +38,7 @@ struct Present {
     held: BTreeSet<String>,
     /// A gateway has brought it, and gets the other files when a job asks.
     is_download: bool,
+    has_published_refs: bool,
 }
 
 impl Present {
@@ -48,11 +49,15 @@ impl Present {
             tree: repo.tree(&commit).await?,
             held: repo.held(&commit).await?,
             is_download: matches!(source, Some(CommitSource::Upstream { .. })),
+            has_published_refs: repo.published_refs().await?.is_some(),
         }))
     }
 
     /// Whether the job would get what it has asked for, and the weights or data that it asks for next.
     fn serves(&self, repo: &RepoId, wanted: &Wanted) -> bool {
+        if wanted.refs {
+            return self.has_published_refs || self.is_download;
+        }
         let path = wanted.path.as_deref();
         let Some(tree) = &self.tree else { return path.is_some_and(|path| self.held.contains(path)) };
         if path.is_some_and(|path| tree.file(path).is_some() && !self.held.contains(path)) {
@@ -103,4 +108,12 @@ pub fn read_wanted(cache: &PlainCache) -> io::Result<Vec<WantedRepo>> {
 /// Empties the list.
 pub fn clear_wanted(cache: &PlainCache) -> io::Result<()> {
     wait(cache.io().remove_all(WANTED))
+}
+
+/// Removes the requests for a repository from the list. Returns whether there were any.
+pub fn dismiss_wanted(cache: &PlainCache, repo: &RepoId) -> io::Result<bool> {
+    let io = cache.io();
+    let path = format!("{WANTED}/{}", repo.directory());
+    let is_listed = wait(io.stat(&path))?.is_some();
+    wait(io.remove_all(&path)).map(|()| is_listed)
 }

@@ -32,6 +32,7 @@ without Xet. Tests control it with GET requests:
                                             those that were allowed, and "LIMITED" the others
   /_move?old=NAME&new=NAME                  redirects an old name
   /_api?route=tree&kind=K&times=N&skip=M    after M requests, spoils N to that route: K is `status502` and the like, or `object`
+  /_tls?dir=DIR&port=N                      also listens there, with the files `certificate` and `key` in DIR
   /_page?entries=N                          entries on each page of a tree, of commits and of discussions
 
 Where the behaviour of the real Hub is described (hub-docs is the repository of its manual):
@@ -54,6 +55,7 @@ import json
 import os
 import re
 import select
+import ssl
 import threading
 import time
 import urllib.parse
@@ -308,6 +310,12 @@ class Hub(BaseHTTPRequestHandler):
                 server = ThreadingHTTPServer(("127.0.0.2", 0), Hub)
                 threading.Thread(target=server.serve_forever, daemon=True).start()
                 Hub.cdn = query.get("url", "http://%s:%d" % server.server_address)
+            elif what == "tls":
+                context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+                context.load_cert_chain(query["dir"] + "/certificate", query["dir"] + "/key")
+                server = ThreadingHTTPServer(("127.0.0.1", int(query["port"])), Hub)
+                server.socket = context.wrap_socket(server.socket, server_side=True)
+                threading.Thread(target=server.serve_forever, daemon=True).start()
             elif what != "counts":
                 return self.refuse(404, None, "no such control: " + what)
             return self.json(200, dict(self.counts))

@@ -1,6 +1,6 @@
 """Writes a Llama model with random weights for llama.cpp.
 
-tiny_gguf.py FILE
+tiny_gguf.py FILE [CHAT_TEMPLATE]
 """
 
 import sys
@@ -23,6 +23,8 @@ def main() -> None:
     writer.add_tokenizer_model("llama")
     writer.add_token_list(tokens)
     writer.add_token_scores([0.0] * len(tokens))
+    for template in sys.argv[2:]:
+        writer.add_chat_template(template)
     kinds = gguf.TokenType
     writer.add_token_types([kinds.UNKNOWN, kinds.CONTROL, kinds.CONTROL] + [kinds.BYTE] * 256)
     random = np.random.default_rng(1)

@@ -33,3 +33,15 @@ pub trait Clock: Send + Sync + 'static {
         self.sleep(period).await;
     }
 }
+
+impl dyn Clock {
+    /// `None` if the work takes longer.
+    pub async fn within<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            done = work => Some(done),
+            // In a block, so that work which need not wait starts no timer.
+            () = async { self.sleep(limit).await } => None,
+        }
+    }
+}

@@ -29,6 +29,8 @@ pub enum Listed {
 pub trait Published: Send + Sync + 'static {
     /// `repo` is the name of its directory.
     async fn listed(&self, repo: &str, commit: &str, path: &str) -> Result<Listed>;
+    /// Whether the view of this user has the snapshot of a commit, or without a commit, any snapshot.
+    async fn is_shown(&self, repo: &str, commit: Option<&str>, uid: u32) -> Result<bool>;
     /// Whether a file is in a managed cache.
     fn is_managed(&self, view: &dyn View, ino: InodeId) -> bool;
 }

@@ -39,7 +39,23 @@ impl UserViews {
 
     pub(super) async fn published(&self, caller: Caller, dir: &Node, name: &[u8]) -> Result<Option<Entry>> {
         let Backing::Published(ino) = dir.backing else { return Ok(None) };
-        Ok(self.find(caller, ino, name).await?.filter(|entry| !rules::is_hidden(&dir.path, entry.attr.kind)))
+        let found = self.find(caller, ino, name).await?;
+        let Some(entry) = found.filter(|entry| !rules::is_hidden(&dir.path, entry.attr.kind)) else {
+            return Ok(None);
+        };
+        let is_shown =
+            !rules::has_snapshots(&dir.path) || self.shows(dir.owner, &dir.path[0], Some(name)).await?;
+        Ok(is_shown.then_some(entry))
+    }
+
+    /// Whether a view has the snapshot of a commit, or without a commit, any snapshot of the repository.
+    pub(super) async fn shows(&self, owner: u32, repo: &[u8], commit: Option<&[u8]>) -> Result<bool> {
+        let ids = &self.options.export.ids;
+        let Some(uid) = ids.users.to_cluster(owner).filter(|_| !ids.is_squashed(owner)) else {
+            return Ok(true);
+        };
+        let commit = commit.map(String::from_utf8_lossy);
+        self.options.published.is_shown(&String::from_utf8_lossy(repo), commit.as_deref(), uid).await
     }
 
     pub(super) async fn lookup(&self, caller: Caller, dir: &Node, name: Vec<u8>) -> Result<Entry> {
@@ -150,7 +166,14 @@ impl UserViews {
             let Some(end) = ends.into_iter().flatten().map(|row| row.cookie).min() else { return Ok(rows) };
             rows.retain(|row| row.cookie <= end && !rules::is_hidden(&dir.path, row.kind));
             if let ([], Backing::Published(hub)) = (dir.path.as_slice(), dir.backing) {
-                rows = self.usable_repos(caller, hub, rows).await?;
+                rows = self.usable_repos(caller, dir.owner, hub, rows).await?;
+            }
+            if rules::has_snapshots(&dir.path) {
+                for row in std::mem::take(&mut rows) {
+                    if self.shows(dir.owner, &dir.path[0], Some(&row.name)).await? {
+                        rows.push(row);
+                    }
+                }
             }
             for row in added.into_iter().filter(|row| row.cookie <= end) {
                 if self.published(caller, dir, &row.name).await?.is_none() {

@@ -20,12 +20,13 @@ impl UserViews {
     pub(super) async fn usable_repos(
         &self,
         caller: Caller,
+        owner: u32,
         hub: InodeId,
         rows: Vec<Row>,
     ) -> Result<Vec<Row>> {
         let user = &OnceCell::new();
         let checked = stream::iter(rows).map(|row| async move {
-            match self.is_usable(caller, user, hub, &row.name).await {
+            match self.is_usable(caller, user, owner, hub, &row.name).await {
                 Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::Uncached) => Ok(None),
                 is_usable => is_usable.map(|is_usable| is_usable.then_some(row)),
             }
@@ -37,6 +38,7 @@ impl UserViews {
         &self,
         caller: Caller,
         user: &OnceCell<User>,
+        owner: u32,
         hub: InodeId,
         name: &[u8],
     ) -> Result<bool> {
@@ -51,7 +53,8 @@ impl UserViews {
                 return Ok(false);
             }
         }
-        Ok(self.find(caller, repo.ino, b"snapshots").await?.is_some())
+        Ok(self.find(caller, repo.ino, b"snapshots").await?.is_some()
+            && self.shows(owner, name, None).await?)
     }
 
     /// Follows the link of another spelling.

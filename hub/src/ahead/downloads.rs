@@ -4,17 +4,18 @@
 
 use super::sets::shards_of;
 use crate::cache::cluster::store::Store;
+use crate::gateway::error::DownloadError;
 use crate::gateway::interest::{Interest, Waiting};
 use crate::gateway::message::WantedFile;
 use crate::gateway::relay::Relay;
 use crate::gateway::{FileRequest, Gateways};
-use crate::http::error::ApiError;
 use crate::layout::paths::RESUMABLE;
 use crate::layout::repo_id::RepoId;
 use crate::slots::{Slots, Uid};
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_base::limits::MIB;
-use hfcache_base::{InodeId, Result};
+use hfcache_base::seam::Clock;
+use hfcache_base::{Feature, InodeId, Result};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -78,7 +79,7 @@ impl Demands {
         let demand = Demand { _waiting: group.interest.show(), group: Arc::clone(&group) };
         // Otherwise nothing would evict what nobody needed after all.
         if group.files.len() > 1
-            && relay.gateways.can_read_ahead()
+            && relay.gateways.has(Feature::FetchAhead)
             && relay.store.policy().await?.reserves_space()
         {
             let rest = Arc::clone(&group).download_rest(Arc::clone(&relay.gateways), relay.wanted.clone());
@@ -116,7 +117,7 @@ impl Demands {
             files,
             uid: wanted.requester.uid,
             slots: self.slots.clone(),
-            interest: Interest::default(),
+            interest: Interest::new(store.files.clock()),
             tasks: Mutex::default(),
         });
         groups.retain(|_, group| group.strong_count() > 0);
@@ -139,9 +140,9 @@ impl Demand {
 }
 
 impl Copying {
-    pub(crate) async fn catch_up(self) {
+    pub(crate) async fn catch_up(self, clock: &Arc<dyn Clock>) {
         if let Some(mut task) = self.0 {
-            let _is_behind = tokio::time::timeout(CATCH_UP_MAX, task.changed()).await;
+            let _is_behind = clock.within(CATCH_UP_MAX, task.changed()).await;
         }
     }
 }
@@ -151,7 +152,7 @@ impl Group {
     fn start(
         &self,
         task: Task,
-        work: impl Future<Output = Result<(), ApiError>> + Send + 'static,
+        work: impl Future<Output = Result<(), DownloadError>> + Send + 'static,
     ) -> Option<watch::Receiver<()>> {
         let mut tasks = self.tasks.lock();
         if let Some(running) = tasks.get(&task).filter(|running| running.has_changed().is_ok()) {
@@ -182,11 +183,11 @@ impl Group {
                     return Ok(found.ino);
                 }
             }
-            tokio::time::sleep(POLL_PAUSE).await;
+            self.store.files.clock().sleep(POLL_PAUSE).await;
         }
     }
 
-    async fn copy(self: Arc<Self>, file: WantedFile) -> Result<(), ApiError> {
+    async fn copy(self: Arc<Self>, file: WantedFile) -> Result<(), DownloadError> {
         let ino = self.begun(&file).await?;
         Ok(self.store.files.follow(ino, file.size).await?)
     }
@@ -196,7 +197,7 @@ impl Group {
         self: Arc<Self>,
         gateways: Arc<Gateways>,
         first: FileRequest,
-    ) -> Result<(), ApiError> {
+    ) -> Result<(), DownloadError> {
         self.begun(&first.file).await?;
         let at = self.files.iter().position(|file| file.path == first.file.path).unwrap_or(0);
         let rest = [&self.files[at + 1..], &self.files[..at]].concat();
@@ -204,7 +205,7 @@ impl Group {
         stream::iter(rest).map(download).buffer_unordered(CONCURRENT_SHARDS).try_collect().await
     }
 
-    async fn download(&self, gateways: &Gateways, wanted: FileRequest) -> Result<(), ApiError> {
+    async fn download(&self, gateways: &Gateways, wanted: FileRequest) -> Result<(), DownloadError> {
         if self.store.repo(&self.repo).blob(wanted.file.etag()).await?.is_some() {
             return Ok(());
         }

@@ -3,12 +3,12 @@
 use super::Hub;
 use crate::cache::cluster::content::Content;
 use crate::cache::cluster::{Blob, HeldRepo};
-use crate::gateway::message::{Requester, WantedFile};
+use crate::gateway::message::WantedFile;
 use crate::gateway::relay::Relay;
 use crate::gateway::{Arrival, FileRequest};
 use crate::http::audit;
 use crate::http::connection::RequestContext;
-use crate::http::content::{Part, part};
+use crate::http::content::Part;
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
 use crate::http::response::{ApiResult, HubBody, LINKED_ETAG, LINKED_SIZE, REPO_COMMIT, text, value, warn};
@@ -16,8 +16,8 @@ use crate::layout::etag::Naming;
 use hfcache_base::access::is_private;
 use hfcache_base::meta::Attr;
 use hyper::header::{
-    ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH, IF_RANGE,
-    RANGE, USER_AGENT,
+    ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH, RANGE,
+    USER_AGENT,
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
@@ -46,7 +46,20 @@ impl Hub {
         path: &str,
         context: RequestContext<'_>,
     ) -> ApiResult {
+        self.record_asker(context, repo, commit).await;
         self.send(repo, commit, path, self.locate(repo, commit, path, context).await?, context).await
+    }
+
+    /// Puts the snapshot into the view of this user. Whoever is unknown, or root, may be working for anybody.
+    pub(super) async fn record_asker(&self, context: RequestContext<'_>, repo: &HeldRepo, commit: &str) {
+        self.show_snapshot(repo, commit, context.user.map(|user| user.uid).filter(|uid| *uid != 0)).await;
+    }
+
+    async fn show_snapshot(&self, repo: &HeldRepo, commit: &str, uid: Option<u32>) {
+        let recorded = self.store.files.unless_outage(self.store.record_asker(&repo.id, commit, uid)).await;
+        if let Some(Err(error)) = recorded {
+            tracing::debug!(repo = %repo.id, %error, "record who has asked for a file");
+        }
     }
 
     pub(super) async fn send(
@@ -68,7 +81,8 @@ impl Hub {
             Located::Upstream(relay) => relay,
             Located::Here(blob) => {
                 let (file, etag) = self.checked(repo, commit, path, blob, head).await?;
-                let (mut response, range) = self.describe_file(commit, &etag, file.size, head);
+                let part = self.part_to_send(context, &repo.id, &etag, file.size).await?;
+                let (mut response, range) = describe_file(commit, &etag, file.size, part, head);
                 if head.method == Method::HEAD {
                     self.offer_parts(repo, commit, &etag, file.size, head, response.headers_mut()).await;
                 }
@@ -82,7 +96,11 @@ impl Hub {
         };
         let etag = relay.wanted.file.etag().to_owned();
         let commit = relay.wanted.file.commit.clone();
-        let (mut response, range) = self.describe_file(&commit, &etag, relay.wanted.file.size, head);
+        let part = self.part_to_send(context, &repo.id, &etag, relay.wanted.file.size).await?;
+        let (mut response, range) = describe_file(&commit, &etag, relay.wanted.file.size, part, head);
+        if head.method == Method::HEAD {
+            self.announce(context, &etag);
+        }
         if head.method == Method::HEAD && relay.wanted.file.size > self.options.plain_max {
             // Clients check no parts, so they get them from a complete file only.
             warn(
@@ -93,18 +111,11 @@ impl Hub {
         }
         if let Some(range) = range {
             let start = range.start;
-            let damaged = self.damaged.clone();
             // To continue a download, clients leave the end open.
             let is_picking = text(head, RANGE).is_some_and(|asked| !asked.ends_with('-'))
                 && range.end - start < relay.wanted.file.size;
             let demand = if is_picking { None } else { Some(self.demands.add(&relay).await?) };
-            let on_damage = move || {
-                // The transfer owns this closure, so the demand lasts as long.
-                drop(demand);
-                damaged.add(&etag);
-            };
-            *response.body_mut() =
-                HubBody::Right(relay.send(range, is_picking, self.deadline(), on_damage).await?);
+            *response.body_mut() = HubBody::Right(relay.send(range, is_picking, self.retry(), demand).await?);
             downloaded(start);
         }
         Ok(response)
@@ -130,9 +141,12 @@ impl Hub {
             _ if listed.is_some_and(|listed| listed.size != file.size) => false,
             // They read the file themselves.
             (true, Some(_)) => true,
-            (true, None) => {
-                tokio::time::timeout(HEAD_WAIT, files.has_hash(&file, &etag)).await.unwrap_or(Ok(true))?
-            }
+            (true, None) => self
+                .options
+                .clock
+                .within(HEAD_WAIT, files.has_hash(&file, &etag))
+                .await
+                .unwrap_or(Ok(true))?,
             (false, _) => files.has_hash(&file, &etag).await?,
         };
         if is_right { Ok((file, etag)) } else { Err(changed(repo, path)) }
@@ -144,7 +158,7 @@ impl Hub {
             if !self.store.files.is_dirty(file.ino) {
                 break;
             }
-            tokio::time::sleep(SAVED_PAUSE).await;
+            self.options.clock.sleep(SAVED_PAUSE).await;
         }
         let file = self.store.files.attr(file.ino).await?.attr;
         self.store.files.require_unchanged(&file).await?;
@@ -159,6 +173,8 @@ impl Hub {
         path: &str,
         context: RequestContext<'_>,
     ) -> Result<Value, ApiError> {
+        // It is pulled for everybody.
+        self.show_snapshot(repo, commit, None).await;
         let (size, arrival) = match self.locate(repo, commit, path, context).await? {
             Located::Here(blob) => (blob.attr.size, Arrival::Stored),
             Located::Upstream(Relay { gateways, wanted, .. }) => {
@@ -191,15 +207,20 @@ impl Hub {
         if repo.tree(commit).await?.is_none() && repo.is_absent(commit, path).await? {
             return Err(absent());
         }
-        let Some(tree) = self.complete_tree(repo, commit).await? else {
-            self.record_wanted(context.user, &repo.id, commit, Some(path));
-            // Programs ask for many optional files, and get the same answer as without a network. But this
-            // library then builds another model than the one that was published.
-            let guesses =
-                text(context.head, USER_AGENT).is_some_and(|agent| agent.contains("sentence-transformers"));
-            return Err(ApiError::unknown_file(&repo.id, path, !guesses));
+        let (file, is_local) = if self.is_unlisted(repo, commit).await? {
+            (self.unlisted_file(context, repo, commit, path).await?, false)
+        } else {
+            let Ok(tree) = self.complete_tree(context, repo, commit).await? else {
+                self.record_wanted(context.user, &repo.id, commit, Some(path));
+                // Programs ask for many optional files, and get the same answer as without a network. But this
+                // library then builds another model than the one that was published.
+                let guesses = text(context.head, USER_AGENT)
+                    .is_some_and(|agent| agent.contains("sentence-transformers"));
+                return Err(ApiError::unknown_file(&repo.id, path, !guesses));
+            };
+            (tree.file(path).cloned(), tree.is_local())
         };
-        let file = tree.file(path).ok_or_else(absent)?;
+        let file = &file.ok_or_else(absent)?;
         let cluster = self.store.repo(&repo.id);
         // A node that may not change the cache leaves this to a gateway.
         if let Some(Ok(true)) = self.store.files.unless_outage(cluster.link_if_here(commit, file)).await
@@ -209,67 +230,68 @@ impl Hub {
             return Ok(Located::Here(blob));
         }
         match self.gateways().await {
-            Some(gateways) if !tree.is_local() => Ok(Located::Upstream(Relay {
-                gateways: Arc::clone(gateways),
-                store: self.store.clone(),
-                wanted: FileRequest {
-                    requester: Requester::of(context.user),
+            Some(gateways) if !is_local => {
+                let asker = Self::asker(context);
+                let token = gateways.token_for(&asker, is_private(repo.dir()));
+                let wanted = FileRequest {
+                    requester: asker.requester,
                     file: WantedFile::new(&repo.id, commit, file),
-                    // What everybody may use must not depend on the rights of one user.
-                    token: context.token().filter(|_| is_private(repo.dir())),
-                },
-            })),
+                    token,
+                };
+                Ok(Located::Upstream(Relay {
+                    gateways: Arc::clone(gateways),
+                    store: self.store.clone(),
+                    wanted,
+                }))
+            }
             _ => {
                 self.record_wanted(context.user, &repo.id, commit, Some(path));
                 Err(ApiError::not_held(&repo.id, path, file.sha256.is_some()).recorded())
             }
         }
     }
+}
 
-    /// The response without its body, and which part of the file to send.
-    fn describe_file(
-        &self,
-        commit: &str,
-        etag: &str,
-        size: u64,
-        head: &Parts,
-    ) -> (Response<HubBody>, Option<Range<u64>>) {
-        let quoted = format!("\"{etag}\"");
-        let mut response = Response::new(HubBody::Left(Default::default()));
-        let headers = response.headers_mut();
-        headers.insert(REPO_COMMIT, value(commit));
-        headers.insert(ETAG, value(&quoted));
-        headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        if Naming::of(etag) == Naming::Sha256 {
-            headers.insert(LINKED_ETAG, value(&quoted));
-            headers.insert(LINKED_SIZE, size.into());
+/// The response without its body, and which bytes to send.
+fn describe_file(
+    commit: &str,
+    etag: &str,
+    size: u64,
+    part: Part,
+    head: &Parts,
+) -> (Response<HubBody>, Option<Range<u64>>) {
+    let quoted = format!("\"{etag}\"");
+    let mut response = Response::new(HubBody::Left(Default::default()));
+    let headers = response.headers_mut();
+    headers.insert(REPO_COMMIT, value(commit));
+    headers.insert(ETAG, value(&quoted));
+    headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    if Naming::of(etag) == Naming::Sha256 {
+        headers.insert(LINKED_ETAG, value(&quoted));
+        headers.insert(LINKED_SIZE, size.into());
+    }
+    if text(head, IF_NONE_MATCH).is_some_and(|known| is_among(&quoted, known)) {
+        *response.status_mut() = StatusCode::NOT_MODIFIED;
+        return (response, None);
+    }
+    let range = match part {
+        Part::Whole => 0..size,
+        Part::Range(range) => {
+            let shown = format!("bytes {}-{}/{size}", range.start, range.end - 1);
+            headers.insert(CONTENT_RANGE, value(&shown));
+            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+            range
         }
-        if text(head, IF_NONE_MATCH).is_some_and(|known| is_among(&quoted, known)) {
-            *response.status_mut() = StatusCode::NOT_MODIFIED;
+        Part::Outside => {
+            headers.insert(CONTENT_RANGE, value(&format!("bytes */{size}")));
+            *response.status_mut() = StatusCode::RANGE_NOT_SATISFIABLE;
             return (response, None);
         }
-        // Who continues a damaged download must start again. A server may always ignore a range.
-        let is_usable =
-            text(head, IF_RANGE).is_none_or(|known| known == quoted) && !self.damaged.contains(etag);
-        let range = match part(text(head, RANGE).filter(|_| is_usable), size) {
-            Part::Whole => 0..size,
-            Part::Range(range) => {
-                let shown = format!("bytes {}-{}/{size}", range.start, range.end - 1);
-                headers.insert(CONTENT_RANGE, value(&shown));
-                *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-                range
-            }
-            Part::Outside => {
-                headers.insert(CONTENT_RANGE, value(&format!("bytes */{size}")));
-                *response.status_mut() = StatusCode::RANGE_NOT_SATISFIABLE;
-                return (response, None);
-            }
-        };
-        let headers = response.headers_mut();
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-        headers.insert(CONTENT_LENGTH, (range.end - range.start).into());
-        (response, Some(range).filter(|range| head.method != Method::HEAD && !range.is_empty()))
-    }
+    };
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+    headers.insert(CONTENT_LENGTH, (range.end - range.start).into());
+    (response, Some(range).filter(|range| head.method != Method::HEAD && !range.is_empty()))
 }
 
 /// Somebody has changed a file in the cache.

@@ -2,64 +2,60 @@
 //! answer becomes a file permission, so that it also holds without the other Hub, and on the mount.
 
 use super::Hub;
-use crate::gateway::briefly;
+use crate::gateway::Lookup;
 use crate::http::connection::RequestContext;
-use crate::http::credentials::UpstreamCredentials;
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
 use crate::layout::repo_id::RepoId;
+use hfcache_base::access::is_private;
 
 impl Hub {
-    /// Asks the other Hub from time to time whether a user may still use a repository. Users without a token
-    /// of their own have the permissions that they have here.
+    /// Asks the other Hub from time to time whether a user may still use a closed repository, and whenever
+    /// somebody cannot read it: they may have got access, or it may be public now. Readers without a token of
+    /// their own keep the permissions that they have here.
     pub(crate) async fn check_in(
         &self,
         context: RequestContext<'_>,
         id: &RepoId,
         revision: &str,
     ) -> Result<(), ApiError> {
-        let Some(credentials) = context.credentials() else { return Ok(()) };
-        if self.access_cache.is_recent(id, credentials.uid, self.options.recheck)
-            || !self.is_gated(id).await?
-            || self.gateways().await.is_none()
+        if !self.is_gated(id).await? {
+            return Ok(());
+        }
+        let has_access = matches!(self.store.as_user(context.user).held(id).await, Ok(Some(_)));
+        let uid = context.credentials().map(|credentials| credentials.uid);
+        if has_access
+            && uid.is_none_or(|uid| self.checked_in.is_recent(&id.directory(), uid, self.options.recheck))
         {
             return Ok(());
         }
-        let uid = credentials.uid;
-        let has_access = matches!(self.store.as_user(context.user).held(id).await, Ok(Some(_)));
-        let visit = self.visit(credentials, id, revision);
-        match if has_access { briefly(visit).await } else { visit.await } {
-            Err(error) if error.is_transient() && has_access => {
-                // So that not each of their requests waits for the other Hub.
-                self.access_cache.add(id, uid);
-                Ok(())
-            }
+        let Some(gateways) = self.gateways().await else { return Ok(()) };
+        let asker = Self::asker(context);
+        let asked = gateways.resolve(&asker, id, revision, Lookup::default());
+        let Some(uid) = uid else {
+            return match gateways.briefly(asked).await {
+                // It tells them why it is still closed.
+                Err(error) if !error.cause.is_hidden() && error.cause.is_refusal() => Err(error.into()),
+                _ => Ok(()),
+            };
+        };
+        match if has_access { gateways.briefly(asked).await } else { asked.await } {
+            Err(error) if error.cause.is_final() => return Err(error.into()),
             // Only jobs wait for the answer. Others have the permissions that they have here.
-            Err(error) if error.is_transient() && Mounted::of(context.head).is_some() => Err(error),
-            Err(error) if error.is_final() => Err(error),
-            // The token may have expired.
-            _ => Ok(()),
+            Err(error)
+                if error.cause.is_transient() && !has_access && Mounted::of(context.head).is_none() => {}
+            Err(error) if !has_access => return Err(error.into()),
+            // Also after a fault, or with a token that has expired, so that not each of their requests waits for
+            // the other Hub.
+            _ => self.checked_in.add(&id.directory(), uid),
         }
+        Ok(())
     }
 
     async fn is_gated(&self, id: &RepoId) -> Result<bool, ApiError> {
         match self.store.find(&id.directory()).await? {
-            Some(dir) => Ok(self.store.is_gated(&dir).await?),
+            Some(dir) => Ok(is_private(&dir) && self.store.is_gated(&dir).await?),
             None => Ok(false),
         }
-    }
-
-    /// Lets a gateway store a commit with the token of a user, who may then use the repository.
-    pub(crate) async fn visit(
-        &self,
-        credentials: UpstreamCredentials,
-        id: &RepoId,
-        revision: &str,
-    ) -> Result<(), ApiError> {
-        let Some(gateways) = self.gateways().await else { return Err(ApiError::no_repo(id)) };
-        let uid = credentials.uid;
-        gateways.resolve_for(credentials, id, revision).await?;
-        self.access_cache.add(id, uid);
-        Ok(())
     }
 }

@@ -1,8 +1,11 @@
 //! Answers questions about repositories, commits and their lists of files.
 
 use super::history::last_commits;
+use super::unlisted::is_passed;
 use super::{DEFAULT_BRANCH, Hub};
 use crate::cache::cluster::HeldRepo;
+use crate::gateway::message::UpstreamQuery;
+use crate::gateway::upstream::repos::too_many_files;
 use crate::http::connection::{RequestContext, endpoint};
 use crate::http::describe::{has_tags, is_found, repository, wanted_tags};
 use crate::http::error::{ApiError, GATED};
@@ -11,9 +14,9 @@ use crate::http::response::{ApiResult, HubBody, json_response, value, warn};
 use crate::http::route::Query;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::{RepoEntry, Tree, entries_at, tree};
-use hfcache_base::Result;
 use hfcache_base::access::{User, is_private};
 use hfcache_base::meta::Attr;
+use hfcache_base::{Feature, Result};
 use hyper::header::LINK;
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
@@ -22,6 +25,8 @@ use std::sync::Arc;
 
 /// Entries per page of a tree. llama.cpp only reads the first page.
 const TREE_PAGE: usize = 10_000;
+/// For more paths, a commit without a list gets it.
+const PASSED_PATHS_MAX: usize = 1_000;
 /// Repositories per page.
 const REPOS_PAGE: usize = 1_000;
 
@@ -37,7 +42,7 @@ impl Hub {
             tree.files.iter().map(|file| file.sibling(query.is_set("blobs"))).collect::<Value>()
         };
         if query.is_set("dry_run")
-            && self.options.gateways.as_ref().is_some_and(|gateways| gateways.can_preview())
+            && self.options.gateways.as_ref().is_some_and(|gateways| gateways.has(Feature::Previews))
         {
             let (commit, tree) = self.preview(context, &id, revision).await?;
             return Ok(json_response(
@@ -47,12 +52,27 @@ impl Hub {
         }
         let (repo, commit) = self.revision(context, id, revision).await?;
         self.record_listing(context, &repo.id);
-        let tree = self.complete_tree(&repo, &commit).await?;
         let mut info = repository(&repo.id, &repo.snapshot_dir(&commit).await?);
         info["private"] = is_private(repo.dir()).into();
-        if let (Some(info), Some(tree)) = (info.as_object_mut(), &tree) {
-            info.extend(tree.about["info"].as_object().cloned().unwrap_or_default());
-            info.insert("siblings".into(), siblings(tree));
+        let is_unlisted = self.is_unlisted(&repo, &commit).await?;
+        let tree = if !is_unlisted {
+            self.complete_tree(context, &repo, &commit).await?.ok()
+        } else if query.is_set("blobs") {
+            Some(self.long_tree(context, &repo, &commit).await?.ok_or_else(|| too_many_files(&repo.id))?)
+        } else {
+            None
+        };
+        let mut about = tree.as_ref().map(|tree| tree.about["info"].clone());
+        // Without the upstream Hub, the files that are here still load.
+        if tree.is_none() && is_unlisted && self.is_upstream_reachable().await {
+            let query = UpstreamQuery::Description { repo: repo.id.directory(), commit: commit.clone() };
+            about = Some(self.ask_about_commit(context, &repo, &query).await?);
+        }
+        if let (Some(info), Some(Value::Object(about))) = (info.as_object_mut(), about) {
+            info.extend(about);
+        }
+        if let Some(tree) = &tree {
+            info["siblings"] = siblings(tree);
         }
         self.describe_gate(repo.dir(), &mut info).await?;
         info["sha"] = commit.into();
@@ -65,7 +85,7 @@ impl Hub {
             self.warn_if_behind(&repo, revision, &mut response).await;
         }
         // Most clients only need the commit. The others ask for the tree if there are no siblings.
-        if tree.is_none() {
+        if info["siblings"].is_null() {
             warn(
                 &mut response,
                 "unlisted",
@@ -91,7 +111,7 @@ impl Hub {
         commit: &str,
         is_whole: bool,
     ) -> Result<Arc<Tree>, ApiError> {
-        self.complete_tree(repo, commit).await?.ok_or_else(|| {
+        self.complete_tree(context, repo, commit).await?.map_err(|_| {
             self.record_wanted(context.user, &repo.id, commit, None);
             ApiError::unlisted(&repo.id, is_whole)
         })
@@ -106,6 +126,14 @@ impl Hub {
         query: &Query,
     ) -> ApiResult {
         let under = path.trim_matches('/');
+        // The whole list is worth storing. Whoever asks for a part gets that from the upstream Hub.
+        let is_whole = under.is_empty() && query.is_set("recursive");
+        if is_passed(context)
+            || self.is_unlisted(repo, commit).await?
+                && (!is_whole || self.long_tree(context, repo, commit).await?.is_none())
+        {
+            return self.unlisted_tree(context, repo, commit, under).await;
+        }
         let listed = self.listed(context, repo, commit, under.is_empty()).await?;
         let entries = tree(&listed.files, under, query.is_set("recursive"));
         let entries = entries.ok_or_else(|| ApiError::no_entry(&repo.id, path).in_commit(commit))?;
@@ -120,8 +148,16 @@ impl Hub {
         commit: &str,
         query: &Query,
     ) -> Result<Value, ApiError> {
-        let listed = self.listed(context, repo, commit, false).await?;
-        let mut described = describe(repo, commit, query, &entries_at(&listed, query.all("paths"))).await?;
+        let paths = Vec::from_iter(query.all("paths").take(PASSED_PATHS_MAX + 1).map(str::to_owned));
+        let mut described = if paths.len() <= PASSED_PATHS_MAX && self.is_unlisted(repo, commit).await? {
+            let expand = query.is_set("expand");
+            let asked =
+                UpstreamQuery::Paths { repo: repo.id.directory(), commit: commit.to_owned(), paths, expand };
+            self.ask_about_commit(context, repo, &asked).await?.as_array().cloned().unwrap_or_default()
+        } else {
+            let listed = self.listed(context, repo, commit, false).await?;
+            describe(repo, commit, query, &entries_at(&listed, query.all("paths"))).await?
+        };
         if !query.is_set("expand") {
             // Python clients only copy files to another repository if they have this hash.
             for entry in &mut described {

@@ -7,8 +7,9 @@ use super::files::Located;
 use super::notices::Awaited;
 use super::waiting::Wait;
 use crate::cache::cluster::HeldRepo;
-use crate::gateway::deadline::Deadline;
-use crate::gateway::message::Requester;
+use crate::gateway::error::{Cause, DownloadError};
+use crate::gateway::message::WantedFile;
+use crate::gateway::retry::Retry;
 use crate::gateway::updates::Update;
 use crate::http::connection::RequestContext;
 use crate::http::error::{ApiError, NO_ENTRY};
@@ -19,7 +20,7 @@ use futures::FutureExt;
 use hfcache_base::Result;
 use hfcache_base::access::is_private;
 use hyper::header::ACCEPT_ENCODING;
-use hyper::{Method, Response, StatusCode};
+use hyper::{Method, Response};
 use std::sync::Arc;
 
 /// How often a branch may move while one request waits.
@@ -41,8 +42,7 @@ impl Hub {
         let wait = Wait::new(self, context, &id);
         let awaited =
             Awaited { hub: self, context, repo: &id, revision, path, fault: Arc::clone(&wait.fault) };
-        let answered =
-            wait.run(|wait| self.try_head(context, &id, revision, path, &mut wait.deadline).boxed());
+        let answered = wait.run(|wait| self.try_head(context, &id, revision, path, &mut wait.retry).boxed());
         tokio::select! {
             biased;
             answered = answered => answered,
@@ -56,7 +56,7 @@ impl Hub {
         id: &RepoId,
         revision: &str,
         path: &str,
-        deadline: &mut Deadline,
+        retry: &mut Retry,
     ) -> ApiResult {
         // Downloads need the true size. Who accepts compression, like `has_file` of transformers, only asks
         // if the file exists.
@@ -65,25 +65,19 @@ impl Hub {
         let mut moves = 0;
         loop {
             let (repo, commit) = self.try_revision(context, id, revision).await?;
+            self.record_asker(context, &repo, &commit).await;
             match self.locate(&repo, &commit, path, context).await {
                 Ok(Located::Upstream(relay)) if !is_read_only && moves <= MOVES_MAX => {
                     let demand = self.demands.add(&relay).await?;
                     let copying = demand.copy(&relay.wanted.file);
-                    // After a conflict, the commit was removed meanwhile, and is looked up again.
-                    if let Err(cause) = relay.gateways.store(&relay.wanted, deadline).await
-                        && cause.status != StatusCode::CONFLICT
-                    {
-                        // Its code keeps programs from going on with defaults instead of a small file.
-                        let missing = ApiError::not_held(&repo.id, path, relay.wanted.file.sha256.is_some());
-                        if cause.is_transient() {
-                            self.record_wanted(context.user, &repo.id, &commit, Some(path));
-                            return Err(ApiError { code: missing.code, ..cause });
-                        }
-                        // Other errors would make clients wait for half a minute, and then take the file for
-                        // optional.
-                        return Err(if cause.is_hidden() { cause } else { missing.because(&cause) }.shown());
+                    match relay.gateways.store(&relay.wanted, retry).await {
+                        Ok(()) => copying.catch_up(&self.options.clock).await,
+                        // The cache or the upstream Hub has lost the commit, so the revision is looked up again.
+                        Err(error) if error.cause == Cause::CommitRemoved => {}
+                        Err(error)
+                            if error.cause == Cause::NoRevision && commit != revision && moves == 0 => {}
+                        Err(error) => return Err(self.not_stored(context, &repo, &relay.wanted.file, error)),
                     }
-                    copying.catch_up().await;
                     moves += 1;
                 }
                 Ok(Located::Upstream(_)) if !is_read_only => {
@@ -106,6 +100,26 @@ impl Hub {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// What to tell a job about a file that has not arrived.
+    fn not_stored(
+        &self,
+        context: RequestContext<'_>,
+        repo: &HeldRepo,
+        file: &WantedFile,
+        error: DownloadError,
+    ) -> ApiError {
+        // Its code keeps programs from going on with defaults instead of a small file.
+        let missing = ApiError::not_held(&repo.id, &file.path, file.sha256.is_some());
+        if error.cause.is_transient() || error.cause.is_wrong_set_up() {
+            self.record_wanted(context.user, &repo.id, &file.commit, Some(&file.path));
+            return ApiError { code: missing.code, ..error.into() };
+        }
+        // Other errors would make clients wait for half a minute, and then take the file for optional.
+        let told: ApiError =
+            if error.cause.is_hidden() { error.into() } else { missing.because(&error.message) };
+        told.shown()
     }
 
     /// Tells a job that it does not get the newest commit.
@@ -178,15 +192,15 @@ impl Hub {
             return Ok(false);
         }
         let Some(gateways) = self.gateways().await else { return Ok(false) };
-        // What everybody may use must not depend on the rights of one user.
-        let credentials = context.credentials().filter(|_| is_private(repo.dir()));
+        let mut asker = Self::asker(context);
+        asker.requester.is_background = true;
         let update = Update {
             gateways: Arc::clone(gateways),
             repo: self.store.repo(&repo.id),
             branch: branch.to_owned(),
             is_old,
-            requester: Requester { is_background: true, ..Requester::of(context.user) },
-            credentials,
+            asker,
+            is_private: is_private(repo.dir()),
             timeout: self.options.timeout,
         };
         self.store.files.unless_outage(self.updates.wait_for(update)).await;

@@ -1,27 +1,44 @@
 //! What `ollama pull HOST:PORT/ORG/NAME:TAG` asks for: a GGUF file of a repository as an image with layers.
 //! The tag chooses the quantization, as on the Hub.
 
+mod templates;
+
 use super::Hub;
 use super::files::Located;
 use crate::cache::cluster::HeldRepo;
+use crate::gateway::message::UpstreamQuery;
+use crate::gateway::upstream::queries::{OLLAMA_SETTING_MAX, OLLAMA_SETTINGS};
 use crate::http::connection::RequestContext;
 use crate::http::error::ApiError;
 use crate::http::response::{ApiResult, HubBody, json_response, value};
 use crate::layout::etag::hex;
+use crate::layout::gguf::chat_template;
 use crate::layout::paths::split_last;
-use crate::layout::repo_id::is_hex;
+use crate::layout::repo_id::{RepoId, is_hex};
 use crate::layout::tree::{RepoFile, Tree};
+use crate::threads::compute;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use hyper::{Method, Response, StatusCode};
+use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use templates::{ChatFormat, FORMATS};
 
 /// What the Hub chooses without a tag.
 pub(super) const DEFAULT_QUANTIZATION: &str = "Q4_K_M";
-/// Files of a repository that become layers, and their types. They are small.
-const SETTINGS: [(&str, &str); 3] = [("template", "template"), ("system", "system"), ("params", "params")];
-const SETTING_MAX: u64 = 1 << 20;
+/// The keys at the start of a model are read in such steps, up to this size.
+const KEYS_STEP: u32 = 4 << 20;
+const KEYS_MAX: usize = 64 << 20;
+const LAYERS_MAX: usize = 64;
+
+/// Templates and other settings by their kind.
+type Settings = BTreeMap<&'static str, Vec<u8>>;
+
+/// The settings that the upstream Hub has made, by their sha256. Ollama asks for them right after the manifest.
+#[derive(Default)]
+pub(super) struct SmallLayers(Mutex<HashMap<(RepoId, String), Vec<u8>>>);
 
 /// Whether the name of a GGUF file ends with this quantization, or is this name.
 fn is_named(file: &RepoFile, tag: &str) -> bool {
@@ -56,7 +73,7 @@ fn projector<'a>(tree: &'a Tree, tag: &str) -> Option<&'a RepoFile> {
     named(tag).or_else(|| named("F16")).or_else(|| ggufs(tree, true).next())
 }
 
-/// Describes the model to Ollama, which reads everything else from the GGUF file.
+/// Describes the model to Ollama, which reads its architecture from the GGUF file.
 fn config(model: &RepoFile) -> Vec<u8> {
     let sha256 = model.sha256.as_deref().unwrap_or_default();
     json!({
@@ -88,6 +105,16 @@ fn layer(kind: &str, sha256: &str, size: u64) -> Value {
     json!({ "mediaType": format!("application/vnd.{kind}"), "digest": format!("sha256:{sha256}"), "size": size })
 }
 
+fn unknown_format(repo: &RepoId, model: &RepoFile) -> ApiError {
+    let path = &model.path;
+    let message = format!(
+        "this cluster cannot make the chat template of {path}, and Ollama would send it bare text. Let Ollama choose \
+         one: run `hf download {repo} {path}`, write `FROM` and the path of that file into a Modelfile, and run \
+         `ollama create NAME`"
+    );
+    ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, message)
+}
+
 impl Hub {
     /// The list of layers.
     pub(crate) async fn ollama_manifest(
@@ -110,15 +137,8 @@ impl Hub {
                 file.size,
             ));
         }
-        for (path, kind) in SETTINGS {
-            if tree.file(path).is_some_and(|file| file.size <= SETTING_MAX)
-                && let Located::Upstream(relay) = self.locate(repo, commit, path, context).await?
-            {
-                relay.gateways.store(&relay.wanted, &mut self.deadline()).await?;
-            }
-            if let Some(content) = self.setting(repo, commit, path).await? {
-                layers.push(layer(&format!("ollama.image.{kind}"), &sha256(&content), content.len() as u64));
-            }
+        for (kind, content) in self.settings(repo, commit, &tree, model, tag, context).await? {
+            layers.push(layer(&format!("ollama.image.{kind}"), &sha256(&content), content.len() as u64));
         }
         let manifest = json!({
             "schemaVersion": 2,
@@ -129,9 +149,101 @@ impl Hub {
         Ok(json_response(StatusCode::OK, &manifest))
     }
 
+    /// Files of the repository come first, as on the Hub. Without a template, Ollama would send a chat model bare
+    /// text.
+    async fn settings(
+        &self,
+        repo: &HeldRepo,
+        commit: &str,
+        tree: &Tree,
+        model: &RepoFile,
+        tag: &str,
+        context: RequestContext<'_>,
+    ) -> Result<Settings, ApiError> {
+        let mut own = Settings::new();
+        for kind in OLLAMA_SETTINGS {
+            if tree.file(kind).is_some_and(|file| file.size <= OLLAMA_SETTING_MAX as u64)
+                && let Located::Upstream(relay) = self.locate(repo, commit, kind, context).await?
+            {
+                relay.gateways.store(&relay.wanted, &mut self.retry()).await?;
+            }
+            own.extend(self.setting(repo, commit, kind).await?.map(|content| (kind, content)));
+        }
+        if own.contains_key("template") {
+            return Ok(own);
+        }
+        let mut made = if tree.is_local() {
+            Settings::new()
+        } else {
+            self.settings_of_upstream(repo, tag, context).await
+        };
+        if !made.contains_key("template")
+            && let Some(jinja) = self.chat_template(repo, commit, model, context).await?
+        {
+            let format = ChatFormat::of(&jinja).ok_or_else(|| unknown_format(&repo.id, model))?;
+            made = Settings::from([("template", format.template.into()), ("params", format.params().into())]);
+        }
+        made.append(&mut own);
+        Ok(made)
+    }
+
+    async fn settings_of_upstream(
+        &self,
+        repo: &HeldRepo,
+        tag: &str,
+        context: RequestContext<'_>,
+    ) -> Settings {
+        let query = UpstreamQuery::OllamaSettings { repo: repo.id.directory(), tag: tag.to_owned() };
+        let answer = self.ask_upstream(context, repo, query).await.unwrap_or_default();
+        let made: Settings = OLLAMA_SETTINGS
+            .into_iter()
+            .filter_map(|kind| Some((kind, answer[kind].as_str()?.into())))
+            .collect();
+        let mut layers = self.small_layers.0.lock();
+        if layers.len() >= LAYERS_MAX {
+            layers.clear();
+        }
+        layers.extend(made.values().map(|content| ((repo.id.clone(), sha256(content)), content.clone())));
+        made
+    }
+
+    /// The template in a model. Of one that is not in the cache yet, only the start is fetched.
+    async fn chat_template(
+        &self,
+        repo: &HeldRepo,
+        commit: &str,
+        model: &RepoFile,
+        context: RequestContext<'_>,
+    ) -> Result<Option<String>, ApiError> {
+        let mut start = Arc::new(Vec::new());
+        while (start.len() as u64) < model.size && start.len() < KEYS_MAX {
+            let offset = start.len() as u64;
+            let len = u64::from(KEYS_STEP).min(model.size - offset);
+            let next = match self.locate(repo, commit, &model.path, context).await? {
+                Located::Here(blob) => repo.store.open(&blob.attr).await?.read_exact(offset, len).await?,
+                Located::Upstream(relay) => {
+                    match relay.gateways.range(&relay.wanted, offset, len as u32).await {
+                        Some(bytes) => bytes.into(),
+                        None => relay
+                            .gateways
+                            .store(&relay.wanted, &mut self.retry())
+                            .await
+                            .map(|()| Vec::new())?,
+                    }
+                }
+            };
+            Arc::make_mut(&mut start).extend(next);
+            let bytes = Arc::clone(&start);
+            if let Ok(template) = compute(move || chat_template(&bytes)).await? {
+                return Ok(template);
+            }
+        }
+        Ok(None)
+    }
+
     async fn setting(&self, repo: &HeldRepo, commit: &str, path: &str) -> Result<Option<Vec<u8>>, ApiError> {
         let Some(blob) = repo.file(commit, path).await? else { return Ok(None) };
-        Ok(Some(repo.store.open(&blob.attr).await?.read_all(SETTING_MAX).await?))
+        Ok(Some(repo.store.open(&blob.attr).await?.read_all(OLLAMA_SETTING_MAX as u64).await?))
     }
 
     /// A layer: the model itself, or something small that is made from the repository.
@@ -151,9 +263,13 @@ impl Hub {
             None => {
                 let mut small: Vec<Vec<u8>> =
                     tree.files.iter().filter(|file| file.sha256.is_some()).map(config).collect();
-                for (path, _) in SETTINGS {
+                for path in OLLAMA_SETTINGS {
                     small.extend(self.setting(repo, commit, path).await?);
                 }
+                small.extend(
+                    FORMATS.iter().flat_map(|format| [format.template.into(), format.params().into()]),
+                );
+                small.extend(self.small_layers.0.lock().get(&(repo.id.clone(), wanted.to_owned())).cloned());
                 let content = small.into_iter().find(|content| sha256(content) == wanted);
                 let content = content.ok_or_else(|| ApiError::no_entry(&repo.id, name))?;
                 let mut response = Response::new(HubBody::Left(Default::default()));

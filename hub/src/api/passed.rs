@@ -3,12 +3,12 @@
 
 use super::{DEFAULT_BRANCH, Hub};
 use crate::cache::cluster::HeldRepo;
-use crate::gateway::message::{RepoList, Requester, UpstreamQuery};
+use crate::gateway::message::{RepoList, UpstreamQuery};
 use crate::http::connection::{RequestContext, endpoint};
 use crate::http::describe::refs;
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
-use crate::http::response::{HubBody, json_response, value};
+use crate::http::response::{ApiResult, HubBody, json_response, value, warn};
 use crate::http::route::Query;
 use crate::layout::repo_id::RepoId;
 use hfcache_base::access::is_private;
@@ -20,22 +20,21 @@ use serde_json::{Value, json};
 const QUERY_MAX: usize = 1_024;
 
 impl Hub {
-    /// Those of the upstream Hub, or else those that are here.
-    pub(super) async fn refs(
-        &self,
-        context: RequestContext<'_>,
-        id: RepoId,
-        with_prs: bool,
-    ) -> Result<Value, ApiError> {
+    /// Those of the upstream Hub, or else those that a bundle has listed, or else those that are here.
+    pub(super) async fn refs(&self, context: RequestContext<'_>, id: RepoId, with_prs: bool) -> ApiResult {
         let repo = self.repo(context, id.clone()).await?;
         let mut here = repo.refs().await?;
         if has_uploads(&repo).await? {
-            return Ok(refs(&here, with_prs));
+            return Ok(json_response(StatusCode::OK, &refs(&here, with_prs)));
         }
         let query = UpstreamQuery::Refs { repo: repo.id.directory(), with_prs };
         let upstream = self.ask_upstream(context, &repo, query).await;
         let Some(upstream) = upstream.filter(|refs| refs["branches"].is_array()) else {
-            return Ok(refs(&here, with_prs));
+            let Some(published) = repo.published_refs().await? else {
+                self.record_refs(context, &repo.id);
+                return only_here(&repo, "branches and tags", &refs(&here, with_prs)).await;
+            };
+            return Ok(json_response(StatusCode::OK, &with_held(published.lists(with_prs), here, with_prs)));
         };
         // llama.cpp only names commits from now on, and relies on the ref that it writes for offline runs.
         if Mounted::of(context.head).is_some()
@@ -45,7 +44,7 @@ impl Hub {
         }
         let pins = repo.pins().await?;
         here.retain(|(name, _)| pins.hold(name));
-        Ok(with_held(upstream, here, with_prs))
+        Ok(json_response(StatusCode::OK, &with_held(upstream, here, with_prs)))
     }
 
     /// A page of the upstream Hub's list. `None` if what is here has to do.
@@ -58,18 +57,27 @@ impl Hub {
         if self.gateways().await.is_none() || has_uploads(repo).await? {
             return Ok(None);
         }
+        let query = Self::query_to_pass_on(context)?;
+        let upstream_query = UpstreamQuery::Page { repo: repo.id.directory(), list, query: query.to_owned() };
+        let answer = self.ask_upstream(context, repo, upstream_query).await;
+        // The rest of the Hub's list cannot come from here.
+        if answer.is_none() && Query::parse(query.as_bytes()).get("p").is_some_and(|page| page != "0") {
+            return Err(ApiError::busy("the upstream Hub does not continue this list; try again later"));
+        }
+        Ok(answer.map(|answer| Self::passed_page(context, &answer)))
+    }
+
+    pub(super) fn query_to_pass_on(context: RequestContext<'_>) -> Result<&str, ApiError> {
         let query = context.head.uri.query().unwrap_or_default();
         if query.len() > QUERY_MAX {
-            return Err(ApiError::too_large(QUERY_MAX, "bytes in its query"));
+            Err(ApiError::too_large(QUERY_MAX, "bytes in its query"))
+        } else {
+            Ok(query)
         }
-        let upstream_query = UpstreamQuery::Page { repo: repo.id.directory(), list, query: query.to_owned() };
-        let Some(answer) = self.ask_upstream(context, repo, upstream_query).await else {
-            // The rest of the Hub's list cannot come from here.
-            if Query::parse(query.as_bytes()).get("p").is_some_and(|page| page != "0") {
-                return Err(ApiError::busy("the upstream Hub does not continue this list; try again later"));
-            }
-            return Ok(None);
-        };
+    }
+
+    /// The response for a page that a gateway has passed on.
+    pub(super) fn passed_page(context: RequestContext<'_>, answer: &Value) -> Response<HubBody> {
         let mut response = json_response(StatusCode::OK, &answer["page"]);
         if let Some(next) = answer["next"].as_str() {
             let url = format!("{}{}?{next}", endpoint(context.head), context.head.uri.path());
@@ -77,33 +85,43 @@ impl Hub {
                 response.headers_mut().insert(LINK, value(&format!("<{url}>; rel=\"next\"")));
             }
         }
-        Ok(Some(response))
+        response
     }
 
-    async fn ask_upstream(
+    /// `None` if there is no answer in time.
+    pub(super) async fn ask_upstream(
         &self,
         context: RequestContext<'_>,
         repo: &HeldRepo,
         query: UpstreamQuery,
     ) -> Option<Value> {
-        let token = context.token().filter(|_| is_private(repo.dir()));
-        self.gateways().await?.pass_on(Requester::of(context.user), query, token, self.options.recheck).await
+        let gateways = self.gateways().await?;
+        let mut asker = Self::asker(context);
+        asker.token = gateways.token_for(&asker, is_private(repo.dir()));
+        gateways.pass_on(&asker, query, self.options.recheck).await.ok()
     }
 
     /// `kernels` only runs the code of publishers that the Hub trusts. Without the Hub, it trusts none.
     pub(super) async fn organization(&self, context: RequestContext<'_>, name: String) -> Value {
         let unknown = json!({ "name": name, "fullname": name });
         let Some(gateways) = self.gateways().await else { return unknown };
+        let mut asker = Self::asker(context);
+        asker.token = gateways.token_for(&asker, false);
         gateways
-            .pass_on(
-                Requester::of(context.user),
-                UpstreamQuery::Organization(name),
-                None,
-                self.options.recheck,
-            )
+            .pass_on(&asker, UpstreamQuery::Organization(name), self.options.recheck)
             .await
             .unwrap_or(unknown)
     }
+}
+
+/// The response with a list that the cache has made. It warns if the Hub's list may be longer.
+pub(super) async fn only_here(repo: &HeldRepo, what: &str, list: &Value) -> ApiResult {
+    let mut response = json_response(StatusCode::OK, list);
+    if !has_uploads(repo).await? {
+        let message = format!("this cluster does not know all {what} of {}, and only lists its own", repo.id);
+        warn(&mut response, &format!("partial-{}-{}", repo.id, what.replace(' ', "-")), &message);
+    }
+    Ok(response)
 }
 
 /// Then a repository of the same name on the upstream Hub does not matter.

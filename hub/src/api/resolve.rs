@@ -4,8 +4,8 @@
 use super::waiting::Wait;
 use super::{DEFAULT_BRANCH, Hub};
 use crate::cache::cluster::{HeldRepo, is_only_rule};
-use crate::gateway::Gateways;
-use crate::gateway::message::Requester;
+use crate::gateway::error::{Cause, DownloadError};
+use crate::gateway::{Gateways, Lookup};
 use crate::http::connection::RequestContext;
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
@@ -14,7 +14,6 @@ use crate::layout::tree::Tree;
 use futures::FutureExt;
 use hfcache_base::access::User;
 use hfcache_base::meta::Timestamp;
-use hyper::StatusCode;
 use std::sync::Arc;
 
 impl Hub {
@@ -118,20 +117,17 @@ impl Hub {
     ) -> Result<(), ApiError> {
         let error = match self.gateways().await {
             Some(gateways) => {
-                match gateways.resolve(Requester::of(context.user), id, revision, is_held).await {
-                    Ok(_) => return Ok(()),
-                    Err(error) if error.is_unavailable() => error,
-                    // Their own token may show them more.
-                    Err(error) if error.is_hidden() => match context.credentials() {
-                        Some(credentials) => {
-                            let visited = self.visit(credentials, id, revision).await;
-                            // Many use any token, because this endpoint needs none.
-                            let is_unknown = |e: &ApiError| e.status == StatusCode::UNAUTHORIZED;
-                            return visited.map_err(|e| if is_unknown(&e) { error } else { e });
-                        }
-                        None => return Err(error),
-                    },
-                    Err(error) => return Err(error),
+                let lookup = Lookup { is_optional: is_held, needs_list: false };
+                match gateways.resolve(&Self::asker(context), id, revision, lookup).await {
+                    Ok(_) => {
+                        context
+                            .credentials()
+                            .iter()
+                            .for_each(|user| self.checked_in.add(&id.directory(), user.uid));
+                        return Ok(());
+                    }
+                    Err(error) if error.cause.is_cut_off() => error.into(),
+                    Err(error) => return Err(error.into()),
                 }
             }
             None => self.missing(context.user, id, revision).await?.recorded(),
@@ -176,37 +172,50 @@ impl Hub {
                 None => Err(self.missing(context.user, id, revision).await?),
             };
         };
-        let requester = Requester::of(context.user);
-        let found = match (gateways.preview(requester, id, revision, None).await, context.token()) {
-            (Err(error), Some(token)) if error.is_hidden() => {
-                gateways.preview(requester, id, revision, Some(token)).await
-            }
-            (found, _) => found,
-        };
-        found.map(|(commit, tree)| (commit, Arc::new(tree))).or_else(|error| held.ok_or(error))
+        let found = gateways.preview(&Self::asker(context), id, revision).await;
+        found.map(|(commit, tree)| (commit, Arc::new(tree))).or_else(|error| held.ok_or(error.into()))
     }
 
-    /// The complete list of files. Older clients do not store it, but a gateway can.
+    /// The complete list of files. Older clients do not store it, but a gateway can. Without a list, the inner
+    /// error says why no gateway has got it.
     pub(super) async fn complete_tree(
         &self,
+        context: RequestContext<'_>,
+        repo: &HeldRepo,
+        commit: &str,
+    ) -> Result<Result<Arc<Tree>, Option<DownloadError>>, ApiError> {
+        if let Some(tree) = repo.tree(commit).await? {
+            return Ok(Ok(tree));
+        }
+        let Some(gateways) = self.gateways().await else { return Ok(Err(None)) };
+        // While the upstream Hub is away, the files that are here must load without it.
+        let lookup = Lookup { is_optional: gateways.upstream_failure().is_some(), needs_list: true };
+        match gateways.resolve(&Self::asker(context), &repo.id, commit, lookup).await {
+            Ok(_) => Ok(repo.tree(commit).await?.ok_or(None)),
+            Err(error) => Ok(Err(Some(error))),
+        }
+    }
+
+    /// The same for a commit that a gateway has stored without its list. It waits while that arrives. `None` if
+    /// it is too long.
+    pub(super) async fn long_tree(
+        &self,
+        context: RequestContext<'_>,
         repo: &HeldRepo,
         commit: &str,
     ) -> Result<Option<Arc<Tree>>, ApiError> {
-        if let Some(tree) = repo.tree(commit).await? {
-            return Ok(Some(tree));
-        }
-        let requester = Requester::of(repo.store.user.as_ref());
-        match self.gateways().await {
-            // While the upstream Hub is away, the files that are here must load without it.
-            Some(gateways)
-                if gateways
-                    .resolve(requester, &repo.id, commit, gateways.upstream_failure().is_some())
-                    .await
-                    .is_ok() =>
-            {
-                Ok(repo.tree(commit).await?)
-            }
-            _ => Ok(None),
+        Wait::new(self, context, &repo.id).run(|_| self.try_long_tree(context, repo, commit).boxed()).await
+    }
+
+    async fn try_long_tree(
+        &self,
+        context: RequestContext<'_>,
+        repo: &HeldRepo,
+        commit: &str,
+    ) -> Result<Option<Arc<Tree>>, ApiError> {
+        match self.complete_tree(context, repo, commit).await? {
+            Err(Some(error)) if error.cause != Cause::TooManyFiles => Err(error.into()),
+            tree => Ok(tree.ok()),
         }
     }
 

@@ -1,7 +1,7 @@
 //! How long a request waits while the upstream Hub, a gateway or the cluster is away.
 
 use super::Hub;
-use crate::gateway::deadline::Deadline;
+use crate::gateway::retry::{Retried, Retry};
 use crate::http::connection::RequestContext;
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
@@ -13,14 +13,13 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// For clients with a cache of their own. Most give up after 10 seconds, and ask again by themselves.
-const SHORT_WAIT: Duration = Duration::from_secs(5);
 /// After a failure, loaders ask for other files within this time. They do not wait all over again.
 const FAILURE_WINDOW: Duration = Duration::from_secs(5);
 
 impl Hub {
-    pub(super) fn deadline(&self) -> Deadline {
-        Deadline::new(&self.options.clock, self.options.timeout)
+    /// For a job, or for a transfer that has begun.
+    pub(super) fn retry(&self) -> Retry {
+        Retry::new(&self.options.clock, Retried::Job(self.options.timeout))
     }
 }
 
@@ -33,7 +32,7 @@ pub(super) struct Wait<'a> {
     uid: u32,
     /// Its cache is the mount, and it waits as long as the node says.
     is_job: bool,
-    pub(super) deadline: Deadline,
+    pub(super) retry: Retry,
     pub(super) fault: LastFault,
 }
 
@@ -41,15 +40,21 @@ impl<'a> Wait<'a> {
     pub(super) fn new(hub: &'a Hub, context: RequestContext<'_>, repo: &'a RepoId) -> Self {
         let uid = context.user.map_or(u32::MAX, |user| user.uid);
         let is_job = Mounted::of(context.head).is_some();
-        let limit = if !is_job {
-            SHORT_WAIT
-        } else if hub.timed_out.is_recent(repo, uid, FAILURE_WINDOW) {
-            Duration::ZERO
+        let retried = if !is_job {
+            Retried::Request
+        } else if hub.timed_out.is_recent(&repo.directory(), uid, FAILURE_WINDOW) {
+            Retried::Job(Duration::ZERO)
         } else {
-            hub.options.timeout
+            Retried::Job(hub.options.timeout)
         };
-        let deadline = Deadline::new(&hub.options.clock, limit);
-        Self { hub, repo, uid, is_job, deadline, fault: LastFault::default() }
+        Self {
+            hub,
+            repo,
+            uid,
+            is_job,
+            retry: Retry::new(&hub.options.clock, retried),
+            fault: LastFault::default(),
+        }
     }
 
     /// Repeats an attempt until it succeeds, fails for good, or the time is up.
@@ -63,29 +68,25 @@ impl<'a> Wait<'a> {
                 Err(error) => error,
             };
             *self.fault.lock() = Some((self.hub.options.clock.now(), error.message.clone()));
-            self.retry(error).await?;
+            self.pause(error).await?;
         }
     }
 
     /// Pauses before the next attempt, or returns what to tell the client.
-    async fn retry(&mut self, error: ApiError) -> Result<(), ApiError> {
-        if !self.is_job && !error.is_busy() {
+    async fn pause(&mut self, error: ApiError) -> Result<(), ApiError> {
+        let Err(last) = self.retry.after(error.clone().into()).await else { return Ok(()) };
+        if !self.is_job || !last.cause.is_transient() {
             return Err(error);
         }
-        match self.deadline.retry(error).await {
-            Err(error) if self.is_job && error.is_transient() => {
-                self.hub.timed_out.add(self.repo, self.uid);
-                let message = format!(
-                    "gave up on {} after {} s without progress, because {}. Start the job again later; the download \
-                     will continue",
-                    self.repo,
-                    self.hub.options.timeout.as_secs(),
-                    error.message
-                );
-                // After a status from 500, clients would ask again and again.
-                Err(ApiError { status: StatusCode::FAILED_DEPENDENCY, message, ..error }.shown())
-            }
-            retried => retried,
-        }
+        self.hub.timed_out.add(&self.repo.directory(), self.uid);
+        let message = format!(
+            "gave up on {} after {} s without progress, because {}. Start the job again later; the download will \
+             continue",
+            self.repo,
+            self.hub.options.timeout.as_secs(),
+            error.message
+        );
+        // After a status from 500, clients would ask again and again.
+        Err(ApiError { status: StatusCode::FAILED_DEPENDENCY, message, ..error }.shown())
     }
 }

@@ -1,7 +1,7 @@
 //! Tells from a request what its client is after, for `hfcache wanted`.
 
-use super::Hub;
 use super::ollama::DEFAULT_QUANTIZATION;
+use super::{DEFAULT_BRANCH, Hub};
 use crate::http::connection::RequestContext;
 use crate::http::response::text;
 use crate::http::route::Route;
@@ -28,7 +28,7 @@ fn is_sent_by(context: RequestContext<'_>, libraries: &[&str]) -> bool {
 impl Hub {
     /// Records a request for a revision that is missing.
     pub(super) fn record_request(&self, context: RequestContext<'_>, repo: &RepoId, revision: &str) {
-        let mut wanted = Wanted { revision: revision.to_owned(), path: None, all: false };
+        let mut wanted = Wanted { revision: revision.to_owned(), path: None, all: false, refs: false };
         match Route::find(&context.head.method, context.head.uri.path()) {
             Some(Route::File { path, .. } | Route::Pull { path, .. }) => {
                 wanted.path = Some(path);
@@ -47,18 +47,25 @@ impl Hub {
         self.wanted.note(uid(context.user), repo, wanted);
     }
 
+    /// Records that a client has got only those branches and tags that are here.
+    pub(super) fn record_refs(&self, context: RequestContext<'_>, repo: &RepoId) {
+        let wanted = Wanted { revision: DEFAULT_BRANCH.into(), refs: true, ..Wanted::default() };
+        self.wanted.note(uid(context.user), repo, wanted);
+    }
+
     /// Remembers that a client may be about to download a whole revision.
     pub(super) fn record_listing(&self, context: RequestContext<'_>, repo: &RepoId) {
         if !is_sent_by(context, &LOADERS) {
-            self.listings.add(repo, uid(context.user));
+            self.listings.add(&repo.directory(), uid(context.user));
         }
     }
 
     /// Records that a commit lacks a file, or its list of files.
     pub(super) fn record_wanted(&self, user: Option<&User>, repo: &RepoId, commit: &str, path: Option<&str>) {
         // Such a client stops at its first failure. Whether it wants all quantisations shows in the record.
-        let all = self.listings.is_recent(repo, uid(user), LISTING_AGE_MAX) && !path.is_some_and(is_gguf);
-        let wanted = Wanted { revision: commit.to_owned(), path: path.map(str::to_owned), all };
+        let all = self.listings.is_recent(&repo.directory(), uid(user), LISTING_AGE_MAX)
+            && !path.is_some_and(is_gguf);
+        let wanted = Wanted { revision: commit.to_owned(), path: path.map(str::to_owned), all, refs: false };
         self.wanted.note(uid(user), repo, wanted);
     }
 }

@@ -4,11 +4,15 @@ use crate::cache::add::{Addition, NewCommit};
 use crate::cache::directory::hashing::{hash, read_small};
 use crate::cache::directory::import_session::origin;
 use crate::cache::directory::{PlainCache, PlainRepo};
-use crate::gateway::deadline::DOWNLOAD_TIMEOUT;
-use crate::gateway::message::WantedFile;
+use crate::cache::published_refs::PublishedRefs;
+use crate::cache::records::{Claims, Records};
+use crate::gateway::error::{Cause, DownloadError};
+use crate::gateway::message::{UpstreamQuery, WantedFile};
 use crate::gateway::pieces::{Pieces, Source};
-use crate::gateway::upstream::{Upstream, UpstreamOptions, named_in};
-use crate::http::error::ApiError;
+use crate::gateway::retry::{DOWNLOAD_TIMEOUT, Retried, Retry};
+use crate::gateway::upstream::repos::{Listing, named_in};
+use crate::gateway::upstream::{Upstream, UpstreamOptions};
+use crate::http::credentials::Token;
 use crate::layout::etag::Naming;
 use crate::layout::origin::CommitSource;
 use crate::layout::paths::{BLOBS, INCOMPLETE, RepoLock};
@@ -16,6 +20,7 @@ use crate::layout::repo_id::{RepoAt, RepoId, RepoKind, is_commit};
 use crate::layout::tree::{RepoFile, Tree};
 use crate::wanted::choice::FileChoice;
 use futures::{StreamExt, TryStreamExt, stream};
+use hfcache_base::seam::Clock;
 use hfcache_base::{Error, Kind, Result};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,9 +31,9 @@ use std::sync::Arc;
 const CONCURRENT_FILES: usize = 4;
 const CONFIG_MAX: u64 = 4 << 20;
 
-fn failure(error: ApiError) -> Error {
+fn failure(error: DownloadError) -> Error {
     let advice =
-        if error.is_hidden() { "; check the name, or set HF_TOKEN to a token with access" } else { "" };
+        if error.cause.is_hidden() { "; check the name, or set HF_TOKEN to a token with access" } else { "" };
     Error::new(Kind::Unavailable, error.message + advice)
 }
 
@@ -46,6 +51,8 @@ pub struct Remote {
     asked: RepoAt,
     commit: String,
     tree: Tree,
+    /// `None` if the Hub does not list them.
+    refs: Option<PublishedRefs>,
 }
 
 impl Remote {
@@ -61,27 +68,43 @@ impl Remote {
 }
 
 impl Downloader {
-    pub fn new(options: UpstreamOptions, cache: PlainCache) -> Result<Self> {
-        let mut upstream = Upstream::new(options)?;
-        // Nobody else could take over.
-        upstream.retry_time = DOWNLOAD_TIMEOUT;
-        Ok(Self { upstream: Arc::new(upstream), cache })
+    /// The token in the options is the user's own.
+    pub fn new(mut options: UpstreamOptions, cache: PlainCache, clock: &Arc<dyn Clock>) -> Result<Self> {
+        let token = options.token.take().as_deref().map(Token::of_any_form);
+        Ok(Self { upstream: Arc::new(Upstream::new(&options, clock)?.for_user(None, token)), cache })
     }
 
-    /// Waits while the Hub limits requests.
+    fn retry(&self) -> Retry {
+        Retry::new(&self.upstream.clock, Retried::Job(DOWNLOAD_TIMEOUT))
+    }
+
+    /// Waits while the Hub limits requests. Without a connection, it fails at once.
     pub async fn look_up(&self, asked: &RepoAt) -> Result<Remote> {
-        let revision = asked.revision.as_deref().unwrap_or("main");
-        let (commit, about) = loop {
-            match self.upstream.describe(&asked.id, revision).await {
-                Err(error) if error.is_limited => tokio::time::sleep(error.pause().unwrap_or_default()).await,
-                described => break described.map_err(failure)?,
+        let mut retry = self.retry();
+        loop {
+            match self.try_look_up(asked).await {
+                Err(error) if error.cause == Cause::RateLimited => {
+                    retry.after(error).await.map_err(failure)?
+                }
+                found => return found.map_err(failure),
             }
+        }
+    }
+
+    async fn try_look_up(&self, asked: &RepoAt) -> Result<Remote, DownloadError> {
+        let described =
+            self.upstream.describe(&asked.id, asked.revision.as_deref().unwrap_or("main")).await?;
+        let id = named_in(&asked.id, &described.about);
+        let upstream = self.upstream.with_access(&id, &described).await?;
+        let refs = match upstream.answer(&UpstreamQuery::Refs { repo: id.directory(), with_prs: true }).await
+        {
+            Err(error) if error.cause == Cause::RateLimited => return Err(error),
+            answer => answer.ok().and_then(|answer| PublishedRefs::of(&answer, upstream.clock.wall())),
         };
-        let id = named_in(&asked.id, &about);
-        self.upstream.check_gate(&id, &about).await.map_err(failure)?;
-        let tree = self.upstream.tree(&id, &commit, about).await.map_err(failure)?;
+        let tree = upstream.tree(&id, &described, Listing::Complete).await?;
+        let commit = described.commit;
         let at = RepoAt { id, revision: Some(commit.clone()) };
-        Ok(Remote { at, files: tree.files.clone(), asked: asked.clone(), commit, tree })
+        Ok(Remote { at, files: tree.files.clone(), asked: asked.clone(), commit, tree, refs })
     }
 
     /// Continues an interrupted download. `progress` gets numbers of bytes, also of what is there already.
@@ -114,7 +137,10 @@ impl Downloader {
             refs: Vec::new(),
             aliases,
             origin: origin(source),
-            claims: Default::default(),
+            claims: Claims {
+                restriction: None,
+                records: Records { published_refs: remote.refs.clone(), ..Records::default() },
+            },
         };
         repo.repo.add(&repo.repo.lock(RepoLock::Commit).await?, &addition).await?;
         match remote.asked.revision.as_deref().unwrap_or("main") {
@@ -133,7 +159,7 @@ impl Downloader {
         }
         let unfinished = repo.blob(&format!("{etag}.bundle{INCOMPLETE}"));
         let mut draft = File::options().read(true).append(true).create(true).open(&unfinished)?;
-        let done = draft.metadata()?.len().min(size);
+        let mut done = draft.metadata()?.len().min(size);
         progress(done);
         let source = Source {
             upstream: Arc::clone(&self.upstream),
@@ -141,14 +167,25 @@ impl Downloader {
             file,
             is_background: false,
         };
-        let mut pieces = Pieces::start(Arc::new(source), done..size).await.map_err(failure)?;
-        loop {
-            let batch = pieces.next().await.map_err(failure)?;
-            if batch.is_empty() {
-                break;
+        let source = Arc::new(source);
+        // Nobody else could take over.
+        let mut retry = self.retry();
+        while done < size {
+            let mut received = Pieces::start(Arc::clone(&source), done..size).await;
+            while let Ok(pieces) = &mut received {
+                match pieces.next().await {
+                    Ok(batch) if batch.is_empty() => break,
+                    Ok(batch) => {
+                        draft.write_all(&batch)?;
+                        done += batch.len() as u64;
+                        progress(batch.len() as u64);
+                    }
+                    Err(error) => received = Err(error),
+                }
             }
-            draft.write_all(&batch)?;
-            progress(batch.len() as u64);
+            let Err(error) = received else { break };
+            retry.advance(done);
+            retry.after(error).await.map_err(failure)?;
         }
         let naming = Naming::of(&etag);
         let hashed = tokio::task::spawn_blocking(move || {

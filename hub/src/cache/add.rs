@@ -164,10 +164,13 @@ impl Repo {
         Ok(stayed)
     }
 
-    /// Stores the pull requests and pins of an addition, once its branches are there. Returns their paths.
+    /// Stores the pull requests, pins and lists of an addition, once its branches are there. Returns their paths.
     async fn add_records(&self, addition: &Addition) -> Result<Vec<String>> {
         let records = &addition.claims.records;
         let mut paths = Vec::new();
+        if let Some(refs) = &records.published_refs {
+            paths.extend(self.put_published_refs(refs).await?);
+        }
         for (number, pull) in &records.pulls {
             let path = self.pull_path(*number);
             let json = json!(pull).to_string();
@@ -229,6 +232,19 @@ impl Repo {
         }
     }
 
+    /// Stores a commit of the Hub without its list. Of the given files, it gets those whose content is here.
+    pub(crate) async fn put_unlisted(
+        &self,
+        _: &Locked,
+        commit: &str,
+        files: &[RepoFile],
+        origin: &Origin,
+    ) -> Result<()> {
+        self.record_origin(commit, origin).await?;
+        self.io.make_dir(&self.id.snapshot_path(commit)).await?;
+        self.link_all_here(commit, files.iter().collect()).await
+    }
+
     async fn add_commit(&self, lock: &Locked, new: &NewCommit, origin: &Origin) -> Result<()> {
         let NewCommit { commit, tree, files, absent, unchecked, is_from_hub } = new;
         if let Some(list) = tree.as_ref().filter(|_| *is_from_hub) {
@@ -268,10 +284,12 @@ impl Repo {
 
     /// Does nothing if the commit has an origin.
     pub(crate) async fn record_origin(&self, commit: &str, origin: &Origin) -> Result<()> {
-        match self.origin(commit).await? {
-            Some(_) => Ok(()),
-            None => self.io.put(&self.id.origin_path(commit), &origin.to_json()).await,
+        if self.origin(commit).await?.is_some() {
+            return Ok(());
         }
+        let path = self.id.origin_path(commit);
+        self.io.put(&path, &origin.to_json()).await?;
+        self.io.mark_untouched(&path).await
     }
 
     /// Stores the complete list of files of a commit.

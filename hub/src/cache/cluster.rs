@@ -1,6 +1,7 @@
 //! The cache of a cluster, through the files of a node and never through its mount. Everything is done with
 //! the permissions of a user.
 
+mod askers;
 mod blobs;
 pub(crate) mod catalogue;
 pub(crate) mod content;
@@ -20,6 +21,7 @@ pub(crate) mod removal;
 pub(crate) mod store;
 pub(crate) mod stored;
 pub(crate) mod trash;
+pub(crate) mod unchecked;
 
 use super::io::{CacheIo, Stat};
 use super::repo::Repo;

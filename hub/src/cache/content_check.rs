@@ -37,10 +37,20 @@ impl Repo {
         Ok(content_check)
     }
 
-    /// Whether the commit is in the cache with a list that names this file.
+    /// Whether a gateway has stored the commit without its list, because that is long.
+    pub(crate) async fn is_unlisted_download(&self, commit: &str) -> Result<bool> {
+        Ok(self.io.stat(&self.id.tree_path(commit)).await?.is_none()
+            && self.io.stat(&self.id.snapshot_path(commit)).await?.is_some()
+            && self.origin(commit).await?.is_some_and(|origin| origin.is_download()))
+    }
+
+    /// Whether the commit is in the cache, and a gateway may add this file: its list names it, or else the
+    /// gateway has asked the upstream Hub.
     pub(crate) async fn lists(&self, commit: &str, path: &str, etag: &str) -> Result<bool> {
-        let content_check = self.content_check(commit).await?;
-        Ok(content_check.list.is_some() && content_check.admit_file(path, etag).is_ok())
+        match self.tree(commit).await? {
+            Some(list) => Ok(list.file(path).is_some_and(|file| file.etag() == etag)),
+            None => self.is_unlisted_download(commit).await,
+        }
     }
 }
 

@@ -54,6 +54,10 @@ pub(crate) trait CacheIo: Send + Sync {
     async fn mark(&self, path: &str) -> Result<()>;
     /// Sets the time of the last change to now.
     async fn touch(&self, path: &str) -> Result<()>;
+    /// Keeps a new file apart from one that was touched, where uses are recorded that way.
+    async fn mark_untouched(&self, _path: &str) -> Result<()> {
+        Ok(())
+    }
     /// Returns `false` if the name exists.
     async fn symlink(&self, path: &str, target: &str) -> Result<bool>;
     /// Replaces what is at `to`. Does nothing if there is nothing at `from`.

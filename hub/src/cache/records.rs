@@ -1,5 +1,6 @@
 //! What a repository has besides its commits and branches, and keeps on its way out of a cache and into one.
 
+use super::published_refs::PublishedRefs;
 use super::pulls::PullRequest;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::rules::imported::{Author, Restriction};
@@ -20,6 +21,8 @@ pub(crate) struct Records {
     /// By their number.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) pulls: BTreeMap<u64, PullRequest>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) published_refs: Option<PublishedRefs>,
     /// Only a backup has them. Otherwise, the origins tell who pays.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) payers: Option<Payers>,

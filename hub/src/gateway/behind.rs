@@ -1,14 +1,13 @@
 //! Keeps a branch from waiting for files that cannot come, and records why it stays behind if it needs them.
 
+use super::error::{Cause, DownloadError};
 use super::message::WantedFile;
 use super::rules::Rules;
 use crate::cache::cluster::store::Store;
 use crate::cache::repo::Repo;
-use crate::http::error::{ApiError, GATED};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::Result;
 use hfcache_base::access::is_private;
-use hyper::StatusCode;
 
 /// After the upstream Hub was asked about a branch.
 pub(super) async fn checked(
@@ -16,13 +15,12 @@ pub(super) async fn checked(
     rules: &Rules,
     id: &RepoId,
     branch: &str,
-    answer: &Result<String, ApiError>,
+    answer: &Result<String, DownloadError>,
 ) {
     let record = async {
         let Some(repo) = store.held(id).await? else { return Ok(()) };
         if let Err(error) = answer {
-            let is_closed = error.status == StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS
-                || error.code == Some(GATED) && !is_private(repo.dir());
+            let is_closed = error.cause == Cause::SiteRule || error.is_gated() && !is_private(repo.dir());
             return if is_closed { repo.give_up(branch, &[], &error.message).await } else { Ok(()) };
         }
         let Some((old, new)) = repo.pending(branch).await? else { return Ok(()) };
@@ -39,13 +37,15 @@ pub(super) async fn checked(
 }
 
 /// After the download of a file has failed.
-pub(super) async fn refused(repo: &Repo, file: &WantedFile, error: &ApiError) {
+pub(super) async fn refused(repo: &Repo, file: &WantedFile, error: &DownloadError) {
     // These say nothing about the file, or depend on who asks.
-    if error.is_transient() || error.status == StatusCode::CONFLICT || error.is_hidden() {
+    let cause = error.cause;
+    if cause.is_transient() || cause.is_wrong_set_up() || cause.is_hidden() || cause == Cause::CommitRemoved {
         return;
     }
     // A small file that is damaged or has no space will come later, and jobs would miss it.
-    let is_lasting = file.sha256.is_some() || error.status.is_client_error();
+    let is_lasting =
+        file.sha256.is_some() || !matches!(cause, Cause::WrongResponse | Cause::CacheFull | Cause::Other);
     let paths = Vec::from_iter(is_lasting.then(|| file.path.clone()));
     let mut reason = error.message.clone();
     if !reason.contains(&file.path) {

@@ -1,26 +1,38 @@
-//! Stores the commits of an upstream Hub with their lists of files, and who may use them.
+//! Stores the commits of an upstream Hub with their lists of files. A commit with very many files only gets
+//! its list when somebody asks for that.
 
+use super::access::{Access, Audience};
 use super::download::FetchError;
+use super::error::{Cause, DownloadError};
 use super::interest::Interest;
+use super::message::WantedFile;
 use super::pieces::Source;
 use super::rules::Rules;
-use super::upstream::{Upstream, is_gated, is_unknown_route, named_in};
-use crate::accounts::AccountNames;
+use super::upstream::Upstream;
+use super::upstream::repos::{Description, Listing, is_restricted, named_in, too_many_files};
 use crate::cache::cluster::store::Store;
-use crate::http::credentials::UpstreamCredentials;
+use crate::cache::repo::Repo;
 use crate::http::error::ApiError;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::{RepoId, is_commit};
-use crate::layout::tree::RepoFile;
-use hyper::StatusCode;
+use crate::layout::tree::{RepoFile, Tree};
+use hfcache_base::Kind;
+use parking_lot::Mutex;
 use serde_json::Value;
+use std::collections::HashSet;
 use std::sync::Arc;
 
+/// With more files in the cache, a branch gets the whole list of its next commit.
+const CARRIED_MAX: usize = 100;
+const TOO_LARGE_MAX: usize = 10_000;
+
 pub(super) struct Commits {
-    pub(super) store: Store,
-    pub(super) rules: Rules,
-    pub(super) accounts: Arc<dyn AccountNames>,
+    store: Store,
+    rules: Rules,
+    pub(super) access: Access,
+    /// The commits whose list cannot be stored. Finding that out takes hundreds of requests.
+    too_large: Mutex<HashSet<String>>,
 }
 
 /// Runs a download if the cache lists its file. If the commit is removed, the error tells the caller to ask
@@ -39,23 +51,104 @@ pub(super) async fn while_listed(
         }
     }
     let message = format!("{} was removed from the cache during the download; try again", repo.id);
-    Err(ApiError::new(StatusCode::CONFLICT, message).into())
+    Err(DownloadError::new(Cause::CommitRemoved, message).into())
 }
 
 impl Commits {
-    /// The commit of a revision and the description of its repository, if the rules and the token allow its
-    /// download.
-    pub(super) async fn describe(
+    pub(super) fn new(store: Store, rules: Rules, access: Access) -> Self {
+        Self { store, rules, access, too_large: Mutex::default() }
+    }
+
+    /// The description of a revision, if the rules allow its download.
+    async fn describe(
         &self,
         upstream: &Upstream,
         id: &RepoId,
         revision: &str,
-    ) -> Result<(String, Value), ApiError> {
-        let (commit, about) = upstream.describe(id, revision).await?;
-        self.rules.check(id, &about, None)?;
-        self.rules.check(&named_in(id, &about), &about, None)?;
-        upstream.check_gate(id, &about).await?;
-        Ok((commit, about))
+    ) -> Result<Description, DownloadError> {
+        let described = upstream.describe(id, revision).await?;
+        self.rules.check(id, &described.about, None)?;
+        self.rules.check(&named_in(id, &described.about), &described.about, None)?;
+        Ok(described)
+    }
+
+    /// The commit of a revision and its files. Stores nothing.
+    pub(super) async fn preview(
+        &self,
+        upstream: &Upstream,
+        id: &RepoId,
+        revision: &str,
+    ) -> Result<(String, Tree), DownloadError> {
+        let described = self.describe(upstream, id, revision).await?;
+        let tree = self
+            .list(&upstream.with_access(id, &described).await?, id, &described, Listing::Complete)
+            .await?;
+        Ok((described.commit, tree))
+    }
+
+    async fn list(
+        &self,
+        upstream: &Upstream,
+        id: &RepoId,
+        described: &Description,
+        listing: Listing,
+    ) -> Result<Tree, DownloadError> {
+        if self.too_large.lock().contains(&described.commit) {
+            return Err(too_many_files(id));
+        }
+        let tree = upstream.tree(id, described, listing).await;
+        if listing == Listing::Complete
+            && tree.as_ref().is_err_and(|error| error.cause == Cause::TooManyFiles)
+        {
+            self.set_too_large(&described.commit);
+        }
+        tree
+    }
+
+    fn set_too_large(&self, commit: &str) {
+        let mut all = self.too_large.lock();
+        if all.len() >= TOO_LARGE_MAX {
+            all.clear();
+        }
+        all.insert(commit.to_owned());
+    }
+
+    /// Fails unless the rules of the site allow the download of a file.
+    pub(super) async fn check_rules(
+        &self,
+        upstream: &Upstream,
+        id: &RepoId,
+        file: &WantedFile,
+    ) -> Result<(), DownloadError> {
+        let mut about = Value::Null;
+        if self.rules.has_licenses() {
+            let known = self.store.repo(id).tree(&file.commit).await?.map(|tree| tree.about["info"].clone());
+            about = match known.filter(|about| !about.is_null()) {
+                Some(about) => about,
+                None => self.access.recent(upstream, id, &file.commit).await?,
+            };
+        }
+        self.rules.check(id, &about, Some(&file.path))
+    }
+
+    /// In a commit without a list, only the upstream Hub can confirm what a node says about a file.
+    pub(super) async fn confirm(
+        &self,
+        upstream: &Upstream,
+        id: &RepoId,
+        file: &WantedFile,
+    ) -> Result<(), DownloadError> {
+        if !self.store.repo(id).is_unlisted_download(&file.commit).await? {
+            return Ok(());
+        }
+        let published = upstream.file(id, &file.commit, &file.path).await?;
+        if (published.etag(), published.size) != (file.etag(), file.size) {
+            return Err(DownloadError::new(
+                Cause::NoFile,
+                format!("{} has another {}", upstream.host(), file.path),
+            ));
+        }
+        Ok(())
     }
 
     /// Fails unless this gateway could download every file that the cache has of a commit. Returns the commit
@@ -65,145 +158,206 @@ impl Commits {
         upstream: &Upstream,
         id: &RepoId,
         commit: &str,
-    ) -> Result<String, ApiError> {
+    ) -> Result<String, DownloadError> {
         let repo = self.store.repo(id);
         let mut list = if repo.has_hub_list(commit).await? { repo.tree(commit).await? } else { None };
-        let mut present: Vec<(String, String)> = Vec::new();
+        let mut present: Vec<RepoFile> = Vec::new();
         if let Some(list) = &list {
             let blobs = repo.blobs().await?;
-            let stored = list.files.iter().filter(|file| blobs.contains(file.etag()));
-            present.extend(stored.map(|file| (file.path.clone(), file.etag().to_owned())));
+            present.extend(list.files.iter().filter(|file| blobs.contains(file.etag())).cloned());
         } else {
-            let entries = repo.snapshot(commit).await?.into_iter().filter(|entry| entry.content.is_some());
-            present.extend(entries.map(|entry| (entry.path, entry.etag.unwrap_or_default())));
+            present.extend(repo.snapshot(commit).await?.into_iter().filter_map(|entry| {
+                Some(RepoFile::of_blob(entry.path, entry.etag.unwrap_or_default(), entry.content?.stat.size))
+            }));
         }
         // First, because the caller takes the refusal for a gated repository as a yes.
-        present.iter().try_for_each(|(path, _)| self.rules.check_file(path))?;
-        let (found, about) = self.describe(upstream, id, commit).await?;
-        let list = match list.take() {
-            Some(list) => list,
-            None => Arc::new(upstream.tree(id, &found, about).await?),
+        present.iter().try_for_each(|file| self.rules.check_file(&file.path))?;
+        let described = self.describe(upstream, id, commit).await?;
+        upstream.check_gate(id, &described).await?;
+        if list.is_none() && !repo.is_unlisted_download(commit).await? {
+            list = Some(Arc::new(self.list(upstream, id, &described, Listing::Complete).await?));
+        }
+        let is_other = |file: &&RepoFile| {
+            list.as_ref()
+                .is_some_and(|list| list.file(&file.path).is_none_or(|listed| listed.etag() != file.etag()))
         };
-        let mut largest: Option<&RepoFile> = None;
-        for (path, etag) in &present {
-            let file = list.file(path).filter(|file| file.etag() == etag);
-            let unlisted =
-                || ApiError::new(StatusCode::NOT_FOUND, format!("{} has no such {path}", upstream.host()));
-            largest = largest.into_iter().chain([file.ok_or_else(unlisted)?]).max_by_key(|file| file.size);
+        if let Some(file) = present.iter().find(is_other) {
+            return Err(DownloadError::new(
+                Cause::NoFile,
+                format!("{} has no such {}", upstream.host(), file.path),
+            ));
         }
         // A Hub may still describe a repository whose content it has blocked.
-        if let Some(file) = largest {
-            upstream.probe(id, &found, &file.path).await?;
+        if let Some(file) = present.iter().max_by_key(|file| file.size) {
+            upstream.probe(id, &described.commit, &file.path).await?;
         }
-        Ok(found)
+        Ok(described.commit)
     }
 
-    /// Describes a repository for a user. They lose their access here if the upstream Hub knows them and says no.
-    async fn describe_for(
-        &self,
-        upstream: &Upstream,
-        id: &RepoId,
-        revision: &str,
-        uid: u32,
-    ) -> Result<(String, Value), ApiError> {
-        let described = match upstream.check_access(id).await {
-            Ok(()) => self.describe(upstream, id, revision).await,
-            // Only those with access get the description of a private repository.
-            Err(unknown) if is_unknown_route(&unknown) => match self.describe(upstream, id, revision).await {
-                Ok((_, about)) if is_gated(&about) => {
-                    let message = format!("{} does not tell who may use {id}", upstream.host());
-                    Err(ApiError::new(StatusCode::FORBIDDEN, message))
-                }
-                described => described,
-            },
-            Err(error) => Err(error),
-        };
-        // Other errors have other reasons, such as a token that has expired.
-        if described.as_ref().is_err_and(ApiError::is_final) {
-            self.store.revoke(id, uid, &self.accounts).await?;
-        }
-        described
-    }
-
-    /// Stores the commit that a revision means, with its list of files. From then on, a user with their own
-    /// token may use the repository.
+    /// Stores the commit that a revision means. From then on, the asking user may use the repository.
     pub(super) async fn store_commit(
         &self,
         upstream: &Upstream,
         asked: &RepoId,
         revision: &str,
-        credentials: Option<UpstreamCredentials>,
+        listing: Listing,
         interest: &Interest,
-    ) -> Result<String, ApiError> {
-        let mut id = self.store.stored_name(asked).await?;
-        if let Some(commit) = self.uploaded(&id, revision).await? {
+    ) -> Result<String, DownloadError> {
+        let known = self.store.stored_name(asked).await?;
+        if let Some(commit) = self.uploaded(&known, revision).await? {
             return Ok(commit);
         }
-        let upstream = credentials
-            .as_ref()
-            .map_or_else(|| upstream.clone(), |credentials| upstream.with_token(&credentials.token));
-        let (commit, about) = match &credentials {
-            Some(credentials) => self.describe_for(&upstream, &id, revision, credentials.uid).await?,
-            None => self.describe(&upstream, &id, revision).await?,
+        let described = match self.describe(upstream, &known, revision).await {
+            Ok(described) => described,
+            Err(error) => return Err(self.access.undescribed(upstream, &known, error).await),
         };
         // What is here stays where it is.
-        if self.store.find(&id.directory()).await?.is_none() {
-            let named = self.store.stored_name(&named_in(&id, &about)).await?;
-            self.store.repo(&named).add_alias(&id).await?;
-            id = named;
-            if let Some(commit) = self.uploaded(&id, revision).await? {
-                return Ok(commit);
-            }
-        }
-        let id = &id;
-        let store = if credentials.is_some() { self.store.for_one_task() } else { self.store.clone() };
-        if let Some(credentials) = &credentials {
-            store.admit(id, credentials.uid).await?;
-        }
-        // Everybody gets the description of a gated repository, so a gateway can check that before eviction.
-        let is_private = about["private"] == true || !is_gated(&about);
-        let owner = credentials.as_ref().map(|credentials| credentials.uid).filter(|_| is_private);
-        // A long list takes longer than any client waits, and cannot be continued. Their next attempt finds
-        // it.
-        let _to_the_end = interest.show();
-        let repo = store.repo(id);
-        let list = if repo.has_hub_list(&commit).await? {
-            None
+        let is_new = self.store.find(&known.directory()).await?.is_none();
+        let id = if is_new {
+            self.store.stored_name(&named_in(&known, &described.about)).await?
         } else {
-            Some(upstream.tree(id, &commit, about).await?)
+            known.clone()
         };
+        let uploaded = if id == known { None } else { self.uploaded(&id, revision).await? };
+        let task = self.store.for_one_task();
+        let stored = match uploaded {
+            Some(commit) => Ok(commit),
+            None => {
+                let audience = self.access.follow(&task, upstream, &id, &described).await?;
+                let store = if audience == Audience::Everybody { &self.store } else { &task };
+                // A long list takes longer than any client waits, and cannot be continued. Their next attempt
+                // finds it.
+                let _to_the_end = interest.show();
+                let arrival =
+                    Arrival { store, repo: store.repo(&id), revision, described: &described, audience };
+                self.store_described(upstream, &arrival, listing).await
+            }
+        };
+        if is_new && self.store.find(&id.directory()).await?.is_some() {
+            self.store.repo(&id).add_alias(&known).await?;
+        }
+        stored
+    }
+
+    async fn store_described(
+        &self,
+        upstream: &Upstream,
+        new: &Arrival<'_>,
+        wish: Listing,
+    ) -> Result<String, DownloadError> {
+        let Arrival { store, repo, revision, described, audience } = new;
+        let Description { commit, about, .. } = described;
+        let id = &repo.id;
+        let upstream = &match audience {
+            Audience::User(_) => upstream.as_user().unwrap_or_else(|| upstream.clone()),
+            // The Hub masks the hashes for users without access.
+            Audience::Everybody if is_restricted(about) => upstream.as_site(),
+            Audience::Everybody => upstream.clone(),
+        };
+        let listing = if new.needs_list().await? { Listing::Complete } else { wish };
+        let is_unlisted = repo.is_unlisted_download(commit).await?;
+        let is_known = repo.has_hub_list(commit).await? || is_unlisted && listing == Listing::IfShort;
+        let listed = if is_known { None } else { Some(self.list(upstream, id, described, listing).await) };
+        let list = match listed.transpose() {
+            Err(error) if error.cause == Cause::TooManyFiles => None,
+            list => list?,
+        };
+        let carried =
+            if is_known || list.is_some() { Vec::new() } else { new.carried_files(upstream).await? };
+
         let lock = repo.lock(RepoLock::Commit).await?;
         // Somebody may have uploaded a commit meanwhile.
         if let Some(commit) = self.uploaded(id, revision).await? {
             return Ok(commit);
         }
-        if let Some(list) = list {
-            // What a user's token has shown only goes into the directory that was closed for it.
-            if credentials.is_none() {
-                store.ensure_repo(id).await?;
+        // What a user's token has shown only goes into the directory that was closed for it.
+        let is_changed = matches!(audience, Audience::User(_)) && !self.access.is_private(id).await?;
+        if is_changed || is_known && repo.commit(commit).await?.is_none() {
+            return Err(DownloadError::busy(format!("{id} was changed meanwhile; try again")));
+        }
+        if !is_known {
+            let owner = match audience {
+                // Everybody gets the description of a gated repository, so a gateway can check that before
+                // eviction.
+                Audience::User(uid) => Some(*uid).filter(|_| about["private"] == true),
+                Audience::Everybody => store.ensure_repo(id).await.map(|_| None)?,
+            };
+            let origin = Origin::new(CommitSource::Upstream { url: upstream.url() }, owner, store.now());
+            let stored = match &list {
+                Some(list) => repo.put_hub_list(&lock, commit, list, &origin).await,
+                None => Err(Kind::TooLarge.into()),
+            };
+            match stored {
+                Err(error) if error.kind() == Kind::TooLarge => {
+                    list.iter().for_each(|_| self.set_too_large(commit));
+                    repo.put_unlisted(&lock, commit, &carried, &origin).await?;
+                }
+                stored => stored?,
             }
-            let source = CommitSource::Upstream { url: upstream.url() };
-            repo.put_hub_list(&lock, &commit, &list, &Origin::new(source, owner, store.now())).await?;
-        } else if repo.commit(&commit).await?.is_none() {
-            return Err(ApiError::busy(format!("{id} was removed meanwhile; try again")));
         }
         if !is_commit(revision) {
-            repo.follow_upstream(&lock, revision, &commit).await?;
+            repo.follow_upstream(&lock, revision, commit).await?;
         }
-        Ok(commit)
+        if wish == Listing::Complete && !repo.has_hub_list(commit).await? {
+            return Err(too_many_files(id));
+        }
+        Ok(commit.clone())
     }
 
     /// The commit of a revision if the repository was uploaded to this cluster. Another one of the same name
     /// elsewhere does not matter then.
-    async fn uploaded(&self, id: &RepoId, revision: &str) -> Result<Option<String>, ApiError> {
+    async fn uploaded(&self, id: &RepoId, revision: &str) -> Result<Option<String>, DownloadError> {
         let Some(repo) = self.store.held(id).await? else { return Ok(None) };
         let wanted = repo.commit(revision).await?;
         let main = repo.commit("main").await?.filter(|main| wanted.as_ref() != Some(main));
         for commit in [wanted.clone(), main].into_iter().flatten() {
             if repo.tree(&commit).await?.is_some_and(|tree| tree.is_local()) {
-                return wanted.map(Some).ok_or_else(|| ApiError::no_revision(id, revision));
+                return wanted.map(Some).ok_or_else(|| ApiError::no_revision(id, revision).into());
             }
         }
         Ok(None)
+    }
+}
+
+/// A commit that is about to be stored.
+struct Arrival<'a> {
+    store: &'a Store,
+    repo: Repo,
+    revision: &'a str,
+    described: &'a Description,
+    audience: Audience,
+}
+
+impl Arrival<'_> {
+    /// The commit from which its branch moves.
+    async fn predecessor(&self) -> Result<Option<String>, DownloadError> {
+        if is_commit(self.revision) {
+            return Ok(None);
+        }
+        Ok(self.repo.read_ref(self.revision).await?.filter(|old| *old != self.described.commit))
+    }
+
+    /// Only the list can check what others have brought, and tell which files a branch has to wait for.
+    async fn needs_list(&self) -> Result<bool, DownloadError> {
+        let repo = &self.repo;
+        let commit = &self.described.commit;
+        if repo.commit(commit).await?.is_some() && !repo.is_unlisted_download(commit).await? {
+            return Ok(true);
+        }
+        let Some(old) = self.predecessor().await? else { return Ok(false) };
+        Ok(!repo.is_unlisted_download(&old).await? || repo.held(&old).await?.len() > CARRIED_MAX)
+    }
+
+    /// For a commit without a list: its files at the paths that the branch has here so far.
+    async fn carried_files(&self, upstream: &Upstream) -> Result<Vec<RepoFile>, DownloadError> {
+        let Some(old) = self.predecessor().await? else { return Ok(Vec::new()) };
+        let mut files = Vec::new();
+        for path in self.repo.held(&old).await?.into_iter().take(CARRIED_MAX) {
+            match upstream.file(&self.repo.id, &self.described.commit, &path).await {
+                Err(error) if error.cause == Cause::NoFile => {}
+                file => files.push(file?),
+            }
+        }
+        Ok(files)
     }
 }

@@ -1,14 +1,15 @@
 //! Downloads one file into the cache. It gets its name after its hash was checked.
 
+use super::error::{Cause, DownloadError};
 use super::message::WantedFile;
 use super::pieces::{Pieces, Source};
+use super::retry::{Retried, Retry};
 use crate::accounts::AccountNames;
 use crate::cache::cluster::content::Content;
 use crate::cache::cluster::draft::Draft;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::Locked;
 use crate::cache::repo::Repo;
-use crate::http::error::ApiError;
 use crate::layout::etag::{BlobHash, Naming};
 use crate::layout::paths::RepoLock;
 use crate::space::CacheSpace;
@@ -17,11 +18,11 @@ use crate::threads::compute;
 use bytes::Bytes;
 use futures::future::try_join;
 use hfcache_base::limits::CHUNK_TARGET;
+use hfcache_base::seam::Clock;
 use hfcache_base::{Error, Result};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
 
 const CHUNK: u64 = CHUNK_TARGET as u64;
 /// Each save is an entry in the log, and makes all waiting nodes read the list of chunks.
@@ -30,10 +31,6 @@ const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const HASHED_IN_PLACE_MAX: usize = 128 << 10;
 /// How long a client that has the lock of a blob may write nothing. Shorter than the timeout of clients.
 const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Staging files and files outside of the cache reserve nothing, and may take the space. How often to try
-/// again then without getting further, and the pause in which eviction catches up.
-const FULL_RETRIES: u32 = 6;
-const FULL_PAUSE: Duration = Duration::from_secs(7);
 /// Each batch costs a write, and a call for each client. So a download with fewer bytes per second than this,
 /// which had to wait for its last batch, lets the next one grow.
 const SLOW_RATE: u64 = 32 << 10;
@@ -50,13 +47,13 @@ pub(super) struct Progress {
 
 #[derive(Clone, Debug)]
 pub(crate) enum FetchError {
-    Refused(ApiError),
+    Refused(DownloadError),
     /// The content is not what the list of files promises.
     Damaged,
 }
 
-impl From<ApiError> for FetchError {
-    fn from(error: ApiError) -> Self {
+impl From<DownloadError> for FetchError {
+    fn from(error: DownloadError) -> Self {
         Self::Refused(error)
     }
 }
@@ -75,26 +72,28 @@ pub(super) async fn download(
     source: &Arc<Source>,
     report: &watch::Sender<Progress>,
 ) -> Result<(), FetchError> {
-    let WantedFile { commit, path, size, .. } = &source.file;
+    let WantedFile { commit, size, .. } = &source.file;
     let etag = source.file.etag();
     let uid = if store.repo(&source.repo).blob(etag).await?.is_none() { source.upstream.uid } else { None };
     let store = &store.for_download(&source.repo, commit, *size, uid, accounts).await?;
-    let mut retries = if space.policy().await?.reserves_space() { FULL_RETRIES } else { 0 };
-    let mut furthest = 0;
+    let mut retry = Retry::new(store.files.clock(), Retried::Storing);
+    let file = source.file.listed();
     loop {
-        let reserved = space.reserve_download(&source.repo, commit, path, source.is_background).await;
-        let _room = reserved.map_err(error_of)?;
-        match store_file(store, source, report).await {
-            Err(FetchError::Refused(error)) if error.is_full() && retries > 0 => {}
+        let reserved = space.reserve_file(&source.repo, commit, &file, source.is_background).await;
+        let _room = reserved.map_err(|error| DownloadError::from(error_of(error)))?;
+        let error = match store_file(store, source, report).await {
             Ok(()) => return Ok(store.charge_pins_of(&source.repo, Some(etag), accounts).await?),
+            Err(FetchError::Refused(error)) if error.cause == Cause::CacheFull => error,
             failed => return failed,
+        };
+        // Only then does eviction make space meanwhile.
+        if !space.policy().await?.reserves_space() {
+            return Err(error.into());
         }
-        let done = report.borrow().done;
-        retries = if done > furthest { FULL_RETRIES } else { retries - 1 };
-        furthest = furthest.max(done);
+        retry.advance(report.borrow().done);
         // The staging file goes with the last handle, and so does what could not be saved.
         report.send_modify(|progress| progress.content = None);
-        tokio::time::sleep(FULL_PAUSE).await;
+        retry.after(error).await?;
     }
 }
 
@@ -107,15 +106,22 @@ async fn store_file(
     let etag = source.file.etag();
     if repo.blob(etag).await?.is_none() {
         let _lock = repo.lock(RepoLock::Download(etag)).await?;
-        let _of_clients =
-            if store.policy().await?.users_write() { wait_for_client(&repo, etag).await? } else { None };
+        let _of_clients = if store.policy().await?.users_write() {
+            wait_for_client(&source.upstream.clock, &repo, etag).await?
+        } else {
+            None
+        };
         // A list of files proves nothing, so content is only taken from where everybody may read it.
         if repo.blob(etag).await?.is_none()
             && !store.copy_duplicate(&store.as_user(None), &repo.id, etag).await?
         {
             let mut draft = store.resume(&repo.id, etag).await?;
-            if !is_downloaded(&mut draft, source, report).await? {
-                draft.remove();
+            let is_right = is_downloaded(&mut draft, source, report).await?;
+            // If this fails, the marks stay, and those users start again.
+            let _settled = store.settle_unchecked(&repo.id, etag, draft.content().ino(), is_right).await;
+            if !is_right {
+                // Nobody must continue it, so its name goes before the lock.
+                draft.remove_now().await;
                 return Err(FetchError::Damaged);
             }
             store.keep_blob(draft, &repo.id, etag).await?;
@@ -139,11 +145,11 @@ pub(crate) async fn link(repo: &Repo, file: &WantedFile) -> Result<()> {
 
 /// Takes the lock of clients that download through the mount. Waits for one that has it only as long as its
 /// file grows, because it may be waiting for this very download.
-async fn wait_for_client(repo: &Repo, etag: &str) -> Result<Option<Locked>> {
+async fn wait_for_client(clock: &Arc<dyn Clock>, repo: &Repo, etag: &str) -> Result<Option<Locked>> {
     let mut lock = std::pin::pin!(repo.lock(RepoLock::Client(etag)));
     let mut before = None;
     loop {
-        if let Ok(lock) = timeout(CLIENT_SILENCE_MAX / 2, &mut lock).await {
+        if let Some(lock) = clock.within(CLIENT_SILENCE_MAX / 2, &mut lock).await {
             return lock.map(Some);
         }
         let mut written = 0;
@@ -186,37 +192,39 @@ async fn is_downloaded(
         progress.done = hashed;
         progress.content = Some(Arc::clone(&content));
     });
+    let clock = &source.upstream.clock;
     let hash = tokio::select! {
-        hash = receive(pieces, draft, hash, size, report) => hash?,
-        Err(error) = save_behind(&content, report.subscribe()) => return Err(error.into()),
+        hash = receive(clock, pieces, draft, hash, size, report) => hash?,
+        Err(error) = save_behind(clock, &content, report.subscribe()) => return Err(error.into()),
     };
     Ok(draft.len() == size && hash.finish() == etag)
 }
 
 /// Hashes and writes the rest of the file.
 async fn receive(
+    clock: &Arc<dyn Clock>,
     mut pieces: Pieces,
     draft: &mut Draft,
     mut hash: BlobHash,
     size: u64,
     report: &watch::Sender<Progress>,
 ) -> Result<BlobHash, FetchError> {
-    let began = Instant::now();
+    let began = clock.now();
     let resumed_at = draft.len();
     loop {
-        let asked = Instant::now();
+        let asked = clock.now();
         let batch = pieces.next().await?;
         let len = batch.len() as u64;
         if len == 0 {
             return Ok(hash);
         }
-        let is_trickle = asked.elapsed() > SLOW_WAIT && len < SLOW_RATE / 8;
+        let is_trickle = clock.now().since(asked) > SLOW_WAIT && len < SLOW_RATE / 8;
         (hash, ()) = try_join(add_to_hash(hash, batch.clone()), draft.append_bytes(batch)).await?;
         let done = draft.len();
         report.send_modify(|progress| progress.done = done);
         metrics::counter!("hfcache_hub_downloaded_bytes_total").increment(len);
-        if is_trickle && done < size && done - resumed_at < began.elapsed().as_secs() * SLOW_RATE {
-            tokio::time::sleep(SLOW_PAUSE).await;
+        if is_trickle && done < size && done - resumed_at < clock.now().since(began).as_secs() * SLOW_RATE {
+            clock.sleep(SLOW_PAUSE).await;
         }
     }
 }
@@ -232,13 +240,17 @@ async fn add_to_hash(mut hash: BlobHash, bytes: Bytes) -> Result<BlobHash> {
 
 /// Saves complete chunks while the download goes on. Waiting nodes copy them, and another gateway can
 /// continue there.
-async fn save_behind(content: &Content, mut progress: watch::Receiver<Progress>) -> Result<()> {
+async fn save_behind(
+    clock: &Arc<dyn Clock>,
+    content: &Content,
+    mut progress: watch::Receiver<Progress>,
+) -> Result<()> {
     let mut saved = progress.borrow().done;
     while progress.wait_for(|now| now.done / CHUNK > saved / CHUNK).await.is_ok() {
         saved = progress.borrow().done;
-        let pause = tokio::time::sleep(SAVE_INTERVAL_MIN);
+        let next = clock.now().after(SAVE_INTERVAL_MIN);
         content.save_chunks().await?;
-        pause.await;
+        clock.sleep(next.since(clock.now())).await;
     }
     Ok(())
 }

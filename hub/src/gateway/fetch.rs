@@ -2,28 +2,29 @@
 
 use super::commits::while_listed;
 use super::download::{FetchError, Progress, download};
+use super::error::DownloadError;
 use super::interest::Interest;
 use super::message::{Reply, WantedFile};
 use super::pieces::Source;
 use crate::accounts::AccountNames;
 use crate::cache::cluster::store::Store;
-use crate::http::error::ApiError;
 use crate::layout::repo_id::RepoId;
 use crate::slots::{Slot, Slots, Uid};
 use crate::space::CacheSpace;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use hfcache_base::Result;
+use hfcache_base::{InodeId, Result};
 use serde::{Deserialize, Serialize};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::timeout;
 
 /// How long a call waits for bytes. Shorter than the timeout of clients.
 const WAIT_MAX: Duration = Duration::from_secs(4);
+/// Smaller files are only sent before their hash is checked if they take longer than that.
+const STREAMED_MIN: u64 = 1 << 20;
 /// How long read-ahead continues after a call. The node that asks has waited for its clients already.
 const AHEAD_LINGER: Duration = Duration::from_secs(2);
 
@@ -43,6 +44,9 @@ pub(crate) struct Fetch {
     users: watch::Sender<Vec<Uid>>,
     progress: watch::Receiver<Progress>,
     interest: Interest,
+    store: Store,
+    /// Who has received unchecked bytes of which file. Locked while one is marked.
+    marked: tokio::sync::Mutex<Vec<(Uid, InodeId)>>,
 }
 
 impl Fetch {
@@ -58,10 +62,17 @@ impl Fetch {
         over: impl FnOnce(&Result<(), FetchError>) + Send + 'static,
     ) -> Self {
         let (report, progress) = watch::channel(Progress::default());
-        let interest = Interest::default();
+        let interest = Interest::new(&source.upstream.clock);
         let (users, asking) = watch::channel(Vec::new());
         let source = Arc::new(source);
-        let fetch = Self { source: Arc::clone(&source), users, progress, interest: interest.clone() };
+        let fetch = Self {
+            source: Arc::clone(&source),
+            users,
+            progress,
+            interest: interest.clone(),
+            store: store.clone(),
+            marked: Default::default(),
+        };
         tokio::spawn(async move {
             let in_turn = async {
                 let store = store.for_one_task();
@@ -118,37 +129,70 @@ impl Fetch {
     }
 
     /// Waits for bytes after `offset` and returns at most `max` of them.
-    pub(crate) async fn read(&self, offset: u64, max: u32, damages: u32) -> Result<(Reply, Bytes), ApiError> {
+    pub(crate) async fn read(
+        &self,
+        uid: Uid,
+        offset: u64,
+        max: u32,
+        damages: u32,
+    ) -> Result<(Reply, Bytes), DownloadError> {
         let _waiting = self.interest.show();
-        self.next(offset, max, damages).await
+        self.next(uid, offset, max, damages).await
     }
 
     /// Keeps the download going for a node that reads ahead, and tells it the progress.
-    pub(super) async fn watch(&self, damages: u32) -> Result<(Reply, Bytes), ApiError> {
+    pub(super) async fn watch(&self, damages: u32) -> Result<(Reply, Bytes), DownloadError> {
         let _waiting = self.interest.show_with(AHEAD_LINGER);
-        self.next(0, 0, damages).await
+        self.next(None, 0, 0, damages).await
     }
 
-    async fn next(&self, offset: u64, max: u32, damages: u32) -> Result<(Reply, Bytes), ApiError> {
+    async fn next(
+        &self,
+        uid: Uid,
+        offset: u64,
+        max: u32,
+        damages: u32,
+    ) -> Result<(Reply, Bytes), DownloadError> {
+        let size = self.source.file.size;
         // The last byte has to wait until the hash is checked, so that nobody takes a damaged file for
         // complete.
-        let readable = |progress: &Progress| progress.done.min(self.source.file.size.saturating_sub(1));
+        let readable = |progress: &Progress| progress.done.min(size.saturating_sub(1));
+        let has_bytes = |progress: &Progress| readable(progress) > offset && max > 0;
         let mut progress = self.progress.clone();
-        let news = progress.wait_for(|now| now.end.is_some() || readable(now) > offset && max > 0);
+        let news = async {
+            let _closed = progress
+                .wait_for(|now| now.end.is_some() || size > STREAMED_MIN && has_bytes(now))
+                .await
+                .is_err();
+        };
         // A timeout only means that there is nothing new.
-        let _ = timeout(if max > 0 { WAIT_MAX } else { WAIT_MAX / 4 }, news).await;
-        let now = progress.borrow().clone();
+        self.source.upstream.clock.within(if max > 0 { WAIT_MAX } else { WAIT_MAX / 4 }, news).await;
+        let now = self.progress.borrow().clone();
         Ok(match (now.end.clone(), &now.content) {
             (Some(Ok(())), _) => (Reply::Stored, Bytes::new()),
             (Some(Err(FetchError::Damaged)), _) => (Reply::Damaged, Bytes::new()),
             (Some(Err(FetchError::Refused(error))), _) => return Err(error),
-            (None, Some(content)) if readable(&now) > offset && max > 0 => {
+            (None, Some(content)) if has_bytes(&now) && self.mark(uid, content.ino()).await => {
                 let mut parts = content.read(offset, (readable(&now) - offset).min(u64::from(max))).await?;
                 let body = if parts.len() == 1 { parts.remove(0) } else { parts.concat().into() };
                 (Reply::Arrived { done: now.done, damages }, body)
             }
             (None, _) => (Reply::Arrived { done: now.done, damages }, Bytes::new()),
         })
+    }
+
+    /// Records that a user receives unchecked bytes. If that fails, they have to wait for the whole file.
+    async fn mark(&self, uid: Uid, download: InodeId) -> bool {
+        let mut marked = self.marked.lock().await;
+        if !marked.contains(&(uid, download)) {
+            let Source { repo, file, .. } = self.source.as_ref();
+            if let Err(error) = self.store.mark_unchecked(repo, file.etag(), uid, download).await {
+                tracing::debug!(%repo, %error, "record who receives unchecked bytes");
+                return false;
+            }
+            marked.push((uid, download));
+        }
+        true
     }
 }
 

@@ -1,13 +1,12 @@
 //! Work that many clients share ends soon after the last one has gone.
 
-use crate::http::error::ApiError;
+use super::error::{Cause, DownloadError};
 use futures::FutureExt;
-use hfcache_base::{Error, Kind};
-use hyper::StatusCode;
+use hfcache_base::seam::{Clock, MonotonicTime};
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
 
 /// How long work continues while nobody waits for it. Clients that have timed out try again within 8 seconds.
 const LINGER: Duration = Duration::from_secs(10);
@@ -16,12 +15,15 @@ const LINGER: Duration = Duration::from_secs(10);
 struct Waiters {
     count: usize,
     /// Until when those who have gone may come back.
-    until: Option<Instant>,
+    until: Option<MonotonicTime>,
 }
 
 /// Who waits for some work.
-#[derive(Clone, Default)]
-pub(crate) struct Interest(watch::Sender<Waiters>);
+#[derive(Clone)]
+pub(crate) struct Interest {
+    waiters: watch::Sender<Waiters>,
+    clock: Arc<dyn Clock>,
+}
 
 /// One of them.
 pub(crate) struct Waiting {
@@ -31,45 +33,50 @@ pub(crate) struct Waiting {
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        self.interest.0.send_modify(|waiters| {
+        let until = self.interest.clock.now().after(self.linger);
+        self.interest.waiters.send_modify(|waiters| {
             waiters.count -= 1;
-            waiters.until = waiters.until.max(Some(Instant::now() + self.linger));
+            waiters.until = waiters.until.max(Some(until));
         });
     }
 }
 
 impl Interest {
+    pub(crate) fn new(clock: &Arc<dyn Clock>) -> Self {
+        Self { waiters: watch::Sender::default(), clock: Arc::clone(clock) }
+    }
+
     pub(crate) fn show(&self) -> Waiting {
         self.show_with(LINGER)
     }
 
     /// For one who comes back within `linger`, or never.
     pub(crate) fn show_with(&self, linger: Duration) -> Waiting {
-        self.0.send_modify(|waiters| waiters.count += 1);
+        self.waiters.send_modify(|waiters| waiters.count += 1);
         Waiting { interest: self.clone(), linger }
     }
 
     /// Does the work as long as somebody wants it. Also returns if it panics, so that nobody waits for it in
     /// vain.
-    pub(crate) async fn run<T, E: From<ApiError>>(
+    pub(crate) async fn run<T, E: From<DownloadError>>(
         &self,
         work: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
         let error = tokio::select! {
             done = AssertUnwindSafe(work).catch_unwind() => match done {
                 Ok(done) => return done,
-                Err(_) => Error::new(Kind::Internal, "the gateway has failed; see its log").into(),
+                Err(_) => DownloadError::new(Cause::Other, "the gateway has failed; see its log"),
             },
-            () = self.lost() => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "nobody waits for this any more"),
+            () = self.lost() => DownloadError::new(Cause::GatewayDown, "nobody waits for this any more"),
         };
         Err(error.into())
     }
 
     async fn lost(&self) {
-        let mut waiting = self.0.subscribe();
+        let mut waiting = self.waiters.subscribe();
+        let left = |until: Option<MonotonicTime>| until.map_or(LINGER, |until| until.since(self.clock.now()));
         while let Ok(until) = waiting.wait_for(|now| now.count == 0).await.map(|now| now.until)
-            && timeout_at(until.unwrap_or_else(|| Instant::now() + LINGER), waiting.changed()).await.is_ok()
-        {
-        }
+            && self.clock.within(left(until), waiting.changed()).await.is_some()
+        {}
     }
 }

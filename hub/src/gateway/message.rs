@@ -1,13 +1,16 @@
 //! Calls between nodes about files that the cluster does not have yet.
 
+use super::error::{Cause, DownloadError};
 use crate::http::credentials::{Token, UpstreamCredentials};
 use crate::http::error::ApiError;
 use crate::layout::repo_id::{RepoId, is_commit, is_hex, split_path};
 use crate::layout::tree::RepoFile;
+use bytes::Bytes;
 use hfcache_base::access::User;
 use hfcache_base::{Error, Feature, Kind, Result, versioned};
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// For whom a call is made. This is its body, which older gateways ignore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -49,6 +52,9 @@ pub(crate) enum Request {
     Downloads,
     /// Like `Fetch` without bytes, for a file that nobody waits for yet.
     FetchAhead { token: Option<Token>, file: WantedFile },
+    /// Like `ResolveFor`, for the requester, and also for public repositories. Unless it `needs_list`, a commit
+    /// with very many files is stored without its list.
+    ResolveWith { repo: String, revision: String, token: Option<Token>, needs_list: bool },
 }
 
 impl Request {
@@ -74,6 +80,28 @@ pub(crate) enum UpstreamQuery {
         list: RepoList,
         query: String,
     },
+    /// This and the next two are for commits that have no list in the cache.
+    Description {
+        repo: String,
+        commit: String,
+    },
+    /// The answer is an entry of a tree.
+    File {
+        repo: String,
+        commit: String,
+        path: String,
+    },
+    Paths {
+        repo: String,
+        commit: String,
+        paths: Vec<String>,
+        expand: bool,
+    },
+    /// The answer has the texts of the small layers of an image, by their kind.
+    OllamaSettings {
+        repo: String,
+        tag: String,
+    },
 }
 
 /// What the Hub lists in pages.
@@ -83,6 +111,8 @@ pub(crate) enum RepoList {
     Commits(String),
     /// With pull requests.
     Discussions,
+    /// The path is empty for the whole commit.
+    Tree { commit: String, path: String },
 }
 
 impl UpstreamQuery {
@@ -90,7 +120,12 @@ impl UpstreamQuery {
     pub(crate) const fn feature(&self) -> Feature {
         match self {
             Self::Refs { .. } | Self::Organization(_) => Feature::Previews,
+            Self::Page { list: RepoList::Tree { .. }, .. }
+            | Self::Description { .. }
+            | Self::File { .. }
+            | Self::Paths { .. } => Feature::SingleFiles,
             Self::Page { .. } => Feature::UpstreamPages,
+            Self::OllamaSettings { .. } => Feature::OllamaLayers,
         }
     }
 }
@@ -112,7 +147,7 @@ pub(crate) enum Reply {
     Stored,
     /// The file had a wrong hash since the first reply. What was returned before may be wrong.
     Damaged,
-    /// What the upstream Hub says.
+    /// The body has the [`Details`], unless the gateway is older.
     Refused(ErrorMessage),
     /// To `PassOn` and `Downloads`.
     Answered,
@@ -144,6 +179,13 @@ pub(crate) struct ErrorMessage {
     message: String,
 }
 
+/// What the status in an [`ErrorMessage`] does not tell. It is sent as JSON.
+#[derive(Serialize, Deserialize)]
+struct Details {
+    cause: Cause,
+    pause: Option<Duration>,
+}
+
 versioned!(5: Request, Reply);
 versioned!(10: Requester);
 
@@ -151,6 +193,12 @@ impl WantedFile {
     pub(crate) fn new(repo: &RepoId, commit: &str, file: &RepoFile) -> Self {
         let RepoFile { path, size, oid, sha256 } = file.clone();
         Self { repo: repo.directory(), commit: commit.to_owned(), path, size, oid, sha256 }
+    }
+
+    /// The reverse of [`WantedFile::new`].
+    pub(crate) fn listed(&self) -> RepoFile {
+        let Self { path, size, oid, sha256, .. } = self.clone();
+        RepoFile { path, size, oid, sha256 }
     }
 
     /// The name of its blob.
@@ -170,17 +218,25 @@ impl WantedFile {
     }
 }
 
-impl From<ApiError> for ErrorMessage {
-    fn from(error: ApiError) -> Self {
-        let ApiError { status, code, message, .. } = error;
-        Self { status: status.as_u16(), code: code.map(str::to_owned), message }
-    }
+/// The reply for an error, and its body.
+pub(crate) fn refusal(error: DownloadError) -> (Reply, Bytes) {
+    let details = serde_json::json!(Details { cause: error.cause, pause: error.pause });
+    let ApiError { status, code, message, .. } = error.into();
+    let sent = ErrorMessage { status: status.as_u16(), code: code.map(str::to_owned), message };
+    (Reply::Refused(sent), details.to_string().into())
 }
 
-impl From<ErrorMessage> for ApiError {
-    fn from(sent: ErrorMessage) -> Self {
-        let status = StatusCode::from_u16(sent.status).unwrap_or(StatusCode::BAD_GATEWAY);
-        Self { code: sent.code.as_deref().and_then(Self::known_code), ..Self::new(status, sent.message) }
+impl ErrorMessage {
+    /// The reverse of [`refusal`].
+    pub(crate) fn into_error(self, body: &[u8]) -> DownloadError {
+        let status = StatusCode::from_u16(self.status).unwrap_or(StatusCode::BAD_GATEWAY);
+        let code = self.code.as_deref().and_then(ApiError::known_code);
+        let mut error = DownloadError::from(ApiError { code, ..ApiError::new(status, self.message) });
+        if let Ok(Details { cause, pause }) = serde_json::from_slice(body) {
+            error.cause = cause;
+            error.pause = pause;
+        }
+        error
     }
 }
 
@@ -207,6 +263,7 @@ mod tests {
         let token = Token::new("hf_a").unwrap();
         let credentials = UpstreamCredentials { uid: 1000, token: token.clone() };
         let page = |list| UpstreamQuery::Page { repo: "a".into(), list, query: "p=1".into() };
+        let pass_on = |query| Request::PassOn { query, token: None };
         let requests = [
             Request::Hello,
             resolve,
@@ -229,6 +286,17 @@ mod tests {
             Request::Check { repo: "a".into(), revision: "b".into() },
             Request::Downloads,
             Request::FetchAhead { token: None, file: file() },
+            Request::ResolveWith { repo: "a".into(), revision: "b".into(), token: None, needs_list: true },
+            pass_on(page(RepoList::Tree { commit: "b".into(), path: "c".into() })),
+            pass_on(UpstreamQuery::Description { repo: "a".into(), commit: "b".into() }),
+            pass_on(UpstreamQuery::File { repo: "a".into(), commit: "b".into(), path: "c".into() }),
+            pass_on(UpstreamQuery::Paths {
+                repo: "a".into(),
+                commit: "b".into(),
+                paths: vec!["c".into()],
+                expand: true,
+            }),
+            pass_on(UpstreamQuery::OllamaSettings { repo: "a".into(), tag: "b".into() }),
         ];
         golden.writes("requester", &Requester { uid: Some(7), is_background: true });
         assert!(!format!("{requests:?}").contains("hf_a"), "tokens are never logged");
@@ -240,11 +308,21 @@ mod tests {
             Reply::Arrived { done: 5, damages: 1 },
             Reply::Stored,
             Reply::Damaged,
-            Reply::Refused(error.into()),
+            refusal(error.into()).0,
             Reply::Answered,
         ];
         golden.variants("reply", replies, |reply| reply);
         golden.finish();
+    }
+
+    #[test]
+    fn an_error_keeps_its_cause_and_its_pause() {
+        let mut error = DownloadError::new(Cause::RateLimited, "wait");
+        error.pause = Some(Duration::from_secs(55));
+        let (Reply::Refused(sent), body) = refusal(error.clone()) else { panic!("it is no refusal") };
+        let arrived = sent.clone().into_error(&body);
+        assert_eq!((arrived.cause, arrived.pause), (error.cause, error.pause));
+        assert_eq!(sent.into_error(b"").cause, Cause::Busy, "an older gateway sends no body");
     }
 
     #[test]

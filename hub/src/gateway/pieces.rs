@@ -1,41 +1,33 @@
 //! The bytes of one file from an upstream Hub: several ranges at a time, returned in order.
 
+use super::error::{Cause, DownloadError};
 use super::message::WantedFile;
+use super::retry::{Retried, Retry};
 use super::upstream::Upstream;
 use super::upstream::content::Opened;
 use super::upstream::window::{PIECE_MAX, WindowShare, window_size};
-use crate::http::error::ApiError;
 use crate::layout::repo_id::RepoId;
 use crate::slots::Slot;
 use bytes::Bytes;
-use futures::StreamExt;
 use hfcache_base::buffer::join;
-use hyper::StatusCode;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 
 const PIECE_MIN: u64 = 4 << 20;
 /// Reads from the network that may wait for the writer, if a range has no slot for its memory.
 const BACKLOG: usize = 2;
-const PAUSE_MIN: Duration = Duration::from_millis(300);
-const PAUSE_MAX: Duration = Duration::from_secs(8);
-/// How often a range may get a wrong response in a row.
-const WRONG_MAX: u32 = 5;
-/// How long a new download tries to connect. Its clients have no response yet.
-const CONNECT_TIME: Duration = Duration::from_millis(500);
 /// Batches end at multiples of this if enough has arrived. A local copy then gets their checksums without
 /// reading.
 const BATCH: u64 = 1 << 20;
 
-type Arrived = Result<Bytes, ApiError>;
+type Arrived = Result<Bytes, DownloadError>;
 
 /// What to download from where.
+#[derive(Clone)]
 pub(crate) struct Source {
     pub(crate) upstream: Arc<Upstream>,
     pub(crate) repo: RepoId,
@@ -65,7 +57,7 @@ pub(crate) struct Pieces {
 
 impl Pieces {
     /// Begins with one request, to see whether the server supports ranges.
-    pub(crate) async fn start(source: Arc<Source>, range: Range<u64>) -> Result<Self, ApiError> {
+    pub(crate) async fn start(source: Arc<Source>, range: Range<u64>) -> Result<Self, DownloadError> {
         let piece = (source.file.size / 256).clamp(PIECE_MIN, PIECE_MAX);
         let mut pieces = Self {
             source,
@@ -81,15 +73,13 @@ impl Pieces {
         }
         let first = pieces.next_range();
         let share = pieces.source.upstream.window.acquire().await;
-        let mut retries = Retries::new();
+        let mut retry = Retry::new(&pieces.source.upstream.clock, Retried::FirstRange);
         let opened = loop {
-            match pieces.source.open(&first).await {
+            let error = match pieces.source.open(&first).await {
                 Ok(opened) => break opened,
-                Err(error) if error.is_unavailable() && retries.began.elapsed() > CONNECT_TIME => {
-                    return Err(error);
-                }
-                Err(error) => retries.pause(&pieces.source.upstream, error).await?,
-            }
+                Err(error) => error,
+            };
+            pieces.source.pause(&mut retry, error).await?;
         };
         let first = if opened.is_part { first } else { pieces.left.clone() };
         pieces.launch(first, Some(opened), share, None);
@@ -134,7 +124,7 @@ impl Pieces {
     }
 
     /// The next bytes. They are empty at the end.
-    pub(crate) async fn next(&mut self) -> Result<Bytes, ApiError> {
+    pub(crate) async fn next(&mut self) -> Result<Bytes, DownloadError> {
         loop {
             self.launch_more().await;
             let Some(first) = self.running.front_mut() else { return Ok(Bytes::new()) };
@@ -157,52 +147,33 @@ impl Pieces {
                 }
             }
             self.offset += len as u64;
-            self.source.upstream.set_fault(None);
+            self.source.upstream.set_stall(None);
             return Ok(join(&parts));
         }
     }
 }
 
-/// The attempts since the last progress.
-struct Retries {
-    began: Instant,
-    wrong: u32,
-}
-
-impl Retries {
-    fn new() -> Self {
-        Self { began: Instant::now(), wrong: 0 }
-    }
-
-    /// Pauses before the next attempt, or returns the error.
-    async fn pause(&mut self, upstream: &Upstream, error: ApiError) -> Result<(), ApiError> {
-        let is_wrong = error.status == StatusCode::BAD_GATEWAY;
-        self.wrong += u32::from(is_wrong);
-        let may_pass = error.is_transient() && self.began.elapsed() < upstream.retry_time;
-        if !(may_pass || error.is_limited || is_wrong && self.wrong < WRONG_MAX) {
-            return Err(error);
-        }
-        let pause = error.retry_after.unwrap_or_else(|| self.began.elapsed().clamp(PAUSE_MIN, PAUSE_MAX));
-        upstream.set_fault(Some(error.message));
-        tokio::time::sleep(pause).await;
-        Ok(())
-    }
-}
-
 impl Source {
-    async fn open(&self, range: &Range<u64>) -> Result<Opened, ApiError> {
+    async fn open(&self, range: &Range<u64>) -> Result<Opened, DownloadError> {
         self.upstream.open(&self.repo, &self.file, range).await
     }
 
+    /// Those who wait for the file learn why it does not advance.
+    async fn pause(&self, retry: &mut Retry, error: DownloadError) -> Result<(), DownloadError> {
+        self.upstream.set_stall(Some(error.clone()));
+        retry.after(error).await
+    }
+
     /// A few bytes, which no hash covers.
-    pub(crate) async fn read(&self, mut range: Range<u64>) -> Result<Bytes, ApiError> {
+    pub(crate) async fn read(&self, mut range: Range<u64>) -> Result<Bytes, DownloadError> {
         let opened = self.open(&range).await?;
         if !opened.is_part {
-            return Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, "the upstream Hub ignores ranges"));
+            return Err(DownloadError::new(Cause::NoRoute, "the upstream Hub ignores ranges"));
         }
         let (send, mut receive) = channel(Semaphore::MAX_PERMITS);
         self.copy(opened, &mut range, &send).await?;
-        let parts: Result<Vec<Bytes>, ApiError> = std::iter::from_fn(|| receive.try_recv().ok()).collect();
+        let parts: Result<Vec<Bytes>, DownloadError> =
+            std::iter::from_fn(|| receive.try_recv().ok()).collect();
         Ok(parts?.concat().into())
     }
 
@@ -212,8 +183,8 @@ impl Source {
         mut range: Range<u64>,
         mut opened: Option<Opened>,
         send: &Sender<Arrived>,
-    ) -> Result<(), ApiError> {
-        let mut retries = Retries::new();
+    ) -> Result<(), DownloadError> {
+        let mut retry = Retry::new(&self.upstream.clock, Retried::Range);
         loop {
             let start = range.start;
             let attempt = async {
@@ -225,9 +196,9 @@ impl Source {
             };
             let Err(error) = attempt.await else { return Ok(()) };
             if range.start > start {
-                retries = Retries::new();
+                retry.advance(range.start);
             } else {
-                retries.pause(&self.upstream, error).await?;
+                self.pause(&mut retry, error).await?;
             }
         }
     }
@@ -238,13 +209,13 @@ impl Source {
         opened: Opened,
         range: &mut Range<u64>,
         send: &Sender<Arrived>,
-    ) -> Result<(), ApiError> {
+    ) -> Result<(), DownloadError> {
         let mut skip = if opened.is_part { 0 } else { range.start };
-        let mut stream = opened.response.bytes_stream();
+        let mut response = opened.response;
         while !range.is_empty() {
-            let Some(Ok(mut part)) = stream.next().await else {
+            let Ok(Some(mut part)) = self.upstream.next_bytes(&mut response).await else {
                 let message = format!("{} has stopped sending {}", self.upstream.host(), self.file.path);
-                return Err(ApiError::unavailable(message));
+                return Err(DownloadError::new(Cause::UpstreamDown, message));
             };
             let skipped = skip.min(part.len() as u64);
             skip -= skipped;

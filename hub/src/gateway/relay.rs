@@ -1,14 +1,14 @@
 //! Sends a file to a client while it arrives in the cluster.
 
-use super::deadline::Deadline;
+use super::error::DownloadError;
 use super::message::WantedFile;
+use super::retry::{Retried, Retry};
 use super::{Arrival, FileRequest, Gateways};
 use crate::budget::piece_size;
 use crate::cache::cluster::store::Store;
 use crate::http::body::{Pieces, Sender};
-use crate::http::error::ApiError;
 use bytes::Bytes;
-use hfcache_base::{Error, Kind, Result};
+use hfcache_base::{Error, Feature, InodeId, Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,12 @@ pub(crate) struct Relay {
 
 impl Relay {
     /// `done` and `damages` are what the gateway has said last.
-    async fn next(&self, range: &Range<u64>, done: u64, damages: Option<u32>) -> Result<Arrival, ApiError> {
+    async fn next(
+        &self,
+        range: &Range<u64>,
+        done: u64,
+        damages: Option<u32>,
+    ) -> Result<Arrival, DownloadError> {
         // The last byte is held back until the hash is checked.
         let has_arrived = range.start < done.min(self.wanted.file.size.saturating_sub(1));
         let max =
@@ -45,16 +50,16 @@ impl Relay {
         self.gateways.fetch(&self.wanted, damages, range.start, max as u32).await
     }
 
-    /// Starts to send a range. Fails if the upstream Hub refuses the file. `damaged` is called if what was
-    /// sent may be wrong; then the connection breaks. A client that `is_picking` wants only this range, and
-    /// does not continue a download.
+    /// Starts to send a range. Fails if the upstream Hub refuses the file. The connection breaks if what was
+    /// sent may be wrong. A client that `is_picking` wants only this range, and does not continue a download.
+    /// `held` is dropped when the transfer ends.
     pub(crate) async fn send(
         self,
         range: Range<u64>,
         is_picking: bool,
-        deadline: Deadline,
-        damaged: impl FnOnce() + Send + 'static,
-    ) -> Result<Pieces, ApiError> {
+        retry: Retry,
+        held: impl Send + 'static,
+    ) -> Result<Pieces, DownloadError> {
         let len = range.end - range.start;
         if is_picking
             && len <= PEEK_MAX
@@ -67,10 +72,16 @@ impl Relay {
                 Ok(())
             }));
         }
-        let first = self.next(&range, 0, None).await?;
+        let mut first = Arrival::Damaged;
+        // Nothing was sent yet. A gateway refuses a file that is damaged again.
+        while matches!(first, Arrival::Damaged) {
+            first =
+                Retry::new(&self.gateways.clock, Retried::Request).run(|| self.next(&range, 0, None)).await?;
+        }
         Ok(Pieces::produce(async move |sender| {
             let WantedFile { repo, path, .. } = &self.wanted.file;
-            let sent = self.send_to(&sender, first, range, is_picking, deadline, damaged).await;
+            let sent = self.send_to(&sender, first, range, is_picking, retry).await;
+            drop(held);
             sent.inspect_err(|error| tracing::warn!(repo, path, %error, "send file that is being downloaded"))
         }))
     }
@@ -86,26 +97,25 @@ impl Relay {
         mut arrival: Arrival,
         mut range: Range<u64>,
         is_picking: bool,
-        mut deadline: Deadline,
-        damaged: impl FnOnce(),
+        mut retry: Retry,
     ) -> Result<()> {
         loop {
             let (done, damages, mut next) = match arrival {
                 Arrival::Some { done, damages, next } => (done, damages, next),
                 Arrival::Stored => return self.send_stored(sender, range).await,
                 Arrival::Damaged => {
-                    damaged();
+                    self.mark_for_older_gateway().await;
                     return Err(Error::new(Kind::Corrupt, "the upstream Hub sent damaged content"));
                 }
             };
-            deadline.advance(done);
+            retry.advance(done);
             let is_far = |range: &Range<u64>| is_picking && range.start > done + DISTANCE_MIN;
             if next.is_empty() && is_far(&range) {
                 next = self.pass_on(&range).await.unwrap_or_default();
             }
             range.start += next.len() as u64;
             if next.is_empty() {
-                tokio::time::sleep(PAUSE).await;
+                self.gateways.clock.sleep(PAUSE).await;
             } else if sender.send(Ok(next)).await.is_err() || range.is_empty() {
                 return Ok(());
             }
@@ -118,10 +128,21 @@ impl Relay {
             arrival = match next {
                 Ok(arrival) => arrival,
                 Err(error) => {
-                    deadline.retry(error).await.map_err(|e| Error::new(Kind::Unavailable, e.message))?;
+                    retry.after(error).await.map_err(|e| Error::new(Kind::Unavailable, e.message))?;
                     Arrival::Some { done, damages, next: Bytes::new() }
                 }
             };
+        }
+    }
+
+    /// An older gateway does not record who has received damaged bytes.
+    async fn mark_for_older_gateway(&self) {
+        let FileRequest { requester, file, .. } = &self.wanted;
+        if !self.gateways.has(Feature::UncheckedMarks)
+            && let Ok(repo) = file.check()
+        {
+            // No download has this inode, so the part counts as lost.
+            let _marked = self.store.mark_unchecked(&repo, file.etag(), requester.uid, InodeId::ROOT).await;
         }
     }
 

@@ -51,7 +51,7 @@ pub async fn machine_addresses(host: &str) -> Result<Vec<IpAddr>> {
         found => found?,
     };
     if found.is_empty() {
-        let reason = format!("this machine knows no address of {host}; check `getent ahosts {host}`");
+        let reason = format!("`getent ahosts {host}` finds no address");
         return Err(Error::new(ErrorKind::NotFound, reason));
     }
     Ok(found)

@@ -1,20 +1,20 @@
 //! Finds the gateways of the cluster, and takes each call to one that works.
 
+use super::error::{Cause, DownloadError};
 use super::message::{Reply, Request, Requester};
+use super::retry::{Retried, Retry};
 use crate::cache::cluster::store::Store;
-use crate::http::error::ApiError;
 use crate::slots::Slots;
 use crate::threads::run_on;
 use bytes::Bytes;
 use futures::future::join_all;
 use hfcache_base::limits::{BULK_FROM, CALLS_PER_PEER_MAX};
 use hfcache_base::seam::{Call, Clock, Health, Meta, MonotonicTime, Net, ServiceId};
-use hfcache_base::{Backoff, Error, Feature, Kind, NodeId, Result, wire};
+use hfcache_base::{Error, Feature, Kind, NodeId, Result, wire};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::timeout;
 
 /// How long the list of gateways is valid, and how long if none responds.
 const GATEWAYS_AGE_MAX: Duration = Duration::from_secs(10);
@@ -22,8 +22,6 @@ const NO_GATEWAYS_AGE_MAX: Duration = Duration::from_secs(2);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// For calls that wait for the upstream Hub.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long to repeat a call that does not get through. Most clients wait for 10 seconds.
-const RETRY_TIME: Duration = Duration::from_secs(5);
 /// Most calls to a gateway at a time. Consensus and shards need the others.
 const CALLS_MAX: usize = CALLS_PER_PEER_MAX / 4;
 /// The same for large replies, each of which occupies one of the few connections for shards.
@@ -123,8 +121,8 @@ impl Router {
 
     async fn may_be_gateway(&self, silent: NodeId) -> bool {
         let said = self.said.lock().get(&silent).copied();
-        match timeout(HELLO_TIMEOUT, self.registration(silent)).await {
-            Ok(Ok(registered)) => registered.or(said).unwrap_or(false),
+        match self.clock.within(HELLO_TIMEOUT, self.registration(silent)).await {
+            Some(Ok(registered)) => registered.or(said).unwrap_or(false),
             _ => said.unwrap_or(true),
         }
     }
@@ -135,12 +133,19 @@ impl Router {
         nodes.iter().filter_map(|node| Some(format!("{} ({node})", map.nodes.get(node)?.name))).collect()
     }
 
-    pub(super) fn silent(&self, nodes: &[NodeId]) -> ApiError {
-        ApiError::unavailable(match self.names(nodes).as_slice() {
-            [] => "no node of this cluster can download files".into(),
-            [one] => format!("the gateway {one} does not respond"),
-            all => format!("the gateways {} do not respond", all.join(", ")),
-        })
+    fn name(&self, node: NodeId) -> String {
+        self.meta.map().nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone())
+    }
+
+    pub(super) fn silent(&self, nodes: &[NodeId]) -> DownloadError {
+        DownloadError::new(
+            Cause::GatewayDown,
+            match self.names(nodes).as_slice() {
+                [] => "no node of this cluster can download files".into(),
+                [one] => format!("the gateway {one} does not respond"),
+                all => format!("the gateways {} do not respond", all.join(", ")),
+            },
+        )
     }
 
     /// Asks the gateway that is responsible for `key`, so that all nodes ask the same one. Goes on to the
@@ -150,8 +155,8 @@ impl Router {
         requester: Requester,
         key: &str,
         request: &Request,
-    ) -> Result<(Reply, Bytes), ApiError> {
-        let mut backoff = Backoff::new(self.clock.as_ref(), RETRY_TIME);
+    ) -> Result<(Reply, Bytes), DownloadError> {
+        let mut retry = Retry::new(&self.clock, Retried::Call);
         loop {
             if self.store.files.is_in_outage() {
                 return Err(Error::from(Kind::Unavailable).into());
@@ -162,10 +167,12 @@ impl Router {
             }
             let substitute = self.substitutes.lock().get(key).copied();
             up.sort_by_key(|node| (Some(*node) != substitute, rank(key, *node)));
-            let mut unavailable = None;
+            let mut faults = Vec::new();
             for node in &up {
                 let answer = match self.call(*node, requester, request).await {
-                    Ok((Reply::Refused(error), _)) => Err(ApiError::from(error)),
+                    Ok((Reply::Refused(sent), body)) => {
+                        Err(sent.into_error(&body).on_gateway(&self.name(*node)))
+                    }
                     Err(e) if !e.kind().is_transient() => Err(e.into()),
                     // The latter: it is no gateway any more.
                     Err(_) | Ok((Reply::Hello { .. }, _)) => {
@@ -174,8 +181,10 @@ impl Router {
                     }
                     Ok(reply) => Ok(reply),
                 };
-                if answer.as_ref().is_err_and(ApiError::is_unavailable) {
-                    unavailable.get_or_insert(answer);
+                if let Err(error) = &answer
+                    && error.cause.is_cut_off()
+                {
+                    faults.push(error.clone());
                     continue;
                 }
                 if *node != up[0] {
@@ -183,12 +192,11 @@ impl Router {
                 }
                 return answer;
             }
-            if let Some(answer) = unavailable {
-                return answer;
+            // As long as one gateway may recover, jobs wait for it.
+            if let Some(fault) = faults.into_iter().min_by_key(|fault| !fault.cause.is_transient()) {
+                return Err(fault);
             }
-            if !backoff.wait().await {
-                return Err(self.silent(&up));
-            }
+            retry.after(self.silent(&up)).await?;
         }
     }
 
@@ -219,7 +227,7 @@ impl Router {
     async fn send(&self, node: NodeId, call: Call, limit: Duration) -> Result<(Reply, Bytes)> {
         let net = Arc::clone(&self.net);
         let call = run_on(self.store.files.runtime(), async move { net.call(node, call, limit).await });
-        let answer = timeout(limit, call).await.map_err(|_| Kind::TimedOut)??;
+        let answer = self.clock.within(limit, call).await.ok_or(Kind::TimedOut)??;
         Ok((wire::decode(&answer.head)?, answer.body))
     }
 }

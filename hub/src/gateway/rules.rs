@@ -1,10 +1,9 @@
 //! What gateways may download, by the rules of an administrator. Pure.
 
-use crate::http::error::ApiError;
+use super::error::{Cause, DownloadError};
 use crate::layout::repo_id::RepoId;
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 use hfcache_base::{Error, Kind, Result};
-use hyper::StatusCode;
 use serde_json::Value;
 
 /// What a repository without a license has on the Hub.
@@ -74,7 +73,12 @@ impl Rules {
     }
 
     /// Refuses what may not be downloaded: a repository with this description, or one of its files.
-    pub(crate) fn check(&self, repo: &RepoId, about: &Value, path: Option<&str>) -> Result<(), ApiError> {
+    pub(crate) fn check(
+        &self,
+        repo: &RepoId,
+        about: &Value,
+        path: Option<&str>,
+    ) -> Result<(), DownloadError> {
         // A repository that was renamed has its new name in the description.
         let now = about["id"].as_str().and_then(|name| RepoId::new(repo.kind, name));
         let names: Vec<String> =
@@ -94,23 +98,19 @@ impl Rules {
         self.refuse(&reason)
     }
 
-    pub(crate) fn check_file(&self, path: &str) -> Result<(), ApiError> {
+    pub(crate) fn check_file(&self, path: &str) -> Result<(), DownloadError> {
         if !self.deny_files.is_match(path) {
             return Ok(());
         }
         self.refuse(&format!("{path} may not be downloaded to this cluster because of its type"))
     }
 
-    fn refuse(&self, reason: &str) -> Result<(), ApiError> {
+    fn refuse(&self, reason: &str) -> Result<(), DownloadError> {
         let contact = match self.contact.as_str() {
             "" => "the administrators of this cluster",
             contact => contact,
         };
-        // Unlike 403, this does not depend on who asks.
-        Err(ApiError::new(
-            StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS,
-            format!("{reason}; please ask {contact}"),
-        ))
+        Err(DownloadError::new(Cause::SiteRule, format!("{reason}; please ask {contact}")))
     }
 }
 

@@ -1,19 +1,20 @@
 //! Keeps the branches that jobs load from the mount up to date. They get the old commit until the new one has
 //! the same files.
 
-use super::deadline::Deadline;
-use super::message::{Requester, WantedFile};
-use super::{FileRequest, Gateways};
+use super::error::DownloadError;
+use super::message::WantedFile;
+use super::retry::{Retried, Retry};
+use super::{Asker, FileRequest, Gateways, Lookup};
 use crate::cache::repo::Repo;
-use crate::http::credentials::UpstreamCredentials;
-use crate::http::error::ApiError;
+use crate::http::credentials::{Token, TokenHash};
+use crate::layout::repo_id::RepoId;
 use futures::{StreamExt, TryStreamExt, stream};
+use hfcache_base::seam::MonotonicTime;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
 
 /// How long after the start of an update jobs wait: for the upstream Hub's answer, and for the changed files.
 const CHECK_WAIT: Duration = Duration::from_secs(3);
@@ -30,7 +31,7 @@ enum Stage {
     Over,
 }
 
-type Running = HashMap<String, (Instant, watch::Receiver<Stage>)>;
+type Running = HashMap<(RepoId, String, Option<TokenHash>), (MonotonicTime, watch::Receiver<Stage>)>;
 
 #[derive(Default)]
 pub(crate) struct Updates(Arc<Mutex<Running>>);
@@ -42,8 +43,9 @@ pub(crate) struct Update {
     pub(crate) branch: String,
     /// Whether it is time to ask the upstream Hub again.
     pub(crate) is_old: bool,
-    pub(crate) requester: Requester,
-    pub(crate) credentials: Option<UpstreamCredentials>,
+    pub(crate) asker: Asker,
+    /// Whether only some users may read the repository.
+    pub(crate) is_private: bool,
     /// How long its downloads may make no progress.
     pub(crate) timeout: Duration,
 }
@@ -51,9 +53,10 @@ pub(crate) struct Update {
 impl Updates {
     /// Starts an update unless one is running. It goes on after this has returned.
     pub(crate) async fn wait_for(&self, update: Update) {
-        // An update without a token fails for a gated repository, and must not hold up one with a token.
+        // An update that fails because of its token must not hold up one with another token.
         let key =
-            format!("{}@{} {}", update.repo.id.directory(), update.branch, update.credentials.is_some());
+            (update.repo.id.clone(), update.branch.clone(), update.asker.token.as_ref().map(Token::hash));
+        let clock = Arc::clone(&update.gateways.clock);
         let check_wait =
             if update.gateways.upstream_failure().is_some() { CHECK_WAIT / 10 } else { CHECK_WAIT };
         let start = || {
@@ -66,15 +69,16 @@ impl Updates {
                 if let Err(error) = updated {
                     let Update { repo, branch, .. } = &update;
                     tracing::info!(repo = %repo.id, branch, error = error.message, "update a branch");
-                    tokio::time::sleep(FAILURE_PAUSE).await;
+                    update.gateways.clock.sleep(FAILURE_PAUSE).await;
                 }
                 all.lock().remove(&key);
             });
-            (Instant::now(), stage)
+            (clock.now(), stage)
         };
         let (started, mut stage) = self.0.lock().entry(key.clone()).or_insert_with(start).clone();
         for (wait, done) in [(check_wait, Stage::Checking), (FETCH_WAIT, Stage::Fetching)] {
-            if timeout_at(started + wait, stage.wait_for(|now| *now > done)).await.is_err() {
+            let passed = async { stage.wait_for(|now| *now > done).await.is_ok() };
+            if clock.within(started.after(wait).since(clock.now()), passed).await.is_none() {
                 return;
             }
         }
@@ -82,7 +86,7 @@ impl Updates {
 }
 
 impl Update {
-    async fn run(&self, report: &watch::Sender<Stage>) -> Result<(), ApiError> {
+    async fn run(&self, report: &watch::Sender<Stage>) -> Result<(), DownloadError> {
         if self.is_old {
             self.check().await?;
         }
@@ -99,30 +103,24 @@ impl Update {
         stored.buffer_unordered(CONCURRENT_FILES).try_collect().await
     }
 
-    async fn check(&self) -> Result<(), ApiError> {
-        let Self { gateways, repo, branch, .. } = self;
-        match (
-            gateways.resolve(self.requester, &repo.id, branch, self.is_old).await,
-            self.credentials.clone(),
-        ) {
-            (Err(error), Some(credentials)) if error.is_hidden() => {
-                gateways.resolve_for(credentials, &repo.id, branch).await.map(drop)
-            }
-            (commit, _) => commit.map(drop),
-        }
+    async fn check(&self) -> Result<(), DownloadError> {
+        let lookup = Lookup { is_optional: self.is_old, needs_list: false };
+        self.gateways.resolve(&self.asker, &self.repo.id, &self.branch, lookup).await.map(drop)
     }
 
-    async fn store(&self, file: WantedFile, report: &watch::Sender<Stage>) -> Result<(), ApiError> {
-        let token = self.credentials.as_ref().map(|credentials| credentials.token.clone());
-        let wanted = FileRequest { requester: self.requester, file, token };
-        let mut deadline = Deadline::new(&self.gateways.clock, self.timeout);
-        while let Err(error) = self.gateways.store(&wanted, &mut deadline).await {
+    async fn store(&self, file: WantedFile, report: &watch::Sender<Stage>) -> Result<(), DownloadError> {
+        let token = self.gateways.token_for(&self.asker, self.is_private);
+        let wanted = FileRequest { requester: self.asker.requester, file, token };
+        let mut retry = Retry::new(&self.gateways.clock, Retried::Job(self.timeout));
+        while let Err(error) = self.gateways.store(&wanted, &mut retry).await {
             let WantedFile { commit, path, .. } = &wanted.file;
-            if !error.is_transient() && !self.repo.waiting_for(commit, path).await?.contains(&self.branch) {
+            if !error.cause.is_transient()
+                && !self.repo.waiting_for(commit, path).await?.contains(&self.branch)
+            {
                 break;
             }
             report.send_replace(Stage::Over);
-            deadline.retry(error).await?;
+            retry.after(error).await?;
         }
         Ok(())
     }

@@ -10,9 +10,21 @@ const PREFIX: &str = "hf_";
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Token(String);
 
+pub(crate) type TokenHash = [u8; 32];
+
 impl Token {
     pub(crate) fn new(text: &str) -> Option<Self> {
         text.starts_with(PREFIX).then(|| Self(text.to_owned()))
+    }
+
+    /// One that an administrator or a command has been given. A mirror may have tokens of its own.
+    pub(crate) fn of_any_form(text: &str) -> Self {
+        Self(text.to_owned())
+    }
+
+    /// Tells tokens apart without keeping them.
+    pub(crate) fn hash(&self) -> TokenHash {
+        blake3::hash(self.0.as_bytes()).into()
     }
 
     pub(crate) fn secret(&self) -> &str {

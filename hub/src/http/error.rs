@@ -12,6 +12,8 @@ use std::time::Duration;
 pub(crate) const GATED: &str = "GatedRepo";
 /// The code for a file that certainly does not exist.
 pub(crate) const NO_ENTRY: &str = "EntryNotFound";
+pub(crate) const NO_REPO: &str = "RepoNotFound";
+pub(crate) const NO_REVISION: &str = "RevisionNotFound";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ApiError {
@@ -22,28 +24,18 @@ pub(crate) struct ApiError {
     pub(crate) commit: Option<String>,
     /// When to try again.
     pub(crate) retry_after: Option<Duration>,
-    /// The upstream Hub has named the time at which its rate limit ends.
-    pub(crate) is_limited: bool,
     /// Also send the message as a warning, because many programs hide errors or replace their text.
     pub(crate) is_shown: bool,
 }
 
 /// What clients act on.
-const CODES: [&str; 5] = ["RepoNotFound", "RevisionNotFound", NO_ENTRY, GATED, "EgressLimitReached"];
+const CODES: [&str; 5] = [NO_REPO, NO_REVISION, NO_ENTRY, GATED, "EgressLimitReached"];
 /// When clients should try again if nobody knows better.
 const BUSY_PAUSE: Duration = Duration::from_secs(5);
 
 impl ApiError {
     pub(crate) fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self {
-            status,
-            code: None,
-            message: message.into(),
-            commit: None,
-            retry_after: None,
-            is_limited: false,
-            is_shown: false,
-        }
+        Self { status, code: None, message: message.into(), commit: None, retry_after: None, is_shown: false }
     }
 
     /// A code that another Hub has sent.
@@ -52,36 +44,21 @@ impl ApiError {
     }
 
     /// Adds why a gateway could not help.
-    pub(crate) fn because(self, reason: &Self) -> Self {
-        Self { message: format!("{}, and {}", self.message, reason.message), ..self }
+    pub(crate) fn because(self, reason: &str) -> Self {
+        Self { message: format!("{}, and {reason}", self.message), ..self }
     }
 
     /// Whether a later attempt may succeed.
     pub(crate) fn is_transient(&self) -> bool {
-        self.is_unavailable() || self.is_busy()
+        self.status == StatusCode::SERVICE_UNAVAILABLE || self.is_busy()
     }
 
-    /// The upstream Hub, a gateway or the cluster is away.
-    pub(crate) fn unavailable(message: impl Into<String>) -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
-    }
-
-    pub(crate) fn is_unavailable(&self) -> bool {
-        self.status == StatusCode::SERVICE_UNAVAILABLE
-    }
-
-    /// The upstream Hub has sent something wrong.
-    pub(crate) fn bad_gateway(message: impl Into<String>) -> Self {
-        Self::new(StatusCode::BAD_GATEWAY, message)
-    }
-
-    /// The upstream Hub is there, but cannot answer yet. This is the only status after which all clients try
-    /// again.
+    /// This is the only status after which all clients try again.
     pub(crate) fn busy(message: impl Into<String>) -> Self {
         Self::new(StatusCode::TOO_MANY_REQUESTS, message)
     }
 
-    pub(crate) fn is_busy(&self) -> bool {
+    fn is_busy(&self) -> bool {
         self.status == StatusCode::TOO_MANY_REQUESTS
     }
 
@@ -92,19 +69,6 @@ impl ApiError {
 
     pub(crate) fn is_full(&self) -> bool {
         self.status == StatusCode::INSUFFICIENT_STORAGE
-    }
-
-    /// Whether the other Hub knows who asks and says no. Proxies send the same statuses, but no code.
-    pub(crate) fn is_final(&self) -> bool {
-        matches!(
-            (self.status, self.code),
-            (StatusCode::FORBIDDEN, Some(GATED)) | (StatusCode::NOT_FOUND, Some("RepoNotFound"))
-        )
-    }
-
-    /// Whether a repository may exist for somebody else.
-    pub(crate) fn is_hidden(&self) -> bool {
-        matches!(self.code, Some(GATED | "RepoNotFound")) || self.status == StatusCode::UNAUTHORIZED
     }
 
     fn with_code(code: &'static str, message: String) -> Self {
@@ -132,12 +96,12 @@ impl ApiError {
     }
 
     pub(crate) fn no_repo(repo: &RepoId) -> Self {
-        Self::with_code("RepoNotFound", format!("{} is not in the cache of this cluster", repo.name))
+        Self::with_code(NO_REPO, format!("{} is not in the cache of this cluster", repo.name))
     }
 
     pub(crate) fn no_revision(repo: &RepoId, revision: &str) -> Self {
         let message = format!("revision {revision} of {} is not in the cache of this cluster", repo.name);
-        Self::with_code("RevisionNotFound", message)
+        Self::with_code(NO_REVISION, message)
     }
 
     pub(crate) fn no_entry(repo: &RepoId, path: &str) -> Self {
@@ -147,7 +111,7 @@ impl ApiError {
     /// A file that may exist, but cannot be used. Without a code, programs take it for optional and go on.
     /// With this one, clients look into their own cache, and then fail.
     pub(crate) fn unusable(message: String, is_optional: bool) -> Self {
-        Self { code: (!is_optional).then_some("RepoNotFound"), ..Self::new(StatusCode::NOT_FOUND, message) }
+        Self { code: (!is_optional).then_some(NO_REPO), ..Self::new(StatusCode::NOT_FOUND, message) }
     }
 
     /// The commit has this file, but the cluster does not. Programs can do without the model card, and try
@@ -171,8 +135,7 @@ impl ApiError {
             "this cluster does not know which files {} has; HF_HUB_OFFLINE=1 uses those that are in the mount",
             repo.name
         );
-        Self { code: is_whole.then_some("RevisionNotFound"), ..Self::new(StatusCode::NOT_FOUND, message) }
-            .recorded()
+        Self { code: is_whole.then_some(NO_REVISION), ..Self::new(StatusCode::NOT_FOUND, message) }.recorded()
     }
 
     /// Says what to do about something that no gateway can download.
@@ -227,9 +190,8 @@ impl From<AdmitError> for ApiError {
         match error {
             AdmitError::WasPublic(repo) => {
                 let message = format!(
-                    "{repo} was public and is restricted now. Everybody can still use what is in this \
-                     cluster. To get new versions for those with access, an administrator must remove it \
-                     first: hfcache rm {repo}"
+                    "{repo} is restricted on the Hub, but everybody can use what this cluster has of it. To \
+                     get more for those with access, an administrator must remove it first: hfcache rm {repo}"
                 );
                 Self::new(StatusCode::FORBIDDEN, message)
             }

@@ -51,7 +51,7 @@ pub(crate) fn refused(error: ApiError, is_known_user: bool) -> Response<HubBody>
         headers.insert(REPO_COMMIT, value(&commit));
     }
     if let Some(wait) = retry_after {
-        headers.insert(RETRY_AFTER, wait.as_secs().into());
+        headers.insert(RETRY_AFTER, (wait.as_millis().div_ceil(1_000) as u64).into());
     }
     response
 }

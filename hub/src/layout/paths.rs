@@ -45,6 +45,8 @@ pub(crate) const FOLDERS: &str = "folders";
 pub(crate) const PINS: &str = ".pins";
 pub(crate) const ORIGINS: &str = ".origins";
 pub(crate) const PULLS: &str = ".pulls";
+/// All branches and tags that it had on the Hub.
+pub(crate) const PUBLISHED_REFS: &str = ".published-refs.json";
 /// Commits to which branches move as soon as their files are here.
 pub(crate) const UPSTREAM: &str = ".upstream";
 /// Why they do not.
@@ -66,6 +68,8 @@ pub(crate) const IMPORTING: &str = ".import.incomplete";
 
 /// Largest list of files, with about 300,000 of them.
 pub(crate) const TREE_MAX: u64 = 64 << 20;
+/// Largest list of branches and tags, with about 50,000 of them.
+pub(crate) const PUBLISHED_REFS_MAX: u64 = 4 << 20;
 /// Largest branch, origin or other record.
 pub(crate) const RECORD_MAX: u64 = 64 << 10;
 /// Most files of a commit, and most entries of a directory.

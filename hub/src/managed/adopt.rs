@@ -6,8 +6,8 @@ use crate::cache::add::{Addition, ImportOutcome, Unpublished};
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
 use crate::cache::repo::Repo;
-use crate::gateway::Gateways;
 use crate::gateway::message::Requester;
+use crate::gateway::{Asker, Gateways};
 use crate::layout::etag::Naming;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::{ADDITION, INBOXES, RepoLock, TREE_MAX};
@@ -15,7 +15,7 @@ use crate::layout::repo_id::RepoId;
 use crate::layout::tree::folder_commit;
 use crate::rules::imported::Author;
 use crate::threads::compute;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use hfcache_base::access::User;
 use hfcache_base::meta::{FileKind, NewNode, SetAttr, SetTime, Timestamp, Usage};
 use hfcache_base::{Error, Kind, Result};
@@ -51,13 +51,12 @@ async fn conform(
         if is_folder || gateways.upstream_failure().is_some() || repo.has_hub_list(&new.commit).await? {
             continue;
         }
-        let asking = gateways.preview(Requester::of(Some(user)), &repo.id, &new.commit, None);
-        let answer = tokio::time::timeout(LIST_TIMEOUT, asking).await;
-        match answer {
-            Ok(Ok((commit, list))) if commit == new.commit => unpublished.extend(new.conform(list)),
-            Ok(Err(error)) if error.is_transient() || error.is_hidden() => break,
-            Ok(_) => {}
-            Err(_) => break,
+        let asker = Asker { requester: Requester::of(Some(user)), token: None };
+        match gateways.clock.within(LIST_TIMEOUT, gateways.preview(&asker, &repo.id, &new.commit)).await {
+            Some(Ok((commit, list))) if commit == new.commit => unpublished.extend(new.conform(list)),
+            Some(Err(error)) if error.cause.is_transient() || error.cause.is_hidden() => break,
+            Some(_) => {}
+            None => break,
         }
     }
     unpublished.sort_by_key(|file| !file.differs);
@@ -146,7 +145,9 @@ impl ManagedWriter {
         }
         let blobs: Vec<String> = addition.blobs().into_iter().map(str::to_owned).collect();
         let taken = stream::iter(blobs).map(|etag| self.take(&theirs, staged(id.blob_path(&etag)), id, etag));
-        taken.buffer_unordered(CONCURRENT_BLOBS).try_collect::<()>().await?;
+        // A failure must not interrupt the others, whose blob may just have left the inbox.
+        let results: Vec<_> = taken.buffer_unordered(CONCURRENT_BLOBS).collect().await;
+        results.into_iter().collect::<Result<()>>()?;
         let unpaid = self.charge_others(id, &addition).await?;
         let known = repo.commits().await?;
         let stayed = repo.add(&repo.lock(RepoLock::Commit).await?, &addition).await?;

@@ -193,11 +193,14 @@ impl ManagedWriter {
                     if has_failed || kept.contains_key(commit) {
                         Replacement::Unanswered
                     } else {
-                        let answer = tokio::select! {
-                            biased;
-                            answer = gateways.can_download(request.id, commit, is_eviction && is_download) => answer.ok(),
-                            () = self.store.files.clock().sleep(UPSTREAM_CHECK_TIMEOUT) => None,
-                        };
+                        let asked = gateways.can_download(request.id, commit, is_eviction && is_download);
+                        let answer = self
+                            .store
+                            .files
+                            .clock()
+                            .within(UPSTREAM_CHECK_TIMEOUT, asked)
+                            .await
+                            .and_then(Result::ok);
                         has_failed = answer.is_none();
                         match answer {
                             Some(true) => Replacement::Downloadable,

@@ -13,7 +13,7 @@ use crate::layout::paths::{
     ABSENT, BLOBS, FOLDERS, ORIGINS, PINS, RECORD_MAX, REFS, SNAPSHOTS, TREES, commit_of_folder, split_last,
 };
 use crate::layout::repo_id::RepoId;
-use crate::rules::names::{commit_of_entry, parse_ref};
+use crate::rules::names::{are_nested, commit_of_entry, parse_ref};
 use crate::rules::readers::Readers;
 use futures::future::try_join_all;
 use hfcache_base::access::User;
@@ -411,14 +411,11 @@ impl<'a> Undo<'a> {
         refs.retain(|_, (commit, _)| commits.contains(commit));
         let repo = self.store.repo(self.id);
         let present = repo.all_refs().await?;
-        let is_below = |a: &str, b: &str| a.strip_prefix(b).is_some_and(|rest| rest.starts_with('/'));
         for (name, (commit, entry)) in refs {
             // A tag has two names, and must not turn a new branch of its name into a tag.
             let short = name.strip_prefix("refs/tags/").unwrap_or(&name);
             let is_in_the_way = |(other, at): &(String, String)| {
-                (*other == name || other == short) && *at != commit
-                    || is_below(other, short)
-                    || is_below(short, other)
+                (*other == name || other == short) && *at != commit || are_nested(other, short)
             };
             match entry {
                 _ if present.iter().any(is_in_the_way) => {

@@ -34,6 +34,12 @@ pub(crate) fn is_ref(name: &str, commit: &str) -> bool {
     !(Meaning::of(name).may_be_commit && commit.starts_with(name))
 }
 
+/// As in git, `a` and `a/b` cannot both be names.
+pub(crate) fn are_nested(one: &str, other: &str) -> bool {
+    let is_below = |a: &str, b: &str| a.strip_prefix(b).is_some_and(|rest| rest.starts_with('/'));
+    is_below(one, other) || is_below(other, one)
+}
+
 /// The commit of a name in `snapshots` or `trees`.
 pub(crate) fn commit_of_entry(name: &str) -> Option<&str> {
     Some(name.strip_suffix(".json").unwrap_or(name)).filter(|name| is_commit(name))

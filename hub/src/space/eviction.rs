@@ -177,6 +177,7 @@ impl CacheSpace {
             return Some(false);
         }
         let answer = self
+            .clock
             .within(
                 UPSTREAM_CHECK_TIMEOUT,
                 self.host.can_download(repo, &inventory.commit, inventory.is_download),

@@ -73,8 +73,7 @@ impl Need {
 }
 
 impl CacheSpace {
-    /// For a listed file. A job names one file at a time, so the first shard of a model reserves for all of
-    /// them.
+    /// For a listed file, by its path.
     pub async fn reserve_download(
         self: &Arc<Self>,
         id: &RepoId,
@@ -82,13 +81,25 @@ impl CacheSpace {
         path: &str,
         is_background: bool,
     ) -> Result<SpaceReservation> {
+        let tree = self.store.repo(id).tree(commit).await?.unwrap_or_default();
+        let Some(file) = tree.file(path) else { return Ok(SpaceReservation::default()) };
+        self.reserve_file(id, commit, file, is_background).await
+    }
+
+    /// A job names one file at a time, so the first shard of a model reserves for all of them.
+    pub(crate) async fn reserve_file(
+        self: &Arc<Self>,
+        id: &RepoId,
+        commit: &str,
+        file: &RepoFile,
+        is_background: bool,
+    ) -> Result<SpaceReservation> {
         if !self.policy().await?.reserves_space() {
             return Ok(SpaceReservation::default());
         }
         let tree = self.store.repo(id).tree(commit).await?.unwrap_or_default();
-        let Some(file) = tree.file(path) else { return Ok(SpaceReservation::default()) };
         // Jobs often read a few shards of a dataset.
-        let set = if id.kind == RepoKind::Model { set_of(&tree, path) } else { None };
+        let set = if id.kind == RepoKind::Model { set_of(&tree, &file.path) } else { None };
         let need = match set.filter(|set| set.len() <= SHARDS_MAX) {
             Some(set) if !self.is_pulled(id).await? => {
                 let key = Some(format!("{commit}/{}", set[0].path));

@@ -150,7 +150,10 @@ impl CacheSpace {
         let reason = format!("the cache is still making room for {}; see `hfcache space`", need.repo);
         let limit = self.timeout_of(&need).saturating_add(EVICTION_TIMEOUT);
         let booked = run_on(self.files.runtime(), async move { me.book(Arc::new(need)).await });
-        self.within(limit, Box::pin(booked)).await.unwrap_or_else(|| Err(Error::new(Kind::Busy, reason)))
+        self.clock
+            .within(limit, Box::pin(booked))
+            .await
+            .unwrap_or_else(|| Err(Error::new(Kind::Busy, reason)))
     }
 
     /// How long a request may wait for others to give up their space.

@@ -9,7 +9,7 @@ use crate::cache::pulls::{PullRequest, TITLE_MAX, pull_ref};
 use crate::http::describe::{HEADS, TAGS};
 use crate::http::error::ApiError;
 use crate::layout::repo_id::{RepoId, split_path};
-use crate::rules::names::Meaning;
+use crate::rules::names::{Meaning, are_nested};
 use crate::rules::planted::RepoBug;
 use crate::threads::task_failed;
 use crate::units::date;
@@ -69,8 +69,7 @@ fn check_new(name: &str, refs: &[(String, String)]) -> Result<(), ApiError> {
         let advice = "it looks like a commit; add another character, as in v-";
         return Err(invalid(format!("Invalid reference for a branch or tag: {name:?}: {advice}{name}")));
     }
-    let is_below = |a: &str, b: &str| a.strip_prefix(b).is_some_and(|rest| rest.starts_with('/'));
-    let conflict = refs.iter().find(|(old, _)| old == name || is_below(old, name) || is_below(name, old));
+    let conflict = refs.iter().find(|(old, _)| old == name || are_nested(old, name));
     match conflict {
         Some((old, _)) => Err(taken(old, has_tag(old, refs))),
         None => Ok(()),

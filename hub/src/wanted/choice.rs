@@ -176,7 +176,12 @@ mod tests {
         let mut choice = FileChoice::default();
         for path in asked.split_whitespace() {
             let path = (path != "-").then(|| path.to_owned());
-            assert!(choice.merge(FileChoice::of(&Wanted { revision: "main".into(), path, all: false })));
+            assert!(choice.merge(FileChoice::of(&Wanted {
+                revision: "main".into(),
+                path,
+                all: false,
+                refs: false
+            })));
         }
         assert_eq!(FileChoice { all: true, ..choice.clone() }.pick(kind, &tree).len(), tree.files.len());
         let picked = choice.pick(kind, &tree);

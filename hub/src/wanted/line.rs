@@ -45,7 +45,8 @@ impl Wanted {
             return Ok(None);
         }
         let RepoAt { id, revision } = text.parse()?;
-        let mut wanted = Self { revision: revision.unwrap_or_else(|| "main".into()), path: None, all: false };
+        let mut wanted =
+            Self { revision: revision.unwrap_or_else(|| "main".into()), path: None, all: false, refs: false };
         let address = text.split(['?', '#']).next().unwrap_or_default();
         let page = |name: &str| Some(address.split_once(&format!("/{}/{name}/", id.name))?.1);
         match page("blob").or_else(|| page("resolve")).and_then(|rest| rest.split_once('/')) {
@@ -75,7 +76,7 @@ mod tests {
             ("datasets/a/b", "main", Some("tree/0.csv"), false, "hf.co/datasets/a/b/blob/main/tree/0.csv"),
         ] {
             let id = name.parse::<RepoAt>().unwrap().id;
-            let wanted = Wanted { revision: revision.into(), path: path.map(String::from), all };
+            let wanted = Wanted { revision: revision.into(), path: path.map(String::from), all, refs: false };
             assert_eq!(wanted.line(&id), line);
             for typed in [line.to_owned(), format!(" {line}\t# for Bob\r"), format!("\"{line}\";;")] {
                 assert_eq!(Wanted::parse_line(&typed), Ok(Some((id.clone(), wanted.clone()))), "{typed}");

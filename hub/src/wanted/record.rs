@@ -21,7 +21,7 @@ const BURST_FILES: usize = 6;
 const BURST_SECONDS: u64 = 10;
 
 /// What a user has asked for in a repository.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Wanted {
     pub revision: String,
     /// `None` if the client has named no file.
@@ -30,6 +30,9 @@ pub struct Wanted {
     /// The client chooses from the list of files, so it may need any of them.
     #[serde(default)]
     pub all: bool,
+    /// The client has asked for the list of branches and tags.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub refs: bool,
 }
 
 impl Wanted {
@@ -100,7 +103,7 @@ impl Record {
         let revision = wanted.revision.clone();
         self.requests.insert(wanted, seconds(now));
         if is_commit(&revision) && self.has_burst(&revision, now) {
-            self.requests.insert(Wanted { revision, path: None, all: true }, seconds(now));
+            self.requests.insert(Wanted { revision, path: None, all: true, refs: false }, seconds(now));
         }
         while self.requests.len() > REQUESTS_MAX {
             self.shrink(now);
@@ -134,7 +137,7 @@ impl Record {
         if let Some((revision, 2..)) = counts.into_iter().max_by_key(|(_, count)| *count) {
             let revision = revision.clone();
             self.requests.retain(|wanted, _| wanted.revision != revision);
-            self.requests.insert(Wanted { revision, path: None, all: true }, seconds(now));
+            self.requests.insert(Wanted { revision, path: None, all: true, refs: false }, seconds(now));
         } else if let Some((oldest, _)) = self.requests.iter().min_by_key(|(_, time)| **time) {
             let oldest = oldest.clone();
             self.requests.remove(&oldest);
@@ -147,7 +150,7 @@ mod tests {
     use super::*;
 
     fn file(revision: &str, path: &str) -> Wanted {
-        Wanted { revision: revision.into(), path: Some(path.into()), all: false }
+        Wanted { revision: revision.into(), path: Some(path.into()), all: false, refs: false }
     }
 
     fn at(seconds: usize) -> Timestamp {
@@ -185,7 +188,7 @@ mod tests {
         let mut record = Record::default();
         record.add(file("v1", "a"), at(0));
         (0..REQUESTS_MAX).for_each(|number| record.add(file("main", &number.to_string()), at(1)));
-        let whole = Wanted { revision: "main".into(), path: None, all: true };
+        let whole = Wanted { revision: "main".into(), path: None, all: true, refs: false };
         assert_eq!(Vec::from_iter(record.requests.keys()), [&whole, &file("v1", "a")]);
         (1..REQUESTS_MAX).for_each(|step| record.add(file(&format!("step{step}"), "a"), at(step)));
         assert_eq!(record.requests.len(), REQUESTS_MAX);

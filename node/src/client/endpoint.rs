@@ -55,6 +55,12 @@ impl fmt::Display for EndpointError {
 
 impl std::error::Error for EndpointError {}
 
+/// Whether the node, its cluster or the upstream Hub is away, so that any other repository would fail, too.
+pub fn concerns_all(error: &anyhow::Error) -> bool {
+    error.downcast_ref().is_some_and(reqwest::Error::is_request)
+        || matches!(error.downcast_ref(), Some(EndpointError { status: StatusCode::SERVICE_UNAVAILABLE, .. }))
+}
+
 impl HubEndpoint {
     fn new(client: Client, url: Url, token: Option<String>) -> Self {
         Self {

@@ -5,6 +5,7 @@ pub mod copies;
 pub mod dates;
 pub mod disks;
 pub mod domains;
+pub mod gateways;
 pub mod overview;
 pub mod planned;
 pub mod quorum;

@@ -79,6 +79,7 @@ impl RunningNode {
         gauge!("hfcache_light_member").set(gauge_if(self.metadata.is_light()));
         // Light members are many, so they only report on themselves.
         if !self.metadata.is_light() {
+            gauge!("hfcache_upstream_failing").set(gauge_if(info.upstream_fault.is_some()));
             gauge!("hfcache_metadata_differs").set(gauge_if(info.metadata_differs));
             self.measure_cluster().await;
         }

@@ -9,6 +9,7 @@ use crate::units::{count, list, rough};
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::Net;
 use hfcache_base::{Epoch, NodeId, Result, SessionId};
+use hfcache_hub::UpstreamFault;
 use hfcache_storage::ScrubProgress;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -64,6 +65,8 @@ pub struct NodeInfo {
     pub hub: String,
     /// When the certificate of the Hub endpoint expires; `None` if it has none.
     pub certificate_expires: Option<Timestamp>,
+    /// For a gateway: the last fault on the way to its upstream Hub, unless that has worked since.
+    pub upstream_fault: Option<UpstreamFault>,
     /// `None` for a node without storage.
     pub shards: Option<ShardStatus>,
     /// How far it has checked its stored data.

@@ -1,11 +1,11 @@
 //! The upstream Hub, in memory. It answers as huggingface.co does.
 
 use crate::spec::Action;
-use crate::spec::upstream::HubRepo;
-use crate::steps::{Access, File, Name, Op, Who, git_id};
+use crate::spec::upstream::{Conditions, HubRepo};
+use crate::steps::{Access, File, Name, Op, Spender, Token, Who, git_id};
 use async_trait::async_trait;
 use bytes::Bytes;
-use hfcache_hub::{Transport, TransportError};
+use hfcache_hub::{Transport, TransportError, TransportFailure};
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, ETAG, RANGE};
 use hyper::http::response::Builder;
 use hyper::{HeaderMap, Method, Response};
@@ -16,21 +16,34 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tokio::time::Instant;
 
 const LATENCY: Duration = Duration::from_millis(10);
+/// A little shorter than a job waits.
+const STALL: Duration = Duration::from_secs(25);
 
-#[derive(Default)]
+pub const SITE_TOKEN: &str = "hf_site";
+
 pub struct MockHub {
+    started: Instant,
     repos: Mutex<BTreeMap<Name, HubRepo>>,
-    damages_next: AtomicBool,
+    conditions: Mutex<Conditions>,
+    /// How many tokens each user has replaced.
+    replaced: Mutex<BTreeMap<Who, u32>>,
+    breaks_next: AtomicBool,
+    stalls_next: AtomicBool,
 }
 
 type Answer = (Builder, Bytes);
 
+fn refusal(status: u16, message: &str) -> Answer {
+    let head = Response::builder().status(status).header("x-error-message", message);
+    (head, json!({ "error": message }).to_string().into())
+}
+
 fn error(status: u16, code: &str) -> Answer {
-    let head =
-        Response::builder().status(status).header("x-error-code", code).header("x-error-message", code);
-    (head, json!({ "error": code }).to_string().into())
+    let (head, body) = refusal(status, code);
+    (head.header("x-error-code", code), body)
 }
 
 fn data(json: &Value) -> Answer {
@@ -51,16 +64,61 @@ pub fn describe(file: File, version: u8) -> Value {
     entry
 }
 
+impl Default for MockHub {
+    fn default() -> Self {
+        let (repos, conditions, replaced, breaks_next, stalls_next) = Default::default();
+        Self { started: Instant::now(), repos, conditions, replaced, breaks_next, stalls_next }
+    }
+}
+
 impl MockHub {
     pub fn change(&self, action: &Action) {
-        self.damages_next.fetch_or(action.op == Op::Damage, Ordering::Relaxed);
+        self.breaks_next.fetch_or(action.op == Op::Break, Ordering::Relaxed);
+        self.stalls_next.fetch_or(action.op == Op::Stall, Ordering::Relaxed);
+        *self.replaced.lock().entry(action.who).or_default() += u32::from(matches!(action.op, Op::Token(_)));
+        self.conditions.lock().change(action.who, &action.op, self.started.elapsed());
         self.repos.lock().entry(action.name).or_default().change(&action.op, &action.title);
+    }
+
+    /// The token that this user has now.
+    pub fn token(&self, who: Who) -> String {
+        format!("hf_{}_{}", who.login(), self.replaced.lock().get(&who).unwrap_or(&0))
+    }
+
+    /// Who asks, and with what kind of token. Otherwise the refusal.
+    fn identify(&self, token: Option<&str>) -> Result<(Spender, Token), Box<Answer>> {
+        let spender = match token {
+            None => Some(Spender::Address),
+            Some(SITE_TOKEN) => Some(Spender::Site),
+            Some(token) => Who::ALL.into_iter().find(|who| self.token(*who) == token).map(Spender::User),
+        };
+        let conditions = self.conditions.lock();
+        let Some(spender) = spender.filter(|spender| conditions.token(*spender) != Token::Invalid) else {
+            return Err(refusal(401, "Invalid credentials in Authorization header").into());
+        };
+        let Some(left) = conditions.limit(spender, self.started.elapsed()) else {
+            return Ok((spender, conditions.token(spender)));
+        };
+        let (head, body) = refusal(429, "You have exceeded our rate limit");
+        Err((head.header("ratelimit", format!("\"api\";r=0;t={}", left.as_secs() + 1)), body).into())
     }
 
     pub fn answer(&self, method: &Method, path: &str, headers: &HeaderMap) -> Answer {
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        let token = text(AUTHORIZATION).and_then(|text| text.strip_prefix("Bearer "));
-        let who = Who::ALL.into_iter().find(|who| Some(who.token().as_str()) == token);
+        let (spender, token) =
+            match self.identify(text(AUTHORIZATION).and_then(|text| text.strip_prefix("Bearer "))) {
+                Ok(asker) => asker,
+                Err(refusal) => return *refusal,
+            };
+        let who = if let Spender::User(who) = spender { Some(who) } else { None };
+        let is_known = spender != Spender::Address;
+        if path == "/api/whoami-v2" {
+            return if is_known {
+                data(&json!({ "type": "user" }))
+            } else {
+                refusal(401, "Invalid username or password.")
+            };
+        }
         let parts =
             Vec::from_iter(path.split('/').skip(1).map(|part| percent_decode_str(part).decode_utf8_lossy()));
         let parts = Vec::from_iter(parts.iter().map(AsRef::as_ref));
@@ -76,11 +134,19 @@ impl MockHub {
                 && !is_hidden
         });
         let Some((name, repo)) = found else {
-            return error(if who.is_some() { 404 } else { 401 }, "RepoNotFound");
+            return error(if is_known { 404 } else { 401 }, "RepoNotFound");
         };
         // Everybody may see what a gated repository has.
-        if matches!(rest, ["auth-check"] | ["resolve", ..]) && !repo.admits(who) {
-            return error(if who.is_some() { 403 } else { 401 }, "GatedRepo");
+        if matches!(rest, ["auth-check"] | ["resolve", ..]) && matches!(repo.access, Access::Gated(..)) {
+            if token == Token::Narrow {
+                return refusal(
+                    403,
+                    "Please enable access to public gated repositories in your fine-grained token settings",
+                );
+            }
+            if !repo.admits(who) {
+                return error(if is_known { 403 } else { 401 }, "GatedRepo");
+            }
         }
         let Some((commit, files)) = repo.meaning(rest.get(1).copied().unwrap_or("main")) else {
             return error(404, "RevisionNotFound");
@@ -122,13 +188,19 @@ impl MockHub {
             bytes = bytes[first..=last].to_vec();
         }
         // No hash covers a range, so only whole files are damaged.
-        if method == Method::GET && bytes.len() == size && self.damages_next.swap(false, Ordering::Relaxed) {
+        let damages = || {
+            self.conditions.lock().damages_until.take().is_some_and(|until| self.started.elapsed() < until)
+        };
+        if method == Method::GET && bytes.len() == size && damages() {
             bytes[size - 2] ^= 1;
         }
-        (
-            head.header(CONTENT_LENGTH, bytes.len()),
-            if method == Method::HEAD { Bytes::new() } else { bytes.into() },
-        )
+        head = head.header(CONTENT_LENGTH, bytes.len());
+        if method == Method::HEAD {
+            bytes.clear();
+        } else if self.breaks_next.swap(false, Ordering::Relaxed) {
+            bytes.truncate(bytes.len() / 2);
+        }
+        (head, bytes.into())
     }
 }
 
@@ -138,10 +210,15 @@ impl Transport for MockHub {
         tokio::time::sleep(LATENCY).await;
         let (head, body) = self.answer(request.method(), request.url().path(), request.headers());
         let response = head.url(request.url().clone()).body(body);
-        response.map(Into::into).map_err(|e| TransportError { host: None, cause: Some(e.to_string()) })
+        response.map(Into::into).map_err(|e| TransportFailure::Broken(e.to_string()).into())
     }
 
     async fn download(&self, request: reqwest::Request) -> Result<reqwest::Response, TransportError> {
+        // It begins again if its client leaves.
+        if self.stalls_next.load(Ordering::Relaxed) {
+            tokio::time::sleep(STALL).await;
+            self.stalls_next.store(false, Ordering::Relaxed);
+        }
         self.ask(request).await
     }
 }

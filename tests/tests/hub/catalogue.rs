@@ -92,6 +92,7 @@ fn people_find_what_jobs_have_fetched() {
     cluster.add_node(&["--upstream", &hub.endpoint()]);
     cluster.wait_healthy();
     let get = |path: &str| http::ask(cluster.node(0).hub(), "GET", path, "", b"");
+    eventually("the endpoint listens", SOON, || std::net::TcpStream::connect(cluster.node(0).hub()).is_ok());
     eventually("a gateway is found", SOON, || get("/api/models/acme/seen").status == 200);
     for (repo, path, ..) in FILES.iter().filter(|(.., is_fetched)| *is_fetched) {
         assert_eq!(get(&format!("/acme/{repo}/resolve/main/{path}")).status, 200);

@@ -85,7 +85,7 @@ const CHECKS: &[Check<World>] = &[
         "who_may_use_a_gated_repository_there_may_do_so_here",
         who_may_use_a_gated_repository_there_may_do_so_here,
     ),
-    ("what_was_public_stays_public", what_was_public_stays_public),
+    ("what_the_hub_restricts_is_closed", what_the_hub_restricts_is_closed),
 ];
 
 #[test]
@@ -199,7 +199,7 @@ fn interruptions_are_not_seen_by_clients(world: &World) {
         world.hub.get("/_cut?file=acme/rough/model.bin&after=100000&times=3");
         fs::remove_dir_all(world.cluster.path(0, "hub/models--acme--rough")).ok();
         let reply = world.ask(2, "/acme/rough/resolve/main/model.bin", "");
-        assert_eq!((reply.status, sha256(&reply.body)), (200, LARGE.sha256()), "{kind}");
+        assert_eq!((reply.status, sha256(&reply.body)), (200, LARGE.sha256()), "{kind}: {:?}", reply.headers);
     }
     // Some servers ignore ranges.
     world.hub.get("/_trouble?file=acme/whole/model.bin&kind=whole&times=100");
@@ -312,7 +312,7 @@ fn who_may_use_a_gated_repository_there_may_do_so_here(world: &World) {
     assert!(!on_mount(ALICE));
     assert_eq!((ask(2, ALICE, ""), ask(0, BOB, "")), ("403 GatedRepo".into(), whole));
     assert_eq!(world.sent("acme/gated/model.bin"), LARGE.len, "it was downloaded once");
-    assert_eq!((world.hub.count("TOKENS"), world.hub.count("TOKEN hf_secret")), (0, 0));
+    assert_eq!(world.hub.count("TOKENS"), 0, "no token goes to the host for content");
     let log = world.cluster.node(2).log_text();
     for wanted in [format!("uid={ALICE}"), format!("uid={BOB}")] {
         let is_wanted = |line: &str| line.contains("hfcache_audit") && line.contains(&wanted);
@@ -321,8 +321,8 @@ fn who_may_use_a_gated_repository_there_may_do_so_here(world: &World) {
     assert!(!log.contains("hf_alice") && !log.contains("hf_bob"), "tokens are never logged");
 }
 
-/// But what is new there is not made public here.
-fn what_was_public_stays_public(world: &World) {
+/// Those whom it admits get the new commit.
+fn what_the_hub_restricts_is_closed(world: &World) {
     require!(Root);
     let path = |revision: &str| format!("/acme/opened/resolve/{revision}/config.json");
     let old = world.ask(2, &path("main"), "").headers["x-repo-commit"].clone();
@@ -331,8 +331,10 @@ fn what_was_public_stays_public(world: &World) {
     let info: serde_json::Value = serde_json::from_str(&info).expect("JSON");
     world.hub.get("/_gate?repo=acme/opened&tokens=hf_alice");
     let new = path(info["sha"].as_str().expect("a commit"));
-    assert!(ask_as(&world.cluster, 2, ALICE, "hf_alice", &new).starts_with("403 "));
-    assert!(ask_as(&world.cluster, 2, BOB, "", &path(&old)).starts_with("200 "));
+    assert!(ask_as(&world.cluster, 2, ALICE, "hf_alice", &new).starts_with("200 "));
+    for path in [new, path(&old)] {
+        assert_eq!(ask_as(&world.cluster, 2, BOB, "", &path), "403 GatedRepo");
+    }
 }
 
 fn rules(world: &mut World) {

@@ -6,6 +6,7 @@ mod endpoint;
 mod fairness;
 mod gateway;
 mod intercept;
+mod like_direct;
 mod notices;
 mod overload;
 mod owners;

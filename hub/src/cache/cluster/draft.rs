@@ -12,6 +12,7 @@ use hfcache_base::{InodeId, Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::JoinHandle;
 
 /// Bytes to read at once if data cannot be shared.
 const PIECE: u64 = 512 << 10;
@@ -86,7 +87,7 @@ impl Draft {
                 return Err(error);
             }
             retries += 1;
-            tokio::time::sleep(FULL_PAUSE).await;
+            self.store.files.clock().sleep(FULL_PAUSE).await;
         }
         self.len += data.len() as u64;
         Ok(())
@@ -131,16 +132,22 @@ impl Draft {
         self.temporary = None;
         Ok(())
     }
-}
 
-impl Drop for Draft {
-    fn drop(&mut self) {
-        let Some(temporary) = self.temporary.take().filter(|_| !self.is_kept) else { return };
+    /// Like [`Draft::remove`], and returns when the name is gone.
+    pub(crate) async fn remove_now(mut self) {
+        self.is_kept = false;
+        if let Some(removal) = self.start_removal() {
+            let _ended = removal.await;
+        }
+    }
+
+    fn start_removal(&mut self) -> Option<JoinHandle<()>> {
+        let temporary = self.temporary.take().filter(|_| !self.is_kept)?;
         let files = Arc::clone(&self.store.files);
         let caller = self.store.caller();
         let dir = self.dir;
         let ino = self.content.ino();
-        self.store.files.runtime().spawn(async move {
+        Some(self.store.files.runtime().spawn(async move {
             // A rename that was given up may still have happened, so the file is only emptied once it has no
             // name.
             let removed = async {
@@ -151,6 +158,12 @@ impl Drop for Draft {
             if let Err(error) = if_found(removed.await) {
                 tracing::debug!(name = temporary, error = %error, "remove an unfinished file");
             }
-        });
+        }))
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        self.start_removal();
     }
 }

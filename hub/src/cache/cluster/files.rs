@@ -7,7 +7,7 @@ use crate::budget::current_user;
 use crate::cache::io::{CacheIo, Locked, Stat};
 use crate::cache::policy::CachePolicy;
 use crate::cache::repo::Repo;
-use crate::layout::paths::{LINKS_MAX, RECORD_MAX, SHARED_BLOBS, TREE_MAX, follow, split_last};
+use crate::layout::paths::{BLOBS, LINKS_MAX, RECORD_MAX, REFS, SHARED_BLOBS, TREE_MAX, follow, split_last};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{Tree, parse_tree};
 use crate::slots::Slots;
@@ -171,9 +171,16 @@ impl CacheIo for Store {
 
     async fn put(&self, path: &str, content: &[u8]) -> Result<()> {
         let (dir, name) = split_last(path);
-        let mut draft = self.draft(&self.dir(dir).await?, name).await?;
+        let dir = self.dir(dir).await?;
+        // A temporary file that a crash leaves among the refs would count as a branch.
+        let aside = match path.split_once('/').filter(|(_, rest)| rest.starts_with(&format!("{REFS}/"))) {
+            Some((repo, _)) => Some(self.dir(&format!("{repo}/{BLOBS}")).await?),
+            None => None,
+        };
+        let mut draft = self.draft(aside.as_ref().unwrap_or(&dir), name).await?;
         draft.append(content).await?;
-        draft.publish().await
+        draft.content().save().await?;
+        draft.rename(dir.ino, name).await
     }
 
     async fn mark(&self, path: &str) -> Result<()> {
@@ -184,6 +191,15 @@ impl CacheIo for Store {
         let Some(file) = self.find(path).await? else { return Ok(()) };
         self.require(&file, WRITE).await?;
         let set = SetAttr { mtime: Some(SetTime::Now), ..SetAttr::default() };
+        if_found(self.files.set_attr(file.ino, set).await).map(drop)
+    }
+
+    async fn mark_untouched(&self, path: &str) -> Result<()> {
+        // Both times are equal if the clock has not advanced between writing the file and naming it.
+        let Some(file) = self.find(path).await?.filter(|file| file.mtime == file.ctime) else {
+            return Ok(());
+        };
+        let set = SetAttr { mtime: Some(SetTime::To(Timestamp(file.mtime.0 - 1))), ..SetAttr::default() };
         if_found(self.files.set_attr(file.ino, set).await).map(drop)
     }
 

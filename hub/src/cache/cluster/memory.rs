@@ -3,18 +3,20 @@
 use crate::layout::etag::Naming;
 use crate::layout::paths::TREE_MAX;
 use crate::layout::tree::Tree;
+use crate::slots::Uid;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use hfcache_base::meta::{Attr, Timestamp};
 use hfcache_base::{InodeId, Kind};
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Most hashes to remember.
 const HASHES_MAX: usize = 50_000;
+const ASKERS_MAX: usize = 10_000;
 
 /// Size and time also show changes that are not saved yet.
 type Version = (InodeId, u64, u64, Timestamp);
@@ -48,6 +50,25 @@ const fn version(file: &Attr) -> Version {
 pub(crate) struct Memory {
     pub(super) trees: Trees,
     pub(super) hashes: Hashes,
+    pub(super) askers: Askers,
+}
+
+/// Who has asked this node for files of which commit, by the directory of its list.
+#[derive(Default)]
+pub(crate) struct Askers(Mutex<HashSet<(InodeId, String, Uid)>>);
+
+impl Askers {
+    pub(super) fn contains(&self, dir: InodeId, commit: &str, uid: Uid) -> bool {
+        self.0.lock().contains(&(dir, commit.to_owned(), uid))
+    }
+
+    pub(super) fn insert(&self, dir: InodeId, commit: &str, uid: Uid) {
+        let mut all = self.0.lock();
+        if all.len() >= ASKERS_MAX {
+            all.clear();
+        }
+        all.insert((dir, commit.to_owned(), uid));
+    }
 }
 
 /// Lists of files, with the sum of their sizes.

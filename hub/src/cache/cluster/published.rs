@@ -36,6 +36,13 @@ impl Published for PublishedCache {
         Ok(if is_directory { Listed::Directory } else { Listed::Nothing })
     }
 
+    async fn is_shown(&self, repo: &str, commit: Option<&str>, uid: u32) -> Result<bool> {
+        let id = RepoId::from_directory(repo.as_bytes()).filter(|_| commit.is_none_or(is_commit));
+        let Some(id) = id else { return Ok(true) };
+        // Without a majority, nothing could be downloaded instead.
+        self.store.files.unless_outage(self.store.is_shown(&id, commit, uid)).await.unwrap_or(Ok(true))
+    }
+
     fn is_managed(&self, view: &dyn View, ino: InodeId) -> bool {
         is_in_managed_cache(view, self.store.root, ino, None)
     }

@@ -21,7 +21,7 @@ const ALL: u32 = 7;
 
 /// Why a user could not be let into a repository.
 pub(crate) enum AdmitError {
-    /// The cache has it from a time when everybody could read it.
+    /// Somebody has put it into the cache for everybody.
     WasPublic(RepoId),
     TooManyShares,
     Other(Error),

@@ -195,7 +195,7 @@ impl Store {
         let repo = self.repo(id);
         let Some(dir) = self.find(&id.directory()).await? else { return Ok(()) };
         if !self.is_marked(dir.ino).await?
-            && repo.tree(commit).await?.is_some()
+            && (repo.tree(commit).await?.is_some() || repo.is_unlisted_download(commit).await?)
             && repo.blob(etag).await?.is_some()
         {
             return Ok(());

@@ -1,10 +1,10 @@
 //! Fetches the card of a model for the catalogue, because no job asks for it.
 
 use super::Gateway;
+use crate::gateway::error::DownloadError;
 use crate::gateway::message::WantedFile;
 use crate::gateway::pieces::Source;
 use crate::gateway::upstream::Upstream;
-use crate::http::error::ApiError;
 use crate::layout::card::{README, README_MAX};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use hfcache_base::InodeId;
@@ -19,7 +19,7 @@ impl Gateway {
     pub(super) fn fetch_card(&self, upstream: &Upstream, id: RepoId, commit: String) {
         let Some(me) = self.me.upgrade().filter(|_| id.kind == RepoKind::Model) else { return };
         // It counts for the share of no user.
-        let upstream = Arc::new(upstream.for_user(None));
+        let upstream = Arc::new(upstream.for_user(None, upstream.user_token.clone()));
         tokio::spawn(async move {
             if let Err(error) = me.start_card(upstream, &id, &commit).await {
                 tracing::debug!(repo = %id, error = error.message, "fetch a model card");
@@ -35,14 +35,19 @@ impl Gateway {
         asked.insert(snapshot)
     }
 
-    async fn start_card(&self, upstream: Arc<Upstream>, id: &RepoId, commit: &str) -> Result<(), ApiError> {
+    async fn start_card(
+        &self,
+        upstream: Arc<Upstream>,
+        id: &RepoId,
+        commit: &str,
+    ) -> Result<(), DownloadError> {
         let repo = self.store.repo(id);
         let tree = repo.tree(commit).await?.unwrap_or_default();
         let Some(card) = tree.file(README).filter(|card| card.size <= README_MAX) else { return Ok(()) };
         let Some(snapshot) = self.store.find(&id.snapshot_path(commit)).await? else { return Ok(()) };
         if self.is_first_attempt(snapshot.ino) && !repo.has_file(commit, README).await? {
             let file = WantedFile::new(id, commit, card);
-            self.join(Source { upstream, repo: id.clone(), file, is_background: true }, None).await?;
+            self.join(&Source { upstream, repo: id.clone(), file, is_background: true }).await?;
         }
         Ok(())
     }

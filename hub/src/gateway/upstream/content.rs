@@ -3,12 +3,16 @@
 //! address, and do not count for the rate limit.
 
 use super::Upstream;
+use super::exchange::{header, is_web_page};
+use super::memory::Traffic;
+use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::message::WantedFile;
-use crate::http::error::ApiError;
 use crate::http::response::value;
+use crate::layout::etag::is_etag;
 use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::layout::tree::RepoFile;
 use hyper::StatusCode;
-use hyper::header::{CONTENT_RANGE, CONTENT_TYPE, HeaderName, LOCATION, RANGE};
+use hyper::header::{LOCATION, RANGE};
 use reqwest::{Method, Request, Response, Url};
 use std::ops::Range;
 
@@ -28,7 +32,7 @@ impl Upstream {
         repo: &RepoId,
         file: &WantedFile,
         range: &Range<u64>,
-    ) -> Result<Opened, ApiError> {
+    ) -> Result<Opened, DownloadError> {
         let url = self.file_address(repo, &file.commit, &file.path);
         let response = if *range == (0..file.size) {
             self.get_content(url, None).await?
@@ -39,8 +43,35 @@ impl Upstream {
     }
 
     /// Fails if the Hub refuses a file. Transfers none of it.
-    pub(crate) async fn probe(&self, repo: &RepoId, commit: &str, path: &str) -> Result<(), ApiError> {
+    pub(crate) async fn probe(&self, repo: &RepoId, commit: &str, path: &str) -> Result<(), DownloadError> {
         self.locate(self.file_address(repo, commit, path)).await.map(drop)
+    }
+
+    /// A file of a commit, as the Hub describes it to a client that is about to download it.
+    pub(crate) async fn file(
+        &self,
+        repo: &RepoId,
+        commit: &str,
+        path: &str,
+    ) -> Result<RepoFile, DownloadError> {
+        let url = self.file_address(repo, commit, path);
+        if let Some(file) = self.memory.file(&url) {
+            return Ok(file);
+        }
+        let (_, response) =
+            self.head(url.clone(), |response| header(response, "x-linked-size").is_some()).await?;
+        if response.status() >= StatusCode::BAD_REQUEST {
+            return Err(self.error(&response));
+        }
+        let etag = header(&response, "x-linked-etag").or_else(|| header(&response, "etag"));
+        let etag =
+            etag.map(|etag| etag.trim_start_matches("W/").trim_matches('"')).filter(|etag| is_etag(etag));
+        let length = header(&response, "content-length").filter(|_| response.status().is_success());
+        let size = header(&response, "x-linked-size").or(length).and_then(|size| size.parse().ok());
+        let (etag, size) = etag.zip(size).ok_or_else(|| self.wrong(&format!("no hash or size of {path}")))?;
+        let file = RepoFile::of_blob(path.to_owned(), etag.to_owned(), size);
+        self.memory.put_file(url, file.clone());
+        Ok(file)
     }
 
     fn file_address(&self, repo: &RepoId, commit: &str, path: &str) -> Url {
@@ -49,8 +80,8 @@ impl Upstream {
         self.address(names.chain(path.split('/')))
     }
 
-    async fn get_range(&self, url: Url, range: &Range<u64>) -> Result<Response, ApiError> {
-        let known = self.memory.address(self.budget(true), &url);
+    async fn get_range(&self, url: Url, range: &Range<u64>) -> Result<Response, DownloadError> {
+        let known = self.memory.address(self.user_token.as_ref(), &url);
         let mut may_have_expired = true;
         loop {
             let address = match &mut *known.lock().await {
@@ -61,37 +92,49 @@ impl Upstream {
                 }
             };
             let error = match self.get_content(address.clone(), Some(range)).await {
-                Err(error) if address != url && !error.is_busy() => error,
+                Err(error) if address != url && !matches!(error.cause, Cause::Busy | Cause::RateLimited) => {
+                    error
+                }
                 answered => return answered,
             };
             // Also if that server has failed, because the Hub may name another one.
             known.lock().await.take_if(|current| *current == address);
-            if error.is_transient() || !std::mem::take(&mut may_have_expired) {
+            if error.cause.is_cut_off() || !std::mem::take(&mut may_have_expired) {
                 return Err(from_content_server(error));
             }
         }
     }
 
-    /// Where the content is. Only redirects within the Hub are followed: a signed address may be for GET
-    /// alone.
-    async fn locate(&self, mut url: Url) -> Result<Url, ApiError> {
-        for hop in 0..REDIRECTS_MAX {
-            let response = self.send(Request::new(Method::HEAD, url.clone()), true).await?;
-            let status = response.status();
-            let lacks_head = matches!(status, StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED);
+    /// Where the content is.
+    async fn locate(&self, url: Url) -> Result<Url, DownloadError> {
+        let (last, response) = self.head(url.clone(), |_| false).await?;
+        let status = response.status();
+        let lacks_head = matches!(status, StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED);
+        match redirect(&response) {
+            Some(next) => Ok(next),
+            None if status.is_success() || lacks_head || last != url && status.is_client_error() => Ok(last),
+            None => Err(self.error(&response)),
+        }
+    }
+
+    /// The last address that was asked, and its response. Only redirects within the Hub are followed: a
+    /// signed address may be for GET alone.
+    async fn head(
+        &self,
+        mut url: Url,
+        is_enough: fn(&Response) -> bool,
+    ) -> Result<(Url, Response), DownloadError> {
+        for _ in 0..REDIRECTS_MAX {
+            let response = self.send(Request::new(Method::HEAD, url.clone()), Traffic::Files).await?;
             match redirect(&response) {
-                Some(next) if self.is_hub(&next) => url = next,
-                Some(next) => return Ok(next),
-                None if status.is_success() || lacks_head || hop > 0 && status.is_client_error() => {
-                    return Ok(url);
-                }
-                None => return Err(self.error(&response)),
+                Some(next) if self.is_hub(&next) && !is_enough(&response) => url = next,
+                _ => return Ok((url, response)),
             }
         }
         Err(self.endless_redirects())
     }
 
-    async fn get_content(&self, mut url: Url, range: Option<&Range<u64>>) -> Result<Response, ApiError> {
+    async fn get_content(&self, mut url: Url, range: Option<&Range<u64>>) -> Result<Response, DownloadError> {
         for hop in 0..REDIRECTS_MAX {
             let mut request = Request::new(Method::GET, url);
             if let Some(range) = range {
@@ -99,7 +142,7 @@ impl Upstream {
                     .headers_mut()
                     .insert(RANGE, value(&format!("bytes={}-{}", range.start, range.end - 1)));
             }
-            let response = self.send(request, true).await?;
+            let response = self.send(request, Traffic::Files).await?;
             match redirect(&response) {
                 Some(next) => url = next,
                 None if response.status().is_success() => return Ok(response),
@@ -110,37 +153,45 @@ impl Upstream {
         Err(self.endless_redirects())
     }
 
-    fn endless_redirects(&self) -> ApiError {
-        ApiError::bad_gateway(format!("{} redirects without end", self.host()))
+    fn endless_redirects(&self) -> DownloadError {
+        DownloadError::new(Cause::WrongResponse, format!("{} redirects without end", self.host()))
     }
 
     /// Refuses a response with other bytes than were asked for. The hash would only tell at the end of the
     /// file.
-    fn check(&self, response: Response, file: &WantedFile, range: &Range<u64>) -> Result<Opened, ApiError> {
+    fn check(
+        &self,
+        response: Response,
+        file: &WantedFile,
+        range: &Range<u64>,
+    ) -> Result<Opened, DownloadError> {
         let is_part = response.status() == StatusCode::PARTIAL_CONTENT;
         let len = if is_part {
-            header(&response, CONTENT_RANGE).and_then(|sent| part_len(sent, range.start, file.size))
+            header(&response, "content-range").and_then(|sent| part_len(sent, range.start, file.size))
         } else {
             Some(file.size)
         };
-        if len.is_some_and(|len| response.content_length().is_none_or(|sent| sent == len)) {
+        let sent = header(&response, "content-length");
+        if len.is_some_and(|len| sent.is_none_or(|sent| sent.parse() == Ok(len))) {
             return Ok(Opened { response, is_part });
         }
-        if header(&response, CONTENT_TYPE).is_some_and(|kind| kind.starts_with("text/html")) {
-            return Err(self.error_page());
+        if is_web_page(&response) {
+            return Err(self.web_page(&response));
         }
         let message = format!("{} sends other bytes of {} than were asked for", self.host(), file.path);
-        Err(ApiError::bad_gateway(message))
+        Err(DownloadError::new(Cause::WrongResponse, message))
     }
 }
 
 /// It knows neither whether a file exists nor who may have it, and may accept the next address.
-fn from_content_server(error: ApiError) -> ApiError {
-    if error.is_transient() || error.code.is_some() { error } else { ApiError::bad_gateway(error.message) }
-}
-
-fn header(response: &Response, name: HeaderName) -> Option<&str> {
-    response.headers().get(name)?.to_str().ok()
+fn from_content_server(error: DownloadError) -> DownloadError {
+    let is_without_code =
+        matches!(error.cause, Cause::UnknownToken | Cause::Forbidden | Cause::NoRoute | Cause::Other);
+    if is_without_code && !error.is_gated() {
+        DownloadError::new(Cause::WrongResponse, error.message)
+    } else {
+        error
+    }
 }
 
 fn redirect(response: &Response) -> Option<Url> {

@@ -1,29 +1,40 @@
-//! What a gateway remembers to spare the upstream Hub requests: when it may ask again, and where the content
-//! of files is.
+//! What a gateway remembers to spare the upstream Hub requests: when it may ask again, which tokens are
+//! invalid, and where the content of files is. It only keeps the hashes of tokens.
 
+use crate::http::credentials::{Token, TokenHash};
+use crate::layout::tree::RepoFile;
+use hfcache_base::seam::{Clock, MonotonicTime};
 use parking_lot::Mutex;
 use reqwest::Url;
 use reqwest::header::{HeaderMap, RETRY_AFTER};
 use serde_json::Value;
 use std::collections::HashMap;
+use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
-use tokio::time::Instant;
 
 /// The Hub's windows last five minutes.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
-const ADDRESSES_MAX: usize = 4_096;
+/// Many users have a token that only this cluster accepts. Each request with it would be sent twice.
+const INVALID_AGE_MAX: Duration = Duration::from_secs(60);
+const ENTRIES_MAX: usize = 4_096;
 /// The ranks of a job ask for the same pages within this time, and would use up the rate limit.
 const PAGE_AGE_MAX: Duration = Duration::from_secs(10);
 const PAGES_MAX: usize = 64;
 
-/// The Hub counts requests for files and for its API separately, and for each token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Traffic {
+    Api,
+    Files,
+}
+
+/// The Hub counts requests for files and for its API separately, and for each token. Those without one count
+/// for the gateway's address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Budget {
-    pub(super) is_for_files: bool,
-    /// Its hash.
-    pub(super) token: String,
+    pub(super) traffic: Traffic,
+    pub(super) token: Option<TokenHash>,
 }
 
 /// The signed address of a file. Whoever finds it out holds the lock meanwhile.
@@ -32,42 +43,73 @@ pub(super) type Address = Arc<tokio::sync::Mutex<Option<Url>>>;
 /// A page of a list. The first who needs it asks for it.
 type SharedPage = Arc<OnceCell<Value>>;
 
-#[derive(Default)]
+/// The token of a user, and an address that they have asked for.
+type Asked = (Option<TokenHash>, Url);
+
 pub(super) struct Memory {
-    pauses: Mutex<HashMap<Budget, Instant>>,
-    addresses: Mutex<HashMap<(Budget, Url), Address>>,
-    pages: Mutex<HashMap<(Budget, Url), (Instant, SharedPage)>>,
+    clock: Arc<dyn Clock>,
+    pauses: Mutex<HashMap<Budget, MonotonicTime>>,
+    invalid: Mutex<HashMap<TokenHash, MonotonicTime>>,
+    addresses: Mutex<HashMap<Asked, Address>>,
+    pages: Mutex<HashMap<Asked, (MonotonicTime, SharedPage)>>,
+    /// Files of commits that have no list, by their address.
+    files: Mutex<HashMap<Url, RepoFile>>,
+}
+
+fn with_room<K: Eq + Hash, V>(map: &mut HashMap<K, V>, max: usize) -> &mut HashMap<K, V> {
+    if map.len() >= max {
+        map.clear();
+    }
+    map
 }
 
 impl Memory {
+    pub(super) fn new(clock: &Arc<dyn Clock>) -> Self {
+        let (pauses, invalid, addresses, pages, files) = Default::default();
+        Self { clock: Arc::clone(clock), pauses, invalid, addresses, pages, files }
+    }
+
     /// How long a budget is still used up.
     pub(super) fn pause(&self, budget: &Budget) -> Option<Duration> {
-        self.pauses.lock().get(budget)?.checked_duration_since(Instant::now())
+        Some(self.pauses.lock().get(budget)?.since(self.clock.now())).filter(|left| !left.is_zero())
     }
 
     pub(super) fn start_pause(&self, budget: Budget, pause: Duration) {
         let mut all = self.pauses.lock();
-        let now = Instant::now();
+        let now = self.clock.now();
         all.retain(|_, end| *end > now);
-        all.insert(budget, now + pause);
+        all.insert(budget, now.after(pause));
     }
 
-    pub(super) fn page(&self, budget: Budget, url: &Url) -> SharedPage {
+    pub(super) fn is_invalid(&self, token: &Token) -> bool {
+        self.invalid.lock().get(&token.hash()).is_some_and(|at| self.clock.now().since(*at) < INVALID_AGE_MAX)
+    }
+
+    pub(super) fn set_invalid(&self, token: &Token) {
+        with_room(&mut self.invalid.lock(), ENTRIES_MAX).insert(token.hash(), self.clock.now());
+    }
+
+    pub(super) fn page(&self, token: Option<&Token>, url: &Url) -> SharedPage {
+        let now = self.clock.now();
         let mut all = self.pages.lock();
-        all.retain(|_, (asked, _)| asked.elapsed() < PAGE_AGE_MAX);
-        if all.len() >= PAGES_MAX {
-            all.clear();
-        }
-        let (_, page) = all.entry((budget, url.clone())).or_insert_with(|| (Instant::now(), Arc::default()));
-        Arc::clone(page)
+        all.retain(|_, (asked, _)| now.since(*asked) < PAGE_AGE_MAX);
+        let entry = with_room(&mut all, PAGES_MAX).entry((token.map(Token::hash), url.clone()));
+        Arc::clone(&entry.or_insert_with(|| (now, Arc::default())).1)
     }
 
-    pub(super) fn address(&self, budget: Budget, file: &Url) -> Address {
+    pub(super) fn address(&self, token: Option<&Token>, file: &Url) -> Address {
         let mut all = self.addresses.lock();
-        if all.len() >= ADDRESSES_MAX {
-            all.clear();
-        }
-        Arc::clone(all.entry((budget, file.clone())).or_default())
+        Arc::clone(
+            with_room(&mut all, ENTRIES_MAX).entry((token.map(Token::hash), file.clone())).or_default(),
+        )
+    }
+
+    pub(super) fn file(&self, url: &Url) -> Option<RepoFile> {
+        self.files.lock().get(url).cloned()
+    }
+
+    pub(super) fn put_file(&self, url: Url, file: RepoFile) {
+        with_room(&mut self.files.lock(), ENTRIES_MAX).insert(url, file);
     }
 }
 

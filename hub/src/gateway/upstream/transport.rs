@@ -1,15 +1,14 @@
 //! How requests reach the upstream Hub. The simulator puts a Hub in memory behind this trait.
 
+use super::trust::{refusal, tls_with};
 use crate::gateway::resolver::LikeThisMachine;
 use crate::http::cryptography;
 use async_trait::async_trait;
 use hfcache_base::{Error, Kind, Result};
 use reqwest::redirect::Policy;
-use reqwest::{Certificate, Client, ClientBuilder, Proxy, Request, Response};
+use reqwest::{Client, ClientBuilder, Proxy, Request, Response};
 use std::time::Duration;
 
-/// How long the other side may be silent.
-const SILENCE_MAX: Duration = Duration::from_secs(20);
 const CONNECT_MAX: Duration = Duration::from_secs(8);
 
 /// Why a request has got no response, or only a part of it.
@@ -17,10 +16,25 @@ const CONNECT_MAX: Duration = Duration::from_secs(8);
 pub struct TransportError {
     /// The server that has failed, if that is known.
     pub host: Option<String>,
-    /// `None` if the server was silent for too long.
-    pub cause: Option<String>,
+    pub failure: TransportFailure,
 }
 
+#[derive(Debug)]
+pub enum TransportFailure {
+    Silent,
+    Broken(String),
+    /// With the reason why it is refused.
+    Certificate(&'static str),
+    ProxyLogin,
+}
+
+impl From<TransportFailure> for TransportError {
+    fn from(failure: TransportFailure) -> Self {
+        Self { host: None, failure }
+    }
+}
+
+/// It need not limit the time for a response.
 #[async_trait]
 pub trait Transport: Send + Sync {
     /// Sends a request to the API, and follows redirects.
@@ -33,15 +47,31 @@ impl From<reqwest::Error> for TransportError {
     fn from(error: reqwest::Error) -> Self {
         let host = error.url().and_then(|url| url.host_str()).map(str::to_owned);
         if error.is_timeout() {
-            return Self { host, cause: None };
+            return Self { host, failure: TransportFailure::Silent };
         }
         // A signed address is a secret.
         let error = error.without_url();
-        let mut cause: &dyn std::error::Error = &error;
-        while let Some(source) = cause.source() {
-            cause = source;
+        let mut cause: &(dyn std::error::Error + 'static) = &error;
+        while let Some(inner) = inner(cause) {
+            if let Some(rustls::Error::InvalidCertificate(why)) = inner.downcast_ref() {
+                return Self { host, failure: TransportFailure::Certificate(refusal(why)) };
+            }
+            cause = inner;
         }
-        Self { host, cause: Some(cause.to_string()) }
+        let failure = match cause.to_string() {
+            // The type of this error is private.
+            text if text.ends_with("proxy authorization required") => TransportFailure::ProxyLogin,
+            text => TransportFailure::Broken(text),
+        };
+        Self { host, failure }
+    }
+}
+
+/// The source of an [`std::io::Error`] leaves out the error that it wraps.
+fn inner<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a (dyn std::error::Error + 'static)> {
+    match error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref) {
+        Some(wrapped) => Some(wrapped),
+        None => error.source(),
     }
 }
 
@@ -63,22 +93,21 @@ impl Internet {
     /// `ca` has certificates to trust in addition to those of the system, as PEM.
     pub(super) fn new(proxy: Option<&str>, ca: &[u8]) -> Result<Self> {
         let invalid = |what, e: reqwest::Error| Error::new(Kind::Invalid, what).with_source(e);
-        let build = |client: ClientBuilder| {
-            let mut client = client.connect_timeout(CONNECT_MAX).read_timeout(SILENCE_MAX);
+        let build = |client: ClientBuilder, protocols: &[&str]| {
+            let mut client = client.connect_timeout(CONNECT_MAX);
             if let Some(proxy) = proxy {
                 let proxy =
                     Proxy::all(proxy).map_err(|e| invalid("the address of the proxy is invalid", e))?;
                 client = client.proxy(proxy);
             }
             if !ca.is_empty() {
-                let certificates = Certificate::from_pem_bundle(ca);
-                client = client.tls_certs_merge(certificates.map_err(|e| invalid("parse certificates", e))?);
+                client = client.tls_backend_preconfigured(tls_with(ca, protocols)?);
             }
             client.build().map_err(|e| invalid("set up HTTP client", e))
         };
         Ok(Self {
-            api: build(http_client())?,
-            content: build(http_client().http1_only().redirect(Policy::none()))?,
+            api: build(http_client(), &["h2", "http/1.1"])?,
+            content: build(http_client().http1_only().redirect(Policy::none()), &["http/1.1"])?,
         })
     }
 }

@@ -4,9 +4,12 @@ use super::Output;
 use crate::cli::cache::{Patterns, own_token};
 use crate::cli::prelude::*;
 use crate::parse::read_text;
+use crate::system::RealClock;
+use hfcache_base::seam::Clock;
 use hfcache_hub::bundle::{Downloader, Remote};
 use hfcache_hub::{FileChoice, PlainCache, RepoAt, RepoId, UpstreamOptions, Wanted};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 const LIST_MAX: u64 = 64 << 20;
 
@@ -108,7 +111,7 @@ impl DownloadArgs {
         let url = std::env::var("HF_ENDPOINT").unwrap_or_else(|_| "https://huggingface.co".into());
         let options = UpstreamOptions { url, token: own_token(), ..UpstreamOptions::default() };
         let runtime = tokio::runtime::Runtime::new()?;
-        let downloader = Downloader::new(options, cache.clone())?;
+        let downloader = Downloader::new(options, cache.clone(), &(Arc::new(RealClock) as Arc<dyn Clock>))?;
         while let Some((at, choice)) = requests.pop() {
             let remote = match runtime.block_on(self.download(&downloader, &at, &choice, output)) {
                 Ok(remote) => remote,

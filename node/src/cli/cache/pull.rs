@@ -4,15 +4,16 @@ use super::{Patterns, own_token};
 use crate::cli::client::NodeChoice;
 use crate::cli::prelude::*;
 use crate::cli::terminal::progress_bar;
-use crate::client::endpoint::{HubEndpoint, Selection, select};
+use crate::client::endpoint::{EndpointError, HubEndpoint, Selection, concerns_all, select};
 use hfcache_hub::RepoAt;
 use indicatif::ProgressBar;
-use reqwest::Url;
+use reqwest::{StatusCode, Url};
 
 #[derive(Debug, Args)]
 #[command(
     after_help = "A node with hub.upstream downloads the files, whichever node you are on. Everybody can use them then. Files \
-    that the cluster has are not downloaded again, so you can repeat the command after an interruption.\n\n\
+    that the cluster has are not downloaded again, so you can repeat the command after an interruption. If one \
+    repository fails, the others are still downloaded, and the exit status is 1.\n\n\
     Your token from HF_TOKEN or `hf auth login` is sent to the endpoint.\n\n\
     In patterns, * also matches slashes, as in `hf download`.\n\n\
     EXAMPLES:\n  \
@@ -66,6 +67,56 @@ impl Pulled {
     }
 }
 
+/// The repositories of a list that could not be downloaded.
+struct Failures {
+    is_list: bool,
+    count: u64,
+}
+
+impl Failures {
+    /// Reports a failure that concerns one repository, and goes on. Others would only repeat themselves.
+    fn pass<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(error) if self.is_list && !concerns_all(&error) => {
+                note(&escape(&format!("{error:#}")));
+                self.count += 1;
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+
+    fn status(&self, all: usize) -> u8 {
+        if self.count > 0 {
+            note(&format!("{} of {all} repositories could not be downloaded", self.count));
+        }
+        u8::from(self.count > 0)
+    }
+}
+
+/// If the Hub has lost the commit meanwhile, as after a squash, this takes the new one of the branch.
+async fn download(
+    endpoint: &HubEndpoint,
+    selection: &Selection,
+    is_wanted: &impl Fn(&str) -> bool,
+    bar: &ProgressBar,
+) -> Result<Pulled> {
+    let mut newer = None;
+    let position = bar.position();
+    if let Err(error) = selection.download(endpoint, bar).await {
+        if error.downcast_ref::<EndpointError>().is_none_or(|error| error.status != StatusCode::NOT_FOUND) {
+            return Err(error);
+        }
+        let again = select(endpoint, &selection.repo, is_wanted, false).await.ok();
+        let again = again.filter(|again| again.commit != selection.commit).ok_or(error)?;
+        bar.set_position(position);
+        again.download(endpoint, bar).await?;
+        newer = Some(again);
+    }
+    let selection = newer.as_ref().unwrap_or(selection);
+    Ok(Pulled { behind: selection.behind(endpoint).await?, ..Pulled::of(selection) })
+}
+
 impl PullCommand {
     pub fn run(self) -> Result<u8> {
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(self.pull())
@@ -79,13 +130,14 @@ impl PullCommand {
         endpoint.on_wait = note;
         endpoint.outlasts_outages = !self.dry_run;
         let is_wanted = self.patterns.matcher()?;
+        let mut failures = Failures { is_list: self.repos.len() > 1, count: 0 };
         let mut selections = Vec::new();
         for repo in &self.repos {
             let selected = select(&endpoint, repo, &is_wanted, self.dry_run).await;
-            selections.push(selected.with_context(|| format!("look up {repo}"))?);
+            selections.extend(failures.pass(selected.with_context(|| format!("look up {repo}")))?);
         }
         if self.dry_run {
-            return self.print_plan(&selections);
+            return self.print_plan(&selections).map(|()| failures.status(self.repos.len()));
         }
         let bar = if self.quiet || self.json {
             ProgressBar::hidden()
@@ -94,8 +146,8 @@ impl PullCommand {
         };
         let mut pulled = Vec::new();
         for selection in &selections {
-            selection.download(&endpoint, &bar).await?;
-            pulled.push(Pulled { behind: selection.behind(&endpoint).await?, ..Pulled::of(selection) });
+            let downloaded = download(&endpoint, selection, &is_wanted, &bar).await;
+            pulled.extend(bar.suspend(|| failures.pass(downloaded))?);
         }
         bar.finish_and_clear();
         if self.json {
@@ -112,10 +164,10 @@ impl PullCommand {
         for reason in pulled.iter().filter_map(|pulled| pulled.behind.as_deref()) {
             note(&format!("jobs on the mount get an older commit: {}", escape(reason)));
         }
-        Ok(0)
+        Ok(failures.status(self.repos.len()))
     }
 
-    fn print_plan(&self, selections: &[Selection]) -> Result<u8> {
+    fn print_plan(&self, selections: &[Selection]) -> Result<()> {
         for selection in selections {
             if !self.json {
                 selection.files.iter().try_for_each(|file| {
@@ -128,6 +180,6 @@ impl PullCommand {
         } else {
             note(&format!("would download up to {}", bytes(selections.iter().map(Selection::bytes).sum())))
         }
-        Ok(0)
+        Ok(())
     }
 }

@@ -5,7 +5,7 @@ use crate::accounts::Database;
 use crate::cli::prelude::*;
 use crate::cli::terminal::confirm;
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::{WantedRepo, clear_wanted, read_wanted};
+use hfcache_hub::{RepoAt, WantedRepo, clear_wanted, dismiss_wanted, read_wanted};
 use std::collections::{BTreeSet, HashMap};
 
 #[derive(Debug, Args)]
@@ -17,15 +17,19 @@ use std::collections::{BTreeSet, HashMap};
     hfcache wanted\n  \
     hfcache wanted --export wanted.txt\n  \
     xargs hfcache pull < wanted.txt          once a node can reach the Hub\n  \
+    hfcache wanted --clear org/mispelt       dismiss the requests for one repository\n  \
     hfcache wanted --clear --yes"
 )]
 pub struct WantedCommand {
     /// Write the revisions and files to a list for `hfcache bundle create --from`
     #[arg(long, value_name = "FILE")]
     export: Option<PathBuf>,
-    /// Empty the list
+    /// Empty the list, or dismiss the requests for the named repositories
     #[arg(long)]
     clear: bool,
+    /// With --clear: org/name, datasets/org/name
+    #[arg(value_name = "REPO", requires = "clear")]
+    repos: Vec<RepoAt>,
     /// Don't ask before emptying the list
     #[arg(long, requires = "clear")]
     yes: bool,
@@ -41,6 +45,8 @@ struct Reported {
     path: Option<String>,
     /// The client may need any file of the revision.
     all: bool,
+    /// The client has asked for the list of branches and tags.
+    refs: bool,
     uid: u32,
     /// Seconds since 1970.
     time: u64,
@@ -56,6 +62,7 @@ fn describe(request: &WantedRepo, user: &str) -> String {
         (Some(path), true) => format!("  {path} and all other files"),
         (Some(path), false) => format!("  {path}"),
         (None, true) => "  all files".into(),
+        (None, false) if request.wanted.refs => "  the list of branches and tags".into(),
         (None, false) => String::new(),
     };
     escape(&format!("{}{files}  by {user}, {}", name(request), ago(now(), asked)))
@@ -64,6 +71,13 @@ fn describe(request: &WantedRepo, user: &str) -> String {
 impl WantedCommand {
     pub fn run(self) -> Result<u8> {
         let cache = self.options.open()?;
+        let mut status = 0;
+        for RepoAt { id, .. } in &self.repos {
+            if !dismiss_wanted(&cache, id).with_context(|| format!("dismiss the requests for {id}"))? {
+                note(&format!("nobody has asked for {id}; `hfcache wanted` lists the names"));
+                status = 1;
+            }
+        }
         let wanted = read_wanted(&cache).context("read the list of requests")?;
         let names: BTreeSet<String> = wanted.iter().map(name).collect();
         if let Some(file) = &self.export {
@@ -77,6 +91,7 @@ impl WantedCommand {
                 revision: wanted.wanted.revision.clone(),
                 path: wanted.wanted.path.clone(),
                 all: wanted.wanted.all,
+                refs: wanted.wanted.refs,
                 uid: wanted.uid,
                 time: wanted.time,
             };
@@ -92,9 +107,9 @@ impl WantedCommand {
                 print(describe(request, user))?;
             }
         }
-        if self.clear && (self.yes || confirm("Empty the list?")?) {
+        if self.clear && self.repos.is_empty() && (self.yes || confirm("Empty the list?")?) {
             clear_wanted(&cache).context("empty the list")?;
         }
-        Ok(0)
+        Ok(status)
     }
 }

@@ -169,6 +169,8 @@ impl HubConfig {
             proxy: given(&self.proxy),
             ca,
             rules: self.rules(),
+            timeout: self.timeout()?,
+            recheck: self.recheck()?,
         }))
     }
 

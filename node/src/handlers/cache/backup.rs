@@ -49,11 +49,8 @@ impl BackupQuestion {
             }
             Self::CanDownload { repo, commit } => {
                 let Some(gateways) = node.gateways().await else { return Ok(answer) };
-                answer.can_download = tokio::select! {
-                    biased;
-                    can = gateways.can_download(&repo, &commit, false) => can.unwrap_or(false),
-                    () = node.clock.sleep(UPSTREAM_TIMEOUT) => false,
-                };
+                let asked = node.clock.within(UPSTREAM_TIMEOUT, gateways.can_download(&repo, &commit, false));
+                answer.can_download = matches!(asked.await, Some(Ok(true)));
             }
         }
         Ok(answer)

@@ -4,4 +4,5 @@ pub mod fsck;
 pub mod mtu;
 pub mod scrub;
 pub mod status;
+pub mod upstream;
 pub mod why;

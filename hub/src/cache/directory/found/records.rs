@@ -1,19 +1,19 @@
-//! Reads the readers, origins and pull requests of a repository, as far as their authors may state them.
+//! Reads the readers, origins, pull requests and published refs of a repository, as far as their authors may state them.
 
 use crate::cache::directory::place::Place;
 use crate::cache::directory::readers::{Traces, restriction};
 use crate::cache::records::Records;
 use crate::layout::origin::{CommitSource, Origin};
-use crate::layout::paths::{ORIGINS, PULLS, RECORD_MAX};
+use crate::layout::paths::{ORIGINS, PUBLISHED_REFS, PUBLISHED_REFS_MAX, PULLS, RECORD_MAX};
 use crate::rules::imported::Restriction;
 use crate::rules::names::commit_of_entry;
 use std::io::{ErrorKind, Result};
 use std::os::unix::fs::MetadataExt;
 
 /// `None` if it is gone or cannot be a record. A disk that fails must not look like that.
-fn read_record(file: &Place) -> Result<Option<Vec<u8>>> {
+fn read_record(file: &Place, max: u64) -> Result<Option<Vec<u8>>> {
     use ErrorKind::{FileTooLarge, InvalidData, NotADirectory, NotFound, PermissionDenied};
-    match file.read(RECORD_MAX) {
+    match file.read(max) {
         Err(e)
             if matches!(
                 e.kind(),
@@ -40,7 +40,7 @@ pub(super) fn read(dir: &Place) -> Result<(Option<Restriction>, Records)> {
     let mut traces = Traces { has_origins: false, is_from_node: false };
     for name in names(&dir.join(ORIGINS))? {
         let file = dir.join(ORIGINS).join(&name);
-        let origin = read_record(&file)?.and_then(|json| Origin::parse(&json));
+        let origin = read_record(&file, RECORD_MAX)?.and_then(|json| Origin::parse(&json));
         let Some((commit, origin)) = commit_of_entry(&name).zip(origin) else { continue };
         traces.has_origins = true;
         // Commands only write origins in the name of the user whose cache it is.
@@ -52,9 +52,11 @@ pub(super) fn read(dir: &Place) -> Result<(Option<Restriction>, Records)> {
     }
     for name in names(&dir.join(PULLS))? {
         let number = name.strip_suffix(".json").and_then(|number| number.parse::<u64>().ok());
-        let pull =
-            read_record(&dir.join(PULLS).join(&name))?.and_then(|json| serde_json::from_slice(&json).ok());
+        let pull = read_record(&dir.join(PULLS).join(&name), RECORD_MAX)?
+            .and_then(|json| serde_json::from_slice(&json).ok());
         records.pulls.extend(number.zip(pull));
     }
+    let refs = read_record(&dir.join(PUBLISHED_REFS), PUBLISHED_REFS_MAX)?;
+    records.published_refs = refs.and_then(|json| serde_json::from_slice(&json).ok());
     Ok((restriction(dir, traces)?, records))
 }

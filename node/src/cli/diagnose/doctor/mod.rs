@@ -5,6 +5,7 @@ mod intercept;
 pub mod machine;
 pub mod mtu;
 pub mod node;
+mod upstream;
 
 use crate::cli::prelude::*;
 use crate::data::config::Config;
@@ -128,6 +129,7 @@ fn examine(data: Option<&DataDir>) -> Vec<Finding> {
     found.extend(disk::examine(&disks));
     found.push(node::endpoint(&config.hub));
     found.extend(intercept::examine(data, &config.hub));
+    found.extend(upstream::examine(data, &config.hub));
     found.extend(node::examine(data, &config));
     found
 }

@@ -9,7 +9,7 @@ use crate::data::config::hub::HubConfig;
 use crate::handlers::diagnose::status::GetStatus;
 use crate::health::dates::CLOCK_OFFSET_MAX;
 use crate::health::report::{NodeStatus, State, Status};
-use crate::health::versions;
+use crate::health::{gateways, versions};
 use crate::hub;
 use crate::mount::point;
 use crate::system::RealClock;
@@ -94,6 +94,8 @@ fn evaluate(status: &Status) -> Vec<Finding> {
     let own = status.nodes.iter().find(|n| n.id == status.node).and_then(|n| n.facts.as_ref());
     found.extend(own.and_then(|own| blocked(&own.counters)));
     found.extend(status.nodes.iter().filter_map(clock));
+    let faults = status.nodes.iter().filter(|n| n.id != status.node).filter_map(gateways::note);
+    found.extend(faults.map(|fault| Finding::warn("gateway", fault, "log in to that node")));
     let program = own.or(status.light.as_ref().map(|light| &light.facts)).map(|info| info.program());
     if let Some((program, in_use)) = program.as_ref().zip(status.cluster_version) {
         found.push(Finding::ok("version", format!("this node runs {program}; cluster version {in_use}")));

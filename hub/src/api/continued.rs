@@ -1,0 +1,58 @@
+//! Requests for the rest of a file. If the part that their client has may be damaged, it must not become a
+//! file that looks complete.
+
+use super::Hub;
+use crate::cache::cluster::unchecked::Received;
+use crate::http::connection::RequestContext;
+use crate::http::content::{Part, part};
+use crate::http::error::ApiError;
+use crate::http::response::text;
+use crate::layout::repo_id::RepoId;
+use hfcache_base::access::NOBODY;
+use hyper::header::{IF_RANGE, RANGE, USER_AGENT};
+use hyper::{Method, StatusCode};
+use std::time::Duration;
+
+/// Longer than any download.
+const ANNOUNCED_AGE_MAX: Duration = Duration::from_secs(86_400);
+
+impl Hub {
+    /// The part of a file to send.
+    pub(super) async fn part_to_send(
+        &self,
+        context: RequestContext<'_>,
+        repo: &RepoId,
+        etag: &str,
+        size: u64,
+    ) -> Result<Part, ApiError> {
+        let head = context.head;
+        let uid = context.user.map(|user| user.uid);
+        let is_same = text(head, IF_RANGE).is_none_or(|known| known == format!("\"{etag}\""));
+        let asked = text(head, RANGE).filter(|_| is_same);
+        let part = part(asked, size);
+        let is_rest = matches!(&part, Part::Range(range) if range.start > 0 && range.end == size);
+        if head.method == Method::HEAD || !is_rest {
+            return Ok(part);
+        }
+        // To continue a download, clients leave the end open.
+        let is_open = asked.is_some_and(|asked| asked.ends_with('-'));
+        // A server may ignore a range. But a stream of `HfFileSystem` would take the whole file for the rest.
+        // Unlike a download, it begins without HEAD.
+        let can_start_again = !text(head, USER_AGENT).is_some_and(|agent| agent.contains("hf_hub/"))
+            || self.announced.is_recent(etag, uid.unwrap_or(NOBODY), ANNOUNCED_AGE_MAX);
+        match self.store.received(repo, etag, uid).await? {
+            Received::Sound => Ok(part),
+            _ if is_open && can_start_again => Ok(Part::Whole),
+            Received::Doubtful if !is_open => Ok(part),
+            _ => {
+                let message = "the part of this file that you have received may be damaged; read the file again from its beginning";
+                Err(ApiError::new(StatusCode::PRECONDITION_FAILED, message).shown())
+            }
+        }
+    }
+
+    /// Records that a client is about to download a file that is not in the cache.
+    pub(super) fn announce(&self, context: RequestContext<'_>, etag: &str) {
+        self.announced.add(etag, context.user.map_or(NOBODY, |user| user.uid));
+    }
+}

@@ -1,0 +1,96 @@
+//! Who has asked for files of a model. Some loaders take any snapshot for the whole model, and only ask the
+//! Hub if there is none. So a download that has no weights yet is only in the views of those users.
+
+use super::entries::if_found;
+use super::store::Store;
+use crate::layout::paths::{SNAPSHOTS, TREES};
+use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::layout::weights::WeightSet;
+use crate::slots::Uid;
+use hfcache_base::{InodeId, Result};
+
+/// On the directory `trees`, followed by the ID of a user, or by [`EVERYBODY`]. Without any such attribute,
+/// all views have all snapshots.
+const ASKER: &str = "trusted.hfcache.asked.";
+const EVERYBODY: &str = "all";
+
+fn attribute(uid: Uid) -> String {
+    format!("{ASKER}{}", uid.map_or_else(|| EVERYBODY.to_owned(), |uid| uid.to_string()))
+}
+
+impl Store {
+    /// The directory with the attributes; `None` if this repository has no use for them.
+    async fn askers_dir(&self, id: &RepoId) -> Result<Option<InodeId>> {
+        if id.kind != RepoKind::Model {
+            return Ok(None);
+        }
+        Ok(self.find(&id.path(TREES)).await?.map(|dir| dir.ino))
+    }
+
+    async fn askers(&self, dir: InodeId) -> Result<Vec<String>> {
+        let names = if_found(self.files.xattrs(dir).await)?.unwrap_or_default().into_iter();
+        Ok(names
+            .filter_map(|name| String::from_utf8(name).ok())
+            .filter(|name| name.starts_with(ASKER))
+            .collect())
+    }
+
+    /// Whether a commit is a download that has weights, but none of them here with all their shards.
+    async fn lacks_weights(&self, id: &RepoId, commit: &str) -> Result<bool> {
+        let repo = self.repo(id);
+        let Some(tree) = repo.tree(commit).await? else { return Ok(false) };
+        let blobs = repo.blobs().await?;
+        let sets = WeightSet::all(
+            tree.files.iter().map(|file| (file.path.as_str(), file.size, blobs.contains(file.etag()))),
+        );
+        Ok(!sets.is_empty()
+            && sets.iter().all(|set| set.cached < set.files)
+            && repo.origin(commit).await?.is_some_and(|origin| origin.is_download()))
+    }
+
+    /// Call this before a user gets a file of a commit. Without a user, it is for everybody.
+    pub(crate) async fn record_asker(&self, id: &RepoId, commit: &str, uid: Uid) -> Result<()> {
+        let Some(dir) = self.askers_dir(id).await? else { return Ok(()) };
+        if self.files.memory.askers.contains(dir, commit, uid) {
+            return Ok(());
+        }
+        let recorded = async {
+            let askers = self.askers(dir).await?;
+            let is_shown = if askers.is_empty() {
+                // What was there without the attributes stays in all views.
+                self.find(&id.path(SNAPSHOTS)).await?.is_some()
+            } else {
+                askers.contains(&attribute(uid)) || askers.contains(&attribute(None))
+            };
+            if !is_shown && self.policy().await?.records_use() && self.lacks_weights(id, commit).await? {
+                self.files.set_xattr(dir, attribute(uid).as_bytes(), b"1").await?;
+            }
+            Ok(())
+        };
+        let recorded = recorded.await;
+        // This also helps on a node that may not change the cache.
+        self.files.memory.askers.insert(dir, commit, uid);
+        recorded
+    }
+
+    /// Whether the view of a user has the snapshot of a commit, or without a commit, any snapshot.
+    pub(super) async fn is_shown(&self, id: &RepoId, commit: Option<&str>, uid: u32) -> Result<bool> {
+        let Some(dir) = self.askers_dir(id).await? else { return Ok(true) };
+        let askers = self.askers(dir).await?;
+        if askers.is_empty() || [Some(uid), None].into_iter().any(|uid| askers.contains(&attribute(uid))) {
+            return Ok(true);
+        }
+        let commits = match commit {
+            Some(commit) => vec![commit.to_owned()],
+            None => self.repo(id).io.names(&id.path(SNAPSHOTS)).await?,
+        };
+        for commit in &commits {
+            let has_asked =
+                [Some(uid), None].into_iter().any(|uid| self.files.memory.askers.contains(dir, commit, uid));
+            if has_asked || !self.lacks_weights(id, commit).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}

@@ -1,0 +1,68 @@
+//! What has last gone wrong between a gateway and its upstream Hub, for `status` and the metrics.
+
+use crate::gateway::error::DownloadError;
+use hfcache_base::meta::Timestamp;
+use hfcache_base::seam::{Clock, MonotonicTime};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Without another request, nobody knows whether a fault is still there.
+const AGE_MAX: Duration = Duration::from_secs(3_600);
+const SUBJECTS_MAX: usize = 32;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpstreamFault {
+    /// With the settings to check.
+    pub message: String,
+    pub time: Timestamp,
+}
+
+/// Each has faults of its own, so that small files from the Hub do not hide a firewall before its large ones.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Subject {
+    Host(String),
+    /// That of the site.
+    Token,
+}
+
+pub(super) struct Faults {
+    clock: Arc<dyn Clock>,
+    last: Mutex<HashMap<Subject, (MonotonicTime, UpstreamFault)>>,
+}
+
+impl Faults {
+    pub(super) fn new(clock: &Arc<dyn Clock>) -> Self {
+        Self { clock: Arc::clone(clock), last: Mutex::default() }
+    }
+
+    /// Only the first of a series is logged.
+    pub(super) fn record(&self, subject: Subject, error: &DownloadError) {
+        let advice = error.cause.advice().map(|advice| format!("; {advice}")).unwrap_or_default();
+        let message = error.message.clone() + &advice;
+        let now = self.clock.now();
+        let mut all = self.last.lock();
+        all.retain(|_, (at, _)| now.since(*at) < AGE_MAX);
+        if !all.contains_key(&subject) {
+            tracing::warn!(error = message, "ask the upstream Hub");
+            if all.len() >= SUBJECTS_MAX {
+                all.clear();
+            }
+        }
+        all.insert(subject, (now, UpstreamFault { message, time: self.clock.wall() }));
+    }
+
+    pub(super) fn clear(&self, subject: &Subject) {
+        if self.last.lock().remove(subject).is_some() {
+            tracing::info!(?subject, "the upstream Hub works again");
+        }
+    }
+
+    pub(super) fn last(&self) -> Option<UpstreamFault> {
+        let all = self.last.lock();
+        let (at, fault) = all.values().max_by_key(|(at, _)| *at)?;
+        (self.clock.now().since(*at) < AGE_MAX).then(|| fault.clone())
+    }
+}
