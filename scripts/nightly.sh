@@ -29,7 +29,7 @@ long-cluster the same for administration, faults and POSIX, with the rolling upg
 clients      all clients of the Hub, on the mount and through the endpoint
 tools        libraries, the crate hf-hub and transformers.js with only the one line; needs Node.js 20 with npm
 vllm         vLLM answers a prompt with a real model, starting from an empty cache
-llama        llama.cpp loads a model by name; needs micromamba
+llama        llama.cpp and Ollama load a model by name; needs micromamba
 programs     compilers and databases that share files between nodes
 faults       kills, frozen leaders, damage, full disks and many nodes
 busy-day     a busy day in 15 minutes, in a cache with a quota
@@ -51,6 +51,7 @@ sim-trees    new seeds of the simulator, with delegated directories
 sim-light    new seeds of the simulator, with light members
 sim-planted  the simulator finds each planted bug
 model        100,000 steps of random histories against the model of a managed cache
+model-real   such histories on real nodes, with huggingface_hub and the commands
 fuzz         every fuzz target for a minute"
 
 names() { cut -d ' ' -f 1 <<<"$PARTS"; }
@@ -204,7 +205,8 @@ run() {
     llama)
       build_tests
       [[ -d $TARGET/tools/llama ]] || micromamba create -y -q -p "$TARGET/tools/llama" -c conda-forge 'llama.cpp=*=cpu*'
-      HFCACHE_LLAMA=$TARGET/tools/llama/bin marked llama
+      [[ -d $TARGET/tools/ollama ]] || micromamba create -y -q -p "$TARGET/tools/ollama" -c conda-forge 'ollama=*=cpu*'
+      HFCACHE_LLAMA=$TARGET/tools/llama/bin HFCACHE_OLLAMA=$TARGET/tools/ollama/bin marked llama
       ;;
     hosts)
       build_tests debootstrap openssh-client systemd-container
@@ -276,6 +278,12 @@ run() {
       need_basics
       cargo build --profile sim --locked -p hfcache-model
       limited cargo run --profile sim --locked -p hfcache-model -- --seconds 1500 --at-least 100000
+      ;;
+    model-real)
+      build_tests
+      python=$(scripts/venv.sh tests/hf/pins/newest.txt)/bin/python
+      # These histories mostly wait.
+      limited cargo run --locked -p hfcache-model -- --real "$HFCACHE_BIN" --python "$python" --jobs 6 --seconds 900 --at-least 2000
       ;;
     fuzz)
       need_basics g++

@@ -2,7 +2,8 @@
 //! combinations become likely, and a shallow fault does not hide the others.
 
 use crate::steps::{
-    Access, Approval, Changes, Door, File, Name, Node, Op, Place, Policy, Ref, Rev, Step, VERSIONS, Via, Who,
+    Access, Approval, Changes, Door, File, Name, Node, Op, Place, Policy, Ref, Rev, Spender, Step, Token,
+    VERSIONS, Via, Who,
 };
 use hfcache_base::seeded_rng::SeededRng;
 use proptest::collection::vec;
@@ -14,7 +15,7 @@ use proptest::test_runner::TestRunner;
 use std::fmt::Debug;
 
 /// Half of the histories have all operations of one area, and few others.
-const THEMES: [&str; 7] = [
+const THEMES: [&str; 9] = [
     "Publish,Allow,Forget,Load,Import,Open,Close,Capacity,Evict,Wait",
     "Create,Commit,Remove,Prune,Squash,Private,Restore,EmptyTrash",
     "Commit,Load,Open,Close,Wait,Prune,Squash,Compress",
@@ -22,6 +23,8 @@ const THEMES: [&str; 7] = [
     "Commit,Send,Finish,Quota",
     "Gate,Private,Ask,Accept,Reject,ListRequests,Pin,Move,Load",
     "Publish,Load,Damage,Remove,Restore,Pin,Unpin",
+    "Publish,Allow,Forget,Load,Remove,Token,SiteToken,Limit,Break,Wait,Overlap",
+    "Publish,Load,Remove,Kill,Break",
 ];
 
 /// One of these, each as often as its weight says.
@@ -86,6 +89,11 @@ impl Swarm {
         let approval = weighted(0.8, select(&[Approval::Auto, Approval::Manual][..]));
         let policy = select(&[Policy::Nothing, Policy::Downloads, Policy::Imports, Policy::All][..]);
         let delay = || Union::new([0..10_u64, 0..100, 0..600]);
+        let token = || select(&[Token::Good, Token::Narrow, Token::Invalid][..]);
+        let spender = Union::new([
+            anybody().prop_map(Spender::User).boxed(),
+            among(&[(1, Spender::Site), (1, Spender::Address)]),
+        ]);
         vec![
             (900, vec![(3, weighted(0.5, any::<bool>()).prop_map(Op::Create).boxed())]),
             (850, vec![(8, (branch(), changes(), via).prop_map(|(a, b, c)| Op::Commit(a, b, c)).boxed())]),
@@ -108,6 +116,8 @@ impl Swarm {
             (350, vec![(2, branch().prop_map(Op::Squash).boxed())]),
             (200, vec![(2, rev().prop_map(Op::Purge).boxed())]),
             (250, vec![(2, other.clone().prop_map(Op::Move).boxed())]),
+            (150, vec![(2, other.clone().prop_map(Op::Alias).boxed())]),
+            (400, vec![(2, just(Op::Recover))]),
             (250, vec![(1, just(Op::Delete))]),
             (400, vec![(3, any::<bool>().prop_map(Op::Private).boxed())]),
             (
@@ -152,7 +162,13 @@ impl Swarm {
             (350, vec![(2, changes().prop_map(Op::Publish).boxed())]),
             (250, vec![(2, access().prop_map(Op::Allow).boxed())]),
             (150, vec![(1, (0..2_usize).prop_map(Op::Forget).boxed())]),
-            (80, vec![(2, just(Op::Damage))]),
+            (80, vec![(2, just(Op::Damage)), (2, just(Op::Break))]),
+            (
+                100,
+                vec![(2, token().prop_map(Op::Token).boxed()), (1, token().prop_map(Op::SiteToken).boxed())],
+            ),
+            (80, vec![(1, spender.prop_map(Op::Limit).boxed())]),
+            (20, vec![(8, (0..2_usize, delay()).prop_map(|(a, b)| Op::Kill(a, b)).boxed())]),
             (250, vec![(2, weighted(0.85, 1..4_u64).prop_map(Op::Quota).boxed())]),
             (350, vec![(2, weighted(0.85, 1..5_u64).prop_map(Op::Capacity).boxed())]),
             (150, vec![(1, policy.prop_map(Op::Policy).boxed())]),
@@ -167,8 +183,11 @@ impl Swarm {
     fn step(name: BoxedStrategy<Name>, op: BoxedStrategy<Op>) -> BoxedStrategy<Step> {
         let node = select(&[Node::Replica, Node::Light][..]);
         let with_user = |(name, op, node, dice): (Name, Op, Node, u8)| {
-            let is_for_all =
-                matches!(op, Op::Load(..) | Op::Open(..) | Op::Ask | Op::Pin(_) | Op::Unpin | Op::Write(_));
+            let is_for_all = matches!(
+                op,
+                Op::Load(..) | Op::Open(..) | Op::Ask | Op::Pin(_) | Op::Unpin | Op::Write(_) | Op::Token(_)
+            );
+            let owner = |name| if matches!(op, Op::Alias(_)) { Just(Who::Root).boxed() } else { owner(name) };
             let who = if dice < if is_for_all { 6 } else { 1 } { anybody() } else { owner(name) };
             who.prop_map(move |who| Step(who, node, name, op.clone()))
         };
@@ -258,7 +277,15 @@ pub fn histories(
     beginning.extend((0..4).map(|_| vec(step.clone(), 0..=length / 2).boxed()));
     let without = without.to_vec();
     let join = move |parts: Vec<Vec<Step>>| {
-        parts.concat().into_iter().filter(|step| !without.contains(&step.3.kind())).collect()
+        let mut steps =
+            Vec::from_iter(parts.concat().into_iter().filter(|step| !without.contains(&step.3.kind())));
+        // Only jobs wait for another gateway.
+        for at in 1..steps.len() {
+            if let [Step(.., Op::Kill(..)), Step(.., Op::Load(_, _, door))] = &mut steps[at - 1..=at] {
+                *door = Door::Job;
+            }
+        }
+        steps
     };
     beginning.prop_map(join).boxed()
 }

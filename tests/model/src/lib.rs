@@ -4,6 +4,7 @@
 //! search     runs many histories, and shrinks one that fails
 //! histories  makes random histories
 //! play       plays one history against the model and a site
+//! real       a site of real processes, with the real client
 //! sim        a site on the simulator's machines
 //! site       what the model needs from a real cache
 //! spec       the model: start reading here
@@ -14,6 +15,7 @@ pub mod histories;
 pub mod listing;
 pub mod mock_hub;
 pub mod play;
+pub mod real;
 pub mod search;
 pub mod sim;
 pub mod site;

@@ -1,4 +1,4 @@
-//! `model` plays new random histories in the simulator until one violates a promise.
+//! `model` plays new random histories in the simulator or on real nodes, until one violates a promise.
 
 #[path = "../../../sim/src/entropy.rs"]
 mod entropy;
@@ -6,9 +6,12 @@ mod entropy;
 use anyhow::{Result, ensure};
 use clap::Parser;
 use hfcache_hub::RepoBug;
+use hfcache_model::play;
+use hfcache_model::real::RealSite;
 use hfcache_model::search::{Search, simulate};
 use hfcache_model::sim::SimSite;
 use hfcache_model::steps::Step;
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tracing_subscriber::EnvFilter;
 
@@ -48,6 +51,12 @@ struct Options {
     /// Plant a bug, to see that it is found
     #[arg(long)]
     plant: Option<String>,
+    /// Play on real nodes of this program, in place of the simulator. This needs root
+    #[arg(long, value_name = "HFCACHE", requires = "python", conflicts_with = "plant")]
+    real: Option<PathBuf>,
+    /// The Python that has huggingface_hub, for real nodes
+    #[arg(long, requires = "real")]
+    python: Option<PathBuf>,
     /// Play the history that comes as JSON on the standard input
     #[arg(long, hide = true)]
     play: bool,
@@ -56,27 +65,54 @@ struct Options {
     thrifty: bool,
 }
 
-fn play(is_thrifty: bool) -> Result<()> {
-    entropy::set_seed(1);
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("off"));
-    tracing_subscriber::fmt().with_env_filter(filter).without_time().with_writer(std::io::stderr).init();
+fn play(options: &Options) -> Result<()> {
     let history: Vec<Step> = serde_json::from_reader(std::io::stdin().lock())?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
-    let played = runtime.block_on(Box::pin(async {
-        anyhow::Ok(hfcache_model::play::play(&SimSite::found().await?, &history, is_thrifty).await)
-    }))?;
+    let played = if let Some((program, python)) = options.real.as_ref().zip(options.python.as_ref()) {
+        tokio::runtime::Runtime::new()?.block_on(Box::pin(async {
+            anyhow::Ok(play::play(&RealSite::found(program, python).await?, &history, options.thrifty).await)
+        }))?
+    } else {
+        entropy::set_seed(1);
+        let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("off"));
+        tracing_subscriber::fmt().with_env_filter(filter).without_time().with_writer(std::io::stderr).init();
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
+        let played = runtime.block_on(Box::pin(async {
+            anyhow::Ok(play::play(&SimSite::found(&history).await?, &history, options.thrifty).await)
+        }))?;
+        // Its tasks need not end.
+        std::mem::forget(runtime);
+        played
+    };
     println!("{}", serde_json::to_string(&played)?);
     std::process::exit(0)
 }
 
+/// The program and arguments that play one history.
+fn player(options: &Options) -> Result<(PathBuf, Vec<String>)> {
+    let this = std::env::current_exe()?;
+    let mut flags =
+        Vec::from_iter(options.plant.iter().map(|bug| format!("--plant={bug}")).chain(["--thrifty".into()]));
+    let Some((program, python)) = options.real.as_ref().zip(options.python.as_ref()) else {
+        return Ok((this, flags));
+    };
+    flags.extend([format!("--real={}", program.display()), format!("--python={}", python.display())]);
+    let namespaces = ["--mount", "--net", "--pid", "--mount-proc", "--kill-child"].map(String::from);
+    Ok(("unshare".into(), [&namespaces[..], &[this.display().to_string()], &flags].concat()))
+}
+
 fn main() -> Result<()> {
-    let options = Options::parse();
+    let mut options = Options::parse();
     if let Some(name) = &options.plant {
         let bug: RepoBug = serde_json::from_value(name.as_str().into())?;
         ensure!(bug.plant(), "only builds with debug assertions have planted bugs; use the profile sim");
     }
     if options.play {
-        return play(options.thrifty);
+        return play(&options);
+    }
+    let (program, flags) = player(&options)?;
+    if options.real.is_some() {
+        options.without.extend(["Crash", "Kill"].map(String::from));
     }
     let first = options
         .seed
@@ -91,9 +127,6 @@ fn main() -> Result<()> {
         without: options.without,
         keeps_going: options.keep_going,
     };
-    let program = std::env::current_exe()?;
-    let flags =
-        Vec::from_iter(options.plant.iter().map(|bug| format!("--plant={bug}")).chain(["--thrifty".into()]));
     let findings = search.run(&|history| simulate(&program, &flags, history))?;
     let counts = findings.counts.iter().map(|(kind, (done, refused))| format!("{kind} {done}/{refused}"));
     println!("Done/refused: {}", Vec::from_iter(counts).join(", "));

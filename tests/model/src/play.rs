@@ -90,8 +90,9 @@ pub async fn play(site: &dyn Site, history: &[Step], is_thrifty: bool) -> Played
 /// How many steps belong to the first.
 fn together(steps: &[Step]) -> usize {
     let is_work = |step: &Step| {
-        let is_setting = matches!(step.3, Op::Quota(_) | Op::Capacity(_) | Op::Policy(_));
-        !is_setting && !matches!(step.3, Op::Overlap(_) | Op::Crash(_) | Op::Wait(_) | Op::Finish | Op::Close)
+        !step.3.is_setting()
+            && !step.3.is_modifier()
+            && !matches!(step.3, Op::Wait(_) | Op::Finish | Op::Close | Op::Recover)
     };
     let is_repeatable = |op: &Op| {
         !matches!(
@@ -109,6 +110,7 @@ fn together(steps: &[Step]) -> usize {
             3
         }
         [Step(.., Op::Crash(_)), step, ..] if is_work(step) && is_repeatable(&step.3) => 2,
+        [Step(.., Op::Kill(..)), Step(.., Op::Load(_, _, Door::Job)), ..] => 2,
         _ => 1,
     }
 }
@@ -153,7 +155,8 @@ impl Player<'_> {
         let is_skipped = self.is_thrifty
             && self.states[0].is_futile(&action)
             && git_id(action.title.as_bytes()).as_str() > "2";
-        (!is_skipped && !matches!(step.3, Op::Overlap(_) | Op::Crash(_))).then_some(action)
+        let is_possible = self.site.can(&action.op, self.states[0].changes_nothing(&action));
+        (is_possible && !is_skipped && !step.3.is_modifier()).then_some(action)
     }
 
     async fn perform(&self, action: &Action) -> Result<Outcome, Violation> {
@@ -202,6 +205,19 @@ impl Player<'_> {
                 .await
             }
             (Step(_, node, _, Op::Crash(delay)), [action]) => self.crash(*node, *delay, action, &names).await,
+            // A job notices nothing but a pause.
+            (Step(.., Op::Kill(gateway, delay)), [action]) => {
+                let kill = async {
+                    sleep(Duration::from_millis(*delay)).await;
+                    self.site.kill_gateway(*gateway).await
+                };
+                let (outcome, restarted) = tokio::join!(self.perform(action), kill);
+                restarted.map_err(|e| unusable(&e))?;
+                let outcome = outcome?;
+                self.note(action, &outcome);
+                self.played.counts.entry("Kill".into()).or_default().0 += 1;
+                self.settle(&names, |states| after(states, action, &outcome, false)).await
+            }
             (_, [action]) => {
                 let outcome = self.perform(action).await?;
                 self.note(action, &outcome);
@@ -255,7 +271,8 @@ impl Player<'_> {
         {
             return Name::ALL.into();
         }
-        let other = |action: &Action| if let Op::Move(to) = action.op { to } else { action.name };
+        let other =
+            |action: &Action| if let Op::Move(to) | Op::Alias(to) = action.op { to } else { action.name };
         actions
             .iter()
             .flat_map(|action| [action.name, self.states[0].follow(action.name), other(action)])
@@ -351,6 +368,11 @@ impl Player<'_> {
                 [Node::Replica, Node::Light][turn / 3 % 2],
                 [Door::Endpoint, Door::View, Door::Mount][turn % 3],
             );
+            if reader.2 == Door::View
+                && repo.meaning(revision).is_some_and(|id| repo.commits[id].may_be_hidden())
+            {
+                continue;
+            }
             let got = self.site.peek(reader, name, revision, file).await.map_err(|e| unusable(&e))?;
             let details = || format!("{reader:?} gets version {got:?} of {file:?} at {revision} of {name:?}");
             require(

@@ -48,11 +48,11 @@ impl Findings {
     }
 }
 
-/// Plays a history in the simulator. It needs a new process to take the same course each time, because hash maps
+/// Plays a history in a new process. The simulator needs one to take the same course each time, because hash maps
 /// and `select!` take their random numbers from the process.
 pub fn simulate(program: &Path, flags: &[String], history: &[Step]) -> Result<Played> {
     let mut command = Command::new(program);
-    command.arg("--play").args(flags);
+    command.args(flags).arg("--play");
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     child.stdin.take().context("open its input")?.write_all(&serde_json::to_vec(history)?)?;
     let output = child.wait_with_output()?;
@@ -107,6 +107,7 @@ impl Search {
             rng_seed: RngSeed::Fixed(seed),
             failure_persistence: None,
             max_shrink_iters: 2_000,
+            max_shrink_time: 240_000,
             ..Config::default()
         };
         let mut runner = TestRunner::new(config);

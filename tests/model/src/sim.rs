@@ -16,9 +16,9 @@ mod node;
 
 use crate::listing::list;
 use crate::mock_hub::MockHub;
-use crate::site::Site;
+use crate::site::{Site, repo_path, written_path};
 use crate::spec::{Action, Listing, Outcome, Report, UNUSED_FOR};
-use crate::steps::{CURATORS, Door, File, Name, Node, Op, Place, Policy, VERSIONS, Who};
+use crate::steps::{CURATORS, Door, File, Name, Node, Op, Policy, Step, VERSIONS, Who};
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use client::{Client, Upload};
@@ -43,7 +43,7 @@ const RECOVERY: Duration = Duration::from_secs(20);
 pub struct SimSite {
     world: Arc<World>,
     hub: Arc<MockHub>,
-    nodes: Mutex<BTreeMap<Node, Arc<Parts>>>,
+    nodes: Mutex<BTreeMap<usize, Arc<Parts>>>,
     jobs: Mutex<BTreeMap<Who, (Arc<Parts>, Job)>>,
     uploads: Mutex<BTreeMap<Who, Upload>>,
 }
@@ -54,8 +54,10 @@ enum Job {
 }
 
 impl SimSite {
-    pub async fn found() -> Result<Self> {
-        let world = World::found(1, (1, 1), false).await?;
+    /// A site that fits this history.
+    pub async fn found(history: &[Step]) -> Result<Self> {
+        let has_two_gateways = history.iter().any(|step| matches!(step.3, Op::Kill(..)));
+        let world = World::found(1, (if has_two_gateways { 3 } else { 1 }, 1), false).await?;
         let first = world.machines[0].running().context("start the replica")?;
         for (name, mode) in [("hub", 0o755), ("assets", 0o1777)] {
             first
@@ -72,27 +74,56 @@ impl SimSite {
             uploads: Mutex::default(),
         };
         site.node(Node::Replica).await?.writer.put_settings(&settings(Policy::default())).await?;
-        site.node(Node::Light).await?;
+        site.start_all().await?;
         // The gateway registers.
         sleep(Duration::from_secs(1)).await;
         Ok(site)
     }
 
-    /// Waits until it runs.
+    /// The replica is the first, and the light member the last.
+    fn machine_of(&self, node: Node) -> usize {
+        if node == Node::Replica { 0 } else { self.world.machines.len() - 1 }
+    }
+
     async fn node(&self, node: Node) -> Result<Arc<Parts>> {
-        let machine = &self.world.machines[node as usize];
+        self.parts(self.machine_of(node)).await
+    }
+
+    async fn start_all(&self) -> Result<()> {
+        for at in 0..self.world.machines.len() {
+            self.parts(at).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until a machine runs.
+    async fn parts(&self, at: usize) -> Result<Arc<Parts>> {
+        let machine = &self.world.machines[at];
+        let is_gateway = !machine.id.is_light() && (at > 0 || self.world.machines.len() == 2);
         for _ in 0..1_000 {
-            if let Some(parts) = self.nodes.lock().get(&node).filter(|parts| parts.running.power.is_on()) {
+            if let Some(parts) = self.nodes.lock().get(&at).filter(|parts| parts.running.power.is_on()) {
                 return Ok(parts.clone());
             }
             match machine.running() {
                 Some(running) => {
-                    drop(self.nodes.lock().insert(node, Parts::start(machine, running, &self.hub)?))
+                    let parts = Parts::start(machine, running, is_gateway.then_some(&self.hub))?;
+                    self.nodes.lock().insert(at, parts);
                 }
                 None => sleep(Duration::from_millis(100)).await,
             }
         }
-        bail!("{node:?} does not start")
+        bail!("machine {at} does not start")
+    }
+
+    /// Its endpoint and gateway only come back after `away`.
+    async fn cut_power(&self, at: usize, away: Duration) -> Result<()> {
+        self.world.machines.iter().for_each(|machine| machine.is_away(away + RECOVERY));
+        self.world.restart(&self.world.machines[at], true);
+        sleep(away).await;
+        self.parts(at).await?;
+        sleep(RECOVERY).await;
+        self.start_all().await?;
+        self.world.first_wrong().map_or(Ok(()), |wrong| bail!(wrong))
     }
 
     async fn set_quota(&self, subject: Subject, files: Option<u64>) -> Result<()> {
@@ -103,16 +134,17 @@ impl SimSite {
 
     async fn try_to(&self, parts: &Arc<Parts>, action: &Action) -> Result<Report> {
         let Action { who, name, op, revision, .. } = action;
-        let client = Client { hub: &parts.hub, who: *who };
+        let client = Client { hub: &parts.hub, who: *who, token: &self.hub.token(*who) };
         match op {
-            Op::Load(_, file, door) => return parts.load((*who, *door), *name, revision, *file).await,
+            Op::Load(_, file, door) => {
+                return node::load(&client, &parts.mount, *door, *name, revision, *file).await;
+            }
             Op::Open(_, file, Door::Endpoint) => {
                 let body = client.download(*name, revision, *file, Door::Endpoint).await?.1;
                 self.jobs.lock().insert(*who, (parts.clone(), Job::Transfer(body)));
             }
             Op::Open(_, file, door) => {
-                let path =
-                    format!("{}/snapshots/{revision}/{}", mount::repo_path(*who, *door, *name), file.path());
+                let path = format!("{}/snapshots/{revision}/{}", repo_path(*who, *door, *name), file.path());
                 let open = parts.mount.open(*who, &path).await?;
                 self.jobs.lock().insert(*who, (parts.clone(), Job::File(open)));
                 sleep(crate::spec::NOTICE).await;
@@ -129,12 +161,7 @@ impl SimSite {
                 return Ok(Report { bytes: Some(bytes), ..Report::default() });
             }
             Op::Write(place) => {
-                let snapshot = format!("{}/snapshots/{revision}", mount::repo_path(*who, Door::View, *name));
-                let path = match place {
-                    Place::Published => format!("{snapshot}/{}", File::Config.path()),
-                    Place::Snapshot => format!("{snapshot}/results.pt"),
-                    Place::Top => format!("hub/.uid-{}/tmp_results.pt", who.uid()),
-                };
+                let path = written_path(action, *place);
                 parts.mount.write(*who, &path, &File::Weights.content(0).bytes).await?;
                 return Ok(Report { bytes: parts.mount.read(*who, &path).await.ok(), ..Report::default() });
             }
@@ -147,7 +174,7 @@ impl SimSite {
                 client.join_parts(upload).await?;
                 return client.call(action).await;
             }
-            Op::Publish(_) | Op::Allow(_) | Op::Forget(_) | Op::Damage => self.hub.change(action),
+            _ if op.is_upstream() => self.hub.change(action),
             Op::Quota(files) => {
                 let subject = Subject::User(who.uid());
                 self.set_quota(subject, *files).await?;
@@ -190,6 +217,11 @@ impl Site for SimSite {
         self.world.elapsed()
     }
 
+    /// Bundles need a real file system.
+    fn can(&self, op: &Op, _: bool) -> bool {
+        *op != Op::Recover
+    }
+
     async fn perform(&self, action: &Action) -> Outcome {
         let performed = async {
             let parts = self.node(action.node).await?;
@@ -204,12 +236,11 @@ impl Site for SimSite {
     }
 
     async fn crash(&self, node: Node) -> Result<()> {
-        self.world.machines.iter().for_each(|machine| machine.is_away(RECOVERY));
-        self.world.restart(&self.world.machines[node as usize], true);
-        self.node(node).await?;
-        sleep(RECOVERY).await;
-        self.node(Node::Light).await?;
-        self.world.first_wrong().map_or(Ok(()), |wrong| bail!(wrong))
+        self.cut_power(self.machine_of(node), Duration::ZERO).await
+    }
+
+    async fn kill_gateway(&self, which: usize) -> Result<()> {
+        self.cut_power(1 + which, node::TIMEOUT).await
     }
 
     async fn list(&self, name: Name) -> Result<Listing> {
@@ -224,8 +255,8 @@ impl Site for SimSite {
         file: File,
     ) -> Result<Option<u8>> {
         let observer = &self.node(node).await?.observer;
-        let Ok(read) = node::load(&observer.hub, &observer.mount, (who, door), name, revision, file).await
-        else {
+        let client = Client { hub: &observer.hub, who, token: "" };
+        let Ok(read) = node::load(&client, &observer.mount, door, name, revision, file).await else {
             return Ok(None);
         };
         let version =

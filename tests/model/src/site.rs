@@ -1,7 +1,7 @@
-//! What the model needs from a real cache: one replica that is a gateway, and one light member.
+//! What the model needs from a real cache: a replica, a light member, and one gateway or two.
 
 use crate::spec::{Action, Listing, Outcome};
-use crate::steps::{Door, File, Name, Node, Who};
+use crate::steps::{Door, File, Name, Node, Op, Place, Who};
 use anyhow::Result;
 use async_trait::async_trait;
 use std::collections::BTreeMap;
@@ -12,10 +12,16 @@ use std::time::Duration;
 pub trait Site {
     fn now(&self) -> Duration;
 
+    /// Other steps are skipped. `changes_nothing` is true for a commit with the files that its branch has.
+    fn can(&self, op: &Op, changes_nothing: bool) -> bool;
+
     async fn perform(&self, action: &Action) -> Outcome;
 
     /// Cuts the power of a node, and waits until the cluster works again.
     async fn crash(&self, node: Node) -> Result<()>;
+
+    /// The same for one of two gateways, which stays off for a while.
+    async fn kill_gateway(&self, which: usize) -> Result<()>;
 
     async fn list(&self, name: Name) -> Result<Listing>;
 
@@ -30,4 +36,20 @@ pub trait Site {
 
     /// The bytes that count for each user.
     async fn paid(&self) -> Result<BTreeMap<Who, u64>>;
+}
+
+/// Where a user finds a repository in the mount. Root has no view.
+pub fn repo_path(who: Who, door: Door, name: Name) -> String {
+    let view =
+        if door == Door::Mount || who == Who::Root { String::new() } else { format!(".uid-{}/", who.uid()) };
+    format!("hub/{view}{}", name.directory())
+}
+
+pub fn written_path(Action { who, name, revision, .. }: &Action, place: Place) -> String {
+    let snapshot = format!("{}/snapshots/{revision}", repo_path(*who, Door::View, *name));
+    match place {
+        Place::Published => format!("{snapshot}/{}", File::Config.path()),
+        Place::Snapshot => format!("{snapshot}/results.pt"),
+        Place::Top => format!("hub/.uid-{}/tmp_results.pt", who.uid()),
+    }
 }

@@ -292,12 +292,26 @@ impl Repo {
         self.branches.keys().chain(self.tags.keys()).any(|old| is_below(old, name) || is_below(name, old))
     }
 
+    /// Whether it follows the Hub if that restricts it.
+    fn may_close(&self) -> bool {
+        self.readers == Readers::All && self.commits.values().all(Commit::is_download)
+    }
+
     fn contents(&self) -> BTreeSet<(File, u8)> {
         self.commits.values().flat_map(Commit::contents).collect()
     }
 }
 
 impl Commit {
+    const fn is_download(&self) -> bool {
+        matches!(self.source, Source::Download | Source::PrivateDownload)
+    }
+
+    /// A download without its weights is only in the views of those who have asked for it.
+    pub fn may_be_hidden(&self) -> bool {
+        self.is_download() && !self.present.iter().any(|file| file.is_large())
+    }
+
     fn contents(&self) -> impl Iterator<Item = (File, u8)> {
         self.present.iter().map(|file| (*file, self.files[file]))
     }

@@ -50,6 +50,10 @@ pub enum Op {
     Pin(Option<Rev>),
     Hold(Ref),
     Unpin,
+    /// Gives the repository this other name.
+    Alias(Name),
+    /// Root saves a backup, loses the repository with its trash, and imports the backup.
+    Recover,
 
     // Jobs.
     Load(Rev, File, Door),
@@ -64,8 +68,18 @@ pub enum Op {
     Allow(Access),
     /// Forgets all commits but so many of the newest.
     Forget(usize),
-    /// Damages its next transfer.
+    /// Damages its next transfer, if that begins soon.
     Damage,
+    /// Breaks off its next transfer.
+    Break,
+    /// Is silent before its next transfer, like a mirror that fetches the file first. Only scripts use this.
+    Stall,
+    /// The user gets a new token of this kind.
+    Token(Token),
+    /// The token of the site becomes one of this kind.
+    SiteToken(Token),
+    /// A rate limit is used up for a minute.
+    Limit(Spender),
 
     // The administrator. Sizes are numbers of large files.
     Quota(Option<u64>),
@@ -79,18 +93,34 @@ pub enum Op {
     Overlap(u64),
     /// The node loses power so many milliseconds into the next step.
     Crash(u64),
+    /// One of two gateways does. A history with this step has two, on nodes of their own.
+    Kill(usize, u64),
 }
 
 impl Op {
     /// Whether the name in its step means nothing.
     pub const fn is_for_all_repos(&self) -> bool {
+        self.is_setting()
+            || self.is_modifier()
+            || matches!(self, Self::Finish | Self::Close | Self::EmptyTrash | Self::Compress | Self::Wait(_))
+            || matches!(self, Self::Damage | Self::Break | Self::Stall)
+    }
+
+    pub const fn is_setting(&self) -> bool {
+        matches!(self, Self::Quota(_) | Self::Capacity(_) | Self::Policy(_))
+            || matches!(self, Self::Token(_) | Self::SiteToken(_) | Self::Limit(_))
+    }
+
+    /// Whether it only says how the next steps run.
+    pub const fn is_modifier(&self) -> bool {
+        matches!(self, Self::Overlap(_) | Self::Crash(_) | Self::Kill(..))
+    }
+
+    pub const fn is_upstream(&self) -> bool {
         matches!(
             self,
-            Self::Finish | Self::Close | Self::EmptyTrash | Self::Damage | Self::Compress | Self::Wait(_)
-        ) || matches!(
-            self,
-            Self::Quota(_) | Self::Capacity(_) | Self::Policy(_) | Self::Overlap(_) | Self::Crash(_)
-        )
+            Self::Publish(_) | Self::Allow(_) | Self::Forget(_) | Self::Damage | Self::Break | Self::Stall
+        ) || matches!(self, Self::Token(_) | Self::SiteToken(_) | Self::Limit(_))
     }
 
     /// Its name, without the values.
@@ -133,16 +163,11 @@ impl Who {
             Self::Root => &[0],
         }
     }
-
-    /// Their token for the upstream Hub.
-    pub fn token(self) -> String {
-        format!("hf_{}", self.login())
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Node {
-    /// It is also the gateway.
+    /// It is also the gateway, unless there are two.
     Replica,
     Light,
 }
@@ -276,6 +301,8 @@ impl Content {
         }
         let mut bytes = line.repeat(LARGE as usize / line.len() + 1);
         bytes.truncate(LARGE as usize);
+        // That makes it a binary file for git.
+        bytes[line.len()] = 0;
         Self { hash: HEXLOWER.encode(digest(&SHA256, &bytes).as_ref()), bytes }
     }
 }
@@ -351,6 +378,25 @@ pub enum Access {
     Gated(Who, Who),
     /// It is private there.
     Hidden(Who, Who),
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Token {
+    #[default]
+    Good,
+    /// It lacks the permission to read gated repositories.
+    Narrow,
+    /// It has expired or was revoked.
+    Invalid,
+}
+
+/// Whose rate limit it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Spender {
+    User(Who),
+    Site,
+    /// Requests without a token count for the address of the gateways.
+    Address,
 }
 
 /// The values of `hfcache managed set --evict`.

@@ -23,6 +23,7 @@ const OF_CHUNK: [u8; 32] = [
 pub struct Client<'a> {
     pub hub: &'a Hub,
     pub who: Who,
+    pub token: &'a str,
 }
 
 /// Large files whose parts were sent with Xet: where to, and the shard that joins them.
@@ -53,7 +54,7 @@ impl Client<'_> {
     fn request(&self, method: &str, address: &str) -> Builder {
         let path = address.strip_prefix(&format!("http://{HOST}")).unwrap_or(address);
         let request = Request::builder().method(method).uri(path).header("host", HOST);
-        request.header("authorization", format!("Bearer {}", self.who.token()))
+        request.header("authorization", format!("Bearer {}", self.token))
     }
 
     async fn send(&self, request: Builder, body: impl Into<Bytes>) -> Result<Response<HubBody>> {

@@ -47,6 +47,10 @@ impl Parts {
                 writer.pin(user, id, Pinned::Commit(commit.context("choose a commit")?)).await?
             }
             Op::Hold(_) => writer.pin(user, id, Pinned::Branch(revision.clone())).await?,
+            // The command makes this link itself.
+            Op::Alias(other) => {
+                self.mount.make_link(*who, &format!("hub/{}", other.directory()), &name.directory()).await?
+            }
             Op::Unpin => drop(writer.unpin(user, id, None, false).await?),
             _ => bail!("{op:?} is no command"),
         }

@@ -2,7 +2,7 @@
 //! caches nothing.
 
 use crate::listing::{Found, Mounted};
-use crate::steps::{Door, LARGE, Name, Who};
+use crate::steps::{LARGE, Who};
 use async_trait::async_trait;
 use bytes::Bytes;
 use hfcache_base::access::{READ, SEARCH, User, WRITE, depends_on_acl, may};
@@ -26,13 +26,6 @@ pub struct OpenFile {
 
 pub fn user(who: Who) -> User {
     User { uid: who.uid(), gids: who.groups().to_vec() }
-}
-
-/// Root has no view.
-pub fn repo_path(who: Who, door: Door, name: Name) -> String {
-    let view =
-        if door == Door::Mount || who == Who::Root { String::new() } else { format!(".uid-{}/", who.uid()) };
-    format!("hub/{view}{}", name.directory())
 }
 
 fn unexpected() -> Error {
@@ -165,6 +158,12 @@ impl Mount {
         }
         let (dir, name) = self.place(who, path).await?;
         self.ask(who, dir, Call::Make { name, node: NewNode::Directory, mode: 0o777 }).await.map(drop)
+    }
+
+    pub async fn make_link(&self, who: Who, path: &str, target: &str) -> Result<()> {
+        let (dir, name) = self.place(who, path).await?;
+        let node = NewNode::Symlink(target.into());
+        self.ask(who, dir, Call::Make { name, node, mode: 0o777 }).await.map(drop)
     }
 
     /// The directory and the name for something new.

@@ -1,8 +1,9 @@
 //! One run of a node's program, wired as the real one is.
 
 use super::client::Client;
-use super::mount::{Mount, repo_path};
-use crate::mock_hub::MockHub;
+use super::mount::Mount;
+use crate::mock_hub::{MockHub, SITE_TOKEN};
+use crate::site::repo_path;
 use crate::spec::{RECHECK, Report};
 use crate::steps::{Door, File, LAB, Name, Who};
 use anyhow::Result;
@@ -26,7 +27,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 /// The setting `hub.timeout`.
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Parts {
     pub running: Running,
@@ -146,7 +147,7 @@ impl Observer {
 }
 
 impl Parts {
-    pub fn start(machine: &Machine, running: Running, upstream: &Arc<MockHub>) -> Result<Arc<Self>> {
+    pub fn start(machine: &Machine, running: Running, upstream: Option<&Arc<MockHub>>) -> Result<Arc<Self>> {
         let Running { power, meta, net, files, store, .. } = running.clone();
         let clock: Arc<dyn Clock> =
             Arc::new(SimClock { machine: machine.clock.clone(), power: power.clone() });
@@ -164,8 +165,11 @@ impl Parts {
             timeout: TIMEOUT,
         };
         let space = CacheSpace::new(&cache, options);
-        let is_gateway = !machine.id.is_light();
-        let upstream = is_gateway.then(|| UpstreamOptions {
+        let is_gateway = upstream.is_some();
+        let upstream = upstream.map(|upstream| UpstreamOptions {
+            token: Some(SITE_TOKEN.into()),
+            recheck: RECHECK,
+            timeout: TIMEOUT,
             url: "https://hub.invalid".into(),
             rules: DownloadRules { deny_files: vec!["*.bin".into()], ..DownloadRules::default() },
             transport: Some(upstream.clone()),
@@ -190,8 +194,8 @@ impl Parts {
             gateways,
             space,
         });
-        let working = parts.clone();
-        tokio::spawn(async move { power.run(working.work(is_gateway)).await });
+        let (working, evicts) = (parts.clone(), machine.id.0 == 1);
+        tokio::spawn(async move { power.run(working.work(is_gateway, evicts)).await });
         Ok(parts)
     }
 
@@ -207,8 +211,8 @@ impl Parts {
         }
     }
 
-    async fn work(&self, is_gateway: bool) {
-        let evict = || async move { if is_gateway { self.space.keep_level().await } else { Ok(true) } };
+    async fn work(&self, is_gateway: bool, evicts: bool) {
+        let evict = || async move { if evicts { self.space.keep_level().await } else { Ok(true) } };
         tokio::join!(
             self.gateways.clone().register(is_gateway),
             self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_leases()),
@@ -216,26 +220,23 @@ impl Parts {
             self.repeat(Duration::from_secs(2), evict),
         );
     }
-
-    pub async fn load(&self, reader: (Who, Door), name: Name, revision: &str, file: File) -> Result<Report> {
-        load(&self.hub, &self.mount, reader, name, revision, file).await
-    }
 }
 
 /// Reads a file as a client does.
 pub async fn load(
-    hub: &Hub,
+    client: &Client<'_>,
     mount: &Mount,
-    (who, door): (Who, Door),
+    door: Door,
     name: Name,
     revision: &str,
     file: File,
 ) -> Result<Report> {
+    let who = client.who;
     let repo = repo_path(who, door, name);
     let mut commit = revision.to_owned();
     if door.is_online() {
         let body;
-        (commit, body) = Client { hub, who }.download(name, revision, file, door).await?;
+        (commit, body) = client.download(name, revision, file, door).await?;
         if door != Door::Job {
             let bytes = body.collect().await.map_err(|e| anyhow::anyhow!("{e}"))?.to_bytes();
             return Ok(Report { commit: Some(commit), bytes: Some(bytes.into()), ..Report::default() });

@@ -4,7 +4,7 @@
 use super::Promise::{Durability, Fairness, Integrity, Privacy, Use};
 use super::effect::UNKNOWN;
 use super::upstream::HubRepo;
-use super::{Model, Pinned, Readers, Source, Violation, require};
+use super::{Commit, Model, Pinned, Readers, Source, Violation, require};
 use crate::steps::{Access, File, Files, LARGE, Name, Who};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -186,8 +186,8 @@ impl Model {
         let is_up_to_hub = match repo.readers {
             Readers::Admitted(_) => true,
             Readers::All => {
-                !repo.is_established
-                    && repo.commits.values().all(|commit| commit.is_arriving)
+                (!repo.is_established && repo.commits.values().all(|commit| commit.is_arriving)
+                    || repo.may_close())
                     && lately().any(|hub| hub.access != Access::Public)
             }
             _ => false,
@@ -198,13 +198,17 @@ impl Model {
                     || hub.commits.is_empty() && !found.contains(who)
             })
         };
+        // Those whom the Hub admits get into a repository that has just closed when they ask.
         let is_new = repo.readers == Readers::All;
         let is_right =
             found == before || is_up_to_hub && (is_new || (&found ^ &before).iter().all(may_differ));
         require(is_right, Privacy, "exactly those can read who may", || {
             format!("{found:?} can read {name:?}, whose readers are {:?}", repo.readers)
         })?;
-        for id in &repo.ids(|_, commit| commit.is_arriving && !commit.present.is_empty()) {
+        let opens = found == everybody && found != before;
+        let is_exposed =
+            |commit: &Commit| commit.is_arriving || opens && commit.source == Source::PrivateDownload;
+        for id in &repo.ids(|_, commit| is_exposed(commit) && !commit.present.is_empty()) {
             let is_for = |who: &Who, hub: &HubRepo| {
                 hub.admits(Some(*who)) && (hub.files(id).is_some() || found != everybody)
             };
@@ -218,6 +222,9 @@ impl Model {
                 || format!("{stranger:?} can read {id} of {name:?}"),
             )?;
         }
+        if opens {
+            self.publish(name);
+        }
         let repo = self.repo_mut(name);
         if found != before {
             repo.readers = if found == everybody { Readers::All } else { Readers::Admitted(found.clone()) };
@@ -230,6 +237,15 @@ impl Model {
         require(repo.pins == seen.pins, Use, "readers keep their pins, and nobody else does", || {
             format!("{name:?} has {:?}, not {:?}", seen.pins, repo.pins)
         })
+    }
+
+    /// What was downloaded for its owners is a download like any other once the Hub publishes it.
+    fn publish(&mut self, name: Name) {
+        let commits = self.repo_mut(name).commits.values_mut();
+        commits.filter(|commit| commit.is_download()).for_each(|commit| commit.source = Source::Download);
+        for ((other, ..), payers) in &mut self.bringers {
+            payers.extend((*other == name).then_some(None));
+        }
     }
 
     /// Each set of users pays at least for the large files that nobody else can be paying for.

@@ -102,12 +102,18 @@ impl Model {
         }
         match op {
             Op::Load(..) | Op::Import(_) => self.upstream.asked.extend([name]),
-            Op::Move(to) => self.upstream.asked.extend([*to]),
+            Op::Move(to) | Op::Alias(to) => self.upstream.asked.extend([*to]),
             _ => {}
         }
         if matches!(
             op,
-            Op::Load(..) | Op::Open(..) | Op::Close | Op::Write(_) | Op::Import(_) | Op::Restore(_)
+            Op::Load(..)
+                | Op::Open(..)
+                | Op::Close
+                | Op::Write(_)
+                | Op::Import(_)
+                | Op::Restore(_)
+                | Op::Recover
         ) {
             self.repos[name as usize].touched = Some(self.now);
         }
@@ -266,6 +272,26 @@ impl Model {
             }
             Op::Hold(_) => drop(repo.pins.insert((*who, Pinned::Branch(revision.clone())))),
             Op::Unpin => repo.pins.retain(|(owner, _)| owner != who),
+            Op::Alias(other) => {
+                if self.follow(*other) != name {
+                    self.repo_mut(*other).moved_to = Some(name);
+                    self.doubt_trash(&[*other]);
+                }
+            }
+            // All is as before, except that a backup leaves out what can be downloaded again.
+            Op::Recover => {
+                let left_out = self.repo(name).ids(|id, commit| {
+                    commit.source != Source::Upload
+                        && self.repo(name).pinners(id).is_empty()
+                        && self.may_be_replaceable(name, id)
+                });
+                self.repo_mut(name)
+                    .commits
+                    .iter_mut()
+                    .for_each(|(id, commit)| commit.is_optional = left_out.contains(id));
+                self.trash[name as usize].clear();
+                self.upstream.asked.extend([name]);
+            }
             Op::Load(_, file, door) if door.is_online() => {
                 let id = report.commit.clone().unwrap_or_default();
                 self.arrive(name, &id);
@@ -284,10 +310,7 @@ impl Model {
                     Job { node: action.node, name, door: *door, commit, content, since: self.now },
                 );
             }
-            Op::Publish(_) | Op::Allow(_) | Op::Forget(_) => {
-                self.upstream.change(action.name, op, title, self.now)
-            }
-            Op::Damage => self.upstream.has_damaged = true,
+            _ if op.is_upstream() => self.upstream.change(action, self.now),
             Op::Quota(Some(files)) => {
                 self.quotas.insert(*who, room_for(*files));
                 self.sending.entry(*who).and_modify(|(_, may_end)| *may_end = true);

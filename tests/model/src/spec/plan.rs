@@ -108,6 +108,12 @@ impl Model {
                 let (who, job) = self.jobs.get_key_value(&who).or(self.jobs.iter().next())?;
                 (action.who, action.node, action.name) = (*who, job.node, job.name);
             }
+            Op::Alias(_) if repo.commits.is_empty() => return None,
+            Op::Recover => {
+                let is_busy = self.jobs.values().any(|job| job.name == target) || !self.sending.is_empty();
+                action.who =
+                    (!is_busy && !repo.commits.is_empty() && !self.has_capacity).then_some(Who::Root)?;
+            }
             // Root has no view.
             Op::Write(_) | Op::Quota(_) if who == Who::Root => return None,
             Op::Write(Place::Published | Place::Snapshot) => {
@@ -121,6 +127,19 @@ impl Model {
             action.name = target;
         }
         Some(action)
+    }
+
+    /// Whether an action is a commit with the files that its branch has.
+    pub fn changes_nothing(&self, action: &Action) -> bool {
+        let repo = self.repo(self.target(action));
+        let old = repo.meaning(&action.revision).map(|id| repo.commits[id].files.clone()).unwrap_or_default();
+        match &action.op {
+            Op::Commit(_, changes, _) => changed(old.clone(), changes) == old,
+            Op::CopyFrom(_) | Op::Send(_) => {
+                action.files.iter().all(|(file, new)| old.get(file) == Some(new))
+            }
+            _ => false,
+        }
     }
 
     /// Whether an action names something that does not exist, so that little can be learnt from it.
@@ -164,6 +183,8 @@ impl Op {
                 | Self::Pin(_)
                 | Self::Hold(_)
                 | Self::Unpin
+                | Self::Alias(_)
+                | Self::Recover
         )
     }
 }

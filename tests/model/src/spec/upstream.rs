@@ -1,12 +1,49 @@
-//! The upstream Hub, which changes, closes, opens and forgets repositories.
+//! The upstream Hub, which changes, closes, opens and forgets repositories, and refuses tokens.
 
-use super::RECHECK;
-use crate::steps::{Access, Files, Name, Op, Who, changed, git_id};
-use std::collections::BTreeSet;
+use super::{Action, RECHECK};
+use crate::steps::{Access, Files, Name, Op, Spender, Token, Who, changed, git_id};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long a node may believe what the Hub has said.
 const MEMORY: Duration = RECHECK.saturating_add(Duration::from_secs(12));
+
+/// Longer than a job waits.
+const LIMIT_LASTS: Duration = Duration::from_secs(60);
+const DAMAGE_LASTS: Duration = Duration::from_secs(10);
+
+/// What does not depend on the repository.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Conditions {
+    tokens: BTreeMap<Spender, Token>,
+    /// When each limit ends.
+    limits: BTreeMap<Spender, Duration>,
+    pub damages_until: Option<Duration>,
+}
+
+impl Conditions {
+    pub fn token(&self, spender: Spender) -> Token {
+        self.tokens.get(&spender).copied().unwrap_or_default()
+    }
+
+    /// How long a limit still lasts.
+    pub fn limit(&self, spender: Spender, now: Duration) -> Option<Duration> {
+        self.limits.get(&spender)?.checked_sub(now)
+    }
+
+    pub fn change(&mut self, who: Who, op: &Op, now: Duration) {
+        match op {
+            Op::Token(token) => self.tokens.extend([(Spender::User(who), *token)]),
+            // A better one would be a new one, and need a restart.
+            Op::SiteToken(token) => {
+                self.tokens.extend([(Spender::Site, self.token(Spender::Site).max(*token))])
+            }
+            Op::Limit(spender) => self.limits.extend([(*spender, now + LIMIT_LASTS)]),
+            Op::Damage => self.damages_until = Some(now + DAMAGE_LASTS),
+            _ => {}
+        }
+    }
+}
 
 /// One without commits does not exist.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -56,7 +93,7 @@ pub(super) struct Upstream {
     states: [Vec<(HubRepo, Duration)>; Name::ALL.len()],
     /// Until somebody uses a name, no node knows anything about it.
     pub(super) asked: BTreeSet<Name>,
-    pub(super) has_damaged: bool,
+    pub(super) conditions: Conditions,
 }
 
 impl Default for Upstream {
@@ -64,7 +101,7 @@ impl Default for Upstream {
         Self {
             states: Name::ALL.map(|_| vec![(HubRepo::default(), Duration::MAX)]),
             asked: [].into(),
-            has_damaged: false,
+            conditions: Conditions::default(),
         }
     }
 }
@@ -85,9 +122,41 @@ impl Upstream {
         self.lately(name, Duration::ZERO)
     }
 
-    pub(super) fn change(&mut self, name: Name, op: &Op, title: &str, now: Duration) {
+    fn is_limited(&self, spender: Spender, now: Duration) -> bool {
+        self.conditions.limit(spender, now.saturating_sub(MEMORY)).is_some()
+    }
+
+    /// Whether the Hub would tell this user themselves what they may read.
+    pub(super) fn knows(&self, who: Who, now: Duration) -> bool {
+        self.conditions.token(Spender::User(who)) == Token::Good && !self.is_limited(Spender::User(who), now)
+    }
+
+    /// Whether a public file is within this user's reach. If their token is invalid, the site helps out.
+    pub(super) fn serves(&self, who: Who, now: Duration) -> bool {
+        let valid = |spender: &Spender| self.conditions.token(*spender) != Token::Invalid;
+        !self.is_limited(
+            [Spender::User(who), Spender::Site].into_iter().find(valid).unwrap_or(Spender::Address),
+            now,
+        )
+    }
+
+    /// Whether the site can find out what it may download.
+    pub(super) fn serves_site(&self, now: Duration) -> bool {
+        !self.is_limited(Spender::Site, now) && !self.is_limited(Spender::Address, now)
+    }
+
+    pub(super) fn may_damage(&self, now: Duration) -> bool {
+        self.conditions.damages_until.is_some_and(|until| now < until + MEMORY)
+    }
+
+    pub(super) fn change(&mut self, Action { who, name, op, title, .. }: &Action, now: Duration) {
+        self.conditions.change(*who, op, now);
+        let name = *name;
         let mut hub = self.now(name).clone();
         hub.change(op, title);
+        if hub == *self.now(name) {
+            return;
+        }
         let states = &mut self.states[name as usize];
         states.retain(|_| self.asked.contains(&name));
         states.iter_mut().for_each(|(_, ended)| *ended = now.min(*ended));

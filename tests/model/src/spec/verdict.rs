@@ -2,7 +2,7 @@
 
 use super::Promise::{self, Durability, Fairness, Integrity, Privacy, Use};
 use super::upstream::HubRepo;
-use super::{Action, Model, Outcome, Readers, Source, Violation, may_change, require};
+use super::{Action, Commit, Model, Outcome, Readers, Source, Violation, may_change, require};
 use crate::steps::{Access, Door, File, Files, LARGE, Name, Op, Place, Policy, Ref, Via, Who};
 use std::collections::BTreeSet;
 
@@ -93,14 +93,31 @@ impl Model {
                     "only readers get into a repository",
                 );
                 v.may_fail_if(*place == Place::Top);
+                v.may_fail_if(repo.commits.get(&action.revision).is_some_and(Commit::may_be_hidden));
             }
             Op::Ask => v.may_fail_if(!matches!(&repo.readers, Readers::Gate(gate) if !gate.is_private)),
             Op::Pin(_) => v.never_if(!can_read, Privacy, "only readers pin"),
+            Op::Alias(other) => {
+                v.never_if(
+                    *who != Who::Root && self.follow(*other) != name,
+                    Integrity,
+                    "only root gives other names",
+                );
+                v.never_if(
+                    *other != name && !self.repo(*other).commits.is_empty(),
+                    Durability,
+                    "a name is only taken once",
+                );
+                v.may_fail_if(*who != Who::Root || *other == name || self.is_on_hub(*other));
+                v.may_fail_if(
+                    self.repo(*other).readers != Readers::All || self.repo(*other).moved_to.is_some(),
+                );
+            }
             Op::Unpin => v.may_fail_if(!repo.pins.iter().any(|(owner, _)| owner == who)),
-            Op::EmptyTrash | Op::Publish(_) | Op::Allow(_) | Op::Forget(_) | Op::Damage => return v,
-            Op::Quota(_) | Op::Capacity(_) | Op::Policy(_) | Op::Compress | Op::Wait(_) => return v,
+            Op::EmptyTrash | Op::Compress | Op::Wait(_) => return v,
+            _ if op.is_upstream() || op.is_setting() => return v,
             _ => {
-                let is_private_download = |commit: &super::Commit| commit.source == Source::PrivateDownload;
+                let is_private_download = |commit: &Commit| commit.source == Source::PrivateDownload;
                 let is_theirs = can_read
                     && matches!(repo.readers, Readers::Admitted(_))
                     && match op {
@@ -253,6 +270,7 @@ impl Model {
         let is_here = local.is_some_and(|(_, commit)| commit.present.contains(&file));
         if !door.is_online() {
             v.never_if(!can_read, Privacy, "only readers get a file");
+            v.may_fail_if(door == Door::View && local.is_some_and(|(_, commit)| commit.may_be_hidden()));
             return v.may_fail_if(!is_here);
         }
 
@@ -263,15 +281,26 @@ impl Model {
         };
         let hub_decides = matches!(repo.readers, Readers::Admitted(_));
         let is_download = repo.commits.values().all(|commit| commit.source == Source::Download);
+        let is_known = self.upstream.knows(*who, self.began);
+        let is_restricted = hubs().any(|hub| hub.access != Access::Public);
         let is_admitted = hub_decides && hubs().any(admits);
         v.never_if(!can_read && !is_admitted, Privacy, "only readers get a file");
-        let is_shut_out = hub_decides && is_download && *who != Who::Root && hubs().all(shuts_out);
+        let is_shut_out =
+            hub_decides && is_download && *who != Who::Root && is_known && hubs().all(shuts_out);
         v.never_if(is_shut_out, Privacy, "who loses access on the Hub loses it here");
-        v.may_fail_if(hub_decides && !hubs().all(|hub| admits(hub) && !hub.commits.is_empty()));
+        let is_welcome = is_known && hubs().all(|hub| admits(hub) && !hub.commits.is_empty());
+        v.may_fail_if((hub_decides || is_restricted && repo.may_close()) && !is_welcome);
+        // What the Hub has never published keeps a repository closed.
+        let is_published = |id: &String, commit: &Commit| {
+            commit.source == Source::Download
+                || commit.is_download() && hubs().all(|hub| hub.files(id).is_some())
+        };
+        v.may_fail_if(!can_read && !repo.commits.iter().all(|(id, commit)| is_published(id, commit)));
 
         // The branch may move to a commit whose file cannot come.
-        let can_come =
-            |files: &Files| files.contains_key(&file) && file != File::Pickle && !self.upstream.has_damaged;
+        let is_reachable = is_known || !is_restricted && self.upstream.serves(*who, self.began);
+        let is_sound = is_reachable && !self.upstream.may_damage(self.began);
+        let can_come = |files: &Files| files.contains_key(&file) && file != File::Pickle && is_sound;
         let mut published = self.upstream.ever(name).filter_map(|hub| hub.meaning(revision));
         let may_move = revision == "main" && local.is_none_or(|(_, commit)| commit.source != Source::Upload);
         v.may_fail_if(may_move && published.any(|(_, files)| !can_come(files)));
@@ -279,7 +308,7 @@ impl Model {
             return;
         }
 
-        // It has to be downloaded. What is public here gets nothing that is restricted there.
+        // It has to be downloaded. What stays public here gets nothing that is restricted there.
         let offers = |hub: &HubRepo, revision| {
             admits(hub) && hub.meaning(revision).is_some_and(|(_, files)| can_come(files))
         };
@@ -288,7 +317,8 @@ impl Model {
         );
         v.may_fail_if(repo.commits.values().any(|commit| commit.source == Source::Upload));
         let is_new = repo.touched.is_none() && repo.readers == Readers::All;
-        v.may_fail_if(!hub_decides && !is_new && hubs().any(|hub| hub.access != Access::Public));
+        let closes = repo.readers == Readers::All && is_download && self.upstream.serves_site(self.began);
+        v.may_fail_if(!hub_decides && !is_new && !closes && is_restricted);
     }
 
     /// A file that was closed a moment ago may still seem open.

@@ -1,5 +1,6 @@
 //! The managed cache keeps the promises of its model.
 
+mod gateways;
 mod scripts;
 mod seeds;
 

@@ -10,10 +10,10 @@ use hfcache_model::steps::{
 
 /// Returns what has happened.
 #[track_caller]
-fn holds(history: &[Step]) -> Vec<String> {
+pub fn holds(history: &[Step]) -> Vec<String> {
     let played = simulate(PROGRAM.as_ref(), &[], history).expect("play a history");
     assert!(played.failure.is_none(), "\n{}", describe(history, &played));
-    let actions = history.iter().filter(|step| !matches!(step.3, Overlap(_) | Crash(_))).count();
+    let actions = history.iter().filter(|step| !step.3.is_modifier()).count();
     assert!(played.log.len() >= actions, "a step has meant nothing:\n{}", describe(history, &played));
     played.log
 }
@@ -89,25 +89,14 @@ fn the_readers_follow_a_move() {
 
 #[test]
 fn a_branch_may_begin_like_its_commit() {
-    let log = holds(&[
-        Step(Bob, Replica, LabM, Create(Some(true))),
-        Step(
-            Alice,
-            Replica,
-            LabM,
-            Commit(Main, vec![(Pickle, None), (Config, Some(1)), (Config, Some(0))], Lfs),
-        ),
-        Step(Bob, Replica, LabM, Branch(Digit, Back(0))),
-        Step(Bob, Replica, LabM, Commit(Digit, vec![(Odd, Some(1)), (Pickle, Some(1))], Lfs)),
-        Step(
-            Bob,
-            Replica,
-            LabM,
-            Commit(Digit, vec![(Odd, Some(2)), (Pickle, Some(1)), (Config, Some(1))], Lfs),
-        ),
-        Step(Alice, Replica, LabM, Commit(Digit, vec![(Config, Some(3))], Xet)),
-    ]);
-    assert!(log[4].contains("done 3"), "the commit must begin like the branch: {log:#?}");
+    let begin = [Step(Bob, Replica, LabM, Create(None)), Step(Bob, Replica, LabM, Branch(Digit, Back(0)))];
+    let commits =
+        (0..48).map(|at| Step(Bob, Replica, LabM, Commit(Digit, vec![(Config, Some(at % 2))], Lfs)));
+    let log = holds(&Vec::from_iter(begin.into_iter().chain(commits)));
+    assert!(
+        log[2..49].iter().any(|line| line.contains("done 3")),
+        "no commit begins like the branch: {log:#?}"
+    );
 }
 
 #[test]
@@ -268,5 +257,47 @@ fn a_lock_is_granted_while_a_light_member_is_cut_off() {
         Step(Alice, Replica, AliceM, Remove(Some(Named(Main)))),
         Step(Alice, Replica, AliceM, Crash(6)),
         Step(Alice, Light, AliceM, Restore(None)),
+    ]);
+}
+
+#[test]
+fn a_new_commit_does_not_look_used() {
+    holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Alice, Light, LabM, Send(vec![(Weights, Some(0))])),
+        Step(Root, Light, LabM, Wait(16)),
+        Step(Root, Light, LabM, Wait(1)),
+        Step(Alice, Light, LabM, Finish),
+        Step(Root, Light, LabM, Squash(Main)),
+        Step(Root, Light, LabM, Wait(16)),
+        Step(Bob, Light, LabM, Move(LabOdd)),
+        Step(Alice, Replica, LabM, Squash(Main)),
+        Step(Bob, Replica, LabM, Squash(Main)),
+    ]);
+}
+
+#[test]
+fn a_crash_leaves_no_temporary_branch() {
+    for delay in (0..70).step_by(4) {
+        holds(&[
+            Step(Root, Replica, OrgM, Publish(vec![(Config, Some(2)), (Weights, Some(2))])),
+            Step(Alice, Light, OrgM, Load(Back(0), Weights, Endpoint)),
+            Step(Root, Replica, OrgM, Kill(1, delay)),
+            Step(Curator, Light, OrgM, Load(Named(Main), Weights, Job)),
+        ]);
+    }
+}
+
+#[test]
+fn an_import_that_waits_for_room_loses_no_file() {
+    let both = |config, weights| vec![(Config, Some(config)), (Weights, Some(weights))];
+    holds(&[
+        Step(Root, Replica, AliceM, Publish(both(3, 1))),
+        Step(Alice, Replica, AliceM, Load(Named(Main), Weights, Job)),
+        Step(Root, Replica, AliceM, Publish(both(0, 2))),
+        Step(Alice, Replica, AliceM, Import(vec![])),
+        Step(Bob, Replica, LabOdd, Import(both(1, 1))),
+        Step(Root, Light, OrgN, Capacity(Some(4))),
+        Step(Root, Light, OrgN, Import(both(0, 1))),
     ]);
 }

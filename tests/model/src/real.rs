@@ -1,0 +1,244 @@
+//! A site of real processes and mounts, used through the real `huggingface_hub` and the real commands.
+//!
+//! ```text
+//! this file  the upstream Hub as a server, and looks at the mount
+//! requests   what site.py is asked to do for each action
+//! site.py    starts the nodes, and acts as each user
+//! ```
+
+mod requests;
+
+use crate::listing::{Found, Mounted, list};
+use crate::mock_hub::{MockHub, SITE_TOKEN};
+use crate::site::{Site, repo_path};
+use crate::spec::{Action, Listing, NOTICE, Outcome, Report};
+use crate::steps::{Door, File, Name, Node, Op, VERSIONS, Via, Who};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use async_trait::async_trait;
+use futures::stream;
+use http_body_util::StreamBody;
+use hyper::body::{Frame, Incoming};
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{ErrorKind, Read};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, UnixStream};
+use tokio::time::sleep;
+
+const TOP: &str = "/run/site";
+const UPSTREAM_PORT: u16 = 9000;
+
+pub struct RealSite {
+    started: Instant,
+    hub: Arc<MockHub>,
+    jobs: Mutex<BTreeMap<Who, Process>>,
+    uploads: Mutex<BTreeMap<Who, Process>>,
+}
+
+/// A process of one user on one node.
+struct Process(BufReader<UnixStream>);
+
+impl Process {
+    async fn ask(&mut self, request: Value) -> Result<Value> {
+        self.0.write_all(format!("{request}\n").as_bytes()).await?;
+        let mut line = String::new();
+        self.0.read_line(&mut line).await?;
+        serde_json::from_str::<Result<Value, String>>(&line)?.map_err(|why| anyhow!(why))
+    }
+}
+
+async fn serve(hub: Arc<MockHub>, listener: TcpListener) {
+    while let Ok((connection, _)) = listener.accept().await {
+        let hub = hub.clone();
+        let service = service_fn(move |request: hyper::Request<Incoming>| {
+            let (head, body) = hub.answer(request.method(), request.uri().path(), request.headers());
+            // A stream may be shorter than its Content-Length says.
+            let body = StreamBody::new(stream::iter([Ok::<_, std::io::Error>(Frame::data(body))]));
+            std::future::ready(head.body(body))
+        });
+        tokio::spawn(
+            hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(connection), service),
+        );
+    }
+}
+
+fn in_mount(node: Node, path: &str) -> PathBuf {
+    format!("{TOP}/{node:?}/hf/{path}").into()
+}
+
+/// If root reads like this, it is no use of a model.
+fn read_unnoticed(path: &Path) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    std::fs::File::options().read(true).custom_flags(libc::O_NOATIME).open(path)?.read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+impl RealSite {
+    /// This process must be the first in new namespaces. The nodes end with it.
+    pub async fn found(program: &Path, python: &Path) -> Result<Self> {
+        ensure!(std::process::id() == 1, "a real site needs namespaces of its own");
+        let hub = Arc::new(MockHub::default());
+        tokio::spawn(serve(hub.clone(), TcpListener::bind(("0.0.0.0", UPSTREAM_PORT)).await?));
+        let users =
+            Who::ALL.map(|who| json!({ "login": who.login(), "uid": who.uid(), "groups": who.groups() }));
+        let mut command = tokio::process::Command::new(python);
+        command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("HF_HUB_VERBOSITY", "error");
+        command
+            .env("HF_HUB_DISABLE_PROGRESS_BARS", "1")
+            .args(["-c", include_str!("real/site.py")])
+            .arg(program);
+        command
+            .arg(format!("http://127.0.0.1:{UPSTREAM_PORT}"))
+            .arg(SITE_TOKEN)
+            .arg(json!(users).to_string());
+        let output = command.stdout(Stdio::piped()).spawn()?.stdout.context("open its output")?;
+        let ready = BufReader::new(output).lines().next_line().await?;
+        ensure!(ready.is_some(), "the nodes do not start");
+        Ok(Self { started: Instant::now(), hub, jobs: Mutex::default(), uploads: Mutex::default() })
+    }
+
+    async fn process(&self, who: Who, node: Node) -> Result<Process> {
+        let mut socket = UnixStream::connect(format!("{TOP}/socket")).await?;
+        let user =
+            json!({ "uid": who.uid(), "groups": who.groups(), "node": node, "token": self.hub.token(who) });
+        socket.write_all(format!("{user}\n").as_bytes()).await?;
+        Ok(Process(BufReader::new(socket)))
+    }
+
+    async fn may(&self, who: Who, node: Node, path: &str, is_directory: bool) -> Result<bool> {
+        let request = json!(["may", { "path": path, "is_directory": is_directory }]);
+        Ok(self.process(who, node).await?.ask(request).await? == true)
+    }
+
+    async fn try_to(&self, action: &Action) -> Result<Report> {
+        let Action { who, node, op, .. } = action;
+        let mut process = match op {
+            _ if op.is_upstream() => {
+                self.hub.change(action);
+                return Ok(Report::default());
+            }
+            Op::Wait(seconds) => {
+                sleep(Duration::from_secs(*seconds)).await;
+                return Ok(Report::default());
+            }
+            Op::Close => self.jobs.lock().remove(who).context("find the job")?,
+            Op::Commit(_, _, Via::Sent) => self.uploads.lock().remove(who).context("find the upload")?,
+            _ if op.is_setting() || *op == Op::Compress => self.process(Who::Root, Node::Replica).await?,
+            _ => self.process(*who, *node).await?,
+        };
+        let reply = process.ask(requests::request(action)?).await?;
+        match op {
+            Op::Open(..) => drop(self.jobs.lock().insert(*who, process)),
+            Op::Send(_) => drop(self.uploads.lock().insert(*who, process)),
+            _ => {}
+        }
+        if matches!(op, Op::Open(..) | Op::Policy(_) | Op::Compress) {
+            sleep(NOTICE).await;
+        }
+        Ok(requests::report(op, &reply))
+    }
+}
+
+#[async_trait(?Send)]
+impl Mounted for RealSite {
+    async fn entries(&self, path: &str) -> Result<Vec<(String, Found)>> {
+        let entries = match std::fs::read_dir(in_mount(Node::Replica, path)) {
+            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries?,
+        };
+        let describe = |entry: std::io::Result<std::fs::DirEntry>| {
+            let entry = entry?;
+            let found = match entry.file_type()? {
+                kind if kind.is_dir() => Found::Directory,
+                kind if kind.is_symlink() => {
+                    Found::Link(std::fs::read_link(entry.path())?.display().to_string())
+                }
+                _ => Found::File,
+            };
+            Ok((entry.file_name().to_string_lossy().into_owned(), found))
+        };
+        entries.map(describe).collect()
+    }
+
+    async fn text(&self, path: &str) -> Result<String> {
+        Ok(String::from_utf8(read_unnoticed(&in_mount(Node::Replica, path))?)?)
+    }
+
+    async fn readers(&self, path: &str) -> Result<BTreeSet<Who>> {
+        let mut readers = BTreeSet::new();
+        for who in Who::ALL {
+            readers.extend(self.may(who, Node::Replica, path, true).await?.then_some(who));
+        }
+        Ok(readers)
+    }
+}
+
+#[async_trait(?Send)]
+impl Site for RealSite {
+    fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// The client sends no commit that changes nothing, `evict` cannot name a commit, and a transfer of a file
+    /// this small does not stay open.
+    fn can(&self, op: &Op, changes_nothing: bool) -> bool {
+        !changes_nothing && !matches!(op, Op::Evict(_) | Op::Open(_, _, Door::Endpoint))
+    }
+
+    async fn perform(&self, action: &Action) -> Outcome {
+        self.try_to(action).await.map_or_else(|e| Outcome::Refused(format!("{e:#}")), Outcome::Done)
+    }
+
+    async fn crash(&self, _: Node) -> Result<()> {
+        bail!("only simulated machines lose power")
+    }
+
+    async fn kill_gateway(&self, _: usize) -> Result<()> {
+        bail!("only a simulated site has two gateways")
+    }
+
+    async fn list(&self, name: Name) -> Result<Listing> {
+        list(self, name).await
+    }
+
+    /// A real read would be a use. So the kernel says whether the user may, and root reads for them.
+    async fn peek(
+        &self,
+        (who, node, door): (Who, Node, Door),
+        name: Name,
+        revision: &str,
+        file: File,
+    ) -> Result<Option<u8>> {
+        let stored = repo_path(Who::Root, Door::Mount, name);
+        let named = read_unnoticed(&in_mount(node, &format!("{stored}/refs/{revision}")));
+        let commit = named.map_or_else(|_| Ok(revision.to_owned()), String::from_utf8)?;
+        let path = |repo: &str| format!("{repo}/snapshots/{commit}/{}", file.path());
+        let door = if door == Door::View { door } else { Door::Mount };
+        if !self.may(who, node, &path(&repo_path(who, door, name)), false).await? {
+            return Ok(None);
+        }
+        let bytes = read_unnoticed(&in_mount(node, &path(&stored)))?;
+        (0..VERSIONS)
+            .find(|version| bytes == file.content(*version).bytes)
+            .context("the bytes are wrong")
+            .map(Some)
+    }
+
+    async fn paid(&self) -> Result<BTreeMap<Who, u64>> {
+        let mut root = self.process(Who::Root, Node::Replica).await?;
+        let mut paid = BTreeMap::new();
+        for who in Who::ALL {
+            let quota = root.ask(requests::command(&["quota", "get", "--uid", who.login()])).await?;
+            paid.insert(who, quota["bytes"]["used"].as_u64().context("the usage is missing")?);
+        }
+        Ok(paid)
+    }
+}

@@ -1,0 +1,244 @@
+"""Starts a replica and a light member, and acts on them as users do: with `huggingface_hub` and the commands.
+
+    site.py HFCACHE UPSTREAM SITE_TOKEN USERS
+
+It needs namespaces of its own for mounts, the network and processes. Each connection to its socket gets a
+process, which becomes the user of the first request and answers each line of JSON with another.
+"""
+
+import functools
+import json
+import os
+import shlex
+import shutil
+import socketserver
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from huggingface_hub import (
+    CommitOperationAdd,
+    CommitOperationCopy,
+    CommitOperationDelete,
+    HfApi,
+    constants,
+    get_session,
+    hf_hub_download,
+    hf_hub_url,
+)
+
+TOP = Path("/run/site")
+PROGRAM = TOP / "hfcache"
+PORTS = {"Replica": (7946, 8610), "Light": (7956, 8611)}
+SETTINGS = ["hub.recheck=2s", "hub.timeout=30s", 'hub.deny_files=["*.bin"]']
+
+
+def run(*command, cwd=None):
+    done = subprocess.run([str(word) for word in command], capture_output=True, text=True, cwd=cwd, check=False)
+    if done.returncode != 0:
+        raise CommandError(done)
+    return done.stdout
+
+
+class CommandError(Exception):
+    def __init__(self, done):
+        super().__init__(f"status {done.returncode}: {done.stderr}{done.stdout}")
+        self.output = done.stdout
+
+
+def bind(source, target):
+    target.touch()
+    run("mount", "--bind", source, target)
+
+
+def start(node, *how, settings=()):
+    data, mount = TOP / node / "data", TOP / node / "hf"
+    listen, http = (f"127.0.0.1:{port}" for port in PORTS[node])
+    place = ["--data", data, "--mount", mount, "--listen", listen, "--http", http, "--name", node.lower()]
+    run(PROGRAM, "node", *how, *place, "--no-run")
+    run(PROGRAM, "config", "set", *SETTINGS, *settings, "--data", data)
+    with (TOP / node / "log").open("w") as log:
+        subprocess.Popen([PROGRAM, "node", "run", "--data", data], stdout=log, stderr=log)
+    for _ in range(600):
+        if (mount / "hub").is_dir():
+            return
+        time.sleep(0.1)
+    sys.exit((TOP / node / "log").read_text())
+
+
+def found(program, upstream, site_token, users):
+    run("ip", "link", "set", "lo", "up")
+    run("mount", "-t", "tmpfs", "-o", "mode=755", "site", "/run")
+    TOP.mkdir()
+    bind(program, PROGRAM)
+    (TOP / "passwd").write_text("".join(f"{u['login']}:x:{u['uid']}:{u['groups'][0]}::/:/bin/sh\n" for u in users))
+    groups = {gid: [u["login"] for u in users if gid in u["groups"]] for user in users for gid in user["groups"]}
+    names = {0: "root", 200: "lab", 300: "curators"}
+    lines = (f"{names.get(gid, f'g{gid}')}:x:{gid}:{','.join(members)}\n" for gid, members in groups.items())
+    (TOP / "group").write_text("".join(lines))
+    for name in ("passwd", "group"):
+        run("mount", "--bind", TOP / name, f"/etc/{name}")
+    start("Replica", "init", "--managed", "--upstream", upstream, settings=[f"hub.upstream_token={site_token}"])
+    data = ["--data", TOP / "Replica/data"]
+    run(PROGRAM, "managed", "set", "--curators", "curators", "--unused-for", "10s", *data)
+    start("Light", "join", json.loads(run(PROGRAM, "token", "create", "--json", *data))["token"], "--light")
+
+
+class User:
+    """Each public method is one kind of request."""
+
+    def __init__(self, uid, groups, node, token):
+        self.home = Path(tempfile.mkdtemp(dir=TOP))
+        os.chown(self.home, uid, groups[0])
+        os.setgroups(groups)
+        os.setgid(groups[0])
+        os.setuid(uid)
+        os.environ.update(HOME=str(self.home), HF_TOKEN=token, HF_XET_CACHE=str(self.home / "xet"))
+        self.mount = TOP / node / "hf"
+        self.token = token
+        self.file = None
+        self.sent = None
+
+    def _command(self, *words):
+        return run(PROGRAM, *words, "--data", self.mount, cwd=self.home)
+
+    @functools.cached_property
+    def api(self):
+        return HfApi(self._environment()["HF_ENDPOINT"], self.token)
+
+    @functools.cached_property
+    def endpoint(self):
+        return self._environment("--endpoint")["HF_ENDPOINT"]
+
+    def _environment(self, *options):
+        words = shlex.split(run(PROGRAM, "env", "--mount", self.mount, *options), comments=True)
+        return dict(word.rstrip(";").split("=", 1) for word in words if "=" in word)
+
+    def command(self, words):
+        words = [word.replace("MOUNT", str(self.mount)) for word in words]
+        try:
+            return json.loads(self._command(*words, "--json") or "{}")
+        except CommandError as error:
+            # A restore that names what is missing has done the rest.
+            if words[:2] == ["trash", "restore"] and '"failed"' in error.output:
+                return json.loads(error.output)
+            raise
+
+    def call(self, method, arguments):
+        getattr(self.api, method)(**arguments)
+
+    def ask(self, repo):
+        """The client has no method for this, and leaves it to a browser."""
+        get_session().post(f"{self.endpoint}/{repo}/ask-access").raise_for_status()
+
+    def requests(self, repo):
+        return [request.username for request in self.api.list_pending_access_requests(repo)]
+
+    def purge(self, repo, sha256):
+        files = [file for file in self.api.list_lfs_files(repo) if file.file_oid == sha256]
+        if not files:
+            raise FileNotFoundError(sha256)
+        self.api.permanently_delete_lfs_files(repo, files)
+
+    def _operations(self, files):
+        return [
+            CommitOperationDelete(path) if text is None else CommitOperationAdd(path, text.encode())
+            for path, text in files.items()
+        ]
+
+    def send(self, repo, files):
+        self.sent = self._operations(files)
+        self.api.preupload_lfs_files(repo, self.sent)
+
+    def commit(self, repo, revision, title, files, via):
+        constants.HF_HUB_DISABLE_XET = via == "Lfs"
+        if via == "Copy":
+            operations = [CommitOperationCopy(path, path, src_repo_id=source, src_repo_type="model") for path, source in files.items()]
+        else:
+            operations = self.sent if via == "Sent" else self._operations(files)
+        is_pull = via == "PullRequest"
+        made = self.api.create_commit(repo, operations, commit_message=title, revision=revision, create_pr=is_pull)
+        return {"commit": made.oid, "pull": made.pr_revision}
+
+    def load(self, repo, revision, path, door, range):
+        if door == "Range":
+            headers = {"Range": f"bytes={range[0]}-{range[1] - 1}", "Authorization": f"Bearer {self.token}"}
+            reply = get_session().get(hf_hub_url(repo, path, revision=revision, endpoint=self.endpoint), headers=headers, timeout=60)
+            if reply.is_error:
+                raise OSError(reply.text)
+            return {"commit": reply.headers["x-repo-commit"], "text": reply.text}
+        options = {"endpoint": self.endpoint, "cache_dir": self.home}
+        if door != "Endpoint":
+            job = self._environment()
+            cache = self.mount / "hub" if door == "Mount" else job["HF_HUB_CACHE"]
+            options = {"endpoint": job["HF_ENDPOINT"], "cache_dir": cache, "local_files_only": door != "Job"}
+        file = hf_hub_download(repo, path, revision=revision, **options)
+        return {"commit": file.split("/snapshots/")[1][:40], "text": Path(file).read_text()}
+
+    def open(self, path):
+        self.file = (self.mount / path).open()
+
+    def close(self):
+        with self.file:
+            return {"text": self.file.read()}
+
+    def write(self, path, text):
+        with (self.mount / path).open("w") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())
+        return {"text": (self.mount / path).read_text()}
+
+    def may(self, path, is_directory):
+        return os.access(self.mount / path, os.X_OK if is_directory else os.R_OK)
+
+    def bring(self, repo, commit, files, is_bundle):
+        """Imports another cache, which has a commit as `main`."""
+        cache = self.home / "cache"
+        folder = cache / f"models--{repo.replace('/', '--')}"
+        for part in ("blobs", "refs"):
+            (folder / part).mkdir(parents=True)
+        (folder / "refs/main").write_text(commit)
+        for path, (etag, text) in files.items():
+            (folder / "blobs" / etag).write_text(text)
+            link = folder / "snapshots" / commit / path
+            link.parent.mkdir(parents=True, exist_ok=True)
+            link.symlink_to(os.path.relpath(folder / "blobs" / etag, link.parent))
+        if is_bundle:
+            run(PROGRAM, "bundle", "create", repo, "--complete", "--cache", cache, "-o", self.home / "bundle")
+            self._command("bundle", "import", "bundle", "--unsigned")
+        else:
+            self._command("import", cache, "--complete")
+
+    def recover(self, directory):
+        """Saves a backup, loses a repository with all of its trash, and imports the backup."""
+        self._command("bundle", "create", "--backup", "-o", "backup")
+        shutil.rmtree(self.mount / "hub" / directory)
+        self._command("trash", "empty", self.mount / "hub" / directory, "--yes")
+        self._command("bundle", "import", "backup", "--unsigned")
+
+
+class Handler(socketserver.StreamRequestHandler):
+    def handle(self):
+        user = User(**json.loads(self.rfile.readline()))
+        for line in self.rfile:
+            method, arguments = json.loads(line)
+            try:
+                reply = {"Ok": getattr(user, method)(**arguments)}
+            except Exception as error:  # noqa: BLE001 - The model judges every failure.
+                reply = {"Err": f"{type(error).__name__}: {error}; {error.__cause__}"}
+            self.wfile.write(json.dumps(reply).encode() + b"\n")
+        shutil.rmtree(user.home, ignore_errors=True)
+
+
+class Server(socketserver.ForkingMixIn, socketserver.UnixStreamServer):
+    pass
+
+
+if __name__ == "__main__":
+    found(*sys.argv[1:4], json.loads(sys.argv[4]))
+    with Server(str(TOP / "socket"), Handler) as server:
+        print("ready", flush=True)
+        server.serve_forever()

@@ -1,0 +1,93 @@
+//! Whatever a user could get from the Hub with their own token, they get through a gateway.
+
+use crate::scripts::holds;
+use hfcache_model::steps::{Access::*, Door::*, File::*, Name::*, Node::*, Op::*, Ref::*, Rev::*, Who::*};
+use hfcache_model::steps::{Spender, Step, Token, Who};
+
+fn hub(op: hfcache_model::steps::Op) -> Step {
+    Step(Root, Replica, OrgM, op)
+}
+
+fn publish(weights: u8) -> Step {
+    hub(Publish(vec![(Config, Some(0)), (Weights, Some(weights))]))
+}
+
+fn load(who: Who) -> Step {
+    Step(who, Light, OrgM, Load(Named(Main), Weights, Job))
+}
+
+/// The model leaves some results open. This says which loads of a history succeed.
+#[track_caller]
+fn loads(history: &[Step], wanted: &[bool]) {
+    let log = holds(history);
+    let results =
+        Vec::from_iter(log.iter().filter(|line| line.contains(" Load(")).map(|line| line.contains(": done")));
+    assert_eq!(results, wanted, "\n{}", log.join("\n"));
+}
+
+#[test]
+fn each_user_spends_their_own_rate_limit() {
+    let limits = [Spender::User(Alice), Spender::Site, Spender::Address].map(|spender| hub(Limit(spender)));
+    loads(
+        &[&[publish(0)], &limits[..], &[load(Alice), load(Bob), load(Alice)]].concat(),
+        &[false, true, true],
+    );
+}
+
+#[test]
+fn a_narrow_or_invalid_token_of_the_site_stops_nobody() {
+    for token in [Token::Narrow, Token::Invalid] {
+        loads(
+            &[publish(0), hub(Allow(Gated(Alice, Bob))), hub(SiteToken(token)), load(Alice), load(Carol)],
+            &[true, false],
+        );
+    }
+}
+
+#[test]
+fn an_invalid_token_fails_no_download_of_somebody_else() {
+    let expires = Step(Alice, Replica, OrgM, Token(Token::Invalid));
+    loads(
+        &[publish(0), hub(Allow(Gated(Alice, Bob))), expires, hub(Overlap(1)), load(Alice), load(Bob)],
+        &[false, true],
+    );
+}
+
+#[test]
+fn access_follows_the_hub_in_both_directions() {
+    let [closes, opens] = [Gated(Alice, Bob), Public].map(|access| [hub(Allow(access)), hub(Wait(16))]);
+    let on_mount = Step(Carol, Light, OrgM, Load(Named(Main), Weights, Mount));
+    let history = [
+        &[publish(0), load(Carol), publish(1)],
+        &closes[..],
+        &[load(Alice), load(Carol), on_mount.clone()],
+        &opens,
+        &[load(Carol), on_mount],
+    ];
+    loads(&history.concat(), &[true, true, false, false, true, true]);
+}
+
+#[test]
+fn what_was_never_published_keeps_a_repository_closed() {
+    let private = [publish(0), hub(Allow(Hidden(Alice, Alice))), load(Alice)];
+    let squashed = [publish(1), hub(Forget(1)), hub(Allow(Public)), hub(Wait(16))];
+    loads(&[&private[..], &squashed, &[load(Bob), load(Alice)]].concat(), &[true, false, true]);
+}
+
+#[test]
+fn a_file_arrives_after_the_hub_has_squashed_its_history() {
+    let config = Step(Alice, Light, OrgM, Load(Named(Main), Config, Job));
+    loads(&[publish(0), config, publish(0), hub(Forget(1)), load(Alice)], &[true, true]);
+}
+
+#[test]
+fn a_slow_mirror_gets_its_time() {
+    loads(&[publish(0), hub(Stall), load(Alice)], &[true]);
+}
+
+#[test]
+fn a_job_outlives_either_gateway() {
+    for (gateway, delay) in [(0, 15), (0, 40), (1, 15), (1, 40)] {
+        loads(&[publish(0), hub(Break), hub(Kill(gateway, delay)), load(Alice)], &[true]);
+    }
+}
