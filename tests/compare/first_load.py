@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Times a job that names a model which nobody has yet, and reads all of it. See docs/benchmarks.md.
 
-Needs root, a Python with huggingface_hub, and olah-cli for the row `unlimited`. The rows `transformers` and `vllm`
-need these packages, and only run if they are named. HFCACHE_BIN is the hfcache to measure, by default the one in PATH.
+Needs root, a Python with huggingface_hub, and olah-cli for the row `unlimited`. The rows `small-model`, `transformers`
+and `vllm` need these packages, and only run if they are named. HFCACHE_BIN is the hfcache to measure, by default the one in PATH.
 """
 
 import argparse
@@ -21,7 +21,7 @@ import time
 
 from frameworks import FRAMEWORKS, publish_llama
 from measurements import MIB, stamp
-from origin import SHARDS, publish
+from origin import DATASET_FILE_BYTES, DATASET_FILES, SHARDS, publish, publish_dataset
 from systems import LightHfcache, run, wait_for
 
 OUTSIDE = "10.77.0.1"
@@ -30,9 +30,11 @@ CDN = f"{OUTSIDE}:8002"
 OLAH = f"{OUTSIDE}:8090"
 
 # 0 is no limit.
-Row = collections.namedtuple("Row", "rival link_mbit connection_mbit client")
+Row = collections.namedtuple("Row", "rival link_mbit connection_mbit client delay_ms mib", defaults=[0, None])
 ROWS = {
-    "gigabit": Row("direct", 1000, 0, "snapshot"),
+    "gigabit": Row("direct", 1000, 0, "snapshot", 50),
+    "dataset": Row("direct", 1000, 0, "dataset", 50),
+    "small-model": Row("direct", 1000, 0, "transformers", 50, 128),
     "unlimited": Row("olah", 0, 0, "snapshot"),
     "one-by-one": Row("direct", 0, 200, "files"),
     "transformers": Row("direct", 0, 200, "transformers"),
@@ -47,6 +49,10 @@ def job(client, repo):
     from huggingface_hub import hf_hub_download, snapshot_download
 
     began = time.monotonic()
+    if client == "dataset":
+        files = pathlib.Path(snapshot_download(repo, repo_type="dataset")).iterdir()
+        assert [len(file.read_bytes()) for file in files] == [DATASET_FILE_BYTES] * DATASET_FILES
+        return print(time.monotonic() - began)
     snapshot = snapshot_download(repo) if client == "snapshot" else None
     for name in SHARDS:
         path = f"{snapshot}/{name}" if snapshot else hf_hub_download(repo, name)
@@ -69,7 +75,7 @@ class Site(LightHfcache):
         if row.link_mbit:
             run(*shape, "tbf", "rate", f"{row.link_mbit}mbit", "burst", "1mb", "latency", "50ms")
         origin = pathlib.Path(__file__).resolve().with_name("origin.py")
-        self.serve(HUB, sys.executable, origin, self.root / "models", HUB, CDN, str(row.connection_mbit))
+        self.serve(HUB, sys.executable, origin, self.root / "models", HUB, CDN, str(row.connection_mbit), str(row.delay_ms))
         if row.rival == "olah":
             upstream = ["--hf-scheme=http", f"--hf-netloc={HUB}", f"--hf-lfs-netloc={CDN}"]
             mirror = [f"--host={OUTSIDE}", f"--mirror-netloc={OLAH}", f"--mirror-lfs-netloc={OLAH}"]
@@ -100,24 +106,28 @@ class Site(LightHfcache):
 def measure(site, row, arguments):
     """Returns the cells of a row. Both systems get the same new model in each round."""
     times = {"hfcache": [], row.rival: []}
-    write_model = publish_llama if row.client in FRAMEWORKS else publish
+    requests = {}
+    log = site.root / "requests"
+    write_model = publish_llama if row.client in FRAMEWORKS else publish_dataset if row.client == "dataset" else publish
     for number in range(arguments.rounds):
         repo = f"acme/model{number}"
-        write_model(site.root / "models" / repo, arguments.mib)
+        write_model(site.root / "models" / repo, row.mib or arguments.mib)
         for system, seconds in times.items():
+            log.write_bytes(b"")
             seconds.append(site.time_job(system, row.client, repo))
             print(f"{system}: {seconds[-1]:.2f} s", file=sys.stderr)
             # Background work of one system must not count for the other.
             time.sleep(2)
+            requests[system] = str(log.stat().st_size)
         shutil.rmtree(site.root / "models")
     ours, theirs = map(statistics.median, times.values())
     peaks = [f"{site.peak_bytes(node) // MIB} MiB" for node in ["server1", "reader"]]
-    return [f"{ours:.2f} s", f"{row.rival}: {theirs:.2f} s", f"{ours / theirs:.2f}", *peaks]
+    return [f"{ours:.2f} s", f"{row.rival}: {theirs:.2f} s", f"{ours / theirs:.2f}", *requests.values(), *peaks]
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rows", nargs="+", choices=ROWS, default=[row for row in ROWS if row not in FRAMEWORKS])
+    parser.add_argument("--rows", nargs="+", choices=ROWS, default=[n for n in ROWS if ROWS[n].client not in FRAMEWORKS])
     parser.add_argument("--rounds", type=int, default=3, help="the table shows their median (default: 3)")
     parser.add_argument("--mib", type=int, default=1024, help="the size of the model (default: 1024)")
     parser.add_argument("--dir", default="/var/tmp", help="where all nodes keep their data (default: /var/tmp)")
@@ -131,8 +141,8 @@ def main():
         if not shutil.which(program):
             parser.error(f"{program} is not installed: see docs/benchmarks.md")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    print("| row | hfcache | compared with | ratio | peak memory of the gateway | of the job's node |")
-    print("|---" * 6 + "|")
+    print("| row | hfcache | compared with | ratio | requests to the Hub | without hfcache | peak memory of the gateway | of the job's node |")
+    print("|---" * 8 + "|")
     for name in arguments.rows:
         site = Site(pathlib.Path(tempfile.mkdtemp(dir=arguments.dir)))
         try:

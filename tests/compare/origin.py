@@ -1,8 +1,11 @@
 """A Hub for the models in a directory that needs next to no CPU time. Like the real one, it redirects for content.
 
-origin.py DIRECTORY HOST:PORT CONTENT_HOST:PORT MBIT_PER_CONNECTION
+origin.py DIRECTORY HOST:PORT CONTENT_HOST:PORT MBIT_PER_CONNECTION DELAY_MS
+
+Each request to the Hub adds a byte to the file `requests` beside DIRECTORY.
 """
 
+import functools
 import hashlib
 import json
 import os
@@ -10,12 +13,16 @@ import pathlib
 import socket
 import sys
 import threading
+import time
 import urllib.parse
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from measurements import MIB, stamp
 
 SO_MAX_PACING_RATE = 47
+PAGE = 1_000
+DATASET_FILES = 2_000
+DATASET_FILE_BYTES = 100_000
 SHARDS = [f"model-{number:05}-of-00004.safetensors" for number in range(1, 5)]
 
 
@@ -29,6 +36,13 @@ def publish(folder, mebibytes):
     list_files(folder)
 
 
+def publish_dataset(folder, _mebibytes):
+    folder.mkdir(parents=True)
+    for number in range(DATASET_FILES):
+        (folder / f"{number:04}.jpg").write_bytes(os.urandom(DATASET_FILE_BYTES))
+    list_files(folder)
+
+
 def list_files(folder):
     """Makes a repository of the files in a folder."""
     entries = []
@@ -39,12 +53,21 @@ def list_files(folder):
     (folder / "tree.json").write_text(json.dumps(entries))
 
 
+@functools.cache
+def read_list(tree):
+    """Returns the commit, and the files by their paths."""
+    return hashlib.sha1(tree.read_bytes()).hexdigest(), {entry["path"]: entry for entry in json.loads(tree.read_text())}
+
+
 class Origin(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
 
     def respond(self):
         posted = self.rfile.read(int(self.headers["Content-Length"] or 0)).decode()
+        with pathlib.Path(sys.argv[1]).with_name("requests").open("ab") as requests:
+            requests.write(b".")
+        time.sleep(int(sys.argv[5]) / 1000)
         status, headers, value = self.route(posted)
         body = b"" if value is None else json.dumps(value).encode()
         self.send_response(status)
@@ -56,18 +79,20 @@ class Origin(BaseHTTPRequestHandler):
     do_GET = do_HEAD = do_POST = respond
 
     def route(self, posted):
-        names = urllib.parse.urlsplit(self.path).path.removeprefix("/api/models").strip("/").split("/")
+        url = urllib.parse.urlsplit(self.path)
+        names = url.path.removeprefix("/api").removeprefix("/models").removeprefix("/datasets").strip("/").split("/")
         repo = "/".join(names[:2])
         tree = pathlib.Path(sys.argv[1], repo, "tree.json")
         if not tree.exists():
             return 404, {"X-Error-Code": "RepoNotFound"}, None
-        entries = {entry["path"]: entry for entry in json.loads(tree.read_text())}
-        commit = hashlib.sha1(tree.read_bytes()).hexdigest()
+        commit, entries = read_list(tree)
         match names[2:]:
             case [] | ["revision", _]:
                 return 200, {}, {"id": repo, "sha": commit, "siblings": [{"rfilename": path} for path in entries]}
             case ["tree", _]:
-                return 200, {}, list(entries.values())
+                end = int(urllib.parse.parse_qs(url.query).get("cursor", [0])[0]) + PAGE
+                link = {"Link": f'<http://{sys.argv[2]}{url.path}?recursive=true&cursor={end}>; rel="next"'}
+                return 200, link if end < len(entries) else {}, list(entries.values())[end - PAGE : end]
             case ["paths-info", _]:
                 return 200, {}, [entry for path, entry in entries.items() if path in posted]
             case ["resolve", _, path] if path in entries:
@@ -85,6 +110,7 @@ class Content(BaseHTTPRequestHandler):
     def respond(self):
         if mbit := int(sys.argv[4]):
             self.connection.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, mbit * 125_000)
+        time.sleep(int(sys.argv[5]) / 1000)
         path = pathlib.Path(sys.argv[1] + self.path)
         size = path.stat().st_size
         first, last = self.headers.get("Range", "0-").removeprefix("bytes=").split("-")
