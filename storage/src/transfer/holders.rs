@@ -78,6 +78,11 @@ impl Holders {
         self.alive(node) && (node == self.me() || self.net.health(node) == Health::Up)
     }
 
+    /// Stops avoiding a node after a failed call, if it is up. Returns whether it was avoided.
+    pub fn forgive(&self, node: NodeId) -> bool {
+        self.net.health(node) == Health::Up && self.avoided.lock().remove(&node).is_some()
+    }
+
     fn avoided(&self, node: NodeId, health: Health) -> bool {
         let mut avoided = self.avoided.lock();
         let Some(&at) = avoided.get(&node) else { return false };

@@ -119,13 +119,22 @@ impl ChunkWriter {
         let compressed = (stored < len).then_some(stored);
         let mut learned = Learned::default();
         let mut encoded: Option<(Scheme, Vec<Shard>)> = None;
+        let mut has_second_chance = true;
         for _ in 0..ATTEMPTS_MAX {
             let map = self.holders.map()?;
-            let live: Vec<NodeId> = map
-                .storage_nodes()
-                .map(|n| n.id)
-                .filter(|n| self.holders.alive(*n) && !learned.out.contains(n))
-                .collect();
+            let nodes = || map.storage_nodes().map(|n| n.id);
+            let find_live = |out: &BTreeSet<NodeId>| {
+                Vec::from_iter(nodes().filter(|n| self.holders.alive(*n) && !out.contains(n)))
+            };
+            let mut live = find_live(&learned.out);
+            // One lost connection must not cost a chunk its parity, or fail the write.
+            if has_second_chance && live.len() < nodes().count().min(2) {
+                has_second_chance = false;
+                for node in nodes().filter(|node| self.holders.forgive(*node)) {
+                    learned.out.remove(&node);
+                }
+                live = find_live(&learned.out);
+            }
             let usable: Vec<NodeId> = live.iter().copied().filter(|n| !learned.full.contains(n)).collect();
             let Some(scheme) = scheme_for(live.len(), usable.len(), len) else {
                 let full = learned.full.len();

@@ -299,3 +299,17 @@ async fn a_missing_partition_directory_is_created_when_it_is_needed() {
     cluster.check(1, chunk).await;
     assert_eq!(std::fs::read_dir(&partitions).unwrap().count(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_call_costs_the_next_chunk_no_parity() {
+    let cluster = Cluster::new(3).await;
+    let script = &cluster.wires.script;
+    for node in [2, 3] {
+        script.inject(node, Fault::Mute);
+    }
+    assert_eq!(cluster.put(1, 20_000).await.scheme.parity, 0);
+    for node in [2, 3] {
+        script.repair(node);
+    }
+    assert_eq!(cluster.put(1, 20_000).await.scheme.parity, 1);
+}
