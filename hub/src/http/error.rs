@@ -195,6 +195,14 @@ impl From<AdmitError> for ApiError {
                 );
                 Self::new(StatusCode::FORBIDDEN, message)
             }
+            AdmitError::HasGate(repo) => {
+                let message = format!(
+                    "{repo} is restricted on the Hub, but an upload of that name has given it other readers here. An \
+                     administrator must remove that first, and then its empty directory {} with rmdir",
+                    repo.directory()
+                );
+                Self::new(StatusCode::FORBIDDEN, message)
+            }
             AdmitError::TooManyShares => Self::new(
                 StatusCode::INSUFFICIENT_STORAGE,
                 "the cluster has too many directories with rules for sharing; see `hfcache share ls`",

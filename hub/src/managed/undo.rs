@@ -321,6 +321,15 @@ impl<'a> Undo<'a> {
                 }
             }
         }
+        // A commit must not stop half-way, with its list but without its branch.
+        if !self.dry_run
+            && self.store.files.available(self.store.dir("").await?.ino).await? < self.room_for_records()
+        {
+            for commit in commits {
+                self.fail(&format!("{SNAPSHOTS}/{commit}"), "the cache has no space for it");
+            }
+            return Ok(());
+        }
         let is_complete = is_all && self.done.failed.is_empty();
         let is_wanted = |entry: &&TrashEntry| match commit_of(&entry.path) {
             // A folder is only a second name for blobs, and is made again when somebody asks for it.
@@ -360,6 +369,14 @@ impl<'a> Undo<'a> {
             }
         }
         Ok(())
+    }
+
+    fn room_for_records(&self) -> u64 {
+        let records = self
+            .removed()
+            .into_values()
+            .filter(|entry| !is_in(&entry.path, BLOBS) && !is_in(&entry.path, FOLDERS));
+        records.map(|entry| entry.attr.allocated).sum::<u64>() + RECORD_MAX
     }
 
     /// Restores files and links, except those whose names exist. Published names never change their content.

@@ -205,6 +205,11 @@ impl NodeFiles {
         self.call(async move |files| files.xattrs(Caller::default(), ino).await).await
     }
 
+    /// How many bytes can still be written to a directory.
+    pub(crate) async fn available(&self, dir: InodeId) -> Result<u64> {
+        Ok(self.call(async move |files| files.statfs(dir).await).await?.available)
+    }
+
     pub(crate) async fn fsync_names(&self, dir: InodeId) -> Result<()> {
         self.call(async move |files| files.fsync_names(dir).await).await
     }

@@ -23,6 +23,8 @@ const ALL: u32 = 7;
 pub(crate) enum AdmitError {
     /// Somebody has put it into the cache for everybody.
     WasPublic(RepoId),
+    /// The owners of an upload of that name choose who may read it.
+    HasGate(RepoId),
     TooManyShares,
     Other(Error),
 }
@@ -189,6 +191,9 @@ impl Store {
         let dir = self.ensure_repo(repo).await?;
         let is_open = !is_private(&dir);
         if !self.is_gated(&dir).await? {
+            if matches!(self.readers(&dir).await?, Readers::Gate(_)) {
+                return Err(AdmitError::HasGate(repo.clone()));
+            }
             if !is_open {
                 // An administrator has decided which group may use it.
                 return Ok(());

@@ -208,7 +208,9 @@ impl Model {
         let opens = found == everybody && found != before;
         let is_exposed =
             |commit: &Commit| commit.is_arriving || opens && commit.source == Source::PrivateDownload;
-        for id in &repo.ids(|_, commit| is_exposed(commit) && !commit.present.is_empty()) {
+        // A name that is restricted to a group stays so for whatever arrives.
+        let is_for_group = matches!(repo.readers, Readers::Group(_));
+        for id in &repo.ids(|_, commit| is_exposed(commit) && !commit.present.is_empty() && !is_for_group) {
             let is_for = |who: &Who, hub: &HubRepo| {
                 hub.admits(Some(*who)) && (hub.files(id).is_some() || found != everybody)
             };

@@ -84,7 +84,9 @@ impl Model {
             || matches!(op, Op::CopyFrom(source) if may_read_source(source))
         {
             for (file, version) in &action.files {
-                self.bringers.entry((name, *file, *version)).or_default().insert(payer(*who, name));
+                // Not even a pin makes anybody pay for what root or a curator has brought.
+                let payer = payer(*who, name).unwrap_or(Who::Root);
+                self.bringers.entry((name, *file, *version)).or_default().insert(Some(payer));
             }
         }
         match op {

@@ -2,7 +2,7 @@
 
 use crate::scripts::holds;
 use hfcache_model::steps::{Access::*, Door::*, File::*, Name::*, Node::*, Op::*, Ref::*, Rev::*, Who::*};
-use hfcache_model::steps::{Spender, Step, Token, Who};
+use hfcache_model::steps::{Approval, Spender, Step, Token, Who};
 
 fn hub(op: hfcache_model::steps::Op) -> Step {
     Step(Root, Replica, OrgM, op)
@@ -72,6 +72,13 @@ fn what_was_never_published_keeps_a_repository_closed() {
     let private = [publish(0), hub(Allow(Hidden(Alice, Alice))), load(Alice)];
     let squashed = [publish(1), hub(Forget(1)), hub(Allow(Public)), hub(Wait(16))];
     loads(&[&private[..], &squashed, &[load(Bob), load(Alice)]].concat(), &[true, false, true]);
+}
+
+#[test]
+fn a_private_download_does_not_get_the_gate_of_an_upload() {
+    let gated = [hub(Create(None)), hub(Gate(Some(Approval::Auto))), Step(Alice, Replica, OrgM, Ask)];
+    let replaced = [hub(Remove(None)), publish(0), hub(Allow(Hidden(Alice, Alice))), load(Alice)];
+    loads(&[&gated[..], &replaced].concat(), &[false]);
 }
 
 #[test]

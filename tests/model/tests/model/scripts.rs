@@ -301,3 +301,21 @@ fn an_import_that_waits_for_room_loses_no_file() {
         Step(Root, Light, OrgN, Import(both(0, 1))),
     ]);
 }
+
+#[test]
+fn a_restore_into_a_full_cache_leaves_no_half_commit() {
+    holds(&[
+        Step(Alice, Replica, AliceM, Create(None)),
+        Step(Alice, Replica, AliceM, Commit(Main, vec![(Weights, Some(3)), (Pickle, Some(1))], Lfs)),
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(
+            Alice,
+            Light,
+            LabM,
+            Commit(Main, vec![(Pickle, Some(0)), (Weights, Some(3)), (Escape, Some(0))], Lfs),
+        ),
+        Step(Alice, Light, LabM, Remove(Some(Named(Main)))),
+        Step(Alice, Light, LabM, Capacity(Some(2))),
+        Step(Alice, Replica, LabM, Restore(None)),
+    ]);
+}
