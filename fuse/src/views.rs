@@ -13,11 +13,13 @@
 //! scratch        all other additions: in the memory of this node
 //! refs           published refs, which accept writes and drop them
 //! rules          what may be added where
+//! guards         what is refused beyond permissions, and for whom root acts
 //! nodes          what the inode numbers of views stand for
 //! notifications  tells the kernel about changes under these numbers, too
 //! ```
 
 mod changes;
+mod guards;
 mod lookup;
 mod nodes;
 mod notifications;
@@ -31,7 +33,7 @@ use crate::export::ExportOptions;
 use crate::request::{Answer, Call, FileSystem, Reply, Request};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind};
-use hfcache_base::seam::views::{FIRST_INODE, Published, view_owner};
+use hfcache_base::seam::views::{CALLER, FIRST_INODE, Published, view_owner};
 use hfcache_base::seam::{Clock, Meta, View};
 use hfcache_base::{HandoverLog, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Files, FrontCache};
@@ -148,8 +150,12 @@ impl UserViews {
                 return Err(Kind::CrossDevice.into());
             }
             Call::Copy { to, .. } if is_in_view(to.ino) => return Err(Kind::NotSupported.into()),
+            Call::Getxattr { name, .. } if request.ino == InodeId::ROOT && name == CALLER.as_bytes() => {
+                return Ok(Reply::Value(request.caller.uid.to_string().into()));
+            }
             _ => {}
         }
+        self.guard(&request).await?;
         let changed = notifications::changed_by(&request);
         let reply = self.inner.serve(request).await?;
         if let Some(notifications) = self.notifications.get() {
@@ -162,6 +168,7 @@ impl UserViews {
 
     async fn serve_inside(&self, request: Request) -> Result<Reply> {
         let Request { caller, ino: id, call } = request;
+        let caller = self.acting(caller, id, &call).await;
         match call {
             Call::Lookup { name } => self.lookup(caller, &*self.node(id)?, name).await.map(Reply::Entry),
             Call::Readdir { handle, cookie, size, plus } => {

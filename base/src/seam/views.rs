@@ -8,6 +8,11 @@ use std::path::{Path, PathBuf};
 
 /// Has a directory for each user, see [`user_directory`].
 pub const ASSETS: &str = "assets";
+/// The directories at the top of a mount that have one for each user.
+pub const SHARED_BY_USER: [&str; 3] = ["datasets", ASSETS, "jit"];
+/// An attribute of the top of a mount that is not stored: the number by which the mount knows whoever asks. In a
+/// user namespace, they have another one.
+pub const CALLER: &str = "user.hfcache.caller";
 /// In the directory of a user: what they have written beside models, see [`private_name`].
 pub const PRIVATE: &str = ".snapshots";
 /// Inode numbers from this one on are not stored. A mount gives them to what only exists in a view.
@@ -33,10 +38,17 @@ pub trait Published: Send + Sync + 'static {
     async fn is_shown(&self, repo: &str, commit: Option<&str>, uid: u32) -> Result<bool>;
     /// Whether a file is in a managed cache.
     fn is_managed(&self, view: &dyn View, ino: InodeId) -> bool;
+    /// Whether it is also a published file, or the list of a commit.
+    fn is_content(&self, view: &dyn View, ino: InodeId) -> bool;
 }
 
 pub fn user_directory(uid: u32) -> String {
     format!("uid-{uid}")
+}
+
+/// The reverse of [`user_directory`].
+pub fn directory_owner(name: &[u8]) -> Option<u32> {
+    std::str::from_utf8(name.strip_prefix(b"uid-")?).ok()?.parse().ok()
 }
 
 /// The name of a user's view in the directory of the cache.

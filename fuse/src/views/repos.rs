@@ -69,7 +69,7 @@ impl UserViews {
         Ok((attr.kind == FileKind::Directory).then_some(attr))
     }
 
-    async fn with_groups(&self, caller: Caller) -> User {
+    pub(super) async fn with_groups(&self, caller: Caller) -> User {
         let groups = Arc::clone(&self.options.groups);
         let found = self.options.files.runtime().spawn_blocking(move || groups(caller.uid));
         let mut gids = found.await.unwrap_or_default();

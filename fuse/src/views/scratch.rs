@@ -344,6 +344,10 @@ impl Scratch {
         self.store(item)
     }
 
+    pub(super) fn owner(&self, id: InodeId) -> Option<u32> {
+        self.items.get(&id).map(|item| item.key.0)
+    }
+
     /// Calls about an item itself.
     pub(super) fn serve(&mut self, caller: Caller, id: InodeId, call: &Call) -> Result<Reply, Kind> {
         let item = self.items.get_mut(&id).ok_or(Kind::Stale)?;

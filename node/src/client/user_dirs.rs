@@ -4,7 +4,7 @@
 
 use crate::accounts::Database;
 use anyhow::{Context, Result, bail};
-use hfcache_base::seam::views::user_directory;
+use hfcache_base::seam::views::{CALLER, user_directory};
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -17,29 +17,36 @@ pub fn directory(mount: &Path, name: &str, group: Option<&str>) -> Result<PathBu
         bail!("{0} does not exist; create it as root: mkdir -m 1777 {0}", top.display());
     }
     match group {
-        None => own(&top),
+        None => own(&top.join(user_directory(uid_in(mount)))),
         Some(group) => of_group(&top, group),
     }
 }
 
-fn own(top: &Path) -> Result<PathBuf> {
+/// The number by which a mount knows this user. In a container, they may have another one.
+pub fn uid_in(mount: &Path) -> u32 {
+    let mut value = [0; 16];
+    let told = rustix::fs::getxattr(mount, CALLER, &mut value).ok();
+    let told = told.and_then(|len| std::str::from_utf8(&value[..len]).ok()?.parse().ok());
+    told.unwrap_or_else(|| rustix::process::geteuid().as_raw())
+}
+
+fn own(dir: &Path) -> Result<PathBuf> {
     let uid = rustix::process::geteuid().as_raw();
-    let dir = top.join(user_directory(uid));
-    match DirBuilder::new().mode(0o700).create(&dir) {
+    match DirBuilder::new().mode(0o700).create(dir) {
         Err(e) if e.kind() != ErrorKind::AlreadyExists => {
             return Err(e).with_context(|| format!("create {}", dir.display()));
         }
         _ => {}
     }
     // Somebody else may have created it first.
-    let about = fs::symlink_metadata(&dir).with_context(|| format!("check {}", dir.display()))?;
+    let about = fs::symlink_metadata(dir).with_context(|| format!("check {}", dir.display()))?;
     if !about.is_dir() || about.uid() != uid || about.mode() & 0o022 != 0 {
         bail!(
-            "other users can write to {}; remove it, because your jobs would use what they put there",
+            "other users can write to {}, and your jobs would use what they put there; remove it, or ask root to",
             dir.display()
         );
     }
-    Ok(dir)
+    Ok(dir.to_owned())
 }
 
 fn of_group(top: &Path, group: &str) -> Result<PathBuf> {

@@ -49,8 +49,8 @@ fn a_module_sets_the_variables(one: &Machine) {
 }
 
 fn containers_see_the_mount(one: &Machine) {
-    let script = "export APPTAINER_BIND=/data; eval \"$(hfcache env --apptainer)\"; echo $HF_HUB_CACHE $APPTAINER_BIND";
-    assert_eq!(one.ok(&format!("{USER} sh -c '{script}'")), "/hf/hub /data,/hf");
+    let script = "export APPTAINER_BIND=/data; eval \"$(hfcache env --apptainer)\"; echo $HF_HUB_CACHE $APPTAINERENV_HF_HUB_CACHE $APPTAINER_BIND";
+    assert_eq!(one.ok(&format!("{USER} sh -c '{script}'")), "/hf/hub /hf/hub /data,/hf");
 }
 
 /// Runs a job as an ordinary user. Returns its output.

@@ -3,12 +3,17 @@
 use super::node_cache::ClusterCache;
 use super::store::Store;
 use super::stored::is_in_managed_cache;
-use crate::layout::paths::link_target;
+use crate::layout::etag::is_etag;
+use crate::layout::paths::{BLOBS, HUB, TREES, link_target};
 use crate::layout::repo_id::{RepoId, is_commit};
 use async_trait::async_trait;
+use hfcache_base::meta::FileKind;
 use hfcache_base::seam::View;
 use hfcache_base::seam::views::{Listed, Published};
 use hfcache_base::{InodeId, Result};
+
+/// How far to look for the name of a file. One that is not found counts as published.
+const NAMES_MAX: usize = 4_096;
 
 pub struct PublishedCache {
     store: Store,
@@ -45,5 +50,32 @@ impl Published for PublishedCache {
 
     fn is_managed(&self, view: &dyn View, ino: InodeId) -> bool {
         is_in_managed_cache(view, self.store.root, ino, None)
+    }
+
+    fn is_content(&self, view: &dyn View, ino: InodeId) -> bool {
+        let is_in_place = || -> Result<bool> {
+            let attr = view.attr(ino)?;
+            if attr.kind != FileKind::File || !self.is_managed(view, ino) {
+                return Ok(false);
+            }
+            // Only the files of folders have several names.
+            if attr.nlink > 1 {
+                return Ok(true);
+            }
+            let dir = view.directory_of(ino)?;
+            let repo = view.parent(dir)?;
+            let is_named =
+                |name: &str| view.lookup(repo, name.as_bytes()).is_ok_and(|found| found.ino == dir);
+            if view.parent(repo)? != view.lookup(self.store.root, HUB.as_bytes())?.ino
+                || !(is_named(BLOBS) || is_named(TREES))
+            {
+                return Ok(false);
+            }
+            // Root's own clients have their temporary files there.
+            let entry = view.readdir(dir, 0, NAMES_MAX)?.into_iter().find(|entry| entry.attr.ino == ino);
+            Ok(entry
+                .is_none_or(|entry| is_etag(String::from_utf8_lossy(&entry.name).trim_end_matches(".json"))))
+        };
+        is_in_place().unwrap_or(false)
     }
 }

@@ -14,13 +14,20 @@ pub(super) enum Variables<'a> {
 /// The variable with the directories that Apptainer shows in containers.
 pub(super) const APPTAINER: &str = "APPTAINER_BIND";
 
+/// Apptainer passes such a variable on even with `--cleanenv`.
+pub(super) fn for_apptainer(name: &str) -> String {
+    format!("APPTAINERENV_{name}")
+}
+
 /// A modulefile in Tcl, which Environment Modules and Lmod understand.
 pub(super) fn module(mount: &Path, variables: &Variables<'_>, for_containers: &[&Path]) -> String {
     let about = word(&format!("Shared Hugging Face cache in {}", mount.display()));
     let mut text = format!("#%Module1.0\n# From `hfcache env --module`.\nmodule-whatis {about}\n");
     match variables {
         Variables::Fixed(all) => {
-            all.iter().for_each(|(name, value)| text += &format!("setenv {name} {}\n", word(value)))
+            for (name, value) in *all {
+                let _ = writeln!(text, "setenv {name} {1}\nsetenv {0} {1}", for_apptainer(name), word(value));
+            }
         }
         Variables::Asked(program) => {
             let [program, mount] = [program, mount].map(|path| word(&path.to_string_lossy()));

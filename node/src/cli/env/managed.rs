@@ -40,10 +40,15 @@ pub(super) fn variables(
     let is_read_only =
         !has_majority || statvfs(mount).is_ok_and(|about| about.f_flag.contains(StatVfsMountFlags::RDONLY));
     for (variable, name) in ["HF_DATASETS_CACHE", "HF_ASSETS_CACHE"].into_iter().zip(DERIVED) {
-        all.push((
-            variable,
-            if is_read_only { None } else { Some(text(&user_dirs::directory(mount, name, group)?)) },
-        ));
+        let dir = match (!is_read_only).then(|| user_dirs::directory(mount, name, group)).transpose() {
+            // Models load without it.
+            Err(error) if group.is_none() => {
+                note(&escape(&format!("{variable} stays in your home: {error:#}")));
+                None
+            }
+            dir => dir?,
+        };
+        all.push((variable, dir.as_deref().map(text)));
     }
     match node.and_then(endpoint) {
         Some(url) => all.extend(endpoint_variables(url)),
@@ -65,13 +70,13 @@ pub(super) fn variables(
 
 /// The user's view of the cache, unless the cluster has none yet. Root works in the cache itself.
 fn cache(mount: &Path) -> PathBuf {
-    let uid = rustix::process::geteuid();
-    let view = mount.join(HUB).join(view_name(uid.as_raw()));
-    // In a user namespace, the mount knows this user by another number, and that view is not theirs.
+    let uid = user_dirs::uid_in(mount);
+    let view = mount.join(HUB).join(view_name(uid));
+    // An older node does not tell a user in a container their number, and then this view is not theirs.
     let is_own = |about: Metadata| {
         about.ino() >= FIRST_INODE.0 && access(&view, Access::WRITE_OK) != Err(Errno::ACCESS)
     };
-    if !uid.is_root() && view.symlink_metadata().is_ok_and(is_own) { view } else { mount.join(HUB) }
+    if uid != 0 && view.symlink_metadata().is_ok_and(is_own) { view } else { mount.join(HUB) }
 }
 
 pub(super) fn endpoint_variables(url: String) -> Vec<Variable> {

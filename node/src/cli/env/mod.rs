@@ -83,7 +83,7 @@ pub struct Env {
     /// Print HF_ENDPOINT instead: clients then get cached files from the node over HTTP, and keep copies
     #[arg(long)]
     endpoint: bool,
-    /// Also show the mount in Apptainer containers
+    /// Also show the mount and these variables in Apptainer containers
     #[arg(long, conflicts_with = "endpoint")]
     apptainer: bool,
     /// Print a modulefile for Lmod or Environment Modules instead
@@ -198,9 +198,17 @@ impl Env {
         if let Some(node) = self.intercepting_node() {
             add_intercept_variables(&mut variables, &node);
         }
+        let mut variables =
+            Vec::from_iter(variables.into_iter().map(|(name, value)| (name.to_owned(), value)));
+        if self.apptainer || matches!(self.shell, Shell::Tcl) {
+            let passed = variables.iter().filter(|(name, _)| name != files::APPTAINER);
+            let passed =
+                Vec::from_iter(passed.map(|(name, value)| (files::for_apptainer(name), value.clone())));
+            variables.extend(passed);
+        }
         if self.json {
             let map: serde_json::Map<String, serde_json::Value> =
-                variables.into_iter().map(|(k, v)| (k.to_owned(), v.into())).collect();
+                variables.into_iter().map(|(name, value)| (name, value.into())).collect();
             print_json(&map)?;
         } else {
             for (name, value) in &variables {

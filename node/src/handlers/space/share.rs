@@ -6,17 +6,17 @@ use hfcache_base::InodeId;
 use hfcache_base::access::Ownership;
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, DirEntry, FileKind, NewNode, Op, Reply, SetAttr, Share};
-use hfcache_base::seam::views::ASSETS;
+use hfcache_base::seam::views::SHARED_BY_USER;
 use hfcache_base::seam::{Meta, View};
 use hfcache_hub::{HUB, RepoId};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// The directories for what clients make of repositories. Exist in every new cluster, next to the cache.
-pub const DERIVED: [&str; 2] = ["datasets", ASSETS];
+pub const DERIVED: [&str; 2] = [SHARED_BY_USER[0], SHARED_BY_USER[1]];
 /// For compiled kernels, see `hfcache env --jit`. Every user can create a directory in it. It is not shared,
 /// because nobody should run what others have compiled.
-pub const JIT: &str = "jit";
+pub const JIT: &str = SHARED_BY_USER[2];
 /// Maximum number of concurrent changes.
 const CHANGES_MAX: usize = 64;
 

@@ -3,8 +3,8 @@
 use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
-use hfcache_tests::{Check, Checks, eventually};
-use std::process::Child;
+use hfcache_tests::{Check, Checks, Cluster, binary, eventually, require};
+use std::process::{Child, Command};
 use std::time::Duration;
 
 const FILES: [(&str, Pattern); 3] = [
@@ -12,8 +12,10 @@ const FILES: [(&str, Pattern); 3] = [
     ("model.bin", Pattern::new(2, 1_100_000)),
     ("onnx/config.json", Pattern::new(3, 80)),
 ];
-const MODELS: [&str; 10] =
-    ["follow", "books", "crowd", "beside", "partly", "gone", "lab", "gated", "plain", "restart"];
+const MODELS: [&str; 12] = [
+    "follow", "books", "crowd", "beside", "partly", "gone", "lab", "gated", "plain", "restart", "mapped",
+    "docker",
+];
 const CLIENTS: [(&str, Pins); 5] = [
     ("0.20", Pins::Hub0_20),
     ("0.26", Pins::Hub0_26),
@@ -129,7 +131,7 @@ fn a_visitor_leaves_the_working_directory_alone(site: &Site) {
              test $(readlink /proc/self/cwd) = {dir}; cat a"
         ));
         eventually("the job runs", SOON, || alice.run(&format!("test -e in{round}")).status.success());
-        let visits = ["bob", "root"].map(|user| site.login(user, 1)).map(|visitor| {
+        let visits = ["bob", "carol"].map(|user| site.login(user, 1)).map(|visitor| {
             [format!("ls {dir}"), format!("cat {dir}/a")].map(|visit| visitor.run(&visit).status.success())
         });
         alice.ok(&format!("touch visited{round}"));
@@ -226,6 +228,42 @@ fn a_job_outlives_the_process_of_its_node(site: &Site) {
     finish(running);
 }
 
+fn nobody_takes_the_directory_of_another(site: &Site) {
+    pull(site, "mapped");
+    site.login("carol", 1).sees("hfcache env", "/hf/datasets/uid-61003");
+    for taking in ["mkdir uid-7", "touch uid-7", "ln -s x uid-7", "mkdir -p mine; mv mine uid-7"] {
+        site.login("bob", 1).refused(&format!("cd /hf/datasets; {taking}"), DENIED);
+    }
+    // An earlier release has let somebody else take the name.
+    site.login("root", 1).ok("chown bob /hf/datasets/uid-61003");
+    site.login("carol", 1)
+        .sees("eval \"$(hfcache env)\"; cat $HF_HUB_CACHE/*mapped/refs/main", "stays in your home");
+    site.login("root", 1).ok("chown carol /hf/datasets/uid-61003");
+}
+
+/// As in Docker, where programs run as root with the variables of a user.
+fn root_acts_as_the_owner_of_a_view(site: &Site) {
+    let settings = site.login("alice", 1).ok("hfcache env");
+    let docker =
+        site.login("root", 1).after(&format!("{settings}\nS=$HF_HUB_CACHE/models--acme--docker/snapshots"));
+    docker.using(Pins::Hub0_26).fetches("acme/docker", &FILES);
+    docker.using(Pins::Hub2).fetches("acme/docker --force", &FILES);
+    docker.ok("cd $S/*; echo x >derived");
+    job(site, "alice", 1, "docker").ok("echo y >>$S/derived; rm $S/derived");
+    for change in [
+        "echo x >>config.json",
+        "truncate -s 0 model.bin",
+        "chown alice config.json",
+        "chmod 666 model.bin",
+        "rm config.json",
+        "echo x >>$(echo ../../trees/*)",
+    ] {
+        docker.refused(&format!("cd $S/*; {change}"), DENIED);
+    }
+    site.login("bob", 0).job(Pins::Hub2).fetches("acme/docker", &FILES);
+    site.login("root", 1).job(Pins::Hub2).fetches("acme/docker --force", &FILES);
+}
+
 const CHECKS: &[Check<Site>] = &[
     ("the_table_of_tools_is_true", the_table_of_tools_is_true),
     ("bookkeeping_needs_no_space_and_is_bounded", bookkeeping_needs_no_space_and_is_bounded),
@@ -237,6 +275,8 @@ const CHECKS: &[Check<Site>] = &[
     ("a_view_gives_no_access", a_view_gives_no_access),
     ("a_view_follows_the_cache_at_once", a_view_follows_the_cache_at_once),
     ("a_folder_has_plain_files", a_folder_has_plain_files),
+    ("nobody_takes_the_directory_of_another", nobody_takes_the_directory_of_another),
+    ("root_acts_as_the_owner_of_a_view", root_acts_as_the_owner_of_a_view),
     ("a_job_outlives_the_process_of_its_node", a_job_outlives_the_process_of_its_node),
 ];
 
@@ -254,4 +294,28 @@ fn users_write_as_in_a_cache_of_their_own() {
     };
     site.start("--managed --upstream $HUB");
     Checks::run_all(&site, CHECKS);
+}
+
+/// As with Enroot, rootless Podman or `apptainer --fakeroot`. The machines of a site have no user namespaces.
+#[test]
+fn the_one_line_works_with_mapped_users() {
+    require!(Namespaces);
+    let cluster = Cluster::start_managed("mapped", 1, "http://127.0.0.1:9");
+    let mount = cluster.node(0).mount().display().to_string();
+    let job = format!(
+        "eval \"$({} env --mount {mount})\"; mkdir -p $HF_HUB_CACHE/.locks/x; echo $HF_HUB_CACHE $HF_DATASETS_CACHE",
+        binary::hfcache().display()
+    );
+    for (uid, container) in [
+        (61_001, "unshare -Ur"),
+        (61_002, "unshare -Ur"),
+        (61_002, "unshare --map-user 61003"),
+        (61_003, "env"),
+    ] {
+        let mut command = Command::new("setpriv");
+        command.args([format!("--reuid={uid}"), format!("--regid={uid}")]).arg("--clear-groups");
+        command.args(container.split(' ')).args(["sh", "-euc", &job]);
+        let printed = hf::successful_output(&command.output().expect("run the job"));
+        assert_eq!(printed.trim(), format!("{mount}/hub/.uid-{uid} {mount}/datasets/uid-{uid}"));
+    }
 }

@@ -1,0 +1,75 @@
+//! What the mount refuses beyond permissions. Root in a container is often only the user who has started it.
+
+use super::UserViews;
+use crate::request::{Call, Request};
+use hfcache_base::seam::View;
+use hfcache_base::seam::views::{SHARED_BY_USER, directory_owner};
+use hfcache_base::{InodeId, Kind, Result};
+use hfcache_files::Caller;
+
+impl UserViews {
+    /// For a request outside of the views.
+    pub(super) async fn guard(&self, request: &Request) -> Result<()> {
+        let Request { caller, ino, call } = request;
+        let is_refused = match call {
+            Call::Make { name, .. } | Call::Create { name, .. } | Call::Link { name, .. } => {
+                self.is_name_of_another(*caller, *ino, name).await?
+            }
+            Call::Rename { new_parent, new_name, .. } => {
+                self.is_name_of_another(*caller, *new_parent, new_name).await?
+            }
+            // Published files have the same inode in all views, so the path that has led here is unknown.
+            _ if caller.uid != 0 => false,
+            Call::Open { flags } if flags & (libc::O_ACCMODE | libc::O_TRUNC) as u32 != 0 => {
+                self.is_content(*ino).await
+            }
+            Call::Setattr { set, handle: None } if set.size.is_some() => self.is_content(*ino).await,
+            // Archivers do this to every file, so it must not wait for a replica. The kernel has looked the
+            // file up, and this node still knows what it has told it.
+            Call::Setattr { set, .. } if set.mode.is_some() || set.uid.is_some() => {
+                self.options.published.is_content(self.options.meta.read_stale().as_ref(), *ino)
+            }
+            _ => false,
+        };
+        if is_refused { Err(Kind::AccessDenied.into()) } else { Ok(()) }
+    }
+
+    async fn is_content(&self, ino: InodeId) -> bool {
+        let options = &self.options;
+        let look = |view: &dyn View| Ok(options.published.is_content(view, ino));
+        let is_content = if options.files.is_in_outage() {
+            look(options.meta.read_stale().as_ref())
+        } else {
+            Box::pin(options.meta.read_known(look)).await
+        };
+        is_content.unwrap_or(false)
+    }
+
+    /// Whoever had such a directory first could keep its user from working.
+    async fn is_name_of_another(&self, caller: Caller, dir: InodeId, name: &[u8]) -> Result<bool> {
+        if caller.uid == 0 || directory_owner(name).is_none_or(|owner| owner == caller.uid) {
+            return Ok(false);
+        }
+        for top in SHARED_BY_USER {
+            if self.find(caller, InodeId::ROOT, top.as_bytes()).await?.is_some_and(|top| top.attr.ino == dir)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// In a view, root acts as its owner.
+    pub(super) async fn acting(&self, caller: Caller, id: InodeId, call: &Call) -> Caller {
+        let owner = || {
+            let of_directory = self.nodes.lock().get(id).map(|node| node.owner);
+            of_directory.or_else(|| self.scratch.lock().owner(id))
+        };
+        let Some(uid) = (caller.uid == 0).then(owner).flatten() else { return caller };
+        let owner = Caller { uid, ..caller };
+        if !matches!(call, Call::Make { .. } | Call::Create { .. }) {
+            return owner;
+        }
+        Caller { gid: self.with_groups(owner).await.gids[0], ..owner }
+    }
+}
