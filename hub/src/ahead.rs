@@ -3,4 +3,5 @@
 
 pub(crate) mod copies;
 pub(crate) mod downloads;
+pub(crate) mod runs;
 mod sets;

@@ -2,6 +2,7 @@
 //! gateways for the other shards. All of it ends soon after the last client has gone, and no failure of it
 //! reaches one.
 
+use super::runs::Runs;
 use super::sets::shards_of;
 use crate::cache::cluster::store::Store;
 use crate::gateway::error::DownloadError;
@@ -58,6 +59,7 @@ pub(crate) struct Demands {
     /// By the path of each file in the cache.
     groups: Mutex<HashMap<String, Weak<Group>>>,
     slots: Slots,
+    pub(crate) runs: Runs,
 }
 
 /// One client wants a file, until this is dropped.
@@ -70,7 +72,7 @@ pub(crate) struct Copying(Option<watch::Receiver<()>>);
 
 impl Demands {
     pub(crate) fn new() -> Self {
-        Self { groups: Mutex::default(), slots: Slots::new(TASKS_MAX) }
+        Self { groups: Mutex::default(), slots: Slots::new(TASKS_MAX), runs: Runs::default() }
     }
 
     /// Call this before a client, whose permissions were checked, waits for a whole file.

@@ -69,6 +69,8 @@ impl Hub {
             match self.locate(&repo, &commit, path, context).await {
                 Ok(Located::Upstream(relay)) if !is_read_only && moves <= MOVES_MAX => {
                     let demand = self.demands.add(&relay).await?;
+                    self.demands.runs.begin(&relay).await?;
+                    self.demands.runs.note(relay.wanted.requester.uid, &repo.id, &commit, path);
                     let copying = demand.copy(&relay.wanted.file);
                     match relay.gateways.store(&relay.wanted, retry).await {
                         Ok(()) => copying.catch_up(&self.options.clock).await,
@@ -86,6 +88,7 @@ impl Hub {
                 Ok(located) => {
                     if !is_read_only && moves == 0 {
                         self.demands.renew(&repo.id, &commit, path);
+                        self.demands.runs.note(Self::asker(context).requester.uid, &repo.id, &commit, path);
                     }
                     let mut response = self.send(&repo, &commit, path, located, context).await?;
                     self.warn_if_behind(&repo, revision, &mut response).await;

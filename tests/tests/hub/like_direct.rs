@@ -40,6 +40,20 @@ fn one_file_of_many_costs_a_few_calls(site: &Site) {
     site.hub.get("/_page?entries=1000");
 }
 
+fn small_files_arrive_ahead_of_a_job_that_takes_all(site: &Site) {
+    let bob = site.login("bob", 1).job(Pins::Hub2);
+    let fetch = |range: &str| {
+        bob.ok(&python(&format!("[hf_hub_download(\"acme/run\", f\"{{n:03}}\") for n in range({range})]")))
+    };
+    let requests = |number: u64| site.hub.count(&format!("RESOLVE acme/run/{number:03}"));
+    fetch("100, 180, 2");
+    assert_eq!([101, 179, 180].map(requests), [0; 3], "it takes every other file");
+    fetch("40");
+    eventually("the next files arrive", SOON, || requests(71) == 1);
+    fetch("40, 50");
+    assert_eq!([39, 40, 49, 82].map(requests), [1, 1, 1, 0]);
+}
+
 fn ranges_are_right_after_a_damaged_download(site: &Site) {
     let url = format!("{ENDPOINT}/acme/rows/resolve/main/train.bin");
     let [alice, bob] = ["alice", "bob"].map(|user| site.login(user, 1));
@@ -143,6 +157,7 @@ fn a_self_signed_mirror_is_trusted_or_refused_at_once(site: &Site) {
 const CHECKS: &[Check<Site>] = &[
     ("what_others_have_read_changes_no_load", what_others_have_read_changes_no_load),
     ("one_file_of_many_costs_a_few_calls", one_file_of_many_costs_a_few_calls),
+    ("small_files_arrive_ahead_of_a_job_that_takes_all", small_files_arrive_ahead_of_a_job_that_takes_all),
     ("ranges_are_right_after_a_damaged_download", ranges_are_right_after_a_damaged_download),
     ("a_list_goes_on_after_a_wrong_name", a_list_goes_on_after_a_wrong_name),
     ("a_gateway_says_what_it_cannot_reach", a_gateway_says_what_it_cannot_reach),
@@ -166,6 +181,9 @@ fn users_get_what_the_hub_would_give_them() {
         }
         for number in 1..=60 {
             Hub::put(repos, "acme/many", &[(&number.to_string(), Pattern::new(100 + number, 9))]);
+        }
+        for number in 0..200 {
+            Hub::put(repos, "acme/run", &[(&format!("{number:03}"), Pattern::new(200 + number, 9))]);
         }
         Hub::put(repos, "acme/rows", &[("train.bin", ROWS)]);
         for (repo, template) in [("acme/chat", CHAT_ML), ("acme/odd", "{{ messages | join('~') }}")] {
