@@ -129,9 +129,25 @@ impl Access {
             Err(error) if error.cause.is_refusal() || error.cause == Cause::RateLimited => error,
             Err(error) => return Err(error),
         };
-        if refusal.cause.is_hidden() {
-            self.close(id, &described.about).await?;
+        let has_closed = refusal.cause.is_hidden() && self.close(id, &described.about).await?;
+        let audience = self.let_in(store, upstream, id, described, refusal).await;
+        // Only now, so that the asking user keeps their pins.
+        if has_closed {
+            let _lock = self.store.repo(id).lock(RepoLock::Commit).await?;
+            self.store.unpin_outsiders(id, &self.accounts).await?;
         }
+        audience
+    }
+
+    /// For a repository that the Hub has refused to the site.
+    async fn let_in(
+        &self,
+        store: &Store,
+        upstream: &Upstream,
+        id: &RepoId,
+        described: &Description,
+        refusal: DownloadError,
+    ) -> Result<Audience, DownloadError> {
         let Some((uid, user)) = upstream.uid.zip(upstream.as_user()) else { return Err(refusal) };
         if let Err(error) = user.check_gate(id, described).await {
             return Err(self.refused(id, uid, error).await?);
@@ -180,18 +196,17 @@ impl Access {
     }
 
     /// Closes what was downloaded while it was public. Whatever somebody has imported or opened on purpose
-    /// stays as it is.
-    async fn close(&self, id: &RepoId, about: &Value) -> Result<(), DownloadError> {
+    /// stays as it is. Returns whether it has closed anything.
+    async fn close(&self, id: &RepoId, about: &Value) -> Result<bool, DownloadError> {
         let repo = self.store.repo(id);
         if self.public_download(&repo).await?.is_none() {
-            return Ok(());
+            return Ok(false);
         }
         let _lock = repo.lock(RepoLock::Commit).await?;
-        let Some(dir) = self.public_download(&repo).await? else { return Ok(()) };
+        let Some(dir) = self.public_download(&repo).await? else { return Ok(false) };
         self.store.set_readers(&dir, &Readers::Upstream(BTreeSet::new())).await?;
-        self.store.unpin_outsiders(id, &self.accounts).await?;
         tracing::info!(target: "hfcache_audit", repo = %id, "closed, because the upstream Hub has restricted it");
-        record_restriction(&repo, about).await
+        record_restriction(&repo, about).await.map(|()| true)
     }
 
     async fn public_download(&self, repo: &Repo) -> Result<Option<Attr>, DownloadError> {

@@ -155,7 +155,10 @@ class User:
     def commit(self, repo, revision, title, files, via):
         constants.HF_HUB_DISABLE_XET = via == "Lfs"
         if via == "Copy":
-            operations = [CommitOperationCopy(path, path, src_repo_id=source, src_repo_type="model") for path, source in files.items()]
+            operations = [
+                CommitOperationCopy(path, path, src_repo_id=source, src_repo_type="model")
+                for path, source in files.items()
+            ]
         else:
             operations = self.sent if via == "Sent" else self._operations(files)
         is_pull = via == "PullRequest"
@@ -165,7 +168,9 @@ class User:
     def load(self, repo, revision, path, door, range):
         if door == "Range":
             headers = {"Range": f"bytes={range[0]}-{range[1] - 1}", "Authorization": f"Bearer {self.token}"}
-            reply = get_session().get(hf_hub_url(repo, path, revision=revision, endpoint=self.endpoint), headers=headers, timeout=60)
+            reply = get_session().get(
+                hf_hub_url(repo, path, revision=revision, endpoint=self.endpoint), headers=headers, timeout=60
+            )
             if reply.is_error:
                 raise OSError(reply.text)
             return {"commit": reply.headers["x-repo-commit"], "text": reply.text}

@@ -235,7 +235,10 @@ impl Model {
         repo.is_established = repo.commits.values().any(|commit| !commit.is_arriving);
         let optional = std::mem::take(&mut repo.optional_pins);
         repo.pins.extend(&optional & &seen.pins);
-        repo.pins.retain(|(owner, _)| found.contains(owner));
+        // Of two who ask while a download closes, the second is shut out for a moment.
+        let may_end =
+            |pin: &(Who, Pinned)| is_new && found != before && found.len() > 2 && !seen.pins.contains(pin);
+        repo.pins.retain(|pin| found.contains(&pin.0) && !may_end(pin));
         require(repo.pins == seen.pins, Use, "readers keep their pins, and nobody else does", || {
             format!("{name:?} has {:?}, not {:?}", seen.pins, repo.pins)
         })

@@ -2,8 +2,8 @@
 
 use super::Promise::{Durability, Integrity, Privacy, Use};
 use super::{
-    Action, Commit, Gate, Job, Model, Pinned, Readers, Removal, Repo, Source, Violation, owners_of_gate,
-    payer, require,
+    Action, Commit, Gate, Job, Model, Pinned, Readers, Removal, Repo, Source, Violation, may_change,
+    owners_of_gate, payer, require,
 };
 use crate::steps::{Access, Approval, Door, File, Files, Name, Node, Op, RANGE, Via, Who, changed, room_for};
 use std::collections::BTreeSet;
@@ -47,7 +47,15 @@ impl Model {
         if action.op == Op::Close {
             next.jobs.remove(&action.who);
         }
-        let Outcome::Done(report) = outcome else { return Ok(vec![next]) };
+        let Outcome::Done(report) = outcome else {
+            // A private repository is closed before it is filled. If that fails, an empty name may stay closed.
+            let mut closed = next.clone();
+            closed.repo_mut(action.name).readers = Readers::private(action.who, action.name);
+            let may_close = action.op == Op::Create(Some(true))
+                && self.repo(action.name).commits.is_empty()
+                && may_change(action.who, action.name);
+            return Ok([next].into_iter().chain(may_close.then_some(closed)).collect());
+        };
         self.check_report(action, report)?;
         let mut states = next.succeed(action, report);
         // An upload at the same time may bring the same content again.
@@ -188,6 +196,7 @@ impl Model {
         let unknown = || format!("{UNKNOWN}{title}");
         let head = self.repo(name).branches.get(revision).cloned();
         let files = head.as_ref().map(|id| self.repo(name).commits[id].files.clone()).unwrap_or_default();
+        let is_alias = matches!(op, Op::Alias(other) if self.follow(*other) == name);
         let mut others = Vec::new();
         let repo = &mut self.repos[name as usize];
         match op {
@@ -274,11 +283,9 @@ impl Model {
             }
             Op::Hold(_) => drop(repo.pins.insert((*who, Pinned::Branch(revision.clone())))),
             Op::Unpin => repo.pins.retain(|(owner, _)| owner != who),
-            Op::Alias(other) => {
-                if self.follow(*other) != name {
-                    self.repo_mut(*other).moved_to = Some(name);
-                    self.doubt_trash(&[*other]);
-                }
+            Op::Alias(other) if !is_alias => {
+                self.repo_mut(*other).moved_to = Some(name);
+                self.doubt_trash(&[*other]);
             }
             // All is as before, except that a backup leaves out what can be downloaded again.
             Op::Recover => {

@@ -69,6 +69,9 @@ impl Model {
             Op::Load(..) | Op::Write(_) => 2,
             _ => action.files.keys().filter(|file| file.is_large()).count() as u64,
         };
+        let unfinished =
+            self.sending.get(&action.who).map(|(sent, _)| sent.files.keys().filter(|file| file.is_large()));
+        let large = large + unfinished.map_or(0, Iterator::count) as u64;
         let needed = self.paid.get(&action.who).unwrap_or(&0) + large * LARGE + LARGE / 4;
         !needs_none
             && (self.has_capacity || self.quotas.get(&action.who).is_some_and(|quota| needed > *quota))

@@ -82,6 +82,15 @@ fn a_private_download_does_not_get_the_gate_of_an_upload() {
 }
 
 #[test]
+fn whom_the_hub_admits_keeps_their_pin() {
+    let pin = Step(Bob, Light, OrgM, Pin(None));
+    loads(
+        &[publish(0), load(Bob), pin, hub(Allow(Gated(Bob, Carol))), hub(Wait(16)), load(Bob)],
+        &[true, true],
+    );
+}
+
+#[test]
 fn a_file_arrives_after_the_hub_has_squashed_its_history() {
     let config = Step(Alice, Light, OrgM, Load(Named(Main), Config, Job));
     loads(&[publish(0), config, publish(0), hub(Forget(1)), load(Alice)], &[true, true]);
