@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """Times a job that names a model which nobody has yet, and reads all of it. See docs/benchmarks.md.
 
-Needs root, a Python with huggingface_hub, and olah-cli for the row `unlimited`. The rows `small-model`, `transformers`
-and `vllm` need these packages, and only run if they are named. HFCACHE_BIN is the hfcache to measure, by default the one in PATH.
+Needs root, a Python with huggingface_hub, and olah-cli for the row `unlimited`. The rows `small-model`,
+`transformers` and `vllm` need these packages, and only run if they are named. HFCACHE_BIN is the hfcache to measure,
+by default the one in PATH.
 """
 
 import argparse
@@ -75,7 +76,9 @@ class Site(LightHfcache):
         if row.link_mbit:
             run(*shape, "tbf", "rate", f"{row.link_mbit}mbit", "burst", "1mb", "latency", "50ms")
         origin = pathlib.Path(__file__).resolve().with_name("origin.py")
-        self.serve(HUB, sys.executable, origin, self.root / "models", HUB, CDN, str(row.connection_mbit), str(row.delay_ms))
+        self.serve(
+            HUB, sys.executable, origin, self.root / "models", HUB, CDN, str(row.connection_mbit), str(row.delay_ms)
+        )
         if row.rival == "olah":
             upstream = ["--hf-scheme=http", f"--hf-netloc={HUB}", f"--hf-lfs-netloc={CDN}"]
             mirror = [f"--host={OUTSIDE}", f"--mirror-netloc={OLAH}", f"--mirror-lfs-netloc={OLAH}"]
@@ -127,7 +130,9 @@ def measure(site, row, arguments):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rows", nargs="+", choices=ROWS, default=[n for n in ROWS if ROWS[n].client not in FRAMEWORKS])
+    parser.add_argument(
+        "--rows", nargs="+", choices=ROWS, default=[n for n in ROWS if ROWS[n].client not in FRAMEWORKS]
+    )
     parser.add_argument("--rounds", type=int, default=3, help="the table shows their median (default: 3)")
     parser.add_argument("--mib", type=int, default=1024, help="the size of the model (default: 1024)")
     parser.add_argument("--dir", default="/var/tmp", help="where all nodes keep their data (default: /var/tmp)")
@@ -141,7 +146,9 @@ def main():
         if not shutil.which(program):
             parser.error(f"{program} is not installed: see docs/benchmarks.md")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    print("| row | hfcache | compared with | ratio | requests to the Hub | without hfcache | peak memory of the gateway | of the job's node |")
+    print(
+        "| row | hfcache | compared with | ratio | requests | direct | peak memory of the gateway | of the job's node |"
+    )
     print("|---" * 8 + "|")
     for name in arguments.rows:
         site = Site(pathlib.Path(tempfile.mkdtemp(dir=arguments.dir)))
