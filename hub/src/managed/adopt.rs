@@ -171,6 +171,10 @@ impl ManagedWriter {
         let is_root = theirs.user.as_ref().is_some_and(|user| user.uid == 0);
         if !is_root && copy.content().hash(copy.len(), Naming::of(&etag)).await? != etag {
             theirs.remove(&path).await?;
+            // It is the rest of an attempt that has failed, and somebody else has brought it since.
+            if self.store.repo(id).blob(&etag).await?.is_some() {
+                return Ok(());
+            }
             return Err(Error::new(
                 Kind::Corrupt,
                 format!("blob {etag} has changed on its way; repeat the import"),

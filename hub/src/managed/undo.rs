@@ -180,6 +180,9 @@ async fn find_removal(
         }
     }
     // The records of a commit also go to the trash when they are replaced.
+    let snapshots = entries.iter().filter(|entry| is_in(&entry.path, SNAPSHOTS));
+    let removed = BTreeSet::from_iter(snapshots.filter_map(|entry| commit_of(&entry.path)));
+    commits.retain(|commit, trashed| trashed.note.is_some() || removed.contains(commit.as_str()));
     for commit in store.repo(id).commits().await? {
         if commits.get(&commit).is_some_and(|trashed| trashed.note.is_none())
             && store.find(&id.origin_path(&commit)).await?.is_some()

@@ -93,6 +93,11 @@ impl Push<'_> {
         revision: &str,
         wanted: &NewTag,
     ) -> Result<Value, ApiError> {
+        // On the Hub, every repository has this branch. Here a gateway may bring it later.
+        if wanted.tag == "main" {
+            self.writable(id).await?;
+            return Err(taken("main", false));
+        }
         self.create_ref(id, &wanted.tag, revision, true).await
     }
 

@@ -101,9 +101,14 @@ fn together(steps: &[Step]) -> usize {
         )
     };
     let is_lasting = |step: &Step| matches!(step.3, Op::Open(..) | Op::Send(_) | Op::Write(_));
+    // The model only learns the names of rewritten commits from a look.
+    let prunes_rewritten =
+        |one: &Step, other: &Step| matches!((&one.3, &other.3), (Op::Prune(_), Op::Purge(_) | Op::Squash(_)));
     match steps {
         [Step(.., Op::Overlap(_)), one, other, ..]
             if is_work(one)
+                && !prunes_rewritten(one, other)
+                && !prunes_rewritten(other, one)
                 && is_work(other)
                 && !(one.0 == other.0 && (is_lasting(one) || one.3.kind() == other.3.kind())) =>
         {

@@ -101,6 +101,8 @@ pub struct Repo {
     pins: BTreeSet<(Who, Pinned)>,
     /// Pins that a restore may have brought back.
     optional_pins: BTreeSet<(Who, Pinned)>,
+    /// Branches and tags before a rewrite of history. A restore may bring back those that no longer exist.
+    former_names: [BTreeMap<String, String>; 2],
     /// Whether it had any content before this step. Until then, the Hub decides who may read a download.
     is_established: bool,
     /// Content that this step has removed.

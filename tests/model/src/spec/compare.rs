@@ -4,7 +4,7 @@
 use super::Promise::{Durability, Fairness, Integrity, Privacy, Use};
 use super::effect::UNKNOWN;
 use super::upstream::HubRepo;
-use super::{Commit, Model, Pinned, Readers, Source, Violation, require};
+use super::{Commit, Model, Pinned, Readers, Repo, Source, Violation, require};
 use crate::steps::{Access, File, Files, LARGE, Name, Who};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -155,6 +155,14 @@ impl Model {
 
     /// Only `main` moves by itself, to a commit that the Hub has given that name.
     fn compare_refs(&mut self, name: Name, seen: &Listing) -> Result<(), Violation> {
+        let Repo { branches, tags, former_names, .. } = self.repo_mut(name);
+        for ((own, found), former) in
+            [(branches, &seen.branches), (tags, &seen.tags)].into_iter().zip(std::mem::take(former_names))
+        {
+            for (name, id) in former.into_iter().filter(|(name, id)| found.get(name) == Some(id)) {
+                own.entry(name).or_insert(id);
+            }
+        }
         let repo = self.repo(name);
         let is_free = !repo.is_held("main")
             && repo.meaning("main").is_none_or(|id| repo.commits[id].source != Source::Upload);

@@ -150,7 +150,7 @@ impl Model {
                 let may_move = local.is_none_or(|id| repo.commits[id].source != Source::Upload)
                     && !repo.is_held(&action.revision);
                 let mut published = self.upstream.ever(name).filter_map(|hub| hub.meaning(&action.revision));
-                let files = match local.filter(|local| *local == id) {
+                let files = match local.filter(|local| *local == id || local.starts_with(UNKNOWN)) {
                     Some(id) => Some(&repo.commits[id].files),
                     None => published.find(|(other, _)| may_move && other == id).map(|(_, files)| files),
                 };
@@ -197,6 +197,8 @@ impl Model {
         let head = self.repo(name).branches.get(revision).cloned();
         let files = head.as_ref().map(|id| self.repo(name).commits[id].files.clone()).unwrap_or_default();
         let is_alias = matches!(op, Op::Alias(other) if self.follow(*other) == name);
+        let removals = self.trash[name as usize].len();
+        let names = [self.repo(name).branches.clone(), self.repo(name).tags.clone()];
         let mut others = Vec::new();
         let repo = &mut self.repos[name as usize];
         match op {
@@ -207,6 +209,7 @@ impl Model {
                     repo.readers = Readers::private(*who, name);
                 }
                 self.add(name, Some("main"), unknown(), self.upload(Files::new(), None, "initial commit"));
+                self.disturb(name);
             }
             Op::Commit(..) | Op::CopyFrom(_) => {
                 let new = match op {
@@ -309,6 +312,15 @@ impl Model {
                 {
                     commit.present.insert(*file);
                 }
+                // What happens at the same time may find the branch of this download.
+                if revision == "main"
+                    && self.repo(name).meaning("main").is_none()
+                    && self.repo(name).commits.contains_key(&id)
+                {
+                    let mut named = self.clone();
+                    named.repo_mut(name).branches.insert("main".into(), id);
+                    others.push(named);
+                }
             }
             Op::Open(_, file, door) => {
                 let version = repo.commits.get(revision).and_then(|commit| commit.files.get(file));
@@ -329,6 +341,9 @@ impl Model {
             Op::Capacity(files) => self.has_capacity = files.is_some(),
             Op::Policy(policy) => self.policy = *policy,
             _ => {}
+        }
+        if let Some(last) = self.trash[name as usize].get_mut(removals) {
+            last.taken.former_names = names;
         }
         others.insert(0, self);
         others

@@ -56,7 +56,10 @@ impl Model {
                 next.undo(action, at, may_lack);
             }
             states.push(next);
-            if action.commits.is_empty() && removal.taken.commits.values().any(|old| !old.is_optional) {
+            if action.commits.is_empty()
+                && !removal.is_undone
+                && removal.taken.commits.values().any(|old| !old.is_optional)
+            {
                 break;
             }
         }
@@ -89,5 +92,6 @@ impl Model {
         repo.branches.extend(taken.branches.into_iter().filter(is_back));
         repo.tags.extend(taken.tags.into_iter().filter(is_back));
         repo.optional_pins = taken.pins;
+        repo.former_names = taken.former_names;
     }
 }

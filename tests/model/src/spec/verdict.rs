@@ -203,7 +203,7 @@ impl Model {
                     "no name looks like another revision",
                 );
                 v.never_if(repo.meaning(revision).is_none(), Integrity, "a branch or tag needs a commit");
-                v.may_fail_if(repo.is_in_the_way(new.text()));
+                v.may_fail_if(repo.is_in_the_way(new.text()) || matches!(op, Op::Tag(Ref::Main, _)));
             }
             Op::DeleteBranch(_) => {
                 v.never_if(repo.is_held(revision), Integrity, "a held branch stays");
@@ -319,6 +319,9 @@ impl Model {
             !hubs().all(|hub| offers(hub, revision) && local.is_none_or(|(id, _)| offers(hub, id))),
         );
         v.may_fail_if(repo.commits.values().any(|commit| commit.source == Source::Upload));
+        // A node remembers for a moment that an upload has hidden the repository of the Hub.
+        let mut removed = self.trash[name as usize].iter().flat_map(|removal| removal.taken.commits.values());
+        v.may_fail_if(self.may_seem_used(name) && removed.any(|commit| commit.source == Source::Upload));
         let is_new = repo.touched.is_none() && repo.readers == Readers::All;
         let closes = repo.readers == Readers::All && is_download && self.upstream.serves_site(self.began);
         v.may_fail_if(!hub_decides && !is_new && !closes && is_restricted);

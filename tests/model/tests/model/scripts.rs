@@ -319,3 +319,41 @@ fn a_restore_into_a_full_cache_leaves_no_half_commit() {
         Step(Alice, Replica, LabM, Restore(None)),
     ]);
 }
+
+#[test]
+fn the_rest_of_a_failed_import_stops_no_later_one() {
+    holds(&[
+        Step(Root, Light, OrgM, Publish(vec![(Pickle, Some(1)), (Weights, Some(1))])),
+        Step(Curator, Light, OrgM, Quota(Some(1))),
+        Step(Curator, Light, OrgM, Import(vec![])),
+        Step(Root, Replica, OrgM, Import(vec![])),
+        Step(Curator, Replica, OrgM, Import(vec![])),
+    ]);
+}
+
+#[test]
+fn a_replaced_list_is_no_removal() {
+    holds(&[
+        Step(Root, Replica, OrgM, Publish(vec![(Config, Some(2)), (Weights, Some(0))])),
+        Step(Root, Replica, OrgM, Publish(vec![(Config, Some(3)), (Weights, Some(2))])),
+        Step(Root, Replica, OrgM, Load(Back(1), Config, Endpoint)),
+        Step(Root, Replica, OrgM, Allow(Gated(Alice, Curator))),
+        Step(Alice, Replica, OrgM, Load(Named(Main), Weights, Range)),
+        Step(Root, Replica, OrgM, Allow(Public)),
+        Step(Curator, Light, OrgM, Load(Back(1), Config, Job)),
+        Step(Curator, Replica, OrgM, Remove(None)),
+        Step(Root, Replica, OrgM, Restore(None)),
+    ]);
+}
+
+#[test]
+fn no_tag_takes_the_name_of_the_main_branch() {
+    holds(&[
+        Step(Root, Replica, OrgM, Publish(vec![(Config, Some(2)), (Weights, Some(0))])),
+        Step(Alice, Replica, OrgM, Load(Back(0), Config, Job)),
+        Step(Curator, Replica, OrgM, Tag(Main, Back(0))),
+        Step(Root, Replica, OrgM, Publish(vec![(Secret, Some(1)), (Config, None)])),
+        Step(Root, Replica, OrgM, Wait(4)),
+        Step(Root, Replica, OrgM, Load(Named(Main), Weights, Job)),
+    ]);
+}
