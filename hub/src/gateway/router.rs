@@ -112,8 +112,13 @@ impl Router {
 
     /// Whether a node is a gateway, if it responds.
     async fn hello(&self, node: NodeId) -> Option<bool> {
-        let call = Call::new(ServiceId::Hub, wire::encode(&Request::Hello));
-        let (reply, _) = self.send(node, call, HELLO_TIMEOUT).await.ok()?;
+        let greet =
+            || self.send(node, Call::new(ServiceId::Hub, wire::encode(&Request::Hello)), HELLO_TIMEOUT);
+        let (reply, _) = match greet().await {
+            // One lost connection must not leave this node without a gateway.
+            Err(error) if error.kind() == Kind::Unavailable => greet().await.ok()?,
+            answer => answer.ok()?,
+        };
         let is_gateway = matches!(reply, Reply::Hello { gateway: true });
         self.said.lock().insert(node, is_gateway);
         Some(is_gateway)

@@ -397,13 +397,16 @@ impl Model {
         let repo = self.repo(name);
         let having = repo.ids(|_, commit| commit.contents().any(|other| other == content));
         let bringers = self.bringers.get(&(name, content.0, content.1)).cloned().unwrap_or_default();
-        let pinners: BTreeSet<Who> = having.iter().flat_map(|id| repo.pinners(id)).collect();
+        // A pin is also for the files of its commit that are not linked yet.
+        let listing = repo.ids(|_, commit| commit.files.get(&content.0) == Some(&content.1));
+        let is_pinned = having.iter().any(|id| !repo.pinners(id).is_empty());
+        let pinners: BTreeSet<Who> = listing.iter().flat_map(|id| repo.pinners(id)).collect();
         // Root and curators pin for everybody, and a file that arrives later may fit into no quota.
         let pays_for_pin =
             |who: &Who| !matches!(who, Who::Root | Who::Curator) && !self.quotas.contains_key(who);
         let is_pinned_download = repo.readers == Readers::All
             && having.iter().all(|id| repo.commits[id].source == Source::Download)
-            && !pinners.is_empty()
+            && is_pinned
             && pinners.iter().all(pays_for_pin);
         if bringers.contains(&None) && !is_pinned_download || bringers.contains(&Some(Who::Root)) {
             return BTreeSet::new();

@@ -462,8 +462,9 @@ impl Model {
             _ => {}
         }
         *self.repo_mut(to) = repo;
-        // What was removed under that name is from another repository.
-        self.doubt_trash(&[to]);
+        // What was removed under the new name is from another repository, and what was removed under the old one
+        // may lack content that has moved.
+        self.doubt_trash(&[from, to]);
         for ((_, file, version), payers) in
             self.bringers.clone().into_iter().filter(|((name, ..), _)| *name == from)
         {
