@@ -118,7 +118,12 @@ fn published_content_is_cached_until_it_changes() {
     });
     fs::remove_file(there.join("removed")).expect("remove");
     eventually("a removal shows", SOON, || is_gone("removed"));
-    fs::set_permissions(there.join("private"), Permissions::from_mode(0o400)).expect("chmod");
+    // Root can only change a blob while that has another name.
+    let blob = there.join("private").canonicalize().expect("find the blob");
+    let aside = blob.with_extension("x");
+    fs::rename(&blob, &aside).expect("rename");
+    fs::set_permissions(&aside, Permissions::from_mode(0o400)).expect("chmod");
+    fs::rename(&aside, &blob).expect("rename");
     eventually("a mode shows", SOON, || {
         here.join("private").metadata().is_ok_and(|it| it.mode() & 0o44 == 0)
     });

@@ -165,9 +165,14 @@ fn a_restore_passes_the_same_checks(site: &Site) {
     let root = root_with(site, "back");
     root.ok("hfcache pull acme/back; echo planted >/hf/note; rm /hf/note");
     root.refused("hfcache trash restore /hf/note --to $S/model.py", "no such file");
-    let restore = "B=$(realpath $S/$F); rm $B; hfcache trash restore $B";
-    root.refused(&format!("F=model.bin; echo more >>$S/$F; sync $S/$F; {restore}"), "damaged");
-    root.refused(&format!("F=config.json; chown bob $S/$F; {restore}"), "users could change it");
+    // Root can only change a blob while that has another name.
+    let restored = |file: &str, change: &str| {
+        format!(
+            "B=$(realpath $S/{file}); mv $B $B.x; {change} $B.x; sync $B.x; mv $B.x $B; rm $B; hfcache trash restore $B"
+        )
+    };
+    root.refused(&restored("model.bin", "echo more >>"), "damaged");
+    root.refused(&restored("config.json", "chown bob"), "users could change it");
 }
 
 fn the_rule_of_who_may_read_outlasts_the_content(site: &Site) {
