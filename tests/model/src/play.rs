@@ -160,7 +160,7 @@ impl Player<'_> {
         let is_skipped = self.is_thrifty
             && self.states[0].is_futile(&action)
             && git_id(action.title.as_bytes()).as_str() > "2";
-        let is_possible = self.site.can(&action.op, self.states[0].changes_nothing(&action));
+        let is_possible = self.site.can(&action, self.states[0].changes_nothing(&action));
         (is_possible && !is_skipped && !step.3.is_modifier()).then_some(action)
     }
 

@@ -187,10 +187,12 @@ impl Site for RealSite {
         self.started.elapsed()
     }
 
-    /// The client sends no commit that changes nothing, `evict` cannot name a commit, and a transfer of a file
-    /// this small does not stay open.
-    fn can(&self, op: &Op, changes_nothing: bool) -> bool {
-        !changes_nothing && !matches!(op, Op::Evict(_) | Op::Open(_, _, Door::Endpoint))
+    /// The client sends no commit that changes nothing, and without a removal, `trash restore` takes single files.
+    /// `evict` cannot name a commit. A transfer of a file this small does not stay open. Root is only known at the
+    /// address for jobs, because it could be a proxy.
+    fn can(&self, Action { who, op, .. }: &Action, changes_nothing: bool) -> bool {
+        let is_unknown = *who == Who::Root && matches!(op, Op::Load(_, _, Door::Endpoint | Door::Range));
+        !changes_nothing && !is_unknown && !matches!(op, Op::Evict(_) | Op::Open(_, _, Door::Endpoint))
     }
 
     async fn perform(&self, action: &Action) -> Outcome {

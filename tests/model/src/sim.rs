@@ -218,8 +218,8 @@ impl Site for SimSite {
     }
 
     /// Bundles need a real file system.
-    fn can(&self, op: &Op, _: bool) -> bool {
-        *op != Op::Recover
+    fn can(&self, action: &Action, _: bool) -> bool {
+        action.op != Op::Recover
     }
 
     async fn perform(&self, action: &Action) -> Outcome {

@@ -1,7 +1,7 @@
 //! What the model needs from a real cache: a replica, a light member, and one gateway or two.
 
 use crate::spec::{Action, Listing, Outcome};
-use crate::steps::{Door, File, Name, Node, Op, Place, Who};
+use crate::steps::{Door, File, Name, Node, Place, Who};
 use anyhow::Result;
 use async_trait::async_trait;
 use std::collections::BTreeMap;
@@ -12,8 +12,8 @@ use std::time::Duration;
 pub trait Site {
     fn now(&self) -> Duration;
 
-    /// Other steps are skipped. `changes_nothing` is true for a commit with the files that its branch has.
-    fn can(&self, op: &Op, changes_nothing: bool) -> bool;
+    /// Other steps are skipped. `changes_nothing` is true for a commit with the files that its branch has, and for a restore without a removal.
+    fn can(&self, action: &Action, changes_nothing: bool) -> bool;
 
     async fn perform(&self, action: &Action) -> Outcome;
 

@@ -129,7 +129,7 @@ impl Model {
         Some(action)
     }
 
-    /// Whether an action is a commit with the files that its branch has.
+    /// Whether an action is a commit with the files that its branch has, or a restore without a removal.
     pub fn changes_nothing(&self, action: &Action) -> bool {
         let repo = self.repo(self.target(action));
         let old = repo.meaning(&action.revision).map(|id| repo.commits[id].files.clone()).unwrap_or_default();
@@ -138,6 +138,7 @@ impl Model {
             Op::CopyFrom(_) | Op::Send(_) => {
                 action.files.iter().all(|(file, new)| old.get(file) == Some(new))
             }
+            Op::Restore(_) => self.restorable(action).is_none_or(|removal| removal.is_undone),
             _ => false,
         }
     }

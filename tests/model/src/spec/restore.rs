@@ -82,13 +82,19 @@ impl Model {
         if is_vacant {
             repo.readers = taken.readers;
         }
+        // What has skipped the trash and was downloaded again gets no names from it.
+        let doubtful =
+            taken.commits.iter().filter(|(id, old)| old.is_optional && before.commits.contains_key(*id));
+        let doubtful = Vec::from_iter(doubtful.map(|(id, _)| id.clone()));
         let is_wanted = |id: &String| action.commits.is_empty() || action.commits.contains(id);
         for (id, old) in taken.commits.into_iter().filter(|(id, _)| is_wanted(id)) {
             let is_optional = may_lack || was_undone || old.is_optional;
             let commit = repo.commits.entry(id).or_insert(Commit { is_optional, used: None, ..old.clone() });
             commit.present.extend(old.present.iter().filter(|_| !is_optional));
         }
-        let is_back = |(name, id): &(String, String)| is_wanted(id) && !before.is_in_the_way(name);
+        let is_back = |(name, id): &(String, String)| {
+            is_wanted(id) && !doubtful.contains(id) && !before.is_in_the_way(name)
+        };
         repo.branches.extend(taken.branches.into_iter().filter(is_back));
         repo.tags.extend(taken.tags.into_iter().filter(is_back));
         repo.optional_pins = taken.pins;
