@@ -27,7 +27,7 @@ without Xet. Tests control it with GET requests:
   /_cdn?seconds=N                           from now on, LFS files are on another host, at addresses that expire after N seconds. It
                                             counts "TOKENS" that it receives, which no client should send there. With url=URL, that
                                             host is a proxy for this one
-  /_hide?repo=NAME&tokens=T,U               like _gate, for a private repository
+  /_hide?repo=NAME&tokens=T,U               like _gate, for a private repository. With unmarked=1, its description does not say so
   /_limit?requests=N&seconds=S              allows N requests for files, and N to the API, in each window. "RESOLVE NAME/PATH" counts
                                             those that were allowed, and "LIMITED" the others
   /_move?old=NAME&new=NAME                  redirects an old name
@@ -124,7 +124,7 @@ class Repo:
 
     def __init__(self, root, objects, name):
         self.name, self.root, self.objects, self.commits, self.tokens = name, root, objects, [], None
-        self.private = False
+        self.private = self.unmarked = False
         self.refs = {}  # all but main, each with its history
         self.reload()
 
@@ -172,7 +172,7 @@ class Repo:
             "sha": commit.id,
             "lastModified": "2026-01-01T00:00:00.000Z",
             "createdAt": "2026-01-01T00:00:00.000Z",
-            "private": self.private,
+            "private": self.private and not self.unmarked,
             "gated": "manual" if self.tokens and not self.private else False,
             "disabled": False,
             "downloads": 0,
@@ -300,6 +300,7 @@ class Hub(BaseHTTPRequestHandler):
                 Hub.page = int(query["entries"])
             elif what in ("gate", "hide"):
                 self.repos[query["repo"]].private = what == "hide"
+                self.repos[query["repo"]].unmarked = "unmarked" in query
                 tokens = set(query["tokens"].split(","))
                 self.repos[query["repo"]].tokens = tokens
                 self.people.update(tokens)

@@ -3,7 +3,7 @@
 
 use super::error::{Cause, DownloadError};
 use super::upstream::Upstream;
-use super::upstream::repos::{Description, is_restricted};
+use super::upstream::repos::{Description, is_restricted, named_in};
 use crate::accounts::AccountNames;
 use crate::cache::cluster::readers::AdmitError;
 use crate::cache::cluster::store::Store;
@@ -61,6 +61,30 @@ impl Access {
         Arc::clone(all.entry(id.clone()).or_default())
     }
 
+    /// A mirror may show a repository to one user only, and not call it private. So before something becomes
+    /// public here, the site asks for it, too. If the site gets no answer, the description is believed.
+    pub(super) async fn describe(
+        &self,
+        upstream: &Upstream,
+        id: &RepoId,
+        revision: &str,
+    ) -> Result<Description, DownloadError> {
+        let mut described = upstream.describe(id, revision).await?;
+        let named = named_in(id, &described.about);
+        if upstream.user_token.is_some()
+            && !is_restricted(&described.about)
+            && (self.is_private(&named).await? || self.store.repo(&named).commits().await?.is_empty())
+            && upstream
+                .as_site()
+                .describe(&named, &described.commit)
+                .await
+                .is_err_and(|error| error.cause.is_hidden())
+        {
+            described.about["private"] = true.into();
+        }
+        Ok(described)
+    }
+
     /// What the Hub has said about a repository within `hub.recheck`. Otherwise it is asked, and its readers
     /// follow the answer.
     pub(super) async fn recent(
@@ -76,7 +100,7 @@ impl Access {
         {
             return Ok(about.clone());
         }
-        let described = upstream.describe(id, commit).await?;
+        let described = self.describe(upstream, id, commit).await?;
         *last = Some((upstream.clock.now(), essence(&described.about)));
         self.follow(&self.store, upstream, id, &described).await?;
         Ok(essence(&described.about))

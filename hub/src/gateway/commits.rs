@@ -66,7 +66,7 @@ impl Commits {
         id: &RepoId,
         revision: &str,
     ) -> Result<Description, DownloadError> {
-        let described = upstream.describe(id, revision).await?;
+        let described = self.access.describe(upstream, id, revision).await?;
         self.rules.check(id, &described.about, None)?;
         self.rules.check(&named_in(id, &described.about), &described.about, None)?;
         Ok(described)

@@ -81,6 +81,15 @@ fn what_others_have_read_changes_no_load(site: &Site) {
     site.login("carol", 1).job(Pins::Hub0).ok(&cached);
 }
 
+fn what_only_one_user_sees_is_private(site: &Site) {
+    site.hub.get("/_hide?repo=acme/unmarked&tokens=hf_alice&unmarked=1");
+    site.login("alice", 1)
+        .job(Pins::Hub2)
+        .after("export HF_TOKEN=hf_alice")
+        .fetches("acme/unmarked", &model(5));
+    site.login("bob", 1).refused("ls /hf/hub/models--acme--unmarked", "Permission denied");
+}
+
 fn a_list_goes_on_after_a_wrong_name(site: &Site) {
     let bob = site.login("bob", 1);
     let pulled = bob.run("hfcache pull acme/typo acme/second");
@@ -159,6 +168,7 @@ const CHECKS: &[Check<Site>] = &[
     ("one_file_of_many_costs_a_few_calls", one_file_of_many_costs_a_few_calls),
     ("small_files_arrive_ahead_of_a_job_that_takes_all", small_files_arrive_ahead_of_a_job_that_takes_all),
     ("ranges_are_right_after_a_damaged_download", ranges_are_right_after_a_damaged_download),
+    ("what_only_one_user_sees_is_private", what_only_one_user_sees_is_private),
     ("a_list_goes_on_after_a_wrong_name", a_list_goes_on_after_a_wrong_name),
     ("a_gateway_says_what_it_cannot_reach", a_gateway_says_what_it_cannot_reach),
     ("ollama_gets_a_template_or_a_way_out", ollama_gets_a_template_or_a_way_out),
@@ -176,7 +186,7 @@ fn put_gguf(repos: &Path, repo: &str, bytes: &[u8]) {
 #[test]
 fn users_get_what_the_hub_would_give_them() {
     let Some(site) = Site::new("like-direct", 2, |repos| {
-        for (seed, name) in (1..).zip(["part", "second", "later", "mirrored"]) {
+        for (seed, name) in (1..).zip(["part", "second", "later", "mirrored", "unmarked"]) {
             Hub::put(repos, &format!("acme/{name}"), &model(seed));
         }
         for number in 1..=60 {
