@@ -163,6 +163,8 @@ async fn large_entries_do_not_make_the_log_grow_without_end() {
         let value = vec![n; 60 << 10];
         let mode = XattrMode::Any;
         node.commit(Op::SetXattr { ino: attr.ino, name, value, mode, kill_sgid: false }).await.unwrap();
+        // The log is trimmed in the background, at most twenty times a second.
+        cluster.wait("the log is trimmed", || node.log_bytes() <= 2 * cluster.log_keep.bytes).await;
     }
     let len = cluster.read(1, "log.redb").len();
     assert!(len < 3 << 20, "6 MB of entries made a log of {len} bytes");
