@@ -255,7 +255,16 @@ impl Player<'_> {
         }
         let both = |states: &[Model]| {
             let done = Outcome::Done(Report { is_incomplete: true, ..Report::default() });
-            any_of([after(states, action, &outcome, true), after(states, action, &done, true)])
+            let finished = after(states, action, &done, true);
+            // A move leaves the link from the old name in a second step: see docs/limits.md.
+            let unlinked = match (&action.op, &finished) {
+                (Op::Move(_), Ok(moved)) => {
+                    moved.iter().map(|state| state.without_link(action.name)).collect()
+                }
+                _ => Vec::new(),
+            };
+            let states = any_of([after(states, action, &outcome, true), finished])?;
+            Ok([states, unlinked].concat())
         };
         let states = both(&self.states)?;
         for (name, seen) in self.look(names).await? {

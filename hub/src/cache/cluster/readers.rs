@@ -198,7 +198,8 @@ impl Store {
                 // An administrator has decided which group may use it.
                 return Ok(());
             }
-            if !self.entries(&dir).await?.is_empty() {
+            // An import that has failed may have left parts, but nothing that anybody could use.
+            if !self.repo(repo).commits().await?.is_empty() {
                 return Err(AdmitError::WasPublic(repo.clone()));
             }
             self.files.set_xattr(dir.ino, GATED_UPSTREAM, b"1").await?;

@@ -45,6 +45,13 @@ impl Model {
         next
     }
 
+    /// The same state, in which this name leads to no other.
+    pub fn without_link(&self, name: Name) -> Self {
+        let mut next = self.clone();
+        next.repo_mut(name).moved_to = None;
+        next
+    }
+
     /// Of several evictions since the trash had so many removals, any may have been the last.
     fn doubt_order(&mut self, name: Name, removals: usize) {
         if self.trash[name as usize].len() > removals + 1 {

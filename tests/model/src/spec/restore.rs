@@ -1,7 +1,7 @@
 //! What a restore brings back: the last removal, or one commit, and never to more readers than it had.
 
 use super::{Action, Commit, Model, Readers, Removal, Report};
-use crate::steps::Name;
+use crate::steps::{Approval, Name, Who};
 
 impl Removal {
     fn has(&self, action: &Action) -> bool {
@@ -23,6 +23,13 @@ impl Model {
     fn would_expose(&self, name: Name, removal: &Removal) -> bool {
         match (&self.repo(name).readers, &removal.taken.readers) {
             (Readers::Admitted(_), Readers::Admitted(_)) => false,
+            // Whoever was accepted since would only have had to ask.
+            (now @ Readers::Gate(_), then @ Readers::Gate(gate))
+                if gate.approval == Approval::Auto && !gate.is_private =>
+            {
+                let could_ask = |who: &Who| gate.requests.get(who) != Some(&Some(false));
+                !now.users().difference(&then.users()).all(could_ask)
+            }
             (now, then) => !self.is_vacant(name) && !now.users().is_subset(&then.users()),
         }
     }

@@ -357,3 +357,14 @@ fn no_tag_takes_the_name_of_the_main_branch() {
         Step(Root, Replica, OrgM, Load(Named(Main), Weights, Job)),
     ]);
 }
+
+#[test]
+fn an_import_that_has_failed_does_not_make_a_name_public() {
+    holds(&[
+        Step(Curator, Replica, OrgM, Publish(vec![(Weights, Some(3))])),
+        Step(Root, Replica, OrgM, Allow(Gated(Alice, Bob))),
+        Step(Bob, Replica, OrgM, Capacity(Some(1))),
+        Step(Root, Replica, OrgM, Import(vec![(Weights, Some(1))])),
+        Step(Bob, Replica, OrgM, Load(Named(Main), Weights, Endpoint)),
+    ]);
+}
