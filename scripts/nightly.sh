@@ -30,6 +30,7 @@ clients      all clients of the Hub, on the mount and through the endpoint
 tools        libraries, the crate hf-hub and transformers.js with only the one line; needs Node.js 20 with npm
 vllm         vLLM answers a prompt with a real model, starting from an empty cache
 llama        llama.cpp and Ollama load a model by name; needs micromamba
+containers   jobs of Slurm load a model in Apptainer; needs micromamba
 programs     compilers and databases that share files between nodes
 faults       kills, frozen leaders, damage, full disks and many nodes
 busy-day     a busy day in 15 minutes, in a cache with a quota
@@ -207,6 +208,11 @@ run() {
       [[ -d $TARGET/tools/llama ]] || micromamba create -y -q -p "$TARGET/tools/llama" -c conda-forge 'llama.cpp=*=cpu*'
       [[ -d $TARGET/tools/ollama ]] || micromamba create -y -q -p "$TARGET/tools/ollama" -c conda-forge 'ollama=*=cpu*'
       HFCACHE_LLAMA=$TARGET/tools/llama/bin HFCACHE_OLLAMA=$TARGET/tools/ollama/bin marked llama
+      ;;
+    containers)
+      build_tests
+      [[ -d $TARGET/tools/apptainer ]] || micromamba create -y -q -p "$TARGET/tools/apptainer" -c conda-forge apptainer
+      HFCACHE_APPTAINER=$TARGET/tools/apptainer/bin/apptainer marked containers
       ;;
     hosts)
       build_tests debootstrap openssh-client systemd-container

@@ -135,6 +135,10 @@ features! {
         OllamaLayers,
         /// Gateways record who has received bytes of a file before its hash was checked.
         UncheckedMarks,
+        /// Readers without a disk tell the holders which cells they still have in memory.
+        CellWindows,
+        /// The cluster time goes back if it has been far ahead of the clocks for a while.
+        TimeGoesBack,
     }
 }
 

@@ -68,6 +68,10 @@ pub const RECOVERY_GRACE: Duration = Duration::from_secs(5);
 /// How long an inode without names or holders is kept after its last unlink. Gives nodes that have it open
 /// time to register as holders.
 pub const ORPHAN_GRACE: Duration = Duration::from_secs(10);
+/// Clocks that differ from the cluster time by more than this have jumped.
+pub const CLOCK_JUMP: Duration = Duration::from_secs(3_600);
+/// The cluster time follows such a jump once it has lasted this long.
+pub const CLOCK_JUMP_DELAY: Duration = Duration::from_secs(15 * 60);
 
 /// Most shared directories.
 pub const SHARES_MAX: usize = 1_024;

@@ -133,14 +133,21 @@ impl Committed {
         if self.content.extents.is_empty() || !self.wants_copy.load(Ordering::Relaxed) {
             return None;
         }
-        let open = || match env.chunks.local(self.key(), self.attr.size) {
-            Ok(file) => Some(file),
-            Err(e) => {
-                tracing::debug!(ino = %self.attr.ino, error = %e, "reading without a hot copy");
-                None
+        if self.local.get().is_none() {
+            let opened = env.chunks.local(self.key(), self.attr.size).inspect_err(|e| {
+                tracing::debug!(ino = %self.attr.ino, error = %e, "reading without a local copy");
+            });
+            // A disk that does not respond is tried again next time.
+            if !opened.as_ref().is_err_and(|e| e.kind() == Kind::TimedOut) {
+                self.local.get_or_init(|| opened.ok());
             }
-        };
-        self.local.get_or_init(open).as_ref()
+        }
+        self.local.get()?.as_ref()
+    }
+
+    /// Whether it is certain that there will be no local file.
+    fn has_no_local(&self, env: &Env) -> bool {
+        self.local(env).is_none() && (self.local.get().is_some() || !self.wants_copy.load(Ordering::Relaxed))
     }
 
     /// Whether it is large, and nobody is expected to change it.

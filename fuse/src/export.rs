@@ -213,7 +213,7 @@ impl Export {
             return Ok(());
         }
         let call = Call::Release { handle: opened.handle, flocked: false };
-        let _closed = self.inner.serve(Request { caller, ino: entry.attr.ino, call }).await;
+        let _closed = self.inner.serve(Request { caller, pid: 0, ino: entry.attr.ino, call }).await;
         Err(Kind::AccessDenied.into())
     }
 

@@ -16,6 +16,8 @@ pub(crate) const OPEN_TWIN: u32 = libc::O_NOCTTY as u32;
 #[derive(Clone, Debug)]
 pub struct Request {
     pub caller: Caller,
+    /// The thread that asks; 0 if it is unknown.
+    pub pid: u32,
     /// The inode concerned. For names, the directory.
     pub ino: InodeId,
     pub call: Call,

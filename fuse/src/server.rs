@@ -94,7 +94,7 @@ impl FileSystem for Server {
 }
 
 async fn serve(files: &Arc<Files>, handles: &Handles, request: Request) -> Result<Reply> {
-    let Request { caller, ino, call } = request;
+    let Request { caller, ino, call, .. } = request;
     let done = |()| Reply::Done;
     match call {
         Call::Lookup { name } => files.lookup(ino, &name).await.map(Reply::Entry),

@@ -14,26 +14,34 @@
 //! refs           published refs, which accept writes and drop them
 //! rules          what may be added where
 //! guards         what is refused beyond permissions, and for whom root acts
+//! by_name        the directories and links of `hub/.by-name`, which is a view that belongs to nobody
+//! plain          the repositories in it
+//! jobs           the commit that each job sees there
 //! nodes          what the inode numbers of views stand for
 //! notifications  tells the kernel about changes under these numbers, too
 //! ```
 
+mod by_name;
 mod changes;
 mod guards;
+mod jobs;
 mod lookup;
 mod nodes;
 mod notifications;
+mod plain;
 mod private;
 mod refs;
 mod repos;
 mod rules;
 mod scratch;
 
+pub use jobs::Job;
+
 use crate::export::ExportOptions;
 use crate::request::{Answer, Call, FileSystem, Reply, Request};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind};
-use hfcache_base::seam::views::{CALLER, FIRST_INODE, Published, view_owner};
+use hfcache_base::seam::views::{BY_NAME, CALLER, FIRST_INODE, Published, view_owner};
 use hfcache_base::seam::{Clock, Meta, View};
 use hfcache_base::{HandoverLog, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Files, FrontCache};
@@ -53,6 +61,8 @@ pub struct ViewsOptions {
     pub published: Box<dyn Published>,
     /// The groups of a user of this machine, which requests do not name. It may block.
     pub groups: Arc<dyn Fn(u32) -> Vec<u32> + Send + Sync>,
+    /// The job of a thread of this machine. It may block.
+    pub job_of: fn(u32) -> Job,
     pub files: Arc<Files>,
     pub meta: Arc<dyn Meta>,
     pub clock: Arc<dyn Clock>,
@@ -65,6 +75,8 @@ pub struct UserViews {
     options: ViewsOptions,
     nodes: Arc<Mutex<Nodes>>,
     scratch: Mutex<Scratch>,
+    names: Mutex<by_name::NameNumbers>,
+    held: Mutex<jobs::HeldCommits>,
     notifications: OnceLock<Arc<Notifications>>,
 }
 
@@ -114,12 +126,20 @@ impl UserViews {
     pub fn new(options: ViewsOptions, inner: Arc<dyn FileSystem>) -> Result<Arc<Self>> {
         let nodes = Arc::new(Mutex::new(Nodes::new(Arc::clone(&options.handover), options.clock.wall())?));
         let scratch = Mutex::new(Scratch::new(Arc::clone(&options.handover), Arc::clone(&options.clock))?);
-        let notifications = OnceLock::new();
-        Ok(Arc::new_cyclic(|me| Self { me: me.clone(), inner, options, nodes, scratch, notifications }))
+        Ok(Arc::new_cyclic(|me| Self {
+            me: me.clone(),
+            inner,
+            options,
+            nodes,
+            scratch,
+            names: Mutex::default(),
+            held: Mutex::default(),
+            notifications: OnceLock::new(),
+        }))
     }
 
     fn ask(&self, caller: Caller, ino: InodeId, call: Call) -> Answer {
-        self.inner.serve(Request { caller, ino, call })
+        self.inner.serve(Request { caller, pid: 0, ino, call })
     }
 
     async fn entry(&self, caller: Caller, ino: InodeId, call: Call) -> Result<Entry> {
@@ -140,6 +160,12 @@ impl UserViews {
             Call::Lookup { name } => {
                 if let Some(owner) = view_owner(name)
                     && let Some(top) = Box::pin(self.top(request.caller, request.ino, owner)).await?
+                {
+                    return Ok(Reply::Entry(top));
+                }
+                if name == BY_NAME.as_bytes()
+                    && self.find(request.caller, request.ino, name).await?.is_none()
+                    && let Some(top) = Box::pin(self.top(request.caller, request.ino, plain::NOBODY)).await?
                 {
                     return Ok(Reply::Entry(top));
                 }
@@ -167,7 +193,14 @@ impl UserViews {
     }
 
     async fn serve_inside(&self, request: Request) -> Result<Reply> {
-        let Request { caller, ino: id, call } = request;
+        let Request { caller, pid, ino: id, call } = request;
+        if by_name::has_number(id) {
+            return Box::pin(self.serve_by_name(caller, id, call)).await;
+        }
+        let node = self.nodes.lock().get(id);
+        if let Some(dir) = node.filter(|node| node.owner == plain::NOBODY) {
+            return Box::pin(self.serve_plain(caller, pid, id, &dir, call)).await;
+        }
         let caller = self.acting(caller, id, &call).await;
         match call {
             Call::Lookup { name } => self.lookup(caller, &*self.node(id)?, name).await.map(Reply::Entry),

@@ -53,7 +53,7 @@ pub use cache::cluster::stored::{
     MissingRepo, StoredRepo, hash_stored, is_immutable, is_in_managed_cache, is_pinned, missing_repos,
     repo_above, stored_repos,
 };
-pub use cache::directory::found::{FoundCache, FoundRepo};
+pub use cache::directory::found::{FoundCache, FoundRepo, FoundTree};
 pub use cache::directory::import::{ImportOptions, Imported, PlainImport, Refused};
 pub use cache::directory::import_session::{ImportGuard, ImportSink};
 pub use cache::directory::verify::{StoredHash, Verification, Verified};

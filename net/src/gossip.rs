@@ -113,7 +113,7 @@ impl Gossip {
                     Some(addr) => peer.gossips_at(*addr),
                     None => {
                         peer.is_quiet();
-                        silent.extend(gossip_addr(peer.addr()));
+                        silent.extend(gossip_addr(peer.newest_addr()));
                     }
                 }
             }

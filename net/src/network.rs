@@ -166,6 +166,13 @@ impl Network {
         self.peers.all().iter().filter(|peer| peer.is_connected()).map(|peer| peer.id()).collect()
     }
 
+    /// Looks for a member that does not answer at another address.
+    pub async fn look_for(&self, node: NodeId, addr: SocketAddr) {
+        if let Some(peer) = self.peers.get(node) {
+            peer.look_at(addr).await;
+        }
+    }
+
     /// Members that may not lead the cluster. This node does not believe them who else is a member, or that
     /// the cluster was recovered.
     pub fn set_limited(&self, nodes: BTreeSet<NodeId>) {

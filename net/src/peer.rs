@@ -89,6 +89,8 @@ pub(crate) struct Peer {
     dialer: Arc<Dialer>,
     /// The address in the cluster map.
     addr: Mutex<SocketAddr>,
+    /// Where it has answered since, if that is elsewhere.
+    found: Mutex<Option<SocketAddr>>,
     light: LightEnds,
     /// `None` if gossip has never heard of it.
     gossip: Mutex<Option<Hint>>,
@@ -106,6 +108,7 @@ pub(crate) struct Peer {
     wanted: Notify,
     reconnect: Notify,
     calls: Semaphore,
+    looking: Semaphore,
     task: Mutex<Option<AbortHandle>>,
 }
 
@@ -120,6 +123,7 @@ impl Peer {
             keys: Mutex::new(vec![member.key]),
             dialer,
             addr: Mutex::new(member.addr),
+            found: Mutex::default(),
             light,
             gossip: Mutex::default(),
             state: watch::Sender::new(if is_light { State::Resting } else { State::Connecting }),
@@ -131,6 +135,7 @@ impl Peer {
             wanted: Notify::new(),
             reconnect: Notify::new(),
             calls: Semaphore::new(CALLS_PER_PEER_MAX),
+            looking: Semaphore::new(1),
             task: Mutex::default(),
         });
         let task = peer.clone();
@@ -160,6 +165,28 @@ impl Peer {
     pub(crate) fn set_addr(&self, addr: SocketAddr) {
         let old = std::mem::replace(&mut *self.addr.lock(), addr);
         if old != addr {
+            *self.found.lock() = None;
+            self.reconnect();
+        }
+    }
+
+    /// Where it most likely is.
+    pub(crate) fn newest_addr(&self) -> SocketAddr {
+        self.found.lock().unwrap_or_else(|| self.addr())
+    }
+
+    /// Looks for it at another address, if it does not answer at its own. Its key proves who answers there.
+    pub(crate) async fn look_at(&self, addr: SocketAddr) {
+        let is_missing = matches!(*self.state.borrow(), State::Connecting | State::Down);
+        if !is_missing || addr == self.addr() || addr == self.newest_addr() {
+            return;
+        }
+        // It takes the call for a reason to look for this node, which must not call back again.
+        let Ok(_one) = self.looking.try_acquire() else { return };
+        if let Ok(Ok(connection)) = timeout(CONNECT_TIMEOUT, self.greet(addr)).await {
+            info!(op = "connect", node = %self.id, %addr, "found the node at a new address");
+            *self.found.lock() = Some(addr);
+            connection.close(code::BYE, b"found");
             self.reconnect();
         }
     }
@@ -341,15 +368,16 @@ impl Peer {
 
     /// Connects and verifies the connection with a ping: a client only learns from the first reply whether
     /// the server accepts it as a member.
-    async fn dial(&self, addr: SocketAddr) -> Result<Connection> {
+    async fn greet(&self, addr: SocketAddr) -> Result<Connection> {
         let Dialer { endpoint, key, generation, .. } = &*self.dialer;
-        let work = async {
-            let keys = self.keys.lock().clone();
-            let connecting = tls::connect(endpoint, key, addr, keys, Purpose::Member, self.light)?;
-            let connection = connecting.await.map_err(rpc::lost)?;
-            generation.greet(self.id, &connection).await?;
-            Ok(connection)
-        };
+        let keys = self.keys.lock().clone();
+        let connecting = tls::connect(endpoint, key, addr, keys, Purpose::Member, self.light)?;
+        let connection = connecting.await.map_err(rpc::lost)?;
+        generation.greet(self.id, &connection).await?;
+        Ok(connection)
+    }
+
+    async fn dial(&self, addr: SocketAddr) -> Result<Connection> {
         let time_limit = async {
             sleep(CONNECT_TIMEOUT).await;
             self.state.send_replace(State::Down);
@@ -357,7 +385,7 @@ impl Peer {
         };
         tokio::select! {
             biased;
-            dialed = work => dialed,
+            dialed = self.greet(addr) => dialed,
             () = time_limit => Err(Error::new(Kind::TimedOut, "no reply")),
         }
     }
@@ -378,8 +406,13 @@ impl Peer {
             while self.is_resting() {
                 self.wanted.notified().await;
             }
-            let mut addrs = vec![self.addr()];
-            addrs.extend(self.gossip.lock().map(|hint| hint.addr).filter(|addr| *addr != addrs[0]));
+            let mut addrs = vec![self.newest_addr()];
+            let hint = self.gossip.lock().map(|hint| hint.addr);
+            for other in hint.into_iter().chain([self.addr()]) {
+                if !addrs.contains(&other) {
+                    addrs.push(other);
+                }
+            }
             let addr = addrs[turn % addrs.len()];
             let began = Instant::now();
             let dialed = tokio::select! {

@@ -59,6 +59,51 @@ pub fn for_joining(seeds: &[SocketAddr]) -> Result<SocketAddr> {
     }
 }
 
+/// Splits `HOST` or `HOST:PORT`. An IPv6 address with a port is in brackets.
+pub fn split_port(text: &str) -> (&str, Option<u16>) {
+    let split = text.rsplit_once(':').filter(|(host, _)| !host.contains(':') || host.ends_with(']'));
+    let (host, port) =
+        split.and_then(|(host, port)| Some((host, Some(port.parse().ok()?)))).unwrap_or((text, None));
+    (host.trim_matches(['[', ']']), port)
+}
+
+/// The address of this machine that an IP address, interface, subnet or host name stands for.
+pub fn parse_listen(text: &str) -> Result<SocketAddr, String> {
+    let (host, port) = split_port(text);
+    let port = port.unwrap_or(DEFAULT_PORT);
+    let on_machine =
+        || networks().into_iter().find(|n| n.interface == host || is_in_subnet(n.ip, host)).map(|n| n.ip);
+    let by_name = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+        let all = runtime.block_on(hfcache_hub::machine_addresses(host)).ok()?;
+        // Debian gives the name of a machine a loopback address.
+        let is_usable =
+            |ip: &IpAddr| ip.is_loopback() == (host == "localhost") && UdpSocket::bind((*ip, 0)).is_ok();
+        all.into_iter().find(is_usable)
+    };
+    let ip = host.parse().ok().or_else(on_machine).or_else(by_name);
+    ip.map(|ip| SocketAddr::new(ip, port)).ok_or_else(|| {
+        format!(
+            "this is no address, name, interface or subnet at which others reach this machine. It has:\n{}",
+            choices(port)
+        )
+    })
+}
+
+/// Whether `subnet` has the form `IP/BITS`, and contains this address.
+fn is_in_subnet(ip: IpAddr, subnet: &str) -> bool {
+    let Some((Ok(network), Ok(bits))) =
+        subnet.split_once('/').map(|(ip, bits)| (ip.parse(), bits.parse::<u32>()))
+    else {
+        return false;
+    };
+    match (ip, network) {
+        (IpAddr::V4(ip), IpAddr::V4(network)) => (ip.to_bits() ^ network.to_bits()).leading_zeros() >= bits,
+        (IpAddr::V6(ip), IpAddr::V6(network)) => (ip.to_bits() ^ network.to_bits()).leading_zeros() >= bits,
+        _ => false,
+    }
+}
+
 /// Lists the possible `--listen` options of this machine, one per line.
 pub fn choices(port: u16) -> String {
     choice(&networks(), port)
@@ -94,7 +139,8 @@ pub fn check_ports(listen: SocketAddr) -> Result<()> {
             at.port()
         ),
         ErrorKind::AddrNotAvailable => anyhow!(
-            "{} is not an address of this machine.\nCorrect `listen` in hfcache.toml (--listen for init and join):\n{}",
+            "{} is not an address of this machine. If the data directory is a copy from another machine that is still \
+             in use, join with a new one instead.\nCorrect `listen` in hfcache.toml (--listen for init and join):\n{}",
             at.ip(),
             choices(listen.port())
         ),
@@ -274,6 +320,22 @@ mod tests {
         let seeds = ["127.0.0.9:1", "192.0.2.1:1"].map(|s| s.parse().unwrap());
         assert_eq!(for_joining(&seeds).unwrap(), "127.0.0.1:7946".parse().unwrap());
         assert!(for_joining(&[]).is_err());
+    }
+
+    #[test]
+    fn listen_takes_addresses_names_and_subnets() {
+        let listen = |text| parse_listen(text).map(|addr| addr.to_string());
+        assert_eq!(listen("10.0.0.1:80").as_deref(), Ok("10.0.0.1:80"));
+        assert_eq!(listen("10.0.0.1").as_deref(), Ok("10.0.0.1:7946"));
+        assert_eq!(listen("fd00::1").as_deref(), Ok("[fd00::1]:7946"));
+        assert_eq!(listen("[fd00::1]:80").as_deref(), Ok("[fd00::1]:80"));
+        assert!(parse_listen("localhost:80").is_ok_and(|addr| addr.ip().is_loopback() && addr.port() == 80));
+        for network in networks() {
+            assert_eq!(parse_listen(&network.interface), Ok(SocketAddr::new(network.ip, DEFAULT_PORT)));
+        }
+        let within = |ip: &str, subnet| is_in_subnet(ip.parse().unwrap(), subnet);
+        assert!(within("10.88.3.4", "10.88.0.0/16") && within("fd00::7", "fd00::/64"));
+        assert!(!within("10.89.3.4", "10.88.0.0/16") && !within("10.88.3.4", "10.88.3.4/33"));
     }
 
     #[test]

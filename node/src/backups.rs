@@ -223,7 +223,8 @@ fn time_of(name: &str) -> Option<Timestamp> {
     parse_utc(&format!("{date}T{}", time.replace('-', ":")))
 }
 
-fn list(dir: &Path) -> Result<Vec<BackupFile>> {
+/// The backups in a directory, the oldest first.
+pub fn list(dir: &Path) -> Result<Vec<BackupFile>> {
     let mut files = Vec::new();
     for path in RealDisk.list(dir)? {
         let Some(time) = path.file_name().and_then(|name| time_of(name.to_str()?)) else { continue };

@@ -3,10 +3,13 @@
 use crate::clients;
 use crate::faults::{freeze, start_maintenance};
 use crate::seeded_rng::SeededRng;
-use crate::world::{Machine, Running, World};
+use crate::world::{DATA, Machine, Running, World};
 use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::Op;
+use hfcache_base::seam::Disk;
 use hfcache_base::{InodeId, Kind, NodeState, Result};
+use hfcache_raft::consensus::Survivor;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +21,7 @@ const DAY: i64 = 86_400;
 pub async fn inject(world: &Arc<World>, rng: &SeededRng) {
     start_maintenance(world);
     wrong_clock(world).await;
+    all_clocks_jump(world, if rng.happens(500) { 365 * DAY } else { -365 * DAY }).await;
     match world.replicas() {
         [] | [_] => {}
         // The first one is the only voter. Without it, operations fail, but sessions go on.
@@ -38,6 +42,41 @@ pub async fn inject(world: &Arc<World>, rng: &SeededRng) {
     }
 }
 
+/// A power cut damages the metadata of some replicas, but not of all. The administrator follows the manual.
+pub async fn damaged_metadata(world: &Arc<World>, rng: &SeededRng) -> Result<()> {
+    let mut replicas = Vec::from_iter(world.replicas());
+    let first = rng.below(replicas.len());
+    replicas.rotate_left(first);
+    let (survivor, damaged) = (replicas[0], &replicas[1..=rng.below(replicas.len())]);
+    let raft = Path::new(DATA).join("raft");
+    for machine in &world.machines {
+        machine.is_away(OPERATION_TIMEOUT);
+        machine.power_off();
+    }
+    let sound = Survivor::open(Arc::new(survivor.disk()), &raft)?;
+    let voters = sound.voters()?;
+    let lost = damaged.iter().filter(|machine| voters.contains(&machine.id)).count();
+    let rejoining = if lost * 2 < voters.len() {
+        drop(sound);
+        damaged
+    } else if world.light_members().is_empty() {
+        sound.recover(survivor.id).await?;
+        &replicas[1..]
+    } else {
+        // After a recovery, light members have to join again, which they cannot do here.
+        drop(sound);
+        &[]
+    };
+    tracing::info!(survivor = %survivor.id, lost, rejoining = rejoining.len(), "a power cut has damaged metadata");
+    for machine in rejoining {
+        let disk = machine.disk();
+        disk.list(&raft)?.iter().try_for_each(|file| disk.remove(&raft.join(file)))?;
+        disk.sync_dir(&raft)?;
+    }
+    world.machines.iter().for_each(|machine| world.restart(machine, true));
+    Ok(())
+}
+
 /// The clock of the leader is a day ahead, until somebody sets it right.
 async fn wrong_clock(world: &World) {
     let leader = world.running().values().find_map(|node| node.meta.status().leader);
@@ -46,6 +85,21 @@ async fn wrong_clock(world: &World) {
     machine.clock.set_ahead(DAY);
     tokio::time::sleep(TIMEOUT).await;
     machine.clock.set_ahead(0);
+}
+
+/// The time server is wrong for a moment. The cluster time must not follow.
+async fn all_clocks_jump(world: &World, seconds: i64) {
+    tracing::info!(seconds, "all wall clocks jump");
+    let time = || world.states().values().find_map(|node| node.time());
+    let before = time();
+    world.machines.iter().for_each(|machine| machine.clock.set_ahead(seconds));
+    tokio::time::sleep(TIMEOUT).await;
+    if let Some((before, after)) = before.zip(time())
+        && Duration::from_nanos(after.0.abs_diff(before.0)) > Duration::from_hours(100 * 24)
+    {
+        world.wrong(|| format!("the cluster time has jumped from {before:?} to {after:?}"));
+    }
+    world.machines.iter().for_each(|machine| machine.clock.set_ahead(0));
 }
 
 /// A node begins to leave while another one is down, and stays after all.

@@ -2,12 +2,12 @@
 //! holders are the real ones; the network is a model. Time passes in ticks, in which each node can send one
 //! cell and receive one. Small messages take no time.
 
-use hfcache_base::limits::{CELL, CHUNK_TARGET};
+use hfcache_base::limits::{CELL, CHUNK_TARGET, Tuning};
 use hfcache_base::placement::mix;
 use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{ChunkId, NodeId};
 use hfcache_files::{Prefetches, Readahead};
-use hfcache_storage::{ARRIVAL_TIMEOUT, CellId, CellReaders, NodeInDomain, SHARING};
+use hfcache_storage::{ARRIVAL_TIMEOUT, CellId, CellReaders, CellWindow, NodeInDomain, SHARING};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::time::Duration;
@@ -17,8 +17,8 @@ const TICK: Duration = Duration::from_nanos(CELL as u64 * 8);
 const RACK: usize = 40;
 /// How many cells cross the link of a rack in a tick: a quarter of what its nodes could send.
 const RACK_LINK: usize = RACK / 4;
-/// Data shards of a chunk.
-const SHARES: usize = 4;
+/// Most data shards of a chunk.
+const SHARES_MAX: usize = 4;
 const CHUNK: usize = (CHUNK_TARGET / CELL) as usize;
 /// How many cells the kernel asks for at once.
 const KERNEL_AHEAD: usize = 4;
@@ -35,6 +35,8 @@ pub struct Load {
     pub files: usize,
     /// Of each file.
     pub cells: usize,
+    /// Otherwise, readers only have the newest cells, in memory.
+    pub has_disks: bool,
 }
 
 pub struct Outcome {
@@ -43,6 +45,8 @@ pub struct Outcome {
     /// The most copies of the model that a node has sent, and that have entered a rack.
     pub sent: f64,
     pub entered: f64,
+    /// The copies that the holders have sent together.
+    pub from_holders: f64,
     /// How often a reader gave up waiting for another one.
     pub timeouts: usize,
     /// Calls to holders, for each reader and chunk.
@@ -51,8 +55,9 @@ pub struct Outcome {
 
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { time, sent, entered, timeouts, calls } = self;
+        let Self { time, sent, entered, from_holders, timeouts, calls } = self;
         write!(f, "{time:.2} times size ÷ link speed; {calls:.2} calls to holders for a chunk; ")?;
+        write!(f, "the holders sent {from_holders:.2} copies; ")?;
         write!(f, "a node sent up to {sent:.2} copies, {entered:.2} entered a rack; {timeouts} timeouts")
     }
 }
@@ -61,7 +66,8 @@ impl fmt::Display for Outcome {
 enum State {
     Missing,
     Requested,
-    Here,
+    /// It came after so many others.
+    Here(usize),
 }
 
 #[derive(Clone, Copy)]
@@ -87,6 +93,14 @@ struct Node {
     /// Who waits for its cells.
     queue: VecDeque<Request>,
     sent: usize,
+    requested: usize,
+    received: usize,
+}
+
+impl Node {
+    fn has_received(&self, cell: usize) -> bool {
+        matches!(self.cells[cell], State::Here(_))
+    }
 }
 
 struct Cluster {
@@ -106,13 +120,17 @@ impl Load {
         self.files * self.cells
     }
 
+    fn shares(&self) -> usize {
+        SHARES_MAX.min(self.holders - 1)
+    }
+
     fn holder(&self, cell: usize) -> usize {
-        (mix((cell / CHUNK) as u64) as usize % self.holders + cell % SHARES) % self.holders
+        (mix((cell / CHUNK) as u64) as usize % self.holders + cell % self.shares()) % self.holders
     }
 
     pub fn simulate(self) -> Outcome {
         let node = |number| {
-            let state = if number < self.holders { State::Here } else { State::Missing };
+            let state = if number < self.holders { State::Here(0) } else { State::Missing };
             Node { cells: vec![state; self.size()], ..Node::default() }
         };
         let racks = self.nodes.div_ceil(RACK);
@@ -134,6 +152,7 @@ impl Load {
             time: copies(Some(cluster.now as usize)),
             sent: copies(cluster.nodes.iter().map(|node| node.sent).max()),
             entered: copies(cluster.entered.iter().copied().max()),
+            from_holders: copies(Some(cluster.nodes[..self.holders].iter().map(|node| node.sent).sum())),
             timeouts: cluster.timeouts,
             calls: copies(Some(cluster.calls * CHUNK)) / (self.nodes - self.holders) as f64,
         }
@@ -165,7 +184,7 @@ impl Cluster {
         let bytes = |cells: usize| cells as u64 * u64::from(CELL);
         loop {
             let node = &mut self.nodes[number];
-            while node.read < node.asked && node.cells[node.read] == State::Here {
+            while node.read < node.asked && node.has_received(node.read) {
                 node.read += 1;
             }
             let file = node.read / per_file * per_file;
@@ -186,18 +205,21 @@ impl Cluster {
                 if ahead.spread > 0 {
                     end = end.next_multiple_of(CHUNK).min(file + per_file);
                 }
+                if !self.load.has_disks {
+                    end = end.min(cell + Tuning::get().ahead_in_memory(1)).max(start);
+                }
                 for cell in start..end {
                     let is_queued = if node.whole.contains_key(&(cell / CHUNK)) {
                         node.prefetches.add_next(cell)
                     } else {
-                        node.prefetches.add(cell, ahead.spread, number as u64)
+                        node.prefetches.add(cell, ahead.spread_in(bytes(per_file)), number as u64)
                     };
                     assert!(is_queued, "a file fits into the queue");
                     if ahead.spread > 0 && cell % CHUNK == 0 && cell + CHUNK <= end {
                         node.whole.insert(cell / CHUNK, None);
                     }
                 }
-                node.readahead.reached(&ahead, ahead.range.end.max(bytes(end - file)));
+                node.readahead.reached(&ahead, bytes(end - file));
             }
             self.request(number, cell, false);
         }
@@ -217,7 +239,8 @@ impl Cluster {
             return false;
         }
         self.nodes[reader].cells[cell] = State::Requested;
-        let other = self.source(reader, cell);
+        self.nodes[reader].requested += 1;
+        let other = self.source(reader, cell).filter(|other| !self.has_dropped(other.0 as usize, cell));
         let source = other.map_or(self.load.holder(cell), |node| node.0 as usize);
         if other.is_some() {
             self.nodes[reader].shared = Some(self.now);
@@ -227,6 +250,12 @@ impl Cluster {
         true
     }
 
+    fn has_dropped(&self, node: usize, cell: usize) -> bool {
+        let node = &self.nodes[node];
+        let is_old = |position| node.received - position > Tuning::get().in_memory();
+        !self.load.has_disks && matches!(node.cells[cell], State::Here(position) if is_old(position))
+    }
+
     /// `None`: the holder.
     fn source(&mut self, reader: usize, cell: usize) -> Option<NodeId> {
         let id = CellId { chunk: ChunkId((cell / CHUNK) as u64), number: (cell % CHUNK) as u32 };
@@ -234,11 +263,17 @@ impl Cluster {
         let racks = &self.racks;
         let placed =
             |node: usize| NodeInDomain { node: NodeId(node as u64), domain: &racks[node % racks.len()] };
+        let window = CellWindow {
+            requested: self.nodes[reader].requested as u64,
+            kept: Tuning::get().passed_on_from_memory() as u32,
+        };
+        let asker = (placed(reader), (!self.load.has_disks).then_some(window));
+        let shares = self.load.shares();
         if let Some(sources) = self.nodes[reader].whole.get_mut(&(cell / CHUNK)) {
             let first = self.load.holder(cell / CHUNK * CHUNK);
             let sources = sources.get_or_insert_with(|| {
                 self.calls += 1;
-                self.holders[first].sources((id.chunk, SHARES), placed(first), placed(reader), now)
+                self.holders[first].sources((id.chunk, shares), placed(first), asker, now)
             });
             if let Some(source) = sources[cell % sources.len()] {
                 return Some(source);
@@ -246,7 +281,7 @@ impl Cluster {
         }
         self.calls += 1;
         let holder = self.load.holder(cell);
-        self.holders[holder].source((id, SHARES), placed(holder), placed(reader), now)
+        self.holders[holder].source((id, shares), placed(holder), asker, now)
     }
 
     /// Who has waited too long for this node asks the holder.
@@ -271,7 +306,7 @@ impl Cluster {
             let from = self.rack_of(number);
             let has_link = |to| from == to || leaving[from] < RACK_LINK && entering[to] < RACK_LINK;
             let can_send = |&Request { reader, cell, .. }: &Request| {
-                !is_receiving[reader] && node.cells[cell] == State::Here && has_link(self.rack_of(reader))
+                !is_receiving[reader] && node.has_received(cell) && has_link(self.rack_of(reader))
             };
             let at = node.queue.iter().position(can_send);
             let Some(request) = at.and_then(|at| self.nodes[number].queue.remove(at)) else { continue };
@@ -286,7 +321,9 @@ impl Cluster {
             sent.push(request);
         }
         for Request { reader, cell, since, is_prefetch } in sent {
-            self.nodes[reader].cells[cell] = State::Here;
+            let node = &mut self.nodes[reader];
+            node.cells[cell] = State::Here(node.received);
+            node.received += 1;
             if is_prefetch {
                 self.nodes[reader].prefetches.end(Some(TICK * (self.now - since)));
             }
@@ -302,9 +339,17 @@ mod tests {
     #[test]
     fn two_hundred_nodes_load_a_model_nearly_as_fast_as_one() {
         for holders in [8, 50] {
-            let outcome = Load { nodes: 200, holders, files: 1, cells: 2_048 }.simulate();
+            let outcome = Load { nodes: 200, holders, files: 1, cells: 2_048, has_disks: true }.simulate();
             assert!(outcome.time < 1.3 && outcome.entered < 1.1, "{holders} holders: {outcome}");
             assert!(outcome.calls < 2.0, "{holders} holders: {outcome}");
+        }
+    }
+
+    #[test]
+    fn the_holders_send_a_model_twice_even_if_the_readers_have_no_disks() {
+        for (readers, files, cells) in [(8, 8, 128), (200, 1, 768)] {
+            let outcome = Load { nodes: 3 + readers, holders: 3, files, cells, has_disks: false }.simulate();
+            assert!(outcome.from_holders < 2.1, "{readers} readers: {outcome}");
         }
     }
 }

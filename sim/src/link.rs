@@ -1,5 +1,5 @@
 //! One program reads a cold file over a fast link with a long delay, and then writes one. The files and the
-//! limits of [`Tuning`] are the real ones. The link is a model, and processors and disks take no time.
+//! limits of [`Tuning`] are the real ones. The link and the disk for copies are models, and processors take no time.
 
 use crate::clock::SimClock;
 use crate::mini::chunks::Store;
@@ -15,14 +15,16 @@ use hfcache_files::{Files, FilesOptions, OpenMode, Position, WriteFlags};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
 const GBIT: f64 = 200.0;
 const ROUND_TRIP: Duration = Duration::from_millis(2);
+/// What the disk for copies writes: one NVMe device.
+const DISK_GBIT: f64 = 16.0;
 const HOLDERS: usize = 3;
 const SIZE: u64 = 16 * GIB;
 const WRITTEN: u64 = 2 * GIB;
@@ -35,6 +37,8 @@ const SLOW_MOTION: u32 = 10;
 pub struct LinkUse {
     /// Requested from holders and not yet received.
     pub most_mib_in_flight: usize,
+    /// Received, and not yet dropped.
+    pub most_mib_in_memory: usize,
     pub gbit_per_second: f64,
     /// The same for the writer, with parity.
     pub most_mib_unsynced: usize,
@@ -45,7 +49,11 @@ struct Link {
     /// To each holder. Each carries one cell at a time.
     connections: [Semaphore; HOLDERS],
     busy_until: Mutex<Instant>,
+    disk_busy_until: Mutex<Instant>,
     most_in_flight: Mutex<usize>,
+    /// Cells that the reader has not dropped yet.
+    in_memory: Mutex<Vec<Weak<()>>>,
+    most_in_memory: AtomicUsize,
     unsynced: AtomicUsize,
     most_unsynced: AtomicUsize,
     cell: Bytes,
@@ -59,6 +67,17 @@ impl Link {
         let mut busy_until = self.busy_until.lock();
         *busy_until = (Instant::now() + ROUND_TRIP * SLOW_MOTION).max(*busy_until) + transfer * SLOW_MOTION;
         *busy_until
+    }
+}
+
+struct Counted {
+    bytes: Bytes,
+    alive: Arc<()>,
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 
@@ -77,7 +96,23 @@ impl Chunks for Link {
             self.call(range.len())
         };
         sleep_until(arrival).await;
-        Ok(Fetched { data: self.cell.slice(..range.len()), from_disk: 0, crc: None })
+        let cell = Counted { bytes: self.cell.slice(..range.len()), alive: Arc::default() };
+        let mut in_memory = self.in_memory.lock();
+        in_memory.retain(|cell| cell.strong_count() > 0);
+        in_memory.push(Arc::downgrade(&cell.alive));
+        self.most_in_memory.fetch_max(in_memory.len(), Relaxed);
+        Ok(Fetched { data: Bytes::from_owner(cell), from_disk: 0, crc: None })
+    }
+
+    async fn fill(&self, file: Arc<dyn LocalFile>, cell: Fetched, offset: u64, direct: bool) -> Result<()> {
+        let written = {
+            let transfer = Duration::from_secs_f64(cell.data.len() as f64 * 8e-9 / DISK_GBIT);
+            let mut busy_until = self.disk_busy_until.lock();
+            *busy_until = Instant::now().max(*busy_until) + transfer * SLOW_MOTION;
+            *busy_until
+        };
+        sleep_until(written).await;
+        file.fill_fetched(&cell, offset, direct)
     }
 
     fn local(&self, _: LocalKey, _: u64) -> Result<Arc<dyn LocalFile>> {
@@ -165,7 +200,10 @@ pub async fn measure(in_flight: usize) -> Result<LinkUse> {
     let link = Arc::new(Link {
         connections: std::array::from_fn(|_| Semaphore::new(Tuning::get().connections)),
         busy_until: Mutex::new(began),
+        disk_busy_until: Mutex::new(began),
         most_in_flight: Mutex::new(0),
+        in_memory: Mutex::default(),
+        most_in_memory: AtomicUsize::new(0),
         unsynced: AtomicUsize::new(0),
         most_unsynced: AtomicUsize::new(0),
         store: Arc::clone(&world.store),
@@ -196,6 +234,7 @@ pub async fn measure(in_flight: usize) -> Result<LinkUse> {
     files.fsync(&handle).await?;
     Ok(LinkUse {
         most_mib_in_flight: *link.most_in_flight.lock(),
+        most_mib_in_memory: link.most_in_memory.load(Relaxed),
         gbit_per_second,
         most_mib_unsynced: link.most_unsynced.load(Relaxed) >> 20,
         written_gbit_per_second: gbit_since(began, WRITTEN * 3 / 2),

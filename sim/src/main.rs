@@ -107,7 +107,7 @@ fn main() -> Result<ExitCode> {
 }
 
 fn broadcast() -> bool {
-    let outcome = Load { nodes: 1_000, holders: 8, files: 30, cells: 4_451 }.simulate();
+    let outcome = Load { nodes: 1_000, holders: 8, files: 30, cells: 4_451, has_disks: true }.simulate();
     println!("{outcome}");
     outcome.time <= 1.3
 }

@@ -185,6 +185,17 @@ async fn work(world: &Arc<World>, rng: &SeededRng, plan: Plan) -> Result<(usize,
         run_with_faults(world, client_log, |id| client("later client", id), accidents::inject(world, rng))
             .await;
     }
+    // The clients have stopped, because a recovery may lose what only the damaged replicas had.
+    if world.first_wrong().is_none() && rng.happens(500) {
+        if let Some(reason) = different_states(&world.states()).await {
+            world.wrong(|| reason);
+        }
+        if let Err(e) = accidents::damaged_metadata(world, rng).await {
+            world.wrong(|| format!("cannot mend damaged metadata: {e}"));
+        }
+        recover(world, "the nodes", not_ready).await;
+        recover(world, "the data", not_whole).await;
+    }
     let is_acknowledged = |operation: &&Operation| matches!(operation.outcome, Outcome::Ok(_));
     let operations = client_log.operations.lock().iter().filter(is_acknowledged).count()
         + client_log.increments.lock().len();

@@ -110,6 +110,14 @@ impl Machine {
         *self.disk.lock() = SimDisk::default();
     }
 
+    /// It loses power. Returns its disk, on which an administrator can work before the next start.
+    pub fn power_off(&self) -> SimDisk {
+        self.kill();
+        let disk = self.disk().restarted(Power::default(), Some(&self.rng));
+        *self.disk.lock() = disk.clone();
+        disk
+    }
+
     /// What is on its disk.
     pub fn shards(&self) -> Result<Vec<ShardKey>> {
         let disk = Arc::new(self.disk());
@@ -201,6 +209,21 @@ impl ChangeSink for ClosedSessions {
     }
 
     fn replaced(&self) {}
+}
+
+/// Tells a replica the cluster time, as a node asks its leader for it.
+async fn follow_time(world: Weak<World>, replica: Weak<Consensus>) -> Option<()> {
+    loop {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let leader = replica.upgrade()?.status().leader;
+        let time = world
+            .upgrade()?
+            .states()
+            .into_iter()
+            .find(|(id, _)| Some(*id) == leader)
+            .and_then(|(_, leader)| leader.time());
+        time.into_iter().zip(replica.upgrade()).for_each(|(time, replica)| replica.hear_time(time));
+    }
 }
 
 /// The join token of all nodes but the first.
@@ -407,6 +430,11 @@ impl World {
         *machine.session.lock() = None;
         meta.subscribe(Arc::new(ClosedSessions(Arc::downgrade(self))));
         self.watch(machine, power, &member);
+        if let Some(consensus) = &consensus {
+            let power = power.clone();
+            let follow = follow_time(Arc::downgrade(self), Arc::downgrade(consensus));
+            tokio::spawn(async move { power.run(follow).await });
+        }
         let mut options = StoreOptions::new(DATA.into(), disk, net.clone(), clock.clone(), rng);
         options.reserve = 64 * MIB;
         options.copies_floor = GIB / 4;

@@ -22,7 +22,7 @@ mod survey;
 mod transfer;
 mod upkeep;
 
-pub use copies::{CopyDir, CopyStore, CopyStoreOptions, EvictionInfo, EvictionPriority};
+pub use copies::{CheckMount, CopyDir, CopyStore, CopyStoreOptions, EvictionInfo, EvictionPriority};
 pub use format::codec::encode;
 pub use format::condition::{Condition, RedundancyCheck, wanted};
 pub use format::shard::{HEADER_LARGE, HEADER_SMALL, Header, ShardKey};
@@ -40,7 +40,7 @@ pub use store::{PriorityOf, Store, StoreOptions};
 pub use survey::chunk_counts::SchemeCounts;
 pub use survey::fsck::{Findings, Held, Located, fsck, locate};
 pub use survey::losses::{Losses, losses, serve_stopped};
-pub use transfer::pass_on::{ARRIVAL_TIMEOUT, CellId, CellReaders, NodeInDomain, SHARING};
+pub use transfer::pass_on::{ARRIVAL_TIMEOUT, CellId, CellReaders, CellWindow, NodeInDomain, SHARING};
 pub use transfer::put::scheme_for;
 pub use transfer::service::{Reply, Request, ShardService};
 pub use upkeep::scrub::ScrubProgress;

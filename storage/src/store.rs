@@ -1,6 +1,6 @@
 //! The chunk store of one node: connects the parts and implements [`Chunks`] for the mount.
 
-use crate::copies::{CopyDir, CopyStore, CopyStoreOptions, EvictionInfo, EvictionPriority};
+use crate::copies::{CheckMount, CopyDir, CopyStore, CopyStoreOptions, EvictionInfo, EvictionPriority};
 use crate::local::LocalShards;
 use crate::local::files::ShardFiles;
 use crate::local::pool::IoPool;
@@ -70,6 +70,7 @@ pub struct StoreOptions {
     pub copies_floor: u64,
     /// Further directories for copies.
     pub copy_dirs: Vec<CopyDir>,
+    pub check_mount: CheckMount,
     /// See [`CopyStoreOptions::salt`].
     pub salt: u64,
     /// How much the copies of the files in a directory matter.
@@ -107,6 +108,7 @@ impl StoreOptions {
             copies_size: u64::MAX,
             copies_floor: 1_024 * MIB,
             copy_dirs: Vec::new(),
+            check_mount: Box::new(|_| Ok(())),
             salt: 0,
             priority: Box::new(|_, _| EvictionPriority::Ordinary),
             throttle: UpkeepThrottle::default(),
@@ -172,7 +174,7 @@ impl Store {
 
     async fn start_parts(options: StoreOptions) -> Result<Arc<Self>> {
         let StoreOptions { dir, disks, storage, disk, net, clock, rng, priority, .. } = options;
-        let StoreOptions { copies_size, copy_dirs, salt, .. } = options;
+        let StoreOptions { copies_size, copy_dirs, check_mount, salt, .. } = options;
         let StoreOptions {
             threads,
             reserve,
@@ -189,8 +191,15 @@ impl Store {
         let readers = pool.clone();
         let shards_clock = clock.clone();
         let primary = CopyDir { path: dir.join("hot"), size: copies_size, keep_free: copies_floor };
-        let copy_store =
-            CopyStoreOptions { primary, others: copy_dirs, reserve: 2 * reserve, salt, scrub, continues };
+        let copy_store = CopyStoreOptions {
+            primary,
+            others: copy_dirs,
+            check_mount,
+            reserve: 2 * reserve,
+            salt,
+            scrub,
+            continues,
+        };
         let staging_disk = disk.clone();
         let staging = (dir.clone(), copy_store.reserve);
         let open = move || {
@@ -478,6 +487,10 @@ impl Chunks for Store {
         self.holders.is_overloaded()
     }
 
+    fn in_memory(&self, chunk: ChunkRef, range: &Range<u32>, cell: &Arc<Fetched>) {
+        self.holders.received.in_memory(chunk, range, cell);
+    }
+
     fn arrived(&self, chunk: ChunkRef, range: &Range<u32>, file: &Arc<dyn LocalFile>, at: u64) {
         self.holders.received.arrived(chunk, range, file, at);
     }
@@ -499,7 +512,7 @@ impl Chunks for Store {
     }
 
     fn not_kept(&self, chunk: ChunkRef, range: &Range<u32>) {
-        self.holders.received.failed(chunk, range);
+        self.holders.received.not_kept(chunk, range);
     }
 
     fn stage(&self) -> Result<Arc<dyn LocalFile>> {

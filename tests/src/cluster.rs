@@ -29,7 +29,7 @@ static ADDRESSES: AtomicU32 = AtomicU32::new(0);
 
 /// A loopback address that nobody else uses. All of 127/8 is this machine, so ports never clash, not even
 /// with other test processes. Ephemeral ports are no problem, because they are bound on other addresses.
-fn fresh_loopback() -> IpAddr {
+pub fn fresh_loopback() -> IpAddr {
     let n = ADDRESSES.fetch_add(1, Ordering::Relaxed);
     let pid = std::process::id();
     let low = u8::try_from(n % 250 + 1).expect("at most 250");

@@ -42,5 +42,5 @@ pub use page::Page;
 pub use procedure::Procedure;
 pub use prometheus::Prometheus;
 pub use site::{ansible, certificates, debian, machine, netns};
-pub use sys::{listing, mounts, xattr};
+pub use sys::{listing, mounts, wall_clock, xattr};
 pub use wait::{eventually, within};

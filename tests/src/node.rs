@@ -88,6 +88,22 @@ impl Node {
         self.addr
     }
 
+    /// Gives the stopped node another address.
+    pub fn move_to(&mut self, addr: SocketAddr) {
+        self.addr = addr;
+        self.set(&format!("listen={addr}"));
+    }
+
+    /// Changes a setting, given as `KEY=VALUE`, for the next start.
+    pub fn set(&self, setting: &str) {
+        self.call_ok(&["config", "set", setting, "--data", &self.data_arg()]);
+    }
+
+    /// Lets the wall clock of the running daemon be so far ahead. No other program is affected.
+    pub fn shift_clock(&self, seconds: i64) {
+        crate::wall_clock::shift(self.pid().expect("the node is running"), seconds);
+    }
+
     /// The address of its Hub endpoint. On loopback, each node has its own.
     pub fn hub(&self) -> SocketAddr {
         let own = Some(self.addr.ip()).filter(IpAddr::is_loopback);

@@ -2,6 +2,7 @@
 
 pub mod listing;
 pub mod mounts;
+pub mod wall_clock;
 pub mod xattr;
 
 use std::ffi::CString;

@@ -45,6 +45,21 @@ impl Tuning {
         self.in_flight / 4
     }
 
+    /// Cells that stay in memory because no disk has taken them, for this node and for others.
+    pub const fn in_memory(self) -> usize {
+        self.in_flight * 3
+    }
+
+    /// Those of them that other nodes can count on. The rest makes up for requests that are on their way.
+    pub const fn passed_on_from_memory(self) -> usize {
+        self.in_memory() - self.in_flight / 2
+    }
+
+    /// How far a reader whose cells no disk takes may fetch ahead, if there are so many readers.
+    pub fn ahead_in_memory(self, readers: usize) -> usize {
+        (self.in_memory() * 2 / 3 / readers.max(4)).max(2)
+    }
+
     /// Only the first call has an effect.
     pub fn choose(self) {
         CHOSEN.get_or_init(|| self);

@@ -372,6 +372,8 @@ pub enum Op {
         subject: Subject,
         dir: InodeId,
     },
+    /// Sets the cluster time back, after wrong clocks have moved it far ahead. Nothing else ever does.
+    SetTimeBack(Timestamp),
 }
 
 /// Decisions of a session, in order, and directories that it returns after them.
@@ -480,6 +482,7 @@ impl Op {
             Self::AddLight { .. } => ("add light member", Feature::LightMembers, Read, Other),
             Self::MakeLight(_) => ("make light member", Feature::LightMembers, All, Other),
             Self::ReserveQuota { .. } => ("reserve quota", Feature::QuotaReservations, Mount, Other),
+            Self::SetTimeBack(_) => ("set time back", Feature::TimeGoesBack, All, Other),
         };
         OpInfo { name, feature, needs, effect }
     }

@@ -4,7 +4,7 @@ use crate::interval::IntervalSet;
 use crate::meta::{Attr, ChunkRef, Content};
 use crate::placement::mix;
 use crate::seam::Space;
-use crate::{ChunkId, Error, InodeId, Kind, Result};
+use crate::{ChunkId, Error, InodeId, Kind, Result, blocking};
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::any::Any;
@@ -113,6 +113,12 @@ pub trait Chunks: Send + Sync + 'static {
     /// Reads verified bytes of a chunk. Cell-aligned ranges are cheapest. Fails with [`crate::Kind::Corrupt`]
     /// if too few shards are intact; [`crate::Kind::Unavailable`] if too few holders respond.
     async fn get(&self, chunk: ChunkRef, range: Range<u32>) -> Result<Fetched>;
+    /// Other nodes may read these bytes of a chunk from memory, until the caller drops them.
+    fn in_memory(&self, _chunk: ChunkRef, _range: &Range<u32>, _cell: &Arc<Fetched>) {}
+    /// Writes fetched bytes to a local file without blocking the caller. See [`LocalFile::fill_fetched`].
+    async fn fill(&self, file: Arc<dyn LocalFile>, cell: Fetched, offset: u64, direct: bool) -> Result<()> {
+        blocking::run(move || file.fill_fetched(&cell, offset, direct)).await
+    }
     /// Bytes of a chunk are in this local file now, where other nodes may read them.
     fn arrived(&self, _chunk: ChunkRef, _range: &Range<u32>, _file: &Arc<dyn LocalFile>, _offset: u64) {}
     /// They will not be in a local file.

@@ -2,6 +2,7 @@
 //! data and run out of space; unsynced data may be lost in a crash.
 
 use crate::Result;
+use crate::buffer::Buffer;
 use bytes::Bytes;
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
@@ -27,6 +28,12 @@ pub trait DiskFile: Send + Sync {
         bytes.truncate(got);
         Ok(bytes.into())
     }
+    /// Like [`DiskFile::read_at`], into a buffer that is reused.
+    fn read_pooled(&self, offset: u64, len: usize) -> Result<Bytes> {
+        let mut buffer = Buffer::take(len);
+        let got = self.read_at(&mut buffer, offset)?;
+        Ok(buffer.into_bytes().slice(..got))
+    }
     /// Writes all of `data`. If it fails, some of it may have been written.
     fn write_at(&self, data: &[u8], offset: u64) -> Result<()>;
     /// Like [`DiskFile::write_at`], for bytes that are not read soon. They may bypass the page cache.
@@ -46,6 +53,10 @@ pub trait DiskFile: Send + Sync {
     fn set_len(&self, len: u64) -> Result<()>;
     /// Appends this many zeros and reserves their space.
     fn extend(&self, by: u64) -> Result<()>;
+    /// Reserves the space of a range within the file, if the file system can. The content stays the same.
+    fn allocate(&self, _offset: u64, _len: u64) -> Result<()> {
+        Ok(())
+    }
     /// Frees the space of a range, which then reads as zeros. [`crate::Kind::NotSupported`] if the file
     /// system cannot.
     fn punch(&self, offset: u64, len: u64) -> Result<()>;

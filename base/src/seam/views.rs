@@ -18,6 +18,9 @@ pub const PRIVATE: &str = ".snapshots";
 /// Inode numbers from this one on are not stored. A mount gives them to what only exists in a view.
 pub const FIRST_INODE: InodeId = InodeId(0x70 << 56);
 
+/// In the directory of the cache: each repository as `ORG/NAME`. Like a view, it is neither stored nor listed.
+pub const BY_NAME: &str = ".by-name";
+
 const VIEW_PREFIX: &str = ".uid-";
 
 /// What the list of a commit has at a path, whether that is in the cache yet or not.
@@ -36,6 +39,8 @@ pub trait Published: Send + Sync + 'static {
     async fn listed(&self, repo: &str, commit: &str, path: &str) -> Result<Listed>;
     /// Whether the view of this user has the snapshot of a commit, or without a commit, any snapshot.
     async fn is_shown(&self, repo: &str, commit: Option<&str>, uid: u32) -> Result<bool>;
+    /// The commit of a branch, if the cache has that.
+    async fn commit_of(&self, repo: &str, branch: &str) -> Result<Option<String>>;
     /// Whether a file is in a managed cache.
     fn is_managed(&self, view: &dyn View, ino: InodeId) -> bool;
     /// Whether it is also a published file, or the list of a commit.
@@ -62,11 +67,11 @@ pub fn view_owner(name: &[u8]) -> Option<u32> {
     (uid != u32::MAX && view_name(uid).as_bytes() == name).then_some(uid)
 }
 
-/// The place in the cache that a path in a user's view of it shows. Other paths stay as they are.
+/// The place in the cache that a path in a user's view of it shows, or a resolved path in [`BY_NAME`]. Other paths stay as they are.
 pub fn outside_view(path: &Path) -> PathBuf {
     let mut plain = PathBuf::new();
     for name in path {
-        if !(plain.ends_with("hub") && view_owner(name.as_encoded_bytes()).is_some()) {
+        if !(plain.ends_with("hub") && (name == BY_NAME || view_owner(name.as_encoded_bytes()).is_some())) {
             plain.push(name);
         }
     }

@@ -3,23 +3,18 @@
 //! later.
 
 use super::readahead::Ahead;
-use super::unwritten::Unwritten;
 use super::write_throttle::WriteMode;
 use super::{Cell, Committed};
 use crate::env::overload::OVERLOAD_MAX;
 use crate::env::{CHUNK_TIMEOUT, Env, Wanted};
 use hfcache_base::limits::{CELL, COPY_MAX, Tuning};
 use hfcache_base::seam::Fetched;
-use hfcache_base::{Backoff, Error, Kind, Result, blocking};
+use hfcache_base::{Backoff, Error, Kind, Result};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::{SemaphorePermit, watch};
+use tokio::sync::watch;
 
-/// How often a cell that waits for its turn to be written checks whether the disk is slow.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// So many readers can read ahead at full speed without a local file.
-const READERS_WITHOUT_COPY: usize = 8;
 /// How long a cell that was fetched ahead waits in memory for its reader.
 const READY_TTL: Duration = Duration::from_secs(5);
 
@@ -115,7 +110,9 @@ impl Committed {
             end = self.extents(&(end - 1..end)).last().map_or(end, |extent| extent.end().min(self.size()));
         }
         if self.local(env).is_none() || env.unwritten.has_cells_of(self.attr.ino) {
-            end = end.min(offset + (Unwritten::most() / READERS_WITHOUT_COPY) as u64 * u64::from(CELL));
+            end = end.min(
+                offset + Tuning::get().ahead_in_memory(env.unwritten.readers()) as u64 * u64::from(CELL),
+            );
         }
         let range = ahead.range.start..end.max(ahead.range.start);
         if range.is_empty() {
@@ -131,7 +128,7 @@ impl Committed {
                 let is_queued = if is_whole && number > 0 {
                     queue.add_next(wanted)
                 } else {
-                    queue.add(wanted, ahead.spread, seed)
+                    queue.add(wanted, ahead.spread_in(self.size()), seed)
                 };
                 if !is_queued {
                     reached = cell.file.start.max(range.start);
@@ -179,19 +176,19 @@ impl Committed {
         let result = self.fetch_cell(&env, &cell).await;
         env.reader_fetches.fetch_sub(has_reader.into(), Ordering::Relaxed);
         let took = env.clock.now().since(began);
-        let make_way = || {
-            if let Reason::Ahead(mut prefetch) = reason {
-                prefetch.took = Some(took);
-                drop(prefetch);
-                start_prefetches(&env);
-            }
-        };
+        if let Reason::Ahead(mut prefetch) = reason {
+            prefetch.took = Some(took);
+            drop(prefetch);
+            start_prefetches(&env);
+        }
         let FetchResult::Fetched(fetched) = result.clone() else {
             // Who reads again after a failure must not find it here.
             drop(pending_fetch);
             send.send_replace(Some(result));
-            return make_way();
+            return;
         };
+        let in_memory = Arc::new(fetched.clone());
+        env.chunks.in_memory(cell.chunk, &cell.range, &in_memory);
         let room = if is_ahead { env.ready.try_acquire().ok() } else { None };
         let ready = room.map(|room| (room, self.ready.add(at, fetched.data.clone())));
         let is_ready = ready.is_some();
@@ -200,17 +197,24 @@ impl Committed {
         let content = Arc::downgrade(&self);
         let env = &env;
         let write = async move {
-            let place = turn_to_write(env).await;
-            make_way();
-            let is_kept = place.is_some() && self.write_in_turn(env, &cell, fetched, is_ready).await;
+            // A cell that waited for its turn would take memory, or keep the next one from being fetched.
+            let place = self.local(env).and_then(|_| env.writes.try_acquire().ok());
+            let written = match place {
+                Some(_place) => self.write_in_turn(env, &cell, fetched, is_ready).await,
+                None => Err(Kind::TimedOut.into()),
+            };
+            let is_kept = self.has(env, &cell);
             if is_kept {
                 drop(pending_fetch);
             } else {
                 env.chunks.not_kept(cell.chunk, &cell.range);
-                env.unwritten.add(self.attr.ino, pending_fetch);
+                env.unwritten.add((self.attr.ino, at), (pending_fetch, in_memory), &env.clock);
             }
             if has_reader {
-                self.fill_gaps_later(env, place.is_none().then_some(cell.file));
+                self.fill_gaps_later(
+                    env,
+                    written.is_err_and(|e| e.kind() == Kind::TimedOut).then_some(cell.file),
+                );
             }
             self.writing.send_modify(|cells| *cells -= 1);
             drop(send);
@@ -227,7 +231,7 @@ impl Committed {
     }
 
     /// `is_ready`: its reader gets it from memory.
-    async fn write_in_turn(&self, env: &Env, cell: &Cell, fetched: Fetched, is_ready: bool) -> bool {
+    async fn write_in_turn(&self, env: &Env, cell: &Cell, fetched: Fetched, is_ready: bool) -> Result<()> {
         env.write_throttle.lock().begin(env.clock.now());
         let _thread = env.write_threads.acquire().await;
         // Fresh pages cost more than all else. They are worth it if the cell will be read from the copy.
@@ -238,9 +242,9 @@ impl Committed {
         };
         let direct = mode == WriteMode::Direct;
         self.skipped_page_cache.fetch_or(direct, Ordering::Relaxed);
-        let is_kept = self.write(env, cell, fetched, direct).await;
+        let written = self.write(env, cell, fetched, direct).await;
         env.write_throttle.lock().end(env.clock.now(), mode);
-        is_kept
+        written
     }
 
     async fn fetch_cell(&self, env: &Env, cell: &Cell) -> FetchResult {
@@ -256,7 +260,7 @@ impl Committed {
                 let len = fetched.data.len() as u64;
                 env.traffic.fetched(self.attr.ino, fetched.from_disk, len.saturating_sub(fetched.from_disk));
                 let is_kept =
-                    len <= u64::from(COPY_MAX) && self.write(env, cell, fetched.clone(), false).await;
+                    len <= u64::from(COPY_MAX) && self.write(env, cell, fetched.clone(), false).await.is_ok();
                 if is_kept { FetchResult::Filled } else { FetchResult::Fetched(fetched) }
             }
             Err(e) => {
@@ -266,35 +270,23 @@ impl Committed {
         }
     }
 
-    /// Returns whether the local file has the cell.
-    async fn write(&self, env: &Env, cell: &Cell, fetched: Fetched, direct: bool) -> bool {
-        let Some(local) = self.local(env) else { return false };
-        let file = Arc::clone(local);
+    /// Fails unless the local file has the cell afterwards.
+    async fn write(&self, env: &Env, cell: &Cell, fetched: Fetched, direct: bool) -> Result<()> {
+        let local = self.local(env).ok_or(Kind::NoSpace)?;
         let at = cell.file.start;
-        let is_large = fetched.data.len() > COPY_MAX as usize;
-        let fill = move || file.fill_fetched(&fetched, at, direct);
         // If the disk is slower than the network, the kernel makes large writes wait. That must not stop the
         // runtime.
-        let _no_space = if is_large { blocking::run(fill).await } else { fill() };
-        let has_it = self.has(env, cell);
-        if has_it {
-            env.chunks.arrived(cell.chunk, &cell.range, local, at);
+        let written = if fetched.data.len() > COPY_MAX as usize {
+            env.chunks.fill(Arc::clone(local), fetched, at, direct).await
+        } else {
+            local.fill_fetched(&fetched, at, direct)
+        };
+        // A small file stays in memory even if its disk has no room.
+        if !self.has(env, cell) {
+            return written.and(Err(Kind::Io.into()));
         }
-        has_it
-    }
-}
-
-/// `None` if the disk cannot keep up.
-async fn turn_to_write(env: &Env) -> Option<SemaphorePermit<'_>> {
-    let is_slow = async {
-        while !env.write_throttle.lock().is_slow(env.clock.now()) {
-            env.clock.sleep(POLL_INTERVAL).await;
-        }
-    };
-    tokio::select! {
-        biased;
-        place = env.writes.acquire() => place.ok(),
-        () = is_slow => None,
+        env.chunks.arrived(cell.chunk, &cell.range, local, at);
+        Ok(())
     }
 }
 

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{CELL, SMALL_COPY_MAX, Tuning};
-use hfcache_base::{Kind, Result, blocking};
+use hfcache_base::{Error, Kind, Result};
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -39,7 +39,9 @@ impl Committed {
         if range.is_empty() || !self.has_extents(&range) {
             return Ok(());
         }
-        let local = self.local(env).ok_or_else(no_space)?;
+        let overdue = || Error::new(Kind::TimedOut, "the disk for local copies does not respond");
+        let local =
+            self.local(env).ok_or_else(|| if self.has_no_local(env) { no_space() } else { overdue() })?;
         if local.is_unchecked(&range) {
             // Each part in order, so that the kernel reads ahead.
             let parts = Tuning::get().threads as u64;
@@ -79,7 +81,7 @@ impl Committed {
         match self.pending_fetch(env, cell, Reason::Copy).finished().await {
             FetchResult::Failed(kind) => Err(kind.into()),
             FetchResult::Fetched(cell) if !local.missing(place.clone()).is_empty() => {
-                blocking::run_in(&env.runtime, move || local.fill_fetched(&cell, place.start, false)).await
+                env.chunks.fill(local, cell, place.start, false).await
             }
             FetchResult::Fetched(_) | FetchResult::Filled => Ok(()),
         }
@@ -87,7 +89,7 @@ impl Committed {
 
     /// A cell was fetched for a reader. `skipped`: its place, if the disk was too slow to take it.
     pub(super) fn fill_gaps_later(&self, env: &Arc<Env>, skipped: Option<Range<u64>>) {
-        if self.size() <= SMALL_COPY_MAX || self.local(env).is_none() {
+        if self.size() <= SMALL_COPY_MAX || self.has_no_local(env) {
             return;
         }
         let mut ranges = IntervalSet::default();

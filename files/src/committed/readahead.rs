@@ -59,6 +59,14 @@ pub struct Ahead {
     pub(crate) run: Weak<()>,
 }
 
+impl Ahead {
+    /// The spread in a file of this size. Its reader cannot go on until the last cells have come, and in a
+    /// small file, nothing else is left to fetch by then.
+    pub fn spread_in(&self, size: u64) -> u64 {
+        self.spread.min((size / 4).saturating_sub(SLICE / 2) / CELL_BYTES)
+    }
+}
+
 impl Run {
     fn add(&mut self, offset: u64, end: u64) {
         let first = offset / CELL_BYTES;

@@ -1,15 +1,9 @@
-//! Measures the writes to local copies. Pure.
-//!
-//! It tells a slow disk from a busy processor: readers wait for the second, so that the copy has no gaps. And
-//! it finds out whether the page cache helps. In a virtual machine, fresh pages can be slower than the disk.
+//! Finds out whether the page cache speeds up the writes to local copies. In a virtual machine, fresh pages can
+//! be slower than the disk. Pure.
 
 use hfcache_base::seam::MonotonicTime;
-use std::collections::VecDeque;
 use std::time::Duration;
 
-/// A disk is slow if it needs longer than `WINDOW` for so many cells: about 100 MB/s.
-const CELLS: usize = 48;
-const WINDOW: Duration = Duration::from_millis(500);
 /// A stall counts no more than a write to a slow disk.
 const SAMPLE_MAX: Duration = Duration::from_millis(10);
 /// An estimate shrinks by one in so many parts with each write of the other mode, so that it is tried again.
@@ -24,9 +18,8 @@ pub(super) enum WriteMode {
 #[derive(Default)]
 pub(crate) struct WriteThrottle {
     running: usize,
-    /// When the disk got work after it had none, and when the writes since then have ended. Only the last
-    /// ones.
-    marks: VecDeque<MonotonicTime>,
+    /// When the last write ended, or the disk got work after it had none.
+    last: MonotonicTime,
     /// Moving averages of the time for a cell.
     buffered: Duration,
     direct: Duration,
@@ -35,13 +28,13 @@ pub(crate) struct WriteThrottle {
 impl WriteThrottle {
     pub(super) fn begin(&mut self, now: MonotonicTime) {
         if self.running == 0 {
-            self.marks = [now].into();
+            self.last = now;
         }
         self.running += 1;
     }
 
     pub(super) fn end(&mut self, now: MonotonicTime, mode: WriteMode) {
-        let took = self.marks.back().map_or(Duration::ZERO, |last| now.since(*last)).min(SAMPLE_MAX);
+        let took = now.since(self.last).min(SAMPLE_MAX);
         let (used, unused) = match mode {
             WriteMode::Buffered => (&mut self.buffered, &mut self.direct),
             WriteMode::Direct => (&mut self.direct, &mut self.buffered),
@@ -49,10 +42,7 @@ impl WriteThrottle {
         *used = (*used * 7 + took) / 8;
         *unused -= *unused / DECAY;
         self.running -= 1;
-        self.marks.push_back(now);
-        if self.marks.len() > CELLS {
-            self.marks.pop_front();
-        }
+        self.last = now;
     }
 
     /// Direct, unless more than `backlog` cells wait and the page cache is twice as fast.
@@ -60,34 +50,11 @@ impl WriteThrottle {
         let needs_buffer = self.running > backlog && self.buffered * 2 <= self.direct;
         if needs_buffer { WriteMode::Buffered } else { WriteMode::Direct }
     }
-
-    pub(super) fn is_slow(&self, now: MonotonicTime) -> bool {
-        self.running > 0 && self.marks.front().is_some_and(|first| now.since(*first) > WINDOW)
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_disk_is_slow_until_it_has_caught_up() {
-        let mut throttle = WriteThrottle::default();
-        let mut now = MonotonicTime(Duration::from_secs(100));
-        throttle.begin(now);
-        let mut is_slow_after = |cells, millis| {
-            for _ in 0..cells {
-                throttle.begin(now);
-                now = now.after(Duration::from_millis(millis));
-                throttle.end(now, WriteMode::Direct);
-            }
-            throttle.is_slow(now)
-        };
-        assert!(!is_slow_after(200, 5));
-        assert!(!is_slow_after(1, 200), "a short stall");
-        assert!(is_slow_after(200, 20));
-        assert!(!is_slow_after(CELLS, 5));
-    }
 
     #[test]
     fn a_backlog_goes_to_the_page_cache_only_while_that_is_faster() {

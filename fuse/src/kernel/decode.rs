@@ -104,7 +104,7 @@ pub fn decode(
             let Header { uid, gid, .. } = *header;
             let mut caller = Caller { uid, gid, umask: 0, request: header.request() };
             match call(header, body, whole, negotiated, &mut caller) {
-                Ok(call) => Message::Request(Request { caller, ino: header.ino, call }),
+                Ok(call) => Message::Request(Request { caller, pid: header.pid, ino: header.ino, call }),
                 Err(Refused(errno)) => Message::Refused(errno),
                 Err(DecodeError::Malformed) => return Err(Malformed),
             }

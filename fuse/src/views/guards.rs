@@ -10,7 +10,7 @@ use hfcache_files::Caller;
 impl UserViews {
     /// For a request outside of the views.
     pub(super) async fn guard(&self, request: &Request) -> Result<()> {
-        let Request { caller, ino, call } = request;
+        let Request { caller, ino, call, .. } = request;
         let is_refused = match call {
             Call::Make { name, .. } | Call::Create { name, .. } | Call::Link { name, .. } => {
                 self.is_name_of_another(*caller, *ino, name).await?

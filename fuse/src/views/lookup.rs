@@ -3,7 +3,7 @@
 //! and cannot open them.
 
 use super::nodes::{Backing, Node, Numbered};
-use super::{UserViews, rules};
+use super::{UserViews, plain, rules};
 use crate::request::{Call, Reply};
 use hfcache_base::limits::READ_LEASE;
 use hfcache_base::meta::{Attr, FileKind};
@@ -104,7 +104,7 @@ impl UserViews {
         self.numbered(caller, node, entry).await
     }
 
-    async fn numbered(&self, caller: Caller, node: Node, mut entry: Entry) -> Result<Entry> {
+    pub(super) async fn numbered(&self, caller: Caller, node: Node, mut entry: Entry) -> Result<Entry> {
         check_length(&node.path)?;
         self.show(caller, &node, &mut entry.attr).await?;
         let Numbered { id, is_new, forgotten } = self.nodes.lock().number(caller.uid, node);
@@ -132,6 +132,10 @@ impl UserViews {
     /// Makes the kernel let the owner of the view write to what they may read. Nobody may read more.
     pub(super) async fn show(&self, caller: Caller, node: &Node, attr: &mut Attr) -> Result<()> {
         let Backing::Published(ino) = node.backing else { return Ok(()) };
+        if node.owner == plain::NOBODY {
+            attr.nlink = attr.nlink.min(1);
+            return Ok(());
+        }
         let public = if attr.kind == FileKind::Directory { 0o555 } else { 0o444 };
         if attr.mode & public == public && self.acl(caller, ino).await?.is_none() {
             // Not by the mode, which copies of the directory would get.

@@ -122,6 +122,11 @@ impl Nodes {
         self.ids.range((ino, 0)..=(ino, u32::MAX)).map(|(_, id)| *id).collect()
     }
 
+    /// Whether a stored inode has been found in the view of this owner.
+    pub(super) fn has(&self, ino: InodeId, owner: u32) -> bool {
+        self.ids.contains_key(&(ino, owner))
+    }
+
     /// The number of what a user has found.
     pub(super) fn number(&mut self, user: u32, node: Node) -> Numbered {
         self.uses += 1;

@@ -50,8 +50,8 @@ impl FileKind {
         match self {
             Self::GossipKey => "copy it from any other node of the cluster",
             Self::NodeKey | Self::NextKey | Self::Cluster => {
-                "restore it from a backup, or remove this node from the cluster, empty its data directory and join \
-                 again with a new token"
+                "restore it from a backup. Otherwise, remove this node: `hfcache node remove` on another one says \
+                 whether files would be lost. Then join again with a new token and a new data directory"
             }
         }
     }

@@ -135,6 +135,11 @@ impl Server {
         // It just started, or is reachable again: connect to it now instead of waiting for the next attempt.
         if let Some(peer) = self.peers.get(node) {
             peer.reconnect();
+            // It cannot announce a new address while there is no majority. A light member is never needed for one.
+            let from = connection.remote_address();
+            if !node.is_light() && from != peer.addr() {
+                tokio::spawn(async move { peer.look_at(from).await });
+            }
         }
         // The tasks of its calls end with the connection, because each waits for its stream to be stopped.
         loop {

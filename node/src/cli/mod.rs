@@ -165,6 +165,8 @@ enum NodeCommand {
     Run(run::Run),
     /// Show cluster health (same as `hfcache status`)
     Status(status::StatusCommand),
+    /// List all members, also the light ones
+    Ls(node::ls::ListNodes),
     /// Announce that a node will be away for a while
     Maintenance(maintenance::MaintenanceCommand),
     /// Keep the cluster version from rising, so that an upgrade can be taken back
@@ -181,8 +183,8 @@ enum NodeCommand {
     Allow(allow::AllowCommand),
     /// Replace the keys of this node
     RotateKey(rotate_key::RotateKeyCommand),
-    /// Bring a node back after its cluster was recovered without it
-    Rejoin(recover::Rejoin),
+    /// Bring a node back whose metadata is damaged, or whose cluster was recovered without it
+    Rejoin(node::rejoin::Rejoin),
 }
 
 /// Exit status if the node on this machine cannot be reached. 2 means wrong usage.
@@ -203,6 +205,7 @@ impl Cli {
             Command::Node(NodeCommand::Join(c)) => c.run(),
             Command::Node(NodeCommand::Run(c)) => c.run(),
             Command::Node(NodeCommand::Maintenance(c)) => c.run(),
+            Command::Node(NodeCommand::Ls(c)) => c.run(),
             Command::Node(NodeCommand::Hold(c)) => c.run(),
             Command::Node(NodeCommand::Drain(c)) => c.run(),
             Command::Node(NodeCommand::Undrain(c)) => c.run(),

@@ -118,7 +118,10 @@ fn connect(data: &DataDir) -> Result<UnixStream, RequestError> {
         Err(e) => match data.holder() {
             Some(pid) => format!("the node in {shown} (process {pid}) is starting or stopping: {e}"),
             None if !data.holds_node() => format!("there is no node in {shown}"),
-            None => format!("the node in {shown} is not running; start it: hfcache node run --data {shown}"),
+            None => format!(
+                "the node in {shown} is not running; start it: {}",
+                crate::data::service::start_line(data)
+            ),
         },
     };
     Err(RequestError::Unreachable(reason))

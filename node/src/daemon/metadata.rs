@@ -6,6 +6,7 @@ use crate::data::config::Config;
 use crate::data::members::FirstMembers;
 use crate::health::quorum;
 use crate::running::metadata::Metadata;
+use crate::running::twins;
 use anyhow::{Context, Result, bail};
 use hfcache_base::seam::{Clock, Health, Meta, Net, Rng};
 use hfcache_base::{Epoch, HandoverLog, Kind};
@@ -32,9 +33,10 @@ impl Metadata {
         handover: Arc<HandoverLog>,
     ) -> Result<Self> {
         if config.light {
-            let FirstMembers { epoch, members } = FirstMembers::load(data)?;
-            let seeds = members.iter().map(|member| member.id).collect();
+            let FirstMembers { epoch, members, .. } = FirstMembers::load(data)?;
+            let seeds = Vec::from_iter(members.iter().map(|member| member.id));
             net.set_members(epoch, members);
+            twins::refuse(net.as_ref(), seeds.clone(), config.listen, data).await?;
             return Ok(Self::Light(Light::start(LightOptions {
                 handover,
                 ..LightOptions::new(data.path().into(), Arc::new(RealDisk), net, clock, rng, seeds)
@@ -45,7 +47,7 @@ impl Metadata {
         options.handover = handover;
         let held_in = data.clone();
         options.holds_version = Arc::new(move || held_in.holds_version());
-        options.count_file = Some(data.path().join("raft-count"));
+        options.count_file = Some(data.raft_count());
         let consensus = Consensus::open(options).await.map_err(|e| {
             let damaged =
                 !matches!(e.kind(), Kind::Busy | Kind::Version | Kind::NoSpace | Kind::NotPermitted);

@@ -88,6 +88,7 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
         .enable_all()
         .build()
         .context("start runtime")?;
+    data.record_failure(None);
     let result = runtime.block_on(live(data, config, identity, found));
     // A task that hangs on a disk must not keep the process alive.
     runtime.shutdown_timeout(RUNTIME_TIMEOUT);
@@ -155,7 +156,9 @@ async fn live(
             if let Err(e) = clean {
                 warn!(error = format!("{e:#}"), "stop after a failure");
             }
-            Err(anyhow!(parts.damage(data).unwrap_or(reason)))
+            let reason = parts.damage(data).unwrap_or(reason);
+            data.record_failure(Some(&reason));
+            Err(anyhow!(reason))
         }
         End::Restart(_) => {
             if let Err(e) = clean {

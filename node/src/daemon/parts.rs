@@ -9,17 +9,19 @@ use super::{first_start, outage};
 use crate::admin::{Requester, server, users};
 use crate::backups::Backups;
 use crate::data::config::{Config, SmallFiles};
-use crate::data::{DataDir, json_file, registry, shard_dirs};
+use crate::data::{DataDir, disks, json_file, registry, shard_dirs};
 use crate::handlers::Requests;
 use crate::mount::NodeMount;
 use crate::mount::guard::FoundMount;
 use crate::mount::paths::MountPaths;
 use crate::running::activity::Activity;
+use crate::running::clocks::ClusterClock;
+use crate::running::data_disk::DataDisk;
 use crate::running::light_traffic::LightTraffic;
 use crate::running::metadata::Metadata;
-use crate::running::orders;
 use crate::running::stop::Stop;
 use crate::running::{Leaving, RunningNode};
+use crate::running::{orders, twins};
 use crate::socket::bind_for_all;
 use crate::system::{RealClock, RealRng};
 use crate::workers::announce::{AnnounceCapacity, AnnounceDomain, RetireKey, announce};
@@ -30,6 +32,7 @@ use crate::workers::guard::RenewGuard;
 use crate::workers::light::ReportToReplica;
 use crate::workers::old_members::RemoveOldMembers;
 use crate::workers::private_files::RemovePrivateFiles;
+use crate::workers::search::SearchMembers;
 use crate::workers::trim::TrimTrash;
 use crate::workers::warm::KeepWarm;
 use crate::workers::watch::{RecordMajority, SaveScrub, WatchActivity, WatchClock, WatchDisks};
@@ -108,7 +111,8 @@ impl Parts {
         found: Option<FoundMount>,
         stop: &Stop,
     ) -> Result<Startup> {
-        let clock: Arc<dyn Clock> = Arc::new(RealClock);
+        let cluster_clock = ClusterClock::new(Arc::new(RealClock));
+        let clock: Arc<dyn Clock> = cluster_clock.clone();
         let rng: Arc<dyn Rng> = Arc::new(RealRng::default());
         let me = identity.node();
         info!(node = %me, name = config.name, cluster = %identity.cluster(), version = crate::version::line(), "starting");
@@ -125,7 +129,6 @@ impl Parts {
         .await?;
         self.net = Some(network.clone());
         self.continues = found.is_some();
-        self.watch_generation(&network, data, stop);
         let net: Arc<dyn Net> = network.clone();
 
         if let Some(found) = &found {
@@ -133,13 +136,21 @@ impl Parts {
             tokio::time::sleep(KERNEL_CACHE_TTL.saturating_sub(found.ended)).await;
         }
         let handover = handover(data, Arc::new(RealDisk), found.is_some())?;
+        // The voters make the cluster time from the clocks of their machines.
+        let raft_clock: Arc<dyn Clock> = if config.light { clock.clone() } else { Arc::new(RealClock) };
         let metadata =
-            Metadata::open(data, &config, net.clone(), clock.clone(), rng.clone(), handover.clone()).await?;
+            Metadata::open(data, &config, net.clone(), raft_clock, rng.clone(), handover.clone()).await?;
         self.metadata = Some(metadata.clone());
+        self.watch_generation(&network, &metadata, data, stop);
         let map_from = metadata.admit_first_members(data, net.as_ref())?;
         network.set_directory(LightMembers::new(&metadata, clock.clone()));
         self.follow_map(map_from, &metadata, &network, data, stop);
         self.watch_metadata(&metadata, &net, data, stop);
+        let map = metadata.meta().map();
+        if !metadata.is_light() && map.nodes.get(&me).is_some_and(|node| node.addr != config.listen) {
+            net.set_members(map.epoch, map.members());
+            twins::refuse(net.as_ref(), map.nodes.keys().copied(), config.listen, data).await?;
+        }
 
         let mut options = store_options(data, &config, &identity, net.clone(), clock.clone(), rng)?;
         options.continues = self.continues;
@@ -152,6 +163,8 @@ impl Parts {
             data: data.clone(),
             paths: MountPaths::new(&config.mount.point, &config.mount.subdir),
             clock: clock.clone(),
+            cluster_clock,
+            data_disk: DataDisk::default(),
             metadata: metadata.clone(),
             meta: metadata.meta(),
             net,
@@ -177,11 +190,13 @@ impl Parts {
             cache_space: OnceLock::new(),
             root: OnceLock::new(),
             light_traffic: LightTraffic::default(),
+            contacts: Mutex::default(),
         });
         self.work(&node, RenewGuard(node.clone()));
         self.work(&node, WatchDisks(node.clone()));
         self.work(&node, SaveScrub { node: node.clone(), saved: store.scrubbed() });
         self.work(&node, WatchActivity(node.clone()));
+        self.work(&node, SearchMembers { node: node.clone(), network: network.clone() });
         Ok(Startup { node, network, handover, found, mounted_early: None })
     }
 
@@ -243,6 +258,7 @@ impl Parts {
             found.has_session = false;
             warn!("the session of the last process has ended: open files with locks or unsaved bytes fail");
         }
+        self.work(node, WatchClock::start(node.clone()).await);
         store.attach(meta);
         self.work(node, RecordMajority::start(node.clone()).await);
         self.work(node, DrainDisks(node.clone()));
@@ -292,7 +308,6 @@ impl Parts {
         }
         self.work(&node, RemovePrivateFiles(node.clone()));
         self.work(&node, KeepWarm::new(node.clone()));
-        self.work(&node, WatchClock(node.clone()));
         self.work(&node, Evict { node: node.clone(), expired: node.clock.now() });
         self.work(&node, RenewLeases(node.clone()));
         self.work(&node, RenewReservations(node.clone()));
@@ -399,6 +414,8 @@ fn store_options(
     let (primary, copy_dirs) = config.copies.places(data.path())?;
     options.copies_size = primary.size;
     options.copies_floor = primary.keep_free;
+    let above = copy_dirs.iter().filter_map(|dir| Some(dir.path.parent()?.to_owned())).collect();
+    options.check_mount = disks::check_for_copies(data.clone(), above);
     options.copy_dirs = copy_dirs;
     options.salt =
         identity.cluster().0.iter().fold(identity.generation(), |salt, byte| mix(salt ^ u64::from(*byte)));

@@ -7,8 +7,11 @@
 use super::contents::{MARKER, check_new_disk, is_disk};
 use super::{DataDir, json_file, private};
 use anyhow::{Result, bail};
+use hfcache_base::{Error, Kind};
 use hfcache_fuse::kernel::mountinfo::{self, MountEntry};
 use hfcache_net::Identity;
+use hfcache_storage::CheckMount;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -122,15 +125,51 @@ pub fn recorded_mounts(data: &DataDir) -> Result<Mounts> {
 
 /// Records where the disks are mounted. Returns those that no longer are.
 fn unmounted(data: &DataDir, dirs: &[PathBuf]) -> Result<Mounts> {
+    record_mounts(data, &data.disk_mounts(), dirs)
+}
+
+/// Keeps copies off the disk below a mount point: one that a directory in `dirs` had before, or that
+/// `/etc/fstab` names. A machine without a disk for its data directory remembers nothing.
+pub fn check_for_copies(data: DataDir, dirs: Vec<PathBuf>) -> CheckMount {
+    let unmounted = Mutex::new(Mounts::new());
+    Box::new(move |copies| {
+        let mut unmounted = unmounted.lock();
+        // If the data directory is full or broken, the last answer still holds.
+        match record_mounts(&data, &data.path().join("copy-mounts.json"), &dirs) {
+            Ok(now) => *unmounted = now,
+            Err(e) => tracing::debug!(error = format!("{e:#}"), "record mounts"),
+        }
+        let before = copies.parent().and_then(|dir| unmounted.get(dir).cloned());
+        let mounts = mountinfo::mounts()?;
+        let table = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
+        let is_missing = |point: &PathBuf| {
+            copies.starts_with(point)
+                && point.canonicalize().is_ok_and(|real| mounts.iter().all(|m| m.point != real))
+        };
+        match before.or_else(|| listed_points(&table).find(is_missing)) {
+            Some(point) => {
+                Err(Error::new(Kind::NotFound, format!("no disk is mounted at {}", point.display())))
+            }
+            None => Ok(()),
+        }
+    })
+}
+
+/// The mount points in `/etc/fstab`, without the root, which a container may not list as mounted.
+fn listed_points(table: &str) -> impl Iterator<Item = PathBuf> {
+    let lines = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+    lines.filter_map(|line| line.split_whitespace().nth(1)).filter(|point| *point != "/").map(PathBuf::from)
+}
+
+fn record_mounts(data: &DataDir, file: &Path, dirs: &[PathBuf]) -> Result<Mounts> {
     // Directories in the data directory cannot go missing on their own.
     let dirs: Vec<PathBuf> = dirs.iter().filter(|dir| !dir.starts_with(data.path())).cloned().collect();
-    let file = data.disk_mounts();
-    let before = recorded_mounts(data)?;
+    let before: Mounts = json_file::read(file, "delete it and start again")?.unwrap_or_default();
     let mut now = found(&dirs, &mountinfo::mounts()?);
     let missing = missing(&before, &dirs, &now);
     now.extend(missing.clone());
     if now != before {
-        data.write_atomic(&file, &serde_json::to_vec(&now)?, 0o600)?;
+        data.write_atomic(file, &serde_json::to_vec(&now)?, 0o600)?;
     }
     Ok(missing)
 }

@@ -8,6 +8,7 @@
 //! DATA/backups/       backups of the metadata       DATA/raft-count   to notice an old copy of DATA/raft
 //! DATA/last-majority     when the node last had one      DATA/hold      see `hfcache node hold`
 //! DATA/hub.sock, read.sock   the Hub endpoint
+//! DATA/raft.damaged/     what `hfcache node rejoin` has replaced; DATA/last-failure  for `hfcache doctor`
 //! DATA/superseded.json   the cluster was recovered without this node
 //! ```
 //!
@@ -24,6 +25,7 @@ pub mod json_file;
 pub mod members;
 pub mod private;
 pub mod registry;
+pub mod service;
 pub mod shard_dirs;
 pub mod superseded;
 
@@ -76,6 +78,11 @@ impl DataDir {
     /// The metadata: log and state.
     pub fn raft(&self) -> PathBuf {
         self.0.join("raft")
+    }
+
+    /// How far the log in [`DataDir::raft`] has come.
+    pub fn raft_count(&self) -> PathBuf {
+        self.0.join("raft-count")
     }
 
     /// Backups of the metadata.
@@ -141,6 +148,37 @@ impl DataDir {
             }
         }
         Ok(())
+    }
+
+    /// Like [`DataDir::forget_state`], but keeps the files, in case no other node has better ones.
+    pub fn set_state_aside(&self) -> Result<()> {
+        if self.ran_file().exists() {
+            self.remove(&self.ran_file())?;
+        }
+        let aside = self.0.join("raft.damaged");
+        let rename = || {
+            if aside.exists() {
+                std::fs::remove_dir_all(&aside)?;
+            }
+            std::fs::rename(self.raft(), &aside)
+        };
+        if self.raft().exists() {
+            rename().with_context(|| format!("create {}", aside.display()))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Records why the node has stopped; `None` when it starts.
+    pub fn record_failure(&self, reason: Option<&str>) {
+        let path = self.0.join("last-failure");
+        // Its disk may be the reason.
+        let _failed =
+            reason.map_or_else(|| std::fs::remove_file(&path), |reason| std::fs::write(&path, reason));
+    }
+
+    pub fn last_failure(&self) -> Option<String> {
+        std::fs::read_to_string(self.0.join("last-failure")).ok()
     }
 
     /// Where the disks were mounted at the last start.
@@ -217,9 +255,10 @@ impl DataDir {
     /// Explains what to do if the state is lost or damaged.
     pub fn way_back(&self) -> String {
         format!(
-            "this node cannot start without its state. Delete {} and join the cluster again with a new token; the \
-             other nodes rebuild the lost data. If this was the only node, restore the directory from a backup.",
-            self.0.display()
+            "this node cannot start without its metadata. Do not delete its stored data. To get the metadata from \
+             the other nodes, run this and start the node:\n  hfcache node rejoin --data {dir}\n\
+             If no node has sound metadata, go back to the newest backup on this one:\n  hfcache recover --data {dir}",
+            dir = crate::units::quote(&self.0)
         )
     }
 
@@ -282,7 +321,8 @@ impl DataDir {
         };
         bail!(
             "{dir} already holds {who}.\n\
-             Start it with `hfcache node run --data {dir}`, or use another --data directory for a new node."
+             Start it with `{}`, or use another --data directory for a new node.",
+            service::start_line(self)
         )
     }
 
@@ -333,12 +373,9 @@ impl DataDir {
                 self.0.display()
             ),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => bail!(
-                "{} is missing, but the directory has the state of a node.\n\
-                 If only this file was lost, recreate it: echo '{FORMAT_WORDS}{NEWEST}' > {}\n\
-                 If more was lost, delete {} and join the cluster again; the other nodes rebuild the lost data.",
-                path.display(),
-                path.display(),
-                self.0.display()
+                "{0} is missing, but the directory has the state of a node.\n\
+                 Recreate it: echo '{FORMAT_WORDS}{NEWEST}' > {0}",
+                path.display()
             ),
             Err(e) => return Err(e).with_context(|| format!("read {}", path.display())),
         };
@@ -357,13 +394,7 @@ impl DataDir {
                  changed.",
                 self.0.display()
             ),
-            _ => bail!(
-                "{} is damaged: it should contain \"{FORMAT_WORDS}{NEWEST}\".\n\
-                 If only this file is affected, recreate it. Otherwise, delete {} and join the cluster again; the \
-                 other nodes rebuild the lost data.",
-                path.display(),
-                self.0.display()
-            ),
+            _ => bail!("{0} is damaged.\nRecreate it: echo '{FORMAT_WORDS}{NEWEST}' > {0}", path.display()),
         }
     }
 
@@ -415,6 +446,12 @@ impl DataDir {
             _ => {}
         }
         Ok(Lock { _file: file })
+    }
+
+    /// Writes what the lock file says already, which tests the disk without taking any space. Requires the lock.
+    pub fn rewrite_pid(&self) -> std::io::Result<()> {
+        let file = OpenOptions::new().write(true).open(self.lock_file())?;
+        file.write_all_at(format!("{}\n", std::process::id()).as_bytes(), 0)
     }
 
     /// Deletes leftovers of the last run: with `with_shards`, unfinished shards, and on a full disk all local

@@ -22,7 +22,7 @@ use diagnose::{fsck, mtu, scrub, status, upstream, why};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hfcache_base::{Error, Kind, Result};
-use members::{allow, drain, leave, maintenance, remove, rotate_key, token};
+use members::{allow, drain, leave, list, maintenance, remove, rotate_key, token};
 use meta::restore;
 use serde_json::Value;
 use space::{quota, rate, share};
@@ -105,6 +105,7 @@ impl Handler for Requests {
             entry::<drain::Undrain>(),
             entry::<fsck::Fsck>(),
             entry::<leave::Cancel>(),
+            entry::<list::ListMembers>(),
             entry::<maintenance::Plan>(),
             entry::<convert::TurnOn>(),
             entry::<convert::TurnOff>(),
@@ -153,6 +154,7 @@ impl Handler for Requests {
             entry::<status::GetStatus>(),
             entry::<status::GetMetrics>(),
             entry::<status::GetNodeInfo>(),
+            entry::<status::GetOwnFault>(),
             entry::<status::GetOverview>(),
             entry::<trash::List>(),
             entry::<trash::Empty>(),

@@ -6,7 +6,7 @@ mod tests;
 use super::report::{
     LeaderStatus, MountStatus, NodeStatus, RedundancyStatus, Role, State, Status, StoredTotals,
 };
-use super::{copies, dates, disks, domains, gateways, planned, quorum, versions, writes};
+use super::{copies, dates, disks, domains, gateways, margins, planned, quorum, versions, writes};
 use crate::running::clocks;
 use crate::running::member_names::argument;
 use crate::running::node_info::{LeaveProgress, NodeInfo, ShardStatus, repair_seconds_left};
@@ -101,7 +101,8 @@ pub fn assess(input: HealthInput) -> Status {
     // too long.
     let serves = |n: &&NodeStatus| n.facts.as_ref().is_none_or(|f| f.mounted && f.session.is_some());
     let idle: Vec<_> = nodes.iter().filter(|n| n.storage && !serves(n)).collect();
-    for node in &idle {
+    // Without a majority, no node has a session.
+    for node in idle.iter().filter(|_| input.quorum) {
         problems.push(format!("{} ({}) is starting; its mount is not ready yet", node.name, node.addr));
     }
     let few_voters = quorum::few_voters(&nodes, input.raft.changing_voters);
@@ -111,7 +112,8 @@ pub fn assess(input: HealthInput) -> Status {
     problems.extend(full.iter().cloned());
     let refused = writes::problems(&nodes, input.me, has_space, &input.quotas);
     problems.extend(refused.iter().cloned());
-    let broken: Vec<_> = nodes.iter().flat_map(disks::broken).collect();
+    let mut broken: Vec<_> = nodes.iter().flat_map(disks::broken).collect();
+    broken.extend(nodes.iter().filter(|n| n.counts() || n.id == input.me).filter_map(disks::data_problem));
     problems.extend(broken.iter().cloned());
     let different = copies::problems(&nodes, input.raft.leader);
     problems.extend(different.iter().cloned());
@@ -173,6 +175,8 @@ pub fn assess(input: HealthInput) -> Status {
         problems,
         notes: quorum::single_loss(&nodes)
             .into_iter()
+            .chain(own.serves_in_outage.then(|| "models that are in the managed cache still load".to_owned()))
+            .chain(dates::jump(&nodes))
             .chain(versions::notes(&nodes, input.map.version()))
             .chain(domains::notes(&input.map))
             .chain(nodes.iter().filter_map(disks::note))
@@ -274,6 +278,8 @@ fn redundancy(input: &HealthInput, nodes: &[NodeStatus]) -> RedundancyStatus {
         full: false,
         scheme: scheme.to_string(),
         tolerates: scheme.parity,
+        may_be_off: None,
+        may_be_lost: None,
         missing_shards: shards().map(|s| s.missing).sum(),
         missing_bytes: shards().map(|s| s.repair.missing_bytes).sum(),
         repair_bytes_per_second: shards().map(|s| s.repair.bytes_per_second).sum(),
@@ -289,5 +295,7 @@ fn redundancy(input: &HealthInput, nodes: &[NodeStatus]) -> RedundancyStatus {
         damaged: shards().map(|s| s.damaged).sum(),
     };
     r.full = takes > 0 && unchecked == 0 && r.seems_full();
+    r.may_be_off = Some(margins::may_be_off(nodes, &r));
+    r.may_be_lost = Some(margins::may_be_lost(&r));
     r
 }

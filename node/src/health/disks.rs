@@ -52,6 +52,15 @@ pub fn broken(node: &NodeStatus) -> Vec<String> {
     disks.map(describe).chain(stranded).collect()
 }
 
+/// Describes a disk of a data directory that takes no writes.
+pub fn data_problem(node: &NodeStatus) -> Option<String> {
+    let reason = node.facts.as_ref()?.data_disk_fault.as_ref()?;
+    Some(format!(
+        "{}: the disk of its data directory does not work, so programs there cannot write: {reason}. See `dmesg` there",
+        node.name
+    ))
+}
+
 /// Describes a full disk that affects only the node itself.
 pub fn note(node: &NodeStatus) -> Option<String> {
     let info = node.facts.as_ref().filter(|_| problem(node, true).is_none())?;

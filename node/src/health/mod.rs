@@ -6,7 +6,9 @@ pub mod dates;
 pub mod disks;
 pub mod domains;
 pub mod gateways;
+pub mod margins;
 pub mod overview;
+pub mod own;
 pub mod planned;
 pub mod quorum;
 pub mod report;
@@ -23,7 +25,7 @@ use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::meta::RaftStatus;
 use hfcache_base::seam::Chunks;
 use hfcache_base::{Error, Kind, NodeId, Result};
-use report::{LightCounts, LightStatus, Status};
+use report::{LightCounts, Status};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,6 +54,7 @@ pub async fn collect(node: &Arc<RunningNode>) -> Result<Status> {
         if status.nodes.is_empty() {
             status.problems = vec![quorum::unheard(&FirstMembers::addresses(&node.data))];
         }
+        status.problems.extend(quorum::moved(&status, node.config.listen));
         status.notes.extend(node.eviction_problem().map(|problem| format!("{problem}; see `hfcache space`")));
         let view = node.meta.read_stale();
         let running = view.sessions()?.iter().filter(|session| session.node.is_light()).count() as u64;
@@ -66,7 +69,8 @@ async fn ask_serving_replica(node: &RunningNode) -> Result<Status> {
     let reason = || quorum::no_serving_replica(&RaftStatus::default(), &FirstMembers::addresses(&node.data));
     let serving_replica = raft.serving_replica.ok_or_else(|| Error::new(Kind::Unavailable, reason()))?;
     let request = StatusRequest { status: true, ..StatusRequest::default() };
-    let status = ask_for::<Status>(node.net.as_ref(), serving_replica, &request, CALL_TIMEOUT).await;
+    let status = ask_for::<Status>(node.net.as_ref(), serving_replica, &request, CALL_TIMEOUT);
+    let (status, routes) = tokio::join!(status, own::Routes::test(node));
     let mut status = status.map_err(|e| Error::new(e.kind(), format!("{} ({e})", reason())))?;
     let info = node.fresh_info().await;
     status.node = node.net.me();
@@ -77,7 +81,8 @@ async fn ask_serving_replica(node: &RunningNode) -> Result<Status> {
     status.commit = info.commit.clone();
     status.cluster_version = Some(node.meta.map().version());
     status.mount.ready = info.mounted && info.session.is_some();
-    Ok(Status { light: Some(LightStatus { home: serving_replica, facts: info }), ..status })
+    own::add_to(&mut status, node, serving_replica, info, &routes);
+    Ok(status)
 }
 
 /// Collects the status of all members and assesses it. Fails only if this node's own state is damaged.
@@ -86,7 +91,7 @@ async fn gather(node: &Arc<RunningNode>) -> Result<Status> {
     let map = node.meta.map();
     let net = node.net.as_ref();
     // Before waiting for nodes that do not respond, so that it is comparable with the clocks of the others.
-    let wall = node.clock.wall();
+    let wall = node.cluster_clock.machine_time();
     let others = map.nodes.keys().copied().filter(|n| *n != me);
     let mut info: BTreeMap<NodeId, NodeInfo> = BTreeMap::new();
     // Both at once, so that a node that fails is seen within seconds.
@@ -108,7 +113,7 @@ async fn gather(node: &Arc<RunningNode>) -> Result<Status> {
         let view = node.meta.read_stale();
         (view.totals()?, view.trash_entries()?, view.maintenance()?, node.cache_quotas(view.as_ref())?)
     };
-    maintenance.retain(|_, until| *until > wall);
+    maintenance.retain(|_, until| *until > node.clock.wall());
     Ok(assess(HealthInput {
         cluster: node.identity.cluster().to_string(),
         me,

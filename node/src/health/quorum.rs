@@ -1,6 +1,6 @@
 //! Explains why there is no quorum, for `status`, the log and systemd.
 
-use super::report::{NodeStatus, State};
+use super::report::{NodeStatus, State, Status};
 use crate::units::{count, list};
 use hfcache_base::meta::RaftStatus;
 use hfcache_base::seam::Health;
@@ -10,6 +10,16 @@ use std::net::SocketAddr;
 /// Error for a removed node that is started again.
 pub const REMOVED: &str = "this node is no longer a member of its cluster: it left or was removed.\n\
      To use this machine again, join with a new token and a new, empty data directory.";
+
+const NEW_ADDRESSES: &str = "If they have new addresses, name one of them and restart this node: hfcache config set 'peers=[\"HOST\"]'";
+
+/// What to do if this node has a new address, and no majority to which it could announce that.
+pub fn moved(status: &Status, listen: SocketAddr) -> Option<String> {
+    let old = status.nodes.iter().find(|node| node.id == status.node)?.addr;
+    (!status.quorum && old != listen).then(|| {
+        format!("this node has moved from {old} to {listen}, and cannot find the others. {NEW_ADDRESSES}")
+    })
+}
 
 /// Names the unreachable voters and what to do.
 pub fn missing(raft: &RaftStatus, map: &ClusterMap, health: impl Fn(NodeId) -> Health) -> String {
@@ -33,7 +43,7 @@ pub fn missing(raft: &RaftStatus, map: &ClusterMap, health: impl Fn(NodeId) -> H
 pub fn unheard(members: &[SocketAddr]) -> String {
     format!(
         "this node has not heard from its cluster since it joined. Check that one of these nodes is running and can \
-         reach this one: {}",
+         reach this one: {}. {NEW_ADDRESSES}",
         list(members)
     )
 }
@@ -46,7 +56,7 @@ pub fn no_serving_replica(raft: &RaftStatus, serving_replicas: &[SocketAddr]) ->
         }
         None => {
             format!(
-                "no storage node responds. Check that this node can reach one of these: {}",
+                "no storage node responds. Check that this node can reach one of these: {}. {NEW_ADDRESSES}",
                 list(serving_replicas)
             )
         }

@@ -63,6 +63,12 @@ pub struct LightStatus {
     /// The replica from which it gets the metadata.
     pub home: NodeId,
     pub facts: NodeInfo,
+    /// Storage nodes that its serving replica reaches, but it does not.
+    #[serde(default)]
+    pub unreachable: Vec<NodeId>,
+    /// How far its clock is ahead of the median of the storage nodes.
+    #[serde(default)]
+    pub clock_offset_seconds: Option<f64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -176,6 +182,12 @@ pub struct RedundancyStatus {
     pub scheme: String,
     /// How many lost nodes new data survives.
     pub tolerates: u8,
+    /// How many more nodes may be off while jobs go on. Nodes in maintenance count as off.
+    #[serde(default)]
+    pub may_be_off: Option<u8>,
+    /// How many more nodes may be lost for good without the loss of a file.
+    #[serde(default)]
+    pub may_be_lost: Option<u8>,
     pub missing_shards: u64,
     #[serde(default)]
     pub missing_bytes: u64,

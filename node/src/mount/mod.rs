@@ -1,6 +1,7 @@
 //! The mount of a running node.
 
 pub mod guard;
+pub mod jobs;
 pub mod keeper;
 pub mod paths;
 pub mod point;

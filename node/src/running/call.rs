@@ -8,6 +8,7 @@ use hfcache_hub::RepoId;
 use hfcache_storage::{CompressOrder, ScrubOrder};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Maximum size of a reply.
@@ -41,6 +42,12 @@ pub struct StatusRequest {
     pub status: bool,
     /// The traffic of the caller, which is a light member.
     pub light_traffic: Option<TrafficSum>,
+    /// The version of its program, along with its traffic.
+    pub program: Option<String>,
+    /// Send the last [`Contact`](super::light_traffic::Contact) with each light member.
+    pub contacts: bool,
+    /// The caller is starting at this address. Send another one at which it is running already, if any.
+    pub starts_at: Option<SocketAddr>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,8 +1,76 @@
-//! Compares the clocks of nodes.
+//! The time that a node goes by, and how the clocks of nodes compare.
 
+use async_trait::async_trait;
 use hfcache_base::NodeId;
 use hfcache_base::meta::Timestamp;
+use hfcache_base::seam::{Clock, MonotonicTime};
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::time::Duration;
+
+/// Within this distance of the cluster time, the clock of the machine is more exact than what the node has heard.
+const TOLERANCE: Duration = Duration::from_secs(30);
+
+/// The clock of the machine, or the cluster time if the two are far apart. Ages and deadlines are compared with
+/// times from other nodes, so a wrong clock would delete what those are working on.
+pub struct ClusterClock {
+    machine: Arc<dyn Clock>,
+    /// The cluster time minus the monotonic time, in nanoseconds.
+    offset: AtomicI64,
+}
+
+fn offset(time: Timestamp, now: MonotonicTime) -> i64 {
+    time.0.saturating_sub(now.0.as_nanos() as i64)
+}
+
+impl ClusterClock {
+    /// Until it hears the cluster time, it trusts the clock of the machine as that is now.
+    pub fn new(machine: Arc<dyn Clock>) -> Arc<Self> {
+        Arc::new(Self { offset: AtomicI64::new(offset(machine.wall(), machine.now())), machine })
+    }
+
+    pub fn hear(&self, time: Timestamp) {
+        self.offset.store(offset(time, self.now()), Relaxed);
+    }
+
+    pub fn cluster_time(&self) -> Timestamp {
+        Timestamp(self.offset.load(Relaxed).saturating_add(self.now().0.as_nanos() as i64))
+    }
+
+    pub fn machine_time(&self) -> Timestamp {
+        self.machine.wall()
+    }
+
+    pub fn is_machine_wrong(&self) -> bool {
+        are_apart(self.machine_time(), self.cluster_time())
+    }
+}
+
+pub fn are_apart(one: Timestamp, other: Timestamp) -> bool {
+    Duration::from_nanos(one.0.abs_diff(other.0)) > TOLERANCE
+}
+
+#[async_trait]
+impl Clock for ClusterClock {
+    fn now(&self) -> MonotonicTime {
+        self.machine.now()
+    }
+
+    fn wall(&self) -> Timestamp {
+        let machine = self.machine_time();
+        let cluster = self.cluster_time();
+        if are_apart(machine, cluster) { cluster } else { machine }
+    }
+
+    async fn sleep(&self, d: Duration) {
+        self.machine.sleep(d).await;
+    }
+
+    async fn tick(&self, period: Duration) {
+        self.machine.tick(period).await;
+    }
+}
 
 /// How many seconds each clock is ahead of the median; negative if it is behind. To a millisecond, because it
 /// takes some time to ask for a clock.

@@ -3,14 +3,24 @@
 
 use super::activity::{STEP, TrafficSum};
 use hfcache_base::NodeId;
+use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::MonotonicTime;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How often a member reports while it has traffic, and otherwise.
 pub const BUSY_INTERVAL: Duration = Duration::from_secs(4);
 pub const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The last report of a light member.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Contact {
+    pub time: Timestamp,
+    /// Older programs do not tell their version.
+    pub program: Option<String>,
+}
 
 #[derive(Default)]
 pub struct LightTraffic(Mutex<BTreeMap<NodeId, (MonotonicTime, TrafficSum)>>);

@@ -3,6 +3,7 @@
 pub mod activity;
 pub mod call;
 pub mod clocks;
+pub mod data_disk;
 pub mod file_use;
 mod gauges;
 pub mod light_traffic;
@@ -14,6 +15,7 @@ pub mod quotas;
 pub mod read_ahead;
 pub mod repair_speed;
 pub mod stop;
+pub mod twins;
 
 use crate::backups::Backups;
 use crate::data::DataDir;
@@ -26,7 +28,9 @@ use activity::{Activity, Places, TrafficStatus};
 use async_trait::async_trait;
 use bytes::Bytes;
 use call::StatusRequest;
-use hfcache_base::meta::Subject;
+use clocks::ClusterClock;
+use data_disk::DataDisk;
+use hfcache_base::meta::{Subject, Timestamp};
 use hfcache_base::seam::{Answer, Clock, Meta, MonotonicTime, Net, Service, View};
 use hfcache_base::{
     Allowed, ClusterMap, Epoch, Error, InodeId, Kind, LightMember, Member, Node, NodeId, NodeState, Result,
@@ -34,7 +38,7 @@ use hfcache_base::{
 use hfcache_hub::{CacheSpace, ClusterCache, Gateways, HUB, ManagedWriter, eviction_problem};
 use hfcache_net::Identity;
 use hfcache_storage::{CompressOrder, Losses, SpaceStatus, Store, losses};
-use light_traffic::LightTraffic;
+use light_traffic::{Contact, LightTraffic};
 use metadata::Metadata;
 use node_info::{LeaveProgress, NodeInfo, ShardStatus, WorkerStates, ask_traffic};
 use orders::KeptStatus;
@@ -54,6 +58,8 @@ const TRAFFIC_TIMEOUT: Duration = Duration::from_millis(1_500);
 const CHECK_DISKS_TIMEOUT: Duration = Duration::from_millis(300);
 /// Light members may be thousands.
 const OLDER_NAMES_MAX: usize = 3;
+/// The longest version that a light member may report.
+const PROGRAM_MAX: usize = 40;
 
 pub struct RunningNode {
     pub identity: Identity,
@@ -61,6 +67,9 @@ pub struct RunningNode {
     pub data: DataDir,
     pub paths: MountPaths,
     pub clock: Arc<dyn Clock>,
+    /// The same as `clock`.
+    pub cluster_clock: Arc<ClusterClock>,
+    pub data_disk: DataDisk,
     pub metadata: Metadata,
     /// What both kinds of `metadata` offer.
     pub meta: Arc<dyn Meta>,
@@ -92,6 +101,8 @@ pub struct RunningNode {
     /// The directory that it has mounted.
     pub root: OnceLock<InodeId>,
     pub light_traffic: LightTraffic,
+    /// With the light members that this process has served.
+    pub contacts: Mutex<BTreeMap<NodeId, Contact>>,
 }
 
 /// The state of `hfcache node leave`, which runs at most once at a time.
@@ -104,8 +115,9 @@ pub struct Leaving {
 }
 
 impl RunningNode {
-    /// Updates [`RunningNode::space`].
+    /// Updates [`RunningNode::space`] and [`RunningNode::data_disk`].
     pub async fn check_disks(&self) {
+        self.data_disk.probe(&self.data, self.clock.as_ref()).await;
         match self.store.space_status().await {
             Ok(space_status) => {
                 let before = std::mem::replace(&mut *self.space.lock(), space_status);
@@ -154,6 +166,14 @@ impl RunningNode {
             }
         }
         Ok(map)
+    }
+
+    /// Also forgets the members that were removed.
+    pub fn contacts(&self) -> BTreeMap<NodeId, Contact> {
+        let view = self.meta.read_stale();
+        let mut contacts = self.contacts.lock();
+        contacts.retain(|id, _| !matches!(view.light_member(*id), Ok(None)));
+        contacts.clone()
     }
 
     /// Who reads and writes what through this node.
@@ -236,6 +256,11 @@ impl RunningNode {
         TrafficStatus { light: self.light_traffic.sum(self.clock.now()), ..self.traffic().await }
     }
 
+    fn cluster_time(&self) -> Timestamp {
+        let as_leader = self.metadata.replica().and_then(|replica| replica.time());
+        as_leader.unwrap_or_else(|| self.clock.wall())
+    }
+
     /// What this node reports to the others.
     pub fn info(&self) -> NodeInfo {
         let raft = self.meta.status();
@@ -280,7 +305,9 @@ impl RunningNode {
                 .zip(self.root.get())
                 .is_some_and(|(files, root)| files.is_served_in_outage(*root, None)),
             applied: raft.applied,
-            wall: self.clock.wall(),
+            wall: self.cluster_clock.machine_time(),
+            cluster_time: Some(self.cluster_time()),
+            data_disk_fault: self.data_disk.fault(),
             capacity: space_status.shards.total,
             free: space_status.shards.free,
             leaving: self.leaving.progress.lock().clone(),
@@ -312,11 +339,12 @@ impl RunningNode {
         &self,
         node: NodeId,
         answers: bool,
+        away: &[NodeId],
         progress: &(dyn Fn(u64) + Send + Sync),
     ) -> Result<Losses> {
         let map = self.meta.map();
         let view = || self.meta.read_stale();
-        losses(self.net.as_ref(), &map, &view, node, answers, progress).await
+        losses(self.net.as_ref(), &map, &view, node, answers, away, progress).await
     }
 }
 
@@ -355,7 +383,13 @@ impl Service for RunningNode {
                 serde_json::to_vec(&(map.epoch >= epoch && !is_member))
             }
             StatusRequest { traffic: true, .. } => serde_json::to_vec(&self.traffic_with_subscribers().await),
-            StatusRequest { light_traffic: Some(sum), .. } if from.is_light() => {
+            StatusRequest { starts_at: Some(addr), .. } => {
+                serde_json::to_vec(&self.find_twin(from, addr).await?)
+            }
+            StatusRequest { contacts: true, .. } => serde_json::to_vec(&self.contacts()),
+            StatusRequest { light_traffic: Some(sum), program, .. } if from.is_light() => {
+                let program = program.filter(|program| program.len() <= PROGRAM_MAX);
+                self.contacts.lock().insert(from, Contact { time: self.clock.wall(), program });
                 self.light_traffic.note(from, sum, self.clock.now());
                 serde_json::to_vec(&())
             }

@@ -43,6 +43,10 @@ pub struct NodeInfo {
     pub applied: u64,
     /// Its clock when it replied.
     pub wall: Timestamp,
+    /// The time that it goes by. Older programs go by `wall`.
+    pub cluster_time: Option<Timestamp>,
+    /// Why the disk of its data directory takes no writes.
+    pub data_disk_fault: Option<String>,
     /// Disk capacity in bytes.
     pub capacity: u64,
     /// Free disk space in bytes.

@@ -41,6 +41,7 @@ impl Worker for ReportToReplica {
             let busy = Busy { per_second, total: Flow::of_counters(&metrics::counters()) };
             let request = StatusRequest {
                 light_traffic: Some(TrafficSum::of(&info, busy)),
+                program: Some(node.info().program()),
                 ..StatusRequest::default()
             };
             match ask_for(node.net.as_ref(), serving_replica, &request, BUSY_INTERVAL).await {

@@ -9,6 +9,7 @@ pub mod guard;
 pub mod light;
 pub mod old_members;
 pub mod private_files;
+pub mod search;
 pub mod trim;
 pub mod warm;
 pub mod watch;

@@ -48,7 +48,7 @@ async fn replace(meta: &dyn Meta, net: &dyn Net, node: &Node) -> Result<()> {
     meta.read_point(QUORUM_TIMEOUT).await?;
     check_gone(meta, net, node).await?;
     if node.storage {
-        let losses = losses(net, &meta.map(), &|| meta.read_stale(), node.id, false, &|_| ()).await?;
+        let losses = losses(net, &meta.map(), &|| meta.read_stale(), node.id, false, &[], &|_| ()).await?;
         if losses.lost_chunks > 0 {
             let files = count(losses.lost_files, "file", "files");
             let reason =

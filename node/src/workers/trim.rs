@@ -4,7 +4,8 @@
 
 use super::{Next, Worker};
 use crate::mount::paths::look_up;
-use crate::units::earlier;
+use crate::units::{earlier, later};
+use hfcache_base::limits::CLOCK_JUMP;
 use hfcache_base::limits::{CHUNK_TARGET, GIB, INLINE_MAX, MIB, ORPHAN_GRACE, TRASH_SHARE};
 use hfcache_base::meta::{TrashId, Trashed};
 use hfcache_base::seam::{Chunks, Clock, Meta, Space};
@@ -216,11 +217,12 @@ impl TrimTrash {
     /// The oldest entries of a kind that together take up `wanted` bytes. Skips what was deleted just now,
     /// because its space cannot be freed yet anyway.
     async fn find_oldest(&self, wanted: u64, is_of_kind: fn(&Trashed) -> bool) -> Result<Vec<TrashId>> {
-        let ripe = earlier(self.clock.wall(), ORPHAN_GRACE);
+        let now = self.clock.wall();
+        let is_ripe = |at| at <= earlier(now, ORPHAN_GRACE) || at > later(now, CLOCK_JUMP);
         let mut ids = Vec::new();
         let mut bytes: u64 = 0;
         self.each_entry(|entry| {
-            let needs_more = bytes < wanted && ids.len() < ENTRIES_MAX && entry.id.at <= ripe;
+            let needs_more = bytes < wanted && ids.len() < ENTRIES_MAX && is_ripe(entry.id.at);
             if needs_more && is_of_kind(entry) {
                 bytes += entry.attr.allocated;
                 ids.push(entry.id);

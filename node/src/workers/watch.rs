@@ -6,9 +6,9 @@ use crate::metrics;
 use crate::running::RunningNode;
 use crate::running::activity::{Flow, STEP};
 use crate::running::clocks::ahead;
-use crate::running::node_info::ask_all;
+use crate::running::node_info::{ask, ask_all};
 use hfcache_base::meta::RaftStatus;
-use hfcache_base::seam::MonotonicTime;
+use hfcache_base::seam::{Clock, MonotonicTime};
 use hfcache_base::{Error, Kind, Result, blocking};
 use hfcache_storage::ScrubProgress;
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-const CHECK_DISKS_INTERVAL: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const SAVE_SCRUB_INTERVAL: Duration = Duration::from_secs(60);
 const SAVE_MAJORITY_INTERVAL: Duration = Duration::from_secs(60);
 const COMPARE_CLOCKS_INTERVAL: Duration = Duration::from_secs(60);
@@ -30,7 +30,7 @@ impl Worker for WatchDisks {
 
     async fn step(&mut self) -> Result<Next> {
         self.0.check_disks().await;
-        Ok(Next::Every(CHECK_DISKS_INTERVAL))
+        Ok(Next::Every(CHECK_INTERVAL))
     }
 }
 
@@ -52,23 +52,72 @@ impl Worker for WatchActivity {
     }
 }
 
-/// Compares the clock of this node with those of the voters, for its metrics.
-pub struct WatchClock(pub Arc<RunningNode>);
+/// Keeps the cluster time of this node up to date, and compares the clock of its machine with those of others.
+pub struct WatchClock {
+    node: Arc<RunningNode>,
+    asked: Option<MonotonicTime>,
+    compared: Option<MonotonicTime>,
+}
+
+impl WatchClock {
+    /// Asks at once, so that nothing goes by a wrong clock.
+    pub async fn start(node: Arc<RunningNode>) -> Self {
+        let mut worker = Self { node, asked: None, compared: None };
+        worker.ask_for_time().await;
+        worker
+    }
+
+    async fn ask_for_time(&mut self) {
+        let RunningNode { meta, metadata, net, cluster_clock, .. } = self.node.as_ref();
+        let RaftStatus { leader, serving_replica, .. } = meta.status();
+        let time = match (metadata.replica().and_then(|replica| replica.time()), serving_replica.or(leader)) {
+            (Some(time), _) => Some(time),
+            // An older program goes by the clock of its machine.
+            (None, Some(source)) => ask(net.as_ref(), source, CLOCK_TIMEOUT)
+                .await
+                .ok()
+                .map(|info| info.cluster_time.unwrap_or_else(|| cluster_clock.machine_time())),
+            (None, None) => None,
+        };
+        let Some(time) = time else { return };
+        cluster_clock.hear(time);
+        metadata.replica().iter().for_each(|replica| replica.hear_time(time));
+        self.asked = Some(cluster_clock.now());
+    }
+
+    async fn compare_with_voters(&self) {
+        let RunningNode { meta, net, cluster_clock, .. } = self.node.as_ref();
+        let mut clocks = BTreeMap::from([(net.me(), cluster_clock.machine_time())]);
+        let RaftStatus { voters, serving_replica, .. } = meta.status();
+        let voters = voters.into_iter().chain(serving_replica).filter(|voter| *voter != net.me());
+        let replies = ask_all(net.as_ref(), voters, CLOCK_TIMEOUT).await;
+        clocks.extend(replies.into_iter().filter_map(|(node, info)| Some((node, info.ok()?.wall))));
+        let offset = if cluster_clock.is_machine_wrong() {
+            Some(cluster_clock.machine_time().0.saturating_sub(cluster_clock.cluster_time().0) as f64 / 1e9)
+        } else {
+            ahead(&clocks).get(&net.me()).copied()
+        };
+        offset.into_iter().for_each(|offset| ::metrics::gauge!("hfcache_clock_offset_seconds").set(offset));
+    }
+}
 
 impl Worker for WatchClock {
     const NAME: &str = "clock";
 
     async fn step(&mut self) -> Result<Next> {
-        let RunningNode { meta, net, clock, .. } = self.0.as_ref();
-        let mut clocks = BTreeMap::from([(net.me(), clock.wall())]);
-        let RaftStatus { voters, serving_replica, .. } = meta.status();
-        let voters = voters.into_iter().chain(serving_replica).filter(|voter| *voter != net.me());
-        let replies = ask_all(net.as_ref(), voters, CLOCK_TIMEOUT).await;
-        clocks.extend(replies.into_iter().filter_map(|(node, info)| Some((node, info.ok()?.wall))));
-        if let Some(ahead) = ahead(&clocks).get(&net.me()) {
-            ::metrics::gauge!("hfcache_clock_offset_seconds").set(*ahead);
+        let clock = self.node.cluster_clock.clone();
+        let is_due = |last: Option<MonotonicTime>| {
+            last.is_none_or(|last| clock.now().since(last) >= COMPARE_CLOCKS_INTERVAL)
+        };
+        // The cluster time may follow the clock of this machine at any moment.
+        if is_due(self.asked) || clock.is_machine_wrong() {
+            self.ask_for_time().await;
         }
-        Ok(Next::After(COMPARE_CLOCKS_INTERVAL))
+        if is_due(self.compared) {
+            self.compared = Some(clock.now());
+            self.compare_with_voters().await;
+        }
+        Ok(Next::Every(CHECK_INTERVAL))
     }
 }
 

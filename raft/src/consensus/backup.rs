@@ -1,5 +1,5 @@
 //! Backups: files with a copy of the state, from which directories can be restored while the cluster runs.
-//! They are never used to replace the state: see docs/adr/0011-backups-of-the-metadata.md.
+//! They only replace the state if no node has one left: see docs/adr/0011-backups-of-the-metadata.md.
 //!
 //! ```text
 //! file:   an LZ4 frame with a snapshot, see `snapshot`
@@ -52,10 +52,22 @@ impl CurrentState {
 /// Reads a whole backup, and fails if any of it is damaged. Blocks. `progress` gets the number of records
 /// from time to time.
 pub fn check(backup: impl Read, progress: &dyn Fn(u64)) -> Result<()> {
-    read(backup, progress, &mut |_, _| Ok(()))
+    read(backup, progress, &mut |_, _| Ok(())).map(drop)
 }
 
-fn read(backup: impl Read, progress: &dyn Fn(u64), pair: &mut Visit<'_>) -> Result<()> {
+/// Fills an empty database from a backup.
+pub(crate) fn load(
+    db: &Database,
+    backup: impl Read,
+    durability: Durability,
+    progress: &dyn Fn(u64),
+) -> Result<()> {
+    let mut loader = BulkLoader::new(db);
+    let meta = read(backup, progress, &mut |key, value| loader.put(key, value))?;
+    loader.commit(durability, Some(&meta))
+}
+
+fn read(backup: impl Read, progress: &dyn Fn(u64), pair: &mut Visit<'_>) -> Result<SnapshotMeta> {
     let mut pairs = 0u64;
     snapshot::read(FrameDecoder::new(backup), &mut |key, value| {
         pairs += 1;
@@ -63,8 +75,7 @@ fn read(backup: impl Read, progress: &dyn Fn(u64), pair: &mut Visit<'_>) -> Resu
             progress(pairs);
         }
         pair(key, value)
-    })?;
-    Ok(())
+    })
 }
 
 /// A backup that can be read like the state.
@@ -88,9 +99,7 @@ impl LoadedBackup {
         disk.remove(&path)?;
         let file = TempFile::new(disk.clone(), path.clone());
         let (db, _) = open_database(&disk, &path, CACHE_BYTES)?;
-        let mut loader = BulkLoader::new(&db);
-        read(backup, progress, &mut |key, value| loader.put(key, value))?;
-        loader.commit(Durability::None, None)?;
+        load(&db, backup, Durability::None, progress)?;
         Ok(Self { state: Reader::new(&db)?, _db: db, _file: file })
     }
 

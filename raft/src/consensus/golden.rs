@@ -210,6 +210,7 @@ fn operations() -> Vec<Op> {
         },
         Op::MakeLight(NodeId(2)),
         Op::ReserveQuota { subject: Subject::Group(100), dir: InodeId(3) },
+        Op::SetTimeBack(Timestamp(1 << 60)),
     ]
 }
 

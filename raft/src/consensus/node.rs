@@ -24,7 +24,7 @@ use crate::member::{Failure, Participant};
 use crate::serving::{ServingReplica, Subscribers};
 use futures::future::BoxFuture;
 use hfcache_base::limits::{DOWN_OUT, RAFT_ELECTION_MAX, RAFT_ELECTION_MIN, RAFT_HEARTBEAT};
-use hfcache_base::meta::{Op, RaftStatus, Reply};
+use hfcache_base::meta::{Op, RaftStatus, Reply, Timestamp};
 use hfcache_base::seam::{Chunks, Clock, Disk, MonotonicTime, Net, Rng, ServiceId};
 use hfcache_base::{Error, Feature, HandoverLog, Kind, NodeId, Result, blocking, wire};
 use openraft::async_runtime::WatchReceiver;
@@ -392,8 +392,29 @@ impl Consensus {
         self.log.file().damage().or_else(|| self.store.file().damage())
     }
 
+    /// The cluster time, if this node leads.
+    pub fn time(&self) -> Option<Timestamp> {
+        (self.raft.metrics().borrow_watched().current_leader == Some(self.me.0)).then(|| self.leader.time())
+    }
+
+    /// Takes the cluster time from the leader. With it, this node can tell a jump of the clocks if it leads
+    /// next.
+    pub fn hear_time(&self, time: Timestamp) {
+        self.leader.hear_time(time);
+    }
+
+    /// The size of the entries in the log.
+    pub fn log_bytes(&self) -> u64 {
+        self.log.bytes()
+    }
+
     pub fn applied_index(&self) -> u64 {
         self.store.applied_index()
+    }
+
+    /// Whether this node has never voted, and has no entry.
+    pub fn is_empty(&self) -> bool {
+        self.log.is_pristine() && self.store.applied_index() == 0
     }
 
     /// Whether this node belonged to a cluster when it was started.

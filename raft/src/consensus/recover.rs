@@ -11,6 +11,7 @@
 //! never follow this node's log. Members of different generations of a cluster do not talk to each other
 //! (`hfcache_net::NewerMember`). They come back with an empty log and get a snapshot.
 
+use super::backup;
 use super::log::sizes::LogRetention;
 use super::log::{LogStore, READ_BYTES, missing};
 use super::machine::apply_entry;
@@ -25,7 +26,9 @@ use hfcache_base::{ClusterMap, Error, NodeId, Result};
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, LogIdOptionExt, Membership};
+use redb::Durability;
 use std::collections::BTreeSet;
+use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -44,6 +47,23 @@ impl Survivor {
         // The whole cluster is about to depend on these files.
         log.file().check(u64::MAX)?;
         store.file().check(u64::MAX)?;
+        Ok(Self { log, store })
+    }
+
+    /// Creates the files of a node in the empty directory `dir`, with the state in a backup.
+    pub async fn from_backup(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        backup: impl Read + Send + 'static,
+    ) -> Result<Self> {
+        disk.create_dir(dir)?;
+        let log = LogStore::open(&disk, &dir.join(LOG_FILE), LogRetention::default())?;
+        let store = Arc::new(Store::open(disk, dir)?);
+        store.replace(move |db| backup::load(db, backup, Durability::Immediate, &|_| ())).await?;
+        // Entries that this node gets later must be newer than the state.
+        let (applied, _) = store::position(&store.reader())?;
+        let vote = Vote::new(applied.map_or(0, |at| at.leader_id.term), 0);
+        log.clone().save_vote(&vote).await.map_err(Error::io)?;
         Ok(Self { log, store })
     }
 

@@ -213,6 +213,7 @@ fn without_session(op: &Op) -> bool {
             | Op::RaiseParity { .. }
             | Op::Reap
             | Op::ExpireTrash
+            | Op::SetTimeBack(_)
             | Op::EmptyTrash(_)
             | Op::UpdateVersions(_)
             | Op::Journal(_)
@@ -314,6 +315,7 @@ impl Executor<'_> {
             Op::SetShare { dir, share } => self.set_share(*dir, *share),
             Op::SetTrash { retention } => self.set_trash(*retention),
             Op::ExpireTrash => self.expire_trash(),
+            Op::SetTimeBack(time) => self.set_time_back(*time),
             Op::EmptyTrash(ids) => self.empty_trash(ids),
             Op::Restore { id, parent, name } => self.restore(*id, *parent, name),
             Op::UpdateVersions(supported) => self.update_versions(supported),

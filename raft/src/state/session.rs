@@ -318,6 +318,24 @@ impl Executor<'_> {
         Ok(())
     }
 
+    /// Sessions and anonymous inodes go back with the time, because delays are measured from theirs.
+    pub fn set_time_back(&mut self, time: Timestamp) -> Step {
+        self.counters.time = self.counters.time.min(time);
+        for at in self.keys(Table::Session, &[])? {
+            if let Some(session) = self.get::<SessionRecord>(Table::Session, &at)?.filter(|s| s.opened > time)
+            {
+                self.put(Table::Session, &at, &SessionRecord { opened: time, ..session })?;
+            }
+        }
+        for at in self.keys(Table::Orphan, &[])? {
+            if let Some(orphan) = self.get::<Orphan>(Table::Orphan, &at)?.filter(|orphan| orphan.since > time)
+            {
+                self.put(Table::Orphan, &at, &Orphan { since: time, ..orphan })?;
+            }
+        }
+        Ok(Reply::Done)
+    }
+
     /// Deletes inodes that have been anonymous for long enough and have no holders and no held or queued
     /// locks.
     pub fn reap(&mut self) -> Step {

@@ -16,6 +16,11 @@ fn one_reader_or_writer_fills_a_fast_link_if_the_setting_allows_it() {
     assert!(small.most_mib_in_flight <= 16 && small.gbit_per_second < 70.0, "{small:?}");
     let large = with_setting(256);
     assert!((48..=256).contains(&large.most_mib_in_flight) && large.gbit_per_second > 180.0, "{large:?}");
+    // The disk for copies is twelve times slower than the link.
+    assert!(
+        small.most_mib_in_memory <= 6 * 16 && large.most_mib_in_memory <= 6 * 256,
+        "{small:?}, {large:?}"
+    );
     assert_eq!([small.most_mib_unsynced, large.most_mib_unsynced], [72, 288]);
     assert!(large.written_gbit_per_second > 180.0, "{large:?}");
 }

@@ -1,10 +1,12 @@
 //! A directory with local files: its limits, and whether its disk works.
 
+use super::late_frees::LateFrees;
+use super::watched_disk::WatchedDisk;
 use hfcache_base::limits::MIB;
-use hfcache_base::seam::{Disk, DiskFile};
+use hfcache_base::seam::{Disk, DiskFile, MonotonicTime};
 use hfcache_base::{Error, Kind, Result};
 use parking_lot::Mutex;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
@@ -12,6 +14,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 pub(super) const CHECK_INTERVAL: u64 = 16 * MIB;
 const LOCK: &str = "lock";
 const PROBE: &str = "probe";
+
+/// Fails if the disk that belongs at a directory is not mounted.
+pub type CheckMount = Box<dyn Fn(&Path) -> Result<()> + Send + Sync>;
 
 /// Where copies are kept, and how many.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +31,14 @@ pub struct CopyDir {
 
 pub(super) struct CacheDir {
     pub disk: Arc<dyn Disk>,
+    /// The same as `disk`, unless staging files are here: writers have to wait for those.
+    watched: Option<Arc<WatchedDisk>>,
     pub dir: CopyDir,
+    /// Grows each time that any directory is chosen for a copy.
+    pub turn: AtomicU64,
+    pub late_frees: Mutex<LateFrees>,
+    /// Whether the log says that the disk does not respond.
+    is_silent: AtomicBool,
     /// Of all copies here.
     pub bytes: AtomicU64,
     /// As last measured.
@@ -43,10 +55,23 @@ pub(super) struct CacheDir {
 }
 
 impl CacheDir {
-    pub fn new(disk: Arc<dyn Disk>, dir: CopyDir) -> Arc<Self> {
+    pub fn primary(disk: Arc<dyn Disk>, dir: CopyDir) -> Arc<Self> {
+        Self::new(disk, None, dir)
+    }
+
+    pub fn only_for_copies(disk: Arc<dyn Disk>, dir: CopyDir) -> Arc<Self> {
+        let watched = WatchedDisk::new(disk);
+        Self::new(watched.clone(), Some(watched), dir)
+    }
+
+    fn new(disk: Arc<dyn Disk>, watched: Option<Arc<WatchedDisk>>, dir: CopyDir) -> Arc<Self> {
         Arc::new(Self {
             disk,
+            watched,
             dir,
+            turn: AtomicU64::new(0),
+            late_frees: Mutex::default(),
+            is_silent: AtomicBool::new(false),
             bytes: AtomicU64::new(0),
             free: AtomicU64::new(u64::MAX),
             written: AtomicU64::new(0),
@@ -59,8 +84,9 @@ impl CacheDir {
     }
 
     /// Creates a directory outside of the data directory, and keeps other nodes out of it.
-    pub fn claim(&self) -> Result<()> {
+    pub fn claim(&self, check_mount: &CheckMount) -> Result<()> {
         // If its disk is missing, the copies must not fill the one below.
+        check_mount(&self.dir.path)?;
         self.dir.path.parent().into_iter().try_for_each(|above| self.disk.space(above).map(drop))?;
         self.disk.create_dir(&self.dir.path)?;
         let mut lock = self.lock.lock();
@@ -92,10 +118,12 @@ impl CacheDir {
         self.bytes.fetch_add(after.wrapping_sub(before), Relaxed);
     }
 
-    pub fn measure(&self) -> Result<u64> {
+    /// Returns the free bytes: now, and once the disk has freed what was evicted.
+    pub fn measure(&self, now: MonotonicTime) -> Result<(u64, u64)> {
         let free = self.disk.space(&self.dir.path)?.free;
-        self.free.store(free, Relaxed);
-        Ok(free)
+        let soon = self.late_frees.lock().free(free, self.bytes.load(Relaxed), now);
+        self.free.store(soon, Relaxed);
+        Ok((free, soon))
     }
 
     /// Bytes of copies that fit without evicting any.
@@ -112,7 +140,11 @@ impl CacheDir {
 
     /// An operation has failed, so the disk is tested soon.
     pub fn note(&self, error: &Error) {
-        if !error.kind().is_full() {
+        if is_overdue(error) {
+            if !self.is_silent.swap(true, Relaxed) {
+                tracing::warn!(dir = %self.dir.path.display(), %error, "reading without local copies for now");
+            }
+        } else if !error.kind().is_full() {
             tracing::debug!(dir = %self.dir.path.display(), %error, "use a local copy");
             self.has_failed.store(true, Relaxed);
         }
@@ -121,6 +153,11 @@ impl CacheDir {
     /// Whether an operation has failed since the last call.
     pub fn take_failure(&self) -> bool {
         self.has_failed.swap(false, Relaxed)
+    }
+
+    /// Lets the log say again that the disk does not respond, if it has meanwhile.
+    pub fn forget_silence(&self) {
+        self.is_silent.fetch_and(self.broken().is_some(), Relaxed);
     }
 
     pub fn probe(&self) -> Result<()> {
@@ -144,13 +181,24 @@ impl CacheDir {
         reason.is_none()
     }
 
+    pub fn has_failed_test(&self) -> bool {
+        self.broken.lock().is_some()
+    }
+
+    /// Why it takes no copies now.
     pub fn broken(&self) -> Option<String> {
-        self.broken.lock().clone()
+        self.require_working().err().map(|e| e.to_string())
     }
 
     pub fn require_working(&self) -> Result<()> {
-        self.broken().map_or(Ok(()), |reason| Err(Error::new(Kind::Io, reason)))
+        self.broken.lock().clone().map_or(Ok(()), |reason| Err(Error::new(Kind::Io, reason)))?;
+        self.watched.as_ref().map_or(Ok(()), |disk| disk.check())
     }
+}
+
+/// Whether a call was given up because the disk is slow. That says nothing about the copies on it.
+pub(super) fn is_overdue(error: &Error) -> bool {
+    error.kind() == Kind::TimedOut
 }
 
 /// The name of a local file begins with its number.

@@ -1,5 +1,6 @@
 //! What copies need from time to time: saved checksums, limits, tests of their disks, and scrubbing.
 
+use super::cache_dir::{CacheDir, is_overdue};
 use super::sparse::{BLOCK, SparseFile};
 use super::victims::SpaceUse;
 use super::{CopyStore, EvictionUnit};
@@ -58,17 +59,21 @@ impl CopyStore {
         maintenance.round += 1;
         self.load_packs();
         for (at, cache_dir) in self.cache_dirs.iter().enumerate() {
-            let is_broken = cache_dir.broken().is_some();
-            let is_due = if is_broken {
-                maintenance.round.is_multiple_of(RETRY_ROUNDS)
-            } else {
-                cache_dir.take_failure()
-            };
-            if is_due {
-                let claimed = if is_broken && at > 0 { cache_dir.claim() } else { Ok(()) };
-                if !cache_dir.tested(claimed.and_then(|()| cache_dir.probe())) {
-                    self.places(cache_dir).into_iter().for_each(|(place, ..)| _ = self.remove(place, true));
+            let is_retry = maintenance.round.is_multiple_of(RETRY_ROUNDS);
+            if is_retry {
+                cache_dir.forget_silence();
+            }
+            if cache_dir.has_failed_test() {
+                if is_retry {
+                    let taken = if at > 0 { self.take_over(cache_dir) } else { Ok(()) };
+                    self.test(cache_dir, taken.and_then(|()| cache_dir.probe()));
                 }
+            } else if cache_dir.take_failure() {
+                // A disk that is only slow keeps its copies.
+                self.test(
+                    cache_dir,
+                    cache_dir.probe().or_else(|e| if is_overdue(&e) { Ok(()) } else { Err(e) }),
+                );
             }
             // Something else may fill the disk. Writers will get the error themselves.
             let _full =
@@ -76,8 +81,25 @@ impl CopyStore {
         }
         self.move_staged();
         self.save_checksums();
+        self.free_unwritten();
         self.close_unused(CLOSE_DELAY);
         self.scrub(&mut maintenance);
+    }
+
+    /// Takes the result of a test of a disk, and gives up its copies if that has failed.
+    fn test(&self, cache_dir: &Arc<CacheDir>, result: Result<()>) {
+        if !cache_dir.tested(result) {
+            self.places(cache_dir).into_iter().for_each(|(place, ..)| _ = self.remove(place, true));
+        }
+    }
+
+    /// Frees the space that was allocated for readers who have stopped.
+    fn free_unwritten(&self) {
+        let large = self.large.lock();
+        let unused = large.open.iter().filter(|(key, file)| !large.is_used(key) && file.has_unwritten());
+        let unused = Vec::from_iter(unused.map(|(_, file)| file.clone()));
+        drop(large);
+        unused.iter().for_each(|file| file.free_unwritten());
     }
 
     /// Lets the next process use the copies.
@@ -89,6 +111,9 @@ impl CopyStore {
         for file in dirty {
             if let Err(e) = file.save_checksums(&mut budget) {
                 file.sparse.cache_dir.note(&e);
+                if is_overdue(&e) {
+                    file.sparse.set_dirty();
+                }
             }
         }
     }
@@ -160,7 +185,7 @@ impl CopyStore {
             match place {
                 EvictionUnit::Pack(number) => done += self.packs.scrub(number),
                 EvictionUnit::Large(key) => {
-                    let Some(file) = self.open_large(key) else { continue };
+                    let Ok(Some(file)) = self.open_large(key) else { continue };
                     let Some(block) = file.sparse.next_block(from) else { continue };
                     file.verify(&block, true);
                     done += BLOCK;

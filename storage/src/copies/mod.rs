@@ -3,6 +3,7 @@
 
 mod cache_dir;
 mod checksums;
+mod late_frees;
 mod maintenance;
 mod packs;
 mod range_lock;
@@ -10,12 +11,13 @@ mod small;
 mod space;
 mod sparse;
 mod victims;
+mod watched_disk;
 
-pub use cache_dir::CopyDir;
+pub use cache_dir::{CheckMount, CopyDir};
 pub use victims::EvictionPriority;
 
 use crate::status::ScrubOrder;
-use cache_dir::{CacheDir, number_of};
+use cache_dir::{CacheDir, is_overdue, number_of};
 use checksums::checksum;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{MIB, SMALL_COPY_MAX};
@@ -45,6 +47,8 @@ pub struct CopyStoreOptions {
     /// For staging files. Its size may be 0, so that it keeps no copies.
     pub primary: CopyDir,
     pub others: Vec<CopyDir>,
+    /// For `others`.
+    pub check_mount: CheckMount,
     /// Below this much free space at `primary`, all writes to local files fail.
     pub reserve: u64,
     /// Differs between clusters, whose files and chunks have the same numbers.
@@ -97,10 +101,13 @@ impl LargeCopies {
 pub struct CopyStore {
     /// The first one has the staging files.
     cache_dirs: Vec<Arc<CacheDir>>,
+    check_mount: CheckMount,
     clock: Arc<dyn Clock>,
     reserve: u64,
     salt: u64,
     next: AtomicU64,
+    /// How often a cache directory was chosen.
+    turns: AtomicU64,
     large: Mutex<LargeCopies>,
     packs: Packs,
     /// Those of the last process, until they are loaded in the background.
@@ -129,20 +136,20 @@ fn count_damage(key: LocalKey) {
 impl CopyStore {
     /// Only lists the directories. Copies are read when they are needed.
     pub fn open(disk: &Arc<dyn Disk>, clock: Arc<dyn Clock>, options: CopyStoreOptions) -> Result<Arc<Self>> {
-        let CopyStoreOptions { mut primary, others, reserve, salt, scrub, continues } = options;
+        let CopyStoreOptions { mut primary, others, check_mount, reserve, salt, scrub, continues } = options;
         primary.keep_free = primary.keep_free.max(reserve);
         disk.create_dir(&primary.path)?;
         let copy_store = Arc::new_cyclic(|myself| Self {
-            cache_dirs: [primary]
-                .into_iter()
-                .chain(others)
-                .map(|dir| CacheDir::new(disk.clone(), dir))
+            cache_dirs: std::iter::once(CacheDir::primary(disk.clone(), primary))
+                .chain(others.into_iter().map(|dir| CacheDir::only_for_copies(disk.clone(), dir)))
                 .collect(),
+            check_mount,
             maintenance: Mutex::new(MaintenanceState::new(scrub, clock.now())),
             clock,
             reserve,
             salt,
             next: AtomicU64::new(0),
+            turns: AtomicU64::new(0),
             large: Mutex::default(),
             packs: Packs::default(),
             unloaded: Mutex::default(),
@@ -162,8 +169,7 @@ impl CopyStore {
             copy_store.remove_left();
         }
         for cache_dir in &copy_store.cache_dirs[1..] {
-            let rest = cache_dir.claim().and_then(|()| copy_store.find_copies(cache_dir));
-            cache_dir.tested(rest.map(|rest| rest.iter().for_each(|name| cache_dir.remove(name))));
+            cache_dir.tested(copy_store.take_over(cache_dir));
         }
         if copy_store.unloaded.lock().is_empty() {
             copy_store.load_packs();
@@ -175,18 +181,26 @@ impl CopyStore {
         &self.cache_dirs[0]
     }
 
+    /// Begins to use a directory that is only for copies, with those that it has.
+    fn take_over(&self, cache_dir: &Arc<CacheDir>) -> Result<()> {
+        cache_dir.claim(&self.check_mount)?;
+        self.find_copies(cache_dir)?.iter().for_each(|name| cache_dir.remove(name));
+        Ok(())
+    }
+
     /// Returns the names that belong to no copy.
     fn find_copies(&self, cache_dir: &Arc<CacheDir>) -> Result<BTreeSet<String>> {
         let names = cache_dir.list()?;
         let used = self.clock.now();
         let mut rest = BTreeSet::from_iter(names.iter().cloned());
+        cache_dir.measure(used)?;
         let mut large = self.large.lock();
-        cache_dir.measure()?;
         for name in BTreeSet::from_iter(names) {
             let Some(number) = number_of(&name).filter(|number| *number < u64::MAX / 2) else { continue };
             self.next.fetch_max(number + 1, Relaxed);
             let pair = packs::names(number);
-            if name == pair[1] && rest.remove(&pair[0]) {
+            // If its disk has come late, a pack elsewhere may have the same number by now.
+            if name == pair[1] && !self.packs_loaded.is_completed() && rest.remove(&pair[0]) {
                 rest.remove(&name);
                 self.unloaded.lock().push((number, cache_dir.clone()));
             } else if let Some((key, sparse)) = SparseState::of_checksums(cache_dir, &name) {
@@ -248,25 +262,28 @@ impl CopyStore {
         large.unwrap_or_else(|| if self.has(key) { len } else { 0 })
     }
 
-    /// `None` if there is no such copy, or it is unusable.
-    fn open_large(&self, key: LocalKey) -> Option<Arc<SparseFile>> {
+    /// `None` if there is no such copy, or it is unusable. Fails if its disk does not respond.
+    fn open_large(&self, key: LocalKey) -> Result<Option<Arc<SparseFile>>> {
         let sparse = {
             let large = self.large.lock();
             if let Some(open) = large.open.get(&key) {
-                return Some(open.clone());
+                return Ok(Some(open.clone()));
             }
-            large.copies.get(&key)?.sparse.clone()
+            let Some(copy) = large.copies.get(&key) else { return Ok(None) };
+            copy.sparse.clone()
         };
         // Files are opened and removed without the lock, because that accesses the disk.
-        let opened = sparse.open(&self.myself, false).inspect_err(|e| {
-            sparse.cache_dir.note(e);
-            self.remove(EvictionUnit::Large(key), true);
-        });
+        let opened = match sparse.open(&self.myself, false).inspect_err(|e| sparse.cache_dir.note(e)) {
+            Ok(opened) => opened,
+            Err(e) if is_overdue(&e) => return Err(e),
+            Err(_) => {
+                self.remove(EvictionUnit::Large(key), true);
+                return Ok(None);
+            }
+        };
         let mut large = self.large.lock();
-        let opened = opened
-            .ok()
-            .filter(|_| large.copies.get(&key).is_some_and(|copy| Arc::ptr_eq(&copy.sparse, &sparse)))?;
-        Some(large.open.entry(key).or_insert(opened).clone())
+        let is_current = large.copies.get(&key).is_some_and(|copy| Arc::ptr_eq(&copy.sparse, &sparse));
+        Ok(is_current.then(|| large.open.entry(key).or_insert(opened).clone()))
     }
 
     fn large(&self, key: LocalKey, len: u64) -> Result<Arc<SparseFile>> {
@@ -275,10 +292,10 @@ impl CopyStore {
             self.close_unused(Duration::ZERO);
         }
         let priority = self.eviction_info(key.ino).priority;
-        let file = match self.open_large(key).filter(|file| file.sparse.len() == len) {
+        let file = match self.open_large(key)?.filter(|file| file.sparse.len() == len) {
             Some(file) => file,
             None => {
-                let cache_dir = self.cache_dir_for(key.ino, len)?;
+                let cache_dir = self.cache_dir_for(len)?;
                 if cache_dir.available() < BLOCK {
                     self.make_space(cache_dir, BLOCK, SpaceUse::Copy(priority))?;
                 }
@@ -293,7 +310,11 @@ impl CopyStore {
     fn create(&self, cache_dir: &Arc<CacheDir>, len: u64) -> Result<Arc<SparseFile>> {
         let sparse =
             SparseState::staging(cache_dir, self.next.fetch_add(1, Relaxed), IntervalSet::default(), len);
-        let again = |_| {
+        let again = |e| {
+            if is_overdue(&e) {
+                cache_dir.note(&e);
+                return Err(e);
+            }
             // Out of space or file descriptors.
             self.close_unused(Duration::ZERO);
             self.evict_for(
@@ -336,7 +357,7 @@ impl CopyStore {
             let current = current.filter(|cache_dir| {
                 cache_dir.broken().is_none() && cache_dir.available() >= bytes.len() as u64
             });
-            let cache_dir = current.map_or_else(|| self.cache_dir_for(key.ino, bytes.len() as u64), Ok)?;
+            let cache_dir = current.map_or_else(|| self.cache_dir_for(bytes.len() as u64), Ok)?;
             self.charge(cache_dir, bytes.len() as u64, SpaceUse::Copy(eviction_info.priority))
                 .map(|()| cache_dir.clone())
         };

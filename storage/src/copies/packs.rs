@@ -1,7 +1,7 @@
 //! Copies of small files, one after the other in *packs*. Each costs a few bytes of memory, and is checked
 //! whenever it is read. See docs/formats/copies.md.
 
-use super::cache_dir::CacheDir;
+use super::cache_dir::{CacheDir, is_overdue};
 use super::victims::EvictionPriority;
 use super::{EvictionInfo, checksum, count_damage};
 use hfcache_base::limits::{MIB, SMALL_COPY_MAX};
@@ -151,7 +151,11 @@ impl Packs {
     fn read_slot(&self, cache_dir: &CacheDir, slot: Slot, key: LocalKey, len: usize) -> Option<Vec<u8>> {
         let file = cache_dir.disk.open_to_read(&cache_dir.path(&names(slot.pack)[0]));
         let read = file.and_then(|file| file.read_bytes(slot.offset.into(), len + CHECKSUM_LEN));
-        let mut bytes = Vec::from(read.inspect_err(|e| cache_dir.note(e)).unwrap_or_default());
+        let read = read.inspect_err(|e| cache_dir.note(e));
+        if read.as_ref().is_err_and(is_overdue) {
+            return None;
+        }
+        let mut bytes = Vec::from(read.unwrap_or_default());
         if bytes.len() == len + CHECKSUM_LEN && bytes[len..] == checksum(key, 0, &bytes[..len]).to_le_bytes()
         {
             bytes.truncate(len);

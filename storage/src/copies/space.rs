@@ -1,9 +1,8 @@
 //! Keeps local files within their limits.
 
-use super::cache_dir::{CHECK_INTERVAL, CacheDir};
+use super::cache_dir::{CHECK_INTERVAL, CacheDir, is_overdue};
 use super::victims::{Candidate, SpaceUse, victims};
 use super::{CopyStore, EvictionUnit};
-use hfcache_base::placement::mix;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::path::Path;
 use std::sync::Arc;
@@ -15,16 +14,21 @@ use std::time::Duration;
 const EVICTION_BACKOFF: Duration = Duration::from_secs(1);
 
 impl CopyStore {
-    /// The working cache directory with the most space for a copy of this size. If all are full, files are
-    /// spread over them.
-    pub(super) fn cache_dir_for(&self, ino: InodeId, len: u64) -> Result<&Arc<CacheDir>> {
-        let usable =
-            self.cache_dirs.iter().filter(|cache_dir| cache_dir.dir.size > 0 && cache_dir.broken().is_none());
-        let best = usable.zip(0..).max_by_key(|(cache_dir, at)| {
-            (cache_dir.available().min(len), cache_dir.available() / (4 * CHECK_INTERVAL), mix(ino.0 ^ at))
+    /// The cache directory for a new copy of this size. Those with room take turns, so that the files of a model
+    /// can be read from all disks at once. If none has room, all take turns.
+    pub(super) fn cache_dir_for(&self, len: u64) -> Result<&Arc<CacheDir>> {
+        let all = || self.cache_dirs.iter().filter(|cache_dir| cache_dir.dir.size > 0);
+        let best = all().filter(|cache_dir| cache_dir.broken().is_none()).min_by_key(|cache_dir| {
+            (cache_dir.available() < len, cache_dir.dir.size < len, cache_dir.turn.load(Relaxed))
         });
-        best.map(|(cache_dir, _)| cache_dir)
-            .ok_or_else(|| Error::new(Kind::NoSpace, "this node keeps no local copies"))
+        let Some(best) = best else {
+            let overdue = all().filter_map(|cache_dir| cache_dir.require_working().err()).find(is_overdue);
+            return Err(
+                overdue.unwrap_or_else(|| Error::new(Kind::NoSpace, "this node keeps no local copies"))
+            );
+        };
+        best.turn.store(self.turns.fetch_add(1, Relaxed) + 1, Relaxed);
+        Ok(best)
     }
 
     /// Makes space for bytes that are about to be written.
@@ -39,12 +43,12 @@ impl CopyStore {
 
     pub(super) fn make_space(&self, cache_dir: &Arc<CacheDir>, bytes: u64, need: SpaceUse) -> Result<()> {
         let lacking = || -> Result<u64> {
-            let free = cache_dir.measure()?;
+            let (free, free_soon) = cache_dir.measure(self.clock.now())?;
             let over = cache_dir.bytes.load(Relaxed).saturating_add(bytes).saturating_sub(cache_dir.dir.size);
             Ok(match need {
                 SpaceUse::Data => self.reserve.saturating_sub(free),
                 SpaceUse::Copy(_) => {
-                    over.max(cache_dir.dir.keep_free.saturating_add(bytes).saturating_sub(free))
+                    over.max(cache_dir.dir.keep_free.saturating_add(bytes).saturating_sub(free_soon))
                 }
             })
         };
@@ -139,6 +143,7 @@ impl CopyStore {
             freed += self.remove(place, false);
         }
         if freed > 0 {
+            cache_dir.late_frees.lock().add(freed, now);
             tracing::debug!(dir = %cache_dir.dir.path.display(), ?need, bytes, freed, "evicted local copies");
         } else {
             self.refused.lock().extend(refusal.map(|what| (what, now)));

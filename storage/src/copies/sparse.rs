@@ -4,12 +4,11 @@
 //! it was checked.
 
 use super::CopyStore;
-use super::cache_dir::{CacheDir, number_of};
+use super::cache_dir::{CacheDir, is_overdue, number_of};
 use super::checksums::mask;
 use super::range_lock::RangeLock;
 use super::victims::{EvictionPriority, SpaceUse};
 use bytes::Bytes;
-use hfcache_base::buffer::Buffer;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{FILE_SIZE_MAX, MIB};
 use hfcache_base::seam::{DiskFile, Fetched, LocalFile, LocalKey};
@@ -23,6 +22,9 @@ use std::sync::{Arc, Weak};
 pub(super) const BLOCK: u64 = MIB;
 /// A block is checked in pieces that stay in the cache of the processor.
 const PIECE: u64 = BLOCK / 8;
+/// Space is allocated ahead of a reader in steps between these.
+const ALLOCATION_MIN: u64 = 8 * MIB;
+const ALLOCATION_MAX: u64 = 256 * MIB;
 /// The offset of a block and its checksum.
 const CHECKSUM_LEN: usize = 12;
 
@@ -48,6 +50,8 @@ struct Blocks {
     len: u64,
     /// What this process has written or checked.
     present: IntervalSet,
+    /// Where space was allocated, and nothing is written yet.
+    unwritten: IntervalSet,
     /// Plain CRCs, by the offset of their block.
     checksums: BTreeMap<u64, u32>,
     /// The name of the file with the checksums.
@@ -131,6 +135,11 @@ impl SparseState {
 
     pub fn is_dirty(&self) -> bool {
         self.blocks.lock().is_dirty
+    }
+
+    /// The checksums have to be saved again.
+    pub fn set_dirty(&self) {
+        self.blocks.lock().is_dirty = true;
     }
 
     pub fn is_whole(&self) -> bool {
@@ -289,10 +298,47 @@ impl SparseFile {
         for gap in self.missing(range.clone()) {
             let bytes = part(data, offset, &gap);
             let is_block = gap.start.is_multiple_of(BLOCK) && gap.end - gap.start == BLOCK;
+            if is_block {
+                self.allocate_from(gap.start);
+            }
             self.write(bytes, gap.start, self.need(), direct && is_block)?;
             self.add_checksums(bytes, gap.start, crc.filter(|_| gap == range));
         }
         Ok(())
+    }
+
+    /// Allocates as much of a copy as lies just before this offset. File systems write into holes one at a
+    /// time. The whole file is too much, because a reader may only need slices.
+    fn allocate_from(&self, offset: u64) {
+        let mut blocks = self.sparse.blocks.lock();
+        if !blocks.is_copy || blocks.unwritten.contains(&(offset..offset + BLOCK)) {
+            return;
+        }
+        let before = blocks.present.within(&(offset.saturating_sub(ALLOCATION_MAX)..offset));
+        let len: u64 = before.iter().map(|run| run.end - run.start).sum();
+        if len < ALLOCATION_MIN || self.sparse.cache_dir.available() < 2 * len {
+            return;
+        }
+        let range = offset..blocks.len.min(offset + len);
+        blocks.present.gaps(&range).into_iter().for_each(|gap| blocks.unwritten.insert(gap));
+        drop(blocks);
+        // The write will meet the same error.
+        let _failed = self.file.allocate(range.start, range.end - range.start);
+    }
+
+    pub(super) fn has_unwritten(&self) -> bool {
+        self.sparse.blocks.lock().unwritten.bytes() > 0
+    }
+
+    /// Frees the space that was allocated in vain.
+    pub(super) fn free_unwritten(&self) {
+        let _writing = self.sparse.writing.lock(0..u64::MAX);
+        let mut blocks = self.sparse.blocks.lock();
+        let mut unwritten = std::mem::take(&mut blocks.unwritten);
+        blocks.summed(&(0..blocks.len)).for_each(|(block, _)| unwritten.remove(block));
+        drop(blocks);
+        // Otherwise the space goes with the copy.
+        let _failed = unwritten.iter().try_for_each(|run| self.file.punch(run.start, run.end - run.start));
     }
 
     /// Takes the result of reading a range. If that has failed, the range is missing from now on.
@@ -303,7 +349,7 @@ impl SparseFile {
             Err(e) => e,
         };
         self.sparse.cache_dir.note(&error);
-        self.lose(range);
+        self.lose(range, is_overdue(&error));
         Err(error)
     }
 
@@ -324,16 +370,17 @@ impl SparseFile {
             blocks.is_dirty = true;
             blocks.was_whole |= blocks.bytes == blocks.len;
         }
+        blocks.unwritten.remove(range.clone());
         blocks.present.insert(range);
     }
 
-    /// The blocks of this range have to be fetched again.
-    fn lose(&self, range: &Range<u64>) {
+    /// The blocks of this range have to be fetched again, unless they `may_be_intact` and pass a later check.
+    fn lose(&self, range: &Range<u64>, may_be_intact: bool) {
         let mut blocks = self.sparse.blocks.lock();
         // The bytes of a staging file exist nowhere else.
         if blocks.is_copy {
             let all = range.start - range.start % BLOCK..range.end.next_multiple_of(BLOCK);
-            blocks.checksums.retain(|start, _| !all.contains(start));
+            blocks.checksums.retain(|start, _| may_be_intact || !all.contains(start));
             blocks.present.remove(all);
             blocks.is_dirty = true;
             self.sparse.recount(&mut blocks);
@@ -369,11 +416,13 @@ impl SparseFile {
             if !again && self.sparse.blocks.lock().present.contains(&block) {
                 continue;
             }
-            if self.checksum_on_disk(&block, &mut buffer).is_ok_and(|found| found == checksum) {
-                self.sparse.blocks.lock().present.insert(block);
-            } else {
-                super::count_damage(key);
-                self.lose(&block);
+            match self.checksum_on_disk(&block, &mut buffer) {
+                Ok(found) if found == checksum => self.sparse.blocks.lock().present.insert(block),
+                Err(e) if is_overdue(&e) => return,
+                _ => {
+                    super::count_damage(key);
+                    self.lose(&block, false);
+                }
             }
         }
     }
@@ -469,9 +518,7 @@ impl LocalFile for SparseFile {
     }
 
     fn read_bytes(&self, range: &Range<u64>) -> Result<Bytes> {
-        let mut buffer = Buffer::take((range.end - range.start) as usize);
-        let read = self.file.read_at(&mut buffer, range.start);
-        self.require_all(range, read.map(|got| buffer.into_bytes().slice(..got)))
+        self.require_all(range, self.file.read_pooled(range.start, (range.end - range.start) as usize))
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> Result<()> {

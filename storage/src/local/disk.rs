@@ -98,6 +98,13 @@ impl DiskFile for RealFile {
         })
     }
 
+    fn allocate(&self, offset: u64, len: u64) -> Result<()> {
+        match rustix::fs::fallocate(&self.0, FallocateFlags::KEEP_SIZE, offset, len) {
+            Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
+            Err(e) => Err(Error::io(e.into())),
+        }
+    }
+
     fn punch(&self, offset: u64, len: u64) -> Result<()> {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         match rustix::fs::fallocate(&self.0, flags, offset, len) {

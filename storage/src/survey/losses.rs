@@ -103,7 +103,8 @@ pub struct Losses {
 }
 
 /// Asks all storage nodes for their shards and assesses every chunk without `node`. `answers`: that node is
-/// still reachable and can hand over its shards. `progress` gets the number of chunks checked so far.
+/// still reachable and can hand over its shards. The nodes in `away` count as unreachable. `progress` gets the
+/// number of chunks checked so far.
 /// [`hfcache_base::Kind::Unavailable`] if a node stops responding in the meantime.
 pub async fn losses(
     net: &dyn Net,
@@ -111,11 +112,12 @@ pub async fn losses(
     view: &Views<'_>,
     node: NodeId,
     answers: bool,
+    away: &[NodeId],
     progress: &(dyn Fn(u64) + Send + Sync),
 ) -> Result<Losses> {
     let others: Vec<NodeId> =
         map.nodes.values().filter(|n| n.storage && (answers || n.id != node)).map(|n| n.id).collect();
-    let answering = reachable(net, others.iter().copied()).await;
+    let answering = reachable(net, others.iter().copied().filter(|id| !away.contains(id))).await;
     let mut losses = Losses::default();
     losses.unheard.extend(others.into_iter().filter(|id| !answering.contains(id)));
     losses.unheard.sort();

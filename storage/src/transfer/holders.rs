@@ -1,6 +1,6 @@
 //! The nodes that hold shards, including this one: reads, writes and questions, and which nodes to avoid.
 
-use super::pass_on::{CellId, Received};
+use super::pass_on::{CellId, CellWindow, Received};
 use super::service::{LIST_MAX, Reply, Request};
 use crate::format::codec;
 use crate::format::shard::{CELLS_MAX, Cells, Header, ShardKey};
@@ -76,6 +76,21 @@ impl Holders {
     /// Like [`Holders::alive`], but it must have been seen since this node started.
     pub fn seen_up(&self, node: NodeId) -> bool {
         self.alive(node) && (node == self.me() || self.net.health(node) == Health::Up)
+    }
+
+    /// The storage nodes that this node cannot reach, although they are up: the leader renews their sessions.
+    pub async fn out_of_reach(&self) -> Result<Vec<NodeId>> {
+        let meta = self.namespace.get()?;
+        let map = meta.map();
+        let silent = map.storage_nodes().map(|node| node.id).filter(|node| !self.alive(*node));
+        let mut silent = Vec::from_iter(silent.filter(|node| self.net.health(*node) != Health::Up));
+        // The leader need not wait until it has ended their sessions.
+        if silent.is_empty() || meta.status().leader == Some(self.me()) {
+            return Ok(Vec::new());
+        }
+        let sessions = meta.read_known(|view| view.sessions()).await?;
+        silent.retain(|node| sessions.iter().any(|session| session.node == *node));
+        Ok(silent)
     }
 
     /// Stops avoiding a node after a failed call, if it is up. Returns whether it was avoided.
@@ -202,7 +217,7 @@ impl Holders {
             {
                 return Ok(cells);
             }
-            let cells = match self.read(from, &Request::Share { key, row: first }, bulk).await? {
+            let cells = match self.read(from, &Request::share(key, first, self.window()), bulk).await? {
                 (Reply::Elsewhere { node, chunk_len, crc }, _) => {
                     let cells = self.get_passed_on(node, cell, chunk_len, Some(crc)).await;
                     cells.filter(|cells| chunk_len == chunk.len && has_length(cells))
@@ -216,6 +231,10 @@ impl Holders {
         // Also after a damaged cell: now the holder checks it, and rebuilds its shard if need be.
         let reply = self.read(from, &Request::Get { key, first, count }, bulk).await?;
         intact_cells(reply)?.filter(is_expected).ok_or_else(bad)
+    }
+
+    fn window(&self) -> Option<CellWindow> {
+        self.received.window().filter(|_| self.map().is_ok_and(|map| map.has(Feature::CellWindows)))
     }
 
     /// The reader that has this cell, if others read along and this node reads the whole chunk.
@@ -232,7 +251,7 @@ impl Holders {
         let map = self.map().ok().filter(|map| map.has(Feature::ChunkSources))?;
         let holder = map.assigned_nodes(chunk.id).iter().copied().find(|node| self.alive(*node))?;
         self.received.promise(chunk, self.clock.now());
-        let request = Request::Sources { chunk: chunk.id, data: chunk.scheme.data };
+        let request = Request::sources(chunk.id, chunk.scheme.data, self.window());
         match self.call(holder, &request, Vec::new(), false, CALL_TIMEOUT).await.ok()?.0 {
             Reply::Sources(sources) if sources.len() <= CELLS_MAX => Some(sources),
             _ => None,

@@ -3,7 +3,8 @@
 //!
 //! Every shard is first sent to its assigned node. If a holder fails, stops responding or is full, the shard
 //! goes to the next live node that has none (handoff; [`crate::upkeep`] moves it there later). If there is no
-//! such node, the write starts over with a scheme for the remaining nodes.
+//! such node, the write starts over with a scheme for the remaining nodes. Those that only this node cannot
+//! reach still count for the parity that it must have.
 
 use super::holders::Holders;
 use crate::format::codec::{self, CellParts, Shard};
@@ -136,7 +137,15 @@ impl ChunkWriter {
                 live = find_live(&learned.out);
             }
             let usable: Vec<NodeId> = live.iter().copied().filter(|n| !learned.full.contains(n)).collect();
-            let Some(scheme) = scheme_for(live.len(), usable.len(), len) else {
+            let mut out_of_reach = self.holders.out_of_reach().await?;
+            out_of_reach.retain(|node| !live.contains(node));
+            let Some(scheme) = scheme_for(live.len() + out_of_reach.len(), usable.len(), len) else {
+                if scheme_for(live.len(), usable.len(), len).is_some() {
+                    let nodes = Vec::from_iter(out_of_reach.iter().map(NodeId::to_string)).join(", ");
+                    let reason =
+                        format!("the data would lack parity, because this node cannot reach {nodes}");
+                    return Err(Error::new(Kind::Unavailable, reason));
+                }
                 let full = learned.full.len();
                 let live = live.len();
                 let reason = format!("no space for chunk {id}: {full} of {live} live nodes are full");

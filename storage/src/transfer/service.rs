@@ -1,7 +1,7 @@
 //! The protocol for shards between nodes, and its server side.
 
 use super::free_table::FreeTable;
-use super::pass_on::{CellId, CellReaders, NodeInDomain};
+use super::pass_on::{CellId, CellReaders, CellWindow, NodeInDomain};
 use crate::format::shard::{CELLS_MAX, Cells, Header, ShardKey};
 use crate::local::LocalShards;
 use crate::namespace::Namespace;
@@ -67,12 +67,31 @@ pub enum Request {
     PutCompressed(Header, Vec<u32>),
     /// The caller reads all of a chunk with so many data shards. Which other readers have its cells?
     Sources { chunk: ChunkId, data: u8 },
+    /// `Share` by a reader that only keeps cells in memory.
+    ShareInMemory { key: ShardKey, row: u32, window: CellWindow },
+    /// `Sources` by such a reader.
+    SourcesInMemory { chunk: ChunkId, data: u8, window: CellWindow },
 }
 
 impl Request {
     pub fn put(mut header: Header) -> Self {
         let lens = std::mem::take(&mut header.lens);
         if lens.is_empty() { Self::Put(header) } else { Self::PutCompressed(header, lens) }
+    }
+
+    pub fn share(key: ShardKey, row: u32, window: Option<CellWindow>) -> Self {
+        window.map_or(Self::Share { key, row }, |window| Self::ShareInMemory { key, row, window })
+    }
+
+    pub fn sources(chunk: ChunkId, data: u8, window: Option<CellWindow>) -> Self {
+        window.map_or(Self::Sources { chunk, data }, |window| Self::SourcesInMemory { chunk, data, window })
+    }
+
+    const fn window(&self) -> Option<CellWindow> {
+        match self {
+            Self::ShareInMemory { window, .. } | Self::SourcesInMemory { window, .. } => Some(*window),
+            _ => None,
+        }
     }
 }
 
@@ -194,6 +213,7 @@ impl ShardService {
 
     async fn answer(&self, from: NodeId, request: Request, body: Bytes) -> Result<(Reply, Bytes)> {
         let too_long = |n: usize| Error::new(Kind::Protocol, format!("{n} entries in one request"));
+        let window = request.window();
         let reply = match request {
             Request::Put(header) => self.put(from, header, body).await?,
             Request::PutCompressed(header, lens) => self.put(from, Header { lens, ..header }, body).await?,
@@ -203,12 +223,12 @@ impl ShardService {
                 }
                 return self.local.get(key, first, count).await.map(send);
             }
-            Request::Share { key, row } => {
+            Request::Share { key, row } | Request::ShareInMemory { key, row, .. } => {
                 self.local.record_read();
                 let map = self.namespace.get().map(|meta| meta.map()).unwrap_or_default();
                 let source = self.with_domains(from, |holder, reader| {
                     let cell = (CellId::of_shard(key, row)?, key.data.into());
-                    self.readers.lock().source(cell, holder, reader, self.local.clock.now())
+                    self.readers.lock().source(cell, holder, (reader, window), self.local.clock.now())
                 });
                 let Some(node) = source else {
                     if !map.has(Feature::DamageReports) {
@@ -219,9 +239,12 @@ impl ShardService {
                 let (chunk_len, crc) = self.local.checksum(key, row).await?;
                 Reply::Elsewhere { node, chunk_len, crc }
             }
-            Request::Sources { chunk, data } => Reply::Sources(self.with_domains(from, |holder, reader| {
-                self.readers.lock().sources((chunk, data.into()), holder, reader, self.local.clock.now())
-            })),
+            Request::Sources { chunk, data } | Request::SourcesInMemory { chunk, data, .. } => {
+                let now = self.local.clock.now();
+                Reply::Sources(self.with_domains(from, |holder, reader| {
+                    self.readers.lock().sources((chunk, data.into()), holder, (reader, window), now)
+                }))
+            }
             Request::Part { key, start, end } => {
                 self.local.record_read();
                 let (chunk_len, data) = self.local.first_cell(key).await?;
@@ -271,7 +294,8 @@ impl ShardService {
 impl Service for ShardService {
     async fn serve(&self, from: NodeId, head: Bytes, body: Bytes) -> Result<Answer> {
         let request = wire::decode(&head).map_err(|e| e.context(format!("read request from {from}")))?;
-        let is_read = matches!(request, Request::Get { .. } | Request::Share { .. });
+        let is_read =
+            matches!(request, Request::Get { .. } | Request::Share { .. } | Request::ShareInMemory { .. });
         let (reply, body) = tokio::select! {
             biased;
             answer = self.answer(from, request, body) => answer?,

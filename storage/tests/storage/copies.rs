@@ -30,7 +30,16 @@ fn files(dir: &TempDir) -> usize {
 
 fn options(path: impl AsRef<Path>, size: u64) -> CopyStoreOptions {
     let primary = CopyDir { path: path.as_ref().into(), size, keep_free: 0 };
-    CopyStoreOptions { primary, others: Vec::new(), reserve: 0, salt: 1, scrub: None, continues: false }
+    let check_mount = Box::new(|_: &Path| Ok(()));
+    CopyStoreOptions {
+        primary,
+        others: Vec::new(),
+        check_mount,
+        reserve: 0,
+        salt: 1,
+        scrub: None,
+        continues: false,
+    }
 }
 
 fn open(dir: &TempDir, reserve: u64) -> (Arc<CopyStore>, Arc<FullableDisk>) {
@@ -384,4 +393,53 @@ fn copies_need_no_descriptors() {
         std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| std::fs::read_link(fd.ok()?.path()).ok());
     assert!(open.filter(|path| path.starts_with(dir.path())).count() < 1_100);
     assert_eq!(copy_store.usage().0, 6_000);
+}
+
+#[test]
+fn the_files_of_a_model_take_turns_among_disks_and_a_late_disk_brings_its_copies() {
+    let disk = SimDisk::default();
+    let is_mounted = Arc::new(std::sync::atomic::AtomicBool::new(true));
+    let start = || {
+        let is_mounted = is_mounted.clone();
+        let check_mount = Box::new(move |dir: &Path| {
+            let is_there = dir != Path::new("/a") || is_mounted.load(Ordering::Relaxed);
+            is_there.then_some(()).ok_or_else(|| Kind::NotFound.into())
+        });
+        let others =
+            ["/a", "/b"].map(|path| CopyDir { path: path.into(), size: u64::MAX, keep_free: 0 }).into();
+        on(&disk, CopyStoreOptions { others, check_mount, ..options("/hot", 0) }).0
+    };
+    let copy_store = start();
+    // A loader opens all files before it reads any.
+    let open = Vec::from_iter((1..=4).map(|ino| copy_store.local(key(ino, 1), LARGE).unwrap()));
+    assert!((1..=4).all(|ino| fill(&copy_store, ino, LARGE)));
+    copy_store.maintain();
+    drop((open, copy_store));
+    is_mounted.store(false, Ordering::Relaxed);
+    let copy_store = start();
+    assert_eq!((copy_store.usage().0, copy_store.broken().len()), (2, 1));
+    is_mounted.store(true, Ordering::Relaxed);
+    (0..30).for_each(|_| copy_store.maintain());
+    assert!((1..=4).all(|ino| lacks(&copy_store, ino, LARGE) == 0) && copy_store.broken().is_empty());
+}
+
+#[test]
+fn space_is_allocated_ahead_of_a_reader_and_freed_when_it_stops() {
+    let dir = temp_dir();
+    let disk: Arc<dyn Disk> = Arc::new(hfcache_storage::RealDisk);
+    let copy_store =
+        CopyStore::open(&disk, SimClock::exact(), options(dir.path().join("hot"), u64::MAX)).unwrap();
+    let mib_on_disk = || {
+        let files =
+            std::fs::read_dir(dir.path().join("hot")).unwrap().map(|file| file.unwrap().metadata().unwrap());
+        files.map(|file| std::os::unix::fs::MetadataExt::blocks(&file)).sum::<u64>() / 2_048
+    };
+    let copy = copy_store.local(key(1, 1), 100 * MIB).unwrap();
+    let cell = bytes(1, MIB as usize);
+    (0..9).for_each(|at| copy.fill_at(&cell, at * MIB).unwrap());
+    assert_eq!(mib_on_disk(), 16);
+    drop(copy);
+    copy_store.maintain();
+    assert_eq!(mib_on_disk(), 9);
+    assert!(copy_store.local(key(1, 1), 100 * MIB).unwrap().read_range(&(8 * MIB..9 * MIB)).unwrap() == cell);
 }

@@ -23,6 +23,8 @@ fn messages_are_written_as_ever() {
         Request::Confirm { epoch: Epoch(300), keys: vec![key] },
         Request::Free,
         Request::Share { key, row: 3 },
+        Request::share(key, 3, Some(hfcache_storage::CellWindow { requested: 300, kept: 160 })),
+        Request::sources(key.chunk, 2, Some(hfcache_storage::CellWindow { requested: 300, kept: 160 })),
         Request::Part { key, start: 5, end: 7 },
         Request::FreeOfAll { age_max: Duration::from_secs(3) },
         Request::put(Header { lens: vec![4_096], ..header }),

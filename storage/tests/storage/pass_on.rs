@@ -72,6 +72,29 @@ async fn pass_on(data: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn readers_without_a_disk_pass_cells_on_from_memory() {
+    let mut cluster = Cluster::new(3).await;
+    let data = bytes(4, 4 << 20);
+    let chunk = cluster.put_bytes(1, &data).await;
+    let mut in_memory = Vec::new();
+    for node in 4..=8 {
+        cluster.start(node, false).await;
+        let store = &cluster.stores[&node];
+        for range in (0..chunk.len).step_by(CELL as usize).map(|start| start..start + CELL) {
+            let cell = Arc::new(store.get(chunk, range.clone()).await.expect("get a cell"));
+            assert!(cell.data == data[range.start as usize..range.end as usize]);
+            store.in_memory(chunk, &range, &cell);
+            store.not_kept(chunk, &range);
+            in_memory.push(cell);
+        }
+    }
+    assert_eq!(cluster.wires.script.take_calls(ServiceId::Cells), 3 * 4);
+    // The last reader has asked the holders no more often than the first, so no other reader has failed it.
+    let calls = |node| cluster.wires.script.calls_by(ServiceId::Shards, NodeId(node));
+    assert_eq!(calls(8), calls(4));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn one_call_names_the_sources_of_a_whole_chunk() {
     let mut cluster = Cluster::new(3).await;
     for node in 4..=9 {

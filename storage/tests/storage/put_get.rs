@@ -307,9 +307,20 @@ async fn a_failed_call_costs_the_next_chunk_no_parity() {
     for node in [2, 3] {
         script.inject(node, Fault::Mute);
     }
+    // The others consider these nodes dead, too.
+    [2, 3].into_iter().for_each(|node| cluster.end_session(node));
     assert_eq!(cluster.put(1, 20_000).await.scheme.parity, 0);
     for node in [2, 3] {
         script.repair(node);
     }
     assert_eq!(cluster.put(1, 20_000).await.scheme.parity, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_counts_for_parity_until_it_is_declared_dead() {
+    let mut cluster = Cluster::new(2).await;
+    cluster.kill(2).await;
+    assert_eq!(cluster.store(1, 20_000).await.unwrap_err().kind(), Kind::Unavailable);
+    cluster.end_session(2);
+    assert_eq!(cluster.put(1, 20_000).await.scheme.parity, 0);
 }

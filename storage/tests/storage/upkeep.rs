@@ -37,6 +37,7 @@ fn in_place(cluster: &Cluster, chunk: ChunkRef) {
 async fn a_shard_that_was_handed_over_goes_home() {
     let mut cluster = Cluster::new(4).await;
     cluster.kill(2).await;
+    cluster.end_session(2);
     let mut chunks = Vec::new();
     for _ in 0..12 {
         chunks.push(cluster.put(1, 2 * MIB + 3).await);

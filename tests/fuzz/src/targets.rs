@@ -293,8 +293,15 @@ fn copies(bytes: &[u8]) {
             .expect("write to memory");
     }
     let primary = CopyDir { path: dir.into(), size: 1 << 30, keep_free: 0 };
-    let options =
-        CopyStoreOptions { primary, others: Vec::new(), reserve: 0, salt: 0, scrub: None, continues: false };
+    let options = CopyStoreOptions {
+        primary,
+        others: Vec::new(),
+        reserve: 0,
+        salt: 0,
+        scrub: None,
+        continues: false,
+        check_mount: Box::new(|_| Ok(())),
+    };
     let copy_store =
         CopyStore::open(&disk, Arc::new(NoClock), options).expect("no copy keeps a node from starting");
     copy_store.maintain();

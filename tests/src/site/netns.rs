@@ -154,6 +154,12 @@ impl Network {
         ip(&format!("-n {} link set n{} down", self.switch(), Self::index(address)));
     }
 
+    /// Gives a node a route that loses all packets to another one, or takes that away.
+    pub fn misroute(&self, from: IpAddr, to: IpAddr, is_wrong: bool) {
+        let verb = if is_wrong { "add" } else { "del" };
+        ip(&format!("-n {} route {verb} blackhole {to}/32", self.namespace(Self::index(from))));
+    }
+
     /// Reconnects the node with this address.
     pub fn heal(&self, address: IpAddr) {
         ip(&format!("-n {} link set n{} up", self.switch(), Self::index(address)));

@@ -31,6 +31,7 @@ fn a_planned_absence_is_no_problem() {
     let mut cluster = Cluster::start("maintenance", 3);
     (0..3).for_each(|node| cluster.configure(node, &[("down_out", "\"3s\"")]));
     write_and_check(&cluster, 9, 1);
+    Pattern::new(99, 6 << 20).write(&cluster.path(0, "on-all-nodes")).expect("write");
     cluster.wait_healthy();
 
     let away = ["node", "maintenance", "n3", "--for", "1h"];
@@ -39,7 +40,13 @@ fn a_planned_absence_is_no_problem() {
     assert!(cluster.status(0)["nodes"][2]["maintenance_until"].is_null(), "a dry run changes nothing");
     let end = ["node", "maintenance", "n3", "--end"];
     eventually("all nodes are known to support this", SOON, || cluster.node(0).tell(&end).0 == Some(0));
+    let margins =
+        |status: Value| ["may_be_off", "may_be_lost"].map(|figure| status["redundancy"][figure].clone());
+    assert_eq!(margins(cluster.status(0)), [1, 1]);
     cluster.node(0).json(&away);
+    assert_eq!(margins(cluster.status(0)), [0, 1]);
+    let second = cluster.node(0).json(&["node", "maintenance", "n2", "--for", "1h", "--dry-run"]);
+    assert!(second["voters_left"] == 1 && second["unavailable_files"].as_u64() > Some(0), "{second}");
     cluster.node_mut(2).stop();
     eventually("the absence is noticed", SOON, || cluster.status(0)["nodes"][2]["facts"].is_null());
     thread::sleep(DOWN_OUT * 2);

@@ -152,6 +152,21 @@ fn the_majority_is_lost() {
 }
 
 #[test]
+fn metadata_is_damaged() {
+    let Some(world) = World::new("damaged-metadata", 3, 0, ALL) else { return };
+    let damage = "systemctl stop hfcache; truncate -s 8192 /var/lib/hfcache/raft/state.redb";
+    world.machines[2].ok(damage);
+    world.follow("Metadata is damaged");
+    world.check(2);
+    world.machines[0].ok("hfcache meta backup");
+    for machine in &world.machines {
+        machine.ok(damage);
+    }
+    world.follow("No node has sound metadata");
+    world.check(1);
+}
+
+#[test]
 fn a_node_is_taken_out() {
     let Some(world) = World::new("leave", 3, 0, &[700, 90_000]) else { return };
     world.follow("Files were deleted by mistake");

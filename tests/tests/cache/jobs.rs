@@ -87,11 +87,8 @@ fn in_a_managed_cache(one: &Machine) {
     wait_until_slurm_says(one, "idle");
 }
 
-/// A job never fails because of the cache. Without a node of the cache, the machine gets no more jobs.
-fn jobs_have_the_variables(one: &Machine) {
-    if !has(one, "slurmctld", "slurmctld slurmd slurm-client") {
-        return;
-    }
+/// `wrapper` is the beginning of the command line of the daemons.
+fn start_slurm(one: &Machine, wrapper: &str) {
     one.ok(&format!("mkdir -p /run/slurm/controller /run/slurm/node; cat >{SLURM_CONF} <<'END'\n{SLURM}END"));
     one.ok("hfcache env --slurm >/run/slurm/hfcache.sh; chmod +x /run/slurm/hfcache.sh");
     // It looks at what is mounted there, but needs no more.
@@ -99,10 +96,18 @@ fn jobs_have_the_variables(one: &Machine) {
             mount -t cgroup -o none,name=systemd cgroup /sys/fs/cgroup/systemd");
     for daemon in ["slurmctld", "slurmd"] {
         one.ok(&format!(
-            "export SLURM_CONF={SLURM_CONF}; setsid {daemon} -D >/var/log/{daemon} 2>&1 </dev/null &"
+            "export SLURM_CONF={SLURM_CONF}; setsid {wrapper} {daemon} -D >/var/log/{daemon} 2>&1 </dev/null &"
         ));
     }
     wait_until_slurm_says(one, "idle");
+}
+
+/// A job never fails because of the cache. Without a node of the cache, the machine gets no more jobs.
+fn jobs_have_the_variables(one: &Machine) {
+    if !has(one, "slurmctld", "slurmctld slurmd slurm-client") {
+        return;
+    }
+    start_slurm(one, "");
     assert_eq!(job(one, "echo $HF_HUB_CACHE $HF_HUB_DISABLE_XET"), "/hf/hub 1");
     wait_until_slurm_says(one, "idle");
     in_a_managed_cache(one);
@@ -133,4 +138,51 @@ fn jobs_find_the_cache() {
             ("jobs_have_the_variables", jobs_have_the_variables),
         ],
     );
+}
+
+/// A machine of the tests is a chroot, in which nobody may create a user namespace. This makes it a real root.
+const UNCHROOTED: &str = "nsenter --mount=/proc/1/ns/mnt unshare --mount sh -euc \
+    'mount --rbind /run/root /run/root; cd /run/root; mkdir -p old; pivot_root . old; exec \"$@\"' -";
+/// An image that borrows the programs of the machine, a model, and what a job does with it.
+const CONTAINER_JOB: &str = r#"
+mkdir -p /var/image /var/model /var/games; chown games /var/games; install -d -m 1777 /var/tmp; cd /var/image
+mkdir -p usr etc proc sys dev tmp var/tmp home root; touch etc/passwd etc/group etc/hosts etc/resolv.conf
+for dir in bin sbin lib lib64; do ln -s usr/$dir $dir; done
+echo published >/var/model/config.json; hfcache import /var/model --as org/model
+cat >/var/load <<'END'
+set -eu
+echo $HF_HUB_CACHE
+cat $HF_HUB_CACHE/models--org--model/snapshots/*/config.json /hf/hub/.by-name/org/model/config.json
+touch $HF_DATASETS_CACHE/prepared
+if (echo changed >/hf/hub/.by-name/org/model/config.json) 2>/dev/null; then exit 1; fi
+END"#;
+
+#[test]
+#[ignore = "nightly containers: installs Apptainer"]
+fn jobs_load_in_apptainer() {
+    require!(Namespaces);
+    let apptainer = std::env::var("HFCACHE_APPTAINER").expect("HFCACHE_APPTAINER names the program");
+    let lab = Lab::new("apptainer");
+    let mut network = Network::new("a");
+    let one = Machine::new(&lab, &mut network, "node1");
+    one.ok(
+        "hfcache node init --managed --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache",
+    );
+    one.ok(CONTAINER_JOB);
+    start_slurm(&one, UNCHROOTED);
+    let exec =
+        format!("HOME=/var/games {apptainer} -s exec --userns --no-home --bind /usr,/programs,/var/load");
+    let one_line = "eval \"$(/programs/hfcache env --apptainer)\"";
+    for option in ["", "--fakeroot", "--cleanenv", "--containall"] {
+        let outside = format!("{one_line}; {exec} {option} /var/image sh /var/load");
+        let inside = format!(
+            "{exec} {option} --bind /hf /var/image sh -c \"/programs/hfcache env --mount /hf | cat - /var/load | sh\""
+        );
+        for script in [outside, inside] {
+            assert_eq!(job(&one, &script), "/hf/hub/.uid-5\npublished\npublished", "{script}");
+        }
+    }
+    let only_the_model =
+        "--containall --bind /hf/hub/.by-name/org/model:/home /var/image cat /home/config.json";
+    assert_eq!(job(&one, &format!("{exec} {only_the_model}")), "published");
 }

@@ -86,7 +86,7 @@ fn a_restart_reads_no_more_with_more_files_and_still_notices_damage() {
     let second = failure(node);
     for output in [&first, &second] {
         assert!(
-            output.contains("state.redb is damaged") && output.contains("join the cluster again"),
+            output.contains("state.redb is damaged") && output.contains("hfcache node rejoin"),
             "{output}"
         );
     }

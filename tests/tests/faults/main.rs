@@ -1,5 +1,6 @@
 //! Nodes, disks and networks fail, and nothing that was promised is lost.
 
+mod compute_node;
 mod damage;
 mod fence;
 mod frozen_leader;
@@ -13,3 +14,4 @@ mod open_files;
 mod recover;
 mod restart_all;
 mod stall;
+mod worst_day;

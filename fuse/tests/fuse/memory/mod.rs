@@ -269,7 +269,7 @@ impl FileSystem for Memory {
 
 impl Memory {
     fn answer(&self, request: Request) -> Result<Reply> {
-        let Request { caller, ino, call } = request;
+        let Request { caller, ino, call, .. } = request;
         let done = |()| Reply::Done;
         if let Call::Lookup { name } = &call {
             self.lookups.fetch_add(1, Ordering::Relaxed);

@@ -48,6 +48,11 @@ impl Published for PublishedCache {
         self.store.files.unless_outage(self.store.is_shown(&id, commit, uid)).await.unwrap_or(Ok(true))
     }
 
+    async fn commit_of(&self, repo: &str, branch: &str) -> Result<Option<String>> {
+        let Some(id) = RepoId::from_directory(repo.as_bytes()) else { return Ok(None) };
+        self.store.repo(&id).read_ref(branch).await
+    }
+
     fn is_managed(&self, view: &dyn View, ino: InodeId) -> bool {
         is_in_managed_cache(view, self.store.root, ino, None)
     }

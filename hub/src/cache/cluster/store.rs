@@ -81,9 +81,11 @@ impl Store {
         self.files.clock().wall()
     }
 
-    /// Zero for a time in the future.
+    /// Zero for a time in the near future. One in the far future is from wrong clocks, and counts as old.
     pub(crate) fn age(&self, time: Timestamp) -> Duration {
-        Duration::from_nanos(self.now().0.saturating_sub(time.0).max(0).unsigned_abs())
+        let now = self.now();
+        let distance = Duration::from_nanos(now.0.abs_diff(time.0));
+        if time > now && distance <= hfcache_base::limits::CLOCK_JUMP { Duration::ZERO } else { distance }
     }
 
     pub(crate) fn as_root(&self) -> Self {

@@ -5,6 +5,9 @@ mod cache;
 mod folder;
 mod git;
 mod records;
+mod tree;
+
+pub use tree::FoundTree;
 
 use super::place::Place;
 use super::{PlainCache, invalid, wait};

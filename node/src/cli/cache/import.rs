@@ -8,14 +8,15 @@ use crate::handlers::cache::changes::Action;
 use crate::units::list;
 use hfcache_base::seam::views::outside_view;
 use hfcache_hub::{
-    FoundCache, FoundRepo, ImportOptions, Imported, NotMovedReason, PlainCache, PlainImport, RepoAt, RepoId,
+    FoundCache, FoundRepo, FoundTree, ImportOptions, Imported, NotMovedReason, PlainCache, PlainImport,
+    RepoAt, RepoId,
 };
 use std::collections::BTreeMap;
 
 #[derive(Debug, Args)]
 #[command(
     after_help = "DIR is a cache with directories like `models--org--name`, one of these, a folder from `hf download --local-dir`, \
-    a git clone, or any folder with the files of a repository. It may be in use, and is not changed. Each file is checked against \
+    a git clone, any folder with the files of a repository, or a tree of such folders named ORG/NAME. It may be in use, and is not changed. Each file is checked against \
     its hash, if anything tells that; damaged ones are refused and reported, and the exit status is 1. What the cache has already \
     is not copied again, so you can repeat an interrupted import. What the owner of DIR may not read is refused, also for root. \
     A private or gated repository stays closed.\n\n\
@@ -46,6 +47,9 @@ pub struct ImportCommand {
     #[command(flatten)]
     options: CacheOptions,
 }
+
+/// Each repository, or why it cannot be read.
+type Sources = Vec<(RepoId, std::io::Result<FoundRepo>)>;
 
 /// What happened to a repository.
 #[derive(Serialize)]
@@ -179,9 +183,35 @@ impl ImportCommand {
         Ok(u8::from(done.iter().any(ImportedRepo::failed)))
     }
 
-    fn find(&self, from: &Path, to: &PlainCache) -> Result<Vec<(RepoId, std::io::Result<FoundRepo>)>> {
+    /// `None` unless the source is a tree of folders that has the repositories which were named.
+    fn find_in_tree(&self, from: &Path) -> Result<Option<Sources>> {
+        let tree = if self.name.is_none() { FoundTree::at(from)? } else { None };
+        let Some(FoundTree { mut repos, others }) = tree else { return Ok(None) };
+        if self.repos.is_empty() {
+            for path in others {
+                note(&format!(
+                    "skipped {}, which does not look like a folder ORG/NAME; --as imports it",
+                    path.display()
+                ));
+            }
+        } else {
+            if let Some(at) = self.repos.iter().find(|at| repos.iter().all(|(id, _)| *id != at.id)) {
+                // A single name has always been taken for that of the whole folder.
+                return if self.repos.len() == 1 { Ok(None) } else { bail!("it has no folder {at}") };
+            }
+            repos.retain(|(id, _)| self.repos.iter().any(|at| at.id == *id));
+        }
+        let read =
+            |(id, path): (RepoId, PathBuf)| (id.clone(), FoundRepo::in_folder(&from.join(path), Some(id)));
+        Ok(Some(repos.into_iter().map(read).collect()))
+    }
+
+    fn find(&self, from: &Path, to: &PlainCache) -> Result<Sources> {
         let doing = || format!("read {}", from.display());
         let Some(cache) = PlainCache::found_in(from) else {
+            if let Some(all) = self.find_in_tree(from).with_context(doing)? {
+                return Ok(all);
+            }
             let name = match self.repos.as_slice() {
                 [only] => Some(only),
                 _ => self.name.as_ref(),

@@ -1,9 +1,9 @@
 //! `hfcache status --nhc`: whether jobs on this machine can use the mount, for health checks of batch
-//! systems. Asks no other node, so it responds at once even without a quorum.
+//! systems. It needs no quorum.
 
 use crate::cli::client::Client;
 use crate::client::admin::{ask, parse};
-use crate::handlers::diagnose::status::GetNodeInfo;
+use crate::handlers::diagnose::status::{GetNodeInfo, GetOwnFault};
 use crate::running::node_info::NodeInfo;
 use crate::units::rough;
 use hfcache_base::Result;
@@ -38,6 +38,11 @@ fn mount(client: &Client) -> Result<(String, Option<String>), String> {
         Err(error) if info.serves_in_outage => Some(error),
         judged => judged.map(|()| None)?,
     };
+    // A node with an older program does not know this request.
+    let fault = ask(&data, GetOwnFault {}, 2 * TIMEOUT, |_| ()).ok().and_then(|reply| parse(reply).ok());
+    if let Some(Some(fault)) = fault {
+        return Err(fault);
+    }
     // A mount that hangs must not block this command.
     let (send, result) = channel();
     let path = info.mount.clone();

@@ -4,7 +4,7 @@ use crate::cli::prelude::*;
 use crate::describe::describe_origin;
 use crate::handlers::diagnose::why::explain::State;
 use crate::handlers::diagnose::why::{LockReport, Report, Why};
-use hfcache_base::seam::views::outside_view;
+use hfcache_base::seam::views::{BY_NAME, outside_view};
 use std::fmt::Write;
 
 impl Report {
@@ -64,7 +64,12 @@ pub struct WhyCommand {
 impl WhyCommand {
     pub fn run(self) -> anyhow::Result<u8> {
         // Without looking at the mount, which may not respond.
-        let path = outside_view(&std::path::absolute(&self.path)?);
+        let mut path = std::path::absolute(&self.path)?;
+        // But only the mount knows where these paths lead.
+        if path.iter().any(|name| name == BY_NAME) {
+            path = path.canonicalize().with_context(|| format!("open {}", path.display()))?;
+        }
+        let path = outside_view(&path);
         let reply = self.client.ask_json(Why { path, user: None }, |_| ())?;
         let report: Report = parse(reply.clone())?;
         if self.client.json { print_json(&reply) } else { print(report.describe()) }?;

@@ -6,6 +6,7 @@ use crate::cli::space::trash;
 use crate::data::DataDir;
 use crate::data::config::hub::{self, HubConfig};
 use crate::data::config::{self, Config};
+use crate::data::service::{has_unit, start_line};
 use crate::handlers::cache::convert;
 use crate::log::LogOptions;
 use crate::setup::init::create;
@@ -44,8 +45,9 @@ pub struct NewNodeArgs {
     /// Mount point; created if missing, must be empty
     #[arg(long, value_name = "DIR")]
     mount: PathBuf,
-    /// Address where other nodes reach this one; gossip uses the next port [default: detected IP, port 7946]
-    #[arg(long, value_name = "IP:PORT")]
+    /// Where other nodes reach this one: an IP address, host name, interface or subnet, with or without :PORT;
+    /// gossip uses the next port [default: detected IP, port 7946]
+    #[arg(long, value_name = "ADDRESS", value_parser = address::parse_listen)]
     listen: Option<SocketAddr>,
     /// Address of the Hub endpoint, or "off"
     #[arg(long, value_name = "IP:PORT", default_value = hub::DEFAULT_LISTEN)]
@@ -94,6 +96,7 @@ impl NewNodeArgs {
             name: self.name.clone().unwrap_or_else(config::host_name),
             domain: self.domain.clone(),
             listen: self.listen.map_or_else(listen, Ok)?,
+            peers: Vec::new(),
             http: None,
             storage,
             light: false,
@@ -132,8 +135,7 @@ impl NewNodeArgs {
 
     /// The command that starts the node, unless this process does.
     pub fn start_command(&self, data: &DataDir) -> Option<String> {
-        let dir = quote(data.path());
-        self.no_run.then(|| format!("Start it:\n\n  hfcache node run --data {dir}"))
+        self.no_run.then(|| format!("Start it:\n\n  {}", start_line(data)))
     }
 }
 
@@ -147,6 +149,9 @@ impl Init {
         let dir = quote(&self.node.data);
         let mount = quote(&self.node.mount);
         let join = format!("echo {token} | hfcache node join - --data {dir} --mount {mount}");
+        // The other machines most likely have the same package.
+        let start =
+            if has_unit(&data) { format!(" --no-run && {}", start_line(&data)) } else { String::new() };
         if self.node.json {
             print_json(
                 &serde_json::json!({ "cluster": cluster, "node": node, "token": token, "join": join }),
@@ -156,7 +161,8 @@ impl Init {
         let nodes = if self.uses == 1 { "one more node".into() } else { format!("{} more nodes", self.uses) };
         print(format!(
             "Created cluster {cluster} with this node ({}, {}).\n\
-             To add {nodes}, run this there within 24 hours (the token is secret):\n\n  {join}\n",
+             To add {nodes}, run this there within 24 hours (the token is secret):\n\n  {join}{start}\n\n\
+             On a compute node, which stores nothing and may be switched off:\n\n  {join} --light{start}\n",
             config.name, config.listen
         ))?;
         if self.uses == 1 {

@@ -81,6 +81,7 @@ impl LeaveCommand {
         }
         let reply = client
             .ask_with(Leave { force, dry_run }, &bar, |now: LeaveProgress| bar.set_message(now.describe()))?;
+        parse::<LeavePlan>(reply.clone())?.warnings.iter().for_each(|warning| note(warning));
         let done = |plan: LeavePlan| plan.describe_done(&quote(data.path()));
         client
             .print(reply, |plan: LeavePlan| if dry_run { plan.describe("Leaving") } else { done(plan) })

@@ -2,7 +2,7 @@
 
 use crate::cli::prelude::*;
 use crate::handlers::members::maintenance::{Plan, PlannedAbsence};
-use crate::units::parse_span;
+use crate::units::{list, parse_span};
 use std::time::Duration;
 
 impl PlannedAbsence {
@@ -12,7 +12,13 @@ impl PlannedAbsence {
         let mut lines = vec![format!(
             "Until {until}, the data of {name} is not rebuilt on other nodes, and its absence is not reported as a problem."
         )];
+        if !self.also_away.is_empty() {
+            lines.push(format!("Also in maintenance, and counted as off: {}.", list(&self.also_away)));
+        }
+        let left = self.voters_left;
+        let all = self.voters;
         lines.push(match self.unavailable_files {
+            0 if left * 2 <= all => "While it is away, the other nodes have all data.".into(),
             0 => "While it is away, all files can be read.".into(),
             files => format!(
                 "While it is away, {} ({}) cannot be read.",
@@ -20,12 +26,10 @@ impl PlannedAbsence {
                 bytes(self.unavailable_bytes)
             ),
         });
-        let left = self.voters_left;
-        let all = self.voters;
         if left * 2 <= all {
             let reason = match all {
                 1 => "it is the only voter. With three nodes, any of them can be away".to_owned(),
-                _ => format!("only {left} of {all} voters would be up. Start the others first"),
+                _ => format!("only {left} of {all} voters would be up. Wait until the others are back"),
             };
             lines.push(format!("NO FILE can be opened on any node while it is away, because {reason}."));
         } else if (left - 1) * 2 <= all {

@@ -3,11 +3,13 @@
 //! `hfcache node rejoin` brings them back: with their shards, but without their metadata, which may contain
 //! changes that the survivor never received. See docs/adr/0009-recovery-from-a-lost-majority.md.
 
+use super::rejoin::sound_metadata;
+use crate::backups;
 use crate::cli::prelude::*;
 use crate::cli::terminal::confirm;
 use crate::data::config::Config;
-use crate::data::members::FirstMembers;
-use crate::data::superseded::{Superseded, record_superseded, refuse_superseded};
+use crate::data::service::start_line;
+use crate::data::superseded::{record_superseded, refuse_superseded};
 use crate::data::{DataDir, Lock, private, registry, shard_dirs};
 use crate::running::node_info;
 use crate::system::RealClock;
@@ -37,6 +39,8 @@ const PAUSE: Duration = Duration::from_millis(100);
     Stop one surviving node and run the command there. It refuses if a majority is reachable or if another \
     survivor has newer changes. It reports how recent this node's metadata is and which files are lost, and asks \
     for confirmation. Then it makes this node the only voter, in a new generation of the cluster.\n\n\
+    If the metadata of this node is damaged, the command uses its newest backup instead. Only do that if no node \
+    has sound metadata: start all nodes first, so that it can ask them.\n\n\
     Afterwards, start the node, then:\n  \
     - on each other survivor, run `hfcache node rejoin`; its stored data is kept\n  \
     - for each lost node, run `hfcache node remove NODE`\n  \
@@ -61,12 +65,12 @@ pub struct Recover {
 impl Recover {
     pub fn run(self) -> Result<u8> {
         let data = registry::resolve(self.data.as_deref())?;
-        let recovery = Recovery::open(&data)?;
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
             .build()
             .context("start runtime")?;
+        let recovery = runtime.block_on(Recovery::open(&data))?;
         let plan = runtime.block_on(recovery.plan())?;
         if !self.json {
             print(report(&plan))?;
@@ -101,7 +105,15 @@ fn report(plan: &RecoveryPlan) -> String {
         plan.known_until,
         rough(plan.known_seconds_ago)
     );
-    let _ = writeln!(text, "Unreachable voters: {}.", names(&plan.lost_voters));
+    if let Some(backup) = &plan.backup {
+        text.insert_str(
+            0,
+            &format!("The metadata of this node is damaged, so this uses {}.\n", backup.display()),
+        );
+    }
+    if !plan.lost_voters.is_empty() {
+        let _ = writeln!(text, "Unreachable voters: {}.", names(&plan.lost_voters));
+    }
     let losses = &plan.losses;
     text += &match losses.lost_files {
         0 => "All files can still be read.".to_owned(),
@@ -112,6 +124,13 @@ fn report(plan: &RecoveryPlan) -> String {
             count(losses.lost_chunks, "chunk", "chunks")
         ),
     };
+    if losses.lost_files > 0 && !losses.unheard.is_empty() {
+        let unheard = list(&losses.unheard);
+        let _ = write!(
+            text,
+            "\nThe data on {unheard} is not counted. It comes back with each node that rejoins."
+        );
+    }
     if !plan.survivors.is_empty() {
         let _ = write!(text, "\nOther survivors, which must rejoin: {}.", names(&plan.survivors));
     }
@@ -120,50 +139,19 @@ fn report(plan: &RecoveryPlan) -> String {
 
 fn next_steps(plan: &RecoveryPlan, data: &DataDir) -> String {
     let mut text = format!(
-        "This node is now the only voter, in generation {} of the cluster. Start it:\n  hfcache node run --data {}\n",
+        "This node is now the only voter, in generation {} of the cluster. Start it:\n  {}\n",
         plan.generation,
-        data.path().display()
+        start_line(data)
     );
     for name in plan.survivors.values() {
         let _ =
             writeln!(text, "When {name} has stopped by itself, run there:\n  hfcache node rejoin --data DIR");
     }
     for id in plan.lost_voters.keys() {
-        let _ = writeln!(text, "If {id} is gone for good, run:\n  hfcache node remove {id}");
+        let _ = writeln!(text, "If {id} still has its disks, run there:\n  hfcache node rejoin --data DIR");
+        let _ = writeln!(text, "If it is gone for good, run here:\n  hfcache node remove {id}");
     }
     text.trim_end().to_owned()
-}
-
-#[derive(Debug, Args)]
-#[command(
-    after_help = "For a node that stopped because its cluster was recovered without it (`hfcache recover` on \
-    another node). Deletes the node's metadata, which may conflict with the recovered cluster; the node gets a new \
-    copy when it starts. Its stored data is kept.\n\n\
-    EXAMPLE:\n  hfcache node rejoin"
-)]
-pub struct Rejoin {
-    /// Data directory of the node, which must be stopped [default: /var/lib/hfcache]
-    #[arg(long, value_name = "DIR")]
-    data: Option<PathBuf>,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
-}
-
-impl Rejoin {
-    pub fn run(self) -> Result<u8> {
-        let data = registry::resolve(self.data.as_deref())?;
-        let generation = rejoin(&data)?;
-        if self.json {
-            print_json(&serde_json::json!({ "generation": generation }))?;
-        } else {
-            print(format!(
-                "This node now belongs to generation {generation} of the cluster. Start it:\n  hfcache node run --data {}",
-                data.path().display()
-            ))?;
-        }
-        Ok(0)
-    }
 }
 
 /// The consequences of a recovery.
@@ -183,6 +171,9 @@ pub struct RecoveryPlan {
     pub survivors: BTreeMap<NodeId, String>,
     /// Files that cannot be read from the reachable nodes.
     pub losses: Losses,
+    /// The backup that replaces damaged metadata.
+    #[serde(default)]
+    pub backup: Option<PathBuf>,
 }
 
 /// A stopped node that can become the only voter.
@@ -191,22 +182,65 @@ struct Recovery {
     config: Config,
     identity: Identity,
     survivor: Survivor,
+    unpacked: Option<Unpacked>,
     _lock: Lock,
 }
 
+/// Metadata from a backup. It is deleted unless it has replaced that of the node.
+struct Unpacked {
+    backup: PathBuf,
+    dir: PathBuf,
+}
+
+impl Drop for Unpacked {
+    fn drop(&mut self) {
+        let _moved = std::fs::remove_dir_all(&self.dir);
+    }
+}
+
+async fn unpack_newest_backup(data: &DataDir) -> Result<(Survivor, Unpacked)> {
+    for file in backups::list(&data.backups())?.into_iter().rev() {
+        let unpacked = Unpacked { backup: file.path, dir: data.backups().join("unpacked") };
+        // A crash may have left one.
+        let _none = std::fs::remove_dir_all(&unpacked.dir);
+        let backup = std::fs::File::open(&unpacked.backup).context("open a backup")?;
+        match Survivor::from_backup(Arc::new(RealDisk), &unpacked.dir, backup).await {
+            Ok(survivor) => return Ok((survivor, unpacked)),
+            Err(e) if e.kind().is_full() => return Err(e).context("unpack a backup"),
+            Err(e) => note(&format!("cannot use {}: {e}", unpacked.backup.display())),
+        }
+    }
+    bail!(
+        "the metadata of this node is damaged or missing, and {} has no usable backup. Run this command on a node \
+         with sound metadata, or copy the newest backup of another storage node there",
+        data.backups().display()
+    )
+}
+
 impl Recovery {
-    fn open(data: &DataDir) -> Result<Self> {
+    async fn open(data: &DataDir) -> Result<Self> {
         data.check()?;
         refuse_superseded(data)?;
-        data.check_state()?;
         let lock = data.lock()?;
         private::start();
-        let survivor = Survivor::open(Arc::new(RealDisk), &data.raft()).context("open the metadata")?;
         let identity = Identity::load(&data.identity())?;
+        let (survivor, unpacked) = match sound_metadata(data)?.filter(|own| !own.map().nodes.is_empty()) {
+            Some(survivor) => (survivor, None),
+            None => {
+                unpack_newest_backup(data).await.map(|(survivor, unpacked)| (survivor, Some(unpacked)))?
+            }
+        };
         if !survivor.map().nodes.contains_key(&identity.node()) {
             bail!("this node never received the metadata: run this command on another survivor");
         }
-        Ok(Self { data: data.clone(), config: Config::load(data)?, identity, survivor, _lock: lock })
+        Ok(Self {
+            data: data.clone(),
+            config: Config::load(data)?,
+            identity,
+            survivor,
+            unpacked,
+            _lock: lock,
+        })
     }
 
     /// Contacts the other members and determines what would be lost. Fails if the majority is not lost, or if
@@ -253,19 +287,18 @@ impl Recovery {
             |id: &NodeId| map.nodes.get(id).map_or_else(|| id.to_string(), |n| format!("{} ({id})", n.name));
 
         let voters = self.survivor.voters()?;
-        let alive: BTreeSet<NodeId> = voters
-            .iter()
-            .copied()
-            .filter(|id| *id == me && !self.survivor.has_forgotten() || heard.contains_key(id))
-            .collect();
+        let is_sound = self.unpacked.is_none() && !self.survivor.has_forgotten();
+        let alive: BTreeSet<NodeId> =
+            voters.iter().copied().filter(|id| *id == me && is_sound || heard.contains_key(id)).collect();
         if alive.len() > voters.len() / 2 {
             bail!(
                 "the majority is not lost, because {} of {} voters are available: {}. Start this node instead:\n  \
-                hfcache node run --data {}",
+                {}{}",
                 alive.len(),
                 voters.len(),
                 list(alive.iter().map(name)),
-                self.data.path().display()
+                if self.unpacked.is_some() { "hfcache node rejoin && " } else { "" },
+                start_line(&self.data)
             );
         }
         let last = self.survivor.last().await?;
@@ -288,9 +321,12 @@ impl Recovery {
             generation: self.identity.generation() + 1,
             known_until: utc(time),
             known_seconds_ago: u64::try_from((clock.wall().0 - time.0) / 1_000_000_000).unwrap_or(0),
-            lost_voters: named(&mut voters.difference(&alive).copied()),
+            lost_voters: named(
+                &mut voters.difference(&alive).copied().filter(|id| *id != me || self.unpacked.is_none()),
+            ),
             survivors: named(&mut heard.keys().copied()),
-            losses: losses(network, &map, &view, NodeId(0), false, &|_| ()).await?,
+            losses: losses(network, &map, &view, NodeId(0), false, &[], &|_| ()).await?,
+            backup: self.unpacked.as_ref().map(|unpacked| unpacked.backup.clone()),
         })
     }
 
@@ -300,7 +336,14 @@ impl Recovery {
         let generation = self.identity.generation() + 1;
         // This first: if the next step fails, this node is a voter without a majority, which is harmless.
         self.identity.in_generation(generation).save(&self.data.identity())?;
-        self.survivor.recover(node).await.context("make this node the only voter")
+        self.survivor.recover(node).await.context("make this node the only voter")?;
+        self.data.record_failure(None);
+        let Some(unpacked) = &self.unpacked else { return Ok(()) };
+        self.data.set_state_aside()?;
+        // The new log is no old copy, whatever the count of the damaged one was.
+        let _none = std::fs::remove_file(self.data.raft_count());
+        std::fs::rename(&unpacked.dir, self.data.raft()).context("replace the metadata")?;
+        self.data.record_ran()
     }
 }
 
@@ -309,37 +352,10 @@ async fn applied_by(network: &Network, node: NodeId) -> Option<u64> {
     let start = Instant::now();
     loop {
         match node_info::ask(network, node, ATTEMPT).await {
-            Ok(info) => return Some(info.applied),
+            // A node that has rejoined is of no help until it has the metadata.
+            Ok(info) => return Some(info.applied).filter(|applied| *applied > 0),
             Err(_) if start.elapsed() < ANSWER => tokio::time::sleep(PAUSE).await,
             Err(_) => return None,
         }
     }
-}
-
-/// Brings a stopped node back into its recovered cluster and returns the generation. Can be repeated.
-fn rejoin(data: &DataDir) -> Result<u64> {
-    data.check()?;
-    let _lock = data.lock()?;
-    private::start();
-    let Some(superseded) = Superseded::load(data)? else {
-        bail!(
-            "this node does not need to rejoin: it has not met a newer generation of its cluster. Start it: hfcache node run \
-             --data {}",
-            data.path().display()
-        );
-    };
-    let identity = Identity::load(&data.identity())?;
-    match Survivor::open(Arc::new(RealDisk), &data.raft()) {
-        Ok(old) => {
-            let map = old.map();
-            let members = map.members();
-            FirstMembers { epoch: map.epoch, members }.save(data)?;
-        }
-        // Fall back to the members that were saved when this node joined.
-        Err(e) => tracing::warn!(error = %e, "read the addresses of the members from the old metadata"),
-    }
-    identity.in_generation(superseded.generation).save(&data.identity())?;
-    data.forget_state()?;
-    data.remove(&data.superseded())?;
-    Ok(superseded.generation)
 }

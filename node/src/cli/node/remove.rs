@@ -38,6 +38,7 @@ impl RemoveCommand {
             self.client.ask_with(Check { node: self.node }, &bar, |now: ChunksDone| now.show(&bar))?;
         let plan: RemovalPlan = parse(reply.clone())?;
         let name = format!("{} ({})", plan.name, plan.node);
+        plan.warnings.iter().for_each(|warning| note(warning));
         if !self.client.json {
             print(report(&plan))?;
         }
@@ -105,6 +106,7 @@ mod tests {
     #[test]
     fn the_report_says_what_is_lost_and_what_is_not() {
         let mut plan = RemovalPlan {
+            warnings: Vec::new(),
             node: NodeId(3),
             name: "node3".into(),
             addr: "10.0.0.3:7946".parse().unwrap(),

@@ -104,6 +104,7 @@ impl Parts {
             export,
             published,
             groups: Arc::new(move |uid| accounts.groups(uid)),
+            job_of: crate::mount::jobs::job_of,
             files: files.clone(),
             meta: meta.clone(),
             clock: clock.clone(),

@@ -23,13 +23,26 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REMOVAL_GRACE: Duration = Duration::from_secs(2);
 
 impl Parts {
-    /// Stops this node when it meets a newer generation of its cluster.
-    pub(super) fn watch_generation(&mut self, network: &Network, data: &DataDir, stop: &Stop) {
+    /// Stops this node when it meets a newer generation of its cluster. A replica without metadata has nothing
+    /// that could conflict, so it restarts in that generation.
+    pub(super) fn watch_generation(
+        &mut self,
+        network: &Network,
+        metadata: &Metadata,
+        data: &DataDir,
+        stop: &Stop,
+    ) {
         let mut newer = network.newer();
+        let identity = network.identity().clone();
+        let replica = metadata.replica().cloned();
         let data = data.clone();
         let stop = stop.clone();
         self.tasks.spawn(async move {
             let Ok(Some(newer)) = newer.wait_for(Option::is_some).await.map(|newer| *newer) else { return };
+            let is_empty = replica.is_some_and(|replica| replica.is_empty());
+            if is_empty && identity.in_generation(newer.generation).save(&data.identity()).is_ok() {
+                return stop.restart("the cluster was recovered, and this node joins it again");
+            }
             stop.broken(superseded::record_superseded(&data, newer));
         });
     }
@@ -76,11 +89,7 @@ impl Parts {
                 {
                     warn!(error = %e, "save the gossip key");
                 }
-                if metadata.is_light()
-                    && FirstMembers::load(&data)
-                        .is_ok_and(|saved| saved.members != FirstMembers::serving_replicas(&map).members)
-                    && let Err(e) = FirstMembers::serving_replicas(&map).save(&data)
-                {
+                if let Err(e) = FirstMembers::keep_up(&data, &map, metadata.is_light()) {
                     warn!(error = format!("{e:#}"), "save the members");
                 }
                 let mut gone = std::mem::replace(&mut known, now.clone());

@@ -68,9 +68,13 @@ function showFigures({ status, traffic, repositories }) {
   const compressed = totals.saved > 0 ? [`compressed to ${bytes(totals.bytes - totals.saved)}`] : [];
   byId("stored-note").textContent = [...compressed, `${bytes(totals.free)} free`, ...(repositories ? [plural(repositories, "repository", "repositories")] : [])].join(", ");
 
-  const losses = ["None", "Any node may fail"][redundancy.tolerates] ?? `Any ${redundancy.tolerates} nodes may fail`;
+  // A serving replica with an older program only tells the parity.
+  const off = redundancy.may_be_off ?? redundancy.tolerates;
+  const lost = redundancy.may_be_lost ?? redundancy.tolerates;
+  const none = redundancy.tolerates === 0 ? "None" : "No more nodes may be off";
+  const losses = [none, "Any node may fail"][off] ?? `Any ${off} nodes may fail`;
   const isFull = redundancy.full || status.checking;
-  let note = `No data is lost. New data is stored as ${redundancy.scheme}.`;
+  let note = `No data is lost with ${plural(lost, "node", "nodes")}. New data is stored as ${redundancy.scheme}.`;
   if (redundancy.tolerates === 0) note = "Add nodes to protect the data.";
   if (redundancy.missing_bytes > 0) {
     const { missing_bytes: missing, repair_bytes_per_second: speed, repair_seconds_left: left } = redundancy;

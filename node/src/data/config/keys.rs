@@ -6,6 +6,9 @@ pub const KEYS: &[(&str, &str, &str)] = &[
     ("name", "", "display name of this node; cannot be changed"),
     ("domain", "\"\"", "failure domain, such as a rack or room, whose nodes may fail together"),
     ("listen", "", "IP:PORT where other nodes reach this one: QUIC on UDP, bulk data on TCP, gossip on UDP PORT+1"),
+    ("peers", "[]",
+        "where to look for members that do not answer at their known addresses, as \"HOST\" or \"HOST:PORT\"; their \
+         names are always tried as host names"),
     ("storage", "true", "whether this node stores data; false: mount only"),
     ("light", "false",
         "whether this node caches metadata instead of keeping a copy of all; needs storage = false, and cannot be undone"),
@@ -85,7 +88,7 @@ pub const KEYS: &[(&str, &str, &str)] = &[
     ("tuning.disk_threads", "0 (half the cores, 8 to 32)", "threads that read stored data, and as many that write it"),
     ("tuning.connections", "0 (one per 8 MiB in flight, 8 to 32)", "TCP connections for data to each other node"),
     ("tuning.in_flight_mib", "0 (4 per core, 64 to 256)",
-        "MiB that readers fetch at a time, from which all windows follow; they use up to six times as much memory"),
+        "MiB that readers fetch at a time, from which all windows follow; they use up to seven times as much memory"),
     ("log.level", "info", "error, warn, info, debug, trace, or a filter such as info,hfcache_raft=debug"),
     ("log.format", "text", "text or json, on stderr"),
 ];

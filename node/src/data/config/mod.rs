@@ -29,6 +29,8 @@ pub struct Config {
     #[serde(default)]
     pub domain: String,
     pub listen: SocketAddr,
+    #[serde(default)]
+    pub peers: Vec<String>,
     /// Written by earlier versions, which did not use it.
     #[serde(default, skip_serializing)]
     pub http: Option<SocketAddr>,
@@ -304,6 +306,14 @@ impl Config {
             bail!("a light member cannot be a gateway; set hub.upstream on another node");
         }
         address::check(config.listen)?;
+        for peer in &config.peers {
+            let (host, _) = address::split_port(peer);
+            let is_name =
+                !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
+            if !is_name && host.parse::<std::net::IpAddr>().is_err() {
+                bail!("peers must have host names or IP addresses, with or without :PORT, not {peer:?}");
+            }
+        }
         config.mount.check()?;
         config.hub.check()?;
         config.copies.places(Path::new("/"))?;
@@ -339,6 +349,7 @@ impl Config {
     /// It leaves out the defaults of keys that older programs refuse, so that a node can go back to one.
     pub fn to_text(&self) -> Result<String> {
         let defaults = [
+            "peers = []\n".to_owned(),
             "light = false\n".to_owned(),
             "compression = true\n".to_owned(),
             "intercept = false\n".to_owned(),

@@ -1,9 +1,9 @@
 //! The health of the cluster, and the status and metrics of this node.
 
 use crate::handlers::prelude::*;
-use crate::health::collect;
 use crate::health::overview::{Collected, Overview, Viewer};
 use crate::health::report::Status;
+use crate::health::{collect, own};
 use crate::running::node_info::NodeInfo;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -64,6 +64,19 @@ impl AdminRequest for GetNodeInfo {
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<NodeInfo> {
         Ok(node.info())
+    }
+}
+
+/// Why jobs fail on this node although they work on others.
+#[derive(Serialize, Deserialize)]
+pub struct GetOwnFault {}
+
+impl AdminRequest for GetOwnFault {
+    const OP: &str = "own-fault";
+    type Reply = Option<String>;
+
+    async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Option<String>> {
+        Ok(own::fault(node, &node.fresh_info().await).await)
     }
 }
 

@@ -51,6 +51,9 @@ pub struct LeavePlan {
     pub refusal: Option<String>,
     /// Unreachable storage nodes, which cannot take over any data.
     pub down: Vec<NodeId>,
+    /// Who may not find the cluster without this node.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 /// Determines the consequences from the cluster map; pure. `widest` is the largest number of shards of any
@@ -146,7 +149,8 @@ async fn leave(node: &Arc<RunningNode>, options: Leave, progress: &Progress) -> 
             "this is the only node of the cluster: stop it and delete its data directory instead",
         ));
     }
-    let plan = consider(node, me, progress).await?;
+    let warnings = super::stranded::stranded_without(node, me).await?;
+    let plan = LeavePlan { warnings, ..consider(node, me, progress).await? };
     if options.dry_run {
         return Ok(plan);
     }
@@ -202,7 +206,7 @@ pub async fn consider(node: &Arc<RunningNode>, leaving: NodeId, progress: &Progr
         plan(&map, leaving, node.store.schemes(node.meta.as_ref()).await?.widest, held.held, held.bytes);
     // Keeps the client from timing out.
     let tell = |_| progress.try_send(());
-    let losses = if plan.storage { node.losses(leaving, true, &tell).await? } else { Losses::default() };
+    let losses = if plan.storage { node.losses(leaving, true, &[], &tell).await? } else { Losses::default() };
     let reachable = info.values().filter(|info| info.is_ok()).count();
     plan.refusal = refusal(node.meta.status().voters.contains(&leaving), reachable, &losses);
     plan.down = losses.unheard;
@@ -225,7 +229,7 @@ async fn wait_until_unneeded(node: &RunningNode, storage: bool, progress: &Progr
         if now.is_done() && !safe && checked.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL) {
             // Check what the other nodes actually hold, not only what they should hold.
             checked = Some(Instant::now());
-            match node.losses(me, false, &|_| ()).await {
+            match node.losses(me, false, &[], &|_| ()).await {
                 Ok(losses) => {
                     held_up = losses.lost_chunks;
                     safe = losses.lost_chunks == 0;

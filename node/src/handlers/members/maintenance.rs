@@ -18,6 +18,9 @@ pub struct PlannedAbsence {
     pub name: String,
     /// `None` if it has ended.
     pub until: Option<String>,
+    /// Other nodes in maintenance. They count as off.
+    #[serde(default)]
+    pub also_away: Vec<String>,
     /// Files that cannot be read while the node is away.
     pub unavailable_files: u64,
     pub unavailable_bytes: u64,
@@ -59,13 +62,24 @@ impl AdminRequest for Plan {
         if until.is_some() {
             // Keeps the client from timing out.
             let tell = |_| progress.try_send(());
-            let losses =
-                if node.storage { this.losses(node.id, false, &tell).await? } else { Losses::default() };
+            let mut away = this.meta.read_stale().maintenance()?;
+            away.retain(|other, until| *other != node.id && *until > this.clock.wall());
+            let away = Vec::from_iter(away.into_keys());
+            let map = this.meta.map();
+            plan.also_away =
+                away.iter().filter_map(|other| Some(map.nodes.get(other)?.name.clone())).collect();
+            let losses = if node.storage {
+                this.losses(node.id, false, &away, &tell).await?
+            } else {
+                Losses::default()
+            };
             plan.unavailable_files = losses.lost_files;
             plan.unavailable_bytes = losses.lost_bytes;
             let voters = this.meta.status().voters;
             let is_up = |id: &&NodeId| {
-                **id != node.id && (**id == this.net.me() || this.net.health(**id) == Health::Up)
+                **id != node.id
+                    && !away.contains(id)
+                    && (**id == this.net.me() || this.net.health(**id) == Health::Up)
             };
             plan.voters = voters.len() as u64;
             plan.voters_left = voters.iter().filter(is_up).count() as u64;

@@ -25,6 +25,9 @@ pub struct RemovalPlan {
     pub silent_seconds: Option<u64>,
     /// Empty for a node without storage.
     pub losses: Losses,
+    /// Who may not find the cluster without this node.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 /// Determines the consequences of removing a node.
@@ -41,7 +44,8 @@ impl AdminRequest for Check {
         let node = find_gone(this, &self.node).await?;
         let total = this.meta.read_stale().totals()?.chunks;
         let tell = |chunks| progress.try_send(ChunksDone { chunks, total });
-        let losses = if node.storage { this.losses(node.id, false, &tell).await? } else { Losses::default() };
+        let losses =
+            if node.storage { this.losses(node.id, false, &[], &tell).await? } else { Losses::default() };
         Ok(RemovalPlan {
             node: node.id,
             silent_seconds: this.net.silence(node.id).map(|d| d.as_secs()),
@@ -49,6 +53,7 @@ impl AdminRequest for Check {
             addr: node.addr,
             storage: node.storage,
             losses,
+            warnings: super::stranded::stranded_without(this, node.id).await?,
         })
     }
 }

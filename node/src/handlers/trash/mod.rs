@@ -4,7 +4,8 @@ pub mod restore;
 
 use super::prelude::*;
 use crate::mount::paths::{MountPaths, names};
-use crate::units::{earlier, utc};
+use crate::units::{earlier, later, utc};
+use hfcache_base::limits::CLOCK_JUMP;
 use hfcache_base::meta::{FileKind, Op, TrashId, Trashed};
 use hfcache_base::seam::{Meta, View};
 use hfcache_hub::{HUB, RepoId};
@@ -102,12 +103,16 @@ impl AdminRequest for Empty {
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<TrashTotals> {
         let meta = node.meta.as_ref();
         let scope = TrashScope::new(node, self.path.as_deref(), self.user.as_ref()).await?;
-        let before = earlier(node.clock.wall(), Duration::from_secs(self.older_seconds));
+        let now = node.clock.wall();
+        let before = earlier(now, Duration::from_secs(self.older_seconds));
+        // Wrong clocks may have left entries from the future, which come last.
+        let takes_all = self.older_seconds == 0;
+        let is_wanted = |at| at <= before || takes_all && at > later(now, CLOCK_JUMP);
         let mut pages = TrashPages::new(meta);
         let mut deleted = TrashTotals { retention: retention(meta).await?, ..Default::default() };
         loop {
             let page = pages.next().await?;
-            let wanted = page.iter().filter(|t| t.id.at <= before && scope.contains(t));
+            let wanted = page.iter().filter(|t| is_wanted(t.id.at) && scope.contains(t));
             let (ids, bytes): (Vec<TrashId>, Vec<u64>) = wanted.map(|t| (t.id, t.attr.allocated)).unzip();
             deleted.entries += ids.len() as u64;
             deleted.bytes += bytes.iter().sum::<u64>();
@@ -115,7 +120,7 @@ impl AdminRequest for Empty {
                 meta.empty_trash(ids).await?;
             }
             progress.send(deleted).await;
-            if page.last().is_none_or(|last| last.id.at > before) {
+            if page.last().is_none_or(|last| last.id.at > before && !takes_all) {
                 break;
             }
         }

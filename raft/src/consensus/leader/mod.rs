@@ -1,6 +1,7 @@
 //! The leader's side: handles proposals, read-index requests and lease renewals.
 
 pub(crate) mod cluster_version;
+mod expiry;
 mod light;
 pub(crate) mod limited;
 pub(crate) mod membership;
@@ -164,6 +165,13 @@ impl Leader {
         let mut time = self.time.lock();
         time.report(self.me, self.clock.wall(), now);
         time.stamp(now)
+    }
+
+    /// See [`crate::consensus::Consensus::hear_time`].
+    pub fn hear_time(&self, time: Timestamp) {
+        if self.term.lock().is_none() {
+            self.time.lock().hear(time, self.clock.now());
+        }
     }
 
     /// Proposes a decision of this leader and waits until it is applied here. The decision is only valid in

@@ -5,6 +5,7 @@
 //! would take.
 
 use super::Leader;
+use super::expiry::ExpiryDelay;
 use crate::consensus::machine::Raft;
 use crate::consensus::machine::store::Store;
 use crate::kv::on_disk::Reader;
@@ -32,11 +33,20 @@ pub struct Reaper {
     /// The last inode of the last `Reap`. Files whose locks have waiters stay due, and must not cause an
     /// endless loop.
     reached: Option<InodeId>,
+    expiry: ExpiryDelay,
 }
 
 impl Reaper {
     pub fn new(raft: Raft, store: Arc<Store>, clock: Arc<dyn Clock>, leader: Arc<Leader>) -> Self {
-        Self { raft, store, clock, leader, marks: VecDeque::new(), reached: None }
+        Self {
+            raft,
+            store,
+            clock,
+            leader,
+            marks: VecDeque::new(),
+            reached: None,
+            expiry: ExpiryDelay::default(),
+        }
     }
 
     /// Runs forever.
@@ -77,16 +87,27 @@ impl Reaper {
             self.marks.pop_front();
         }
         let time = self.leader.time();
+        // The cluster time may have been set back.
+        self.marks.iter_mut().for_each(|(_, earlier)| *earlier = time.min(*earlier));
         self.marks.push_back((self.raft.metrics().borrow_watched().last_log_index.unwrap_or(0), time));
     }
 
     /// Frees some files. Returns whether more may be due.
     async fn step(&mut self) -> Result<bool> {
-        let is_due = self.view().trash_is_due(self.leader.time())?;
+        let is_due = self.is_trash_due()?;
         if is_due {
             self.leader.decide(Op::ExpireTrash).await?;
         }
         Ok(self.reap().await? || is_due)
+    }
+
+    fn is_trash_due(&mut self) -> Result<bool> {
+        let view = self.view();
+        let time = self.leader.time();
+        let was_due_at = |time| view.trash_is_due(time);
+        let may_expire = self.expiry.allows(view.trash_retention()?, time, self.clock.now(), was_due_at)?;
+        // Nothing is due by its age at the earliest time, but there may be too many entries.
+        view.trash_is_due(if may_expire { time } else { Timestamp(i64::MIN) })
     }
 
     async fn reap(&mut self) -> Result<bool> {

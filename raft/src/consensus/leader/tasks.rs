@@ -10,7 +10,7 @@ use crate::state::StateView;
 use hfcache_base::limits::{CALL_TIMEOUT, PARTITION_WIDTH_MAX};
 use hfcache_base::meta::{Applied, Change, ChunkRef, Op};
 use hfcache_base::seam::{ChangeSink, Clock, Rng, View};
-use hfcache_base::{ChunkId, Error, Kind, NodeId, NodeState, Result, Scheme, Secret};
+use hfcache_base::{ChunkId, Error, Feature, Kind, NodeId, NodeState, Result, Scheme, Secret};
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
@@ -118,6 +118,7 @@ impl LeaderTasks {
             if !is_heard {
                 continue;
             }
+            log_failure("set the cluster time back", self.set_time_back().await);
             log_failure("close silent sessions", self.close_sessions().await);
             log_failure("update node states", self.update_states().await);
             log_failure("change membership", self.change_membership().await);
@@ -129,6 +130,17 @@ impl LeaderTasks {
 
     fn view(&self) -> StateView<Reader> {
         StateView::new(self.store.reader())
+    }
+
+    async fn set_time_back(&self) -> Result<()> {
+        // Brings the clock of this node up to date.
+        self.leader.time();
+        if !self.store.map().has(Feature::TimeGoesBack) {
+            return Ok(());
+        }
+        let Some(time) = self.leader.time.lock().go_back(self.clock.now()) else { return Ok(()) };
+        tracing::warn!("setting the cluster time back, because it is far ahead of the clocks");
+        self.leader.decide(Op::SetTimeBack(time)).await.map(drop)
     }
 
     async fn close_sessions(&self) -> Result<()> {

@@ -1,11 +1,15 @@
 //! The cluster time, which the leader writes into each log entry. Pure: the time is always passed in.
 //!
 //! It follows the leader's clock, unless that is too far from the median of the voters' clocks: then it
-//! follows the median, so a single wrong clock does no harm. It never jumps back and never stops, so that
-//! delays such as the grace period of deleted files always last as long as they should. While it is ahead of
-//! the clocks, it runs at half speed until they have caught up.
+//! follows the median, so a single wrong clock does no harm. It never stops, so that delays such as the grace
+//! period of deleted files always last as long as they should. While it is a little ahead of the clocks, it
+//! runs at half speed until they have caught up.
+//!
+//! All clocks may jump together, because they share a time server. Then the cluster time goes on as before,
+//! and only follows them once the jump has lasted for [`CLOCK_JUMP_DELAY`].
 
 use hfcache_base::NodeId;
+use hfcache_base::limits::{CLOCK_JUMP, CLOCK_JUMP_DELAY};
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::MonotonicTime;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,12 +35,23 @@ pub struct ClusterTime {
     clocks: BTreeMap<NodeId, Clock>,
     /// The last time returned, and when.
     last: (Timestamp, MonotonicTime),
+    /// Whether `last` was the cluster time at that moment. The newest log entry may be of any age.
+    is_exact: bool,
+    /// Since when the clocks have been far from the cluster time.
+    jumped: Option<MonotonicTime>,
 }
 
 impl ClusterTime {
     /// Continues from `from`.
     pub fn new(me: NodeId, from: Timestamp, now: MonotonicTime) -> Self {
-        Self { me, voters: BTreeSet::new(), clocks: BTreeMap::new(), last: (from, now) }
+        Self {
+            me,
+            voters: BTreeSet::new(),
+            clocks: BTreeMap::new(),
+            last: (from, now),
+            is_exact: false,
+            jumped: None,
+        }
     }
 
     /// Another leader has advanced the time to `to`.
@@ -44,6 +59,27 @@ impl ClusterTime {
         if to > self.last.0 {
             self.last = (to, now);
         }
+    }
+
+    /// The leader has said that this is the cluster time now.
+    pub fn hear(&mut self, time: Timestamp, now: MonotonicTime) {
+        self.last = (time, now);
+        self.is_exact = true;
+        self.jumped = None;
+    }
+
+    /// Goes back to the clocks if they have been far behind for long enough. Returns the new time.
+    pub fn go_back(&mut self, now: MonotonicTime) -> Option<Timestamp> {
+        let ahead = self.stamp(now);
+        let right = timestamp(self.right_time(now)?);
+        (self.has_jump_lasted(now) && right < ahead).then(|| {
+            self.hear(right, now);
+            right
+        })
+    }
+
+    fn has_jump_lasted(&self, now: MonotonicTime) -> bool {
+        self.jumped.is_some_and(|since| now.since(since) >= CLOCK_JUMP_DELAY)
     }
 
     pub fn set_voters(&mut self, voters: BTreeSet<NodeId>) {
@@ -59,13 +95,24 @@ impl ClusterTime {
         let (last, at) = self.last;
         let passed = now.since(at).as_nanos() as i128;
         let last = i128::from(last.0);
-        let time = match self.right_time(now) {
-            Some(time) if time >= last + passed => time,
+        let right = self.right_time(now);
+        if let Some(right) = right {
+            let is_far = right.abs_diff(last + passed) > CLOCK_JUMP.as_nanos();
+            let has_jumped = is_far && (self.is_exact || right < last);
+            self.jumped = has_jumped.then(|| self.jumped.unwrap_or(now));
+            self.is_exact = true;
+        }
+        let is_held = self.jumped.is_some() && !self.has_jump_lasted(now);
+        let time = match right.filter(|_| !is_held) {
+            Some(time) if time >= last + passed => {
+                self.jumped = None;
+                time
+            }
             Some(time) => time.max(last + passed / 2),
-            // Too few clocks known to detect a wrong one: continue from the last time.
+            // The clocks have just jumped, or too few are known to detect a wrong one.
             None => last + passed,
         };
-        let time = Timestamp(i64::try_from(time).unwrap_or(i64::MAX));
+        let time = timestamp(time);
         self.last = (time, now.max(at));
         time
     }
@@ -89,6 +136,10 @@ impl ClusterTime {
         offsets.sort_unstable();
         offsets.get((offsets.len() - 1) / 2).map(|offset| offset + nanos(now))
     }
+}
+
+fn timestamp(nanos: i128) -> Timestamp {
+    Timestamp(nanos.clamp(i64::MIN.into(), i64::MAX.into()) as i64)
 }
 
 fn nanos(moment: MonotonicTime) -> i128 {
@@ -140,6 +191,34 @@ mod tests {
         assert_eq!(time.stamp(at(110)).0, 10 * HOUR + 25 * SECOND);
         assert_eq!(time.stamp(at(140)).0, 10 * HOUR + 40 * SECOND);
         assert_eq!(time.stamp(at(150)).0, 10 * HOUR + 50 * SECOND);
+    }
+
+    #[test]
+    fn a_jump_of_all_clocks_is_only_followed_once_it_has_lasted() {
+        let delay = CLOCK_JUMP_DELAY.as_secs();
+        for jump in [9_000 * HOUR, -9_000 * HOUR] {
+            let mut time = after_reports(10 * HOUR, 1, &[10 * HOUR]);
+            // How far the cluster time is from the true one.
+            let mut error_at = |second: u64, wrong_by: i64| {
+                let truth = 10 * HOUR + (second as i64 - 100) * SECOND;
+                time.report(NodeId(1), Timestamp(truth + wrong_by), at(second));
+                time.go_back(at(second));
+                time.stamp(at(second)).0 - truth
+            };
+            assert_eq!([error_at(100, 0), error_at(101, jump), error_at(100 + delay, jump)], [0; 3]);
+            assert_eq!([error_at(1_100, 0), error_at(2_000, jump)], [0; 2]);
+            assert_eq!([error_at(2_000 + delay, jump), error_at(3_000, 0)], [jump; 2]);
+            assert_eq!(error_at(3_000 + delay, 0), 0);
+        }
+    }
+
+    #[test]
+    fn a_new_leader_knows_a_jump_from_a_pause_if_it_has_heard_the_time() {
+        let mut time = after_reports(10 * HOUR, 1, &[90 * HOUR]);
+        assert_eq!(time.stamp(at(100)).0, 90 * HOUR, "the cluster was switched off");
+        let mut time = after_reports(0, 1, &[90 * HOUR]);
+        time.hear(Timestamp(10 * HOUR), at(99));
+        assert_eq!(time.stamp(at(100)).0, 10 * HOUR + SECOND);
     }
 
     #[test]

@@ -203,6 +203,11 @@ impl LogStore {
         }
     }
 
+    /// The size of the entries that were not purged.
+    pub fn bytes(&self) -> u64 {
+        self.memory.lock().sizes.bytes()
+    }
+
     /// Whether nothing was ever written. A node that may have voted must be careful after a restart.
     pub fn is_pristine(&self) -> bool {
         let memory = self.memory.lock();

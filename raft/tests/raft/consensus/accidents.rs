@@ -204,7 +204,8 @@ async fn the_cluster_time_goes_on_after_a_power_cut() {
     };
     let mut cluster = Cluster::founded(1).await;
     tokio::time::sleep(Duration::from_secs(60)).await;
-    cluster.clock.machine.set_ahead(86_400);
+    // The cluster time would not follow a larger jump at once.
+    cluster.clock.machine.set_ahead(3_000);
     let ahead = created(&cluster, "ahead").await;
     let disk = cluster.disks[&1].restarted(Power::default(), Some(&SeededRng::new(1, "power cut")));
     cluster.kill_all().await;

@@ -14,13 +14,13 @@
 pub(crate) mod plans;
 pub(crate) mod readers;
 
-pub use readers::{CellReaders, NodeInDomain};
+pub use readers::{CellReaders, CellWindow, NodeInDomain};
 
 use crate::format::shard::ShardKey;
 use crate::local::pool::IoPool;
 use async_trait::async_trait;
 use bytes::Bytes;
-use hfcache_base::limits::{BULK_FROM, CELL};
+use hfcache_base::limits::{BULK_FROM, CELL, Tuning};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{Answer, Clock, Fetched, LocalFile, MonotonicTime, Service};
 use hfcache_base::{ChunkId, Error, Kind, NodeId, Result, versioned, wire};
@@ -65,7 +65,7 @@ impl CellId {
     }
 }
 
-/// On a reader: the cells in its local files.
+/// On a reader: the cells in its memory and in its local files.
 #[derive(Default)]
 pub struct Received {
     pub plans: plans::ChunkPlans,
@@ -80,6 +80,9 @@ struct Cells {
     known: BTreeMap<CellId, State>,
     /// The oldest first.
     order: VecDeque<CellId>,
+    /// How many were requested so far, and how many when one last found no disk.
+    requested: u64,
+    last_not_kept: Option<u64>,
 }
 
 impl Cells {
@@ -102,17 +105,31 @@ enum State {
     Requested,
     /// The holder has named another reader.
     PassedOn,
-    /// On its way to the disk, with its checksum.
+    /// It has arrived, with this checksum.
     Verified(u32),
-    Here(InFile),
+    /// The checksum is from when it arrived, so that later damage shows.
+    Here(Place, Option<u32>),
 }
 
 #[derive(Clone)]
-struct InFile {
-    file: Weak<dyn LocalFile>,
-    range: Range<u64>,
-    /// From when it arrived, so that damage of the file shows.
-    crc: Option<u32>,
+enum Place {
+    Memory(Weak<Fetched>),
+    File(Weak<dyn LocalFile>, Range<u64>),
+}
+
+/// A cell that stays where it is until it was sent.
+enum Sendable {
+    Memory(Bytes),
+    File(Arc<dyn LocalFile>, Range<u64>),
+}
+
+impl Place {
+    fn hold(&self) -> Option<Sendable> {
+        Some(match self {
+            Self::Memory(cell) => Sendable::Memory(cell.upgrade()?.data.clone()),
+            Self::File(file, range) => Sendable::File(file.upgrade()?, range.clone()),
+        })
+    }
 }
 
 impl Received {
@@ -136,7 +153,16 @@ impl Received {
     /// A range of a chunk is about to be fetched.
     pub fn expect(&self, chunk: ChunkRef, range: &Range<u32>) {
         let Some(cell) = CellId::of_range(chunk, range) else { return };
-        self.cells.lock().insert(cell, State::Requested);
+        let mut cells = self.cells.lock();
+        cells.requested += 1;
+        cells.insert(cell, State::Requested);
+    }
+
+    /// `None` if the recent cells have all gone to a disk.
+    pub fn window(&self) -> Option<CellWindow> {
+        let Cells { requested, last_not_kept, .. } = *self.cells.lock();
+        let kept = Tuning::get().passed_on_from_memory() as u32;
+        (requested - last_not_kept? < kept.into()).then_some(CellWindow { requested, kept })
     }
 
     /// Others may ask for the cells of this chunk before this node has requested them.
@@ -164,26 +190,47 @@ impl Received {
         }
     }
 
+    /// It is in memory, until its owner drops it.
+    pub fn in_memory(&self, chunk: ChunkRef, range: &Range<u32>, cell: &Arc<Fetched>) {
+        self.is_at(chunk, range, Place::Memory(Arc::downgrade(cell)));
+    }
+
     /// It is in a local file now, at this offset.
     pub fn arrived(&self, chunk: ChunkRef, range: &Range<u32>, file: &Arc<dyn LocalFile>, at: u64) {
+        self.is_at(chunk, range, Place::File(Arc::downgrade(file), at..at + range.len() as u64));
+    }
+
+    /// It will not be in a local file.
+    pub fn not_kept(&self, chunk: ChunkRef, range: &Range<u32>) {
+        let Some(cell) = CellId::of_range(chunk, range) else { return };
+        let mut cells = self.cells.lock();
+        if matches!(cells.known.get(&cell), Some(State::Here(..))) {
+            cells.last_not_kept = Some(cells.requested);
+        } else {
+            drop(cells);
+            self.failed(chunk, range);
+        }
+    }
+
+    fn is_at(&self, chunk: ChunkRef, range: &Range<u32>, place: Place) {
         if let Some(cell) = CellId::of_range(chunk, range)
             && let Some(known) = self.cells.lock().known.get_mut(&cell)
         {
-            let crc = if let State::Verified(crc) = known { Some(*crc) } else { None };
-            let range = at..at + range.len() as u64;
-            *known = State::Here(InFile { file: Arc::downgrade(file), range, crc });
+            let crc =
+                if let State::Verified(crc) | State::Here(_, Some(crc)) = known { Some(*crc) } else { None };
+            *known = State::Here(place, crc);
         }
         self.changed.notify_waiters();
     }
 
-    /// Waits for a cell that is on its way.
-    async fn find(&self, cell: CellId, now: MonotonicTime) -> Option<InFile> {
+    /// Waits for a cell that is on its way. Returns it with its checksum.
+    async fn find(&self, cell: CellId, now: MonotonicTime) -> Option<(Sendable, Option<u32>)> {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
             match self.cells.lock().known.get(&cell)? {
-                State::Here(found) => return Some(found.clone()),
+                State::Here(place, crc) => return Some((place.hold()?, *crc)),
                 // The program has stopped reading.
                 State::Promised(at) if now.since(*at) >= ARRIVAL_TIMEOUT => return None,
                 _ => {}
@@ -193,7 +240,7 @@ impl Received {
     }
 }
 
-/// Sends cells from local files to other readers.
+/// Sends cells to other readers.
 pub struct PassOn {
     pub received: Arc<Received>,
     pub pool: Arc<IoPool>,
@@ -206,17 +253,20 @@ impl Service for PassOn {
         let cell: CellId = wire::decode(&head).map_err(|e| e.context(format!("read request from {from}")))?;
         *self.received.shared.lock() = Some(self.clock.now());
         let gone = || Error::new(Kind::NotFound, "this cell is not here");
-        let found = tokio::select! {
+        let (found, crc) = tokio::select! {
             found = self.received.find(cell, self.clock.now()) => found.ok_or_else(gone)?,
             () = self.clock.sleep(ARRIVAL_TIMEOUT) => return Err(gone()),
         };
         // The caller compares the bytes with this checksum, unless it has one from the holder.
-        let head = Bytes::from_iter(found.crc.into_iter().flat_map(u32::to_le_bytes));
-        let read = move || {
-            let file = found.file.upgrade().filter(|file| file.missing(found.range.clone()).is_empty());
-            file.ok_or_else(gone)?.read_bytes(&found.range)
+        let head = Bytes::from_iter(crc.into_iter().flat_map(u32::to_le_bytes));
+        let body = match found {
+            Sendable::Memory(bytes) => bytes,
+            Sendable::File(file, range) if file.missing(range.clone()).is_empty() => {
+                self.pool.run(move || file.read_bytes(&range)).await?
+            }
+            Sendable::File(..) => return Err(gone()),
         };
-        Ok(Answer { head, body: self.pool.run(read).await? })
+        Ok(Answer { head, body })
     }
 }
 

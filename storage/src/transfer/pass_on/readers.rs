@@ -6,11 +6,15 @@
 //!
 //! The readers of a domain have a fixed order, and each gets cells from its neighbours. So it needs few
 //! connections, however many read.
+//!
+//! A reader that cannot write cells to a disk only keeps the newest ones. It says so with each request, and is
+//! not named for a cell that it has dropped.
 
 use super::CellId;
 use hfcache_base::placement::mix;
 use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{ChunkId, NodeId};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
@@ -42,16 +46,39 @@ pub struct NodeInDomain<'a> {
     pub domain: &'a str,
 }
 
+/// The cells that a reader has in memory only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CellWindow {
+    /// How many cells it has requested so far, from all nodes.
+    pub requested: u64,
+    /// How many of the newest ones it keeps.
+    pub kept: u32,
+}
+
+/// What is known about a reader, over all cells.
+#[derive(Clone, Default)]
+struct Source {
+    /// How much it has recently sent.
+    load: u32,
+    window: Option<CellWindow>,
+}
+
+impl Source {
+    /// Whether it still has a cell that it requested after so many others.
+    fn has(&self, position: u64) -> bool {
+        self.window.is_none_or(|window| window.requested.abs_diff(position) < window.kept.into())
+    }
+}
+
 #[derive(Default)]
 pub struct CellReaders {
     cells: BTreeMap<CellId, ReadBy>,
     /// Readers of all cells.
     count: usize,
     swept: MonotonicTime,
-    /// Positions in `loads`.
+    /// Positions in `sources`.
     nodes: BTreeMap<NodeId, usize>,
-    /// How much each node has recently sent.
-    loads: Vec<u32>,
+    sources: Vec<Source>,
     domains: BTreeMap<String, usize>,
 }
 
@@ -66,8 +93,10 @@ struct ReadBy {
 
 struct Reader {
     node: NodeId,
-    /// Position in [`CellReaders::loads`].
+    /// Position in [`CellReaders::sources`].
     number: usize,
+    /// Its [`CellWindow::requested`] when it asked.
+    position: u64,
     domain: usize,
     /// The same on all holders, and unrelated to the order in which nodes boot or ask.
     place: u64,
@@ -92,12 +121,13 @@ impl CellReaders {
         &mut self,
         (cell, shares): (CellId, usize),
         holder: NodeInDomain<'_>,
-        reader: NodeInDomain<'_>,
+        (reader, window): (NodeInDomain<'_>, Option<CellWindow>),
         now: MonotonicTime,
     ) -> Option<NodeId> {
         self.sweep(now);
         let (number, domain) = self.numbers(reader);
-        let Self { cells, loads, count, .. } = self;
+        let Self { cells, sources, count, .. } = self;
+        sources[number].window = window;
         let ReadBy { readers, direct, last } = cells.entry(cell).or_default();
         *last = now;
         let place = mix(reader.node.0);
@@ -110,24 +140,34 @@ impl CellReaders {
             ..readers.partition_point(|known| known.domain <= domain);
         // Only the first reader of a domain gets the cell from outside.
         let is_direct = *direct < shares && (near.is_empty() || reader.domain == holder.domain);
-        let able = if near.is_empty() { 0..readers.len() } else { near };
-        let is_crowded = able.len() > NEIGHBOURS;
+        let is_crowded = if near.is_empty() { readers.len() } else { near.len() } > NEIGHBOURS;
         let cost = |at: &usize| {
             let from = &readers[*at];
             let between = if *at < slot { slot - 1 - at } else { at - slot };
             let distance = if is_crowded { between as u32 * DISTANCE_LOAD } else { 0 };
-            (from.passes_on >= FAN_OUT, loads[from.number].saturating_add(from.depth * STEP_LOAD + distance))
+            let load = sources[from.number].load;
+            (from.passes_on >= FAN_OUT, load.saturating_add(from.depth * STEP_LOAD + distance))
         };
         // The node itself is among them if its domain has changed.
-        let able = around(able, slot).filter(|at| !is_direct && readers[*at].number != number);
-        let (source, depth) = able.min_by_key(cost).map_or((None, 1), |at| {
+        let can_send = |at: &usize| {
+            let from = &readers[*at];
+            from.number != number && sources[from.number].has(from.position)
+        };
+        let all = 0..readers.len();
+        // The first of these that has any node that can send it.
+        let choices = [around(near.clone(), slot), near, around(all.clone(), slot), all];
+        let mut choices = choices.into_iter().filter(|_| !is_direct);
+        let best = choices.find_map(|among| among.filter(can_send).min_by_key(cost));
+        let (source, depth) = best.map_or((None, 1), |at| {
             let from = &mut readers[at];
             from.passes_on += 1;
-            loads[from.number] = loads[from.number].saturating_add(CELL_LOAD);
+            sources[from.number].load = sources[from.number].load.saturating_add(CELL_LOAD);
             (Some(from.node), from.depth + 1)
         });
         *direct += usize::from(source.is_none());
-        readers.insert(slot, Reader { node: reader.node, number, domain, place, depth, passes_on: 0 });
+        let position = window.map_or(0, |window| window.requested);
+        readers
+            .insert(slot, Reader { node: reader.node, number, position, domain, place, depth, passes_on: 0 });
         *count += 1;
         source
     }
@@ -137,7 +177,7 @@ impl CellReaders {
         &mut self,
         (chunk, shares): (ChunkId, usize),
         holder: NodeInDomain<'_>,
-        reader: NodeInDomain<'_>,
+        reader: (NodeInDomain<'_>, Option<CellWindow>),
         now: MonotonicTime,
     ) -> Vec<Option<NodeId>> {
         // Trees of their own: a node without a source here goes on to ask for single cells.
@@ -147,8 +187,8 @@ impl CellReaders {
 
     /// Numbers for a node and its domain, which are faster to compare and to look up.
     fn numbers(&mut self, NodeInDomain { node, domain }: NodeInDomain<'_>) -> (usize, usize) {
-        let number = *self.nodes.entry(node).or_insert(self.loads.len());
-        self.loads.resize(self.nodes.len(), 0);
+        let number = *self.nodes.entry(node).or_insert(self.sources.len());
+        self.sources.resize(self.nodes.len(), Source::default());
         if !self.domains.contains_key(domain) {
             self.domains.insert(domain.to_owned(), self.domains.len());
         }
@@ -169,7 +209,7 @@ impl CellReaders {
                 self.cells.remove(cell);
             }
         }
-        self.loads.iter_mut().for_each(|load| *load -= *load / 4);
+        self.sources.iter_mut().for_each(|source| source.load -= source.load / 4);
         if self.cells.is_empty() {
             *self = Self::default();
         }
@@ -191,7 +231,7 @@ mod tests {
     ) -> Option<NodeId> {
         let cell = CellId { chunk: ChunkId(7), number };
         let holder = NodeInDomain { node: NodeId(5_000), domain: "" };
-        readers.source((cell, 2), holder, NodeInDomain { node: NodeId(node), domain }, now)
+        readers.source((cell, 2), holder, (NodeInDomain { node: NodeId(node), domain }, None), now)
     }
 
     #[test]
@@ -231,6 +271,20 @@ mod tests {
         }
         // Chosen by load alone, nearly each cell would come from another one.
         assert!(pairs.len() < 70 * order.len(), "{}", pairs.len());
+    }
+
+    #[test]
+    fn a_reader_is_not_named_for_a_cell_that_has_left_its_memory() {
+        let mut readers = CellReaders::default();
+        let mut ask = |number, node| {
+            let cell = CellId { chunk: ChunkId(7), number };
+            let [holder, reader] = [5_000, node].map(|node| NodeInDomain { node: NodeId(node), domain: "" });
+            let window = CellWindow { requested: number.into(), kept: 10 };
+            readers.source((cell, 1), holder, (reader, Some(window)), MonotonicTime::default())
+        };
+        assert!((0..20).all(|number| ask(number, 1).is_none()));
+        assert_eq!([ask(9, 2), ask(10, 2)], [None, Some(NodeId(1))]);
+        assert_eq!(ask(9, 3), Some(NodeId(2)));
     }
 
     #[test]

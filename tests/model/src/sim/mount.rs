@@ -35,7 +35,7 @@ fn unexpected() -> Error {
 impl Mount {
     async fn ask(&self, who: Who, ino: InodeId, call: Call) -> Result<Reply> {
         let caller = Caller { uid: who.uid(), gid: who.groups()[0], umask: 0o022, request: 0 };
-        self.0.serve(Request { caller, ino, call }).await
+        self.0.serve(Request { caller, pid: 0, ino, call }).await
     }
 
     async fn attr(&self, who: Who, ino: InodeId, call: Call) -> Result<Attr> {

@@ -120,6 +120,7 @@ fn mount(running: &Running, files: &Arc<Files>, cache: &ClusterCache) -> Result<
         export: ExportOptions { root: InodeId::ROOT, ids: Ids::default() },
         published: Box::new(PublishedCache::new(cache)),
         groups: Arc::new(|uid| Accounts.groups(uid)),
+        job_of: hfcache_fuse::views::Job::Process,
         files: files.clone(),
         meta: running.meta.clone(),
         clock: files.clock().clone(),

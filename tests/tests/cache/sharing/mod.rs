@@ -2,6 +2,7 @@
 
 mod backup;
 mod busy_day;
+mod by_name;
 mod content_check;
 mod eviction;
 mod others;

@@ -6,10 +6,11 @@ use crate::client::admin;
 use crate::data::DataDir;
 use crate::data::config::Config;
 use crate::data::config::hub::HubConfig;
+use crate::data::service::start_line;
 use crate::handlers::diagnose::status::GetStatus;
 use crate::health::dates::CLOCK_OFFSET_MAX;
-use crate::health::report::{NodeStatus, State, Status};
-use crate::health::{gateways, versions};
+use crate::health::report::{State, Status};
+use crate::health::{dates, gateways, versions};
 use crate::hub;
 use crate::mount::point;
 use crate::system::RealClock;
@@ -18,7 +19,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-/// With a larger difference, tokens expire at the wrong time.
+/// With a larger difference, certificates and programs on that machine get into trouble.
 const CLOCK_OFFSET_FAIL: f64 = 300.0;
 
 /// Counts nodes that only answer on their UDP port.
@@ -57,7 +58,7 @@ pub(super) fn endpoint(config: &HubConfig) -> Finding {
 pub(super) fn examine(data: &DataDir, config: &Config) -> Vec<Finding> {
     let running = data.in_use() == Some(true);
     if !running {
-        return vec![
+        let mut found = vec![
             match address::check_ports(config.listen) {
                 Ok(()) => Finding::ok("ports", format!("{} is free", config.listen)),
                 Err(e) => Finding::from_error("ports", e),
@@ -69,9 +70,12 @@ pub(super) fn examine(data: &DataDir, config: &Config) -> Vec<Finding> {
             Finding::warn(
                 "node",
                 "not running, so the other nodes and their clocks were not checked",
-                format!("hfcache node run --data {}", data.path().display()),
+                start_line(data),
             ),
         ];
+        let failure = data.last_failure().map(|reason| anyhow::anyhow!("its last run has failed: {reason}"));
+        found.extend(failure.map(|failure| Finding::from_error("node", failure)));
+        return found;
     }
     let reply = admin::ask(data, GetStatus {}, Duration::from_secs(15), |_| ());
     match reply.map_err(anyhow::Error::from).and_then(admin::parse::<Status>) {
@@ -93,7 +97,20 @@ fn evaluate(status: &Status) -> Vec<Finding> {
     });
     let own = status.nodes.iter().find(|n| n.id == status.node).and_then(|n| n.facts.as_ref());
     found.extend(own.and_then(|own| blocked(&own.counters)));
-    found.extend(status.nodes.iter().filter_map(clock));
+    found.extend(status.nodes.iter().filter_map(|node| Some(clock(&node.name, node.clock_offset_seconds?))));
+    found.extend(
+        dates::jump(&status.nodes)
+            .map(|jump| Finding::warn("clock", jump, "run `timedatectl` on the voters")),
+    );
+    let light = status.light.as_ref();
+    found.extend(light.and_then(|light| Some(clock("this node", light.clock_offset_seconds?))));
+    if let Some(own) = own.or(light.map(|light| &light.facts)) {
+        let fix = "see `dmesg`, and mount or replace the disk";
+        found.extend(own.data_disk_fault.iter().map(|reason| Finding::fail("data", reason, fix)));
+        let without_copies =
+            own.unusable_copy_dirs.iter().map(|(dir, reason)| format!("{}: {reason}", dir.display()));
+        found.extend(without_copies.map(|reason| Finding::warn("copies", reason, fix)));
+    }
     let faults = status.nodes.iter().filter(|n| n.id != status.node).filter_map(gateways::note);
     found.extend(faults.map(|fault| Finding::warn("gateway", fault, "log in to that node")));
     let program = own.or(status.light.as_ref().map(|light| &light.facts)).map(|info| info.program());
@@ -104,7 +121,8 @@ fn evaluate(status: &Status) -> Vec<Finding> {
     found.extend(older.map(|older| Finding::warn("version", older, "upgrade them, or their image")));
     for node in status.nodes.iter().filter(|n| n.id != status.node && n.state != State::Joined) {
         let name = format!("{} ({})", node.name, node.addr);
-        let Some(info) = &node.facts else {
+        let is_reached = light.is_none_or(|light| !light.unreachable.contains(&node.id));
+        let Some(info) = node.facts.as_ref().filter(|_| is_reached) else {
             found.push(Finding::fail(
                 "reach",
                 format!("{name} is unreachable"),
@@ -128,15 +146,14 @@ fn evaluate(status: &Status) -> Vec<Finding> {
     found
 }
 
-fn clock(node: &NodeStatus) -> Option<Finding> {
-    let offset = node.clock_offset_seconds?;
-    let shown = format!("{}: {offset:+.1} s compared with the others", node.name);
+fn clock(name: &str, offset: f64) -> Finding {
+    let shown = format!("{name}: {offset:+.1} s compared with the others");
     let fix = "synchronise the clocks of all nodes with chrony or systemd-timesyncd";
-    Some(match offset.abs() {
+    match offset.abs() {
         offset if offset > CLOCK_OFFSET_FAIL => Finding::fail("clock", shown, fix),
         offset if offset > CLOCK_OFFSET_MAX => Finding::warn("clock", shown, fix),
         _ => Finding::ok("clock", shown),
-    })
+    }
 }
 
 /// A firewall in the way of the faster connections. The counter starts at 0 with the node.

@@ -42,6 +42,7 @@ impl fmt::Display for Status {
         }
         let r = &self.redundancy;
         let protection = match r {
+            r if r.full && r.tolerates == 0 => "none, with one storage node".to_owned(),
             r if r.full => "full".to_owned(),
             r if r.missing_shards > 0 => format!("{} missing", count(r.missing_shards, "shard", "shards")),
             r if r.older_scheme > 0 => {
@@ -70,6 +71,13 @@ impl fmt::Display for Status {
                 n => format!("survives the loss of any {n} storage nodes"),
             }
         )?;
+        if let Some((off, lost)) = r.may_be_off.zip(r.may_be_lost).filter(|_| self.nodes.len() > 1) {
+            let [off, lost] = [off, lost].map(|nodes| count(nodes.into(), "more node", "more nodes"));
+            writeln!(
+                f,
+                "margin      {off} may be off while jobs go on; {lost} may be lost without losing a file"
+            )?;
+        }
         if r.damaged > 0 {
             let shards = count(r.damaged, "damaged shard", "damaged shards");
             writeln!(

@@ -1,0 +1,246 @@
+//! Gives each repository a path like its name, `hub/.by-name/ORG/NAME`. Nothing of it is stored.
+//!
+//! `ORG/NAME` is a link to `../models--ORG--NAME/main`, which the module `plain` shows. So the kernel passes
+//! through the directory of the repository, and checks who may read it.
+
+use super::UserViews;
+use crate::request::{Call, Opened, Reply};
+use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::seam::views::FIRST_INODE;
+use hfcache_base::{InodeId, Kind, Result};
+use hfcache_files::{Caller, Entry, Row};
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+pub(super) const MAIN: &str = "main";
+/// How the repositories begin that are at the top. The other kinds have a directory there.
+pub(super) const TOP: &[u8] = b"models--";
+const OTHER_KINDS: [&[u8]; 2] = [b"datasets--", b"spaces--"];
+const SEPARATOR: &[u8] = b"--";
+/// These numbers lie between those of the views and those of scratch.
+const NUMBERS: u64 = 1 << 55;
+const FIRST: u64 = FIRST_INODE.0 + NUMBERS;
+/// What is forgotten gets the same number again when its path is used.
+const KNOWN_MAX: usize = 1 << 16;
+/// How long a name may outlast its repositories. Finding a directory takes a search of `hub`.
+const NAME_TTL: Duration = Duration::from_secs(5);
+/// Most names in one reply, and the bytes of one page of `hub`.
+const PAGE: usize = 128;
+const HUB_PAGE: u32 = 64 << 10;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Named {
+    /// With the beginning that the directories of its repositories share.
+    Directory(Vec<u8>),
+    /// With its target.
+    Link(Vec<u8>),
+}
+
+/// What the inode numbers of directories and links stand for.
+#[derive(Default)]
+pub(super) struct NameNumbers(HashMap<InodeId, Named>);
+
+impl NameNumbers {
+    fn number(&mut self, named: &Named) -> InodeId {
+        if self.0.len() >= KNOWN_MAX {
+            self.0.clear();
+        }
+        let mut offset = hash(named);
+        loop {
+            let id = InodeId(FIRST + offset % NUMBERS);
+            if self.0.entry(id).or_insert_with(|| named.clone()) == named {
+                return id;
+            }
+            offset = offset.wrapping_add(1);
+        }
+    }
+}
+
+pub(super) const fn has_number(id: InodeId) -> bool {
+    id.0 >= FIRST && id.0 < FIRST + NUMBERS
+}
+
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+fn separator_in(name: &[u8]) -> Option<usize> {
+    name.windows(2).position(|pair| pair == SEPARATOR)
+}
+
+/// How the directory with this beginning lists a repository, if it has it: the name, and what that is.
+fn child(beginning: &[u8], repo: &[u8]) -> Option<(Vec<u8>, Named)> {
+    let is_other_kind = beginning == TOP && OTHER_KINDS.iter().any(|kind| repo.starts_with(kind));
+    let beginning = if is_other_kind { &[] } else { beginning };
+    let rest = repo.strip_prefix(beginning)?;
+    Some(match separator_in(rest) {
+        Some(end) => (rest[..end].to_vec(), Named::Directory([beginning, &rest[..end], SEPARATOR].concat())),
+        None => (rest.to_vec(), link(beginning, rest)),
+    })
+}
+
+fn link(beginning: &[u8], name: &[u8]) -> Named {
+    let below_top = beginning.strip_prefix(TOP).unwrap_or(beginning);
+    let depth = below_top.windows(2).filter(|pair| *pair == SEPARATOR).count();
+    Named::Link([&b"../".repeat(depth), beginning, name, b"/", MAIN.as_bytes()].concat())
+}
+
+impl UserViews {
+    pub(super) async fn serve_by_name(&self, caller: Caller, id: InodeId, call: Call) -> Result<Reply> {
+        let named = self.names.lock().0.get(&id).cloned().ok_or(Kind::Stale)?;
+        match (call, &named) {
+            (Call::Lookup { name }, Named::Directory(beginning)) => {
+                self.find_by_name(caller, beginning, &name).await.map(Reply::Entry)
+            }
+            (Call::Readdir { cookie, .. }, Named::Directory(beginning)) => {
+                self.list_by_name(caller, id, beginning, cookie).await.map(Reply::Rows)
+            }
+            (Call::Readlink, Named::Link(target)) => Ok(Reply::Value(target.clone())),
+            (Call::Getattr, _) => self.named_entry(caller, &named).await.map(Reply::Attr),
+            (Call::Opendir { .. }, _) => Ok(Reply::Opened(Opened::default())),
+            (Call::Access { .. } | Call::Releasedir | Call::Fsyncdir, _) => Ok(Reply::Done),
+            (Call::Getxattr { .. }, _) => Err(Kind::NoData.into()),
+            (Call::Listxattr { .. }, _) => Ok(Reply::Names(Vec::new())),
+            (Call::Statfs, _) => self.ask(caller, InodeId::ROOT, Call::Statfs).await,
+            _ => Err(Kind::ReadOnly.into()),
+        }
+    }
+
+    pub(super) async fn link_to(&self, caller: Caller, target: Vec<u8>) -> Result<Entry> {
+        self.named_entry(caller, &Named::Link(target)).await
+    }
+
+    async fn hub(&self, caller: Caller) -> Result<Attr> {
+        Ok(self.find(caller, InodeId::ROOT, b"hub").await?.ok_or(Kind::NotFound)?.attr)
+    }
+
+    async fn named_entry(&self, caller: Caller, named: &Named) -> Result<Entry> {
+        let (kind, mode, size) = match named {
+            Named::Directory(_) => (FileKind::Directory, 0o555, 0),
+            Named::Link(target) => (FileKind::Symlink, 0o777, target.len() as u64),
+        };
+        let hub = self.hub(caller).await?;
+        let ino = self.names.lock().number(named);
+        let attr = Attr { ino, kind, mode, size, nlink: 1, allocated: 0, ..hub };
+        Ok(Entry { attr, attr_ttl: NAME_TTL, name_ttl: NAME_TTL })
+    }
+
+    /// Calls `visit` with each name in `hub`, until that breaks.
+    async fn search_hub(
+        &self,
+        caller: Caller,
+        hub: InodeId,
+        mut visit: impl FnMut(Row) -> ControlFlow<()> + Send,
+    ) -> Result<()> {
+        let mut cookie = 0;
+        loop {
+            let page = Call::Readdir { handle: 0, cookie, size: HUB_PAGE, plus: false };
+            let Reply::Rows(rows) = self.ask(caller, hub, page).await? else {
+                return Err(Kind::Internal.into());
+            };
+            let Some(last) = rows.last() else { return Ok(()) };
+            cookie = last.cookie;
+            if rows.into_iter().try_for_each(&mut visit).is_break() {
+                return Ok(());
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// An organisation wins against a repository of the same name that has none.
+    pub(super) async fn find_by_name(&self, caller: Caller, beginning: &[u8], name: &[u8]) -> Result<Entry> {
+        if separator_in(name).is_some() {
+            return Err(Kind::NotFound.into());
+        }
+        let hub = self.hub(caller).await?.ino;
+        let mut found = None;
+        if beginning == TOP || OTHER_KINDS.contains(&beginning) {
+            let visit = |row: Row| match child(beginning, &row.name) {
+                Some((listed, named @ Named::Directory(_))) if listed == name => {
+                    found = Some(named);
+                    ControlFlow::Break(())
+                }
+                _ => ControlFlow::Continue(()),
+            };
+            self.search_hub(caller, hub, visit).await?;
+        }
+        if found.is_none() && self.find(caller, hub, &[beginning, name].concat()).await?.is_some() {
+            found = Some(link(beginning, name));
+        }
+        self.named_entry(caller, &found.ok_or(Kind::NotFound)?).await
+    }
+
+    /// Only lists what leads to a repository that the caller may read and that has `main`.
+    pub(super) async fn list_by_name(
+        &self,
+        caller: Caller,
+        id: InodeId,
+        beginning: &[u8],
+        after: u64,
+    ) -> Result<Vec<Row>> {
+        let row = |name, ino, kind, cookie| Row { name, ino, kind, cookie, entry: None };
+        let dots = [(&b"."[..], 1), (b"..", 2)].into_iter().filter(|(_, cookie)| *cookie > after);
+        let mut rows = Vec::from_iter(dots.map(|(name, at)| row(name.to_vec(), id, FileKind::Directory, at)));
+        let hub = self.hub(caller).await?.ino;
+        let mut children = BTreeMap::<(u64, Vec<u8>), Vec<(Named, Row)>>::new();
+        let visit = |repo: Row| {
+            if let Some((name, named)) = child(beginning, &repo.name).filter(|(name, _)| !name.is_empty()) {
+                let cookie = (hash(&name) >> 2) + 3;
+                if cookie > after {
+                    children.entry((cookie, name)).or_default().push((named, repo));
+                }
+            }
+            ControlFlow::Continue(())
+        };
+        self.search_hub(caller, hub, visit).await?;
+        for ((cookie, name), mut repos) in children {
+            repos.sort_by_key(|(named, _)| matches!(named, Named::Link(_)));
+            for (named, repo) in repos {
+                if self.has_main(caller, hub, repo).await? {
+                    let Attr { ino, kind, .. } = self.named_entry(caller, &named).await?.attr;
+                    rows.push(row(name, ino, kind, cookie));
+                    break;
+                }
+            }
+            if rows.len() >= PAGE {
+                break;
+            }
+        }
+        Ok(rows)
+    }
+
+    async fn has_main(&self, caller: Caller, hub: InodeId, repo: Row) -> Result<bool> {
+        let name = String::from_utf8_lossy(&repo.name).into_owned();
+        Ok(!self.usable_repos(caller, caller.uid, hub, vec![repo]).await?.is_empty()
+            && self.options.published.commit_of(&name, MAIN).await?.is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_repository_is_where_its_address_on_the_hub_says() {
+        for (repo, path, target) in [
+            ("models--gpt2", "gpt2", "models--gpt2/main"),
+            ("models--org--name", "org/name", "../models--org--name/main"),
+            ("datasets--squad", "datasets/squad", "../datasets--squad/main"),
+            ("spaces--org--name", "spaces/org/name", "../../spaces--org--name/main"),
+        ] {
+            let mut at = Named::Directory(TOP.to_vec());
+            for name in path.split('/') {
+                let Named::Directory(beginning) = at else { panic!("{path} ends early") };
+                let (listed, next) = child(&beginning, repo.as_bytes()).unwrap();
+                assert_eq!(listed, name.as_bytes());
+                at = next;
+            }
+            assert_eq!(at, Named::Link(target.into()));
+        }
+        assert_eq!(child(TOP, b".locks"), None);
+    }
+}

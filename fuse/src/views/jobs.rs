@@ -1,0 +1,42 @@
+//! Keeps each job on the commit with which it has begun to load a repository by its path. Pure.
+
+use hfcache_base::InodeId;
+use hfcache_base::seam::MonotonicTime;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A job that has not used a path for this long gets the newest commit.
+const HOLD: Duration = Duration::from_mins(15);
+/// Most pairs of job and repository for one user.
+const USER_MAX: usize = 16_384;
+
+/// Processes that must see the same commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Job {
+    Slurm(u64),
+    /// With all its threads.
+    Process(u32),
+}
+
+#[derive(Default)]
+pub(super) struct HeldCommits {
+    /// By user, job and repository: the commit, and when it was last used.
+    users: BTreeMap<u32, BTreeMap<(Job, InodeId), (String, MonotonicTime)>>,
+}
+
+impl HeldCommits {
+    pub(super) fn get(&self, uid: u32, job: Job, repo: InodeId, now: MonotonicTime) -> Option<String> {
+        let (commit, used) = self.users.get(&uid)?.get(&(job, repo))?;
+        (now.since(*used) < HOLD).then(|| commit.clone())
+    }
+
+    pub(super) fn hold(&mut self, uid: u32, job: Job, repo: InodeId, commit: String, now: MonotonicTime) {
+        let held = self.users.entry(uid).or_default();
+        if held.len() >= USER_MAX {
+            let mut times = Vec::from_iter(held.values().map(|(_, used)| *used));
+            let median = *times.select_nth_unstable(USER_MAX / 2).1;
+            held.retain(|_, (_, used)| *used > median);
+        }
+        held.insert((job, repo), (commit, now));
+    }
+}

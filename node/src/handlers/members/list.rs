@@ -1,0 +1,75 @@
+//! Lists all members, also the light ones, which `status` only counts.
+
+use crate::handlers::prelude::*;
+use crate::running::call::{StatusRequest, ask_for};
+use crate::running::light_traffic::Contact;
+use crate::running::node_info::ask_all;
+use crate::units::{earlier, utc};
+use hfcache_base::{NodeId, NodeState};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+const TIMEOUT: Duration = Duration::from_millis(1_500);
+
+#[derive(Serialize, Deserialize)]
+pub struct ListedMember {
+    pub id: NodeId,
+    pub name: String,
+    pub addr: SocketAddr,
+    pub light: bool,
+    pub running: bool,
+    /// These three are `None` if no node that is running has heard of it since its own start.
+    pub version: Option<String>,
+    pub last_contact: Option<String>,
+    pub silent_seconds: Option<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct ListMembers {}
+
+impl AdminRequest for ListMembers {
+    const OP: &str = "members";
+    type Reply = Vec<ListedMember>;
+
+    fn for_user(self, _: &User) -> Result<Self> {
+        Ok(self)
+    }
+
+    async fn handle(self, this: &Arc<RunningNode>, _: &Progress) -> Result<Vec<ListedMember>> {
+        let net = this.net.as_ref();
+        let replicas = Vec::from_iter(this.meta.map().nodes.keys().copied());
+        let request = StatusRequest { contacts: true, ..StatusRequest::default() };
+        let asked = replicas
+            .iter()
+            .map(|replica| ask_for::<BTreeMap<NodeId, Contact>>(net, *replica, &request, TIMEOUT));
+        let (reports, infos) =
+            tokio::join!(futures::future::join_all(asked), ask_all(net, replicas.clone(), TIMEOUT));
+        let mut reports = Vec::from_iter(reports.into_iter().flatten().flatten());
+        // The newest contact with a member wins.
+        reports.sort_by_key(|(_, contact)| contact.time);
+        let mut contacts = BTreeMap::new();
+        contacts.extend(reports);
+        let now = this.clock.wall();
+        for (replica, info) in &infos {
+            let answered =
+                info.as_ref().ok().map(|info| Contact { time: now, program: Some(info.program()) });
+            let heard = || Some(Contact { time: earlier(now, net.silence(*replica)?), program: None });
+            contacts.extend(answered.or_else(heard).map(|contact| (*replica, contact)));
+        }
+        let members = this.map_with_light_members(false).await?.nodes.into_values().map(|node| {
+            let contact = contacts.get(&node.id);
+            ListedMember {
+                id: node.id,
+                name: node.name,
+                addr: node.addr,
+                light: node.id.is_light(),
+                running: infos.get(&node.id).map_or(node.state == NodeState::Active, Result::is_ok),
+                version: contact.and_then(|contact| contact.program.clone()),
+                last_contact: contact.map(|contact| utc(contact.time)),
+                silent_seconds: contact
+                    .map(|contact| now.0.saturating_sub(contact.time.0).max(0) as u64 / 1_000_000_000),
+            }
+        });
+        Ok(members.collect())
+    }
+}

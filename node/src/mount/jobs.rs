@@ -1,0 +1,31 @@
+//! Finds the job to which a thread of this machine belongs.
+
+use hfcache_fuse::views::Job;
+
+/// Threads that this process cannot see, such as those of other containers, count as one job.
+pub fn job_of(thread: u32) -> Job {
+    let read = |name: &str| std::fs::read_to_string(format!("/proc/{thread}/{name}")).unwrap_or_default();
+    slurm_job(&read("cgroup")).map_or_else(|| Job::Process(process(&read("status")).unwrap_or(0)), Job::Slurm)
+}
+
+fn slurm_job(cgroups: &str) -> Option<u64> {
+    let mut of_slurm = cgroups.lines().filter(|line| line.contains("slurm"));
+    of_slurm.find_map(|line| line.split('/').find_map(|name| name.strip_prefix("job_")?.parse().ok()))
+}
+
+fn process(status: &str) -> Option<u32> {
+    status.lines().find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn jobs_are_found_in_both_versions_of_cgroups() {
+        assert_eq!(slurm_job("0::/system.slice/slurmstepd.scope/job_81/step_0/user/task_3\n"), Some(81));
+        assert_eq!(slurm_job("9:pids:/\n4:freezer:/slurm/uid_1000/job_7/step_batch\n"), Some(7));
+        assert_eq!(slurm_job("0::/user.slice/job_5\n"), None);
+        assert_eq!(process("Name:\tpython\nTgid:\t412\nPid:\t415\n"), Some(412));
+    }
+}
