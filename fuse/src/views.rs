@@ -203,6 +203,10 @@ impl UserViews {
         }
         let caller = self.acting(caller, id, &call).await;
         match call {
+            // Some programs append this to the path of any cache that has another name.
+            Call::Lookup { name } if name == b"hub" && self.node(id)?.path.is_empty() => {
+                Box::pin(self.link_to(caller, b".".to_vec())).await.map(Reply::Entry)
+            }
             Call::Lookup { name } => self.lookup(caller, &*self.node(id)?, name).await.map(Reply::Entry),
             Call::Readdir { handle, cookie, size, plus } => {
                 let page = |cookie| Call::Readdir { handle, cookie, size, plus };

@@ -2,6 +2,7 @@
 
 use super::UserViews;
 use crate::request::{Call, Request};
+use hfcache_base::acl::ACCESS;
 use hfcache_base::seam::View;
 use hfcache_base::seam::views::{SHARED_BY_USER, directory_owner};
 use hfcache_base::{InodeId, Kind, Result};
@@ -11,6 +12,8 @@ impl UserViews {
     /// For a request outside of the views.
     pub(super) async fn guard(&self, request: &Request) -> Result<()> {
         let Request { caller, ino, call, .. } = request;
+        let is_known_content =
+            || self.options.published.is_content(self.options.meta.read_stale().as_ref(), *ino);
         let is_refused = match call {
             Call::Make { name, .. } | Call::Create { name, .. } | Call::Link { name, .. } => {
                 self.is_name_of_another(*caller, *ino, name).await?
@@ -26,9 +29,8 @@ impl UserViews {
             Call::Setattr { set, handle: None } if set.size.is_some() => self.is_content(*ino).await,
             // Archivers do this to every file, so it must not wait for a replica. The kernel has looked the
             // file up, and this node still knows what it has told it.
-            Call::Setattr { set, .. } if set.mode.is_some() || set.uid.is_some() => {
-                self.options.published.is_content(self.options.meta.read_stale().as_ref(), *ino)
-            }
+            Call::Setattr { set, .. } if set.mode.or(set.uid).or(set.gid).is_some() => is_known_content(),
+            Call::Setxattr { name, .. } | Call::Removexattr { name } if name == ACCESS => is_known_content(),
             _ => false,
         };
         if is_refused { Err(Kind::AccessDenied.into()) } else { Ok(()) }

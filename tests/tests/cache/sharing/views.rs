@@ -211,6 +211,7 @@ fn a_folder_has_plain_files(site: &Site) {
     let folder = bob.ok("hfcache folder acme/plain");
     assert_eq!(bob.ok(&format!("find {folder} ! -type d -printf '%y%n '")).trim(), "f1 f1 f1");
     bob.ok(&format!("test {folder}/model.bin -ef $S/model.bin"));
+    bob.ok("test $HF_HUB_CACHE/hub/${R##*/} -ef $R");
     assert_eq!(site.login("root", 1).ok("cd /hf; touch one; ln one two; stat -c %h two"), "2");
 }
 
@@ -255,6 +256,8 @@ fn root_acts_as_the_owner_of_a_view(site: &Site) {
         "truncate -s 0 model.bin",
         "chown alice config.json",
         "chmod 666 model.bin",
+        "chgrp lab model.bin",
+        r#"python3 -c 'import os; os.removexattr("model.bin", "system.posix_acl_access")'"#,
         "rm config.json",
         "echo x >>$(echo ../../trees/*)",
     ] {
