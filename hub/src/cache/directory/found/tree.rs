@@ -3,6 +3,7 @@
 
 use super::is_stray;
 use crate::cache::directory::place::Place;
+use crate::layout::paths::SNAPSHOTS;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use std::io::Result;
 use std::path::{Path, PathBuf};
@@ -24,7 +25,8 @@ impl FoundTree {
     /// `None` unless a directory has such folders, and is no repository itself.
     pub fn at(dir: &Path) -> Result<Option<Self>> {
         let top = Place::new(dir)?;
-        if !top.is_dir() || top.names()?.iter().any(|name| MARKS.contains(&name.as_str())) {
+        let is_of_repo = |name: &String| MARKS.contains(&name.as_str()) || name == SNAPSHOTS;
+        if !top.is_dir() || top.names()?.iter().any(is_of_repo) {
             return Ok(None);
         }
         let mut tree = Self::default();
