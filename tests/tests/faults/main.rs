@@ -14,4 +14,5 @@ mod open_files;
 mod recover;
 mod restart_all;
 mod stall;
+mod true_status;
 mod worst_day;

@@ -453,7 +453,7 @@ fn commands_print_the_documented_fields() {
         &two,
         &[("node leave", "--dry-run"), ("node drain", "node2 --dry-run"), ("node undrain", "node2")],
     );
-    world.run(&one, &[("node maintenance", "node2 --for 1h"), ("node hold", "--release")]);
+    world.run(&one, &[("node maintenance", "node2 --for 1h"), ("node hold", "--release"), ("node ls", "")]);
     world.status_until(&one, "/nodes/1/maintenance_until");
     one.ok("hfcache node maintenance node2 --end");
     two.ok("mkdir /disk; mount -t tmpfs -o mode=700 disk /disk");
