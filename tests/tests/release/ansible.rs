@@ -276,7 +276,9 @@ fn adds_a_light_member(world: &World) {
     world
         .admin
         .inventory(&format!("{compute}{storage}hfcache_quotas=[{{'user': 'daemon', 'bytes': '2GiB'}}]\n"));
-    assert!(world.play("site.yml") > 0);
+    let (log, done) = world.admin.play("ansible-playbook -i hosts ansible/playbooks/site.yml --limit node3");
+    assert!(done["node3"].failed == 0, "{log}");
+    world.play("site.yml");
     world.has_nodes(&["node1", "node2"]);
     assert_eq!(world.status(2)["light_members"], json!({ "running": 1, "off": 0 }));
     assert_eq!(world.hosts[2].ok("cat /hf/hub/shared"), "shared");

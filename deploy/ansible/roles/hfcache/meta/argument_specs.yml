@@ -22,7 +22,9 @@ argument_specs:
         type: path
         default: /hf
       hfcache_listen:
-        description: IP:PORT where other nodes reach this one. Needed if the host is on several networks.
+        description: >-
+          Where other nodes reach this one: an address, host name, interface or subnet, with or without :PORT.
+          Needed if the host is on several networks.
         default: ""
       hfcache_domain:
         description: Failure domain, such as a rack or room. Only used when the node joins.

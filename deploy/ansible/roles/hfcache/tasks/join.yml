@@ -1,9 +1,21 @@
+# With --limit, the run may only have new hosts.
+- name: Look for a node outside of this run
+  ansible.builtin.stat:
+    path: "{{ hostvars[item].hfcache_data | default(hfcache_data) }}/format"
+  loop: "{{ hfcache_replicas | difference(ansible_play_batch) | sort }}"
+  delegate_to: "{{ item }}"
+  when: hfcache_nodes_here | length == 0
+  ignore_unreachable: true
+  run_once: true
+  register: hfcache_outside
+  tags: always
+
 - name: Check that no cluster is overlooked
   ansible.builtin.assert:
     that: groups[hfcache_group] | difference(ansible_play_batch) | length == 0
     quiet: true
     fail_msg: >-
-      No host in this run is a node yet. To create a cluster, all hosts of the group {{ hfcache_group }} must be
+      No host that this run can reach is a node yet. To create a cluster, all hosts of the group {{ hfcache_group }} must be
       included and reachable, because one of them may belong to an existing cluster.
   when: hfcache_nodes | length == 0
   run_once: true
@@ -24,6 +36,14 @@
   when: inventory_hostname == hfcache_first and hfcache_nodes | length == 0
   # The output contains a join token.
   no_log: true
+  register: hfcache_created
+  failed_when: false
+  tags: hfcache_run
+
+- name: Show why the cluster was not created
+  ansible.builtin.fail:
+    msg: "{{ hfcache_created.stderr | default(hfcache_created.msg, true) }}"
+  when: hfcache_created.rc | default(0) != 0
   tags: hfcache_run
 
 - name: Start the nodes that others can join
@@ -41,7 +61,14 @@
   run_once: true
   register: hfcache_token
   changed_when: false
+  failed_when: false
   no_log: true
+  tags: hfcache_run
+
+- name: Show why there is no token
+  ansible.builtin.fail:
+    msg: "{{ hfcache_first }}: {{ hfcache_token.stderr | default(hfcache_token.msg, true) }}"
+  when: hfcache_token.rc | default(0) != 0
   tags: hfcache_run
 
 - name: Join the cluster

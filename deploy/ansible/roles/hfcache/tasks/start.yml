@@ -21,8 +21,15 @@
   register: hfcache_composed
   changed_when: false
   check_mode: false
+  failed_when: false
   when: hfcache_found.stat.exists or not ansible_check_mode
   no_log: "{{ hfcache_has_secrets | bool }}"
+  tags: hfcache_configure
+
+- name: Show what is wrong with the settings
+  ansible.builtin.fail:
+    msg: "{{ hfcache_composed.stderr | default(hfcache_composed.msg, true) }}"
+  when: hfcache_composed.rc | default(0) != 0
   tags: hfcache_configure
 
 - name: Change the settings

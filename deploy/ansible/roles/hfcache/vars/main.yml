@@ -7,8 +7,11 @@ hfcache_replicas: >-
      | zip(groups[hfcache_group] | map('extract', hostvars, 'hfcache_light') | map('default', false) | map('bool'))
      | rejectattr(1) | map('first') | list }}
 
-# The hosts of this run that already are nodes, and the host that creates the cluster or lets others join.
+# The hosts that are known to be nodes already, and the host that creates the cluster or lets others join.
 hfcache_nodes: >-
+  {{ hfcache_nodes_here + hfcache_outside.results | default([]) | selectattr('stat', 'defined')
+     | selectattr('stat.exists') | map(attribute='item') | list }}
+hfcache_nodes_here: >-
   {{ ansible_play_batch | map('extract', hostvars) | selectattr('hfcache_found.stat.exists')
      | map(attribute='inventory_hostname') | list }}
 hfcache_entries: >-
