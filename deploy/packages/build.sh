@@ -32,6 +32,10 @@ files() {
   sed -i "s|/usr/local/bin/|$1/bin/|" "$work/root$1"/lib/systemd/system/*
   install -D -m 644 "$repository/deploy/systemd/slurmd.conf" "$share/doc/hfcache/slurmd.conf"
   install -D -m 644 "$repository/LICENSE" "$share/doc/hfcache/copyright"
+  install -D -m 644 -t "$share/doc/hfcache" "$repository/README.md"
+  # With the files that its pages link to, at the same relative paths.
+  (cd "$repository" && find docs deploy/monitoring deploy/recipes deploy/systemd deploy/helm/values.yaml \
+    deploy/ansible/roles/hfcache/meta -type f ! -name '*_test.yml' -exec install -D -m 644 {} "$share/doc/hfcache/{}" \;)
   mkdir -p "$share/bash-completion/completions" "$share/zsh/$2" "$share/fish/vendor_completions.d"
   "$binary" completions bash >"$share/bash-completion/completions/hfcache"
   "$binary" completions zsh >"$share/zsh/$2/_hfcache"

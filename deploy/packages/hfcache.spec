@@ -17,7 +17,7 @@ of a node.
 %install
 mkdir -p %{buildroot}
 cp -a %{tree}/. %{buildroot}
-(cd %{buildroot} && find usr -type f -printf '/%%p\n') >%{_topdir}/list
+(cd %{buildroot} && find usr -type f -printf '/%%p\n' && find usr/share/doc/hfcache -type d -printf '%%%%%%%%dir /%%p\n') >%{_topdir}/list
 
 %post -f %{here}/postinst
 %preun -f %{here}/prerm
@@ -25,4 +25,3 @@ cp -a %{tree}/. %{buildroot}
 
 %files -f %{_topdir}/list
 %defattr(-, root, root)
-%dir /usr/share/doc/hfcache
