@@ -97,7 +97,7 @@ pub use rules::imported::{Author, Restriction};
 pub use rules::keep::KeepReason;
 pub use rules::planted::RepoBug;
 pub use rules::readers::{AccessStatus, Approval, Readers, RepoGate};
-pub use server::peer::{of_unix as user_of_connection, socket_in};
+pub use server::peer::{of_unix as user_of_connection, only_socket_from, socket_in};
 pub use server::table::{ConnectionSlot, ConnectionTable};
 pub use server::tls::Tls;
 pub use server::{Identify, TcpAccess, serve_tcp, serve_unix};

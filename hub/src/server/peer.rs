@@ -124,18 +124,28 @@ fn read_owner(client: SocketAddr, server: SocketAddr) -> Option<u32> {
 /// The owner and the inode of the established connection from `local` to `remote`, in a table like
 /// `/proc/net/tcp`.
 pub fn socket_in(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<(u32, u64)> {
-    let same = |text: &str, address: SocketAddr| {
-        parse_address(text)
-            .is_some_and(|(ip, port)| ip == address.ip().to_canonical() && port == address.port())
-    };
-    table.lines().skip(1).find_map(|line| {
+    sockets_from(table, local).find(|(to, _)| is_address(to, remote)).map(|(_, found)| found)
+}
+
+/// The inode of the established connection from `local`, wherever it leads, unless there are several.
+pub fn only_socket_from(table: &str, local: SocketAddr) -> Option<u64> {
+    let mut all = sockets_from(table, local);
+    all.next().filter(|_| all.next().is_none()).map(|(_, (_, inode))| inode)
+}
+
+/// Each with its remote address, owner and inode.
+fn sockets_from(table: &str, local: SocketAddr) -> impl Iterator<Item = (&str, (u32, u64))> {
+    table.lines().skip(1).filter_map(move |line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let [_, from, to, state, _, _, _, uid, _, inode, ..] = fields.as_slice() else { return None };
+        let [_, from, to, state, _, _, _, uid, _, inode, ..] = fields[..] else { return None };
         // A socket that its process has closed has no inode, and seems to belong to root.
-        let is_open = *state == "01" && *inode != "0";
-        (is_open && same(from, local) && same(to, remote))
-            .then(|| uid.parse().ok().zip(inode.parse().ok()))?
+        let is_open = state == "01" && inode != "0";
+        (is_open && is_address(from, local)).then(|| Some((to, (uid.parse().ok()?, inode.parse().ok()?))))?
     })
+}
+
+fn is_address(text: &str, address: SocketAddr) -> bool {
+    parse_address(text).is_some_and(|(ip, port)| ip == address.ip().to_canonical() && port == address.port())
 }
 
 /// Parses `0100007F:21A2`: the words of the address are in the byte order of this machine.
@@ -175,6 +185,9 @@ mod tests {
         assert_eq!(owner(0xD432), None, "closed by its process");
         assert_eq!(owner(0xD433), Some(1004), "an IPv6 socket with an IPv4 address");
         assert_eq!(owner(0xD434), None);
+        let from = SocketAddr::from(([127, 0, 0, 1], 0xD431));
+        assert_eq!(only_socket_from(TABLE, from), Some(200));
+        assert_eq!(only_socket_from(&TABLE.replace("D433", "D431"), from), None, "two share the port");
         assert_eq!(of_tcp("10.0.0.7:5".parse().unwrap(), server).await, None);
     }
 

@@ -5,7 +5,7 @@ use crate::client::user_dirs;
 use crate::handlers::space::share::DERIVED;
 use crate::kubernetes::local::{LocalNode, blocking};
 use anyhow::{Context, Result};
-use hfcache_hub::{User, socket_in};
+use hfcache_hub::{User, only_socket_from, socket_in};
 use parking_lot::Mutex;
 use rustix::fs::{Gid, Uid};
 use rustix::net::sockopt::{ip_original_dst, ipv6_original_dst};
@@ -120,9 +120,18 @@ fn pod_in(groups: &str) -> Option<String> {
 
 /// The inode of a connection in the network of a process. Fails if that has ended.
 fn find_socket(process: &Path, from: SocketAddr, to: SocketAddr) -> std::io::Result<Option<u64>> {
-    let found = socket_in(&read_to_string(process.join("net/tcp"))?, from, to)
-        .or_else(|| socket_in(&read_to_string(process.join("net/tcp6")).ok()?, from, to));
-    Ok(found.map(|(_, inode)| inode))
+    let table = read_to_string(process.join("net/tcp"))?;
+    let table = table + &read_to_string(process.join("net/tcp6")).unwrap_or_default();
+    if let Some((_, inode)) = socket_in(&table, from, to) {
+        return Ok(Some(inode));
+    }
+    // If eBPF has translated the address of the Service, nothing says what it was. The client's address is
+    // then enough, but only if that is its pod's own: masqueraded clients share the one of the machine.
+    let network = read_link(process.join("ns/net"))?;
+    let is_shared = ["/proc/1/ns/net", "/proc/self/ns/net"]
+        .iter()
+        .any(|of| read_link(of).is_ok_and(|other| other == network));
+    Ok(only_socket_from(&table, from).filter(|_| !is_shared && !from.ip().to_canonical().is_loopback()))
 }
 
 /// Pods in the network of the machine all see the same connections, so the descriptor decides.
