@@ -93,6 +93,12 @@ impl Bundle {
     /// Finds a bundle by its directory or its manifest.
     pub fn open(path: &Path) -> Result<Self> {
         let dir = if path.is_dir() { path } else { path.parent().unwrap_or(path) };
+        let is_part = path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"part-"));
+        if is_part && path.is_file() {
+            let what =
+                format!("{} is only a part of a bundle; name the directory that it is in", path.display());
+            return Err(Error::new(Kind::Invalid, what));
+        }
         let path = if path.is_dir() { path.join(MANIFEST) } else { path.to_owned() };
         let (manifest, author) = match read_file(&path, manifest::MANIFEST_MAX) {
             Err(e) if e.kind() == Kind::NotFound => {

@@ -73,6 +73,44 @@ fn wrong_use_exits_with_2() {
 }
 
 #[test]
+fn slips_get_an_answer_in_the_words_of_the_user() {
+    let dir = tempfile::tempdir().expect("create a directory");
+    let at = |name: &str| dir.path().join(name).display().to_string();
+    let [cache, bundle, public] = ["cache", "bundle", "k.pub"].map(at);
+    std::fs::create_dir_all(at("model"))
+        .and_then(|()| std::fs::create_dir(&cache))
+        .expect("create directories");
+    std::fs::write(at("model/config.json"), "12345").expect("write");
+    let create = ["bundle", "create", "acme/Small-135M", "--cache", &cache];
+    let signed = |key| [&create[..], &["-o", &bundle, "--sign", key]].concat();
+    let secret = at("k.key");
+    for args in [
+        &["import", &at("model"), "--as", "acme/Small-135M", "--cache", &cache][..],
+        &["bundle", "keygen", "-o", &secret],
+        &signed(&secret),
+    ] {
+        assert!(hfcache(args).status.success(), "{args:?}");
+    }
+    let size = hfcache(&[&create[..], &["--dry-run"]].concat());
+    assert!(text(&size.stdout).contains("would have 5 B"), "{size:?}");
+    for (args, answer) in [
+        (&["download", "gpt2"][..], "`hfcache pull`"),
+        (&["join", "token"], "`hfcache node join`"),
+        (&["pull", "a/b", "--revision", "v1"], "ORG/NAME@REVISION"),
+        (&["pull", "a/b", "--repo-type=dataset"], "datasets/ORG/NAME"),
+        (&["ls", "small", "--cache", &cache], "it has acme/Small-135M"),
+        (&["ls", "acme/Smal-135M", "--cache", &cache], "it has acme/Small-135M"),
+        (&["bundle", "verify", &bundle, "--key", &at("other.pub")], "other.pub does not exist"),
+        (&["bundle", "verify", &at("bundle/part-0001.tar")], "name the directory"),
+        (&signed(&public), "this is the public key"),
+        (&signed(&secret), "With --since"),
+    ] {
+        let output = hfcache(args);
+        assert!(!output.status.success() && text(&output.stderr).contains(answer), "{args:?}: {output:?}");
+    }
+}
+
+#[test]
 fn every_help_has_an_example() {
     let commands: [&[&str]; 21] = [
         &[],

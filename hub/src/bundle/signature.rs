@@ -57,6 +57,11 @@ impl BundleKey {
 impl BundleSigner {
     /// Reads the content of a secret key's file. Asks for the password if it has one.
     pub fn new(text: &str) -> Result<Self> {
+        if text.parse::<BundleKey>().is_ok() {
+            return Err(invalid(
+                "this is the public key; sign with the secret one, which usually ends in .key",
+            ));
+        }
         let text = lines(text).collect::<Vec<_>>().join("\n");
         let secret = || SecretKeyBox::from_string(&text);
         let key = match secret().and_then(SecretKeyBox::into_unencrypted_secret_key) {

@@ -176,7 +176,7 @@ impl RepoFile {
     }
 
     /// The name of its blob.
-    pub(crate) fn etag(&self) -> &str {
+    pub fn etag(&self) -> &str {
         self.sha256.as_deref().unwrap_or(&self.oid)
     }
 

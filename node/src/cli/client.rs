@@ -61,6 +61,10 @@ impl NodeChoice {
     pub fn cache(&self) -> Result<PathBuf> {
         match self.data {
             Some(_) => self.running(),
+            None if registry::running().is_empty() => {
+                let reason = "no running node found on this machine; start it or use --cache DIR";
+                Err(crate::client::admin::RequestError::Unreachable(reason.into()).into())
+            }
             None => registry::only("--cache", |node| node.mount.join(HUB)),
         }
         .map(|node| node.mount.join(HUB))

@@ -7,6 +7,7 @@ pub mod client;
 pub mod demo;
 pub mod diagnose;
 pub mod env;
+mod habits;
 mod help;
 pub mod kubernetes;
 pub mod manual;
@@ -194,7 +195,8 @@ impl Cli {
     /// Parses the arguments of this process. Exits if they are wrong, or ask for help.
     pub fn from_args() -> Self {
         let mut program = help::with_groups(Self::command());
-        let mut matches = program.get_matches_mut();
+        let matches = program.try_get_matches_from_mut(std::env::args_os());
+        let mut matches = matches.unwrap_or_else(|e| habits::with_tip(e).exit());
         Self::from_arg_matches_mut(&mut matches).unwrap_or_else(|e| e.format(&mut program).exit())
     }
 

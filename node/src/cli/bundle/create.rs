@@ -52,8 +52,11 @@ pub struct CreateBundle {
     #[arg(long)]
     complete: bool,
     /// Directory to create
-    #[arg(long = "output", short = 'o', value_name = "DIR")]
-    dir: PathBuf,
+    #[arg(long = "output", short = 'o', value_name = "DIR", required_unless_present = "dry_run")]
+    dir: Option<PathBuf>,
+    /// Only show how large the bundle would be; download and write nothing
+    #[arg(long, conflicts_with = "backup")]
+    dry_run: bool,
     /// Cache to read [default: that of the running node, or else HF_HUB_CACHE]
     #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
@@ -95,10 +98,27 @@ impl CreateBundle {
     pub fn run(self) -> Result<u8> {
         let key = self.sign.as_deref().map(|path| read_text(path, KEY_MAX)).transpose()?;
         let signer = key.as_deref().map(BundleSigner::new).transpose()?;
-        if self.backup {
-            return self.back_up(signer.as_ref());
+        let dir = self.dir.as_deref().filter(|_| !self.dry_run);
+        if let Some(dir) = dir {
+            if self.backup {
+                return self.back_up(dir, signer.as_ref());
+            }
+            // Before hours of downloads.
+            if dir.join("manifest.json").exists() {
+                bail!(
+                    "{0} already has a manifest.json; choose an empty directory. With --since {0}, the new bundle only has what that one lacks",
+                    dir.display()
+                );
+            }
         }
         let have = self.left_out()?;
+        if self.dry_run && self.download.is_wanted() {
+            let cache = PlainCache::new(self.cache.clone().map_or_else(own_cache, Ok)?);
+            let Downloaded { blobs, failed, .. } =
+                self.download.run(&self.repos, &cache, &self.output, true)?;
+            let size = blobs.iter().filter(|(etag, _)| !have.contains(*etag)).map(|(_, size)| size).sum();
+            return self.show_size(size, failed);
+        }
         let (mut chosen, failed) = self.choose()?;
         if self.complete {
             chosen.assume_complete();
@@ -110,16 +130,17 @@ impl CreateBundle {
         let partial = self.partial || self.download.is_wanted();
         let mut plan =
             BundlePlan::new(&chosen, &have, self.split.map(|size| size.saturating_sub(1)), partial)?;
+        let Some(dir) = dir else { return self.show_size(plan.bytes(), failed) };
         if self.compress {
             plan.compress();
         }
         let bar = self.output.bar(plan.bytes(), "packing")?;
-        let manifest = plan.write(&self.dir, signer.as_ref(), &|n| bar.inc(n));
+        let manifest = plan.write(dir, signer.as_ref(), &|n| bar.inc(n));
         bar.finish_and_clear();
         let created = Created { summary: Summary::new(&manifest?, signer.is_some()), failed };
         let Created { summary, failed } = &created;
         self.output.show(&created, || {
-            let mut text = format!("Created {}: {}", self.dir.display(), summary.describe_size());
+            let mut text = format!("Created {}: {}", dir.display(), summary.describe_size());
             let unsure = summary.repositories.iter().filter(|repo| !repo.complete_list).count() as u64;
             if unsure > 0 {
                 text += &format!(
@@ -141,7 +162,18 @@ impl CreateBundle {
         Ok((!failed.is_empty()).into())
     }
 
-    fn back_up(&self, signer: Option<&BundleSigner>) -> Result<u8> {
+    fn show_size(&self, size: u64, failed: Vec<String>) -> Result<u8> {
+        let status = u8::from(!failed.is_empty());
+        let unknown = if self.download.is_wanted() {
+            " Base models and code from other repositories are not counted."
+        } else {
+            ""
+        };
+        let text = || format!("The bundle would have {} before compression.{unknown}", bytes(size));
+        self.output.show(&serde_json::json!({ "bytes": size, "failed": failed }), text).map(|()| status)
+    }
+
+    fn back_up(&self, dir: &Path, signer: Option<&BundleSigner>) -> Result<u8> {
         if self.download.has_patterns() {
             bail!("a backup has all files; leave out --include and --exclude");
         }
@@ -156,7 +188,7 @@ impl CreateBundle {
             signer,
         };
         let bar = self.output.bar(0, "saving")?;
-        let done = backup.run(&self.dir, &|n| bar.inc_length(n), &|n| bar.inc(n));
+        let done = backup.run(dir, &|n| bar.inc_length(n), &|n| bar.inc(n));
         bar.finish_and_clear();
         let BackedUp { manifest, written, failed } = done?;
         failed.iter().for_each(|what| note(&format!("could not save {what}")));
@@ -165,7 +197,7 @@ impl CreateBundle {
             format!(
                 "Saved {} of new content in {}: {}",
                 bytes(written),
-                self.dir.display(),
+                dir.display(),
                 created.summary.describe_size()
             )
         })?;
@@ -178,7 +210,8 @@ impl CreateBundle {
             let cache = PlainCache::new(self.cache.clone().map_or_else(own_cache, Ok)?);
             std::fs::create_dir_all(cache.path())
                 .with_context(|| format!("create {}", cache.path().display()))?;
-            let Downloaded { commits, failed } = self.download.run(&self.repos, &cache, &self.output)?;
+            let Downloaded { commits, failed, .. } =
+                self.download.run(&self.repos, &cache, &self.output, false)?;
             if commits.is_empty() {
                 bail!("nothing was downloaded, so there is nothing to pack");
             }

@@ -37,6 +37,8 @@ pub struct DownloadArgs {
 #[derive(Default)]
 pub struct Downloaded {
     pub commits: Vec<RepoAt>,
+    /// The size of each content, by its hash.
+    pub blobs: BTreeMap<String, u64>,
     pub failed: Vec<String>,
 }
 
@@ -99,7 +101,13 @@ impl DownloadArgs {
     }
 
     /// A failure does not stop the other downloads.
-    pub fn run(&self, named: &[RepoAt], cache: &PlainCache, output: &Output) -> Result<Downloaded> {
+    pub fn run(
+        &self,
+        named: &[RepoAt],
+        cache: &PlainCache,
+        output: &Output,
+        is_dry: bool,
+    ) -> Result<Downloaded> {
         let mut done = Downloaded::default();
         let mut requests = Requests::default();
         for at in named {
@@ -113,7 +121,7 @@ impl DownloadArgs {
         let runtime = tokio::runtime::Runtime::new()?;
         let downloader = Downloader::new(options, cache.clone(), &(Arc::new(RealClock) as Arc<dyn Clock>))?;
         while let Some((at, choice)) = requests.pop() {
-            let remote = match runtime.block_on(self.download(&downloader, &at, &choice, output)) {
+            let remote = match runtime.block_on(self.download(&downloader, &at, &choice, output, is_dry)) {
                 Ok(remote) => remote,
                 Err(e) => {
                     done.fail(format!("{at}: {e}"));
@@ -133,6 +141,7 @@ impl DownloadArgs {
                     note(&format!("{at} {relation} {other}; --with-base takes that, too"));
                 }
             }
+            done.blobs.extend(remote.files.iter().map(|file| (file.etag().to_owned(), file.size)));
             done.commits.push(remote.at);
         }
         Ok(done)
@@ -144,6 +153,7 @@ impl DownloadArgs {
         at: &RepoAt,
         choice: &FileChoice,
         output: &Output,
+        is_dry: bool,
     ) -> Result<Remote> {
         let mut remote = downloader.look_up(at).await?;
         let is_wanted = self.patterns.matcher()?;
@@ -159,6 +169,9 @@ impl DownloadArgs {
             note(&format!(
                 "{at}: left out {files} that nobody has asked for ({size}); --all-formats takes them"
             ));
+        }
+        if is_dry {
+            return Ok(remote);
         }
         let bar = output.bar(remote.files.iter().map(|file| file.size).sum(), "downloading")?;
         bar.set_message(at.to_string());

@@ -143,13 +143,31 @@ fn select(cache: &PlainCache, wanted: &[RepoAt]) -> Result<Vec<PlainRepo>> {
     for at in wanted {
         let repo = cache.find(&at.id).with_context(|| format!("look up {}", at.id))?;
         if !repo.dir().is_dir() || repo.is_only_rule() {
-            bail!("{} is not in the cache {}; `hfcache ls` lists what is", at.id, cache.path().display());
+            let near = near_names(cache, &at.id);
+            let tip = if near.is_empty() {
+                "`hfcache ls` lists what is".into()
+            } else {
+                format!("it has {}", crate::units::list(near))
+            };
+            bail!("{} is not in the cache {}; {tip}", at.id, cache.path().display());
         }
         if found.iter().all(|other| other.id != repo.id) {
             found.push(repo);
         }
     }
     Ok(found)
+}
+
+/// Up to three repositories that this user can read, and whose names contain this one or are much like it.
+fn near_names(cache: &PlainCache, typed: &hfcache_hub::RepoId) -> Vec<String> {
+    let typed = typed.to_string().to_lowercase();
+    let is_near = |name: &String| {
+        let name = name.to_lowercase();
+        name.contains(&typed) || strsim::normalized_damerau_levenshtein(&name, &typed) > 0.85
+    };
+    let repos = cache.repos().unwrap_or_default().into_iter();
+    let readable = repos.filter(|repo| repo.dir().join("snapshots").is_dir());
+    readable.map(|repo| repo.id.to_string()).filter(is_near).take(3).collect()
 }
 
 /// The commit that a revision means.

@@ -108,6 +108,11 @@ fn examine(data: Option<&DataDir>) -> Vec<Finding> {
         found.push(node::default_ports());
         return found;
     };
+    if std::fs::read_dir(data.path()).is_err_and(|e| e.kind() == std::io::ErrorKind::PermissionDenied) {
+        let fix = "run `hfcache doctor` as the user of the node, usually root; `hfcache status` works for everybody";
+        found.push(Finding::warn("node", "not checked, because you may not read its data directory", fix));
+        return found;
+    }
     if let Err(e) = data.check().and_then(|()| data.check_state()) {
         found.push(Finding::from_error("data", e));
         return found;
