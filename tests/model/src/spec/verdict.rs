@@ -155,9 +155,15 @@ impl Model {
             v.may_fail_if(repo.tags.contains_key(revision));
             v.may_fail_if(head.is_none_or(|head| head.present.len() < head.files.len()));
         };
+        let respects_pins = |v: &mut Verdict, mut owners: BTreeSet<Who>| {
+            owners.remove(who);
+            // The pin of somebody who has just lost access is about to end.
+            v.may_fail_if(!owners.is_empty());
+            let holds = owners.iter().any(|owner| repo.readers.include(*owner));
+            v.never_if(holds, Use, "a pin holds against everybody else");
+        };
         let removes = |v: &mut Verdict, ids: &BTreeSet<String>| {
-            let is_pinned = ids.iter().flat_map(|id| repo.pinners(id)).any(|owner| owner != *who);
-            v.never_if(is_pinned, Use, "a pin holds against everybody else");
+            respects_pins(v, ids.iter().flat_map(|id| repo.pinners(id)).collect());
             v.never_if(ids.iter().any(|id| self.is_open(name, id)), Use, "what a job has open stays");
             v.may_fail_if(self.may_seem_open(name));
         };
@@ -227,11 +233,7 @@ impl Model {
                 v.may_fail_if(self.repo(*to).readers != Readers::All || self.is_on_hub(*to));
                 v.may_fail_if(self.repo(*to).moved_to.is_some_and(|other| other != name));
                 // Jobs go on under the old name.
-                v.never_if(
-                    repo.pins.iter().any(|(owner, _)| owner != who),
-                    Use,
-                    "a pin holds against everybody else",
-                );
+                respects_pins(v, repo.pins.iter().map(|(owner, _)| *owner).collect());
             }
             Op::Delete => removes(v, &repo.ids(|_, _| true)),
             Op::Remove(_) => removes(v, &action.commits),

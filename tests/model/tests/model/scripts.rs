@@ -368,3 +368,15 @@ fn an_import_that_has_failed_does_not_make_a_name_public() {
         Step(Bob, Replica, OrgM, Load(Named(Main), Weights, Endpoint)),
     ]);
 }
+
+#[test]
+fn a_pin_that_a_gate_has_just_ended_holds_nothing() {
+    holds(&[
+        Step(Root, Light, OrgM, Wait(16)),
+        Step(Root, Light, OrgM, Create(None)),
+        Step(Bob, Light, OrgM, Pin(None)),
+        Step(Curator, Replica, OrgM, Overlap(8)),
+        Step(Root, Replica, OrgM, Gate(Some(Auto))),
+        Step(Root, Light, OrgM, Delete),
+    ]);
+}
