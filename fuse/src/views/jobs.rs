@@ -18,10 +18,12 @@ pub enum Job {
     Process(u32),
 }
 
+/// By job and repository: the commit, and when it was last used.
+type OfUser = BTreeMap<(Job, InodeId), (String, MonotonicTime)>;
+
 #[derive(Default)]
 pub(super) struct HeldCommits {
-    /// By user, job and repository: the commit, and when it was last used.
-    users: BTreeMap<u32, BTreeMap<(Job, InodeId), (String, MonotonicTime)>>,
+    users: BTreeMap<u32, OfUser>,
 }
 
 impl HeldCommits {

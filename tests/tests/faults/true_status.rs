@@ -70,8 +70,10 @@ fn healthy_means_that_jobs_work() {
             }
             if !job.try_wait().expect("look at a job").is_some_and(|end| end.success()) {
                 let (code, out, err) = cluster.node(*node).tell(&["status"]);
-                let names_cause = ["unreachable", "responds", "quorum"].iter().any(|word| out.contains(word));
-                assert!(code != Some(0) && names_cause, "{fault:?} on node {node}: {out}{err}");
+                let said = out + &err;
+                let names_cause =
+                    ["unreachable", "responds", "quorum"].iter().any(|word| said.contains(word));
+                assert!(code != Some(0) && names_cause, "{fault:?} on node {node}: {said}");
                 suffering.push(*node);
             }
         }

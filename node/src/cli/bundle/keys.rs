@@ -88,12 +88,10 @@ impl Signature {
 
 fn parse(key: &str) -> Result<BundleKey> {
     let text = if Path::new(key).is_file() { read_text(Path::new(key), KEY_MAX)? } else { key.to_owned() };
-    text.parse().map_err(|e| match Path::new(key).exists() || key.starts_with("RW") {
-        true => anyhow!("{key}: {e}; use the file ending in .pub from `hfcache bundle keygen`"),
-        false => anyhow!(
-            "the file {key} does not exist; copy the public key from the machine that has made the bundle"
-        ),
-    })
+    if !Path::new(key).exists() && !key.contains("RW") {
+        bail!("the file {key} does not exist; copy the public key from the machine that has made the bundle");
+    }
+    text.parse().map_err(|e| anyhow!("{key}: {e}; use the file ending in .pub from `hfcache bundle keygen`"))
 }
 
 impl Trust {
