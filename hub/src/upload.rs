@@ -199,6 +199,7 @@ impl<'a> Push<'a> {
             aliases: Vec::new(),
             commits: vec![NewCommit::complete(commit, tree)],
             refs: vec![(branch.to_owned(), commit.to_owned())],
+            keeps_refs: false,
             origin: Origin::new(CommitSource::Upload, self.user.map(|user| user.uid), self.now()),
             claims: Default::default(),
         }

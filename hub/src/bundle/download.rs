@@ -135,6 +135,7 @@ impl Downloader {
         let addition = Addition {
             commits: vec![commit],
             refs: Vec::new(),
+            keeps_refs: false,
             aliases,
             origin: origin(source),
             claims: Claims {

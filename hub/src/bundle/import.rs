@@ -80,6 +80,7 @@ pub struct BundleImport<'a> {
     repos: Vec<(PlainRepo, &'a BundledRepo)>,
     jobs: Vec<Job<'a>>,
     refs: Vec<RefChange>,
+    update_refs: bool,
     /// By the name that the repository has in the cache.
     claims: BTreeMap<RepoId, Claims>,
     unpublished: Vec<(RepoId, Unpublished)>,
@@ -198,7 +199,19 @@ impl<'a> BundleImport<'a> {
         }
         let claims = claims(bundle, cache, manifest)?;
         let (unpublished, notes, indexes) = Default::default();
-        Ok(Self { dir: &bundle.dir, cache, manifest, repos, jobs, refs, claims, unpublished, notes, indexes })
+        Ok(Self {
+            dir: &bundle.dir,
+            cache,
+            manifest,
+            repos,
+            jobs,
+            refs,
+            update_refs,
+            claims,
+            unpublished,
+            notes,
+            indexes,
+        })
     }
 
     /// The number of blobs to add.
@@ -305,6 +318,7 @@ impl<'a> BundleImport<'a> {
             let addition = Addition {
                 commits: commits.collect(),
                 refs,
+                keeps_refs: !self.update_refs,
                 aliases,
                 origin: origin(source.clone()),
                 claims,

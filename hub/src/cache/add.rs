@@ -26,6 +26,9 @@ pub(crate) struct Addition {
     pub(crate) commits: Vec<NewCommit>,
     /// Branches and tags to create or move, with their commits.
     pub(crate) refs: Vec<(String, String)>,
+    /// Whether they are only created. Somebody else may have done that since the caller has looked.
+    #[serde(default)]
+    pub(crate) keeps_refs: bool,
     /// Other names, which are added unless they are taken.
     #[serde(default)]
     pub(crate) aliases: Vec<RepoId>,
@@ -152,7 +155,13 @@ impl Repo {
         }
         let mut stayed = NotMoved::new();
         for (name, commit) in &addition.refs {
-            stayed.extend(self.move_ref(lock, name, commit).await?.map(|reason| (name.clone(), reason)));
+            let is_kept = addition.keeps_refs && self.read_ref(name).await?.is_some_and(|old| old != *commit);
+            let reason = if is_kept {
+                Some(NotMovedReason::Exists)
+            } else {
+                self.move_ref(lock, name, commit).await?
+            };
+            stayed.extend(reason.map(|reason| (name.clone(), reason)));
         }
         for alias in &addition.aliases {
             self.add_alias(alias).await?;

@@ -20,6 +20,8 @@ pub enum NotMovedReason {
     Held,
     /// The new commit lacks files that the old one has here.
     Incomplete,
+    /// It was only to be created, and somebody else was faster.
+    Exists,
 }
 
 impl Repo {

@@ -88,6 +88,7 @@ fn addition(commit: NewCommit, source: CommitSource) -> Addition {
         claims: Default::default(),
         commits: vec![commit],
         refs,
+        keeps_refs: false,
         aliases: Vec::new(),
         origin: Origin { source, uid: Some(7), time: 5, unchecked: 0, confirmed: false },
     }

@@ -208,6 +208,7 @@ async fn rewrite(repo: &Repo, lock: &Locked, affected: &[LoggedCommit], deletion
         let addition = Addition {
             commits: vec![NewCommit::complete(&commit, Tree::new(files, about))],
             refs: Vec::new(),
+            keeps_refs: false,
             aliases: Vec::new(),
             origin: origin.unwrap_or_else(|| Origin::new(CommitSource::Upload, None, entry.time)),
             claims: Default::default(),

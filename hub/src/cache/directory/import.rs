@@ -240,6 +240,7 @@ impl PlainImport {
         let outcome = session.finish(&Addition {
             commits,
             refs,
+            keeps_refs: !options.update_refs,
             aliases: self.from.aliases.clone(),
             origin,
             claims,

@@ -116,6 +116,7 @@ pub fn own_token() -> Option<String> {
 /// Why a branch has not moved.
 pub const fn describe_not_moved(reason: NotMovedReason) -> &'static str {
     match reason {
+        NotMovedReason::Exists => "somebody has just created it; --update-refs moves it",
         NotMovedReason::Held => "a pin holds it",
         NotMovedReason::Incomplete => "the new commit lacks files that the old one has here",
     }

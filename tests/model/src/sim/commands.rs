@@ -90,6 +90,7 @@ impl Parts {
         let addition = json!({
             "commits": [{ "commit": revision, "tree": { "format_version": 1, "files": list }, "files": links, "absent": [] }],
             "refs": Vec::from_iter((!has_main).then_some(["main", revision])),
+            "keeps_refs": true,
             "origin": { "source": "import", "path": "/home/cache", "time": 0 },
         });
         mount.write(*who, &format!("{staged}/addition.json"), addition.to_string().as_bytes()).await?;

@@ -258,6 +258,10 @@ impl Model {
                     others.push(self.clone());
                     self.repo_mut(name).readers = old;
                 }
+                // A name that was opened on purpose is not vacant, so a restore may refuse to fill it.
+                if self.repo(name).commits.is_empty() && self.repo(name).readers == Readers::All {
+                    self.doubt_trash(&[name]);
+                }
             }
             Op::Ask | Op::Accept(_) | Op::Reject(_) => match (&mut repo.readers, op) {
                 (Readers::Gate(gate), Op::Accept(user)) => drop(gate.requests.insert(*user, Some(true))),

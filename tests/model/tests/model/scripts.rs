@@ -380,3 +380,26 @@ fn a_pin_that_a_gate_has_just_ended_holds_nothing() {
         Step(Root, Light, OrgM, Delete),
     ]);
 }
+
+#[test]
+fn a_commit_during_the_first_import_keeps_its_branch() {
+    holds(&[
+        Step(Curator, Replica, OrgN, Publish(vec![(Config, Some(3)), (Weights, Some(0))])),
+        Step(Root, Light, OrgN, Publish(vec![(Weights, Some(2)), (Weights, Some(3))])),
+        Step(Curator, Replica, OrgN, Publish(vec![(Config, Some(0))])),
+        Step(Root, Replica, OrgN, Allow(Hidden(Carol, Carol))),
+        Step(Bob, Light, OrgN, Overlap(98)),
+        Step(Root, Light, OrgN, Import(vec![(Weights, Some(3))])),
+        Step(Root, Light, OrgN, Commit(Main, vec![(Weights, None)], Xet)),
+    ]);
+}
+
+#[test]
+fn private_commits_do_not_come_back_into_a_name_that_was_opened() {
+    holds(&[
+        Step(Alice, Replica, AliceM, Create(Some(true))),
+        Step(Alice, Replica, AliceM, Remove(None)),
+        Step(Alice, Replica, AliceM, Private(false)),
+        Step(Alice, Light, AliceM, Restore(None)),
+    ]);
+}
