@@ -17,7 +17,11 @@ use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::task::JoinSet;
 
+/// A slot for memory holds this much.
 const PIECE_MIN: u64 = 4 << 20;
+/// Ranges on a busy link all end at the same time, and only then can they be stored. So on such a link, at
+/// most this fraction of what is left of a file is on its way.
+const IN_FLIGHT_FRACTION: u64 = 4;
 /// Reads from the network that may wait for the writer, if a range has no slot for its memory.
 const BACKLOG: usize = 2;
 /// Batches end at multiples of this if enough has arrived. A local copy then gets their checksums without
@@ -40,7 +44,7 @@ pub(crate) struct Source {
 struct Running {
     arrived: Receiver<Arrived>,
     _share: WindowShare,
-    _slot: Option<Slot>,
+    _slots: Option<Vec<Slot>>,
 }
 
 pub(crate) struct Pieces {
@@ -94,25 +98,36 @@ impl Pieces {
     async fn launch_more(&mut self) {
         let upstream = Arc::clone(&self.source.upstream);
         while self.running.len() < window_size() && !self.left.is_empty() {
+            let in_flight = self.running.len() as u64 * self.piece;
+            if in_flight * IN_FLIGHT_FRACTION > self.left.end - self.left.start && upstream.window.is_full() {
+                return;
+            }
             let share = match upstream.window.try_acquire() {
                 Some(share) => share,
                 None if self.running.is_empty() => upstream.window.acquire().await,
                 None => return,
             };
             // Read-ahead takes no memory from those who wait. The window bounds its own.
-            let slot = if share.is_awaited { upstream.slot_ahead() } else { None };
-            if share.is_awaited && slot.is_none() && !self.running.is_empty() {
+            let memory = (0..self.piece.div_ceil(PIECE_MIN)).map(|_| upstream.slot_ahead());
+            let slots = if share.is_awaited { memory.collect() } else { None };
+            if share.is_awaited && slots.is_none() && !self.running.is_empty() {
                 return;
             }
-            self.launch(self.next_range(), None, share, slot);
+            self.launch(self.next_range(), None, share, slots);
         }
     }
 
-    fn launch(&mut self, range: Range<u64>, opened: Option<Opened>, share: WindowShare, slot: Option<Slot>) {
+    fn launch(
+        &mut self,
+        range: Range<u64>,
+        opened: Option<Opened>,
+        share: WindowShare,
+        slots: Option<Vec<Slot>>,
+    ) {
         self.left.start = range.end;
-        let has_memory = opened.is_none() && (slot.is_some() || !share.is_awaited);
+        let has_memory = opened.is_none() && (slots.is_some() || !share.is_awaited);
         let (send, arrived) = channel(if has_memory { Semaphore::MAX_PERMITS } else { BACKLOG });
-        self.running.push_back(Running { arrived, _share: share, _slot: slot });
+        self.running.push_back(Running { arrived, _share: share, _slots: slots });
         let source = Arc::clone(&self.source);
         while self.tasks.try_join_next().is_some() {}
         self.tasks.spawn(async move {

@@ -176,7 +176,7 @@ impl Upstream {
         self.user_token.is_some().then(|| Self { may_ask_as_site: false, ..self.clone() })
     }
 
-    /// The right to keep a range in memory.
+    /// The right to keep the smallest range in memory.
     pub(crate) fn slot_ahead(&self) -> Option<Slot> {
         self.ahead.try_acquire(self.uid)
     }

@@ -65,6 +65,12 @@ impl DownloadWindow {
         self.is_awaited.send_replace(true);
     }
 
+    /// Whether all downloads together have a whole window in flight.
+    pub(crate) fn is_full(&self) -> bool {
+        let in_flight = self.in_flight.borrow();
+        in_flight.awaited + in_flight.ahead >= window_size()
+    }
+
     /// Only fails for read-ahead.
     pub(crate) fn try_acquire(&self) -> Option<WindowShare> {
         let is_awaited = self.is_awaited();
