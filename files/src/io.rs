@@ -4,7 +4,6 @@ pub(crate) mod loads;
 
 use crate::file::{Allocate, Data, WriteAt, Written};
 use crate::handle::Handle;
-use crate::io::loads::Load;
 use crate::traffic::HandleTraffic;
 use crate::{Caller, Files};
 use hfcache_base::limits::FILE_SIZE_MAX;
@@ -43,8 +42,8 @@ impl Files {
         let is_load = self.for_cache && handle.file.is_in_use();
         let data = handle.file.read(offset, size, is_load).await?;
         self.traffic_of(handle).read(data.size());
-        if is_load && handle.file.passes_half(offset..offset + data.size()) {
-            self.report_load(Load::MostlyRead(handle.ino()));
+        if is_load && let Some(progress) = handle.file.record_progress(offset..offset + data.size()) {
+            self.report_load(progress);
         }
         Ok(data)
     }

@@ -24,6 +24,8 @@ use std::time::Duration;
 const CLOSING: Duration = Duration::from_millis(200);
 /// … and before using its page cache instead of a local copy.
 const CLOSING_READER: Duration = Duration::from_millis(5);
+/// How long a file stays open for a loader that is expected, so that it finds what was fetched.
+const READER_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub struct Opened {
@@ -83,6 +85,14 @@ impl Files {
         let opening = self.begin_open(ino, OpenMode::default()).await?;
         let committed = opening.file.as_ref().ok_or(Kind::Internal)?.committed();
         committed.fill(&self.env, 0..committed.size()).await
+    }
+
+    /// Fetches the beginning of a file that a loader is about to read, also on a node without a disk.
+    pub async fn expect_reader(self: &Arc<Self>, ino: InodeId) -> Result<()> {
+        let opening = self.begin_open(ino, OpenMode::default()).await?;
+        opening.file.as_ref().ok_or(Kind::Internal)?.expect_reader();
+        self.env.clock.sleep(READER_TIMEOUT).await;
+        Ok(())
     }
 
     /// Registers an open by a handle that has failed. Its inode may not exist.

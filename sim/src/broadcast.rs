@@ -202,20 +202,23 @@ impl Cluster {
                 let cell_at = |offset: u64| file + per_file.min((offset / u64::from(CELL)) as usize);
                 let start = cell_at(ahead.range.start);
                 let mut end = cell_at(ahead.range.end);
-                if ahead.spread > 0 {
+                let room = (!self.load.has_disks).then(|| Tuning::get().ahead_in_memory(1, ahead.spread > 0));
+                let spread = ahead.spread_in(bytes(per_file), room.map(|room| room as u64));
+                let is_by_chunk = ahead.is_by_chunk(bytes(per_file), room.map(|room| room as u64));
+                if is_by_chunk {
                     end = end.next_multiple_of(CHUNK).min(file + per_file);
                 }
-                if !self.load.has_disks {
-                    end = end.min(cell + Tuning::get().ahead_in_memory(1)).max(start);
+                if let Some(room) = room {
+                    end = end.min(cell + room).max(start);
                 }
                 for cell in start..end {
                     let is_queued = if node.whole.contains_key(&(cell / CHUNK)) {
                         node.prefetches.add_next(cell)
                     } else {
-                        node.prefetches.add(cell, ahead.spread_in(bytes(per_file)), number as u64)
+                        node.prefetches.add(cell, spread, number as u64)
                     };
                     assert!(is_queued, "a file fits into the queue");
-                    if ahead.spread > 0 && cell % CHUNK == 0 && cell + CHUNK <= end {
+                    if is_by_chunk && cell % CHUNK == 0 && cell + CHUNK <= end {
                         node.whole.insert(cell / CHUNK, None);
                     }
                 }

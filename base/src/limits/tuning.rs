@@ -55,9 +55,11 @@ impl Tuning {
         self.in_memory() - self.in_flight / 2
     }
 
-    /// How far a reader whose cells no disk takes may fetch ahead, if there are so many readers.
-    pub fn ahead_in_memory(self, readers: usize) -> usize {
-        (self.in_memory() * 2 / 3 / readers.max(4)).max(2)
+    /// How far a reader whose cells no disk takes may fetch ahead, if there are so many readers. It needs more
+    /// room if other nodes read along, because each of them fetches in another order.
+    pub fn ahead_in_memory(self, readers: usize, is_shared: bool) -> usize {
+        let most = if is_shared { self.in_memory() / 2 } else { self.in_flight / 2 };
+        (self.in_memory() * 2 / 3 / readers.max(1)).clamp(2, most)
     }
 
     /// Only the first call has an effect.

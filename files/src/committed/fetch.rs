@@ -104,15 +104,17 @@ impl Committed {
     /// Fetches what is missing of a range as soon as there is room, for a reader at `offset`. Returns up to
     /// where that will happen.
     pub(crate) fn prefetch(self: &Arc<Self>, env: &Arc<Env>, ahead: &Ahead, offset: u64) -> u64 {
+        let is_in_memory = self.local(env).is_none() || env.unwritten.has_cells_of(self.attr.ino);
+        let room = is_in_memory
+            .then(|| Tuning::get().ahead_in_memory(env.unwritten.readers(), ahead.spread > 0) as u64);
+        let spread = ahead.spread_in(self.size(), room);
+        let is_by_chunk = ahead.is_by_chunk(self.size(), room);
         let mut end = ahead.range.end.min(self.size());
-        if ahead.spread > 0 && end > 0 {
-            // Among other readers, a whole chunk costs a holder one call.
+        if is_by_chunk && end > 0 {
             end = self.extents(&(end - 1..end)).last().map_or(end, |extent| extent.end().min(self.size()));
         }
-        if self.local(env).is_none() || env.unwritten.has_cells_of(self.attr.ino) {
-            end = end.min(
-                offset + Tuning::get().ahead_in_memory(env.unwritten.readers()) as u64 * u64::from(CELL),
-            );
+        if let Some(room) = room {
+            end = end.min(offset + room * u64::from(CELL));
         }
         let range = ahead.range.start..end.max(ahead.range.start);
         if range.is_empty() {
@@ -121,14 +123,14 @@ impl Committed {
         let seed = env.session.id.load(Ordering::Relaxed);
         let mut reached = range.end;
         'queue: for cells in self.cells(env, &range).chunk_by(|a, b| a.chunk.id == b.chunk.id) {
-            let is_whole = ahead.spread > 0 && announce_whole(env, cells);
+            let is_whole = is_by_chunk && announce_whole(env, cells);
             let mut queue = env.prefetches.lock();
             for (number, cell) in cells.iter().enumerate() {
                 let wanted = wanted(Arc::downgrade(self), cell.clone(), ahead.run.clone());
                 let is_queued = if is_whole && number > 0 {
                     queue.add_next(wanted)
                 } else {
-                    queue.add(wanted, ahead.spread_in(self.size()), seed)
+                    queue.add(wanted, spread, seed)
                 };
                 if !is_queued {
                     reached = cell.file.start.max(range.start);

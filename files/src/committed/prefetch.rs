@@ -9,7 +9,7 @@ use std::time::Duration;
 const WINDOW_MIN: usize = 8;
 /// If a cell takes longer, the network is slow. More of them would only delay what readers wait for, and run
 /// into timeouts.
-const SLOW: Duration = Duration::from_millis(1_500);
+const SLOW: Duration = Duration::from_millis(800);
 /// Most cells that wait for their turn.
 const QUEUE_MAX: usize = 2_048;
 

@@ -14,12 +14,16 @@ const SLACK: u64 = 4 * MIB;
 const WINDOW_MIN: u64 = 2 * MIB;
 /// A run of up to this length may be a slice, with what the kernel reads around it.
 const SLICE: u64 = 32 * MIB;
+/// The smallest window in a file that a loader was expected to read.
+const WINDOW_EXPECTED: u64 = 32 * MIB;
 /// Most places of a file where threads or processes read at once.
 const RUNS_MAX: usize = 64;
 
 /// Most cells that may overtake one while other nodes read along.
 const SPREAD_MAX: u64 = 384;
-/// It grows by this many cells with each one that is read, if the run began at the start of the file.
+/// The spread that keeps the links of a few nodes busy. A file that was expected begins with it.
+const SPREAD_SMALL: u64 = 64;
+/// The spread grows by this many cells with each one that is read, if the run began at the start of the file.
 const SPREAD_GROWTH: u64 = 4;
 
 /// The access pattern of a file. Handles share it, because each only asks for pages that no other has read.
@@ -46,6 +50,8 @@ struct Run {
     last_cell: Option<u64>,
     /// Fetched or requested up to here.
     until: u64,
+    /// Its reader has read all of the file before this one, so the window need not begin small.
+    is_expected: bool,
     alive: Arc<()>,
 }
 
@@ -59,11 +65,23 @@ pub struct Ahead {
     pub(crate) run: Weak<()>,
 }
 
+/// The widest spread in a file of this size, for a reader that may fetch `room` cells ahead. It cannot go on
+/// until the last cells have come, and in a small file, little else is left to fetch by then.
+fn widest_spread(size: u64, room: Option<u64>) -> u64 {
+    let by_size = ((size / 4).saturating_sub(SLICE / 2) / CELL_BYTES).max(SPREAD_SMALL);
+    by_size.min(room.map_or(u64::MAX, |room| room * 2 / 3))
+}
+
 impl Ahead {
-    /// The spread in a file of this size. Its reader cannot go on until the last cells have come, and in a
-    /// small file, nothing else is left to fetch by then.
-    pub fn spread_in(&self, size: u64) -> u64 {
-        self.spread.min((size / 4).saturating_sub(SLICE / 2) / CELL_BYTES)
+    /// The spread in a file of this size. `room` is how many cells fit into memory, if no disk takes them.
+    pub fn spread_in(&self, size: u64, room: Option<u64>) -> u64 {
+        self.spread.min(widest_spread(size, room))
+    }
+
+    /// Whether to fetch whole chunks, each of which costs a holder only one call. A small spread has room for
+    /// too few of them, so that all nodes would fetch in nearly the same order.
+    pub fn is_by_chunk(&self, size: u64, room: Option<u64>) -> bool {
+        self.spread > 0 && widest_spread(size, room) > SPREAD_SMALL
     }
 }
 
@@ -86,9 +104,12 @@ impl Run {
         let len = self.next - self.start;
         let beyond_slice = len.saturating_sub(SLICE);
         let most = Tuning::get().in_flight as u64 * CELL_BYTES;
-        let window = beyond_slice.max(len / 4).clamp(WINDOW_MIN, most);
-        let cells = if is_shared { beyond_slice / CELL_BYTES } else { 0 };
-        let spread = SPREAD_MAX.min(if self.start <= SLACK { cells * SPREAD_GROWTH } else { cells / 2 });
+        let least = if self.is_expected { WINDOW_EXPECTED } else { WINDOW_MIN };
+        let window = beyond_slice.max(len / 4).max(least).min(most);
+        let cells = beyond_slice / CELL_BYTES;
+        let grown = if self.start <= SLACK { cells * SPREAD_GROWTH } else { cells / 2 };
+        let first = if self.is_expected { SPREAD_SMALL } else { 0 };
+        let spread = if is_shared { grown.clamp(first, SPREAD_MAX) } else { 0 };
         // In steps of a cell, so that not every small read starts a prefetch.
         let target = ((self.next + window) / CELL_BYTES + spread) * CELL_BYTES;
         (target > self.until).then(|| self.ahead(self.until..target, spread))
@@ -126,6 +147,14 @@ impl Readahead {
         }
         self.runs.push(run);
         ahead
+    }
+
+    /// A loader is about to read this file from its start. `None` if somebody has begun already.
+    pub fn expect(&mut self, is_shared: bool) -> Option<Ahead> {
+        if !self.runs.is_empty() {
+            return None;
+        }
+        self.runs.push_mut(Run { is_expected: true, ..Run::default() }).window(is_shared)
     }
 
     /// The last [`Ahead`] was requested up to here.
@@ -171,6 +200,17 @@ mod tests {
             assert!(read(5_000 * jump * jump).is_none());
         }
         assert!(last.run.upgrade().is_none());
+    }
+
+    #[test]
+    fn an_expected_reader_begins_with_a_large_window() {
+        let mut r = Readahead::default();
+        let first = r.expect(false).unwrap();
+        r.reached(&first, WINDOW_EXPECTED);
+        assert_eq!(first.range, 0..WINDOW_EXPECTED);
+        assert_eq!(r.record(0, MIB, false).unwrap().range, WINDOW_EXPECTED..WINDOW_EXPECTED + MIB);
+        assert_eq!(Readahead::default().expect(true).unwrap().spread, SPREAD_SMALL);
+        assert!(r.expect(false).is_none());
     }
 
     #[test]

@@ -1,36 +1,50 @@
 //! Tells programs that load a file from those that read its header, or a few slices.
 
 use super::OpenFile;
+use crate::io::loads::Load;
 use hfcache_base::limits::{MIB, SMALL_COPY_MAX};
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// Larger files have larger parts, so that the memory is bounded.
 const PARTS_MAX: u64 = 1 << 16;
+/// So much is left of a file when its read-ahead begins to run out of work.
+const NEAR_END: u64 = 64 * MIB;
 
-/// The parts of a file that programs have read since it was opened.
-#[derive(Default)]
-pub(super) struct Coverage {
-    parts: BTreeSet<u64>,
-    has_passed_half: bool,
+/// How much of a file programs have read since it was opened.
+pub(super) enum Coverage {
+    Parts(BTreeSet<u64>),
+    MoreThanHalf,
+    NearlyAll,
+}
+
+impl Default for Coverage {
+    fn default() -> Self {
+        Self::Parts(BTreeSet::new())
+    }
 }
 
 impl OpenFile {
-    /// Records a read. Returns `true` once, when programs have read more than half of a large file.
-    pub(crate) fn passes_half(&self, read: Range<u64>) -> bool {
+    /// Records a read of a large file. Each kind of progress is returned only once.
+    pub(crate) fn record_progress(&self, read: Range<u64>) -> Option<Load> {
         let size = self.state.lock().size();
         if size <= SMALL_COPY_MAX || read.is_empty() {
-            return false;
+            return None;
         }
         let mut coverage = self.coverage.lock();
-        if coverage.has_passed_half {
-            return false;
-        }
-        let part = (size / PARTS_MAX).max(MIB);
-        coverage.parts.extend(read.start / part..read.end.div_ceil(part));
-        if coverage.parts.len() as u64 > size.div_ceil(part) / 2 {
-            *coverage = Coverage { parts: BTreeSet::new(), has_passed_half: true };
-        }
-        coverage.has_passed_half
+        let (reached, load) = match &mut *coverage {
+            Coverage::Parts(parts) => {
+                let part = (size / PARTS_MAX).max(MIB);
+                parts.extend(read.start / part..read.end.div_ceil(part));
+                let has_passed_half = parts.len() as u64 > size.div_ceil(part) / 2;
+                has_passed_half.then_some((Coverage::MoreThanHalf, Load::MostlyRead(self.ino)))?
+            }
+            Coverage::MoreThanHalf if read.end + NEAR_END >= size => {
+                (Coverage::NearlyAll, Load::NearlyRead(self.ino))
+            }
+            Coverage::MoreThanHalf | Coverage::NearlyAll => return None,
+        };
+        *coverage = reached;
+        Some(load)
     }
 }

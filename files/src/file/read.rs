@@ -232,6 +232,15 @@ impl OpenFile {
         }
     }
 
+    /// Fetches the beginning, for a loader that is about to read it.
+    pub(crate) fn expect_reader(&self) {
+        let committed = self.committed();
+        let mut readahead = self.readahead.lock();
+        if let Some(ahead) = readahead.expect(self.env.chunks.is_sharing()) {
+            readahead.reached(&ahead, committed.prefetch(&self.env, &ahead, 0));
+        }
+    }
+
     #[instrument(level = "debug", skip_all, fields(ino = %self.ino, offset, size))]
     async fn read_slowly(self: &Arc<Self>, offset: u64, size: u32) -> Result<Data> {
         let mut backoff = Backoff::new(self.env.clock.as_ref(), CHUNK_TIMEOUT);

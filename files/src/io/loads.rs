@@ -19,6 +19,8 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Load {
     MostlyRead(InodeId),
+    /// What is left is on its way, so the link is about to be idle.
+    NearlyRead(InodeId),
     /// The kernel reads the local copy by itself, so the node will not learn how much.
     OpenedCopy(InodeId),
 }

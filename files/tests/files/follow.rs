@@ -171,5 +171,6 @@ async fn only_reading_most_of_a_file_counts_as_a_load() {
     assert!(loads.is_empty());
     file.read().await;
     assert_eq!(loads.try_recv(), Ok(Load::MostlyRead(file.ino)));
+    assert_eq!(loads.try_recv(), Ok(Load::NearlyRead(file.ino)));
     assert!(loads.is_empty());
 }

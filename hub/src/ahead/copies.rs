@@ -1,7 +1,8 @@
 //! Copies the next shards of a model to this node while a loader works on one. It watches the mount, because
-//! most loaders ask no Hub between two shards.
+//! most loaders ask no Hub between two shards. A node without a disk only fetches the beginning of the next
+//! one, so that its link is not idle in between.
 
-use super::sets::shards_of;
+use super::sets::{numbered, shards_of};
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::cache::repo::Repo;
@@ -23,6 +24,8 @@ const TASKS_MAX: usize = 32;
 /// How long a loader may take to get to a shard that was copied for it.
 const EXPECTED_TTL: Duration = Duration::from_secs(600);
 
+type FindSet = for<'a> fn(&RepoId, &'a Tree, &str) -> Option<Vec<&'a RepoFile>>;
+
 struct NextShards {
     store: Store,
     clock: Arc<dyn Clock>,
@@ -39,17 +42,23 @@ pub fn copy_next_shards(cache: &ClusterCache) -> impl Future<Output = ()> + use<
     async move {
         let mut tasks = JoinSet::new();
         loop {
-            let reached = match loads.recv().await {
-                Ok(load) => next.reached(load),
+            let load = match loads.recv().await {
+                Ok(load) => load,
                 Err(RecvError::Lagged(_)) => continue,
                 Err(RecvError::Closed) => return,
             };
             while tasks.try_join_next().is_some() {}
-            let Some(ino) = reached.filter(|_| tasks.len() < TASKS_MAX) else { continue };
+            if !next.goes_on(load) || tasks.len() >= TASKS_MAX {
+                continue;
+            }
             let next = Arc::clone(&next);
             tasks.spawn(async move {
-                if let Err(error) = next.copy_after(ino).await {
-                    tracing::debug!(%ino, %error, "copy the next shards");
+                let result = match load {
+                    Load::NearlyRead(ino) => next.begin_after(ino).await,
+                    Load::MostlyRead(ino) | Load::OpenedCopy(ino) => next.copy_after(ino).await,
+                };
+                if let Err(error) = result {
+                    tracing::debug!(?load, %error, "fetch the next shards");
                 }
             });
         }
@@ -57,17 +66,25 @@ pub fn copy_next_shards(cache: &ClusterCache) -> impl Future<Output = ()> + use<
 }
 
 impl NextShards {
-    /// The file that a loader has got to. An open alone may be for the header, so it only continues a load.
-    fn reached(&self, load: Load) -> Option<InodeId> {
-        let (Load::MostlyRead(ino) | Load::OpenedCopy(ino)) = load;
+    /// Whether a loader is at work. An open alone may be for the header, so it only continues a load.
+    fn goes_on(&self, load: Load) -> bool {
+        let (Load::MostlyRead(ino) | Load::NearlyRead(ino) | Load::OpenedCopy(ino)) = load;
         let now = self.clock.now();
         let mut expected = self.expected.lock();
         expected.retain(|_, since| now.since(*since) < EXPECTED_TTL);
-        (expected.remove(&ino).is_some() || load == Load::MostlyRead(ino)).then_some(ino)
+        expected.remove(&ino).is_some() || load != Load::OpenedCopy(ino)
+    }
+
+    /// A wrong guess costs little here, so any files with consecutive numbers count as shards.
+    async fn begin_after(&self, ino: InodeId) -> Result<()> {
+        match self.shards_after(ino, |_, tree, path| numbered(tree, path)).await?.first() {
+            Some(shard) => self.store.files.expect_reader(*shard).await,
+            None => Ok(()),
+        }
     }
 
     async fn copy_after(&self, ino: InodeId) -> Result<()> {
-        let mut shards = self.shards_after(ino).await?;
+        let mut shards = self.shards_after(ino, shards_of).await?;
         shards.retain(|shard| self.expected.lock().insert(*shard, self.clock.now()).is_none());
         for shard in shards {
             self.store.files.fill(shard).await?;
@@ -75,7 +92,7 @@ impl NextShards {
         Ok(())
     }
 
-    async fn shards_after(&self, ino: InodeId) -> Result<Vec<InodeId>> {
+    async fn shards_after(&self, ino: InodeId, set_of: FindSet) -> Result<Vec<InodeId>> {
         let dir = self.store.files.directory_path(ino).await?;
         let id = dir.split(|byte| *byte == b'/').find_map(RepoId::from_directory);
         let Some(id) = id.filter(|id| id.kind == RepoKind::Model) else { return Ok(Vec::new()) };
@@ -91,7 +108,7 @@ impl NextShards {
                 if self.blob(&id, file).await? != Some(ino) {
                     continue;
                 }
-                let set = shards_of(&id, &tree, &file.path).unwrap_or_default();
+                let set = set_of(&id, &tree, &file.path).unwrap_or_default();
                 let at = set.iter().position(|shard| shard.path == file.path).unwrap_or(0);
                 let mut next = Vec::new();
                 for shard in set.iter().skip(at + 1).take(SHARDS_AHEAD) {

@@ -13,6 +13,11 @@ pub(super) fn shards_of<'a>(id: &RepoId, tree: &'a Tree, path: &str) -> Option<V
     if id.kind != RepoKind::Model || !split_last(path).1.contains("-of-") && !has_index(tree, path) {
         return None;
     }
+    numbered(tree, path)
+}
+
+/// The files whose names differ from this one only in a number, in the order of their numbers.
+pub(super) fn numbered<'a>(tree: &'a Tree, path: &str) -> Option<Vec<&'a RepoFile>> {
     let mut set = set_of(tree, path).filter(|set| set.len() <= SHARDS_MAX)?;
     set.sort_by_key(|file| file.path.len());
     Some(set)

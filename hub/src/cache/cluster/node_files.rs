@@ -393,6 +393,10 @@ impl NodeFiles {
         self.call(async move |files| files.fill(ino).await).await
     }
 
+    pub(crate) async fn expect_reader(&self, ino: InodeId) -> Result<()> {
+        self.call(async move |files| files.expect_reader(ino).await).await
+    }
+
     pub(crate) async fn directory_path(&self, ino: InodeId) -> Result<Vec<u8>> {
         self.call(async move |files| files.directory_path(ino).await).await
     }
