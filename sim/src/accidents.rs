@@ -9,6 +9,7 @@ use hfcache_base::meta::Op;
 use hfcache_base::seam::Disk;
 use hfcache_base::{InodeId, Kind, NodeState, Result};
 use hfcache_raft::consensus::Survivor;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,6 +75,37 @@ pub async fn damaged_metadata(world: &Arc<World>, rng: &SeededRng) -> Result<()>
         disk.sync_dir(&raft)?;
     }
     world.machines.iter().for_each(|machine| world.restart(machine, true));
+    Ok(())
+}
+
+/// The site gets another subnet while all machines are off. At first, nobody tells the nodes about it. Then
+/// the administrator sets `peers`, until the cluster has recorded the new addresses.
+pub async fn new_addresses(world: &Arc<World>) -> Result<()> {
+    tracing::info!("all replicas get new addresses");
+    let address_of = |machine: &Machine| SocketAddr::from(([10, 1, 0, machine.id.0 as u8], 7_946));
+    let power_cut = async || {
+        for machine in &world.machines {
+            machine.is_away(OPERATION_TIMEOUT);
+            world.restart(machine, true);
+        }
+        tokio::time::sleep(4 * TIMEOUT).await;
+    };
+    let addresses = &world.wires.addresses;
+    world.replicas().iter().for_each(|machine| addresses.move_to(machine.id, address_of(machine)));
+    power_cut().await;
+    addresses.set_peers(true);
+    power_cut().await;
+    for machine in world.replicas() {
+        let addr = Some(address_of(machine));
+        let node = machine.running().ok_or(Kind::Unavailable)?;
+        node.meta.commit(Op::UpdateNode { id: machine.id, addr, capacity: None, state: None }).await?;
+    }
+    tokio::time::sleep(TIMEOUT).await;
+    for node in world.running().values() {
+        node.net.set_members(node.meta.map().epoch, node.meta.map().members());
+    }
+    addresses.set_peers(false);
+    power_cut().await;
     Ok(())
 }
 

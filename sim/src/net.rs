@@ -4,8 +4,10 @@
 //! than never, and at most once. But a caller that gives up, or loses the connection, does not know whether
 //! its request has arrived. If it repeats the call, the other side may serve it twice, in any order.
 
+mod addresses;
 mod script;
 
+pub use addresses::Addresses;
 pub use script::{Fault, Script};
 
 use crate::power::Power;
@@ -40,6 +42,7 @@ struct Host {
 /// All links between nodes.
 pub struct Wires {
     pub script: Script,
+    pub addresses: Addresses,
     /// `None` if nothing goes wrong by chance.
     rng: Option<SeededRng>,
     start: Instant,
@@ -71,6 +74,7 @@ impl Wires {
     fn with(rng: Option<SeededRng>) -> Arc<Self> {
         Arc::new(Self {
             script: Script::default(),
+            addresses: Addresses::default(),
             rng,
             start: Instant::now(),
             hosts: Mutex::default(),
@@ -182,6 +186,9 @@ impl Wires {
     async fn serve(&self, (from, to): (NodeId, NodeId), call: Call) -> Result<Answer> {
         if from != to {
             self.travel(from, to).await;
+        }
+        if self.addresses.is_outdated(from, to) {
+            return std::future::pending().await;
         }
         let refused = || Error::new(Kind::Unavailable, "connection refused");
         match (self.script.fault(from), self.script.fault(to)) {
@@ -312,6 +319,9 @@ impl Net for SimNet {
     fn silence(&self, node: NodeId) -> Option<Duration> {
         // A dead program is noticed at once, because its machine refuses connections.
         let Some(power) = self.wires.power(node) else { return Some(SUSPECT_AFTER * 2) };
+        if self.wires.addresses.is_outdated(self.me, node) {
+            return Some(SUSPECT_AFTER * 2);
+        }
         let cut = self.wires.cut.lock();
         let links = [(self.me, node), (node, self.me)];
         let since = links
@@ -323,5 +333,7 @@ impl Net for SimNet {
         Some(since.map_or(Duration::ZERO, |since| since.elapsed()))
     }
 
-    fn set_members(&self, _: Epoch, _: Vec<Member>) {}
+    fn set_members(&self, _: Epoch, members: Vec<Member>) {
+        self.wires.addresses.record(self.me, &members);
+    }
 }

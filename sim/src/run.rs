@@ -196,6 +196,13 @@ async fn work(world: &Arc<World>, rng: &SeededRng, plan: Plan) -> Result<(usize,
         recover(world, "the nodes", not_ready).await;
         recover(world, "the data", not_whole).await;
     }
+    if world.first_wrong().is_none() && SeededRng::new(plan.seed, "addresses").happens(300) {
+        if let Err(e) = accidents::new_addresses(world).await {
+            world.wrong(|| format!("cannot announce new addresses: {e}"));
+        }
+        recover(world, "the nodes", not_ready).await;
+        recover(world, "the data", not_whole).await;
+    }
     let is_acknowledged = |operation: &&Operation| matches!(operation.outcome, Outcome::Ok(_));
     let operations = client_log.operations.lock().iter().filter(is_acknowledged).count()
         + client_log.increments.lock().len();

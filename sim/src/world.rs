@@ -425,6 +425,7 @@ impl World {
             options.down_out = Some(self.down_out);
             options.handover = handover.clone();
             let consensus = consensus.insert(Consensus::open(options).await?);
+            net.set_members(consensus.map().epoch, consensus.map().members());
             (consensus.clone(), consensus.member.clone())
         };
         *machine.session.lock() = None;
