@@ -4,10 +4,10 @@
 use super::Hub;
 use crate::cache::pulls::pull_ref;
 use crate::http::error::{ApiError, GATED};
-use crate::http::response::{ApiResult, HubBody, value};
+use crate::http::response::{ApiResult, HubBody, text, value};
 use crate::http::route::{Route, of_repo, parts};
 use crate::layout::repo_id::{RepoId, RepoKind};
-use hyper::header::LOCATION;
+use hyper::header::{ACCEPT, LOCATION};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 
@@ -32,7 +32,10 @@ impl Hub {
     pub(super) async fn redirect_to_catalogue(&self, head: &Parts) -> ApiResult {
         let page = page_at(head.uri.path()).filter(|_| matches!(head.method, Method::GET | Method::HEAD));
         let (id, revision) = page.filter(|_| self.options.pages.is_some()).ok_or_else(ApiError::no_page)?;
-        self.store.held(&self.store.stored_name(&id).await?).await?.ok_or_else(ApiError::no_page)?;
+        // The page tells people how to get what is missing. Programs need the error.
+        if !text(head, ACCEPT).is_some_and(|types| types.contains("text/html")) {
+            self.store.held(&self.store.stored_name(&id).await?).await?.ok_or_else(ApiError::no_page)?;
+        }
         let mut query = form_urlencoded::Serializer::new(String::new());
         query.append_pair("name", &id.to_string());
         query.extend_pairs(revision.map(|revision| ("revision", revision)));

@@ -37,6 +37,21 @@ const FILES: [(&str, &str, &str, bool); 16] = [
     ("lora", "training_args.bin", "10", true),
     ("seen", "README.md", "Nobody has loaded it.", false),
 ];
+/// Each line tries to run or to load something. `/loaded` is an address of the node itself.
+const HARMFUL_CARD: &str = r#"
+<script>window.ran = true</script>
+<img src="/loaded" onerror="window.ran = true"><svg onload="window.ran = true"><image href="/loaded"/></svg>
+<iframe src="/loaded"></iframe><video src="/loaded" poster="/loaded"></video><object data="/loaded"></object>
+<link rel="stylesheet" href="/loaded"><style>@import "/loaded";</style><meta http-equiv="refresh" content="0; /loaded">
+<p id="shell" style="background: url(/loaded)" onclick="window.ran = true">Click</p>
+<form action="/loaded"><button>Send</button></form><a href=" jAvAscript:window.ran = true">one</a>
+
+[two](javascript:window.ran=true) ![remote](http://127.0.0.1:9/loaded) [three](/loaded)
+
+| Metric | Value |
+|---|---|
+| accuracy | 0.9 |
+"#;
 
 struct World {
     browser: Browser,
@@ -71,8 +86,13 @@ impl World {
     }
 }
 
-const CHECKS: &[Check<World>] =
-    &[("ls", ls), ("filters", filters), ("pages", pages), ("a long list", a_long_list)];
+const CHECKS: &[Check<World>] = &[
+    ("ls", ls),
+    ("filters", filters),
+    ("pages", pages),
+    ("a harmful card", a_harmful_card),
+    ("a long list", a_long_list),
+];
 
 #[test]
 fn people_find_what_jobs_have_fetched() {
@@ -116,6 +136,10 @@ fn ls(world: &World) {
     );
     let (_, one, _) = world.cluster.node(0).tell(&["ls", "acme/gguf"]);
     assert!(one.contains("could be fetched: Qwen3.Q4_K_M.gguf"), "{one}");
+    for command in ["du", "why"] {
+        let (code, _, error) = world.cluster.node(0).tell(&[command, "acme/chat"]);
+        assert_eq!(code, Some(0), "{command} takes the name of a repository: {error}");
+    }
 }
 
 fn filters(world: &World) {
@@ -152,6 +176,11 @@ fn pages(world: &World) {
         "/acme/chat",
         &["It talks.", "3 of 5 files", "ONNX INT8", "AutoModelForCausalLM.from_pretrained(\"acme/chat\")"],
     );
+    world
+        .browser
+        .run("[...document.querySelectorAll('#files a')].find((a) => a.text == 'config.json').click()");
+    world.shows(&[r#"{"architectures": ["LlamaForCausalLM"]}"#]);
+    world.open("/acme/absent", &["acme/absent is not here yet", "hfcache pull acme/absent"]);
     world.open(
         "/acme/lora",
         &["Adapter for\nacme/chat", "AutoPeftModelForCausalLM.from_pretrained(\"acme/lora\")"],
@@ -168,6 +197,24 @@ fn pages(world: &World) {
     world.shows(&["allow_patterns=\"Qwen3-BF16-*-of-00002.gguf\""]);
     world.browser.become_phone(390);
     assert_eq!(world.browser.run("return document.documentElement.scrollWidth"), json!(390));
+    assert_eq!(world.browser.console(), [""; 0]);
+}
+
+fn a_harmful_card(world: &World) {
+    let folder = world.cluster.lab().dir("harmful");
+    fs::write(folder.join("README.md"), HARMFUL_CARD).expect("write a card");
+    fs::write(folder.join("config.json"), "{}").expect("write a file");
+    let folder = folder.to_str().expect("a UTF-8 path");
+    world.cluster.node(0).json(&["import", folder, "--as", "acme/harmful"]);
+    world.open("/acme/harmful", &["accuracy\t0.9"]);
+    world.browser.run("byId('card').querySelectorAll('*').forEach((element) => element.click?.())");
+    assert_eq!(
+        world.browser.run("return [window.ran ?? false, byId('shell').tagName]"),
+        json!([false, "PRE"])
+    );
+    let requests = world.browser.requests();
+    assert!(!requests.iter().any(|url| url.contains("loaded")), "{requests:?}");
+    // The browser would report here what only its own policy has stopped.
     assert_eq!(world.browser.console(), [""; 0]);
 }
 

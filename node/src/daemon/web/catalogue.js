@@ -2,6 +2,8 @@
 
 /** Repositories to add to the list at a time. */
 const ROWS = 200;
+/** The largest file whose content can be viewed. */
+const VIEWED_MAX = 2 ** 20;
 const GIB = 2 ** 30;
 const DAY = 86_400_000;
 
@@ -69,10 +71,15 @@ function matches(repo) {
   );
 }
 
+function formats(repo) {
+  const lacksWeights = repo.kind === "model" && !repo.pending && repo.formats.length === 0;
+  return lacksWeights ? "no weights are here" : repo.formats.join(", ");
+}
+
 function showRows(all, limit) {
   const found = all.filter(matches).sort(ORDERS[byId("sort").value]);
   const columns = [
-    ["Name", "", (repo) => create("span", "", link(repo), create("span", "tags", repo.formats.join(", ")))],
+    ["Name", "", (repo) => create("span", "", link(repo), create("span", "tags", formats(repo)))],
     ["Task", "words wide", (repo) => repo.task ?? "–"],
     ["Licence", "words wide", (repo) => repo.license ?? "–"],
     ["Last used", "wide", day],
@@ -216,40 +223,52 @@ function showRevision(repo, revision) {
   showLines(repo, revision);
   const rows = (files, cached) => files.map((file) => ({ ...file, files: 1, cached }));
   const files = [...rows(revision.files, 1), ...rows(revision.uncached, 0)];
-  table("files", [["Name", "", name], SIZE, state], files);
+  table("files", [["Name", "", (file) => fileName(repo, revision, file)], SIZE, state], files);
   const all = revision.file_count + (revision.missing ?? 0);
   byId("files-note").textContent = all > files.length ? `${number(files.length)} of ${number(all)}` : "";
 }
 
-/** Code, emphasis or a link. */
-const INLINE = /(`[^`\n]+`|\*\*[^*\n]+\*\*|\[[^[\]\n]+\]\(https?:\/\/[^\s()]+\))/;
-
-function marked(part) {
-  if (part[0] === "`") return create("code", "", part.slice(1, -1));
-  if (part[0] === "*") return create("b", "", part.slice(2, -2));
-  const [text, href] = part.slice(1, -1).split("](");
-  return Object.assign(create("a", "", text), { href });
+/** The node has removed everything from this HTML that could run or load something. */
+function showCard({ card_html: html }) {
+  if (html === null) byId("card").textContent = "The cluster has no README.md of this repository.";
+  else byId("card").innerHTML = html;
 }
 
-/** Shows the usual parts of Markdown. Everything else, HTML included, stays text. */
-function showCard(markdown) {
-  const inline = (text) => text.split(INLINE).map((part, at) => (at % 2 ? marked(part) : part));
-  const block = (text) => {
-    if (/^#+ /.test(text)) return create("h3", "", ...inline(text.replace(/^#+ /, "")));
-    return text.startsWith("|") ? create("pre", "", text) : create("p", "", ...inline(text));
+/** A gateway downloads the file if the cluster lacks it. */
+async function fetchFile(repo, { commit }, path) {
+  const response = await fetch(`/${repo.name}/resolve/${commit}/${path.split("/").map(encodeURIComponent).join("/")}`);
+  if (!response.ok) throw new Error((await response.json()).error);
+  return response.text();
+}
+
+/** Gets the card of a repository that came without one. */
+async function fetchCard(repo, revision) {
+  byId("card").textContent = "Fetching…";
+  await fetchFile(repo, revision, "README.md");
+  showCard(await load());
+  byId("fetch-card").hidden = true;
+}
+
+/** The name of a file, which shows its content if it is here and small. */
+function fileName(repo, revision, file) {
+  if (!file.cached || file.bytes > VIEWED_MAX) return name(file);
+  const element = Object.assign(create("a", "", name(file)), { href: "#file" });
+  element.onclick = async () => {
+    byId("file").hidden = false;
+    byId("file-name").textContent = file.name;
+    byId("file-text").textContent = "Loading…";
+    const text = await fetchFile(repo, revision, file.name).catch((error) => error.message);
+    if (byId("file-name").textContent !== file.name) return;
+    byId("file-text").textContent = text.includes("\0") ? "This is not a text file." : text;
   };
-  const prose = (text) => text.split(/\n\n|^(#+ .*)/m).map((part) => part?.trim()).filter(Boolean).map(block);
-  const body = markdown.replaceAll("\r", "").replace(/^\s*---\n[^]*?\n---(\n|$)/, "");
-  const parts = body.split(/^```.*\n?/m).flatMap((part, at) => (at % 2 ? create("pre", "", part) : prose(part)));
-  byId("card").replaceChildren(...parts);
+  return element;
 }
 
-/** For one that came without its card. A gateway downloads it like any other file. */
-async function fetchCard(repo, { commit }) {
-  showCard("Fetching…");
-  const response = await fetch(`/${repo.name}/resolve/${commit}/README.md`);
-  showCard(response.ok ? await response.text() : (await response.json()).error);
-  byId("fetch-card").hidden = response.ok;
+function showMissing(wanted) {
+  document.title = `${wanted} · hfcache`;
+  byId("missing-name").replaceChildren(name({ name: wanted }));
+  byId("pull").textContent = `hfcache pull ${forShell(wanted)}`;
+  byId("bundle").textContent = `hfcache bundle create ${forShell(wanted)} --output DIR`;
 }
 
 function showRepository(repo) {
@@ -264,7 +283,7 @@ function showRepository(repo) {
     ["Also called", repo.aliases.join(", ")],
     ["Local copies", repo.copies.map((copy) => `${copy.name} (${bytes(copy.bytes)}, ${copy.percent}%)`).join(", ") || "on no node"],
   ]);
-  showCard(repo.card ?? "The cluster has no README.md of this repository.");
+  showCard(repo);
   const rank = ({ refs }) => (refs.includes("main") ? 2 : Math.min(refs.length, 1));
   const revisions = [...repo.revisions].sort((a, b) => rank(b) - rank(a));
   if (revisions.length === 0) return;
@@ -278,7 +297,7 @@ function showRepository(repo) {
   choice.onchange = () => showRevision(repo, revisions[choice.selectedIndex]);
   choice.onchange();
   byId("fetch-card").hidden = !revisions[0].uncached.some((file) => file.name === "README.md");
-  byId("fetch-card").onclick = () => fetchCard(repo, revisions[0]).catch(fail);
+  byId("fetch-card").onclick = () => fetchCard(repo, revisions[0]).catch((error) => byId("card").replaceChildren(error.message));
 }
 
 function say(text) {
@@ -297,10 +316,10 @@ async function load() {
 async function run() {
   const wanted = query.get("name");
   const found = await load();
-  if (found === null) return say(`The cluster has no repository ${wanted} that you may read.`);
+  const [id, show] = wanted === null ? ["list", showList] : found ? ["repository", showRepository] : ["missing", showMissing];
   say("");
-  byId(wanted === null ? "list" : "repository").hidden = false;
-  return wanted === null ? showList(found) : showRepository(found);
+  byId(id).hidden = false;
+  return show(found ?? wanted);
 }
 
 run().catch(fail);

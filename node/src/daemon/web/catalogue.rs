@@ -102,7 +102,7 @@ pub(super) async fn repository(node: &RunningNode, user: Option<&User>, name: &s
             json!({ "name": name, "bytes": bytes, "percent": node.share_of(place.directory, bytes).await }),
         );
     }
-    // Looking up the names of users may take long.
+    // Looking up the names of users and rendering the card may take long.
     let described = tokio::task::spawn_blocking(move || describe(&entry, copies)).await;
     Ok(described.map_err(|_| Kind::Canceled)?)
 }
@@ -117,6 +117,7 @@ fn describe(entry: &CatalogueEntry, copies: Vec<Value>) -> Value {
         "aliases": aliases.iter().map(ToString::to_string).collect::<Value>(),
         "revisions": repo.revisions.iter().map(|of| revision(entry, of)).collect::<Value>(),
         "card": card,
+        "card_html": card.as_deref().map(super::card::to_html),
         "license": summary.license,
         "task": summary.task,
         "architecture": entry.architecture,

@@ -1,6 +1,7 @@
 //! The web pages that show the cluster and its repositories, and the metrics, on the address of the Hub
 //! endpoint. Nothing here changes anything.
 
+mod card;
 pub mod catalogue;
 
 use crate::handlers::cache::usage::shown_to;

@@ -50,7 +50,8 @@ function showHealth({ status }) {
   const up = status.nodes.filter((node) => node.state === "up").length;
   const isFine = status.healthy || status.checking;
   byId("health").classList.toggle("bad", !isFine);
-  byId("headline").textContent = isFine ? "Healthy" : "Needs attention";
+  byId("health").classList.toggle("down", !status.quorum);
+  byId("headline").textContent = isFine ? "Healthy" : status.quorum ? "Needs attention" : "No quorum: nothing can be written";
   document.title = `${isFine ? "" : "⚠ "}hfcache`;
   const { running } = status.light_members;
   const light = running > 0 ? `, and ${plural(running, "light member", "light members")}` : "";
@@ -137,7 +138,7 @@ function showPlaces({ places, repositories }) {
     ["Read now", "", (place) => orNone(place.per_second.read, rate)],
     ["Written now", "wide", (place) => orNone(place.per_second.written, rate)],
     ["Hits", "wide", (place) => { const from = sources(place); return from ? percent(from.hot) : "–"; }],
-    ["Hot on", "wide", (place) => orNone(place.hot_nodes, (count) => plural(count, "node", "nodes"))],
+    ["Copies on", "wide", (place) => orNone(place.hot_nodes, (count) => plural(count, "node", "nodes"))],
     ["Size", "", (place) => bytes(place.bytes)],
   ];
   table("places", columns, shown);
@@ -192,7 +193,7 @@ function showNodes({ status }) {
   const rank = (node) => (node.state === "up" ? flow(node).read + flow(node).written : Infinity);
   // Infinity - Infinity is not a number, and falsy.
   const sorted = [...status.nodes].sort((a, b) => rank(b) - rank(a) || a.id - b.id);
-  table("nodes", columns, sorted.slice(0, NODES));
+  table("nodes", columns, sorted.length > NODES ? sorted.slice(0, NODES) : status.nodes);
   const shown = sorted.length > NODES ? `; ${NODES} of ${sorted.length} nodes, the busiest first` : "";
   byId("nodes-note").textContent = `Cluster version ${status.cluster_version}${shown}`;
 }
