@@ -4,8 +4,9 @@
 use super::config::Config;
 use super::{DataDir, json_file};
 use anyhow::Result;
+use hfcache_base::meta::Timestamp;
 use hfcache_base::{ClusterMap, Epoch, Member, NodeId};
-use hfcache_net::{Identity, JoinRequest, JoinToken, NodeKey, request_join, request_light_join};
+use hfcache_net::{Identity, JoinGrant, JoinRequest, JoinToken, NodeKey, request_join, request_light_join};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -71,16 +72,28 @@ fn last_members(data: &DataDir) -> PathBuf {
     data.path().join("last-members.json")
 }
 
-/// Asks to be admitted, and saves the identity and the members. Can be repeated with the same key.
-pub fn ask_to_join(data: &DataDir, config: &Config, token: &JoinToken, key: NodeKey) -> Result<Identity> {
+/// Lets a light member learn the current nodes from those in a token. The cluster knows the member by its key,
+/// so the token is not used up, and a member that was removed is refused.
+pub fn learn_from(data: &DataDir, config: &Config, token: &JoinToken, identity: &Identity) -> Result<()> {
+    let only_seeds = JoinToken::new(token.cluster, token.seeds.clone(), Timestamp(0))?;
+    let JoinGrant { epoch, members, .. } = ask(config, &only_seeds, identity.key())?;
+    FirstMembers { epoch, members, names: BTreeMap::new() }.save(data)
+}
+
+fn ask(config: &Config, token: &JoinToken, key: &NodeKey) -> Result<JoinGrant> {
     let Config { name, listen, domain, storage, .. } = config.clone();
     let request = JoinRequest { name, listen, domain, storage };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let grant = if config.light {
-        runtime.block_on(request_light_join(token, &request, &key))?
+    Ok(if config.light {
+        runtime.block_on(request_light_join(token, &request, key))?
     } else {
-        runtime.block_on(request_join(token, &request, &key))?
-    };
+        runtime.block_on(request_join(token, &request, key))?
+    })
+}
+
+/// Asks to be admitted, and saves the identity and the members. Can be repeated with the same key.
+pub fn ask_to_join(data: &DataDir, config: &Config, token: &JoinToken, key: NodeKey) -> Result<Identity> {
+    let grant = ask(config, token, &key)?;
     let identity = Identity::from_grant(&grant, key);
     FirstMembers { epoch: grant.epoch, members: grant.members, names: BTreeMap::new() }.save(data)?;
     identity.save(&data.identity())?;

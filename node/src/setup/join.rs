@@ -4,11 +4,32 @@ use super::{create_directories, finish};
 use crate::address;
 use crate::data::config::Config;
 use crate::data::{DataDir, members};
+use crate::health::quorum::REMOVED;
 use crate::system::RealClock;
 use anyhow::{Result, bail};
 use hfcache_base::seam::Clock;
 use hfcache_base::{Error, Kind};
 use hfcache_net::{Identity, JoinToken, NodeKey};
+
+/// If the directory has a stopped light member of the token's cluster, this tells it the current nodes, and
+/// returns it with its settings. All nodes that it knew may have been replaced while it was off.
+pub fn join_again(data: &DataDir, token: &JoinToken) -> Result<Option<(Identity, Config)>> {
+    if !data.holds_node() || data.has_left() || data.in_use() != Some(false) {
+        return Ok(None);
+    }
+    let identity = Identity::load(&data.identity())?;
+    if !identity.node().is_light() || identity.cluster() != token.cluster {
+        return Ok(None);
+    }
+    let config = Config::load(data)?;
+    members::learn_from(data, &config, token, &identity).map_err(|e| {
+        match e.downcast_ref().map(Error::kind) {
+            Some(Kind::Unauthorized) => anyhow::anyhow!(REMOVED),
+            _ => explain(token, e),
+        }
+    })?;
+    Ok(Some((identity, config)))
+}
 
 pub fn join(data: &DataDir, config: &Config, token: &JoinToken) -> Result<Identity> {
     data.refuse_node()?;

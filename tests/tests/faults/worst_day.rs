@@ -7,12 +7,12 @@ use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
-const SOON: Duration = Duration::from_secs(90);
+pub const SOON: Duration = Duration::from_secs(90);
 const YEAR: i64 = 365 * 86_400;
 /// Large enough to need two of three nodes.
-const MODEL: Pattern = Pattern::new(1, 5 << 20);
+pub const MODEL: Pattern = Pattern::new(1, 5 << 20);
 
-fn with_model(name: &str) -> Cluster {
+pub fn with_model(name: &str) -> Cluster {
     let cluster = Cluster::start(name, 3);
     MODEL.write(&cluster.path(0, "model")).expect("write");
     cluster.wait_healthy();
@@ -20,7 +20,7 @@ fn with_model(name: &str) -> Cluster {
 }
 
 /// Reads the model from the shards.
-fn is_whole(cluster: &mut Cluster) {
+pub fn is_whole(cluster: &mut Cluster) {
     cluster.wait_healthy();
     cluster.node(0).json(&["fsck"]);
     cluster.make_cold(1);
@@ -161,6 +161,8 @@ fn a_jump_of_all_clocks_changes_nothing() {
 fn the_last_old_node_names_the_tokens_and_members_that_only_know_it() {
     let mut cluster = Cluster::start("new-machines", 1);
     let light = cluster.add_node(&["--light", "--name", "gpu1"]);
+    let missed = cluster.add_node(&["--light", "--name", "gpu2"]);
+    cluster.node_mut(missed).stop();
     let token = cluster.node(0).json(&["token", "create", "--uses", "1000", "--ttl", "365d"]);
     cluster.node_mut(light).stop();
     let new = cluster.add_node(&[]);
@@ -179,4 +181,16 @@ fn the_last_old_node_names_the_tokens_and_members_that_only_know_it() {
     cluster.node_mut(0).wait_end();
     cluster.node_mut(light).start();
     MODEL.check(&cluster.path(light, "model")).expect("read");
+
+    // The other member has been off all the time.
+    cluster.node_mut(missed).spawn();
+    eventually("it names the way back", SOON, || {
+        cluster.node(missed).log_text().contains("hfcache node join")
+    });
+    cluster.node_mut(missed).stop();
+    let joined = cluster.node(missed).join(&cluster.node(new).token(&[]), &[]);
+    assert!(joined.status.success(), "{joined:?}");
+    cluster.node_mut(missed).start();
+    MODEL.check(&cluster.path(missed, "model")).expect("read");
+    assert_eq!(cluster.status(new)["light_members"], serde_json::json!({ "running": 2, "off": 0 }));
 }

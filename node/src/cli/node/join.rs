@@ -6,17 +6,20 @@ use crate::cli::prelude::*;
 use crate::data::config::Config;
 use crate::parse::read_text;
 use crate::process::TOKEN_VARIABLE;
-use crate::setup::join::join;
+use crate::setup::join::{join, join_again};
 use hfcache_net::JoinToken;
 use hfcache_net::bounds::TOKEN_TEXT_MAX;
 use std::io::{BufRead, BufReader, IsTerminal, Read};
 use std::net::SocketAddr;
 
 #[derive(Debug, Args)]
-#[command(after_help = "A failed join can safely be repeated.\n\n\
+#[command(
+    after_help = "A failed join can safely be repeated. A light member that has joined before keeps its \
+    settings, and only learns the current nodes from the token.\n\n\
     EXAMPLES:\n  \
     echo hfc2.AbC... | hfcache node join - --data /var/lib/hfcache --mount /hf\n  \
-    hfcache node join --token-file /root/token --data /var/lib/hfcache --mount /hf --light")]
+    hfcache node join --token-file /root/token --data /var/lib/hfcache --mount /hf --light"
+)]
 pub struct Join {
     #[command(flatten)]
     token: TokenArgs,
@@ -81,9 +84,15 @@ impl Join {
         let token = self.token.read()?;
         let seeds: Vec<SocketAddr> = token.seeds.iter().map(|seed| seed.addr).collect();
         let data = self.node.data_dir()?;
-        let config = self.node.config(!self.no_storage && !self.light, || address::for_joining(&seeds))?;
-        let config = Config { light: self.light, ..config };
-        let identity = join(&data, &config, &token)?;
+        let (identity, config) = match join_again(&data, &token)? {
+            Some(member) => member,
+            None => {
+                let stores = !self.no_storage && !self.light;
+                let config = self.node.config(stores, || address::for_joining(&seeds))?;
+                let config = Config { light: self.light, ..config };
+                (join(&data, &config, &token)?, config)
+            }
+        };
         let cluster = identity.cluster().to_string();
         let node = identity.node();
         if self.node.json {
