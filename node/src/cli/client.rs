@@ -8,11 +8,11 @@ use crate::data::registry::{self, RegisteredNode};
 use anyhow::{Context, Result};
 use clap::Args;
 use clap::builder::{PathBufValueParser, TypedValueParser};
-use hfcache_hub::HUB;
+use hfcache_hub::{HUB, RepoAt};
 use indicatif::ProgressBar;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Options of all commands that ask a running node.
 #[derive(Clone, Debug, Args)]
@@ -74,6 +74,18 @@ impl NodeChoice {
 impl Client {
     pub fn data_dir(&self) -> Result<DataDir> {
         registry::resolve(self.data.as_deref())
+    }
+
+    /// Takes a name such as `org/name` for the directory of that repository, unless it is a path in the mount.
+    pub fn path_or_repo(&self, typed: &Path) -> PathBuf {
+        let repo = || {
+            let RepoAt { id, .. } = typed.to_str()?.parse().ok()?;
+            let mount = NodeChoice { data: self.data.clone() }.running().ok()?.mount;
+            let here = std::env::current_dir().ok()?;
+            let is_path = here.join(typed).starts_with(&mount) || typed.symlink_metadata().is_ok();
+            (typed.is_relative() && !is_path).then(|| mount.join(HUB).join(id.directory()))
+        };
+        repo().unwrap_or_else(|| typed.to_owned())
     }
 
     pub fn ask<R: AdminRequest>(&self, request: R) -> Result<R::Reply> {

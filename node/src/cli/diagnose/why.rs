@@ -50,11 +50,11 @@ impl Report {
     after_help = "Shows which nodes have the data of PATH, what is missing, and for a file also who has it open or locked. The exit \
     status is 1 if it cannot be read. In large directories, only the first 10,000 files are considered.\n\n\
     EXAMPLES:\n  \
-    hfcache why /hf/hub/models--gpt2\n  \
+    hfcache why org/name\n  \
     hfcache why /hf/datasets/train.arrow --json"
 )]
 pub struct WhyCommand {
-    /// File or directory in the mount
+    /// File or directory in the mount, or a repository
     #[arg(value_name = "PATH")]
     path: PathBuf,
     #[command(flatten)]
@@ -64,7 +64,7 @@ pub struct WhyCommand {
 impl WhyCommand {
     pub fn run(self) -> anyhow::Result<u8> {
         // Without looking at the mount, which may not respond.
-        let mut path = std::path::absolute(&self.path)?;
+        let mut path = std::path::absolute(self.client.path_or_repo(&self.path))?;
         // But only the mount knows where these paths lead.
         if path.iter().any(|name| name == BY_NAME) {
             path = path.canonicalize().with_context(|| format!("open {}", path.display()))?;

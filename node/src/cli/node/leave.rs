@@ -76,11 +76,14 @@ impl LeaveCommand {
         }
         let data = client.data_dir()?;
         let bar = spinner("leaving the cluster")?;
-        if bar.is_hidden() && !dry_run {
-            eprintln!("hfcache: moving data to other nodes; `hfcache status` shows the progress");
-        }
-        let reply = client
-            .ask_with(Leave { force, dry_run }, &bar, |now: LeaveProgress| bar.set_message(now.describe()))?;
+        let first_report = std::sync::Once::new();
+        let reply = client.ask_with(Leave { force, dry_run }, &bar, |now: LeaveProgress| {
+            bar.set_message(now.describe());
+            if bar.is_hidden() {
+                first_report
+                    .call_once(|| note("moving data to other nodes; `hfcache status` shows the progress"));
+            }
+        })?;
         parse::<LeavePlan>(reply.clone())?.warnings.iter().for_each(|warning| note(warning));
         let done = |plan: LeavePlan| plan.describe_done(&quote(data.path()));
         client

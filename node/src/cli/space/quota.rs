@@ -159,7 +159,7 @@ fn listing(quotas: Vec<ListedQuota>) -> String {
     hfcache du /hf/hub/* --bytes | sort -n"
 )]
 pub struct DuCommand {
-    /// Files and directories in the mount
+    /// Files and directories in the mount, or repositories
     #[arg(value_name = "PATH", required = true)]
     paths: Vec<PathBuf>,
     /// Show sizes in bytes
@@ -171,7 +171,8 @@ pub struct DuCommand {
 
 impl DuCommand {
     pub fn run(self) -> anyhow::Result<u8> {
-        let paths = self.paths.iter().map(|path| resolve(path)).collect::<anyhow::Result<_>>()?;
+        let paths = self.paths.iter().map(|path| resolve(&self.client.path_or_repo(path)));
+        let paths = paths.collect::<anyhow::Result<_>>()?;
         self.client.show(Du { paths, user: None }, |all| {
             let rows = self.paths.iter().zip(all).map(|(typed, used)| {
                 let bytes = if self.bytes { used.bytes.to_string() } else { human(used.bytes) };
