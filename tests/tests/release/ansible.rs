@@ -31,6 +31,11 @@ struct World {
 }
 
 impl World {
+    /// The inventory of the manual, for hosts with two networks.
+    fn inventory(&self) -> String {
+        self.page.block("ini", "[hfcache]") + "hfcache_listen=eth0\n"
+    }
+
     fn play(&self, words: &str) -> u32 {
         self.admin.must_play(&self.page.command(words))
     }
@@ -66,9 +71,9 @@ fn a_cluster_is_run_with_ansible() {
         (1..=3).map(|n| Machine::with_debian(&lab, &mut network, &format!("node{n}"))).collect();
     let admin = Admin::new(&lab, &mut network, &release, &hosts.iter().collect::<Vec<_>>());
     let page = Page::read("docs/ansible.md");
-    admin.inventory(&page.block("ini", "[hfcache]"));
     let mut world = World { hosts, admin, page, release, _network: network, _lab: lab };
 
+    asks_which_network_to_use(&world);
     installs_once(&world);
     shares_and_limits(&world);
     changes_settings(&world);
@@ -152,6 +157,19 @@ fn all_variables_are_described() {
     assert_eq!(described, defaults);
 }
 
+/// Each host also gets a network that leads to no other host.
+fn asks_which_network_to_use(world: &World) {
+    for (host, number) in world.hosts.iter().zip(1..) {
+        host.ok(&format!(
+            "ip link add ib0 up type veth peer name ib1; ip link set ib1 up; ip address add 10.99.0.{number}/24 dev ib0"
+        ));
+    }
+    world.admin.inventory(&world.page.block("ini", "[hfcache]"));
+    let (output, done) = world.admin.play(&world.page.command("site.yml"));
+    assert!(done["node1"].failed == 1 && output.contains("several networks"), "{output}");
+    world.admin.inventory(&world.inventory());
+}
+
 fn installs_once(world: &World) {
     let start = Instant::now();
     assert!(world.play("site.yml") > 0);
@@ -165,7 +183,7 @@ fn installs_once(world: &World) {
 
 /// `--check` reports the changes that the next run makes.
 fn shares_and_limits(world: &World) {
-    let inventory = world.page.block("ini", "[hfcache]");
+    let inventory = world.inventory();
     world.admin.inventory(&format!(
         "{inventory}hfcache_shares=[{{'path': '/hf/projects'}}]\n\
          hfcache_quotas=[{{'path': '/hf/projects', 'bytes': '10TiB'}}, {{'user': 'daemon', 'bytes': '1GiB'}}]\n"
@@ -185,7 +203,7 @@ fn shares_and_limits(world: &World) {
 
 fn changes_settings(world: &World) {
     let before = world.hosts[1].ok("cat /var/lib/hfcache/hfcache.toml; systemctl show hfcache -P MainPID");
-    let inventory = world.page.block("ini", "[hfcache]");
+    let inventory = world.inventory();
     world.admin.inventory(&format!("{inventory}hfcache_settings={{'mount.write_back': '10s'}}\n"));
     let (output, done) = world.admin.play(&world.page.command("--check --diff"));
     assert!(output.contains("-write_back = \"5s\"\n+write_back = \"10s\""), "{output}");
@@ -272,7 +290,7 @@ fn removes_a_host(world: &World) {
 /// It comes first in the inventory, and is alone in a later run, but cannot make tokens or set quotas.
 fn adds_a_light_member(world: &World) {
     let compute = world.page.block("ini", "[compute]").replace("gpu[001:200]", "node3");
-    let storage = world.page.block("ini", "[hfcache]").replace("node[1:3]", "node[1:2]");
+    let storage = world.inventory().replace("node[1:3]", "node[1:2]");
     world
         .admin
         .inventory(&format!("{compute}{storage}hfcache_quotas=[{{'user': 'daemon', 'bytes': '2GiB'}}]\n"));
