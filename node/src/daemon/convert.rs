@@ -18,7 +18,7 @@ pub fn as_configured(data: &DataDir, config: &Config, mut identity: Identity) ->
         bail!("{}", crate::startup::STAYS_LIGHT);
     }
     if config.light && !identity.node().is_light() {
-        let advice = "become a light member (to start as before: hfcache config set light false)";
+        let advice = "become a light member (to start as before: hfcache config set light=false)";
         identity = ask(data, config, &identity).context(advice)?;
         tracing::info!(node = %identity.node(), "this node is now a light member");
     }

@@ -69,7 +69,7 @@ pub fn claim(data: &DataDir, identity: &Identity, dir: &Path) -> Result<()> {
         && dir.join("shards").exists()
     {
         bail!(
-            "{shown} has data of another cluster ({}).\nIf nobody needs it any more, delete it: rm -r {shown}/shards",
+            "{shown} has data of another cluster ({}).\nUse another disk, or move {shown}/shards away.",
             other.cluster
         );
     }

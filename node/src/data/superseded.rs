@@ -26,7 +26,7 @@ impl Superseded {
              {generation}, this node to an older one.\n\
              To bring this node back, run:\n  hfcache node rejoin --data {dir}\n\
              It keeps the stored data of this node but replaces its metadata: changes that only this node has are lost.\n\
-             If the recovery was a mistake, first stop {by} and delete its data, then delete {} and start this node again.",
+             If the recovery was a mistake, stop {by} for good and keep its disks. Then delete {} and start this node again.",
             data.superseded().display()
         )
     }

@@ -6,7 +6,7 @@ mod tests;
 use super::report::{
     LeaderStatus, MountStatus, NodeStatus, RedundancyStatus, Role, State, Status, StoredTotals,
 };
-use super::{copies, dates, disks, domains, gateways, margins, planned, quorum, versions, writes};
+use super::{copies, dates, disks, domains, gateways, margins, mounts, planned, quorum, versions, writes};
 use crate::running::clocks;
 use crate::running::member_names::argument;
 use crate::running::node_info::{LeaveProgress, NodeInfo, ShardStatus, repair_seconds_left};
@@ -112,7 +112,7 @@ pub fn assess(input: HealthInput) -> Status {
     problems.extend(full.iter().cloned());
     let refused = writes::problems(&nodes, input.me, has_space, &input.quotas);
     problems.extend(refused.iter().cloned());
-    let mut broken: Vec<_> = nodes.iter().flat_map(disks::broken).collect();
+    let mut broken: Vec<_> = nodes.iter().flat_map(|node| disks::broken(&input.map, node)).collect();
     broken.extend(nodes.iter().filter(|n| n.counts() || n.id == input.me).filter_map(disks::data_problem));
     problems.extend(broken.iter().cloned());
     let different = copies::problems(&nodes, input.raft.leader);
@@ -179,6 +179,7 @@ pub fn assess(input: HealthInput) -> Status {
             .chain(dates::jump(&nodes))
             .chain(versions::notes(&nodes, input.map.version()))
             .chain(domains::notes(&input.map))
+            .chain(mounts::note(&nodes))
             .chain(nodes.iter().filter_map(disks::note))
             .chain(nodes.iter().flat_map(disks::without_copies))
             .chain(nodes.iter().flat_map(dates::notes))

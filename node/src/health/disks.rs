@@ -1,7 +1,9 @@
 //! Reports full and broken disks, their consequences and what to do.
 
 use super::report::NodeStatus;
+use crate::running::member_names::argument;
 use crate::units::count;
+use hfcache_base::{ClusterMap, Scheme};
 use std::path::PathBuf;
 
 /// Describes full disks of a node that affect the cluster. `has_space`: other nodes can store new data.
@@ -31,7 +33,7 @@ pub fn problem(node: &NodeStatus, has_space: bool) -> Option<String> {
 }
 
 /// Describes disks that cannot be used.
-pub fn broken(node: &NodeStatus) -> Vec<String> {
+pub fn broken(map: &ClusterMap, node: &NodeStatus) -> Vec<String> {
     let disks = node.facts.iter().flat_map(|info| &info.unusable_disks);
     let describe = |(dir, reason): (&PathBuf, &String)| {
         let name = &node.name;
@@ -44,10 +46,16 @@ pub fn broken(node: &NodeStatus) -> Vec<String> {
     let stranded = node.shards().filter(|shards| shards.no_disk).map(|shards| {
         let name = &node.name;
         let missing = count(shards.missing, "shard", "shards");
-        format!(
-            "{name} has no usable disk, so {missing} cannot be rebuilt there. Give it a disk, or use the other nodes: hfcache node \
-             drain {name}"
-        )
+        let problem =
+            format!("{name} has no usable disk, so {missing} cannot be rebuilt there. Give it a disk");
+        // Draining is refused if the data would get less parity.
+        let nodes = map.storage_nodes().count();
+        match map.nodes.get(&node.id) {
+            Some(member) if nodes > 1 && Scheme::parity_for(nodes - 1) == Scheme::parity_for(nodes) => {
+                format!("{problem}, or use the other nodes: hfcache node drain {}", argument(map, member))
+            }
+            _ => problem,
+        }
     });
     disks.map(describe).chain(stranded).collect()
 }

@@ -7,11 +7,14 @@ pub mod disks;
 pub mod domains;
 pub mod gateways;
 pub mod margins;
+pub mod mounts;
 pub mod overview;
 pub mod own;
 pub mod planned;
 pub mod quorum;
 pub mod report;
+#[cfg(test)]
+mod simulated;
 pub mod spare;
 pub mod versions;
 pub mod writes;

@@ -1,7 +1,7 @@
 //! What a light member finds out about itself. Its serving replica only knows how the cluster is.
 
 use super::report::{LightStatus, NodeStatus, Role, State, Status};
-use super::{INFO_TIMEOUT, dates, disks};
+use super::{INFO_TIMEOUT, dates, disks, mounts};
 use crate::running::RunningNode;
 use crate::running::clocks::ahead;
 use crate::running::node_info::{NodeInfo, ask_all};
@@ -93,6 +93,10 @@ pub fn add_to(status: &mut Status, node: &RunningNode, home: NodeId, info: NodeI
     status.checking &= problems.is_empty();
     status.problems.splice(..0, problems);
     status.notes.extend(disks::without_copies(&own).chain(dates::notes(&own)));
+    // The serving replica has named a difference among the replicas already.
+    if mounts::note(&status.nodes).is_none() {
+        status.notes.extend(mounts::note(status.nodes.iter().chain([&own])));
+    }
     let clock_offset_seconds = own.clock_offset_seconds;
     status.light = Some(LightStatus { home, facts: info, unreachable, clock_offset_seconds });
 }

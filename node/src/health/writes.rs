@@ -44,7 +44,7 @@ pub fn problems(nodes: &[NodeStatus], me: NodeId, has_space: bool, quotas: &[Cac
         let path = escape(path);
         problems.push(format!(
             "writes fail: the quota of {path} is used up ({used}), so nobody can download. {EVICT}, or raise it with `hfcache \
-             quota set {path}`"
+             quota set {path} --bytes SIZE`"
         ));
     }
     problems

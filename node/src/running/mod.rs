@@ -33,7 +33,7 @@ use data_disk::DataDisk;
 use hfcache_base::meta::{Subject, Timestamp};
 use hfcache_base::seam::{Answer, Clock, Meta, MonotonicTime, Net, Service, View};
 use hfcache_base::{
-    Allowed, ClusterMap, Epoch, Error, InodeId, Kind, LightMember, Member, Node, NodeId, NodeState, Result,
+    Allowed, ClusterMap, Error, InodeId, Kind, LightMember, Member, Node, NodeId, NodeState, Result,
 };
 use hfcache_hub::{CacheSpace, ClusterCache, Gateways, HUB, ManagedWriter, eviction_problem};
 use hfcache_net::Identity;
@@ -266,22 +266,9 @@ impl RunningNode {
         let raft = self.meta.status();
         let hub = self.hub.get();
         let space_status = *self.space.lock();
-        let shards = self.config.storage.then(|| {
-            let r = self.store.redundancy();
-            ShardStatus {
-                held: r.shards,
-                bytes: r.bytes,
-                missing: r.missing,
-                lost: self.store.lost_shards().min(r.missing),
-                surplus: r.surplus,
-                checked: r.passes > 0 && r.idle,
-                epoch: Epoch(r.epoch),
-                damaged: r.corrupt_found,
-                rebuilt: r.rebuilt,
-                full: space_status.shards_full,
-                no_disk: space_status.no_disk,
-                repair: self.activity.repair(),
-            }
+        let shards = self.config.storage.then(|| ShardStatus {
+            repair: self.activity.repair(),
+            ..ShardStatus::of(&self.store, &space_status)
         });
         let older = self.meta.older_light_members();
         let name = |id: &NodeId| Some(self.meta.read_stale().light_member(*id).ok()??.name);

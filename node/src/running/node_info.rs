@@ -10,7 +10,7 @@ use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::Net;
 use hfcache_base::{Epoch, NodeId, Result, SessionId};
 use hfcache_hub::UpstreamFault;
-use hfcache_storage::ScrubProgress;
+use hfcache_storage::{ScrubProgress, SpaceStatus, Store};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -144,6 +144,25 @@ pub struct ShardStatus {
 }
 
 impl ShardStatus {
+    /// The state of this node's shards, without the speed of their repair.
+    pub fn of(store: &Store, space: &SpaceStatus) -> Self {
+        let redundancy = store.redundancy();
+        Self {
+            held: redundancy.shards,
+            bytes: redundancy.bytes,
+            missing: redundancy.missing,
+            lost: store.lost_shards().min(redundancy.missing),
+            surplus: redundancy.surplus,
+            checked: redundancy.passes > 0 && redundancy.idle,
+            epoch: Epoch(redundancy.epoch),
+            damaged: redundancy.corrupt_found,
+            rebuilt: redundancy.rebuilt,
+            full: space.shards_full,
+            no_disk: space.no_disk,
+            repair: RepairStatus::default(),
+        }
+    }
+
     /// How many shards it is rebuilding. The other missing ones need help.
     pub fn rebuilding(&self) -> u64 {
         if self.full || self.no_disk { 0 } else { self.missing.saturating_sub(self.lost) }

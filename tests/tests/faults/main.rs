@@ -1,5 +1,6 @@
 //! Nodes, disks and networks fail, and nothing that was promised is lost.
 
+mod advice;
 mod compute_node;
 mod damage;
 mod fence;

@@ -59,7 +59,9 @@ fn a_held_upgrade_is_taken_back() {
 
     (0..3).for_each(|node| restart_with(&mut cluster, node, None));
     assert!(!has_risen(&cluster));
-    cluster.node(1).json(&["node", "hold", "--release"]);
+    let advice = cluster.node(1).tell(&["doctor"]).1;
+    let line = advice.split('`').find(|part| part.starts_with("hfcache node hold")).expect("a line");
+    cluster.node(1).json(&Vec::from_iter(line.split(' ').skip(1)));
     if is_older {
         eventually("the cluster version rises", SOON, || has_risen(&cluster));
     }

@@ -80,6 +80,15 @@ fn a_node_in_maintenance_is_no_problem_but_another_one_is() {
 }
 
 #[test]
+fn another_mount_point_is_named() {
+    let mut s = seen(3, 0);
+    s.facts.values_mut().for_each(|info| info.mount = "/hf".into());
+    assert_eq!(assess(s.clone()).notes, [""; 0]);
+    s.facts.get_mut(&NodeId(3)).unwrap().mount = "/mnt/hf".into();
+    assert!(assess(s).notes[0].ends_with("/hf on node1, /mnt/hf on node3"));
+}
+
+#[test]
 fn a_drained_node_is_a_problem_until_it_is_empty() {
     let mut s = seen(5, 0);
     let mut map = ClusterMap::clone(&s.map);
