@@ -116,6 +116,9 @@ def measure(undo: ExitStack, top: Path, snapshot: Path, kind: str, args: argpars
     for number, node in enumerate(STORAGE + members, 11):
         data, mount, env = root / node / "data", root / node / "hf", dict(os.environ)
         mount.mkdir(parents=True)
+        if node in STORAGE and args.storage_in_memory:
+            run("mount", "--mkdir", "-t", "tmpfs", "-o", "mode=700", "storage", data)
+            undo.callback(run, "umount", "-l", data)
         how = (
             ["init", "--managed"]
             if node == "n1"
@@ -195,6 +198,7 @@ def main() -> None:
     options.add_argument("kinds", nargs="+")
     for name, default in dict(members=8, mib=256, mbit=0, ranks=1, loads=1, pause=0).items():
         options.add_argument("--" + name, type=int, default=default)
+    options.add_argument("--storage-in-memory", action="store_true", help="leave this machine's disk to the members")
     args = options.parse_args()
     with tempfile.TemporaryDirectory() as top:
         snapshot = make_model(Path(top, "source"), args.mib)
