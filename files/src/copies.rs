@@ -41,7 +41,7 @@ impl Files {
         handle.file.committed().keep(&self.env, range).await
     }
 
-    /// The same for whole files, of which it leaves out the large ones.
+    /// Waits until these files are in local copies. It leaves out the large ones.
     pub async fn keep_small(&self, files: &[InodeId]) -> Result<()> {
         keep_small(&self.env, files).await
     }

@@ -66,7 +66,7 @@ const DEFAULT_BRANCH: &str = "main";
 
 /// The cached repositories of a cluster, for clients of the Hugging Face Hub.
 pub struct Hub {
-    /// That of root.
+    /// The cache as root sees it.
     store: Store,
     options: HubOptions,
     budgets: Budgets,

@@ -50,7 +50,7 @@ use std::time::Duration;
 const OPTIONAL_WAIT: Duration = Duration::from_secs(5);
 /// How long to believe what a gateway says about a revision.
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(10);
-/// The same for a fault, so that waiting jobs soon notice its end.
+/// How long to believe that a gateway has a fault. It is short, so that waiting jobs soon notice its end.
 const FAULT_AGE_MAX: Duration = Duration::from_secs(2);
 /// How long to say that the upstream Hub could not be asked.
 const FAILURE_AGE_MAX: Duration = Duration::from_secs(60);
@@ -93,7 +93,7 @@ pub struct Gateways {
 #[derive(Clone)]
 pub(crate) struct Asker {
     pub(crate) requester: Requester,
-    /// Their own, for the upstream Hub.
+    /// The user's own token for the upstream Hub.
     pub(crate) token: Option<Token>,
 }
 
@@ -111,7 +111,7 @@ pub(crate) struct Lookup {
 pub(crate) struct FileRequest {
     pub(crate) requester: Requester,
     pub(crate) file: WantedFile,
-    /// Their own, for the upstream Hub.
+    /// The user's own token for the upstream Hub.
     pub(crate) token: Option<Token>,
 }
 

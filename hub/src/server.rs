@@ -52,7 +52,7 @@ const HEADERS_MAX: usize = 100;
 /// How long a connection may be idle. Clients keep them for up to 90 seconds, and fail if the server closes
 /// one earlier.
 const IDLE_MAX: Duration = Duration::from_secs(120);
-/// The same before the first request, while connections are scarce.
+/// How long a connection may be idle before its first request, while connections are scarce.
 const CROWDED_IDLE_MAX: Duration = Duration::from_secs(5);
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);

@@ -40,7 +40,7 @@ pub struct LinkUse {
     /// Received, and not yet dropped.
     pub most_mib_in_memory: usize,
     pub gbit_per_second: f64,
-    /// The same for the writer, with parity.
+    /// What the writer has sent and is not synced yet, with parity.
     pub most_mib_unsynced: usize,
     pub written_gbit_per_second: f64,
 }

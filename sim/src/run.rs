@@ -63,7 +63,7 @@ pub struct Report {
     pub nodes: u64,
     pub simulated: Duration,
     pub faults: usize,
-    /// Those that were acknowledged to the clients. Failed ones prove little.
+    /// The operations that were acknowledged to the clients. Failed ones prove little.
     pub operations: usize,
     pub messages: u64,
     /// Equal for runs that took the same course.

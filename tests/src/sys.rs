@@ -52,7 +52,7 @@ pub fn umount_lazy(path: &Path) -> io::Result<()> {
     unmount(path, libc::MNT_DETACH)
 }
 
-/// The same, and whatever waits for the server fails. Ends all mounts of the same file system.
+/// Detaches a mount, and whatever waits for the server fails. Ends all mounts of the same file system.
 pub fn umount_by_force(path: &Path) -> io::Result<()> {
     unmount(path, libc::MNT_DETACH | libc::MNT_FORCE)
 }

@@ -8,7 +8,7 @@ static CHOSEN: OnceLock<Tuning> = OnceLock::new();
 pub struct Tuning {
     /// Of the runtime, which decrypts, decodes and runs Raft.
     pub threads: usize,
-    /// Those that take requests from the kernel.
+    /// Threads that take requests from the kernel.
     pub mount_threads: usize,
     /// For reading shards, and as many for writing them.
     pub disk_threads: usize,
@@ -50,7 +50,8 @@ impl Tuning {
         self.in_flight * 3
     }
 
-    /// Those of them that other nodes can count on. The rest makes up for requests that are on their way.
+    /// The cells in memory that other nodes can count on. The rest makes up for requests that are on their
+    /// way.
     pub const fn passed_on_from_memory(self) -> usize {
         self.in_memory() - self.in_flight / 2
     }
@@ -67,7 +68,7 @@ impl Tuning {
         CHOSEN.get_or_init(|| self);
     }
 
-    /// That of a small machine unless one was chosen, so that simulations are the same everywhere.
+    /// The chosen tuning, or else that of a small machine, so that simulations are the same everywhere.
     pub fn get() -> Self {
         CHOSEN.get().copied().unwrap_or_else(|| Self::for_cores(1))
     }

@@ -25,7 +25,7 @@ use std::time::Duration;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most bytes that an open fetches to complete a copy.
 const GAPS_MAX: u64 = 64 << 20;
-/// The same for cells that an earlier reader has left to be written.
+/// How long an open waits for cells that an earlier reader has left to be written.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 const EXECUTABLE: u32 = 0o111;
 /// Set in the number by which the kernel knows a twin, and in no other.

@@ -22,7 +22,7 @@ pub struct Header {
 }
 
 impl Header {
-    /// The same number if the kernel repeats the request to another process.
+    /// A number that stays the same if the kernel repeats the request to another process.
     const fn request(&self) -> u64 {
         self.unique & !flag::RESENT
     }

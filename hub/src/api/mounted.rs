@@ -27,7 +27,7 @@ use std::sync::Arc;
 const MOVES_MAX: usize = 3;
 /// Most marks of absent files in a directory. Everybody can cause them.
 const MARKS_MAX: u64 = 200;
-/// The same for other spellings, together with the repositories.
+/// Most links for other spellings of names, counted together with the repositories.
 const NAMES_MAX: u64 = 200_000;
 
 impl Hub {

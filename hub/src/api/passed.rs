@@ -20,7 +20,8 @@ use serde_json::{Value, json};
 const QUERY_MAX: usize = 1_024;
 
 impl Hub {
-    /// Those of the upstream Hub, or else those that a bundle has listed, or else those that are here.
+    /// The branches and tags of the upstream Hub, or else those that a bundle has listed, or else those that
+    /// are here.
     pub(super) async fn refs(&self, context: RequestContext<'_>, id: RepoId, with_prs: bool) -> ApiResult {
         let repo = self.repo(context, id.clone()).await?;
         let mut here = repo.refs().await?;

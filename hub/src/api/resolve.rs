@@ -56,7 +56,7 @@ impl Hub {
         Wait::new(self, context, &name).run(|_| self.try_revision(context, &name, revision).boxed()).await
     }
 
-    /// The same, without waiting for the end of a fault.
+    /// Like [`Hub::revision`], but does not wait for the end of a fault.
     pub(super) async fn try_revision(
         &self,
         context: RequestContext<'_>,
@@ -196,8 +196,8 @@ impl Hub {
         }
     }
 
-    /// The same for a commit that a gateway has stored without its list. It waits while that arrives. `None` if
-    /// it is too long.
+    /// The files of a commit that a gateway has stored without its list. It waits while that arrives. `None`
+    /// if it is too long.
     pub(super) async fn long_tree(
         &self,
         context: RequestContext<'_>,

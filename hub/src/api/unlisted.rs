@@ -42,7 +42,7 @@ impl Hub {
         Ok(gateways.pass_on(&Self::asker(context), query, Duration::MAX).await?)
     }
 
-    /// The same, and it waits like the request for a revision.
+    /// Asks a gateway about a commit, and waits out faults like the request for a revision.
     pub(super) async fn ask_about_commit(
         &self,
         context: RequestContext<'_>,

@@ -46,7 +46,7 @@ pub struct Downloader {
 pub struct Remote {
     /// With the name that the Hub gives it, and its commit.
     pub at: RepoAt,
-    /// Those to download.
+    /// The files to download.
     pub files: Vec<RepoFile>,
     asked: RepoAt,
     commit: String,

@@ -335,7 +335,8 @@ impl Repo {
         renamed
     }
 
-    /// The same for work that has taken a while. Fails unless the list of the commit still names the file.
+    /// Links a blob after work that has taken a while. Fails unless the list of the commit still names the
+    /// file.
     pub(crate) async fn link_listed(&self, commit: &str, path: &str, etag: &str) -> Result<()> {
         if !self.lists(commit, path, etag).await? {
             return Err(Error::new(
@@ -358,7 +359,7 @@ impl Repo {
         self.link(commit, &file.path, etag).await.map(|()| true)
     }
 
-    /// The same for many files.
+    /// Links each of these files whose content is here.
     pub(crate) async fn link_all_here(&self, commit: &str, files: Vec<&RepoFile>) -> Result<()> {
         let link = |file| self.link_if_here(commit, file).map(|linked| linked.map(drop)).boxed();
         self.io.all(files.into_iter().map(link).collect()).await

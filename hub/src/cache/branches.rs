@@ -180,7 +180,7 @@ impl Repo {
         Ok(self.awaited(name).await?.map(|(commits, _)| commits))
     }
 
-    /// The same, with a file that was missing at the last attempt.
+    /// Like [`Self::pending`], with a file that was missing at the last attempt.
     async fn awaited(&self, name: &str) -> Result<Option<((String, String), Option<String>)>> {
         let path = self.id.upstream_path(name);
         if split_path(name).is_none() || self.io.stat(&path).await?.is_none() {

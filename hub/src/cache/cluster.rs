@@ -74,7 +74,7 @@ impl Store {
         Ok(repos)
     }
 
-    /// The same with the directories that only say who may read a repository.
+    /// Like [`Self::repos`], with the directories that only say who may read a repository.
     pub(crate) async fn repo_dirs(&self, kind: Option<RepoKind>) -> Result<Vec<(RepoId, Attr)>> {
         let Some(hub) = self.find("").await? else { return Ok(Vec::new()) };
         let mut repos = Vec::new();

@@ -37,9 +37,9 @@ pub struct LoggedCommit {
 /// Which uploaded commits to remove.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum PruneRule {
-    /// Those before a time, except for the newest ones.
+    /// The commits before a time, except for the newest ones.
     Old { keep: usize, before: Timestamp },
-    /// Those that are not in the history of a branch.
+    /// The commits that are not in the history of a branch.
     Unreachable,
 }
 

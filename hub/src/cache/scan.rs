@@ -260,7 +260,7 @@ impl Repo {
         Ok(self.io.names(&self.id.path(BLOBS)).await?.into_iter().filter_map(with_etag).collect())
     }
 
-    /// Those of killed clients stay for ever, with nobody holding their lock.
+    /// The unfinished downloads. Those of killed clients stay for ever, with nobody holding their lock.
     async fn downloads(&self) -> Result<Vec<Unfinished>> {
         let mut found = Vec::new();
         for (name, etag) in self.unfinished().await? {

@@ -173,7 +173,7 @@ impl Source {
         self.upstream.open(&self.repo, &self.file, range).await
     }
 
-    /// Those who wait for the file learn why it does not advance.
+    /// Waits before the next attempt, and tells the clients of the file why it does not advance.
     async fn pause(&self, retry: &mut Retry, error: DownloadError) -> Result<(), DownloadError> {
         self.upstream.set_stall(Some(error.clone()));
         retry.after(error).await

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 pub struct DownloadProgress {
     pub repo: String,
     pub commit: String,
-    /// That of the first file.
+    /// The path of the first file.
     pub path: String,
     pub files: u64,
     /// Bytes that have arrived.

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// Bytes per call.
 const PIECE: u32 = 4 << 20;
-/// The same for a call that may have to wait for them. It is too small to occupy a connection for shards
+/// Bytes for a call that may have to wait for them. It is too small to occupy a connection for shards
 /// meanwhile.
 const PIECE_AWAITED: u32 = 4 << 10;
 /// Pause after an answer without bytes, so that no fault of a gateway makes this node spin.
@@ -30,7 +30,7 @@ const DISTANCE_MIN: u64 = 256 << 20;
 /// A file that is on its way.
 pub(crate) struct Relay {
     pub(crate) gateways: Arc<Gateways>,
-    /// That of root: permissions were checked when the request arrived.
+    /// The cache as root sees it: permissions were checked when the request arrived.
     pub(crate) store: Store,
     pub(crate) wanted: FileRequest,
 }

@@ -24,7 +24,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Most calls to a gateway at a time. Consensus and shards need the others.
 const CALLS_MAX: usize = CALLS_PER_PEER_MAX / 4;
-/// The same for large replies, each of which occupies one of the few connections for shards.
+/// Most calls with large replies, each of which occupies one of the few connections for shards.
 const BULK_CALLS_MAX: usize = 3;
 const SUBSTITUTES_MAX: usize = 10_000;
 

@@ -22,7 +22,7 @@ pub struct DownloadRules {
     pub contact: String,
 }
 
-/// The same, ready to use.
+/// The rules of a gateway, ready to use.
 #[derive(Clone, Debug)]
 pub(crate) struct Rules {
     allow: GlobSet,

@@ -39,7 +39,7 @@ use std::time::Duration;
 
 /// Most downloads of large files at a time, and most of small ones.
 const FETCHES_MAX: usize = 64;
-/// The same for files that nobody waits for yet.
+/// Most downloads of files that nobody waits for yet.
 const AHEAD_FETCHES_MAX: usize = 12;
 /// Each needs about four. So all kinds together use less than a sixth.
 const DESCRIPTORS_PER_FETCH: u64 = 80;
@@ -153,7 +153,7 @@ impl Gateway {
         Ok(None)
     }
 
-    /// Those of others count, too, because they may be shards of the same model.
+    /// Lists downloads for a user. Those of others count, too, because they may be shards of the same model.
     fn running(&self, uid: Uid) -> Answer {
         let describe = |fetch: &Arc<Fetch>| Running {
             file: fetch.source.file.clone(),

@@ -19,7 +19,7 @@ use hfcache_base::{Error, Kind, Result};
 /// For one restore. Paths start at the directory of the cache.
 pub struct RestoreCheck {
     store: Store,
-    /// That of the last snapshot, whose files come one after the other.
+    /// The check of the last snapshot, whose files come one after the other.
     content_check: Option<(String, ContentCheck)>,
 }
 

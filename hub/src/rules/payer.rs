@@ -8,7 +8,7 @@ use hfcache_base::meta::Payer;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Namespace {
     Own,
-    /// That of one of their groups.
+    /// The namespace of one of the user's groups.
     Group(u32),
     Other,
 }

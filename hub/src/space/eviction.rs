@@ -35,9 +35,9 @@ pub(super) struct EvictionLock {
 /// A plan whose victims may go.
 pub(super) struct Approved {
     pub(super) plan: EvictionPlan,
-    /// Those that the upstream Hub has.
+    /// The victims that the upstream Hub has.
     replaceable: BTreeSet<(RepoId, String)>,
-    /// That of the trash.
+    /// What compression saves in the trash.
     saving: Saving,
 }
 

@@ -101,7 +101,7 @@ impl Inventory {
         sums
     }
 
-    /// The same for a message that everybody may see, without trifles.
+    /// What takes the space, for a message that everybody may see. It leaves out small amounts.
     pub(super) fn summary(&self, ledger: &Ledger) -> String {
         let size = ledger.tightest().size;
         let mut reasons = self.reasons(ledger);

@@ -74,7 +74,7 @@ struct Request {
 
 /// The requests behind one claim.
 pub(super) struct Booking {
-    /// That of its attribute.
+    /// The name of the claim's attribute.
     name: String,
     requests: Mutex<Vec<Request>>,
     /// Locked while it is written.
@@ -331,7 +331,7 @@ impl CacheSpace {
         Ok(true)
     }
 
-    /// Those who have waited longer come first, so that small requests cannot starve a large one.
+    /// Whether there is room. Older requests come first, so that small ones cannot starve a large one.
     async fn fits(&self, booking: &Booking, own: &Claim) -> Result<bool> {
         let mut ledger = self.ledger().await?;
         ledger.claims.remove(&booking.name);

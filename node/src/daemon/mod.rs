@@ -43,7 +43,7 @@ use tracing::{info, warn};
 
 /// How long a node may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(45);
-/// The same after a failure, when waiting longer is unlikely to help.
+/// How long a node may take to stop after a failure, when waiting longer is unlikely to help.
 const BROKEN_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for remaining tasks after everything was stopped.
 const RUNTIME_TIMEOUT: Duration = Duration::from_secs(2);

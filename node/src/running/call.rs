@@ -22,7 +22,7 @@ pub struct StatusRequest {
     pub traffic: bool,
     /// Read this, and send [`HasRead`](super::read_ahead::HasRead).
     pub read: Option<FilePart>,
-    /// The same for whole small files.
+    /// Read these small files whole.
     pub read_small: Option<Vec<InodeId>>,
     pub scrub: Option<ScrubOrder>,
     /// Follow this order, and send [`CompressProgress`](hfcache_storage::CompressProgress).

@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The same as for disks with shards.
+/// How long a write may take, as on disks with shards.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Default)]

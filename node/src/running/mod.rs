@@ -67,7 +67,7 @@ pub struct RunningNode {
     pub data: DataDir,
     pub paths: MountPaths,
     pub clock: Arc<dyn Clock>,
-    /// The same as `clock`.
+    /// The clock in `clock`, with its concrete type.
     pub cluster_clock: Arc<ClusterClock>,
     pub data_disk: DataDisk,
     pub metadata: Metadata,
@@ -88,7 +88,7 @@ pub struct RunningNode {
     pub activity: Activity,
     /// When this node was last seen to have a read lease.
     pub last_lease: Mutex<MonotonicTime>,
-    /// The same by the wall clock, and also of earlier processes.
+    /// When this node or an earlier process last had a read lease, by the wall clock.
     pub last_majority: Arc<AtomicI64>,
     /// How far the standing orders for this node are fulfilled.
     pub kept: Mutex<Vec<KeptStatus>>,

@@ -61,7 +61,7 @@ pub struct NodeInfo {
     pub metadata_differs: bool,
     /// Disks for stored data that cannot be used, and why.
     pub unusable_disks: BTreeMap<PathBuf, String>,
-    /// The same for the directories of local copies.
+    /// Directories for local copies that cannot be used, and why.
     pub unusable_copy_dirs: BTreeMap<PathBuf, String>,
     /// Its standing orders.
     pub kept: Vec<KeptStatus>,
@@ -124,7 +124,7 @@ pub struct ShardStatus {
     pub bytes: u64,
     /// Shards that should be here but are not yet.
     pub missing: u64,
-    /// Those of them that cannot be rebuilt, because too few other shards are left.
+    /// Missing shards that cannot be rebuilt, because too few others are left.
     pub lost: u64,
     /// Shards that belong elsewhere, and are kept until they have been moved.
     pub surplus: u64,

@@ -430,7 +430,7 @@ impl Consensus {
         Ok(StateChecksum { index: at.map_or(0, |at| at.index), sum: reader.checksum()? })
     }
 
-    /// The same checksum, as this node has kept it up to date; `None` before the first change.
+    /// The checksum of the state, as this node has kept it up to date; `None` before the first change.
     pub async fn newest_checksum(&self) -> Result<Option<StateChecksum>> {
         Ok(self.store.newest_checksums().await?.into_iter().next())
     }

@@ -31,7 +31,7 @@ pub struct CopyDir {
 
 pub(super) struct CacheDir {
     pub disk: Arc<dyn Disk>,
-    /// The same as `disk`, unless staging files are here: writers have to wait for those.
+    /// `disk` with a time limit, unless staging files are here: writers have to wait for those.
     watched: Option<Arc<WatchedDisk>>,
     pub dir: CopyDir,
     /// Grows each time that any directory is chosen for a copy.

@@ -80,7 +80,7 @@ struct LargeCopy {
 #[derive(Default)]
 struct LargeCopies {
     copies: BTreeMap<LocalKey, LargeCopy>,
-    /// Those of them with a descriptor.
+    /// The copies that have a descriptor.
     open: BTreeMap<LocalKey, Arc<SparseFile>>,
 }
 
@@ -110,7 +110,7 @@ pub struct CopyStore {
     turns: AtomicU64,
     large: Mutex<LargeCopies>,
     packs: Packs,
-    /// Those of the last process, until they are loaded in the background.
+    /// The copies of the last process, until they are loaded in the background.
     unloaded: Mutex<Vec<(u64, Arc<CacheDir>)>>,
     packs_loaded: Once,
     in_memory: AtomicU64,

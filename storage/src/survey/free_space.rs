@@ -117,7 +117,7 @@ impl FreeSpace {
         }
     }
 
-    /// Those of these storage nodes whose table this node may copy, best first.
+    /// The storage nodes among these whose table this node may copy, best first.
     fn sources(&self, map: &ClusterMap, nodes: &[NodeId]) -> Vec<NodeId> {
         let me = self.holders.me();
         let mut sources = nodes.to_vec();

@@ -21,7 +21,7 @@ use tracing::instrument;
 
 /// How long to avoid a node after a failed call, if it has been up since this node started.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(2);
-/// The same for a node that has never been seen.
+/// How long to avoid a node after a failed call, if it has never been seen.
 const UNKNOWN_BACKOFF: Duration = Duration::from_secs(30);
 /// How long a read may wait in the queue of a holder that is alive. To ask again would cost its place.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -341,7 +341,7 @@ impl Holders {
         }
     }
 
-    /// The same for all storage nodes, as far as this one knows.
+    /// How many bytes each storage node can still store, as far as this one knows.
     pub async fn free_of_all(
         &self,
         node: NodeId,

@@ -87,7 +87,8 @@ impl ChunkWriter {
         Ok(chunk)
     }
 
-    /// The same for each attempt with this id, because holders may have kept shards of an earlier one.
+    /// Whether to compress. Each attempt with this id gets the same answer, because holders may have kept
+    /// shards of an earlier one.
     fn may_compress(&self, id: ChunkId) -> Result<bool> {
         let mut plain_upto = self.plain_upto.lock();
         if !self.holders.map()?.has(Feature::Compression) {

@@ -23,7 +23,7 @@ pub trait Mounted {
 
     async fn text(&self, path: &str) -> Result<String>;
 
-    /// Those who can get into a directory.
+    /// The users who can get into a directory.
     async fn readers(&self, path: &str) -> Result<BTreeSet<Who>>;
 }
 

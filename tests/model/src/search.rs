@@ -42,7 +42,7 @@ pub struct Findings {
 }
 
 impl Findings {
-    /// Those that were performed and checked.
+    /// The steps that were performed and checked.
     pub fn steps(&self) -> u64 {
         self.counts.values().map(|(done, refused)| done + refused).sum()
     }

@@ -20,7 +20,7 @@ pub trait Site {
     /// Cuts the power of a node, and waits until the cluster works again.
     async fn crash(&self, node: Node) -> Result<()>;
 
-    /// The same for one of two gateways, which stays off for a while.
+    /// Cuts the power of one of two gateways, which stays off for a while.
     async fn kill_gateway(&self, which: usize) -> Result<()>;
 
     async fn list(&self, name: Name) -> Result<Listing>;

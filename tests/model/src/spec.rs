@@ -150,7 +150,7 @@ pub enum Readers {
     All,
     Group(u32),
     Gate(Gate),
-    /// Those whom the upstream Hub has let in.
+    /// The users whom the upstream Hub has let in.
     Admitted(BTreeSet<Who>),
 }
 

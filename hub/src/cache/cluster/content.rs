@@ -53,7 +53,7 @@ impl Content {
         self.files.fsync(&self.handle).await
     }
 
-    /// The same for the complete chunks, while more is appended.
+    /// Makes the complete chunks durable, while more is appended.
     pub(crate) async fn save_chunks(&self) -> Result<()> {
         self.files.save_chunks(&self.handle).await
     }

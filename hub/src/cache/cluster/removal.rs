@@ -35,7 +35,7 @@ pub(crate) const LAST_REMOVAL: &[u8] = b"trusted.hfcache.last-removal";
 /// What a restore needs to know about a commit, because the trash may lose any of its files.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct RemovalNote {
-    /// The same for all commits that go together.
+    /// When the removal began, which is the same for all commits that go together.
     pub(crate) began: Timestamp,
     pub(crate) files: usize,
     pub(crate) refs: Vec<String>,
@@ -82,7 +82,7 @@ impl Store {
         Ok(self.policy().await?.settings().map(|settings| settings.lease()).unwrap_or_default())
     }
 
-    /// Those of the commits that exist. Branches and tags are left to the caller.
+    /// The states of the commits that exist. Branches and tags are left to the caller.
     async fn states(&self, request: &RemovalRequest<'_>) -> Result<BTreeMap<String, CommitState>> {
         let repo = self.repo(request.id);
         let pins = repo.pins().await?;

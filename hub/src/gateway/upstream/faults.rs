@@ -24,7 +24,7 @@ pub struct UpstreamFault {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Subject {
     Host(String),
-    /// That of the site.
+    /// The token of the site.
     Token,
 }
 

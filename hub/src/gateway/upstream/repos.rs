@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 /// Most pages of a list of files.
 const PAGES_MAX: usize = 10_000;
-/// The same if nobody has asked for the list. The Hub's pages have 1,000 entries.
+/// Most pages of a list that nobody has asked for. The Hub's pages have 1,000 entries.
 const SHORT_PAGES_MAX: usize = 4;
 const SHORT_FILES_MAX: usize = 1_000 * SHORT_PAGES_MAX;
 /// What a file needs in a stored list besides its path, and what its sha256 adds.
@@ -92,7 +92,7 @@ impl Upstream {
         self.ask(&self.api(repo, &["auth-check"])).await.map(drop)
     }
 
-    /// The same if the description says that the repository is gated or private.
+    /// Checks the access of this token if the description says that the repository is gated or private.
     pub(crate) async fn check_gate(
         &self,
         repo: &RepoId,

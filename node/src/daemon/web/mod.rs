@@ -17,7 +17,7 @@ use tokio::sync::Mutex;
 
 /// How long all viewers get the same status, so that many of them are no load for the cluster.
 const STATUS_TTL: Duration = Duration::from_secs(1);
-/// The same for the report of space, which looks at all repositories.
+/// How long all viewers get the same report of space, which looks at all repositories.
 const SPACE_TTL: Duration = Duration::from_secs(5);
 
 pub struct Web {

@@ -204,7 +204,7 @@ impl HubConfig {
         Some(format!("{scheme}://{address}"))
     }
 
-    /// The same if their cache is the mount. They need no token then.
+    /// `HF_ENDPOINT` for clients whose cache is the mount. They need no token.
     pub fn mounted_url(&self) -> Option<String> {
         Some(mounted_url(&self.url()?, Some(self.token.as_str()).filter(|token| !token.is_empty())))
     }

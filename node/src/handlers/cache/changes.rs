@@ -32,7 +32,7 @@ pub enum Action {
     },
     /// Make the folder of this commit. This also works in a shared directory.
     MakeFolder(String),
-    /// The same for some of its files, see [`hfcache_hub::folder_name`].
+    /// Make a folder with some files of a commit, see [`hfcache_hub::folder_name`].
     MakeSelection {
         commit: String,
         marks: String,

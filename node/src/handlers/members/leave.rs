@@ -40,7 +40,7 @@ pub struct LeavePlan {
     pub remaining: u64,
     /// The scheme of new data, as "k+m".
     pub scheme_now: String,
-    /// The same after leaving.
+    /// The scheme of new data after leaving.
     pub scheme_after: String,
     /// Shards to move.
     pub shards: u64,

@@ -45,7 +45,7 @@ pub struct Set {
 pub struct Changed {
     /// Files and directories that were checked.
     pub seen: u64,
-    /// Those whose permissions or group changed.
+    /// Files and directories whose permissions or group changed.
     pub opened: u64,
     /// It is a repository of a managed cache.
     #[serde(default, rename = "read_only")]

@@ -20,7 +20,7 @@ use std::path::PathBuf;
 const CHANGES_MAX: usize = 64;
 /// Maximum number of entries to restore with one command, which loads all of them first.
 const RESTORE_MAX: usize = 1_000_000;
-/// The same for ordinary users, who may run several commands.
+/// Most entries that an ordinary user restores at once, because users may run several commands.
 const USER_RESTORE_MAX: usize = 100_000;
 
 /// What `trash restore` has done, or would do.
@@ -72,8 +72,8 @@ impl AdminRequest for Restore {
     const OP: &str = "trash-restore";
     type Reply = Restored;
 
-    /// Their own files, to directories where they could create them, and their repositories in a managed
-    /// cache.
+    /// Users restore their own files, to directories where they could create them, and their repositories in
+    /// a managed cache.
     fn for_user(self, user: &User) -> Result<Self> {
         Ok(Self { user: Some(user.clone()), ..self })
     }

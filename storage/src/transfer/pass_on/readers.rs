@@ -98,7 +98,7 @@ struct Reader {
     /// Its [`CellWindow::requested`] when it asked.
     position: u64,
     domain: usize,
-    /// The same on all holders, and unrelated to the order in which nodes boot or ask.
+    /// A number that is the same on all holders, and unrelated to the order in which nodes boot or ask.
     place: u64,
     /// Steps from the holder.
     depth: u32,
