@@ -57,7 +57,7 @@ pub fn no_serving_replica(raft: &RaftStatus, serving_replicas: &[SocketAddr]) ->
         None => {
             format!(
                 "no storage node responds. Check that this node can reach one of these: {}. {NEW_ADDRESSES}. \
-                 If other machines have replaced them all, stop this node and pass a new token to `hfcache node join`",
+                 If other machines have replaced them all, stop this node and repeat its `hfcache node join` with a new token",
                 list(serving_replicas)
             )
         }

@@ -188,7 +188,7 @@ fn the_last_old_node_names_the_tokens_and_members_that_only_know_it() {
         cluster.node(missed).log_text().contains("hfcache node join")
     });
     cluster.node_mut(missed).stop();
-    let joined = cluster.node(missed).join(&cluster.node(new).token(&[]), &[]);
+    let joined = cluster.node(missed).join(&cluster.node(new).token(&[]), &["--light"]);
     assert!(joined.status.success(), "{joined:?}");
     cluster.node_mut(missed).start();
     MODEL.check(&cluster.path(missed, "model")).expect("read");

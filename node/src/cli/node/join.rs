@@ -84,7 +84,8 @@ impl Join {
         let token = self.token.read()?;
         let seeds: Vec<SocketAddr> = token.seeds.iter().map(|seed| seed.addr).collect();
         let data = self.node.data_dir()?;
-        let (identity, config) = match join_again(&data, &token)? {
+        let known = if self.light { join_again(&data, &token)? } else { None };
+        let (identity, config) = match known {
             Some(member) => member,
             None => {
                 let stores = !self.no_storage && !self.light;
