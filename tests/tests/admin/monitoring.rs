@@ -328,7 +328,7 @@ fn catalogue(cluster: &Cluster) {
         "imported by",
         "config.json",
         "from_pretrained(\"shown/model\")",
-        "<img src=x",
+        "A good model.",
         "In the cache\nall files",
     ] {
         shows(words);
@@ -339,7 +339,7 @@ fn catalogue(cluster: &Cluster) {
         json!([390, null])
     );
     browser.open(&format!("http://{}/catalogue?name=hidden/model", node.hub()));
-    shows("no repository hidden/model");
+    shows("hidden/model is not here yet");
     assert_eq!(browser.console(), [""; 0]);
     node.json(&["rm", "shown/model", "hidden/model", "--yes"]);
 }
