@@ -19,6 +19,7 @@ mod save;
 mod set_id;
 mod write;
 
+pub use coverage::Load;
 pub(crate) use end::Growing;
 pub(crate) use follow::Follower;
 pub(crate) use passthrough::{CopyRecord, KernelCopy, NextOpen, Use, twin_of};

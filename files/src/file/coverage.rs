@@ -1,7 +1,7 @@
 //! Tells programs that load a file from those that read its header, or a few slices.
 
 use super::OpenFile;
-use crate::io::loads::Load;
+use hfcache_base::InodeId;
 use hfcache_base::limits::{MIB, SMALL_COPY_MAX};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -10,6 +10,16 @@ use std::ops::Range;
 const PARTS_MAX: u64 = 1 << 16;
 /// So much is left of a file when its read-ahead begins to run out of work.
 const NEAR_END: u64 = 64 * MIB;
+
+/// What programs on this node do with a large file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Load {
+    MostlyRead(InodeId),
+    /// What is left is on its way, so the link is about to be idle.
+    NearlyRead(InodeId),
+    /// The kernel reads the local copy by itself, so the node will not learn how much.
+    OpenedCopy(InodeId),
+}
 
 /// How much of a file programs have read since it was opened.
 pub(super) enum Coverage {

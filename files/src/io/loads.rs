@@ -1,7 +1,7 @@
 //! Lets the Hub cache fill local copies before programs read them.
 
 use crate::Files;
-use crate::file::Follower;
+use crate::file::{Follower, Load};
 use hfcache_base::{InodeId, Result};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,16 +14,6 @@ const POLL_PAUSE: Duration = Duration::from_millis(25);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// So long after a file is complete, readers get its copy, however far behind that is.
 const PUBLISH_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// What programs on this node do with a large file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Load {
-    MostlyRead(InodeId),
-    /// What is left is on its way, so the link is about to be idle.
-    NearlyRead(InodeId),
-    /// The kernel reads the local copy by itself, so the node will not learn how much.
-    OpenedCopy(InodeId),
-}
 
 impl Files {
     pub fn loads(&self) -> Receiver<Load> {

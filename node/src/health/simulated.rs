@@ -174,7 +174,7 @@ async fn simulate(seed: u64, jobs: &Arc<Jobs>) -> Option<String> {
 #[test]
 fn healthy_means_that_jobs_work() {
     let jobs = Arc::new(Jobs::default());
-    let seeds = std::env::var("HFCACHE_SIM_SEEDS").map_or(2, |seeds| seeds.parse().expect("a number"));
+    let seeds = std::env::var("HFCACHE_SIM_SEEDS").map_or(10, |seeds| seeds.parse().expect("a number"));
     for seed in 1..=seeds {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_time().start_paused(true).build().expect("a runtime");
