@@ -97,9 +97,7 @@ fn advice_about_disks() {
     cluster.grow_to(4);
     let disks = ["a", "b", "c", "d"].map(|name| cluster.lab().dir(name));
     let mount = |disk: &Path| sys::mount_tmpfs(disk, 1 << 30).expect("mount a disk");
-    let unmount = |disk: &Path| {
-        assert!(std::process::Command::new("umount").arg(disk).status().expect("umount").success());
-    };
+    let unmount = |disk: &Path| sys::umount_lazy(disk).expect("unmount a disk");
     disks.iter().for_each(|disk| mount(disk));
     let node = cluster.add_node(&Vec::from_iter(disks.iter().flat_map(|disk| ["--disk", text(disk)])));
     cluster.wait_healthy();
