@@ -122,7 +122,7 @@ impl Acl {
         Self { entries: classes.map(|(tag, shift)| (tag, mode >> shift & 7)).to_vec() }
     }
 
-    /// The same list, but with these permissions for a user, or without an entry for them.
+    /// A copy of this list with these permissions for a user, or without an entry for them.
     #[must_use]
     pub fn with_user(&self, uid: u32, permissions: Option<u32>) -> Self {
         let mut entries = self.entries.clone();
@@ -137,7 +137,7 @@ impl Acl {
         Self { entries }
     }
 
-    /// The same list, but whoever may read may also write.
+    /// A copy of this list in which whoever may read may also write.
     #[must_use]
     pub fn writable_for_readers(&self) -> Self {
         Self { entries: self.entries.iter().map(|(tag, may)| (*tag, may | (may & 4) >> 1)).collect() }

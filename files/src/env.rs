@@ -67,7 +67,7 @@ pub(crate) struct Env {
     pub(crate) prefetches: Mutex<Prefetches<Wanted>>,
     /// Cells that are being written to local files.
     pub(crate) writes: Semaphore,
-    /// Those of them that have a thread.
+    /// Threads that write cells to local files.
     pub(crate) write_threads: Semaphore,
     /// Cells that wait in memory for their reader.
     pub(crate) ready: Semaphore,
@@ -95,7 +95,7 @@ pub(crate) struct Session {
     pub(crate) lost: AtomicBool,
     /// The node is shutting down and reports no changes any more.
     pub(crate) over: AtomicBool,
-    /// That of the last process, or its last changes, were lost a moment ago, see [`crate::Files::resume`].
+    /// The last process has just lost its session or its last changes. See [`crate::Files::resume`].
     pub(crate) is_after_loss: AtomicBool,
 }
 

@@ -160,7 +160,7 @@ impl Files {
         Ok(files)
     }
 
-    /// The same files for a front end without caches, such as the Hub endpoint. The one with caches hears of
+    /// These files for a front end without caches, such as the Hub endpoint. The one with caches hears of
     /// its changes as if another node had made them.
     pub fn uncached(&self) -> Arc<Self> {
         Arc::new(Self {

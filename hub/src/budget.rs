@@ -15,7 +15,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 /// Memory for what a client sends, and for what that becomes.
 const REQUESTS_MAX: usize = 192 << 20;
-/// The same for the large requests of all clients. Small ones never wait for another client.
+/// Memory for the large requests of all clients. Small ones never wait for another client.
 const LARGE_REQUESTS_MAX: usize = 1 << 30;
 const LARGE_REQUEST: usize = 48 << 20;
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(120);

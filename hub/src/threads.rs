@@ -51,7 +51,7 @@ impl EndpointThreads {
         &self.handle
     }
 
-    /// The same service, running on these threads.
+    /// Wraps a service so that it runs on these threads.
     pub fn service(&self, service: Arc<dyn Service>) -> Arc<dyn Service> {
         Arc::new(Moved { service, runtime: self.handle.clone(), calls: Arc::new(Semaphore::new(CALLS_MAX)) })
     }

@@ -10,7 +10,7 @@ pub const STREAMS_PER_PEER_MAX: u32 = limits::CALLS_PER_PEER_MAX as u32 + 16;
 pub const STREAMS_AT_FIRST: u32 = 32;
 /// Closes connections on which nothing arrived for this long; their calls fail.
 pub const CONNECTION_IDLE: Duration = Duration::from_millis(1_600);
-/// The same if one end is a light member. Thousands of them would otherwise connect again whenever a replica
+/// The idle limit if one end is a light member. Thousands would otherwise connect again whenever a replica
 /// is briefly overloaded.
 pub const LIGHT_CONNECTION_IDLE: Duration = limits::SESSION_LEASE;
 /// How long an attempt to connect goes on, also after its callers have given up. To begin again would

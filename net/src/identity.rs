@@ -163,7 +163,7 @@ impl Identity {
         self.generation
     }
 
-    /// The same node in another generation.
+    /// The identity of this node in another generation.
     #[must_use]
     pub fn in_generation(self, generation: u64) -> Self {
         Self { generation, ..self }

@@ -146,7 +146,7 @@ pub async fn request_join(token: &JoinToken, request: &JoinRequest, key: &NodeKe
     ask_seeds(token, &wire::encode(&message(token, request)), key, 0).await
 }
 
-/// The same for a light member. Hundreds of them may boot at once, so each starts with another seed, and
+/// Asks to join as a light member. Hundreds of them may boot at once, so each starts with another seed, and
 /// tries for a while.
 pub async fn request_light_join(
     token: &JoinToken,

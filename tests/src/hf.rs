@@ -174,7 +174,7 @@ impl Client {
         }
     }
 
-    /// The same client in offline mode.
+    /// This client in offline mode.
     pub fn offline(&self) -> Self {
         Self { offline: true, ..self.clone() }
     }
@@ -183,7 +183,7 @@ impl Client {
         Self { token: Some(token.into()), ..self.clone() }
     }
 
-    /// The same client, started by a command like `setpriv` or `unshare`.
+    /// This client, started by a command like `setpriv` or `unshare`.
     pub fn run_by(&self, prefix: &[&str]) -> Self {
         Self { prefix: prefix.iter().map(|&p| p.to_owned()).collect(), ..self.clone() }
     }

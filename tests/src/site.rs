@@ -124,7 +124,7 @@ pub struct Login<'a> {
 }
 
 impl Login<'_> {
-    /// The same shell after a command.
+    /// This shell after a command.
     pub fn after(&self, command: &str) -> Self {
         Self { profile: format!("{}\n{command}", self.profile), ..self.clone() }
     }

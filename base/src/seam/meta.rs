@@ -314,7 +314,7 @@ impl<'a> dyn Meta + 'a {
     /// Reads the newest state, and waits until every node shows what was read.
     ///
     /// # Errors
-    /// Those of `read`; [`Kind::Unavailable`] without a quorum; [`Kind::Fenced`] if the session has ended.
+    /// The errors of `read`; [`Kind::Unavailable`] without a quorum; [`Kind::Fenced`] if the session has ended.
     pub async fn read<T>(&self, deadline: Duration, read: impl Fn(&dyn View) -> Result<T>) -> Result<T> {
         self.read_point(deadline).await?;
         loop {

@@ -12,7 +12,7 @@ pub fn value<T: Versioned>(bytes: &[u8]) -> Option<T> {
     Some(value)
 }
 
-/// The same without a result, for [`one_of`].
+/// Like [`value`], but without a result, for [`one_of`].
 pub fn check<T: Versioned>(bytes: &[u8]) {
     let _ = value::<T>(bytes);
 }

@@ -109,7 +109,7 @@ fn is_same(entry: &RepoEntry<'_>, new: &Tree, old: &Tree) -> bool {
     }
 }
 
-/// Those that were opened in this cluster. They are open until their branch is deleted.
+/// The pull requests that were opened in this cluster. They are open until their branch is deleted.
 pub(super) async fn pull_requests(repo: &HeldRepo, query: &Query) -> Result<Value, ApiError> {
     let mut found = Vec::new();
     if query.get("type") != Some("discussion") && query.get("status") != Some("closed") {

@@ -118,7 +118,7 @@ fn can_use_xet(head: &Parts) -> bool {
     is_direct && Mounted::of(head).is_none() && version() >= Some(XET_SINCE)
 }
 
-/// The same content as chunks of a xorb.
+/// Turns content into the chunks of a xorb.
 fn framed(mut content: Pieces, mut framer: Framer) -> Pieces {
     Pieces::produce(async move |sender| {
         while let Some(next) = content.next().await {

@@ -156,22 +156,22 @@ impl Upstream {
         })
     }
 
-    /// The same Hub, for one piece of work of a user.
+    /// A client of this Hub for one piece of work of a user.
     pub(crate) fn for_user(&self, uid: Uid, user_token: Option<Token>) -> Self {
         Self { uid, user_token, stall: Arc::default(), ..self.clone() }
     }
 
-    /// The same Hub, for a file that nobody waits for yet.
+    /// A client of this Hub for a file that nobody waits for yet.
     pub(crate) fn for_read_ahead(&self) -> Self {
         Self { window: self.window.for_read_ahead(), ..self.clone() }
     }
 
-    /// The same Hub, as the site sees it.
+    /// A client that sees this Hub as the site does.
     pub(crate) fn as_site(&self) -> Self {
         Self { user_token: None, may_ask_as_site: true, ..self.clone() }
     }
 
-    /// The same Hub, as the user alone sees it. `None` if they have no token.
+    /// A client that sees this Hub as the user alone does. `None` if they have no token.
     pub(crate) fn as_user(&self) -> Option<Self> {
         self.user_token.is_some().then(|| Self { may_ask_as_site: false, ..self.clone() })
     }

@@ -58,7 +58,7 @@ pub(crate) struct RequestContext<'a> {
 }
 
 impl RequestContext<'_> {
-    /// Their own token for the other Hub.
+    /// The client's own token for the upstream Hub.
     pub(crate) fn token(&self) -> Option<Token> {
         bearer(self.head).filter(|_| !Connection::of(self.head).has_token).and_then(Token::new)
     }

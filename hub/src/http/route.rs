@@ -251,7 +251,7 @@ impl Query {
         Self::limited(known.map(|(name, value)| (name.into_owned(), value.into_owned())))
     }
 
-    /// The same from a JSON object.
+    /// Reads the parameters from a JSON object.
     pub(crate) fn from_json(json: &[u8]) -> Result<Self, ApiError> {
         let object: Value = parse_json(json).map_err(ApiError::unparsed)?;
         let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
@@ -282,7 +282,7 @@ impl Query {
         self.get(name).is_some_and(|value| matches!(value, "true" | "True" | "1"))
     }
 
-    /// The same query for another page.
+    /// This query with the cursor of another page.
     pub(crate) fn with_cursor(&self, cursor: usize) -> String {
         let others = self.0.iter().filter(|(key, _)| key != "cursor");
         form_urlencoded::Serializer::new(String::new())

@@ -125,7 +125,7 @@ impl TransferToken {
         [(CAS_URL, self.url(head)), (ACCESS_TOKEN, "hfcache".into()), (EXPIRATION, expires.to_string())]
     }
 
-    /// The same as the answer to a client.
+    /// The response that tells a Xet client this address.
     pub(crate) fn for_xet(&self, head: &Parts) -> Response<HubBody> {
         let access = self.xet_access(head);
         let [(_, url), (_, token), (_, expires)] = &access;

@@ -17,7 +17,7 @@ pub(crate) struct UpdateBlocker {
 }
 
 /// The files of the new commit that must be here first. `held` are the paths that the old commit has here.
-/// Those in `refused` only count if jobs would fail without them.
+/// Files in `refused` only count if jobs would fail without them.
 pub(crate) fn needed<'a>(
     old: Option<&Tree>,
     held: &BTreeSet<String>,

@@ -16,7 +16,7 @@ fn split_at_number(path: &str, end: usize) -> Option<((&str, &str), usize)> {
     Some(((before, after), stem[before.len()..].parse().ok()?))
 }
 
-/// The same for the number of a shard.
+/// What is before and after the number of a shard in its path, and that number.
 fn split(path: &str) -> Option<((&str, &str), usize)> {
     let name = split_last(path).1;
     let counted = name.rfind(OF);

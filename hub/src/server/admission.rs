@@ -26,7 +26,7 @@ pub(crate) enum Gate {
     Local(Option<String>),
     /// Only this machine can connect, and browsers cannot.
     Unix,
-    /// The same, and nobody may change anything.
+    /// Like [`Self::Unix`], but nobody may change anything.
     ReadOnly,
 }
 

@@ -155,7 +155,7 @@ impl RepoInventory {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Inventory {
     pub(super) repos: Vec<RepoInventory>,
-    /// That of all files of the cluster. It stands for that of the trash, too.
+    /// What compression saves on all files of the cluster. It is assumed for the trash, too.
     pub(super) saving: Saving,
     /// As stored.
     pub(super) trash: u64,

@@ -87,7 +87,7 @@ impl Plan<'_> {
 pub(crate) struct Framer {
     /// Bytes that have not arrived yet.
     left: u64,
-    /// Those of the chunk that has begun.
+    /// Bytes that the current chunk still lacks.
     open: u64,
 }
 

@@ -72,7 +72,7 @@ pub(crate) fn parse(shard: &[u8]) -> Option<Vec<ShardFile>> {
     }
 }
 
-/// The same parts, where neighbours in a xorb are one.
+/// Merges parts that are neighbours in a xorb.
 fn joined(parts: impl Iterator<Item = FilePart>) -> Vec<FilePart> {
     let mut all: Vec<FilePart> = Vec::new();
     for part in parts {

@@ -34,7 +34,7 @@ impl GossipKeys {
         is_new
     }
 
-    /// Those with which datagrams may be encrypted.
+    /// The keys with which datagrams may be encrypted.
     pub(crate) fn accepted(&self) -> impl Iterator<Item = [u8; 32]> {
         let keys = self.0.lock();
         let previous = keys.previous.filter(|(_, replaced)| replaced.elapsed() < OLD_GOSSIP_KEY);

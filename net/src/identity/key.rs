@@ -85,7 +85,7 @@ impl NodeKey {
         self.hash
     }
 
-    /// The same as text.
+    /// The hash of the public key, as text.
     pub fn fingerprint(&self) -> String {
         HEXLOWER.encode(&self.hash)
     }

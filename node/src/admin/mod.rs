@@ -40,7 +40,7 @@ pub trait AdminRequest: Serialize + DeserializeOwned + Send + 'static {
     const TAKES_LONG: bool = false;
     type Reply: Serialize + DeserializeOwned + Send;
 
-    /// The same request for an ordinary user, restricted to what they may see and change. Unless this is
+    /// Restricts this request to what an ordinary user may see and change. Unless this is
     /// implemented, only root and the user who runs the node may make the request.
     fn for_user(self, _user: &User) -> Result<Self> {
         let reason = "only root may do this. Use sudo, or ask an administrator of this machine";

@@ -34,7 +34,7 @@ fn data_directory() -> impl TypedValueParser<Value = PathBuf> {
     })
 }
 
-/// The same option, for commands that use the cache or the Hub endpoint of a node.
+/// The option `--data` of commands that use the cache or the Hub endpoint of a node.
 #[derive(Clone, Debug, Args)]
 pub struct NodeChoice {
     /// Data directory or mount point of the node [default: that of the running node]

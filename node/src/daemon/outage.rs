@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// How long a starting node waits for a majority before it mounts without one.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The same if programs wait for it. Their session lasts for ten seconds.
+/// How long a starting node waits for a majority if programs use its mount. Their session lasts ten seconds.
 const TIMEOUT_WITH_MOUNT: Duration = Duration::from_secs(12);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -22,7 +22,7 @@ pub struct Destination {
     pub directory: InodeId,
     /// How many directories to compare, from this one upwards. Those above them were chosen by the user.
     pub levels: usize,
-    /// The same command has restored the directory.
+    /// Whether the running command has restored the directory.
     pub is_restored: bool,
 }
 

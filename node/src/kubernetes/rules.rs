@@ -17,7 +17,7 @@ const NAMESPACE: &str = "{namespace}";
 #[serde(default, deny_unknown_fields)]
 struct Rule {
     namespaces: Vec<String>,
-    /// Those that all users of the cluster may read.
+    /// Repositories that may be used if all users of the cluster may read them.
     repos: Vec<String>,
     /// Also those that only some may.
     private: Vec<String>,

@@ -47,7 +47,7 @@ impl MountPaths {
         })
     }
 
-    /// The same for an ordinary user, who must have permission to see it. A directory must be readable.
+    /// Finds a path for an ordinary user, who must have permission to see it. A directory must be readable.
     pub fn find_for(&self, view: &dyn View, path: &Path, user: Option<&User>) -> Result<Attr> {
         let Some(user) = user else { return self.find(view, path) };
         let found = self.look_up_for(view, &self.names(path)?, user).and_then(|attr| {

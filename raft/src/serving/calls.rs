@@ -29,7 +29,7 @@ pub enum ReplicaCall {
     Query { query: Query, is_exact: bool },
     /// Ends the delegations of these directories. Returns an index at which they have ended.
     Recall(BTreeSet<InodeId>),
-    /// The same for the directories that an operation needs. Only programs before version 11 ask this.
+    /// Ends the delegations that an operation needs. Only programs before version 11 ask this.
     RecallFor(Op),
     /// See [`hfcache_base::seam::Meta::catch_up`]. Returns an index that shows the decisions.
     CatchUp,

@@ -46,7 +46,7 @@ pub(super) const fn addressee(change: &Change) -> Option<SessionId> {
 pub(super) struct DeciderNews {
     changes_rules: bool,
     addressees: BTreeSet<SessionId>,
-    /// Those whose commands have changed names or attributes.
+    /// The sessions whose commands have changed names or attributes.
     authors: BTreeSet<SessionId>,
 }
 

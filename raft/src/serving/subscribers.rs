@@ -26,7 +26,7 @@ use tokio::sync::watch;
 
 /// A member that is further behind has to start again with an empty cache.
 const DUE_BYTES_MAX: usize = 16 << 20;
-/// So does one that claims to cache more inodes.
+/// A member that claims to cache more inodes has to start again with an empty cache.
 const INODES_MAX: usize = 1 << 20;
 /// Most tickets of one node. Those of its earlier processes expire.
 const TICKETS_MAX: usize = 8;

@@ -19,7 +19,7 @@ pub enum Condition {
     TooFewNodes,
     /// It has too many data shards for this cluster, and is encoded again.
     Outdated,
-    /// The same, and until then it may not survive the loss of one node.
+    /// It is encoded again, and until then it may not survive the loss of one node.
     Fragile,
     /// It can be read, but an assigned node lacks its shard.
     Incomplete,

@@ -42,7 +42,7 @@ pub fn read_up_to(file: &File, offset: u64, len: usize) -> Option<io::Result<Byt
     Some(Ok(buffer.into_bytes()))
 }
 
-/// The same file for direct I/O, if the file system supports that.
+/// Opens a file again for direct I/O, if the file system supports that.
 fn reopen(file: &File, write: bool) -> Option<File> {
     // Use the descriptor, because the name may refer to another file by now.
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());

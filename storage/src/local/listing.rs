@@ -112,7 +112,7 @@ impl LocalShards {
         self.listing.all.wait().await;
     }
 
-    /// The same for callers that cannot wait long.
+    /// Like [`Self::until_listed`], for callers that cannot wait long.
     pub async fn listed_soon(&self) -> Result<()> {
         tokio::select! {
             biased;

@@ -136,7 +136,7 @@ impl Upkeep {
         Ok(())
     }
 
-    /// Those of these shards that can be deleted. Others without a file are remembered for the next slice,
+    /// Picks the shards that can be deleted. Others without a file are remembered for the next slice,
     /// because it may take days until a pass comes by again.
     fn garbage(
         &self,

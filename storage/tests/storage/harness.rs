@@ -226,7 +226,7 @@ impl Cluster {
         self.commit_all(at, &[chunk]);
     }
 
-    /// The same for several chunks of one length. The file belongs to the first one.
+    /// Commits several chunks of one length. The file belongs to the first one.
     pub fn commit_all(&self, at: u64, chunks: &[ChunkRef]) {
         let parent = InodeId::ROOT;
         let name = chunks[0].id.to_string().into_bytes();

@@ -44,7 +44,7 @@ fn golden(file: &'static str, name: &'static str) -> impl Iterator<Item = Vec<u8
     found.filter_map(|(_, value)| HEXLOWER.decode(value.as_bytes()).ok())
 }
 
-/// The same values for each of the first types of a target with several.
+/// Repeats the values for each of the first types of a target with several.
 fn for_types(types: u8, values: impl Iterator<Item = Vec<u8>>) -> Vec<Vec<u8>> {
     values.flat_map(|value| (0..types).map(move |kind| [&[kind], value.as_slice()].concat())).collect()
 }

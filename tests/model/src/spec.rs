@@ -51,7 +51,7 @@ pub enum Promise {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Violation {
     pub promise: Promise,
-    /// The same words for each case of a kind.
+    /// The broken rule, in words that all cases of a kind share.
     pub rule: String,
     pub details: String,
 }

@@ -20,7 +20,7 @@ pub type Outcomes = BTreeMap<String, Outcome>;
 pub struct Verdict {
     /// Cases that pass on ext4.
     pub native: usize,
-    /// Those of them that pass on the mount.
+    /// How many of the cases that pass on the reference also pass on the mount.
     pub mount: usize,
     /// Excluded cases that did not pass on the mount.
     pub excluded: usize,

@@ -42,7 +42,7 @@ impl Authority {
         self.issue_for(name, &format!("IP:{address}"))
     }
 
-    /// The same for names such as `DNS:one,DNS:other`.
+    /// Issues a certificate for names such as `DNS:one,DNS:other`.
     pub fn issue_for(&self, name: &str, names: &str) -> Certificate {
         let file = |extension| self.dir.join("authority").with_extension(extension).display().to_string();
         let names = format!("subjectAltName={names}");

@@ -84,7 +84,7 @@ pub fn detach_below(root: &Path) {
     }
 }
 
-/// The same command, in a mount namespace where `at` shows `from`: nodes on real machines all mount at the
+/// Puts a command into a mount namespace where `at` shows `from`: nodes on real machines all mount at the
 /// same path.
 pub fn with_bind(from: &Path, at: &Path, command: &Command) -> Command {
     let mut bound = Command::new("unshare");

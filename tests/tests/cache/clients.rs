@@ -84,7 +84,7 @@ impl Users {
         self.at_home(node, command)
     }
 
-    /// The same with a dataset from the Hub, online or offline.
+    /// Loads a dataset from the Hub, online or offline.
     fn of_hub(&self, node: usize, online: bool) -> Value {
         let mut command = hf::script(Pins::Data, "data_user.py");
         command.args([ROWS, "use", "hub"]);

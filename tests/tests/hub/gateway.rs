@@ -321,7 +321,7 @@ fn who_may_use_a_gated_repository_there_may_do_so_here(world: &World) {
     assert!(!log.contains("hf_alice") && !log.contains("hf_bob"), "tokens are never logged");
 }
 
-/// Those whom it admits get the new commit.
+/// The users whom the Hub admits get the new commit.
 fn what_the_hub_restricts_is_closed(world: &World) {
     require!(Root);
     let path = |revision: &str| format!("/acme/opened/resolve/{revision}/config.json");

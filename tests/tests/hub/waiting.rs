@@ -17,7 +17,7 @@ const LARGE: u64 = 9 << 20;
 /// More files than a gateway downloads at a time.
 const MANY: u64 = 70;
 
-/// Those whose name begins with `large` need several ranges.
+/// Models whose name begins with `large` need several ranges.
 fn model(name: &str) -> [(&'static str, Pattern); 2] {
     let seed = name.bytes().fold(0_u64, |seed, byte| seed.wrapping_mul(31).wrapping_add(byte.into()));
     let size = if name.starts_with("large") { LARGE } else { 100_000 };

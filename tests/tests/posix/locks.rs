@@ -189,7 +189,7 @@ fn fcntl_closes_release(three: &Three, name: &str) {
     b.ok("range f write 0 0");
 }
 
-/// The same for a read-only descriptor, on a file without earlier record locks and on one with some.
+/// Record locks through a read-only descriptor, on a file without earlier ones and on one with some.
 fn fcntl_through_a_reader(three: &Three, name: &str) {
     let (mut a, mut b) = two(three, name);
     for _ in 0..2 {

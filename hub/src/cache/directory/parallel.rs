@@ -14,7 +14,7 @@ pub(crate) fn each<T: Sync, R: Send>(items: &[T], work: impl Fn(&T) -> R + Sync)
     each_on(processors.clamp(THREADS_MIN, THREADS_MAX), items, work)
 }
 
-/// The same with a number of threads.
+/// Like [`each`], with a given number of threads.
 pub(crate) fn each_on<T: Sync, R: Send>(
     threads: usize,
     items: &[T],

@@ -113,7 +113,7 @@ impl Upstream {
         }
     }
 
-    /// The same Hub, with the one token that may download from a repository. Others get its hashes masked.
+    /// A client with the one token that may download from a repository. Others get its hashes masked.
     pub(crate) async fn with_access(
         &self,
         repo: &RepoId,

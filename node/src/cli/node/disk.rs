@@ -72,7 +72,7 @@ impl DiskCommand {
     }
 }
 
-/// The same path for each way to write it.
+/// Gives all spellings of a path one form.
 fn normalize(dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(absolute(dir)?.components().collect())
 }

@@ -44,7 +44,7 @@ struct Spec {
     labels: BTreeMap<String, String>,
     #[serde(rename = "allFormats")]
     all_formats: Option<bool>,
-    /// Those of a volume.
+    /// The attributes that a volume has, too.
     #[serde(flatten)]
     attributes: BTreeMap<String, String>,
 }

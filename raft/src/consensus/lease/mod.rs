@@ -215,7 +215,7 @@ impl<K: Copy + Ord> Silence<K> {
         true
     }
 
-    /// Those that have been silent for at least this long.
+    /// The keys of all that have been silent for at least this long.
     pub fn silent(&self, at_least: Duration, now: MonotonicTime) -> impl Iterator<Item = K> {
         self.heard.iter().filter(move |(_, heard)| now.since(**heard) >= at_least).map(|(one, _)| *one)
     }

@@ -33,7 +33,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 /// How often to check whether the cluster map has the version that this program supports.
 const SUPPORTS_INTERVAL: Duration = Duration::from_secs(1);
-/// The same after it had it.
+/// How often to check that the cluster map still has the version that this program supports.
 const KNOWN_INTERVAL: Duration = Duration::from_secs(10);
 /// Most reads waiting for a read index; more wait outside the queue.
 const READS_WAITING_MAX: usize = 4_096;

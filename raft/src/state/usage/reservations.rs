@@ -25,7 +25,7 @@ fn with_directory(dir: InodeId, reservation: &[u8]) -> Vec<u8> {
 }
 
 impl Executor<'_> {
-    /// Those whose keys start like this.
+    /// The reservations whose keys have this prefix.
     fn reservations(&self, prefix: &[u8]) -> Result<Vec<ReservationRecord>> {
         let mut found = Vec::new();
         record::scan_prefix(&*self.txn, Table::Reservation, prefix, &mut |_, value| {

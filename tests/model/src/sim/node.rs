@@ -40,7 +40,7 @@ pub struct Parts {
     pub observer: Observer,
 }
 
-/// The same doors, with files of their own and without leases or gateways, so that looking changes nothing.
+/// Doors with files of their own. They record no use and have no gateway, so that looking changes nothing.
 pub struct Observer {
     pub hub: Arc<Hub>,
     pub mount: Mount,

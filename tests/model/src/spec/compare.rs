@@ -45,7 +45,7 @@ impl Model {
         next
     }
 
-    /// The same state, in which this name leads to no other.
+    /// A copy of this state in which this name leads to no other.
     pub fn without_link(&self, name: Name) -> Self {
         let mut next = self.clone();
         next.repo_mut(name).moved_to = None;
