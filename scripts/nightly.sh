@@ -259,7 +259,7 @@ run() {
       export HFCACHE_PREVIOUS HFCACHE_VERSION_9 HFCACHE_VERSION_8 HFCACHE_VERSION_7 HFCACHE_FORMAT_2
       build_tests jq rsync
       marked upgrades
-      # Its nodes take no leases.
+      # Its nodes record no uses.
       HFCACHE_PREVIOUS=$HFCACHE_VERSION_9 run_tests --include-ignored nodes_of_both_releases shows_its_version
       for older in "$HFCACHE_VERSION_9" "$HFCACHE_VERSION_8"; do
         HFCACHE_PREVIOUS=$older run_tests "${UPGRADES[@]}"

@@ -89,7 +89,7 @@ features! {
         /// nodes must have views before one offers them.
         Views,
         /// All nodes take leases on the repositories that they use, instead of only leaving access times.
-        Leases,
+        LastUses,
         /// A gateway reserves room before a download, instead of evicting after one has found the cache full.
         SpaceReservations,
         /// Gateways check whether a commit could be downloaded again.

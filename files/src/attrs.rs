@@ -9,7 +9,7 @@ use crate::cache::{Entry, FoundName};
 use crate::env::Lease;
 use hfcache_base::limits::FILE_SIZE_MAX;
 use hfcache_base::meta::{Attr, Op, Quota, SetAttr, Share, Subject};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Kind, Result};
 
 /// How long a light member waits for the quotas. Health checks use `statfs`, so it must not hang.
@@ -28,7 +28,7 @@ pub struct StatFs {
 
 impl Files {
     pub async fn attr(&self, ino: InodeId) -> Result<Entry> {
-        let read = |view: &dyn View, lease| Ok(self.lasting_entry(view, view.attr(ino)?, &lease, None));
+        let read = |view: &dyn MetaView, lease| Ok(self.lasting_entry(view, view.attr(ino)?, &lease, None));
         self.view_for_load(ino, None, read).await
     }
 

@@ -17,7 +17,7 @@ use crate::open::table::Table;
 use front::{Front, FrontCache};
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,7 @@ pub(crate) struct FoundName<'a> {
 
 impl<'a> FoundName<'a> {
     /// `attr` was found by this name.
-    pub(crate) fn new(view: &dyn View, attr: &Attr, dir: InodeId, name: &'a [u8]) -> Self {
+    pub(crate) fn new(view: &dyn MetaView, attr: &Attr, dir: InodeId, name: &'a [u8]) -> Self {
         let is_own = attr.kind == FileKind::Directory && view.is_delegated_here(attr.ino);
         Self { dir, name, is_own }
     }

@@ -13,7 +13,7 @@ use crate::committed::write_throttle::WriteThrottle;
 use crate::traffic::TrafficCounters;
 use hfcache_base::limits::{CELL, CHUNK_TARGET, Tuning, WRITER_CHUNKS_IN_FLIGHT};
 use hfcache_base::meta::{Attr, Op, Reply, SetAttr};
-use hfcache_base::seam::{Chunks, Clock, Meta, MonotonicTime, View};
+use hfcache_base::seam::{Chunks, Clock, Meta, MetaView, MonotonicTime};
 use hfcache_base::{ChunkId, Error, HandoverLog, InodeId, Kind, Result};
 use outage::Outage;
 use overload::OVERLOAD_MAX;
@@ -180,7 +180,10 @@ impl Env {
 
     /// Reads the namespace if the lease allows it without asking the cluster, and the result may be returned
     /// at once.
-    pub(crate) fn view_now<T>(&self, read: impl FnOnce(&dyn View, Lease) -> Result<T>) -> Option<Result<T>> {
+    pub(crate) fn view_now<T>(
+        &self,
+        read: impl FnOnce(&dyn MetaView, Lease) -> Result<T>,
+    ) -> Option<Result<T>> {
         let seen = Some(self.seen()).filter(|_| !self.outage.is_starting())?;
         self.meta.read_now(|view, until| read(view, Lease { until: Some(until), seen }))
     }
@@ -191,7 +194,7 @@ impl Env {
     /// Also waits while this node is cut off. If nobody could end its session meanwhile, because the whole
     /// network was down, its programs continue as if nothing had happened. An error would kill those that
     /// read mapped files.
-    pub(crate) async fn view<T>(&self, read: impl Fn(&dyn View, Lease) -> Result<T>) -> Result<T> {
+    pub(crate) async fn view<T>(&self, read: impl Fn(&dyn MetaView, Lease) -> Result<T>) -> Result<T> {
         if let Some(result) = self.view_now(&read) {
             return result;
         }

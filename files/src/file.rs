@@ -34,7 +34,7 @@ use crate::dirty::{Dirty, Recovered};
 use crate::env::{Env, puts_per_file};
 use crate::locks::owners::LockOwners;
 use hfcache_base::meta::{Attr, Content, Timestamp};
-use hfcache_base::seam::{MonotonicTime, View};
+use hfcache_base::seam::{MetaView, MonotonicTime};
 use hfcache_base::{InodeId, Kind, Result};
 use link::Link;
 use parking_lot::Mutex;
@@ -225,7 +225,7 @@ impl OpenFile {
     }
 
     /// The committed content, if it differs from the cached one.
-    fn newer(&self, view: &dyn View) -> Result<Option<Arc<Committed>>> {
+    fn newer(&self, view: &dyn MetaView) -> Result<Option<Arc<Committed>>> {
         let known = self.committed().version();
         if view.attr(self.ino)?.data_version == known {
             return Ok(None);

@@ -5,7 +5,7 @@ use crate::env::Lease;
 use crate::{Caller, Files};
 use hfcache_base::limits::{NAME_MAX, READDIR_PAGE};
 use hfcache_base::meta::{Attr, FileKind, NewNode, Op, RenameMode, Reply};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Kind, Result};
 use std::sync::Arc;
 
@@ -168,7 +168,7 @@ impl Files {
 
     fn list(
         &self,
-        view: &dyn View,
+        view: &dyn MetaView,
         dir: InodeId,
         cookie: u64,
         limit: usize,

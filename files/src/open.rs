@@ -13,7 +13,7 @@ use crate::handle::{Handle, OpenMode};
 use crate::locks::owners::OF_LAST_PROCESS;
 use crate::{Caller, Files, FrontCache};
 use hfcache_base::meta::{Attr, FileKind, Lock, LockKind, NewNode, Op, Reply, SetAttr, SetTime};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -104,7 +104,7 @@ impl Files {
     }
 
     async fn begin_open(self: &Arc<Self>, ino: InodeId, mode: OpenMode) -> Result<Opening<'_>> {
-        let find = |view: &dyn View, lease| self.find(view, ino, mode, lease);
+        let find = |view: &dyn MetaView, lease| self.find(view, ino, mode, lease);
         let writes = mode.write || mode.truncate;
         let found =
             if writes { self.env.view(find).await? } else { self.view_for_load(ino, None, find).await? };
@@ -112,7 +112,7 @@ impl Files {
     }
 
     /// The content as of this view.
-    fn find(&self, view: &dyn View, ino: InodeId, mode: OpenMode, lease: Lease) -> Result<Found> {
+    fn find(&self, view: &dyn MetaView, ino: InodeId, mode: OpenMode, lease: Lease) -> Result<Found> {
         let attr = view.attr(ino)?;
         match attr.kind {
             FileKind::File => {}

@@ -20,7 +20,7 @@ mod rights;
 use crate::request::{Answer, Call, FileSystem, Opened, Reply, Request};
 use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{FileKind, XattrSpace};
-use hfcache_base::seam::{LocalFile, Meta, View};
+use hfcache_base::seam::{LocalFile, Meta, MetaView};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, FrontCache, Row};
 pub use ids::{IdMap, Ids, Squash};
@@ -112,7 +112,7 @@ impl Export {
         let names = request.call.returns_names();
         let mut may_cache_names = true;
         if squashed || names && self.ids.squashes() {
-            let check = |view: &dyn View| {
+            let check = |view: &dyn MetaView| {
                 let checked = if squashed { rights::check(view, who, &request)? } else { None };
                 Ok((checked, !names || self.is_searchable(view, request.ino)))
             };
@@ -137,7 +137,7 @@ impl Export {
     }
 
     /// Reads the state from which a request will be answered. An outage may begin while it waits.
-    async fn read_for<T>(&self, request: &Request, read: impl Fn(&dyn View) -> Result<T>) -> Result<T> {
+    async fn read_for<T>(&self, request: &Request, read: impl Fn(&dyn MetaView) -> Result<T>) -> Result<T> {
         // A light member with a slow replica needs several round trips for one attempt.
         let gets_replies = || self.meta.status().replica_has_quorum;
         let mut seconds = 0;
@@ -191,7 +191,7 @@ impl Export {
 
     /// Whether the kernel may cache names in a directory. It uses them without asking, even for callers who
     /// may not search the directory.
-    fn is_searchable(&self, view: &dyn View, dir: InodeId) -> bool {
+    fn is_searchable(&self, view: &dyn MetaView, dir: InodeId) -> bool {
         // A kernel that checks no permissions would not notice that the directory is delegated to another
         // node.
         self.ids.squash != Squash::All

@@ -42,7 +42,7 @@ use crate::request::{Answer, Call, FileSystem, Reply, Request};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::views::{BY_NAME, CALLER, FIRST_INODE, Published, view_owner};
-use hfcache_base::seam::{Clock, Meta, View};
+use hfcache_base::seam::{Clock, Meta, MetaView};
 use hfcache_base::{HandoverLog, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Files, FrontCache};
 use nodes::{Backing, Node, Nodes};
@@ -314,7 +314,7 @@ impl UserViews {
         if attr.kind != FileKind::File || attr.nlink < 2 || attr.uid != ids.users.shown(0, ids.anon.uid) {
             return;
         }
-        let look = |view: &dyn View| Ok(published.is_managed(view, attr.ino));
+        let look = |state: &dyn MetaView| Ok(published.is_managed(state, attr.ino));
         let is_managed = if files.is_in_outage() {
             look(meta.read_stale().as_ref())
         } else {

@@ -2,7 +2,6 @@
 
 mod continued;
 mod files;
-mod gated;
 mod history;
 pub(crate) mod info;
 mod large;
@@ -16,6 +15,7 @@ mod resolve;
 mod space;
 mod unlisted;
 mod unsupported;
+mod upstream_access;
 mod waiting;
 mod wanted;
 
@@ -29,7 +29,7 @@ use crate::gateway::error::Cause;
 use crate::gateway::message::{RepoList, Requester};
 use crate::gateway::retry::DOWNLOAD_TIMEOUT;
 use crate::gateway::updates::Updates;
-use crate::gateway::{Asker, Gateways};
+use crate::gateway::{Asker, GatewayClient};
 use crate::http::connection::{Connection, RequestContext};
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
@@ -88,7 +88,7 @@ pub struct HubOptions {
     /// Users create repositories below their own names.
     pub accounts: Arc<dyn AccountNames>,
     /// Downloads what is missing.
-    pub gateways: Option<Arc<Gateways>>,
+    pub gateways: Option<Arc<GatewayClient>>,
     /// Keeps what is asked for, and makes space for what comes.
     pub space: Option<Arc<CacheSpace>>,
     /// How long a branch is valid before a gateway checks it again.

@@ -2,8 +2,20 @@
 //! huggingface.co, and download from it into the cache. Every node asks them for what is missing, also a
 //! gateway itself.
 //!
-//! This module asks them, through `router`; `service` answers there. All of them report an [`error`] of one
-//! type, and [`retry`] says who repeats what.
+//! A request for a missing file takes these steps:
+//!
+//! 1. The endpoint on the job's node calls the [`GatewayClient`]. Its `router` chooses a gateway, and sends
+//!    it a [`message`].
+//! 2. There, [`service`] answers. `commits` asks the [`upstream`] Hub what the revision means, and stores the
+//!    list of its files. `access` decides who may read them.
+//! 3. The endpoint now knows the hash of the file, and asks for its content. All requests for one file share
+//!    one [`fetch`], which lasts as long as a client shows [`interest`].
+//! 4. `download` reserves space, writes the ranges that [`pieces`] brings, and checks the hash. Only then
+//!    does the file get its name.
+//! 5. A job that reads from the mount waits until then. Other clients get the bytes as they arrive, through
+//!    the [`relay`].
+//!
+//! All steps report an [`error`] of one type, and [`retry`] says who repeats what.
 
 mod access;
 mod behind;
@@ -76,7 +88,7 @@ type Fetching = BoxFuture<'static, Result<Arrival, DownloadError>>;
 type FetchKey = (Requester, Vec<u8>);
 
 /// Asks the gateways of the cluster.
-pub struct Gateways {
+pub struct GatewayClient {
     router: Router,
     pub(crate) clock: Arc<dyn Clock>,
     /// What was found out about revisions a moment ago.
@@ -136,7 +148,7 @@ impl Arrival {
     }
 }
 
-impl Gateways {
+impl GatewayClient {
     pub fn new(net: Arc<dyn Net>, meta: Arc<dyn Meta>, clock: Arc<dyn Clock>, cache: &ClusterCache) -> Self {
         Self {
             router: Router::new(net, meta, Arc::clone(&clock), cache.requests.clone()),
@@ -384,7 +396,7 @@ impl Gateways {
     ) -> Result<(), DownloadError> {
         let mut storing = Retry::new(&self.clock, Retried::Storing);
         loop {
-            match self.fetch(wanted, None, 0, 0).await {
+            match self.progress(wanted).await {
                 Ok(Arrival::Stored) => return Ok(()),
                 // A gateway refuses a file that is damaged again.
                 Ok(Arrival::Damaged) => {}
@@ -397,7 +409,7 @@ impl Gateways {
         }
     }
 
-    /// Like [`Gateways::store`], behind all files that somebody waits for. It waits out faults.
+    /// Like [`GatewayClient::store`], behind all files that somebody waits for. It waits out faults.
     pub(crate) async fn store_ahead(&self, wanted: &FileRequest) -> Result<(), DownloadError> {
         let request = Request::FetchAhead { token: wanted.token.clone(), file: wanted.file.clone() };
         // It ends with the clients for whom it reads ahead.
@@ -410,6 +422,11 @@ impl Gateways {
                 Err(error) => retry.after(error).await?,
             }
         }
+    }
+
+    /// Starts the download of a file if necessary, and says how far it is.
+    pub(crate) async fn progress(self: &Arc<Self>, wanted: &FileRequest) -> Result<Arrival, DownloadError> {
+        self.fetch(wanted, None, 0, 0).await
     }
 
     /// Asks for up to `max` bytes of a file, which is downloaded if necessary. `damages` is what the first

@@ -79,7 +79,7 @@ impl ManagedWriter {
     }
 
     async fn require_visible(&self, user: &User, id: &RepoId) -> Result<()> {
-        match self.store.as_user(Some(user)).held(id).await {
+        match self.store.as_user(Some(user)).existing(id).await {
             Ok(Some(repo)) if repo.id != *id => {
                 Err(Error::new(Kind::Invalid, format!("{id} is called {} now", repo.id)))
             }
@@ -151,7 +151,7 @@ impl ManagedWriter {
     pub async fn restrict(&self, id: &RepoId, group: Option<u32>) -> Result<()> {
         // A removal that has found no rule would delete this one.
         let _lock = self.store.repo(id).lock_to_remove().await?;
-        let repo = self.store.held(id).await?.ok_or(Kind::NotFound)?;
+        let repo = self.store.existing(id).await?.ok_or(Kind::NotFound)?;
         self.store.set_readers(repo.dir(), &group.map_or(Readers::Everybody, Readers::Group)).await?;
         self.store.unpin_outsiders(id, &self.accounts).await
     }

@@ -1,18 +1,29 @@
 //! One account of the space of a managed cache: what is in use, what is reserved, and what goes next.
 //!
 //! All of it is in the metadata, so any node can decide without asking the others. See ADR 0022.
+//!
+//! A download, upload or import takes these steps:
+//!
+//! 1. [`needs`] works out how many bytes are missing, and makes a request for them.
+//! 2. [`reservations`] adds the request to this node's reservation for that directory, and writes its record
+//!    into the [`ledger`]. If the records of all nodes fit, the request is granted.
+//! 3. Otherwise, [`inventory`] lists what takes space, [`plan`] chooses what goes, and `eviction` removes it.
+//! 4. If too little can go, `forecast` says when that changes. The request then waits, or is refused.
+//!
+//! Meanwhile, `uses` records the last use of each commit that a job asks for or has open. For a time after
+//! that, its *protection*, the commit is not evicted.
 
 mod compression;
 mod eviction;
 mod forecast;
 pub(crate) mod inventory;
-mod leases;
 pub(crate) mod ledger;
 pub(crate) mod needs;
 mod open_files;
 pub(crate) mod plan;
 pub(crate) mod report;
 pub(crate) mod reservations;
+mod uses;
 
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
@@ -37,17 +48,17 @@ pub trait SpaceHost: Send + Sync {
     fn may_change(&self) -> bool;
     /// Whether a storage node does not respond, and is still expected back.
     fn is_storage_away(&self) -> bool;
-    /// Calls [`CacheSpace::lease`] on a node that may, or with `is_open` [`CacheSpace::keep_open`].
-    async fn lease_elsewhere(&self, repo: &RepoId, commit: &str, is_open: bool) -> Result<()>;
+    /// Calls [`CacheSpace::protect`] on a node that may, or with `is_open` [`CacheSpace::keep_open`].
+    async fn record_use_elsewhere(&self, repo: &RepoId, commit: &str, is_open: bool) -> Result<()>;
     /// The files that programs on this machine have mapped, whether they are still open or not.
     async fn mapped_files(&self) -> Result<BTreeSet<InodeId>>;
     /// The directories that standing orders name.
     async fn ordered(&self) -> Result<BTreeSet<InodeId>>;
-    /// The directories of repositories that are open on nodes whose release takes no leases.
-    async fn open_without_lease(&self) -> Result<BTreeSet<InodeId>>;
+    /// The directories of repositories that are open on nodes whose release records no uses.
+    async fn open_on_old_nodes(&self) -> Result<BTreeSet<InodeId>>;
     /// Whether the cluster has a gateway, also if it is away.
     async fn has_gateway(&self) -> bool;
-    /// See [`crate::Gateways::can_download`].
+    /// See [`crate::GatewayClient::can_download`].
     async fn can_download(&self, repo: &RepoId, commit: &str, was_downloaded: bool) -> Result<bool>;
     /// See [`crate::ManagedWriter::evict`].
     async fn remove(&self, repo: &RepoId, commit: &str, is_replaceable: bool) -> Result<bool>;
@@ -73,8 +84,8 @@ pub struct CacheSpace {
     timeout: Duration,
     files: Arc<Files>,
     store: Store,
-    leases: Mutex<leases::Leases>,
-    bookings: Mutex<reservations::Bookings>,
+    uses: Mutex<uses::Uses>,
+    reservations: Mutex<reservations::Reservations>,
     announced: Mutex<needs::Announced>,
     fitting: Mutex<needs::FittingSplits>,
     scans: Mutex<inventory::RepoScans>,
@@ -86,13 +97,13 @@ pub struct CacheSpace {
 }
 
 impl CacheSpace {
-    /// How often to call [`CacheSpace::renew_leases`] and [`CacheSpace::renew_reservations`].
+    /// How often to call [`CacheSpace::renew_uses`] and [`CacheSpace::renew_reservations`].
     pub const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
     pub fn new(cache: &ClusterCache, options: SpaceOptions) -> Arc<Self> {
         let SpaceOptions { node, meta, chunks, clock, host, timeout } = options;
         Arc::new(Self {
-            leases: Mutex::new(leases::Leases::new(clock.now())),
+            uses: Mutex::new(uses::Uses::new(clock.now())),
             node,
             meta,
             chunks,
@@ -101,7 +112,7 @@ impl CacheSpace {
             timeout,
             files: Arc::clone(cache.upkeep.files.unlimited()),
             store: cache.upkeep.clone(),
-            bookings: Mutex::default(),
+            reservations: Mutex::default(),
             announced: Mutex::default(),
             fitting: Mutex::default(),
             scans: Mutex::default(),

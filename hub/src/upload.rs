@@ -21,7 +21,7 @@ pub(crate) use upkeep::clean_up;
 
 use crate::accounts::{self, AccountNames};
 use crate::cache::add::{Addition, NewCommit};
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::ExistingRepo;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::Locked;
 use crate::cache::policy::CachePolicy;
@@ -117,11 +117,11 @@ impl<'a> Push<'a> {
     }
 
     /// A repository that this user may read.
-    async fn existing(&self, id: &RepoId) -> Result<HeldRepo, ApiError> {
+    async fn existing(&self, id: &RepoId) -> Result<ExistingRepo, ApiError> {
         let name = self.store.as_root().stored_name(id).await?;
         // The Hub's words. Clients add the name and what to do.
         let missing = || ApiError { message: "Repository not found".into(), ..ApiError::no_repo(id) };
-        self.store.as_user(self.user).held(&name).await?.ok_or_else(missing)
+        self.store.as_user(self.user).existing(&name).await?.ok_or_else(missing)
     }
 
     fn uid(&self) -> u32 {
@@ -134,7 +134,7 @@ impl<'a> Push<'a> {
     }
 
     /// A repository that this user may change.
-    async fn writable(&self, id: &RepoId) -> Result<HeldRepo, ApiError> {
+    async fn writable(&self, id: &RepoId) -> Result<ExistingRepo, ApiError> {
         let repo = self.existing(id).await?;
         self.authorize(&repo.id).await?;
         self.store.require_write(repo.dir()).await?;
@@ -182,11 +182,11 @@ impl<'a> Push<'a> {
     }
 
     /// Waits until nobody else changes the commits and branches of this repository, on any node.
-    async fn lock(&self, repo: &HeldRepo) -> Result<Locked, ApiError> {
+    async fn lock(&self, repo: &ExistingRepo) -> Result<Locked, ApiError> {
         Ok(self.store.repo(&repo.id).lock(RepoLock::Commit).await?)
     }
 
-    async fn require_free(&self, repo: &HeldRepo, branch: &str) -> Result<(), ApiError> {
+    async fn require_free(&self, repo: &ExistingRepo, branch: &str) -> Result<(), ApiError> {
         if repo.pins().await?.hold(branch) {
             let message = format!("a pin holds {branch} of {0} at its commit; see `hfcache ls {0}`", repo.id);
             return Err(ApiError::new(StatusCode::CONFLICT, message));

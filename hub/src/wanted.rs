@@ -47,7 +47,7 @@ impl Present {
         let source = repo.origin(&commit).await?.map(|origin| origin.source);
         Ok(Some(Self {
             tree: repo.tree(&commit).await?,
-            held: repo.held(&commit).await?,
+            held: repo.cached_files(&commit).await?,
             is_download: matches!(source, Some(CommitSource::Upstream { .. })),
             has_published_refs: repo.published_refs().await?.is_some(),
         }))

@@ -11,7 +11,7 @@ use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::{Clock, Meta, Net, ServiceId};
 use hfcache_fuse::export::Ids;
 use hfcache_hub::{
-    AccountNames, CacheSpace, ClusterCache, EndpointThreads, Gateway, Gateways, Hub, HubOptions,
+    AccountNames, CacheSpace, ClusterCache, EndpointThreads, GatewayClient, GatewayService, Hub, HubOptions,
     INTERCEPT_ADDRESS, Pages, TcpAccess, Tls, User,
 };
 use std::sync::{Arc, LazyLock};
@@ -60,8 +60,8 @@ pub struct Endpoint {
     pub tls: Vec<Arc<Tls>>,
     /// What this node downloads for the cluster, and how it asks those that do. Both also work without an
     /// endpoint.
-    pub gateway: Option<Arc<Gateway>>,
-    pub gateways: Option<Arc<Gateways>>,
+    pub gateway: Option<Arc<GatewayService>>,
+    pub gateways: Option<Arc<GatewayClient>>,
 }
 
 /// Starts to serve the cache, on threads of its own. They end with `tasks`.
@@ -99,10 +99,10 @@ fn serve(
     if let Some(upstream) = &upstream {
         info!(url = upstream.url, "this node is a gateway to another Hub");
     }
-    let gateway = Gateway::new(upstream, &cache, Arc::clone(&space), Arc::clone(&names))
+    let gateway = GatewayService::new(upstream, &cache, Arc::clone(&space), Arc::clone(&names))
         .context("set up hub.upstream")?;
     net.serve(ServiceId::Hub, threads.service(gateway.clone()));
-    let gateways = Arc::new(Gateways::new(net, meta, Arc::clone(&clock), &cache));
+    let gateways = Arc::new(GatewayClient::new(net, meta, Arc::clone(&clock), &cache));
     tokio::spawn(Arc::clone(&gateways).register(!config.upstream.is_empty()));
     tokio::spawn(hfcache_hub::copy_next_shards(&cache));
     let endpoint =

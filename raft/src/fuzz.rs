@@ -27,7 +27,7 @@ use hfcache_base::fuzz::{check, one_of, value};
 use hfcache_base::meta::{
     Command, FileKind, JournalEntry, Limit, NewNode, Op, Rate, Subject, Timestamp, Token, TokenUse, Usage,
 };
-use hfcache_base::seam::{Disk, View};
+use hfcache_base::seam::{Disk, MetaView};
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{ChunkId, Error, GossipKey, InodeId, NodeId, Result, Rights, SessionId};
 use openraft::EntryPayload;
@@ -172,7 +172,7 @@ impl Read for Pairs {
 }
 
 /// Reads all that can be reached from the root. Returns the errors that damage causes.
-fn read_all(view: &dyn View) -> Vec<Error> {
+fn read_all(view: &dyn MetaView) -> Vec<Error> {
     let mut errors = Vec::new();
     let mut seen = BTreeSet::new();
     let mut todo = vec![InodeId::ROOT];

@@ -28,7 +28,7 @@ use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{MIB, Tuning};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{
-    Chunks, Clock, Disk, Fetched, LocalFile, LocalKey, Meta, Net, Rng, ServiceId, Space, View,
+    Chunks, Clock, Disk, Fetched, LocalFile, LocalKey, Meta, MetaView, Net, Rng, ServiceId, Space,
 };
 use hfcache_base::{ChunkId, Error, InodeId, Kind, Result};
 use parking_lot::Mutex;
@@ -43,7 +43,7 @@ use tokio::task::{JoinHandle, JoinSet};
 /// How long to remember the priority of a directory.
 const PRIORITY_AGE_MAX: Duration = Duration::from_secs(1);
 
-pub type PriorityOf = Box<dyn Fn(&dyn View, InodeId) -> EvictionPriority + Send + Sync>;
+pub type PriorityOf = Box<dyn Fn(&dyn MetaView, InodeId) -> EvictionPriority + Send + Sync>;
 
 pub struct StoreOptions {
     /// DATA. Local files go to its subdirectory `hot`, and shards too unless `disks` is set.

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// A consistent snapshot of the namespace. It pins pages of the store, so hold it for a few look-ups only and
 /// never across an `await`.
-pub trait View: Send {
+pub trait MetaView: Send {
     /// Results from this view, including errors, may be returned once this index is settled, see
     /// [`Meta::settled`]. `None` means at once.
     fn settles_at(&self) -> Option<u64>;
@@ -164,8 +164,8 @@ pub trait View: Send {
     }
 }
 
-/// See [`View::fetch`].
-pub type Fetch = Pin<Box<dyn Future<Output = Result<Box<dyn View>>> + Send>>;
+/// See [`MetaView::fetch`].
+pub type Fetch = Pin<Box<dyn Future<Output = Result<Box<dyn MetaView>>> + Send>>;
 
 /// Something to wait for. Guaranteed to finish soon.
 pub type Wait = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -226,16 +226,16 @@ pub trait FileLocks: Send + Sync {
 pub trait Meta: Send + Sync + 'static {
     /// The newest state, if this node holds a read lease. Until the returned moment, reads from it are
     /// linearizable, which matters for caches with an expiry. For when results may be returned see
-    /// [`View::settles_at`].
-    fn read_local(&self) -> Option<(Box<dyn View + '_>, MonotonicTime)>;
+    /// [`MetaView::settles_at`].
+    fn read_local(&self) -> Option<(Box<dyn MetaView + '_>, MonotonicTime)>;
     /// Waits until this node may read. [`Meta::read_stale`] then shows every operation that had finished
     /// anywhere before this call, except in directories that are delegated to other nodes. Fails with
     /// [`Kind::Unavailable`] if there is no quorum within the deadline, or [`Kind::Fenced`].
     async fn read_point(&self, deadline: Duration) -> Result<()>;
     /// The newest state on this node, however old. On a light member, calls may fail with [`Kind::Uncached`].
-    fn read_stale(&self) -> Box<dyn View + '_>;
+    fn read_stale(&self) -> Box<dyn MetaView + '_>;
     /// Waits until a log index is settled: no node can show an older state any more. Results of a view must
-    /// not be returned before its [`View::settles_at`] is settled: they may stem from an operation that is
+    /// not be returned before its [`MetaView::settles_at`] is settled: they may stem from an operation that is
     /// still in progress and not visible on other nodes yet. Fails with [`Kind::Unavailable`] if there is no
     /// quorum within the deadline, or [`Kind::Fenced`].
     async fn settled(&self, index: u64, deadline: Duration) -> Result<()>;
@@ -305,7 +305,7 @@ pub trait Meta: Send + Sync + 'static {
 impl<'a> dyn Meta + 'a {
     /// Reads without sending a message. `None` if this node has no read lease, or if what was read is just
     /// being changed: then use `read`. The closure is told until when the result may be cached.
-    pub fn read_now<T>(&self, read: impl FnOnce(&dyn View, MonotonicTime) -> T) -> Option<T> {
+    pub fn read_now<T>(&self, read: impl FnOnce(&dyn MetaView, MonotonicTime) -> T) -> Option<T> {
         let (view, until) = self.read_local()?;
         let value = read(view.as_ref(), until);
         (view.settles_at().is_none() && view.recalls().is_empty() && !view.is_incomplete()).then_some(value)
@@ -315,10 +315,10 @@ impl<'a> dyn Meta + 'a {
     ///
     /// # Errors
     /// The errors of `read`; [`Kind::Unavailable`] without a quorum; [`Kind::Fenced`] if the session has ended.
-    pub async fn read<T>(&self, deadline: Duration, read: impl Fn(&dyn View) -> Result<T>) -> Result<T> {
+    pub async fn read<T>(&self, deadline: Duration, read: impl Fn(&dyn MetaView) -> Result<T>) -> Result<T> {
         self.read_point(deadline).await?;
         loop {
-            let read = |view: &dyn View| (read(view), view.settles_at(), view.recalls());
+            let read = |view: &dyn MetaView| (read(view), view.settles_at(), view.recalls());
             let (value, settles_at, recalls) = self.read_whole(deadline, read).await?;
             if !recalls.is_empty() {
                 self.recall(recalls, deadline).await?;
@@ -336,12 +336,12 @@ impl<'a> dyn Meta + 'a {
 
     /// Reads the newest state that this node or its serving replica has, however old. Unlike
     /// [`Meta::read_stale`], it misses nothing.
-    pub async fn read_known<T>(&self, read: impl Fn(&dyn View) -> Result<T>) -> Result<T> {
+    pub async fn read_known<T>(&self, read: impl Fn(&dyn MetaView) -> Result<T>) -> Result<T> {
         self.read_whole(CALL_TIMEOUT, read).await?
     }
 
-    async fn read_whole<T>(&self, deadline: Duration, read: impl Fn(&dyn View) -> T) -> Result<T> {
-        let mut fetched: Option<Box<dyn View + '_>> = None;
+    async fn read_whole<T>(&self, deadline: Duration, read: impl Fn(&dyn MetaView) -> T) -> Result<T> {
+        let mut fetched: Option<Box<dyn MetaView + '_>> = None;
         loop {
             let fetch = {
                 let view = fetched.take().unwrap_or_else(|| self.read_stale());
@@ -360,7 +360,7 @@ impl<'a> dyn Meta + 'a {
     pub async fn read_recorded<T>(
         &self,
         deadline: Duration,
-        read: impl Fn(&dyn View) -> Result<T>,
+        read: impl Fn(&dyn MetaView) -> Result<T>,
     ) -> Result<T> {
         self.catch_up(deadline).await?;
         self.read(deadline, read).await

@@ -13,6 +13,6 @@ pub mod views;
 pub use chunks::{Chunks, Fetched, LocalFile, LocalKey};
 pub use clock::{Clock, MonotonicTime};
 pub use disk::{Disk, DiskFile, Space};
-pub use meta::{ChangeSink, Fetch, FileLocks, Meta, Unlocked, View, Wait};
+pub use meta::{ChangeSink, Fetch, FileLocks, Meta, MetaView, Unlocked, Wait};
 pub use net::{Answer, Call, Health, MtuFault, Net, Service, ServiceId};
 pub use rng::Rng;

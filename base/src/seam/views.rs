@@ -1,7 +1,7 @@
 //! What the mount and the cache share about the views of users (docs/adr/0023-a-view-for-each-user.md).
 
 use crate::meta::Attr;
-use crate::seam::View;
+use crate::seam::MetaView;
 use crate::{InodeId, Kind, Result};
 use async_trait::async_trait;
 use std::path::{Path, PathBuf};
@@ -42,9 +42,9 @@ pub trait Published: Send + Sync + 'static {
     /// The commit of a branch, if the cache has that.
     async fn commit_of(&self, repo: &str, branch: &str) -> Result<Option<String>>;
     /// Whether a file is in a managed cache.
-    fn is_managed(&self, view: &dyn View, ino: InodeId) -> bool;
+    fn is_managed(&self, view: &dyn MetaView, ino: InodeId) -> bool;
     /// Whether it is also a published file, or the list of a commit.
-    fn is_content(&self, view: &dyn View, ino: InodeId) -> bool;
+    fn is_content(&self, view: &dyn MetaView, ino: InodeId) -> bool;
 }
 
 pub fn user_directory(uid: u32) -> String {

@@ -8,7 +8,7 @@ use crate::Files;
 use hfcache_base::InodeId;
 use hfcache_base::limits::TOUCH_MAX;
 use hfcache_base::meta::{Attr, Op, Timestamp};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,7 +70,7 @@ impl Reads {
 impl Files {
     /// Data, entries or the target of an inode were just read. The view may be old: the commit checks again
     /// whether an update is due.
-    pub(crate) fn was_read(&self, view: &dyn View, ino: InodeId) {
+    pub(crate) fn was_read(&self, view: &dyn MetaView, ino: InodeId) {
         self.record_read(view, ino, Attr::atime_due);
     }
 
@@ -79,7 +79,7 @@ impl Files {
         self.record_read(self.env.meta.read_stale().as_ref(), ino, Attr::atime_is_old);
     }
 
-    fn record_read(&self, view: &dyn View, ino: InodeId, due: fn(&Attr, Timestamp) -> bool) {
+    fn record_read(&self, view: &dyn MetaView, ino: InodeId, due: fn(&Attr, Timestamp) -> bool) {
         if !self.atime {
             return;
         }

@@ -4,7 +4,7 @@ use crate::{Caller, Files};
 use hfcache_base::acl::{self, Acl};
 use hfcache_base::limits::XATTR_VALUE_MAX;
 use hfcache_base::meta::{FileKind, Op, SET_GID, SetAttr, XattrMode, XattrSpace};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Kind, Result};
 
 const PERMISSIONS: u32 = 0o777;
@@ -12,7 +12,7 @@ const PERMISSIONS: u32 = 0o777;
 impl Files {
     /// Fails with [`Kind::NoData`] if there is no such attribute.
     pub async fn xattr(&self, ino: InodeId, name: &[u8]) -> Result<Vec<u8>> {
-        let read = |view: &dyn View, _| view.xattr(ino, name)?.ok_or(Kind::NoData.into());
+        let read = |view: &dyn MetaView, _| view.xattr(ino, name)?.ok_or(Kind::NoData.into());
         if XattrSpace::of(name)?.is_acl() {
             return self.view_for_load(ino, None, read).await;
         }

@@ -11,7 +11,7 @@ use crate::Files;
 use crate::env::Lease;
 use hfcache_base::handover::Topic;
 use hfcache_base::meta::{Applied, Attr, Change};
-use hfcache_base::seam::{MonotonicTime, View};
+use hfcache_base::seam::{MetaView, MonotonicTime};
 use hfcache_base::{Feature, InodeId, Result, versioned};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -94,7 +94,7 @@ impl Files {
         &self,
         ino: InodeId,
         name: Option<&[u8]>,
-        read: impl Fn(&dyn View, Lease) -> Result<T>,
+        read: impl Fn(&dyn MetaView, Lease) -> Result<T>,
     ) -> Result<T> {
         if self.for_cache
             && let Some(result) =
@@ -108,7 +108,7 @@ impl Files {
     /// Like [`Files::entry`], with long lifetimes if it is immutable.
     pub(crate) fn lasting_entry(
         &self,
-        view: &dyn View,
+        view: &dyn MetaView,
         attr: Attr,
         lease: &Lease,
         name: Option<FoundName<'_>>,
@@ -136,7 +136,7 @@ impl Cache {
         Some(path)
     }
 
-    fn is_immutable(&self, view: &dyn View, path: &[u8], attr: &Attr) -> bool {
+    fn is_immutable(&self, view: &dyn MetaView, path: &[u8], attr: &Attr) -> bool {
         let Some((root, rule)) = self.immutable.rule.get() else { return false };
         rule(path, attr)
             && !self.env.is_fenced()
@@ -154,7 +154,7 @@ impl Cache {
         &self,
         ino: InodeId,
         name: Option<&[u8]>,
-        read: impl Fn(&dyn View, Lease) -> T,
+        read: impl Fn(&dyn MetaView, Lease) -> T,
     ) -> Option<T> {
         let path = self.path_of(ino, name)?;
         let lease = Lease { until: None, seen: self.env.seen() };
@@ -165,7 +165,7 @@ impl Cache {
     }
 
     /// Returns whether it is immutable, and its changes are watched from now on.
-    fn register(&self, view: &dyn View, attr: &Attr, found: Option<FoundName<'_>>) -> bool {
+    fn register(&self, view: &dyn MetaView, attr: &Attr, found: Option<FoundName<'_>>) -> bool {
         let ino = attr.ino;
         let path = self.path_of(found.map_or(ino, |found| found.dir), found.map(|found| found.name));
         let Some(path) = path.filter(|path| !path.is_empty() && self.is_immutable(view, path, attr)) else {

@@ -8,7 +8,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hfcache_base::limits::{CELL, SMALL_COPY_MAX};
 use hfcache_base::meta::FileKind;
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result, blocking};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -75,7 +75,7 @@ pub(crate) async fn keep_small(env: &Arc<Env>, files: &[InodeId]) -> Result<()> 
 }
 
 /// Leaves out files that were deleted meanwhile.
-fn wanted(env: &Env, view: &dyn View, files: &[InodeId]) -> Vec<Arc<Committed>> {
+fn wanted(env: &Env, view: &dyn MetaView, files: &[InodeId]) -> Vec<Arc<Committed>> {
     let small = files.iter().filter(|ino| view.attr(**ino).is_ok_and(|attr| attr.size <= SMALL_COPY_MAX));
     let contents =
         small.filter_map(|ino| view.content(*ino).ok()).map(|(attr, content)| Committed::new(attr, content));

@@ -5,7 +5,7 @@ use super::{AppendCommit, Dirty, Stage};
 use hfcache_base::handover::{Changes, RequestRecord, Topic};
 use hfcache_base::limits::{FILE_SIZE_MAX, LATE_BYTES_MAX};
 use hfcache_base::meta::Timestamp;
-use hfcache_base::seam::{Chunks, View};
+use hfcache_base::seam::{Chunks, MetaView};
 use hfcache_base::{ChunkId, Error, HandoverLog, InodeId, Kind, Result, versioned};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -147,7 +147,7 @@ pub(crate) struct Recovered {
 }
 
 /// The tokens of those appends of the last process that have taken effect.
-pub(crate) fn spent_tokens(handover: &HandoverLog, view: &dyn View) -> Result<BTreeSet<ChunkId>> {
+pub(crate) fn spent_tokens(handover: &HandoverLog, view: &dyn MetaView) -> Result<BTreeSet<ChunkId>> {
     let mut spent = BTreeSet::new();
     for (_, record) in handover.all(Topic::Dirty)? {
         if let DirtyRecord::Appending { token, .. } = record

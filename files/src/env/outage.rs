@@ -1,7 +1,7 @@
 //! Reads without a majority. Content that cannot change is then served from this node's last known state.
 
 use super::{Env, Lease};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Kind, Result};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
@@ -12,7 +12,7 @@ const CHECKS: u32 = 3;
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether an inode, or a name in it, may be served now.
-pub type IsManaged = Box<dyn Fn(&dyn View, InodeId, Option<&[u8]>) -> bool + Send + Sync>;
+pub type IsManaged = Box<dyn Fn(&dyn MetaView, InodeId, Option<&[u8]>) -> bool + Send + Sync>;
 
 #[derive(Default)]
 pub(crate) struct Outage {
@@ -52,7 +52,7 @@ impl Env {
         &self,
         ino: InodeId,
         name: Option<&[u8]>,
-        read: impl FnOnce(&dyn View, Lease) -> T,
+        read: impl FnOnce(&dyn MetaView, Lease) -> T,
     ) -> Option<T> {
         if !self.is_in_outage() {
             return None;
@@ -64,7 +64,7 @@ impl Env {
             .filter(|_| !view.is_incomplete())
     }
 
-    pub(crate) fn may_serve(&self, view: &dyn View, ino: InodeId, name: Option<&[u8]>) -> bool {
+    pub(crate) fn may_serve(&self, view: &dyn MetaView, ino: InodeId, name: Option<&[u8]>) -> bool {
         // The latter: the state of this node is broken.
         self.outage.is_managed.get().is_some_and(|is_managed| is_managed(view, ino, name))
             && view.settles_at() != Some(u64::MAX)
@@ -75,13 +75,13 @@ impl Env {
         &self,
         ino: InodeId,
         name: Option<&[u8]>,
-        read: impl Fn(&dyn View, Lease) -> T,
+        read: impl Fn(&dyn MetaView, Lease) -> T,
     ) -> Option<T> {
         if !self.is_in_outage() {
             return None;
         }
         let lease = Lease { until: None, seen: self.seen() };
-        let read = |view: &dyn View| Ok(self.may_serve(view, ino, name).then(|| read(view, lease)));
+        let read = |view: &dyn MetaView| Ok(self.may_serve(view, ino, name).then(|| read(view, lease)));
         self.meta.read_known(read).await.ok().flatten()
     }
 
@@ -90,7 +90,7 @@ impl Env {
         &self,
         ino: InodeId,
         name: Option<&[u8]>,
-        read: impl Fn(&dyn View, Lease) -> Result<T>,
+        read: impl Fn(&dyn MetaView, Lease) -> Result<T>,
     ) -> Result<T> {
         if let Some(result) = self.view_now(&read).or_else(|| self.view_in_outage(ino, name, &read)) {
             return result;

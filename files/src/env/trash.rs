@@ -3,7 +3,7 @@
 use super::{CHANGE_TIMEOUT, Env, READ_TIMEOUT};
 use hfcache_base::limits::ORPHAN_GRACE;
 use hfcache_base::meta::{Op, Payer, Piece, Quota, Reply, SET_GID, Subject, TrashId, Usage};
-use hfcache_base::seam::{MonotonicTime, View};
+use hfcache_base::seam::{MetaView, MonotonicTime};
 use hfcache_base::{InodeId, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -70,7 +70,7 @@ impl Growth {
     }
 
     /// The first quota that it exceeds, and by how much. Those of directories come first.
-    fn shortage(self, view: &dyn View) -> Result<Option<(Quota, Usage)>> {
+    fn shortage(self, view: &dyn MetaView) -> Result<Option<(Quota, Usage)>> {
         let quotas_of =
             |payer: Payer| payer.subjects().into_iter().map(|of| view.quota(of)).collect::<Result<Vec<_>>>();
         let (quotas, growth) = match self {

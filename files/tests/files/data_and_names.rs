@@ -3,7 +3,7 @@
 use futures::FutureExt;
 use hfcache_base::limits::{CHUNK_TARGET, INLINE_MAX, MIB};
 use hfcache_base::meta::{Lock, LockKind, Op, RenameMode, SetAttr, SetTime, Timestamp};
-use hfcache_base::seam::{Meta, View as _};
+use hfcache_base::seam::{Meta, MetaView as _};
 use hfcache_files::{Data, OpenMode, Traffic, WriteFlags};
 use hfcache_sim::mini::{Node, ROOT, USER, World, noise, until};
 use std::sync::atomic::Ordering;

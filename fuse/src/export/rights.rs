@@ -2,7 +2,7 @@
 
 use crate::request::{Call, Request};
 use hfcache_base::meta::{Attr, FileKind, SET_GID, SetAttr, SetTime, XattrSpace};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Kind, Result};
 
 /// Read a file, or list a directory.
@@ -34,7 +34,7 @@ impl Credentials {
 
 /// Checks whether a squashed caller may do this. Returns a call to use instead, if it may do less than the
 /// kernel thinks.
-pub(super) fn check(view: &dyn View, who: Credentials, request: &Request) -> Result<Option<Call>> {
+pub(super) fn check(view: &dyn MetaView, who: Credentials, request: &Request) -> Result<Option<Call>> {
     let attr = || view.attr(request.ino);
     match &request.call {
         Call::Lookup { .. } => require(&attr()?, who, SEARCH)?,
@@ -74,7 +74,7 @@ fn require(attr: &Attr, who: Credentials, want: u32) -> Result<(), Kind> {
 }
 
 /// Whether a name may be removed or replaced.
-fn check_removal(view: &dyn View, dir: InodeId, name: &[u8], who: Credentials) -> Result<()> {
+fn check_removal(view: &dyn MetaView, dir: InodeId, name: &[u8], who: Credentials) -> Result<()> {
     let dir = view.attr(dir)?;
     match view.lookup(dir.ino, name) {
         Ok(there) => may_remove(&dir, &there, who)?,

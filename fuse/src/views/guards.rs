@@ -3,7 +3,7 @@
 use super::UserViews;
 use crate::request::{Call, Request};
 use hfcache_base::acl::ACCESS;
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::seam::views::{SHARED_BY_USER, directory_owner};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::Caller;
@@ -38,7 +38,7 @@ impl UserViews {
 
     async fn is_content(&self, ino: InodeId) -> bool {
         let options = &self.options;
-        let look = |view: &dyn View| Ok(options.published.is_content(view, ino));
+        let look = |state: &dyn MetaView| Ok(options.published.is_content(state, ino));
         let is_content = if options.files.is_in_outage() {
             look(options.meta.read_stale().as_ref())
         } else {

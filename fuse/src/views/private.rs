@@ -5,7 +5,7 @@ use super::nodes::{Backing, Node, Path};
 use crate::request::Call;
 use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{Attr, FileKind, NewNode, Timestamp};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::seam::views::{ASSETS, PRIVATE, private_name, user_directory};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
@@ -29,16 +29,17 @@ fn is_own(attr: &Attr, uid: u32, level: usize) -> bool {
 }
 
 impl UserViews {
-    fn find_private(&self, view: &dyn View, dir: &Node) -> Result<Attr> {
+    fn find_private(&self, state: &dyn MetaView, dir: &Node) -> Result<Attr> {
         if let Backing::Private(ino) = dir.backing {
-            return view.attr(ino);
+            return state.attr(ino);
         }
         let path = private_path(dir).ok_or(Kind::NotFound)?;
         let uid = self.options.export.ids.identity(dir.owner, 0).uid;
-        let mut at = view.lookup(self.options.export.root, ASSETS.as_bytes())?;
+        let mut at = state.lookup(self.options.export.root, ASSETS.as_bytes())?;
         for (level, name) in path.iter().enumerate() {
-            at =
-                Some(view.lookup(at.ino, name)?).filter(|at| is_own(at, uid, level)).ok_or(Kind::NotFound)?;
+            at = Some(state.lookup(at.ino, name)?)
+                .filter(|at| is_own(at, uid, level))
+                .ok_or(Kind::NotFound)?;
         }
         Ok(at)
     }
@@ -48,14 +49,17 @@ impl UserViews {
     async fn read_private<T>(
         &self,
         dir: &Node,
-        read: impl Fn(&dyn View, InodeId) -> Result<T>,
+        read: impl Fn(&dyn MetaView, InodeId) -> Result<T>,
     ) -> Result<Option<T>> {
         let meta = &self.options.meta;
-        let read = |view: &dyn View| match self.find_private(view, dir).and_then(|dir| read(view, dir.ino)) {
+        let read = |state: &dyn MetaView| match self
+            .find_private(state, dir)
+            .and_then(|dir| read(state, dir.ino))
+        {
             Err(e) if matches!(e.kind(), Kind::NotFound | Kind::NotDirectory | Kind::Uncached) => Ok(None),
             found => found.map(Some),
         };
-        if let Some(found) = meta.read_now(|view, _| read(view)) {
+        if let Some(found) = meta.read_now(|state, _| read(state)) {
             return found;
         }
         let outage = async {
@@ -77,11 +81,11 @@ impl UserViews {
     /// Only if this node knows it without asking.
     pub(super) fn private_mtime(&self, dir: &Node) -> Option<Timestamp> {
         dir.snapshot?;
-        Some(self.options.meta.read_now(|view, _| self.find_private(view, dir))?.ok()?.mtime)
+        Some(self.options.meta.read_now(|state, _| self.find_private(state, dir))?.ok()?.mtime)
     }
 
     pub(super) async fn private_entry(&self, caller: Caller, dir: &Node, name: &[u8]) -> Result<Entry> {
-        let found = self.read_private(dir, |view, ino| view.lookup(ino, name).map(|_| ino)).await?;
+        let found = self.read_private(dir, |state, ino| state.lookup(ino, name).map(|_| ino)).await?;
         let ino = found.ok_or(Kind::NotFound)?;
         if self.options.files.is_in_outage() {
             return Err(Error::new(Kind::Unavailable, "a user's files beside a model need a majority"));
@@ -90,7 +94,7 @@ impl UserViews {
     }
 
     pub(super) async fn private_rows(&self, dir: &Node, cookie: u64, limit: usize) -> Result<Vec<Row>> {
-        let found = self.read_private(dir, |view, ino| view.readdir(ino, cookie, limit)).await?;
+        let found = self.read_private(dir, |state, ino| state.readdir(ino, cookie, limit)).await?;
         let rows = found.into_iter().flatten().map(|found| Row {
             name: found.name,
             ino: found.attr.ino,

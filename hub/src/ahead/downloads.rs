@@ -9,7 +9,7 @@ use crate::gateway::error::DownloadError;
 use crate::gateway::interest::{Interest, Waiting};
 use crate::gateway::message::WantedFile;
 use crate::gateway::relay::Relay;
-use crate::gateway::{FileRequest, Gateways};
+use crate::gateway::{FileRequest, GatewayClient};
 use crate::layout::paths::RESUMABLE;
 use crate::layout::repo_id::RepoId;
 use crate::slots::{Slots, Uid};
@@ -197,7 +197,7 @@ impl Group {
     /// The shards after the first one that was asked for, and then those before it.
     async fn download_rest(
         self: Arc<Self>,
-        gateways: Arc<Gateways>,
+        gateways: Arc<GatewayClient>,
         first: FileRequest,
     ) -> Result<(), DownloadError> {
         self.begun(&first.file).await?;
@@ -207,7 +207,7 @@ impl Group {
         stream::iter(rest).map(download).buffer_unordered(CONCURRENT_SHARDS).try_collect().await
     }
 
-    async fn download(&self, gateways: &Gateways, wanted: FileRequest) -> Result<(), DownloadError> {
+    async fn download(&self, gateways: &GatewayClient, wanted: FileRequest) -> Result<(), DownloadError> {
         if self.store.repo(&self.repo).blob(wanted.file.etag()).await?.is_some() {
             return Ok(());
         }

@@ -6,7 +6,7 @@ use crate::gateway::interest::Interest;
 use crate::gateway::message::WantedFile;
 use crate::gateway::relay::Relay;
 use crate::gateway::retry::{Retried, Retry};
-use crate::gateway::{FileRequest, Gateways};
+use crate::gateway::{FileRequest, GatewayClient};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
 use crate::slots::Uid;
@@ -104,7 +104,7 @@ impl Run {
 
     async fn download(
         &self,
-        gateways: &Arc<Gateways>,
+        gateways: &Arc<GatewayClient>,
         repo: &RepoId,
         first: &FileRequest,
     ) -> Result<(), DownloadError> {

@@ -2,7 +2,7 @@
 
 use super::Hub;
 use crate::cache::cluster::content::Content;
-use crate::cache::cluster::{Blob, HeldRepo};
+use crate::cache::cluster::{Blob, ExistingRepo};
 use crate::gateway::message::WantedFile;
 use crate::gateway::relay::Relay;
 use crate::gateway::{Arrival, FileRequest};
@@ -41,7 +41,7 @@ pub(super) enum Located {
 impl Hub {
     pub(super) async fn file(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
         path: &str,
         context: RequestContext<'_>,
@@ -51,11 +51,11 @@ impl Hub {
     }
 
     /// Puts the snapshot into the view of this user. Whoever is unknown, or root, may be working for anybody.
-    pub(super) async fn record_asker(&self, context: RequestContext<'_>, repo: &HeldRepo, commit: &str) {
+    pub(super) async fn record_asker(&self, context: RequestContext<'_>, repo: &ExistingRepo, commit: &str) {
         self.show_snapshot(repo, commit, context.user.map(|user| user.uid).filter(|uid| *uid != 0)).await;
     }
 
-    async fn show_snapshot(&self, repo: &HeldRepo, commit: &str, uid: Option<u32>) {
+    async fn show_snapshot(&self, repo: &ExistingRepo, commit: &str, uid: Option<u32>) {
         let recorded = self.store.files.unless_outage(self.store.record_asker(&repo.id, commit, uid)).await;
         if let Some(Err(error)) = recorded {
             tracing::debug!(repo = %repo.id, %error, "record who has asked for a file");
@@ -64,7 +64,7 @@ impl Hub {
 
     pub(super) async fn send(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
         path: &str,
         located: Located,
@@ -124,7 +124,7 @@ impl Hub {
     /// The version of a file that has the hash which the commit promises, and that hash.
     pub(super) async fn checked(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
         path: &str,
         blob: Blob,
@@ -168,7 +168,7 @@ impl Hub {
     /// How much of a file has arrived in the cluster. Downloads it if it is missing.
     pub(super) async fn pull(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
         path: &str,
         context: RequestContext<'_>,
@@ -178,7 +178,7 @@ impl Hub {
         let (size, arrival) = match self.locate(repo, commit, path, context).await? {
             Located::Here(blob) => (blob.attr.size, Arrival::Stored),
             Located::Upstream(Relay { gateways, wanted, .. }) => {
-                (wanted.file.size, gateways.fetch(&wanted, None, 0, 0).await?)
+                (wanted.file.size, gateways.progress(&wanted).await?)
             }
         };
         match arrival {
@@ -195,7 +195,7 @@ impl Hub {
     /// Only says that a file does not exist if that is certain.
     pub(super) async fn locate(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
         path: &str,
         context: RequestContext<'_>,
@@ -295,7 +295,7 @@ fn describe_file(
 }
 
 /// Somebody has changed a file in the cache.
-pub(super) fn changed(repo: &HeldRepo, path: &str) -> ApiError {
+pub(super) fn changed(repo: &ExistingRepo, path: &str) -> ApiError {
     tracing::warn!(repo = %repo.id, path, "a file in the cache does not have its hash; run `hfcache verify --remove`");
     let message = format!(
         "{path} of {0} was changed in the shared cache; `hfcache verify {0} --remove` takes it away",

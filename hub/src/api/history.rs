@@ -1,6 +1,6 @@
 //! Answers questions about commits and pull requests.
 
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::ExistingRepo;
 use crate::cache::pulls::{PullRequest, TITLE_MAX};
 use crate::http::error::ApiError;
 use crate::http::route::Query;
@@ -23,7 +23,7 @@ struct KnownCommit {
 }
 
 impl KnownCommit {
-    async fn read(repo: &HeldRepo, id: String) -> Result<Self, ApiError> {
+    async fn read(repo: &ExistingRepo, id: String) -> Result<Self, ApiError> {
         Ok(Self { tree: repo.tree(&id).await?.unwrap_or_default(), id })
     }
 
@@ -31,7 +31,7 @@ impl KnownCommit {
         self.tree.about["commit"][name].as_str()
     }
 
-    async fn date(&self, repo: &HeldRepo) -> Result<String, ApiError> {
+    async fn date(&self, repo: &ExistingRepo) -> Result<String, ApiError> {
         match self.text("date") {
             Some(date) => Ok(date.to_owned()),
             None => Ok(date(repo.snapshot_dir(&self.id).await?.mtime)),
@@ -39,7 +39,7 @@ impl KnownCommit {
     }
 
     /// The history ends where it was pruned.
-    async fn parent(&self, repo: &HeldRepo) -> Result<Option<Self>, ApiError> {
+    async fn parent(&self, repo: &ExistingRepo) -> Result<Option<Self>, ApiError> {
         let Some(named) = self.text("parent") else { return Ok(None) };
         let Some(id) = repo.commit(named).await? else { return Ok(None) };
         Self::read(repo, id).await.map(Some)
@@ -51,7 +51,7 @@ fn html(text: &str) -> String {
 }
 
 /// A commit and those before it, as far as the cache knows them.
-pub(super) async fn commits(repo: &HeldRepo, head: String, query: &Query) -> Result<Value, ApiError> {
+pub(super) async fn commits(repo: &ExistingRepo, head: String, query: &Query) -> Result<Value, ApiError> {
     let mut commits = Vec::new();
     let mut next = Some(KnownCommit::read(repo, head).await?);
     while let Some(commit) = next.filter(|_| commits.len() < COMMITS_MAX) {
@@ -72,7 +72,7 @@ pub(super) async fn commits(repo: &HeldRepo, head: String, query: &Query) -> Res
 
 /// For each entry, the commit that has changed it last, or else the oldest one that was searched.
 pub(super) async fn last_commits(
-    repo: &HeldRepo,
+    repo: &ExistingRepo,
     head: &str,
     entries: &[RepoEntry<'_>],
 ) -> Result<Vec<Value>, ApiError> {
@@ -110,7 +110,7 @@ fn is_same(entry: &RepoEntry<'_>, new: &Tree, old: &Tree) -> bool {
 }
 
 /// The pull requests that were opened in this cluster. They are open until their branch is deleted.
-pub(super) async fn pull_requests(repo: &HeldRepo, query: &Query) -> Result<Value, ApiError> {
+pub(super) async fn pull_requests(repo: &ExistingRepo, query: &Query) -> Result<Value, ApiError> {
     let mut found = Vec::new();
     if query.get("type") != Some("discussion") && query.get("status") != Some("closed") {
         for number in repo.pull_numbers().await? {
@@ -126,7 +126,7 @@ pub(super) async fn pull_requests(repo: &HeldRepo, query: &Query) -> Result<Valu
     Ok(json!({ "discussions": shown, "count": found.len(), "start": start }))
 }
 
-pub(super) async fn pull_request(repo: &HeldRepo, number: u64) -> Result<Value, ApiError> {
+pub(super) async fn pull_request(repo: &ExistingRepo, number: u64) -> Result<Value, ApiError> {
     let Some(pull) = repo.pull(number).await? else {
         let message = format!("{} has no pull request {number} in this cluster", repo.id);
         return Err(ApiError::new(StatusCode::NOT_FOUND, message));

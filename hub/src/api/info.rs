@@ -3,7 +3,7 @@
 use super::history::last_commits;
 use super::unlisted::is_passed;
 use super::{DEFAULT_BRANCH, Hub};
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::ExistingRepo;
 use crate::gateway::message::UpstreamQuery;
 use crate::gateway::upstream::repos::too_many_files;
 use crate::http::connection::{RequestContext, endpoint};
@@ -107,7 +107,7 @@ impl Hub {
     async fn listed(
         &self,
         context: RequestContext<'_>,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
         is_whole: bool,
     ) -> Result<Arc<Tree>, ApiError> {
@@ -120,7 +120,7 @@ impl Hub {
     pub(super) async fn tree(
         &self,
         context: RequestContext<'_>,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
         path: &str,
         query: &Query,
@@ -144,7 +144,7 @@ impl Hub {
     pub(super) async fn paths_info(
         &self,
         context: RequestContext<'_>,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
         query: &Query,
     ) -> Result<Value, ApiError> {
@@ -195,7 +195,7 @@ impl Hub {
     }
 
     async fn is_tagged(&self, user: Option<&User>, id: &RepoId, tags: &[&str]) -> Result<bool, ApiError> {
-        match self.held(user, id, DEFAULT_BRANCH).await {
+        match self.existing_revision(user, id, DEFAULT_BRANCH).await {
             Ok(Some((repo, commit))) => {
                 Ok(repo.tree(&commit).await?.is_some_and(|tree| has_tags(&tree.about["info"], tags)))
             }
@@ -207,7 +207,7 @@ impl Hub {
 
 /// Describes entries, with their last commit if the client wants to know it.
 async fn describe(
-    repo: &HeldRepo,
+    repo: &ExistingRepo,
     commit: &str,
     query: &Query,
     entries: &[RepoEntry<'_>],

@@ -4,7 +4,7 @@
 
 use super::Hub;
 use super::files::changed;
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::ExistingRepo;
 use crate::http::audit;
 use crate::http::body::Pieces;
 use crate::http::connection::{Connection, RequestContext, endpoint};
@@ -28,7 +28,7 @@ impl Hub {
     /// Adds where a client learns how to put a large file together.
     pub(crate) async fn offer_parts(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
         etag: &str,
         size: u64,
@@ -49,7 +49,7 @@ impl Hub {
 
     /// Tells where the large files of a repository are. The address itself is the secret, because clients
     /// send no token there.
-    pub(crate) fn large_files(&self, repo: &HeldRepo, head: &Parts) -> Response<HubBody> {
+    pub(crate) fn large_files(&self, repo: &ExistingRepo, head: &Parts) -> Response<HubBody> {
         TransferToken::new(Purpose::Download, &repo.id, repo.dir().ino, today(), &token_of(head))
             .for_xet(head)
     }
@@ -57,7 +57,7 @@ impl Hub {
     /// Answers requests at that address. What the user may read is checked each time.
     pub(crate) async fn large_part(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         wanted: &LargePart,
         context: RequestContext<'_>,
     ) -> ApiResult {

@@ -34,7 +34,7 @@ impl Hub {
         let (id, revision) = page.filter(|_| self.options.pages.is_some()).ok_or_else(ApiError::no_page)?;
         // The page tells people how to get what is missing. Programs need the error.
         if !text(head, ACCEPT).is_some_and(|types| types.contains("text/html")) {
-            self.store.held(&self.store.stored_name(&id).await?).await?.ok_or_else(ApiError::no_page)?;
+            self.store.existing(&self.store.stored_name(&id).await?).await?.ok_or_else(ApiError::no_page)?;
         }
         let mut query = form_urlencoded::Serializer::new(String::new());
         query.append_pair("name", &id.to_string());
@@ -56,7 +56,7 @@ impl Hub {
         else {
             return None;
         };
-        let held = self.store.held(&self.store.stored_name(&repo).await.ok()?).await.ok()??;
+        let held = self.store.existing(&self.store.stored_name(&repo).await.ok()?).await.ok()??;
         self.store.gate(held.dir()).await.ok()?.filter(|gate| !gate.private)?;
         // Programs look for the Hub's words.
         Some(format!(

@@ -6,7 +6,7 @@ use super::Hub;
 use super::files::Located;
 use super::notices::Awaited;
 use super::waiting::Wait;
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::ExistingRepo;
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::message::WantedFile;
 use crate::gateway::retry::Retry;
@@ -109,7 +109,7 @@ impl Hub {
     fn not_stored(
         &self,
         context: RequestContext<'_>,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         file: &WantedFile,
         error: DownloadError,
     ) -> ApiError {
@@ -128,7 +128,7 @@ impl Hub {
     /// Tells a job that it does not get the newest commit.
     pub(super) async fn warn_if_behind(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         revision: &str,
         response: &mut Response<HubBody>,
     ) {
@@ -141,7 +141,7 @@ impl Hub {
     }
 
     /// Spares later jobs the question, and tells those without a network.
-    async fn mark_absent(&self, repo: &HeldRepo, commit: &str, path: &str) -> Result<()> {
+    async fn mark_absent(&self, repo: &ExistingRepo, commit: &str, path: &str) -> Result<()> {
         let Some(tree) = repo.tree(commit).await? else {
             return Ok(());
         };
@@ -158,7 +158,13 @@ impl Hub {
 
     /// Clients write the commit to `refs/REVISION` unless it is there, however they have spelled the
     /// revision.
-    pub(super) async fn prepare_mount(&self, repo: &HeldRepo, name: &RepoId, revision: &str, commit: &str) {
+    pub(super) async fn prepare_mount(
+        &self,
+        repo: &ExistingRepo,
+        name: &RepoId,
+        revision: &str,
+        commit: &str,
+    ) {
         let prepare = async {
             repo.make_locks_dir(name).await?;
             // Clients look for the name as they have spelled it.
@@ -187,7 +193,7 @@ impl Hub {
     pub(super) async fn update(
         &self,
         context: RequestContext<'_>,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         branch: &str,
         is_old: bool,
     ) -> Result<bool, ApiError> {

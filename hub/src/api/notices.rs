@@ -166,7 +166,8 @@ impl Awaited<'_> {
     /// `None` unless the file is known to be missing, and the user may read it.
     async fn progress(&self, asks_gateways: bool) -> Option<DownloadProgress> {
         let id = self.hub.store.stored_name(self.repo).await.ok()?;
-        let (repo, commit) = self.hub.held(self.context.user, &id, self.revision).await.ok()??;
+        let (repo, commit) =
+            self.hub.existing_revision(self.context.user, &id, self.revision).await.ok()??;
         if repo.has_file(&commit, self.path).await.ok()? {
             return None;
         }

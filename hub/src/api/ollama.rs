@@ -5,7 +5,7 @@ mod templates;
 
 use super::Hub;
 use super::files::Located;
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::ExistingRepo;
 use crate::gateway::message::UpstreamQuery;
 use crate::gateway::upstream::queries::{OLLAMA_SETTING_MAX, OLLAMA_SETTINGS};
 use crate::http::connection::RequestContext;
@@ -87,7 +87,7 @@ fn config(model: &RepoFile) -> Vec<u8> {
 }
 
 /// The files of a commit, or else those that are here: a model is one file, and the user names it.
-async fn choices(repo: &HeldRepo, commit: &str) -> Result<Arc<Tree>, ApiError> {
+async fn choices(repo: &ExistingRepo, commit: &str) -> Result<Arc<Tree>, ApiError> {
     if let Some(tree) = repo.tree(commit).await? {
         return Ok(tree);
     }
@@ -119,7 +119,7 @@ impl Hub {
     /// The list of layers.
     pub(crate) async fn ollama_manifest(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
         tag: &str,
         context: RequestContext<'_>,
@@ -153,7 +153,7 @@ impl Hub {
     /// text.
     async fn settings(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
         tree: &Tree,
         model: &RepoFile,
@@ -189,7 +189,7 @@ impl Hub {
 
     async fn settings_of_upstream(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         tag: &str,
         context: RequestContext<'_>,
     ) -> Settings {
@@ -210,7 +210,7 @@ impl Hub {
     /// The template in a model. Of one that is not in the cache yet, only the start is fetched.
     async fn chat_template(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
         model: &RepoFile,
         context: RequestContext<'_>,
@@ -241,7 +241,12 @@ impl Hub {
         Ok(None)
     }
 
-    async fn setting(&self, repo: &HeldRepo, commit: &str, path: &str) -> Result<Option<Vec<u8>>, ApiError> {
+    async fn setting(
+        &self,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+    ) -> Result<Option<Vec<u8>>, ApiError> {
         let Some(blob) = repo.file(commit, path).await? else { return Ok(None) };
         Ok(Some(repo.store.open(&blob.attr).await?.read_all(OLLAMA_SETTING_MAX as u64).await?))
     }
@@ -249,7 +254,7 @@ impl Hub {
     /// A layer: the model itself, or something small that is made from the repository.
     pub(crate) async fn ollama_blob(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
         name: &str,
         context: RequestContext<'_>,

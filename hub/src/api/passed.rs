@@ -2,7 +2,7 @@
 //! who has published it. Loaders choose files by the answers, so these must not depend on what is cached.
 
 use super::{DEFAULT_BRANCH, Hub};
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::ExistingRepo;
 use crate::gateway::message::{RepoList, UpstreamQuery};
 use crate::http::connection::{RequestContext, endpoint};
 use crate::http::describe::refs;
@@ -52,7 +52,7 @@ impl Hub {
     pub(super) async fn upstream_page(
         &self,
         context: RequestContext<'_>,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         list: RepoList,
     ) -> Result<Option<Response<HubBody>>, ApiError> {
         if self.gateways().await.is_none() || has_uploads(repo).await? {
@@ -93,7 +93,7 @@ impl Hub {
     pub(super) async fn ask_upstream(
         &self,
         context: RequestContext<'_>,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         query: UpstreamQuery,
     ) -> Option<Value> {
         let gateways = self.gateways().await?;
@@ -116,7 +116,7 @@ impl Hub {
 }
 
 /// The response with a list that the cache has made. It warns if the Hub's list may be longer.
-pub(super) async fn only_here(repo: &HeldRepo, what: &str, list: &Value) -> ApiResult {
+pub(super) async fn only_here(repo: &ExistingRepo, what: &str, list: &Value) -> ApiResult {
     let mut response = json_response(StatusCode::OK, list);
     if !has_uploads(repo).await? {
         let message = format!("this cluster does not know all {what} of {}, and only lists its own", repo.id);
@@ -126,7 +126,7 @@ pub(super) async fn only_here(repo: &HeldRepo, what: &str, list: &Value) -> ApiR
 }
 
 /// Then a repository of the same name on the upstream Hub does not matter.
-async fn has_uploads(repo: &HeldRepo) -> Result<bool, ApiError> {
+async fn has_uploads(repo: &ExistingRepo) -> Result<bool, ApiError> {
     for (_, commit) in repo.refs().await? {
         if repo.tree(&commit).await?.is_some_and(|tree| tree.is_local()) {
             return Ok(true);

@@ -3,9 +3,9 @@
 
 use super::waiting::Wait;
 use super::{DEFAULT_BRANCH, Hub};
-use crate::cache::cluster::{HeldRepo, is_only_rule};
+use crate::cache::cluster::{ExistingRepo, is_only_rule};
 use crate::gateway::error::{Cause, DownloadError};
-use crate::gateway::{Gateways, Lookup};
+use crate::gateway::{GatewayClient, Lookup};
 use crate::http::connection::RequestContext;
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
@@ -18,31 +18,39 @@ use std::sync::Arc;
 
 impl Hub {
     /// A repository that this user may read.
-    pub(super) async fn repo(&self, context: RequestContext<'_>, id: RepoId) -> Result<HeldRepo, ApiError> {
+    pub(super) async fn repo(
+        &self,
+        context: RequestContext<'_>,
+        id: RepoId,
+    ) -> Result<ExistingRepo, ApiError> {
         Wait::new(self, context, &id).run(|_| self.try_repo(context, &id).boxed()).await
     }
 
-    async fn try_repo(&self, context: RequestContext<'_>, name: &RepoId) -> Result<HeldRepo, ApiError> {
+    async fn try_repo(&self, context: RequestContext<'_>, name: &RepoId) -> Result<ExistingRepo, ApiError> {
         let id = self.store.stored_name(name).await?;
         self.check_in(context, &id, DEFAULT_BRANCH).await?;
-        if let Some(found) = self.held_repo(context.user, &id).await? {
+        if let Some(found) = self.existing_repo(context.user, &id).await? {
             return Ok(found);
         }
         self.resolve(context, &id, DEFAULT_BRANCH, false).await?;
-        self.held_repo(context.user, &id).await?.ok_or_else(|| ApiError::no_repo(&id))
+        self.existing_repo(context.user, &id).await?.ok_or_else(|| ApiError::no_repo(&id))
     }
 
-    async fn held_repo(&self, user: Option<&User>, id: &RepoId) -> Result<Option<HeldRepo>, ApiError> {
-        Ok(self.store.as_user(user).held(id).await?)
+    async fn existing_repo(
+        &self,
+        user: Option<&User>,
+        id: &RepoId,
+    ) -> Result<Option<ExistingRepo>, ApiError> {
+        Ok(self.store.as_user(user).existing(id).await?)
     }
 
-    pub(super) async fn held(
+    pub(super) async fn existing_revision(
         &self,
         user: Option<&User>,
         id: &RepoId,
         revision: &str,
-    ) -> Result<Option<(HeldRepo, String)>, ApiError> {
-        let Some(repo) = self.held_repo(user, id).await? else { return Ok(None) };
+    ) -> Result<Option<(ExistingRepo, String)>, ApiError> {
+        let Some(repo) = self.existing_repo(user, id).await? else { return Ok(None) };
         Ok(repo.commit(revision).await?.map(|commit| (repo, commit)))
     }
 
@@ -52,7 +60,7 @@ impl Hub {
         context: RequestContext<'_>,
         name: RepoId,
         revision: &str,
-    ) -> Result<(HeldRepo, String), ApiError> {
+    ) -> Result<(ExistingRepo, String), ApiError> {
         Wait::new(self, context, &name).run(|_| self.try_revision(context, &name, revision).boxed()).await
     }
 
@@ -62,9 +70,9 @@ impl Hub {
         context: RequestContext<'_>,
         name: &RepoId,
         revision: &str,
-    ) -> Result<(HeldRepo, String), ApiError> {
+    ) -> Result<(ExistingRepo, String), ApiError> {
         let (repo, commit) = self.find_revision(context, name, revision).await?;
-        if self.lease(&repo, &commit).await? {
+        if self.protect(&repo, &commit).await? {
             return Ok((repo, commit));
         }
         // A commit that is stored again counts as used.
@@ -76,15 +84,20 @@ impl Hub {
         context: RequestContext<'_>,
         name: &RepoId,
         revision: &str,
-    ) -> Result<(HeldRepo, String), ApiError> {
+    ) -> Result<(ExistingRepo, String), ApiError> {
         let id = self.store.stored_name(name).await?;
         self.check_in(context, &id, revision).await?;
         let is_mounted = Mounted::of(context.head).is_some();
         let again = async || {
-            self.held(context.user, &id, revision).await?.ok_or_else(|| ApiError::no_revision(&id, revision))
+            self.existing_revision(context.user, &id, revision)
+                .await?
+                .ok_or_else(|| ApiError::no_revision(&id, revision))
         };
-        let (repo, commit) = match self.held(context.user, &id, revision).await? {
-            None => self.resolve(context, &id, revision, false).await.map(|()| again())?.await?,
+        let (repo, commit) = match self.existing_revision(context.user, &id, revision).await? {
+            None => {
+                self.resolve(context, &id, revision, false).await?;
+                again().await?
+            }
             Some(held) => {
                 let is_old = self.is_old(held.0.branch_time(revision).await?);
                 // Better an older commit than none.
@@ -139,7 +152,7 @@ impl Hub {
     }
 
     async fn missing(&self, user: Option<&User>, id: &RepoId, revision: &str) -> Result<ApiError, ApiError> {
-        Ok(match self.held_repo(user, id).await? {
+        Ok(match self.existing_repo(user, id).await? {
             Some(repo) if !is_only_rule(repo.dir()) => ApiError::no_revision(id, revision),
             _ => ApiError::no_repo(id),
         })
@@ -156,7 +169,7 @@ impl Hub {
         let mut held = None;
         let mut is_unlisted = false;
         // The upstream Hub may admit somebody who has no access here yet.
-        if let Ok(Some((repo, commit))) = self.held(context.user, id, revision).await {
+        if let Ok(Some((repo, commit))) = self.existing_revision(context.user, id, revision).await {
             match repo.tree(&commit).await? {
                 Some(tree) if tree.is_local() || repo.pins().await?.hold(revision) => {
                     return Ok((commit, tree));
@@ -181,7 +194,7 @@ impl Hub {
     pub(super) async fn complete_tree(
         &self,
         context: RequestContext<'_>,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
     ) -> Result<Result<Arc<Tree>, Option<DownloadError>>, ApiError> {
         if let Some(tree) = repo.tree(commit).await? {
@@ -201,7 +214,7 @@ impl Hub {
     pub(super) async fn long_tree(
         &self,
         context: RequestContext<'_>,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
     ) -> Result<Option<Arc<Tree>>, ApiError> {
         Wait::new(self, context, &repo.id).run(|_| self.try_long_tree(context, repo, commit).boxed()).await
@@ -210,7 +223,7 @@ impl Hub {
     async fn try_long_tree(
         &self,
         context: RequestContext<'_>,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
     ) -> Result<Option<Arc<Tree>>, ApiError> {
         match self.complete_tree(context, repo, commit).await? {
@@ -225,7 +238,7 @@ impl Hub {
     }
 
     /// `None` if the cluster has no gateway, so that waiting is of no use.
-    pub(super) async fn gateways(&self) -> Option<&Arc<Gateways>> {
+    pub(super) async fn gateways(&self) -> Option<&Arc<GatewayClient>> {
         let gateways = self.options.gateways.as_ref()?;
         gateways.exist().await.then_some(gateways)
     }

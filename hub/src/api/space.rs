@@ -1,23 +1,23 @@
 //! Tells the account of space what clients use and what they are about to download.
 
 use super::Hub;
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::ExistingRepo;
 use crate::http::error::ApiError;
 use crate::layout::tree::RepoFile;
 use hyper::StatusCode;
 
 impl Hub {
     /// Keeps a commit from being evicted. Returns `false` if that has just happened.
-    pub(super) async fn lease(&self, repo: &HeldRepo, commit: &str) -> Result<bool, ApiError> {
+    pub(super) async fn protect(&self, repo: &ExistingRepo, commit: &str) -> Result<bool, ApiError> {
         let Some(space) = &self.options.space else { return Ok(true) };
-        Ok(space.lease(&repo.id, commit).await?)
+        Ok(space.protect(&repo.id, commit).await?)
     }
 
     /// Makes space for a pull. `selected` has a `1` or `0` for each file of the commit, in the order of their
     /// paths.
     pub(super) async fn reserve(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
         selected: &[u8],
     ) -> Result<(), ApiError> {

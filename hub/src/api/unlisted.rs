@@ -3,7 +3,7 @@
 
 use super::Hub;
 use super::waiting::Wait;
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::ExistingRepo;
 use crate::gateway::error::Cause;
 use crate::gateway::message::{RepoList, UpstreamQuery};
 use crate::gateway::upstream::repos::file_of;
@@ -26,7 +26,7 @@ pub(super) fn is_passed(context: RequestContext<'_>) -> bool {
 
 impl Hub {
     /// Whether gateways answer for the files of this commit.
-    pub(super) async fn is_unlisted(&self, repo: &HeldRepo, commit: &str) -> Result<bool, ApiError> {
+    pub(super) async fn is_unlisted(&self, repo: &ExistingRepo, commit: &str) -> Result<bool, ApiError> {
         Ok(repo.is_unlisted_download(commit).await?
             && self.gateways().await.is_some_and(|gateways| gateways.has(Feature::SingleFiles)))
     }
@@ -35,7 +35,7 @@ impl Hub {
     async fn ask_once(
         &self,
         context: RequestContext<'_>,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         query: UpstreamQuery,
     ) -> Result<Value, ApiError> {
         let gateways = self.gateways().await.ok_or_else(|| ApiError::no_repo(&repo.id))?;
@@ -46,7 +46,7 @@ impl Hub {
     pub(super) async fn ask_about_commit(
         &self,
         context: RequestContext<'_>,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         query: &UpstreamQuery,
     ) -> Result<Value, ApiError> {
         Wait::new(self, context, &repo.id).run(|_| self.ask_once(context, repo, query.clone()).boxed()).await
@@ -56,7 +56,7 @@ impl Hub {
     pub(super) async fn unlisted_file(
         &self,
         context: RequestContext<'_>,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
         path: &str,
     ) -> Result<Option<RepoFile>, ApiError> {
@@ -78,7 +78,7 @@ impl Hub {
     pub(super) async fn unlisted_tree(
         &self,
         context: RequestContext<'_>,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         commit: &str,
         path: &str,
     ) -> ApiResult {

@@ -85,9 +85,9 @@ impl Repo {
     pub(crate) async fn lacking(&self, name: &str, old: &str, new: &str) -> Result<Vec<RepoFile>> {
         let Some(tree) = self.tree(new).await? else { return Ok(Vec::new()) };
         let before = self.tree(old).await?;
-        let held = self.held(new).await?;
+        let held = self.cached_files(new).await?;
         let refused = self.blocker(name, old, Some(new)).await?.unwrap_or_default().refused;
-        let mut used = self.held(old).await?;
+        let mut used = self.cached_files(old).await?;
         // Unless somebody has wanted the whole model, its card is only here for the catalogue.
         if self.id.kind == RepoKind::Model && before.as_ref().is_some_and(|all| used.len() < all.files.len())
         {

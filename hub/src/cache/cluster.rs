@@ -38,7 +38,7 @@ use store::Store;
 
 /// A repository that exists, as one user sees it. Its `id` is its current name, which may differ from the one
 /// that was asked for.
-pub(crate) struct HeldRepo {
+pub(crate) struct ExistingRepo {
     repo: Repo,
     pub(crate) store: Store,
     dir: Attr,
@@ -58,7 +58,7 @@ pub(crate) fn is_only_rule(dir: &Attr) -> bool {
     dir.size == 0 && is_private(dir)
 }
 
-impl Deref for HeldRepo {
+impl Deref for ExistingRepo {
     type Target = Repo;
 
     fn deref(&self) -> &Repo {
@@ -95,13 +95,13 @@ impl Store {
     }
 
     /// `None` if it is not in the cache.
-    pub(crate) async fn held(&self, id: &RepoId) -> Result<Option<HeldRepo>> {
+    pub(crate) async fn existing(&self, id: &RepoId) -> Result<Option<ExistingRepo>> {
         let mut id = id.clone();
         for _ in 0..=LINKS_MAX {
             let Some(dir) = self.find(&id.directory()).await? else { return Ok(None) };
             if dir.kind != FileKind::Symlink {
                 self.require(&dir, SEARCH).await?;
-                return Ok(Some(HeldRepo { repo: self.repo(&id), store: self.clone(), dir }));
+                return Ok(Some(ExistingRepo { repo: self.repo(&id), store: self.clone(), dir }));
             }
             // It has moved, and this is its old name.
             let Some(now) = RepoId::from_directory(&self.files.readlink(dir.ino).await?) else {
@@ -120,7 +120,7 @@ impl Store {
     }
 }
 
-impl HeldRepo {
+impl ExistingRepo {
     pub(crate) const fn dir(&self) -> &Attr {
         &self.dir
     }

@@ -175,7 +175,7 @@ impl PlainRepo {
     /// The files of a commit that are not in the cache; `None` if nobody knows its complete list.
     pub fn missing(&self, commit: &str) -> Result<Option<Vec<RepoFile>>> {
         let Some(tree) = wait(self.repo.tree(commit))? else { return Ok(None) };
-        let held = wait(self.repo.held(commit))?;
+        let held = wait(self.repo.cached_files(commit))?;
         Ok(Some(tree.files.iter().filter(|file| !held.contains(&file.path)).cloned().collect()))
     }
 

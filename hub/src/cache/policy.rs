@@ -35,7 +35,7 @@ impl CachePolicy {
         matches!(self, Self::Managed(_))
     }
 
-    /// Curators, leases and the levels for eviction. A shared directory has none of them.
+    /// Curators, and the times and levels for eviction. A shared directory has none of them.
     pub(crate) fn settings(&self) -> Option<ManagedSettings> {
         match self {
             Self::Shared => None,

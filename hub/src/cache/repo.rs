@@ -158,7 +158,7 @@ impl Repo {
     }
 
     /// The paths of a commit whose content is here.
-    pub(crate) async fn held(&self, commit: &str) -> Result<BTreeSet<String>> {
+    pub(crate) async fn cached_files(&self, commit: &str) -> Result<BTreeSet<String>> {
         let entries = self.snapshot(commit).await?.into_iter();
         Ok(entries.filter(|entry| entry.content.is_some()).map(|entry| entry.path).collect())
     }

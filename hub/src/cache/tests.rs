@@ -113,7 +113,7 @@ async fn main_of(repo: &Repo) -> String {
 }
 
 async fn held(repo: &Repo, commit: &str) -> String {
-    Vec::from_iter(repo.held(commit).await.unwrap()).join(" ")
+    Vec::from_iter(repo.cached_files(commit).await.unwrap()).join(" ")
 }
 
 async fn a_commit_has_the_layout_of_the_clients(repo: Repo) {

@@ -18,7 +18,7 @@ pub(super) async fn checked(
     answer: &Result<String, DownloadError>,
 ) {
     let record = async {
-        let Some(repo) = store.held(id).await? else { return Ok(()) };
+        let Some(repo) = store.existing(id).await? else { return Ok(()) };
         if let Err(error) = answer {
             let is_closed = error.cause == Cause::SiteRule || error.is_gated() && !is_private(repo.dir());
             return if is_closed { repo.give_up(branch, &[], &error.message).await } else { Ok(()) };

@@ -307,7 +307,7 @@ impl Commits {
     /// The commit of a revision if the repository was uploaded to this cluster. Another one of the same name
     /// elsewhere does not matter then.
     async fn uploaded(&self, id: &RepoId, revision: &str) -> Result<Option<String>, DownloadError> {
-        let Some(repo) = self.store.held(id).await? else { return Ok(None) };
+        let Some(repo) = self.store.existing(id).await? else { return Ok(None) };
         let wanted = repo.commit(revision).await?;
         let main = repo.commit("main").await?.filter(|main| wanted.as_ref() != Some(main));
         for commit in [wanted.clone(), main].into_iter().flatten() {
@@ -345,14 +345,14 @@ impl Arrival<'_> {
             return Ok(true);
         }
         let Some(old) = self.predecessor().await? else { return Ok(false) };
-        Ok(!repo.is_unlisted_download(&old).await? || repo.held(&old).await?.len() > CARRIED_MAX)
+        Ok(!repo.is_unlisted_download(&old).await? || repo.cached_files(&old).await?.len() > CARRIED_MAX)
     }
 
     /// For a commit without a list: its files at the paths that the branch has here so far.
     async fn carried_files(&self, upstream: &Upstream) -> Result<Vec<RepoFile>, DownloadError> {
         let Some(old) = self.predecessor().await? else { return Ok(Vec::new()) };
         let mut files = Vec::new();
-        for path in self.repo.held(&old).await?.into_iter().take(CARRIED_MAX) {
+        for path in self.repo.cached_files(&old).await?.into_iter().take(CARRIED_MAX) {
             match upstream.file(&self.repo.id, &self.described.commit, &path).await {
                 Err(error) if error.cause == Cause::NoFile => {}
                 file => files.push(file?),

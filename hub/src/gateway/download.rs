@@ -116,7 +116,7 @@ async fn store_file(
             && !store.copy_duplicate(&store.as_user(None), &repo.id, etag).await?
         {
             let mut draft = store.resume(&repo.id, etag).await?;
-            let is_right = is_downloaded(&mut draft, source, report).await?;
+            let is_right = download_and_check(&mut draft, source, report).await?;
             // If this fails, the marks stay, and those users start again.
             let _settled = store.settle_unchecked(&repo.id, etag, draft.content().ino(), is_right).await;
             if !is_right {
@@ -163,7 +163,7 @@ async fn wait_for_client(clock: &Arc<dyn Clock>, repo: &Repo, etag: &str) -> Res
 }
 
 /// Downloads what is missing, and returns whether the whole file has the right hash.
-async fn is_downloaded(
+async fn download_and_check(
     draft: &mut Draft,
     source: &Arc<Source>,
     report: &watch::Sender<Progress>,

@@ -1,6 +1,6 @@
 //! How far the downloads of one user are, on all gateways.
 
-use super::Gateways;
+use super::GatewayClient;
 use super::message::{Reply, Request, Requester, Running};
 use crate::cache::repo::Repo;
 use crate::layout::repo_id::{RepoId, RepoKind};
@@ -72,7 +72,7 @@ impl DownloadProgress {
     }
 }
 
-impl Gateways {
+impl GatewayClient {
     /// Asks all gateways. Fails if none of them answers.
     pub(crate) async fn running(&self, requester: Requester) -> Result<Vec<Running>> {
         if !self.router.has(Feature::DownloadLists) {

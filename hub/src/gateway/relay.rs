@@ -3,7 +3,7 @@
 use super::error::DownloadError;
 use super::message::WantedFile;
 use super::retry::{Retried, Retry};
-use super::{Arrival, FileRequest, Gateways};
+use super::{Arrival, FileRequest, GatewayClient};
 use crate::budget::piece_size;
 use crate::cache::cluster::store::Store;
 use crate::http::body::{Pieces, Sender};
@@ -29,7 +29,7 @@ const DISTANCE_MIN: u64 = 256 << 20;
 
 /// A file that is on its way.
 pub(crate) struct Relay {
-    pub(crate) gateways: Arc<Gateways>,
+    pub(crate) gateways: Arc<GatewayClient>,
     /// The cache as root sees it: permissions were checked when the request arrived.
     pub(crate) store: Store,
     pub(crate) wanted: FileRequest,

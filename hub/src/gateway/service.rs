@@ -62,8 +62,8 @@ struct Resolving {
     upstream: Upstream,
 }
 
-/// Handles the calls of [`super::Gateways`].
-pub struct Gateway {
+/// Handles the calls of [`super::GatewayClient`].
+pub struct GatewayService {
     me: Weak<Self>,
     /// `None` if this node cannot download anything.
     upstream: Option<Upstream>,
@@ -85,7 +85,7 @@ pub struct Gateway {
     damaged: Mutex<HashMap<String, (u32, MonotonicTime)>>,
 }
 
-impl Gateway {
+impl GatewayService {
     /// Without `upstream`, it only says that this node is no gateway.
     pub fn new(
         upstream: Option<UpstreamOptions>,
@@ -316,7 +316,7 @@ fn answer(reply: &Reply) -> Answer {
 }
 
 #[async_trait]
-impl Service for Gateway {
+impl Service for GatewayService {
     async fn serve(&self, _from: NodeId, head: Bytes, body: Bytes) -> Result<Answer> {
         let request = wire::decode(&head)?;
         let Some(upstream) = &self.upstream else { return Ok(answer(&Reply::Hello { gateway: false })) };

@@ -4,7 +4,7 @@
 use super::error::DownloadError;
 use super::message::WantedFile;
 use super::retry::{Retried, Retry};
-use super::{Asker, FileRequest, Gateways, Lookup};
+use super::{Asker, FileRequest, GatewayClient, Lookup};
 use crate::cache::repo::Repo;
 use crate::http::credentials::{Token, TokenHash};
 use crate::layout::repo_id::RepoId;
@@ -38,7 +38,7 @@ pub(crate) struct Updates(Arc<Mutex<Running>>);
 
 /// The update of one branch.
 pub(crate) struct Update {
-    pub(crate) gateways: Arc<Gateways>,
+    pub(crate) gateways: Arc<GatewayClient>,
     pub(crate) repo: Repo,
     pub(crate) branch: String,
     /// Whether it is time to ask the upstream Hub again.

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Nodes need this long to renew a lease, whatever the settings say.
-pub(crate) const LEASE_MIN: Duration = Duration::from_secs(10);
+/// Nodes need this long to record a use, whatever the settings say.
+pub(crate) const PROTECTION_MIN: Duration = Duration::from_secs(10);
 
 /// What the cluster may remove by itself. Each includes those before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -53,8 +53,8 @@ impl ManagedSettings {
     }
 
     /// How long a commit stays after its last recorded use, which can be two renewals before the real one.
-    pub fn lease(&self) -> Duration {
-        Duration::from_secs(self.unused_for_seconds).saturating_add(self.renewal() * 2).max(LEASE_MIN)
+    pub fn protection(&self) -> Duration {
+        Duration::from_secs(self.unused_for_seconds).saturating_add(self.renewal() * 2).max(PROTECTION_MIN)
     }
 
     /// How many bytes to evict; `None` below the upper level.

@@ -7,7 +7,7 @@ use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
 use crate::cache::repo::Repo;
 use crate::gateway::message::Requester;
-use crate::gateway::{Asker, Gateways};
+use crate::gateway::{Asker, GatewayClient};
 use crate::layout::etag::Naming;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::{ADDITION, INBOXES, RepoLock, TREE_MAX};
@@ -36,7 +36,7 @@ fn inbox(user: &User) -> String {
 
 /// Makes the commits that the upstream Hub knows match its lists. Returns what was left out.
 async fn conform(
-    gateways: &Gateways,
+    gateways: &GatewayClient,
     user: &User,
     repo: &Repo,
     addition: &mut Addition,
@@ -89,7 +89,7 @@ impl ManagedWriter {
         user: &User,
         id: &RepoId,
         now: Timestamp,
-        gateways: Option<&Gateways>,
+        gateways: Option<&GatewayClient>,
     ) -> Result<ImportOutcome> {
         let payer = rights::payer(&self.require_managed().await?, &self.accounts, user, id).await;
         let task = Self { store: self.store.for_one_task().paid_by(payer), ..self.clone() };
@@ -101,7 +101,7 @@ impl ManagedWriter {
         user: &User,
         id: &RepoId,
         now: Timestamp,
-        gateways: Option<&Gateways>,
+        gateways: Option<&GatewayClient>,
     ) -> Result<ImportOutcome> {
         self.authorize(user, id).await?;
         // With their permissions, because a name in the inbox may belong to a file of somebody else.

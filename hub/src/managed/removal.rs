@@ -4,7 +4,7 @@
 use super::{ManagedWriter, rights};
 use crate::cache::cluster::removal::{RemovalClaim, RemovalRequest};
 use crate::cache::history::{PruneRule, Pruned};
-use crate::gateway::Gateways;
+use crate::gateway::GatewayClient;
 use crate::layout::managed::Evictable;
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::RepoId;
@@ -44,7 +44,7 @@ impl ManagedWriter {
         id: &'a RepoId,
         commits: &'a BTreeSet<String>,
         remover: Remover,
-        gateways: Option<&'a Gateways>,
+        gateways: Option<&'a GatewayClient>,
     ) -> BoxFuture<'a, Result<BTreeMap<String, KeepReason>>> {
         Box::pin(async move {
             self.authorize_removal(user, id, commits).await?;
@@ -62,7 +62,7 @@ impl ManagedWriter {
         id: &'a RepoId,
         commits: &'a BTreeSet<String>,
         remover: Remover,
-        gateways: Option<&'a Gateways>,
+        gateways: Option<&'a GatewayClient>,
     ) -> BoxFuture<'a, Result<Removed>> {
         Box::pin(async move {
             self.authorize_removal(user, id, commits).await?;
@@ -177,7 +177,7 @@ impl ManagedWriter {
     async fn replacements(
         &self,
         request: &RemovalRequest<'_>,
-        gateways: Option<&Gateways>,
+        gateways: Option<&GatewayClient>,
     ) -> Result<BTreeMap<String, Replacement>> {
         let is_eviction = matches!(request.rules, KeepRules::Evict { .. });
         let repo = self.store.repo(request.id);

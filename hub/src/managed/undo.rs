@@ -78,7 +78,7 @@ impl ManagedWriter {
         let Some(check) = self.restore_check().await? else { return Ok(None) };
         let store = &self.store;
         let may_change = self.authorize(user, id).await.is_ok();
-        if !may_change && !matches!(store.as_user(Some(user)).held(id).await, Ok(Some(_))) {
+        if !may_change && !matches!(store.as_user(Some(user)).existing(id).await, Ok(Some(_))) {
             return Ok(None);
         }
         let _lock = if dry_run { None } else { Some(store.repo(id).lock_to_remove().await?) };
@@ -273,7 +273,7 @@ impl<'a> Undo<'a> {
         for (commit, count) in counts {
             let snapshot = format!("{SNAPSHOTS}/{commit}");
             let below = format!("{snapshot}/");
-            let mut found: BTreeSet<String> = self.store.repo(self.id).held(&commit).await?;
+            let mut found: BTreeSet<String> = self.store.repo(self.id).cached_files(&commit).await?;
             let mut blobs = Newest::new();
             let mut lost = Vec::new();
             for (path, link) in

@@ -67,7 +67,7 @@ pub(crate) enum KeepRules {
 impl KeepRules {
     /// The rules by which the cluster frees space by itself.
     pub(crate) fn automatic(settings: &ManagedSettings) -> Self {
-        Self::Evict { scope: settings.evict, unused_for: settings.lease() }
+        Self::Evict { scope: settings.evict, unused_for: settings.protection() }
     }
 }
 

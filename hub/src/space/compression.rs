@@ -3,7 +3,7 @@
 use crate::cache::cluster::entries::if_found;
 use hfcache_base::Result;
 use hfcache_base::meta::Attr;
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use std::collections::BTreeMap;
 
 /// Most files of a repository to look at.
@@ -28,7 +28,7 @@ impl Saving {
     }
 
     /// Judges by a few files, which it picks at even distances in their bytes. Exact if there are only a few.
-    pub(super) fn estimate(view: &dyn View, files: &[&Attr]) -> Result<Self> {
+    pub(super) fn estimate(view: &dyn MetaView, files: &[&Attr]) -> Result<Self> {
         let mut saving = Self::default();
         for (at, weight) in samples(&Vec::from_iter(files.iter().map(|file| file.allocated))) {
             let Some((attr, content)) = if_found(view.content(files[at].ino))? else { continue };

@@ -57,8 +57,8 @@ impl CacheSpace {
     pub(super) async fn take_turn(&self) -> Result<EvictionLock> {
         let on_node = Arc::clone(&self.turn).lock_owned().await;
         let in_cluster = self.store.lock(EVICTION_LOCK, true).await?;
-        if let Err(error) = self.renew_leases().await {
-            tracing::debug!(%error, "renew leases before eviction");
+        if let Err(error) = self.renew_uses().await {
+            tracing::debug!(%error, "renew the records of use before eviction");
         }
         // Usage only shows what is in the log.
         self.meta.recorded().await?;
@@ -71,7 +71,7 @@ impl CacheSpace {
         Box::pin(async move {
             let Some(settings) = self.settings().await? else { return Ok(true) };
             let ledger = self.ledger().await?;
-            // A node that is still alive writes its claim again.
+            // A node that is still alive writes its reservation again.
             for name in &ledger.expired {
                 self.remove_record(ledger.file, name).await?;
             }
@@ -91,7 +91,7 @@ impl CacheSpace {
             if !approved.plan.is_empty() {
                 return self.carry_out(turn, approved).await.map(|()| true);
             }
-            if !self.are_leases_current(&settings).await? {
+            if !self.are_uses_current(&settings).await? {
                 return Ok(true);
             }
             let problem = format!(

@@ -1,7 +1,7 @@
 //! When a request can have its space if too little can be evicted now, and what others must leave to it
 //! meanwhile.
 
-use super::ledger::{Claim, Ledger, Purpose};
+use super::ledger::{Ledger, Purpose, ReservationRecord};
 use super::plan::{Amounts, EvictionScope, Inventory, SpaceReason};
 use std::time::Duration;
 
@@ -21,14 +21,14 @@ impl Inventory {
         ledger: &Ledger,
         dir: &str,
         wanted: Amounts,
-        lease: Duration,
+        protection: Duration,
     ) -> Option<Forecast> {
         let in_transit = self.in_transit(ledger, dir);
         let plan_after = |wait: Duration| {
-            let passed = if wait >= lease { in_transit } else { 0 };
+            let passed = if wait >= protection { in_transit } else { 0 };
             self.plan(wanted.minus(Amounts::both(passed)), EvictionScope::Within(wait))
         };
-        let mut waits = vec![Duration::ZERO, lease];
+        let mut waits = vec![Duration::ZERO, protection];
         waits.extend(
             self.repos.iter().flat_map(|repo| &repo.commits).filter_map(|inventory| inventory.free_in),
         );
@@ -42,7 +42,7 @@ impl Inventory {
         })
     }
 
-    /// The bytes whose leases end within this time, as the tighter limit counts them.
+    /// The bytes whose protection ends within this time, as the tighter limit counts them.
     pub(super) fn expiring(&self, ledger: &Ledger, within: Duration) -> u64 {
         let all = if ledger.is_quota() {
             Amounts { disks: 0, quota: u64::MAX }
@@ -53,13 +53,13 @@ impl Inventory {
         unmet(EvictionScope::Urgent).saturating_sub(unmet(EvictionScope::Within(within)))
     }
 
-    /// What the downloads into other directories have reserved or begun. It can go a lease after they end.
+    /// What the downloads into other directories have reserved or begun. It can go when its protection ends.
     fn in_transit(&self, ledger: &Ledger, dir: &str) -> u64 {
-        let is_other = |claim: &Claim| claim.dir != dir && claim.purpose <= Purpose::Pull;
-        let reserved =
-            ledger.sum(|claim| if is_other(claim) { claim.granted.saturating_add(claim.waiting) } else { 0 });
+        let is_other = |record: &ReservationRecord| record.dir != dir && record.purpose <= Purpose::Pull;
+        let reserved = ledger
+            .sum(|record| if is_other(record) { record.granted.saturating_add(record.waiting) } else { 0 });
         let is_running = |dir: &str| {
-            ledger.claims.values().any(|claim| is_other(claim) && claim.dir == dir && claim.granted > 0)
+            ledger.records.values().any(|record| is_other(record) && record.dir == dir && record.granted > 0)
         };
         self.repos
             .iter()

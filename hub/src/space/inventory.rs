@@ -5,7 +5,7 @@ use super::CacheSpace;
 use super::compression::Saving;
 use super::ledger::{Ledger, Purpose};
 use super::plan::{CommitInventory, Inventory, Leftover, RepoInventory, SpaceReason};
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::ExistingRepo;
 use crate::cache::cluster::entries::if_found;
 use crate::layout::etag::is_etag;
 use crate::layout::managed::ManagedSettings;
@@ -16,7 +16,7 @@ use crate::rules::keep::{CommitState, KeepReason, KeepRules, Replacement, keep_r
 use hfcache_base::access::User;
 use hfcache_base::limits::TRASH_SHARE;
 use hfcache_base::meta::{Attr, Subject, Timestamp, Usage};
-use hfcache_base::seam::{MonotonicTime, View};
+use hfcache_base::seam::{MetaView, MonotonicTime};
 use hfcache_base::{Feature, InodeId, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub(super) struct RepoScan {
 
 impl RepoScan {
     /// With the latest uses; `None` if anything else has changed.
-    fn updated(&self, view: &dyn View, dir: InodeId) -> Result<Option<Self>> {
+    fn updated(&self, view: &dyn MetaView, dir: InodeId) -> Result<Option<Self>> {
         if view.usage(Subject::Tree(dir))? != self.usage {
             return Ok(None);
         }
@@ -76,11 +76,11 @@ struct ScanContext<'a> {
     open: BTreeSet<InodeId>,
     has_gateway: bool,
     is_any_compressed: bool,
-    are_leases_current: bool,
+    are_uses_current: bool,
 }
 
 /// A directory and all above it. Empty if it is gone.
-pub(super) fn ancestors(view: &dyn View, mut dir: InodeId) -> Result<Vec<InodeId>> {
+pub(super) fn ancestors(view: &dyn MetaView, mut dir: InodeId) -> Result<Vec<InodeId>> {
     let mut found = Vec::new();
     while let Some(parent) = if_found(view.parent(dir))? {
         found.push(dir);
@@ -102,10 +102,10 @@ impl CacheSpace {
             ledger,
             ordered,
             is_all_ordered,
-            open: self.host.open_without_lease().await?,
+            open: self.host.open_on_old_nodes().await?,
             has_gateway: self.host.has_gateway().await,
             is_any_compressed: totals.saved > 0,
-            are_leases_current: self.are_leases_current(settings).await?,
+            are_uses_current: self.are_uses_current(settings).await?,
         };
         self.skipped.lock().retain(|_, (_, until)| self.clock.now() < *until);
         let mut repos = Vec::new();
@@ -131,7 +131,7 @@ impl CacheSpace {
     pub(super) async fn orders(&self) -> Result<(BTreeSet<InodeId>, bool)> {
         let hub = self.store.dir("").await?.ino;
         let named = self.host.ordered().await?;
-        let find = |view: &dyn View| {
+        let find = |view: &dyn MetaView| {
             let mut dirs = BTreeSet::new();
             for dir in &named {
                 dirs.extend(ancestors(view, *dir)?);
@@ -162,13 +162,13 @@ impl CacheSpace {
         }
         let mut scan = match known {
             Some(scan) => scan,
-            None => self.scan(&self.store.held(id).await?.ok_or(Kind::NotFound)?, all).await?,
+            None => self.scan(&self.store.existing(id).await?.ok_or(Kind::NotFound)?, all).await?,
         };
         self.classify(dir, &mut scan, all).await?;
         Ok(scan.inventory)
     }
 
-    async fn scan(&self, repo: &HeldRepo, all: &ScanContext<'_>) -> Result<RepoScan> {
+    async fn scan(&self, repo: &ExistingRepo, all: &ScanContext<'_>) -> Result<RepoScan> {
         // First, so that changes during the survey outdate it.
         let usage = self.meta.read_known(|view| view.usage(Subject::Tree(repo.dir().ino))).await?;
         let mut records = Vec::new();
@@ -215,7 +215,7 @@ impl CacheSpace {
             has_pins: self.store.find_in(repo.dir(), PINS).await?.is_some(),
             inventory: RepoInventory { id: repo.id.clone(), commits, shares, leftovers, saving },
         };
-        if is_settled && self.meta.map().has(Feature::Leases) {
+        if is_settled && self.meta.map().has(Feature::LastUses) {
             self.scans.lock().insert(repo.dir().ino, scan.clone());
         }
         Ok(scan)
@@ -227,8 +227,8 @@ impl CacheSpace {
         let dir = id.directory();
         let is_ordered = all.is_all_ordered || all.ordered.contains(&ino);
         // A new commit may rely on content that is there already.
-        let is_growing = all.ledger.claims.values().any(|claim| {
-            claim.dir.ends_with(&dir) && matches!(claim.purpose, Purpose::Upload | Purpose::Import)
+        let is_growing = all.ledger.records.values().any(|record| {
+            record.dir.ends_with(&dir) && matches!(record.purpose, Purpose::Upload | Purpose::Import)
         });
         for inventory in commits {
             let doubt = self.skipped.lock().get(&(id.clone(), inventory.commit.clone())).map(|doubt| doubt.0);
@@ -244,7 +244,7 @@ impl CacheSpace {
                 is_open: all.open.contains(&ino),
                 is_growing,
                 // After an outage, nodes may not have recorded their uses yet.
-                idle: Some(if all.are_leases_current { idle } else { Duration::ZERO }),
+                idle: Some(if all.are_uses_current { idle } else { Duration::ZERO }),
                 ..CommitState::default()
             };
             (inventory.reason, inventory.free_in) =
@@ -256,7 +256,7 @@ impl CacheSpace {
                     Some(KeepReason::Irreplaceable | KeepReason::Unanswered) => (SpaceReason::Kept, None),
                     Some(KeepReason::Open | KeepReason::Growing) => (SpaceReason::InUse, None),
                     Some(KeepReason::RecentlyUsed) => {
-                        (SpaceReason::InUse, Some(all.settings.lease().saturating_sub(idle)))
+                        (SpaceReason::InUse, Some(all.settings.protection().saturating_sub(idle)))
                     }
                     None if doubt == Some(SpaceReason::Skipped) => {
                         (SpaceReason::Skipped, Some(FAILURE_BACKOFF))
@@ -269,13 +269,13 @@ impl CacheSpace {
 
     async fn leftovers(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         blobs: &HashMap<String, Attr>,
         saving: Saving,
         ledger: &Ledger,
     ) -> Vec<Leftover> {
         let dir = repo.id.directory();
-        let is_continued = ledger.claims.values().any(|claim| claim.dir == dir && claim.granted > 0);
+        let is_continued = ledger.records.values().any(|record| record.dir == dir && record.granted > 0);
         let mut found = Vec::new();
         for (name, file) in blobs {
             let is_abandoned = match name.strip_suffix(RESUMABLE) {
@@ -297,7 +297,7 @@ impl CacheSpace {
     }
 }
 
-async fn commit_inventory(repo: &HeldRepo, commit: &str, used: Timestamp) -> Result<CommitInventory> {
+async fn commit_inventory(repo: &ExistingRepo, commit: &str, used: Timestamp) -> Result<CommitInventory> {
     let origin = repo.origin(commit).await?;
     let is_download = origin.as_ref().is_some_and(Origin::is_download);
     let is_upload = !is_download && repo.tree(commit).await?.is_some_and(|tree| tree.is_local());

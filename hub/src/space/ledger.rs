@@ -9,17 +9,17 @@ use crate::cache::io::CacheIo;
 use crate::layout::paths::{EVICTION_LOCK, HUB};
 use hfcache_base::limits::{CALL_TIMEOUT, GIB, MIB, ORPHAN_GRACE};
 use hfcache_base::meta::{Op, Subject, Timestamp, XattrMode};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{Error, Feature, InodeId, Kind, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-pub(super) const CLAIM_PREFIX: &str = "trusted.hfcache.claim.";
+pub(super) const RECORD_PREFIX: &str = "trusted.hfcache.claim.";
 const NOTES: &str = "trusted.hfcache.eviction";
-/// A claim that its node does not renew ends after this time.
-pub(super) const CLAIM_LIFETIME: Duration = Duration::from_secs(30);
+/// A reservation that its node does not renew ends after this time.
+pub(super) const RECORD_LIFETIME: Duration = Duration::from_secs(30);
 /// How long it takes until the disks show the space of a deleted file as free, and how many bytes add a
 /// second.
 const FREEING_DELAY: Duration = ORPHAN_GRACE.saturating_add(Duration::from_secs(4));
@@ -41,7 +41,7 @@ pub(super) enum Purpose {
 
 /// What one node has reserved in one directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Claim {
+pub(super) struct ReservationRecord {
     /// A path in the cache.
     pub(super) dir: String,
     pub(super) purpose: Purpose,
@@ -77,31 +77,31 @@ pub(super) struct Ledger {
     /// The tightest one on the cache.
     pub(super) quota: Option<Capacity>,
     /// By the name of their attribute.
-    pub(super) claims: BTreeMap<String, Claim>,
+    pub(super) records: BTreeMap<String, ReservationRecord>,
     pub(super) expired: Vec<String>,
     pub(super) evictions: EvictionState,
 }
 
 impl Ledger {
-    /// Claims on one directory are mostly for the same files, so the largest counts.
-    pub(super) fn sum(&self, bytes: impl Fn(&Claim) -> u64) -> u64 {
+    /// Reservations on one directory are mostly for the same files, so the largest counts.
+    pub(super) fn sum(&self, bytes: impl Fn(&ReservationRecord) -> u64) -> u64 {
         let mut dirs: BTreeMap<&str, u64> = BTreeMap::new();
-        for claim in self.claims.values() {
-            let most = dirs.entry(&claim.dir).or_default();
-            *most = bytes(claim).max(*most);
+        for record in self.records.values() {
+            let most = dirs.entry(&record.dir).or_default();
+            *most = bytes(record).max(*most);
         }
         dirs.into_values().fold(0, u64::saturating_add)
     }
 
     pub(super) fn granted(&self) -> u64 {
-        self.sum(|claim| claim.granted)
+        self.sum(|record| record.granted)
     }
 
     pub(super) fn reserved(&self) -> u64 {
-        self.sum(|claim| claim.granted.saturating_add(claim.waiting))
+        self.sum(|record| record.granted.saturating_add(record.waiting))
     }
 
-    /// What the disks get back without eviction. A transfer has a staging file and shards before its claim
+    /// What the disks get back without eviction. A transfer has a staging file and shards before its reservation
     /// shrinks.
     fn freeing(&self) -> u64 {
         let staged = if self.is_storage_away { 0 } else { self.granted().saturating_mul(2) };
@@ -142,29 +142,29 @@ impl Ledger {
         }
     }
 
-    /// What has to be deleted so that all claims fit, and so many bytes more.
+    /// What has to be deleted so that all reservations fit, and so many bytes more.
     pub(super) fn shortage(&self, more: u64) -> Amounts {
         self.lack(self.reserved().saturating_add(more)).minus(Amounts { disks: self.freeing(), quota: 0 })
     }
 }
 
-fn record<T: DeserializeOwned>(view: &dyn View, ino: InodeId, name: &str) -> Result<Option<T>> {
+fn read_json<T: DeserializeOwned>(view: &dyn MetaView, ino: InodeId, name: &str) -> Result<Option<T>> {
     Ok(view.xattr(ino, name.as_bytes())?.and_then(|json| serde_json::from_slice(&json).ok()))
 }
 
-fn find(view: &dyn View, dir: InodeId, path: &str) -> Result<InodeId> {
+fn find(view: &dyn MetaView, dir: InodeId, path: &str) -> Result<InodeId> {
     path.split('/').try_fold(dir, |dir, name| Ok(view.lookup(dir, name.as_bytes())?.ino))
 }
 
-fn usage(view: &dyn View, hub: InodeId, path: &str) -> Result<u64> {
+fn usage(view: &dyn MetaView, hub: InodeId, path: &str) -> Result<u64> {
     let usage = find(view, hub, path).and_then(|dir| view.usage(Subject::Tree(dir)));
     Ok(if_found(usage)?.map_or(0, |usage| usage.bytes))
 }
 
 /// Why eviction does not reach its goal in the managed cache in `root`.
-pub fn eviction_problem(view: &dyn View, root: InodeId) -> Option<String> {
+pub fn eviction_problem(view: &dyn MetaView, root: InodeId) -> Option<String> {
     let hub = find(view, root, HUB).ok().filter(|hub| is_in_managed_cache(view, root, *hub, None))?;
-    record::<EvictionState>(view, find(view, hub, EVICTION_LOCK).ok()?, NOTES).ok()??.problem
+    read_json::<EvictionState>(view, find(view, hub, EVICTION_LOCK).ok()?, NOTES).ok()??.problem
 }
 
 impl CacheSpace {
@@ -183,36 +183,37 @@ impl CacheSpace {
         let disks = Capacity { size: space.total, used: space.total.saturating_sub(space.free) };
         let is_storage_away = self.host.is_storage_away();
         let dip = self.dip(disks.size, is_storage_away);
-        let stored = |view: &dyn View| {
-            let mut claims: Vec<(String, Option<Claim>)> = Vec::new();
+        let stored = |view: &dyn MetaView| {
+            let mut records: Vec<(String, Option<ReservationRecord>)> = Vec::new();
             let names = view.xattrs(file)?.into_iter().filter_map(|name| String::from_utf8(name).ok());
-            for name in names.filter(|name| name.starts_with(CLAIM_PREFIX)) {
-                claims.push((name.clone(), record(view, file, &name)?));
+            for name in names.filter(|name| name.starts_with(RECORD_PREFIX)) {
+                records.push((name.clone(), read_json(view, file, &name)?));
             }
-            Ok((claims, record::<EvictionState>(view, file, NOTES)?.unwrap_or_default()))
+            Ok((records, read_json::<EvictionState>(view, file, NOTES)?.unwrap_or_default()))
         };
         let (stored, mut evictions) = self.meta.read(CALL_TIMEOUT, stored).await?;
         let delay = if self.meta.map().has(Feature::PromptFreeing) { Duration::ZERO } else { EARLIER_DELAY };
         evictions.freeing.retain(|(deleted, bytes)| {
             self.age(*deleted) < FREEING_DELAY + delay + Duration::from_secs(bytes / FREED_PER_SECOND)
         });
-        // In one view, so that what a claim has written is either used or still reserved.
-        let measure = |view: &dyn View| {
+        // In one view, so that what a reservation has written is either used or still reserved.
+        let measure = |view: &dyn MetaView| {
             let quota = view
                 .quotas_on(hub)?
                 .into_iter()
                 .filter(|quota| matches!(quota.subject, Subject::Tree(_)))
                 .filter_map(|quota| Some(Capacity { size: quota.limit.bytes?, used: quota.used.bytes }))
                 .min_by_key(|quota| quota.free());
-            let mut claims = BTreeMap::new();
+            let mut records = BTreeMap::new();
             let mut expired = Vec::new();
-            for (name, claim) in stored.clone() {
-                let Some(claim) = claim.filter(|claim| self.age(claim.renewed) < CLAIM_LIFETIME) else {
+            for (name, record) in stored.clone() {
+                let Some(record) = record.filter(|record| self.age(record.renewed) < RECORD_LIFETIME) else {
                     expired.push(name);
                     continue;
                 };
-                let granted = claim.granted.min(claim.target.saturating_sub(usage(view, hub, &claim.dir)?));
-                claims.insert(name, Claim { granted, ..claim });
+                let granted =
+                    record.granted.min(record.target.saturating_sub(usage(view, hub, &record.dir)?));
+                records.insert(name, ReservationRecord { granted, ..record });
             }
             Ok(Ledger {
                 file,
@@ -220,7 +221,7 @@ impl CacheSpace {
                 dip,
                 is_storage_away,
                 quota,
-                claims,
+                records,
                 expired,
                 evictions: evictions.clone(),
             })

@@ -3,7 +3,7 @@
 use super::CacheSpace;
 use super::eviction::excess;
 use super::ledger::{Ledger, Purpose};
-use super::reservations::{Need, SpaceReservation};
+use super::reservations::{ReservationGuard, SpaceRequest};
 use crate::http::error::ApiError;
 use crate::layout::paths::{INBOXES, RESUMABLE, UNFINISHED};
 use crate::layout::repo_id::{RepoId, RepoKind};
@@ -50,13 +50,13 @@ fn inbox(uid: u32, id: &RepoId) -> String {
 impl Ledger {
     /// Whether somebody has said exactly which files they want.
     fn is_pulled(&self, dir: &str) -> bool {
-        self.claims
+        self.records
             .values()
-            .any(|claim| claim.purpose == Purpose::Pull && claim.dir == dir && claim.granted > 0)
+            .any(|record| record.purpose == Purpose::Pull && record.dir == dir && record.granted > 0)
     }
 }
 
-impl Need {
+impl SpaceRequest {
     fn new(repo: &RepoId, purpose: Purpose, bytes: u64) -> Self {
         Self {
             repo: repo.clone(),
@@ -80,9 +80,9 @@ impl CacheSpace {
         commit: &str,
         path: &str,
         is_background: bool,
-    ) -> Result<SpaceReservation> {
+    ) -> Result<ReservationGuard> {
         let tree = self.store.repo(id).tree(commit).await?.unwrap_or_default();
-        let Some(file) = tree.file(path) else { return Ok(SpaceReservation::default()) };
+        let Some(file) = tree.file(path) else { return Ok(ReservationGuard::default()) };
         self.reserve_file(id, commit, file, is_background).await
     }
 
@@ -93,9 +93,9 @@ impl CacheSpace {
         commit: &str,
         file: &RepoFile,
         is_background: bool,
-    ) -> Result<SpaceReservation> {
+    ) -> Result<ReservationGuard> {
         if !self.policy().await?.reserves_space() {
-            return Ok(SpaceReservation::default());
+            return Ok(ReservationGuard::default());
         }
         let tree = self.store.repo(id).tree(commit).await?.unwrap_or_default();
         // Jobs often read a few shards of a dataset.
@@ -103,7 +103,7 @@ impl CacheSpace {
         let need = match set.filter(|set| set.len() <= SHARDS_MAX) {
             Some(set) if !self.is_pulled(id).await? => {
                 let key = Some(format!("{commit}/{}", set[0].path));
-                Need { key, linger: BETWEEN_FILES, ..self.missing(id, commit, &set).await? }
+                SpaceRequest { key, linger: BETWEEN_FILES, ..self.missing(id, commit, &set).await? }
             }
             _ => self.missing(id, commit, &[file]).await?,
         };
@@ -116,7 +116,7 @@ impl CacheSpace {
             run_on(self.files.runtime(), async move { me.check_split(&id, commit, &tree, &file).await })
                 .await?;
         }
-        self.reserve(Need { is_background, ..need }).await
+        self.reserve(SpaceRequest { is_background, ..need }).await
     }
 
     /// A job that goes on after a sample probably wants the whole split. If that cannot fit, it fails now,
@@ -134,15 +134,17 @@ impl CacheSpace {
         let ledger = self.ledger().await?;
         let stored = self.usage(&dir).await?;
         let taken =
-            stored.saturating_add(ledger.sum(|claim| if claim.dir == dir { claim.granted } else { 0 }));
+            stored.saturating_add(ledger.sum(|record| if record.dir == dir { record.granted } else { 0 }));
         let is_sample = taken <= ledger.tightest().size / SAMPLE_SHARE;
         if is_sample || ledger.is_pulled(&dir) || excess(&settings, &ledger, file.size).most() == 0 {
             return Ok(());
         }
         let files = tree.files.iter().filter(|other| split_of(&other.path) == Some(split));
         let whole = files.map(|file| file.size).fold(0, u64::saturating_add);
-        let rest =
-            Need { commit: Some(commit), ..Need::new(id, Purpose::Download, whole.saturating_sub(stored)) };
+        let rest = SpaceRequest {
+            commit: Some(commit),
+            ..SpaceRequest::new(id, Purpose::Download, whole.saturating_sub(stored))
+        };
         match self.check(&settings, &rest).await {
             Err(error) if error.kind() == Kind::NoSpace => {
                 let reason = format!(
@@ -174,14 +176,21 @@ impl CacheSpace {
         if !self.policy().await?.reserves_space() {
             return Ok(());
         }
-        let need =
-            Need { purpose: Purpose::Pull, linger: BETWEEN_FILES, ..self.missing(id, commit, files).await? };
+        let need = SpaceRequest {
+            purpose: Purpose::Pull,
+            linger: BETWEEN_FILES,
+            ..self.missing(id, commit, files).await?
+        };
         self.reserve(need).await.map(drop).map_err(error_of)
     }
 
     /// For what an import writes to the inbox of this user. It lasts as long as that grows.
     pub async fn reserve_import(self: &Arc<Self>, uid: u32, id: &RepoId, bytes: u64) -> Result<()> {
-        let need = Need { dir: inbox(uid, id), linger: PAUSE_MAX, ..Need::new(id, Purpose::Import, bytes) };
+        let need = SpaceRequest {
+            dir: inbox(uid, id),
+            linger: PAUSE_MAX,
+            ..SpaceRequest::new(id, Purpose::Import, bytes)
+        };
         self.reserve(need).await.map(drop)
     }
 
@@ -206,7 +215,7 @@ impl CacheSpace {
     ) -> Result<(), ApiError> {
         let Some(settings) = self.settings().await?.filter(|_| bytes > 0) else { return Ok(()) };
         let me = Arc::clone(self);
-        let need = Need::new(id, Purpose::Upload, bytes);
+        let need = SpaceRequest::new(id, Purpose::Upload, bytes);
         run_on(self.files.runtime(), async move { me.check(&settings, &need).await })
             .await
             .map_err(error_of)?;
@@ -227,7 +236,7 @@ impl CacheSpace {
         let announced = self.announced.lock().get(&upload).copied();
         let Some((at, bytes)) = announced else { return Ok(()) };
         let key = Some(format!("{uid} {at:?}"));
-        let need = Need { key, linger: PAUSE_MAX, ..Need::new(id, Purpose::Upload, bytes) };
+        let need = SpaceRequest { key, linger: PAUSE_MAX, ..SpaceRequest::new(id, Purpose::Upload, bytes) };
         let reserved = self.reserve(need).await.map(drop).map_err(error_of);
         if !reserved.as_ref().is_err_and(ApiError::is_transient) {
             self.announced.lock().retain(|other, (since, _)| *other != upload || *since != at);
@@ -237,17 +246,18 @@ impl CacheSpace {
 
     /// For turning the inbox of a user, or else the parts of an upload, into blobs. These share their data,
     /// but a quota counts both for a moment.
-    pub async fn reserve_copy(self: &Arc<Self>, uid: Option<u32>, id: &RepoId) -> Result<SpaceReservation> {
+    pub async fn reserve_copy(self: &Arc<Self>, uid: Option<u32>, id: &RepoId) -> Result<ReservationGuard> {
         let me = Arc::clone(self);
         let from = uid.map_or_else(|| id.path(UNFINISHED), |uid| inbox(uid, id));
         let bytes = run_on(self.files.runtime(), async move { me.usage(&from).await }).await?;
-        self.reserve(Need::new(id, Purpose::Upload, bytes)).await
+        self.reserve(SpaceRequest::new(id, Purpose::Upload, bytes)).await
     }
 
     /// What the repository lacks of these files.
-    async fn missing(&self, id: &RepoId, commit: &str, files: &[&RepoFile]) -> Result<Need> {
+    async fn missing(&self, id: &RepoId, commit: &str, files: &[&RepoFile]) -> Result<SpaceRequest> {
         let repo = self.store.repo(id);
-        let mut need = Need { commit: Some(commit.to_owned()), ..Need::new(id, Purpose::Download, 0) };
+        let mut need =
+            SpaceRequest { commit: Some(commit.to_owned()), ..SpaceRequest::new(id, Purpose::Download, 0) };
         let mut seen = BTreeSet::new();
         for file in files {
             if !seen.insert(file.etag()) || repo.blob(file.etag()).await?.is_some() {

@@ -6,7 +6,7 @@
 use super::CacheSpace;
 use super::eviction::excess;
 use super::forecast::Forecast;
-use super::ledger::{CLAIM_LIFETIME, CLAIM_PREFIX, Claim, Ledger, Purpose};
+use super::ledger::{Ledger, Purpose, RECORD_LIFETIME, RECORD_PREFIX, ReservationRecord};
 use super::plan::{EvictionScope, Inventory, SpaceReason};
 use crate::layout::managed::ManagedSettings;
 use crate::layout::repo_id::RepoId;
@@ -21,12 +21,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Smaller files need no claim while they fit.
-const CLAIMED_MIN: u64 = MIB;
+/// Smaller files need no reservation while they fit.
+const RESERVED_MIN: u64 = MIB;
 /// Clients ask for several files at once. Before anything is evicted, the first waits this long for the
 /// others.
 const BATCH_DELAY: Duration = Duration::from_millis(300);
-/// How long a claim outlasts its last byte, so that the commit can be added.
+/// How long a reservation outlasts its last byte, so that the commit can be added.
 const FINISH_GRACE: Duration = Duration::from_secs(3);
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(500);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -34,18 +34,18 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 const SHORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How much longer the eviction itself may take, before the caller is told to try again.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(60);
-/// Models that are still in use after so many leases belong to running jobs, whose end nobody knows.
-const LEASES_MAX: u32 = 2;
+/// Models that are still in use after so many periods of protection belong to jobs whose end nobody knows.
+const PROTECTIONS_MAX: u32 = 2;
 /// Updates of branches may displace this part of the cache in this time.
 const UPDATE_SHARE: u64 = 10;
 const UPDATE_PERIOD: Duration = Duration::from_secs(86_400);
 
 /// Space that stays reserved until this is dropped.
 #[derive(Default)]
-pub struct SpaceReservation(Arc<()>);
+pub struct ReservationGuard(Arc<()>);
 
 /// A request for space.
-pub(super) struct Need {
+pub(super) struct SpaceRequest {
     pub(super) repo: RepoId,
     /// The commit that the files are for. It counts as used.
     pub(super) commit: Option<String>,
@@ -63,8 +63,9 @@ pub(super) struct Need {
     pub(super) is_background: bool,
 }
 
-struct Request {
-    need: Arc<Need>,
+/// A request that waits for its answer, or whose space is still reserved.
+struct OpenRequest {
+    need: Arc<SpaceRequest>,
     holder: Weak<()>,
     active: MonotonicTime,
     is_granted: bool,
@@ -72,20 +73,20 @@ struct Request {
     error: Option<String>,
 }
 
-/// The requests behind one claim.
-pub(super) struct Booking {
-    /// The name of the claim's attribute.
+/// This node's requests for one directory and purpose, and the record that other nodes see of them.
+pub(super) struct Reservation {
+    /// The name of the record's attribute.
     name: String,
-    requests: Mutex<Vec<Request>>,
+    requests: Mutex<Vec<OpenRequest>>,
     /// Locked while it is written.
-    claim: tokio::sync::Mutex<Claim>,
+    record: tokio::sync::Mutex<ReservationRecord>,
     /// One request at a time is decided.
     queue: tokio::sync::Mutex<()>,
 }
 
-pub(super) type Bookings = BTreeMap<(String, Purpose), Arc<Booking>>;
+pub(super) type Reservations = BTreeMap<(String, Purpose), Arc<Reservation>>;
 
-impl Booking {
+impl Reservation {
     /// The bytes of the requests that are granted, or of those that wait.
     fn bytes(&self, are_granted: bool) -> u64 {
         let requests = self.requests.lock();
@@ -101,7 +102,7 @@ impl Booking {
     }
 
     /// The answer to a request, if that to another one includes it.
-    fn answer(&self, need: &Arc<Need>) -> Option<Result<()>> {
+    fn answer(&self, need: &Arc<SpaceRequest>) -> Option<Result<()>> {
         self.requests.lock().iter().find_map(|request| match &request.error {
             Some(reason) => {
                 Arc::ptr_eq(&request.need, need).then(|| Err(Error::new(Kind::NoSpace, reason.clone())))
@@ -112,7 +113,7 @@ impl Booking {
         })
     }
 
-    fn grant(&self, need: &Arc<Need>) {
+    fn grant(&self, need: &Arc<SpaceRequest>) {
         for request in self.requests.lock().iter_mut() {
             request.is_granted |= Arc::ptr_eq(&request.need, need);
         }
@@ -132,19 +133,19 @@ enum Availability {
     Blocked(Option<Forecast>, String),
 }
 
-/// What a request adds to a claim. Except for a download, it names all that its directory lacks.
-fn extra(need: &Need, claim: &Claim) -> u64 {
+/// What a request adds to a reservation. Except for a download, it names all that its directory lacks.
+fn extra(need: &SpaceRequest, record: &ReservationRecord) -> u64 {
     match need.purpose {
-        Purpose::Pull | Purpose::Import | Purpose::Upload => need.bytes.saturating_sub(claim.granted),
+        Purpose::Pull | Purpose::Import | Purpose::Upload => need.bytes.saturating_sub(record.granted),
         Purpose::Download => need.bytes,
     }
 }
 
 impl CacheSpace {
     /// Fails with [`Kind::NoSpace`] if it cannot fit, and with [`Kind::Busy`] if it may fit later.
-    pub(super) async fn reserve(self: &Arc<Self>, need: Need) -> Result<SpaceReservation> {
+    pub(super) async fn reserve(self: &Arc<Self>, need: SpaceRequest) -> Result<ReservationGuard> {
         if need.bytes == 0 || !self.host.may_change() || !self.policy().await?.reserves_space() {
-            return Ok(SpaceReservation::default());
+            return Ok(ReservationGuard::default());
         }
         let me = Arc::clone(self);
         let reason = format!("the cache is still making room for {}; see `hfcache space`", need.repo);
@@ -157,7 +158,7 @@ impl CacheSpace {
     }
 
     /// How long a request may wait for others to give up their space.
-    const fn timeout_of(&self, need: &Need) -> Duration {
+    const fn timeout_of(&self, need: &SpaceRequest) -> Duration {
         match need.purpose {
             _ if need.is_background => Duration::ZERO,
             Purpose::Download | Purpose::Pull => self.timeout,
@@ -166,18 +167,19 @@ impl CacheSpace {
     }
 
     /// Fails if it cannot fit. Reserves and evicts nothing.
-    pub(super) async fn check(&self, settings: &ManagedSettings, need: &Need) -> Result<()> {
+    pub(super) async fn check(&self, settings: &ManagedSettings, need: &SpaceRequest) -> Result<()> {
         let mut ledger = self.ledger().await?;
-        ledger.claims.retain(|_, claim| claim.dir != need.dir);
-        ledger.claims.values_mut().for_each(|claim| claim.waiting = 0);
+        ledger.records.retain(|_, record| record.dir != need.dir);
+        ledger.records.values_mut().for_each(|record| record.waiting = 0);
         let wanted = ledger.shortage(need.bytes);
         if wanted.most() == 0 {
             return Ok(());
         }
         let mut inventory = self.inventory(settings, &ledger).await?;
         inventory.keep_for(need);
-        let wait =
-            inventory.forecast(&ledger, &need.dir, wanted, settings.lease()).map(|forecast| forecast.wait);
+        let wait = inventory
+            .forecast(&ledger, &need.dir, wanted, settings.protection())
+            .map(|forecast| forecast.wait);
         if wait.is_some_and(|wait| wait <= self.timeout_of(need)) {
             return Ok(());
         }
@@ -185,19 +187,19 @@ impl CacheSpace {
         Err(error(no_space(need, need.bytes, unmet, &inventory.summary(&ledger), wait)))
     }
 
-    async fn book(self: &Arc<Self>, need: Arc<Need>) -> Result<SpaceReservation> {
-        let reservation = SpaceReservation::default();
-        if need.bytes < CLAIMED_MIN && need.purpose != Purpose::Pull {
+    async fn book(self: &Arc<Self>, need: Arc<SpaceRequest>) -> Result<ReservationGuard> {
+        let guard = ReservationGuard::default();
+        if need.bytes < RESERVED_MIN && need.purpose != Purpose::Pull {
             let ledger = self.ledger().await?;
             if ledger.lack(ledger.granted().saturating_add(need.bytes)).most() == 0 {
-                return Ok(reservation);
+                return Ok(guard);
             }
         }
-        let booking = self.booking(&need);
-        self.drop_ended(&booking, false, Duration::MAX);
-        booking.requests.lock().push(Request {
+        let reservation = self.reservation(&need);
+        self.drop_ended(&reservation, false, Duration::MAX);
+        reservation.requests.lock().push(OpenRequest {
             need: Arc::clone(&need),
-            holder: Arc::downgrade(&reservation.0),
+            holder: Arc::downgrade(&guard.0),
             active: self.clock.now(),
             is_granted: false,
             error: None,
@@ -205,24 +207,24 @@ impl CacheSpace {
         let arrived = self.clock.now();
         // An upload cannot wait as long as the downloads before it, and exists nowhere else.
         let place = if need.purpose == Purpose::Upload { Timestamp(0) } else { self.clock.wall() };
-        let _first = booking.queue.lock().await;
-        match booking.answer(&need) {
-            Some(answer) => answer.map(|()| booking.grant(&need))?,
+        let _first = reservation.queue.lock().await;
+        match reservation.answer(&need) {
+            Some(answer) => answer.map(|()| reservation.grant(&need))?,
             None => {
-                booking.claim.lock().await.since = place;
-                self.wait_for_space(&booking, &need, arrived).await?;
+                reservation.record.lock().await.since = place;
+                self.wait_for_space(&reservation, &need, arrived).await?;
             }
         }
-        Ok(reservation)
+        Ok(guard)
     }
 
-    fn booking(&self, need: &Need) -> Arc<Booking> {
+    fn reservation(&self, need: &SpaceRequest) -> Arc<Reservation> {
         let new = || {
             let hash = blake3::hash(format!("{:?} {}", need.purpose, need.dir).as_bytes()).to_hex();
-            Arc::new(Booking {
-                name: format!("{CLAIM_PREFIX}{}.{}", self.node.0, &hash[..12]),
+            Arc::new(Reservation {
+                name: format!("{RECORD_PREFIX}{}.{}", self.node.0, &hash[..12]),
                 requests: Mutex::default(),
-                claim: tokio::sync::Mutex::new(Claim {
+                record: tokio::sync::Mutex::new(ReservationRecord {
                     dir: need.dir.clone(),
                     purpose: need.purpose,
                     granted: 0,
@@ -234,27 +236,27 @@ impl CacheSpace {
                 queue: tokio::sync::Mutex::default(),
             })
         };
-        Arc::clone(self.bookings.lock().entry((need.dir.clone(), need.purpose)).or_insert_with(new))
+        Arc::clone(self.reservations.lock().entry((need.dir.clone(), need.purpose)).or_insert_with(new))
     }
 
     async fn wait_for_space(
         self: &Arc<Self>,
-        booking: &Booking,
-        need: &Arc<Need>,
+        reservation: &Reservation,
+        need: &Arc<SpaceRequest>,
         arrived: MonotonicTime,
     ) -> Result<()> {
         if need.is_background {
-            self.charge_update(booking, need).await?;
+            self.charge_update(reservation, need).await?;
         }
         let waited = || self.clock.now().since(arrived);
         let timeout = self.timeout_of(need);
-        // Since when only leases are in its way.
+        // Since when only models in use are in its way.
         let mut stalled = self.clock.now();
         let mut is_logged = false;
-        while !self.try_grant(booking, need).await? {
+        while !self.try_grant(reservation, need).await? {
             self.clock.sleep(BATCH_DELAY.saturating_sub(waited())).await;
-            let lease = self.settings().await?.ok_or(Kind::Changed)?.lease();
-            let stall_max = lease.saturating_mul(LEASES_MAX);
+            let protection = self.settings().await?.ok_or(Kind::Changed)?.protection();
+            let stall_max = protection.saturating_mul(PROTECTIONS_MAX);
             let due_in = (timeout.min(stall_max) / 2).saturating_sub(waited());
             let mut pause = RETRY_PAUSE_MIN;
             let time_left = match need.purpose {
@@ -262,7 +264,7 @@ impl CacheSpace {
                 // A refusal would end a training run only because the upstream Hub is down for a minute.
                 Purpose::Import | Purpose::Upload => timeout,
             };
-            match self.make_space(booking, need, due_in, time_left).await? {
+            match self.make_space(reservation, need, due_in, time_left).await? {
                 Availability::Coming => stalled = self.clock.now(),
                 Availability::Blocked(forecast, reason) => {
                     if forecast.as_ref().is_some_and(|it| it.needs_skipped || it.is_behind_others) {
@@ -270,7 +272,7 @@ impl CacheSpace {
                     }
                     let Some(forecast) = forecast.filter(|_| self.clock.now().since(stalled) <= stall_max)
                     else {
-                        booking.refuse_waiting(&reason);
+                        reservation.refuse_waiting(&reason);
                         return Err(error(reason));
                     };
                     if !std::mem::replace(&mut is_logged, true) {
@@ -279,7 +281,7 @@ impl CacheSpace {
                     pause = (forecast.wait / 8).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX);
                 }
             }
-            if self.try_grant(booking, need).await? {
+            if self.try_grant(reservation, need).await? {
                 break;
             }
             self.clock.sleep(pause).await;
@@ -287,19 +289,19 @@ impl CacheSpace {
         Ok(())
     }
 
-    /// Takes what was written or given up off a claim. Returns whether something was written.
-    async fn settle(&self, booking: &Booking, claim: &mut Claim) -> Result<bool> {
-        let usage = self.usage(&claim.dir).await?;
-        let left = claim.target.saturating_sub(usage);
-        let has_grown = left < claim.granted;
-        claim.granted = claim.granted.min(left).min(booking.bytes(true));
-        claim.target = usage.saturating_add(claim.granted);
+    /// Takes what was written or given up off a reservation. Returns whether something was written.
+    async fn settle(&self, reservation: &Reservation, record: &mut ReservationRecord) -> Result<bool> {
+        let usage = self.usage(&record.dir).await?;
+        let left = record.target.saturating_sub(usage);
+        let has_grown = left < record.granted;
+        record.granted = record.granted.min(left).min(reservation.bytes(true));
+        record.target = usage.saturating_add(record.granted);
         Ok(has_grown)
     }
 
-    async fn publish(&self, booking: &Booking, claim: &mut Claim) -> Result<()> {
-        claim.renewed = self.clock.wall();
-        match self.put_record(self.ledger_file().await?, &booking.name, &*claim).await {
+    async fn publish(&self, reservation: &Reservation, record: &mut ReservationRecord) -> Result<()> {
+        record.renewed = self.clock.wall();
+        match self.put_record(self.ledger_file().await?, &reservation.name, &*record).await {
             Err(e) if e.kind() == Kind::NoSpace => {
                 Err(Error::new(Kind::Busy, "there is no room to record another reservation"))
             }
@@ -307,64 +309,64 @@ impl CacheSpace {
         }
     }
 
-    /// Needs no lock: it writes its claim and then looks again, so of two that race, at least one sees the
+    /// Needs no lock: it writes its reservation and then looks again, so of two that race, at least one sees the
     /// other.
-    async fn try_grant(&self, booking: &Booking, need: &Arc<Need>) -> Result<bool> {
-        let mut claim = booking.claim.lock().await;
-        self.settle(booking, &mut claim).await?;
-        let extra = extra(need, &claim);
-        let mut larger = Claim {
-            granted: claim.granted.saturating_add(extra),
-            target: claim.target.saturating_add(extra),
+    async fn try_grant(&self, reservation: &Reservation, need: &Arc<SpaceRequest>) -> Result<bool> {
+        let mut record = reservation.record.lock().await;
+        self.settle(reservation, &mut record).await?;
+        let extra = extra(need, &record);
+        let mut larger = ReservationRecord {
+            granted: record.granted.saturating_add(extra),
+            target: record.target.saturating_add(extra),
             waiting: 0,
-            ..claim.clone()
+            ..record.clone()
         };
-        if !self.fits(booking, &larger).await? {
+        if !self.fits(reservation, &larger).await? {
             return Ok(false);
         }
-        self.publish(booking, &mut larger).await?;
-        if !self.fits(booking, &larger).await? {
-            return self.publish(booking, &mut claim).await.map(|()| false);
+        self.publish(reservation, &mut larger).await?;
+        if !self.fits(reservation, &larger).await? {
+            return self.publish(reservation, &mut record).await.map(|()| false);
         }
-        *claim = larger;
-        booking.grant(need);
+        *record = larger;
+        reservation.grant(need);
         Ok(true)
     }
 
     /// Whether there is room. Older requests come first, so that small ones cannot starve a large one.
-    async fn fits(&self, booking: &Booking, own: &Claim) -> Result<bool> {
+    async fn fits(&self, reservation: &Reservation, own: &ReservationRecord) -> Result<bool> {
         let mut ledger = self.ledger().await?;
-        ledger.claims.remove(&booking.name);
+        ledger.records.remove(&reservation.name);
         let is_covered =
-            ledger.claims.values().any(|other| other.dir == own.dir && other.target >= own.target);
-        ledger.claims.insert(booking.name.clone(), own.clone());
-        let is_ahead = |claim: &Claim| !is_covered && claim.since < own.since;
-        let bytes =
-            ledger.sum(|claim| claim.granted.saturating_add(if is_ahead(claim) { claim.waiting } else { 0 }));
+            ledger.records.values().any(|other| other.dir == own.dir && other.target >= own.target);
+        ledger.records.insert(reservation.name.clone(), own.clone());
+        let is_ahead = |record: &ReservationRecord| !is_covered && record.since < own.since;
+        let bytes = ledger
+            .sum(|record| record.granted.saturating_add(if is_ahead(record) { record.waiting } else { 0 }));
         Ok(ledger.lack(bytes).most() == 0)
     }
 
     /// The account as if this request, and the others for the same directory, were waiting in it.
-    async fn ledger_with(&self, booking: &Booking, need: &Need) -> Result<(Ledger, u64)> {
-        let mut claim = booking.claim.lock().await;
-        self.settle(booking, &mut claim).await?;
+    async fn ledger_with(&self, reservation: &Reservation, need: &SpaceRequest) -> Result<(Ledger, u64)> {
+        let mut record = reservation.record.lock().await;
+        self.settle(reservation, &mut record).await?;
         let waiting = match need.purpose {
-            Purpose::Pull | Purpose::Import | Purpose::Upload => extra(need, &claim),
-            Purpose::Download => booking.bytes(false).max(need.bytes),
+            Purpose::Pull | Purpose::Import | Purpose::Upload => extra(need, &record),
+            Purpose::Download => reservation.bytes(false).max(need.bytes),
         };
         let mut ledger = self.ledger().await?;
         // Those who came later need their space later.
-        for later in ledger.claims.values_mut().filter(|other| other.since > claim.since) {
+        for later in ledger.records.values_mut().filter(|other| other.since > record.since) {
             later.waiting = 0;
         }
-        ledger.claims.insert(booking.name.clone(), Claim { waiting, ..claim.clone() });
+        ledger.records.insert(reservation.name.clone(), ReservationRecord { waiting, ..record.clone() });
         Ok((ledger, waiting))
     }
 
-    async fn announce(&self, booking: &Booking, waiting: u64) -> Result<()> {
-        let mut claim = booking.claim.lock().await;
-        if std::mem::replace(&mut claim.waiting, waiting) != waiting {
-            self.publish(booking, &mut claim).await?;
+    async fn announce(&self, reservation: &Reservation, waiting: u64) -> Result<()> {
+        let mut record = reservation.record.lock().await;
+        if std::mem::replace(&mut record.waiting, waiting) != waiting {
+            self.publish(reservation, &mut record).await?;
         }
         Ok(())
     }
@@ -373,37 +375,37 @@ impl CacheSpace {
     /// `time_left`.
     async fn make_space(
         self: &Arc<Self>,
-        booking: &Booking,
-        need: &Need,
+        reservation: &Reservation,
+        need: &SpaceRequest,
         due_in: Duration,
         time_left: Duration,
     ) -> Result<Availability> {
         if let Some(commit) = &need.commit {
             self.queue_use(&need.repo, commit);
         }
-        let (ledger, waiting) = self.ledger_with(booking, need).await?;
+        let (ledger, waiting) = self.ledger_with(reservation, need).await?;
         if ledger.shortage(0).most() == 0 {
-            return self.announce(booking, waiting).await.map(|()| Availability::Coming);
+            return self.announce(reservation, waiting).await.map(|()| Availability::Coming);
         }
         // What is larger than the cache need not wait for the evictions of others to be refused.
         let is_too_large = waiting > ledger.tightest().size;
         let turn = if is_too_large { None } else { Some(self.take_turn().await?) };
         let settings = self.store.policy().await?.settings().ok_or(Kind::Changed)?;
-        let (mut ledger, waiting) = self.ledger_with(booking, need).await?;
+        let (mut ledger, waiting) = self.ledger_with(reservation, need).await?;
         let wanted = ledger.shortage(0);
         if wanted.most() == 0 {
-            return self.announce(booking, waiting).await.map(|()| Availability::Coming);
+            return self.announce(reservation, waiting).await.map(|()| Availability::Coming);
         }
         let mut inventory = self.inventory(&settings, &ledger).await?;
         inventory.keep_for(need);
         let approved = self.approve(&settings, &mut inventory, wanted, EvictionScope::Urgent).await;
         let unmet = approved.plan.unmet.most();
         if let Some(turn) = turn.filter(|_| unmet == 0) {
-            self.announce(booking, waiting).await?;
+            self.announce(reservation, waiting).await?;
             return self.carry_out(turn, approved).await.map(|()| Availability::Coming);
         }
-        ledger.claims.remove(&booking.name);
-        let forecast = inventory.forecast(&ledger, &need.dir, wanted, settings.lease());
+        ledger.records.remove(&reservation.name);
+        let forecast = inventory.forecast(&ledger, &need.dir, wanted, settings.protection());
         let wait = forecast.as_ref().map(|forecast| forecast.wait);
         let reason = no_space(need, waiting, unmet, &inventory.summary(&ledger), wait);
         let forecast = forecast.filter(|forecast| forecast.wait < time_left);
@@ -414,15 +416,15 @@ impl CacheSpace {
             }
             _ => 0,
         };
-        self.announce(booking, held).await?;
+        self.announce(reservation, held).await?;
         Ok(Availability::Blocked(forecast, reason))
     }
 
     /// Lets an update of a branch pass if it displaces nothing, or if the budget for that has space.
-    async fn charge_update(&self, booking: &Booking, need: &Need) -> Result<()> {
+    async fn charge_update(&self, reservation: &Reservation, need: &SpaceRequest) -> Result<()> {
         let _turn = self.take_turn().await?;
         let settings = self.store.policy().await?.settings().ok_or(Kind::Changed)?;
-        let (mut ledger, waiting) = self.ledger_with(booking, need).await?;
+        let (mut ledger, waiting) = self.ledger_with(reservation, need).await?;
         if excess(&settings, &ledger, waiting).most() == 0 {
             return Ok(());
         }
@@ -437,7 +439,7 @@ impl CacheSpace {
                 units::bytes(left),
                 need.repo
             );
-            for request in booking.requests.lock().iter_mut() {
+            for request in reservation.requests.lock().iter_mut() {
                 if request.need.is_background && !request.is_granted {
                     request.error = Some(reason.clone());
                 }
@@ -449,9 +451,9 @@ impl CacheSpace {
     }
 
     /// Returns whether a request has ended.
-    fn drop_ended(&self, booking: &Booking, has_grown: bool, linger_max: Duration) -> bool {
+    fn drop_ended(&self, reservation: &Reservation, has_grown: bool, linger_max: Duration) -> bool {
         let now = self.clock.now();
-        let mut requests = booking.requests.lock();
+        let mut requests = reservation.requests.lock();
         let before = requests.len();
         requests.retain_mut(|request| {
             let is_held = request.holder.strong_count() > 0;
@@ -468,40 +470,40 @@ impl CacheSpace {
 
     /// Gives back at once what this node has been granted in a directory.
     pub(super) async fn release(&self, dir: String, purpose: Purpose) -> Result<()> {
-        let Some(booking) = self.bookings.lock().get(&(dir, purpose)).cloned() else { return Ok(()) };
-        let mut claim = booking.claim.lock().await;
-        booking.requests.lock().retain(|request| !request.is_granted);
-        self.settle(&booking, &mut claim).await?;
-        self.publish(&booking, &mut claim).await
+        let Some(reservation) = self.reservations.lock().get(&(dir, purpose)).cloned() else { return Ok(()) };
+        let mut record = reservation.record.lock().await;
+        reservation.requests.lock().retain(|request| !request.is_granted);
+        self.settle(&reservation, &mut record).await?;
+        self.publish(&reservation, &mut record).await
     }
 
-    /// Renews the claims of this node, and gives back what nobody needs any more.
+    /// Renews the reservations of this node, and gives back what nobody needs any more.
     pub async fn renew_reservations(&self) -> Result<()> {
-        let bookings = self.bookings.lock().clone();
-        for (key, booking) in bookings {
-            let mut claim = booking.claim.lock().await;
-            let has_grown = self.settle(&booking, &mut claim).await?;
-            let linger_max = if claim.granted == 0 { FINISH_GRACE } else { Duration::MAX };
-            let has_changed = self.drop_ended(&booking, has_grown, linger_max);
-            self.settle(&booking, &mut claim).await?;
-            claim.waiting = claim.waiting.min(booking.bytes(false));
-            let is_idle = booking.requests.lock().is_empty();
+        let reservations = self.reservations.lock().clone();
+        for (key, reservation) in reservations {
+            let mut record = reservation.record.lock().await;
+            let has_grown = self.settle(&reservation, &mut record).await?;
+            let linger_max = if record.granted == 0 { FINISH_GRACE } else { Duration::MAX };
+            let has_changed = self.drop_ended(&reservation, has_grown, linger_max);
+            self.settle(&reservation, &mut record).await?;
+            record.waiting = record.waiting.min(reservation.bytes(false));
+            let is_idle = reservation.requests.lock().is_empty();
             if is_idle {
-                self.remove_record(self.ledger_file().await?, &booking.name).await?;
-                let mut all = self.bookings.lock();
+                self.remove_record(self.ledger_file().await?, &reservation.name).await?;
+                let mut all = self.reservations.lock();
                 // The map and this loop have it. A third reference is that of a new request.
-                if Arc::strong_count(&booking) == 2 {
+                if Arc::strong_count(&reservation) == 2 {
                     all.remove(&key);
                 }
-            } else if has_changed || self.age(claim.renewed) > CLAIM_LIFETIME / 3 {
-                self.publish(&booking, &mut claim).await?;
+            } else if has_changed || self.age(record.renewed) > RECORD_LIFETIME / 3 {
+                self.publish(&reservation, &mut record).await?;
             }
         }
         Ok(())
     }
 }
 
-fn no_space(need: &Need, bytes: u64, unmet: u64, summary: &str, wait: Option<Duration>) -> String {
+fn no_space(need: &SpaceRequest, bytes: u64, unmet: u64, summary: &str, wait: Option<Duration>) -> String {
     let later = wait.map_or_else(String::new, |wait| {
         format!(" It fits in {} min if jobs are done with their models.", wait.as_secs() / 60 + 1)
     });
@@ -521,7 +523,7 @@ fn error(reason: String) -> Error {
 
 impl Inventory {
     /// A request cannot get space from what it builds on.
-    fn keep_for(&mut self, need: &Need) {
+    fn keep_for(&mut self, need: &SpaceRequest) {
         for repo in self.repos.iter_mut().filter(|repo| repo.id == need.repo) {
             repo.leftovers.retain(|file| !need.resumes.contains(&file.name));
             for inventory in

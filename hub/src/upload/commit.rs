@@ -6,7 +6,7 @@ use super::body::{BodyLimit, Sent, invalid};
 use super::operations::NOT_THERE;
 use super::operations::{Header, Line, Lines, Operation, apply, commit_id, not_uploaded};
 use super::refs::branch_ref;
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::ExistingRepo;
 use crate::cache::pulls::pull_ref;
 use crate::http::connection::repo_url;
 use crate::http::describe::{HEADS, TAGS};
@@ -129,7 +129,7 @@ impl Push<'_> {
     /// warning if the others might not fit, because `hf_xet` does not show why it is refused later.
     async fn admit_candidates(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         files: &[&Candidate],
     ) -> Result<Option<String>, ApiError> {
         let sizes: HashSet<u64> = repo.blob_attrs().await?.values().map(|blob| blob.size).collect();
@@ -322,7 +322,7 @@ impl Push<'_> {
 }
 
 /// The content of a small file with rules; empty if there is none.
-async fn text_of(repo: &HeldRepo, tree: &Tree, path: &str) -> Result<String, ApiError> {
+async fn text_of(repo: &ExistingRepo, tree: &Tree, path: &str) -> Result<String, ApiError> {
     let Some(file) = tree.file(path).filter(|file| file.size <= IGNORE_MAX as u64) else {
         return Ok(String::new());
     };
@@ -360,7 +360,7 @@ pub(super) fn head(
 }
 
 /// All files of a commit. A repository that was only downloaded in part cannot be continued.
-pub(super) async fn known(repo: &HeldRepo, commit: &str) -> Result<Vec<RepoFile>, ApiError> {
+pub(super) async fn known(repo: &ExistingRepo, commit: &str) -> Result<Vec<RepoFile>, ApiError> {
     let tree = repo.tree(commit).await?;
     tree.map(|tree| tree.files.clone()).ok_or_else(|| {
         let message = format!(

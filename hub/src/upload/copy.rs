@@ -3,7 +3,7 @@
 
 use super::Push;
 use super::repos::repo_id;
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::ExistingRepo;
 use crate::http::error::ApiError;
 use crate::layout::repo_id::RepoId;
 use futures::future::try_join_all;
@@ -53,7 +53,7 @@ impl Push<'_> {
     }
 
     /// Returns whether the repository has this content.
-    async fn copy(&self, from: &HeldRepo, sha256: &str, to: &RepoId) -> Result<bool, ApiError> {
+    async fn copy(&self, from: &ExistingRepo, sha256: &str, to: &RepoId) -> Result<bool, ApiError> {
         let Some(blob) = from.blob_named(sha256).await? else { return Ok(false) };
         if !self.store.files.has_hash(&blob, sha256).await? {
             return Ok(false);

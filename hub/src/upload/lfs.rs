@@ -3,7 +3,7 @@
 use super::Push;
 use super::body::{BodyLimit, Sent, invalid};
 use super::route::Part;
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::ExistingRepo;
 use crate::http::error::ApiError;
 use crate::http::route::PATHS_MAX;
 use crate::http::signed_url::{Purpose, TransferToken, today, token_of};
@@ -82,7 +82,7 @@ impl Push<'_> {
         Ok(Value::from_iter([("transfer", transfer.into()), ("objects", objects)]))
     }
 
-    pub(super) async fn pass(&self, repo: &HeldRepo) -> Result<TransferToken, ApiError> {
+    pub(super) async fn pass(&self, repo: &ExistingRepo) -> Result<TransferToken, ApiError> {
         let mut pass =
             TransferToken::new(Purpose::Upload, &repo.id, repo.dir().ino, today(), &token_of(self.head));
         if self.releases_xorbs() {

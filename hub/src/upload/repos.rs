@@ -6,7 +6,7 @@ use super::body::invalid;
 use super::operations::commit_id;
 use super::settings::Settings;
 use crate::cache::add::Addition;
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::ExistingRepo;
 use crate::cache::cluster::removal::RemovalRequest;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::{CacheIo, Locked, random_suffix};
@@ -169,7 +169,7 @@ impl Push<'_> {
     }
 
     /// The pins of pods hold against everybody, and in a managed cache the others against everybody else.
-    pub(super) async fn require_unpinned(&self, repo: &HeldRepo) -> Result<(), ApiError> {
+    pub(super) async fn require_unpinned(&self, repo: &ExistingRepo) -> Result<(), ApiError> {
         let pins = repo.pins().await?;
         if self.policy.enforces_user_pins() {
             rights::require_unpinned(self.accounts, self.user, &repo.id, pins.iter().collect()).await?;

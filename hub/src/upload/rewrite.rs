@@ -64,8 +64,8 @@ async fn claim_all<'a>(
     let Some((commit, reason)) = claim.kept.first_key_value() else { return Ok(claim) };
     let mut refusal = must_stay(request.id, commit, &format!("is {}", reason.label()));
     if *reason != KeepReason::Pinned {
-        let lease = rough(store.lease().await?.as_secs());
-        refusal.message += &format!(". Try again when no program has loaded it for {lease}");
+        let protection = rough(store.protection().await?.as_secs());
+        refusal.message += &format!(". Try again when no program has loaded it for {protection}");
     }
     claim.give_up().await?;
     Err(refusal)
@@ -101,7 +101,7 @@ impl Push<'_> {
         let id = repo.id.clone();
         // Also if the client goes away, so that no commit is left in part.
         let squashed = tokio::spawn(async move {
-            let rules = KeepRules::Prune { unused_for: store.lease().await? };
+            let rules = KeepRules::Prune { unused_for: store.protection().await? };
             let claim = claim_all(&store, &lock, &RemovalRequest::new(&id, &plan.commits, rules)).await?;
             let repo = store.repo(&id);
             repo.add(&lock, &addition).await?;
@@ -159,7 +159,7 @@ impl Push<'_> {
         // Also if the client goes away, so that no commit is left in part.
         let rewritten = tokio::spawn(async move {
             let commits = affected.iter().map(|entry| entry.commit.clone()).collect();
-            let rules = KeepRules::Rewrite { unused_for: store.lease().await? };
+            let rules = KeepRules::Rewrite { unused_for: store.protection().await? };
             let claim = claim_all(&store, &lock, &RemovalRequest::new(&id, &commits, rules)).await?;
             let repo = store.repo(&id);
             rewrite(&repo, &lock, &affected, &deletions).await?;

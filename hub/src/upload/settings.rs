@@ -3,7 +3,7 @@
 use super::Push;
 use super::body::invalid;
 use crate::accounts;
-use crate::cache::cluster::HeldRepo;
+use crate::cache::cluster::ExistingRepo;
 use crate::cache::io::Locked;
 use crate::http::error::ApiError;
 use crate::layout::repo_id::RepoId;
@@ -101,7 +101,7 @@ impl Push<'_> {
     }
 
     /// Fails unless this user may change it. In a shared directory, accepted users can write, too.
-    pub(super) async fn own_gate(&self, repo: &HeldRepo) -> Result<Option<RepoGate>, ApiError> {
+    pub(super) async fn own_gate(&self, repo: &ExistingRepo) -> Result<Option<RepoGate>, ApiError> {
         let Some(gate) = self.store.gate(repo.dir()).await? else { return Ok(None) };
         let user = self.user.ok_or_else(unidentified)?;
         if self.policy.users_write() && !gate.owners.contains(&user.uid) && !user.gids.contains(&gate.group) {
@@ -111,7 +111,7 @@ impl Push<'_> {
     }
 
     /// The repository as it is once nobody else changes it.
-    pub(super) async fn locked(&self, id: &RepoId) -> Result<(HeldRepo, Locked), ApiError> {
+    pub(super) async fn locked(&self, id: &RepoId) -> Result<(ExistingRepo, Locked), ApiError> {
         let id = self.writable(id).await?.id.clone();
         // Also a full cache must be able to keep somebody out.
         let lock = self.store.repo(&id).lock_to_remove().await?;
@@ -141,7 +141,7 @@ impl Push<'_> {
         Ok(json!({}))
     }
 
-    async fn store_gate(&self, lock: Locked, repo: &HeldRepo, gate: RepoGate) -> Result<(), ApiError> {
+    async fn store_gate(&self, lock: Locked, repo: &ExistingRepo, gate: RepoGate) -> Result<(), ApiError> {
         if gate.requests.len() > REQUESTS_MAX {
             let advice = "an administrator can open it to a group with `hfcache share set`";
             return Err(forbidden(format!("{} has requests of {REQUESTS_MAX} users; {advice}", repo.id)));
@@ -150,7 +150,12 @@ impl Push<'_> {
     }
 
     /// Goes on if the client goes away.
-    async fn store_readers(&self, lock: Locked, repo: &HeldRepo, readers: Readers) -> Result<(), ApiError> {
+    async fn store_readers(
+        &self,
+        lock: Locked,
+        repo: &ExistingRepo,
+        readers: Readers,
+    ) -> Result<(), ApiError> {
         let store = self.store.clone();
         let accounts = Arc::clone(self.accounts);
         let id = repo.id.clone();
@@ -168,7 +173,7 @@ impl Push<'_> {
         let store = self.store.as_root();
         let id = &store.stored_name(id).await?;
         let find = async || {
-            let repo = store.held(id).await?.ok_or_else(|| no_gate(id))?;
+            let repo = store.existing(id).await?.ok_or_else(|| no_gate(id))?;
             let gate =
                 store.gate(repo.dir()).await?.filter(|gate| !gate.private).ok_or_else(|| no_gate(id))?;
             Ok::<_, ApiError>((repo, gate))

@@ -1,4 +1,4 @@
-//! Leases, reservations and eviction on the simulator's machines, with real consensus, storage and files.
+//! Uses, reservations and eviction on the simulator's machines, with real consensus, storage and files.
 //! Invariants: what is in use is never removed, and without faults no write of reserved bytes fails.
 
 mod room;
@@ -29,7 +29,7 @@ use tokio::time::sleep;
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 const MODELS: u64 = 24;
 const QUOTA: u64 = 16 * MIB;
-/// Longer than any fault. A node that is away for a whole lease loses it.
+/// Longer than any fault. The models of a node that is away for longer lose their protection.
 const UNUSED_FOR: u64 = 40;
 const DAY: Duration = Duration::from_secs(300);
 /// Tells a child process its seed and its fault.
@@ -85,7 +85,7 @@ impl SpaceHost for Host {
         false
     }
 
-    async fn lease_elsewhere(&self, _: &RepoId, _: &str, _: bool) -> Result<()> {
+    async fn record_use_elsewhere(&self, _: &RepoId, _: &str, _: bool) -> Result<()> {
         Err(Kind::NotSupported.into())
     }
 
@@ -97,7 +97,7 @@ impl SpaceHost for Host {
         Ok(BTreeSet::new())
     }
 
-    async fn open_without_lease(&self) -> Result<BTreeSet<InodeId>> {
+    async fn open_on_old_nodes(&self) -> Result<BTreeSet<InodeId>> {
         Ok(BTreeSet::new())
     }
 
@@ -187,7 +187,7 @@ impl Node {
         let id = repo(model);
         let dir = format!("hub/models--m{model}");
         let hash = format!("{model:064}");
-        if !self.space.lease(&id, COMMIT).await? {
+        if !self.space.protect(&id, COMMIT).await? {
             let origin = json!({ "source": "upstream", "url": "", "time": 0 }).to_string();
             self.put(&format!("{dir}/.origins/{COMMIT}.json"), origin.as_bytes()).await?;
             let file = json!({ "size": size, "blob_id": COMMIT, "lfs_sha256": hash });
@@ -245,7 +245,7 @@ impl Node {
 
     async fn renew(&self) {
         tokio::join!(
-            self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_leases()),
+            self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_uses()),
             self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_reservations()),
         );
     }
@@ -373,7 +373,7 @@ fn many_seeds_remove_nothing_that_is_in_use() {
 }
 
 #[test]
-fn a_lease_that_is_not_renewed_is_found() {
+fn a_use_that_is_not_renewed_is_found() {
     let run = |seed| simulate(seed, Fault::LightMembersDoNotRenew);
     let is_found =
         |outcome: &Outcome| outcome.violation.iter().any(|text| text.contains("removed while in use"));

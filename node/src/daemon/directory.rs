@@ -3,7 +3,7 @@
 use crate::running::metadata::Metadata;
 use async_trait::async_trait;
 use hfcache_base::limits::CONNECT_TIMEOUT;
-use hfcache_base::seam::{Clock, Meta, MonotonicTime, View};
+use hfcache_base::seam::{Clock, Meta, MetaView, MonotonicTime};
 use hfcache_base::{Member, Result};
 use hfcache_net::{Directory, MemberKey};
 use parking_lot::Mutex;
@@ -21,7 +21,7 @@ pub struct LightMembers {
     learned: Option<Mutex<(MonotonicTime, BTreeMap<MemberKey, Member>)>>,
 }
 
-fn find(view: &dyn View, member_key: MemberKey) -> Result<Option<Member>> {
+fn find(view: &dyn MetaView, member_key: MemberKey) -> Result<Option<Member>> {
     let light = match member_key {
         MemberKey::Id(id) => view.light_member(id)?,
         MemberKey::Key(key) => view.light_member_with_key(&key)?,

@@ -4,7 +4,7 @@ use crate::mount::paths::look_up;
 use crate::running::RunningNode;
 use crate::units::later;
 use hfcache_base::meta::Timestamp;
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{HandoverLog, InodeId};
 use hfcache_files::{IsManaged, only_read_by_last_process};
 use hfcache_hub::is_in_managed_cache;
@@ -31,7 +31,7 @@ pub fn is_managed(node: &RunningNode, root: InodeId) -> IsManaged {
 /// serve.
 pub async fn is_time_to_mount(node: &RunningNode, handover: &HandoverLog, has_mount: bool) -> InodeId {
     node.clock.sleep(if has_mount { TIMEOUT_WITH_MOUNT } else { TIMEOUT }).await;
-    let root_to_serve = |view: &dyn View| {
+    let root_to_serve = |view: &dyn MetaView| {
         let root = look_up(view, &node.paths.subdir)?.ino;
         // Other open files would be lost, while they may survive the wait.
         let is_managed = is_managed(node, root);

@@ -27,7 +27,7 @@ use crate::system::{RealClock, RealRng};
 use crate::workers::announce::{AnnounceCapacity, AnnounceDomain, RetireKey, announce};
 use crate::workers::backups::WriteBackups;
 use crate::workers::drain::DrainDisks;
-use crate::workers::eviction::{Evict, FindMappings, RenewLeases, RenewReservations};
+use crate::workers::eviction::{Evict, FindMappings, RenewReservations, RenewUses};
 use crate::workers::guard::RenewGuard;
 use crate::workers::light::ReportToReplica;
 use crate::workers::old_members::RemoveOldMembers;
@@ -309,7 +309,7 @@ impl Parts {
         self.work(&node, RemovePrivateFiles(node.clone()));
         self.work(&node, KeepWarm::new(node.clone()));
         self.work(&node, Evict { node: node.clone(), expired: node.clock.now() });
-        self.work(&node, RenewLeases(node.clone()));
+        self.work(&node, RenewUses(node.clone()));
         self.work(&node, RenewReservations(node.clone()));
         self.work(&node, FindMappings::new(node.clone()));
         self.tasks.spawn(notify::report(node));

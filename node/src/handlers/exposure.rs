@@ -5,7 +5,7 @@
 
 use hfcache_base::acl::ACCESS;
 use hfcache_base::meta::{Attr, FileKind, Share};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Kind, Result};
 use std::collections::BTreeMap;
 
@@ -35,10 +35,10 @@ pub fn levels(target: &[u8], to: Option<&[u8]>) -> usize {
 /// Compares the directories above an entry with those that it was in, from `was_in` in `then` upwards. Fails
 /// with [`REPLACED`].
 pub fn check_directories(
-    then: &dyn View,
+    then: &dyn MetaView,
     was_in: InodeId,
     entry: &Attr,
-    now: &dyn View,
+    now: &dyn MetaView,
     to: Destination,
 ) -> Result<()> {
     let mut old = was_in;
@@ -71,7 +71,7 @@ pub fn check_directories(
 }
 
 /// Whether anybody may do more with the entries of the directory `is` than with those of `was`.
-fn admits_more(then: &dyn View, was: &Attr, now: &dyn View, is: &Attr) -> Result<bool> {
+fn admits_more(then: &dyn MetaView, was: &Attr, now: &dyn MetaView, is: &Attr) -> Result<bool> {
     let old_acl = then.xattr(was.ino, ACCESS)?;
     let new_acl = now.xattr(is.ino, ACCESS)?;
     let was_open = |bits| was.mode & (bits | STICKY) == bits && old_acl.is_none();
@@ -98,7 +98,7 @@ fn gained(was: &Attr, is: &Attr) -> u32 {
 
 /// Fails with [`PRIVATE`] if more users could read a new entry like `was` in this directory. `own` is its own
 /// policy.
-pub fn check_sharing(was: &Attr, own: Option<Share>, now: &dyn View, directory: InodeId) -> Result<()> {
+pub fn check_sharing(was: &Attr, own: Option<Share>, now: &dyn MetaView, directory: InodeId) -> Result<()> {
     let mut is = was.clone();
     if let Some(share) = own.or(share_over(now, directory)?) {
         share.open(&mut is);
@@ -107,7 +107,7 @@ pub fn check_sharing(was: &Attr, own: Option<Share>, now: &dyn View, directory: 
 }
 
 /// The policy for the entries of a directory.
-fn share_over(view: &dyn View, mut dir: InodeId) -> Result<Option<Share>> {
+fn share_over(view: &dyn MetaView, mut dir: InodeId) -> Result<Option<Share>> {
     let shares: BTreeMap<InodeId, Share> = view.shares()?.into_iter().collect();
     while !shares.contains_key(&dir) && dir != InodeId::ROOT {
         dir = view.parent(dir)?;

@@ -6,7 +6,7 @@ use crate::running::RunningNode;
 use crate::running::activity::{Busy, PlaceStatus, STEP, TrafficStatus, TrafficSum, UserStatus, busiest};
 use crate::units::utc;
 use hfcache_base::meta::{Subject, Usage};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
 use hfcache_hub::{Download, User, missing_repos, stored_repos};
 use serde::{Deserialize, Serialize};
@@ -130,7 +130,7 @@ impl Collected {
             tracing::debug!(error = %e, "list repositories");
             Default::default()
         });
-        let places = |view: &dyn View| {
+        let places = |view: &dyn MetaView| {
             let mut places = Vec::new();
             for repo in &repos {
                 places.push(self.place(view, repo.directory, repo.id.to_string(), true));
@@ -177,7 +177,13 @@ impl Collected {
         })
     }
 
-    fn place(&self, view: &dyn View, directory: InodeId, name: String, is_repository: bool) -> PlaceOverview {
+    fn place(
+        &self,
+        view: &dyn MetaView,
+        directory: InodeId,
+        name: String,
+        is_repository: bool,
+    ) -> PlaceOverview {
         let (place, hot_nodes) = self.sum.places.get(&directory).copied().unwrap_or_default();
         let Usage { bytes, .. } = view.usage(Subject::Tree(directory)).unwrap_or_default();
         PlaceOverview { name, is_repository, bytes, busy: place.busy, hot: place.hot, hot_nodes }

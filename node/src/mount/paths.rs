@@ -4,7 +4,7 @@ use anyhow::bail;
 use hfcache_base::access::{READ, SEARCH, User, depends_on_acl, may};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::seam::views::outside_view;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::ffi::OsStr;
@@ -39,7 +39,7 @@ impl MountPaths {
     }
 
     /// Looks up a path on this machine without following symbolic links.
-    pub fn find(&self, view: &dyn View, path: &Path) -> Result<Attr> {
+    pub fn find(&self, view: &dyn MetaView, path: &Path) -> Result<Attr> {
         look_up(view, &self.names(path)?).map_err(|e| match e.kind() {
             kind @ Kind::NotFound => Error::new(kind, format!("{} does not exist", path.display())),
             kind @ Kind::NotDirectory => Error::new(kind, format!("{} is below a file", path.display())),
@@ -48,7 +48,7 @@ impl MountPaths {
     }
 
     /// Finds a path for an ordinary user, who must have permission to see it. A directory must be readable.
-    pub fn find_for(&self, view: &dyn View, path: &Path, user: Option<&User>) -> Result<Attr> {
+    pub fn find_for(&self, view: &dyn MetaView, path: &Path, user: Option<&User>) -> Result<Attr> {
         let Some(user) = user else { return self.find(view, path) };
         let found = self.look_up_for(view, &self.names(path)?, user).and_then(|attr| {
             if attr.kind == FileKind::Directory {
@@ -69,7 +69,7 @@ impl MountPaths {
 
     /// Looks up a path from the root of the tree as an ordinary user, who sees nothing outside the mount, and
     /// must be able to search all directories above.
-    pub fn look_up_for(&self, view: &dyn View, names: &[Vec<u8>], user: &User) -> Result<Attr> {
+    pub fn look_up_for(&self, view: &dyn MetaView, names: &[Vec<u8>], user: &User) -> Result<Attr> {
         let below = names.strip_prefix(self.subdir.as_slice()).ok_or(Kind::AccessDenied)?;
         below.iter().try_fold(look_up(view, &self.subdir)?, |at, name| {
             require(view, user, &at, SEARCH)?;
@@ -96,7 +96,7 @@ impl MountPaths {
 }
 
 /// Fails if the user may not do all of `want` with an inode.
-pub fn require(view: &dyn View, user: &User, attr: &Attr, want: u32) -> Result<()> {
+pub fn require(view: &dyn MetaView, user: &User, attr: &Attr, want: u32) -> Result<()> {
     let acl = if depends_on_acl(Some(user), attr) {
         view.xattr(attr.ino, ACCESS)?.map(|value| Acl::parse(&value)).transpose()?.flatten()
     } else {
@@ -106,7 +106,7 @@ pub fn require(view: &dyn View, user: &User, attr: &Attr, want: u32) -> Result<(
 }
 
 /// Looks up a path from the root of the tree.
-pub fn look_up(view: &dyn View, names: &[Vec<u8>]) -> Result<Attr> {
+pub fn look_up(view: &dyn MetaView, names: &[Vec<u8>]) -> Result<Attr> {
     names.iter().try_fold(view.attr(InodeId::ROOT)?, |at, name| view.lookup(at.ino, name))
 }
 

@@ -3,7 +3,7 @@
 use super::repair_speed::{RepairSpeed, RepairStatus};
 use hfcache_base::InodeId;
 use hfcache_base::limits::KIB;
-use hfcache_base::seam::{MonotonicTime, View};
+use hfcache_base::seam::{MetaView, MonotonicTime};
 use hfcache_files::{Traffic, TrafficReport};
 use hfcache_hub::Download;
 use hfcache_storage::RepairWork;
@@ -312,14 +312,14 @@ pub fn busiest<T>(mut rows: Vec<T>, traffic: impl Fn(&T) -> (Busy, u64)) -> Vec<
 
 /// Finds the repository that a directory belongs to.
 pub struct Places<'a> {
-    view: &'a dyn View,
+    view: &'a dyn MetaView,
     /// The directory with all repositories.
     hub: Option<InodeId>,
     known: HashMap<InodeId, Option<InodeId>>,
 }
 
 impl<'a> Places<'a> {
-    pub fn new(view: &'a dyn View, hub: Option<InodeId>) -> Self {
+    pub fn new(view: &'a dyn MetaView, hub: Option<InodeId>) -> Self {
         Self { view, hub, known: HashMap::new() }
     }
 

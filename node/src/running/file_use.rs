@@ -4,8 +4,8 @@ use super::RunningNode;
 use super::call::{StatusRequest, ask_for};
 use futures::future::join_all;
 use hfcache_base::seam::LocalKey;
+use hfcache_base::seam::MetaView;
 use hfcache_base::seam::Net;
-use hfcache_base::seam::View;
 use hfcache_base::{InodeId, NodeId, Result, blocking};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
@@ -67,7 +67,7 @@ impl RunningNode {
     pub(super) async fn open_places(&self) -> Result<HashSet<InodeId>> {
         let mut open = self.mount.files().map(|files| files.open_files()).unwrap_or_default();
         open.extend(self.mapped_files().await?);
-        let repos = |view: &dyn View| {
+        let repos = |view: &dyn MetaView| {
             let mut places = self.places(view);
             Ok(open.iter().filter_map(|file| places.repo_of(view.directory_of(*file).ok()?)).collect())
         };

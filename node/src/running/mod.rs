@@ -31,11 +31,11 @@ use call::StatusRequest;
 use clocks::ClusterClock;
 use data_disk::DataDisk;
 use hfcache_base::meta::{Subject, Timestamp};
-use hfcache_base::seam::{Answer, Clock, Meta, MonotonicTime, Net, Service, View};
+use hfcache_base::seam::{Answer, Clock, Meta, MetaView, MonotonicTime, Net, Service};
 use hfcache_base::{
     Allowed, ClusterMap, Error, InodeId, Kind, LightMember, Member, Node, NodeId, NodeState, Result,
 };
-use hfcache_hub::{CacheSpace, ClusterCache, Gateways, HUB, ManagedWriter, eviction_problem};
+use hfcache_hub::{CacheSpace, ClusterCache, GatewayClient, HUB, ManagedWriter, eviction_problem};
 use hfcache_net::Identity;
 use hfcache_storage::{CompressOrder, Losses, SpaceStatus, Store, losses};
 use light_traffic::{Contact, LightTraffic};
@@ -179,7 +179,7 @@ impl RunningNode {
     /// Who reads and writes what through this node.
     pub async fn traffic(&self) -> TrafficStatus {
         let hot: HashMap<InodeId, u64> = self.store.copy_store().by_directory().into_iter().collect();
-        let report = |view: &dyn View| Ok(self.activity.report(&hot, &mut self.places(view)));
+        let report = |view: &dyn MetaView| Ok(self.activity.report(&hot, &mut self.places(view)));
         let mut info = self.meta.read_known(report).await.unwrap_or_default();
         info.downloads =
             self.hub.get().and_then(|hub| Some(hub.gateway.as_ref()?.downloads())).unwrap_or_default();
@@ -189,14 +189,14 @@ impl RunningNode {
     /// How many percent of a repository are in copies of this size. Only blobs count, and the smallest need
     /// no copy.
     pub async fn share_of(&self, repo: InodeId, bytes: u64) -> u64 {
-        let blobs = |view: &dyn View| view.usage(Subject::Tree(view.lookup(repo, b"blobs")?.ino));
+        let blobs = |view: &dyn MetaView| view.usage(Subject::Tree(view.lookup(repo, b"blobs")?.ino));
         let all = self.meta.read_known(blobs).await.unwrap_or_default();
         (bytes.saturating_mul(100) + all.bytes / 2)
             .checked_div(all.bytes)
             .map_or(100, |percent| percent.min(100))
     }
 
-    fn places<'a>(&self, view: &'a dyn View) -> Places<'a> {
+    fn places<'a>(&self, view: &'a dyn MetaView) -> Places<'a> {
         let hub = [self.paths.subdir.as_slice(), &[HUB.into()]].concat();
         Places::new(view, look_up(view, &hub).ok().map(|hub| hub.ino))
     }
@@ -238,7 +238,7 @@ impl RunningNode {
     }
 
     /// `None` if no node can download anything at the moment.
-    pub async fn gateways(&self) -> Option<&Arc<Gateways>> {
+    pub async fn gateways(&self) -> Option<&Arc<GatewayClient>> {
         let gateways = self.hub.get()?.gateways.as_ref()?;
         gateways.any().await.then_some(gateways)
     }
@@ -361,7 +361,7 @@ impl Service for RunningNode {
                 if is_open {
                     self.cache_space()?.keep_open(&repo, &commit).await?;
                 }
-                serde_json::to_vec(&self.cache_space()?.lease(&repo, &commit).await?)
+                serde_json::to_vec(&self.cache_space()?.protect(&repo, &commit).await?)
             }
             StatusRequest { removed_since: Some(epoch), .. } => {
                 let map = self.meta.map();

@@ -3,7 +3,7 @@
 
 use globset::Glob;
 use hfcache_base::meta::{Op, XattrMode};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
 use hfcache_hub::{RepoKind, is_pinned, repo_above};
 use hfcache_storage::{EvictionPriority, PriorityOf};
@@ -46,7 +46,7 @@ fn attribute(dir: InodeId) -> Vec<u8> {
 }
 
 impl Order {
-    pub fn of(view: &dyn View, dir: InodeId) -> Option<Self> {
+    pub fn of(view: &dyn MetaView, dir: InodeId) -> Option<Self> {
         Some(Self {
             dir,
             nodes: serde_json::from_slice(&view.xattr(InodeId::ROOT, &attribute(dir)).ok()??).ok()?,
@@ -54,7 +54,7 @@ impl Order {
     }
 
     /// Includes those whose directory is gone.
-    pub fn all(view: &dyn View) -> Result<Vec<Self>> {
+    pub fn all(view: &dyn MetaView) -> Result<Vec<Self>> {
         let dir = |name: Vec<u8>| String::from_utf8(name).ok()?.strip_prefix(PREFIX)?.parse().ok();
         Ok(view
             .xattrs(InodeId::ROOT)?

@@ -6,7 +6,7 @@ use crate::mount::paths::look_up;
 use crate::units::bytes;
 use hfcache_base::limits::CHUNK_TARGET;
 use hfcache_base::meta::{Quota, Subject};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_hub::HUB;
 
@@ -44,7 +44,7 @@ pub fn used_ratio(Quota { limit, used, .. }: &Quota) -> f64 {
 }
 
 impl RunningNode {
-    pub fn cache_quotas(&self, view: &dyn View) -> Result<Vec<CacheQuota>> {
+    pub fn cache_quotas(&self, view: &dyn MetaView) -> Result<Vec<CacheQuota>> {
         let names = [self.paths.subdir.as_slice(), &[HUB.into()]].concat();
         let mut found = Vec::new();
         // The nearest directory that exists has all the quotas that count.

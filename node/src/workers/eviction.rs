@@ -1,4 +1,4 @@
-//! Keeps the account of space up to date: this node's leases and reservations, and the fill level of the
+//! Keeps the account of space up to date: this node's uses and reservations, and the fill level of the
 //! cache.
 
 use super::{Next, Worker};
@@ -13,8 +13,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long not to look at all repositories again if nothing could be evicted.
 const STUCK_PAUSE: Duration = Duration::from_secs(10);
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(3_600);
-/// How often to look for mappings within the length of a lease.
-const SCANS_PER_LEASE: u32 = 5;
+/// How often to look for mappings within the time for which a use protects a model.
+const SCANS_PER_PROTECTION: u32 = 5;
 
 pub struct Evict {
     pub node: Arc<RunningNode>,
@@ -41,13 +41,13 @@ impl Worker for Evict {
     }
 }
 
-pub struct RenewLeases(pub Arc<RunningNode>);
+pub struct RenewUses(pub Arc<RunningNode>);
 
-impl Worker for RenewLeases {
+impl Worker for RenewUses {
     const NAME: &str = "renew-leases";
 
     async fn step(&mut self) -> Result<Next> {
-        self.0.cache_space()?.renew_leases().await?;
+        self.0.cache_space()?.renew_uses().await?;
         Ok(Next::Every(CacheSpace::RENEW_INTERVAL))
     }
 }
@@ -90,7 +90,10 @@ impl Worker for FindMappings {
             self.last = Some((now, false));
             return Ok(Next::Every(CHECK_INTERVAL));
         };
-        if self.last.is_none_or(|(looked, _)| now.since(looked) >= settings.lease() / SCANS_PER_LEASE) {
+        if self
+            .last
+            .is_none_or(|(looked, _)| now.since(looked) >= settings.protection() / SCANS_PER_PROTECTION)
+        {
             self.last = Some((now, space.record_mappings().await?));
         }
         Ok(Next::Every(CHECK_INTERVAL))

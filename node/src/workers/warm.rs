@@ -5,7 +5,7 @@ use crate::running::RunningNode;
 use crate::running::orders::{KeptStatus, Order};
 use crate::running::read_ahead::{add, walk, warm};
 use hfcache_base::meta::{Subject, Usage};
-use hfcache_base::seam::{Chunks, LocalKey, MonotonicTime, View};
+use hfcache_base::seam::{Chunks, LocalKey, MetaView, MonotonicTime};
 use hfcache_base::{InodeId, Result};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ impl Worker for KeepWarm {
     const NAME: &str = "keep-warm";
 
     async fn step(&mut self) -> Result<Next> {
-        let own = |view: &dyn View| {
+        let own = |view: &dyn MetaView| {
             let own = Order::all(view)?.into_iter().filter(|order| order.is_for(&self.node.config.name));
             Ok(own
                 .filter_map(|order| Some((order.dir, view.usage(Subject::Tree(order.dir)).ok()?)))

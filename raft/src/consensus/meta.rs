@@ -12,7 +12,7 @@ use hfcache_base::meta::{
     Attr, ChunkRef, Content, DirEntry, Op, Quota, RaftStatus, Rate, Reply, Session, SetAttr, Share,
     SharedMap, Subject, Timestamp, Token, Totals, TrashId, Trashed, Usage,
 };
-use hfcache_base::seam::{ChangeSink, FileLocks, Meta, MonotonicTime, View};
+use hfcache_base::seam::{ChangeSink, FileLocks, Meta, MetaView, MonotonicTime};
 use hfcache_base::{ChunkId, Error, InodeId, Kind, LightMember, NodeId, Result, Rights, SessionId};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 impl Consensus {
-    fn view(&self) -> Box<dyn View + '_> {
+    fn view(&self) -> Box<dyn MetaView + '_> {
         let (state, delegated) = self.store.decided();
         let session = self.follower.session.state().id;
         Box::new(Watched {
@@ -90,7 +90,7 @@ macro_rules! forward {
     (@nothing $($rest:ident)*) => {};
 }
 
-impl<R: kv::Read + Send> View for Watched<'_, R> {
+impl<R: kv::Read + Send> MetaView for Watched<'_, R> {
     fn settles_at(&self) -> Option<u64> {
         // A broken state must not be shown to anybody.
         if self.store.is_broken() { Some(u64::MAX) } else { self.settles_at.get() }
@@ -176,7 +176,7 @@ impl<R: kv::Read + Send> View for Watched<'_, R> {
 
 #[async_trait]
 impl Meta for Consensus {
-    fn read_local(&self) -> Option<(Box<dyn View + '_>, MonotonicTime)> {
+    fn read_local(&self) -> Option<(Box<dyn MetaView + '_>, MonotonicTime)> {
         // The index that the lease requires was applied before the view is taken …
         let until = self.follower.leased_until()?;
         let view = self.view();
@@ -188,7 +188,7 @@ impl Meta for Consensus {
         self.follower.read_point(deadline).await
     }
 
-    fn read_stale(&self) -> Box<dyn View + '_> {
+    fn read_stale(&self) -> Box<dyn MetaView + '_> {
         self.view()
     }
 

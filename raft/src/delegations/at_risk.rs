@@ -4,7 +4,7 @@
 
 use hfcache_base::handover::{Changes, Loss, Topic};
 use hfcache_base::meta::{JournalEntry, Op};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{Error, HandoverLog, InodeId, Kind, Result, SessionId};
 use std::collections::BTreeSet;
 use std::ops::RangeBounds;
@@ -18,7 +18,7 @@ fn key(session: SessionId, number: u64) -> Vec<u8> {
 
 /// The inodes that a decision changes, apart from the directories that it needs. `before` does not show it
 /// yet.
-pub(super) fn changed_by(before: &dyn View, decision: &JournalEntry) -> Vec<InodeId> {
+pub(super) fn changed_by(before: &dyn MetaView, decision: &JournalEntry) -> Vec<InodeId> {
     let named = |dir: &InodeId, name: &[u8]| before.lookup(*dir, name).ok().map(|attr| attr.ino);
     match &decision.op {
         Op::Create { .. } => vec![decision.ino],

@@ -5,7 +5,7 @@ use super::own::OwnDelegations;
 use crate::state::StateView;
 use hfcache_base::limits::{DELEGATE_MAX, DIRECTORIES_MAX, RECALL_OPEN_TIMEOUT};
 use hfcache_base::meta::{FileKind, Op};
-use hfcache_base::seam::{MonotonicTime, View};
+use hfcache_base::seam::{MetaView, MonotonicTime};
 use hfcache_base::{Feature, InodeId, Result};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,12 +26,12 @@ const BACKOFF_MAX: Duration = Duration::from_secs(64);
 const NOTES_MAX: usize = 4_096;
 
 /// The parent of a directory, except the root: nobody asks for everything.
-fn above(view: &dyn View, dir: InodeId) -> Option<InodeId> {
+fn above(view: &dyn MetaView, dir: InodeId) -> Option<InodeId> {
     view.parent(dir).ok().filter(|parent| *parent != InodeId::ROOT)
 }
 
 /// The last one first.
-fn subdirectories(view: &dyn View, dir: InodeId) -> Result<Vec<InodeId>> {
+fn subdirectories(view: &dyn MetaView, dir: InodeId) -> Result<Vec<InodeId>> {
     // Without any, only its entry and `.` refer to it.
     if dir == InodeId::ROOT || view.attr(dir)?.nlink <= 2 {
         return Ok(Vec::new());
@@ -60,7 +60,7 @@ impl OwnDelegations {
 
     /// Records a change in a directory. Returns the lowest directory around it in which there were many
     /// recently.
-    fn busy_around(&mut self, dir: InodeId, view: &dyn View, now: MonotonicTime) -> Option<InodeId> {
+    fn busy_around(&mut self, dir: InodeId, view: &dyn MetaView, now: MonotonicTime) -> Option<InodeId> {
         let mut at = dir;
         loop {
             let (count, since) = self.busy.entry(at).or_insert((0, now));

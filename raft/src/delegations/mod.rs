@@ -51,7 +51,7 @@ use hfcache_base::handover::Topic;
 use hfcache_base::limits::{INLINE_MAX, LATE_BYTES_MAX, OPERATION_TIMEOUT};
 use hfcache_base::meta::{Applied, Change, JournalEntry, NewNode, Op, Piece, Reply, Subject, Usage};
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::{Chunks, Clock, Disk, View};
+use hfcache_base::seam::{Chunks, Clock, Disk, MetaView};
 use hfcache_base::{Error, HandoverLog, InodeId, Kind, Result, SessionId, wire};
 use host::{DecidedState, DelegationHost};
 use journal_file::JournalFile;

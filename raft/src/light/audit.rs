@@ -8,7 +8,7 @@ use crate::serving::parts::OF_INODE;
 use crate::state::record::{self, InodeHead};
 use crate::state::{StateView, key};
 use hfcache_base::Result;
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use std::ops::Bound::Unbounded;
 
 impl Light {

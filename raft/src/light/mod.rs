@@ -37,7 +37,7 @@ use hfcache_base::limits::{IDLE_RENEW, READ_LEASE};
 use hfcache_base::meta::{LockHolder, Op, RaftStatus, Reply, SharedMap};
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{
-    ChangeSink, Chunks, Clock, Disk, FileLocks, Meta, MonotonicTime, Net, Rng, ServiceId, View,
+    ChangeSink, Chunks, Clock, Disk, FileLocks, Meta, MetaView, MonotonicTime, Net, Rng, ServiceId,
 };
 use hfcache_base::{ChunkId, HandoverLog, InodeId, NodeId, Result, wire};
 use parking_lot::Mutex;
@@ -195,7 +195,7 @@ impl Light {
 
 #[async_trait]
 impl Meta for Light {
-    fn read_local(&self) -> Option<(Box<dyn View + '_>, MonotonicTime)> {
+    fn read_local(&self) -> Option<(Box<dyn MetaView + '_>, MonotonicTime)> {
         let until = self.cached_state.leased_until().filter(|_| self.cached_state.session.live().is_ok())?;
         let view = self.read_stale();
         // A new serving replica ends the lease early.
@@ -206,7 +206,7 @@ impl Meta for Light {
         self.cached_state.read_point(deadline).await
     }
 
-    fn read_stale(&self) -> Box<dyn View + '_> {
+    fn read_stale(&self) -> Box<dyn MetaView + '_> {
         LightView::boxed(self.cached_state.clone(), Vec::new())
     }
 

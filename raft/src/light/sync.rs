@@ -19,7 +19,7 @@ use hfcache_base::limits::{IDLE_AFTER, IDLE_RENEW, LEASE_RENEW};
 use hfcache_base::meta::{Applied, Change};
 use hfcache_base::placement::mix;
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::{Health, MonotonicTime, View};
+use hfcache_base::seam::{Health, MetaView, MonotonicTime};
 use hfcache_base::{Error, Feature, InodeId, Kind, NodeId, Result, SessionId};
 use std::sync::Arc;
 use std::time::Duration;

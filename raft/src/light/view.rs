@@ -11,7 +11,7 @@ use hfcache_base::meta::{
     Attr, ChunkRef, Content, DirEntry, Quota, Rate, Session, SetAttr, Share, Subject, Timestamp, Token,
     Totals, TrashId, Trashed, Usage,
 };
-use hfcache_base::seam::{Fetch, View};
+use hfcache_base::seam::{Fetch, MetaView};
 use hfcache_base::{ChunkId, InodeId, Kind, LightMember, NodeId, Result, SessionId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +32,7 @@ pub(super) struct LightView {
 }
 
 impl LightView {
-    pub fn boxed(cached_state: Arc<CachedState>, answers: Answers) -> Box<dyn View> {
+    pub fn boxed(cached_state: Arc<CachedState>, answers: Answers) -> Box<dyn MetaView> {
         let snapshot = cached_state.snapshot();
         let (unanswered, recalls) = Default::default();
         Box::new(Self { cached_state, snapshot, answers, unanswered, recalls })
@@ -105,7 +105,7 @@ macro_rules! asked {
     };
 }
 
-impl View for LightView {
+impl MetaView for LightView {
     fn settles_at(&self) -> Option<u64> {
         Some(self.snapshot.accessed().settles_at).filter(|index| !self.cached_state.is_settled(*index))
     }

@@ -5,13 +5,13 @@ use crate::kv::{Memory, PairVisitor, Read, Table, Value, Write};
 use crate::state::{self, StateView, key};
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Subject, TrashId};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{ChunkId, InodeId, NodeId, Result, SessionId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::ops::Bound;
 
-/// Named after the functions of [`View`]. Only append variants.
+/// Named after the functions of [`MetaView`]. Only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
     /// What a light member always has: the cluster map, rate limits, and its own record.

@@ -28,7 +28,7 @@ use hfcache_base::limits::{
     CALL_BODY_MAX, CALL_TIMEOUT, IDLE_RENEW, LEASE_RENEW, READ_LEASE, SESSION_LEASE, Tuning,
 };
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::{Answer, MonotonicTime, Service, View};
+use hfcache_base::seam::{Answer, MetaView, MonotonicTime, Service};
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result};
 use parking_lot::Mutex;

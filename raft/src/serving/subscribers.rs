@@ -17,7 +17,7 @@ use futures::future::join_all;
 use hfcache_base::limits::{READ_LEASE, SESSION_LEASE};
 use hfcache_base::meta::{Applied, Change};
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::{Clock, MonotonicTime, View, Wait};
+use hfcache_base::seam::{Clock, MetaView, MonotonicTime, Wait};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result, SessionId};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};

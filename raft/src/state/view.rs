@@ -12,12 +12,12 @@ use hfcache_base::meta::{
     Attr, ChunkRef, Content, DirEntry, Extent, FileKind, Limit, Payer, Quota, Rate, Session, SetAttr, Share,
     Subject, Timestamp, Token, Totals, TrashId, Trashed, Usage,
 };
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{ChunkId, ClusterMap, InodeId, Kind, LightMember, NodeId, Result, Rights, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
-/// A [`View`] of a store. `R` must not change while it is used, so it is usually a snapshot.
+/// A [`MetaView`] of a store. `R` must not change while it is used, so it is usually a snapshot.
 pub struct StateView<R> {
     store: R,
 }
@@ -125,7 +125,7 @@ impl<R: Read> StateView<R> {
     }
 }
 
-impl<R: Read + Send> View for StateView<R> {
+impl<R: Read + Send> MetaView for StateView<R> {
     /// This is only the state. What other nodes show is known to the view that [`hfcache_base::seam::Meta`]
     /// returns.
     fn settles_at(&self) -> Option<u64> {

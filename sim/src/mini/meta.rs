@@ -9,7 +9,7 @@ use hfcache_base::meta::{
     RaftStatus, Rate, Reply, Session, SetAttr, Share, SharedMap, Subject, Timestamp, Token, Totals, TrashId,
     Trashed, Usage,
 };
-use hfcache_base::seam::{ChangeSink, Clock, FileLocks, Meta, MonotonicTime, Unlocked, View};
+use hfcache_base::seam::{ChangeSink, Clock, FileLocks, Meta, MetaView, MonotonicTime, Unlocked};
 use hfcache_base::{ChunkId, Error, HandoverLog, InodeId, Kind, NodeId, Result, Rights, SessionId};
 use hfcache_raft::kv::Memory;
 use hfcache_raft::kv::Overlay;
@@ -253,7 +253,7 @@ macro_rules! as_in_the_state {
     };
 }
 
-impl View for Seen {
+impl MetaView for Seen {
     fn settles_at(&self) -> Option<u64> {
         self.settles_at
     }
@@ -296,7 +296,7 @@ impl View for Seen {
 
 #[async_trait]
 impl Meta for NodeMeta {
-    fn read_local(&self) -> Option<(Box<dyn View + '_>, MonotonicTime)> {
+    fn read_local(&self) -> Option<(Box<dyn MetaView + '_>, MonotonicTime)> {
         if !self.leased.load(Ordering::SeqCst) || !self.has_session() {
             return None;
         }
@@ -317,7 +317,7 @@ impl Meta for NodeMeta {
         if self.has_session() { Ok(()) } else { Err(Kind::Fenced.into()) }
     }
 
-    fn read_stale(&self) -> Box<dyn View + '_> {
+    fn read_stale(&self) -> Box<dyn MetaView + '_> {
         let settles_at = (!*self.settled.borrow()).then_some(1);
         Box::new(Seen { view: self.cluster.view(), settles_at })
     }

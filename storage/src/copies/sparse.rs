@@ -69,13 +69,13 @@ impl Blocks {
         start..self.len.min(start.saturating_add(BLOCK))
     }
 
-    /// The pieces that overlap a range and have a checksum.
+    /// The blocks that overlap a range and have a checksum.
     fn summed(&self, range: &Range<u64>) -> impl Iterator<Item = (Range<u64>, u32)> {
         let checksums = self.checksums.range(range.start - range.start % BLOCK..range.end);
         checksums.map(|(start, checksum)| (self.block(*start), *checksum))
     }
 
-    /// The pieces that lie completely within a range.
+    /// The blocks that lie completely within a range.
     fn within(&self, range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
         let starts = (range.start.next_multiple_of(BLOCK)..range.end).step_by(BLOCK as usize);
         starts.map(|start| self.block(start)).filter(move |block| block.end <= range.end && !block.is_empty())

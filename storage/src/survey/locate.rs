@@ -7,7 +7,7 @@ use crate::transfer::service::{LIST_MAX, Reply, Request};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::meta::ChunkRef;
-use hfcache_base::seam::{Call, Net, ServiceId, View};
+use hfcache_base::seam::{Call, MetaView, Net, ServiceId};
 use hfcache_base::{ChunkId, Error, Kind, NodeId, Result, wire};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ pub const PAGE: usize = 4_096;
 const CONCURRENCY: usize = 16;
 
 /// Returns the newest state of the namespace. Called repeatedly, because views must not be held for long.
-pub type Views<'v> = dyn Fn() -> Box<dyn View + 'v> + Send + Sync + 'v;
+pub type Views<'v> = dyn Fn() -> Box<dyn MetaView + 'v> + Send + Sync + 'v;
 
 /// Intact shards by chunk, with their holders.
 #[derive(Default)]

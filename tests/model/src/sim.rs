@@ -266,7 +266,7 @@ impl Site for SimSite {
 
     async fn paid(&self) -> Result<BTreeMap<Who, u64>> {
         let meta = &self.node(Node::Replica).await?.running.meta;
-        let of = |view: &dyn hfcache_base::seam::View| {
+        let of = |view: &dyn hfcache_base::seam::MetaView| {
             Who::ALL.into_iter().map(|who| Ok((who, view.usage(Subject::User(who.uid()))?.bytes))).collect()
         };
         Ok(meta.read_known(of).await?)

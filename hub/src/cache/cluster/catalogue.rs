@@ -1,6 +1,6 @@
 //! Describes a repository for people who look for a model.
 
-use super::HeldRepo;
+use super::ExistingRepo;
 use super::node_cache::ClusterCache;
 use super::store::Store;
 use crate::cache::io::CacheIo;
@@ -58,7 +58,7 @@ impl CatalogueReader {
     }
 
     pub async fn summary(&self, id: &RepoId) -> Result<CatalogueSummary> {
-        let held = self.0.held(id).await?.ok_or(Kind::NotFound)?;
+        let held = self.0.existing(id).await?.ok_or(Kind::NotFound)?;
         summarize(&held, shown_commit(&held).await?.as_deref()).await
     }
 
@@ -71,7 +71,7 @@ impl CatalogueReader {
     }
 }
 
-async fn shown_commit(held: &HeldRepo) -> Result<Option<String>> {
+async fn shown_commit(held: &ExistingRepo) -> Result<Option<String>> {
     match held.commit("main").await? {
         None => Ok(held.commits().await?.pop_first()),
         main => Ok(main),
@@ -79,7 +79,7 @@ async fn shown_commit(held: &HeldRepo) -> Result<Option<String>> {
 }
 
 /// The start of a file. It is read from the shards, which does not count as a use for eviction.
-async fn text(held: &HeldRepo, commit: Option<&str>, path: &str) -> Result<Option<String>> {
+async fn text(held: &ExistingRepo, commit: Option<&str>, path: &str) -> Result<Option<String>> {
     let Some(commit) = commit else { return Ok(None) };
     let Some(blob) = held.file(commit, path).await? else { return Ok(None) };
     let file = held.store.files.open(Caller::default(), blob.attr.ino).await?;
@@ -88,7 +88,7 @@ async fn text(held: &HeldRepo, commit: Option<&str>, path: &str) -> Result<Optio
 }
 
 /// `null` if the file is missing or damaged.
-async fn configuration(held: &HeldRepo, commit: Option<&str>, path: &str) -> Result<Value> {
+async fn configuration(held: &ExistingRepo, commit: Option<&str>, path: &str) -> Result<Value> {
     Ok(text(held, commit, path).await?.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default())
 }
 
@@ -96,7 +96,7 @@ fn word(text: Option<&str>) -> Option<String> {
     text.map(|text| text.chars().take(WORD_MAX).collect())
 }
 
-async fn summarize(held: &HeldRepo, commit: Option<&str>) -> Result<CatalogueSummary> {
+async fn summarize(held: &ExistingRepo, commit: Option<&str>) -> Result<CatalogueSummary> {
     let Some(commit) = commit else { return Ok(CatalogueSummary::default()) };
     let tree = held.tree(commit).await?;
     let mut info = tree.as_ref().map(|tree| tree.about["info"].clone()).unwrap_or_default();
@@ -121,7 +121,7 @@ async fn summarize(held: &HeldRepo, commit: Option<&str>) -> Result<CatalogueSum
 }
 
 async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>> {
-    let Some(held) = store.held(&store.stored_name(name).await?).await? else { return Ok(None) };
+    let Some(held) = store.existing(&store.stored_name(name).await?).await? else { return Ok(None) };
     let repo = held.scan().await?;
     let mut uncached = BTreeMap::new();
     for revision in repo.revisions.iter().filter(|revision| revision.missing != Some(0)) {

@@ -21,7 +21,7 @@ pub struct ClusterCache {
     pub(crate) requests: Store,
     /// For the gateway.
     pub(crate) downloads: Store,
-    /// For leases, reservations, eviction and reading ahead.
+    /// For records of use, reservations, eviction and reading ahead.
     pub(crate) upkeep: Store,
 }
 

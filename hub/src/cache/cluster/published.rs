@@ -8,7 +8,7 @@ use crate::layout::paths::{BLOBS, HUB, TREES, link_target};
 use crate::layout::repo_id::{RepoId, is_commit};
 use async_trait::async_trait;
 use hfcache_base::meta::FileKind;
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::seam::views::{Listed, Published};
 use hfcache_base::{InodeId, Result};
 
@@ -53,11 +53,11 @@ impl Published for PublishedCache {
         self.store.repo(&id).read_ref(branch).await
     }
 
-    fn is_managed(&self, view: &dyn View, ino: InodeId) -> bool {
+    fn is_managed(&self, view: &dyn MetaView, ino: InodeId) -> bool {
         is_in_managed_cache(view, self.store.root, ino, None)
     }
 
-    fn is_content(&self, view: &dyn View, ino: InodeId) -> bool {
+    fn is_content(&self, view: &dyn MetaView, ino: InodeId) -> bool {
         let is_in_place = || -> Result<bool> {
             let attr = view.attr(ino)?;
             if attr.kind != FileKind::File || !self.is_managed(view, ino) {

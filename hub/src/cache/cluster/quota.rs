@@ -1,6 +1,6 @@
 //! Counts the blobs of a managed cache, which belong to root, for the users that [`payer`] names.
 
-use super::HeldRepo;
+use super::ExistingRepo;
 use super::entries::if_found;
 use super::store::{CONCURRENCY, Store};
 use crate::accounts::{AccountNames, absent_user};
@@ -175,13 +175,13 @@ impl Store {
 
     /// The blobs that nobody has brought, each with the commits that have it.
     async fn downloaded_blobs(&self, id: &RepoId) -> Result<Vec<(Attr, Vec<String>)>> {
-        let Some(repo) = self.held(id).await? else { return Ok(Vec::new()) };
+        let Some(repo) = self.existing(id).await? else { return Ok(Vec::new()) };
         let blobs = repo.blob_attrs().await?;
         self.downloaded_among(&repo, blobs).await
     }
 
     async fn downloaded_blob(&self, id: &RepoId, etag: &str) -> Result<Option<(Attr, Vec<String>)>> {
-        let Some((repo, blob)) = self.held(id).await?.zip(self.find(&id.blob_path(etag)).await?) else {
+        let Some((repo, blob)) = self.existing(id).await?.zip(self.find(&id.blob_path(etag)).await?) else {
             return Ok(None);
         };
         Ok(self.downloaded_among(&repo, HashMap::from([(etag.to_owned(), blob)])).await?.pop())
@@ -189,7 +189,7 @@ impl Store {
 
     async fn downloaded_among(
         &self,
-        repo: &HeldRepo,
+        repo: &ExistingRepo,
         mut blobs: HashMap<String, Attr>,
     ) -> Result<Vec<(Attr, Vec<String>)>> {
         let commits: Vec<String> = repo.commits().await?.into_iter().collect();

@@ -78,8 +78,8 @@ impl Store {
     }
 
     /// How long a commit stays after a use. A shared directory records none.
-    pub(crate) async fn lease(&self) -> Result<Duration> {
-        Ok(self.policy().await?.settings().map(|settings| settings.lease()).unwrap_or_default())
+    pub(crate) async fn protection(&self) -> Result<Duration> {
+        Ok(self.policy().await?.settings().map(|settings| settings.protection()).unwrap_or_default())
     }
 
     /// The states of the commits that exist. Branches and tags are left to the caller.
@@ -120,14 +120,14 @@ impl Store {
         request: &RemovalRequest<'a>,
     ) -> Result<RemovalClaim<'a>> {
         let RemovalRequest { id, rules, .. } = *request;
-        let lease = self.lease().await?;
-        let has_jobs = !lease.is_zero() && !request.commits.is_empty();
+        let protection = self.protection().await?;
+        let has_jobs = !protection.is_zero() && !request.commits.is_empty();
         let dir = if has_jobs { self.find(&id.directory()).await?.map(|dir| dir.ino) } else { None };
         self.mark(dir, request.commits).await?;
         let mut states = self.states(request).await?;
         let may_be_open = |state: &CommitState| {
             !state.is_unread
-                && state.idle.is_some_and(|idle| idle < lease)
+                && state.idle.is_some_and(|idle| idle < protection)
                 && keep_reason(state, rules).is_none()
                 && keep_reason(&CommitState { is_open: true, ..*state }, rules).is_some()
         };
@@ -217,7 +217,7 @@ impl Store {
         let mut plan = repo.plan_prune(rule, self.now()).await?;
         let candidates = plan.commits.clone();
         let request =
-            RemovalRequest::new(id, &candidates, KeepRules::Prune { unused_for: self.lease().await? });
+            RemovalRequest::new(id, &candidates, KeepRules::Prune { unused_for: self.protection().await? });
         let Some(lock) = lock else {
             plan.spare(self.would_keep(&request).await?);
             return Ok(plan.outcome());

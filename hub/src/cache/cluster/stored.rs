@@ -12,7 +12,7 @@ use crate::layout::repo_id::{RepoId, is_commit};
 use crate::threads::compute;
 use hfcache_base::access::User;
 use hfcache_base::meta::{Attr, FileKind, Timestamp};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::Caller;
 
@@ -35,7 +35,7 @@ pub async fn stored_repos(cache: &ClusterCache, user: Option<&User>) -> Result<V
 }
 
 /// The repository in which a directory is, with its directory.
-pub fn repo_above(view: &dyn View, dir: InodeId) -> Option<(RepoId, InodeId)> {
+pub fn repo_above(view: &dyn MetaView, dir: InodeId) -> Option<(RepoId, InodeId)> {
     let path = view.path(dir).ok()?;
     let names: Vec<&[u8]> = path.split(|byte| *byte == b'/').collect();
     let (up, id) =
@@ -44,13 +44,13 @@ pub fn repo_above(view: &dyn View, dir: InodeId) -> Option<(RepoId, InodeId)> {
 }
 
 /// Whether the repository with this directory has a pin.
-pub fn is_pinned(view: &dyn View, repo: InodeId) -> bool {
+pub fn is_pinned(view: &dyn MetaView, repo: InodeId) -> bool {
     // The size of a directory is the number of its entries.
     view.lookup(repo, PINS.as_bytes()).is_ok_and(|pins| pins.kind == FileKind::Directory && pins.size > 0)
 }
 
 /// Whether an inode, or a name in it, belongs to the managed cache in `root`, or is on the way there.
-pub fn is_in_managed_cache(view: &dyn View, root: InodeId, ino: InodeId, name: Option<&[u8]>) -> bool {
+pub fn is_in_managed_cache(view: &dyn MetaView, root: InodeId, ino: InodeId, name: Option<&[u8]>) -> bool {
     let find = || -> Result<bool> {
         let hub = view.lookup(root, HUB.as_bytes())?;
         if !is_managed(hub.uid, hub.mode, view.lookup(hub.ino, MANAGED.as_bytes())?.uid) {

@@ -1,6 +1,6 @@
 //! Fetches the card of a model for the catalogue, because no job asks for it.
 
-use super::Gateway;
+use super::GatewayService;
 use crate::gateway::error::DownloadError;
 use crate::gateway::message::WantedFile;
 use crate::gateway::pieces::Source;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 /// Most snapshots to remember.
 const ASKED_MAX: usize = 100_000;
 
-impl Gateway {
+impl GatewayService {
     /// Call this when a file of the commit is stored: offline clients would take a snapshot with nothing but
     /// the card for the model. Nobody waits for it.
     pub(super) fn fetch_card(&self, upstream: &Upstream, id: RepoId, commit: String) {

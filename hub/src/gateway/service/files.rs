@@ -1,6 +1,6 @@
 //! Answers calls for the content of files, and keeps track of their downloads.
 
-use super::{Gateway, answer};
+use super::{GatewayService, answer};
 use crate::gateway::behind;
 use crate::gateway::download::{FetchError, link};
 use crate::gateway::error::{Cause, DownloadError};
@@ -41,7 +41,7 @@ struct Wish {
     may_wait: bool,
 }
 
-impl Gateway {
+impl GatewayService {
     pub(super) async fn range(
         &self,
         upstream: &Upstream,

@@ -1,4 +1,4 @@
-//! Who gets space, who waits and who is refused, on one machine with the default lease of an hour.
+//! Who gets space, who waits and who is refused, on one machine with the default protection of an hour.
 
 use super::{COMMIT, Fault, Node, QUOTA, found, managed_writer};
 use bytes::Bytes;
@@ -26,11 +26,11 @@ impl Node {
         report.reasons.get(&SpaceReason::Reserved).copied().unwrap_or(0)
     }
 
-    /// Stores a model that was used so long ago that its lease ends after these seconds.
+    /// Stores a model that was used so long ago that its protection ends after these seconds.
     async fn expires_in(&self, model: u64, size: u64, seconds: i64) -> Result<()> {
         let blob = self.load(model, size, false).await?;
         sleep(3 * SECOND).await;
-        let age = ManagedSettings::default().lease().as_secs() as i64 - seconds;
+        let age = ManagedSettings::default().protection().as_secs() as i64 - seconds;
         let used = Some(SetTime::To(Timestamp(self.clock.wall().0 - age * 1_000_000_000)));
         for path in [blob, format!("hub/models--m{model}/.origins/{COMMIT}.json")] {
             let ino = self.find(&path).await?.ok_or(Kind::NotFound)?;

@@ -310,7 +310,7 @@ impl Recovery {
                 count(at - last, "newer change", "newer changes")
             );
         }
-        let view = || -> Box<dyn hfcache_base::seam::View> { Box::new(self.survivor.view()) };
+        let view = || -> Box<dyn hfcache_base::seam::MetaView> { Box::new(self.survivor.view()) };
         let time = self.survivor.view().time()?;
         let named = |ids: &mut dyn Iterator<Item = NodeId>| {
             ids.map(|id| (id, map.nodes.get(&id).map_or_else(String::new, |n| n.name.clone()))).collect()

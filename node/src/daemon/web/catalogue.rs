@@ -5,7 +5,7 @@ use crate::running::RunningNode;
 use crate::running::activity::TrafficSum;
 use crate::units::{count, utc};
 use hfcache_base::meta::Subject;
-use hfcache_base::seam::{MonotonicTime, View};
+use hfcache_base::seam::{MetaView, MonotonicTime};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_hub::{
     CachedRevision, CatalogueEntry, CatalogueReader, CatalogueSummary, RepoAt, StoredRepo, User, stored_repos,
@@ -36,7 +36,7 @@ pub(super) struct KnownSummary {
 
 pub(super) async fn list(node: &RunningNode, summaries: &Summaries, user: Option<&User>) -> Result<Value> {
     let repos = node.look(stored_repos(node.cache()?, user)).await?;
-    let size = |view: &dyn View, repo: &StoredRepo| {
+    let size = |view: &dyn MetaView, repo: &StoredRepo| {
         view.usage(Subject::Tree(repo.directory)).unwrap_or_default().bytes
     };
     let sizes: Vec<u64> =

@@ -5,7 +5,7 @@ use crate::handlers::space::share::{DERIVED, open_below};
 use crate::mount::paths::look_up;
 use crate::units::{bytes, count, list, span};
 use hfcache_base::meta::{Attr, Op, SetAttr, Share, Subject};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{Feature, InodeId};
 use hfcache_hub::{Examination, HUB};
 use std::collections::HashSet;
@@ -133,13 +133,13 @@ pub struct Hashed {
 }
 
 /// A directory at the top of the mount.
-fn top(node: &RunningNode, view: &dyn View, name: &str) -> Result<Attr> {
+fn top(node: &RunningNode, view: &dyn MetaView, name: &str) -> Result<Attr> {
     let found = look_up(view, &[node.paths.subdir.as_slice(), &[name.into()]].concat());
     found.map_err(|e| e.context(format!("find {}", node.paths.mount.join(name).display())))
 }
 
 /// Fails if a directory above the cache would open it again, or lets users rename it.
-fn check_above(node: &RunningNode, view: &dyn View, shared: &HashSet<InodeId>) -> Result<()> {
+fn check_above(node: &RunningNode, view: &dyn MetaView, shared: &HashSet<InodeId>) -> Result<()> {
     for depth in 0..=node.paths.subdir.len() {
         let names = &node.paths.subdir[..depth];
         let dir = look_up(view, names)?;
@@ -174,7 +174,7 @@ impl TurnOn {
         let meta = node.meta.as_ref();
         let managed_writer = node.authorized_writer()?;
         meta.map().require(Feature::ManagedCache)?;
-        let look = |view: &dyn View| {
+        let look = |view: &dyn MetaView| {
             let shared: HashSet<InodeId> = view.shares()?.into_iter().map(|(dir, _)| dir).collect();
             check_above(node, view, &shared)?;
             Ok((shared, view.usage(Subject::Tree(top(node, view, HUB)?.ino))?.bytes))

@@ -7,12 +7,14 @@ use crate::running::orders::Order;
 use async_trait::async_trait;
 use hfcache_base::seam::Health;
 use hfcache_base::{Error, Feature, InodeId, Kind, Result};
-use hfcache_hub::{CacheSpace, ClusterCache, DOWNLOAD_TIMEOUT, Gateways, RepoId, SpaceHost, SpaceOptions};
+use hfcache_hub::{
+    CacheSpace, ClusterCache, DOWNLOAD_TIMEOUT, GatewayClient, RepoId, SpaceHost, SpaceOptions,
+};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct NodeSpaceHost(Weak<RunningNode>);
 
@@ -34,7 +36,7 @@ impl NodeSpaceHost {
         self.0.upgrade().ok_or_else(|| Kind::Canceled.into())
     }
 
-    fn gateways(&self) -> Option<Arc<Gateways>> {
+    fn gateways(&self) -> Option<Arc<GatewayClient>> {
         self.0.upgrade()?.hub.get()?.gateways.clone()
     }
 }
@@ -50,7 +52,7 @@ impl SpaceHost for NodeSpaceHost {
         node.meta.map().storage_nodes().any(|other| node.net.health(other.id) == Health::Suspect)
     }
 
-    async fn lease_elsewhere(&self, repo: &RepoId, commit: &str, is_open: bool) -> Result<()> {
+    async fn record_use_elsewhere(&self, repo: &RepoId, commit: &str, is_open: bool) -> Result<()> {
         let node = self.node()?;
         let request = StatusRequest {
             lease: Some((repo.clone(), commit.to_owned())),
@@ -62,9 +64,9 @@ impl SpaceHost for NodeSpaceHost {
         let mut others = Vec::from_iter(map.nodes.keys().copied().filter(|id| map.trusts(*id)));
         others.sort_by_key(|id| (node.net.health(*id) == Health::Suspect, Some(*id) != serving_replica));
         for other in others {
-            match ask_for::<bool>(node.net.as_ref(), other, &request, LEASE_TIMEOUT).await {
+            match ask_for::<bool>(node.net.as_ref(), other, &request, RECORD_TIMEOUT).await {
                 Ok(_) => return Ok(()),
-                Err(error) => tracing::debug!(node = %other, %error, "ask for a lease"),
+                Err(error) => tracing::debug!(node = %other, %error, "record a use"),
             }
         }
         Err(Error::new(Kind::Busy, "no node records the use of models for this one"))
@@ -80,9 +82,9 @@ impl SpaceHost for NodeSpaceHost {
         Ok(orders.into_iter().map(|order| order.dir).collect())
     }
 
-    async fn open_without_lease(&self) -> Result<BTreeSet<InodeId>> {
+    async fn open_on_old_nodes(&self) -> Result<BTreeSet<InodeId>> {
         let node = self.node()?;
-        if node.meta.map().has(Feature::Leases) {
+        if node.meta.map().has(Feature::LastUses) {
             return Ok(BTreeSet::new());
         }
         open_repos(&node).await

@@ -7,7 +7,7 @@ use crate::running::orders::{Order, is_meant, is_pattern};
 use crate::running::read_ahead::{Part, add, walk, warm};
 use futures::{StreamExt, stream};
 use hfcache_base::meta::FileKind;
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{ClusterMap, InodeId, Node, NodeId, NodeState};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -95,7 +95,7 @@ impl AdminRequest for Warm {
         }
         let mut parts = Vec::new();
         // With the size that they really have.
-        let tops = |view: &dyn View| -> Result<Vec<InodeId>> {
+        let tops = |view: &dyn MetaView| -> Result<Vec<InodeId>> {
             let named =
                 self.paths.iter().map(|path| Ok(node.paths.find_for(view, path, self.user.as_ref())?.ino));
             let is_file = |ino: &InodeId| view.attr(*ino).is_ok_and(|attr| attr.kind == FileKind::File);
@@ -181,7 +181,7 @@ impl AdminRequest for Orders {
             Some(typed) if typed.is_empty() => vec![node.config.name.clone()],
             typed => typed.iter().flatten().map(name).collect::<Result<_>>()?,
         };
-        let changes = |view: &dyn View| -> Result<Vec<Order>> {
+        let changes = |view: &dyn MetaView| -> Result<Vec<Order>> {
             let gone = Order::all(view)?
                 .into_iter()
                 .filter(|order| !self.paths.is_empty() && view.attr(order.dir).is_err());
@@ -196,7 +196,7 @@ impl AdminRequest for Orders {
             .retain(|_, member| !is_off(member) && orders.iter().any(|order| order.is_for(&member.name)));
         let info =
             BTreeMap::from_iter(ask_all(node.net.as_ref(), map.nodes.keys().copied(), INFO_TIMEOUT).await);
-        let listed = |view: &dyn View, order: Order| {
+        let listed = |view: &dyn MetaView, order: Order| {
             let keeping = map.nodes.values().filter(|member| order.is_for(&member.name)).map(|member| {
                 let info = info.get(&member.id).and_then(|info| info.as_ref().ok());
                 let kept = info.and_then(|info| info.kept.iter().find(|kept| kept.directory == order.dir.0));
@@ -213,14 +213,14 @@ impl AdminRequest for Orders {
             let nodes = keeping.collect();
             Some(ListedOrder { path, patterns: order.nodes, nodes })
         };
-        let all = |view: &dyn View| {
+        let all = |view: &dyn MetaView| {
             Ok(Order::all(view)?.into_iter().filter_map(|order| listed(view, order)).collect())
         };
         node.meta.read(QUORUM_TIMEOUT, all).await
     }
 }
 
-fn order(node: &RunningNode, view: &dyn View, path: &Path, nodes: &[String]) -> Result<Order> {
+fn order(node: &RunningNode, view: &dyn MetaView, path: &Path, nodes: &[String]) -> Result<Order> {
     let dir = node.paths.find_for(view, path, None)?;
     let shown = path.display();
     if dir.kind != FileKind::Directory {

@@ -3,7 +3,7 @@
 use crate::handlers::prelude::*;
 use crate::units::{later, utc};
 use hfcache_base::meta::{Op, Timestamp, Token};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{Allowed, Rights};
 use hfcache_net::{JoinToken, Seed};
 
@@ -76,7 +76,7 @@ impl AdminRequest for List {
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Vec<ListedToken>> {
         let now = node.clock.wall();
-        let list = |view: &dyn View| {
+        let list = |view: &dyn MetaView| {
             let tokens = view.tokens()?.into_iter();
             tokens.map(|token| Ok(describe(view.token_rights(&token.id)?, token, now))).collect()
         };

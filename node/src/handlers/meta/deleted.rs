@@ -3,7 +3,7 @@
 use crate::backups::OpenBackup;
 use crate::handlers::trash::{TrashPages, is_below};
 use hfcache_base::meta::{FileKind, Timestamp, Trashed};
-use hfcache_base::seam::{Meta, View};
+use hfcache_base::seam::{Meta, MetaView};
 use hfcache_base::{InodeId, Result};
 use std::collections::{BTreeMap, HashSet};
 

@@ -6,12 +6,12 @@ use hfcache_base::limits::COMMIT_PIECES_MAX;
 use hfcache_base::meta::{
     Attr, Content, FileKind, NewNode, Op, Piece, Reply, SetAttr, SetTime, Share, XattrMode,
 };
-use hfcache_base::seam::{Meta, View};
+use hfcache_base::seam::{Meta, MetaView};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_raft::consensus::LoadedBackup;
 
 /// The content of a file in a backup. [`Kind::NoData`] if it does not exist any more.
-pub fn content(now: &dyn View, then: &dyn View, ino: InodeId) -> Result<Content> {
+pub fn content(now: &dyn MetaView, then: &dyn MetaView, ino: InodeId) -> Result<Content> {
     let (_, mut content) = then.content(ino)?;
     for extent in &mut content.extents {
         // It may have got more redundancy since.
@@ -112,8 +112,8 @@ const fn acls(kind: FileKind) -> &'static [&'static [u8]] {
 }
 
 /// Whether an inode still has the owner, mode and ACLs that it has in a backup.
-pub fn has_permissions(now: &dyn View, then: &dyn View, ino: InodeId) -> Result<bool> {
-    let permissions = |view: &dyn View| -> Result<_> {
+pub fn has_permissions(now: &dyn MetaView, then: &dyn MetaView, ino: InodeId) -> Result<bool> {
+    let permissions = |view: &dyn MetaView| -> Result<_> {
         let Attr { kind, mode, uid, gid, .. } = view.attr(ino)?;
         let acls: Result<Vec<_>> = acls(kind).iter().map(|name| view.xattr(ino, name)).collect();
         Ok((mode, uid, gid, acls?))

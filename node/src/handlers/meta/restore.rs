@@ -17,7 +17,7 @@ use futures::future::join_all;
 use hfcache_base::InodeId;
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, FileKind, Op, Reply, Share, Timestamp, TrashId, Trashed};
-use hfcache_base::seam::{Meta, View};
+use hfcache_base::seam::{Meta, MetaView};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::path::PathBuf;
 

@@ -4,7 +4,7 @@ use super::limits::{LimitChange, ids, owner_id};
 use crate::handlers::prelude::*;
 use crate::mount::paths::MountPaths;
 use hfcache_base::meta::{Limit, Op, Quota, Subject, Usage};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use std::path::{Path, PathBuf};
 
 /// Most paths in a request of an ordinary user, because all are looked up at once.
@@ -19,7 +19,7 @@ pub enum Target {
 }
 
 impl Target {
-    fn subject(&self, paths: &MountPaths, view: &dyn View, user: Option<&User>) -> Result<Subject> {
+    fn subject(&self, paths: &MountPaths, view: &dyn MetaView, user: Option<&User>) -> Result<Subject> {
         match self {
             Self::Path(path) => Ok(Subject::Tree(paths.find_for(view, path, user)?.ino)),
             Self::Owner(owner) => Ok(*owner),
@@ -51,7 +51,7 @@ pub struct LimitedUsage {
 }
 
 impl ListedQuota {
-    fn new(paths: &MountPaths, view: &dyn View, of: Subject, limit: Limit, used: Usage) -> Result<Self> {
+    fn new(paths: &MountPaths, view: &dyn MetaView, of: Subject, limit: Limit, used: Usage) -> Result<Self> {
         let path = match of {
             Subject::Tree(dir) => Some(paths.describe(&view.path(dir)?)),
             _ => None,
@@ -69,7 +69,7 @@ fn effective(subject: Subject, own: Limit, default: Limit) -> Limit {
     if subject.has_default_limit() && subject != Subject::DEFAULT_USER { own.or(default) } else { own }
 }
 
-fn limit_of(view: &dyn View, subject: Subject) -> Result<Limit> {
+fn limit_of(view: &dyn MetaView, subject: Subject) -> Result<Limit> {
     let quota = view.quotas()?.into_iter().find(|quota| quota.subject == subject);
     Ok(quota.map(|quota| quota.limit).unwrap_or_default())
 }
@@ -104,7 +104,7 @@ impl AdminRequest for Get {
     }
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<ListedQuota> {
-        let read = |view: &dyn View| {
+        let read = |view: &dyn MetaView| {
             let subject = self.target.subject(&node.paths, view, self.user.as_ref())?;
             let Quota { limit, used, .. } = view.quota(subject)?;
             ListedQuota::new(&node.paths, view, subject, limit, used)
@@ -127,7 +127,7 @@ impl AdminRequest for List {
     type Reply = Vec<ListedQuota>;
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Vec<ListedQuota>> {
-        let read = |view: &dyn View| {
+        let read = |view: &dyn MetaView| {
             let default = limit_of(view, Subject::DEFAULT_USER)?;
             let listed = |q: Quota| {
                 ListedQuota::new(&node.paths, view, q.subject, effective(q.subject, q.limit, default), q.used)
@@ -164,7 +164,7 @@ impl AdminRequest for Set {
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<SetQuota> {
         let Self { target, bytes, inodes, dry_run } = self;
-        let read = |view: &dyn View| {
+        let read = |view: &dyn MetaView| {
             let subject = target.subject(&node.paths, view, None)?;
             Ok((subject, limit_of(view, subject)?))
         };
@@ -178,7 +178,7 @@ impl AdminRequest for Set {
             };
             tracing::info!(of, bytes = limit.bytes, inodes = limit.inodes, "set quota");
         }
-        let read = |view: &dyn View| {
+        let read = |view: &dyn MetaView| {
             let limit = effective(subject, limit, limit_of(view, Subject::DEFAULT_USER)?);
             ListedQuota::new(&node.paths, view, subject, limit, view.usage(subject)?)
         };
@@ -238,11 +238,11 @@ impl AdminRequest for Du {
     }
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Vec<PathUsage>> {
-        let one = |view: &dyn View, path: &PathBuf| {
+        let one = |view: &dyn MetaView, path: &PathBuf| {
             let used = view.usage(Subject::Tree(node.paths.find_for(view, path, self.user.as_ref())?.ino))?;
             Ok(PathUsage { path: path.clone(), bytes: used.bytes, inodes: used.inodes })
         };
-        let read = |view: &dyn View| self.paths.iter().map(|path| one(view, path)).collect();
+        let read = |view: &dyn MetaView| self.paths.iter().map(|path| one(view, path)).collect();
         node.meta.read_recorded(QUORUM_TIMEOUT, read).await
     }
 }

@@ -7,7 +7,7 @@ use hfcache_base::access::Ownership;
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, DirEntry, FileKind, NewNode, Op, Reply, SetAttr, Share};
 use hfcache_base::seam::views::SHARED_BY_USER;
-use hfcache_base::seam::{Meta, View};
+use hfcache_base::seam::{Meta, MetaView};
 use hfcache_hub::{HUB, RepoId};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -230,7 +230,7 @@ impl AdminRequest for List {
     }
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Vec<SharedDirectory>> {
-        let read = |view: &dyn View| {
+        let read = |view: &dyn MetaView| {
             let mut found = Vec::new();
             for (dir, share) in view.shares()? {
                 match view.path(dir) {
@@ -253,7 +253,7 @@ impl AdminRequest for List {
 
 impl List {
     /// Ordinary users see the directories that they can find in the mount.
-    fn shows(&self, paths: &MountPaths, view: &dyn View, path: &[u8]) -> bool {
+    fn shows(&self, paths: &MountPaths, view: &dyn MetaView, path: &[u8]) -> bool {
         let names: Vec<Vec<u8>> = path.split(|b| *b == b'/').map(<[u8]>::to_vec).collect();
         self.user.as_ref().is_none_or(|user| paths.look_up_for(view, &names, user).is_ok())
     }

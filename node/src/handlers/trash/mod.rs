@@ -7,7 +7,7 @@ use crate::mount::paths::{MountPaths, names};
 use crate::units::{earlier, later, utc};
 use hfcache_base::limits::CLOCK_JUMP;
 use hfcache_base::meta::{FileKind, Op, TrashId, Trashed};
-use hfcache_base::seam::{Meta, View};
+use hfcache_base::seam::{Meta, MetaView};
 use hfcache_hub::{HUB, RepoId};
 use std::path::{Path, PathBuf};
 
@@ -228,7 +228,7 @@ impl<'a> TrashPages<'a> {
     pub async fn next(&mut self) -> Result<Vec<Trashed>> {
         // Give other tasks a chance to run.
         tokio::task::yield_now().await;
-        let read = |view: &dyn View| view.trash(self.after, PAGE);
+        let read = |view: &dyn MetaView| view.trash(self.after, PAGE);
         let page = match self.after {
             None => self.meta.read_recorded(QUORUM_TIMEOUT, read).await?,
             Some(_) => self.meta.read(QUORUM_TIMEOUT, read).await?,

@@ -10,7 +10,7 @@ use hfcache_base::InodeId;
 use hfcache_base::access::{SEARCH, WRITE};
 use hfcache_base::meta::{FileKind, Op, Reply, Trashed};
 use hfcache_base::seam::Meta;
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::seam::views::{is_gone, snapshot_beside};
 use hfcache_hub::{HUB, RepoId, RestoreCheck};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -288,7 +288,7 @@ impl Restoring<'_> {
         if let Some(known) = self.known.get(dir) {
             return Ok(*known);
         }
-        let find = |view: &dyn View| match &self.user {
+        let find = |view: &dyn MetaView| match &self.user {
             None => look_up(view, &names(dir)),
             Some(user) => self.paths.look_up_for(view, &names(dir), user),
         };
@@ -321,7 +321,7 @@ impl Restoring<'_> {
         let Some(directory) = self.place(split(path).0).await? else { return Ok(None) };
         let levels = levels(path, self.to.as_deref());
         let is_restored = self.made.contains(&directory);
-        let check = |view: &dyn View| {
+        let check = |view: &dyn MetaView| {
             let to = Destination { directory, levels, is_restored };
             check_directories(view, view.directory_of(entry.id.ino)?, &entry.attr, view, to)
         };

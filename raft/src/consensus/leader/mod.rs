@@ -20,7 +20,7 @@ use bytes::Bytes;
 use hfcache_base::limits::{CALL_TIMEOUT, PROPOSAL_BATCH_MAX, READ_LEASE, SUSPECT_AFTER};
 use hfcache_base::meta::{Command, Op, Reply, Timestamp};
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::seam::{Answer, Clock, MonotonicTime, Net, Service, View};
+use hfcache_base::seam::{Answer, Clock, MetaView, MonotonicTime, Net, Service};
 use hfcache_base::{Error, Kind, NodeId, Result, SessionId, wire};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;

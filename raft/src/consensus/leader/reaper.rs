@@ -11,7 +11,7 @@ use crate::consensus::machine::store::Store;
 use crate::kv::on_disk::Reader;
 use crate::state::{self, StateView};
 use hfcache_base::meta::{Op, Session, Timestamp};
-use hfcache_base::seam::{Clock, View};
+use hfcache_base::seam::{Clock, MetaView};
 use hfcache_base::{InodeId, Result, blocking};
 use openraft::async_runtime::WatchReceiver;
 use std::collections::VecDeque;

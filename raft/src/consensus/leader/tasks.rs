@@ -9,7 +9,7 @@ use crate::kv::on_disk::Reader;
 use crate::state::StateView;
 use hfcache_base::limits::{CALL_TIMEOUT, PARTITION_WIDTH_MAX};
 use hfcache_base::meta::{Applied, Change, ChunkRef, Op};
-use hfcache_base::seam::{ChangeSink, Clock, Rng, View};
+use hfcache_base::seam::{ChangeSink, Clock, MetaView, Rng};
 use hfcache_base::{ChunkId, Error, Feature, Kind, NodeId, NodeState, Result, Scheme, Secret};
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;

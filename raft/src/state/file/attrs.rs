@@ -113,7 +113,7 @@ fn set_permissions<R: Read + ?Sized, I>(store: &R, inode: &mut Inode<I>, set: &S
     Ok(share.is_some_and(|share| share.open(attr)))
 }
 
-/// See [`View::has_attr`](hfcache_base::seam::View::has_attr).
+/// See [`MetaView::has_attr`](hfcache_base::seam::MetaView::has_attr).
 pub(crate) fn has_attr<I>(store: &impl Read, mut inode: Inode<I>, set: &SetAttr) -> Result<bool> {
     let changes_more = set.size.is_some() || set.atime.is_some() || set.mtime.is_some();
     // An ACL may differ although the mode is the same, and a chown removes capabilities.

@@ -1,7 +1,7 @@
 //! Backups show the state as it was, and damage in them is found.
 
 use super::harness::{Cluster, create, lookup};
-use hfcache_base::seam::{Meta, View};
+use hfcache_base::seam::{Meta, MetaView};
 use hfcache_base::{InodeId, Kind};
 use hfcache_raft::consensus::{CurrentState, LoadedBackup, check};
 

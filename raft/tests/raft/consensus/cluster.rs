@@ -7,7 +7,7 @@ use super::continues::flock;
 use super::harness::{Cluster, create, lookup};
 use hfcache_base::limits::{RAFT_HEARTBEAT, READ_LEASE, SESSION_LEASE};
 use hfcache_base::meta::{Op, Reply, XattrMode};
-use hfcache_base::seam::{Meta, ServiceId, Unlocked, View};
+use hfcache_base::seam::{Meta, MetaView, ServiceId, Unlocked};
 use hfcache_base::{InodeId, Kind, NodeId};
 use hfcache_raft::member::Failure;
 use hfcache_sim::net::Wires;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-fn names(view: &dyn View) -> BTreeSet<String> {
+fn names(view: &dyn MetaView) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut after = 0;
     loop {

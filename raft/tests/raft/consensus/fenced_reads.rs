@@ -7,7 +7,7 @@ use super::harness::{Cluster, create, lookup};
 use super::light::add_light_member;
 use futures::future::join_all;
 use hfcache_base::limits::{MIB, READ_LEASE, SESSION_LEASE};
-use hfcache_base::seam::{Meta, View};
+use hfcache_base::seam::{Meta, MetaView};
 use hfcache_base::{InodeId, Kind, NodeId, Result};
 use hfcache_raft::consensus::LogRetention;
 use std::time::Duration;
@@ -21,7 +21,7 @@ const ANSWERED: [Result<(), Kind>; 3] = [Ok(()), Err(Kind::NotFound), Err(Kind::
 
 /// Reads a value, a missing name and another error, all at once.
 async fn reads(meta: &dyn Meta) -> Vec<Result<(), Kind>> {
-    let reads: [fn(&dyn View) -> Result<()>; 3] = [
+    let reads: [fn(&dyn MetaView) -> Result<()>; 3] = [
         |view| view.lookup(InodeId::ROOT, b"file").map(drop),
         |view| view.lookup(InodeId::ROOT, b"missing").map(drop),
         |view| view.lookup(InodeId::ROOT, b"file").and(Err(Kind::NotSupported.into())),

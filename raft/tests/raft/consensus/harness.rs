@@ -4,7 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
 
 use hfcache_base::meta::{NewNode, Op, Reply, Timestamp};
-use hfcache_base::seam::{Disk, Meta, View};
+use hfcache_base::seam::{Disk, Meta, MetaView};
 use hfcache_base::{HandoverLog, InodeId, NodeId, Result, wire};
 use hfcache_raft::consensus::{Consensus, LogRetention, OpenOptions};
 use hfcache_sim::SimDisk;
@@ -211,7 +211,7 @@ impl Cluster {
 /// Looks up a name in the root like the mount does: waits for a read point if the node has no lease, and
 /// until the result is settled.
 pub async fn lookup(node: &Consensus, name: &str) -> Result<InodeId> {
-    let read = |view: &dyn View| view.lookup(InodeId::ROOT, name.as_bytes()).map(|a| a.ino);
+    let read = |view: &dyn MetaView| view.lookup(InodeId::ROOT, name.as_bytes()).map(|a| a.ino);
     let node: &dyn Meta = node;
     match node.read_now(|view, _| read(view)) {
         Some(found) => found,

@@ -4,7 +4,7 @@
 
 use super::harness::{Cluster, create, lookup};
 use hfcache_base::meta::{Op, Piece, Subject};
-use hfcache_base::seam::{Meta, View};
+use hfcache_base::seam::{Meta, MetaView};
 use hfcache_base::{InodeId, Kind, NodeId, wire};
 use hfcache_raft::member::Failure;
 use redb::{Database, TableDefinition};
@@ -54,7 +54,7 @@ async fn data_from_before_cluster_versions_is_read_and_upgraded() {
     let file = lookup(&node, "file").await.unwrap();
     lookup(&node, "only-in-the-log").await.unwrap();
     assert_eq!(lookup(&node, "deleted").await.unwrap_err().kind(), Kind::NotFound);
-    let old = |view: &dyn View| {
+    let old = |view: &dyn MetaView| {
         let dir = view.lookup(InodeId::ROOT, b"dir")?.ino;
         let xattr = view.xattr(file, b"user.key")?;
         Ok((view.content(file)?.1.inline, xattr, view.quotas_on(dir)?, view.shares()?, view.trash(None, 9)?))

@@ -3,7 +3,7 @@
 use super::support::*;
 use hfcache_base::limits::*;
 use hfcache_base::meta::*;
-use hfcache_base::seam::View as _;
+use hfcache_base::seam::MetaView as _;
 use hfcache_base::{ChunkId, InodeId, Kind, SessionId};
 
 const GONE: InodeId = InodeId(999);

@@ -7,7 +7,7 @@ use super::support::*;
 use hfcache_base::limits::INLINE_MAX;
 use hfcache_base::meta::*;
 use hfcache_base::placement::mix;
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::{ChunkId, InodeId, Kind, NodeId, SessionId, wire};
 use hfcache_raft::kv::Overlay;
@@ -281,7 +281,7 @@ fn read(content: &Content, stored: &HashMap<ChunkId, Vec<u8>>, size: u64) -> Vec
 
 /// Everything that users see, by path.
 fn tree(
-    view: &dyn View,
+    view: &dyn MetaView,
     stored: &HashMap<ChunkId, Vec<u8>>,
     dir: InodeId,
     path: &str,

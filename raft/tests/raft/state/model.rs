@@ -7,7 +7,7 @@ mod tree;
 use super::support::*;
 use hfcache_base::limits::*;
 use hfcache_base::meta::*;
-use hfcache_base::seam::View as _;
+use hfcache_base::seam::MetaView as _;
 use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::{ChunkId, InodeId, Kind, SessionId};
 use hfcache_raft::kv::Memory;

@@ -4,7 +4,7 @@
 
 use super::support::*;
 use hfcache_base::meta::*;
-use hfcache_base::seam::View as _;
+use hfcache_base::seam::MetaView as _;
 use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::{InodeId, Kind, SessionId};
 use hfcache_raft::kv::{Memory, Table, Write as _};

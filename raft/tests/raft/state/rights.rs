@@ -4,7 +4,7 @@
 
 use super::support::*;
 use hfcache_base::meta::*;
-use hfcache_base::seam::View as _;
+use hfcache_base::seam::MetaView as _;
 use hfcache_base::{Allowed, InodeId, Kind, NodeId, Rights, Secret, SessionId};
 
 const CLUSTER: SessionId = SessionId(0);

@@ -1,6 +1,6 @@
 use super::support::*;
 use hfcache_base::meta::*;
-use hfcache_base::seam::View as _;
+use hfcache_base::seam::MetaView as _;
 use hfcache_base::{Kind, NodeId, NodeState, SessionId};
 use hfcache_raft::kv::Table;
 use hfcache_raft::state::apply;

@@ -3,7 +3,7 @@
 use super::support::*;
 use hfcache_base::limits::SHARES_MAX;
 use hfcache_base::meta::*;
-use hfcache_base::seam::View as _;
+use hfcache_base::seam::MetaView as _;
 use hfcache_base::{InodeId, Kind, SessionId};
 
 /// The owner of everything created here (see `create`).

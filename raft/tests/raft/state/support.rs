@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a failure ends the test")]
 
 use hfcache_base::meta::*;
-use hfcache_base::seam::View as _;
+use hfcache_base::seam::MetaView as _;
 use hfcache_base::{ChunkId, InodeId, Kind, NodeId, Scheme, SessionId};
 use hfcache_raft::kv::{Memory, Table};
 use hfcache_raft::state::{Outcome, StateView, apply};

@@ -5,7 +5,7 @@
 use super::support::*;
 use hfcache_base::limits::{TRASH_BATCH_MAX, TRASH_ENTRIES_MAX, TRASH_PATH_MAX};
 use hfcache_base::meta::*;
-use hfcache_base::seam::View as _;
+use hfcache_base::seam::MetaView as _;
 use hfcache_base::{ChunkId, InodeId, Kind, SessionId};
 use hfcache_raft::kv::Table;
 

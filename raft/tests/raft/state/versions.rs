@@ -4,7 +4,7 @@
 
 use super::support::*;
 use hfcache_base::meta::*;
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{Feature, InodeId, Kind, NodeId, Scheme, SessionId};
 use hfcache_raft::kv::{Read as _, Table};
 use std::collections::BTreeMap;

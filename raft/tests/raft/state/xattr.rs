@@ -6,7 +6,7 @@ use super::support::*;
 use hfcache_base::acl;
 use hfcache_base::limits::*;
 use hfcache_base::meta::*;
-use hfcache_base::seam::View as _;
+use hfcache_base::seam::MetaView as _;
 use hfcache_base::testing::raw_acl;
 use hfcache_base::{InodeId, Kind, SessionId};
 use hfcache_raft::kv::Table;

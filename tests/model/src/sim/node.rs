@@ -15,8 +15,8 @@ use hfcache_fuse::Server;
 use hfcache_fuse::export::{ExportOptions, Ids};
 use hfcache_fuse::views::{UserViews, ViewsOptions};
 use hfcache_hub::{
-    AccountNames, CacheSpace, ClusterCache, DownloadRules, Gateway, Gateways, Hub, HubOptions, ManagedWriter,
-    PublishedCache, RepoId, SpaceHost, SpaceOptions, UpstreamOptions,
+    AccountNames, CacheSpace, ClusterCache, DownloadRules, GatewayClient, GatewayService, Hub, HubOptions,
+    ManagedWriter, PublishedCache, RepoId, SpaceHost, SpaceOptions, UpstreamOptions,
 };
 use hfcache_sim::clock::SimClock;
 use hfcache_sim::world::{Machine, Running};
@@ -35,7 +35,7 @@ pub struct Parts {
     pub hub: Arc<Hub>,
     pub mount: Mount,
     pub writer: Arc<ManagedWriter>,
-    pub gateways: Arc<Gateways>,
+    pub gateways: Arc<GatewayClient>,
     pub space: Arc<CacheSpace>,
     pub observer: Observer,
 }
@@ -68,7 +68,7 @@ impl AccountNames for Accounts {
 
 struct Host {
     writer: Arc<ManagedWriter>,
-    gateways: Arc<Gateways>,
+    gateways: Arc<GatewayClient>,
 }
 
 #[async_trait]
@@ -81,7 +81,7 @@ impl SpaceHost for Host {
         false
     }
 
-    async fn lease_elsewhere(&self, _: &RepoId, _: &str, _: bool) -> hfcache_base::Result<()> {
+    async fn record_use_elsewhere(&self, _: &RepoId, _: &str, _: bool) -> hfcache_base::Result<()> {
         Err(Kind::NotSupported.into())
     }
 
@@ -93,7 +93,7 @@ impl SpaceHost for Host {
         Ok(BTreeSet::new())
     }
 
-    async fn open_without_lease(&self) -> hfcache_base::Result<BTreeSet<InodeId>> {
+    async fn open_on_old_nodes(&self) -> hfcache_base::Result<BTreeSet<InodeId>> {
         Ok(BTreeSet::new())
     }
 
@@ -155,7 +155,7 @@ impl Parts {
         files.cache_immutable(InodeId::ROOT, hfcache_hub::is_immutable)?;
         let cache = ClusterCache::new(&files, InodeId::ROOT);
         let writer = Arc::new(ManagedWriter::new(&cache, Arc::new(Accounts)));
-        let gateways = Arc::new(Gateways::new(net.clone(), meta.clone(), clock.clone(), &cache));
+        let gateways = Arc::new(GatewayClient::new(net.clone(), meta.clone(), clock.clone(), &cache));
         let host = Arc::new(Host { writer: writer.clone(), gateways: gateways.clone() });
         let options = SpaceOptions {
             node: machine.id,
@@ -176,7 +176,7 @@ impl Parts {
             transport: Some(upstream.clone()),
             ..UpstreamOptions::default()
         });
-        net.serve(ServiceId::Hub, Gateway::new(upstream, &cache, space.clone(), Arc::new(Accounts))?);
+        net.serve(ServiceId::Hub, GatewayService::new(upstream, &cache, space.clone(), Arc::new(Accounts))?);
         let options = HubOptions {
             accounts: Arc::new(Accounts),
             gateways: Some(gateways.clone()),
@@ -216,7 +216,7 @@ impl Parts {
         let evict = || async move { if evicts { self.space.keep_level().await } else { Ok(true) } };
         tokio::join!(
             self.gateways.clone().register(is_gateway),
-            self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_leases()),
+            self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_uses()),
             self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_reservations()),
             self.repeat(Duration::from_secs(2), evict),
         );

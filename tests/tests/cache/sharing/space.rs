@@ -108,7 +108,7 @@ fn room_comes_first() {
 }
 
 #[test]
-fn leases_of_all_members_count_and_none_is_asked() {
+fn uses_of_all_members_count_and_none_is_asked() {
     require!(Root);
     let repos = tempfile::tempdir().expect("create a directory");
     let published = repos.path().join("repos");
@@ -117,7 +117,7 @@ fn leases_of_all_members_count_and_none_is_asked() {
         Hub::put(&published, &format!("acme/{name}"), &weights(seed, 2));
     }
     let hub = Hub::start(&published);
-    let mut cluster = Cluster::start_managed("leases", 1, &hub.endpoint());
+    let mut cluster = Cluster::start_managed("uses", 1, &hub.endpoint());
     let reader = cluster.add_node(&["--light"]);
     cluster.node(reader).json(&["config", "set", "mount.read_only=true"]);
     cluster.configure(reader, &[]);
@@ -141,7 +141,7 @@ fn leases_of_all_members_count_and_none_is_asked() {
     let output = BufReader::new(mapper.stdout.take().expect("its output")).lines().next();
     assert_eq!(output.and_then(Result::ok).as_deref(), Some("mapped"));
     let _open = std::fs::File::open(blob("open", 3)).expect("open a blob");
-    // So that without renewals, all other leases would end before that of the idle model.
+    // So that without renewals, the protection of all others would end before that of the idle model.
     std::thread::sleep(Duration::from_secs(3));
     ask(0, "idle");
     let next = || first.json(&["space"])["next"].clone();

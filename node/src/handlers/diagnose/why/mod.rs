@@ -13,7 +13,7 @@ use futures::future::join_all;
 use hfcache_base::access::{READ, SEARCH};
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, ChunkRef, FileKind, Lock, LockKind, Timestamp};
-use hfcache_base::seam::View;
+use hfcache_base::seam::MetaView;
 use hfcache_base::{ChunkId, InodeId, NodeId};
 use hfcache_hub::{HUB, Origin, RepoId};
 use hfcache_storage::{Held, Located, locate};
@@ -139,7 +139,7 @@ impl AdminRequest for Why {
         };
         if let Some(user) = &self.user {
             let may_read =
-                |view: &dyn View| require(view, user, &node.paths.look_up_for(view, &names, user)?, READ);
+                |view: &dyn MetaView| require(view, user, &node.paths.look_up_for(view, &names, user)?, READ);
             node.meta.read_known(may_read).await.map_err(|_| self.forbidden())?;
         }
         let parts = node.meta.read_known(|view| parts(view, &attr)).await?;
@@ -243,7 +243,7 @@ async fn origins(node: &RunningNode, asked: &[Vec<u8>], found: &[Vec<u8>]) -> BT
 /// Looks up a path and follows symbolic links, also the last one. Returns where they lead. An ordinary user
 /// must be able to search all directories on the way.
 fn follow(
-    view: &dyn View,
+    view: &dyn MetaView,
     paths: &MountPaths,
     names: Vec<Vec<u8>>,
     user: Option<&User>,
@@ -299,7 +299,7 @@ struct Parts {
 }
 
 impl Parts {
-    fn add(&mut self, view: &dyn View, file: &Attr) -> Result<()> {
+    fn add(&mut self, view: &dyn MetaView, file: &Attr) -> Result<()> {
         self.files += 1;
         self.bytes += file.size;
         let (_, content) = view.content(file.ino)?;
@@ -308,7 +308,7 @@ impl Parts {
     }
 }
 
-fn parts(view: &dyn View, attr: &Attr) -> Result<Parts> {
+fn parts(view: &dyn MetaView, attr: &Attr) -> Result<Parts> {
     let mut parts = Parts::default();
     if attr.kind == FileKind::File {
         parts.add(view, attr)?;

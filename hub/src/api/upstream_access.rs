@@ -22,7 +22,7 @@ impl Hub {
         if !self.is_gated(id).await? {
             return Ok(());
         }
-        let has_access = matches!(self.store.as_user(context.user).held(id).await, Ok(Some(_)));
+        let has_access = matches!(self.store.as_user(context.user).existing(id).await, Ok(Some(_)));
         let uid = context.credentials().map(|credentials| credentials.uid);
         if has_access
             && uid.is_none_or(|uid| self.checked_in.is_recent(&id.directory(), uid, self.options.recheck))

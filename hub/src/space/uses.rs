@@ -5,12 +5,12 @@ use super::CacheSpace;
 use super::inventory::ancestors;
 use crate::cache::cluster::entries::if_found;
 use crate::cache::policy::CachePolicy;
-use crate::layout::managed::{LEASE_MIN, ManagedSettings};
+use crate::layout::managed::{ManagedSettings, PROTECTION_MIN};
 use crate::layout::paths::{BLOBS, FOLDERS, MANAGED, SNAPSHOTS};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::threads::run_on;
 use futures::future::BoxFuture;
-use hfcache_base::seam::{MonotonicTime, View};
+use hfcache_base::seam::{MetaView, MonotonicTime};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -23,7 +23,7 @@ const BATCH: usize = 256;
 /// After looking up the commits of files, wait so many times as long as that took.
 const RESTS: u32 = 20;
 
-pub(super) struct Leases {
+pub(super) struct Uses {
     settings: Option<(MonotonicTime, ManagedSettings)>,
     /// Uses that are not recorded yet.
     pub(super) due: BTreeSet<(RepoId, String)>,
@@ -55,7 +55,7 @@ struct OpenRepo {
     rests_until: MonotonicTime,
 }
 
-impl Leases {
+impl Uses {
     pub(super) const fn new(now: MonotonicTime) -> Self {
         Self {
             settings: None,
@@ -74,7 +74,7 @@ impl Leases {
 }
 
 /// The directory of the repository whose content a file is. Reading branches or lists is no use of a model.
-fn repo_of(view: &dyn View, hub: InodeId, file: InodeId) -> Result<Option<InodeId>> {
+fn repo_of(view: &dyn MetaView, hub: InodeId, file: InodeId) -> Result<Option<InodeId>> {
     let Some(dir) = if_found(view.directory_of(file))? else { return Ok(None) };
     let above = ancestors(view, dir)?;
     let Some(&[part, repo, _]) = above.windows(3).find(|dirs| dirs[2] == hub) else { return Ok(None) };
@@ -91,20 +91,20 @@ impl CacheSpace {
     /// The policy as it was a moment ago.
     pub(crate) async fn policy(&self) -> Result<CachePolicy> {
         let now = self.clock.now();
-        let known = self.leases.lock().settings.clone();
+        let known = self.uses.lock().settings.clone();
         if let Some((_, settings)) = known.filter(|(read, _)| now.since(*read) < SETTINGS_AGE_MAX) {
             return Ok(CachePolicy::Managed(settings));
         }
         let policy = self.store.policy().await?;
-        self.leases.lock().settings = policy.settings().map(|settings| (now, settings));
+        self.uses.lock().settings = policy.settings().map(|settings| (now, settings));
         Ok(policy)
     }
 
     /// Keeps a commit that somebody asks for. Returns `false` if it was evicted just now: look it up again.
-    pub fn lease<'a>(&'a self, id: &'a RepoId, commit: &'a str) -> BoxFuture<'a, Result<bool>> {
+    pub fn protect<'a>(&'a self, id: &'a RepoId, commit: &'a str) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
             if !is_commit(commit) {
-                return Err(Error::new(Kind::Invalid, "a lease needs the full name of a commit"));
+                return Err(Error::new(Kind::Invalid, "a record of use needs the full name of a commit"));
             }
             let Some(settings) = self.settings().await? else { return Ok(true) };
             let repo = self.store.repo(id);
@@ -113,7 +113,7 @@ impl CacheSpace {
                 self.queue_use(id, commit);
             }
             // A cluster that takes no changes evicts nothing either.
-            if age.is_some_and(|age| age > settings.lease() / 2)
+            if age.is_some_and(|age| age > settings.protection() / 2)
                 || age.is_some() && self.could_be_pruned(id, commit).await?
             {
                 match self.store.files.unless_outage(self.record_use(id, commit)).await {
@@ -136,54 +136,55 @@ impl CacheSpace {
     }
 
     pub(super) fn queue_use(&self, id: &RepoId, commit: &str) {
-        let mut leases = self.leases.lock();
-        leases.due.insert((id.clone(), commit.to_owned()));
-        leases.known.insert((id.clone(), commit.to_owned()), self.clock.now());
+        let mut uses = self.uses.lock();
+        uses.due.insert((id.clone(), commit.to_owned()));
+        uses.known.insert((id.clone(), commit.to_owned()), self.clock.now());
     }
 
     /// An upload that copies from an earlier commit must not keep that from being pruned.
     pub(crate) fn ignore_file(&self, file: InodeId, upload: &Arc<()>) {
-        self.leases.lock().ignored.insert(file, Arc::downgrade(upload));
+        self.uses.lock().ignored.insert(file, Arc::downgrade(upload));
     }
 
     /// Counts the files that programs have mapped as open. Returns whether there are any.
     pub async fn record_mappings(&self) -> Result<bool> {
         let mapped = self.host.mapped_files().await?;
-        let mut leases = self.leases.lock();
-        leases.files.extend(&mapped);
-        leases.mapped = mapped;
-        Ok(!leases.mapped.is_empty())
+        let mut uses = self.uses.lock();
+        uses.files.extend(&mapped);
+        uses.mapped = mapped;
+        Ok(!uses.mapped.is_empty())
     }
 
     /// When a file of a repository was last open on this node.
     pub fn last_open(&self) -> MonotonicTime {
-        self.leases.lock().last_open
+        self.uses.lock().last_open
     }
 
     async fn record_use(&self, id: &RepoId, commit: &str) -> Result<()> {
         if self.host.may_change() {
             return self.store.repo(id).record_use(commit).await;
         }
-        self.lease_elsewhere(id, commit, false).await
+        self.record_use_elsewhere(id, commit, false).await
     }
 
-    pub(super) async fn lease_elsewhere(&self, id: &RepoId, commit: &str, is_open: bool) -> Result<()> {
+    pub(super) async fn record_use_elsewhere(&self, id: &RepoId, commit: &str, is_open: bool) -> Result<()> {
         let host = Arc::clone(&self.host);
         let id = id.clone();
         let commit = commit.to_owned();
-        run_on(self.files.runtime(), async move { host.lease_elsewhere(&id, &commit, is_open).await }).await
+        run_on(self.files.runtime(), async move { host.record_use_elsewhere(&id, &commit, is_open).await })
+            .await
     }
 
-    /// Whether all nodes have had time to renew their leases after an outage, or after these became shorter.
-    pub(super) async fn are_leases_current(&self, settings: &ManagedSettings) -> Result<bool> {
+    /// Whether all nodes have had time to record their uses after an outage, or after the protection became shorter.
+    pub(super) async fn are_uses_current(&self, settings: &ManagedSettings) -> Result<bool> {
         let changed = self.store.find(MANAGED).await?.map(|file| file.mtime).unwrap_or_default();
         let now = self.clock.now();
-        let leases = self.leases.lock();
-        let (ended, length) = leases.interruption;
-        let is_short = |gap: Duration| gap < settings.lease() / 2;
-        Ok(self.age(changed) > LEASE_MIN / 2
-            && is_short(now.since(leases.connected))
-            && (is_short(length) || now.since(ended) > LEASE_MIN))
+        let uses = self.uses.lock();
+        let (ended, length) = uses.interruption;
+        let is_short = |gap: Duration| gap < settings.protection() / 2;
+        Ok(self.age(changed) > PROTECTION_MIN / 2
+            && is_short(now.since(uses.connected))
+            && (is_short(length) || now.since(ended) > PROTECTION_MIN))
     }
 
     /// Returns whether this node is in touch with a majority.
@@ -192,52 +193,52 @@ impl CacheSpace {
             return false;
         }
         let now = self.clock.now();
-        let mut leases = self.leases.lock();
-        let gap = now.since(std::mem::replace(&mut leases.connected, now));
-        if gap > LEASE_MIN / 2 {
-            leases.interruption = (now, gap);
+        let mut uses = self.uses.lock();
+        let gap = now.since(std::mem::replace(&mut uses.connected, now));
+        if gap > PROTECTION_MIN / 2 {
+            uses.interruption = (now, gap);
         }
         true
     }
 
     /// Records what was asked for or opened since the last call, and what is open. An idle node reads
     /// nothing.
-    pub fn renew_leases(&self) -> BoxFuture<'_, Result<()>> {
+    pub fn renew_uses(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             if !self.record_connection() {
                 return Ok(());
             }
             let mut used = Vec::from_iter(self.files.take_used_files());
-            self.leases.lock().ignored.retain(|_, upload| upload.strong_count() > 0);
-            used.retain(|file| !self.leases.lock().ignored.contains_key(file));
-            self.leases.lock().files.extend(used);
+            self.uses.lock().ignored.retain(|_, upload| upload.strong_count() > 0);
+            used.retain(|file| !self.uses.lock().ignored.contains_key(file));
+            self.uses.lock().files.extend(used);
             {
-                let leases = self.leases.lock();
-                if leases.files.is_empty()
-                    && leases.due.is_empty()
-                    && leases.repos.is_empty()
-                    && leases.watched.is_empty()
+                let uses = self.uses.lock();
+                if uses.files.is_empty()
+                    && uses.due.is_empty()
+                    && uses.repos.is_empty()
+                    && uses.watched.is_empty()
                 {
                     return Ok(());
                 }
             }
             let Some(settings) = self.settings().await? else {
-                *self.leases.lock() = Leases::new(self.clock.now());
+                *self.uses.lock() = Uses::new(self.clock.now());
                 return Ok(());
             };
-            self.leases.lock().known.retain(|_, used| self.clock.now().since(*used) < settings.lease());
-            // One repository that fails must not cost the others their leases.
+            self.uses.lock().known.retain(|_, used| self.clock.now().since(*used) < settings.protection());
+            // One repository that fails must not cost the others their protection.
             let mut outcome = self.sort_files().await;
-            let dirs = Vec::from_iter(self.leases.lock().repos.keys().copied());
+            let dirs = Vec::from_iter(self.uses.lock().repos.keys().copied());
             for dir in dirs {
                 outcome = outcome.and(self.check_repo(dir, &settings).await);
             }
             outcome = outcome.and(self.object_to_removals(&settings).await);
-            let due = self.leases.lock().due.clone();
+            let due = self.uses.lock().due.clone();
             for key in due {
                 let renewed = self.renew(&key.0, &key.1, &settings).await;
                 if !renewed.as_ref().is_err_and(|e| e.kind().is_transient()) {
-                    self.leases.lock().due.remove(&key);
+                    self.uses.lock().due.remove(&key);
                 }
                 outcome = outcome.and(renewed);
             }
@@ -257,17 +258,17 @@ impl CacheSpace {
     /// Finds the repositories of the files.
     async fn sort_files(&self) -> Result<()> {
         let hub = self.store.dir("").await?.ino;
-        let files = Vec::from_iter(self.leases.lock().files.iter().copied());
+        let files = Vec::from_iter(self.uses.lock().files.iter().copied());
         for batch in files.chunks(BATCH) {
-            let find = |view: &dyn View| batch.iter().map(|file| repo_of(view, hub, *file)).collect();
+            let find = |view: &dyn MetaView| batch.iter().map(|file| repo_of(view, hub, *file)).collect();
             let dirs: Vec<Option<InodeId>> = self.meta.read_known(find).await?;
             for (file, dir) in batch.iter().zip(dirs) {
-                let mut leases = self.leases.lock();
-                leases.files.remove(file);
+                let mut uses = self.uses.lock();
+                uses.files.remove(file);
                 if let Some(dir) = dir {
-                    leases.last_open = self.clock.now();
-                    leases.watched.insert(dir, self.clock.now());
-                    leases.repos.entry(dir).or_default().files.insert(*file);
+                    uses.last_open = self.clock.now();
+                    uses.watched.insert(dir, self.clock.now());
+                    uses.repos.entry(dir).or_default().files.insert(*file);
                 }
             }
             tokio::task::yield_now().await;
@@ -279,8 +280,8 @@ impl CacheSpace {
     async fn check_repo(&self, dir: InodeId, settings: &ManagedSettings) -> Result<()> {
         let now = self.clock.now();
         let files = {
-            let mut leases = self.leases.lock();
-            let open = leases.repos.entry(dir).or_default();
+            let mut uses = self.uses.lock();
+            let open = uses.repos.entry(dir).or_default();
             let is_recent = |at: &MonotonicTime| now.since(*at) < settings.renewal();
             if open.checked.as_ref().is_some_and(|(at, files)| is_recent(at) && open.files.is_subset(files)) {
                 open.files.clear();
@@ -290,7 +291,7 @@ impl CacheSpace {
                 return Ok(());
             }
             if open.files.is_empty() {
-                leases.repos.remove(&dir);
+                uses.repos.remove(&dir);
                 return Ok(());
             }
             open.files.clone()
@@ -298,8 +299,8 @@ impl CacheSpace {
         if let Some(repo) = self.repo_in(dir).await? {
             self.record_commits(&repo, &files).await?;
         }
-        let mut leases = self.leases.lock();
-        let open = leases.repos.entry(dir).or_default();
+        let mut uses = self.uses.lock();
+        let open = uses.repos.entry(dir).or_default();
         open.files.retain(|file| !files.contains(file));
         open.checked = Some((now, files));
         open.rests_until = now.after((self.clock.now().since(now) * RESTS).min(settings.renewal()));
