@@ -181,7 +181,7 @@ impl Consensus {
         store.map().admit(options.version)?;
         let had_state = !log.is_pristine();
         let OpenOptions { me, ref net, ref clock, ref rng, .. } = options;
-        let subscribers = Subscribers::new(clock.clone(), store.reader(), store.applied_index())?;
+        let subscribers = Subscribers::new(clock.clone(), store.reader(), store.applied_index(), had_state)?;
         store.watch_rows(subscribers.clone());
         let (voters, known_voters) = watch::channel(BTreeSet::new());
         let rollback_detector =

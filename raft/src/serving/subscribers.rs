@@ -181,9 +181,11 @@ pub(crate) struct Subscribers {
 }
 
 impl Subscribers {
-    pub fn new(clock: Arc<dyn Clock>, state: Reader, index: u64) -> Result<Arc<Self>> {
+    pub fn new(clock: Arc<dyn Clock>, state: Reader, index: u64, has_run_before: bool) -> Result<Arc<Self>> {
         let has_members = record::has_prefix(&state, Table::Light, &[])?;
-        let quarantine = if has_members { clock.now().after(READ_LEASE) } else { MonotonicTime::default() };
+        // The state on the disk may be older than the first light member, whose join is only in the log.
+        let quarantine =
+            if has_run_before { clock.now().after(READ_LEASE) } else { MonotonicTime::default() };
         let now = (state, index);
         let recent = has_members.then(|| RecentChanges::after(index));
         let table = Mutex::new(Registry {
@@ -450,7 +452,7 @@ impl RowSink for Subscribers {
         table.before = std::mem::replace(&mut table.now, (state, index));
         let Registry { now: (after, _), before: (before, _), subscribers, recent, .. } = &mut *table;
         if recent.is_none() && subscribers.is_empty() && !record::has_prefix(after, Table::Light, &[])? {
-            return Ok(self.confirmed(index, Vec::new()));
+            return Ok(None);
         }
         let inodes = parts::changed_inodes(before, rows, applied)?;
         recent.get_or_insert_with(|| RecentChanges::after(index)).add(index, &inodes);

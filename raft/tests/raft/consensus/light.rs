@@ -1,4 +1,4 @@
-//! A light member whose replies take longer than a lease. The time is simulated.
+//! A light member whose serving replica is slow, silent or restarted. The time is simulated.
 
 #![expect(clippy::unwrap_used, reason = "a test may fail")]
 
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-pub async fn add_light_member(cluster: &Cluster) -> (NodeId, Arc<Light>) {
+async fn admit_light_member(cluster: &Cluster) -> NodeId {
     cluster.wait("the cluster version", || cluster.node(1).map().version() == cluster.version).await;
     let join = Op::AddLight {
         name: "light".into(),
@@ -26,12 +26,26 @@ pub async fn add_light_member(cluster: &Cluster) -> (NodeId, Arc<Light>) {
         token: TokenUse { id: "t".into(), secret_hash: [9; 32] },
     };
     let Reply::Count(id) = cluster.node(1).commit(join).await.unwrap() else { panic!("no ID") };
-    let id = NodeId(id);
+    NodeId(id)
+}
+
+pub async fn add_light_member(cluster: &Cluster) -> (NodeId, Arc<Light>) {
+    let id = admit_light_member(cluster).await;
     (id, start_light_member(cluster, id, SimDisk::default(), 1).await)
 }
 
 /// Each process needs a seed of its own.
 pub async fn start_light_member(cluster: &Cluster, id: NodeId, disk: SimDisk, seed: u64) -> Arc<Light> {
+    start_with_replica(cluster, id, disk, seed, NodeId(1)).await
+}
+
+async fn start_with_replica(
+    cluster: &Cluster,
+    id: NodeId,
+    disk: SimDisk,
+    seed: u64,
+    replica: NodeId,
+) -> Arc<Light> {
     disk.create_dir(DIR.as_ref()).unwrap();
     let net = cluster.wires.plug(id, Power::default());
     let rng = Arc::new(SeededRng::new(seed, "light"));
@@ -41,7 +55,7 @@ pub async fn start_light_member(cluster: &Cluster, id: NodeId, disk: SimDisk, se
         net,
         cluster.clock.clone(),
         rng,
-        vec![NodeId(1)],
+        vec![replica],
     ));
     light.member.open_session().await.unwrap();
     light
@@ -105,4 +119,25 @@ async fn a_member_that_moves_keeps_what_has_not_changed() {
     cluster.node(1).commit(chmod(inodes[0])).await.unwrap();
     light.read_point(Duration::from_secs(25)).await.unwrap();
     assert_eq!(cached_mode(inodes[0]), Ok(0o400));
+}
+
+/// The state is written to the disk later than the log, so a crash can take it back to before the first join.
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_has_crashed_waits_out_the_leases_that_it_has_forgotten() {
+    let mut cluster = Cluster::founded(3).await;
+    let id = admit_light_member(&cluster).await;
+    let replica = NodeId(2);
+    let light = start_with_replica(&cluster, id, SimDisk::default(), 1, replica).await;
+    assert_eq!(find(&*light, "file").await, Err(Kind::NotFound));
+    assert_eq!(light.status().serving_replica, Some(replica));
+    assert!(light.read_local().is_some());
+
+    cluster.wires.isolate(id, cluster.nodes.keys().copied());
+    let state = cluster.read(replica.0, "state.redb");
+    cluster.kill(replica).await;
+    cluster.restart_disk(replica.0);
+    cluster.write(replica.0, "state.redb", &state);
+    cluster.open(replica.0).await;
+    cluster.node(1).commit(create("file")).await.unwrap();
+    assert!(light.read_local().is_none(), "the member may still say that the file does not exist");
 }
