@@ -9,6 +9,8 @@ use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(60);
 const ENDPOINT: &str = "http://127.0.0.1:8610";
+/// As on a minimal installation.
+const NO_AUTHORITIES: &str = "export SSL_CERT_FILE=/dev/null SSL_CERT_DIR=/nonexistent";
 const ROWS: Pattern = Pattern::new(7, 12 << 20);
 
 fn model(seed: u64) -> [(&'static str, Pattern); 2] {
@@ -137,6 +139,11 @@ fn a_gateway_says_what_it_cannot_reach(site: &Site) {
     assert!(failing().ends_with(" 0"), "{}", failing());
 }
 
+fn plain_http_needs_no_authorities(site: &Site) {
+    let root = site.login("root", 0).after(NO_AUTHORITIES);
+    root.ok("hfcache pull acme/later; HF_ENDPOINT=$HUB hfcache bundle create acme/later --download -o plain");
+}
+
 /// Made with the defaults of `openssl req -x509`, so it is its own authority.
 fn a_self_signed_mirror_is_trusted_or_refused_at_once(site: &Site) {
     let dir = site.dir("tls").display().to_string();
@@ -146,6 +153,10 @@ fn a_self_signed_mirror_is_trusted_or_refused_at_once(site: &Site) {
          -keyout {dir}/key -out {dir}/certificate 2>/dev/null"
     ));
     site.hub.get(&format!("/_tls?dir={dir}&port=9443"));
+    root.after(NO_AUTHORITIES).refused(
+        "HF_ENDPOINT=https://127.0.0.1:9443 hfcache bundle create acme/mirrored --download --dry-run",
+        "it is self-signed",
+    );
     let restart = |setting: &str| {
         root.ok(&format!("hfcache config set {setting}; systemctl restart hfcache; ls /hf/hub"));
         site.wait_ready(true);
@@ -172,6 +183,7 @@ const CHECKS: &[Check<Site>] = &[
     ("a_list_goes_on_after_a_wrong_name", a_list_goes_on_after_a_wrong_name),
     ("a_gateway_says_what_it_cannot_reach", a_gateway_says_what_it_cannot_reach),
     ("ollama_gets_a_template_or_a_way_out", ollama_gets_a_template_or_a_way_out),
+    ("plain_http_needs_no_authorities", plain_http_needs_no_authorities),
     (
         "a_self_signed_mirror_is_trusted_or_refused_at_once",
         a_self_signed_mirror_is_trusted_or_refused_at_once,

@@ -1,6 +1,6 @@
 //! How requests reach the upstream Hub. The simulator puts a Hub in memory behind this trait.
 
-use super::trust::{refusal, tls_with};
+use super::trust::{HAS_AUTHORITIES, refusal, tls_with};
 use crate::gateway::resolver::LikeThisMachine;
 use crate::http::cryptography;
 use async_trait::async_trait;
@@ -79,7 +79,11 @@ fn inner<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a (dyn st
 pub fn http_client() -> ClientBuilder {
     // Fails if it is installed already.
     let _ = cryptography().install_default();
-    Client::builder().dns_resolver(LikeThisMachine).user_agent(concat!("hfcache/", env!("CARGO_PKG_VERSION")))
+    let client = Client::builder()
+        .dns_resolver(LikeThisMachine)
+        .user_agent(concat!("hfcache/", env!("CARGO_PKG_VERSION")));
+    // Without this, a machine that has no authorities could not even use plain HTTP.
+    if *HAS_AUTHORITIES { client } else { client.tls_certs_only([]) }
 }
 
 /// The real network.

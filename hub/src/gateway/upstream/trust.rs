@@ -9,7 +9,11 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme};
 use rustls_platform_verifier::Verifier;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
+
+/// Whether this machine trusts any authority. A minimal installation has no `ca-certificates`.
+pub(super) static HAS_AUTHORITIES: LazyLock<bool> =
+    LazyLock::new(|| Verifier::new(Arc::new(cryptography())).is_ok());
 
 /// Trusts the authorities of the system, and the certificates in `hub.ca`. A server may also show one of the
 /// latter as its own, as curl allows. That is what `openssl req -x509` makes.
@@ -50,6 +54,7 @@ pub(super) fn refusal(error: &CertificateError) -> &'static str {
         UnknownIssuer,
     };
     match error {
+        UnknownIssuer if !*HAS_AUTHORITIES => "the package ca-certificates is not installed",
         UnknownIssuer => "an unknown authority has signed it",
         Expired | ExpiredContext { .. } => "it has expired, or the clock is wrong",
         NotValidYet | NotValidYetContext { .. } => "it is not valid yet, or the clock is wrong",
