@@ -143,6 +143,8 @@ impl ManagedWriter {
             // From here on, this task only writes to that very directory.
             self.require_within(user, id, &dir, restriction).await?;
         }
+        let owner = self.store.dir(&inbox(user)).await?.uid;
+        let staged_inodes = theirs.inodes_below(&staged(id.directory()), None).await?;
         let blobs: Vec<String> = addition.blobs().into_iter().map(str::to_owned).collect();
         let taken = stream::iter(blobs).map(|etag| self.take(&theirs, staged(id.blob_path(&etag)), id, etag));
         // A failure must not interrupt the others, whose blob may just have left the inbox.
@@ -157,6 +159,9 @@ impl ManagedWriter {
             }
         }
         theirs.remove_all(&staged(id.directory())).await?;
+        if let Err(error) = self.store.purge_removed(staged_inodes, owner).await {
+            tracing::debug!(repo = %id, %error, "take the inbox out of the trash");
+        }
         tracing::info!(target: "hfcache_audit", uid = user.uid, repo = %id, "imported");
         Ok(ImportOutcome { stayed, unpublished, unpaid })
     }
@@ -183,7 +188,8 @@ impl ManagedWriter {
         // First, so that it does not count twice for the user.
         theirs.remove(&path).await?;
         if file.nlink == 1 && (is_root || theirs.caller().uid == file.uid) {
-            // The trash would keep its data after the blob is evicted.
+            let _gone = self.store.files.purge(file.ino).await;
+            // A removed file counts for its owner for some more seconds.
             let _gone =
                 self.store.files.set_attr(file.ino, SetAttr { size: Some(0), ..SetAttr::default() }).await;
         }

@@ -23,15 +23,20 @@ impl Wanted {
         }
     }
 
-    /// Names the file unless the name of the repository brings the same.
+    /// The requested file, unless the name of the repository alone brings the same files.
+    pub fn deciding_path(&self, repo: &RepoId) -> Option<&str> {
+        self.path.as_deref().filter(|path| decides(repo.kind, path))
+    }
+
+    /// This request as a line of the exported list.
     pub fn line(&self, repo: &RepoId) -> String {
         let revision = utf8_percent_encode(&self.revision, IN_REVISION);
-        match &self.path {
+        match self.deciding_path(repo) {
             _ if self.all => format!("hf.co/{repo}/tree/{revision}"),
-            Some(path) if decides(repo.kind, path) => {
+            Some(path) => {
                 format!("hf.co/{repo}/blob/{revision}/{}", utf8_percent_encode(path, IN_PATH))
             }
-            _ => self.name(repo),
+            None => self.name(repo),
         }
     }
 

@@ -95,7 +95,11 @@ impl Recorder {
             record.add(wanted.clone(), now);
             tokio::task::consume_budget().await;
         }
-        self.store.put(&record_path(repo, uid), &record.into_json().ok_or(Kind::Internal)?).await
+        let path = record_path(repo, uid);
+        let replaced = self.store.find(&path).await?;
+        self.store.put(&path, &record.into_json().ok_or(Kind::Internal)?).await?;
+        let Some(replaced) = replaced else { return Ok(()) };
+        self.store.purge_removed([replaced.ino], replaced.uid).await
     }
 
     /// Removes the oldest records of a user who has too many.

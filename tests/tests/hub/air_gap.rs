@@ -84,6 +84,27 @@ fn one_bundle_brings_each_revision_and_quantisation() {
 }
 
 #[test]
+fn a_trip_shows_one_row_for_a_job_and_leaves_no_trash() {
+    let Some(site) = site("tidy-trip", 1, &["acme/model"]) else { return };
+    let [root, alice] = ["root", "alice"].map(|user| site.login(user, 0));
+    root.ok("hfcache trash retention 1d");
+    for file in ["config.json", "adapter_config.json"] {
+        alice
+            .job(Pins::Hub2)
+            .refused(&format!("python $TESTS/fetch.py acme/model --file {file}"), "hfcache wanted");
+        eventually("the request is recorded", SOON, || root.ok("hfcache wanted --json").contains(file));
+    }
+    let table = root.ok("hfcache wanted | tr -s ' '");
+    let [head, row] = table.lines().collect::<Vec<_>>()[..] else { panic!("{table}") };
+    assert_eq!(head, "REPOSITORY USER ASKED FOR");
+    assert!(row.starts_with("acme/model alice ") && row.ends_with(" the usual files"), "{row}");
+    cross(&site, &["acme/model"], "");
+    alice.ok("mkdir own; echo {} >own/config.json; hfcache import own --as alice/own");
+    let trash = root.ok("hfcache trash ls");
+    assert!(!trash.contains("/hf/"), "{trash}");
+}
+
+#[test]
 #[ignore = "nightly clients: starts many clients"]
 fn one_bundle_serves_whatever_jobs_ask_for_next() {
     let repos = [

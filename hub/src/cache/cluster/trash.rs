@@ -62,16 +62,43 @@ impl Store {
     /// The files, links and directories of a repository, except those in `.damaged`, which no Hub has.
     pub(crate) async fn inodes(&self, id: &RepoId) -> Result<HashSet<InodeId>> {
         let damaged = self.find(&id.path(DAMAGED)).await?.map(|dir| dir.ino);
+        self.inodes_below(&id.directory(), damaged).await
+    }
+
+    /// The inode at a path and all below it, except what is in the directory `skipped`.
+    pub(crate) async fn inodes_below(
+        &self,
+        path: &str,
+        skipped: Option<InodeId>,
+    ) -> Result<HashSet<InodeId>> {
         let mut found = HashSet::new();
-        let mut todo: Vec<Attr> = self.find(&id.directory()).await?.into_iter().collect();
+        let mut todo: Vec<Attr> = self.find(path).await?.into_iter().collect();
         while let Some(next) = todo.pop() {
             found.insert(next.ino);
-            if next.kind == FileKind::Directory && Some(next.ino) != damaged {
+            if next.kind == FileKind::Directory && Some(next.ino) != skipped {
                 let entries = if_found(self.entries(&next).await)?.unwrap_or_default();
                 todo.extend(entries.into_iter().map(|(_, attr)| attr));
             }
         }
         Ok(found)
+    }
+
+    /// Takes working files that were just removed out of the trash, if they belong to `owner`.
+    pub(crate) async fn purge_removed(
+        &self,
+        inodes: impl IntoIterator<Item = InodeId>,
+        owner: u32,
+    ) -> Result<()> {
+        let mut ids = Vec::new();
+        for ino in inodes {
+            if let Some(entry) = if_found(self.files.attr(ino).await)?
+                && entry.attr.nlink == 0
+                && entry.attr.uid == owner
+            {
+                ids.push(TrashId { at: entry.attr.ctime, ino });
+            }
+        }
+        self.files.empty_trash(ids).await
     }
 
     /// Permanently deletes these inodes of a repository from the trash, except what other entries need to be

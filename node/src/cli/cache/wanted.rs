@@ -6,7 +6,8 @@ use crate::cli::prelude::*;
 use crate::cli::terminal::confirm;
 use hfcache_base::meta::Timestamp;
 use hfcache_hub::{RepoAt, WantedRepo, clear_wanted, dismiss_wanted, read_wanted};
-use std::collections::{BTreeSet, HashMap};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 #[derive(Debug, Args)]
 #[command(
@@ -56,16 +57,34 @@ fn name(request: &WantedRepo) -> String {
     request.wanted.name(&request.repo)
 }
 
-fn describe(request: &WantedRepo, user: &str) -> String {
-    let asked = Timestamp(i64::try_from(request.time).unwrap_or(0).saturating_mul(1_000_000_000));
-    let files = match (&request.wanted.path, request.wanted.all) {
-        (Some(path), true) => format!("  {path} and all other files"),
-        (Some(path), false) => format!("  {path}"),
-        (None, true) => "  all files".into(),
-        (None, false) if request.wanted.refs => "  the list of branches and tags".into(),
-        (None, false) => String::new(),
-    };
-    escape(&format!("{}{files}  by {user}, {}", name(request), ago(now(), asked)))
+/// What the requests of one user for one revision ask for.
+fn files(requests: &[&WantedRepo]) -> String {
+    let paths: BTreeSet<&str> =
+        requests.iter().filter_map(|request| request.wanted.deciding_path(&request.repo)).collect();
+    match paths.first() {
+        _ if requests.iter().any(|request| request.wanted.all) => "all files".into(),
+        Some(first) if paths.len() == 1 => escape(first),
+        Some(first) => format!("{} and {} more", escape(first), paths.len() - 1),
+        None if requests.iter().all(|request| request.wanted.refs) => "the list of branches and tags".into(),
+        None => "the usual files".into(),
+    }
+}
+
+/// A table with one row for each revision and user, the newest first.
+fn describe(wanted: &[WantedRepo]) -> String {
+    let mut groups: BTreeMap<(String, u32), Vec<&WantedRepo>> = BTreeMap::new();
+    for request in wanted {
+        groups.entry((name(request), request.uid)).or_default().push(request);
+    }
+    let mut groups: Vec<_> = groups.into_iter().collect();
+    groups.sort_by_key(|(_, requests)| Reverse(requests[0].time));
+    let mut users = HashMap::new();
+    let rows = groups.into_iter().map(|((name, uid), requests)| {
+        let user = users.entry(uid).or_insert_with(|| Database::Passwd.name(uid));
+        let asked = Timestamp(i64::try_from(requests[0].time).unwrap_or(0).saturating_mul(1_000_000_000));
+        [escape(&name), escape(user), ago(now(), asked), files(&requests)]
+    });
+    table(["REPOSITORY", "USER", "ASKED", "FOR"], rows)
 }
 
 impl WantedCommand {
@@ -101,11 +120,7 @@ impl WantedCommand {
         } else if wanted.is_empty() {
             print("Nothing is missing.")?;
         } else {
-            let mut users = HashMap::new();
-            for request in &wanted {
-                let user = users.entry(request.uid).or_insert_with(|| Database::Passwd.name(request.uid));
-                print(describe(request, user))?;
-            }
+            print(describe(&wanted))?;
         }
         if self.clear && self.repos.is_empty() && (self.yes || confirm("Empty the list?")?) {
             clear_wanted(&cache).context("empty the list")?;
