@@ -104,10 +104,18 @@ fn slips_get_an_answer_in_the_words_of_the_user() {
         (&["bundle", "verify", &at("bundle/part-0001.tar")], "name the directory"),
         (&signed(&public), "this is the public key"),
         (&signed(&secret), "With --since"),
+        (&["bundle", "keygen", "-o", &at("k.other")], "k.pub already exists"),
+        (&["bundle", "keygen", "-o", &at("new.pub")], "is for the public key"),
+        (&["bundle", "create", "a/b", "--cache", &cache, "--dry-run"], "--download"),
+        (&["bundle", "create", "a/b", "--cache", &at("none"), "--dry-run"], "--download"),
     ] {
         let output = hfcache(args);
         assert!(!output.status.success() && text(&output.stderr).contains(answer), "{args:?}: {output:?}");
     }
+    assert!(
+        ["k.other", "new.pub"].iter().all(|key| !dir.path().join(key).exists()),
+        "a refusal has left a key"
+    );
 }
 
 #[test]

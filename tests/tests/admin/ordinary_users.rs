@@ -21,6 +21,11 @@ fn everybody_sees_the_status(one: &Machine) {
     assert!(one.ok(&format!("{ALICE} hfcache status --json")).contains("\"healthy\": true"));
 }
 
+fn doctor_does_not_blame_the_node_for_the_limits_of_a_user(one: &Machine) {
+    let found = one.ok(&format!("{ALICE} prlimit --nofile=100 hfcache doctor"));
+    assert!(found.contains("warn  open files") && found.contains("run a node yourself"), "{found}");
+}
+
 fn shared_directories_are_listed_where_users_can_find_them(one: &Machine) {
     one.ok("mkdir -m 700 /hf/private; mkdir /hf/private/shared; hfcache share set /hf/private/shared");
     assert!(one.ok("hfcache share ls").contains("/hf/private/shared"));
@@ -117,8 +122,12 @@ fn ordinary_users_get_answers_about_what_is_theirs() {
     });
     let mut checks = Checks::default();
     // Each check continues where the last one ended.
-    let all: [Check; 6] = [
+    let all: [Check; 7] = [
         ("everybody_sees_the_status", everybody_sees_the_status),
+        (
+            "doctor_does_not_blame_the_node_for_the_limits_of_a_user",
+            doctor_does_not_blame_the_node_for_the_limits_of_a_user,
+        ),
         (
             "shared_directories_are_listed_where_users_can_find_them",
             shared_directories_are_listed_where_users_can_find_them,

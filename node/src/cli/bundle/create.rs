@@ -221,7 +221,12 @@ impl CreateBundle {
             bail!("--include and --exclude choose what to download; add --download");
         }
         let Some(folder) = &self.folder else {
-            let cache = source(self.cache.as_deref(), &self.node)?;
+            let cache = match source(self.cache.as_deref(), &self.node) {
+                Err(error) if !self.all => {
+                    bail!("{error:#}\nTo get the repositories from the Hub instead, add --download.")
+                }
+                cache => cache?,
+            };
             for name in if self.all { cache.others()? } else { Vec::new() } {
                 note(&format!("skipped {name}, which is no repository"));
             }

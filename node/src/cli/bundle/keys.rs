@@ -33,8 +33,14 @@ impl GenerateKey {
     pub fn run(self) -> Result<u8> {
         let (secret, key) = generate_key()?;
         let public = self.file.with_extension("pub");
+        if public == self.file {
+            bail!("the ending .pub is for the public key; give the secret key a name that ends in .key");
+        }
+        if let Some(taken) = [&self.file, &public].into_iter().find(|path| path.exists()) {
+            bail!("{} already exists; go on with that key, or choose another name with -o", taken.display());
+        }
         create(&self.file, &secret, 0o600)?;
-        create(&public, &key.to_file(), 0o644)?;
+        create(&public, &key.to_file(), 0o644).inspect_err(|_| drop(std::fs::remove_file(&self.file)))?;
         let details = json!({ "secret_key": self.file, "public_key": public, "key": key.to_string() });
         self.output.show(&details, || {
             format!(

@@ -109,6 +109,11 @@ fn examine(data: Option<&DataDir>) -> Vec<Finding> {
         return found;
     };
     if std::fs::read_dir(data.path()).is_err_and(|e| e.kind() == std::io::ErrorKind::PermissionDenied) {
+        // The node has other rights and limits than this user.
+        for finding in found.iter_mut().filter(|finding| finding.level == Level::Fail) {
+            finding.level = Level::Warn;
+            finding.fix = Some("this only matters if you want to run a node yourself".into());
+        }
         let fix = "run `hfcache doctor` as the user of the node, usually root; `hfcache status` works for everybody";
         found.push(Finding::warn("node", "not checked, because you may not read its data directory", fix));
         return found;
