@@ -32,7 +32,7 @@ files() {
   sed -i "s|/usr/local/bin/|$1/bin/|" "$work/root$1"/lib/systemd/system/*
   install -D -m 644 "$repository/deploy/systemd/slurmd.conf" "$share/doc/hfcache/slurmd.conf"
   install -D -m 644 "$repository/LICENSE" "$share/doc/hfcache/copyright"
-  install -D -m 644 -t "$share/doc/hfcache" "$repository/README.md"
+  install -D -m 644 -t "$share/doc/hfcache" "$repository/README.md" "$repository/CHANGELOG.md"
   # With the files that its pages link to, at the same relative paths.
   (cd "$repository" && find docs deploy/monitoring deploy/recipes deploy/systemd deploy/helm/values.yaml \
     deploy/ansible/roles/hfcache/meta -type f ! -name '*_test.yml' -exec install -D -m 644 {} "$share/doc/hfcache/{}" \;)
@@ -74,6 +74,7 @@ files /usr/local site-functions
 name=hfcache-$version-$arch
 mv "$work/root/usr/local" "$work/$name"
 install -m 755 "$here/install.sh" "$work/$name"
+install -m 644 "$here/README.txt" "$work/$name"
 cp -rL "$repository/deploy/ansible" "$work/$name/ansible"
 rm -r "$work/$name/ansible/playbooks/roles"
 ln -s ../roles "$work/$name/ansible/playbooks/roles"

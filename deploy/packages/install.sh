@@ -31,6 +31,7 @@ if [ -z "$uninstall" ]; then
     case $file in *.service) sed -i "s|/usr/local/bin/|$prefix/bin/|" "$prefix/$file.new" ;; esac
     mv -f "$prefix/$file.new" "$prefix/$file"
   done
+  echo "Installed $prefix/bin/hfcache. The next steps are in $prefix/share/doc/hfcache/docs/quick-start.md"
   case $prefix in
     /usr | /usr/local) ;;
     *) echo "Add $prefix/bin to your PATH. For the services, run as root: systemctl link $prefix/lib/systemd/system/hfcache*.service" ;;
@@ -43,5 +44,6 @@ else
   fi
   list | while read -r file; do rm -f "$prefix/$file"; done
   rm -rf "$prefix/share/doc/hfcache"
+  echo "Removed hfcache from $prefix. The data of a node stays where it is."
 fi
 if has_systemd; then systemctl daemon-reload; fi

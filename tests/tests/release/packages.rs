@@ -38,7 +38,7 @@ impl World {
             let name = file.file_name().expect("a file has a name").to_string_lossy().into_owned();
             std::fs::copy(&file, host.path(&format!("/packages/{name}"))).expect("copy a package");
         }
-        host.ok("cd /packages; sha256sum --check --ignore-missing SHA256SUMS");
+        self.run(&host, "sha256sum --check");
         host
     }
 
@@ -230,4 +230,8 @@ fn all_packages_can_be_built() {
         release.display()
     ));
     assert!(release.join("ansible/playbooks/site.yml").is_file());
+    run(&format!(
+        "cd {}; pages=$(grep -o '[^ ]*[.]md' README.txt); cd share/doc/hfcache/docs; ls $pages",
+        release.display()
+    ));
 }
