@@ -16,6 +16,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+/// Keeps the role from removing a real installation on this machine.
+pub const HIDE_INSTALLATION: &str = "for dir in bin share/man share/bash-completion; do
+    [ ! -d /usr/local/$dir ] || mount -t tmpfs hidden /usr/local/$dir; done";
+
 /// Time limit for a playbook.
 const PLAY: Duration = Duration::from_secs(300);
 
@@ -103,7 +107,8 @@ pub fn play_here(lab: &Lab, playbook: &str, variables: &Value, prepare: &str) ->
     let own_etc = binary::workspace().join("tests/machine/own-etc.sh");
     let script = format!(
         "mkdir -p etc; {own_etc:?} \"$PWD/etc\"
-         for dir in /usr/local/bin /etc/systemd; do [ ! -d $dir ] || mount -t tmpfs hidden $dir; done\n{prepare}\nexec \"$@\""
+         {HIDE_INSTALLATION}
+         [ ! -d /etc/systemd ] || mount -t tmpfs hidden /etc/systemd\n{prepare}\nexec \"$@\""
     );
     let mut command = Command::new("unshare");
     command.args(["--net", "--mount", "--propagation", "private", "sh", "-euc", &script, "sh"]);

@@ -1,6 +1,6 @@
 //! Nodes answer for huggingface.co. Each machine has its own network, hosts file and trust store.
 
-use hfcache_tests::ansible::play_on;
+use hfcache_tests::ansible::{HIDE_INSTALLATION, play_on};
 use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::certificates::Authority;
@@ -330,7 +330,7 @@ fn tools_work_unchanged() {
 fn the_role_does_and_undoes_the_steps() {
     let Some(site) = site("intercept-role", 1, |_| ()) else { return };
     let root = site.login("root", 0);
-    root.ok("mount -t tmpfs empty /usr/local/bin; update-ca-certificates --fresh");
+    root.ok(&format!("{HIDE_INSTALLATION}; update-ca-certificates --fresh"));
     let before = system_state(&root);
     let play = |playbook, is_on: bool| {
         let variables = json!({

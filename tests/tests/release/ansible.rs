@@ -175,6 +175,8 @@ fn installs_once(world: &World) {
     assert!(world.play("site.yml") > 0);
     measure::record("ansible", "install on three hosts", start.elapsed().as_secs_f64(), "s");
     world.has_nodes(&["node1", "node2", "node3"]);
+    world.hosts[0]
+        .ok("cd /usr/local/share; test -s man/man1/hfcache.1 -a -s bash-completion/completions/hfcache");
     world.hosts[0].ok("echo shared >/hf/hub/shared");
     assert_eq!(world.hosts[2].ok("cat /hf/hub/shared"), "shared");
     assert_eq!(world.play("site.yml"), 0, "the second run changes nothing");

@@ -86,11 +86,17 @@
     argv: [rmdir, "{{ hfcache_resolved.stdout_lines[1] }}"]
     removes: "{{ hfcache_mount }}"
 
+- name: Delete the manual pages
+  ansible.builtin.command:
+    argv: [find, /usr/local/share/man/man1, -name, "hfcache*.1", -delete]
+    removes: /usr/local/share/man/man1/hfcache*.1
+
 - name: Delete the program and the units
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent
   loop:
     - /usr/local/bin/hfcache
+    - /usr/local/share/bash-completion/completions/hfcache
     - /etc/systemd/system/hfcache.service
     - /etc/systemd/system/slurmd.service.d/hfcache.conf

@@ -6,6 +6,17 @@
   when: hfcache_binary | length > 0
   register: hfcache_installed
 
+# They come from the program, so they only change with it.
+- name: Install the manual pages and the completions for bash
+  ansible.builtin.shell: |
+    set -e
+    umask 022
+    {{ hfcache_program }} man /usr/local/share/man/man1
+    mkdir -p /usr/local/share/bash-completion/completions
+    {{ hfcache_program }} completions bash >/usr/local/share/bash-completion/completions/hfcache
+  when: hfcache_binary | length > 0
+  changed_when: false
+
 - name: Install the service
   ansible.builtin.copy:
     src: hfcache.service
