@@ -40,6 +40,7 @@ copies:
   # Directories that exist on every machine, as PATH or PATH:SIZE. Empty: in `directory`
   dirs: []
   size: ""
+  # Empty: 10%, or 20% without `dirs`, because the kubelet evicts pods when less than 15% of its disk is free
   keepFree: ""
 
 # Any other keys of `hfcache config show`, such as hub.recheck: 1h
@@ -98,6 +99,7 @@ hostService:
   # The machines that have it
   nodeSelector: {}
 
-priorityClassName: system-node-critical
+# Empty: a class of the chart that preempts no job. See "Priority" in docs/kubernetes-operations.md.
+priorityClassName: ""
 tolerations:
   - operator: Exists

@@ -27,6 +27,8 @@ SHA256 = hashlib.sha256(WEIGHTS).hexdigest()
 DAEMON = "'^hfcache node run'"
 UPGRADE = "helm upgrade hfcache hfcache-*.tgz -n hfcache --reuse-values --wait --timeout 9m"
 TEMPLATE = "helm template hfcache hfcache-*.tgz -n hfcache --include-crds --values values.yaml"
+ON_GKE = "helm template hfcache-*.tgz --kube-version 1.34.1-gke.1 --show-only templates/priority.yaml"
+GKE_QUOTA = f"{ON_GKE} --set priorityClassName=system-node-critical"
 DRAIN = "kubectl drain --ignore-daemonsets"
 LOAD = "python -c 'import huggingface_hub as hub; print(hub.snapshot_download(\"org/other\"))'"
 DISKS = "storage: {disks: [/mnt/disk]}\ncopies: {dirs: ['/mnt/copies:1GiB'], keepFree: 1GiB}\n"
@@ -247,7 +249,10 @@ def no_second_cluster():
 def install_released():
     k.do("add", 4)
     k.on(4, MAKE_DISKS)
-    k.sh(block("kubectl label node").replace("hfcache-*.tgz", "released.tgz --set image.tag=released"))
+    install = block("kubectl label node").replace("hfcache-*.tgz", "released.tgz --set image.tag=released")
+    # That chart lacks the quota for its critical pods.
+    quota = f"{GKE_QUOTA} | kubectl -n hfcache create -f -"
+    k.sh(install.replace("helm install", f"{quota}\nhelm install"))
     eventually(lambda: is_healthy(1, 2, 3))
     # So that a rebuild over slow links outlasts a step of a rollout.
     k.on(1, f"mkdir {DATA}/mnt/large; head -c 32M /dev/urandom >{DATA}/mnt/large/model.safetensors")
@@ -264,7 +269,38 @@ def upgrade():
     for machine in [1, 2, 3, 4]:
         for process in [f"-f {DAEMON}", "hf-mount-guard"]:
             eventually(lambda m=machine, p=process: k.on(m, f"cmp /proc/$(pgrep {p})/exe {k.work}/hfcache"), 30)
-    eventually(lambda: ports() == {"7946"})
+    eventually(lambda: ports() == {"8613"})
+
+
+@step
+def upgrades_preempt_no_job():
+    for machine in [2, 4]:
+        shown = k.sh(f"kubectl describe node node{machine}")
+        requested = int(re.search(r"^ +cpu +(\d+)m ", shown, re.MULTILINE)[1])
+        cores = int(k.get(f"node node{machine}")["status"]["allocatable"]["cpu"])
+        job = model_pod()
+        job["spec"]["containers"][0]["resources"] = {"requests": {"cpu": f"{1000 * cores - requested}m"}}
+        k.start(job, f"large{machine}", machine)
+    k.sh("kubectl -n hfcache rollout restart ds")
+    for kind in ["storage", "light", "csi", "keeper"]:
+        pods = f"kubectl -n hfcache get pods -l app.kubernetes.io/component={kind} -o yaml"
+        eventually(lambda pods=pods: "preemptionPolicy=Never" in k.sh(pods))
+    for job in ["large2", "large4"]:
+        has_model(job)
+        k.sh(f"kubectl delete pod {job}")
+    rolled_out()
+
+
+@step
+def critical_pods_on_gke():
+    """The API server of this cluster has the rule of GKE for critical pods."""
+    k.sh("kubectl create namespace gke")
+    pod = "kubectl -n gke run critical --image none --dry-run=server --overrides "
+    pod += """'{"spec": {"priorityClassName": "system-node-critical"}}'"""
+    eventually(lambda: fails(lambda: k.sh(pod), "insufficient quota to match these scopes"))
+    k.sh(f"{GKE_QUOTA} | kubectl -n gke create -f -")
+    eventually(lambda: k.sh(pod))
+    assert "ResourceQuota" in k.sh(ON_GKE)
 
 
 @step
@@ -479,7 +515,7 @@ def replacement():
     eventually(lambda: "node2" not in k.hfcache("ls org/model"))
     k.start(model_pod(), "replaced", 4)
     has_model("replaced")
-    eventually(lambda: ports() == {"7946"})
+    eventually(lambda: ports() == {"8613"})
     eventually(may_drain)
 
 

@@ -197,11 +197,23 @@ END
     )
     start etcd etcd --data-dir etcd --listen-client-urls http://127.0.0.1:2379 --advertise-client-urls http://127.0.0.1:2379 \
         --listen-peer-urls http://127.0.0.1:2380
+    # As on GKE, critical pods need a quota.
+    cat >admission.yaml <<END
+apiVersion: apiserver.config.k8s.io/v1
+kind: AdmissionConfiguration
+plugins:
+  - name: ResourceQuota
+    configuration:
+      apiVersion: apiserver.config.k8s.io/v1
+      kind: ResourceQuotaConfiguration
+      limitedResources:
+        - {resource: pods, matchScopes: [{scopeName: PriorityClass, operator: In, values: [system-node-critical]}]}
+END
     start apiserver kube-apiserver --etcd-servers http://127.0.0.1:2379 --cert-dir certs --secure-port 443 \
         --advertise-address 10.99.0.1 --service-cluster-ip-range 10.96.0.0/24 --token-auth-file tokens.csv \
         --authorization-mode RBAC --allow-privileged --kubelet-preferred-address-types InternalIP \
         --service-account-issuer https://10.96.0.1 --service-account-key-file accounts.key \
-        --service-account-signing-key-file accounts.key
+        --service-account-signing-key-file accounts.key --admission-control-config-file admission.yaml
     await 180 "the API server" kubectl get --raw /readyz
     touch api-is-ready
     start controller-manager kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --secure-port 0 \

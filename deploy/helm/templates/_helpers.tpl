@@ -31,11 +31,20 @@ tolerations:
 {{- range $keys | uniq | sortAlpha }}
   - { key: {{ quote . }}, operator: Exists }
 {{- end }}
+priorityClassName: {{ include "hfcache.priority" . | quote }}
 {{ include "hfcache.anyPod" . }}
 {{- end }}
 
+{{- define "hfcache.priority" -}}
+{{ .Values.priorityClassName | default "hfcache" }}
+{{- end }}
+
+{{/* For storage nodes and the keepers that they need. If the cache fills the kubelet's own disk, only critical pods go on running. */}}
+{{- define "hfcache.storagePriority" -}}
+{{ .Values.priorityClassName | default (ternary "system-node-critical" "hfcache" (empty .Values.storage.disks)) }}
+{{- end }}
+
 {{- define "hfcache.anyPod" -}}
-priorityClassName: {{ .Values.priorityClassName | quote }}
 enableServiceLinks: false
 imagePullSecrets:
 {{- range .Values.image.pullSecrets }}
@@ -107,7 +116,8 @@ affinity:
 {{/* Lines for `hfcache config set`. Takes a list of the values, and whether they are for a storage node. */}}
 {{- define "hfcache.settings" -}}
 {{- $values := first . }}
-{{- $all := dict "copies.dirs" (include "hfcache.inPod" $values.copies.dirs | fromJsonArray) "copies.size" (toJson $values.copies.size | trimAll "\"") "copies.keep_free" $values.copies.keepFree }}
+{{- $keepFree := $values.copies.keepFree | default (ternary "20%" "" (empty $values.copies.dirs)) }}
+{{- $all := dict "copies.dirs" (include "hfcache.inPod" $values.copies.dirs | fromJsonArray) "copies.size" (toJson $values.copies.size | trimAll "\"") "copies.keep_free" $keepFree }}
 {{- $_ := set $all "hub.bundle_keys" ($values.bundles).keys }}
 {{- if last . }}
   {{- $_ := set $all "disks" (include "hfcache.inPod" $values.storage.disks | fromJsonArray) }}

@@ -45,6 +45,7 @@ spec:
       labels: {{- include "hfcache.labels" "csi" | nindent 8 }}
     spec:
       {{- include "hfcache.pod" . | nindent 6 }}
+      priorityClassName: {{ include "hfcache.priority" . | quote }}
       {{- include "hfcache.everywhere" . | nindent 6 }}
       automountServiceAccountToken: false
       containers:

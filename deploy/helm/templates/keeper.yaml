@@ -16,6 +16,7 @@ spec:
       labels: {{- include "hfcache.labels" "keeper" | nindent 8 }}
     spec:
       {{- include "hfcache.pod" . | nindent 6 }}
+      priorityClassName: {{ include "hfcache.storagePriority" . | quote }}
       {{- include "hfcache.everywhere" . | nindent 6 }}
       automountServiceAccountToken: false
       containers:
@@ -23,8 +24,11 @@ spec:
           {{- include "hfcache.container" . | nindent 10 }}
           args: [kubernetes, keeper, --data=/data, --mount=/mnt/hf, --patience={{ .Values.keeper.patience }}]
           {{- include "hfcache.startupProbe" . | nindent 10 }}
+          {{- /* A critical pod is not evicted even without requests, and would preempt a job for them. */}}
+          {{- if not (hasPrefix "system-" (include "hfcache.storagePriority" .)) }}
           resources:
             requests: { cpu: 1m, memory: 16Mi }
+          {{- end }}
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: mnt, mountPath: /mnt, mountPropagation: Bidirectional }

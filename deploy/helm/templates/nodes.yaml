@@ -27,6 +27,7 @@ spec:
       labels: {{- include "hfcache.labels" $kind | nindent 8 }}
     spec:
       {{- include "hfcache.pod" $ | nindent 6 }}
+      priorityClassName: {{ include (ternary "hfcache.storagePriority" "hfcache.priority" $stores) $ | quote }}
       serviceAccountName: hfcache-{{ $kind }}
       # A node stops within 45 seconds.
       terminationGracePeriodSeconds: 60

@@ -31,9 +31,16 @@ use crate::log::LogOptions;
 use anyhow::Result;
 use tokio::signal::unix::{SignalKind, signal};
 
+/// The adjustment that the kubelet gives to the processes of critical pods.
+const CRITICAL_OOM_SCORE: &str = "-997";
+
 /// Runs the main task of a container.
 pub fn in_container(log: &LogOptions, task: impl Future<Output = Result<()>>) -> Result<u8> {
     log.start(&LogConfig::default())?;
+    // The kubelet only protects critical pods. A container without privileges has no mount to lose.
+    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", CRITICAL_OOM_SCORE) {
+        tracing::debug!(%error, "ask to be killed last when memory runs out");
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let result = runtime.block_on(task);
     // Threads may be waiting for the mount.
