@@ -27,7 +27,7 @@ import time
 
 AT_ONCE = 3
 # Modules and tests that need the machine for themselves.
-ALONE = ["stall", "light_crowd"]
+ALONE = ["stall", "light_crowd", "conformance"]
 LEVELS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "levels.txt")
 # Their integration tests have the level `full` unless they are listed. All other tests are `quick`.
 SLOW_CRATES = ["tests", "jepsen"]

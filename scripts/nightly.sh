@@ -162,6 +162,7 @@ run() {
       ;;
     clients)
       build_tests
+      for pins in libraries0 libraries1 polars olah; do scripts/venv.sh "tests/hf/pins/$pins.txt" >/dev/null; done
       marked clients
       ;;
     tools)

@@ -19,6 +19,7 @@ without Xet. Tests control it with GET requests:
                                             connection) or `page` (a web page with status 200). Without a kind, it works again
   /_stall?on=1                              sends no more content, and no response for unknown repositories, until on=0; "STALLED"
                                             is the number of connections that wait
+  /_stall?on=1&after=1                      sends this many bytes of each response with content before it stalls
   /_cut?file=NAME/PATH&after=N&times=K      ends the next K downloads of that file after N bytes; with then=KIND, _down follows
   /_gate?repo=NAME&tokens=T,U               restricts that repository to clients with these tokens; other tokens that were named
                                             once are valid, but get no access
@@ -187,6 +188,7 @@ class Hub(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     repos, counts, cuts, troubles, lock = {}, Counter(), {}, {}, threading.Lock()
     pace, cdn, people, stalls = 0, None, set(), False
+    stall_after = 0
     limit, windows, moved, faults, page, signed_for = None, {}, {}, {}, PAGE, 3600
     down, down_after_cut, paces = None, None, {}
 
@@ -287,6 +289,7 @@ class Hub(BaseHTTPRequestHandler):
                 Hub.pace = int(query["bytes"])
             elif what == "stall":
                 Hub.stalls = query["on"] == "1"
+                Hub.stall_after = int(query.get("after", 0))
             elif what == "cut":
                 self.cuts[query["file"]] = [int(query["after"]), int(query["times"])]
                 Hub.down_after_cut = query.get("then")
@@ -453,6 +456,9 @@ class Hub(BaseHTTPRequestHandler):
                 self.cuts[full][1] -= 1
         allowed = min(left, after) if times else left
         begin, sent = time.monotonic(), 0
+        if self.stall_after:
+            sent = self.wfile.write(f.read(min(allowed, self.stall_after)))
+            self.count(f"BYTES {full}", sent)
         while sent < allowed:
             self.stall()
             pace = next((limit for repo, limit in list(self.paces.items()) if full.startswith(repo + "/")), self.pace)

@@ -327,10 +327,11 @@ fn the_crate_hf_hub_loads_from_the_mount() {
     let publish = |repos: &Path| {
         ["acme/older", "acme/newer"].into_iter().for_each(|repo| Hub::put(repos, repo, &files))
     };
+    // Building it must not count for the time limit of the site.
+    let program = hf::hub_user().display();
     let Some(site) = Site::new("managed-rust", 1, publish) else { return };
     site.start("--managed --upstream $HUB");
     let bob = site.login("bob", 0).after("eval \"$(hfcache env)\"");
-    let program = hf::hub_user().display();
     for (version, option) in [("older", ""), ("newer", "--offline")] {
         // Both would write before they ask for a missing file.
         bob.ok(&format!("hfcache pull acme/{version}"));

@@ -2,7 +2,7 @@
 
 use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Check, Checks, Cluster, Lab, eventually, node, require};
+use hfcache_tests::{Check, Checks, Cluster, Lab, eventually, node, require, wait};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,8 @@ fn content(model: &str, number: u64) -> Pattern {
     let seed = model.bytes().fold(number, |seed, byte| seed.wrapping_mul(31).wrapping_add(byte.into()));
     let size = match (model, number) {
         ("growing", 1) => 20 * MIB,
-        ("wide", 1) => 80 * MIB,
+        // At most a quarter of its rest is in flight, and that has to fill the larger window.
+        ("wide", 1) => 320 * MIB,
         ("wide", _) => 8 * MIB,
         ("cached", _) => 2 * MIB,
         _ => 70_000,
@@ -175,13 +176,20 @@ fn models_are_read_ahead() {
 fn read_ahead_keeps_to_rules_and_windows_and_ends_with_its_client() {
     require!(Root);
     let mut world = World::start("ahead-limits", &["wide", "denied"]);
-    world.hub.get("/_stall?on=1");
+    // A gateway only asks for further ranges once the first one has begun to arrive.
+    world.hub.get("/_stall?on=1&after=1");
     // The file that is asked for gets a window, and the next three a quarter of one.
     for (window, connections) in [(64, 8 + 2), (128, 16 + 4)] {
         world.cluster.node(0).json(&["config", "set", &format!("tuning.in_flight_mib={window}")]);
         world.cluster.configure(0, &[]);
         let job = world.job("wide", 1);
-        eventually("the window is full", SOON, || world.hub.count("STALLED") >= connections);
+        wait::until(&format!("{connections} connections fill the window"), SOON, || {
+            if world.hub.count("STALLED") >= connections {
+                Ok(())
+            } else {
+                Err(world.hub.counts().to_string())
+            }
+        });
         // Read-ahead may have begun while the window was still empty.
         assert!(world.hub.count("STALLED") <= window / 8 + 6);
         kill(job);
