@@ -261,6 +261,10 @@ impl Net for Network {
         self.peers.get(node).map(|peer| peer.silent_for())
     }
 
+    fn is_crowded(&self, node: NodeId) -> bool {
+        self.peers.get(node).is_some_and(|peer| peer.is_crowded())
+    }
+
     async fn check_mtu(&self, node: NodeId) -> Option<MtuFault> {
         self.peers.get(node)?.check_mtu().await
     }

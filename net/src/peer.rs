@@ -31,7 +31,7 @@ use hfcache_base::seam::{Answer, Call, Health, MtuFault, ServiceId};
 use hfcache_base::{Error, Kind, Member, NodeId, Result, wire};
 use metrics::counter;
 use parking_lot::Mutex;
-use quinn::{Connection, Endpoint};
+use quinn::{Connection, ConnectionError, Endpoint, TransportErrorCode};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -100,6 +100,8 @@ pub(crate) struct Peer {
     heard: Mutex<Option<Instant>>,
     /// At the last attempt to connect, it did not accept this node as a member.
     refuses: AtomicBool,
+    /// When it last had no time for a handshake.
+    turned_away: Mutex<Option<Instant>>,
     /// When it was last needed.
     used: Mutex<Instant>,
     /// When somebody last began to wait for a prompt reply.
@@ -130,6 +132,7 @@ impl Peer {
             added: Instant::now(),
             heard: Mutex::new(is_light.then(Instant::now)),
             refuses: AtomicBool::new(false),
+            turned_away: Mutex::default(),
             used: Mutex::new(Instant::now()),
             awaited: Mutex::new(Instant::now()),
             wanted: Notify::new(),
@@ -218,6 +221,11 @@ impl Peer {
 
     pub(crate) fn is_connected(&self) -> bool {
         self.state.borrow().link().is_some()
+    }
+
+    /// See [`hfcache_base::seam::Net::is_crowded`].
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.turned_away.lock().is_some_and(|at| at.elapsed() < bounds::LIGHT_REDIAL_MAX)
     }
 
     fn has_light_end(&self) -> bool {
@@ -372,7 +380,13 @@ impl Peer {
         let Dialer { endpoint, key, generation, .. } = &*self.dialer;
         let keys = self.keys.lock().clone();
         let connecting = tls::connect(endpoint, key, addr, keys, Purpose::Member, self.light)?;
-        let connection = connecting.await.map_err(rpc::lost)?;
+        let connected = connecting.await;
+        if let Err(ConnectionError::ConnectionClosed(close)) = &connected
+            && close.error_code == TransportErrorCode::CONNECTION_REFUSED
+        {
+            *self.turned_away.lock() = Some(Instant::now());
+        }
+        let connection = connected.map_err(rpc::lost)?;
         generation.greet(self.id, &connection).await?;
         Ok(connection)
     }

@@ -122,6 +122,10 @@ pub trait Net: Send + Sync + 'static {
     fn silence(&self, _node: NodeId) -> Option<Duration> {
         None
     }
+    /// Whether a member has just turned a connection away, because too many others are connecting to it.
+    fn is_crowded(&self, _node: NodeId) -> bool {
+        false
+    }
     /// Tries whether large packets reach a member and come back. `None` if they do, or if it is unreachable.
     async fn check_mtu(&self, _node: NodeId) -> Option<MtuFault> {
         None

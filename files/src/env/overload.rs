@@ -26,7 +26,9 @@ impl Env {
 
     /// Whether holders are slow, or this is a light member whose replies come too late for a lease.
     pub(super) fn is_cluster_slow(&self) -> bool {
-        self.chunks.is_overloaded()
-            || self.meta.status().replica_has_quorum && self.meta.read_local().is_none()
+        let status = self.meta.status();
+        // A busy replica may get its own leases too late. A session is still only renewed by a majority.
+        let has_majority = status.replica_has_quorum || status.is_light() && status.session.is_some();
+        self.chunks.is_overloaded() || has_majority && self.meta.read_local().is_none()
     }
 }

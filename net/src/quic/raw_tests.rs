@@ -347,3 +347,30 @@ fn a_restarted_node_resets_the_connections_of_its_last_run() {
         assert_eq!(connection.close_reason(), Some(ConnectionError::Reset));
     });
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_turns_handshakes_away_is_crowded_until_it_is_silent() {
+    let node = target().await.node;
+    let key = NodeKey::generate().unwrap();
+    let id = NodeId(2);
+    let socket = quic::bind_udp("QUIC/UDP", "127.0.0.1:0".parse().unwrap()).unwrap();
+    let server = quic::server(tls::server_config(&key).unwrap(), id);
+    let crowded = quic::endpoint(socket, Some(server), b"raw").unwrap();
+    node.set_members(Epoch(1), vec![Member { id, addr: crowded.local_addr().unwrap(), key: key.hash() }]);
+    let until = async |is_crowded: bool| {
+        while node.is_crowded(id) != is_crowded {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let refusing = async {
+        while let Some(incoming) = crowded.accept().await {
+            incoming.refuse();
+        }
+    };
+    assert!(!node.is_crowded(id));
+    tokio::select! {
+        noticed = timeout(Duration::from_secs(60), until(true)) => noticed.unwrap(),
+        () = refusing => panic!("the endpoint has closed"),
+    }
+    timeout(Duration::from_secs(60), until(false)).await.unwrap();
+}

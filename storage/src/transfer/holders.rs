@@ -149,6 +149,9 @@ impl Holders {
     /// Waits for a holder that is slow, but not for one that is silent.
     async fn read(&self, from: NodeId, request: &Request, bulk: bool) -> Result<(Reply, Bytes)> {
         let began = self.clock.now();
+        if self.net.is_crowded(from) {
+            *self.queued.lock() = Some(began);
+        }
         let is_silent = async {
             loop {
                 self.clock.sleep(CHECK_INTERVAL).await;
