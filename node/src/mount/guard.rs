@@ -26,6 +26,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use hfcache_fuse::kernel::mount_point::{self, is_mounted};
 use hfcache_fuse::kernel::{Mount, MountParameters, Orphan, relay};
+use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::net::sockopt::socket_peercred;
 use rustix::net::{
@@ -48,6 +49,8 @@ const TAKE_OVER_SECONDS: u64 = 30;
 /// How long to wait for the kernel to notice that the node is gone.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often to look whether a kept mount is still there. That reads the list of all mounts of the machine.
+const MOUNT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long threads may take to notice that the node is gone.
 const THREAD_TIMEOUT: Duration = Duration::from_millis(200);
 /// How often to check whether the process is stuck.
@@ -438,7 +441,8 @@ fn wait_for_next(
                 return Ok(Some(successor));
             }
             Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
-                std::thread::sleep(POLL_INTERVAL);
+                // After a signal, the loop just goes on.
+                let _ = poll(&mut [PollFd::new(next, PollFlags::IN)], Some(&MOUNT_POLL_INTERVAL.try_into()?));
             }
             Err(e) => return Err(e).context("wait for the next process"),
         }
