@@ -80,6 +80,7 @@ pub use http::mounted::mounted_url;
 pub use http::pages::{NoPage, Page, PageRequest, Pages};
 pub use http::response::HubBody;
 pub use http::route::RequestScope;
+pub use layout::card::split_card;
 pub use layout::etag::git_oid;
 pub use layout::managed::{Evictable, ManagedSettings};
 pub use layout::origin::{CommitSource, Origin};

@@ -82,13 +82,26 @@ pub(crate) fn check(readme: &str) -> Option<CardFault> {
         .or_else(|| expect("library_name", "a string", Value::is_string))
 }
 
+/// Splits a README.md into the YAML with which it begins, if any, and its Markdown.
+pub fn split_card(readme: &str) -> (&str, &str) {
+    let readme = readme.trim_start_matches('\u{feff}').trim_start();
+    let is_fence = |line: &&str| line.trim_end() == "---";
+    let mut lines = readme.split_inclusive('\n');
+    let Some(fence) = lines.next().filter(is_fence) else { return ("", readme) };
+    let len = lines.take_while(|line| !is_fence(line)).map(str::len).sum();
+    match readme[fence.len()..].split_at(len) {
+        // Without a second fence, the first one may also be a horizontal rule.
+        (yaml, "") => (yaml, readme),
+        (yaml, rest) => (yaml, rest.split_once('\n').map_or("", |(_, markdown)| markdown)),
+    }
+}
+
 /// The YAML with which a README.md begins; empty if there is none.
 pub(crate) fn parse(readme: &str) -> Result<Map<String, Value>, String> {
-    let mut lines = readme.trim_start_matches('\u{feff}').trim_start().split_inclusive('\n');
-    if lines.next().map(str::trim_end) != Some("---") {
+    let (yaml, _) = split_card(readme);
+    if yaml.is_empty() {
         return Ok(Map::new());
     }
-    let yaml: String = lines.take_while(|line| line.trim_end() != "---").collect();
     if yaml.len() > CARD_MAX {
         return Err(format!("the metadata is larger than {} KiB", CARD_MAX >> 10));
     }
@@ -103,7 +116,7 @@ pub(crate) fn parse(readme: &str) -> Result<Map<String, Value>, String> {
     };
     // Otherwise Norwegian, `no`, would be false.
     let options = serde_saphyr::options! { strict_booleans: true, with_snippet: false, budget: budget };
-    match serde_saphyr::from_str_with_options(&yaml, options).map_err(|e| e.to_string())? {
+    match serde_saphyr::from_str_with_options(yaml, options).map_err(|e| e.to_string())? {
         Value::Object(card) => Ok(card),
         Value::Null => Ok(Map::new()),
         _ => Err("the metadata is not a mapping".into()),

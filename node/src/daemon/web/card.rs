@@ -1,6 +1,7 @@
 //! Turns the card of a repository into HTML that runs nothing and loads nothing. Anybody can write a card.
 
 use ammonia::{Builder, UrlRelative};
+use hfcache_hub::split_card;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd, html};
 use std::borrow::Cow;
 
@@ -14,7 +15,8 @@ const ID_PREFIX: &str = "card-";
 
 pub(super) fn to_html(card: &str) -> String {
     let options = Options::ENABLE_TABLES | Options::ENABLE_STRIKETHROUGH;
-    let mut parser = Parser::new_ext(without_metadata(card), options);
+    let (_, markdown) = split_card(card);
+    let mut parser = Parser::new_ext(markdown, options);
     let mut events: Vec<Event<'_>> = parser.by_ref().take(EVENTS_MAX).collect();
     name_headings(&mut events);
     let mut unchecked = String::new();
@@ -29,13 +31,6 @@ pub(super) fn to_html(card: &str) -> String {
         .url_relative(UrlRelative::Custom(Box::new(link_within_card)))
         .clean(&unchecked)
         .to_string()
-}
-
-/// Leaves out the YAML at the start.
-fn without_metadata(card: &str) -> &str {
-    let card = card.trim_start_matches('\u{feff}').trim_start();
-    let after = card.strip_prefix("---").and_then(|rest| rest.split_once("\n---"));
-    after.map_or(card, |(_, text)| text)
 }
 
 /// Gives headings the ids that tables of contents refer to on the Hub.
