@@ -132,7 +132,11 @@ impl Delegations {
         let mut tries = 0;
         loop {
             let once = async {
-                self.small_files.store(&mut journal.decisions).await?;
+                // A node that is cut off gets no chunk IDs, but its session may still go on.
+                self.small_files.store(&mut journal.decisions).await.map_err(|e| match e.kind() {
+                    Kind::Fenced => Error::new(Kind::Unavailable, "store small files").with_source(e),
+                    _ => e,
+                })?;
                 let op = Op::Journal(journal.clone());
                 // Without a sequence number, a late copy could return a directory that was delegated again
                 // meanwhile.

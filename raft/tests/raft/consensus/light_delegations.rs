@@ -4,7 +4,7 @@
 
 use super::harness::Cluster;
 use super::light::{add_light_member, start_light_member};
-use hfcache_base::meta::{Attr, Limit, NewNode, Op, Reply, Share, Subject};
+use hfcache_base::meta::{Attr, Limit, NewNode, Op, Piece, Reply, Share, Subject};
 use hfcache_base::seam::Meta;
 use hfcache_base::{Allowed, InodeId, Kind, NodeId, Rights};
 use hfcache_raft::light::Light;
@@ -53,6 +53,7 @@ struct Setup {
     id: NodeId,
     disk: SimDisk,
     light: Arc<Light>,
+    chunks: Arc<MemChunks>,
     dir: InodeId,
     starts: u64,
 }
@@ -64,7 +65,9 @@ impl Setup {
 
     async fn with(cluster: Cluster) -> Self {
         let (id, light) = add_light_member(&cluster).await;
-        let mut this = Self { cluster, id, disk: SimDisk::default(), light, dir: InodeId::ROOT, starts: 1 };
+        let chunks = Arc::new(MemChunks::new(&Arc::default()));
+        let mut this =
+            Self { cluster, id, disk: SimDisk::default(), light, chunks, dir: InodeId::ROOT, starts: 1 };
         this.restart().await;
         this.dir = make(&*this.light, new(InodeId::ROOT, "d", NewNode::Directory, USER)).await.unwrap().ino;
         sleep(Duration::from_secs(1)).await;
@@ -76,7 +79,7 @@ impl Setup {
         self.starts += 1;
         self.disk = self.disk.restarted(Power::default(), None);
         self.light = start_light_member(&self.cluster, self.id, self.disk.clone(), self.starts).await;
-        self.light.decide_with(Arc::new(MemChunks::new(&Arc::default())), true).await.unwrap();
+        self.light.decide_with(self.chunks.clone(), true).await.unwrap();
         sleep(Duration::from_secs(1)).await;
     }
 
@@ -130,6 +133,27 @@ async fn it_gets_an_existing_directory_in_which_it_changes_much() {
     sleep(Duration::from_secs(1)).await;
     assert_eq!(s.add_files(8..20).await, 12);
     assert_eq!(count(s.replica(), s.dir).await, 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_files_outlast_an_outage_in_which_no_session_can_end() {
+    let s = Setup::new().await;
+    let session = s.light.status().session;
+    let ino = add_file(&*s.light, s.dir, 0).await.unwrap().ino;
+    let size = 20_000;
+    let pieces = vec![Piece::Inline(vec![7; size as usize])];
+    s.light.commit(Op::Commit { ino, pieces, size, mtime: None, base: None }).await.unwrap();
+    // Each attempt uses up a chunk ID, and the member cannot get new ones.
+    *s.chunks.put_fails.lock() = (usize::MAX, None);
+    for node in s.cluster.nodes.keys() {
+        s.cluster.wires.isolate(*node, s.cluster.nodes.keys().copied());
+    }
+    sleep(Duration::from_secs(60)).await;
+    *s.chunks.put_fails.lock() = (0, None);
+    s.cluster.wires.heal();
+    s.light.recorded().await.unwrap();
+    assert_eq!(s.light.status().session, session);
+    assert_eq!(s.replica().read(TIMEOUT, |view| view.attr(ino)).await.unwrap().size, size);
 }
 
 #[tokio::test(start_paused = true)]
