@@ -100,6 +100,8 @@ struct UpkeepStatus {
     missing: Missing,
     /// Missing shards that could not be rebuilt, because too few others are left.
     lost: u64,
+    /// Damaged shards that no file needs. They stay as long as their writer may still commit their chunk.
+    damaged_unused: u64,
     surplus: u64,
     busy: bool,
     passes: u64,
@@ -128,6 +130,8 @@ struct Round {
     todo: BTreeMap<ChunkId, ChunkRef>,
     /// Shards that no file needs, but that could not be deleted yet.
     unused: BTreeSet<ShardKey>,
+    /// The shards in `unused` that are damaged.
+    damaged_unused: BTreeSet<ShardKey>,
     /// When the next slice is due, and after which chunk it begins.
     next_pass: MonotonicTime,
     sliced: ChunkId,
@@ -204,18 +208,16 @@ impl Upkeep {
         let epoch = self.holders.map().map(|map| map.epoch).ok();
         let rebuilt = self.rebuilt();
         let seen = self.seen.lock();
+        let damaged = stored.damaged.saturating_sub(seen.damaged_unused);
         Redundancy {
-            missing: seen.missing.left(rebuilt).0.max(stored.damaged),
+            missing: seen.missing.left(rebuilt).0.max(damaged),
             surplus: seen.surplus,
             corrupt_found: local.map_or(0, |local| local.corrupt_found.load(Ordering::Relaxed)),
             rebuilt: rebuilt.0,
             bytes: stored.bytes,
             shards: stored.shards,
             strangers: local.map_or(0, |local| local.unknown_files()),
-            idle: quiet
-                && !seen.busy
-                && stored.damaged == 0
-                && (local.is_none() || epoch == Some(seen.epoch)),
+            idle: quiet && !seen.busy && damaged == 0 && (local.is_none() || epoch == Some(seen.epoch)),
             passes: seen.passes,
             epoch: seen.epoch.0,
             last_pass: seen.last_pass,
@@ -369,6 +371,11 @@ impl Upkeep {
             round.retry = if progress { self.throttle.retry_min } else { (round.retry * 2).min(longest) };
             round.next_try = self.holders.clock.now().after(round.retry + self.jitter());
         }
+        round.damaged_unused.retain(|key| {
+            !round.todo.contains_key(&key.chunk)
+                && repairer.local.index.get(*key).is_some_and(|entry| entry.damaged)
+        });
+        self.seen.lock().damaged_unused = round.damaged_unused.len() as u64;
         if round.todo.is_empty() {
             let mut seen = self.seen.lock();
             seen.missing = Missing::default();
@@ -404,7 +411,7 @@ impl Upkeep {
         for key in repairer.local.take_damaged() {
             match meta.read_stale().chunk(key.chunk)? {
                 Some(chunk) => drop(self.remember(round, chunk)),
-                // It counts as missing until a pass deletes it.
+                // It counts as missing until a pass has looked at it.
                 None => drop(self.work_queue.lock().changed.insert(ClusterMap::partition(key.chunk))),
             }
         }

@@ -154,7 +154,7 @@ impl Upkeep {
             if view.chunk(key.chunk)?.is_some() {
                 continue;
             }
-            // A damaged shard is of no use to anybody, and counts as missing while it is here.
+            // A damaged shard is of no use to anybody.
             let is_due = entry.damaged
                 || view.has_allocated(key.chunk)?
                 || now.since(entry.since) >= self.throttle.grace;
@@ -162,6 +162,9 @@ impl Upkeep {
                 garbage.push(key);
             } else if round.unused.len() < FREED_MAX {
                 round.unused.insert(key);
+                if entry.damaged && is_current {
+                    round.damaged_unused.insert(key);
+                }
             }
         }
         Ok(garbage)

@@ -318,6 +318,20 @@ async fn a_damaged_shard_of_a_deleted_file_goes_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_shard_is_only_missing_once_a_file_has_its_chunk() {
+    let cluster = Cluster::new(3).await;
+    let chunk = cluster.store(1, 2 * MIB).await.unwrap();
+    let path = file_of(&cluster, 2, chunk.id.0);
+    std::fs::write(&path, b"damaged").unwrap();
+    cluster.stores[&2].scrub(ScrubOrder::Start);
+    cluster.until("the damage is found", |c| c.stores[&2].redundancy().corrupt_found == 1).await;
+    cluster.settle().await;
+    cluster.commit(1, chunk);
+    cluster.until("it is rebuilt", |_| std::fs::metadata(&path).unwrap().len() > MIB as u64).await;
+    cluster.settle().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_cannot_delete_does_not_stop_repairs() {
     let cluster = Cluster::new(3).await;
     // On every node, and first in the order of a pass.
