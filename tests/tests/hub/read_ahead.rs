@@ -178,8 +178,9 @@ fn read_ahead_keeps_to_rules_and_windows_and_ends_with_its_client() {
     let mut world = World::start("ahead-limits", &["wide", "denied"]);
     // A gateway only asks for further ranges once the first one has begun to arrive.
     world.hub.get("/_stall?on=1&after=1");
-    // The file that is asked for gets a window, and the next three a quarter of one.
-    for (window, connections) in [(64, 8 + 2), (128, 16 + 4)] {
+    // The file that is asked for gets a window, and the next three a quarter of one. They are so short that
+    // each has only one range in flight while the window is full.
+    for (window, connections) in [(64, 8 + 2), (128, 16 + 3)] {
         world.cluster.node(0).json(&["config", "set", &format!("tuning.in_flight_mib={window}")]);
         world.cluster.configure(0, &[]);
         let job = world.job("wide", 1);
