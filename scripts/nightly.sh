@@ -289,8 +289,10 @@ run() {
     model-real)
       build_tests
       python=$(scripts/venv.sh tests/hf/pins/newest.txt)/bin/python
+      # It was built with the tests. `cargo run` would compile the libraries again, with other features.
+      model=$(dirname "$(program debug)")/model
       # These histories mostly wait.
-      limited cargo run --locked -p hfcache-model -- --real "$HFCACHE_BIN" --python "$python" --jobs 6 --seconds 900 --at-least 2000
+      limited "$model" --real "$HFCACHE_BIN" --python "$python" --jobs 6 --seconds 900 --at-least 2000
       ;;
     fuzz)
       need_basics g++
