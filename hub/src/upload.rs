@@ -41,6 +41,7 @@ use hfcache_base::access::User;
 use hfcache_base::meta::{Timestamp, Usage};
 use hyper::StatusCode;
 use hyper::http::request::Parts;
+use route::Part;
 use serde_json::json;
 use std::sync::Arc;
 
@@ -69,16 +70,18 @@ impl<'a> Push<'a> {
     }
 
     pub(crate) async fn answer(&self, route: Route, sent: &mut Sent<'_>) -> ApiResult {
+        let is_from_xet = matches!(route, Route::Content { part: Part::Xorb(_) | Part::Shard, .. });
         let answered = self.act(route, sent).await;
         if answered.is_err() {
             sent.skip().await;
         }
-        answered.map_err(|error| match error.code {
+        let answered = answered.map_err(|error| match error.code {
             Some(GATED) => {
                 ApiError::new(error.status, "you have no permission to change this in the shared cache")
             }
             _ => error,
-        })
+        });
+        if is_from_xet { answered.map_err(ApiError::in_status_line) } else { answered }
     }
 
     async fn act(&self, route: Route, sent: &mut Sent<'_>) -> ApiResult {

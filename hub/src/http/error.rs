@@ -26,6 +26,8 @@ pub(crate) struct ApiError {
     pub(crate) retry_after: Option<Duration>,
     /// Also send the message as a warning, because many programs hide errors or replace their text.
     pub(crate) is_shown: bool,
+    /// Also send the message as the reason phrase, because `hf_xet` only shows the status line.
+    pub(crate) is_in_status_line: bool,
 }
 
 /// What clients act on.
@@ -35,7 +37,15 @@ const BUSY_PAUSE: Duration = Duration::from_secs(5);
 
 impl ApiError {
     pub(crate) fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self { status, code: None, message: message.into(), commit: None, retry_after: None, is_shown: false }
+        Self {
+            status,
+            code: None,
+            message: message.into(),
+            commit: None,
+            retry_after: None,
+            is_shown: false,
+            is_in_status_line: false,
+        }
     }
 
     /// A code that another Hub has sent.
@@ -146,6 +156,10 @@ impl ApiError {
 
     pub(crate) fn shown(self) -> Self {
         Self { is_shown: true, ..self }
+    }
+
+    pub(crate) fn in_status_line(self) -> Self {
+        Self { is_in_status_line: true, ..self }
     }
 
     pub(crate) fn in_commit(self, commit: &str) -> Self {

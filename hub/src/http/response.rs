@@ -4,6 +4,7 @@ use crate::http::body::Pieces;
 use crate::http::error::ApiError;
 use bytes::Bytes;
 use http_body_util::{Either, Full};
+use hyper::ext::ReasonPhrase;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
@@ -33,7 +34,7 @@ pub(crate) fn json_response(status: StatusCode, answer: &Value) -> Response<HubB
 
 pub(crate) fn refused(error: ApiError, is_known_user: bool) -> Response<HubBody> {
     let retry_after = error.pause();
-    let ApiError { status, code, message, commit, is_shown, .. } = error;
+    let ApiError { status, code, message, commit, is_shown, is_in_status_line, .. } = error;
     let message: String = message.chars().take(MESSAGE_MAX).collect();
     // Who is unknown may be somebody with more rights.
     let status =
@@ -41,6 +42,9 @@ pub(crate) fn refused(error: ApiError, is_known_user: bool) -> Response<HubBody>
     let mut response = json_response(status, &json!({ "error": message }));
     if is_shown {
         warn(&mut response, code.unwrap_or("missing"), &message);
+    }
+    if is_in_status_line && let Ok(phrase) = ReasonPhrase::try_from(value(&message).as_bytes()) {
+        response.extensions_mut().insert(phrase);
     }
     let headers = response.headers_mut();
     headers.insert(ERROR_MESSAGE, value(&message));

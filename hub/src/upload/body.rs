@@ -128,6 +128,11 @@ impl<'a> Sent<'a> {
         parse_in_place(body, parse_json).map_err(ApiError::unparsed)
     }
 
+    /// How many bytes have arrived.
+    pub(crate) const fn received(&self) -> u64 {
+        self.len as u64
+    }
+
     /// Receives the rest, because many clients only read a response after they have sent everything.
     pub(crate) async fn skip(&mut self) {
         self.memory = None;

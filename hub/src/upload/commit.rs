@@ -126,7 +126,7 @@ impl Push<'_> {
     }
 
     /// Their hashes are not known yet, so only those with a new size are certain to need space. Returns a
-    /// warning if the others might not fit, because `hf_xet` does not show why it is refused later.
+    /// warning if the others might not fit, because they are only refused after they were sent.
     async fn admit_candidates(
         &self,
         repo: &ExistingRepo,

@@ -13,8 +13,9 @@ use crate::layout::paths::UNFINISHED;
 use crate::layout::repo_id::RepoId;
 use crate::xet::shard::{ShardFile, parse};
 use crate::xet::xorb::Unpacker;
-use hfcache_base::InodeId;
 use hfcache_base::meta::{Attr, Subject, Usage};
+use hfcache_base::{InodeId, Kind};
+use hyper::StatusCode;
 use serde_json::{Value, json};
 use std::collections::HashSet;
 
@@ -38,13 +39,36 @@ impl Push<'_> {
         sent: &mut Sent<'_>,
     ) -> Result<Value, ApiError> {
         let xorbs = self.unfinished(repo, day).await?;
-        if self.adopt_xorb(&xorbs, hash).await? {
+        let stored = self.store_xorb(repo, &xorbs, hash, sent).await;
+        if let (Err(error), Some(space)) = (&stored, self.space)
+            && error.is_full()
+        {
+            // A file with the size of an earlier one has no reservation. The client's next attempt makes one.
+            sent.skip().await;
+            if let Err(refusal) = space.announce_upload(self.uid(), repo, sent.received()).await
+                && refusal.is_full()
+            {
+                self.give_up_xorbs(repo, &xorbs).await?;
+                return Err(does_not_fit(refusal.message));
+            }
+        }
+        stored
+    }
+
+    async fn store_xorb(
+        &self,
+        repo: &RepoId,
+        xorbs: &Attr,
+        hash: &str,
+        sent: &mut Sent<'_>,
+    ) -> Result<Value, ApiError> {
+        if self.adopt_xorb(xorbs, hash).await? {
             sent.skip().await;
             return Ok(json!({ "was_inserted": false }));
         }
-        self.limit_xorbs(repo, &xorbs).await?;
+        self.limit_xorbs(repo, xorbs).await?;
         sent.begin(&XORB).await?;
-        let mut draft = self.store.draft(&xorbs, hash).await?;
+        let mut draft = self.store.draft(xorbs, hash).await?;
         self.mark_xorb(draft.content().ino()).await?;
         let mut unpacker = Unpacker::default();
         let mut content = Vec::new();
@@ -61,7 +85,7 @@ impl Push<'_> {
         if found != hash {
             return Err(invalid("the xorb was damaged on its way: it has another hash"));
         }
-        if self.adopt_xorb(&xorbs, hash).await? {
+        if self.adopt_xorb(xorbs, hash).await? {
             // Somebody else was faster. Replacing their file would lose their mark.
             return Ok(json!({ "was_inserted": false }));
         }
@@ -96,10 +120,17 @@ impl Push<'_> {
         let store = self.paying(repo).await;
         let mut xorbs = Xorbs::new(&store, self.space, repo, self.unfinished(repo, day).await?);
         let mut joined = join_all(&store, repo, &mut xorbs, &files).await;
-        if let Some(space) = self.space.filter(|_| joined.as_ref().is_err_and(ApiError::is_full))
-            && let Ok(_room) = space.reserve_copy(None, repo).await
+        if let (Err(error), Some(space)) = (&joined, self.space)
+            && error.is_full()
         {
-            joined = join_all(&store, repo, &mut xorbs, &files).await;
+            joined = match space.reserve_copy(None, repo).await {
+                Ok(_room) => join_all(&store, repo, &mut xorbs, &files).await,
+                Err(error) if error.kind() == Kind::NoSpace => Err(does_not_fit(format!(
+                    "{error}. With Xet, an upload counts twice until its parts are joined; \
+                     HF_HUB_DISABLE_XET=1 avoids that"
+                ))),
+                Err(_) => joined,
+            };
         }
         if self.releases_xorbs() {
             let released = match &joined {
@@ -127,18 +158,29 @@ impl Push<'_> {
             // The xorbs of all users fit, so there is no need to look at each.
             return Ok(());
         }
-        let sender = Sender::new(&store, self.uid());
-        let own = sender.xorbs(dir).await?;
+        let own = Sender::new(&store, self.uid()).xorbs(dir).await?;
         let sent = own.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
         if sent > limit {
-            store.touch(&repo.path(UNFINISHED)).await?;
-            for (name, _) in &own {
-                sender.give_up(dir, name).await?;
-            }
+            self.give_up_xorbs(repo, dir).await?;
             store.require_quota(repo, Usage::of_bytes(sent)).await?;
         }
         Ok(())
     }
+
+    /// Frees the space of an upload that is refused.
+    async fn give_up_xorbs(&self, repo: &RepoId, dir: &Attr) -> hfcache_base::Result<()> {
+        let sender = Sender::new(&self.store, self.uid());
+        self.store.touch(&repo.path(UNFINISHED)).await?;
+        for (name, _) in sender.xorbs(dir).await? {
+            sender.give_up(dir, &name).await?;
+        }
+        Ok(())
+    }
+}
+
+/// A final refusal. After status 507, `hf_xet` would try again for minutes.
+fn does_not_fit(reason: String) -> ApiError {
+    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason)
 }
 
 /// Stores nothing unless all new files fit into the user's quota.

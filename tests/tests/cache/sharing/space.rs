@@ -161,6 +161,27 @@ fn uses_of_all_members_count_and_none_is_asked() {
 }
 
 #[test]
+fn an_upload_that_is_refused_late_says_why_and_leaves_nothing() {
+    let Some(site) = Site::new("late-refusal", 1, |_| {}) else { return };
+    site.start("--managed");
+    let root = site.login("root", 0);
+    let alice = site.login("alice", 0).job(Pins::Hub2);
+    let push = "head -c 10M /dev/urandom >model.bin; hf upload alice/run model.bin";
+    let refused = |reason: &str| {
+        alice.refused(&format!("export HF_HUB_DISABLE_XET=0; {push}"), reason);
+        let parts = || root.json("hfcache space --json")["reasons"]["unfinished"].as_u64();
+        eventually("its parts are gone", SOON, || parts().unwrap_or(0) == 0);
+    };
+    root.ok("hfcache quota set /hf/hub --bytes 16MiB");
+    refused("HF_HUB_DISABLE_XET=1 avoids that");
+    alice.ok(push);
+    // The next checkpoint has the same size, so it might be the same file when it is announced.
+    refused("the shared cache is full: alice/run needs");
+    root.ok("hfcache quota set /hf/hub --bytes none; hfcache quota set --uid alice --bytes 16MiB");
+    refused("403 Disk quota exceeded");
+}
+
+#[test]
 fn uploads_to_a_full_cache_outlast_an_outage_of_the_upstream() {
     let site = Site::new("upload-outage", 1, |repos| Hub::put(repos, "acme/idle", &weights(1, 30)));
     let Some(site) = site else { return };
