@@ -131,7 +131,7 @@ class User:
 
     def ask(self, repo):
         """The client has no method for this, and leaves it to a browser."""
-        get_session().post(f"{self.endpoint}/{repo}/ask-access").raise_for_status()
+        get_session().post(f"{self.api.endpoint}/{repo}/ask-access").raise_for_status()
 
     def requests(self, repo):
         return [request.username for request in self.api.list_pending_access_requests(repo)]

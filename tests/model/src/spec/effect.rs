@@ -301,10 +301,12 @@ impl Model {
                         && self.repo(name).pinners(id).is_empty()
                         && self.may_be_replaceable(name, id)
                 });
-                self.repo_mut(name)
-                    .commits
-                    .iter_mut()
-                    .for_each(|(id, commit)| commit.is_optional = left_out.contains(id));
+                // If the repository has other commits, these come back without their files.
+                for (id, commit) in &mut self.repo_mut(name).commits {
+                    if left_out.contains(id) {
+                        commit.present.clear();
+                    }
+                }
                 self.trash[name as usize].clear();
                 self.upstream.asked.extend([name]);
             }
