@@ -25,13 +25,14 @@ fn titles(user: &Login<'_>, repo: &str) -> Vec<String> {
 
 fn checkpoints_go_on_within_a_limit(site: &Site) {
     let alice = site.login("alice", 1).job(Pins::Hub2);
-    alice.ok(&format!("{PUSH} alice/run 2 1 2"));
+    let with_xet = format!("HF_HUB_DISABLE_XET=0 {PUSH}");
+    alice.ok(&format!("{with_xet} alice/run 2 1 2"));
     assert_eq!(mebibytes(&alice, OWN_QUOTA, "/bytes/used"), 4);
     assert_eq!(mebibytes(&alice, OWN_QUOTA, "/bytes/limit"), 5);
     let figures = "needs 2.0 MiB more, and you use 4.0 MiB of 5.0 MiB";
+    alice.refused(&format!("{with_xet} alice/run 2 3"), figures);
     alice.refused(&format!("{PUSH} alice/run 2 3"), figures);
-    alice.refused(&format!("HF_HUB_DISABLE_XET=1 {PUSH} alice/run 2 3"), figures);
-    alice.refused(&format!("{PUSH} lab/other 2 3"), figures);
+    alice.refused(&format!("{with_xet} lab/other 2 3"), figures);
     alice.refused("dd if=model.bin of=$HF_ASSETS_CACHE/copy bs=1M conv=fsync", "Disk quota exceeded");
     alice.ok(": >$HF_ASSETS_CACHE/copy");
     assert_eq!(
@@ -40,7 +41,7 @@ fn checkpoints_go_on_within_a_limit(site: &Site) {
         "no parts stay"
     );
 
-    alice.ok(&format!("{PUSH} alice/run 2 prune 3 squash"));
+    alice.ok(&format!("{with_xet} alice/run 2 prune 3 squash"));
     assert_eq!(titles(&alice, "alice/run").len(), 1);
     alice.ok("cmp model.bin /hf/hub/models--alice--run/snapshots/*/model.bin");
     assert_eq!(mebibytes(&alice, OWN_QUOTA, "/trash_bytes"), 2);
