@@ -307,6 +307,18 @@ impl Model {
                         commit.present.clear();
                     }
                 }
+                // What does not fit into a quota counts for nobody. The lost files still count for a moment.
+                let may_not_fit = |who: &Who| {
+                    self.quotas
+                        .get(who)
+                        .zip(self.paid.get(who))
+                        .is_some_and(|(quota, paid)| 2 * paid > *quota)
+                };
+                for ((other, ..), payers) in &mut self.bringers {
+                    if *other == name && payers.iter().flatten().any(may_not_fit) {
+                        payers.insert(None);
+                    }
+                }
                 self.trash[name as usize].clear();
                 self.upstream.asked.extend([name]);
             }
