@@ -39,13 +39,14 @@ impl Push<'_> {
         sent: &mut Sent<'_>,
     ) -> Result<Value, ApiError> {
         let xorbs = self.unfinished(repo, day).await?;
-        let stored = self.store_xorb(repo, &xorbs, hash, sent).await;
+        let mut unpacked = 0;
+        let stored = self.store_xorb(repo, &xorbs, hash, sent, &mut unpacked).await;
         if let (Err(error), Some(space)) = (&stored, self.space)
             && error.is_full()
         {
             // A file with the size of an earlier one has no reservation. The client's next attempt makes one.
             sent.skip().await;
-            if let Err(refusal) = space.announce_upload(self.uid(), repo, sent.received()).await
+            if let Err(refusal) = space.announce_upload(self.uid(), repo, unpacked.max(sent.received())).await
                 && refusal.is_full()
             {
                 self.give_up_xorbs(repo, &xorbs).await?;
@@ -55,12 +56,14 @@ impl Push<'_> {
         stored
     }
 
+    /// Adds the bytes that it tries to write to `unpacked`. They can be far more than those that were sent.
     async fn store_xorb(
         &self,
         repo: &RepoId,
         xorbs: &Attr,
         hash: &str,
         sent: &mut Sent<'_>,
+        unpacked: &mut u64,
     ) -> Result<Value, ApiError> {
         if self.adopt_xorb(xorbs, hash).await? {
             sent.skip().await;
@@ -76,6 +79,7 @@ impl Push<'_> {
             for packed in piece.chunks(PACKED_PIECE) {
                 unpacker.push(packed, &mut content).map_err(invalid)?;
                 if content.len() as u64 >= PIECE {
+                    *unpacked += content.len() as u64;
                     draft.append(&content).await?;
                     content.clear();
                 }
@@ -90,6 +94,7 @@ impl Push<'_> {
             return Ok(json!({ "was_inserted": false }));
         }
         content.extend(chunks.to_bytes());
+        *unpacked += content.len() as u64;
         draft.append(&content).await?;
         draft.publish().await?;
         Ok(json!({ "was_inserted": true }))

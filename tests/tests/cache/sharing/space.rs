@@ -166,19 +166,22 @@ fn an_upload_that_is_refused_late_says_why_and_leaves_nothing() {
     site.start("--managed");
     let root = site.login("root", 0);
     let alice = site.login("alice", 0).job(Pins::Hub2);
-    let push = "head -c 10M /dev/urandom >model.bin; hf upload alice/run model.bin";
-    let refused = |reason: &str| {
-        alice.refused(&format!("export HF_HUB_DISABLE_XET=0; {push}"), reason);
+    let random = "cat /dev/urandom";
+    let push = |source: &str| format!("{source} | head -c 10M >model.bin; hf upload alice/run model.bin");
+    let refused = |source: &str, reason: &str| {
+        alice.refused(&format!("export HF_HUB_DISABLE_XET=0; {}", push(source)), reason);
         let parts = || root.json("hfcache space --json")["reasons"]["unfinished"].as_u64();
         eventually("its parts are gone", SOON, || parts().unwrap_or(0) == 0);
     };
     root.ok("hfcache quota set /hf/hub --bytes 16MiB");
-    refused("HF_HUB_DISABLE_XET=1 avoids that");
-    alice.ok(push);
+    refused(random, "HF_HUB_DISABLE_XET=1 avoids that");
+    alice.ok(&push(random));
     // The next checkpoint has the same size, so it might be the same file when it is announced.
-    refused("the shared cache is full: alice/run needs");
+    refused(random, "413 the shared cache is full: alice/run needs");
+    // This one would fit as it is sent, which is compressed.
+    refused("seq -f %01000.0f 20000", "413 the shared cache is full: alice/run needs");
     root.ok("hfcache quota set /hf/hub --bytes none; hfcache quota set --uid alice --bytes 16MiB");
-    refused("403 Disk quota exceeded");
+    refused(random, "403 Disk quota exceeded");
 }
 
 #[test]
