@@ -1,12 +1,23 @@
 //! Waiting for conditions, and giving up on calls that hang.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::process::Command;
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 /// Interval between checks.
 const POLL: Duration = Duration::from_millis(20);
+/// How much the time of a cluster may differ from that of this machine.
+const SKEW: Duration = Duration::from_millis(100);
+
+/// A time between the previous step and the next one, as commands accept it.
+pub fn moment() -> String {
+    thread::sleep(SKEW);
+    let date = Command::new("date").args(["-u", "+%Y-%m-%dT%H:%M:%S.%NZ"]).output().expect("run date");
+    thread::sleep(SKEW);
+    String::from_utf8(date.stdout).expect("text").trim().to_owned()
+}
 
 /// Waits until `condition` is true; panics after `limit`.
 #[track_caller]

@@ -2,17 +2,16 @@
 
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::two::{names, read, write};
+use hfcache_tests::wait::moment;
 use hfcache_tests::{Checks, Cluster, Need, eventually, require, xattr};
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
 use std::path::PathBuf;
-use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(30);
-const CLOCKS: Duration = Duration::from_millis(100);
 
 const ALICE: u32 = 1_001;
 const BOB: u32 = 1_002;
@@ -22,14 +21,6 @@ type Check = hfcache_tests::Check<World>;
 
 struct World {
     cluster: Cluster,
-}
-
-/// The time, as commands accept it. The cluster's time may differ a little.
-fn now() -> String {
-    thread::sleep(CLOCKS);
-    let date = Command::new("date").args(["-u", "+%Y-%m-%dT%H:%M:%S.%NZ"]).output().expect("run date");
-    thread::sleep(CLOCKS);
-    String::from_utf8(date.stdout).expect("text").trim().to_owned()
 }
 
 impl World {
@@ -86,7 +77,7 @@ impl World {
     /// Saves a backup. Returns the time to restore it with.
     fn back_up(&self) -> String {
         self.json(&["meta", "backup"]);
-        now()
+        moment()
     }
 
     /// Names on the other node.
@@ -110,7 +101,7 @@ fn everything_comes_back_from_the_trash(w: &World) {
     write(&dir.join("new"), b"new");
     write(&dir.join("refs/next"), b"another");
     fs::rename(dir.join("refs/next"), dir.join("refs/main")).expect("replace");
-    let before = now();
+    let before = moment();
     fs::create_dir(dir.join("later")).expect("mkdir");
     write(&dir.join("later/temporary"), b"did not exist at that time");
     fs::remove_file(dir.join("later/temporary")).expect("remove");
@@ -148,7 +139,7 @@ fn without_the_trash_small_files_and_links_come_back(w: &World) {
     w.json(&["share", "set", &w.text("hub/small")]);
     let was = fs::metadata(dir.join("inner/config.json")).expect("stat");
     w.json(&["meta", "backup"]);
-    let before = now();
+    let before = moment();
     w.remove("hub/small");
     eventually("the data is deleted", SOON, || w.chunks() == chunks);
     let (code, done) = w.restore("hub/small", &before, &[]);
@@ -180,7 +171,7 @@ fn what_exists_is_left_alone(w: &World) {
     let modes =
         (fs::metadata(&dir).expect("stat").mode(), fs::metadata(dir.join("same")).expect("stat").mode());
     w.json(&["meta", "backup"]);
-    let before = now();
+    let before = moment();
     write(&dir.join("changed"), b"newer");
     fs::rename(dir.join("moved"), w.path("hub/elsewhere")).expect("move");
     fs::remove_file(dir.join("second")).expect("remove a link");
@@ -221,7 +212,7 @@ fn a_damaged_backup_is_skipped(w: &World) {
     thread::sleep(Duration::from_millis(1_100));
     write(&w.path("hub/later"), b"later");
     let newest = w.json(&["meta", "backup"])["path"].as_str().expect("a path").to_owned();
-    let before = now();
+    let before = moment();
     assert!(w.json(&["meta", "check"]).as_array().expect("a list").iter().all(|row| row["error"].is_null()));
     let mut bytes = fs::read(&newest).expect("read the backup");
     let middle = bytes.len() / 2;
@@ -281,7 +272,7 @@ fn three_nodes_save_backups_and_only_of_changes() {
     });
     let restore = |cluster: &Cluster| {
         let path = cluster.path(3, "file");
-        cluster.node(3).tell(&["meta", "restore", path.to_str().expect("a UTF-8 path"), "--at", &now()])
+        cluster.node(3).tell(&["meta", "restore", path.to_str().expect("a UTF-8 path"), "--at", &moment()])
     };
     eventually("the fourth node names the others", SOON, || {
         let (_, _, err) = restore(&cluster);

@@ -5,7 +5,7 @@
 use hfcache_base::Feature;
 use hfcache_tests::binary::{self, workspace};
 use hfcache_tests::pattern::{Float, Pattern, sha256_file};
-use hfcache_tests::{Checks, Cluster, Lab, Need, Node, http, released, require, xattr};
+use hfcache_tests::{Checks, Cluster, Lab, Need, Node, http, released, require, wait, xattr};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
@@ -269,6 +269,7 @@ fn files_and_settings_open_whole(mut cluster: Cluster) {
     let had = files.each_ref().map(|(name, _)| attributes(&old.path(name)));
 
     replace_program(&mut cluster);
+    let before_removal = wait::moment();
 
     let is_whole = |node: usize| {
         for ((name, content), had) in files.iter().zip(had) {
@@ -285,7 +286,7 @@ fn files_and_settings_open_whole(mut cluster: Cluster) {
 
     fs::remove_dir_all(&team).expect("remove");
     new.json(&["meta", "check"]);
-    new.json(&["meta", "restore", &team, "--at", "1s"]);
+    new.json(&["meta", "restore", &team, "--at", &before_removal]);
     is_whole(1);
 
     new.call_ok(&["rm", "org/model", "--cache", &hub, "--yes"]);
