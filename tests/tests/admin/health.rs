@@ -108,8 +108,10 @@ fn a_disk_that_dies_is_noticed_and_rebuilt_while_nobody_uses_it() {
     for disk in [&two, &one] {
         // A probe may just have a file open.
         wait::until("the disk is unmounted", SOON, || run("umount", &[text(disk)]));
-        run("mount", &["-o", "loop", text(&disk.with_extension("ext4")), text(disk)])
-            .expect("mount it again");
+        // The same image would give the dead file system again, if a namespace of another test still has it.
+        let copy = disk.with_extension("copy");
+        run("cp", &[text(&disk.with_extension("ext4")), text(&copy)]).expect("copy the image");
+        run("mount", &["-o", "loop", text(&copy), text(disk)]).expect("mount it again");
     }
     cluster.wait_healthy();
     assert_eq!(shards(&one).len() + shards(&two).len(), files.len());
