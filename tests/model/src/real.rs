@@ -35,6 +35,8 @@ use tokio::time::sleep;
 
 const TOP: &str = "/run/site";
 const UPSTREAM_PORT: u16 = 9000;
+/// The digits of the name of a commit.
+const COMMIT_LEN: usize = 40;
 
 pub struct RealSite {
     started: Instant,
@@ -140,7 +142,9 @@ impl RealSite {
             Op::Send(_) => drop(self.uploads.lock().insert(*who, process)),
             _ => {}
         }
-        if matches!(op, Op::Open(..) | Op::Policy(_) | Op::Compress) {
+        // If the client is given a commit and finds the file, it opens that without asking the endpoint.
+        let may_only_open = matches!(op, Op::Load(_, _, Door::Job)) && action.revision.len() == COMMIT_LEN;
+        if may_only_open || matches!(op, Op::Open(..) | Op::Policy(_) | Op::Compress) {
             sleep(NOTICE).await;
         }
         Ok(requests::report(op, &reply))
