@@ -151,6 +151,9 @@ class User:
     def send(self, repo, files):
         self.sent = self._operations(files)
         self.api.preupload_lfs_files(repo, self.sent)
+        # The client would leave out a file that the branch has now, even if somebody changes it before the commit.
+        for operation in self.sent:
+            operation._remote_oid = None
 
     def commit(self, repo, revision, title, files, via):
         constants.HF_HUB_DISABLE_XET = via == "Lfs"
