@@ -6,7 +6,7 @@ use crate::cache::cluster::store::Store;
 use crate::cache::content_check::ContentCheck;
 use crate::layout::etag::is_etag;
 use crate::layout::paths::{
-    ABSENT, BLOBS, FOLDERS, RECORD_MAX, REFS, SNAPSHOTS, TREE_MAX, TREES, commit_of_folder, follow,
+    ABSENT, BLOBS, FOLDERS, PINS, RECORD_MAX, REFS, SNAPSHOTS, TREE_MAX, TREES, commit_of_folder, follow,
     split_last,
 };
 use crate::layout::repo_id::{RepoId, is_commit};
@@ -45,6 +45,14 @@ impl RestoreCheck {
             Some(REFS) => 3,
             _ => 0,
         }
+    }
+
+    /// Whether a path holds pins. A pin only comes back when its removal is undone: any other one in the trash
+    /// has ended, and its owner may no longer be allowed to have it.
+    pub fn is_pin(path: &str) -> bool {
+        let mut names = path.split('/');
+        names.next().and_then(|name| RepoId::from_directory(name.as_bytes())).is_some()
+            && names.next() == Some(PINS)
     }
 
     /// Why a link or branch that is restored by itself would lead nowhere.

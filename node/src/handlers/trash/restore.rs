@@ -111,6 +111,9 @@ impl AdminRequest for Restore {
                 format!("{shown} is not in the trash; `hfcache trash ls` lists its contents"),
             ));
         }
+        if in_place {
+            leave_out_pins(paths, &from, &mut newest)?;
+        }
         if in_place && user.is_none() && in_cache(paths, &from).is_none() {
             let repo_of =
                 |path: &[u8]| RepoId::from_directory(in_cache(paths, path)?.split('/').next()?.as_bytes());
@@ -155,6 +158,21 @@ impl AdminRequest for Restore {
         }
         Ok(work.done)
     }
+}
+
+/// See [`RestoreCheck::is_pin`]. Fails if only the directories above the pins would be restored.
+fn leave_out_pins(paths: &MountPaths, from: &[u8], newest: &mut Newest) -> Result<()> {
+    let found = newest.len();
+    newest.retain(|path, _| !in_cache(paths, path).is_some_and(|path| RestoreCheck::is_pin(&path)));
+    if newest.len() < found && newest.values().all(|entry| entry.attr.kind == FileKind::Directory) {
+        let reason = format!(
+            "the trash only has former pins at {}, and those are not restored. Use `hfcache pin` to pin again, \
+             and `hfcache pull` for a download that was removed",
+            describe(paths, from)
+        );
+        return Err(Error::new(Kind::NotFound, reason));
+    }
+    Ok(())
 }
 
 /// The repository, and maybe the commit, whose directory has this path in the cache.

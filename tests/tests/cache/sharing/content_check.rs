@@ -8,8 +8,10 @@ use hfcache_tests::{Check, Checks, eventually};
 use std::time::Duration;
 
 /// The models `acme/NAME`. Each has weights of its own.
-const MODELS: [&str; 11] =
-    ["ruled", "queued", "hashed", "first", "second", "late", "legacy", "gone", "unsure", "shared", "back"];
+const MODELS: [&str; 12] = [
+    "ruled", "queued", "hashed", "first", "second", "late", "legacy", "gone", "unsure", "shared", "back",
+    "unpinned",
+];
 const SOON: Duration = Duration::from_secs(60);
 
 /// Shell functions that make caches as `huggingface_hub` 0.x does, without lists of files.
@@ -210,6 +212,18 @@ fn a_private_upload_comes_back_private(site: &Site) {
     }
 }
 
+fn a_pin_that_has_ended_is_not_restored(site: &Site) {
+    let root = root_with(site, "unpinned");
+    shell(site, "bob")
+        .ok("hfcache pull acme/unpinned; hfcache pin acme/unpinned; hfcache unpin acme/unpinned");
+    root.refused("hfcache trash restore $H/$R/.pins", "former pins");
+    root.ok("rm $S/config.json; hfcache trash restore $H/$R; cat $S/config.json");
+    assert_eq!(root.ok("find $H/$R -path '*/.pins/*'"), "");
+    root.ok("hfcache rm acme/unpinned --yes");
+    root.refused("hfcache trash restore $H/$R", "former pins");
+    root.ok("test ! -e $H/$R");
+}
+
 fn an_upload_under_way_stays_private(site: &Site) {
     let script = r#"
         file() { printf '{"key": "file", "value": {"path": "%s", "content": "%s"}}\n' $1 $(base64 -w 0); }
@@ -306,6 +320,7 @@ const CHECKS: &[Check<Site>] = &[
     ("a_restore_passes_the_same_checks", a_restore_passes_the_same_checks),
     ("the_rule_of_who_may_read_outlasts_the_content", the_rule_of_who_may_read_outlasts_the_content),
     ("a_private_upload_comes_back_private", a_private_upload_comes_back_private),
+    ("a_pin_that_has_ended_is_not_restored", a_pin_that_has_ended_is_not_restored),
     ("an_upload_under_way_stays_private", an_upload_under_way_stays_private),
     ("a_download_under_way_stays_restricted", a_download_under_way_stays_restricted),
     ("a_removal_leaves_earlier_ones_in_the_trash", a_removal_leaves_earlier_ones_in_the_trash),
