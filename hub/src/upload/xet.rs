@@ -6,10 +6,8 @@ use super::body::{BodyLimit, Sent, invalid};
 use super::xorbs::{PIECE, Sender, Xorbs};
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::store::Store;
-use crate::cache::io::CacheIo;
 use crate::http::error::ApiError;
 use crate::http::response::ApiResult;
-use crate::layout::paths::UNFINISHED;
 use crate::layout::repo_id::RepoId;
 use crate::xet::shard::{ShardFile, parse};
 use crate::xet::xorb::Unpacker;
@@ -49,7 +47,9 @@ impl Push<'_> {
             if let Err(refusal) = space.announce_upload(self.uid(), repo, unpacked.max(sent.received())).await
                 && refusal.is_full()
             {
-                self.give_up_xorbs(repo, &xorbs).await?;
+                let sender = Sender::new(&self.store, self.uid());
+                let (names, _) = sender.xorbs(&xorbs).await?;
+                sender.give_up(repo, &xorbs, &names).await?;
                 return Err(does_not_fit(refusal.message));
             }
         }
@@ -163,21 +163,11 @@ impl Push<'_> {
             // The xorbs of all users fit, so there is no need to look at each.
             return Ok(());
         }
-        let own = Sender::new(&store, self.uid()).xorbs(dir).await?;
-        let sent = own.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add);
+        let sender = Sender::new(&store, self.uid());
+        let (names, sent) = sender.xorbs(dir).await?;
         if sent > limit {
-            self.give_up_xorbs(repo, dir).await?;
+            sender.give_up(repo, dir, &names).await?;
             store.require_quota(repo, Usage::of_bytes(sent)).await?;
-        }
-        Ok(())
-    }
-
-    /// Frees the space of an upload that is refused.
-    async fn give_up_xorbs(&self, repo: &RepoId, dir: &Attr) -> hfcache_base::Result<()> {
-        let sender = Sender::new(&self.store, self.uid());
-        self.store.touch(&repo.path(UNFINISHED)).await?;
-        for (name, _) in sender.xorbs(dir).await? {
-            sender.give_up(dir, &name).await?;
         }
         Ok(())
     }

@@ -243,15 +243,10 @@ impl<'a> Xorbs<'a> {
         Ok(())
     }
 
-    /// Removes the xorbs of a shard that was refused. The next upload gets a new address, and sends all
-    /// again.
+    /// Removes the xorbs of a shard that was refused.
     pub(super) async fn discard(self, uid: u32) -> Result<()> {
-        let sender = Sender::new(self.store, uid);
-        self.store.touch(&self.repo.path(UNFINISHED)).await?;
-        for hash in self.used.keys() {
-            sender.give_up(&self.dir, &text(hash)).await?;
-        }
-        Ok(())
+        let names: Vec<String> = self.used.keys().map(text).collect();
+        Sender::new(self.store, uid).give_up(self.repo, &self.dir, &names).await
     }
 }
 
@@ -275,19 +270,29 @@ impl<'a> Sender<'a> {
         Ok(value.is_some_and(|value| !value.is_empty()))
     }
 
-    /// The names and sizes of this user's xorbs in the directory of a day.
-    pub(super) async fn xorbs(&self, dir: &Attr) -> Result<Vec<(String, u64)>> {
-        let mut own = Vec::new();
+    /// The names of this user's xorbs in the directory of a day, and their total size.
+    pub(super) async fn xorbs(&self, dir: &Attr) -> Result<(Vec<String>, u64)> {
+        let (mut names, mut bytes) = (Vec::new(), 0_u64);
         for (name, attr) in self.store.entries(dir).await? {
             if self.has_mark(attr.ino, &self.mark).await? {
-                own.push((String::from_utf8_lossy(&name).into_owned(), attr.allocated));
+                names.push(String::from_utf8_lossy(&name).into_owned());
+                bytes = bytes.saturating_add(attr.allocated);
             }
         }
-        Ok(own)
+        Ok((names, bytes))
+    }
+
+    /// Frees the xorbs of a refused upload. The next upload gets a new address, and sends all again.
+    pub(super) async fn give_up(&self, repo: &RepoId, dir: &Attr, names: &[String]) -> Result<()> {
+        self.store.touch(&repo.path(UNFINISHED)).await?;
+        for name in names {
+            self.give_up_one(dir, name).await?;
+        }
+        Ok(())
     }
 
     /// Removes a xorb, unless another user needs it.
-    pub(super) async fn give_up(&self, dir: &Attr, name: &str) -> Result<()> {
+    async fn give_up_one(&self, dir: &Attr, name: &str) -> Result<()> {
         let Some(xorb) = self.store.find_in(dir, name).await? else { return Ok(()) };
         let files = &self.store.files;
         for other in if_found(files.xattrs(xorb.ino).await)?.unwrap_or_default() {

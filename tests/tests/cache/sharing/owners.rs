@@ -41,7 +41,9 @@ fn checkpoints_go_on_within_a_limit(site: &Site) {
         "no parts stay"
     );
 
-    alice.ok(&format!("{with_xet} alice/run 2 prune 3 squash"));
+    alice.ok(&format!("{PUSH} alice/run 2 prune 3 squash"));
+    assert_eq!(titles(&alice, "alice/run").len(), 1);
+    alice.ok(&format!("{with_xet} alice/run 2 4 prune 5 squash"));
     assert_eq!(titles(&alice, "alice/run").len(), 1);
     alice.ok("cmp model.bin /hf/hub/models--alice--run/snapshots/*/model.bin");
     assert_eq!(mebibytes(&alice, OWN_QUOTA, "/trash_bytes"), 2);
