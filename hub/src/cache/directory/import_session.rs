@@ -95,7 +95,7 @@ impl ImportSession {
             self.readers.iter().map(|readers| format!("it is restricted, so only {readers} may read it"));
         let unpaid = (outcome.unpaid > 0).then(|| {
             format!(
-                "{} files do not fit into the quotas of their users, and count for nobody; raise the quotas and repeat the import",
+                "files that do not fit into the quotas of their users count for nobody ({} in this import); raise the quotas and repeat it",
                 outcome.unpaid
             )
         });
