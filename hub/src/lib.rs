@@ -86,7 +86,7 @@ pub use layout::managed::{Evictable, ManagedSettings};
 pub use layout::origin::{CommitSource, Origin};
 pub use layout::paths::{HUB, folder_name};
 pub use layout::pins::{Pin, Pinned, PinningPod, Pins};
-pub use layout::repo_id::{RepoAt, RepoId, RepoKind};
+pub use layout::repo_id::{RepoAt, RepoId, RepoKind, is_commit};
 pub use layout::tree::RepoFile;
 pub use layout::weights::WeightSet;
 pub use managed::ManagedWriter;

@@ -16,6 +16,7 @@ use crate::steps::{Door, File, Name, Node, Op, VERSIONS, Via, Who};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use async_trait::async_trait;
 use futures::stream;
+use hfcache_hub::is_commit;
 use http_body_util::StreamBody;
 use hyper::body::{Frame, Incoming};
 use hyper::service::service_fn;
@@ -35,8 +36,6 @@ use tokio::time::sleep;
 
 const TOP: &str = "/run/site";
 const UPSTREAM_PORT: u16 = 9000;
-/// The digits of the name of a commit.
-const COMMIT_LEN: usize = 40;
 
 pub struct RealSite {
     started: Instant,
@@ -143,7 +142,7 @@ impl RealSite {
             _ => {}
         }
         // If the client is given a commit and finds the file, it opens that without asking the endpoint.
-        let may_only_open = matches!(op, Op::Load(_, _, Door::Job)) && action.revision.len() == COMMIT_LEN;
+        let may_only_open = matches!(op, Op::Load(_, _, Door::Job)) && is_commit(&action.revision);
         if may_only_open || matches!(op, Op::Open(..) | Op::Policy(_) | Op::Compress) {
             sleep(NOTICE).await;
         }
