@@ -487,7 +487,8 @@ def lost_mount():
     k.on(4, "pkill -KILL -f '^hfcache (kubernetes keeper|guard|node run)'")
     fails(lambda: k.within("orphan", "cat /model/sub/config.json; ls /model/absent"), "not connected")
     eventually(lambda: "mounted a volume again" in k.sh(f"kubectl -n hfcache logs {k.pod_of('csi', 4)}"))
-    k.sh("kubectl exec orphan -- kill 1")
+    # If the container ends at once, the kernel kills this command with it.
+    k.sh("kubectl exec orphan -- kill 1 || test $? = 137")
     eventually(lambda: has_model("orphan"))
 
 
