@@ -20,12 +20,13 @@ use super::node::LOG_FILE;
 use super::types::{LogId, StoredMembership, Vote};
 use crate::kv::Write;
 use crate::kv::on_disk::Reader;
+use crate::kv::overlay::{Overlay, Rows};
 use crate::state::{self, StateView};
 use hfcache_base::seam::Disk;
-use hfcache_base::{ClusterMap, Error, NodeId, Result};
+use hfcache_base::{Error, NodeId, Result};
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 use openraft::vote::RaftLeaderId;
-use openraft::{EntryPayload, LogIdOptionExt, Membership};
+use openraft::{LogIdOptionExt, Membership};
 use redb::Durability;
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -35,9 +36,28 @@ use std::sync::Arc;
 pub struct Survivor {
     log: LogStore,
     store: Arc<Store>,
+    /// What the rest of the log changes. After a crash, the state file lacks the last acknowledged entries.
+    unapplied: Arc<Rows>,
 }
 
 impl Survivor {
+    fn new(log: LogStore, store: Arc<Store>) -> Result<Self> {
+        let mut state = Overlay::new(store.reader());
+        loop {
+            let next = store::position(&state)?.0.next_index();
+            let entries = log.read_remaining(next, u64::MAX, READ_BYTES)?;
+            match entries.first() {
+                None => return Ok(Self { log, store, unapplied: Arc::new(state.rows) }),
+                Some(first) if first.log_id.index != next => return Err(missing(next)),
+                Some(_) => {}
+            }
+            for entry in &entries {
+                apply_entry(&mut state, entry, &mut Vec::new())?;
+                store::set_position(&mut state, Some(entry.log_id))?;
+            }
+        }
+    }
+
     /// Opens the files of a stopped node: DATA/raft. [`hfcache_base::Kind::NotFound`] if there are none.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self> {
         let log = dir.join(LOG_FILE);
@@ -47,7 +67,7 @@ impl Survivor {
         // The whole cluster is about to depend on these files.
         log.file().check(u64::MAX)?;
         store.file().check(u64::MAX)?;
-        Ok(Self { log, store })
+        Self::new(log, store)
     }
 
     /// Creates the files of a node in the empty directory `dir`, with the state in a backup.
@@ -64,34 +84,23 @@ impl Survivor {
         let (applied, _) = store::position(&store.reader())?;
         let vote = Vote::new(applied.map_or(0, |at| at.leader_id.term), 0);
         log.clone().save_vote(&vote).await.map_err(Error::io)?;
-        Ok(Self { log, store })
+        Self::new(log, store)
     }
 
-    /// The state, without log entries that were not applied yet.
-    pub fn view(&self) -> StateView<Reader> {
-        StateView::new(self.store.reader())
+    fn state(&self) -> Overlay<Reader, Arc<Rows>> {
+        Overlay { under: self.store.reader(), rows: self.unapplied.clone() }
     }
 
-    pub fn map(&self) -> Arc<ClusterMap> {
-        self.store.map()
+    /// The files as [`Survivor::recover`] would leave them.
+    pub fn view(&self) -> StateView<Overlay<Reader, Arc<Rows>>> {
+        StateView::new(self.state())
     }
 
     /// The voters, as far as this node knows. In Raft, the newest membership in the log counts, even if
     /// nobody has committed it.
     pub fn voters(&self) -> Result<BTreeSet<NodeId>> {
-        let (applied, membership) = store::position(&self.store.reader())?;
-        let mut voters = membership.membership().voter_ids().map(NodeId).collect();
-        let mut next = applied.next_index();
-        loop {
-            let entries = self.log.read_remaining(next, u64::MAX, READ_BYTES)?;
-            let Some(last) = entries.last() else { return Ok(voters) };
-            next = last.log_id.index + 1;
-            for entry in &entries {
-                if let EntryPayload::Membership(newer) = &entry.payload {
-                    voters = newer.voter_ids().map(NodeId).collect();
-                }
-            }
-        }
+        let (_, membership) = store::position(&self.state())?;
+        Ok(membership.membership().voter_ids().map(NodeId).collect())
     }
 
     /// Whether these files are known to be an old copy. Then this node is no voter that the cluster could
@@ -101,36 +110,19 @@ impl Survivor {
     }
 
     /// Index of the newest log entry.
-    pub async fn last(&self) -> Result<u64> {
-        let log = self.log.clone().get_log_state().await.map_err(Error::io)?;
-        Ok(log.last_log_id.index().unwrap_or(0).max(self.store.applied_index()))
+    pub fn last(&self) -> Result<u64> {
+        Ok(store::position(&self.state())?.0.index().unwrap_or(0))
     }
 
     /// Makes `me`, the owner of these files, the only voter. If it fails, the state is unchanged.
     pub async fn recover(mut self, me: NodeId) -> Result<()> {
-        let log = self.log.get_log_state().await.map_err(Error::io)?;
         let vote = self.log.read_vote().await.map_err(Error::io)?;
         let vote = Vote::new(vote.map_or(0, |vote| vote.leader_id.term) + 1, me.0);
         self.log.save_vote(&vote).await.map_err(Error::io)?;
-        let (applied, _) = store::position(&self.store.reader())?;
-        let end = log.last_log_id.next_index().max(applied.next_index());
-        let at = LogId::new(vote.leader_id.to_committed(), end);
-        let from = applied.next_index();
-        let rows = &self.log;
+        let (last, _) = store::position(&self.state())?;
+        let at = LogId::new(vote.leader_id.to_committed(), last.next_index());
         let write = |writer: &mut dyn Write| {
-            let mut next = from;
-            let mut seen = Vec::new();
-            while next < end {
-                let entries = rows.read(next, end, READ_BYTES)?;
-                if entries.is_empty() {
-                    return Err(missing(next));
-                }
-                for entry in &entries {
-                    apply_entry(writer, entry, &mut seen)?;
-                }
-                seen.clear();
-                next += entries.len() as u64;
-            }
+            self.unapplied.write_to(writer)?;
             state::skip_ids(writer)?;
             state::trust(writer, me)?;
             state::light::remove_all(writer)?;

@@ -61,8 +61,8 @@ fn one_node_gets_its_metadata_back_and_two_get_it_from_the_third() {
         damage(cluster.node(node));
         follow_advice(cluster.node(node), "hfcache node rejoin", &[]);
     }
-    let report = cluster.node(0).tell(&["recover", "--yes"]).1;
-    assert!(report.contains("It comes back with each node that rejoins"), "{report}");
+    let (_, report, errors) = cluster.node(0).tell(&["recover", "--yes"]);
+    assert!(report.contains("It comes back with each node that rejoins"), "{report}{errors}");
     cluster.start_all();
     is_whole(&mut cluster);
 }

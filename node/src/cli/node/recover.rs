@@ -224,13 +224,13 @@ impl Recovery {
         let lock = data.lock()?;
         private::start();
         let identity = Identity::load(&data.identity())?;
-        let (survivor, unpacked) = match sound_metadata(data)?.filter(|own| !own.map().nodes.is_empty()) {
+        let (survivor, unpacked) = match sound_metadata(data)? {
             Some(survivor) => (survivor, None),
             None => {
                 unpack_newest_backup(data).await.map(|(survivor, unpacked)| (survivor, Some(unpacked)))?
             }
         };
-        if !survivor.map().nodes.contains_key(&identity.node()) {
+        if !survivor.view().map()?.nodes.contains_key(&identity.node()) {
             bail!("this node never received the metadata: run this command on another survivor");
         }
         Ok(Self {
@@ -266,7 +266,7 @@ impl Recovery {
     }
 
     async fn look(&self, network: &Network) -> Result<RecoveryPlan> {
-        let map = self.survivor.map();
+        let map = self.survivor.view().map()?;
         let me = self.identity.node();
         network.set_members(map.epoch, map.members());
         let clock: Arc<dyn Clock> = Arc::new(RealClock);
@@ -301,7 +301,7 @@ impl Recovery {
                 start_line(&self.data)
             );
         }
-        let last = self.survivor.last().await?;
+        let last = self.survivor.last()?;
         if let Some((id, at)) = heard.iter().max_by_key(|(_, at)| **at).filter(|(_, at)| **at > last) {
             bail!(
                 "{} has {}, which would be lost. Start this node again and run `hfcache recover` there. If that \

@@ -45,16 +45,18 @@ impl Rejoin {
     }
 }
 
-/// The metadata of a stopped node; `None` if it is damaged or missing.
+/// The metadata of a stopped node; `None` if it is damaged or missing, or if the node has not received any.
 pub(super) fn sound_metadata(data: &DataDir) -> Result<Option<Survivor>> {
     let is_damage =
         |e: &Error| !matches!(e.kind(), Kind::Busy | Kind::Version | Kind::NoSpace | Kind::NotPermitted);
     if data.check_state().is_err() {
         return Ok(None);
     }
-    match Survivor::open(Arc::new(RealDisk), &data.raft()) {
+    let opened = Survivor::open(Arc::new(RealDisk), &data.raft())
+        .and_then(|own| Ok((!own.view().map()?.nodes.is_empty()).then_some(own)));
+    match opened {
         Err(e) if is_damage(&e) => Ok(None),
-        opened => Ok(Some(opened.context("open the metadata")?)),
+        opened => opened.context("open the metadata"),
     }
 }
 
@@ -64,7 +66,7 @@ fn rejoin(data: &DataDir) -> Result<u64> {
     let _lock = data.lock()?;
     private::start();
     let superseded = Superseded::load(data)?;
-    let old = sound_metadata(data)?.map(|old| old.map()).filter(|map| !map.nodes.is_empty());
+    let old = sound_metadata(data)?.map(|old| old.view().map()).transpose()?;
     if superseded.is_none() && (old.is_some() || Config::load(data)?.light) {
         bail!(
             "this node does not need to rejoin: its metadata is not damaged, and it has not met a newer generation \

@@ -4,15 +4,15 @@
 
 use super::harness::{Cluster, DIR, create, lookup};
 use hfcache_base::meta::{Op, Reply};
-use hfcache_base::seam::Meta;
-use hfcache_base::{Allowed, ChunkId, Kind, NodeId, Rights};
+use hfcache_base::seam::{Meta, MetaView};
+use hfcache_base::{Allowed, ChunkId, InodeId, Kind, NodeId, Rights};
 use hfcache_raft::consensus::Survivor;
 use std::path::Path;
 
 /// Recovers and starts a node that was killed.
 async fn recover(cluster: &mut Cluster, n: u64) {
     let survivor = Survivor::open(cluster.disk(n), Path::new(DIR)).unwrap();
-    assert!(!survivor.voters().unwrap().is_empty() && survivor.last().await.unwrap() > 0);
+    assert!(!survivor.voters().unwrap().is_empty() && survivor.last().unwrap() > 0);
     survivor.recover(NodeId(n)).await.unwrap();
     let node = cluster.open(n).await;
     node.member.open_session().await.unwrap();
@@ -81,6 +81,10 @@ async fn entries_that_were_only_in_the_log_are_kept() {
     cluster.wait("node 3 has all", || cluster.node(3).applied_index() >= last).await;
     cluster.kill_all().await;
     cluster.write(3, "state.redb", &old);
+    // The administrator decides by what is shown before the recovery.
+    let shown = Survivor::open(cluster.disk(3), Path::new(DIR)).unwrap();
+    assert!(shown.view().lookup(InodeId::ROOT, b"late299").is_ok());
+    drop(shown);
     recover(&mut cluster, 3).await;
     for name in ["before", "late0", "late299"] {
         lookup(cluster.node(3), name).await.unwrap();
