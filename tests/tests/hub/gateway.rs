@@ -177,6 +177,7 @@ fn everybody_at_once_causes_one_download(world: &World) {
 
 /// The client gets neither a complete file nor a chance to continue a damaged one.
 fn a_damaged_download_reaches_nobody(world: &World) {
+    world.cluster.node(0).json(&["trash", "retention", "1d"]);
     world.hub.get("/_trouble?file=acme/damaged/model.bin&kind=corrupt&times=1");
     let path = "/acme/damaged/resolve/main/model.bin";
     let first = world.ask(2, path, "");
@@ -191,6 +192,9 @@ fn a_damaged_download_reaches_nobody(world: &World) {
     let blobs =
         fs::read_dir(world.cluster.path(0, "hub/models--acme--damaged/blobs")).expect("list the blobs");
     assert_eq!(blobs.count(), 1, "nothing is left of it");
+    let trash = world.cluster.node(0).json(&["trash", "ls"]).to_string();
+    assert!(!trash.contains("/blobs/"), "{trash}");
+    world.cluster.node(0).json(&["trash", "retention", "off", "--yes"]);
 }
 
 fn interruptions_are_not_seen_by_clients(world: &World) {

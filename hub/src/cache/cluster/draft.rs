@@ -152,7 +152,8 @@ impl Draft {
             // name.
             let removed = async {
                 files.unlink(caller, dir, temporary.as_bytes()).await?;
-                // The trash would keep its data.
+                let _gone = files.purge(ino).await;
+                // A removed file counts for its owner for some more seconds.
                 files.set_attr(ino, SetAttr { size: Some(0), ..SetAttr::default() }).await
             };
             if let Err(error) = if_found(removed.await) {
