@@ -69,6 +69,8 @@ pub struct NodeInfo {
     pub hub: String,
     /// When the certificate of the Hub endpoint expires; `None` if it has none.
     pub certificate_expires: Option<Timestamp>,
+    /// Whether it downloads from an upstream Hub.
+    pub gateway: bool,
     /// For a gateway: the last fault on the way to its upstream Hub, unless that has worked since.
     pub upstream_fault: Option<UpstreamFault>,
     /// `None` for a node without storage.

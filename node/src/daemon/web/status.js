@@ -184,7 +184,7 @@ function showNodes({ status }) {
   const columns = [
     ["Name", "", name],
     ["State", "", state],
-    ["Role", "wide", (node) => node.role],
+    ["Role", "wide", (node) => (node.facts?.gateway ? `${node.role}, gateway` : node.role)],
     ["Version", "wide", version],
     ["Read now", "wide", (node) => orNone(flow(node).read, rate)],
     ["Written now", "wide", (node) => orNone(flow(node).written, rate)],
