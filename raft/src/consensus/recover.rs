@@ -43,19 +43,17 @@ pub struct Survivor {
 impl Survivor {
     fn new(log: LogStore, store: Arc<Store>) -> Result<Self> {
         let mut state = Overlay::new(store.reader());
-        loop {
-            let next = store::position(&state)?.0.next_index();
-            let entries = log.read_remaining(next, u64::MAX, READ_BYTES)?;
-            match entries.first() {
-                None => return Ok(Self { log, store, unapplied: Arc::new(state.rows) }),
-                Some(first) if first.log_id.index != next => return Err(missing(next)),
-                Some(_) => {}
-            }
+        let (mut applied, _) = store::position(&state)?;
+        let (_, last) = log.newest();
+        while applied < last {
+            let entries = log.read(applied.next_index(), u64::MAX, READ_BYTES)?;
+            applied = Some(entries.last().ok_or_else(|| missing(applied.next_index()))?.log_id);
             for entry in &entries {
                 apply_entry(&mut state, entry, &mut Vec::new())?;
-                store::set_position(&mut state, Some(entry.log_id))?;
             }
         }
+        store::set_position(&mut state, applied)?;
+        Ok(Self { log, store, unapplied: Arc::new(state.rows) })
     }
 
     /// Opens the files of a stopped node: DATA/raft. [`hfcache_base::Kind::NotFound`] if there are none.
@@ -110,8 +108,9 @@ impl Survivor {
     }
 
     /// Index of the newest log entry.
-    pub fn last(&self) -> Result<u64> {
-        Ok(store::position(&self.state())?.0.index().unwrap_or(0))
+    pub fn last(&self) -> u64 {
+        let (_, last) = self.log.newest();
+        last.index().unwrap_or(0).max(self.store.applied_index())
     }
 
     /// Makes `me`, the owner of these files, the only voter. If it fails, the state is unchanged.
@@ -119,8 +118,7 @@ impl Survivor {
         let vote = self.log.read_vote().await.map_err(Error::io)?;
         let vote = Vote::new(vote.map_or(0, |vote| vote.leader_id.term) + 1, me.0);
         self.log.save_vote(&vote).await.map_err(Error::io)?;
-        let (last, _) = store::position(&self.state())?;
-        let at = LogId::new(vote.leader_id.to_committed(), last.next_index());
+        let at = LogId::new(vote.leader_id.to_committed(), self.last() + 1);
         let write = |writer: &mut dyn Write| {
             self.unapplied.write_to(writer)?;
             state::skip_ids(writer)?;

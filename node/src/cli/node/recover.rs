@@ -301,7 +301,7 @@ impl Recovery {
                 start_line(&self.data)
             );
         }
-        let last = self.survivor.last()?;
+        let last = self.survivor.last();
         if let Some((id, at)) = heard.iter().max_by_key(|(_, at)| **at).filter(|(_, at)| **at > last) {
             bail!(
                 "{} has {}, which would be lost. Start this node again and run `hfcache recover` there. If that \

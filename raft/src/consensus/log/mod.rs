@@ -258,7 +258,7 @@ impl LogStore {
     }
 
     /// Like [`LogStore::read`], but begins with the oldest entry if `from` was purged.
-    pub(crate) fn read_remaining(&self, mut from: u64, to: u64, bytes: usize) -> Result<Vec<Entry>> {
+    fn read_remaining(&self, mut from: u64, to: u64, bytes: usize) -> Result<Vec<Entry>> {
         loop {
             let entries = self.read(from, to, bytes)?;
             let start = self.memory.lock().start();

@@ -12,7 +12,7 @@ use std::path::Path;
 /// Recovers and starts a node that was killed.
 async fn recover(cluster: &mut Cluster, n: u64) {
     let survivor = Survivor::open(cluster.disk(n), Path::new(DIR)).unwrap();
-    assert!(!survivor.voters().unwrap().is_empty() && survivor.last().unwrap() > 0);
+    assert!(!survivor.voters().unwrap().is_empty() && survivor.last() > 0);
     survivor.recover(NodeId(n)).await.unwrap();
     let node = cluster.open(n).await;
     node.member.open_session().await.unwrap();
