@@ -172,7 +172,7 @@ fn filters(world: &World) {
 }
 
 fn pages(world: &World) {
-    world.open("/", &["leader, gateway"]);
+    world.open("/", &["(gateway)"]);
     world.open(
         "/acme/chat",
         &["It talks.", "3 of 5 files", "ONNX INT8", "AutoModelForCausalLM.from_pretrained(\"acme/chat\")"],

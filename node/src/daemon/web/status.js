@@ -181,10 +181,11 @@ function showNodes({ status }) {
   };
   const state = (node) => create("span", node.state === "up" ? "state" : "state bad", node.state);
   const version = ({ facts }) => (facts?.commit ? `${facts.version} (${facts.commit})` : (facts?.version ?? ""));
+  const label = (node) => create("span", "", name(node), node.facts?.gateway ? create("span", "quiet", " (gateway)") : "");
   const columns = [
-    ["Name", "", name],
+    ["Name", "", label],
     ["State", "", state],
-    ["Role", "wide", (node) => (node.facts?.gateway ? `${node.role}, gateway` : node.role)],
+    ["Role", "wide", (node) => node.role],
     ["Version", "wide", version],
     ["Read now", "wide", (node) => orNone(flow(node).read, rate)],
     ["Written now", "wide", (node) => orNone(flow(node).written, rate)],
