@@ -188,10 +188,7 @@ impl ManagedWriter {
         // First, so that it does not count twice for the user.
         theirs.remove(&path).await?;
         if file.nlink == 1 && (is_root || theirs.caller().uid == file.uid) {
-            let _gone = self.store.files.purge(file.ino).await;
-            // A removed file counts for its owner for some more seconds.
-            let _gone =
-                self.store.files.set_attr(file.ino, SetAttr { size: Some(0), ..SetAttr::default() }).await;
+            let _gone = self.store.files.discard(file.ino).await;
         }
         self.store.keep_blob(copy, id, &etag).await?;
         if let Some(blob) = self.store.find(&id.blob_path(&etag)).await? {

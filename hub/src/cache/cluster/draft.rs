@@ -7,7 +7,7 @@ use crate::cache::io::random_suffix;
 use crate::layout::paths::{BLOBS, INCOMPLETE, RESUMABLE};
 use crate::layout::repo_id::RepoId;
 use bytes::Bytes;
-use hfcache_base::meta::{Attr, RenameMode, SetAttr};
+use hfcache_base::meta::{Attr, RenameMode};
 use hfcache_base::{InodeId, Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
@@ -152,9 +152,7 @@ impl Draft {
             // name.
             let removed = async {
                 files.unlink(caller, dir, temporary.as_bytes()).await?;
-                let _gone = files.purge(ino).await;
-                // A removed file counts for its owner for some more seconds.
-                files.set_attr(ino, SetAttr { size: Some(0), ..SetAttr::default() }).await
+                files.discard(ino).await
             };
             if let Err(error) = if_found(removed.await) {
                 tracing::debug!(name = temporary, error = %error, "remove an unfinished file");

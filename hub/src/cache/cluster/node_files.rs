@@ -181,6 +181,13 @@ impl NodeFiles {
         self.limited(&self.changes, async move |files| files.purge(ino).await).await
     }
 
+    /// Frees the space of a working file that has just lost its last name. It is emptied, because it would
+    /// count for its owner for some more seconds, even outside the trash.
+    pub(crate) async fn discard(&self, ino: InodeId) -> Result<()> {
+        let _gone = self.purge(ino).await;
+        self.set_attr(ino, SetAttr { size: Some(0), ..SetAttr::default() }).await.map(drop)
+    }
+
     /// Whether programs on this node have changed a file, and other nodes cannot see that yet.
     pub(crate) fn is_dirty(&self, ino: InodeId) -> bool {
         self.files.in_use(ino).1
