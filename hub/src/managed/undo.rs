@@ -24,6 +24,7 @@ use std::ops::RangeInclusive;
 
 /// Removals by hand or by an earlier release have no notes. A longer pause, in nanoseconds, ends one.
 const PAUSE_MAX: i64 = 2_000_000_000;
+const NO_SPACE: &str = "the cache has no space for it; make room, and repeat the command";
 
 /// What has come back, or would.
 #[derive(Debug, Default)]
@@ -63,6 +64,12 @@ fn commit_of(path: &str) -> Option<&str> {
 
 fn is_in(path: &str, dir: &str) -> bool {
     path.split_once('/').is_some_and(|(first, _)| first == dir)
+}
+
+/// Whether a path is neither a blob nor in a folder. A blob only comes back for a commit that needs it. A
+/// folder has second names for blobs, and is made again when somebody asks for it.
+fn is_record(path: &str) -> bool {
+    !is_in(path, BLOBS) && !is_in(path, FOLDERS)
 }
 
 impl ManagedWriter {
@@ -313,30 +320,30 @@ impl<'a> Undo<'a> {
     /// interrupted.
     async fn run(&mut self, whole: BTreeMap<String, Newest<'a>>, is_all: bool) -> Result<()> {
         let mut commits = BTreeSet::new();
+        let records = self.room_for_records();
         for (commit, blobs) in whole {
-            match self.put_back(blobs.into_values().collect()).await {
-                Err(e) if e.kind().is_full() => {
-                    self.fail(&format!("{SNAPSHOTS}/{commit}"), format!("the cache has no space for it: {e}"))
-                }
-                restored => {
-                    restored?;
-                    commits.insert(commit);
-                }
+            // Content without its commit would only fill the cache.
+            let is_back = self.has_room(records, &blobs).await?
+                && match self.put_back(blobs.into_values().collect()).await {
+                    Err(e) if e.kind().is_full() => false,
+                    restored => restored.map(|()| true)?,
+                };
+            if is_back {
+                commits.insert(commit);
+            } else {
+                self.fail(&format!("{SNAPSHOTS}/{commit}"), NO_SPACE);
             }
         }
-        // A commit must not stop half-way, with its list but without its branch.
-        if !self.dry_run
-            && self.store.files.available(self.store.dir("").await?.ino).await? < self.room_for_records()
-        {
+        // Others may have taken the space meanwhile. A commit must not stop with its list but without its branch.
+        if !self.has_room(records, &Newest::new()).await? {
             for commit in commits {
-                self.fail(&format!("{SNAPSHOTS}/{commit}"), "the cache has no space for it");
+                self.fail(&format!("{SNAPSHOTS}/{commit}"), NO_SPACE);
             }
             return Ok(());
         }
         let is_complete = is_all && self.done.failed.is_empty();
         let is_wanted = |entry: &&TrashEntry| match commit_of(&entry.path) {
-            // A folder is only a second name for blobs, and is made again when somebody asks for it.
-            _ if is_in(&entry.path, FOLDERS) => false,
+            _ if !is_record(&entry.path) => false,
             Some(commit) => commits.contains(commit),
             None => is_in(&entry.path, REFS) || is_complete,
         };
@@ -375,11 +382,21 @@ impl<'a> Undo<'a> {
     }
 
     fn room_for_records(&self) -> u64 {
-        let records = self
-            .removed()
-            .into_values()
-            .filter(|entry| !is_in(&entry.path, BLOBS) && !is_in(&entry.path, FOLDERS));
+        let records = self.removed().into_values().filter(|entry| is_record(&entry.path));
         records.map(|entry| entry.attr.allocated).sum::<u64>() + RECORD_MAX
+    }
+
+    /// Whether the cache has room for these blobs and for `records` more bytes. The blobs only need room
+    /// under a quota, because the trash already has them on the disks.
+    async fn has_room(&self, records: u64, blobs: &Newest<'_>) -> Result<bool> {
+        let mut needed = records;
+        for (path, blob) in blobs {
+            if !self.exists(path).await? {
+                needed += blob.attr.allocated;
+            }
+        }
+        let (files, cache) = (&self.store.files, self.store.dir("").await?.ino);
+        Ok(files.available(cache).await? >= records && files.left_by_quotas(cache).await? >= needed)
     }
 
     /// Restores files and links, except those whose names exist. Published names never change their content.

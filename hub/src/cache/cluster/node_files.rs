@@ -173,6 +173,10 @@ impl NodeFiles {
         self.call(async move |files| files.quota(of).await).await
     }
 
+    pub(crate) async fn left_by_quotas(&self, dir: InodeId) -> Result<u64> {
+        self.call(async move |files| files.left_by_quotas(dir).await).await
+    }
+
     pub(crate) async fn exceeded_quota(&self, payer: Payer, growth: Usage) -> Result<Option<Quota>> {
         self.call(async move |files| files.exceeded_quota(payer, growth).await).await
     }

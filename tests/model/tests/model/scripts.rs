@@ -321,6 +321,36 @@ fn a_restore_into_a_full_cache_leaves_no_half_commit() {
 }
 
 #[test]
+fn a_restore_that_does_not_fit_takes_no_space() {
+    let log = holds(&[
+        Step(Alice, Replica, AliceM, Create(None)),
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Alice, Light, LabM, Commit(Main, vec![(Weights, Some(3)), (Pickle, Some(1))], Lfs)),
+        Step(Alice, Light, LabM, Remove(None)),
+        Step(Root, Light, LabM, Capacity(Some(2))),
+        Step(Alice, Replica, LabM, Restore(None)),
+        Step(Alice, Replica, AliceM, Commit(Main, vec![(Weights, Some(0))], Lfs)),
+    ]);
+    assert!(log.last().is_some_and(|commit| commit.contains(": done")), "{log:#?}");
+}
+
+#[test]
+fn a_second_restore_into_a_full_cache_leaves_no_half_commit() {
+    holds(&[
+        Step(Alice, Light, LabM, Create(None)),
+        Step(Bob, Light, LabM, Commit(Main, vec![(Config, Some(1)), (Weights, Some(0))], Lfs)),
+        Step(Alice, Light, LabM, Commit(Main, vec![(Weights, Some(1))], Lfs)),
+        Step(Bob, Light, LabM, Capacity(Some(2))),
+        Step(Alice, Light, LabM, Remove(None)),
+        Step(Alice, Replica, LabM, Restore(None)),
+        Step(Alice, Light, LabM, Create(None)),
+        Step(Curator, Light, LabM, Capacity(Some(1))),
+        Step(Alice, Light, LabM, Remove(None)),
+        Step(Alice, Replica, LabM, Restore(None)),
+    ]);
+}
+
+#[test]
 fn the_rest_of_a_failed_import_stops_no_later_one() {
     holds(&[
         Step(Root, Light, OrgM, Publish(vec![(Pickle, Some(1)), (Weights, Some(1))])),
