@@ -93,6 +93,7 @@ impl Hub {
                 .await?
                 .ok_or_else(|| ApiError::no_revision(&id, revision))
         };
+        let mut is_confirmed = true;
         let (repo, commit) = match self.existing_revision(context.user, &id, revision).await? {
             None => {
                 self.resolve(context, &id, revision, false).await?;
@@ -106,6 +107,7 @@ impl Hub {
                 } else {
                     is_old && self.resolve(context, &id, revision, true).await.is_ok()
                 };
+                is_confirmed = is_renewed || !is_old;
                 if is_renewed { again().await? } else { held }
             }
         };
@@ -113,9 +115,10 @@ impl Hub {
             self.store.files.unless_outage(self.prepare_mount(&repo, name, revision, &commit)).await;
             return Ok((repo, commit));
         }
-        // These clients have caches of their own, and can get what the newer commit still lacks.
+        // These clients have caches of their own, and can get what the newer commit still lacks, unless the
+        // upstream Hub is away, or has closed or deleted the repository since.
         match repo.pending(revision).await? {
-            Some((_, newer)) if self.is_upstream_reachable().await => Ok((repo, newer)),
+            Some((_, newer)) if is_confirmed && self.is_upstream_reachable().await => Ok((repo, newer)),
             _ => Ok((repo, commit)),
         }
     }

@@ -293,7 +293,8 @@ impl Model {
         let is_shut_out =
             hub_decides && is_download && *who != Who::Root && is_known && hubs().all(shuts_out);
         v.never_if(is_shut_out, Privacy, "who loses access on the Hub loses it here");
-        let is_welcome = is_known && hubs().all(|hub| admits(hub) && !hub.commits.is_empty());
+        let is_open = |hub: &HubRepo| admits(hub) && !hub.commits.is_empty();
+        let is_welcome = is_known && hubs().all(is_open);
         v.may_fail_if((hub_decides || is_restricted && repo.may_close()) && !is_welcome);
         // What the Hub has never published keeps a repository closed.
         let is_published = |id: &String, commit: &Commit| {
@@ -309,6 +310,11 @@ impl Model {
         let mut published = self.upstream.ever(name).filter_map(|hub| hub.meaning(revision));
         let may_move = revision == "main" && local.is_none_or(|(_, commit)| commit.source != Source::Upload);
         v.may_fail_if(may_move && published.any(|(_, files)| !can_come(files)));
+        // Until its next check, the branch can mean a newer commit whose files the Hub has just withdrawn.
+        let is_newer = |hub: &HubRepo| {
+            hub.meaning(revision).zip(local).is_some_and(|((published, _), (held, _))| published != held)
+        };
+        v.may_fail_if(may_move && hubs().any(|hub| is_open(hub) && is_newer(hub)) && !hubs().all(is_open));
         if is_here && can_read {
             return;
         }

@@ -351,6 +351,22 @@ fn a_second_restore_into_a_full_cache_leaves_no_half_commit() {
 }
 
 #[test]
+fn a_branch_loads_when_the_hub_has_withdrawn_its_next_commit() {
+    for withdrawal in [Allow(Gated(Curator, Alice)), Allow(Hidden(Curator, Alice)), Forget(0)] {
+        let log = holds(&[
+            Step(Curator, Replica, OrgM, Import(vec![(Config, Some(0)), (Weights, Some(1))])),
+            Step(Root, Replica, OrgM, Publish(vec![(Config, Some(0)), (Weights, Some(3))])),
+            Step(Root, Replica, OrgM, Wait(3)),
+            Step(Alice, Light, OrgM, Load(Named(Main), Config, Endpoint)),
+            Step(Root, Replica, OrgM, withdrawal),
+            Step(Root, Replica, OrgM, Wait(30)),
+            Step(Bob, Light, OrgM, Load(Named(Main), Weights, Endpoint)),
+        ]);
+        assert!(log.last().is_some_and(|load| load.contains(": done")), "{log:#?}");
+    }
+}
+
+#[test]
 fn the_rest_of_a_failed_import_stops_no_later_one() {
     holds(&[
         Step(Root, Light, OrgM, Publish(vec![(Pickle, Some(1)), (Weights, Some(1))])),
