@@ -296,6 +296,7 @@ run() {
       ;;
     fuzz)
       need_basics g++
+      tests/fuzz/run.py --build
       HFCACHE_FUZZ_SECONDS=60 limited tests/fuzz/run.py
       ;;
   esac

@@ -2,6 +2,7 @@
 """Looks for inputs that break the targets of hfcache-fuzz, with libFuzzer, and keeps those that reach new code.
 
     tests/fuzz/run.py [TARGET…]
+    tests/fuzz/run.py --build    # only builds the fuzzer
 
 Runs all targets for HFCACHE_FUZZ_SECONDS each (default 3600), as many at a time as there are cores. Needs g++. Fails if a target
 does, and prints how to repeat that.
@@ -137,6 +138,8 @@ def fuzz(fuzzer, target):
 def main():
     targets = sys.argv[1:] or sorted(os.listdir(CORPUS))
     fuzzer = build()
+    if targets == ["--build"]:
+        return 0
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         results = list(pool.map(lambda target: fuzz(fuzzer, target), targets))
     print(f"\n{sum(results)} targets passed, {len(results) - sum(results)} failed")
