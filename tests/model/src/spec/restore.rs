@@ -1,6 +1,6 @@
 //! What a restore brings back: the last removal, or one commit, and never to more readers than it had.
 
-use super::{Action, Commit, Model, Readers, Removal, Report};
+use super::{Action, Commit, Model, Readers, Removal, Repo, Report};
 use crate::steps::{Approval, Name, Who};
 
 impl Removal {
@@ -62,7 +62,8 @@ impl Model {
                     report.is_incomplete && (self.has_capacity || !self.is_certain(action, removal));
                 next.undo(action, at, may_lack);
             }
-            states.push(next);
+            let named = next.with_former_names(action.name);
+            states.extend([next].into_iter().chain(named));
             if action.commits.is_empty()
                 && !removal.is_undone
                 && removal.taken.commits.values().any(|old| !old.is_optional)
@@ -76,6 +77,18 @@ impl Model {
                 .is_none_or(|removal| self.has_capacity || !self.is_certain(action, removal))
         }));
         if states.is_empty() { vec![self] } else { states }
+    }
+
+    /// What happens at the same time as a restore may already find the names that are back.
+    fn with_former_names(&self, name: Name) -> Option<Self> {
+        let mut named = self.clone();
+        let Repo { branches, tags, former_names, commits, .. } = named.repo_mut(name);
+        for (own, former) in [branches, tags].into_iter().zip(former_names) {
+            for (name, id) in former.iter().filter(|(_, id)| commits.contains_key(*id)) {
+                own.entry(name.clone()).or_insert_with(|| id.clone());
+            }
+        }
+        (named != *self).then_some(named)
     }
 
     /// A name that exists stays where it is.
