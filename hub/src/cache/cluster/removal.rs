@@ -72,9 +72,13 @@ impl<'a> RemovalRequest<'a> {
 }
 
 impl Store {
-    /// Recording a use sets both times of the origin, whereas a new one got its name after it was written.
+    /// Recording a use gives the origin the same mtime and ctime, whereas a new one got its name after it was
+    /// written. New permissions also change the ctime. Then the use shows in that the origin, which was
+    /// written before the list of files, is newer than that.
     pub(crate) async fn is_never_used(&self, id: &RepoId, commit: &str) -> Result<bool> {
-        Ok(self.find(&id.origin_path(commit)).await?.is_some_and(|origin| origin.mtime != origin.ctime))
+        let origin = self.find(&id.origin_path(commit)).await?;
+        let Some(origin) = origin.filter(|origin| origin.mtime != origin.ctime) else { return Ok(false) };
+        Ok(self.find(&id.tree_path(commit)).await?.is_none_or(|list| origin.mtime <= list.mtime))
     }
 
     /// How long a commit stays after a use. A shared directory records none.

@@ -367,6 +367,50 @@ fn a_branch_loads_when_the_hub_has_withdrawn_its_next_commit() {
 }
 
 #[test]
+fn a_commit_may_build_on_a_branch_that_is_just_being_restored() {
+    holds(&[
+        Step(Curator, Light, LabM, Create(None)),
+        Step(Bob, Light, LabM, Commit(Main, vec![(Config, Some(3)), (Weights, Some(1))], Lfs)),
+        Step(Alice, Light, LabM, Squash(Main)),
+        Step(Root, Light, LabM, Remove(Some(Named(Main)))),
+        Step(Bob, Light, LabM, Overlap(118)),
+        Step(Bob, Light, LabM, Restore(Some(1))),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Weights, Some(3))], PullRequest)),
+    ]);
+}
+
+#[test]
+fn a_use_still_counts_after_a_restore_has_changed_permissions() {
+    holds(&[
+        Step(Curator, Light, OrgM, Publish(vec![(Weights, Some(1))])),
+        Step(Curator, Light, OrgM, Allow(Gated(Bob, Alice))),
+        Step(Bob, Light, OrgM, Load(Named(Main), Weights, Job)),
+        Step(
+            Root,
+            Light,
+            OrgM,
+            Commit(Main, vec![(Config, None), (Weights, Some(0)), (Config, Some(2))], Xet),
+        ),
+        Step(Root, Replica, OrgM, Purge(Back(0))),
+        Step(
+            Root,
+            Light,
+            OrgM,
+            Commit(Main, vec![(Config, Some(1)), (Config, Some(1)), (Weights, Some(1))], Xet),
+        ),
+        Step(
+            Root,
+            Light,
+            OrgM,
+            Commit(Main, vec![(Weights, Some(3)), (Weights, Some(1)), (Config, Some(3))], Lfs),
+        ),
+        Step(Bob, Light, OrgM, Load(Back(2), Config, Job)),
+        Step(Root, Replica, OrgM, Restore(None)),
+        Step(Root, Light, OrgM, Prune(1)),
+    ]);
+}
+
+#[test]
 fn the_rest_of_a_failed_import_stops_no_later_one() {
     holds(&[
         Step(Root, Light, OrgM, Publish(vec![(Pickle, Some(1)), (Weights, Some(1))])),
