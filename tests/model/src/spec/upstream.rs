@@ -11,6 +11,8 @@ const MEMORY: Duration = RECHECK.saturating_add(Duration::from_secs(12));
 /// Longer than a job waits.
 const LIMIT_LASTS: Duration = Duration::from_secs(60);
 const DAMAGE_LASTS: Duration = Duration::from_secs(10);
+/// How long a gateway refuses a file that was damaged twice.
+const DAMAGE_PAUSE: Duration = Duration::from_secs(600);
 
 /// What does not depend on the repository.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -19,6 +21,8 @@ pub struct Conditions {
     /// When each limit ends.
     limits: BTreeMap<Spender, Duration>,
     pub damages_until: Option<Duration>,
+    /// How often the Hub was told to damage a transfer.
+    damages: u32,
 }
 
 impl Conditions {
@@ -39,7 +43,10 @@ impl Conditions {
                 self.tokens.extend([(Spender::Site, self.token(Spender::Site).max(*token))])
             }
             Op::Limit(spender) => self.limits.extend([(*spender, now + LIMIT_LASTS)]),
-            Op::Damage => self.damages_until = Some(now + DAMAGE_LASTS),
+            Op::Damage => {
+                self.damages_until = Some(now + DAMAGE_LASTS);
+                self.damages += 1;
+            }
             _ => {}
         }
     }
@@ -147,6 +154,11 @@ impl Upstream {
 
     pub(super) fn may_damage(&self, now: Duration) -> bool {
         self.conditions.damages_until.is_some_and(|until| now < until + MEMORY)
+    }
+
+    /// Whether a gateway may still refuse a file because it was damaged twice.
+    pub(super) fn may_pause(&self, now: Duration) -> bool {
+        self.conditions.damages > 1 && self.may_damage(now.saturating_sub(DAMAGE_PAUSE))
     }
 
     pub(super) fn change(&mut self, Action { who, name, op, title, .. }: &Action, now: Duration) {

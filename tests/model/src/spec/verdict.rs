@@ -38,8 +38,10 @@ impl Model {
             }
             (Outcome::Refused(why), None) => {
                 let is_for_space = ["full", "quota"].iter().any(|word| why.to_lowercase().contains(word));
-                let is_excused =
-                    is_disturbed || verdict.may_fail || is_for_space && self.may_lack_space(action);
+                let is_excused = is_disturbed
+                    || verdict.may_fail
+                    || is_for_space && self.may_lack_space(action)
+                    || why.contains("sends damaged content") && self.upstream.may_pause(self.began);
                 let promise = match action.op {
                     Op::Private(_) | Op::Gate(_) | Op::Reject(_) => Privacy,
                     Op::Restore(_) => Durability,

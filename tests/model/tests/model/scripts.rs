@@ -411,6 +411,22 @@ fn a_use_still_counts_after_a_restore_has_changed_permissions() {
 }
 
 #[test]
+fn a_file_that_was_damaged_twice_comes_after_a_pause() {
+    let mut history = vec![Step(Root, Light, OrgM, Publish(vec![(Weights, Some(1))]))];
+    let load = Step(Carol, Replica, OrgM, Load(Named(Main), Weights, Job));
+    let damage = Step(Root, Light, OrgM, Damage);
+    let wait = |seconds| Step(Root, Light, OrgM, Wait(seconds));
+    history.extend([damage.clone(), load.clone(), Step(Root, Light, OrgM, Remove(None))]);
+    history.extend([damage, load.clone(), wait(40), load.clone()]);
+    history.extend(vec![wait(100); 6]);
+    history.push(load);
+    let log = holds(&history);
+    let loads = Vec::from_iter(log.iter().filter(|line| line.contains("Load(")));
+    let [.., paused, last] = loads.as_slice() else { panic!("{log:#?}") };
+    assert!(paused.contains("sends damaged content") && last.contains(": done"), "{log:#?}");
+}
+
+#[test]
 fn the_rest_of_a_failed_import_stops_no_later_one() {
     holds(&[
         Step(Root, Light, OrgM, Publish(vec![(Pickle, Some(1)), (Weights, Some(1))])),
