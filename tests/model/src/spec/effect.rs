@@ -48,6 +48,12 @@ impl Model {
             next.jobs.remove(&action.who);
         }
         let Outcome::Done(report) = outcome else {
+            // An upload with Xet that does not fit gives up all parts that its user has sent to the repository.
+            if matches!(action.op, Op::Commit(_, _, Via::Xet)) && self.may_lack_space(action) {
+                let sent = next.sending.get_mut(&action.who);
+                let same = sent.filter(|(sent, _)| self.target(sent) == self.target(action));
+                same.into_iter().for_each(|(_, may_end)| *may_end = true);
+            }
             // A private repository is closed before it is filled. If that fails, an empty name may stay closed.
             let mut closed = next.clone();
             closed.repo_mut(action.name).readers = Readers::private(action.who, action.name);
@@ -108,6 +114,17 @@ impl Model {
             }
             Op::CopyFrom(source) => self.repos[self.follow(*source) as usize].touched = Some(self.now),
             Op::Commit(_, _, Via::Sent) => drop(self.sending.remove(who)),
+            // A large file that the user can read in another repository is copied from there.
+            Op::Commit(_, _, Via::Lfs | Via::PullRequest) => {
+                let large = action.files.iter().filter(|(file, _)| file.is_large());
+                let large = large.map(|(file, version)| (*file, *version)).collect();
+                for other in Name::ALL.into_iter().filter(|other| *other != name) {
+                    let source = &mut self.repos[other as usize];
+                    if source.readers.include(*who) && !source.contents().is_disjoint(&large) {
+                        source.touched = Some(self.now);
+                    }
+                }
+            }
             _ => {}
         }
         match op {

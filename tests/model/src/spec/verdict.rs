@@ -55,7 +55,7 @@ impl Model {
     }
 
     /// Closing and removing also work without any space.
-    fn may_lack_space(&self, action: &Action) -> bool {
+    pub(super) fn may_lack_space(&self, action: &Action) -> bool {
         let needs_none = matches!(
             action.op,
             Op::Private(true)

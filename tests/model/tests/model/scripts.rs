@@ -427,6 +427,40 @@ fn a_file_that_was_damaged_twice_comes_after_a_pause() {
 }
 
 #[test]
+fn a_copy_from_another_repository_may_count_as_its_use() {
+    holds(&[
+        Step(Alice, Replica, AliceM, Create(None)),
+        Step(Bob, Replica, LabM, Create(None)),
+        Step(Alice, Replica, AliceM, Commit(Main, vec![(Weights, Some(1)), (Weights, Some(2))], Xet)),
+        Step(Alice, Light, AliceM, Delete),
+        Step(Alice, Light, LabM, Quota(Some(1))),
+        Step(Root, Light, LabM, Commit(Main, vec![(Weights, Some(1)), (Weights, Some(3))], Lfs)),
+        Step(Alice, Light, AliceM, Create(Some(true))),
+        Step(
+            Alice,
+            Replica,
+            AliceM,
+            Commit(Main, vec![(Weights, Some(3)), (Weights, Some(1)), (Weights, Some(3))], Lfs),
+        ),
+        Step(Alice, Replica, LabM, Squash(Main)),
+    ]);
+}
+
+#[test]
+fn an_upload_that_does_not_fit_may_end_another_one_of_its_user() {
+    holds(&[
+        Step(Bob, Light, LabM, Create(Some(true))),
+        Step(Bob, Replica, LabM, Capacity(Some(3))),
+        Step(Alice, Replica, LabM, Send(vec![(Weights, Some(1)), (Weights, Some(1))])),
+        Step(Alice, Light, OrgM, Finish),
+        Step(Root, Light, LabM, Send(vec![(Weights, Some(0)), (Weights, Some(3)), (Config, Some(0))])),
+        Step(Bob, Replica, LabM, Commit(Main, vec![(Weights, Some(2)), (Weights, Some(2))], Lfs)),
+        Step(Root, Replica, LabM, Commit(Main, vec![(Weights, Some(3)), (Weights, Some(2))], Xet)),
+        Step(Curator, Light, OrgM, Finish),
+    ]);
+}
+
+#[test]
 fn the_rest_of_a_failed_import_stops_no_later_one() {
     holds(&[
         Step(Root, Light, OrgM, Publish(vec![(Pickle, Some(1)), (Weights, Some(1))])),
