@@ -118,7 +118,8 @@ pub fn token(bytes: &[u8]) {
     let packed = format!("hfc2.{}", BASE64URL_NOPAD.encode(&[bytes, &checksum[..8]].concat()));
     for text in [std::str::from_utf8(bytes).unwrap_or_default(), &packed] {
         if let Ok(token) = text.parse::<JoinToken>() {
-            assert_eq!(token.to_string(), text.trim());
+            // A token may be wrapped over several lines, and may have a byte order mark.
+            assert_eq!(token.to_string(), text.replace(|c: char| c.is_whitespace() || c == '\u{feff}', ""));
         }
     }
 }
