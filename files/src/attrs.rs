@@ -99,17 +99,17 @@ impl Files {
         let quotas = self.env.within(QUOTAS_TIMEOUT, quotas).await.unwrap_or_default();
         let mut stat =
             StatFs { total: space.total, available: space.free, inodes: totals.inodes, inodes_free: None };
-        // An owner's quota does not limit what others can create here.
-        let trees: Vec<&Quota> = quotas.iter().filter(|q| matches!(q.subject, Subject::Tree(_))).collect();
         if let Some((limit, left)) =
-            trees.iter().filter_map(|q| Some((q.limit.bytes?, q.bytes_left()?))).min_by_key(|(_, left)| *left)
+            Quota::tightest_of_trees(&quotas).and_then(|q| q.limit.bytes.zip(q.bytes_left()))
             && left <= stat.available
         {
             stat.total = limit;
             stat.available = left;
         }
+        // An owner's quota does not limit what others can create here.
+        let trees = quotas.iter().filter(|q| matches!(q.subject, Subject::Tree(_)));
         if let Some((used, left)) =
-            trees.iter().filter_map(|q| Some((q.used.inodes, q.inodes_left()?))).min_by_key(|(_, left)| *left)
+            trees.filter_map(|q| Some((q.used.inodes, q.inodes_left()?))).min_by_key(|(_, left)| *left)
         {
             stat.inodes = used;
             stat.inodes_free = Some(left);

@@ -108,6 +108,14 @@ impl Quota {
         self.limit.bytes.map(|limit| limit.saturating_sub(self.used.bytes))
     }
 
+    /// Among the quotas of directories, the one with the fewest bytes left. An owner's quota does not limit
+    /// what others can write.
+    pub fn tightest_of_trees(quotas: &[Self]) -> Option<&Self> {
+        let limits_tree =
+            |quota: &&Self| matches!(quota.subject, Subject::Tree(_)) && quota.limit.bytes.is_some();
+        quotas.iter().filter(limits_tree).min_by_key(|quota| quota.bytes_left())
+    }
+
     /// Inodes that can still be created; `None` if unlimited.
     pub fn inodes_left(&self) -> Option<u64> {
         self.limit.inodes.map(|limit| limit.saturating_sub(self.used.inodes))

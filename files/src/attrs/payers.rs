@@ -24,8 +24,7 @@ impl Files {
     /// How many more bytes the quotas on a directory and on those above it allow.
     pub async fn left_by_quotas(&self, dir: InodeId) -> Result<u64> {
         let quotas = self.env.view(|view, _| view.quotas_on(dir)).await?;
-        let trees = quotas.iter().filter(|quota| matches!(quota.subject, Subject::Tree(_)));
-        Ok(trees.filter_map(Quota::bytes_left).min().unwrap_or(u64::MAX))
+        Ok(Quota::tightest_of_trees(&quotas).and_then(Quota::bytes_left).unwrap_or(u64::MAX))
     }
 
     /// The quota of a payer that has no space for this, even without its trash. The usage leaves that out.

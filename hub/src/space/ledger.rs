@@ -8,7 +8,7 @@ use crate::cache::cluster::stored::is_in_managed_cache;
 use crate::cache::io::CacheIo;
 use crate::layout::paths::{EVICTION_LOCK, HUB};
 use hfcache_base::limits::{CALL_TIMEOUT, GIB, MIB, ORPHAN_GRACE};
-use hfcache_base::meta::{Op, Subject, Timestamp, XattrMode};
+use hfcache_base::meta::{Op, Quota, Subject, Timestamp, XattrMode};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{Error, Feature, InodeId, Kind, Result};
 use serde::de::DeserializeOwned;
@@ -198,12 +198,8 @@ impl CacheSpace {
         });
         // In one view, so that what a reservation has written is either used or still reserved.
         let measure = |view: &dyn MetaView| {
-            let quota = view
-                .quotas_on(hub)?
-                .into_iter()
-                .filter(|quota| matches!(quota.subject, Subject::Tree(_)))
-                .filter_map(|quota| Some(Capacity { size: quota.limit.bytes?, used: quota.used.bytes }))
-                .min_by_key(|quota| quota.free());
+            let quota = Quota::tightest_of_trees(&view.quotas_on(hub)?)
+                .and_then(|quota| Some(Capacity { size: quota.limit.bytes?, used: quota.used.bytes }));
             let mut records = BTreeMap::new();
             let mut expired = Vec::new();
             for (name, record) in stored.clone() {
