@@ -343,13 +343,15 @@ impl SparseFile {
 
     /// Takes the result of reading a range. If that has failed, the range is missing from now on.
     fn require_all(&self, range: &Range<u64>, read: Result<Bytes>) -> Result<Bytes> {
-        let error = match read {
+        let (error, lost) = match read {
             Ok(bytes) if bytes.len() as u64 == range.end - range.start => return Ok(bytes),
-            Ok(_) => Error::new(Kind::Io, "the local file is too short"),
-            Err(e) => e,
+            // Other blocks are gone, too, and would read as zeros once a later one is written again.
+            Ok(_) => (Error::new(Kind::Io, "the local file is too short"), 0..self.sparse.len()),
+            Err(e) => (e, range.clone()),
         };
         self.sparse.cache_dir.note(&error);
-        self.lose(range, is_overdue(&error));
+        self.sparse.key().filter(|_| !is_overdue(&error)).into_iter().for_each(super::count_damage);
+        self.lose(&lost, is_overdue(&error));
         Err(error)
     }
 

@@ -330,6 +330,21 @@ fn damage_is_found_at_the_first_use_and_by_the_scrub() {
 }
 
 #[test]
+fn a_copy_that_was_cut_short_serves_nothing_that_it_has_lost() {
+    for read in 1..4 {
+        let dir = temp_dir();
+        let (copy_store, _) = open(&dir, 0);
+        assert!(fill(&copy_store, 1, 4 * MIB));
+        let copy = copy_store.local(key(1, 1), 4 * MIB).unwrap();
+        let path = dir.path().join("hot").join(copy.name().unwrap());
+        std::fs::File::options().write(true).open(path).unwrap().set_len(MIB + 1_000).unwrap();
+        copy.read_bytes(&(read * MIB..(read + 1) * MIB)).unwrap_err();
+        let missing: u64 = copy.missing(MIB..4 * MIB).iter().map(|gap| gap.end - gap.start).sum();
+        assert_eq!(missing, 3 * MIB, "after reading block {read}");
+    }
+}
+
+#[test]
 fn a_dataset_that_is_too_large_gets_hits_in_proportion_and_leaves_models_alone() {
     let (copy_store, clock) = on(&SimDisk::default(), options("/hot", 12 * MIB));
     rank(&copy_store, 1, EvictionPriority::Model);
