@@ -20,6 +20,8 @@ pub struct Conditions {
     tokens: BTreeMap<Spender, Token>,
     /// When each limit ends.
     limits: BTreeMap<Spender, Duration>,
+    /// When the limit ends that a token had as it expired.
+    last_limits: BTreeMap<Spender, Duration>,
     pub damages_until: Option<Duration>,
     /// How often the Hub was told to damage a transfer.
     damages: u32,
@@ -35,13 +37,18 @@ impl Conditions {
         self.limits.get(&spender)?.checked_sub(now)
     }
 
+    fn set_token(&mut self, spender: Spender, token: Token) {
+        let before = self.tokens.insert(spender, token);
+        if token == Token::Invalid && before != Some(token) {
+            self.last_limits.extend(self.limits.get(&spender).map(|end| (spender, *end)));
+        }
+    }
+
     pub fn change(&mut self, who: Who, op: &Op, now: Duration) {
         match op {
-            Op::Token(token) => self.tokens.extend([(Spender::User(who), *token)]),
+            Op::Token(token) => self.set_token(Spender::User(who), *token),
             // A better one would be a new one, and need a restart.
-            Op::SiteToken(token) => {
-                self.tokens.extend([(Spender::Site, self.token(Spender::Site).max(*token))])
-            }
+            Op::SiteToken(token) => self.set_token(Spender::Site, self.token(Spender::Site).max(*token)),
             Op::Limit(spender) => self.limits.extend([(*spender, now + LIMIT_LASTS)]),
             Op::Damage => {
                 self.damages_until = Some(now + DAMAGE_LASTS);
@@ -138,13 +145,18 @@ impl Upstream {
         self.conditions.token(Spender::User(who)) == Token::Good && !self.is_limited(Spender::User(who), now)
     }
 
-    /// Whether a public file is within this user's reach. If their token is invalid, the site helps out.
+    /// Whether a public file is within this user's reach. If their token is invalid, the site helps out. But a
+    /// gateway sends nothing with a token during its limit, so it cannot learn that the token has expired.
     pub(super) fn serves(&self, who: Who, now: Duration) -> bool {
-        let valid = |spender: &Spender| self.conditions.token(*spender) != Token::Invalid;
-        !self.is_limited(
-            [Spender::User(who), Spender::Site].into_iter().find(valid).unwrap_or(Spender::Address),
-            now,
-        )
+        for spender in [Spender::User(who), Spender::Site] {
+            if self.conditions.token(spender) != Token::Invalid {
+                return !self.is_limited(spender, now);
+            }
+            if self.conditions.last_limits.get(&spender).is_some_and(|end| now <= *end + MEMORY) {
+                return false;
+            }
+        }
+        !self.is_limited(Spender::Address, now)
     }
 
     /// Whether the site can find out what it may download.

@@ -45,6 +45,16 @@ fn a_narrow_or_invalid_token_of_the_site_stops_nobody() {
 }
 
 #[test]
+fn a_token_that_expires_during_its_limit_is_passed_over_afterwards() {
+    let expires = [hub(SiteToken(Token::Invalid)), Step(Carol, Replica, OrgM, Token(Token::Invalid))];
+    let limited = [publish(0), hub(Limit(Spender::Site)), load(Bob), Step(Root, Replica, OrgM, Remove(None))];
+    loads(
+        &[&limited[..], &expires, &[load(Carol), hub(Wait(60)), load(Carol)]].concat(),
+        &[true, false, true],
+    );
+}
+
+#[test]
 fn an_invalid_token_fails_no_download_of_somebody_else() {
     let expires = Step(Alice, Replica, OrgM, Token(Token::Invalid));
     loads(
