@@ -69,6 +69,8 @@ pub(crate) struct Committed {
     pub(crate) skipped_page_cache: AtomicBool,
     /// Cleared while only backups read it, so that it pushes out no other copy.
     pub(crate) wants_copy: AtomicBool,
+    /// This node had a part of it when a backup opened it.
+    has_parts: bool,
 }
 
 impl Committed {
@@ -82,6 +84,18 @@ impl Committed {
             writing: watch::Sender::new(0),
             skipped_page_cache: AtomicBool::new(false),
             wants_copy: AtomicBool::new(true),
+            has_parts: false,
+        }
+    }
+
+    /// For a reader that adds nothing to the local copies. It still reads the parts that are there, because
+    /// `verify` must see the same bytes as other programs.
+    pub(crate) fn for_backup(env: &Env, attr: Attr, content: Content) -> Self {
+        let key = LocalKey::of(&attr, &content);
+        Self {
+            wants_copy: AtomicBool::new(env.chunks.has_copy(key)),
+            has_parts: env.chunks.has_any_of(key, attr.size),
+            ..Self::new(attr, content)
         }
     }
 
@@ -130,7 +144,7 @@ impl Committed {
 
     /// The local file, if the content needs one and there is space for it.
     pub(crate) fn local(&self, env: &Env) -> Option<&Arc<dyn LocalFile>> {
-        if self.content.extents.is_empty() || !self.wants_copy.load(Ordering::Relaxed) {
+        if self.content.extents.is_empty() || !(self.has_parts || self.wants_copy.load(Ordering::Relaxed)) {
             return None;
         }
         if self.local.get().is_none() {
@@ -145,9 +159,14 @@ impl Committed {
         self.local.get()?.as_ref()
     }
 
-    /// Whether it is certain that there will be no local file.
+    /// The local file, if what is fetched belongs there.
+    fn local_to_fill(&self, env: &Env) -> Option<&Arc<dyn LocalFile>> {
+        self.local(env).filter(|_| self.wants_copy.load(Ordering::Relaxed))
+    }
+
+    /// Whether it is certain that there will be no local file to fill.
     fn has_no_local(&self, env: &Env) -> bool {
-        self.local(env).is_none() && (self.local.get().is_some() || !self.wants_copy.load(Ordering::Relaxed))
+        !self.wants_copy.load(Ordering::Relaxed) || self.local(env).is_none() && self.local.get().is_some()
     }
 
     /// Whether it is large, and nobody is expected to change it.
@@ -277,7 +296,7 @@ impl Committed {
     /// Copies holes and inline bytes of a file with extents to the local file, so that whole ranges can be
     /// read from it.
     fn lay_plain(&self, env: &Env, range: &Range<u64>) {
-        let Some(local) = self.local(env) else { return };
+        let Some(local) = self.local_to_fill(env) else { return };
         for gap in local.missing(range.clone()) {
             let mut at = gap.start;
             let lay = |part: Range<u64>| -> Result<()> {

@@ -15,7 +15,7 @@ use crate::{Caller, Files, FrontCache};
 use hfcache_base::meta::{Attr, FileKind, Lock, LockKind, NewNode, Op, Reply, SetAttr, SetTime};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{Error, InodeId, Kind, Result};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -125,10 +125,11 @@ impl Files {
             Some(committed) if committed.version() == attr.data_version => committed,
             _ => {
                 let (attr, content) = view.content(ino)?;
-                let committed = Committed::new(attr, content);
-                let wants_copy = mode.is_use() || self.env.chunks.has_copy(committed.key());
-                committed.wants_copy.store(wants_copy, Ordering::Relaxed);
-                Arc::new(committed)
+                Arc::new(if mode.is_use() {
+                    Committed::new(attr, content)
+                } else {
+                    Committed::for_backup(&self.env, attr, content)
+                })
             }
         };
         Ok(Found { committed, unlinked, seen: lease.seen })

@@ -511,6 +511,10 @@ impl Chunks for Store {
         self.copy_store.has(key)
     }
 
+    fn has_any_of(&self, key: LocalKey, len: u64) -> bool {
+        self.copy_store.bytes_of(key, len) > 0
+    }
+
     fn not_kept(&self, chunk: ChunkRef, range: &Range<u32>) {
         self.holders.received.not_kept(chunk, range);
     }

@@ -142,6 +142,10 @@ pub trait Chunks: Send + Sync + 'static {
     fn has_copy(&self, _key: LocalKey) -> bool {
         false
     }
+    /// Whether there is a copy of at least a part, without opening or checking it.
+    fn has_any_of(&self, key: LocalKey, _len: u64) -> bool {
+        self.has_copy(key)
+    }
     /// A private local file: a writer's staging file.
     fn stage(&self) -> Result<Arc<dyn LocalFile>>;
     /// A staging file that the last process of this node has left, with the bytes that count.

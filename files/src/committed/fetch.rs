@@ -104,7 +104,7 @@ impl Committed {
     /// Fetches what is missing of a range as soon as there is room, for a reader at `offset`. Returns up to
     /// where that will happen.
     pub(crate) fn prefetch(self: &Arc<Self>, env: &Arc<Env>, ahead: &Ahead, offset: u64) -> u64 {
-        let is_in_memory = self.local(env).is_none() || env.unwritten.has_cells_of(self.attr.ino);
+        let is_in_memory = self.local_to_fill(env).is_none() || env.unwritten.has_cells_of(self.attr.ino);
         let room = is_in_memory
             .then(|| Tuning::get().ahead_in_memory(env.unwritten.readers(), ahead.spread > 0) as u64);
         let spread = ahead.spread_in(self.size(), room);
@@ -200,7 +200,7 @@ impl Committed {
         let env = &env;
         let write = async move {
             // A cell that waited for its turn would take memory, or keep the next one from being fetched.
-            let place = self.local(env).and_then(|_| env.writes.try_acquire().ok());
+            let place = self.local_to_fill(env).and_then(|_| env.writes.try_acquire().ok());
             let written = match place {
                 Some(_place) => self.write_in_turn(env, &cell, fetched, is_ready).await,
                 None => Err(Kind::TimedOut.into()),
@@ -274,7 +274,7 @@ impl Committed {
 
     /// Fails unless the local file has the cell afterwards.
     async fn write(&self, env: &Env, cell: &Cell, fetched: Fetched, direct: bool) -> Result<()> {
-        let local = self.local(env).ok_or(Kind::NoSpace)?;
+        let local = self.local_to_fill(env).ok_or(Kind::NoSpace)?;
         let at = cell.file.start;
         // If the disk is slower than the network, the kernel makes large writes wait. That must not stop the
         // runtime.

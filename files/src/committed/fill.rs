@@ -40,8 +40,9 @@ impl Committed {
             return Ok(());
         }
         let overdue = || Error::new(Kind::TimedOut, "the disk for local copies does not respond");
-        let local =
-            self.local(env).ok_or_else(|| if self.has_no_local(env) { no_space() } else { overdue() })?;
+        let local = self
+            .local_to_fill(env)
+            .ok_or_else(|| if self.has_no_local(env) { no_space() } else { overdue() })?;
         if local.is_unchecked(&range) {
             // Each part in order, so that the kernel reads ahead.
             let parts = Tuning::get().threads as u64;

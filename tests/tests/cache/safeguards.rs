@@ -3,12 +3,13 @@
 //! start.
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Node, sys};
+use hfcache_tests::{Cluster, Node, sys, wait};
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::net::TcpListener;
-use std::os::unix::fs::{FileExt, symlink};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 /// The kernel reads the large ones from their local copies, if it can. The node checks the small one whenever
@@ -80,6 +81,8 @@ fn a_damaged_local_copy_is_repaired_and_nothing_is_removed() {
     FILES[2].1.check(&small).expect("damage to a small copy never shows");
     damage(node, &open, 9 << 20, b"oops");
     let held = File::open(&open).expect("open a file");
+    // If a reader made this copy, the node would read it once more, and might find the damage before `verify`.
+    node.json(&["warm", text(&short.canonicalize().expect("find the blob"))]);
     node.copy_of(&short).0.set_len(1_000).expect("shorten a local copy");
     sys::drop_cached(&File::open(&short).expect("open a file")).expect("drop cached pages");
     // Now the list names other content for a file.
@@ -116,6 +119,46 @@ fn a_damaged_local_copy_is_repaired_and_nothing_is_removed() {
     }]);
     assert_eq!((status, &found["defective"]), (Some(1), &removed));
     assert!(!small.exists() && closed.exists());
+}
+
+#[test]
+fn a_partial_copy_is_checked_without_growing() {
+    const AT: u64 = 20 << 20;
+    let content = Pattern::new(5, 40 << 20);
+    let mut cluster = Cluster::start("verify-part", 2);
+    let written = write_repo(&cluster.path(0, "hub"), "sliced", &[("large.bin", content)]);
+    File::open(&written).and_then(|dir| dir.sync_all()).expect("sync");
+    let large = in_snapshot(&cluster.path(1, "hub/models--acme--sliced"), "large.bin");
+    let read_at = |path: &Path, at: u64| {
+        let mut bytes = [0; 16];
+        File::open(path).ok()?.read_exact_at(&mut bytes, at).ok().map(|()| bytes)
+    };
+    let mut right = [0; 16];
+    content.fill(AT, &mut right);
+    assert_eq!(read_at(&large, AT), Some(right));
+    let copy = wait::until("the slice is in a copy", Duration::from_secs(10), || {
+        let copies = fs::read_dir(cluster.node(1).data().join("hot")).expect("list the local copies");
+        let mut paths = copies.flatten().map(|copy| copy.path());
+        paths.find(|copy| read_at(copy, AT) == Some(right)).ok_or("no copy has it".into())
+    });
+    // The node closes files late. As long as that reader has this one open, all reads add to the copy.
+    cluster.node_mut(1).stop();
+    cluster.node_mut(1).start();
+    let repairs = || {
+        let file =
+            File::options().read(true).custom_flags(libc::O_NOATIME).open(&large).expect("open a file");
+        sys::drop_cached(&file).expect("drop cached pages");
+        let (status, found, output) = verify(cluster.node(1), &[]);
+        assert_eq!((status, &found["defective"]), (Some(0), &json!([])), "{found} {output}");
+        found["repaired"].as_array().map(Vec::len)
+    };
+
+    assert_eq!(repairs(), Some(0));
+    assert_eq!(read_at(&copy, 0), Some([0; 16]), "verify has added to the copy");
+    let file = File::options().write(true).open(&copy).expect("open the copy");
+    file.write_all_at(b"oops", AT).expect("change the copy");
+    assert_eq!(repairs(), Some(1));
+    assert_eq!([&copy, &large].map(|path| read_at(path, AT)), [Some(right); 2]);
 }
 
 #[test]
