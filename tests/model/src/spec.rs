@@ -315,7 +315,8 @@ impl Commit {
     }
 
     fn contents(&self) -> impl Iterator<Item = (File, u8)> {
-        self.present.iter().map(|file| (*file, self.files[file]))
+        // In a wrong order of overlapping calls, two commits can have one name. The comparison rejects that later.
+        self.present.iter().filter_map(|file| Some((*file, *self.files.get(file)?)))
     }
 }
 

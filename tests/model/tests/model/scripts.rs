@@ -461,6 +461,32 @@ fn an_upload_that_does_not_fit_may_end_another_one_of_its_user() {
 }
 
 #[test]
+fn a_copy_that_changes_nothing_may_overlap_a_commit() {
+    holds(&[
+        Step(Root, Replica, OrgM, Publish(vec![(Weights, Some(1)), (Weights, Some(0)), (Secret, Some(1))])),
+        Step(Root, Light, OrgM, Publish(vec![(Weights, None), (Weights, Some(0))])),
+        Step(Curator, Light, OrgM, Import(vec![(Weights, Some(1)), (Odd, Some(1))])),
+        Step(Root, Replica, OrgM, Wait(4)),
+        Step(Curator, Light, OrgM, Capacity(Some(1))),
+        Step(Curator, Light, OrgM, Wait(1)),
+        Step(Root, Light, OrgM, Import(vec![(Secret, Some(0)), (Weights, Some(2))])),
+        Step(Alice, Replica, OrgM, Load(Back(1), Weights, Job)),
+        Step(Root, Light, OrgM, Import(vec![(Weights, Some(3)), (Config, Some(0))])),
+        Step(Curator, Light, OrgM, Load(Named(Main), Weights, View)),
+        Step(Root, Replica, OrgM, Crash(18)),
+        Step(Curator, Light, OrgM, Commit(Main, vec![(Secret, Some(2)), (Weights, Some(0))], Xet)),
+        Step(Curator, Replica, OrgM, Overlap(4)),
+        Step(
+            Curator,
+            Replica,
+            OrgM,
+            Commit(Main, vec![(Weights, None), (Odd, Some(3)), (Config, Some(0))], Lfs),
+        ),
+        Step(Curator, Light, OrgM, CopyFrom(OrgM)),
+    ]);
+}
+
+#[test]
 fn the_rest_of_a_failed_import_stops_no_later_one() {
     holds(&[
         Step(Root, Light, OrgM, Publish(vec![(Pickle, Some(1)), (Weights, Some(1))])),
