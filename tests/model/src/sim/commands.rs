@@ -47,8 +47,9 @@ impl Parts {
                 writer.pin(user, id, Pinned::Commit(commit.context("choose a commit")?)).await?
             }
             Op::Hold(_) => writer.pin(user, id, Pinned::Branch(revision.clone())).await?,
-            // The command makes this link itself.
+            // The command does this check and makes the link itself.
             Op::Alias(other) => {
+                ensure!(other != name, "the name exists already");
                 self.mount.make_link(*who, &format!("hub/{}", other.directory()), &name.directory()).await?
             }
             Op::Unpin => drop(writer.unpin(user, id, None, false).await?),

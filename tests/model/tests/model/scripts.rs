@@ -487,6 +487,19 @@ fn a_copy_that_changes_nothing_may_overlap_a_commit() {
 }
 
 #[test]
+fn an_evicted_repository_becomes_no_alias_of_itself() {
+    holds(&[
+        Step(Alice, Replica, AliceM, Create(None)),
+        Step(Bob, Replica, OrgM, Publish(vec![(Weights, Some(2))])),
+        Step(Alice, Light, AliceM, Commit(Main, vec![(Weights, Some(2)), (Config, Some(0))], Xet)),
+        Step(Root, Light, OrgM, Load(Back(2), Weights, Endpoint)),
+        Step(Alice, Replica, AliceM, Capacity(Some(1))),
+        Step(Root, Replica, AliceM, Crash(46)),
+        Step(Root, Replica, OrgM, Alias(OrgM)),
+    ]);
+}
+
+#[test]
 fn the_rest_of_a_failed_import_stops_no_later_one() {
     holds(&[
         Step(Root, Light, OrgM, Publish(vec![(Pickle, Some(1)), (Weights, Some(1))])),
