@@ -24,7 +24,10 @@ impl CacheSpace {
     /// for all. Otherwise an unchanged `config.json` would keep every old revision of a popular model.
     pub(super) async fn record_commits(&self, repo: &ExistingRepo, files: &BTreeSet<InodeId>) -> Result<()> {
         let commits: Vec<String> = repo.commits().await?.into_iter().collect();
-        if let [only] = commits.as_slice() {
+        // In other repositories, a file may be that of the next commit, which is no use of the only one.
+        if let [only] = commits.as_slice()
+            && repo.origin(only).await?.is_some_and(|origin| origin.is_download())
+        {
             self.queue_use(&repo.id, only);
             return Ok(());
         }

@@ -500,6 +500,25 @@ fn an_evicted_repository_becomes_no_alias_of_itself() {
 }
 
 #[test]
+fn a_push_that_waits_for_its_quota_is_no_use_of_the_only_commit() {
+    holds(&[
+        Step(Alice, Replica, AliceM, Create(Some(true))),
+        Step(Alice, Light, AliceM, Commit(Main, vec![(Weights, Some(0)), (Weights, Some(2))], Lfs)),
+        Step(Alice, Replica, AliceM, Commit(Main, vec![(Weights, None), (Weights, Some(0))], Lfs)),
+        Step(Alice, Replica, AliceM, Commit(Main, vec![(Weights, Some(2))], Xet)),
+        Step(Alice, Light, AliceM, Quota(Some(1))),
+        Step(Alice, Replica, AliceM, Squash(Main)),
+        Step(
+            Alice,
+            Replica,
+            AliceM,
+            Commit(Main, vec![(Weights, Some(3)), (Odd, Some(2)), (Weights, Some(2))], Xet),
+        ),
+        Step(Alice, Light, AliceM, Squash(Main)),
+    ]);
+}
+
+#[test]
 fn the_rest_of_a_failed_import_stops_no_later_one() {
     holds(&[
         Step(Root, Light, OrgM, Publish(vec![(Pickle, Some(1)), (Weights, Some(1))])),
