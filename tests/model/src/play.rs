@@ -257,9 +257,12 @@ impl Player<'_> {
             let done = Outcome::Done(Report { is_incomplete: true, ..Report::default() });
             let finished = after(states, action, &done, true);
             // A move leaves the link from the old name in a second step: see docs/limits.md.
+            // Going back to an old name, it first removes that link.
             let unlinked = match (&action.op, &finished) {
-                (Op::Move(_), Ok(moved)) => {
-                    moved.iter().map(|state| state.without_link(action.name)).collect()
+                (Op::Move(to), Ok(moved)) => {
+                    let goes_back = |state: &&Model| state.repo(*to).moved_to == Some(state.target(action));
+                    let begun = states.iter().filter(goes_back).map(|state| state.without_link(*to));
+                    moved.iter().map(|state| state.without_link(action.name)).chain(begun).collect()
                 }
                 _ => Vec::new(),
             };

@@ -519,6 +519,42 @@ fn a_push_that_waits_for_its_quota_is_no_use_of_the_only_commit() {
 }
 
 #[test]
+fn a_crash_during_a_move_back_may_cost_the_old_name() {
+    holds(&[
+        Step(Curator, Replica, OrgM, Publish(vec![(Weights, Some(1))])),
+        Step(Root, Replica, OrgM, Publish(vec![(Secret, Some(2)), (Weights, Some(3)), (Config, Some(3))])),
+        Step(Root, Light, OrgM, Create(None)),
+        Step(Curator, Replica, OrgM, Evict(Named(Main))),
+        Step(Curator, Replica, OrgM, Import(vec![(Secret, Some(2))])),
+        Step(Curator, Light, OrgM, Move(AliceM)),
+        Step(
+            Root,
+            Replica,
+            OrgM,
+            Commit(Main, vec![(Weights, Some(2)), (Secret, Some(2)), (Secret, Some(1))], Xet),
+        ),
+        Step(
+            Root,
+            Light,
+            OrgM,
+            Commit(Main, vec![(Weights, Some(2)), (Config, Some(3)), (Weights, Some(2))], Xet),
+        ),
+        Step(
+            Root,
+            Replica,
+            OrgM,
+            Commit(Main, vec![(Weights, Some(0)), (Weights, Some(3)), (Weights, Some(1))], Xet),
+        ),
+        Step(Curator, Replica, OrgM, Import(vec![(Config, Some(3)), (Secret, Some(0))])),
+        Step(Alice, Replica, OrgM, Commit(Main, vec![(Secret, Some(0))], PullRequest)),
+        Step(Curator, Replica, OrgM, Commit(Main, vec![(Weights, Some(0))], Lfs)),
+        Step(Curator, Replica, OrgM, Import(vec![(Weights, Some(0)), (Config, Some(0)), (Config, Some(1))])),
+        Step(Curator, Light, OrgM, Crash(30)),
+        Step(Root, Light, OrgM, Move(OrgM)),
+    ]);
+}
+
+#[test]
 fn the_rest_of_a_failed_import_stops_no_later_one() {
     holds(&[
         Step(Root, Light, OrgM, Publish(vec![(Pickle, Some(1)), (Weights, Some(1))])),
