@@ -60,8 +60,9 @@ pub async fn list(mount: &dyn Mounted, name: Name) -> Result<Listing> {
     for (list, _) in mount.entries(&format!("{repo}/trees")).await? {
         let Some(id) = list.strip_suffix(".json") else { continue };
         let tree: Value = serde_json::from_str(&mount.text(&format!("{repo}/trees/{list}")).await?)?;
-        let title = tree["hfcache"]["commit"]["title"].as_str().unwrap_or_default().to_owned();
-        listing.commits.insert(id.to_owned(), Listed { title, ..Listed::default() });
+        let about = |field: &str| tree["hfcache"]["commit"][field].as_str().map(str::to_owned);
+        let (title, parent) = (about("title").unwrap_or_default(), about("parent"));
+        listing.commits.insert(id.to_owned(), Listed { title, parent, ..Listed::default() });
     }
     for (path, found) in below(mount, &format!("{repo}/snapshots")).await? {
         let (id, path) = path.split_once('/').context("a file is beside the snapshots")?;

@@ -25,6 +25,7 @@ pub struct Listing {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listed {
     pub title: String,
+    pub parent: Option<String>,
     pub files: Files,
     /// Names that lead nowhere, or to something that nobody has brought.
     pub broken: BTreeSet<String>,
@@ -91,17 +92,22 @@ impl Model {
         let removed =
             self.trash[name as usize].last().map(|last| last.taken.ids(|_, _| true)).unwrap_or_default();
         let repo = self.repo_mut(name);
-        for unknown in repo.ids(|id, _| id.starts_with(UNKNOWN)) {
+        // Two rewrites of one commit can differ only in their parents, so those get their names first.
+        let mut unknowns = Vec::from_iter(repo.ids(|id, _| id.starts_with(UNKNOWN)));
+        unknowns.sort_by_key(|id| repo.history(id).count());
+        for unknown in unknowns {
             let wanted = &repo.commits[&unknown];
             let same =
                 seen.commits.iter().filter(|(_, new)| new.title == wanted.title && new.files == wanted.files);
             let is_its_name = |id: &String| {
                 repo.branches.iter().any(|(name, own)| *own == unknown && seen.branches.get(name) == Some(id))
             };
-            let best = same
-                .map(|(id, _)| id)
-                .min_by_key(|id| (!is_its_name(id), repo.commits.contains_key(*id), removed.contains(*id)));
-            let Some((id, commit)) = best.and_then(|id| Some((id, repo.commits.remove(&unknown)?))) else {
+            let best = same.min_by_key(|&(id, new)| {
+                let has_other_parent = new.parent != wanted.parent;
+                (!is_its_name(id), has_other_parent, repo.commits.contains_key(id), removed.contains(id))
+            });
+            let Some((id, commit)) = best.and_then(|(id, _)| Some((id, repo.commits.remove(&unknown)?)))
+            else {
                 continue;
             };
             repo.commits.entry(id.clone()).or_insert(commit);

@@ -1,6 +1,7 @@
 //! The managed cache keeps the promises of its model.
 
 mod gateways;
+mod restores;
 mod scripts;
 mod seeds;
 

@@ -1,0 +1,178 @@
+//! Short histories with a restore from the trash that have once violated a promise.
+
+use crate::scripts::holds;
+use hfcache_model::steps::Step;
+use hfcache_model::steps::{
+    Access::*, Door::*, File::*, Name::*, Node::*, Op::*, Ref::*, Rev::*, Via::*, Who::*,
+};
+
+#[test]
+fn a_restore_gives_history_no_new_readers() {
+    holds(&[
+        Step(Alice, Light, AliceM, Create(Some(true))),
+        Step(Alice, Replica, AliceM, Commit(Main, vec![(Secret, Some(2))], Lfs)),
+        Step(Root, Light, AliceM, Prune(1)),
+        Step(Alice, Replica, AliceM, Private(false)),
+        Step(Alice, Light, AliceM, Restore(None)),
+    ]);
+}
+
+#[test]
+fn a_restore_only_undoes_the_last_removal() {
+    holds(&[
+        Step(Curator, Replica, OrgM, Import(vec![(Weights, Some(0))])),
+        Step(Root, Light, OrgM, Remove(None)),
+        Step(Curator, Light, OrgM, Create(None)),
+        Step(Curator, Replica, OrgM, Remove(None)),
+        Step(Root, Light, OrgM, Restore(None)),
+    ]);
+}
+
+#[test]
+fn a_restore_brings_no_commit_without_its_content() {
+    holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Weights, Some(1))], Lfs)),
+        Step(Alice, Replica, LabM, Remove(None)),
+        Step(Alice, Replica, LabM, EmptyTrash),
+        Step(Alice, Replica, LabM, Restore(None)),
+    ]);
+}
+
+#[test]
+fn a_restore_into_a_full_cache_leaves_no_half_commit() {
+    holds(&[
+        Step(Alice, Replica, AliceM, Create(None)),
+        Step(Alice, Replica, AliceM, Commit(Main, vec![(Weights, Some(3)), (Pickle, Some(1))], Lfs)),
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(
+            Alice,
+            Light,
+            LabM,
+            Commit(Main, vec![(Pickle, Some(0)), (Weights, Some(3)), (Escape, Some(0))], Lfs),
+        ),
+        Step(Alice, Light, LabM, Remove(Some(Named(Main)))),
+        Step(Alice, Light, LabM, Capacity(Some(2))),
+        Step(Alice, Replica, LabM, Restore(None)),
+    ]);
+}
+
+#[test]
+fn a_restore_that_does_not_fit_takes_no_space() {
+    let log = holds(&[
+        Step(Alice, Replica, AliceM, Create(None)),
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Alice, Light, LabM, Commit(Main, vec![(Weights, Some(3)), (Pickle, Some(1))], Lfs)),
+        Step(Alice, Light, LabM, Remove(None)),
+        Step(Root, Light, LabM, Capacity(Some(2))),
+        Step(Alice, Replica, LabM, Restore(None)),
+        Step(Alice, Replica, AliceM, Commit(Main, vec![(Weights, Some(0))], Lfs)),
+    ]);
+    assert!(log.last().is_some_and(|commit| commit.contains(": done")), "{log:#?}");
+}
+
+#[test]
+fn a_second_restore_into_a_full_cache_leaves_no_half_commit() {
+    holds(&[
+        Step(Alice, Light, LabM, Create(None)),
+        Step(Bob, Light, LabM, Commit(Main, vec![(Config, Some(1)), (Weights, Some(0))], Lfs)),
+        Step(Alice, Light, LabM, Commit(Main, vec![(Weights, Some(1))], Lfs)),
+        Step(Bob, Light, LabM, Capacity(Some(2))),
+        Step(Alice, Light, LabM, Remove(None)),
+        Step(Alice, Replica, LabM, Restore(None)),
+        Step(Alice, Light, LabM, Create(None)),
+        Step(Curator, Light, LabM, Capacity(Some(1))),
+        Step(Alice, Light, LabM, Remove(None)),
+        Step(Alice, Replica, LabM, Restore(None)),
+    ]);
+}
+
+#[test]
+fn a_commit_may_build_on_a_branch_that_is_just_being_restored() {
+    holds(&[
+        Step(Curator, Light, LabM, Create(None)),
+        Step(Bob, Light, LabM, Commit(Main, vec![(Config, Some(3)), (Weights, Some(1))], Lfs)),
+        Step(Alice, Light, LabM, Squash(Main)),
+        Step(Root, Light, LabM, Remove(Some(Named(Main)))),
+        Step(Bob, Light, LabM, Overlap(118)),
+        Step(Bob, Light, LabM, Restore(Some(1))),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Weights, Some(3))], PullRequest)),
+    ]);
+}
+
+#[test]
+fn a_use_still_counts_after_a_restore_has_changed_permissions() {
+    holds(&[
+        Step(Curator, Light, OrgM, Publish(vec![(Weights, Some(1))])),
+        Step(Curator, Light, OrgM, Allow(Gated(Bob, Alice))),
+        Step(Bob, Light, OrgM, Load(Named(Main), Weights, Job)),
+        Step(
+            Root,
+            Light,
+            OrgM,
+            Commit(Main, vec![(Config, None), (Weights, Some(0)), (Config, Some(2))], Xet),
+        ),
+        Step(Root, Replica, OrgM, Purge(Back(0))),
+        Step(
+            Root,
+            Light,
+            OrgM,
+            Commit(Main, vec![(Config, Some(1)), (Config, Some(1)), (Weights, Some(1))], Xet),
+        ),
+        Step(
+            Root,
+            Light,
+            OrgM,
+            Commit(Main, vec![(Weights, Some(3)), (Weights, Some(1)), (Config, Some(3))], Lfs),
+        ),
+        Step(Bob, Light, OrgM, Load(Back(2), Config, Job)),
+        Step(Root, Replica, OrgM, Restore(None)),
+        Step(Root, Light, OrgM, Prune(1)),
+    ]);
+}
+
+#[test]
+fn private_commits_do_not_come_back_into_a_name_that_was_opened() {
+    holds(&[
+        Step(Alice, Replica, AliceM, Create(Some(true))),
+        Step(Alice, Replica, AliceM, Remove(None)),
+        Step(Alice, Replica, AliceM, Private(false)),
+        Step(Alice, Light, AliceM, Restore(None)),
+    ]);
+}
+
+#[test]
+fn two_rewrites_of_one_commit_keep_their_own_parents() {
+    holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Alice, Light, LabM, Send(vec![(Secret, Some(0)), (Weights, Some(3)), (Secret, Some(3))])),
+        Step(Curator, Light, LabM, Commit(Main, vec![(Secret, Some(2)), (Weights, Some(3))], Lfs)),
+        Step(Bob, Replica, LabM, Send(vec![(Config, Some(0)), (Weights, Some(0))])),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Config, Some(1)), (Weights, Some(1))], Xet)),
+        Step(Alice, Replica, LabM, Private(true)),
+        Step(Root, Light, LabM, Finish),
+        Step(Bob, Light, LabM, Purge(Back(0))),
+        Step(Bob, Light, LabM, Commit(Main, vec![(Config, Some(2))], Xet)),
+        Step(
+            Bob,
+            Light,
+            LabM,
+            Commit(Main, vec![(Config, Some(2)), (Weights, Some(2)), (Config, None)], Xet),
+        ),
+        Step(Bob, Light, LabM, Restore(None)),
+        Step(
+            Bob,
+            Replica,
+            LabM,
+            Commit(Main, vec![(Weights, Some(3)), (Config, Some(2)), (Weights, Some(1))], Lfs),
+        ),
+        Step(Root, Light, LabM, Purge(Named(Main))),
+        Step(
+            Alice,
+            Replica,
+            LabM,
+            Commit(Main, vec![(Weights, Some(0)), (Config, Some(3)), (Weights, Some(3))], Lfs),
+        ),
+        Step(Alice, Replica, LabM, Purge(Named(Main))),
+    ]);
+}
