@@ -284,7 +284,7 @@ run() {
     model)
       need_basics
       cargo build --profile sim --locked -p hfcache-model
-      limited cargo run --profile sim --locked -p hfcache-model -- --seconds 1500 --at-least 100000
+      limited cargo run --profile sim --locked -p hfcache-model -- --seconds 1500 --at-least 100000 --keep-going
       ;;
     model-real)
       build_tests
