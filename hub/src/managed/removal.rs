@@ -6,6 +6,7 @@ use crate::cache::cluster::removal::{RemovalClaim, RemovalRequest};
 use crate::cache::history::{PruneRule, Pruned};
 use crate::gateway::GatewayClient;
 use crate::layout::managed::Evictable;
+use crate::layout::paths::ORIGINS;
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::RepoId;
 use crate::rules::keep::{KeepReason, KeepRules, Replacement};
@@ -95,7 +96,11 @@ impl ManagedWriter {
             }
             let is_replaceable =
                 |commit| request.replacements.get(commit) == Some(&Replacement::Downloadable);
-            let skips_trash = claim.commits.iter().all(is_replaceable) || RepoBug::SkippedTrash.is_planted();
+            // An interrupted removal can leave only the origins, whose notes a restore needs.
+            let has_only_origins =
+                claim.commits.is_empty() && self.store.find(&id.path(ORIGINS)).await?.is_some();
+            let skips_trash = !has_only_origins && claim.commits.iter().all(is_replaceable)
+                || RepoBug::SkippedTrash.is_planted();
             self.carry_out(id, claim, skips_trash).await?;
             if !pins.owners().is_empty() {
                 self.store.charge_pins(id, &self.accounts).await?;
