@@ -12,7 +12,6 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
 
 const CHECKS: &[Check] = &[
     ("append_from_two_nodes", append_from_two_nodes),
@@ -20,7 +19,6 @@ const CHECKS: &[Check] = &[
     ("append_after_truncate", append_after_truncate),
     ("append_beside_other_writes", append_beside_other_writes),
     ("append_by_fcntl", append_by_fcntl),
-    ("append_alone_is_quick", append_alone_is_quick),
     ("holes_are_found", holes::holes_are_found),
     ("gnu_cp_keeps_holes", holes::gnu_cp_keeps_holes),
     ("room_and_holes", holes::room_and_holes),
@@ -246,23 +244,6 @@ fn append_by_fcntl(two: &Two) {
     file.write_all(b"EF").expect("write in the middle");
     drop(file);
     assert_eq!(read(&b), b"AB23EF6789CD");
-}
-
-/// With a single writer, appending a line to a log needs no round trip.
-fn append_alone_is_quick(two: &Two) {
-    const LINES: u32 = 20_000;
-    let (a, b) = two.both("log");
-    let mut file = appender(&a);
-    let start = Instant::now();
-    for i in 0..LINES {
-        writeln!(file, "2026-01-01 00:00:00 step {i:08} loss 0.123456 lr 0.000100 tokens 123456789")
-            .expect("append");
-    }
-    let took = start.elapsed();
-    println!("appended {LINES} lines in {took:?}: {:.0} lines/s", f64::from(LINES) / took.as_secs_f64());
-    assert!(took < Duration::from_secs(60), "{took:?} for {LINES} lines");
-    drop(file);
-    assert_eq!(read(&b).iter().filter(|b| **b == b'\n').count(), LINES as usize);
 }
 
 fn copy_all(from: &File, at: i64, to: &File, to_at: i64, len: usize) -> usize {

@@ -4,7 +4,8 @@
 
 use hfcache_tests::conformance::setting;
 use hfcache_tests::{Cluster, measure, sys};
-use std::fs;
+use std::fs::{self, File};
+use std::io::Write;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -134,5 +135,20 @@ fn small_files_cost_few_log_entries() {
     bench.step("download a snapshot", 0.5, || download(&mount.join("models--a--b"), files));
     bench.step("rm -rf", 1.0, || run("rm", &["-rf", text(&copy)]));
     assert!(bench.too_many.is_empty(), "{}", bench.too_many.join("\n"));
+    bench.cluster.stop_all();
+}
+
+#[test]
+fn appending_a_line_costs_no_log_entry() {
+    const LINES: u64 = 20_000;
+    let mut bench = Bench { cluster: Cluster::start("log-lines", 3), files: 1, too_many: Vec::new() };
+    let [written, seen] = [0, 1].map(|node| bench.cluster.path(node, "log"));
+    let lines = Vec::from_iter((0..LINES).map(|step| format!("step {step:08} loss 0.123456 lr 0.000100\n")));
+    bench.step("append 20,000 lines", 100.0, || {
+        let mut log = File::options().append(true).create(true).open(written).expect("open");
+        lines.iter().for_each(|line| log.write_all(line.as_bytes()).expect("append"));
+    });
+    assert!(bench.too_many.is_empty(), "{}", bench.too_many.join("\n"));
+    assert!(fs::read_to_string(seen).expect("read") == lines.concat(), "another node reads other lines");
     bench.cluster.stop_all();
 }
