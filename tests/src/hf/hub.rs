@@ -49,7 +49,8 @@ impl Hub {
             repos: repos.to_owned(),
             namespace: namespace.map(str::to_owned),
         };
-        hub.address = wait::until("the Hub is ready", Duration::from_secs(60), || {
+        // It first hashes all files, which can take half a minute for each GiB.
+        hub.address = wait::until("the Hub is ready", Duration::from_secs(300), || {
             let text = std::fs::read_to_string(&ready).map_err(|e| e.to_string())?;
             text.strip_suffix('\n').map(str::to_owned).ok_or_else(|| "half written".into())
         });
