@@ -136,9 +136,10 @@ fn a_busy_node_gets_an_existing_directory_unless_others_use_it() {
         names.for_each(|n| fs::remove_file(name(n)).expect("unlink"));
         applied(cluster) - before
     };
-    assert!(entries_for(&cluster, 0..10) >= 10, "it is everybody's now");
+    // An eighth change could make the node ask for it already.
+    assert!(entries_for(&cluster, 0..7) >= 7, "it is everybody's now");
     thread::sleep(Duration::from_secs(2));
-    assert!(entries_for(&cluster, 10..20) >= 8, "it is asked for when much is changed");
+    assert!(entries_for(&cluster, 7..20) >= 8, "it is asked for when much is changed");
     thread::sleep(Duration::from_secs(3));
     let entries = entries_for(&cluster, 20..120);
     assert!(entries < 50, "100 changes took {entries} log entries");
