@@ -14,7 +14,7 @@ use hfcache_sim::power::Power;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 const TIMEOUT: Duration = Duration::from_secs(25);
 const USER: u32 = 1_000;
@@ -133,6 +133,23 @@ async fn it_gets_an_existing_directory_in_which_it_changes_much() {
     sleep(Duration::from_secs(1)).await;
     assert_eq!(s.add_files(8..20).await, 12);
     assert_eq!(count(s.replica(), s.dir).await, 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn it_waits_twice_as_long_for_a_directory_each_time_another_node_needs_it() {
+    let s = Setup::new().await;
+    let mut files = 0;
+    for seconds in [1, 2, 4] {
+        let needed = Instant::now();
+        assert_eq!(count(s.replica(), s.dir).await, files);
+        let mut decided = 0;
+        while decided == 0 && needed.elapsed().as_secs() <= seconds {
+            sleep(Duration::from_millis(50)).await;
+            decided = s.add_files(files..files + 1).await;
+            files += 1;
+        }
+        assert_eq!((decided, needed.elapsed().as_secs()), (1, seconds));
+    }
 }
 
 #[tokio::test(start_paused = true)]
