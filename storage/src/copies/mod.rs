@@ -295,10 +295,12 @@ impl CopyStore {
         let file = match self.open_large(key)?.filter(|file| file.sparse.len() == len) {
             Some(file) => file,
             None => {
-                let cache_dir = self.cache_dir_for(len)?;
-                if cache_dir.available() < BLOCK {
-                    self.make_space(cache_dir, BLOCK, SpaceUse::Copy(priority))?;
-                }
+                let cache_dir = self.cache_dir_for(len, |cache_dir| {
+                    if cache_dir.available() < BLOCK {
+                        self.make_space(cache_dir, BLOCK, SpaceUse::Copy(priority))?;
+                    }
+                    Ok(())
+                })?;
                 self.keep(key, self.create(cache_dir, len)?, false)
             }
         };
@@ -353,13 +355,14 @@ impl CopyStore {
 
     fn pack(&self, key: LocalKey, bytes: &[u8]) -> Result<()> {
         let eviction_info = self.eviction_info(key.ino);
-        let place = |current: Option<&Arc<CacheDir>>| {
-            let current = current.filter(|cache_dir| {
-                cache_dir.broken().is_none() && cache_dir.available() >= bytes.len() as u64
-            });
-            let cache_dir = current.map_or_else(|| self.cache_dir_for(bytes.len() as u64), Ok)?;
-            self.charge(cache_dir, bytes.len() as u64, SpaceUse::Copy(eviction_info.priority))
-                .map(|()| cache_dir.clone())
+        let len = bytes.len() as u64;
+        let charge =
+            |cache_dir: &Arc<CacheDir>| self.charge(cache_dir, len, SpaceUse::Copy(eviction_info.priority));
+        let place = |current: Option<&Arc<CacheDir>>| match current
+            .filter(|cache_dir| cache_dir.broken().is_none() && cache_dir.available() >= len)
+        {
+            Some(cache_dir) => charge(cache_dir).map(|()| cache_dir.clone()),
+            None => self.cache_dir_for(len, charge).cloned(),
         };
         self.packs
             .add((key, eviction_info), bytes, self.clock.now(), place, || self.next.fetch_add(1, Relaxed))

@@ -15,20 +15,30 @@ const EVICTION_BACKOFF: Duration = Duration::from_secs(1);
 
 impl CopyStore {
     /// The cache directory for a new copy of this size. Those with room take turns, so that the files of a model
-    /// can be read from all disks at once. If none has room, all take turns.
-    pub(super) fn cache_dir_for(&self, len: u64) -> Result<&Arc<CacheDir>> {
+    /// can be read from all disks at once. If none has room, all take turns, except those in which `make_space`
+    /// fails.
+    pub(super) fn cache_dir_for(
+        &self,
+        len: u64,
+        make_space: impl Fn(&Arc<CacheDir>) -> Result<()>,
+    ) -> Result<&Arc<CacheDir>> {
         let all = || self.cache_dirs.iter().filter(|cache_dir| cache_dir.dir.size > 0);
-        let best = all().filter(|cache_dir| cache_dir.broken().is_none()).min_by_key(|cache_dir| {
+        let mut working: Vec<_> = all().filter(|cache_dir| cache_dir.broken().is_none()).collect();
+        // Other threads change these values, so each is read only once.
+        working.sort_by_cached_key(|cache_dir| {
             (cache_dir.available() < len, cache_dir.dir.size < len, cache_dir.turn.load(Relaxed))
         });
-        let Some(best) = best else {
-            let overdue = all().filter_map(|cache_dir| cache_dir.require_working().err()).find(is_overdue);
-            return Err(
-                overdue.unwrap_or_else(|| Error::new(Kind::NoSpace, "this node keeps no local copies"))
-            );
-        };
-        best.turn.store(self.turns.fetch_add(1, Relaxed) + 1, Relaxed);
-        Ok(best)
+        let mut refusal = None;
+        for cache_dir in working {
+            cache_dir.turn.store(self.turns.fetch_add(1, Relaxed) + 1, Relaxed);
+            match make_space(cache_dir) {
+                Ok(()) => return Ok(cache_dir),
+                Err(e) => refusal = refusal.or(Some(e)),
+            }
+        }
+        let overdue = || all().filter_map(|cache_dir| cache_dir.require_working().err()).find(is_overdue);
+        let no_copies = || Error::new(Kind::NoSpace, "this node keeps no local copies");
+        Err(refusal.or_else(overdue).unwrap_or_else(no_copies))
     }
 
     /// Makes space for bytes that are about to be written.

@@ -439,6 +439,19 @@ fn the_files_of_a_model_take_turns_among_disks_and_a_late_disk_brings_its_copies
 }
 
 #[test]
+fn a_disk_that_can_evict_nothing_passes_its_turn_on() {
+    let others = ["/a", "/b"].map(|path| CopyDir { path: path.into(), size: 4 * MIB, keep_free: 0 }).into();
+    let (copy_store, clock) = on(&SimDisk::default(), CopyStoreOptions { others, ..options("/hot", 0) });
+    rank(&copy_store, 2, EvictionPriority::Pinned);
+    assert!(fill(&copy_store, 1, 4 * MIB) && fill(&copy_store, 2, 4 * MIB));
+    for (ino, len) in (3..).zip([4 * MIB, 4 * MIB, SMALL, 4 * MIB, SMALL]) {
+        clock.skip(Duration::from_hours(1));
+        assert!(fill(&copy_store, ino, len) && copy_store.has(key(ino, 1)), "file {ino} has no copy");
+    }
+    assert!(copy_store.has(key(1, 1)));
+}
+
+#[test]
 fn space_is_allocated_ahead_of_a_reader_and_freed_when_it_stops() {
     let dir = temp_dir();
     let disk: Arc<dyn Disk> = Arc::new(hfcache_storage::RealDisk);

@@ -152,11 +152,7 @@ fn administrators_choose_the_disks_and_a_dead_one_only_costs_speed() {
             fs::read_dir(dir).expect("list the copies").flatten().filter_map(|file| file.metadata().ok());
         files.map(|file| std::os::unix::fs::MetadataExt::blocks(&file) * 512).sum::<u64>()
     };
-    // Once no disk has room for a whole file, they take turns, so the rest of one may stay free for a pass.
-    eventually("the copies fill both disks", SOON, || {
-        job();
-        node.metric("hfcache_hot_bytes") as u64 >= 56 * MIB
-    });
+    job();
     let again = job();
     assert!(again <= 40 * MIB, "60 of 96 MiB fit, but it fetched {again} bytes");
     for disk in &disks {
