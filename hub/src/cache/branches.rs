@@ -8,7 +8,7 @@ use crate::layout::paths::{RepoLock, TREE_MAX, UPSTREAM};
 use crate::layout::repo_id::{RepoKind, is_commit, split_path};
 use crate::layout::tree::{RepoFile, directories_above};
 use hfcache_base::Result;
-use hfcache_base::meta::Timestamp;
+use hfcache_base::meta::{FileKind, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -28,6 +28,14 @@ impl Repo {
     /// Makes a branch or tag refer to a commit, whatever it referred to before.
     pub(crate) async fn set_ref(&self, name: &str, commit: &str) -> Result<()> {
         require_path(name)?;
+        // A longer name, such as `dev/v1` for `dev`, can leave empty directories when it fails or goes.
+        for path in [self.id.ref_path(name), self.id.upstream_path(name), self.id.behind_path(name)] {
+            if self.io.stat(&path).await?.is_some_and(|stat| stat.kind == FileKind::Directory)
+                && self.io.names_below(&path).await?.is_empty()
+            {
+                self.io.remove_all(&path).await?;
+            }
+        }
         self.io.put(&self.id.ref_path(name), commit.as_bytes()).await
     }
 

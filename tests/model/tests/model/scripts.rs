@@ -29,6 +29,23 @@ fn eviction_spares_a_file_that_no_gateway_may_download() {
 }
 
 #[test]
+fn a_tag_that_did_not_fit_leaves_the_start_of_its_name_free() {
+    let log = holds(&[
+        Step(Bob, Replica, LabM, Create(Some(true))),
+        Step(Bob, Replica, LabM, Commit(Main, vec![(Weights, Some(0)), (Config, None)], Lfs)),
+        Step(Bob, Replica, LabM, Tag(Digit, Back(0))),
+        Step(Alice, Replica, LabM, Commit(Digit, vec![(Config, Some(1)), (Weights, Some(1))], Lfs)),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Weights, Some(2))], Xet)),
+        Step(Bob, Replica, LabM, Commit(Digit, vec![(Config, Some(1)), (Weights, Some(3))], Xet)),
+        Step(Alice, Replica, LabM, Capacity(Some(3))),
+        Step(Alice, Light, LabM, Tag(Nested, Back(2))),
+        Step(Alice, Light, LabM, Capacity(Some(4))),
+        Step(Bob, Replica, LabM, Tag(Dev, Named(Digit))),
+    ]);
+    assert!(log.iter().any(|line| line.contains("Tag(Nested") && line.contains("507")), "{log:#?}");
+}
+
+#[test]
 fn a_squash_fails_if_a_commit_must_stay() {
     holds(&[
         Step(Alice, Replica, LabM, Create(None)),
