@@ -172,18 +172,29 @@ async fn find_removal(
     wanted: Option<&str>,
 ) -> Result<Option<Removal>> {
     let mut commits: BTreeMap<String, TrashedCommit> = BTreeMap::new();
+    // Commits whose last removal has ended with a note.
+    let mut noted = BTreeSet::new();
     for entry in entries {
         let (dir, name) = split_last(&entry.path);
         let Some(commit) = commit_of_entry(name).filter(|_| [SNAPSHOTS, TREES, ORIGINS].contains(&dir))
         else {
             continue;
         };
+        let note = if dir == ORIGINS { store.attribute(entry.id.ino, NOTE).await? } else { None };
+        if note.is_some() {
+            noted.insert(commit);
+        } else if dir == SNAPSHOTS {
+            noted.remove(commit);
+        } else if noted.contains(commit) {
+            // The commit was added again, and this record of it was only replaced.
+            continue;
+        }
         let new = TrashedCommit { ended: entry.id.at, origin: None, note: None };
         let trashed = commits.entry(commit.to_owned()).or_insert(new);
         trashed.ended = entry.id.at;
         if dir == ORIGINS {
             trashed.origin = Some(entry.clone());
-            trashed.note = store.attribute(entry.id.ino, NOTE).await?;
+            trashed.note = note;
         }
     }
     // The records of a commit also go to the trash when they are replaced.

@@ -29,6 +29,25 @@ fn a_restore_only_undoes_the_last_removal() {
 }
 
 #[test]
+fn a_commit_that_is_imported_again_does_not_hide_its_removal() {
+    holds(&[
+        Step(Root, Light, OrgN, Publish(vec![(Pickle, Some(0)), (Pickle, Some(1))])),
+        Step(Root, Light, OrgN, Import(vec![(Config, Some(1)), (Config, Some(1)), (Pickle, Some(1))])),
+        Step(Root, Light, OrgN, Commit(Main, vec![(Pickle, Some(3)), (Config, Some(1))], Lfs)),
+        Step(Curator, Light, OrgN, Remove(None)),
+        Step(
+            Curator,
+            Replica,
+            OrgN,
+            Import(vec![(Weights, Some(2)), (Weights, Some(3)), (Weights, Some(0))]),
+        ),
+        Step(Curator, Light, OrgN, Remove(None)),
+        Step(Root, Light, OrgN, Import(vec![(Config, Some(0)), (Weights, None)])),
+        Step(Root, Replica, OrgN, Restore(None)),
+    ]);
+}
+
+#[test]
 fn a_restore_brings_no_commit_without_its_content() {
     holds(&[
         Step(Alice, Replica, LabM, Create(None)),
