@@ -69,6 +69,10 @@ impl Model {
         })?;
         self.repo_mut(name).moved_to = seen.moved_to;
         self.learn_ids(name, seen);
+        // A pin ends with its owner's access, and the same step may then evict its commit. Readers are checked below.
+        if let Some(readers) = &seen.readers {
+            self.repo_mut(name).pins.retain(|(owner, _)| readers.contains(owner));
+        }
         self.compare_commits(name, seen)?;
         self.compare_refs(name, seen)?;
         self.compare_readers(name, seen)?;

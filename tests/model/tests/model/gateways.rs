@@ -117,3 +117,20 @@ fn a_job_outlives_either_gateway() {
         loads(&[publish(0), hub(Break), hub(Kill(gateway, delay)), load(Alice)], &[true]);
     }
 }
+
+#[test]
+fn one_load_can_close_a_download_and_evict_what_an_outsider_had_pinned() {
+    holds(&[
+        Step(Root, Replica, OrgM, Publish(vec![(Weights, Some(3))])),
+        Step(Root, Replica, OrgM, Publish(vec![(Weights, None), (Pickle, Some(2)), (Weights, Some(0))])),
+        Step(Root, Replica, OrgM, Publish(vec![(Weights, Some(1))])),
+        Step(Curator, Light, OrgM, Capacity(Some(1))),
+        Step(Bob, Replica, OrgM, Load(Named(Main), Weights, Range)),
+        Step(Root, Light, OrgM, Load(Back(2), Config, Job)),
+        Step(Curator, Replica, OrgM, Pin(Some(Back(1)))),
+        Step(Curator, Light, OrgM, Wait(1)),
+        Step(Curator, Replica, OrgM, Allow(Gated(Bob, Bob))),
+        Step(Alice, Replica, OrgM, Wait(1)),
+        Step(Bob, Replica, OrgM, Load(Back(0), Weights, Job)),
+    ]);
+}
