@@ -121,9 +121,9 @@ fn a_job_outlives_either_gateway() {
 #[test]
 fn one_load_can_close_a_download_and_evict_what_an_outsider_had_pinned() {
     holds(&[
-        Step(Root, Replica, OrgM, Publish(vec![(Weights, Some(3))])),
-        Step(Root, Replica, OrgM, Publish(vec![(Weights, None), (Pickle, Some(2)), (Weights, Some(0))])),
-        Step(Root, Replica, OrgM, Publish(vec![(Weights, Some(1))])),
+        hub(Publish(vec![(Weights, Some(3))])),
+        hub(Publish(vec![(Weights, None), (Pickle, Some(2)), (Weights, Some(0))])),
+        hub(Publish(vec![(Weights, Some(1))])),
         Step(Curator, Light, OrgM, Capacity(Some(1))),
         Step(Bob, Replica, OrgM, Load(Named(Main), Weights, Range)),
         Step(Root, Light, OrgM, Load(Back(2), Config, Job)),
