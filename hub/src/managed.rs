@@ -7,6 +7,7 @@ mod imported;
 pub(crate) mod removal;
 pub(crate) mod restore;
 pub(crate) mod rights;
+mod trashed;
 pub(crate) mod undo;
 mod volumes;
 

@@ -1,29 +1,23 @@
-//! Undoes a removal. The trash has single files of all earlier states of a repository, so this finds those
-//! that went together. A commit comes back whole or not at all, and never to more readers than it had.
+//! Undoes a removal. A commit comes back whole or not at all, and never to more readers than it had.
 
 use super::ManagedWriter;
 use super::restore::RestoreCheck;
+use super::trashed::{Removal, commit_of, find_removal, former_readers, is_in, is_private_download};
 use crate::cache::cluster::entries::if_found;
-use crate::cache::cluster::removal::{LAST_REMOVAL, NOTE, RemovalNote};
+use crate::cache::cluster::removal::{LAST_REMOVAL, NOTE};
 use crate::cache::cluster::store::{CONCURRENCY, Store};
 use crate::cache::cluster::trash::TrashEntry;
 use crate::cache::io::CacheIo;
-use crate::layout::origin::Origin;
-use crate::layout::paths::{
-    ABSENT, BLOBS, FOLDERS, ORIGINS, PINS, RECORD_MAX, REFS, SNAPSHOTS, TREES, commit_of_folder, split_last,
-};
+use crate::layout::paths::{BLOBS, FOLDERS, ORIGINS, RECORD_MAX, REFS, SNAPSHOTS, TREES, split_last};
 use crate::layout::repo_id::RepoId;
-use crate::rules::names::{are_nested, commit_of_entry, parse_ref};
+use crate::rules::names::{are_nested, parse_ref};
 use crate::rules::readers::Readers;
 use futures::future::try_join_all;
 use hfcache_base::access::User;
 use hfcache_base::meta::{FileKind, Timestamp};
 use hfcache_base::{Error, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 
-/// Removals by hand or by an earlier release have no notes. A longer pause, in nanoseconds, ends one.
-const PAUSE_MAX: i64 = 2_000_000_000;
 const NO_SPACE: &str = "the cache has no space for it; make room, and repeat the command";
 
 /// What has come back, or would.
@@ -35,35 +29,6 @@ pub struct RestoredRepo {
     pub bytes: u64,
     /// What could not come back, by its path in the directory of the repository, and why.
     pub failed: Vec<(String, String)>,
-}
-
-/// A commit that the trash has.
-struct TrashedCommit {
-    /// When the last of its records went.
-    ended: Timestamp,
-    origin: Option<TrashEntry>,
-    note: Option<RemovalNote>,
-}
-
-struct Removal {
-    times: RangeInclusive<Timestamp>,
-    commits: BTreeMap<String, TrashedCommit>,
-}
-
-/// The commit to which alone a path in a repository belongs.
-fn commit_of(path: &str) -> Option<&str> {
-    let mut names = path.split('/');
-    let (dir, name) = names.next().zip(names.next())?;
-    match dir {
-        SNAPSHOTS | TREES | ORIGINS | ABSENT => commit_of_entry(name),
-        FOLDERS => commit_of_entry(commit_of_folder(name.trim_start_matches('.').split('.').next()?)),
-        PINS => commit_of_entry(name.split('@').next()?),
-        _ => None,
-    }
-}
-
-fn is_in(path: &str, dir: &str) -> bool {
-    path.split_once('/').is_some_and(|(first, _)| first == dir)
 }
 
 /// Whether a path is neither a blob nor in a folder. A blob only comes back for a commit that needs it. A
@@ -150,95 +115,6 @@ impl ManagedWriter {
             store.files.fsync_names(dir.ino).await?;
         }
         Ok(Some(undo.done))
-    }
-}
-
-async fn is_private_download(store: &Store, removal: &Removal) -> Result<bool> {
-    for commit in removal.commits.values() {
-        let Some(origin) = &commit.origin else { return Ok(false) };
-        let json = store.open(&origin.attr).await?.read_all(RECORD_MAX).await?;
-        if !Origin::parse(&json).is_some_and(|origin| origin.is_private_download()) {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-/// The last removal, or the part of one that has taken this commit.
-async fn find_removal(
-    store: &Store,
-    id: &RepoId,
-    entries: &[TrashEntry],
-    wanted: Option<&str>,
-) -> Result<Option<Removal>> {
-    let mut commits: BTreeMap<String, TrashedCommit> = BTreeMap::new();
-    // Commits whose last removal has ended with a note.
-    let mut noted = BTreeSet::new();
-    for entry in entries {
-        let (dir, name) = split_last(&entry.path);
-        let Some(commit) = commit_of_entry(name).filter(|_| [SNAPSHOTS, TREES, ORIGINS].contains(&dir))
-        else {
-            continue;
-        };
-        let note = if dir == ORIGINS { store.attribute(entry.id.ino, NOTE).await? } else { None };
-        if note.is_some() {
-            noted.insert(commit);
-        } else if dir == SNAPSHOTS {
-            noted.remove(commit);
-        } else if noted.contains(commit) {
-            // The commit was added again, and this record of it was only replaced.
-            continue;
-        }
-        let new = TrashedCommit { ended: entry.id.at, origin: None, note: None };
-        let trashed = commits.entry(commit.to_owned()).or_insert(new);
-        trashed.ended = entry.id.at;
-        if dir == ORIGINS {
-            trashed.origin = Some(entry.clone());
-            trashed.note = note;
-        }
-    }
-    // The records of a commit also go to the trash when they are replaced.
-    let snapshots = entries.iter().filter(|entry| is_in(&entry.path, SNAPSHOTS));
-    let removed = BTreeSet::from_iter(snapshots.filter_map(|entry| commit_of(&entry.path)));
-    commits.retain(|commit, trashed| trashed.note.is_some() || removed.contains(commit.as_str()));
-    for commit in store.repo(id).commits().await? {
-        if commits.get(&commit).is_some_and(|trashed| trashed.note.is_none())
-            && store.find(&id.origin_path(&commit)).await?.is_some()
-        {
-            commits.remove(&commit);
-        }
-    }
-    commits.retain(|commit, _| wanted.is_none_or(|wanted| wanted == commit));
-    let Some(last) = commits.values().max_by_key(|commit| commit.ended) else { return Ok(None) };
-    let began = last.note.as_ref().map(|note| note.began);
-    let (mut start, mut end) = (began.unwrap_or(last.ended), last.ended);
-    let times = || entries.iter().map(|entry| entry.id.at);
-    if began.is_none() {
-        for at in times().rev().filter(|at| *at < last.ended) {
-            start = if start.0 - at.0 < PAUSE_MAX { at } else { break };
-        }
-    }
-    // Directories follow the last record, and without a note so may any file.
-    for entry in entries.iter().filter(|entry| entry.id.at > last.ended) {
-        if entry.id.at.0 - end.0 >= PAUSE_MAX || began.is_some() && entry.attr.kind != FileKind::Directory {
-            break;
-        }
-        end = entry.id.at;
-    }
-    commits.retain(|_, commit| commit.note.as_ref().map(|note| note.began) == began && commit.ended >= start);
-    Ok(Some(Removal { times: start..=end, commits }))
-}
-
-/// Who could read the commits when they went. `None` if nobody has noted that, and their directory is still
-/// there.
-async fn former_readers(store: &Store, entries: &[TrashEntry], removal: &Removal) -> Result<Option<Readers>> {
-    if let Some(note) = removal.commits.values().find_map(|commit| commit.note.as_ref()) {
-        return Ok(Some(note.readers.clone()));
-    }
-    let is_top = |entry: &&TrashEntry| entry.path.is_empty() && entry.attr.kind == FileKind::Directory;
-    match entries.iter().filter(is_top).find(|entry| entry.id.at >= *removal.times.start()) {
-        Some(dir) => store.readers(&dir.attr).await.map(Some),
-        None => Ok(None),
     }
 }
 
