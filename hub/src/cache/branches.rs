@@ -4,7 +4,7 @@ use super::io::Locked;
 use super::repo::{Repo, require_path};
 use crate::layout::branch::{UpdateBlocker, needed};
 use crate::layout::card::README;
-use crate::layout::paths::{RepoLock, TREE_MAX, UPSTREAM};
+use crate::layout::paths::{FILES_MAX, RepoLock, TREE_MAX, UPSTREAM};
 use crate::layout::repo_id::{RepoKind, is_commit, split_path};
 use crate::layout::tree::{RepoFile, directories_above};
 use hfcache_base::Result;
@@ -30,13 +30,28 @@ impl Repo {
         require_path(name)?;
         // A longer name, such as `dev/v1` for `dev`, can leave empty directories when it fails or goes.
         for path in [self.id.ref_path(name), self.id.upstream_path(name), self.id.behind_path(name)] {
-            if self.io.stat(&path).await?.is_some_and(|stat| stat.kind == FileKind::Directory)
-                && self.io.names_below(&path).await?.is_empty()
-            {
-                self.io.remove_all(&path).await?;
-            }
+            self.remove_empty_directories(path).await?;
         }
         self.io.put(&self.id.ref_path(name), commit.as_bytes()).await
+    }
+
+    /// Never removes a file, because clients of a shared directory add branches without the lock.
+    async fn remove_empty_directories(&self, top: String) -> Result<()> {
+        if self.io.stat(&top).await?.is_none_or(|stat| stat.kind != FileKind::Directory) {
+            return Ok(());
+        }
+        let mut dirs = vec![top];
+        let mut listed = 0;
+        while let Some(dir) = dirs.get(listed).filter(|_| dirs.len() <= FILES_MAX).cloned() {
+            listed += 1;
+            let below =
+                self.io.list(&dir).await?.into_iter().filter(|(_, kind)| *kind == FileKind::Directory);
+            dirs.extend(below.map(|(name, _)| format!("{dir}/{name}")));
+        }
+        for dir in dirs.iter().rev() {
+            self.io.remove_dir(dir).await?;
+        }
+        Ok(())
     }
 
     /// Removes a branch or tag, and directories that only it needed.

@@ -59,6 +59,7 @@ on_both!(
     a_branch_waits_for_the_files_that_it_had,
     a_held_branch_stays,
     removing_keeps_what_other_commits_need,
+    only_empty_directories_give_way_to_a_branch,
     locks_exclude_each_other,
     changes_never_follow_links,
     wrong_and_dangling_links_are_found,
@@ -194,6 +195,22 @@ async fn removing_keeps_what_other_commits_need(repo: Repo) {
         repo.remove(&lock, &BTreeSet::from([OLD.into()]), how).await.unwrap();
         assert_eq!(repo.io.stat(&repo.id.directory()).await.unwrap(), None);
     }
+}
+
+async fn only_empty_directories_give_way_to_a_branch(repo: Repo) {
+    add(&repo, OLD, FIRST).await;
+    let places = [repo.id.ref_path("dev"), repo.id.upstream_path("dev"), repo.id.behind_path("dev")];
+    for place in &places {
+        repo.io.make_dir(&format!("{place}/a/b")).await.unwrap();
+    }
+    repo.set_ref("dev", OLD).await.unwrap();
+    assert_eq!(repo.read_ref("dev").await.unwrap().as_deref(), Some(OLD));
+    for place in &places[1..] {
+        assert_eq!(repo.io.stat(place).await.unwrap(), None);
+    }
+    repo.set_ref("fix/a/b", OLD).await.unwrap();
+    assert!(repo.set_ref("fix", OLD).await.is_err());
+    assert_eq!(repo.read_ref("fix/a/b").await.unwrap().as_deref(), Some(OLD));
 }
 
 async fn locks_exclude_each_other(repo: Repo) {
