@@ -84,12 +84,12 @@ impl RestoreCheck {
         }
     }
 
-    async fn admit(&mut self, path: &str, entry: &Attr) -> Result<()> {
+    pub(super) async fn admit(&mut self, path: &str, entry: &Attr) -> Result<()> {
         let names: Vec<&str> = path.splitn(4, '/').collect();
         let Some(id) = RepoId::from_directory(names[0].as_bytes()) else { return Ok(()) };
         if entry.kind == FileKind::Symlink {
             let target = String::from_utf8_lossy(&self.store.files.readlink(entry.ino).await?).into_owned();
-            return self.admit_link(&id, &names[1..], follow(path, &target)).await;
+            return self.admit_link(path, &target).await;
         }
         if entry.uid != 0 || entry.mode & 0o022 != 0 {
             return Err(error("users could change it, but the cache is managed"));
@@ -118,12 +118,13 @@ impl RestoreCheck {
         }
     }
 
-    /// `names` is its path in the repository, and `target` where it leads in the cache.
-    async fn admit_link(&mut self, id: &RepoId, names: &[&str], target: Option<String>) -> Result<()> {
-        let target = target.ok_or_else(|| error("it leads out of the cache"))?;
-        match *names {
+    pub(super) async fn admit_link(&mut self, path: &str, target: &str) -> Result<()> {
+        let names: Vec<&str> = path.splitn(4, '/').collect();
+        let Some(id) = RepoId::from_directory(names[0].as_bytes()) else { return Ok(()) };
+        let target = follow(path, target).ok_or_else(|| error("it leads out of the cache"))?;
+        match names[1..] {
             [SNAPSHOTS, commit, file] if target == id.blob_path(split_last(&target).1) => {
-                self.content_check(id, commit).await?.admit_file(file, split_last(&target).1)
+                self.content_check(&id, commit).await?.admit_file(file, split_last(&target).1)
             }
             [BLOBS, etag] if is_etag(etag) => {
                 let shared = self.store.find(&target).await?.ok_or_else(|| error("it leads nowhere"))?;

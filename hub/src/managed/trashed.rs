@@ -1,6 +1,7 @@
 //! Finds a removal in the trash. The trash has single files of all earlier states of a repository, so this
 //! works out which of them went together.
 
+use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::removal::{NOTE, RemovalNote};
 use crate::cache::cluster::store::Store;
 use crate::cache::cluster::trash::TrashEntry;
@@ -11,8 +12,8 @@ use crate::layout::paths::{
 use crate::layout::repo_id::RepoId;
 use crate::rules::names::commit_of_entry;
 use crate::rules::readers::Readers;
-use hfcache_base::Result;
 use hfcache_base::meta::{FileKind, Timestamp};
+use hfcache_base::{Error, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
@@ -48,10 +49,18 @@ pub(super) fn is_in(path: &str, dir: &str) -> bool {
     path.split_once('/').is_some_and(|(first, _)| first == dir)
 }
 
+/// The error of a restore that has not changed anything yet.
+pub(super) fn emptied_meanwhile() -> Error {
+    let reason =
+        "files were deleted from the trash while this command ran; repeat it to restore what is left";
+    Error::new(Kind::NotFound, reason)
+}
+
 pub(super) async fn is_private_download(store: &Store, removal: &Removal) -> Result<bool> {
     for commit in removal.commits.values() {
         let Some(origin) = &commit.origin else { return Ok(false) };
-        let json = store.open(&origin.attr).await?.read_all(RECORD_MAX).await?;
+        let json = async { store.open(&origin.attr).await?.read_all(RECORD_MAX).await }.await;
+        let Some(json) = if_found(json)? else { return Ok(false) };
         if !Origin::parse(&json).is_some_and(|origin| origin.is_private_download()) {
             return Ok(false);
         }
@@ -136,7 +145,7 @@ pub(super) async fn former_readers(
     }
     let is_top = |entry: &&TrashEntry| entry.path.is_empty() && entry.attr.kind == FileKind::Directory;
     match entries.iter().filter(is_top).find(|entry| entry.id.at >= *removal.times.start()) {
-        Some(dir) => store.readers(&dir.attr).await.map(Some),
+        Some(dir) => if_found(store.readers(&dir.attr).await)?.map(Some).ok_or_else(emptied_meanwhile),
         None => Ok(None),
     }
 }

@@ -1,8 +1,13 @@
 //! Undoes a removal. A commit comes back whole or not at all, and never to more readers than it had.
+//!
+//! No lock keeps the trash from losing entries meanwhile. So blobs and lists come back first, while a commit
+//! can still stay away. Its links, branches and origin are read beforehand, and written anew if they are lost.
 
 use super::ManagedWriter;
 use super::restore::RestoreCheck;
-use super::trashed::{Removal, commit_of, find_removal, former_readers, is_in, is_private_download};
+use super::trashed::{
+    Removal, commit_of, emptied_meanwhile, find_removal, former_readers, is_in, is_private_download,
+};
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::removal::{LAST_REMOVAL, NOTE};
 use crate::cache::cluster::store::{CONCURRENCY, Store};
@@ -12,13 +17,14 @@ use crate::layout::paths::{BLOBS, FOLDERS, ORIGINS, RECORD_MAX, REFS, SNAPSHOTS,
 use crate::layout::repo_id::RepoId;
 use crate::rules::names::{are_nested, parse_ref};
 use crate::rules::readers::Readers;
-use futures::future::try_join_all;
+use futures::future::join_all;
 use hfcache_base::access::User;
 use hfcache_base::meta::{FileKind, Timestamp};
-use hfcache_base::{Error, Kind, Result};
+use hfcache_base::{Error, InodeId, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet};
 
 const NO_SPACE: &str = "the cache has no space for it; make room, and repeat the command";
+const LOST: &str = "it was deleted from the trash while this command ran";
 
 /// What has come back, or would.
 #[derive(Debug, Default)]
@@ -35,6 +41,11 @@ pub struct RestoredRepo {
 /// folder has second names for blobs, and is made again when somebody asks for it.
 fn is_record(path: &str) -> bool {
     !is_in(path, BLOBS) && !is_in(path, FOLDERS)
+}
+
+/// The path in a repository of the list of a commit's files.
+fn list_of(commit: &str) -> String {
+    format!("{TREES}/{commit}.json")
 }
 
 impl ManagedWriter {
@@ -83,8 +94,9 @@ impl ManagedWriter {
                 return Err(Error::new(Kind::NotPermitted, reason));
             }
         }
-        let mut undo =
-            Undo { store, id, check, dry_run, entries: &entries, removal, done: RestoredRepo::default() };
+        let (copies, done) = Default::default();
+        let mut undo = Undo { store, id, check, dry_run, entries: &entries, removal, copies, done };
+        undo.copy_records().await?;
         let whole = undo.whole_commits().await?;
         if whole.is_empty() {
             return Ok(Some(undo.done));
@@ -126,6 +138,8 @@ struct Undo<'a> {
     /// All that the trash has of the repository, oldest first.
     entries: &'a [TrashEntry],
     removal: Removal,
+    /// The targets of links, and the content of branches, tags and origins.
+    copies: BTreeMap<InodeId, Vec<u8>>,
     done: RestoredRepo,
 }
 
@@ -145,6 +159,44 @@ impl<'a> Undo<'a> {
 
     fn fail(&mut self, path: &str, reason: impl Into<String>) {
         self.done.failed.push((path.to_owned(), reason.into()));
+    }
+
+    async fn copy_records(&mut self) -> Result<()> {
+        for (path, entry) in self.removed() {
+            if !is_in(path, REFS) && commit_of(path).is_none_or(|of| !self.removal.commits.contains_key(of)) {
+                continue;
+            }
+            let is_small = entry.attr.size <= RECORD_MAX;
+            let copy = match entry.attr.kind {
+                FileKind::Symlink if is_in(path, SNAPSHOTS) => self.store.files.readlink(entry.id.ino).await,
+                FileKind::File if is_small && (is_in(path, REFS) || is_in(path, ORIGINS)) => {
+                    async { self.store.open(&entry.attr).await?.read_all(RECORD_MAX).await }.await
+                }
+                _ => continue,
+            };
+            self.copies.insert(entry.id.ino, if_found(copy)?.ok_or_else(emptied_meanwhile)?);
+        }
+        Ok(())
+    }
+
+    /// The target of a link in a snapshot.
+    fn target_of(&self, entry: &TrashEntry) -> Option<String> {
+        let copy = self.copies.get(&entry.id.ino).filter(|_| entry.attr.kind == FileKind::Symlink)?;
+        Some(String::from_utf8_lossy(copy).into_owned())
+    }
+
+    /// Why an entry may not come back.
+    async fn objection(&mut self, entry: &TrashEntry) -> Result<Option<String>> {
+        let path = self.id.path(&entry.path);
+        let admitted = match self.target_of(entry) {
+            Some(target) => self.check.admit_link(&path, &target).await,
+            None => self.check.admit(&path, &entry.attr).await,
+        };
+        match if_found(admitted) {
+            Ok(admitted) => Ok(admitted.is_none().then(|| LOST.into())),
+            Err(e) if e.kind().is_transient() => Err(e),
+            Err(e) => Ok(Some(e.to_string())),
+        }
     }
 
     /// The commits that have all their content, each with the blobs that it needs from the trash. A blob that
@@ -177,12 +229,13 @@ impl<'a> Undo<'a> {
                 if link.attr.kind == FileKind::Directory || !found.insert(name.to_owned()) {
                     continue;
                 }
-                let Some(blob) = self.store.blob_of(link).await? else { continue };
+                let Some(target) = self.target_of(link) else { continue };
+                let blob = format!("{BLOBS}/{}", split_last(&target).1);
                 if self.exists(&blob).await? {
                     continue;
                 }
                 match all_blobs.get(blob.as_str()) {
-                    Some(entry) => match self.check.objection(&self.id.path(&blob), &entry.attr).await? {
+                    Some(entry) => match self.objection(entry).await? {
                         Some(reason) => lost.push(format!("{name}: {reason}")),
                         None => drop(blobs.insert(&entry.path, entry)),
                     },
@@ -206,31 +259,15 @@ impl<'a> Undo<'a> {
     /// In the order in which commits are added. Origins come last, because their notes are needed if this is
     /// interrupted.
     async fn run(&mut self, whole: BTreeMap<String, Newest<'a>>, is_all: bool) -> Result<()> {
-        let mut commits = BTreeSet::new();
-        let records = self.room_for_records();
-        for (commit, blobs) in whole {
-            // Content without its commit would only fill the cache.
-            let is_back = self.has_room(records, &blobs).await?
-                && match self.put_back(blobs.into_values().collect()).await {
-                    Err(e) if e.kind().is_full() => false,
-                    restored => restored.map(|()| true)?,
-                };
-            if is_back {
-                commits.insert(commit);
-            } else {
-                self.fail(&format!("{SNAPSHOTS}/{commit}"), NO_SPACE);
-            }
-        }
-        // Others may have taken the space meanwhile. A commit must not stop with its list but without its branch.
-        if !self.has_room(records, &Newest::new()).await? {
-            for commit in commits {
-                self.fail(&format!("{SNAPSHOTS}/{commit}"), NO_SPACE);
-            }
+        let commits = self.put_back_content(&whole).await?;
+        self.remove_unused(&whole, &commits).await?;
+        if commits.is_empty() {
             return Ok(());
         }
         let is_complete = is_all && self.done.failed.is_empty();
         let is_wanted = |entry: &&TrashEntry| match commit_of(&entry.path) {
             _ if !is_record(&entry.path) => false,
+            Some(commit) if entry.path == list_of(commit) => false,
             Some(commit) => commits.contains(commit),
             None => is_in(&entry.path, REFS) || is_complete,
         };
@@ -246,14 +283,14 @@ impl<'a> Undo<'a> {
         files.sort_by_cached_key(|entry| stage(entry));
         let stages: Vec<Vec<_>> = files.chunk_by(|a, b| stage(a) == stage(b)).map(<[_]>::to_vec).collect();
         for entries in stages {
-            self.put_back(entries).await?;
+            self.put_back_records(entries).await?;
         }
         self.put_back_refs(refs, &commits).await?;
         for origin in origins {
             if !self.dry_run {
                 if_found(self.store.files.remove_xattr(origin.id.ino, NOTE).await)?;
             }
-            self.put_back(vec![origin]).await?;
+            self.put_back_records(vec![origin]).await?;
         }
         for dir in dirs.iter().filter(|dir| is_complete || commit_of(&dir.path).is_some()) {
             self.done.directories += 1;
@@ -263,6 +300,67 @@ impl<'a> Undo<'a> {
                     self.store.dir(&self.id.path(&dir.path)).await?;
                 }
                 self.store.files.empty_trash(vec![dir.id]).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Restores blobs, and then lists, which make commits exist. Returns the commits that have got both.
+    async fn put_back_content(&mut self, whole: &BTreeMap<String, Newest<'a>>) -> Result<BTreeSet<String>> {
+        let (records, removed) = (self.room_for_records(), self.removed());
+        let mut with_blobs = Vec::new();
+        for (commit, blobs) in whole {
+            if self.put_back_for(commit, blobs, records).await? {
+                with_blobs.push(commit);
+            }
+        }
+        // Others may have taken the space meanwhile. A commit must not stop with its list but without its branch.
+        let has_room = self.has_room(records, &Newest::new()).await?;
+        let mut commits = BTreeSet::new();
+        for commit in with_blobs {
+            let list = removed.get_key_value(list_of(commit).as_str()).map(|(path, list)| (*path, *list));
+            if !has_room {
+                self.fail(&format!("{SNAPSHOTS}/{commit}"), NO_SPACE);
+            } else if self.put_back_for(commit, &Newest::from_iter(list), 0).await? {
+                commits.insert(commit.clone());
+            }
+        }
+        Ok(commits)
+    }
+
+    /// Restores files without which a commit stays away, if that leaves room for `records` more bytes. Returns
+    /// whether all of them are back.
+    async fn put_back_for(&mut self, commit: &str, files: &Newest<'a>, records: u64) -> Result<bool> {
+        let restored = if self.has_room(records, files).await? {
+            self.put_back(files.values().copied().collect()).await
+        } else {
+            Err(Kind::NoSpace.into())
+        };
+        let reason = match restored {
+            Err(e) if e.kind().is_full() => Some(NO_SPACE.to_owned()),
+            failed => failed?.pop().map(|(path, reason)| format!("{path}: {reason}")),
+        };
+        let Some(reason) = reason else { return Ok(true) };
+        self.fail(&format!("{SNAPSHOTS}/{commit}"), reason);
+        Ok(false)
+    }
+
+    /// Removes the blobs that have come back for commits that stay away. They would only fill the cache.
+    async fn remove_unused(
+        &mut self,
+        whole: &BTreeMap<String, Newest<'a>>,
+        back: &BTreeSet<String>,
+    ) -> Result<()> {
+        let mut unused = Newest::from_iter(whole.values().flatten().map(|(path, blob)| (*path, *blob)));
+        for path in back.iter().flat_map(|commit| whole[commit].keys()) {
+            unused.remove(path);
+        }
+        for (path, blob) in unused {
+            let path = self.id.path(path);
+            if self.store.find(&path).await?.is_some_and(|found| found.ino == blob.id.ino) {
+                self.store.remove(&path).await?;
+                self.done.files = self.done.files.saturating_sub(1);
+                self.done.bytes = self.done.bytes.saturating_sub(blob.attr.size);
             }
         }
         Ok(())
@@ -286,33 +384,56 @@ impl<'a> Undo<'a> {
         Ok(files.available(cache).await? >= records && files.left_by_quotas(cache).await? >= needed)
     }
 
+    async fn put_back_records(&mut self, entries: Vec<&TrashEntry>) -> Result<()> {
+        let failed = self.put_back(entries).await?;
+        self.done.failed.extend(failed);
+        Ok(())
+    }
+
     /// Restores files and links, except those whose names exist. Published names never change their content.
-    async fn put_back(&mut self, entries: Vec<&TrashEntry>) -> Result<()> {
+    /// Returns the paths that could not come back, and why.
+    async fn put_back(&mut self, entries: Vec<&TrashEntry>) -> Result<Vec<(String, String)>> {
+        let mut failed = Vec::new();
         for some in entries.chunks(CONCURRENCY) {
-            let mut changes = Vec::new();
+            let mut admitted = Vec::new();
             for entry in some {
-                let path = self.id.path(&entry.path);
                 if self.exists(&entry.path).await? {
                     continue;
                 }
-                if let Some(reason) = self.check.objection(&path, &entry.attr).await? {
-                    self.fail(&entry.path, reason);
-                    continue;
-                }
-                self.done.files += 1;
-                self.done.bytes += entry.attr.size;
-                if !self.dry_run {
-                    let dir = self.store.dir(split_last(&path).0).await?;
-                    changes.push(self.store.files.restore(
-                        entry.id,
-                        dir.ino,
-                        split_last(&entry.path).1.as_bytes(),
-                    ));
+                match self.objection(entry).await? {
+                    Some(reason) => failed.push((entry.path.clone(), reason)),
+                    None if self.dry_run => admitted.push((*entry, None)),
+                    None => {
+                        let dir = self.store.dir(split_last(&self.id.path(&entry.path)).0).await?;
+                        admitted.push((*entry, Some(dir.ino)));
+                    }
                 }
             }
-            try_join_all(changes).await?;
+            let results = join_all(admitted.iter().map(|(entry, dir)| self.restore_entry(entry, *dir))).await;
+            for ((entry, _), is_back) in admitted.into_iter().zip(results) {
+                if is_back? {
+                    self.done.files += 1;
+                    self.done.bytes += entry.attr.size;
+                } else {
+                    failed.push((entry.path.clone(), LOST.to_owned()));
+                }
+            }
         }
-        Ok(())
+        Ok(failed)
+    }
+
+    /// Returns `false` if the trash has lost the entry, and there is no copy. A dry run has no directory.
+    async fn restore_entry(&self, entry: &TrashEntry, dir: Option<InodeId>) -> Result<bool> {
+        let Some(dir) = dir else { return Ok(true) };
+        let (path, name) = (self.id.path(&entry.path), split_last(&entry.path).1.as_bytes());
+        if if_found(self.store.files.restore(entry.id, dir, name).await)?.is_some() {
+            return Ok(true);
+        }
+        match (self.target_of(entry), self.copies.get(&entry.id.ino)) {
+            (Some(target), _) => self.store.symlink(&path, &target).await.map(|_| true),
+            (None, Some(content)) => self.store.put(&path, content).await.map(|()| true),
+            (None, None) => Ok(false),
+        }
     }
 
     /// Gives these commits their branches and tags again. One that exists stays where it is.
@@ -322,12 +443,8 @@ impl<'a> Undo<'a> {
             let names = trashed.note.iter().flat_map(|note| &note.refs);
             refs.extend(names.map(|name| (name.clone(), (commit.clone(), None))));
         }
-        for entry in entries
-            .into_iter()
-            .filter(|entry| entry.attr.kind == FileKind::File && entry.attr.size <= RECORD_MAX)
-        {
-            let Some(content) = if_found(self.store.open(&entry.attr).await)? else { continue };
-            let commit = parse_ref(&content.read_all(RECORD_MAX).await?);
+        for entry in entries {
+            let commit = self.copies.get(&entry.id.ino).and_then(|content| parse_ref(content));
             refs.extend(
                 commit.map(|commit| (entry.path[REFS.len() + 1..].to_owned(), (commit, Some(entry)))),
             );
@@ -348,7 +465,7 @@ impl<'a> Undo<'a> {
                         format!("already exists; the commit is back as {commit}"),
                     );
                 }
-                Some(entry) => self.put_back(vec![entry]).await?,
+                Some(entry) => self.put_back_records(vec![entry]).await?,
                 None if self.dry_run || repo.read_ref(&name).await?.is_some() => {}
                 None => repo.set_ref(&name, &commit).await?,
             }

@@ -213,3 +213,26 @@ fn a_removal_that_was_interrupted_and_repeated_is_undone_alone() {
     // The crash comes later each time, until the removal has ended before it.
     assert!((8..1_000).step_by(8).take_while(is_interrupted).count() > 0);
 }
+
+#[test]
+fn a_commit_comes_back_whole_or_not_at_all_while_the_trash_is_emptied() {
+    let is_back = |delay: &u64| {
+        let log = holds(&[
+            Step(Curator, Replica, OrgN, Create(Some(false))),
+            Step(Curator, Replica, OrgN, Commit(Main, vec![(Config, Some(1)), (Weights, Some(2))], Xet)),
+            Step(Root, Light, OrgN, Remove(None)),
+            Step(Root, Light, OrgN, Overlap(*delay)),
+            Step(Root, Light, OrgN, Restore(None)),
+            Step(Root, Replica, OrgN, EmptyTrash),
+            Step(Bob, Replica, OrgN, Load(Named(Main), Config, Job)),
+            Step(Bob, Replica, OrgN, Load(Named(Main), Weights, Job)),
+        ]);
+        assert!(!log.iter().any(|line| line.contains("Restore") && line.ends_with("NotFound")), "{log:#?}");
+        let loaded = log.iter().filter(|line| line.contains("Load") && line.contains(": done")).count();
+        assert_ne!(loaded, 1, "{log:#?}");
+        loaded == 2
+    };
+    // These delays cover the whole restore.
+    let (late, early): (Vec<u64>, Vec<u64>) = (0..300).step_by(12).partition(is_back);
+    assert!(!early.is_empty() && early.last() < late.first(), "{early:?} {late:?}");
+}
