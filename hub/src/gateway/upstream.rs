@@ -27,7 +27,7 @@ pub(super) mod window;
 use super::error::DownloadError;
 use super::retry::DOWNLOAD_TIMEOUT;
 use crate::gateway::rules::DownloadRules;
-use crate::http::credentials::Token;
+use crate::http::credentials::{Token, TokenHash};
 use crate::layout::repo_id::RepoId;
 use crate::slots::{Slot, Slots, Uid};
 use crate::threads::within_descriptors;
@@ -118,6 +118,8 @@ pub(crate) struct Upstream {
     login: Option<HeaderValue>,
     /// It is tried first, so that each user spends their own rate limit.
     pub(super) user_token: Option<Token>,
+    /// The token that the user has sent, even if it does not go along to the Hub.
+    pub(super) sent_token: Option<TokenHash>,
     /// Whether to ask as the site if the user has no token, or if that is refused.
     may_ask_as_site: bool,
     /// Whose share of the slots it uses.
@@ -144,6 +146,7 @@ impl Upstream {
             timeout: options.timeout,
             site_token: options.token.as_deref().map(Token::of_any_form),
             user_token: None,
+            sent_token: None,
             may_ask_as_site: true,
             uid: None,
             describing: slots(REQUESTS_MAX),
@@ -158,7 +161,8 @@ impl Upstream {
 
     /// A client of this Hub for one piece of work of a user.
     pub(crate) fn for_user(&self, uid: Uid, user_token: Option<Token>) -> Self {
-        Self { uid, user_token, stall: Arc::default(), ..self.clone() }
+        let sent_token = user_token.as_ref().map(Token::hash);
+        Self { uid, user_token, sent_token, stall: Arc::default(), ..self.clone() }
     }
 
     /// A client of this Hub for a file that nobody waits for yet.

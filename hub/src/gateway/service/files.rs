@@ -210,8 +210,8 @@ impl GatewayService {
             fetch.add_user(upstream.uid);
         }
         let first = &fetch.source;
-        let is_same = (first.upstream.uid, &first.upstream.user_token, first.is_background, &first.file)
-            == (upstream.uid, &upstream.user_token, source.is_background, file);
+        let is_same = (first.upstream.uid, first.upstream.sent_token, first.is_background, &first.file)
+            == (upstream.uid, upstream.sent_token, source.is_background, file);
         let is_own = is_new || is_same;
         Ok((fetch, is_own))
     }

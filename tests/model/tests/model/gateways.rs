@@ -134,3 +134,21 @@ fn one_load_can_close_a_download_and_evict_what_an_outsider_had_pinned() {
         Step(Bob, Replica, OrgM, Load(Back(0), Weights, Job)),
     ]);
 }
+
+#[test]
+fn a_job_whose_token_stays_at_the_gateway_learns_of_a_late_failure() {
+    loads(
+        &[
+            publish(1),
+            Step(Carol, Light, OrgM, Load(Named(Main), Config, Job)),
+            Step(Curator, Light, OrgN, Import(vec![(Weights, Some(2))])),
+            hub(Wait(16)),
+            Step(Carol, Light, OrgN, Open(Back(0), Weights, Mount)),
+            hub(Capacity(Some(1))),
+            hub(Allow(Hidden(Bob, Bob))),
+            // The download first waits for room, and then fails.
+            Step(Root, Light, OrgM, Load(Back(0), Weights, Job)),
+        ],
+        &[true, false],
+    );
+}
