@@ -152,6 +152,18 @@ impl Model {
         }
     }
 
+    /// Whether a load can take this user's access away, and their pins with it, because the Hub restricts a
+    /// download.
+    fn may_be_shut_out(&self, name: Name, who: Who) -> bool {
+        let repo = self.repo(name);
+        let mut lately = self.upstream.lately(name, self.began);
+        match repo.readers {
+            _ if who == Who::Root => false,
+            Readers::Admitted(_) => lately.any(|hub| !hub.admits(Some(who))),
+            _ => repo.may_close() && lately.any(|hub| hub.access != Access::Public),
+        }
+    }
+
     fn check_report(&self, action: &Action, report: &Report) -> Result<(), Violation> {
         let name = self.target(action);
         let repo = self.repo(name);
@@ -164,8 +176,10 @@ impl Model {
             Op::Load(_, file, door) => {
                 let id = report.commit.as_deref().unwrap_or_default();
                 let local = repo.meaning(&action.revision);
+                let hold = Pinned::Branch(action.revision.clone());
+                let mut holders = repo.pins.iter().filter(|(_, pinned)| *pinned == hold);
                 let may_move = local.is_none_or(|id| repo.commits[id].source != Source::Upload)
-                    && !repo.is_held(&action.revision);
+                    && holders.all(|(owner, _)| self.may_be_shut_out(name, *owner));
                 let mut published = self.upstream.ever(name).filter_map(|hub| hub.meaning(&action.revision));
                 let files = match local.filter(|local| *local == id || local.starts_with(UNKNOWN)) {
                     Some(id) => Some(&repo.commits[id].files),

@@ -152,3 +152,19 @@ fn a_job_whose_token_stays_at_the_gateway_learns_of_a_late_failure() {
         &[true, false],
     );
 }
+
+#[test]
+fn one_load_can_close_a_download_and_move_the_branch_that_an_outsider_had_held() {
+    loads(
+        &[
+            hub(Publish(vec![(Weights, Some(1))])),
+            load(Bob),
+            hub(Publish(vec![(Config, Some(0))])),
+            hub(Allow(Gated(Root, Alice))),
+            hub(Wait(4)),
+            Step(Curator, Replica, OrgM, Hold(Main)),
+            Step(Alice, Light, OrgM, Load(Named(Main), Config, Job)),
+        ],
+        &[true, true],
+    );
+}
