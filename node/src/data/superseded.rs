@@ -3,7 +3,7 @@
 use super::{DataDir, json_file};
 use anyhow::{Context, Result, bail};
 use hfcache_base::NodeId;
-use hfcache_net::NewerMember;
+use hfcache_net::{Identity, NewerMember};
 use serde::{Deserialize, Serialize};
 
 /// The newer generation that this node has met.
@@ -21,11 +21,21 @@ impl Superseded {
     fn explain(self, data: &DataDir) -> String {
         let Self { generation, by } = self;
         let dir = data.path().display();
+        let is_light = Identity::load(&data.identity()).is_ok_and(|identity| identity.node().is_light());
+        let way_back = if is_light {
+            format!(
+                "A recovery removes all light members. To use this machine again, save its hfcache.toml, empty \
+                 {dir}, and repeat its `hfcache node join` with a new token."
+            )
+        } else {
+            format!(
+                "To bring this node back, run:\n  hfcache node rejoin --data {dir}\n\
+                 It keeps the stored data of this node but replaces its metadata: changes that only this node has are lost."
+            )
+        };
         format!(
             "the cluster lost its majority and was recovered without this node: {by} belongs to generation \
-             {generation}, this node to an older one.\n\
-             To bring this node back, run:\n  hfcache node rejoin --data {dir}\n\
-             It keeps the stored data of this node but replaces its metadata: changes that only this node has are lost.\n\
+             {generation}, this node to an older one.\n{way_back}\n\
              If the recovery was a mistake, stop {by} for good and keep its disks. Then delete {} and start this node again.",
             data.superseded().display()
         )

@@ -3,6 +3,7 @@
 use super::{create_directories, finish};
 use crate::address;
 use crate::data::config::Config;
+use crate::data::superseded::refuse_superseded;
 use crate::data::{DataDir, members};
 use crate::health::quorum::REMOVED;
 use crate::system::RealClock;
@@ -21,6 +22,7 @@ pub fn join_again(data: &DataDir, token: &JoinToken) -> Result<Option<(Identity,
     if !identity.node().is_light() || identity.cluster() != token.cluster {
         return Ok(None);
     }
+    refuse_superseded(data)?;
     let config = Config::load(data)?;
     members::learn_from(data, &config, token, &identity).map_err(|e| {
         match e.downcast_ref().map(Error::kind) {

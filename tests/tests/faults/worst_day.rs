@@ -84,6 +84,37 @@ fn a_backup_replaces_the_metadata_if_no_node_has_any() {
 }
 
 #[test]
+fn light_members_are_told_to_join_again_after_a_recovery() {
+    let mut cluster = Cluster::start("recover-light", 3);
+    let light = cluster.add_node(&["--light"]);
+    cluster.wait_healthy();
+    fs::write(cluster.path(light, "file"), "kept").expect("write");
+    assert_eq!(fs::read(cluster.path(0, "file")).expect("read"), b"kept");
+    cluster.node_mut(light).stop();
+    (0..3).for_each(|node| cluster.node_mut(node).kill());
+    let (code, _, refusal) = cluster.node(light).tell(&["recover", "--yes"]);
+    assert!(code == Some(1) && refusal.contains("run this command on a storage node"), "{refusal}");
+    let (_, report, errors) = cluster.node(0).tell(&["recover", "--yes"]);
+    assert!(report.contains("1 light member must join again"), "{report}{errors}");
+    cluster.node_mut(0).start();
+
+    let member = cluster.node(light);
+    let token = cluster.node(0).token(&[]);
+    for command in [&["node", "run"][..], &["node", "rejoin"]] {
+        let (code, _, advice) = member.tell(command);
+        assert!(code == Some(1) && advice.contains("A recovery removes all light members"), "{advice}");
+    }
+    let refused = member.join(&token, &["--light"]);
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("A recovery removes"), "{refused:?}");
+
+    fs::remove_dir_all(member.data()).expect("empty the data directory");
+    let joined = member.join(&token, &["--light"]);
+    assert!(joined.status.success(), "{joined:?}");
+    cluster.node_mut(light).start();
+    assert_eq!(fs::read(cluster.path(light, "file")).expect("read"), b"kept");
+}
+
+#[test]
 fn nodes_find_each_other_after_all_addresses_have_changed() {
     let mut cluster = with_model("new-addresses");
     let light = cluster.add_node(&["--light"]);

@@ -44,6 +44,7 @@ const PAUSE: Duration = Duration::from_millis(100);
     Afterwards, start the node, then:\n  \
     - on each other survivor, run `hfcache node rejoin`; its stored data is kept\n  \
     - for each lost node, run `hfcache node remove NODE`\n  \
+    - on each light member, empty the data directory and join again with a new token\n  \
     - to add nodes, run `hfcache token create`\n\n\
     EXAMPLES:\n  hfcache recover --dry-run\n  hfcache recover"
 )]
@@ -134,6 +135,10 @@ fn report(plan: &RecoveryPlan) -> String {
     if !plan.survivors.is_empty() {
         let _ = write!(text, "\nOther survivors, which must rejoin: {}.", names(&plan.survivors));
     }
+    if plan.light_members > 0 {
+        let members = count(plan.light_members, "light member", "light members");
+        let _ = write!(text, "\n{members} must join again, with a new token and an empty data directory.");
+    }
     text
 }
 
@@ -169,6 +174,9 @@ pub struct RecoveryPlan {
     pub lost_voters: BTreeMap<NodeId, String>,
     /// Other reachable members, which have to rejoin.
     pub survivors: BTreeMap<NodeId, String>,
+    /// How many light members the recovery removes.
+    #[serde(default)]
+    pub light_members: u64,
     /// Files that cannot be read from the reachable nodes.
     pub losses: Losses,
     /// The backup that replaces damaged metadata.
@@ -224,6 +232,9 @@ impl Recovery {
         let lock = data.lock()?;
         private::start();
         let identity = Identity::load(&data.identity())?;
+        if identity.node().is_light() {
+            bail!("a light member has no copy of the metadata: run this command on a storage node");
+        }
         let (survivor, unpacked) = match sound_metadata(data)? {
             Some(survivor) => (survivor, None),
             None => {
@@ -325,6 +336,7 @@ impl Recovery {
                 &mut voters.difference(&alive).copied().filter(|id| *id != me || self.unpacked.is_none()),
             ),
             survivors: named(&mut heard.keys().copied()),
+            light_members: view().light_members()?.len() as u64,
             losses: losses(network, &map, &view, NodeId(0), false, &[], &|_| ()).await?,
             backup: self.unpacked.as_ref().map(|unpacked| unpacked.backup.clone()),
         })

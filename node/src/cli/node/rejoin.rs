@@ -4,7 +4,7 @@ use crate::cli::prelude::*;
 use crate::data::config::Config;
 use crate::data::members::FirstMembers;
 use crate::data::service::start_line;
-use crate::data::superseded::Superseded;
+use crate::data::superseded::{Superseded, refuse_superseded};
 use crate::data::{DataDir, private, registry};
 use hfcache_base::{Error, Kind};
 use hfcache_net::Identity;
@@ -65,6 +65,10 @@ fn rejoin(data: &DataDir) -> Result<u64> {
     data.check()?;
     let _lock = data.lock()?;
     private::start();
+    let identity = Identity::load(&data.identity())?;
+    if identity.node().is_light() {
+        refuse_superseded(data)?;
+    }
     let superseded = Superseded::load(data)?;
     let old = sound_metadata(data)?.map(|old| old.view().map()).transpose()?;
     if superseded.is_none() && (old.is_some() || Config::load(data)?.light) {
@@ -74,7 +78,6 @@ fn rejoin(data: &DataDir) -> Result<u64> {
             start_line(data)
         );
     }
-    let identity = Identity::load(&data.identity())?;
     let members = old.map_or_else(|| FirstMembers::load_last(data), |map| Ok(FirstMembers::of(&map)))?;
     if members.members.iter().all(|member| member.id == identity.node()) {
         bail!(
