@@ -9,7 +9,7 @@ use crate::layout::paths::{
 };
 use futures::FutureExt;
 use hfcache_base::Result;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// How a snapshot goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,19 +51,7 @@ impl Repo {
                 self.io.remove_all(&draft).await?;
             }
         }
-        let (gone, other_refs): (Vec<_>, Vec<_>) =
-            self.all_refs().await?.into_iter().partition(|(_, commit)| commits.contains(commit));
-        for (name, _) in &gone {
-            self.remove_ref(name).await?;
-        }
-        // A branch that had to leave its short name to a tag gets it now.
-        for tag in gone.iter().filter_map(|(name, _)| name.strip_prefix("refs/tags/")) {
-            let long = format!("refs/heads/{tag}");
-            if let Some((_, commit)) = other_refs.iter().find(|(name, _)| *name == long) {
-                self.set_ref(tag, commit).await?;
-                self.remove_ref(&long).await?;
-            }
-        }
+        self.remove_refs_to(commits).await?;
         let mut removed = vec![self.id.path(REMOVED)];
         for commit in commits {
             let snapshot = self.id.snapshot_path(commit);
@@ -101,6 +89,26 @@ impl Repo {
         removed.extend(records);
         for path in removed {
             self.io.remove_all(&path).await?;
+        }
+        Ok(())
+    }
+
+    async fn remove_refs_to(&self, commits: &BTreeSet<String>) -> Result<()> {
+        let (mut gone, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            self.all_refs().await?.into_iter().partition(|(_, commit)| commits.contains(commit));
+        // A branch that had to leave its short name to a tag gets it. The tag goes afterwards, so that a
+        // removal that is repeated still finds this work.
+        for (long, commit) in &others {
+            if let Some(name) = long.strip_prefix("refs/heads/")
+                && gone.contains_key(&format!("refs/tags/{name}"))
+            {
+                gone.remove(name);
+                self.set_ref(name, commit).await?;
+                self.remove_ref(long).await?;
+            }
+        }
+        for name in gone.keys() {
+            self.remove_ref(name).await?;
         }
         Ok(())
     }

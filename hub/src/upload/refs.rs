@@ -113,8 +113,9 @@ impl Push<'_> {
         let start = if RepoBug::WrongStart.is_planted() { "main" } else { start };
         let commit = repo.commit(start).await?.ok_or_else(|| ApiError::no_revision(&repo.id, start))?;
         let refs = repo.refs().await?;
-        let stored = branch_ref(name, &refs);
-        if is_tag || stored == name {
+        // A tag always gets the short name, also if an interrupted call has stored its long one.
+        let stored = if is_tag { name.to_owned() } else { branch_ref(name, &refs) };
+        if stored == name {
             check_new(name, &refs)?;
         } else if refs.iter().any(|(old, _)| *old == stored) {
             return Err(taken(name, false));
@@ -196,12 +197,17 @@ impl Push<'_> {
         let find = |name: &str| refs.iter().find(|(old, _)| old == name).map(|(_, commit)| commit);
         let branch = branch_ref(name, &refs);
         let stored = if is_tag { format!("{TAGS}{name}") } else { branch.clone() };
+        let changed = self.store.repo(&repo.id);
         if find(&stored).is_none() {
+            // The interrupted removal of a tag can leave the branch of that name under both of its names.
+            let long = format!("{HEADS}{name}");
+            if is_tag && find(&long).is_some() && find(&long) == find(name) {
+                changed.remove_ref(&long).await?;
+            }
             let message = format!("Invalid rev id: {name}");
             return Err(ApiError { message, ..ApiError::no_revision(&repo.id, name) });
         }
         self.require_free(&repo, &branch).await?;
-        let changed = self.store.repo(&repo.id);
         match find(&branch) {
             _ if !is_tag => {}
             // The branch gets the short name.

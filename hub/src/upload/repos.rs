@@ -57,7 +57,24 @@ pub(super) fn repo_id(kind: Option<&str>, name: &str) -> Result<RepoId, ApiError
     RepoId::new(kind, name).ok_or_else(|| invalid(format!("{name:?} is not a valid name for a repository")))
 }
 
-/// A repository with the first commit that it has on the Hub, so that it can be read and branched.
+/// The commit that a new repository has on the Hub, so that it can be read and branched.
+struct FirstCommit {
+    commit: String,
+    files: Vec<RepoFile>,
+    attributes: Vec<u8>,
+}
+
+impl FirstCommit {
+    const TITLE: &str = "initial commit";
+
+    fn of(id: &RepoId) -> Self {
+        let attributes = attributes::initial(id.kind == RepoKind::Dataset).into_bytes();
+        let files = vec![RepoFile::of_blob(ATTRIBUTES.into(), git_oid(&attributes), attributes.len() as u64)];
+        Self { commit: commit_id(None, &files, Self::TITLE), files, attributes }
+    }
+}
+
+/// A repository with its first commit, ready to be stored.
 struct NewRepo {
     id: RepoId,
     lock: Locked,
@@ -114,15 +131,24 @@ impl Push<'_> {
         }
         let lock = self.store.repo(&repo).lock(RepoLock::Commit).await?;
         let dir = self.store.find(&repo.directory()).await?.filter(|dir| dir.kind != FileKind::Symlink);
-        // A refused upload leaves content, but no commit. In a shared directory, a client may be downloading.
+        // In a shared directory, a client may be downloading.
         let has_entries = dir.as_ref().is_some_and(|dir| dir.size > 0);
-        let is_taken = has_entries
-            && (self.policy.users_write() || !self.store.as_root().repo(&repo).commits().await?.is_empty());
+        let is_taken = has_entries && (self.policy.users_write() || !self.is_vacant(&repo).await?);
         if is_taken || !self.create(lock, &repo, dir, &wanted.settings).await? {
             return self.exists(&repo);
         }
         self.note(&repo, "created", None);
         Ok(json_response(StatusCode::OK, &json!({ "url": repo_url(self.head, &repo), "name": repo.name })))
+    }
+
+    /// A refused upload leaves content without a commit, and an interrupted creation leaves the first commit
+    /// without its branch. Neither takes the name.
+    async fn is_vacant(&self, id: &RepoId) -> Result<bool> {
+        let repo = self.store.as_root().repo(id);
+        let commits = repo.commits().await?;
+        let has_only_first = commits.iter().eq([&FirstCommit::of(id).commit]);
+        Ok(commits.is_empty()
+            || has_only_first && repo.refs().await?.is_empty() && repo.pins().await?.iter().next().is_none())
     }
 
     fn exists(&self, id: &RepoId) -> ApiResult {
@@ -150,11 +176,8 @@ impl Push<'_> {
         if empty.is_some() {
             self.writable(id).await?;
         }
-        let title = "initial commit";
-        let attributes = attributes::initial(id.kind == RepoKind::Dataset).into_bytes();
-        let files = vec![RepoFile::of_blob(ATTRIBUTES.into(), git_oid(&attributes), attributes.len() as u64)];
-        let commit = commit_id(None, &files, title);
-        let about = json!({ "commit": self.about_commit(title, "", None).await });
+        let FirstCommit { commit, files, attributes } = FirstCommit::of(id);
+        let about = json!({ "commit": self.about_commit(FirstCommit::TITLE, "", None).await });
         let addition = self.addition("main", &commit, Tree::new(files, about));
         let new = NewRepo { id: id.clone(), lock, readers, attributes, addition };
         let store = self.store.clone();

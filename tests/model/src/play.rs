@@ -256,18 +256,22 @@ impl Player<'_> {
         let both = |states: &[Model]| {
             let done = Outcome::Done(Report { is_incomplete: true, ..Report::default() });
             let finished = after(states, action, &done, true);
-            // A move leaves the link from the old name in a second step: see docs/limits.md.
-            // Going back to an old name, it first removes that link.
-            let unlinked = match (&action.op, &finished) {
+            // docs/limits.md names what repeating a call does not complete.
+            let halfway = match (&action.op, &finished) {
+                // The link from the old name comes in a second step. A move back first removes that link.
                 (Op::Move(to), Ok(moved)) => {
                     let goes_back = |state: &&Model| state.repo(*to).moved_to == Some(state.target(action));
                     let begun = states.iter().filter(goes_back).map(|state| state.without_link(*to));
                     moved.iter().map(|state| state.without_link(action.name)).chain(begun).collect()
                 }
+                // The readers go last.
+                (Op::Delete, Ok(_)) => {
+                    states.iter().map(|state| state.emptied(state.target(action))).collect()
+                }
                 _ => Vec::new(),
             };
             let states = any_of([after(states, action, &outcome, true), finished])?;
-            Ok([states, unlinked].concat())
+            Ok([states, halfway].concat())
         };
         let states = both(&self.states)?;
         for (name, seen) in self.look(names).await? {

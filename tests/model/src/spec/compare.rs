@@ -53,6 +53,13 @@ impl Model {
         next
     }
 
+    /// A copy of this state in which a repository has lost its commits, but not its readers.
+    pub fn emptied(&self, name: Name) -> Self {
+        let mut next = self.clone();
+        next.remove(name, &self.repo(name).ids(|_, _| true));
+        next
+    }
+
     /// Of several evictions since the trash had so many removals, any may have been the last.
     fn doubt_order(&mut self, name: Name, removals: usize) {
         if self.trash[name as usize].len() > removals + 1 {
@@ -153,7 +160,12 @@ impl Model {
                 self.arrive(name, id);
             }
             let is_offered = self.upstream.ever(name).any(|hub| hub.files(id).is_some());
-            let Some(commit) = self.repo_mut(name).commits.get_mut(id) else {
+            // A download that was moved has no Hub, but gets a listed file if somebody uploads that content.
+            let is_uploaded = |file: File| {
+                let payers = self.bringers.get(&(name, file, found.files[&file]));
+                payers.is_some_and(|payers| payers.iter().any(Option::is_some))
+            };
+            let Some(commit) = self.repos[name as usize].commits.get_mut(id) else {
                 return require(false, Privacy, "a removed commit stays away", details);
             };
             let is_right = found.broken.is_empty()
@@ -162,6 +174,7 @@ impl Model {
             let mut new = found.files.keys().filter(|file| !commit.present.contains(file));
             let may_come = new.all(|file| {
                 is_offered && (*file != File::Pickle || seen.blobs.contains(&(*file, found.files[file])))
+                    || commit.is_download() && is_uploaded(*file)
             });
             require(may_come, Integrity, "only a gateway adds files to a commit", details)?;
             commit.present = found.files.keys().copied().collect();

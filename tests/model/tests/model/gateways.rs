@@ -2,7 +2,7 @@
 
 use crate::scripts::holds;
 use hfcache_model::steps::{Access::*, Door::*, File::*, Name::*, Node::*, Op::*, Ref::*, Rev::*, Who::*};
-use hfcache_model::steps::{Approval, Spender, Step, Token, Who};
+use hfcache_model::steps::{Approval, Spender, Step, Token, Via, Who};
 
 fn hub(op: hfcache_model::steps::Op) -> Step {
     Step(Root, Replica, OrgM, op)
@@ -167,4 +167,15 @@ fn one_load_can_close_a_download_and_move_the_branch_that_an_outsider_had_held()
         ],
         &[true, true],
     );
+}
+
+#[test]
+fn an_upload_completes_a_download_that_was_moved() {
+    holds(&[
+        publish(2),
+        Step(Root, Replica, OrgM, Load(Named(Main), Config, Endpoint)),
+        Step(Root, Light, OrgM, Move(OrgN)),
+        Step(Curator, Light, OrgM, Commit(Main, vec![(Weights, Some(2))], Via::Xet)),
+        Step(Bob, Light, OrgM, Load(Named(Main), Weights, Endpoint)),
+    ]);
 }

@@ -1,5 +1,6 @@
 //! The managed cache keeps the promises of its model.
 
+mod crashes;
 mod gateways;
 mod restores;
 mod scripts;

@@ -197,24 +197,6 @@ fn two_rewrites_of_one_commit_keep_their_own_parents() {
 }
 
 #[test]
-fn a_removal_that_was_interrupted_and_repeated_is_undone_alone() {
-    let is_interrupted = |delay: &u64| {
-        let log = holds(&[
-            Step(Alice, Replica, LabM, Create(None)),
-            Step(Alice, Replica, LabM, Commit(Main, vec![(Weights, Some(1))], Lfs)),
-            Step(Alice, Replica, LabM, Remove(None)),
-            Step(Alice, Replica, LabM, Create(None)),
-            Step(Alice, Light, LabM, Crash(*delay)),
-            Step(Alice, Light, LabM, Remove(None)),
-            Step(Alice, Replica, LabM, Restore(None)),
-        ]);
-        log.iter().any(|line| line.contains("lost power"))
-    };
-    // The crash comes later each time, until the removal has ended before it.
-    assert!((8..1_000).step_by(8).take_while(is_interrupted).count() > 0);
-}
-
-#[test]
 fn a_commit_comes_back_whole_or_not_at_all_while_the_trash_is_emptied() {
     let is_back = |delay: &u64| {
         let log = holds(&[
