@@ -121,7 +121,8 @@ arm64() {
   local options=(--exclude hfcache-fuzz --profile emulated --target "$target")
   need_basics gcc-aarch64-linux-gnu libc6-dev-arm64-cross
   if [[ -d $rust ]] || ! rustup target add $target; then
-    [[ -d $rust ]] || micromamba create -y -q -p "$rust" -c conda-forge rust rust-std-$target
+    # Old packages of the standard library do not name their compiler, so they would be paired with the newest one.
+    [[ -d $rust ]] || micromamba create -y -q -p "$rust" -c conda-forge rust "rust-std-$target>=1.94"
     # It may be a release behind.
     export RUSTC=$rust/bin/rustc
     options+=(--ignore-rust-version)
