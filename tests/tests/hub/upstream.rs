@@ -285,13 +285,17 @@ fn llama_cpp_loads_a_model_by_name() {
     };
     let Some(site) = Site::new("llama", 2, publish) else { return };
     site.start("--managed --upstream $HUB");
+    // llama.cpp can exit before it has printed everything, so this looks at the state that it saves. It returns
+    // the number of tokens, from the header, and a checksum of the tokens and their activations.
     let complete = |login: &Login<'_>, model: &str| {
         login.ok(&format!(
-            "{programs}/llama-completion {model} -p hello -n 24 --temp 0 --ignore-eos -no-cnv | od -x"
+            "{programs}/llama-completion {model} -t 1 -p hello -n 24 --temp 0 --ignore-eos -no-cnv \
+             --prompt-cache saved --prompt-cache-all >/dev/null &&
+             od -An -tu4 -j8 -N4 saved && cksum saved && rm saved"
         ))
     };
     let wanted = complete(&site.login("root", 0), &format!("-m {}", file.display()));
-    assert!(wanted.lines().count() > 2, "{wanted}");
+    assert_eq!(wanted.split_whitespace().next(), Some("32"), "the tokens of the prompt and the answer");
     let [alice, bob] = ["alice", "bob"].map(|user| site.login(user, 1).after("eval \"$(hfcache env)\""));
     assert_eq!(complete(&alice, "-hf acme/tiny-GGUF:F32"), wanted);
     assert_eq!(complete(&bob, "-hf acme/tiny-GGUF:F32"), wanted);
