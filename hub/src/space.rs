@@ -29,7 +29,7 @@ use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::layout::repo_id::RepoId;
 use async_trait::async_trait;
-use hfcache_base::meta::Timestamp;
+use hfcache_base::meta::{Subject, Timestamp};
 use hfcache_base::seam::{Chunks, Clock, Meta, MonotonicTime};
 use hfcache_base::{InodeId, NodeId, Result};
 use hfcache_files::Files;
@@ -39,7 +39,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long the upstream Hub may take to say whether it has a commit.
-pub(crate) const UPSTREAM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const UPSTREAM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// A gateway ends its own check before this time.
+const UPSTREAM_CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(30);
+const INODES_CHECKED_PER_SECOND: u64 = 1_000;
+
+/// How long to wait for a gateway to say whether it could download a commit of this repository again. It looks at
+/// every file, so a large repository gets more time.
+pub(crate) async fn upstream_check_timeout(store: &Store, repo: &RepoId) -> Duration {
+    let quota = async { store.files.quota(Subject::Tree(store.dir(&repo.directory()).await?.ino)).await };
+    // Somebody may have just removed the repository.
+    let inodes = quota.await.map_or(0, |quota| quota.used.inodes);
+    let for_files = Duration::from_secs(inodes / INODES_CHECKED_PER_SECOND);
+    (UPSTREAM_CHECK_TIMEOUT + for_files).min(UPSTREAM_CHECK_TIMEOUT_MAX)
+}
 
 /// What the account needs from its node.
 #[async_trait]

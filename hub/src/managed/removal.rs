@@ -11,7 +11,7 @@ use crate::layout::pins::Pin;
 use crate::layout::repo_id::RepoId;
 use crate::rules::keep::{KeepReason, KeepRules, Replacement};
 use crate::rules::planted::RepoBug;
-use crate::space::UPSTREAM_CHECK_TIMEOUT;
+use crate::space::upstream_check_timeout;
 use futures::future::BoxFuture;
 use hfcache_base::access::User;
 use hfcache_base::{Error, Kind, Result};
@@ -198,14 +198,10 @@ impl ManagedWriter {
                     if has_failed || kept.contains_key(commit) {
                         Replacement::Unanswered
                     } else {
+                        let timeout = upstream_check_timeout(&self.store, request.id).await;
                         let asked = gateways.can_download(request.id, commit, is_eviction && is_download);
-                        let answer = self
-                            .store
-                            .files
-                            .clock()
-                            .within(UPSTREAM_CHECK_TIMEOUT, asked)
-                            .await
-                            .and_then(Result::ok);
+                        let answer =
+                            self.store.files.clock().within(timeout, asked).await.and_then(Result::ok);
                         has_failed = answer.is_none();
                         match answer {
                             Some(true) => Replacement::Downloadable,

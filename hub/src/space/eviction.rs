@@ -4,7 +4,7 @@ use super::compression::Saving;
 use super::inventory::FAILURE_BACKOFF;
 use super::ledger::Ledger;
 use super::plan::{Amounts, Capacity, EvictionPlan, EvictionScope, Inventory, Leftover, SpaceReason, Victim};
-use super::{CacheSpace, UPSTREAM_CHECK_TIMEOUT};
+use super::{CacheSpace, upstream_check_timeout};
 use crate::cache::io::{CacheIo, Locked};
 use crate::layout::managed::{Evictable, ManagedSettings};
 use crate::layout::paths::{EVICTION_LOCK, RESUMABLE, RepoLock};
@@ -176,14 +176,9 @@ impl CacheSpace {
         if inventory.is_upload || !self.host.has_gateway().await {
             return Some(false);
         }
-        let answer = self
-            .clock
-            .within(
-                UPSTREAM_CHECK_TIMEOUT,
-                self.host.can_download(repo, &inventory.commit, inventory.is_download),
-            )
-            .await;
-        let answer = answer.unwrap_or_else(|| Err(Kind::TimedOut.into()));
+        let timeout = upstream_check_timeout(&self.store, repo).await;
+        let asked = self.host.can_download(repo, &inventory.commit, inventory.is_download);
+        let answer = self.clock.within(timeout, asked).await.unwrap_or_else(|| Err(Kind::TimedOut.into()));
         answer
             .inspect_err(
                 |error| tracing::info!(%repo, %error, "ask whether a commit can be downloaded again"),

@@ -28,6 +28,8 @@ use tokio::time::sleep;
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 const MODELS: u64 = 24;
+/// The gateway needs six seconds to check this model. Random jobs do not load it.
+const SLOW_MODEL: u64 = MODELS;
 const QUOTA: u64 = 16 * MIB;
 /// Longer than any fault. The models of a node that is away for longer lose their protection.
 const UNUSED_FOR: u64 = 40;
@@ -107,7 +109,12 @@ impl SpaceHost for Host {
 
     /// Slow, so that jobs start between the choice of a commit and its removal. For model 0, no answer comes.
     async fn can_download(&self, id: &RepoId, _: &str, _: bool) -> Result<bool> {
-        sleep(if *id == repo(0) { DAY } else { self.0.rng.millis(1..3_000) }).await;
+        let time = match id {
+            _ if *id == repo(0) => DAY,
+            _ if *id == repo(SLOW_MODEL) => Duration::from_secs(6),
+            _ => self.0.rng.millis(1..3_000),
+        };
+        sleep(time).await;
         Ok(true)
     }
 
@@ -268,7 +275,7 @@ async fn found(seed: u64, members: (u64, u64), fault: Fault) -> Node {
         world,
         rng: SeededRng::new(seed, "space"),
         fault,
-        downloads: (0..MODELS).map(|_| tokio::sync::Mutex::new(())).collect(),
+        downloads: (0..=SLOW_MODEL).map(|_| tokio::sync::Mutex::new(())).collect(),
         evicted: Mutex::default(),
         jobs: Mutex::default(),
     });

@@ -1,9 +1,9 @@
 //! Who gets space, who waits and who is refused, on one machine with the default protection of an hour.
 
-use super::{COMMIT, Fault, Node, QUOTA, found, managed_writer};
+use super::{COMMIT, Fault, Node, QUOTA, SLOW_MODEL, found, managed_writer};
 use bytes::Bytes;
 use hfcache_base::limits::MIB;
-use hfcache_base::meta::{SetAttr, SetTime, Timestamp};
+use hfcache_base::meta::{NewNode, SetAttr, SetTime, Timestamp};
 use hfcache_base::seam::{Chunks, Clock};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::Caller;
@@ -86,6 +86,29 @@ async fn room_is_made_for_what_can_succeed() {
         node.load(6, 3 * MIB / 2, true).await.unwrap();
         assert_eq!(node.evicted(), "m2 m3");
         assert_eq!(node.load(7, MIB, true).await.unwrap_err().kind(), Kind::NoSpace, "the budget is spent");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_gateway_gets_more_time_to_check_many_files() {
+    with_defaults(async |node| {
+        node.expires_in(SLOW_MODEL, 6 * MIB, -60).await.unwrap();
+        node.expires_in(1, 6 * MIB, 0).await.unwrap();
+        node.expires_in(2, 6 * MIB, 0).await.unwrap();
+        assert_eq!(node.evicted(), "m1", "with few files, the answer comes too late");
+
+        let snapshot = node.dir(&format!("hub/models--m{SLOW_MODEL}/snapshots/{COMMIT}")).await.unwrap();
+        for name in 0..2_000 {
+            let link = NewNode::Symlink(format!("../../blobs/{SLOW_MODEL:064}").into());
+            node.files
+                .make(Caller::default(), snapshot, name.to_string().as_bytes(), link, 0o777)
+                .await
+                .unwrap();
+        }
+        sleep(20 * SECOND).await;
+        node.load(3, 6 * MIB, false).await.unwrap();
+        assert_eq!(node.evicted(), format!("m1 m{SLOW_MODEL}"));
     })
     .await;
 }
