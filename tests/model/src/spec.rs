@@ -76,6 +76,8 @@ pub struct Model {
     sending: BTreeMap<Who, (Action, bool)>,
     /// Who has ever brought a content to a repository, and so may pay for it. `None` is nobody.
     bringers: BTreeMap<(Name, File, u8), BTreeSet<Option<Who>>>,
+    /// The contents that have ever come to a repository in another way than as a download.
+    uploaded: BTreeSet<(Name, File, u8)>,
     /// Of each user who has ever had one.
     quotas: BTreeMap<Who, u64>,
     paid: BTreeMap<Who, u64>,

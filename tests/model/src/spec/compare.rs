@@ -161,10 +161,7 @@ impl Model {
             }
             let is_offered = self.upstream.ever(name).any(|hub| hub.files(id).is_some());
             // A download that was moved has no Hub, but gets a listed file if somebody uploads that content.
-            let is_uploaded = |file: File| {
-                let payers = self.bringers.get(&(name, file, found.files[&file]));
-                payers.is_some_and(|payers| payers.iter().any(Option::is_some))
-            };
+            let is_uploaded = |file: File| self.uploaded.contains(&(name, file, found.files[&file]));
             let Some(commit) = self.repos[name as usize].commits.get_mut(id) else {
                 return require(false, Privacy, "a removed commit stays away", details);
             };

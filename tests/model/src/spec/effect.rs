@@ -101,6 +101,7 @@ impl Model {
                 // Not even a pin makes anybody pay for what root or a curator has brought.
                 let payer = payer(*who, name).unwrap_or(Who::Root);
                 self.bringers.entry((name, *file, *version)).or_default().insert(Some(payer));
+                self.uploaded.insert((name, *file, *version));
             }
         }
         match op {
@@ -518,6 +519,9 @@ impl Model {
             self.bringers.clone().into_iter().filter(|((name, ..), _)| *name == from)
         {
             self.bringers.entry((to, file, version)).or_default().extend(payers);
+            if self.uploaded.contains(&(from, file, version)) {
+                self.uploaded.insert((to, file, version));
+            }
         }
         self.jobs.values_mut().filter(|job| job.name == from).for_each(|job| job.name = to);
     }
