@@ -154,7 +154,8 @@ impl Readahead {
         if !self.runs.is_empty() {
             return None;
         }
-        self.runs.push_mut(Run { is_expected: true, ..Run::default() }).window(is_shared)
+        self.runs.push(Run { is_expected: true, ..Run::default() });
+        self.runs.last()?.window(is_shared)
     }
 
     /// The last [`Ahead`] was requested up to here.

@@ -49,24 +49,21 @@ impl Gate {
         is_proven: bool,
     ) -> Option<Response<HubBody>> {
         let path = request.uri().path();
-        let (status, reason) = match self {
-            _ if connection.is_intercepted
-                && let Some(objection) = intercept::objection(request) =>
-            {
-                objection
-            }
+        let objection = if connection.is_intercepted { intercept::objection(request) } else { None };
+        let (status, reason) = match (objection, self) {
+            (Some(objection), _) => objection,
             _ if is_proven => return None,
-            Self::Token(token) if !is_authorized(request, token) && !is_admitted(path, token) => {
+            (None, Self::Token(token)) if !is_authorized(request, token) && !is_admitted(path, token) => {
                 let reason =
                     "this address needs the token in hub.token of the node's configuration (set HF_TOKEN)";
                 (StatusCode::UNAUTHORIZED, reason)
             }
-            Self::Local(name) => {
+            (None, Self::Local(name)) => {
                 let name =
                     if connection.is_intercepted { intercept::hub_name(request) } else { name.as_deref() };
                 (StatusCode::FORBIDDEN, foreign(request.method(), request.headers(), name)?)
             }
-            Self::ReadOnly if upload::Route::find(request.method(), path).is_some() => (
+            (None, Self::ReadOnly) if upload::Route::find(request.method(), path).is_some() => (
                 StatusCode::FORBIDDEN,
                 "this pod may only read; to upload, it needs the cache as a writable volume",
             ),
