@@ -12,6 +12,8 @@ use std::thread;
 use std::time::Duration;
 
 const SIZE: u64 = 5 << 20;
+/// How long to try a read that may well block until the node runs again.
+const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 /// A program that another test starts would keep the files of this one open for a moment.
 fn alone() -> MutexGuard<'static, ()> {
@@ -21,7 +23,8 @@ fn alone() -> MutexGuard<'static, ()> {
 
 /// Whether an open file can be read and mapped while the process of its node is stopped.
 fn is_passed(cluster: &Cluster, node: usize, file: &File, content: &Pattern) -> bool {
-    is_passed_within(cluster, node, file, content, Duration::from_secs(1))
+    // The read waits for a disk that other tests use, too. The node is stopped all the time.
+    is_passed_within(cluster, node, file, content, Duration::from_secs(5))
 }
 
 fn is_passed_within(cluster: &Cluster, node: usize, file: &File, content: &Pattern, limit: Duration) -> bool {
@@ -57,7 +60,7 @@ fn open_passed(cluster: &Cluster, node: usize, name: &str, content: &Pattern) ->
         drop(opened.take());
         thread::sleep(Duration::from_millis(100));
         let file = File::open(&path).expect("open");
-        is_passed(cluster, node, opened.insert(file), content)
+        is_passed_within(cluster, node, opened.insert(file), content, SHORT_WAIT)
     });
     opened.expect("an open file")
 }
@@ -83,7 +86,7 @@ fn files_that_nobody_changes_are_read_without_the_node() {
         content.check(&path).expect("read");
         thread::sleep(Duration::from_millis(200));
         let writable = File::open(&path).expect("open");
-        assert!(!is_passed(&cluster, node, &writable, &content));
+        assert!(!is_passed_within(&cluster, node, &writable, &content, SHORT_WAIT));
     }
 
     // Somebody changes it nevertheless. Who has it open keeps the old content.
@@ -169,8 +172,7 @@ fn a_blob_is_read_with_o_direct_at_any_offset_until_the_kernel_has_its_copy() {
     let held = open_passed(&cluster, 1, BLOB, &content);
     sys::set_flags(&held, libc::O_DIRECT).expect("turn on O_DIRECT");
     for file in [&open_direct(&cluster), &held] {
-        // Direct reads wait for a disk that other tests use, too. The node is stopped all the time.
-        assert!(is_passed_within(&cluster, 1, file, &content, Duration::from_secs(5)));
+        assert!(is_passed(&cluster, 1, file, &content));
     }
 }
 
