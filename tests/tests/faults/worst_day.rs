@@ -2,13 +2,12 @@
 
 use hfcache_tests::cluster::fresh_loopback;
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Node, eventually, require};
+use hfcache_tests::{Cluster, Node, eventually};
 use std::fs::{self, File};
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 pub const SOON: Duration = Duration::from_secs(90);
-const YEAR: i64 = 365 * 86_400;
 /// Large enough to need two of three nodes.
 pub const MODEL: Pattern = Pattern::new(1, 5 << 20);
 
@@ -159,6 +158,10 @@ fn members_are_found_by_their_host_names() {
 #[test]
 #[cfg(target_arch = "x86_64")]
 fn a_jump_of_all_clocks_changes_nothing() {
+    use hfcache_tests::require;
+    use std::time::SystemTime;
+    const YEAR: i64 = 365 * 86_400;
+
     require!(Root);
     let mut cluster = Cluster::start("clock-jump", 3);
     cluster.node(0).json(&["trash", "retention", "1d"]);
