@@ -44,6 +44,10 @@ use hyper::http::request::Parts;
 use route::Part;
 use serde_json::json;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// A reservation counts the space of all disks together, so single disks can still be full until the next eviction.
+const EVICTION_WAIT: Duration = Duration::from_secs(60);
 
 /// A request to change something.
 pub(crate) struct Push<'a> {
@@ -69,7 +73,12 @@ impl<'a> Push<'a> {
         Ok(Self { accounts, space, user, head, policy, store: store.for_one_task() })
     }
 
-    pub(crate) async fn answer(&self, route: Route, sent: &mut Sent<'_>) -> ApiResult {
+    pub(crate) async fn answer(mut self, route: Route, sent: &mut Sent<'_>) -> ApiResult {
+        // Clients do not repeat these requests after status 507, as they do those of Xet.
+        let is_sent_once = matches!(route, Route::Commit { .. } | Route::Content { part: Part::File(_), .. });
+        if is_sent_once && self.policy.reserves_space() {
+            self.store.eviction_wait = EVICTION_WAIT;
+        }
         let is_from_xet = matches!(route, Route::Content { part: Part::Xorb(_) | Part::Shard, .. });
         let answered = self.act(route, sent).await;
         if answered.is_err() {

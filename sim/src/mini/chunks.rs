@@ -27,6 +27,8 @@ pub struct MemChunks {
     pub put_fails: Mutex<(usize, Option<Kind>)>,
     /// How many of the next gets fail, and how.
     pub get_fails: Mutex<(usize, Option<Kind>)>,
+    /// How many of the next staging files cannot be created, and why.
+    pub stage_fails: Mutex<(usize, Option<Kind>)>,
     pub get_delay_ms: AtomicU64,
     pub put_delay_ms: AtomicU64,
     pub gets: AtomicUsize,
@@ -47,6 +49,7 @@ impl MemChunks {
             copies: Mutex::default(),
             put_fails: Mutex::new((0, None)),
             get_fails: Mutex::new((0, None)),
+            stage_fails: Mutex::new((0, None)),
             get_delay_ms: AtomicU64::new(0),
             put_delay_ms: AtomicU64::new(0),
             gets: AtomicUsize::new(0),
@@ -126,6 +129,7 @@ impl Chunks for MemChunks {
     }
 
     fn stage(&self) -> Result<Arc<dyn LocalFile>> {
+        fault(&self.stage_fails)?;
         Ok(Arc::new(MemFile::new(0)))
     }
 

@@ -24,8 +24,8 @@ impl Store {
     }
 
     pub(crate) async fn publish_blob(&self, draft: Draft, repo: &RepoId, etag: &str) -> Result<()> {
+        draft.save().await?;
         let content = draft.content();
-        content.save().await?;
         self.charge(repo, content.ino(), draft.len()).await?;
         self.files.record_hash(&self.files.attr(content.ino()).await?.attr, etag).await;
         draft.rename(self.dir(&repo.path(BLOBS)).await?.ino, etag).await

@@ -18,8 +18,8 @@ use tokio::task::JoinHandle;
 const PIECE: u64 = 512 << 10;
 /// On a full disk, other writers give up their staging files with their next write. Waiting for that saves
 /// transferring bytes again.
-const FULL_RETRIES: u32 = 50;
-const FULL_PAUSE: Duration = Duration::from_millis(100);
+const STAGING_WAIT: Duration = Duration::from_secs(5);
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(100);
 
 /// A file that is being written.
 pub(crate) struct Draft {
@@ -81,16 +81,33 @@ impl Draft {
     }
 
     pub(crate) async fn append_bytes(&mut self, data: Bytes) -> Result<()> {
-        let mut retries = 0;
-        while let Err(error) = self.content.write(self.len, data.clone()).await {
-            if error.kind() != Kind::NoSpace || retries == FULL_RETRIES {
-                return Err(error);
-            }
-            retries += 1;
-            self.store.files.clock().sleep(FULL_PAUSE).await;
-        }
+        let limit = STAGING_WAIT.max(self.store.eviction_wait);
+        self.retry_while_full(limit, || self.content.write(self.len, data.clone())).await?;
         self.len += data.len() as u64;
         Ok(())
+    }
+
+    /// Makes the written bytes durable.
+    pub(super) async fn save(&self) -> Result<()> {
+        self.retry_while_full(self.store.eviction_wait, || self.content.save()).await
+    }
+
+    /// Repeats an attempt that finds no space, until the pauses add up to `limit`.
+    async fn retry_while_full<F>(&self, limit: Duration, attempt: impl Fn() -> F) -> Result<()>
+    where
+        F: Future<Output = Result<()>>,
+    {
+        let mut waited = Duration::ZERO;
+        loop {
+            match attempt().await {
+                Err(error) if error.kind() == Kind::NoSpace && waited < limit => {}
+                result => return result,
+            }
+            // The pauses grow, because each attempt may send whole chunks to other nodes.
+            let pause = RETRY_PAUSE_MIN.max(waited / 10);
+            self.store.files.clock().sleep(pause).await;
+            waited += pause;
+        }
     }
 
     /// Appends a part of another file, so that both have the same place on the disks. Returns for how many
@@ -117,7 +134,7 @@ impl Draft {
 
     /// Makes the file durable and gives it its name, replacing an older file.
     pub(crate) async fn publish(self) -> Result<()> {
-        self.content.save().await?;
+        self.save().await?;
         let dir = self.dir;
         let name = self.name.clone();
         self.rename(dir, &name).await

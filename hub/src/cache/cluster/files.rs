@@ -179,7 +179,7 @@ impl CacheIo for Store {
         };
         let mut draft = self.draft(aside.as_ref().unwrap_or(&dir), name).await?;
         draft.append(content).await?;
-        draft.content().save().await?;
+        draft.save().await?;
         draft.rename(dir.ino, name).await
     }
 

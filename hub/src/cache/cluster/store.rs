@@ -31,6 +31,8 @@ pub(crate) struct Store {
     pub(crate) user: Option<User>,
     /// Whose quota new blobs count for, if not for their owner's.
     pub(crate) payer: Option<Payer>,
+    /// How long a write to full disks waits for eviction.
+    pub(crate) eviction_wait: Duration,
     /// The directories at the top of the cache as a task has first found them.
     seen: Option<Arc<Mutex<HashMap<String, InodeId>>>>,
     /// The directory of a repository that is being created, and the name that it has until then.
@@ -40,7 +42,15 @@ pub(crate) struct Store {
 impl Store {
     /// For what the cluster does by itself.
     pub(super) fn new(files: Arc<NodeFiles>, root: InodeId) -> Self {
-        Self { files, root, user: Some(User::SUPERUSER), payer: None, seen: None, staged: None }
+        Self {
+            files,
+            root,
+            user: Some(User::SUPERUSER),
+            payer: None,
+            eviction_wait: Duration::ZERO,
+            seen: None,
+            staged: None,
+        }
     }
 
     pub(crate) fn as_user(&self, user: Option<&User>) -> Self {

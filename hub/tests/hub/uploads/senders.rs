@@ -26,7 +26,7 @@ impl AccountNames for Lab {
 }
 
 impl Desk {
-    async fn of_lab() -> Self {
+    pub(super) async fn of_lab() -> Self {
         let world = World::empty();
         let node = world.node();
         // Quotas only count uploads in a cluster that has payers.
