@@ -1,7 +1,7 @@
 //! Names of repositories, revisions and files, and where they are in the cache. Pure.
 
 use hfcache_base::limits::{NAME_MAX, SYMLINK_MAX};
-use percent_encoding::percent_decode_str;
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
@@ -108,12 +108,20 @@ pub struct RepoAt {
     pub revision: Option<String>,
 }
 
+/// Prints a name that can be pasted into a command. The usual form would mean something else for a model in a
+/// namespace such as `datasets`, or for a revision that ends with a space, so those get a longer form.
 impl fmt::Display for RepoAt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.revision {
-            Some(revision) => write!(f, "{}@{revision}", self.id),
-            None => self.id.fmt(f),
-        }
+        let id = &self.id;
+        let (usual, long) = match &self.revision {
+            Some(revision) => {
+                let encoded = utf8_percent_encode(revision, NON_ALPHANUMERIC);
+                (format!("{id}@{revision}"), format!("hf://{}/{}@{encoded}", id.kind.plural(), id.name))
+            }
+            None => (id.to_string(), id.directory()),
+        };
+        let means_this = |text: &&String| text.parse().as_ref() == Ok(self);
+        f.write_str([&usual, &long].into_iter().find(means_this).unwrap_or(&usual))
     }
 }
 
@@ -275,6 +283,10 @@ mod tests {
             ),
             ("model/name", RepoKind::Model, "model/name", None),
             ("hf://datasets/org/name@refs%2Fpr%2F1", RepoKind::Dataset, "org/name", Some("refs/pr/1")),
+            ("hf://org/name@main%20", RepoKind::Model, "org/name", Some("main ")),
+            ("models/datasets/name@v1", RepoKind::Model, "datasets/name", Some("v1")),
+            ("models--hf.co--name", RepoKind::Model, "hf.co/name", None),
+            ("models--spaces", RepoKind::Model, "spaces", None),
         ] {
             let found: RepoAt = text.parse().unwrap();
             let id = RepoId::new(kind, name).unwrap();
