@@ -130,14 +130,18 @@ arm64() {
   export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
   cargo build --workspace --locked --bin hfcache "${options[@]}"
   HFCACHE_BIN=$TARGET/$target/emulated/hfcache on_kernel arm64 appends_and_holes:: "${options[@]}"
-  options+=(--lib --exclude=hfcache-{tests,jepsen,sim,model})
+  options+=(--exclude=hfcache-{tests,jepsen,sim,model})
+  CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=$(qemu)/usr/bin/qemu-aarch64-static
+  export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER
+  # Erasure coding, compression and checksums have their own code for each kind of processor.
+  limited cargo test --workspace --locked --test storage "${options[@]}" -- galois:: compression:: golden::
+  options+=(--lib)
   hub=$(test_program hfcache_hub "${options[@]}")
   net=$(test_program hfcache_net "${options[@]}")
   # Two unit tests need the guest: one for sock_diag, the other for its clock. Others need files and programs that it lacks.
   local diag=the_kernel_lists_this_connection timed=heads_are_held_within_a_budget
   in_guest arm64 "$hub $diag; $net $timed" "$hub" "$net"
-  CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=$(qemu)/usr/bin/qemu-aarch64-static \
-    limited cargo test --workspace --locked --no-fail-fast "${options[@]}" -- --skip $diag --skip $timed
+  limited cargo test --workspace --locked --no-fail-fast "${options[@]}" -- --skip $diag --skip $timed
 }
 
 simulate() {
