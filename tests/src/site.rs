@@ -16,18 +16,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Output};
 use std::time::Duration;
 
-/// Alice and Carol are in `lab`, and Carol is in `librarians`, too.
+/// Alice and Carol are in `lab`, and Carol is in `librarians`, too. The machine gets a copy of all of
+/// `/etc`, because a mount on a single file disappears when the host replaces that file.
 const ACCOUNTS: &str = "\
-cp /etc/passwd /etc/group /run
+cp -a /etc /run/site-etc
 for user in alice:61001 bob:61002 carol:61003; do
-  echo \"${user%:*}:x:${user#*:}:${user#*:}::/var/home/${user%:*}:/bin/sh\" >>/run/passwd
-  echo \"${user%:*}:x:${user#*:}:\" >>/run/group
+  echo \"${user%:*}:x:${user#*:}:${user#*:}::/var/home/${user%:*}:/bin/sh\" >>/run/site-etc/passwd
+  echo \"${user%:*}:x:${user#*:}:\" >>/run/site-etc/group
   install -d -m 700 -o ${user#*:} /var/home/${user%:*}
 done
 install -d /var/home/root
-printf 'lab:x:62001:alice,carol\\nlibrarians:x:62002:carol\\n' >>/run/group
-mount --bind /run/passwd /etc/passwd
-mount --bind /run/group /etc/group";
+printf 'lab:x:62001:alice,carol\\nlibrarians:x:62002:carol\\n' >>/run/site-etc/group
+mount --bind /run/site-etc /etc";
 const PLACES: &str = "--data /var/lib/hfcache --mount /hf --no-run";
 
 #[derive(Debug)]

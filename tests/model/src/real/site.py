@@ -73,13 +73,15 @@ def found(program, upstream, site_token, users):
     run("mount", "-t", "tmpfs", "-o", "mode=755", "site", "/run")
     TOP.mkdir()
     bind(program, PROGRAM)
-    (TOP / "passwd").write_text("".join(f"{u['login']}:x:{u['uid']}:{u['groups'][0]}::/:/bin/sh\n" for u in users))
+    # A mount on a single file would disappear when the host replaces that file, as `groupadd` does.
+    etc = TOP / "etc"
+    run("cp", "-a", "/etc", etc)
+    (etc / "passwd").write_text("".join(f"{u['login']}:x:{u['uid']}:{u['groups'][0]}::/:/bin/sh\n" for u in users))
     groups = {gid: [u["login"] for u in users if gid in u["groups"]] for user in users for gid in user["groups"]}
     names = {0: "root", 200: "lab", 300: "curators"}
     lines = (f"{names.get(gid, f'g{gid}')}:x:{gid}:{','.join(members)}\n" for gid, members in groups.items())
-    (TOP / "group").write_text("".join(lines))
-    for name in ("passwd", "group"):
-        run("mount", "--bind", TOP / name, f"/etc/{name}")
+    (etc / "group").write_text("".join(lines))
+    run("mount", "--bind", etc, "/etc")
     start("Replica", "init", "--managed", "--upstream", upstream, settings=[f"hub.upstream_token={site_token}"])
     data = ["--data", TOP / "Replica/data"]
     run(PROGRAM, "managed", "set", "--curators", "curators", "--unused-for", "10s", *data)
