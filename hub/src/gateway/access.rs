@@ -248,8 +248,8 @@ impl Access {
         Ok((!commits.is_empty()).then_some(dir))
     }
 
-    /// Opens a repository that the site can download now. If it has something that the Hub has never
-    /// published, it stays closed, and this fails for those who cannot read it.
+    /// Opens a repository that the site can download now. If it has a commit that the Hub does not
+    /// offer, it stays closed, and this fails for those who cannot read it.
     async fn open(
         &self,
         upstream: &Upstream,
@@ -288,7 +288,7 @@ impl Access {
 }
 
 /// Fails unless everybody may read all that the cache has of a closed repository. Owners often squash the
-/// history of a private one before they publish it.
+/// history of a private or gated one before they publish it.
 async fn require_published(
     upstream: &Upstream,
     repo: &Repo,
@@ -299,10 +299,8 @@ async fn require_published(
     let now = upstream.describe(id, &described.commit).await?;
     upstream.as_site().check_gate(id, &now).await?;
     for commit in repo.commits().await? {
-        let origin = repo.origin(&commit).await?;
-        let is_download = origin.as_ref().is_some_and(Origin::is_download);
-        let was_private = origin.is_some_and(|origin| origin.is_private_download());
-        if is_download && (commit == now.commit || !was_private) {
+        let is_download = repo.origin(&commit).await?.is_some_and(|origin| origin.is_download());
+        if is_download && commit == now.commit {
             continue;
         }
         let is_published = (is_download || repo.has_hub_list(&commit).await?)
@@ -313,7 +311,7 @@ async fn require_published(
         if !is_published {
             let message = format!(
                 "{id} is public on the Hub now, but stays closed in this cluster, because it has a commit that the \
-                 Hub has not published. An administrator can remove that with `hfcache rm {id}@{commit}`"
+                 Hub does not offer. An administrator can remove that with `hfcache rm {id}@{commit}`"
             );
             return Err(DownloadError::new(Cause::Forbidden, message));
         }

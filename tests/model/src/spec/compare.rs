@@ -241,8 +241,7 @@ impl Model {
             format!("{found:?} can read {name:?}, whose readers are {:?}", repo.readers)
         })?;
         let opens = found == everybody && found != before;
-        let is_exposed =
-            |commit: &Commit| commit.is_arriving || opens && commit.source == Source::PrivateDownload;
+        let is_exposed = |commit: &Commit| commit.is_arriving || opens && commit.is_download();
         // A name that is restricted to a group stays so for whatever arrives.
         let is_for_group = matches!(repo.readers, Readers::Group(_));
         for id in &repo.ids(|_, commit| is_exposed(commit) && !commit.present.is_empty() && !is_for_group) {

@@ -298,12 +298,13 @@ impl Model {
         let is_open = |hub: &HubRepo| admits(hub) && !hub.commits.is_empty();
         let is_welcome = is_known && hubs().all(is_open);
         v.may_fail_if((hub_decides || is_restricted && repo.may_close()) && !is_welcome);
-        // What the Hub has never published keeps a repository closed.
-        let is_published = |id: &String, commit: &Commit| {
-            commit.source == Source::Download
+        // A commit that the Hub does not offer keeps a repository closed. A gate still lets single users in.
+        let stays_restricted = hubs().all(|hub| hub.access != Access::Public);
+        let is_harmless = |id: &String, commit: &Commit| {
+            commit.source == Source::Download && stays_restricted
                 || commit.is_download() && hubs().all(|hub| hub.files(id).is_some())
         };
-        v.may_fail_if(!can_read && !repo.commits.iter().all(|(id, commit)| is_published(id, commit)));
+        v.may_fail_if(!can_read && !repo.commits.iter().all(|(id, commit)| is_harmless(id, commit)));
 
         // The branch may move to a commit whose file cannot come.
         let is_reachable = is_known || !is_restricted && self.upstream.serves(*who, self.began);

@@ -79,9 +79,15 @@ fn access_follows_the_hub_in_both_directions() {
 
 #[test]
 fn what_was_never_published_keeps_a_repository_closed() {
-    let private = [publish(0), hub(Allow(Hidden(Alice, Alice))), load(Alice)];
-    let squashed = [publish(1), hub(Forget(1)), hub(Allow(Public)), hub(Wait(16))];
-    loads(&[&private[..], &squashed, &[load(Bob), load(Alice)]].concat(), &[true, false, true]);
+    for access in [Hidden(Alice, Alice), Gated(Alice, Alice)] {
+        let restricted = [publish(0), hub(Allow(access)), load(Alice)];
+        let squashed = [publish(1), hub(Forget(1)), hub(Allow(Public)), hub(Wait(16))];
+        let removed = [Step(Root, Replica, OrgM, Remove(Some(Back(1)))), hub(Wait(16)), load(Bob)];
+        loads(
+            &[&restricted[..], &squashed, &[load(Bob), load(Alice)], &removed].concat(),
+            &[true, false, true, true],
+        );
+    }
 }
 
 #[test]
