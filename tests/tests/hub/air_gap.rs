@@ -249,7 +249,9 @@ fn llama_cpp_loads_after_one_bundle() {
     site.start("--managed");
     let alice = site.login("alice", 0).after("eval \"$(hfcache env)\"");
     let job = format!("{programs}/llama-completion -hf acme/both:F32 -t 1 -p hello -n 4 -no-cnv >/dev/null");
-    alice.refused(&job, "hfcache wanted");
+    // llama.cpp does not wait for the thread that prints its errors, so its exit is delayed.
+    let delayed = "strace -o /dev/null -e trace=exit_group -e inject=exit_group:delay_enter=2s";
+    alice.refused(&format!("{delayed} {job}"), "hfcache wanted");
     cross(&site, &["acme/both"], "");
     alice.ok(&job);
 }
