@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# What takes too long for every change, in parts. Each installs and builds what it needs, and then fails if it runs for more than
-# 30 minutes. Most need root.
+# What takes too long for every change, in parts. Each installs and builds what it needs, and then fails if one of its test runs
+# takes more than 30 minutes. Most need root.
 #
 #     scripts/nightly.sh PART...
 #     scripts/nightly.sh all

@@ -62,9 +62,9 @@ program_at() (
     source=$(mktemp -d)
     trap 'rm -rf "$source"' EXIT
     git archive "$commit" | tar -x -C "$source" || exit
-    # It shares the compiled dependencies with the tests: it gets their profiles, and with --examples their
-    # features. Its own crates are kept apart by their version, and from those of other commits by the time of
-    # their files.
+    # It gets the profiles of the tests, and with --examples their features, so that cargo can reuse compiled
+    # dependencies. A dependency is compiled again if it, or any crate that it uses, differs between the commits.
+    # Its own crates are kept apart by their version, and from those of other commits by the time of their files.
     [[ $(grep '^version' "$source/Cargo.toml") != "$(grep '^version' Cargo.toml)" ]] ||
       fail "Commit $commit was released with this version. Raise the version in Cargo.toml."
     sed -i '/^\[profile\./,$d' "$source/Cargo.toml"
