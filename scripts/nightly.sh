@@ -11,7 +11,8 @@ set -euo pipefail
 LIMIT=30m
 # For the workload `shared`. Those of `trees` take a fraction of the time.
 SIM_SEEDS=${HFCACHE_SIM_SEEDS:-240}
-# Commits with cluster versions 9, 8 and 7, and with data format 2.
+# Commits with cluster versions 11, 9, 8 and 7, and with data format 2.
+VERSION_11=41977857
 VERSION_9=c8566619
 VERSION_8=63bd2d5
 VERSION_7=69920f1
@@ -258,6 +259,7 @@ run() {
       ;;
     upgrades)
       HFCACHE_PREVIOUS=$(program_at "$(release)")
+      version_11=$(program_at $VERSION_11)
       HFCACHE_VERSION_9=$(program_at $VERSION_9)
       HFCACHE_VERSION_8=$(program_at $VERSION_8)
       HFCACHE_VERSION_7=$(program_at $VERSION_7)
@@ -267,7 +269,7 @@ run() {
       marked upgrades
       # Its nodes record no uses.
       HFCACHE_PREVIOUS=$HFCACHE_VERSION_9 run_tests --include-ignored nodes_of_both_releases shows_its_version
-      for older in "$HFCACHE_VERSION_9" "$HFCACHE_VERSION_8"; do
+      for older in "$version_11" "$HFCACHE_VERSION_9" "$HFCACHE_VERSION_8"; do
         HFCACHE_PREVIOUS=$older run_tests "${UPGRADES[@]}"
       done
       ;;
