@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Makes the pictures of the manual: it draws the diagrams in docs/pictures, and takes screenshots of a node that has
-# downloaded three small models. Needs root and access to the Hub. HFCACHE_BIN names the program, by default the release build.
+# Makes the pictures of the manual: it draws the diagrams in docs/pictures, and takes screenshots of a small cluster
+# that has downloaded three models. Needs root and access to the Hub. HFCACHE_BIN names the program, by default the release build.
 set -euo pipefail
 . "$(dirname "$0")/setup.sh"
 
@@ -17,18 +17,54 @@ done
 
 hfcache=${HFCACHE_BIN-$(program release)}
 work=$(mktemp -d)
-"$hfcache" node init --managed --name node1 --data "$work/data" --mount "$work/hf" --listen 127.0.0.1:17946 --http $PAGES \
-  --upstream https://huggingface.co >"$work/log" 2>&1 &
-node=$!
-trap 'kill $node; wait $node; chattr -i "$work/hf"; rm -rf --one-file-system "$work"' EXIT
-sleep 2
-"$hfcache" status --data "$work/data" --wait 1m >/dev/null || fail "The node has not started:" "$(cat "$work/log")"
-"$hfcache" pull --data "$work/data" --include '*.json' --include model.safetensors --include README.md "${MODELS[@]}"
+nodes=()
+
+# Stops the newest node first, so that the light member goes while the cluster still has a majority.
+clean_up() {
+  local node
+  for node in "${nodes[@]}"; do
+    kill "$node" || true
+    wait "$node" || true
+  done
+  chattr -i "$work"/*/hf || true
+  rm -rf --one-file-system "$work"
+}
+trap clean_up EXIT
+
+# start NAME PORT ARGUMENT...: runs `hfcache node` with these arguments, and waits for the node.
+start() {
+  local name=$1 port=$2
+  shift 2
+  mkdir "$work/$name"
+  "$hfcache" node "$@" --name "$name" --data "$work/$name/data" --mount "$work/$name/hf" --listen "127.0.0.1:$port" \
+    >"$work/$name/log" 2>&1 &
+  nodes=($! "${nodes[@]}")
+  for _ in {1..60}; do
+    mountpoint -q "$work/$name/hf" && return
+    sleep 1
+  done
+  fail "$name has not started:" "$(cat "$work/$name/log")"
+}
+
+data=$work/node1/data
+start node1 17946 init --managed --http $PAGES --upstream https://huggingface.co
+"$hfcache" token create --data "$data" --uses 3 >"$work/token"
+start node2 17948 join --token-file "$work/token" --http 127.0.0.1:18611
+start node3 17950 join --token-file "$work/token" --http 127.0.0.1:18612
+start gpu1 17952 join --token-file "$work/token" --http 127.0.0.1:18613 --light
+"$hfcache" status --data "$data" --wait 2m >/dev/null
+"$hfcache" pull --data "$data" --include '*.json' --include model.safetensors --include README.md "${MODELS[@]}"
+# Gives the status page some traffic to show.
+for name in node2 node3 gpu1; do
+  cat "$work/$name"/hf/hub/models--*/snapshots/*/model.safetensors >/dev/null
+done
+"$hfcache" status --data "$data" --wait 2m >/dev/null
 
 # screenshot NAME PATH HEIGHT
 screenshot() {
   chromium --headless --no-sandbox --hide-scrollbars --user-data-dir="$work/browser" --window-size="1000,$3" \
     --virtual-time-budget=5000 --screenshot="$PICTURES/$1.png" "http://$PAGES$2" 2>/dev/null
 }
+screenshot status / 1100
 screenshot catalogue /catalogue 510
 screenshot model "/${MODELS[0]}" 797
