@@ -32,7 +32,8 @@ files() {
   sed -i "s|/usr/local/bin/|$1/bin/|" "$work/root$1"/lib/systemd/system/*
   install -D -m 644 "$repository/deploy/systemd/slurmd.conf" "$share/doc/hfcache/slurmd.conf"
   install -D -m 644 "$repository/LICENSE" "$share/doc/hfcache/copyright"
-  install -D -m 644 -t "$share/doc/hfcache" "$repository/README.md" "$repository/CHANGELOG.md"
+  install -D -m 644 -t "$share/doc/hfcache" "$repository/README.md" "$repository/CHANGELOG.md" \
+    "$repository/SECURITY.md" "$work/THIRD_PARTY_LICENSES"
   # With the files that its pages link to, at the same relative paths.
   (cd "$repository" && find docs deploy/monitoring deploy/recipes deploy/systemd deploy/helm/values.yaml \
     deploy/ansible/roles/hfcache/meta -type f ! -name '*_test.yml' -exec install -D -m 644 {} "$share/doc/hfcache/{}" \;)
@@ -47,6 +48,7 @@ files() {
 binary=$work/hfcache
 # Debug information is of no use to users.
 strip -o "$binary" "$1"
+"$here/licenses.py" >"$work/THIRD_PARTY_LICENSES"
 
 has() { command -v "$1" >/dev/null || { echo "skipping the $2, because $1 is missing" >&2; false; }; }
 built=
@@ -84,6 +86,7 @@ tar --create --gzip --file "$out/$name.tar.gz" --directory "$work" --sort=name -
 "$here/image.sh" "$binary" "localhost/hfcache:$version" "$out/$name-image.tar"
 mkdir "$work/chart"
 cp -r "$repository/deploy/helm" "$work/chart/hfcache"
+install -m 644 "$repository/LICENSE" "$work/chart/hfcache"
 sed -i -E "s/^(version|appVersion): .*/\1: $version/" "$work/chart/hfcache/Chart.yaml"
 tar --create --gzip --file "$out/hfcache-$version.tgz" --directory "$work/chart" --sort=name --owner=0 --group=0 \
   --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" hfcache

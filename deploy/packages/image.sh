@@ -19,6 +19,7 @@ blob() {
 
 install -D -m 755 "$1" "$work/root/usr/bin/hfcache"
 install -D -m 644 "$(dirname "$0")/../../LICENSE" "$work/root/usr/share/doc/hfcache/copyright"
+"$(dirname "$0")/licenses.py" >"$work/root/usr/share/doc/hfcache/THIRD_PARTY_LICENSES"
 install -d -m 1777 "$work/root/tmp"
 mkdir -p "$work/root/run" "$work/root/var/run" "$work/image/blobs/sha256"
 # A gateway needs the public certificate authorities. The image gets those of this machine.

@@ -5,7 +5,7 @@ use hfcache_tests::binary::workspace;
 use hfcache_tests::netns::Network;
 use hfcache_tests::{Lab, Machine, Page, debian, node, require, wait};
 use serde_json::Value;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -82,7 +82,7 @@ fn whole_life(world: &World, host: &Machine, kind: &Kind) {
 }
 
 #[test]
-#[ignore = "nightly hosts: boots hosts with their own Debian"]
+#[ignore = "release platforms: boots hosts with their own Debian"]
 fn packages_leave_only_data() {
     require!(Debian);
     let lab = Lab::with_timeout("packages", debian::TIMEOUT);
@@ -104,7 +104,7 @@ fn boot_again(world: &World, host: &mut Machine) {
 }
 
 #[test]
-#[ignore = "nightly hosts: boots hosts with their own Debian"]
+#[ignore = "release platforms: boots hosts with their own Debian"]
 fn hosts_can_boot_from_an_image() {
     require!(Debian);
     let lab = Lab::with_timeout("image", debian::TIMEOUT);
@@ -142,7 +142,7 @@ fn hosts_can_boot_from_an_image() {
 
 /// systemd restarts a node that hangs, but not one that only has no quorum.
 #[test]
-#[ignore = "nightly hosts: boots hosts with their own Debian"]
+#[ignore = "release platforms: boots hosts with their own Debian"]
 fn systemd_watches_nodes() {
     require!(Debian);
     let lab = Lab::with_timeout("watchdog", debian::TIMEOUT);
@@ -187,21 +187,75 @@ fn systemd_watches_nodes() {
     shows("healthy");
 }
 
+/// Runs a script among the packages, with `root` in `$ROOT`, and returns its output. It must succeed.
+fn shell(packages: &Path, root: &Path, script: &str) -> String {
+    let mut command = Command::new("sh");
+    command.args(["-euc", script]).current_dir(packages).env("ROOT", root);
+    let output = node::run(command, TIMEOUT).expect("a command ends in time");
+    assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Each package has the licences of what is linked into the program, and not those of other crates.
+fn licences_are_included(packages: &Path, root: &Path) {
+    let run = |script: &str| shell(packages, root, script);
+    let extract = "tar -xO --wildcards '*/share/doc/hfcache/THIRD_PARTY_LICENSES'";
+    let licences = run(&format!("gzip -dc hfcache-*.tar.gz | {extract}"));
+    let of_deb = run(&format!("dpkg-deb --fsys-tarfile hfcache_*.deb | {extract}"));
+    assert!(of_deb == licences, "the .deb has other licences than the archive");
+    let manifest = run("tar -xOf hfcache-*-image.tar ./manifest.json");
+    let manifest: Value = serde_json::from_str(&manifest).expect("JSON");
+    let layer = manifest[0]["Layers"][0].as_str().expect("the image has a layer");
+    let of_image = run(&format!("tar -xOf hfcache-*-image.tar ./{layer} | gzip -d | {extract}"));
+    assert!(of_image == licences, "the image has other licences than the archive");
+
+    let lists = |name: &str| licences.contains(&format!("\n{name} v"));
+    // openraft is published without a licence file.
+    for name in ["tokio", "ring", "zstd-sys", "libmimalloc-sys", "openraft"] {
+        assert!(lists(name), "{name} is missing");
+    }
+    // Crates for tests, for builds, for macros and for another platform, and one of our own.
+    for name in ["proptest", "cc", "serde_derive", "windows-sys", "hfcache-base"] {
+        assert!(!lists(name), "{name} is listed");
+    }
+    for (component, words) in [
+        ("glibc", "GNU LESSER GENERAL PUBLIC LICENSE"),
+        ("libgcc", "GCC RUNTIME LIBRARY EXCEPTION"),
+        ("the standard library", "Copyright notices for The Rust Standard Library"),
+        ("the C code of zstd", "For Zstandard software"),
+        ("the C code of mimalloc", "Microsoft Corporation, Daan Leijen"),
+        ("the C code of ring", "LICENSE-BoringSSL"),
+        ("the certificate authorities", "Mozilla Public License Version 2.0"),
+    ] {
+        assert!(licences.contains(words), "the licence of {component} is missing");
+    }
+}
+
+/// Signs the checksums as a release does, and verifies them as the manual says.
+fn checksums_can_be_signed(packages: &Path, root: &Path) {
+    let run = |script: &str| shell(packages, root, script);
+    let sign = format!("{}/scripts/release.sh sign .", workspace().display());
+    let verify = Page::read("docs/packages.md").command("minisign -V");
+    run(&format!("MINISIGN_KEY= {sign}; test ! -e SHA256SUMS.minisig"));
+    run("minisign -G -W -p hfcache.pub -s $ROOT/key");
+    run(&format!("MINISIGN_KEY=$(cat $ROOT/key) {sign}"));
+    run(&verify);
+    run("cp hfcache.pub SHA256SUMS.minisig $ROOT; sed 1d SHA256SUMS >$ROOT/SHA256SUMS");
+    let refusal = run(&format!("cd $ROOT; exec 2>&1; ! {verify}"));
+    assert!(refusal.contains("Signature verification failed"), "{refusal}");
+}
+
 /// Builds all packages, and installs one into an empty directory.
 #[test]
 fn all_packages_can_be_built() {
-    require!(Program("dpkg-deb"), Program("rpmbuild"));
+    require!(Program("dpkg-deb"), Program("rpmbuild"), Program("minisign"));
     let lab = Lab::new("build-packages");
     let (packages, release) = release(&lab);
     let root = lab.dir("root");
-    let run = |script: &str| {
-        let mut command = Command::new("sh");
-        command.args(["-euc", script]).current_dir(&packages).env("ROOT", &root);
-        let output = node::run(command, Duration::from_secs(60)).expect("a command ends in time");
-        assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8_lossy(&output.stdout).into_owned()
-    };
+    let run = |script: &str| shell(&packages, &root, script);
     run("sha256sum --check SHA256SUMS");
+    licences_are_included(&packages, &root);
+    checksums_can_be_signed(&packages, &lab.dir("signing"));
     run("rpm --root $ROOT --initdb; rpm --root $ROOT --nodeps --noscripts --install hfcache-*.rpm");
     run(
         "$ROOT/usr/bin/hfcache --version; grep /usr/bin/hfcache $ROOT/usr/lib/systemd/system/hfcache.service",
@@ -224,6 +278,7 @@ fn all_packages_can_be_built() {
     // On a machine without the tools for packages.
     run(&format!(
         "mkdir $ROOT/tools; ln -s /usr/bin/* $ROOT/tools; rm $ROOT/tools/rpmbuild $ROOT/tools/dpkg-deb; \
+         ln -sf $(command -v cargo) $(command -v rustc) $ROOT/tools; \
          PATH=$ROOT/tools {}/deploy/packages/build.sh {}/bin/hfcache $ROOT/fewer; \
          cd $ROOT/fewer; sha256sum --check SHA256SUMS; test $(wc -l <SHA256SUMS) = 3",
         workspace().display(),
