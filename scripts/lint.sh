@@ -1,10 +1,15 @@
 #!/usr/bin/env bash
 # Checks format, lints, types and dependencies. Installs what is missing, and changes no file of the repository.
-# With --quick, it only runs rustfmt and clippy.
+#
+#     scripts/lint.sh --quick   only rustfmt and clippy
+#     scripts/lint.sh           also shell, Python, the workflows, the Helm chart and the rules for dependencies
+#     scripts/lint.sh --daily   also the links in comments and, if there is a network, security advisories
 set -euo pipefail
 . "$(dirname "$0")/setup.sh"
 
 DENY_VERSION=0.19.0
+# The database that cargo-deny downloads.
+ADVISORIES=https://github.com/RustSec/advisory-db
 
 # Installs cargo-deny once for all checkouts, and prints its path.
 cargo_deny() {
@@ -18,13 +23,14 @@ cargo_deny() {
   echo "$root/bin/cargo-deny"
 }
 
-# Prints the path of Helm, and installs it if there is none.
-helm_program() {
-  local root=${XDG_CACHE_HOME:-$HOME/.cache}/hfcache/helm
-  command -v helm && return
-  [[ -x $root/bin/helm ]] || micromamba create -qy -p "$root" -c conda-forge kubernetes-helm >&2 ||
-    fail "Helm is missing. Install it, or micromamba."
-  echo "$root/bin/helm"
+# Prints the path of a program. If there is none, it first installs this package of conda-forge.
+conda_program() {
+  local name=$1 package=$2
+  local root=${XDG_CACHE_HOME:-$HOME/.cache}/hfcache/$name
+  command -v "$name" && return
+  [[ -x $root/bin/$name ]] || micromamba create -qy -p "$root" -c conda-forge "$package" >&2 ||
+    fail "$name is missing. Install it, or micromamba."
+  echo "$root/bin/$name"
 }
 
 # Lists the files with an extension, and the programs without one that name this interpreter. Leaves out those in unchecked.txt.
@@ -38,7 +44,7 @@ sources() {
     done
 }
 
-[[ $# == 0 || $* == --quick ]] || fail "Usage: scripts/lint.sh [--quick]"
+[[ $# == 0 || $* == --quick || $* == --daily ]] || fail "Usage: scripts/lint.sh [--quick | --daily]"
 need_basics
 cargo fmt --version >/dev/null 2>&1 || rustup component add rustfmt
 cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
@@ -49,7 +55,7 @@ cargo fmt --manifest-path tests/hf/rust/Cargo.toml -- --check
 
 step "Rust"
 cargo clippy --workspace --all-targets --locked -- -D warnings
-[[ $# == 0 ]] || exit 0
+[[ $* != --quick ]] || exit 0
 
 need_packages git shellcheck
 git rev-parse --git-dir >/dev/null || fail "The checks take the list of files from git. Run them in a clone of the repository."
@@ -64,8 +70,12 @@ sources py python | xargs "$tools/ruff" format --config scripts/ruff.toml --chec
 # Tests need no types.
 sources py python | grep -v '^tests/' | xargs "$tools/mypy" --strict --ignore-missing-imports --cache-dir "$TARGET/mypy"
 
+step "workflows"
+actionlint=$(conda_program actionlint actionlint)
+"$actionlint"
+
 step "Helm"
-helm=$(helm_program)
+helm=$(conda_program helm kubernetes-helm)
 for values in "" hostService.enabled=true \
   'gateway.url=https://hub,gateway.nodes={a},gateway.tokenSecret=a,gateway.caConfigMap=a,image.pullSecrets={a},storage.disks={/a}' \
   'copies.dirs={/a:1GiB},light.nodeSelector.a=b,metrics.enabled=true,metrics.podMonitor=true'; do
@@ -74,8 +84,16 @@ done
 
 step "dependencies"
 deny=$(cargo_deny)
-# The check for advisories needs the internet.
 "$deny" --locked check bans licenses sources
+[[ $* == --daily ]] || exit 0
+
+step "advisories"
+# The network is tested separately, so that every failure of cargo-deny fails this script.
+if GIT_TERMINAL_PROMPT=0 timeout 60 git ls-remote "$ADVISORIES" HEAD >/dev/null; then
+  "$deny" --locked check advisories
+else
+  echo "Advisories were NOT CHECKED, because $ADVISORIES cannot be reached." >&2
+fi
 
 step "links in comments"
 # With --examples, dependencies have the features that they had for clippy, and are not checked again.
