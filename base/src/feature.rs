@@ -2,7 +2,7 @@
 //! [`ClusterMap::require`](crate::ClusterMap::require), and never compares versions itself.
 //!
 //! The version of a released feature never changes, because old logs are applied by it. A test keeps the
-//! table in `docs/upgrading.md` equal to this one.
+//! table in `docs/dev/features.md` equal to this one.
 
 macro_rules! features {
     ($($version:literal => { $($(#[$doc:meta])+ $name:ident,)+ })+) => {
@@ -139,6 +139,10 @@ features! {
         CellWindows,
         /// The cluster time goes back if it has been far ahead of the clocks for a while.
         TimeGoesBack,
+    }
+    13 => {
+        /// Sessions from 2^32 on, which a recovery by an earlier release leaves, number their own inodes.
+        WideSessions,
     }
 }
 

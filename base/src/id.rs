@@ -1,5 +1,6 @@
 //! Typed identifiers, so that they cannot be mixed up.
 
+use crate::Feature;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -66,13 +67,72 @@ impl InodeId {
     /// Fixed to 1 by FUSE.
     pub const ROOT: Self = Self(1);
 
-    /// The number of the `n`th inode that a session creates by itself. Above all that the log counts up to.
+    /// Numbers from this one on are not stored. A mount gives them to what only exists in a view.
+    pub const FIRST_UNSTORED: Self = Self(0x70 << 56);
+
+    /// The number of the `n`th inode that a session creates by itself, if [`SessionId::can_number_inodes`].
     pub const fn of_session(session: SessionId, n: u32) -> Self {
-        Self(((256 + session.0) << 32) | n as u64)
+        Self(session.inode_prefix() << 32 | n as u64)
     }
 
     /// Whether this can only be a result of [`InodeId::of_session`] for this session.
     pub const fn is_of_session(self, session: SessionId) -> bool {
-        self.0 >> 32 == 256 + session.0
+        self.0 >> 32 == session.inode_prefix()
+    }
+}
+
+impl SessionId {
+    /// How many sessions a recovery skips, because a lost majority may have opened them.
+    pub const SKIPPED: u64 = 1 << 20;
+
+    /// Up to release 0.3.0, each recovery added 2^32 to the counter of sessions.
+    const fn wide_skips(self) -> u64 {
+        self.0 >> 32
+    }
+
+    /// The upper half of the numbers of the inodes that this session creates by itself. These numbers are above
+    /// all that the log counts up to.
+    const fn inode_prefix(self) -> u64 {
+        256 + (self.0 & u32::MAX as u64) + self.wide_skips() * Self::SKIPPED
+    }
+
+    /// Whether all replicas of a cluster with this version accept the numbers of [`InodeId::of_session`].
+    /// Otherwise, the log has to number the files of this session.
+    pub const fn can_number_inodes(self, cluster_version: u8) -> bool {
+        let fits = self.inode_prefix() < InodeId::FIRST_UNSTORED.0 >> 32;
+        fits && (self.wide_skips() == 0 || Feature::WideSessions.is_in(cluster_version))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire;
+
+    #[test]
+    fn later_sessions_have_higher_inode_numbers_after_any_recoveries() {
+        let steps = [1, SessionId::SKIPPED, 1 << 32];
+        for history in 0..3_u32.pow(6) {
+            let mut session = SessionId(1);
+            for place in 0..6 {
+                let next = SessionId(session.0 + steps[(history / 3_u32.pow(place) % 3) as usize]);
+                let first = InodeId::of_session(next, 0);
+                assert!(next.can_number_inodes(wire::VERSION), "{next}");
+                assert!(first > InodeId::of_session(session, u32::MAX), "{next}");
+                assert!(first.is_of_session(next) && !first.is_of_session(session), "{next}");
+                session = next;
+            }
+        }
+    }
+
+    #[test]
+    fn a_session_numbers_no_inodes_that_others_would_refuse() {
+        let before = Feature::WideSessions.version() - 1;
+        assert_eq!(InodeId::of_session(SessionId(5), 7), InodeId(261 << 32 | 7));
+        assert!(SessionId(5 + SessionId::SKIPPED).can_number_inodes(before));
+        assert!(!SessionId(5 + (1 << 32)).can_number_inodes(before));
+        for session in [0x70 << 24, u64::from(u32::MAX), 1 << 44, u64::MAX] {
+            assert!(!SessionId(session).can_number_inodes(wire::VERSION), "{session}");
+        }
     }
 }

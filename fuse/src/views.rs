@@ -41,7 +41,7 @@ use crate::export::ExportOptions;
 use crate::request::{Answer, Call, FileSystem, Reply, Request};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind};
-use hfcache_base::seam::views::{BY_NAME, CALLER, FIRST_INODE, Published, view_owner};
+use hfcache_base::seam::views::{BY_NAME, CALLER, Published, view_owner};
 use hfcache_base::seam::{Clock, Meta, MetaView};
 use hfcache_base::{HandoverLog, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Files, FrontCache};
@@ -81,7 +81,7 @@ pub struct UserViews {
 }
 
 const fn is_in_view(ino: InodeId) -> bool {
-    ino.0 >= FIRST_INODE.0
+    ino.0 >= InodeId::FIRST_UNSTORED.0
 }
 
 impl FileSystem for UserViews {

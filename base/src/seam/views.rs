@@ -15,8 +15,6 @@ pub const SHARED_BY_USER: [&str; 3] = ["datasets", ASSETS, "jit"];
 pub const CALLER: &str = "user.hfcache.caller";
 /// In the directory of a user: what they have written beside models, see [`private_name`].
 pub const PRIVATE: &str = ".snapshots";
-/// Inode numbers from this one on are not stored. A mount gives them to what only exists in a view.
-pub const FIRST_INODE: InodeId = InodeId(0x70 << 56);
 
 /// In the directory of the cache: each repository as `ORG/NAME`. Like a view, it is neither stored nor listed.
 pub const BY_NAME: &str = ".by-name";

@@ -6,7 +6,6 @@
 use super::UserViews;
 use crate::request::{Call, Opened, Reply};
 use hfcache_base::meta::{Attr, FileKind};
-use hfcache_base::seam::views::FIRST_INODE;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
 use std::collections::{BTreeMap, HashMap};
@@ -21,7 +20,7 @@ const OTHER_KINDS: [&[u8]; 2] = [b"datasets--", b"spaces--"];
 const SEPARATOR: &[u8] = b"--";
 /// These numbers lie between those of the views and those of scratch.
 const NUMBERS: u64 = 1 << 55;
-const FIRST: u64 = FIRST_INODE.0 + NUMBERS;
+const FIRST: u64 = InodeId::FIRST_UNSTORED.0 + NUMBERS;
 /// What is forgotten gets the same number again when its path is used.
 const KNOWN_MAX: usize = 1 << 16;
 /// How long a name may outlast its repositories. Finding a directory takes a search of `hub`.

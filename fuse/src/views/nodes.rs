@@ -3,7 +3,6 @@
 
 use hfcache_base::handover::Topic;
 use hfcache_base::meta::Timestamp;
-use hfcache_base::seam::views::FIRST_INODE;
 use hfcache_base::{HandoverLog, InodeId, Result, versioned};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
@@ -102,7 +101,7 @@ pub(super) const fn first_number(now: Timestamp) -> u64 {
 impl Nodes {
     pub(super) fn new(handover: Arc<HandoverLog>, now: Timestamp) -> Result<Self> {
         let noted = handover.all::<NodeRecord>(Topic::ViewNode)?;
-        let next = FIRST_INODE.0 + first_number(now);
+        let next = InodeId::FIRST_UNSTORED.0 + first_number(now);
         let mut nodes = Self { slots: HashMap::new(), ids: BTreeMap::new(), next, uses: 0, handover };
         for (_, NodeRecord { id, node }) in noted {
             nodes.insert(id, node.owner, node);

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use hfcache_base::handover::Topic;
 use hfcache_base::meta::{Attr, FileKind, Lock, LockKind, SetAttr, SetTime, Timestamp};
 use hfcache_base::seam::Clock;
-use hfcache_base::seam::views::FIRST_INODE;
 use hfcache_base::{HandoverLog, InodeId, Kind, Result, versioned};
 use hfcache_files::{Caller, Data, Entry, Row};
 use serde::{Deserialize, Serialize};
@@ -26,7 +25,7 @@ const ITEM_COST: usize = 512;
 /// In nanoseconds: what is not open goes an hour after its last use.
 const UNUSED_MAX: i64 = 3_600_000_000_000;
 const SWEEP_INTERVAL: i64 = UNUSED_MAX / 60;
-const FIRST: u64 = FIRST_INODE.0 + (1 << 56);
+const FIRST: u64 = InodeId::FIRST_UNSTORED.0 + (1 << 56);
 
 pub(super) const fn has_number(id: InodeId) -> bool {
     id.0 >= FIRST

@@ -302,7 +302,7 @@ impl Delegations {
             !own.in_log.contains_key(dir)
                 && own.held.get(dir).is_some_and(|held| held.is_ready && self.route.is_settled(held.since))
         };
-        let has_numbers = own.created < u32::MAX;
+        let has_numbers = own.created < u32::MAX && session.can_number_inodes(self.route.map().version());
         if own.session != Some(session) || !has_numbers || needed.is_empty() || !needed.iter().all(is_held) {
             return Ok(Break(Attempt::Log));
         }

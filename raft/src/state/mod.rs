@@ -180,8 +180,9 @@ pub fn skip_ids(txn: &mut dyn Write) -> Result<()> {
     let counters: Option<Counters> = record::get(&*txn, Table::Single, key::COUNTERS)?;
     let Some(mut counters) = counters else { return Ok(()) };
     counters.next_chunk += SKIPPED_IDS;
-    counters.next_session += SKIPPED_IDS;
     counters.version += SKIPPED_IDS;
+    // A session is a part of inode numbers, and has fewer bits there.
+    counters.next_session += SessionId::SKIPPED;
     // Smaller steps, because people read these.
     counters.next_inode += 1 << 24;
     counters.next_node += 16;

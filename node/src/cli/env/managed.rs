@@ -6,7 +6,8 @@ use crate::client::user_dirs;
 use crate::data::DataDir;
 use crate::data::registry::RegisteredNode;
 use crate::handlers::space::share::DERIVED;
-use hfcache_base::seam::views::{FIRST_INODE, view_name};
+use hfcache_base::InodeId;
+use hfcache_base::seam::views::view_name;
 use hfcache_hub::{HUB, mounted_url};
 use rustix::fs::{Access, StatVfsMountFlags, access, statvfs};
 use rustix::io::Errno;
@@ -74,7 +75,7 @@ fn cache(mount: &Path) -> PathBuf {
     let view = mount.join(HUB).join(view_name(uid));
     // An older node does not tell a user in a container their number, and then this view is not theirs.
     let is_own = |about: Metadata| {
-        about.ino() >= FIRST_INODE.0 && access(&view, Access::WRITE_OK) != Err(Errno::ACCESS)
+        about.ino() >= InodeId::FIRST_UNSTORED.0 && access(&view, Access::WRITE_OK) != Err(Errno::ACCESS)
     };
     if uid != 0 && view.symlink_metadata().is_ok_and(is_own) { view } else { mount.join(HUB) }
 }
