@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OpenMode {
     pub write: bool,
-    /// It cannot be mapped.
+    /// A file that is only open for writing cannot be mapped.
     pub write_only: bool,
     /// All writes go to the end of the file.
     pub append: bool,

@@ -3,8 +3,7 @@
 use super::Push;
 use super::attributes::{self, ATTRIBUTES, IGNORE_MAX, ignored, is_ignored};
 use super::body::{BodyLimit, Sent, invalid};
-use super::operations::NOT_THERE;
-use super::operations::{Header, Line, Lines, Operation, apply, commit_id, not_uploaded};
+use super::operations::{ApplyError, Header, Line, Lines, Operation, apply, commit_id, not_uploaded};
 use super::refs::branch_ref;
 use crate::cache::cluster::ExistingRepo;
 use crate::cache::pulls::pull_ref;
@@ -183,12 +182,12 @@ impl Push<'_> {
         let size_of =
             |sha256: &str| blobs.get(sha256).filter(|attr| attr.kind == FileKind::File).map(|attr| attr.size);
         let unprocessable = |error| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, error);
-        let files = apply(before.clone(), &operations, size_of).map_err(|error| {
-            if error.ends_with(NOT_THERE) {
-                ApiError { code: Some(NO_ENTRY), ..ApiError::new(StatusCode::NOT_FOUND, error) }
-            } else {
-                unprocessable(error)
+        let files = apply(before.clone(), &operations, size_of).map_err(|error| match error {
+            ApplyError::NoSuchPath(path) => {
+                let message = format!("{path} cannot be deleted: it does not exist");
+                ApiError { code: Some(NO_ENTRY), ..ApiError::new(StatusCode::NOT_FOUND, message) }
             }
+            ApplyError::Invalid(problem) => unprocessable(problem),
         })?;
         if let Some(missing) = files.iter().find(|file| !blobs.contains_key(file.etag())) {
             return Err(unprocessable(if before.contains(missing) {

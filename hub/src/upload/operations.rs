@@ -11,8 +11,14 @@ const LINE_MAX: usize = 32 << 20;
 /// Most parts of a path. Work for a file is repeated for each directory above it.
 pub(super) const DEPTH_MAX: usize = 64;
 
-/// Ends the error for deleting what does not exist.
-pub(crate) const NOT_THERE: &str = "cannot be deleted: it does not exist";
+/// Why the operations of a commit cannot be applied.
+#[derive(Debug)]
+pub(crate) enum ApplyError {
+    /// The path that was to be deleted.
+    NoSuchPath(String),
+    /// What is wrong with a path or its content.
+    Invalid(String),
+}
 
 /// A line of a commit.
 #[derive(Deserialize)]
@@ -125,7 +131,7 @@ pub(crate) fn apply(
     before: Vec<RepoFile>,
     operations: &[Operation],
     size_of: impl Fn(&str) -> Option<u64>,
-) -> Result<Vec<RepoFile>, String> {
+) -> Result<Vec<RepoFile>, ApplyError> {
     let large = before.iter().filter_map(|file| Some((file.sha256.clone()?, file.size)));
     let large: HashMap<String, u64> = large.collect();
     let mut files: BTreeMap<String, RepoFile> =
@@ -133,16 +139,25 @@ pub(crate) fn apply(
     for operation in operations {
         match operation {
             Operation::Put { path, oid, size } => {
-                let file = RepoFile { path: checked(path)?, size: *size, oid: oid.clone(), sha256: None };
+                let file = RepoFile {
+                    path: checked(path).map_err(ApplyError::Invalid)?,
+                    size: *size,
+                    oid: oid.clone(),
+                    sha256: None,
+                };
                 files.insert(path.clone(), file);
             }
             Operation::PutLfs { path, sha256, size } => {
                 let held = size_of(sha256).or_else(|| large.get(sha256).copied());
-                let held = held.ok_or_else(|| not_uploaded(path))?;
+                let held = held.ok_or_else(|| ApplyError::Invalid(not_uploaded(path)))?;
                 if size.is_some_and(|size| size != held) {
-                    return Err(format!("{path} was uploaded with {held} bytes, which is not its size"));
+                    let problem = format!("{path} was uploaded with {held} bytes, which is not its size");
+                    return Err(ApplyError::Invalid(problem));
                 }
-                files.insert(path.clone(), RepoFile::lfs_file(checked(path)?, sha256.clone(), held));
+                files.insert(
+                    path.clone(),
+                    RepoFile::lfs_file(checked(path).map_err(ApplyError::Invalid)?, sha256.clone(), held),
+                );
             }
             Operation::DeleteFile(path) if files.remove(path).is_some() => {}
             // Clients take a path without a slash at its end for a file.
@@ -151,7 +166,7 @@ pub(crate) fn apply(
                 // `0` is the character after the slash.
                 let below = format!("{folder}/")..format!("{folder}0");
                 if files.extract_if(below, |_, _| true).count() == 0 {
-                    return Err(format!("{path} {NOT_THERE}"));
+                    return Err(ApplyError::NoSuchPath(path.clone()));
                 }
             }
         }
@@ -159,7 +174,7 @@ pub(crate) fn apply(
     for path in files.keys() {
         let above = std::iter::successors(path.rsplit_once('/'), |(dir, _)| dir.rsplit_once('/'));
         if let Some((dir, _)) = above.into_iter().find(|(dir, _)| files.contains_key(*dir)) {
-            return Err(format!("{dir} cannot be a file and a directory"));
+            return Err(ApplyError::Invalid(format!("{dir} cannot be a file and a directory")));
         }
     }
     Ok(files.into_values().collect())
@@ -204,7 +219,7 @@ mod tests {
         Operation::PutLfs { path: path.into(), sha256: oid.into(), size }
     }
 
-    fn after(before: &[Operation], operations: &[Operation]) -> Result<Vec<(String, u64)>, String> {
+    fn after(before: &[Operation], operations: &[Operation]) -> Result<Vec<(String, u64)>, ApplyError> {
         let before = apply(Vec::new(), before, |_| Some(9)).unwrap();
         let after = apply(before, operations, |oid| (oid == "held").then_some(7))?;
         Ok(after.into_iter().map(|file| (file.path, file.size)).collect())

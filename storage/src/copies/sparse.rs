@@ -350,7 +350,11 @@ impl SparseFile {
             Err(e) => (e, range.clone()),
         };
         self.sparse.cache_dir.note(&error);
-        self.sparse.key().filter(|_| !is_overdue(&error)).into_iter().for_each(super::count_damage);
+        if !is_overdue(&error)
+            && let Some(key) = self.sparse.key()
+        {
+            super::count_damage(key);
+        }
         self.lose(&lost, is_overdue(&error));
         Err(error)
     }

@@ -142,8 +142,9 @@ impl Leader {
             let now = self.clock.now();
             let first = self.founder.swap(false, Ordering::AcqRel);
             tracing::info!(term, first, "this node is now the leader");
-            let fear = if first { Duration::ZERO } else { quarantine(self.vote_lease) };
-            let grants = Grants::new(now.after(fear));
+            // Leases from an earlier leader may still be running.
+            let wait = if first { Duration::ZERO } else { quarantine(self.vote_lease) };
+            let grants = Grants::new(now.after(wait));
             if let Ok(state) = StateView::new(self.store.reader()).time() {
                 self.time.lock().advance(state, now);
             }
