@@ -59,15 +59,16 @@ storage:
   taints: []
   # A limit for memory is not advisable: programs wait whenever the node is killed.
   resources:
-    requests: { cpu: 100m, memory: 512Mi }
+    requests: { cpu: 100m, memory: 1Gi }
 
 # On all other machines
 light:
   nodeSelector: {}
   # How many are upgraded at a time
   maxSurge: 10%
+  # The most that a light member takes, on a machine of any size
   resources:
-    requests: { cpu: 10m, memory: 128Mi }
+    requests: { cpu: 10m, memory: 1Gi }
 
 keeper:
   # How long programs wait for a node that does not run. Then they get errors, and their containers must restart.

@@ -5,10 +5,7 @@ use crate::admin::server;
 use crate::data::config::Config;
 use crate::data::members::FirstMembers;
 use crate::data::registry::RegisteredNode;
-pub use crate::kubernetes::csi::fuzz::volume;
-use crate::{address, metrics, parse, units};
-use hfcache_base::meta::Timestamp;
-use jiff::tz::TimeZone;
+use crate::{address, metrics, units};
 
 /// `hfcache.toml`.
 pub fn config(text: &str) {
@@ -39,7 +36,6 @@ pub fn text(text: &str) {
         let again = units::parse_utc(&units::utc(time));
         assert!(again.is_some_and(|again| (0..1_000_000_000).contains(&(time.0 - again.0))), "{text}");
     }
-    let _ = parse::parse_in_zone(text, Timestamp(1_800_000_000_000_000_000), TimeZone::UTC);
     let _ = address::connected(text);
     let _ = address::global(text);
     let _ = metrics::parse_counters(text);

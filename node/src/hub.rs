@@ -58,6 +58,8 @@ pub struct Endpoint {
     pub url: String,
     /// The certificates of its listeners.
     pub tls: Vec<Arc<Tls>>,
+    /// Whether this node has an upstream Hub.
+    pub is_gateway: bool,
     /// What this node downloads for the cluster, and how it asks those that do. Both also work without an
     /// endpoint.
     pub gateway: Option<Arc<GatewayService>>,
@@ -103,10 +105,16 @@ fn serve(
         .context("set up hub.upstream")?;
     net.serve(ServiceId::Hub, threads.service(gateway.clone()));
     let gateways = Arc::new(GatewayClient::new(net, meta, Arc::clone(&clock), &cache));
-    tokio::spawn(Arc::clone(&gateways).register(!config.upstream.is_empty()));
+    let is_gateway = !config.upstream.is_empty();
+    tokio::spawn(Arc::clone(&gateways).register(is_gateway));
     tokio::spawn(hfcache_hub::copy_next_shards(&cache));
-    let endpoint =
-        |url, tls| Endpoint { url, tls, gateway: Some(gateway), gateways: Some(Arc::clone(&gateways)) };
+    let endpoint = |url, tls| Endpoint {
+        url,
+        tls,
+        is_gateway,
+        gateway: Some(gateway),
+        gateways: Some(Arc::clone(&gateways)),
+    };
     let (Some(address), Some(url)) = (config.address()?, config.url()) else {
         return Ok(endpoint("off".into(), Vec::new()));
     };

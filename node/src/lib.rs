@@ -1,9 +1,6 @@
-//! The hfcache program: wires the other crates together, runs a node, and provides the command line.
+//! A node: wires the other crates together and runs them. The crate `hfcache` puts the command line on top.
 //!
 //! ```text
-//! cli/        what users type and read; nothing else imports it
-//! kubernetes/ what runs in the pods of the Helm chart
-//! client/     the clients of the admin socket and of the Hub endpoint
 //! setup/      creates a cluster, or joins one
 //! admin/      the Unix socket between commands and the running node
 //! handlers/   what the node does for each request on that socket
@@ -16,33 +13,30 @@
 //! data/       the data directory: its layout, configuration, permissions and disks
 //! ```
 
-mod accounts;
-mod address;
-mod admin;
-mod backups;
-mod chart;
-pub mod cli;
-mod client;
-mod daemon;
-mod data;
-mod describe;
+pub mod accounts;
+pub mod address;
+pub mod admin;
+pub mod backups;
+pub mod chart;
+pub mod daemon;
+pub mod data;
+pub mod describe;
 #[doc(hidden)]
 pub mod fuzz;
-mod handlers;
-mod health;
-mod hub;
-mod intercept;
-mod kubernetes;
-mod log;
-mod metrics;
-mod mount;
-mod parse;
-mod process;
-mod running;
-mod setup;
-mod socket;
-mod startup;
-mod system;
-mod units;
+pub mod handlers;
+pub mod health;
+pub mod hub;
+pub mod intercept;
+pub mod log;
+pub mod metrics;
+pub mod mount;
+pub mod process;
+pub mod running;
+pub mod setup;
+pub mod socket;
+pub mod startup;
+pub mod system;
+pub mod table;
+pub mod units;
 pub mod version;
 mod workers;

@@ -17,7 +17,7 @@ pub(crate) fn commit() -> Option<&'static str> {
 }
 
 /// What `--version` prints. Scripts rely on the number being first.
-pub(crate) fn line() -> &'static str {
+pub fn line() -> &'static str {
     static LINE: LazyLock<String> = LazyLock::new(|| {
         format!("{NUMBER} (commit {}, cluster version {})", commit().unwrap_or("unknown"), wire::VERSION)
     });

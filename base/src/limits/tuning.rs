@@ -23,8 +23,20 @@ impl Tuning {
     pub const UPPER_BOUND: Self =
         Self { threads: 256, mount_threads: 64, disk_threads: 256, connections: 32, in_flight: 1_024 };
 
+    /// The default of `in_flight` on a small machine.
+    const SMALL_WINDOW: usize = 64;
+
     pub fn for_cores(cores: usize) -> Self {
-        let in_flight = (cores * 4).clamp(64, 256);
+        Self::with_window(cores, (cores * 4).clamp(Self::SMALL_WINDOW, 256))
+    }
+
+    /// The memory of a compute node belongs to its jobs, so a light member takes no more of it on a large
+    /// machine.
+    pub fn for_light_member(cores: usize) -> Self {
+        Self::with_window(cores, Self::SMALL_WINDOW)
+    }
+
+    fn with_window(cores: usize, in_flight: usize) -> Self {
         Self {
             threads: cores.clamp(2, 32),
             // Handlers do not wait for the network, so many would only compete for the same locks.

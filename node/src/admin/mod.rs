@@ -11,6 +11,7 @@
 //!
 //! [`registry::socket`]: crate::data::registry::socket
 
+pub mod client;
 pub mod server;
 pub mod users;
 

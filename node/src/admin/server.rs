@@ -152,7 +152,7 @@ async fn send(write: &mut (impl AsyncWrite + Unpin), content: ReplyContent) -> s
 mod tests {
     use super::*;
     use crate::admin::AdminRequest;
-    use crate::client::admin::{RequestError, ask};
+    use crate::admin::client::{RequestError, ask};
     use crate::data::DataDir;
     use crate::running::RunningNode;
     use hfcache_base::Error;

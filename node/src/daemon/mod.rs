@@ -81,7 +81,7 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
         intercepts: config.hub.intercept,
         authority,
     });
-    config.tuning.tuning()?.choose();
+    config.tuning.tuning(config.light)?.choose();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(Tuning::get().threads)
         .thread_name("hfcache")

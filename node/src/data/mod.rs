@@ -390,7 +390,7 @@ impl DataDir {
             Some(v) if v > 0 => bail!(
                 "{} has data format {v}, but this version supports only formats from {OLDEST} on.\n\
                  It was written by an older hfcache: keep that program, and follow \"Migrating from data format 2\" in \
-                 the manual (docs/migration.md). It moves files, owners, shares and quotas to a new cluster. Nothing was \
+                 the developers' book (docs/dev/migration.md). It moves files, owners, shares and quotas to a new cluster. Nothing was \
                  changed.",
                 self.0.display()
             ),
@@ -541,7 +541,7 @@ pub mod tests {
         assert!(data.check().unwrap_err().to_string().contains("newer hfcache"));
         std::fs::write(data.format(), "hfcache data 1\n").unwrap();
         let refusal = data.check().unwrap_err().to_string();
-        assert!(refusal.contains("older hfcache") && refusal.contains("docs/migration.md"), "{refusal}");
+        assert!(refusal.contains("older hfcache") && refusal.contains("docs/dev/migration.md"), "{refusal}");
         for torn in ["", "hfcache da", "hfcache data 2", "hfcache data 0\n", "\0\0\0"] {
             std::fs::write(data.format(), torn).unwrap();
             let error = data.check().unwrap_err().to_string();

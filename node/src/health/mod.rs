@@ -16,6 +16,7 @@ pub mod report;
 #[cfg(test)]
 mod simulated;
 pub mod spare;
+mod text;
 pub mod versions;
 pub mod writes;
 

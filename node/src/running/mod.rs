@@ -304,7 +304,7 @@ impl RunningNode {
             unusable_disks: self.store.unusable_disks(),
             hub: hub.map(|hub| hub.url.clone()).unwrap_or_default(),
             certificate_expires: hub.and_then(|hub| hub.tls.iter().filter_map(|tls| tls.expires()).min()),
-            gateway: hub.is_some_and(|hub| hub.gateway.is_some()),
+            gateway: hub.is_some_and(|hub| hub.is_gateway),
             upstream_fault: hub.and_then(|hub| hub.gateway.as_ref()?.last_fault()),
             unusable_copy_dirs: self.store.copy_store().broken(),
             kept: self.kept.lock().clone(),

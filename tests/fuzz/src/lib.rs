@@ -60,7 +60,7 @@ pub const TARGETS: &[Target] = &[
     target("cell", "compressed cells", targets::cell, 8 * MIB),
     target("shard_message", "requests for shards, and their answers", targets::shard_message, 2 * MESSAGE),
     target("local_file", "local copies, and pages of the database", targets::local_file, 4 * MIB),
-    target("volume", "volumes and rules on Kubernetes", hfcache_node::fuzz::volume, 16 * MIB),
+    target("volume", "volumes and rules on Kubernetes", hfcache_cli::fuzz::volume, 16 * MIB),
     target("kernel", "requests of the kernel", targets::kernel, 64 * KIB),
     target("request", "heads of HTTP requests", hfcache_hub::fuzz::request, MIB),
     target("form", "questions as forms and JSON, and model cards", hfcache_hub::fuzz::form, 2 * MIB),

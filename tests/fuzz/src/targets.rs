@@ -383,6 +383,7 @@ pub fn config(bytes: &[u8]) {
 pub fn text(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     hfcache_node::fuzz::text(text);
+    hfcache_cli::fuzz::time(text);
     hfcache_hub::fuzz::repository(text);
     hfcache_hub::fuzz::record(text);
     if let Some((dir, name)) = text.split_once('/')

@@ -2,7 +2,7 @@
 //! data afterwards.
 
 use crate::worst_day::{MODEL, SOON, is_whole, with_model};
-use hfcache_tests::{Cluster, Node, binary, eventually, require, sys, wait};
+use hfcache_tests::{Cluster, Node, binary, day, eventually, require, sys, wait};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -71,6 +71,7 @@ fn advice_about_members() {
         follow(&cluster, 0, "hfcache node remove", " --yes");
         is_whole(&mut cluster);
     }
+    day::in_cluster(&mut cluster, 0);
 }
 
 #[test]
@@ -88,6 +89,7 @@ fn advice_about_a_lost_majority() {
         cluster.node_mut(node).start();
     }
     is_whole(&mut cluster);
+    day::in_cluster(&mut cluster, 0);
 }
 
 #[test]
@@ -139,6 +141,7 @@ fn advice_about_disks() {
     cluster.node(0).json(&["fsck"]);
     cluster.make_cold(1);
     MODEL.check(&cluster.path(1, "model")).expect("read");
+    day::in_cluster(&mut cluster, node);
 }
 
 #[test]
@@ -197,8 +200,12 @@ fn advised_in(path: &Path, found: &mut BTreeSet<String>) {
 #[test]
 fn each_advised_command_is_followed_in_a_test() {
     let mut advised = BTreeSet::new();
-    for path in ["health", "data", "daemon", "cli/diagnose/doctor", "cli/diagnose/status", "startup.rs"] {
-        advised_in(&binary::workspace().join("node/src").join(path), &mut advised);
+    let of_node = ["health", "data", "daemon", "startup.rs"].map(|path| format!("node/src/{path}"));
+    let of_commands = ["doctor", "status.rs"].map(|path| format!("cli/src/commands/diagnose/{path}"));
+    for path in of_node.iter().chain(&of_commands) {
+        let path = binary::workspace().join(path);
+        assert!(path.exists(), "{} does not exist", path.display());
+        advised_in(&path, &mut advised);
     }
     let tests = ["faults/advice.rs", "faults/worst_day.rs", "release/going_back.rs"]
         .map(|file| fs::read_to_string(binary::workspace().join("tests/tests").join(file)).expect("read"))

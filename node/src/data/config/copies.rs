@@ -98,10 +98,10 @@ pub struct TuningConfig {
 }
 
 impl TuningConfig {
-    pub fn tuning(&self) -> Result<Tuning> {
+    pub fn tuning(&self, is_light: bool) -> Result<Tuning> {
         const { assert!(hfcache_base::limits::CELL as u64 == MIB) };
-        let mut usual =
-            Tuning::for_cores(std::thread::available_parallelism().map_or(2, std::num::NonZero::get));
+        let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
+        let mut usual = if is_light { Tuning::for_light_member(cores) } else { Tuning::for_cores(cores) };
         if self.in_flight_mib > 0 {
             usual.connections = Tuning::connections_for(self.in_flight_mib);
         }

@@ -317,7 +317,7 @@ impl Config {
         config.mount.check()?;
         config.hub.check()?;
         config.copies.places(Path::new("/"))?;
-        config.tuning.tuning()?;
+        config.tuning.tuning(config.light)?;
         config.outage()?;
         config.down_out()?;
         config.scrub()?;

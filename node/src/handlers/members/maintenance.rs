@@ -14,7 +14,7 @@ const DURATION_MAX: Duration = Duration::from_secs(30 * 86_400);
 /// A planned absence and its consequences.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlannedAbsence {
-    node: NodeId,
+    pub node: NodeId,
     pub name: String,
     /// `None` if it has ended.
     pub until: Option<String>,
@@ -89,39 +89,5 @@ impl AdminRequest for Plan {
             tracing::info!(node = %node.id, name = node.name, until = plan.until, "changed the maintenance of a node");
         }
         Ok(plan)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_consequences_are_named() {
-        let mut plan = PlannedAbsence {
-            name: "node3".into(),
-            until: Some("2026-12-20T16:00:00Z".into()),
-            voters_left: 2,
-            voters: 3,
-            ..PlannedAbsence::default()
-        };
-        let text = plan.describe();
-        assert!(
-            text.contains("all files can be read") && text.contains("If another node that votes fails"),
-            "{text}"
-        );
-        plan.voters_left = 4;
-        plan.voters = 5;
-        assert!(!plan.describe().contains("votes"));
-        plan.voters_left = 0;
-        plan.voters = 1;
-        plan.unavailable_files = 3;
-        let text = plan.describe();
-        assert!(
-            text.contains("NO FILE can be opened") && text.contains("3 files (0 B) cannot be read"),
-            "{text}"
-        );
-        plan.until = None;
-        assert_eq!(plan.describe(), "The maintenance of node3 has ended.");
     }
 }

@@ -1,0 +1,49 @@
+//! Asks the node for `hfcache bundle create --backup`.
+
+use crate::commands::cache::node_with_cache;
+use crate::commands::cache::stored::is_in_cluster;
+use crate::commands::prelude::*;
+use hfcache_base::{Error, Kind};
+use hfcache_hub::bundle::BackupNode;
+use hfcache_hub::{PlainCache, RepoId, Restriction};
+use hfcache_node::handlers::cache::backup::{AskForBackup, BackupAnswer, BackupQuestion};
+
+pub struct NodeOfBackup(Client);
+
+/// A name that no other cache has, and the node if the cache is that of a cluster.
+pub fn identify(cache: &PlainCache) -> Result<(String, Option<NodeOfBackup>)> {
+    let path = cache.path().canonicalize()?;
+    if !is_in_cluster(&path)? {
+        return Ok((path.display().to_string(), None));
+    }
+    let node = node_with_cache(&path).with_context(|| {
+        format!(
+            "{} is not the cache of a running node; run this on the node itself, outside of containers",
+            path.display()
+        )
+    })?;
+    let cluster = node.client.ask(AskForBackup { question: BackupQuestion::Cluster })?.cluster;
+    Ok((format!("cluster {cluster}"), Some(NodeOfBackup(node.client))))
+}
+
+impl NodeOfBackup {
+    fn ask(&self, question: BackupQuestion) -> Result<BackupAnswer, Error> {
+        self.0.ask(AskForBackup { question }).map_err(|e| Error::new(Kind::Unavailable, format!("{e:#}")))
+    }
+}
+
+impl BackupNode for NodeOfBackup {
+    fn restriction(&self, repo: &RepoId) -> Result<Option<Restriction>, Error> {
+        Ok(self.ask(BackupQuestion::Readers { repo: repo.clone() })?.restriction)
+    }
+
+    fn payers(&self, repo: &RepoId, blobs: &[String]) -> Result<Vec<(u32, u32)>, Error> {
+        Ok(self.ask(BackupQuestion::Payers { repo: repo.clone(), blobs: blobs.to_vec() })?.payers)
+    }
+
+    fn can_download(&self, repo: &RepoId, commit: &str) -> Result<bool, Error> {
+        Ok(self
+            .ask(BackupQuestion::CanDownload { repo: repo.clone(), commit: commit.to_owned() })?
+            .can_download)
+    }
+}

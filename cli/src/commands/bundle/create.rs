@@ -1,0 +1,278 @@
+//! `hfcache bundle create` and `hfcache bundle have`.
+
+use super::backup::identify;
+use super::download::{DownloadArgs, Downloaded};
+use super::inspect::Summary;
+use super::keys::KEY_MAX;
+use super::{Output, own_cache, source};
+use crate::commands::client::NodeChoice;
+use crate::commands::prelude::*;
+use crate::parse::read_text;
+use hfcache_hub::bundle::{
+    BackedUp, BackupNode, Bundle, BundlePlan, BundleSigner, CacheBackup, Chosen, blobs_of, parse_blobs,
+};
+use hfcache_hub::{FoundRepo, PlainCache, RepoAt};
+use hfcache_node::units::parse_size;
+use std::collections::BTreeSet;
+
+/// Largest list of blobs, with four million of them.
+const HAVE_MAX: u64 = 256 << 20;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Without @REVISION, packs the branch main. Each file is checked, and the same content is packed once. If the \
+    command is interrupted, repeat it to continue.\n\n\
+    Downloads go to your own cache, and use HF_ENDPOINT and your token. If one fails, the others are packed, and the exit status \
+    is 1.\n\n\
+    EXAMPLES:\n  \
+    hfcache bundle create --from wanted.txt --sign hfcache-bundle.key -o /media/usb/wanted\n  \
+    hfcache bundle create --folder ./checkpoint --as org/name -o /media/usb/mine\n  \
+    hfcache bundle create org/model datasets/org/data@v2 -o /media/usb/first\n  \
+    hfcache bundle create --all --since /media/usb/first --split 4GiB -o /media/usb/second\n  \
+    hfcache bundle create --backup -o /backup/hfcache"
+)]
+pub struct CreateBundle {
+    /// Repositories to pack: ORG/NAME, datasets/ORG/NAME, spaces/ORG/NAME, each with an optional @REVISION
+    #[arg(value_name = "REPO", required_unless_present_any = ["all", "from", "folder", "backup"])]
+    repos: Vec<RepoAt>,
+    /// Pack all branches and tags of all repositories
+    #[arg(long, conflicts_with = "repos")]
+    all: bool,
+    /// Save everything that cannot be downloaded again, with history, readers and payers. Repeat it with the
+    /// same directory to bring that up to date
+    #[arg(long, conflicts_with_all = ["repos", "all", "folder", "downloads", "since", "have", "partial", "complete"])]
+    backup: bool,
+    /// Pack a git clone or another folder with the files of one repository, as `hfcache import` takes it
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["repos", "all", "cache", "downloads"])]
+    folder: Option<PathBuf>,
+    /// The name of that repository
+    #[arg(long = "as", value_name = "REPO", requires = "folder")]
+    name: Option<RepoAt>,
+    /// The cache has all files of each revision, also where it has no list of them
+    #[arg(long)]
+    complete: bool,
+    /// Directory to create
+    #[arg(long = "output", short = 'o', value_name = "DIR", required_unless_present = "dry_run")]
+    dir: Option<PathBuf>,
+    /// Only show how large the bundle would be; download and write nothing
+    #[arg(long, conflicts_with = "backup")]
+    dry_run: bool,
+    /// Cache to read [default: that of the running node, or else HF_HUB_CACHE]
+    #[arg(long, value_name = "DIR")]
+    cache: Option<PathBuf>,
+    #[command(flatten)]
+    node: NodeChoice,
+    /// Leave out files of an earlier bundle; its manifest.json is enough; can be repeated
+    #[arg(long, value_name = "BUNDLE")]
+    since: Vec<PathBuf>,
+    /// Leave out files in a list from `hfcache bundle have`
+    #[arg(long, value_name = "LIST")]
+    have: Option<PathBuf>,
+    /// Keep all files of the bundle smaller than this, such as 4GiB for FAT32
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    split: Option<u64>,
+    /// Compress the parts; bf16 weights shrink by a third. Neither tar nor hfcache 0.1.0 can read them
+    #[arg(long)]
+    compress: bool,
+    /// Accept repositories of which files are missing in the cache
+    #[arg(long)]
+    partial: bool,
+    /// Sign with this secret key, from `hfcache bundle keygen` or `minisign -G`
+    #[arg(long, value_name = "KEY")]
+    sign: Option<PathBuf>,
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    download: DownloadArgs,
+}
+
+#[derive(Serialize)]
+struct Created {
+    #[serde(flatten)]
+    summary: Summary,
+    /// What could not be downloaded or saved, and why.
+    failed: Vec<String>,
+}
+
+impl CreateBundle {
+    pub fn run(self) -> Result<u8> {
+        let key = self.sign.as_deref().map(|path| read_text(path, KEY_MAX)).transpose()?;
+        let signer = key.as_deref().map(BundleSigner::new).transpose()?;
+        let dir = self.dir.as_deref().filter(|_| !self.dry_run);
+        if let Some(dir) = dir {
+            if self.backup {
+                return self.back_up(dir, signer.as_ref());
+            }
+            // Before hours of downloads.
+            if dir.join("manifest.json").exists() {
+                bail!(
+                    "{0} already has a manifest.json; choose an empty directory. With --since {0}, the new bundle only has what that one lacks",
+                    dir.display()
+                );
+            }
+        }
+        let have = self.left_out()?;
+        if self.dry_run && self.download.is_wanted() {
+            let cache = PlainCache::new(self.cache.clone().map_or_else(own_cache, Ok)?);
+            let Downloaded { blobs, failed, .. } =
+                self.download.run(&self.repos, &cache, &self.output, true)?;
+            let size = blobs.iter().filter(|(etag, _)| !have.contains(*etag)).map(|(_, size)| size).sum();
+            return self.show_size(size, failed);
+        }
+        let (mut chosen, failed) = self.choose()?;
+        if self.complete {
+            chosen.assume_complete();
+        }
+        chosen
+            .skipped()
+            .iter()
+            .for_each(|file| note(&format!("skipped {file}, which does not belong to it")));
+        let partial = self.partial || self.download.is_wanted();
+        let mut plan =
+            BundlePlan::new(&chosen, &have, self.split.map(|size| size.saturating_sub(1)), partial)?;
+        let Some(dir) = dir else { return self.show_size(plan.bytes(), failed) };
+        if self.compress {
+            plan.compress();
+        }
+        let bar = self.output.bar(plan.bytes(), "packing")?;
+        let manifest = plan.write(dir, signer.as_ref(), &|n| bar.inc(n));
+        bar.finish_and_clear();
+        let created = Created { summary: Summary::new(&manifest?, signer.is_some()), failed };
+        let Created { summary, failed } = &created;
+        self.output.show(&created, || {
+            let mut text = format!("Created {}: {}", dir.display(), summary.describe_size());
+            let unsure = summary.repositories.iter().filter(|repo| !repo.complete_list).count() as u64;
+            if unsure > 0 {
+                text += &format!(
+                    "\nOld clients have downloaded {}, so nobody knows whether files are missing there. Use --download, or --complete if none is.",
+                    count(unsure, "repository", "repositories")
+                );
+            }
+            if summary.repositories.iter().any(|repo| repo.readers.is_some()) {
+                text += "\nIt has restricted repositories, so only you may read its files.";
+            }
+            if signer.is_none() {
+                text += "\nThe bundle is not signed, so it can only be imported with --unsigned.";
+            }
+            if !failed.is_empty() {
+                text += &format!("\n{} not in it.", count(failed.len() as u64, "request is", "requests are"));
+            }
+            text
+        })?;
+        Ok((!failed.is_empty()).into())
+    }
+
+    fn show_size(&self, size: u64, failed: Vec<String>) -> Result<u8> {
+        let status = u8::from(!failed.is_empty());
+        let unknown = if self.download.is_wanted() {
+            " Base models and code from other repositories are not counted."
+        } else {
+            ""
+        };
+        let text = || format!("The bundle would have {} before compression.{unknown}", bytes(size));
+        self.output.show(&serde_json::json!({ "bytes": size, "failed": failed }), text).map(|()| status)
+    }
+
+    fn back_up(&self, dir: &Path, signer: Option<&BundleSigner>) -> Result<u8> {
+        if self.download.has_patterns() {
+            bail!("a backup has all files; leave out --include and --exclude");
+        }
+        let cache = source(self.cache.as_deref(), &self.node)?;
+        let (source, node) = identify(&cache)?;
+        let backup = CacheBackup {
+            cache: &cache,
+            node: node.as_ref().map(|node| node as &dyn BackupNode),
+            source,
+            part_max: self.split.map(|size| size.saturating_sub(1)),
+            compress: self.compress,
+            signer,
+        };
+        let bar = self.output.bar(0, "saving")?;
+        let done = backup.run(dir, &|n| bar.inc_length(n), &|n| bar.inc(n));
+        bar.finish_and_clear();
+        let BackedUp { manifest, written, failed } = done?;
+        failed.iter().for_each(|what| note(&format!("could not save {what}")));
+        let created = Created { summary: Summary::new(&manifest, signer.is_some()), failed };
+        self.output.show(&created, || {
+            format!(
+                "Saved {} of new content in {}: {}",
+                bytes(written),
+                dir.display(),
+                created.summary.describe_size()
+            )
+        })?;
+        Ok((!created.failed.is_empty()).into())
+    }
+
+    /// What to pack, and what could not be downloaded.
+    fn choose(&self) -> Result<(Chosen, Vec<String>)> {
+        if self.download.is_wanted() {
+            let cache = PlainCache::new(self.cache.clone().map_or_else(own_cache, Ok)?);
+            std::fs::create_dir_all(cache.path())
+                .with_context(|| format!("create {}", cache.path().display()))?;
+            let Downloaded { commits, failed, .. } =
+                self.download.run(&self.repos, &cache, &self.output, false)?;
+            if commits.is_empty() {
+                bail!("nothing was downloaded, so there is nothing to pack");
+            }
+            return Ok((Chosen::in_cache(&cache, &commits)?, failed));
+        }
+        if self.download.has_patterns() {
+            bail!("--include and --exclude choose what to download; add --download");
+        }
+        let Some(folder) = &self.folder else {
+            let cache = match source(self.cache.as_deref(), &self.node) {
+                Err(error) if !self.all => {
+                    bail!("{error:#}\nTo get the repositories from the Hub instead, add --download.")
+                }
+                cache => cache?,
+            };
+            for name in if self.all { cache.others()? } else { Vec::new() } {
+                note(&format!("skipped {name}, which is no repository"));
+            }
+            return Ok((Chosen::in_cache(&cache, &self.repos)?, Vec::new()));
+        };
+        let found = FoundRepo::in_folder(folder, self.name.clone().map(|at| at.id));
+        let mut chosen = Chosen::default();
+        chosen.add_all(found.with_context(|| format!("read {}", folder.display()))?);
+        Ok((chosen, Vec::new()))
+    }
+
+    /// The blobs that the other side has.
+    fn left_out(&self) -> Result<BTreeSet<String>> {
+        let mut have = BTreeSet::new();
+        for bundle in &self.since {
+            have.extend(Bundle::open(bundle)?.manifest()?.blob_names());
+        }
+        if let Some(path) = &self.have {
+            let text = read_text(path, HAVE_MAX)?;
+            have.extend(parse_blobs(&text).map_err(|e| e.context(path.display().to_string()))?);
+        }
+        Ok(have)
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "The list has one hash per line. Carry it to the machine that creates the next bundle.\n\n\
+    EXAMPLE:\n  hfcache bundle have > /media/usb/have.txt"
+)]
+pub struct ListBlobs {
+    /// Cache to list [default: that of the running node, or else HF_HUB_CACHE]
+    #[arg(long, value_name = "DIR")]
+    cache: Option<PathBuf>,
+    #[command(flatten)]
+    node: NodeChoice,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl ListBlobs {
+    pub fn run(self) -> Result<u8> {
+        let blobs = blobs_of(&source(self.cache.as_deref(), &self.node)?)?;
+        let list = || Vec::from_iter(blobs.iter().map(String::as_str)).join("\n");
+        Output { json: self.json, quiet: false }.show(&blobs, list)?;
+        Ok(0)
+    }
+}

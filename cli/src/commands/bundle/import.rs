@@ -1,0 +1,155 @@
+//! `hfcache bundle import`.
+
+use super::Output;
+use crate::commands::cache::managed::changes::ManagedCache;
+use crate::commands::cache::stored::is_in_cluster;
+use crate::commands::cache::{describe_not_moved, for_import, managed};
+use crate::commands::client::NodeChoice;
+use crate::commands::prelude::*;
+use hfcache_hub::bundle::{Bundle, BundleArchive, BundleImport, RefChange};
+use hfcache_hub::{HUB, PlainCache};
+use hfcache_node::handlers::cache::changes::Action;
+use hfcache_node::handlers::diagnose::status::GetNodeInfo;
+use std::io::{IsTerminal, copy, sink, stdin};
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Each file is checked before it appears in the cache, and branches change last. If the command is \
+    interrupted, repeat it to continue. Private and gated repositories stay closed. Root's import of a backup also restores \
+    payers, origins and pins.\n\n\
+    EXAMPLES:\n  \
+    hfcache bundle import /media/usb/models --key hfcache-bundle.pub\n  \
+    hfcache bundle import /media/usb/models --unsigned --dry-run\n  \
+    tar -c --sort=name models | ssh login hfcache bundle import -"
+)]
+pub struct ImportBundle {
+    /// Directory of the bundle, or - for a sorted tar archive of it on standard input
+    bundle: PathBuf,
+    /// Cache to import into [default: that of the running node]
+    #[arg(long, value_name = "DIR")]
+    cache: Option<PathBuf>,
+    #[command(flatten)]
+    node: NodeChoice,
+    #[command(flatten)]
+    trust: super::keys::Trust,
+    /// Import without checking who created the bundle
+    #[arg(long, conflicts_with = "keys")]
+    unsigned: bool,
+    /// Move existing branches to the commits in the bundle
+    #[arg(long)]
+    update_refs: bool,
+    /// Only show what would change
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    output: Output,
+}
+
+#[derive(Serialize)]
+struct Imported<'a> {
+    dry_run: bool,
+    cache: PathBuf,
+    files: u64,
+    bytes: u64,
+    refs: &'a [RefChange],
+}
+
+/// `main of org/model: 0123abcd → 4567cdef`.
+fn describe(change: &RefChange) -> String {
+    let short = |commit: &str| commit.chars().take(8).collect::<String>();
+    let name = format!("{} of {}", change.name, change.repository);
+    let new = short(&change.new);
+    let Some(old) = change.old.as_deref().map(short) else { return format!("{name}: {new} (new)") };
+    match change.reason {
+        Some(reason) => format!("{name}: stays at {old}, because {}", describe_not_moved(reason)),
+        None if change.kept => format!("{name}: stays at {old}; use --update-refs to move it to {new}"),
+        None => format!("{name}: {old} -> {new}"),
+    }
+}
+
+impl Imported<'_> {
+    fn describe(&self) -> String {
+        let mut lines = Vec::new();
+        if self.files == 0 && self.refs.iter().all(|change| change.kept) {
+            lines.push("Everything in the bundle is in the cache.".to_owned());
+        } else {
+            let verb = if self.dry_run { "Would import" } else { "Imported" };
+            let files = count(self.files, "new file", "new files");
+            lines.push(format!("{verb} {files} ({}) into {}.", bytes(self.bytes), self.cache.display()));
+        }
+        lines.extend(self.refs.iter().map(|change| format!("  {}", describe(change))));
+        lines.join("\n")
+    }
+}
+
+impl ImportBundle {
+    /// The cache, and its node if it is managed.
+    fn target(&self) -> Result<(PlainCache, Option<ManagedCache>)> {
+        let not_found = match self.cache.clone().map_or_else(|| self.node.cache(), Ok).map(PlainCache::new) {
+            Ok(cache) => return managed(&cache).map(|node| (cache, node)),
+            Err(e) => e,
+        };
+        // A node in another container is not among the running ones.
+        let client = Client { data: self.node.data.clone(), json: false };
+        let path = client.ask(GetNodeInfo {}).map_err(|_| not_found)?.mount.join(HUB);
+        if !is_in_cluster(&path).unwrap_or(false) {
+            bail!("{} is not mounted here; if the node is starting, repeat the command", path.display());
+        }
+        let cache = PlainCache::new(&path);
+        let node = cache.managed()?.map(|_| ManagedCache { client, path });
+        Ok((cache, node))
+    }
+
+    pub fn run(self) -> Result<u8> {
+        let is_piped = self.bundle == Path::new("-");
+        let mut archive = BundleArchive::new(stdin());
+        let (bundle, parts) = if !is_piped {
+            (Bundle::open(&self.bundle)?, None)
+        } else if stdin().is_terminal() {
+            bail!("standard input is a terminal; use: tar -c --sort=name BUNDLE | hfcache bundle import -");
+        } else {
+            let (bundle, parts) = archive.open(tempfile::tempfile().context("create a file in TMPDIR")?)?;
+            (bundle, Some(parts))
+        };
+        let key = (!self.unsigned).then(|| self.trust.require(&bundle)).transpose()?;
+        let manifest = bundle.manifest()?;
+        let (cache, node) = self.target()?;
+        for (node, repo) in
+            node.iter().flat_map(|node| manifest.repositories.iter().map(move |repo| (node, repo)))
+        {
+            node.ask(&repo.id()?, Action::Check)?;
+        }
+        let cache = for_import(cache, node.as_ref());
+        let mut import = BundleImport::plan(&bundle, &cache, &manifest, self.update_refs)?;
+        if !self.dry_run {
+            let bar = self.output.bar(import.bytes(), "importing")?;
+            let source = bundle.source(key.as_ref());
+            let done = match parts {
+                Some(parts) => import.run_from(parts, &source, &|n| bar.inc(n)),
+                None => import.run(source, &|n| bar.inc(n)),
+            };
+            bar.finish_and_clear();
+            done?;
+            if is_piped {
+                // Otherwise, the sender would fail with a broken pipe.
+                copy(&mut stdin(), &mut sink())?;
+            }
+        }
+        let imported = Imported {
+            dry_run: self.dry_run,
+            cache: cache.path().to_owned(),
+            files: import.files() as u64,
+            bytes: import.bytes(),
+            refs: import.refs(),
+        };
+        self.output.show(&imported, || imported.describe())?;
+        import.notes().iter().for_each(|text| note(text));
+        for (repo, file) in import.unpublished() {
+            note(&format!(
+                "left out {} of {repo}, which the Hub has not published in this commit",
+                file.path
+            ));
+        }
+        Ok(import.unpublished().iter().any(|(_, file)| file.differs).into())
+    }
+}

@@ -1,0 +1,166 @@
+//! `hfcache bundle inspect`.
+
+use super::{Output, packed};
+use crate::commands::prelude::*;
+use hfcache_hub::RepoId;
+use hfcache_hub::bundle::{Bundle, BundlePart, BundledFile, BundledRepo, Manifest};
+use hfcache_node::units::list;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How many files to name per repository.
+const NAMES_MAX: usize = 5;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Reads the manifest only, so the other files may be missing. Does not check the signature; `hfcache \
+    bundle verify` does.\n\n\
+    EXAMPLE:\n  hfcache bundle inspect /media/usb/models"
+)]
+pub struct InspectBundle {
+    /// Directory of the bundle, or its manifest.json
+    bundle: PathBuf,
+    #[command(flatten)]
+    output: Output,
+}
+
+/// What is in a bundle.
+#[derive(Serialize)]
+pub struct Summary {
+    pub created: String,
+    tool: String,
+    signed: bool,
+    compressed: bool,
+    /// Of the files in the parts, without those that an earlier bundle has.
+    bytes: u64,
+    pub repositories: Vec<RepoSummary>,
+    parts: Vec<PartSummary>,
+}
+
+#[derive(Serialize)]
+pub struct RepoSummary {
+    repository: String,
+    commit: String,
+    refs: Vec<String>,
+    license: Option<String>,
+    gated: Option<bool>,
+    /// Who may read it, if not everybody.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub readers: Option<String>,
+    files: u64,
+    bytes: u64,
+    missing: Vec<String>,
+    pub complete_list: bool,
+    /// Pickles and programs, which can run code when they are loaded.
+    can_run_code: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct PartSummary {
+    name: String,
+    bytes: u64,
+    sha256: String,
+}
+
+impl RepoSummary {
+    fn new(repo: &BundledRepo, restricted: &BTreeMap<RepoId, String>) -> Self {
+        let paths = |wanted: &dyn Fn(&BundledFile) -> bool| {
+            repo.files.iter().filter(|file| wanted(file)).map(|file| file.path.clone()).collect()
+        };
+        let present = || repo.files.iter().filter(|file| !file.missing);
+        Self {
+            repository: repo.id().map_or_else(|_| repo.name.clone(), |id| id.to_string()),
+            commit: repo.commit.clone(),
+            refs: repo.refs.clone(),
+            license: repo.license.clone(),
+            gated: repo.gated,
+            readers: repo.id().ok().and_then(|id| restricted.get(&id).cloned()),
+            files: present().count() as u64,
+            bytes: present().map(|file| file.size).sum(),
+            missing: paths(&|file| file.missing),
+            complete_list: repo.complete_list,
+            can_run_code: paths(&|file| !file.missing && file.can_run_code()),
+        }
+    }
+
+    fn describe(&self) -> String {
+        let refs = if self.refs.is_empty() { "no branch".into() } else { list(&self.refs) };
+        let license = self.license.as_deref().unwrap_or("unknown");
+        let gated = if self.gated == Some(true) { ", gated" } else { "" };
+        let mut text = format!(
+            "{}\n  commit    {} ({refs})\n  files     {}, {}\n  license   {license}{gated}",
+            self.repository,
+            self.commit,
+            self.files,
+            bytes(self.bytes)
+        );
+        text.extend(self.readers.iter().map(|readers| format!("\n  readers   only {readers}")));
+        for (what, paths) in [("missing ", &self.missing), ("can run code when loaded: ", &self.can_run_code)]
+        {
+            if !paths.is_empty() {
+                let more = paths.len().saturating_sub(NAMES_MAX);
+                let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+                text += &format!("\n  {what}  {}{more}", list(paths.iter().take(NAMES_MAX)));
+            }
+        }
+        text
+    }
+}
+
+impl Summary {
+    pub fn new(manifest: &Manifest, signed: bool) -> Self {
+        let part = |part: &BundlePart| PartSummary {
+            name: part.name.clone(),
+            bytes: part.size,
+            sha256: part.sha256.clone(),
+        };
+        let restricted =
+            manifest.records.iter().filter_map(|repo| repo.id().ok().zip(repo.readers())).collect();
+        Self {
+            created: manifest.created.clone(),
+            tool: manifest.tool.clone(),
+            signed,
+            compressed: manifest.is_compressed(),
+            bytes: packed(manifest),
+            repositories: manifest
+                .repositories
+                .iter()
+                .map(|repo| RepoSummary::new(repo, &restricted))
+                .collect(),
+            parts: manifest.parts.iter().map(part).collect(),
+        }
+    }
+
+    pub fn describe_size(&self) -> String {
+        let names = BTreeSet::from_iter(self.repositories.iter().map(|repo| &repo.repository));
+        let repos = count(names.len() as u64, "repository", "repositories");
+        let mut text =
+            format!("{repos}, {} in {}", bytes(self.bytes), count(self.parts.len() as u64, "part", "parts"));
+        if self.compressed {
+            text += &format!(", compressed to {}", bytes(self.parts.iter().map(|part| part.bytes).sum()));
+        }
+        text
+    }
+
+    fn describe(&self) -> String {
+        let repos: Vec<String> = self.repositories.iter().map(RepoSummary::describe).collect();
+        let signed = if self.signed { "signed" } else { "not signed" };
+        format!(
+            "{}\ncreated {} by {}, {signed}\n\n{}",
+            self.describe_size(),
+            self.created,
+            self.tool,
+            repos.join("\n\n")
+        )
+    }
+}
+
+impl InspectBundle {
+    pub fn run(self) -> Result<u8> {
+        let bundle = Bundle::open(&self.bundle)?;
+        let summary = Summary::new(&bundle.manifest()?, bundle.is_signed());
+        // Anybody could have written the manifest.
+        self.output
+            .show(&summary, || summary.describe().lines().map(escape).collect::<Vec<_>>().join("\n"))?;
+        Ok(0)
+    }
+}

@@ -1,0 +1,191 @@
+//! `hfcache evict`.
+
+use super::managed::changes::ManagedCache;
+use super::rm::{Removal, remove};
+use super::{CacheOptions, ago, managed, node_of, now, scan, select, short};
+use crate::commands::prelude::*;
+use hfcache_hub::{
+    CachedRepo, Decision, EvictionRules, EvictionVerdict, KeepReason, Remover, RepoId, plan_eviction,
+};
+use hfcache_node::handlers::cache::changes::Action;
+use hfcache_node::handlers::cache::managed::GetManaged;
+use hfcache_node::handlers::cache::usage::GetReposInUse;
+use hfcache_node::units::{parse_size, parse_span, utc};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// File systems record a read once a day, so a file may have been in use a day after its access time.
+const UNUSED_FOR: Duration = Duration::from_secs(2 * 86_400);
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Removes whole revisions, the least recently used first. Keeps what is pinned, uploads, and repositories that somebody \
+    downloads from or has open. A managed cache also keeps what no gateway can download again, unless its --evict allows more. With --free, stops as soon as enough space is free; the exit status is 1 if that was not possible.\n\n\
+    A managed cache knows the last use to a minute; elsewhere, access times are accurate to a day. \
+    On a file system without them (`noatime`), the time of the download counts.\n\n\
+    EXAMPLES:\n  \
+    hfcache evict --free 500GiB --dry-run\n  \
+    hfcache evict --unused-for 30d --yes"
+)]
+pub struct EvictCommand {
+    /// Space to free: 500GiB, 2TiB [default: as much as possible]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, required_unless_present_any = ["unused_for", "dry_run"])]
+    free: Option<u64>,
+    /// Keep what was used in this time: 12h, 30d [default: 2d]
+    #[arg(long, value_name = "DURATION", value_parser = parse_span)]
+    unused_for: Option<Duration>,
+    /// Also remove uploads, and anything else that may exist nowhere else
+    #[arg(long)]
+    uploads: bool,
+    /// Only show what would be removed, and why the rest is kept
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short, conflicts_with = "dry_run")]
+    yes: bool,
+    #[command(flatten)]
+    options: CacheOptions,
+}
+
+/// What `evict --dry-run --json` prints for each revision.
+#[derive(Serialize)]
+struct Decided<'a> {
+    repo: String,
+    commit: &'a str,
+    refs: &'a [String],
+    size: u64,
+    accessed: Option<String>,
+    remove: bool,
+    reason: &'static str,
+}
+
+const fn reason(verdict: EvictionVerdict) -> &'static str {
+    match verdict {
+        EvictionVerdict::Remove => "not used recently",
+        EvictionVerdict::Keep(KeepReason::Upload) => "uploaded; --uploads removes it",
+        EvictionVerdict::Keep(KeepReason::Irreplaceable) => {
+            "cannot be downloaded again; --uploads removes it"
+        }
+        EvictionVerdict::Keep(KeepReason::Unanswered) => "the upstream Hub has not said whether it has it",
+        EvictionVerdict::Keep(KeepReason::Growing) => "a download is running",
+        EvictionVerdict::Keep(KeepReason::RecentlyUsed) => "used recently",
+        EvictionVerdict::Keep(reason) => reason.label(),
+        EvictionVerdict::FreesNothing => "other revisions need its content",
+        EvictionVerdict::NotNeeded => "enough space is free without it",
+    }
+}
+
+/// Plans, asks the node of a managed cache about the chosen commits, and plans again without those that must
+/// stay.
+fn decide(
+    repos: &[CachedRepo],
+    rules: &EvictionRules,
+    open: &[RepoId],
+    node: Option<&ManagedCache>,
+    remover: Remover,
+) -> Vec<Decision> {
+    let mut asked = BTreeSet::new();
+    let mut kept = BTreeMap::new();
+    loop {
+        let decisions = plan_eviction(repos, rules, open, &kept);
+        let mut chosen: BTreeMap<&RepoId, BTreeSet<String>> = BTreeMap::new();
+        for Decision { repo, commit, verdict, .. } in &decisions {
+            if *verdict == EvictionVerdict::Remove && asked.insert((repo.clone(), commit.clone())) {
+                chosen.entry(repo).or_default().insert(commit.clone());
+            }
+        }
+        let Some(node) = node.filter(|_| !chosen.is_empty()) else { return decisions };
+        for (repo, commits) in chosen {
+            // The removal itself reports a refusal.
+            let planned = node.ask(repo, Action::PlanRemoval { commits, remover }).unwrap_or_default();
+            kept.extend(planned.kept.into_iter().map(|(commit, reason)| ((repo.clone(), commit), reason)));
+        }
+    }
+}
+
+impl EvictCommand {
+    pub fn run(self) -> Result<u8> {
+        let cache = self.options.open()?;
+        let repos = scan(&select(&cache, &[])?);
+        let unused_for = self.unused_for.unwrap_or(UNUSED_FOR);
+        let client = node_of(cache.path()).map(|node| Client { data: Some(node.data), json: false });
+        let in_use = match client.as_ref().map(|client| client.ask(GetReposInUse::default())) {
+            Some(Ok(repos)) => repos,
+            Some(Err(e)) => {
+                note(&format!(
+                    "going by access times only, because the node does not say what is open: {e:#}"
+                ));
+                Vec::new()
+            }
+            None => Vec::new(),
+        };
+        let rules = EvictionRules { now: now(), free: self.free, unused_for, uploads: self.uploads };
+        let remover = Remover::Evict { unused_for, uploads: self.uploads };
+        let decisions = decide(&repos, &rules, &in_use, managed(&cache)?.as_ref(), remover);
+        let mut removals = Vec::new();
+        for repo in repos {
+            let of_repo =
+                decisions.iter().filter(|d| d.repo == repo.id && d.verdict == EvictionVerdict::Remove);
+            let commits = of_repo.map(|decision| decision.commit.clone()).collect();
+            removals.push(Removal { repo, commits });
+        }
+        removals.retain(|removal| !removal.commits.is_empty());
+        let freed: u64 = removals.iter().map(Removal::bytes).sum();
+        let too_little = self.free.filter(|wanted| freed < *wanted);
+        if let Some(wanted) = too_little {
+            note(&format!("only {} of {} can be freed; --dry-run shows why", bytes(freed), bytes(wanted)));
+        }
+        let has_no_gateway =
+            || client.is_some_and(|client| client.ask(GetManaged {}).is_ok_and(|status| !status.gateway));
+        let is_irreplaceable =
+            |decision: &Decision| decision.verdict == EvictionVerdict::Keep(KeepReason::Irreplaceable);
+        if decisions.iter().any(is_irreplaceable) {
+            note(
+                "what cannot be downloaded again stays; --uploads or `hfcache managed set --evict imports` lets it go",
+            );
+        } else if !removals.is_empty() && has_no_gateway() {
+            note("this cluster has no gateway, so it cannot download again what you remove");
+        }
+        let status = if self.dry_run && !self.options.quiet {
+            self.explain(&decisions, freed)?
+        } else if removals.is_empty() && !self.options.json {
+            note("there is nothing to remove");
+            0
+        } else {
+            remove(&cache, &removals, self.dry_run, self.yes || removals.is_empty(), remover, &self.options)?
+        };
+        Ok(status.max(u8::from(too_little.is_some())))
+    }
+
+    fn explain(&self, decisions: &[Decision], freed: u64) -> Result<u8> {
+        if self.options.json {
+            return print_json(&decisions.iter().map(decided).collect::<Vec<_>>()).map(|()| 0);
+        }
+        let now = now();
+        for decision in decisions {
+            let verb = if decision.verdict == EvictionVerdict::Remove { "remove" } else { "keep" };
+            let refs = if decision.refs.is_empty() {
+                String::new()
+            } else {
+                format!(" ({})", decision.refs.join(", "))
+            };
+            let used = decision.accessed.map_or_else(|| "never".into(), |at| ago(now, at));
+            let name = escape(&format!("{}{refs}", short(&decision.repo, &decision.commit)));
+            let size = bytes(decision.size);
+            print(format!("{verb:<6}  {size:>10}  {used:<14}  {name}: {}", reason(decision.verdict)))?;
+        }
+        print(format!("Would free {}.", bytes(freed))).map(|()| 0)
+    }
+}
+
+fn decided(decision: &Decision) -> Decided<'_> {
+    Decided {
+        repo: decision.repo.to_string(),
+        commit: &decision.commit,
+        refs: &decision.refs,
+        size: decision.size,
+        accessed: decision.accessed.map(utc),
+        remove: decision.verdict == EvictionVerdict::Remove,
+        reason: reason(decision.verdict),
+    }
+}

@@ -1,0 +1,112 @@
+//! `hfcache managed`: a cache that only the cluster writes to.
+
+pub mod changes;
+pub mod convert;
+
+use crate::commands::client::Client;
+use clap::{Args, Subcommand, ValueEnum, value_parser};
+use hfcache_hub::Evictable;
+use hfcache_node::accounts::Database;
+use hfcache_node::handlers::cache::managed::{GetManaged, SetManaged};
+use hfcache_node::units::parse_span;
+use std::time::Duration;
+
+#[derive(Debug, Subcommand)]
+pub enum ManagedCommand {
+    /// Verify the cache, and let only the cluster change it from now on
+    #[command(
+        after_help = "Compares all content with its hash, and moves what is wrong to the directory `.damaged` of its \
+        repository. Then everything belongs to root. Jobs that read go on; jobs that download into the cache by themselves fail. \
+        Turns on the trash if it is off. You can repeat the command.\n\n\
+        EXAMPLES:\n  \
+        hfcache managed on --dry-run\n  \
+        hfcache managed on"
+    )]
+    On {
+        /// Only list what is not right
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        client: Client,
+    },
+    /// Make the cache a directory that all users can write to
+    #[command(after_help = "Private repositories stay private.\n\nEXAMPLE:\n  hfcache managed off")]
+    Off(Client),
+    /// Show whether the cache is managed, and how
+    #[command(after_help = "EXAMPLE:\n  hfcache managed status --json")]
+    Status(Client),
+    /// Choose the curators, and what is evicted when
+    #[command(after_help = "Settings apply to the whole cluster at once.\n\n\
+        EXAMPLES:\n  \
+        hfcache managed set --curators ml-admins\n  \
+        hfcache managed set --evict imports --evict-above 80 --evict-to 60")]
+    Set {
+        #[command(flatten)]
+        changes: SettingsArgs,
+        #[command(flatten)]
+        client: Client,
+    },
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Evict {
+    /// Never remove anything
+    Nothing,
+    /// What a gateway can download again
+    Downloads,
+    /// Everything except uploads, even if it cannot be downloaded again
+    Imports,
+    /// Also uploads
+    All,
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = true)]
+pub struct SettingsArgs {
+    /// Group (name or ID) whose members may import, upload and remove under all names; or none
+    #[arg(long, value_name = "GROUP")]
+    curators: Option<String>,
+    /// What the cluster may remove when it is getting full
+    #[arg(long, value_name = "WHAT", value_enum)]
+    evict: Option<Evict>,
+    /// Start to evict above this fill level
+    #[arg(long, value_name = "PERCENT", value_parser = value_parser!(u8).range(1..100))]
+    evict_above: Option<u8>,
+    /// Stop at this fill level
+    #[arg(long, value_name = "PERCENT", value_parser = value_parser!(u8).range(0..100))]
+    evict_to: Option<u8>,
+    /// Never evict what was used in this time: 1h, 30d
+    #[arg(long, value_name = "DURATION", value_parser = parse_span)]
+    unused_for: Option<Duration>,
+}
+
+impl ManagedCommand {
+    pub fn run(self) -> anyhow::Result<u8> {
+        match self {
+            Self::On { dry_run, client } => convert::turn_on(dry_run, &client),
+            Self::Off(client) => convert::turn_off(&client),
+            Self::Status(client) => client.show(GetManaged {}, |status| status.describe()),
+            Self::Set { changes, client } => client.show(changes.request()?, |status| status.describe()),
+        }
+    }
+}
+
+impl SettingsArgs {
+    fn request(self) -> anyhow::Result<SetManaged> {
+        let curators = self.curators.as_deref().filter(|group| *group != "none");
+        let evict = self.evict.map(|evict| match evict {
+            Evict::Nothing => Evictable::Nothing,
+            Evict::Downloads => Evictable::Downloads,
+            Evict::Imports => Evictable::Imports,
+            Evict::All => Evictable::All,
+        });
+        Ok(SetManaged {
+            curators: curators.map(|group| Database::Group.id(group)).transpose()?,
+            sets_curators: self.curators.is_some(),
+            evict,
+            evict_above: self.evict_above,
+            evict_to: self.evict_to,
+            unused_for_seconds: self.unused_for.map(|span| span.as_secs()),
+        })
+    }
+}

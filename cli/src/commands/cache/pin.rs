@@ -1,0 +1,113 @@
+//! `hfcache pin` and `hfcache unpin`.
+
+use super::managed::changes::ManagedCache;
+use super::{CacheOptions, managed, require_commit, select};
+use crate::commands::prelude::*;
+use hfcache_hub::{Pinned, PlainRepo, RepoAt};
+use hfcache_node::handlers::cache::changes::Action;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "`hfcache evict` never removes what is pinned, and nodes keep their local copies of it. Without @REVISION, all revisions are pinned, also future ones. \
+    A branch is pinned at its current commit. `hfcache ls` shows pins, and all nodes see the same ones. In a managed cache, nobody else \
+    can remove what you have pinned.\n\n\
+    EXAMPLES:\n  \
+    hfcache pin org/name\n  \
+    hfcache pin org/name@v1.0 datasets/org/name@main\n  \
+    hfcache pin org/name@main --hold"
+)]
+pub struct PinCommand {
+    /// Repositories or revisions: org/name, datasets/org/name, org/name@REVISION
+    #[arg(value_name = "REPO", required = true)]
+    repos: Vec<RepoAt>,
+    /// Also keep the branch at its commit, for everybody [default branch: main]
+    #[arg(long)]
+    hold: bool,
+    #[command(flatten)]
+    options: CacheOptions,
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Without @REVISION, all pins of the repository are removed.\n\nEXAMPLE:\n  hfcache unpin org/name"
+)]
+pub struct UnpinCommand {
+    /// Repositories or revisions: org/name, datasets/org/name, org/name@REVISION
+    #[arg(value_name = "REPO", required = true)]
+    repos: Vec<RepoAt>,
+    /// Also remove the pins of pods, and in a managed cache those of other users; only for root
+    #[arg(long)]
+    all_users: bool,
+    #[command(flatten)]
+    options: CacheOptions,
+}
+
+impl PinCommand {
+    pub fn run(mut self) -> Result<u8> {
+        for at in self.repos.iter_mut().filter(|_| self.hold) {
+            at.revision.get_or_insert_with(|| "main".into());
+        }
+        each(
+            &self.repos,
+            &self.options,
+            if self.hold { "held" } else { "pinned" },
+            |node, repo, at, commit| {
+                let what = match &at.revision {
+                    Some(branch) if self.hold => Pinned::Branch(branch.clone()),
+                    _ => commit.map_or(Pinned::All, |commit| Pinned::Commit(commit.to_owned())),
+                };
+                match node {
+                    Some(node) => node.ask(&repo.id, Action::Pin(what)).map(drop),
+                    None => Ok(repo.pin(what)?),
+                }
+            },
+        )
+    }
+}
+
+impl UnpinCommand {
+    pub fn run(self) -> Result<u8> {
+        each(&self.repos, &self.options, "no longer pinned", |node, repo, at, commit| {
+            let action = Action::Unpin { commit: commit.map(str::to_owned), all_users: self.all_users };
+            let was_pinned = match node {
+                Some(node) => node.ask(&repo.id, action)?.was_pinned,
+                None => repo.unpin(commit, self.all_users)?,
+            };
+            if !was_pinned {
+                bail!("{at} is not pinned");
+            }
+            // In a managed cache, the others may be those of other users.
+            if node.is_none() && repo.pins()?.all() {
+                bail!("all revisions of {0} are pinned; `hfcache unpin {0}` removes all of its pins", at.id)
+            } else {
+                Ok(())
+            }
+        })
+    }
+}
+
+/// Calls `change` with the commit of each argument, or `None` for a whole repository.
+fn each(
+    repos: &[RepoAt],
+    options: &CacheOptions,
+    done: &str,
+    change: impl Fn(Option<&ManagedCache>, &PlainRepo, &RepoAt, Option<&str>) -> Result<()>,
+) -> Result<u8> {
+    let cache = options.open()?;
+    let node = managed(&cache)?;
+    let mut changed = Vec::new();
+    for at in repos {
+        for repo in select(&cache, std::slice::from_ref(at))? {
+            let revision = at.revision.as_ref();
+            let commit = revision.map(|revision| require_commit(&repo, at, revision)).transpose()?;
+            change(node.as_ref(), &repo, at, commit.as_deref())
+                .with_context(|| format!("change the pins of {}", repo.id))?;
+            let name = commit.map_or_else(|| repo.id.to_string(), |commit| format!("{}@{commit}", repo.id));
+            if !options.json {
+                print(if options.quiet { name.clone() } else { format!("{name} is {done}") })?;
+            }
+            changed.push(name);
+        }
+    }
+    if options.json { print_json(&changed) } else { Ok(()) }.map(|()| 0)
+}

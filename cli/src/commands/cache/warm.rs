@@ -1,0 +1,179 @@
+//! `hfcache warm`.
+
+use super::{Patterns, require_commit, select};
+use crate::commands::prelude::*;
+use crate::commands::terminal::progress_bar;
+use hfcache_base::InodeId;
+use hfcache_hub::{HUB, PlainCache, PlainRepo, RepoAt};
+use hfcache_node::data::config::Config;
+use hfcache_node::data::registry;
+use hfcache_node::handlers::cache::warm::{ListedOrder, Orders, Warm, WarmProgress, WarmedNode};
+use hfcache_node::mount::paths::resolve;
+use hfcache_node::units::list;
+use indicatif::ProgressBar;
+use std::collections::BTreeMap;
+use std::str::FromStr;
+
+/// More files of a commit do not fit into a request.
+const FILES_MAX: usize = 100_000;
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Nodes copy a file to their own disk when they read it for the first time. This command does so in advance. Copies \
+    outlast restarts, but those that nobody uses are deleted when their space is needed. `hfcache ls --copies` shows who has one.\n\n\
+    With --keep, the command returns at once, and leaves a standing order: these nodes fetch everything in the directory or \
+    repository, also later files, and evict none of it for other copies. New and replaced nodes whose names match catch up by \
+    themselves.\n\n\
+    The repositories must be in the cluster; `hfcache pull` downloads them. Links in directories are not followed.\n\n\
+    EXAMPLES:\n  \
+    hfcache warm org/model                           on this node\n  \
+    hfcache warm org/model@v1.0 --nodes node1,node2 --include '*.safetensors'\n  \
+    hfcache warm /hf/data/images datasets/org/rows --nodes all\n  \
+    hfcache warm org/model --nodes 'gpu*' --keep\n  \
+    hfcache warm --list"
+)]
+pub struct WarmCommand {
+    /// Repositories (org/name, datasets/org/name, with @REVISION), or paths in the mount that begin with / or
+    /// .
+    #[arg(value_name = "REPO|PATH", required_unless_present = "list")]
+    targets: Vec<Target>,
+    /// Names, IDs or patterns of nodes, or `all` [default: this node]
+    #[arg(long, value_name = "NODE", value_delimiter = ',')]
+    nodes: Vec<String>,
+    /// Leave a standing order, or replace its nodes
+    #[arg(long, group = "orders", conflicts_with_all = ["include", "exclude"])]
+    keep: bool,
+    /// End a standing order; the copies stay until their space is needed
+    #[arg(long, group = "orders", conflicts_with_all = ["include", "exclude", "nodes"])]
+    forget: bool,
+    /// Show the standing orders, and the share that each node has
+    #[arg(long, group = "orders", conflicts_with_all = ["include", "exclude", "nodes", "targets"])]
+    list: bool,
+    #[command(flatten)]
+    patterns: Patterns,
+    /// Print nothing unless something fails
+    #[arg(long, short, conflicts_with = "json")]
+    quiet: bool,
+    #[command(flatten)]
+    client: Client,
+}
+
+#[derive(Clone, Debug)]
+enum Target {
+    Repo(RepoAt),
+    Path(PathBuf),
+}
+
+impl FromStr for Target {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text.starts_with(['/', '.']) { Ok(Self::Path(text.into())) } else { text.parse().map(Self::Repo) }
+    }
+}
+
+impl WarmCommand {
+    pub fn run(self) -> Result<u8> {
+        if self.keep || self.forget || self.list {
+            return self.orders();
+        }
+        let bar =
+            if self.quiet || self.client.json { ProgressBar::hidden() } else { progress_bar(0, "copying")? };
+        let reply = self.client.ask_with(self.request()?, &bar, |now: WarmProgress| {
+            bar.set_length(now.of);
+            bar.set_position(now.done);
+        })?;
+        let warmed: Vec<WarmedNode> = parse(reply.clone())?;
+        if self.client.json {
+            print_json(&reply)?;
+        }
+        for WarmedNode { node, name, error, .. } in &warmed {
+            error.iter().for_each(|error| note(&format!("{name} ({node}): {error}")));
+        }
+        let complete: Vec<_> = warmed.iter().filter(|node| node.error.is_none()).collect();
+        if let Some(first) = complete.first().filter(|_| !self.client.json && !self.quiet) {
+            print(format!(
+                "{} are on the disks of {}.",
+                bytes(first.bytes),
+                count(complete.len() as u64, "node", "nodes")
+            ))?;
+        }
+        Ok(u8::from(complete.len() < warmed.len()))
+    }
+
+    fn repo(&self, at: &RepoAt) -> Result<PlainRepo> {
+        let mount = match self.client.data {
+            Some(_) => Config::load(&self.client.data_dir()?)?.mount.point,
+            None => registry::only("--data", |node| node.data.clone())?.mount,
+        };
+        let found = select(&PlainCache::new(mount.join(HUB)), std::slice::from_ref(at));
+        let hint = || format!("for the directory, write ./{at}");
+        let found = if Path::new(&at.to_string()).is_dir() { found.with_context(hint) } else { found };
+        found?.pop().context("find the repository")
+    }
+
+    /// Of repositories, it has the files that this user may read, each once.
+    fn request(&self) -> Result<Warm> {
+        let is_wanted = self.patterns.matcher()?;
+        let mut files = BTreeMap::new();
+        let mut paths = Vec::new();
+        for target in &self.targets {
+            match target {
+                Target::Path(_) if self.patterns.is_given() => {
+                    bail!("--include and --exclude only apply to repositories")
+                }
+                Target::Path(path) => paths.push(resolve(path)?),
+                Target::Repo(at) => {
+                    let repo = self.repo(at)?;
+                    let commit = require_commit(&repo, at, at.revision.as_deref().unwrap_or("main"))?;
+                    let all = repo.files(&commit).with_context(|| format!("list the files of {at}"))?;
+                    let wanted = all.into_iter().filter(|file| is_wanted(&file.path));
+                    files.extend(wanted.map(|file| (InodeId(file.inode.1), file.size)));
+                    if files.len() > FILES_MAX {
+                        bail!(
+                            "{at} has too many files to name them; warm its directory: {}",
+                            repo.dir().display()
+                        );
+                    }
+                }
+            }
+        }
+        if files.is_empty() && paths.is_empty() {
+            bail!("no file matches");
+        }
+        Ok(Warm { files: files.into_iter().collect(), paths, nodes: self.nodes.clone(), user: None })
+    }
+
+    fn orders(&self) -> Result<u8> {
+        let path = |target: &Target| match target {
+            Target::Path(path) => resolve(path),
+            Target::Repo(at) if at.revision.is_some() => {
+                bail!("an order covers all that the cluster has of {}; leave out the revision", at.id)
+            }
+            Target::Repo(at) => resolve(self.repo(at)?.dir()),
+        };
+        let paths = self.targets.iter().map(path).collect::<Result<_>>()?;
+        let request = Orders { paths, nodes: self.keep.then(|| self.nodes.clone()), by_name: false };
+        if self.quiet { self.client.ask(request).map(|_| 0) } else { self.client.show(request, describe) }
+    }
+}
+
+fn describe(orders: Vec<ListedOrder>) -> String {
+    if orders.is_empty() {
+        return "no standing orders; leave one with `hfcache warm REPO --nodes NODES --keep`".into();
+    }
+    let mut lines = Vec::new();
+    for ListedOrder { path, patterns, nodes } in orders {
+        lines.push(format!(
+            "{path}, on {}{}",
+            list(patterns),
+            if nodes.is_empty() { ": no node has such a name yet" } else { "" }
+        ));
+        for node in nodes {
+            let share = node.percent.map_or_else(|| "?".into(), |percent| format!("{percent}%"));
+            let error = node.error.map(|error| format!(": {error}")).unwrap_or_default();
+            lines.push(format!("  {share:>4}  {} ({}){error}", node.name, node.node));
+        }
+    }
+    lines.iter().map(|line| escape(line)).collect::<Vec<_>>().join("\n")
+}

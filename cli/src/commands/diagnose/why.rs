@@ -1,0 +1,72 @@
+//! `hfcache why`: explains why a file or directory is slow or unavailable right now.
+
+use crate::commands::prelude::*;
+use hfcache_base::seam::views::{BY_NAME, outside_view};
+use hfcache_node::describe::describe_origin;
+use hfcache_node::handlers::diagnose::why::explain::State;
+use hfcache_node::handlers::diagnose::why::{LockReport, Report, Why};
+use std::fmt::Write;
+
+fn describe(report: &Report) -> String {
+    let mut text = format!(
+        "{}\n{}: {}, {} in {}",
+        report.why,
+        escape(&report.path),
+        count(report.files, "file", "files"),
+        bytes(report.bytes),
+        count(report.chunks, "chunk", "chunks")
+    );
+    let rows = report.nodes.iter().map(|node| {
+        let hot = if node.hot_bytes == 0 { "-".into() } else { bytes(node.hot_bytes) };
+        let checked = node.scrubbed.clone().unwrap_or_else(|| "-".into());
+        [node.name.clone(), node.shards.to_string(), node.missing.to_string(), hot, checked, node.users()]
+    });
+    let _ = write!(
+        text,
+        "\n{}",
+        table(["NODE", ">SHARDS", ">MISSING", ">LOCAL COPY", "LAST CHECKED", "OPEN"], rows)
+    );
+    for (commit, origin) in &report.origins {
+        let _ =
+            write!(text, "\ncommit {} was {}", commit.get(..8).unwrap_or(commit), describe_origin(origin));
+    }
+    for lock in &report.locks {
+        let LockReport { kind, exclusive, pid, .. } = lock;
+        let node = lock.holder();
+        let how = if *exclusive { "exclusively" } else { "for reading" };
+        let _ = write!(text, "\nlocked {how} ({kind}) by process {pid} on {node}");
+    }
+    text
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Shows which nodes have the data of PATH, what is missing, and for a file also who has it open or locked. The exit \
+    status is 1 if it cannot be read. In large directories, only the first 10,000 files are considered.\n\n\
+    EXAMPLES:\n  \
+    hfcache why org/name\n  \
+    hfcache why /hf/datasets/train.arrow --json"
+)]
+pub struct WhyCommand {
+    /// File or directory in the mount, or a repository
+    #[arg(value_name = "PATH")]
+    path: PathBuf,
+    #[command(flatten)]
+    client: Client,
+}
+
+impl WhyCommand {
+    pub fn run(self) -> anyhow::Result<u8> {
+        // Without looking at the mount, which may not respond.
+        let mut path = std::path::absolute(self.client.path_or_repo(&self.path))?;
+        // But only the mount knows where these paths lead.
+        if path.iter().any(|name| name == BY_NAME) {
+            path = path.canonicalize().with_context(|| format!("open {}", path.display()))?;
+        }
+        let path = outside_view(&path);
+        let reply = self.client.ask_json(Why { path, user: None }, |_| ())?;
+        let report: Report = parse(reply.clone())?;
+        if self.client.json { print_json(&reply) } else { print(describe(&report)) }?;
+        Ok(u8::from(report.state == State::Unavailable))
+    }
+}

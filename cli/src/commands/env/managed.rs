@@ -1,0 +1,98 @@
+//! The environment for a managed cache: clients read the mount, and ask the node for what is missing.
+
+use super::{Variable, set};
+use crate::client::user_dirs;
+use crate::commands::prelude::*;
+use hfcache_base::InodeId;
+use hfcache_base::seam::views::view_name;
+use hfcache_hub::{HUB, mounted_url};
+use hfcache_node::data::DataDir;
+use hfcache_node::data::registry::RegisteredNode;
+use hfcache_node::handlers::space::share::DERIVED;
+use rustix::fs::{Access, StatVfsMountFlags, access, statvfs};
+use rustix::io::Errno;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
+
+/// Older or more specific variables, which would lead clients to another cache or Hub.
+const OTHER_CACHES: [&str; 9] = [
+    "HUGGINGFACE_HUB_CACHE",
+    "HUGGINGFACE_ASSETS_CACHE",
+    "TRANSFORMERS_CACHE",
+    "PYTORCH_TRANSFORMERS_CACHE",
+    "PYTORCH_PRETRAINED_BERT_CACHE",
+    "SENTENCE_TRANSFORMERS_HOME",
+    "DIFFUSERS_CACHE",
+    "LLAMA_CACHE",
+    "MODEL_ENDPOINT",
+];
+/// Seconds for which clients wait for a file: a week.
+const CLIENT_TIMEOUT_SECONDS: &str = "604800";
+
+/// `node` is `None` if this user cannot see it. `group` shares prepared datasets and assets.
+pub(super) fn variables(
+    mount: &Path,
+    node: Option<&RegisteredNode>,
+    group: Option<&str>,
+    has_majority: bool,
+) -> Result<Vec<Variable>> {
+    let text = |path: &Path| path.to_string_lossy().into_owned();
+    let mut all = vec![set("HF_HUB_CACHE", text(&cache(mount)))];
+    let is_read_only =
+        !has_majority || statvfs(mount).is_ok_and(|about| about.f_flag.contains(StatVfsMountFlags::RDONLY));
+    for (variable, name) in ["HF_DATASETS_CACHE", "HF_ASSETS_CACHE"].into_iter().zip(DERIVED) {
+        let dir = match (!is_read_only).then(|| user_dirs::directory(mount, name, group)).transpose() {
+            // Models load without it.
+            Err(error) if group.is_none() => {
+                note(&escape(&format!("{variable} stays in your home: {error:#}")));
+                None
+            }
+            dir => dir?,
+        };
+        all.push((variable, dir.as_deref().map(text)));
+    }
+    match node.and_then(endpoint) {
+        Some(url) => all.extend(endpoint_variables(url)),
+        None => {
+            eprintln!(
+                "hfcache: no Hub endpoint was found for {}, so only what is in the cache loads",
+                escape(&text(mount))
+            );
+            all.push(set("HF_HUB_OFFLINE", "1"));
+        }
+    }
+    all.extend(
+        ["HF_HUB_DISABLE_XET", "HF_HUB_DISABLE_TELEMETRY", "HF_HUB_DISABLE_UPDATE_CHECK"]
+            .map(|name| set(name, "1")),
+    );
+    all.extend(OTHER_CACHES.map(|name| (name, None)));
+    Ok(all)
+}
+
+/// The user's view of the cache, unless the cluster has none yet. Root works in the cache itself.
+fn cache(mount: &Path) -> PathBuf {
+    let uid = user_dirs::uid_in(mount);
+    let view = mount.join(HUB).join(view_name(uid));
+    // An older node does not tell a user in a container their number, and then this view is not theirs.
+    let is_own = |about: Metadata| {
+        about.ino() >= InodeId::FIRST_UNSTORED.0 && access(&view, Access::WRITE_OK) != Err(Errno::ACCESS)
+    };
+    if uid != 0 && view.symlink_metadata().is_ok_and(is_own) { view } else { mount.join(HUB) }
+}
+
+pub(super) fn endpoint_variables(url: String) -> Vec<Variable> {
+    let mut all = super::without_proxy(&url, |name| std::env::var(name).ok());
+    all.extend([set("HF_ENDPOINT", url), set("HF_HUB_ETAG_TIMEOUT", CLIENT_TIMEOUT_SECONDS)]);
+    all
+}
+
+/// `None` if it is off.
+pub(super) fn endpoint(node: &RegisteredNode) -> Option<String> {
+    let secret = rustix::process::geteuid()
+        .is_root()
+        .then(|| std::fs::read_to_string(DataDir::new(&node.data).root_secret()));
+    match (secret, &node.hub) {
+        (Some(Ok(secret)), Some(url)) => Some(mounted_url(url, Some(&secret))),
+        _ => node.mounted.clone(),
+    }
+}

@@ -1,0 +1,423 @@
+//! `hfcache env`.
+
+pub mod files;
+mod jit;
+pub mod managed;
+mod trust;
+
+use super::prelude::*;
+use crate::client::user_dirs;
+use anyhow::anyhow;
+use clap::ValueEnum;
+use files::Variables;
+use hfcache_base::seam::views::outside_view;
+use hfcache_fuse::kernel::mountinfo;
+use hfcache_hub::{HUB, HUB_NAMES, PlainCache};
+use hfcache_node::data::config::{Config, absolute};
+use hfcache_node::data::registry::{self, RegisteredNode};
+use hfcache_node::handlers::diagnose::status::HasMajority;
+use hfcache_node::handlers::space::share::{DERIVED, JIT};
+use hfcache_node::intercept::system::TrustStore;
+use reqwest::Url;
+
+/// The syntax for setting variables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Shell {
+    /// sh, bash, dash, ksh or zsh
+    #[value(aliases = ["sh", "dash", "ksh", "zsh"])]
+    Bash,
+    /// fish
+    Fish,
+    /// csh or tcsh
+    #[value(alias = "tcsh")]
+    Csh,
+    /// For the file from --module
+    #[value(hide = true)]
+    Tcl,
+    /// For the file from --slurm
+    #[value(hide = true)]
+    Slurm,
+}
+
+/// A name and its value; `None` removes the variable.
+type Variable = (&'static str, Option<String>);
+
+fn set(name: &'static str, value: impl Into<String>) -> Variable {
+    (name, Some(value.into()))
+}
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "With a managed cache, programs then load by name whatever the cluster has or can download, from the \
+    mount. Prepared datasets stay private to you.\n\n\
+    HF_HOME is left alone: it holds the user's access token and settings.\n\n\
+    If the node is not running, evaluating the output fails, and the variables point to an unusable path so that jobs \
+    do not fill the user's home directory.\n\n\
+    EXAMPLES:\n  \
+    eval \"$(hfcache env)\" || exit 1                in a job\n  \
+    eval \"`hfcache env --shell csh`\"\n  \
+    eval \"$(hfcache env --endpoint)\" || exit 1     where the mount is not visible, such as in a container\n  \
+    eval \"$(hfcache env --jit)\" || exit 1          also keep compiled kernels, so that they are compiled once\n  \
+    eval \"$(hfcache env --apptainer)\" || exit 1    before `apptainer run`\n  \
+    hfcache env --mount /hf --shell fish | source\n  \
+    hfcache env --module >/usr/share/modules/modulefiles/hfcache\n  \
+    hfcache env --slurm >/etc/slurm/hfcache.sh"
+)]
+pub struct Env {
+    /// Data directory of the node [default: that of the running node]
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    /// Mount point to use [default: that of the running node]
+    #[arg(long, value_name = "DIR", conflicts_with = "data")]
+    mount: Option<PathBuf>,
+    /// Also share what Triton, PyTorch, vLLM and others compile between your jobs on all nodes, or with a
+    /// GROUP
+    #[arg(long, value_name = "GROUP", num_args = 0..=1, conflicts_with = "endpoint")]
+    jit: Option<Option<String>>,
+    /// In a managed cache, share prepared datasets and assets with this group
+    #[arg(long, value_name = "GROUP", conflicts_with_all = ["endpoint", "module", "slurm"])]
+    group: Option<String>,
+    /// Print HF_ENDPOINT instead: clients then get cached files from the node over HTTP, and keep copies
+    #[arg(long)]
+    endpoint: bool,
+    /// Also show the mount and these variables in Apptainer containers
+    #[arg(long, conflicts_with = "endpoint")]
+    apptainer: bool,
+    /// Print a modulefile for Lmod or Environment Modules instead
+    #[arg(long, conflicts_with_all = ["endpoint", "jit", "apptainer", "json", "shell"])]
+    module: bool,
+    /// Print a script for Prolog, TaskProlog and Epilog of Slurm instead
+    #[arg(long, conflicts_with_all = ["endpoint", "jit", "apptainer", "json", "shell", "module"])]
+    slurm: bool,
+    /// Shell syntax
+    #[arg(long, value_enum, default_value_t = Shell::Bash)]
+    shell: Shell,
+}
+
+/// Used as the mount point if no node is running. Clients fail with this path in the error; if the variables
+/// were not set, they would write to the user's home.
+const NOWHERE: &str = "/dev/null/hfcache-is-not-running";
+
+impl Env {
+    pub fn run(self) -> Result<u8> {
+        if self.endpoint {
+            return self.print_endpoint();
+        }
+        if self.module || self.slurm {
+            return self.print_file();
+        }
+        let found = self.find_mount();
+        let failure = match &found {
+            Ok(mount) if mountinfo::top(mount)?.is_some() => None,
+            Ok(mount) => Some(anyhow!(
+                "nothing is mounted at {}; run `hfcache status` to find out why",
+                mount.display()
+            )),
+            Err(_) if self.json => return found.map(|_| 1),
+            Err(e) => Some(anyhow!("{e:#}")),
+        };
+        let mount = found.as_deref().unwrap_or(Path::new(NOWHERE));
+        let (mut all, failure) = match failure {
+            Some(failure) => (fixed(mount), Some(failure)),
+            None => match self.variables(mount) {
+                Ok(all) => (all, None),
+                Err(e) if self.json => return Err(e),
+                // The variables for the wrong kind of cache could expose what is private.
+                Err(e) => (fixed(Path::new(NOWHERE)), Some(e)),
+            },
+        };
+        if self.apptainer {
+            let before = std::env::var(files::APPTAINER).ok();
+            let paths = self.for_containers(mount).into_iter();
+            all.push((files::APPTAINER, paths.fold(before, |before, path| Some(bound(path, before)))));
+        }
+        self.print(all, failure)
+    }
+
+    /// The node, if it answers for huggingface.co.
+    fn intercepting_node(&self) -> Option<RegisteredNode> {
+        node_at(&self.find_mount().ok()?).filter(|node| node.intercepts)
+    }
+
+    /// Containers inherit the variables, so they need the paths in them.
+    fn for_containers<'a>(&self, mount: &'a Path) -> Vec<&'a Path> {
+        let store = self.intercepting_node().map(|_| Path::new(TrustStore::of_machine().bundle));
+        std::iter::once(mount).chain(store.filter(|store| store.exists())).collect()
+    }
+
+    /// For a mount that works.
+    fn variables(&self, mount: &Path) -> Result<Vec<Variable>> {
+        if !is_managed(mount)? {
+            if self.group.is_some() {
+                bail!("--group needs a managed cache; in this one, all users share prepared datasets");
+            }
+            return self.with_jit(mount, fixed(mount));
+        }
+        let node = node_at(mount);
+        let ask = |data| Client { data: Some(data), json: false }.ask(HasMajority {});
+        let is_cut_off = || node.as_ref().is_some_and(|node| matches!(ask(node.data.clone()), Ok(false)));
+        if !is_cut_off() {
+            let all = managed::variables(mount, node.as_ref(), self.group.as_deref(), true);
+            let all = all.and_then(|all| self.with_jit(mount, all));
+            if all.is_ok() || !is_cut_off() {
+                return all;
+            }
+        }
+        note(
+            "the cluster has no majority: cached models load, but datasets and kernels are prepared in your home",
+        );
+        managed::variables(mount, node.as_ref(), None, false)
+    }
+
+    fn with_jit(&self, mount: &Path, mut all: Vec<Variable>) -> Result<Vec<Variable>> {
+        if let Some(group) = &self.jit {
+            all.extend(jit::jit_variables(&user_dirs::directory(mount, JIT, group.as_deref())?));
+        }
+        Ok(all)
+    }
+
+    fn print_file(&self) -> Result<u8> {
+        let mount = self.find_mount()?;
+        let program = std::env::current_exe().context("find this program")?;
+        let fixed = shared_variables(&mount);
+        let depends_on_user = is_managed(&mount)? || self.intercepting_node().is_some();
+        let variables = if depends_on_user { Variables::Asked(&program) } else { Variables::Fixed(&fixed) };
+        print(if self.module {
+            files::module(&mount, &variables, &self.for_containers(&mount))
+        } else {
+            files::slurm(&program, &mount, &variables)
+        })
+        .map(|()| 0)
+    }
+
+    /// Prints the variables and returns the error, if there is one.
+    fn print(&self, mut variables: Vec<Variable>, failure: Option<anyhow::Error>) -> Result<u8> {
+        if let Some(node) = self.intercepting_node() {
+            add_intercept_variables(&mut variables, &node);
+        }
+        let mut variables =
+            Vec::from_iter(variables.into_iter().map(|(name, value)| (name.to_owned(), value)));
+        if self.apptainer || matches!(self.shell, Shell::Tcl) {
+            let passed = variables.iter().filter(|(name, _)| name != files::APPTAINER);
+            let passed =
+                Vec::from_iter(passed.map(|(name, value)| (files::for_apptainer(name), value.clone())));
+            variables.extend(passed);
+        }
+        if self.json {
+            let map: serde_json::Map<String, serde_json::Value> =
+                variables.into_iter().map(|(name, value)| (name, value.into())).collect();
+            print_json(&map)?;
+        } else {
+            for (name, value) in &variables {
+                print(
+                    value
+                        .as_ref()
+                        .map_or_else(|| unset(self.shell, name), |value| export(self.shell, name, value)),
+                )?;
+            }
+            if failure.is_some() && !matches!(self.shell, Shell::Tcl | Shell::Slurm) {
+                // `eval` does not see our exit status.
+                print("false;")?;
+            }
+        }
+        failure.map_or(Ok(0), Err)
+    }
+
+    fn print_endpoint(&self) -> Result<u8> {
+        let off = "the Hub endpoint of this node is off; see hub.listen in `hfcache config show`";
+        let node = self.find_mount().map(|mount| node_at(&mount));
+        // A program cannot download into the mount if that is its cache already.
+        let is_cache = |node: &&RegisteredNode| {
+            std::env::var_os("HF_HUB_CACHE")
+                .is_some_and(|cache| outside_view(cache.as_ref()) == node.mount.join(HUB))
+                && is_managed(&node.mount).is_ok_and(|is_managed| is_managed)
+        };
+        if let Some(url) = node.iter().flatten().find(is_cache).and_then(managed::endpoint) {
+            return self.print(managed::endpoint_variables(url), None);
+        }
+        let url = if self.data.is_some() {
+            Config::load(&registry::resolve(self.data.as_deref())?)?.hub.url().ok_or_else(|| anyhow!(off))
+        } else {
+            node.and_then(|node| node.and_then(|node| node.hub).ok_or_else(|| anyhow!(off)))
+        };
+        match url {
+            Ok(url) => self.print(endpoint_variables(url), None),
+            Err(e) if self.json => Err(e),
+            Err(e) => self.print(Vec::new(), Some(e)),
+        }
+    }
+
+    fn find_mount(&self) -> Result<PathBuf> {
+        if let Some(mount) = &self.mount {
+            return absolute(mount);
+        }
+        if self.data.is_some() {
+            return Ok(Config::load(&registry::resolve(self.data.as_deref())?)?.mount.point);
+        }
+        Ok(registry::only("--mount", |node| node.mount.clone())?.mount)
+    }
+}
+
+fn is_managed(mount: &Path) -> Result<bool> {
+    let managed = PlainCache::new(mount.join(HUB)).managed();
+    Ok(managed
+        .with_context(|| format!("read {}; `hfcache status` tells why that fails", mount.display()))?
+        .is_some())
+}
+
+/// The running node that has mounted this directory.
+fn node_at(mount: &Path) -> Option<RegisteredNode> {
+    let nodes = registry::running();
+    let is_same = |node: &&RegisteredNode| node.mount.canonicalize().ok() == mount.canonicalize().ok();
+    nodes.iter().find(|node| node.mount == mount).or_else(|| nodes.iter().find(is_same)).cloned()
+}
+
+fn fixed(mount: &Path) -> Vec<Variable> {
+    shared_variables(mount).into_iter().map(|(name, value)| set(name, value)).collect()
+}
+
+/// For a shared directory. Xet is disabled because it bypasses the shared files and needs the internet.
+/// Cached files do not need it.
+fn shared_variables(mount: &Path) -> Vec<(&'static str, String)> {
+    let [hub, datasets, assets] =
+        [HUB, DERIVED[0], DERIVED[1]].map(|name| mount.join(name).to_string_lossy().into_owned());
+    vec![
+        ("HF_HUB_CACHE", hub),
+        ("HF_DATASETS_CACHE", datasets),
+        ("HF_ASSETS_CACHE", assets),
+        ("HF_HUB_DISABLE_XET", "1".into()),
+        ("HF_HUB_DISABLE_TELEMETRY", "1".into()),
+        ("HF_HUB_DISABLE_UPDATE_CHECK", "1".into()),
+    ]
+}
+
+/// Adds the mount to the directories that are already shown in containers.
+fn bound(mount: &Path, before: Option<String>) -> String {
+    let mount = mount.to_string_lossy().into_owned();
+    match before.filter(|dirs| !dirs.is_empty()) {
+        Some(dirs) if dirs.split(',').any(|dir| dir == mount) => dirs,
+        Some(dirs) => format!("{dirs},{mount}"),
+        None => mount,
+    }
+}
+
+/// Xet stays on, because Python clients cannot load files above 50 GB otherwise.
+fn endpoint_variables(url: String) -> Vec<Variable> {
+    let exempt = without_proxy(&url, |name| std::env::var(name).ok());
+    let all = [
+        set("HF_ENDPOINT", url),
+        set("HF_HUB_DISABLE_TELEMETRY", "1"),
+        set("HF_HUB_DISABLE_UPDATE_CHECK", "1"),
+    ];
+    all.into_iter().chain(exempt).collect()
+}
+
+/// Lets programs reach the node under the names of the Hub, and trust it.
+fn add_intercept_variables(all: &mut Vec<Variable>, node: &RegisteredNode) {
+    let exempt = exempt_from_proxy(&HUB_NAMES.map(String::from), |name| {
+        let printed = all.iter().find(|(other, _)| *other == name);
+        printed.map_or_else(|| std::env::var(name).ok(), |(_, value)| value.clone())
+    });
+    all.retain(|(name, _)| !NO_PROXY.contains(name));
+    all.extend(exempt);
+    all.extend(trust::variables(node.authority.as_deref()).into_iter().map(|(name, path)| set(name, path)));
+}
+
+const NO_PROXY: [&str; 2] = ["no_proxy", "NO_PROXY"];
+
+/// Adds the endpoint to the hosts that clients reach without a proxy. Some read one of the variables, and
+/// some the other.
+fn without_proxy(url: &str, variable: impl Fn(&str) -> Option<String>) -> Vec<Variable> {
+    let Some(host) = Url::parse(url).ok().and_then(|url| url.host_str().map(str::to_owned)) else {
+        return Vec::new();
+    };
+    // `datasets` asks such a host about each dataset.
+    let own = [host.trim_matches(['[', ']']).to_owned(), format!("datasets-server.{host}")];
+    exempt_from_proxy(&own, variable)
+}
+
+fn exempt_from_proxy(own: &[String], variable: impl Fn(&str) -> Option<String>) -> Vec<Variable> {
+    let before = NO_PROXY.map(|name| variable(name).unwrap_or_default()).join(",");
+    let mut hosts: Vec<&str> = Vec::new();
+    for one in before
+        .split(',')
+        .chain(own.iter().map(String::as_str).filter(|own| !own.contains('[')))
+        .map(str::trim)
+    {
+        hosts.extend((!one.is_empty() && !hosts.contains(&one)).then_some(one));
+    }
+    // It only means all hosts if it stands alone.
+    let value = if hosts.contains(&"*") { "*".to_owned() } else { hosts.join(",") };
+    NO_PROXY.map(|name| set(name, value.clone())).into()
+}
+
+fn unset(shell: Shell, name: &str) -> String {
+    match shell {
+        Shell::Bash => format!("unset {name};"),
+        Shell::Fish => format!("set -e {name}; true;"),
+        Shell::Csh => format!("unsetenv {name};"),
+        Shell::Tcl => format!("unsetenv {name}"),
+        Shell::Slurm => format!("unset {name}"),
+    }
+}
+
+/// With a semicolon, because an unquoted `eval $(hfcache env)` joins all lines.
+fn export(shell: Shell, name: &str, value: &str) -> String {
+    match shell {
+        Shell::Bash => format!("export {name}='{}';", value.replace('\'', "'\\''")),
+        Shell::Fish => format!("set -gx {name} '{}';", value.replace('\\', "\\\\").replace('\'', "\\'")),
+        Shell::Csh => format!("setenv {name} '{}';", value.replace('\'', "'\\''").replace('!', "\\!")),
+        // Unloading the module would remove the user's own hosts and authorities, too.
+        Shell::Tcl if NO_PROXY.contains(&name) || trust::VARIABLES.contains(&name) => {
+            format!("if {{[module-info mode load]}} {{setenv {name} {}}}", files::word(value))
+        }
+        Shell::Tcl => format!("setenv {name} {}", files::word(value)),
+        // Slurm takes the rest of the line as it is.
+        Shell::Slurm => format!("export {name}={}", value.replace('\n', " ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_survive_a_shell() {
+        let mount = "/tmp/it's \"$HOME\" `x`";
+        let script = format!("{} printf %s \"$V\"", export(Shell::Bash, "V", mount));
+        let out = std::process::Command::new("sh").arg("-c").arg(script).output().unwrap();
+        assert_eq!(String::from_utf8(out.stdout).unwrap(), mount);
+    }
+
+    #[test]
+    fn containers_keep_their_other_directories() {
+        let bound = |before: &str| bound("/hf".as_ref(), Some(before.into()));
+        assert_eq!((bound(""), bound("/data,/x:/y")), ("/hf".into(), "/data,/x:/y,/hf".into()));
+        assert_eq!(bound("/hf,/data"), "/hf,/data");
+    }
+
+    #[test]
+    fn the_endpoint_is_added_to_the_hosts_without_a_proxy() {
+        let hosts = |url: &str, lower: &'static str, upper: &'static str| {
+            let found =
+                without_proxy(url, |name| Some(if name == "no_proxy" { lower } else { upper }.to_owned()));
+            assert_eq!(found[0].1, found[1].1);
+            found[0].1.clone().unwrap()
+        };
+        assert_eq!(hosts("http://127.0.0.1:8610/x", "", "a, b"), "a,b,127.0.0.1,datasets-server.127.0.0.1");
+        assert_eq!(hosts("https://n1", "n1,a", "a"), "n1,a,datasets-server.n1");
+        assert_eq!(
+            (hosts("http://[::1]:80", "", ""), hosts("http://n1", "*", "")),
+            ("::1".into(), "*".into())
+        );
+    }
+
+    #[test]
+    fn home_stays_private() {
+        let names: Vec<_> = shared_variables(Path::new("/hf")).into_iter().map(|(k, _)| k).collect();
+        assert!(names.contains(&"HF_HUB_CACHE") && !names.contains(&"HF_HOME"));
+    }
+}

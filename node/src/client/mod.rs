@@ -1,7 +1,0 @@
-//! How another process uses a running node.
-
-pub mod admin;
-pub mod endpoint;
-pub mod folder;
-pub mod patterns;
-pub mod user_dirs;
