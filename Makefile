@@ -1,4 +1,4 @@
-.PHONY: verify fix test conformance fuzz previous nightly large manual
+.PHONY: verify fix test conformance fuzz previous daily large manual
 
 # What CI runs.
 verify:
@@ -23,12 +23,8 @@ fuzz:
 previous:
 	@bash -c '. scripts/setup.sh && program_at "$$(release)"'
 
-# All that takes too long for every change. `make nightly-PART` runs one part; scripts/nightly.sh lists them.
-nightly:
-	scripts/nightly.sh all
-
-nightly-%:
-	scripts/nightly.sh $*
+daily:
+	scripts/test.sh --daily
 
 # The sizes of the promises: 4 GiB past a node's memory.
 large:

@@ -10,7 +10,7 @@ line of levels.txt matches no test.
 
     .ci/tests.py --level quick
     .ci/tests.py posix::locks raft/raft::consensus
-    .ci/tests.py --level full --level long --record
+    .ci/tests.py --level full --level daily-cluster --record
 """
 
 import argparse
@@ -76,20 +76,20 @@ def record(results, all_tests):
     for job, wall, cpu, passed, _ in results:
         if passed and job.tests == [test for test in all_tests if test.label == job.label and not test.is_ignored]:
             lines[job.label] = Line(job.tests[0].level, f"{wall:.0f}", f"{cpu:.0f}")
-    rows = [f"{line.level:8} {line.wall:>4} {line.cpu:>4}  {label}" for label, line in sorted(lines.items())]
+    rows = [f"{line.level:16} {line.wall:>4} {line.cpu:>4}  {label}" for label, line in sorted(lines.items())]
     with open(LEVELS, "w", encoding="utf-8") as file:
         print(*comments, *rows, sep="\n", file=file)
 
 
-def nightly_parts(folder):
-    """The part of each test in a folder that is ignored as a nightly test, by the name of its function."""
-    marked = re.compile(r'#\[ignore = "nightly ([\w-]+):[^"]*"\]\s*(?:#.*\s*)*(?:async )?fn (\w+)')
+def marked_levels(folder):
+    """The level of each test in a folder that is ignored with one, by the name of its function."""
+    marked = re.compile(r'#\[ignore = "((?:daily|release) \w+):[^"]*"\]\s*(?:#.*\s*)*(?:async )?fn (\w+)')
     found = {}
     for parent, _, files in os.walk(folder):
         for file in files:
             if file.endswith(".rs"):
                 with open(os.path.join(parent, file), encoding="utf-8") as source:
-                    found.update((name, part) for part, name in marked.findall(source.read()))
+                    found.update((name, level.replace(" ", "-")) for level, name in marked.findall(source.read()))
     return found
 
 
@@ -107,14 +107,14 @@ def find_tests(programs, lines):
         is_integration = kind == "test"
         default = "full" if is_integration and crate in SLOW_CRATES else "quick"
         ignored = listed(program, "--ignored")
-        parts = nightly_parts(f"{folder}/tests" if is_integration else f"{folder}/src")
+        marked = marked_levels(f"{folder}/tests" if is_integration else f"{folder}/src")
         for name in listed(program):
             full_name = f"{crate}/{target}::{name}"
             module = full_name.rsplit("::", 1)[0] if is_integration else f"{crate}/{target}"
             label = full_name if full_name in lines else module
             level = lines[label].level if label in lines else default
             if name in ignored:
-                level = parts.get(name.split("::")[-1])
+                level = marked.get(name.split("::")[-1])
             yield Test(full_name, name, label, level, name in ignored, program, folder)
 
 
@@ -210,16 +210,16 @@ def run(job, hfcache, scratch, results, lock):
 def print_times(results):
     print("\n  wall   CPU  level")
     for job, wall, cpu, _, _ in sorted(results, key=lambda result: -result.cpu):
-        print(f"{wall:6.0f}{cpu:6.0f}  {job.tests[0].level or '-':8} {job.label}")
+        print(f"{wall:6.0f}{cpu:6.0f}  {job.tests[0].level or '-':16} {job.label}")
     for level in dict.fromkeys(result.job.tests[0].level for result in results):
         some = [result for result in results if result.job.tests[0].level == level]
-        print(f"{sum(one.wall for one in some):6.0f}{sum(one.cpu for one in some):6.0f}  {level or '-':8} in total")
+        print(f"{sum(one.wall for one in some):6.0f}{sum(one.cpu for one in some):6.0f}  {level or '-':16} in total")
 
 
 def main():
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("names", nargs="*", metavar="NAME", help="only tests with this in CRATE/PROGRAM::MODULE::TEST")
-    options.add_argument("--level", action="append", help="quick, full (includes quick), or a nightly part")
+    options.add_argument("--level", action="append", help="quick, full (includes quick), daily-GROUP or release-GROUP")
     options.add_argument("--skip", action="append", default=[], metavar="NAME", help="no tests with this in their name")
     options.add_argument("--include-ignored", action="store_true", help="let names match ignored tests, too")
     options.add_argument("--hfcache", type=os.path.abspath, metavar="PATH", help="test this binary")

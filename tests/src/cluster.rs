@@ -133,7 +133,14 @@ impl Cluster {
 
     /// A node with its own address that is not in the cluster yet.
     pub fn new_node(&mut self, data: Option<PathBuf>) -> Node {
-        let index = self.all().count();
+        let name = format!("{}n{}", self.prefix, self.all().count() + 1);
+        let mut node = self.new_named_node(&name, data);
+        node.install(self.older.clone());
+        node
+    }
+
+    /// Like [`Cluster::new_node`], always with the program under test.
+    pub fn new_named_node(&mut self, name: &str, data: Option<PathBuf>) -> Node {
         let (ip, namespace) = match &mut self.network {
             Some(network) => {
                 let ip = network.add();
@@ -141,10 +148,7 @@ impl Cluster {
             }
             None => (fresh_loopback(), None),
         };
-        let name = format!("{}n{}", self.prefix, index + 1);
-        let mut node = Node::new(&self.lab, &name, SocketAddr::new(ip, PORT), namespace, data);
-        node.install(self.older.clone());
-        node
+        Node::new(&self.lab, name, SocketAddr::new(ip, PORT), namespace, data)
     }
 
     /// Creates, joins and starts another node. Returns its index.
@@ -163,6 +167,14 @@ impl Cluster {
         node.start();
         self.nodes.push(node);
         0
+    }
+
+    /// Adds the stopped node whose data directory was copied to the place of the next one. It keeps its address,
+    /// so the cluster must be in network namespaces, as the original was.
+    pub fn adopt_node(&mut self) {
+        let node = self.new_node(None);
+        node.edit_config(&[("point", &format!("{:?}", node.mount()))]);
+        self.nodes.push(node);
     }
 
     /// Like [`Cluster::add_node`], with a given join token.
@@ -213,13 +225,7 @@ impl Cluster {
 
     /// Changes existing settings of a node, as `(KEY, VALUE)` in TOML, and restarts it.
     pub fn configure(&mut self, node: usize, settings: &[(&str, &str)]) {
-        let config = self.node(node).data().join("hfcache.toml");
-        let text = std::fs::read_to_string(&config).expect("read the configuration");
-        let changed = text.lines().map(|line| {
-            let set = settings.iter().find(|(key, _)| line.starts_with(&format!("{key} = ")));
-            set.map_or_else(|| format!("{line}\n"), |(key, value)| format!("{key} = {value}\n"))
-        });
-        std::fs::write(&config, changed.collect::<String>()).expect("write the configuration");
+        self.node(node).edit_config(settings);
         let node = self.node_mut(node);
         let times_ready = |node: &Node| node.log_text().matches(": ready mount=").count();
         node.stop();
@@ -334,6 +340,16 @@ impl Cluster {
         }
         for node in &mut self.nodes {
             node.wait_up();
+        }
+        self.wait_healthy();
+    }
+
+    /// Restarts each node that has an older program with the one under test, one after the other.
+    pub fn finish_upgrade(&mut self) {
+        for node in self.nodes.iter_mut().filter(|node| node.has_older_program()) {
+            node.install(None);
+            node.make_way();
+            node.start();
         }
         self.wait_healthy();
     }

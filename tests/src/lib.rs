@@ -11,6 +11,7 @@ pub mod binary;
 pub mod checks;
 pub mod cluster;
 pub mod conformance;
+pub mod day;
 pub mod differential;
 pub mod held;
 pub mod hf;
@@ -24,6 +25,7 @@ pub mod node;
 pub mod pattern;
 pub mod site;
 pub mod sys;
+pub mod upload;
 pub mod wait;
 
 pub use agent::Agent;

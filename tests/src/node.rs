@@ -69,6 +69,16 @@ impl Node {
         &self.data
     }
 
+    /// Its network namespace, unless it runs in that of the test.
+    pub fn namespace(&self) -> Option<&str> {
+        self.namespace.as_deref()
+    }
+
+    /// Whether an older program is installed instead of the one under test.
+    pub fn has_older_program(&self) -> bool {
+        self.older.is_some()
+    }
+
     pub fn is_light(&self) -> bool {
         std::fs::read_to_string(self.data.join("hfcache.toml"))
             .is_ok_and(|config| config.contains("light = true"))
@@ -97,6 +107,17 @@ impl Node {
     /// Changes a setting, given as `KEY=VALUE`, for the next start.
     pub fn set(&self, setting: &str) {
         self.call_ok(&["config", "set", setting, "--data", &self.data_arg()]);
+    }
+
+    /// Changes existing lines of `hfcache.toml`, as `(KEY, VALUE)` in TOML, for the next start.
+    pub fn edit_config(&self, settings: &[(&str, &str)]) {
+        let config = self.data.join("hfcache.toml");
+        let text = std::fs::read_to_string(&config).expect("read the configuration");
+        let changed = text.lines().map(|line| {
+            let set = settings.iter().find(|(key, _)| line.starts_with(&format!("{key} = ")));
+            set.map_or_else(|| format!("{line}\n"), |(key, value)| format!("{key} = {value}\n"))
+        });
+        std::fs::write(&config, changed.collect::<String>()).expect("write the configuration");
     }
 
     /// Lets the wall clock of the running daemon be so far ahead. No other program is affected.

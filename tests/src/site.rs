@@ -9,7 +9,7 @@ pub mod netns;
 
 use crate::hf::{self, Hub, Pins};
 use crate::node::COPIES_ON_ANY_DISK;
-use crate::{Lab, Machine, require, wait};
+use crate::{Lab, Machine, day, require, wait};
 use netns::Network;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ const PLACES: &str = "--data /var/lib/hfcache --mount /hf --no-run";
 pub struct Site {
     pub hub: Hub,
     machines: Vec<Machine>,
-    _network: Network,
+    network: Network,
     // Last, because dropping it removes the directory.
     lab: Lab,
 }
@@ -54,7 +54,7 @@ impl Site {
         let repos = lab.dir("upstream").join("repos");
         publish(&repos);
         let hub = Hub::start_in(&repos, Some(machines[0].namespace()));
-        Some(Self { hub, machines, _network: network, lab })
+        Some(Self { hub, machines, network, lab })
     }
 
     /// Creates the cluster with these options of `node init`, in which `$HUB` is the address of the Hub.
@@ -91,6 +91,11 @@ impl Site {
                 if is_ready { Ok(()) } else { Err(status.to_string()) }
             });
         }
+    }
+
+    /// Spends [an ordinary day](day) on a machine.
+    pub fn spend_day(&mut self, machine: usize) {
+        day::on_machine(&self.machines[machine], &mut self.network, &self.lab);
     }
 
     pub fn machine(&self, index: usize) -> &Machine {
@@ -185,6 +190,7 @@ impl Login<'_> {
     /// Runs a script that must fail and print these words.
     #[track_caller]
     pub fn refused(&self, script: &str, words: &str) {
+        assert!(!words.is_empty(), "any failure would count as the refusal of {script}");
         let output = self.machine.fails(&self.wrap(script));
         assert!(output.contains(words), "{}: {script}: no {words:?} in: {output}", self.user);
     }

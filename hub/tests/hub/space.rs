@@ -372,7 +372,7 @@ fn what_is_in_use_is_never_removed() {
 }
 
 #[test]
-#[ignore = "nightly faults: simulates for some minutes"]
+#[ignore = "daily simulation: simulates for some minutes"]
 fn many_seeds_remove_nothing_that_is_in_use() {
     for seed in 3..15 {
         assert_eq!(simulate(seed, Fault::Faults).violation, None, "seed {seed}");

@@ -37,7 +37,7 @@ fn more_members_do_not_make_writes_and_boots_cost_more() {
 }
 
 #[test]
-#[ignore = "nightly light: simulates 2,000 members"]
+#[ignore = "release simulation: simulates 2,000 members"]
 fn nor_do_thousands() {
     costs_as_much_as_with_20(2_000);
 }
@@ -55,7 +55,7 @@ fn members_boot_at_once_and_lose_their_replicas_in_a_load() {
 }
 
 #[test]
-#[ignore = "nightly light: simulates 2,000 members"]
+#[ignore = "release simulation: simulates 2,000 members"]
 fn so_do_thousands() {
     no_read_fails(2_000);
 }

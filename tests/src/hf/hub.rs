@@ -4,7 +4,7 @@ use crate::pattern::Pattern;
 use crate::{netns, wait};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 /// Files of a repository, by path.
@@ -19,11 +19,6 @@ pub struct Hub {
     namespace: Option<String>,
 }
 
-/// A program in a network namespace, or else in that of the test.
-fn program(namespace: Option<&str>, name: &str) -> Command {
-    namespace.map_or_else(|| Command::new(name), |namespace| netns::command_in(namespace, Path::new(name)))
-}
-
 impl Hub {
     /// Serves a directory of repositories: `DIR/NAMESPACE/NAME/FILES`, and
     /// `DIR/datasets/NAMESPACE/NAME/FILES`.
@@ -34,7 +29,7 @@ impl Hub {
     /// Like [`Hub::start`], where only programs in a network namespace can reach it.
     pub fn start_in(repos: &Path, namespace: Option<&str>) -> Self {
         let ready = repos.with_extension("port");
-        let child = program(namespace, "python3")
+        let child = netns::command_in_any(namespace, "python3")
             .arg(super::sources().join("hub.py"))
             .arg("--repos")
             .arg(repos)
@@ -92,7 +87,7 @@ impl Hub {
 
     /// The body of a plain GET request.
     pub fn get(&self, path: &str) -> String {
-        let mut curl = program(self.namespace.as_deref(), "curl");
+        let mut curl = netns::command_in_any(self.namespace.as_deref(), "curl");
         curl.args(["-sS", "--fail", "--globoff", "--noproxy", "*", "--max-time", "30"])
             .arg(self.endpoint() + path);
         super::successful_output(&curl.output().expect("run curl"))

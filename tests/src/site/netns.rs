@@ -49,6 +49,14 @@ pub fn command_in(namespace: &str, program: &Path) -> Command {
     command
 }
 
+/// Like [`command_in`], or without a namespace in that of the test.
+pub fn command_in_any(namespace: Option<&str>, program: &str) -> Command {
+    match namespace {
+        Some(namespace) => command_in(namespace, Path::new(program)),
+        None => Command::new(program),
+    }
+}
+
 /// Dropping it removes the namespaces.
 #[derive(Debug)]
 pub struct Network {

@@ -3,7 +3,7 @@
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::two::{names, read, write};
 use hfcache_tests::wait::moment;
-use hfcache_tests::{Checks, Cluster, Need, eventually, require, xattr};
+use hfcache_tests::{Checks, Cluster, Need, day, eventually, require, xattr};
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
@@ -236,7 +236,7 @@ fn directories_are_restored_to_a_point_in_time() {
     eventually("a backup is saved without being asked for", SOON, || {
         cluster.node(1).json(&["meta", "list"])["backups"] != json!([])
     });
-    let w = World { cluster };
+    let mut w = World { cluster };
     let mut checks = Checks::default();
     let all: [Check; 4] = [
         ("everything_comes_back_from_the_trash", everything_comes_back_from_the_trash),
@@ -249,6 +249,7 @@ fn directories_are_restored_to_a_point_in_time() {
     ];
     checks.run_each(&w, &all);
     checks.finish();
+    day::in_cluster(&mut w.cluster, 0);
 }
 
 #[test]

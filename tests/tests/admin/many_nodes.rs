@@ -28,7 +28,7 @@ fn all_see(cluster: &Cluster, name: &str, pattern: Pattern) {
 }
 
 #[test]
-#[ignore = "nightly faults: starts 24 nodes"]
+#[ignore = "daily cluster: starts 24 nodes"]
 fn many_nodes_work_together_after_a_quiet_time_and_without_their_leader() {
     let mut cluster = Cluster::start("many-nodes", STORAGE);
     while cluster.len() < NODES {

@@ -2,14 +2,14 @@
 
 use hfcache_tests::netns::Network;
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Lab, Machine, Procedure, require};
+use hfcache_tests::{Lab, Machine, Procedure, day, require};
 
 /// Machines, and the files in their cluster.
 struct World {
     machines: Vec<Machine>,
     files: Vec<(String, Pattern)>,
-    _network: Network,
-    _lab: Lab,
+    network: Network,
+    lab: Lab,
 }
 
 impl World {
@@ -23,7 +23,7 @@ impl World {
         let machines: Vec<Machine> = (1..=nodes + spare).map(machine).collect();
         machines[0]
             .ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
-        let mut world = Self { machines, files: Vec::new(), _network: network, _lab: lab };
+        let mut world = Self { machines, files: Vec::new(), network, lab };
         for new in 1..nodes {
             world.bring_in(new);
         }
@@ -36,6 +36,10 @@ impl World {
 
     fn bring_in(&self, new: usize) {
         Procedure::read("Add a node").follow(&[("node1", &self.machines[0]), ("node4", &self.machines[new])]);
+    }
+
+    fn spend_day(&mut self, machine: usize) {
+        day::on_machine(&self.machines[machine], &mut self.network, &self.lab);
     }
 
     fn follow(&self, heading: &str) {
@@ -78,6 +82,7 @@ fn a_node_is_dead() {
     // Redundancy is restored: any other node may fail now.
     world.machines[1].destroy();
     world.check(3);
+    world.spend_day(3);
 }
 
 #[test]
@@ -118,6 +123,7 @@ fn a_disk_is_dead() {
     world.machines[three].ok("hfcache status --wait 60s; hfcache config check");
     world.machines[1].destroy();
     world.check(three);
+    world.spend_day(three);
 }
 
 #[test]
@@ -149,11 +155,12 @@ fn the_majority_is_lost() {
     world.bring_in(3);
     world.write(ALL);
     world.check(3);
+    world.spend_day(0);
 }
 
 #[test]
 fn metadata_is_damaged() {
-    let Some(world) = World::new("damaged-metadata", 3, 0, ALL) else { return };
+    let Some(mut world) = World::new("damaged-metadata", 3, 0, ALL) else { return };
     let damage = "systemctl stop hfcache; truncate -s 8192 /var/lib/hfcache/raft/state.redb";
     world.machines[2].ok(damage);
     world.follow("Metadata is damaged");
@@ -164,6 +171,7 @@ fn metadata_is_damaged() {
     }
     world.follow("No node has sound metadata");
     world.check(1);
+    world.spend_day(0);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Nodes that die along with their disks are removed and replaced, which restores redundancy.
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, eventually, wait};
+use hfcache_tests::{Cluster, day, eventually, wait};
 use std::fs;
 use std::io::Read;
 use std::path::Path;
@@ -117,6 +117,7 @@ fn a_dead_node_is_replaced_and_removed() {
         cluster.node_mut(gone).start();
         cluster.wait_healthy();
     }
+    day::in_cluster(&mut cluster, 0);
 }
 
 /// Runs `hfcache node leave` on a node and kills the node as soon as the cluster knows that it is leaving.
@@ -191,7 +192,7 @@ fn work(dir: &Path, stop: &AtomicBool) -> usize {
 }
 
 #[test]
-#[ignore = "nightly faults: takes some minutes"]
+#[ignore = "daily cluster: takes some minutes"]
 fn all_storage_nodes_are_replaced_under_load() {
     let mut cluster = Cluster::start("replace", 3);
     let client = cluster.add_node(&["--no-storage"]);

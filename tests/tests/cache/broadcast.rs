@@ -11,7 +11,7 @@ use std::thread;
 use std::time::Instant;
 
 #[test]
-#[ignore = "nightly faults: measures for a minute"]
+#[ignore = "daily cluster: measures for a minute"]
 fn nodes_that_load_the_same_model_help_each_other() {
     require!(Namespaces);
     let nodes = setting("HFCACHE_BROADCAST_NODES", 8) as usize;

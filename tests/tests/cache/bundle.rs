@@ -145,7 +145,7 @@ fn laptop(scratch: &Path) -> PathBuf {
 }
 
 #[test]
-#[ignore = "nightly clients: takes minutes"]
+#[ignore = "daily clients: takes minutes"]
 fn clients_load_by_name_what_a_bundle_has_brought() {
     for pins in [Pins::Hub2, Pins::Hub0] {
         pins.program("python");

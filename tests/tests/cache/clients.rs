@@ -46,7 +46,7 @@ const OF_DATA: &[Check<Users>] = &[
 ];
 
 #[test]
-#[ignore = "nightly clients: takes minutes"]
+#[ignore = "daily clients: takes minutes"]
 fn users_share_data_over_nodes() {
     // This is slow the first time, so do it before other tests have to wait.
     Pins::Data.program("python");
@@ -57,7 +57,7 @@ fn users_share_data_over_nodes() {
 
 /// Proves that the checks are correct.
 #[test]
-#[ignore = "nightly clients: takes minutes"]
+#[ignore = "daily clients: takes minutes"]
 fn the_checks_of_data_hold_on_the_local_file_system() {
     Pins::Data.program("python");
     let local = tempfile::tempdir().expect("create a directory");
@@ -326,7 +326,7 @@ fn prepare_crates() {
 }
 
 #[test]
-#[ignore = "nightly clients: takes minutes"]
+#[ignore = "daily clients: takes minutes"]
 fn crates_share_a_cache_over_nodes() {
     prepare_crates();
     let cluster = Cluster::start("crates", 3);
@@ -336,7 +336,7 @@ fn crates_share_a_cache_over_nodes() {
 
 /// Proves that the checks are correct and that the crate works with the test's Hub.
 #[test]
-#[ignore = "nightly clients: takes minutes"]
+#[ignore = "daily clients: takes minutes"]
 fn the_checks_of_crates_hold_on_a_local_cache() {
     prepare_crates();
     let local = tempfile::tempdir().expect("create a directory");

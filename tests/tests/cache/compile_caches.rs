@@ -17,7 +17,7 @@ fn compiler(node: &Node, args: &[&str]) -> Command {
 }
 
 #[test]
-#[ignore = "nightly programs: installs Triton, which has 1 GB"]
+#[ignore = "daily cluster: installs Triton, which has 1 GB"]
 fn compilers_on_several_nodes_share_their_results() {
     Pins::Triton.program("python");
     let cluster = Cluster::start("jit", 3);

@@ -142,7 +142,7 @@ fn clients_share_a_cache_over_nodes() {
 }
 
 #[test]
-#[ignore = "nightly clients: takes minutes"]
+#[ignore = "daily clients: takes minutes"]
 fn more_clients_share_a_cache_over_nodes() {
     on_nodes("hf-more", MORE);
 }
@@ -155,7 +155,7 @@ fn the_first_check_holds_on_a_local_cache() {
 
 /// Proves that the checks are correct.
 #[test]
-#[ignore = "nightly clients: takes minutes"]
+#[ignore = "daily clients: takes minutes"]
 fn all_checks_hold_on_a_local_cache() {
     on_a_local_cache(CHECKS);
     on_a_local_cache(MORE);

@@ -158,7 +158,7 @@ if (echo changed >/hf/hub/.by-name/org/model/config.json) 2>/dev/null; then exit
 END"#;
 
 #[test]
-#[ignore = "nightly containers: installs Apptainer"]
+#[ignore = "release clients: installs Apptainer"]
 fn jobs_load_in_apptainer() {
     require!(Namespaces);
     let apptainer = std::env::var("HFCACHE_APPTAINER").expect("HFCACHE_APPTAINER names the program");

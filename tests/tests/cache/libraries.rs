@@ -44,13 +44,13 @@ fn with_the_newest_hub_library() {
 }
 
 #[test]
-#[ignore = "nightly clients: another Python environment"]
+#[ignore = "daily clients: another Python environment"]
 fn with_hub_library_1() {
     libraries_load_by_name(Pins::Libraries1);
 }
 
 #[test]
-#[ignore = "nightly clients: another Python environment"]
+#[ignore = "daily clients: another Python environment"]
 fn with_hub_library_0() {
     libraries_load_by_name(Pins::Libraries0);
 }

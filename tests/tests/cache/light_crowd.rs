@@ -28,7 +28,7 @@ const ROUNDS: u64 = 3;
 
 /// `HFCACHE_LIGHT_MEMBERS` changes their number.
 #[test]
-#[ignore = "nightly light: starts 200 light members"]
+#[ignore = "release cluster: starts 200 light members"]
 fn many_light_members_read_a_model_and_then_cost_little() {
     let members = setting("HFCACHE_LIGHT_MEMBERS", 200) as usize;
     let lab = Lab::with_timeout("light-many", Duration::from_secs(1_800));

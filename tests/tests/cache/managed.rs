@@ -252,7 +252,7 @@ fn the_same_content_is_stored_once_and_stays_private(site: &Site) {
     site.hub.get("/_gate?repo=acme/gated&tokens=hf_alice");
     let gated = alice.after("export HF_TOKEN=hf_alice").fetches("acme/gated", &files_of("gated"));
     bob.refused(&format!("cat {gated}/model.bin"), "Permission denied");
-    bob.refused("python $TESTS/fetch.py acme/gated", "");
+    bob.refused("python $TESTS/fetch.py acme/gated", "GatedRepoError");
     // Knowing a hash is not having the content.
     let hash = files_of("gated")[2].1.sha256();
     assert_eq!(bob.ok(&format!("find /hf -name {hash} -readable 2>/dev/null || true")), "");
@@ -321,7 +321,7 @@ fn one_line_loads_any_model() {
 }
 
 #[test]
-#[ignore = "nightly clients: builds the crate hf-hub"]
+#[ignore = "daily clients: builds the crate hf-hub"]
 fn the_crate_hf_hub_loads_from_the_mount() {
     let files = [("config.json", CONFIG), ("model.bin", WEIGHTS)];
     let publish = |repos: &Path| {

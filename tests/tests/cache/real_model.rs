@@ -51,7 +51,7 @@ fn a_real_model_computes_the_same_as_from_a_local_disk() {
 }
 
 #[test]
-#[ignore = "nightly vllm: installs 8 GB and downloads a model"]
+#[ignore = "release clients: installs 8 GB and downloads a model"]
 fn vllm_answers_with_an_empty_cache() {
     let cluster = Cluster::start_managed("vllm", 2, &hf::real_hub());
     let args = ["HuggingFaceTB/SmolLM2-135M-Instruct", "What is the capital of France?"];

@@ -223,7 +223,7 @@ fn sigterm_in_a_write_flushes_or_fails_but_never_tears() {
 
 /// A node's memory usage is limited, no matter how much data passes through it.
 #[test]
-#[ignore = "nightly faults: writes a gibibyte"]
+#[ignore = "daily cluster: writes a gibibyte"]
 fn memory_stays_bounded_while_a_large_file_passes() {
     let cluster = Cluster::start("memory", 3);
     let size =
@@ -257,7 +257,7 @@ fn scrub(cluster: &Cluster) -> u64 {
 }
 
 #[test]
-#[ignore = "nightly faults: takes minutes"]
+#[ignore = "daily cluster: takes minutes"]
 fn one_scrub_repairs_ten_thousand_flipped_bits() {
     let mut cluster = Cluster::start("flipped-bits", 3);
     let random = SeededRng::seeded(seed());

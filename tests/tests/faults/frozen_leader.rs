@@ -30,7 +30,7 @@ fn a_leader_frozen_for_16_seconds_takes_nothing_from_others() {
 }
 
 #[test]
-#[ignore = "nightly faults: takes a minute"]
+#[ignore = "daily cluster: takes a minute"]
 fn a_leader_frozen_for_40_seconds_takes_nothing_from_others() {
     freeze("frozen-long", Duration::from_secs(40));
 }

@@ -112,7 +112,7 @@ fn small_files_on_full_disks_take_no_node_down() {
 }
 
 #[test]
-#[ignore = "nightly faults: takes two minutes"]
+#[ignore = "daily cluster: takes two minutes"]
 fn thousands_of_small_files_on_a_full_ext4() {
     fill_up("full-ext4", sys::mount_ext4, 200_000, Duration::from_secs(60));
 }

@@ -1,7 +1,7 @@
 //! Many files, members that are off, and nodes that start from an old copy of their disk.
 
 use hfcache_tests::wait::until;
-use hfcache_tests::{Cluster, Node, binary, eventually, xattr};
+use hfcache_tests::{Cluster, Node, binary, day, eventually, xattr};
 use std::fs::{self, File};
 use std::ops::Range;
 use std::path::Path;
@@ -94,7 +94,7 @@ fn a_restart_reads_no_more_with_more_files_and_still_notices_damage() {
 }
 
 #[test]
-#[ignore = "nightly upgrades: writes 300 MB of log entries"]
+#[ignore = "daily upgrades: writes 300 MB of log entries"]
 fn a_member_that_is_off_gets_no_snapshot_until_it_returns() {
     let mut cluster = Cluster::start_older("member-off", 2, binary::previous());
     cluster.stop_all();
@@ -119,6 +119,8 @@ fn a_member_that_is_off_gets_no_snapshot_until_it_returns() {
     cluster.node_mut(1).start();
     assert_eq!(fs::read(cluster.path(1, "file")).expect("read"), b"written meanwhile");
     assert!(cluster.node(1).log_text().contains("installed snapshot"));
+    cluster.finish_upgrade();
+    day::in_cluster(&mut cluster, 1);
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -165,6 +167,7 @@ fn a_voter_with_an_old_data_directory_is_not_counted_until_it_has_caught_up() {
         assert_eq!(fs::read(cluster.path(node, "file")).expect("read"), b"acknowledged");
     }
     cluster.wait_healthy();
+    day::in_cluster(&mut cluster, 1);
 }
 
 #[test]
@@ -185,4 +188,5 @@ fn a_single_node_with_an_old_raft_directory_stops_until_it_is_recovered() {
     node.call_ok(&["recover", "--yes", "--data", &node.data_arg()]);
     node.start();
     assert_eq!(fs::read(node.path("before")).expect("read"), b"kept");
+    day::in_cluster(&mut cluster, 0);
 }

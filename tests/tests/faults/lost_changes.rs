@@ -1,7 +1,7 @@
 //! A node loses changes that it had decided by itself, while programs on its machine go on. They must be
 //! told.
 
-use hfcache_tests::{Cluster, binary, eventually, sys};
+use hfcache_tests::{Cluster, binary, day, eventually, sys};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -119,6 +119,10 @@ fn programs_are_told(name: &str, older: Option<PathBuf>, fault: impl Fn(&mut Clu
         wait_writable(&cluster);
         if is_lost {
             program.check_reports(&mut cluster);
+            if older.is_some() {
+                cluster.finish_upgrade();
+                day::in_cluster(&mut cluster, 0);
+            }
         }
         is_lost
     });
@@ -148,16 +152,24 @@ fn programs_are_told_what_was_lost_with_the_journal() {
     });
 }
 
-/// With `HFCACHE_PREVIOUS`, that is an older version, which may have left nothing about its decisions but the
-/// journal.
+fn kill_the_process(cluster: &mut Cluster, _: &Program) -> bool {
+    cluster.node_mut(VICTIM).kill();
+    let is_lost = has_lost_bytes(cluster);
+    cluster.node_mut(VICTIM).start();
+    is_lost
+}
+
 #[test]
 fn programs_are_told_what_a_killed_process_has_lost() {
-    programs_are_told("lost-process", binary::previous(), |cluster, _| {
-        cluster.node_mut(VICTIM).kill();
-        let is_lost = has_lost_bytes(cluster);
-        cluster.node_mut(VICTIM).start();
-        is_lost
-    });
+    programs_are_told("lost-process", None, kill_the_process);
+}
+
+/// An older version may have left nothing about its decisions but the journal.
+#[test]
+#[ignore = "daily upgrades: needs the released program"]
+fn programs_are_told_what_a_killed_release_has_lost() {
+    let Some(release) = binary::previous() else { return };
+    programs_are_told("lost-release", Some(release), kill_the_process);
 }
 
 #[test]

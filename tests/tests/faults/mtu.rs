@@ -2,7 +2,7 @@
 
 use hfcache_tests::netns::Network;
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Lab, binary, eventually, require};
+use hfcache_tests::{Cluster, Lab, binary, day, eventually, require};
 use serde_json::Value;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -118,7 +118,7 @@ fn a_path_that_becomes_wrong_carries_files() {
 }
 
 #[test]
-#[ignore = "nightly upgrades: needs a program from before the probes"]
+#[ignore = "daily upgrades: needs a program from before the probes"]
 fn a_wrong_path_to_the_previous_version_carries_files() {
     let Some(previous) = binary::older("HFCACHE_VERSION_8") else { return };
     let Some(mut w) = World::new("older", 9_000, Some(previous.clone())) else { return };
@@ -136,4 +136,6 @@ fn a_wrong_path_to_the_previous_version_carries_files() {
     w.cluster.node_mut(reader).install(Some(previous));
     w.cluster.node_mut(reader).start();
     w.transfer(1, reader);
+    w.cluster.finish_upgrade();
+    day::in_cluster(&mut w.cluster, 0);
 }

@@ -5,7 +5,7 @@ use hfcache_tests::conformance::fsx::{Fsx, Mode};
 use hfcache_tests::conformance::{seed, setting};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::sys::{self, Map, MapKind, RangeLock};
-use hfcache_tests::{Cluster, Lab, Need, binary, eventually, require};
+use hfcache_tests::{Cluster, Lab, Need, binary, day, eventually, require};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -301,7 +301,7 @@ fn nothing_fails_while_the_process_is_killed_repeatedly() {
 }
 
 #[test]
-#[ignore = "nightly faults: takes minutes"]
+#[ignore = "daily cluster: takes minutes"]
 fn nothing_fails_during_fifty_kills() {
     under_kills("fifty-kills", 50);
 }
@@ -391,12 +391,13 @@ fn restarts_need_nothing_that_linux_5_10_lacks() {
 }
 
 #[test]
+#[ignore = "daily upgrades: needs the released program"]
 fn nothing_fails_during_a_rolling_upgrade() {
     rolling_upgrade(binary::previous(), false);
 }
 
 #[test]
-#[ignore = "nightly upgrades: needs another old program"]
+#[ignore = "daily upgrades: needs another old program"]
 fn an_upgrade_raises_the_cluster_version() {
     let Some(older) = binary::older("HFCACHE_VERSION_7") else { return };
     rolling_upgrade(Some(older), true);
@@ -449,6 +450,7 @@ fn rolling_upgrade(older: Option<PathBuf>, raises_version: bool) {
         assert!(rounds > 0 && log.lines().eq(wanted.iter().map(String::as_str)), "node {node}");
     }
     drop(locks);
+    day::in_cluster(&mut cluster, 0);
     cluster.stop_all();
 }
 

@@ -1,7 +1,7 @@
 //! The majority is lost for good: one survivor continues, and nodes that come back do no harm.
 
-use hfcache_tests::Cluster;
 use hfcache_tests::pattern::Pattern;
+use hfcache_tests::{Cluster, day};
 use serde_json::Value;
 use std::fs;
 
@@ -66,6 +66,7 @@ fn the_second_of_two_nodes_goes_on_without_the_first() {
     cluster.make_cold(0);
     check(&cluster, 0, &all);
     fs::write(cluster.path(0, "alone"), "it votes").expect("write");
+    day::in_cluster(&mut cluster, 0);
 }
 
 #[test]
@@ -105,4 +106,5 @@ fn an_old_member_is_refused_and_rejoins_with_its_data() {
     assert!(joined.status.success(), "join again: {}", String::from_utf8_lossy(&joined.stderr));
     cluster.node_mut(2).start();
     cluster.wait_healthy();
+    day::in_cluster(&mut cluster, 1);
 }

@@ -104,7 +104,7 @@ fn round(cluster: &mut Cluster, number: u64, fault: Fault, victim: usize, role: 
 }
 
 #[test]
-#[ignore = "nightly faults: needs the machine for itself for minutes"]
+#[ignore = "daily cluster: needs the machine for itself for minutes"]
 fn any_node_may_go_while_a_gibibyte_is_read_and_written() {
     let can_cut = Need::Namespaces.is_met();
     let mut cluster =

@@ -2,7 +2,7 @@
 
 use hfcache_tests::cluster::fresh_loopback;
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Node, eventually};
+use hfcache_tests::{Cluster, Node, day, eventually};
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -64,6 +64,7 @@ fn one_node_gets_its_metadata_back_and_two_get_it_from_the_third() {
     assert!(report.contains("It comes back with each node that rejoins"), "{report}{errors}");
     cluster.start_all();
     is_whole(&mut cluster);
+    day::in_cluster(&mut cluster, 2);
 }
 
 #[test]
@@ -80,6 +81,7 @@ fn a_backup_replaces_the_metadata_if_no_node_has_any() {
     cluster.start_all();
     is_whole(&mut cluster);
     Pattern::new(2, 3 << 20).write(&cluster.path(2, "later")).expect("write");
+    day::in_cluster(&mut cluster, 1);
 }
 
 #[test]
@@ -111,6 +113,7 @@ fn light_members_are_told_to_join_again_after_a_recovery() {
     assert!(joined.status.success(), "{joined:?}");
     cluster.node_mut(light).start();
     assert_eq!(fs::read(cluster.path(light, "file")).expect("read"), b"kept");
+    day::in_cluster(&mut cluster, 0);
 }
 
 #[test]
@@ -136,6 +139,7 @@ fn nodes_find_each_other_after_all_addresses_have_changed() {
     (1..=light).for_each(|node| cluster.node(node).set("peers=[]"));
     cluster.start_all();
     is_whole(&mut cluster);
+    day::in_cluster(&mut cluster, 0);
 }
 
 #[test]

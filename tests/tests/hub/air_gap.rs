@@ -105,7 +105,7 @@ fn a_trip_shows_one_row_for_a_job_and_leaves_no_trash() {
 }
 
 #[test]
-#[ignore = "nightly clients: starts many clients"]
+#[ignore = "daily clients: starts many clients"]
 fn one_bundle_serves_whatever_jobs_ask_for_next() {
     let repos = [
         "acme/whole",
@@ -155,7 +155,7 @@ fn one_bundle_serves_whatever_jobs_ask_for_next() {
 }
 
 #[test]
-#[ignore = "nightly clients: sends more than a thousand requests"]
+#[ignore = "daily clients: sends more than a thousand requests"]
 fn a_crowd_loses_no_request_and_a_flood_only_its_own() {
     let Some(site) = site("many-requests", 2, &["acme/model"]) else { return };
     let ask = |user, node, path: &str| {
@@ -202,7 +202,7 @@ for load in (
 const ROWS: &str = r#"python -c 'import datasets; print(datasets.load_dataset("acme/rows")["test"][0])'"#;
 
 #[test]
-#[ignore = "nightly clients: needs torch"]
+#[ignore = "daily clients: needs torch"]
 fn transformers_and_datasets_load_after_one_bundle() {
     let publish = |repos: &Path| {
         let mut save = std::process::Command::new(Pins::Torch.program("python"));
@@ -235,7 +235,7 @@ fn transformers_and_datasets_load_after_one_bundle() {
 }
 
 #[test]
-#[ignore = "nightly llama: installs llama.cpp"]
+#[ignore = "release clients: installs llama.cpp"]
 fn llama_cpp_loads_after_one_bundle() {
     let programs = std::env::var("HFCACHE_LLAMA").expect("HFCACHE_LLAMA names the programs of llama.cpp");
     let publish = |repos: &Path| {

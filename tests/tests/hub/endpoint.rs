@@ -288,7 +288,7 @@ const OF_CLIENTS: &[Check<World>] = &[
 ];
 
 #[test]
-#[ignore = "nightly clients: takes minutes"]
+#[ignore = "daily clients: takes minutes"]
 fn clients_need_nothing_but_the_endpoint() {
     for pins in [Pins::Newest, Pins::Hub2, Pins::Hub0] {
         pins.program("python");

@@ -51,7 +51,7 @@ fn one_user_takes_neither_all_connections_nor_much_memory() {
 }
 
 #[test]
-#[ignore = "nightly faults: keeps two processors busy for half a minute"]
+#[ignore = "daily cluster: keeps two processors busy for half a minute"]
 fn models_load_while_another_user_overloads_the_node() {
     let site = Site::new("heavy-user", 1, |repos| {
         Hub::put(repos, "acme/cached", &CACHED);

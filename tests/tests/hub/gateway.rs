@@ -70,6 +70,7 @@ fn sha256(bytes: &[u8]) -> String {
 }
 
 const CHECKS: &[Check<World>] = &[
+    ("only_gateways_are_called_gateways", only_gateways_are_called_gateways),
     ("many_clients_wait_no_longer_than_one", many_clients_wait_no_longer_than_one),
     ("everybody_at_once_causes_one_download", everybody_at_once_causes_one_download),
     ("a_damaged_download_reaches_nobody", a_damaged_download_reaches_nobody),
@@ -127,6 +128,11 @@ fn first_byte(world: &World, path: &str) -> u64 {
 }
 
 /// Prints how long clients wait. The other Hub is slow, so that it decides, and not this machine.
+fn only_gateways_are_called_gateways(world: &World) {
+    let is_gateway = |node: usize| world.cluster.status(node)["nodes"][node]["facts"]["gateway"].as_bool();
+    assert_eq!([0, 1, 2].map(is_gateway), [Some(true), Some(true), Some(false)]);
+}
+
 fn many_clients_wait_no_longer_than_one(world: &World) {
     world.hub.get("/_pace?bytes=2500000");
     let came = first_byte(world, "/acme/one/resolve/main/model.bin");

@@ -296,7 +296,7 @@ fn rust(alice: &Login<'_>) {
 }
 
 #[test]
-#[ignore = "nightly clients: installs PyTorch and polars"]
+#[ignore = "daily clients: installs PyTorch and polars"]
 fn tools_work_unchanged() {
     require!(Program("node"));
     let Some(site) = site("intercept-tools", 2, |repos| {
@@ -326,7 +326,7 @@ fn tools_work_unchanged() {
 }
 
 #[test]
-#[ignore = "nightly hosts: runs seven playbooks"]
+#[ignore = "release platforms: runs seven playbooks"]
 fn the_role_does_and_undoes_the_steps() {
     let Some(site) = site("intercept-role", 1, |_| ()) else { return };
     let root = site.login("root", 0);

@@ -252,7 +252,7 @@ fn bundles_bring_the_tags_that_a_job_lists() {
 }
 
 #[test]
-#[ignore = "nightly llama: installs Ollama"]
+#[ignore = "release clients: installs Ollama"]
 fn ollama_pulls_a_model_with_its_template() {
     let programs = std::env::var("HFCACHE_OLLAMA").expect("HFCACHE_OLLAMA names the directory of ollama");
     let Some(site) = Site::new("ollama", 2, |repos| {

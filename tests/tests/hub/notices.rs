@@ -64,7 +64,7 @@ fn a_job_says_what_it_waits_for_and_git_what_to_do() {
 }
 
 #[test]
-#[ignore = "nightly clients: waits for a slow download"]
+#[ignore = "daily clients: waits for a slow download"]
 fn logs_and_the_command_show_the_progress_on_any_node() {
     let Some(site) = site("progress", 2) else { return };
     site.hub.get("/_down?kind=status503");

@@ -172,7 +172,7 @@ fn models_are_read_ahead() {
 }
 
 #[test]
-#[ignore = "nightly faults: waits until downloads are given up"]
+#[ignore = "daily cluster: waits until downloads are given up"]
 fn read_ahead_keeps_to_rules_and_windows_and_ends_with_its_client() {
     require!(Root);
     let mut world = World::start("ahead-limits", &["wide", "denied"]);

@@ -189,7 +189,7 @@ const CLIENTS: &[Check<World>] = &[
 ];
 
 #[test]
-#[ignore = "nightly clients: all clients with large files, some minutes"]
+#[ignore = "daily clients: all clients with large files, some minutes"]
 fn clients_upload() {
     for pins in [Pins::Newest, Pins::Hub2, Pins::Hub1, Pins::Hub0] {
         pins.program("python");

@@ -235,7 +235,7 @@ fn the_gateway_works_with_a_hub_like_the_real_one() {
 }
 
 #[test]
-#[ignore = "nightly clients: downloads 3 GiB"]
+#[ignore = "daily clients: downloads 3 GiB"]
 fn large_files_arrive_with_ten_requests_a_minute() {
     let files = [("1", 1), ("2", 2), ("3", 3)].map(|(name, seed)| (name, Pattern::new(seed, 1 << 30)));
     let Some(site) = Site::new("limited", 1, |repos| Hub::put(repos, "acme/huge", &files)) else { return };
@@ -248,7 +248,7 @@ fn large_files_arrive_with_ten_requests_a_minute() {
 }
 
 #[test]
-#[ignore = "nightly clients: installs olah"]
+#[ignore = "daily clients: installs olah"]
 fn a_mirror_can_be_the_upstream() {
     let files = model("new");
     let Some(site) = Site::new("olah", 2, |repos| Hub::put(repos, "acme/new", &files)) else { return };
@@ -270,7 +270,7 @@ fn a_mirror_can_be_the_upstream() {
 }
 
 #[test]
-#[ignore = "nightly llama: installs llama.cpp"]
+#[ignore = "release clients: installs llama.cpp"]
 fn llama_cpp_loads_a_model_by_name() {
     let programs = std::env::var("HFCACHE_LLAMA").expect("HFCACHE_LLAMA names the programs of llama.cpp");
     let mut file = PathBuf::new();

@@ -173,7 +173,7 @@ fn jobs_outlast_outages_of_the_hub_until_their_deadline() {
 }
 
 #[test]
-#[ignore = "nightly faults: waits for three minutes"]
+#[ignore = "daily cluster: waits for three minutes"]
 fn jobs_outlast_outages_of_45_seconds() {
     require!(Root);
     outages("long-outages", Duration::from_secs(45));
@@ -213,7 +213,7 @@ fn jobs_outlast_gateways_and_the_majority() {
 }
 
 #[test]
-#[ignore = "nightly faults: waits for longer than a session lasts"]
+#[ignore = "daily cluster: waits for longer than a session lasts"]
 fn a_download_outlasts_the_majority_and_its_gateway() {
     require!(Root);
     let mut world = World::start("interrupted", 3, &["large1", "large2"]);

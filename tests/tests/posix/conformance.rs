@@ -21,7 +21,7 @@ fn no_harm(messages: &Messages) {
 }
 
 #[test]
-#[ignore = "nightly conformance: takes minutes, and needs root"]
+#[ignore = "daily platforms: takes minutes, and needs root"]
 fn pjdfstest() {
     let places = Places::new("pjd", None);
     let messages = Messages::now();
@@ -34,7 +34,7 @@ fn pjdfstest() {
 }
 
 #[test]
-#[ignore = "nightly conformance: takes minutes, and needs root and a checkout"]
+#[ignore = "daily platforms: takes minutes, and needs root and a checkout"]
 fn pjdfstest_in_c() {
     let Some(suite) = InC::from_environment() else {
         skip!("HFCACHE_PJDFSTEST_C is not set");
@@ -49,7 +49,7 @@ fn pjdfstest_in_c() {
 
 /// Runs on both file systems at once, because they share nothing but the machine.
 #[test]
-#[ignore = "nightly conformance: takes minutes, and needs root"]
+#[ignore = "daily platforms: takes minutes, and needs root"]
 fn stress_ng() {
     let seconds = setting("HFCACHE_STRESS_SECONDS", 2);
     let places = Places::new("stress-ng", Some(Duration::from_secs(1200 + 120 * seconds)));

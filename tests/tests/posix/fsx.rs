@@ -1,5 +1,5 @@
 //! Random operations on one file, compared with the expected content: `HFCACHE_FSX_OPERATIONS` in each mode,
-//! starting from `HFCACHE_SEED`. `make nightly` does more of them.
+//! starting from `HFCACHE_SEED`. The check before a release does more of them.
 
 use hfcache_tests::conformance::exerciser::{self, Plan};
 use hfcache_tests::conformance::fsx::{Fsx, Mode};

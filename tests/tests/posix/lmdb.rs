@@ -11,7 +11,7 @@ const ROUNDS: usize = 30;
 const VALUES: &str = "300\n";
 
 #[test]
-#[ignore = "nightly programs: needs a package index"]
+#[ignore = "daily cluster: needs a package index"]
 fn a_reader_of_lmdb_stays_alive_while_another_node_adds() {
     let cluster = Cluster::start("lmdb", 3);
     let on = |node: usize, args: &[&str]| -> Command {

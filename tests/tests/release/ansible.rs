@@ -3,7 +3,7 @@
 use hfcache_tests::ansible::{Admin, play_here, release};
 use hfcache_tests::netns::Network;
 use hfcache_tests::two::{names, read, write};
-use hfcache_tests::{Cluster, Lab, Machine, Page, binary, debian, measure, require};
+use hfcache_tests::{Cluster, Lab, Machine, Page, binary, day, debian, measure, require};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,8 +26,8 @@ struct World {
     admin: Admin,
     page: Page,
     release: PathBuf,
-    _network: Network,
-    _lab: Lab,
+    network: Network,
+    lab: Lab,
 }
 
 impl World {
@@ -61,7 +61,7 @@ impl World {
 }
 
 #[test]
-#[ignore = "nightly hosts: boots three hosts with their own Debian"]
+#[ignore = "release platforms: boots three hosts with their own Debian"]
 fn a_cluster_is_run_with_ansible() {
     require!(Debian);
     let lab = Lab::with_timeout("ansible", debian::TIMEOUT);
@@ -71,7 +71,7 @@ fn a_cluster_is_run_with_ansible() {
         (1..=3).map(|n| Machine::with_debian(&lab, &mut network, &format!("node{n}"))).collect();
     let admin = Admin::new(&lab, &mut network, &release, &hosts.iter().collect::<Vec<_>>());
     let page = Page::read("docs/ansible.md");
-    let mut world = World { hosts, admin, page, release, _network: network, _lab: lab };
+    let mut world = World { hosts, admin, page, release, network, lab };
 
     asks_which_network_to_use(&world);
     installs_once(&world);
@@ -81,7 +81,7 @@ fn a_cluster_is_run_with_ansible() {
     holds_the_version_until_it_is_released(&world);
     replaces_a_host(&mut world);
     forgets_a_lost_host(&mut world);
-    removes_a_host(&world);
+    removes_a_host(&mut world);
 }
 
 /// The node was started by hand and with another data directory, so the role neither finds nor stops it.
@@ -278,13 +278,14 @@ fn forgets_a_lost_host(world: &mut World) {
     world.has_nodes(&["node1", "node2", "node3"]);
 }
 
-fn removes_a_host(world: &World) {
+fn removes_a_host(world: &mut World) {
     assert!(world.play("--limit node3") > 0);
     world.has_nodes(&["node1", "node2"]);
     let left = world.hosts[2].ok("find / -xdev -name '*hfcache*' -o -xdev -path /hf");
     assert_eq!(left, "/var/lib/hfcache", "only the empty directory is left");
     assert_eq!(world.play("--limit node3"), 0);
     adds_a_light_member(world);
+    day::on_machine(&world.hosts[0], &mut world.network, &world.lab);
     assert!(world.play("hfcache_discard") > 0);
     world.hosts[0].ok("test -z \"$(ls /var/lib/hfcache)\"; test ! -e /hf; ! pgrep hfcache");
 }

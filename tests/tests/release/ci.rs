@@ -103,16 +103,3 @@ fn one_line_moves_a_module_or_a_test_to_another_level() {
         assert_eq!(run.levels.lines().filter(|line| !line.contains('-')).count(), run.processes.len());
     }
 }
-
-#[test]
-fn every_level_is_run() {
-    let text = |path: &str| fs::read_to_string(workspace().join(path)).expect("read a file");
-    let nightly = text("scripts/nightly.sh");
-    for line in text(".ci/levels.txt").lines().filter(|line| !line.starts_with('#')) {
-        let level = line.split(' ').next().unwrap_or_default();
-        assert!(
-            ["quick", "full"].contains(&level) || nightly.contains(&format!(" marked {level}\n")),
-            "{line}"
-        );
-    }
-}

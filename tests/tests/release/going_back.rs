@@ -1,7 +1,7 @@
 //! While a node holds the cluster version, an upgrade can be taken back. After that, data is compressed.
 
 use hfcache_tests::pattern::Float;
-use hfcache_tests::{Cluster, binary, eventually};
+use hfcache_tests::{Cluster, binary, day, eventually};
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -17,6 +17,7 @@ fn restart_with(cluster: &mut Cluster, node: usize, program: Option<PathBuf>) {
 }
 
 #[test]
+#[ignore = "daily upgrades: needs the released program"]
 fn a_held_upgrade_is_taken_back() {
     let Some(release) = binary::previous() else { return };
     let mut cluster = Cluster::start_older("going-back", 3, Some(release.clone()));
@@ -65,6 +66,7 @@ fn a_held_upgrade_is_taken_back() {
     if is_older {
         eventually("the cluster version rises", SOON, || has_risen(&cluster));
     }
+    day::in_cluster(&mut cluster, 0);
 }
 
 /// Compares a file with its original, through an old and a new descriptor, until its input ends.
@@ -88,7 +90,7 @@ fn shard_bytes(cluster: &Cluster) -> usize {
 }
 
 #[test]
-#[ignore = "nightly upgrades: needs a release without compression"]
+#[ignore = "daily upgrades: needs a release without compression"]
 fn weights_of_the_release_are_compressed_under_running_readers() {
     let Some(release) = binary::older("HFCACHE_VERSION_9") else { return };
     let mut cluster = Cluster::start_older("compress-later", 3, Some(release));
@@ -131,4 +133,6 @@ fn weights_of_the_release_are_compressed_under_running_readers() {
     for name in ["old", "new"] {
         assert!(fs::read(cluster.path(2, name)).expect("read without a holder") == weights, "{name}");
     }
+    cluster.start_all();
+    day::in_cluster(&mut cluster, 0);
 }

@@ -6,7 +6,7 @@ use hfcache_tests::hf::Pins;
 use hfcache_tests::netns::Network;
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::procedure::home;
-use hfcache_tests::{Checks, Lab, Machine, Procedure, require};
+use hfcache_tests::{Checks, Lab, Machine, Procedure, day, require};
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -16,8 +16,8 @@ use std::process::Command;
 /// Machines with their names on the pages.
 struct World {
     machines: Vec<Machine>,
-    _network: Network,
-    _lab: Lab,
+    network: Network,
+    lab: Lab,
 }
 
 impl World {
@@ -31,7 +31,7 @@ impl World {
         for machine in &machines {
             put_caches(&home_of_root(machine).join(".cache/huggingface/hub"));
         }
-        Some(Self { machines, _network: network, _lab: lab })
+        Some(Self { machines, network, lab })
     }
 
     /// Gives every machine an empty directory, because it shares most directories with this one.
@@ -39,6 +39,10 @@ impl World {
         for machine in &self.machines {
             machine.ok(&format!("for d in {directories}; do mkdir -p $d; mount -t tmpfs covered $d; done"));
         }
+    }
+
+    fn spend_day(&mut self, machine: usize) {
+        day::on_machine(&self.machines[machine], &mut self.network, &self.lab);
     }
 
     fn follow(&self, procedure: &Procedure) {
@@ -83,7 +87,7 @@ fn put_caches(cache: &Path) {
 }
 
 /// Follows the quick start with the two files that it asks for.
-fn start_quickly(world: &World) {
+fn start_quickly(world: &mut World) {
     for machine in &world.machines {
         let home = home_of_root(machine);
         fs::copy(hfcache_tests::binary::hfcache(), home.join("hfcache")).expect("copy the program");
@@ -94,21 +98,22 @@ fn start_quickly(world: &World) {
     let seen = world.machines[2].ok("hfcache ls");
     assert!(seen.contains("datasets/org/name"), "{seen}");
     world.follow(&Procedure::page("upgrading.md"));
+    world.spend_day(0);
 }
 
 #[test]
 fn the_quick_start_works() {
-    let Some(world) = World::new("quick-start", 3, Machine::new) else { return };
+    let Some(mut world) = World::new("quick-start", 3, Machine::new) else { return };
     world.cover("/usr/local/bin /etc/systemd/system");
-    start_quickly(&world);
+    start_quickly(&mut world);
 }
 
 #[test]
-#[ignore = "nightly hosts: installs a Debian first"]
+#[ignore = "release platforms: installs a Debian first"]
 fn the_quick_start_works_on_a_fresh_debian() {
     require!(Debian);
-    let Some(world) = World::new("debian", 3, Machine::with_debian) else { return };
-    start_quickly(&world);
+    let Some(mut world) = World::new("debian", 3, Machine::with_debian) else { return };
+    start_quickly(&mut world);
 }
 
 #[test]
@@ -166,7 +171,9 @@ const DEVELOPERS_BOOK: &str = "SUMMARY-dev.md";
 fn pages() -> BTreeSet<PathBuf> {
     let docs = workspace().join("docs");
     let mut found = BTreeSet::new();
-    for dir in [docs.clone(), docs.join("dev"), docs.join("formats"), docs.join("adr")] {
+    for dir in
+        [docs.clone(), docs.join("dev"), docs.join("formats"), docs.join("adr"), docs.join("reference")]
+    {
         for entry in fs::read_dir(dir).expect("list the pages") {
             let path = entry.expect("list the pages").path();
             let is_contents = path.ends_with(MANUAL) || path.ends_with(DEVELOPERS_BOOK);

@@ -1,9 +1,9 @@
-//! Follows docs/migration.md, from a real build with data format 2.
+//! Follows docs/dev/migration.md, from a real build with data format 2.
 
 use hfcache_tests::netns::Network;
 use hfcache_tests::pattern::{Pattern, sha256_file};
 use hfcache_tests::two::write;
-use hfcache_tests::{Lab, Machine, Page, Procedure, eventually, require, wait, xattr};
+use hfcache_tests::{Lab, Machine, Page, Procedure, day, eventually, require, wait, xattr};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -13,7 +13,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const PAGE: &str = "migration.md";
+const PAGE: &str = "dev/migration.md";
 const SOON: Duration = Duration::from_secs(60);
 const DATA: &str = "--data /var/lib/hfcache";
 
@@ -97,7 +97,7 @@ fn settings(machine: &Machine) -> Vec<Vec<String>> {
 }
 
 #[test]
-#[ignore = "nightly upgrades: needs a build with data format 2 in HFCACHE_FORMAT_2"]
+#[ignore = "daily upgrades: needs a build with data format 2 in HFCACHE_FORMAT_2"]
 fn a_cluster_with_data_format_2_is_migrated() {
     require!(Namespaces);
     let old = std::env::var_os("HFCACHE_FORMAT_2").expect("HFCACHE_FORMAT_2 names the old program");
@@ -127,7 +127,7 @@ fn a_cluster_with_data_format_2_is_migrated() {
         machine.ok("umount /programs/hfcache");
     }
     let refusal = one.fails("hfcache node run --data /var/lib/hfcache-old");
-    assert!(refusal.contains("data format 2") && refusal.contains("docs/migration.md"), "{refusal}");
+    assert!(refusal.contains("data format 2") && refusal.contains("docs/dev/migration.md"), "{refusal}");
     follow("2. Create the new cluster");
     // What an interrupted copy leaves: a part of a file, and one of several names.
     one.ok("mkdir -p /hf/hub/model /hf/home; head -c 1000000 /hf-old/hub/model/large >/hf/hub/model/large");
@@ -136,7 +136,7 @@ fn a_cluster_with_data_format_2_is_migrated() {
         follow("3. Copy the files");
         follow("4. Copy shares, quotas and limits");
     }
-    let page = Page::read("docs/migration.md");
+    let page = Page::read("docs/dev/migration.md");
     let same_settings =
         || one.sh(&format!("cd /var/home/root; {}", page.command("diff settings.old"))).status.success();
     let same_files = || two.sh(&format!("cd /run; {}", page.command("--checksum")));
@@ -165,4 +165,5 @@ fn a_cluster_with_data_format_2_is_migrated() {
 
     follow("6. Finish");
     assert_eq!(two.ok("cat /hf/hub/gated/weights; ls /var/lib"), "gated\nhfcache");
+    day::on_machine(one, &mut network, &lab);
 }

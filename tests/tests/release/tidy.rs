@@ -1,5 +1,5 @@
 //! Rules of this repository: dependencies between crates and files, names, short files, reasons for
-//! dependencies, tests for promises, documented metrics and features.
+//! dependencies, documented metrics and features.
 
 use hfcache_base::{Feature, wire};
 use hfcache_tests::binary::workspace;
@@ -19,7 +19,7 @@ const EXCEPTION: &str = "tidy-allow:";
 /// The names of our own crates start with this; the binary's is just `hfcache`.
 const OURS: &str = "hfcache";
 /// Crates without import cycles between their files. Only add to this list.
-const ACYCLIC: [&str; 8] = ["base", "files", "fuse", "hub", "net", "node", "raft", "storage"];
+const ACYCLIC: [&str; 9] = ["base", "cli", "files", "fuse", "hub", "net", "node", "raft", "storage"];
 /// Crates whose folders import each other in circles. Only remove from this list.
 const FOLDER_CYCLES: [&str; 4] = ["files", "net", "raft", "storage"];
 /// The modules of `hub`, from the top. Each imports only those after it.
@@ -38,7 +38,7 @@ const SHARED_NAMES: [(&str, &str); 5] = [
 ];
 
 /// All files in the repository with one of these extensions, except build output and hidden files.
-fn files(extensions: &[&str]) -> Vec<PathBuf> {
+pub fn files(extensions: &[&str]) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut todo = vec![workspace().to_owned()];
     while let Some(dir) = todo.pop() {
@@ -60,11 +60,11 @@ fn files(extensions: &[&str]) -> Vec<PathBuf> {
     found
 }
 
-fn short(path: &Path) -> String {
+pub fn short(path: &Path) -> String {
     path.strip_prefix(workspace()).unwrap_or(path).display().to_string()
 }
 
-fn text(path: &Path) -> String {
+pub fn text(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("read {}: {error}", short(path)))
 }
 
@@ -98,12 +98,12 @@ fn packages() -> BTreeMap<String, BTreeSet<String>> {
         .collect()
 }
 
-fn fail_with(wrong: Vec<String>) {
+pub fn fail_with(wrong: Vec<String>) {
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
 }
 
 /// The intended architecture: `files` says what an open file means, `fuse` and `hub` offer it to programs,
-/// and `node` connects all crates. Siblings never import each other.
+/// `node` connects all crates, and the command line is on top. Siblings never import each other.
 fn may_depend(from: &str, on: &str) -> bool {
     if on == "hfcache-compress" {
         return true;
@@ -114,9 +114,10 @@ fn may_depend(from: &str, on: &str) -> bool {
     match from {
         _ if on == "hfcache-fuzz" || on == "hfcache-model" => false,
         "hfcache-jepsen" => true,
-        "hfcache-sim" | "hfcache-model" => on != "hfcache",
+        "hfcache-sim" | "hfcache-model" => on != "hfcache" && on != "hfcache-node",
         "hfcache-tests" => on != "hfcache-jepsen",
         "hfcache" | "hfcache-fuzz" => !["hfcache-tests", "hfcache-jepsen", "hfcache-sim"].contains(&on),
+        "hfcache-node" => on != "hfcache" && may_depend("hfcache", on),
         "hfcache-net" | "hfcache-raft" | "hfcache-storage" | "hfcache-files" => on == "hfcache-base",
         "hfcache-fuse" | "hfcache-hub" => ["hfcache-base", "hfcache-files"].contains(&on),
         _ => false,
@@ -145,13 +146,14 @@ fn the_edges_that_are_forbidden_would_be_found() {
     assert!(may_depend("hfcache-fuzz", "hfcache") && !may_depend("hfcache", "hfcache-fuzz"));
     assert!(!may_depend("hfcache", "hfcache-tests") && !may_depend("hfcache-new", "hfcache-base"));
     assert!(may_depend("hfcache-fuse", "hfcache-files") && !may_depend("hfcache-files", "hfcache-storage"));
+    assert!(may_depend("hfcache", "hfcache-node") && !may_depend("hfcache-node", "hfcache"));
     assert!(!may_depend("hfcache-hub", "hfcache-fuse") && !may_depend("hfcache-files", "hfcache-fuse"));
 }
 
 /// The directories of the crates that the program consists of.
 fn crates() -> Vec<String> {
     let ours = packages().into_keys().filter(|name| name.starts_with(OURS) && may_depend("hfcache", name));
-    ours.map(|name| name.strip_prefix("hfcache-").unwrap_or("node").to_owned()).collect()
+    ours.map(|name| name.strip_prefix("hfcache-").unwrap_or("cli").to_owned()).collect()
 }
 
 /// The source files of a crate by module, without unit tests: `status/mod.rs` and `status.rs` are `status`,
@@ -346,15 +348,15 @@ fn wrong_imports_between_folders_would_be_found() {
 }
 
 #[test]
-fn only_the_command_line_imports_the_command_line() {
-    let modules = modules("node");
-    let is_cli = |module: &str| module == "cli" || is_below(module, "cli");
+fn only_commands_import_commands() {
+    let modules = modules("cli");
+    let is_cli = |module: &str| module == "commands" || is_below(module, "commands");
     let imports = imports(&modules);
-    assert!(imports["cli::diagnose::status"].contains("client::admin"));
-    let outside = imports.iter().filter(|(from, _)| !is_cli(from));
+    assert!(imports["commands::cache::pull"].contains("client::endpoint"));
+    let outside = imports.iter().filter(|(from, _)| !from.is_empty() && !is_cli(from));
     let edges = outside.flat_map(|(from, to)| to.iter().map(move |to| (from, to)));
     fail_with(
-        edges.filter(|(_, to)| is_cli(to)).map(|(from, to)| format!("node: {from} imports {to}")).collect(),
+        edges.filter(|(_, to)| is_cli(to)).map(|(from, to)| format!("cli: {from} imports {to}")).collect(),
     );
 }
 
@@ -437,9 +439,9 @@ fn metrics_are_documented() {
     assert!(differing.is_empty(), "only in docs/monitoring.md or only in the code: {differing:?}");
 }
 
-/// The cells of each row of the table in a section of `docs/upgrading.md`.
-fn upgrading_table(heading: &str) -> Vec<Vec<String>> {
-    let page = text(&workspace().join("docs/upgrading.md"));
+/// The cells of each row of the table in a section of a page.
+pub fn table(page: &str, heading: &str) -> Vec<Vec<String>> {
+    let page = text(&workspace().join(page));
     let (_, section) = page.split_once(&format!("\n## {heading}\n")).expect("find the section");
     let lines = section.lines().take_while(|line| !line.starts_with("## "));
     let rows = lines.filter_map(|line| line.strip_prefix('|')).skip(2);
@@ -448,15 +450,16 @@ fn upgrading_table(heading: &str) -> Vec<Vec<String>> {
 
 #[test]
 fn features_are_documented_with_their_versions() {
-    let documented: Vec<String> = upgrading_table("Features").iter().map(|row| row[..2].join(" ")).collect();
+    let rows = table("docs/dev/features.md", "Features");
+    let documented: Vec<String> = rows.iter().map(|row| row[..2].join(" ")).collect();
     let in_code: Vec<String> =
         Feature::ALL.iter().map(|feature| format!("{} `{feature:?}`", feature.version())).collect();
-    assert_eq!(documented, in_code, "docs/upgrading.md, and base/src/feature.rs");
+    assert_eq!(documented, in_code, "docs/dev/features.md, and base/src/feature.rs");
 }
 
 #[test]
 fn the_table_of_releases_is_up_to_date() {
-    let releases = upgrading_table("Releases");
+    let releases = table("docs/upgrading.md", "Releases");
     assert_eq!(releases[0][0], env!("CARGO_PKG_VERSION"));
     assert_eq!(releases[0][2], wire::VERSION.to_string());
     let latest = text(&workspace().join("tests/released/commit"));
@@ -516,64 +519,6 @@ fn nothing_is_left_for_later_and_words_are_ours() {
             }
             if let Some(call) = calls.iter().find(|c| line.contains(*c)) {
                 wrong.push(format!("{}:{}: {call}…) is not allowed", short(&path), i + 1));
-            }
-        }
-    }
-    fail_with(wrong);
-}
-
-#[test]
-fn every_promise_names_tests_that_exist() {
-    fail_with(
-        ["docs/semantics.md", "docs/dev/security.md"].into_iter().flat_map(untested_promises).collect(),
-    );
-}
-
-/// Each row of a table is a promise, and its last cell names tests.
-fn untested_promises(page: &str) -> Vec<String> {
-    let mut wrong = Vec::new();
-    let mut rows = 0;
-    for (i, line) in text(&workspace().join(page)).lines().enumerate() {
-        let cells: Vec<&str> = line.split('|').map(str::trim).collect();
-        if cells.len() < 4 || cells[1].starts_with("---") || cells[1] == "promise" {
-            continue;
-        }
-        rows += 1;
-        let named: Vec<&str> = cells[3].split('`').skip(1).step_by(2).collect();
-        if named.is_empty() {
-            wrong.push(format!("{page}:{}: a promise without a test", i + 1));
-        }
-        for test in named {
-            let found = test.split_once("::").is_some_and(|(file, name)| {
-                let source = fs::read_to_string(workspace().join(file)).unwrap_or_default();
-                source.contains(&format!("fn {name}(")) || source.contains(&format!("run(\"{name}\""))
-            });
-            if !found {
-                wrong.push(format!("{page}:{}: there is no test {test}", i + 1));
-            }
-        }
-    }
-    assert!(rows > 5, "found too few promises in {page}");
-    wrong
-}
-
-#[test]
-fn ignored_tests_run_at_night_or_are_measurements() {
-    let mut wrong = Vec::new();
-    // Split, so that this file does not match.
-    let mark = concat!("#[ignore", " = \"");
-    let parts = text(&workspace().join("scripts/nightly.sh"));
-    let is_run = |reason: &str| {
-        let part = reason.strip_prefix("nightly ").and_then(|rest| rest.split_once(": "));
-        part.is_some_and(|(part, _)| parts.contains(&format!(" marked {part}\n")))
-    };
-    for path in files(&["rs"]) {
-        for reason in text(&path).split(mark).skip(1).map(|rest| rest.split('"').next().unwrap_or_default()) {
-            if !is_run(reason) && (reason.starts_with("nightly") || !reason.contains("measure")) {
-                wrong.push(format!(
-                    "{}: ignored, but neither in a part of scripts/nightly.sh nor a measurement: {reason}",
-                    short(&path)
-                ));
             }
         }
     }

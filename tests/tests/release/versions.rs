@@ -2,7 +2,7 @@
 //! takes over from a leader of the other.
 
 use hfcache_base::wire;
-use hfcache_tests::{Cluster, binary, eventually, http};
+use hfcache_tests::{Cluster, binary, day, eventually, http};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,6 +29,7 @@ fn upgrade(cluster: &mut Cluster, node: usize) {
 }
 
 #[test]
+#[ignore = "daily upgrades: needs the released program"]
 fn each_node_shows_its_version_during_an_upgrade() {
     let Some(release) = binary::previous() else { return };
     let old = version_of(&release).split(' ').nth(1).expect("a number").to_owned();
@@ -71,6 +72,7 @@ fn each_node_shows_its_version_during_an_upgrade() {
         let text = shown(&cluster);
         text.contains(&format!("; cluster version {}", wire::VERSION)) && !text.contains(" runs ")
     });
+    day::in_cluster(&mut cluster, 0);
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,6 +83,7 @@ enum Leaves {
 
 /// The successor is always the only node with its version, so it needs a vote from the other version.
 #[test]
+#[ignore = "daily upgrades: needs the released program"]
 fn either_version_takes_over_from_a_leader_of_the_other() {
     let Some(release) = binary::previous() else { return };
     let mut cluster = Cluster::start_older("mixed-leaders", 3, Some(release.clone()));
@@ -148,5 +151,7 @@ fn either_version_takes_over_from_a_leader_of_the_other() {
     for node in 0..3 {
         assert!(made.iter().all(|name| cluster.path(node, name).is_dir()), "node {node}");
     }
+    cluster.finish_upgrade();
+    day::in_cluster(&mut cluster, 0);
     cluster.stop_all();
 }

@@ -282,7 +282,7 @@ fn a_shared_directory_is_no_different(old: &Node<'_>, new: &Node<'_>) {
 
 #[test]
 fn repositories_leave_a_cluster_and_enter_another_one() {
-    let Some(site) = Site::new("lost", 2, |repos| {
+    let Some(mut site) = Site::new("lost", 2, |repos| {
         for (seed, repo) in [(1, "acme/plain"), (2, "acme/held")] {
             Hub::put(repos, repo, &[("model.bin", Pattern::new(seed, 2 << 20))]);
         }
@@ -317,4 +317,5 @@ fn repositories_leave_a_cluster_and_enter_another_one() {
     checks.run("a_umask_restricts_nothing", || a_umask_restricts_nothing(&new));
     checks.run("a_shared_directory_is_no_different", || a_shared_directory_is_no_different(&old, &new));
     checks.finish();
+    site.spend_day(1);
 }

@@ -103,13 +103,13 @@ fn a_busy_minute() {
 }
 
 #[test]
-#[ignore = "nightly busy-day: takes 15 minutes"]
+#[ignore = "release cluster: takes 15 minutes"]
 fn a_busy_day_within_a_quota() {
     run("busy-day", 900, Limit::Quota, conformance::seed());
 }
 
 #[test]
-#[ignore = "nightly busy-disks: takes 15 minutes"]
+#[ignore = "release cluster: takes 15 minutes"]
 fn a_busy_day_on_full_disks() {
     run("busy-disks", 900, Limit::Disks, conformance::seed());
 }

@@ -2,7 +2,7 @@
 
 use hfcache_tests::hf::Hub;
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Lab, binary, eventually, http, measure, require, sys};
+use hfcache_tests::{Cluster, Lab, binary, day, eventually, http, measure, require, sys};
 use std::fs;
 use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
@@ -218,7 +218,7 @@ fn disks_count_stored_bytes_and_quotas_the_full_size() {
 }
 
 #[test]
-#[ignore = "nightly faults: stores and evicts 100,000 files"]
+#[ignore = "daily cluster: stores and evicts 100,000 files"]
 fn a_repository_of_many_files_makes_way() {
     require!(Root);
     let lab = Arc::new(Lab::with_timeout("evict-many", Duration::from_secs(3_600)));
@@ -255,7 +255,7 @@ fn a_repository_of_many_files_makes_way() {
 }
 
 #[test]
-#[ignore = "nightly upgrades: needs the released program"]
+#[ignore = "daily upgrades: needs the released program"]
 fn eviction_spares_what_is_open_on_nodes_of_both_releases() {
     require!(Root);
     // The gateway is upgraded first, or last.
@@ -272,7 +272,7 @@ fn eviction_spares_what_is_open_on_nodes_of_both_releases() {
         cluster.wait_healthy();
         cluster.node(0).json(&["managed", "set", "--unused-for", "10s"]);
         set_quota(&cluster, 14 * MIB);
-        let _open = [(0, "open0"), (1, "open1")].map(|(node, name)| {
+        let open = [(0, "open0"), (1, "open1")].map(|(node, name)| {
             load(&cluster, node, name);
             let folder = snapshot(&cluster, node, name).expect("a snapshot");
             fs::File::open(folder.join("model.bin")).expect("open a model")
@@ -284,5 +284,8 @@ fn eviction_spares_what_is_open_on_nodes_of_both_releases() {
         for name in ["open0", "open1", "idle", "new"] {
             assert_eq!(snapshot(&cluster, 2, name).is_some(), name != "idle", "{name}");
         }
+        drop(open);
+        cluster.finish_upgrade();
+        day::in_cluster(&mut cluster, 0);
     }
 }

@@ -61,13 +61,13 @@ fn libraries_choose_as_on_the_hub(pins: Pins, transformers: u8) {
 }
 
 #[test]
-#[ignore = "nightly tools: imports torch eight times"]
+#[ignore = "daily clients: imports torch eight times"]
 fn transformers_4_diffusers_and_datasets() {
     libraries_choose_as_on_the_hub(Pins::Libraries0, 4);
 }
 
 #[test]
-#[ignore = "nightly tools: imports torch eight times"]
+#[ignore = "daily clients: imports torch eight times"]
 fn transformers_5_diffusers_and_datasets() {
     libraries_choose_as_on_the_hub(Pins::Libraries2, 5);
 }
@@ -109,7 +109,7 @@ fn crate_loads(site: &Site, clients: &[&str], owner: &str) -> String {
 }
 
 #[test]
-#[ignore = "nightly tools: builds 300 crates"]
+#[ignore = "daily clients: builds 300 crates"]
 fn the_crate_with_its_defaults() {
     hf::hub_user();
     let Some(site) = Site::new("crate", 2, |repos| {
@@ -159,7 +159,7 @@ fn install_node_modules() -> PathBuf {
 }
 
 #[test]
-#[ignore = "nightly tools: installs 500 MB with npm"]
+#[ignore = "daily clients: installs 500 MB with npm"]
 fn transformers_js_with_its_host_set() {
     let modules = install_node_modules();
     let Some(site) = Site::new("js", 2, |repos| {
