@@ -72,12 +72,11 @@ fn spend(day: u64, lab: &Lab, replica: Host<'_>, mut light: Node) {
         eventually("the gateway is known", SOON, || host.json(&["managed", "status"])["gateway"] == true);
     }
 
-    for (host, job) in hosts.iter().zip(&jobs) {
-        job.download_and_evict(host);
-    }
-    for (host, job) in hosts.iter().rev().zip(&jobs) {
-        host.check_model(&job.repo("downloaded"), job.downloaded());
-        host.check_model(&job.repo("uploaded"), job.uploaded());
+    for (here, job) in jobs.iter().enumerate() {
+        job.download_and_evict(&hosts[here]);
+        let other = &hosts[1 - here];
+        other.check_model(&job.repo("downloaded"), job.downloaded());
+        other.check_model(&job.repo("uploaded"), job.uploaded());
     }
     light.stop();
     assert!(!light.log_text().contains("panicked at"), "{}", light.log_text());

@@ -2,8 +2,8 @@
 
 use super::DRIVER;
 use super::messages::{
-    Empty, GetPluginInfoResponse, KNOWS_SINGLE_NODE_MODES, NodeGetCapabilitiesResponse, NodeGetInfoResponse,
-    NodeServiceCapability, PluginInfo, ProbeResponse, RegistrationStatus, Rpc,
+    GetPluginInfoResponse, KNOWS_SINGLE_NODE_MODES, NoFields, NodeGetCapabilitiesResponse,
+    NodeGetInfoResponse, NodeServiceCapability, PluginInfo, ProbeResponse, RegistrationStatus, Rpc,
 };
 use super::volumes::Volumes;
 use crate::kubernetes::source::failed;
@@ -55,13 +55,13 @@ async fn answer(volumes: Arc<Volumes>, request: Request<Incoming>) -> Response<B
                 } else {
                     tracing::error!(error = status.error, "the kubelet has refused this plugin")
                 }
-                std::future::ready(Ok(Empty {}))
+                std::future::ready(Ok(NoFields {}))
             })
         }
         "/csi.v1.Identity/GetPluginInfo" => {
             reply(request, GetPluginInfoResponse { name, vendor_version: env!("CARGO_PKG_VERSION").into() })
         }
-        "/csi.v1.Identity/GetPluginCapabilities" => reply(request, Empty {}),
+        "/csi.v1.Identity/GetPluginCapabilities" => reply(request, NoFields {}),
         "/csi.v1.Identity/Probe" => {
             reply(request, ProbeResponse { ready: Some(volumes.node.mount().is_ok()) })
         }
@@ -76,9 +76,9 @@ async fn answer(volumes: Arc<Volumes>, request: Request<Incoming>) -> Response<B
         "/csi.v1.Node/NodePublishVolume" => call(request, move |asked| volumes.clone().publish(asked)),
         "/csi.v1.Node/NodeUnpublishVolume" => call(request, move |asked| volumes.clone().unpublish(asked)),
         // To answer before the request is read would reset the stream, and some clients then lose the status.
-        _ => call(request, move |Empty {}| {
+        _ => call(request, move |NoFields {}| {
             let status = Status::unimplemented(format!("this plugin does not have {path}"));
-            std::future::ready(Err::<Empty, _>(status))
+            std::future::ready(Err::<NoFields, _>(status))
         }),
     }
     .await
@@ -88,7 +88,7 @@ fn reply(
     request: Request<Incoming>,
     answer: impl Message + Clone + 'static,
 ) -> BoxFuture<'static, Response<Body>> {
-    call(request, move |Empty {}| std::future::ready(Ok(answer.clone())))
+    call(request, move |NoFields {}| std::future::ready(Ok(answer.clone())))
 }
 
 /// `work` runs to its end even if the kubelet gives up, so that it leaves nothing half done.

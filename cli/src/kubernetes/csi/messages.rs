@@ -13,7 +13,7 @@ pub const SINGLE_NODE_MULTI_WRITER: i32 = 7;
 pub const KNOWS_SINGLE_NODE_MODES: i32 = 5;
 
 #[derive(Clone, PartialEq, Message)]
-pub struct Empty {}
+pub struct NoFields {}
 
 #[derive(Clone, PartialEq, Message)]
 pub struct PluginInfo {

@@ -1,7 +1,7 @@
 //! Publishes volumes, and takes them away.
 
 use super::messages::{
-    Empty, MULTI_NODE_READER_ONLY, NodePublishVolumeRequest, NodeUnpublishVolumeRequest,
+    MULTI_NODE_READER_ONLY, NoFields, NodePublishVolumeRequest, NodeUnpublishVolumeRequest,
     SINGLE_NODE_MULTI_WRITER, SINGLE_NODE_READER_ONLY, SINGLE_NODE_SINGLE_WRITER, SINGLE_NODE_WRITER,
 };
 use super::mounts;
@@ -76,7 +76,7 @@ impl Volumes {
             .ok_or_else(|| Status::aborted("an earlier call for this volume goes on"))
     }
 
-    pub async fn publish(self: Arc<Self>, request: NodePublishVolumeRequest) -> Result<Empty, Status> {
+    pub async fn publish(self: Arc<Self>, request: NodePublishVolumeRequest) -> Result<NoFields, Status> {
         let asked = parse(&request, &self.machine)?;
         let _turn = self.turn(&asked.target)?;
         let published = self.try_publish(&asked, request.secrets.get(TOKEN)).await;
@@ -90,7 +90,7 @@ impl Volumes {
                 tracing::info!(target: "hfcache_audit", %pod, ?attributes, why = e.message(), "not published")
             }
         }
-        published.map(|()| Empty {})
+        published.map(|()| NoFields {})
     }
 
     async fn try_publish(&self, asked: &PublishRequest, token: Option<&String>) -> Result<(), Status> {
@@ -174,13 +174,13 @@ impl Volumes {
     }
 
     /// Needs neither the node nor its cluster.
-    pub async fn unpublish(self: Arc<Self>, request: NodeUnpublishVolumeRequest) -> Result<Empty, Status> {
+    pub async fn unpublish(self: Arc<Self>, request: NodeUnpublishVolumeRequest) -> Result<NoFields, Status> {
         let target = target(&request.volume_id, &request.target_path)?;
         let _turn = self.turn(&target)?;
         if self.records.get(&target).is_some_and(|record| record.asked.volume_id != request.volume_id) {
             return Err(Status::not_found("another volume is at the target"));
         }
-        tokio::task::block_in_place(|| self.take_away(&target)).map(|()| Empty {}).map_err(failed)
+        tokio::task::block_in_place(|| self.take_away(&target)).map(|()| NoFields {}).map_err(failed)
     }
 
     /// Its pin is removed later.

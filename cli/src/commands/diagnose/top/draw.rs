@@ -33,9 +33,9 @@ impl Line {
 
 /// Names of users, which may be slow to look up.
 #[derive(Default)]
-pub struct Names(HashMap<u32, String>);
+pub struct UserNames(HashMap<u32, String>);
 
-impl Names {
+impl UserNames {
     fn of(&mut self, uid: u32) -> &str {
         self.0.entry(uid).or_insert_with(|| Database::Passwd.name(uid))
     }
@@ -107,7 +107,7 @@ fn hits(busy: &Busy) -> String {
     percent(busy.per_second.hit_rate().or_else(|| busy.total.hit_rate()))
 }
 
-pub fn draw(overview: &Overview, names: &mut Names, (width, height): (usize, usize)) -> Vec<Line> {
+pub fn draw(overview: &Overview, names: &mut UserNames, (width, height): (usize, usize)) -> Vec<Line> {
     let mut lines = health(&overview.status, width);
     lines.extend(traffic(overview));
     let nodes = nodes(&overview.status);
@@ -257,7 +257,7 @@ fn places(overview: &Overview) -> Table<6> {
     }
 }
 
-fn users(overview: &Overview, names: &mut Names) -> Table<5> {
+fn users(overview: &Overview, names: &mut UserNames) -> Table<5> {
     let rows = overview.users.iter().map(|user| {
         let Busy { per_second, total } = user.busy;
         let name = escape(names.of(user.uid));

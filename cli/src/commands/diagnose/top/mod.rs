@@ -4,7 +4,7 @@ pub mod draw;
 pub mod screen;
 
 use crate::commands::prelude::*;
-use draw::{Line, Names, Style, draw};
+use draw::{Line, Style, UserNames, draw};
 use hfcache_node::admin::client::{RequestError, ask};
 use hfcache_node::data::DataDir;
 use hfcache_node::handlers::diagnose::status::GetOverview;
@@ -45,7 +45,7 @@ impl TopCommand {
         }
         if self.once {
             let overview = self.client.ask(GetOverview::default())?;
-            let lines = draw(&overview, &mut Names::default(), PAPER);
+            let lines = draw(&overview, &mut UserNames::default(), PAPER);
             return lines.iter().try_for_each(|line| print(line.text.trim_end())).map(|()| 0);
         }
         if !std::io::stdin().is_terminal() || !std::io::stdout().is_terminal() {
@@ -77,7 +77,7 @@ fn updates(data: DataDir) -> Receiver<Result<Overview, String>> {
 
 fn watch(mut overview: Overview, updates: &Receiver<Result<Overview, String>>) -> Result<u8> {
     let mut screen = Screen::open()?;
-    let mut names = Names::default();
+    let mut names = UserNames::default();
     let mut failure = None;
     loop {
         let mut lines = draw(&overview, &mut names, screen.size());
