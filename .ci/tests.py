@@ -25,7 +25,7 @@ import tempfile
 import threading
 import time
 
-AT_ONCE = 3
+AT_ONCE = 4
 # Modules and tests that need the machine for themselves.
 ALONE = ["stall", "light_crowd", "conformance"]
 LEVELS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "levels.txt")

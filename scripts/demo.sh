@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Builds hfcache and runs its demo with real clients. Installs what is missing: Debian packages, and below target/ `hf`,
-# `transformers` and `torch`. Arguments are those of `hfcache demo`. With HFCACHE_BIN, runs that program instead of building one.
+# Builds hfcache with the quick profile of the tests, and runs its demo with real clients. Installs what is missing: Debian
+# packages, and below target/ `hf`, `transformers` and `torch`. Arguments are those of `hfcache demo`. With HFCACHE_BIN, runs that
+# program instead of building one.
 set -euo pipefail
 caller=$PWD
 . "$(dirname "$0")/setup.sh"
@@ -9,11 +10,12 @@ need_basics
 step "build hfcache and install its clients; the first time takes some minutes"
 scripts/venv.sh tests/hf/pins/torch.txt >/dev/null &
 installing=$!
-[[ -n ${HFCACHE_BIN:-} ]] || cargo build --release --locked
+[[ -n ${HFCACHE_BIN:-} ]] || cargo build --locked
 wait "$installing"
 clients=$(scripts/venv.sh tests/hf/pins/torch.txt)/bin
-hfcache=${HFCACHE_BIN:-$(program release)}
+hfcache=${HFCACHE_BIN:-$(program debug)}
 
 step "demo"
+[[ -n ${HFCACHE_BIN:-} ]] || echo "This build is not optimised, so it is several times slower than the program that you install."
 cd "$caller"
 PATH=$clients:$PATH exec "$hfcache" demo "$@"

@@ -125,6 +125,12 @@ daily_clients() {
   run_tests --level daily-clients
 }
 
+daily_clients_in_the_demo() {
+  build_program
+  limited scripts/demo.sh </dev/null | tee "$TARGET/demo.log"
+  if grep -q skipped "$TARGET/demo.log"; then fail "The demo skipped a step, although its clients are installed."; fi
+}
+
 release_clients() {
   build_tests g++ libnuma1
   python_clients vllm

@@ -1,44 +1,57 @@
 #!/usr/bin/env bash
 # Lints and tests. Installs what is missing. Tests that need root are skipped for other users, which is a failure
-# if CI is set. Options after --full are those of .ci/tests.py.
+# if CI is set. docs/dev/testing.md describes the levels and the groups.
 #
-#     scripts/test.sh          format, clippy, the tests of each crate, a few simulations and one real cluster
-#     scripts/test.sh --full   what CI runs: also the other lints, the demo, real clients, faults and an upgrade
+#     scripts/test.sh                       format, clippy, the tests of each crate, a few simulations and one real cluster
+#     scripts/test.sh --full [OPTION...]    what CI runs for each change: also the other lints, real clients, faults and
+#                                           the data of earlier releases. The options are those of .ci/tests.py
+#     scripts/test.sh --daily [GROUP...]    the slower tests, with the optimised program
+#     scripts/test.sh --release [GROUP...]  those, and what is only checked before a release
 set -euo pipefail
 . "$(dirname "$0")/setup.sh"
 
-if [[ ${1-} != --full ]]; then
-  (($# == 0)) || fail "Usage: scripts/test.sh [--full [OPTION...]]. To choose tests, see .ci/tests.py --help."
+quick() {
   need_basics git iproute2 minisign
   scripts/lint.sh --quick
   step "tests"
-  exec .ci/tests.py --level quick
-fi
-shift
+  .ci/tests.py --level quick
+}
 
-step "what this machine needs"
-need_test_packages shellcheck
-rustc --version
-uname -sr
-# The download takes minutes, so it runs during the build.
-scripts/venv.sh tests/hf/pins/torch.txt >/dev/null &
-installing=$!
+full() {
+  local installing linting binary linked status=0
+  step "build"
+  need_basics git libssl-dev
+  rustc --version
+  uname -sr
+  # Without a terminal, this is quiet and runs during the build. With one, it may have to ask for a password first.
+  [[ ! -t 0 ]] || need_test_packages shellcheck
+  need_test_packages shellcheck &
+  installing=$!
+  cargo test --workspace --locked --no-run
+  wait "$installing"
+  binary=$(program debug)
+  linked=$(ldd "$binary" 2>&1 || true)
+  grep -Eq 'statically linked|not a dynamic executable' <<<"$linked" || fail "$binary is not statically linked: $linked"
 
-scripts/lint.sh
+  step "demo"
+  timeout 300 "$binary" demo </dev/null
 
-step "the released version, to upgrade from"
-HFCACHE_PREVIOUS=$(program_at "$(release)")
-export HFCACHE_PREVIOUS
+  step "tests"
+  # Cluster tests often wait, so the lints get the processor time that they leave.
+  chrt --idle 0 scripts/lint.sh >"$TARGET/lint.log" 2>&1 &
+  linting=$!
+  .ci/tests.py --level full "$@" || status=$?
 
-step "build"
-cargo test --workspace --locked --no-run
-binary=$(program debug)
-linked=$(ldd "$binary" 2>&1 || true)
-grep -Eq 'statically linked|not a dynamic executable' <<<"$linked" || fail "$binary is not statically linked: $linked"
-wait "$installing"
+  step "lints, which began with the tests"
+  wait "$linting" || status=$?
+  cat "$TARGET/lint.log"
+  step "done"
+  ((status == 0)) || fail "A test or a lint has failed, see above."
+}
 
-HFCACHE_BIN=$binary timeout 300 scripts/demo.sh </dev/null | tee "$TARGET/demo.log"
-if grep -q skipped "$TARGET/demo.log"; then fail "The demo skipped a step, although its clients are installed."; fi
-
-step "tests"
-.ci/tests.py --level full "$@"
+case ${1-} in
+  "") quick ;;
+  --full) full "${@:2}" ;;
+  --daily | --release) exec scripts/groups.sh "${1#--}" "${@:2}" ;;
+  *) fail "Usage: scripts/test.sh [--full [OPTION...] | --daily [GROUP...] | --release [GROUP...]]" ;;
+esac

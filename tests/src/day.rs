@@ -130,9 +130,9 @@ impl Job {
         host.run(&["import", &there, "--as", &self.repo("imported")]);
 
         let endpoint = host.endpoint();
-        let listens = || host.curl().arg(format!("http://{endpoint}/status.json")).output();
+        let listens = || host.curl().arg(&endpoint).output();
         eventually("the endpoint listens", SOON, || listens().is_ok_and(|curl| curl.status.success()));
-        upload::model(|| host.curl(), endpoint, &self.repo("uploaded"), &self.uploaded().bytes());
+        upload::model(|| host.curl(), &endpoint, &self.repo("uploaded"), &self.uploaded().bytes());
     }
 
     fn check(&self, host: &Host<'_>) {
@@ -213,11 +213,13 @@ impl Host<'_> {
         }
     }
 
-    fn endpoint(&self) -> SocketAddr {
-        match self {
-            Self::Node(node) => node.hub(),
-            Self::Machine(_) => SocketAddr::from(([127, 0, 0, 1], 8_610)),
+    /// The address that a job gets. That for a managed cache also identifies root.
+    fn endpoint(&self) -> String {
+        let mut variables = self.json(&["env"]);
+        if variables["HF_ENDPOINT"].is_null() {
+            variables = self.json(&["env", "--endpoint"]);
         }
+        variables["HF_ENDPOINT"].as_str().expect("an address").to_owned()
     }
 
     fn curl(&self) -> Command {

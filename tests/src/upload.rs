@@ -4,7 +4,6 @@ use crate::pattern::hex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use std::io::Write;
-use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 
 /// Adds the options that all requests need to a command that runs `curl`.
@@ -26,13 +25,13 @@ pub fn ask(mut curl: Command, method: &str, url: &str, body: &[u8]) -> (u16, Vec
 }
 
 /// Creates a repository with these weights as `model.safetensors`.
-pub fn model(curl: impl Fn() -> Command, endpoint: SocketAddr, repo: &str, weights: &[u8]) {
+pub fn model(curl: impl Fn() -> Command, endpoint: &str, repo: &str, weights: &[u8]) {
     let send = |method: &str, url: &str, body: &[u8]| -> Value {
         let (status, reply) = ask(curl(), method, url, body);
         assert_eq!(status, 200, "{method} {url}: {}", String::from_utf8_lossy(&reply));
         serde_json::from_slice(&reply).unwrap_or_default()
     };
-    let post = |path: &str, body: String| send("POST", &format!("http://{endpoint}/{path}"), body.as_bytes());
+    let post = |path: &str, body: String| send("POST", &format!("{endpoint}/{path}"), body.as_bytes());
     let (owner, name) = repo.split_once('/').expect("a namespace");
     post("api/repos/create", json!({ "organization": owner, "name": name }).to_string());
     let (oid, size) = (hex(&Sha256::digest(weights)), weights.len());

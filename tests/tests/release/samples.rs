@@ -102,7 +102,9 @@ impl Scenario {
         let version = version_of(&cluster);
         cluster.stop_all();
         let mut tar = tar_in(&cluster, "--create", archive);
-        tar.args(["--xz", "--sparse", OUTSIDE]).args((1..=NODES).map(|number| format!("n{number}/data")));
+        // The ballast only reserves space, and a node creates it again.
+        tar.args(["--xz", "--sparse", "--exclude=ballast", OUTSIDE])
+            .args((1..=NODES).map(|number| format!("n{number}/data")));
         assert!(tar.status().expect("run tar").success());
         version
     }
@@ -264,7 +266,7 @@ fn store_upload(cluster: &mut Cluster) -> Value {
     let (old, repo, weights) = (cluster.node(0), uploaded_repo(), weights(3));
     old.json(&["quota", "set", "--default", "--bytes", "1GiB"]);
     old.json(&["managed", "set", "--evict-above", "80", "--evict-to", "78"]);
-    upload::model(|| curl_as_uploader(old), old.hub(), &repo, &weights);
+    upload::model(|| curl_as_uploader(old), &format!("http://{}", old.hub()), &repo, &weights);
     let created = old.json(&["bundle", "create", &repo, "--compress", "-o", &outside(cluster, "bundle")]);
     assert_eq!(created["compressed"], true);
     let mut bundles = vec!["bundle"];
