@@ -3,7 +3,7 @@
 
 Needs root, a Python with huggingface_hub, and olah-cli for the row `unlimited`. The rows `small-model`,
 `transformers` and `vllm` need these packages, and only run if they are named. HFCACHE_BIN is the hfcache to measure,
-by default the one in PATH.
+by default the one in PATH. With --previous, each row compares it with the program in HFCACHE_PREVIOUS.
 """
 
 import argparse
@@ -23,7 +23,7 @@ import time
 from frameworks import FRAMEWORKS, publish_llama
 from measurements import MIB, stamp
 from origin import DATASET_FILE_BYTES, DATASET_FILES, SHARDS, publish, publish_dataset
-from systems import LightHfcache, run, wait_for
+from systems import LightHfcache, PreviousHfcache, run, wait_for
 
 OUTSIDE = "10.77.0.1"
 HUB = f"{OUTSIDE}:8001"
@@ -95,7 +95,7 @@ class Site(LightHfcache):
         super().stop()
 
     def time_job(self, system, client, repo):
-        if system == "hfcache":
+        if system in ("hfcache", "previous"):
             settings = run(*self.on("reader", self.binary, "env", "--mount", self.reader))
         else:
             settings = f"export HF_ENDPOINT=http://{OLAH if system == 'olah' else HUB}"
@@ -106,26 +106,37 @@ class Site(LightHfcache):
             return float(subprocess.check_output(self.on("reader", *command), env=variables).split()[-1])
 
 
-def measure(site, row, arguments):
+class PreviousSite(Site):
+    binary = PreviousHfcache.binary
+
+
+def measure(sites, row, arguments):
     """Returns the cells of a row. Both systems get the same new model in each round."""
     times = {"hfcache": [], row.rival: []}
+    cpu = {system: [] for system in sites}
     requests = {}
-    log = site.root / "requests"
+    models = sites["hfcache"].root / "models"
     write_model = publish_llama if row.client in FRAMEWORKS else publish_dataset if row.client == "dataset" else publish
     for number in range(arguments.rounds):
         repo = f"acme/model{number}"
-        write_model(site.root / "models" / repo, row.mib or arguments.mib)
+        write_model(models / repo, row.mib or arguments.mib)
         for system, seconds in times.items():
+            site = sites.get(system, sites["hfcache"])
+            log = site.root / "requests"
             log.write_bytes(b"")
+            before = site.cpu_seconds()
             seconds.append(site.time_job(system, row.client, repo))
+            if system in cpu:
+                cpu[system].append(site.cpu_seconds() - before)
             print(f"{system}: {seconds[-1]:.2f} s", file=sys.stderr)
             # Background work of one system must not count for the other.
             time.sleep(2)
             requests[system] = str(log.stat().st_size)
-        shutil.rmtree(site.root / "models")
+        shutil.rmtree(models)
     ours, theirs = map(statistics.median, times.values())
-    peaks = [f"{site.peak_bytes(node) // MIB} MiB" for node in ["server1", "reader"]]
-    return [f"{ours:.2f} s", f"{row.rival}: {theirs:.2f} s", f"{ours / theirs:.2f}", *requests.values(), *peaks]
+    peaks = [f"{sites['hfcache'].peak_bytes(node) // MIB} MiB" for node in ["server1", "reader"]]
+    used = ", ".join(f"{system}: {statistics.median(seconds):.2f} s" for system, seconds in cpu.items())
+    return [f"{ours:.2f} s", f"{row.rival}: {theirs:.2f} s", f"{ours / theirs:.2f}", *requests.values(), *peaks, used]
 
 
 def main():
@@ -136,28 +147,38 @@ def main():
     parser.add_argument("--rounds", type=int, default=3, help="the table shows their median (default: 3)")
     parser.add_argument("--mib", type=int, default=1024, help="the size of the model (default: 1024)")
     parser.add_argument("--dir", default="/var/tmp", help="where all nodes keep their data (default: /var/tmp)")
+    parser.add_argument("--previous", action="store_true", help="compare with the program in HFCACHE_PREVIOUS")
     parser.add_argument("--job", nargs=2, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.job:
         return job(*arguments.job)
     if os.geteuid():
         parser.error("network namespaces need root")
-    for program in [Site.binary, *["olah-cli"] * ("unlimited" in arguments.rows)]:
+    kinds = {"hfcache": Site}
+    rows = {name: ROWS[name] for name in arguments.rows}
+    if arguments.previous:
+        kinds["previous"] = PreviousSite
+        rows = {name: row._replace(rival="previous") for name, row in rows.items()}
+    programs = [kind.binary for kind in kinds.values()]
+    if any(row.rival == "olah" for row in rows.values()):
+        programs.append("olah-cli")
+    for program in programs:
         if not shutil.which(program):
             parser.error(f"{program} is not installed: see docs/benchmarks.md")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    print(
-        "| row | hfcache | compared with | ratio | requests | direct | peak memory of the gateway | of the job's node |"
-    )
-    print("|---" * 8 + "|")
-    for name in arguments.rows:
-        site = Site(pathlib.Path(tempfile.mkdtemp(dir=arguments.dir)))
-        try:
-            site.start()
-            site.start_hub(ROWS[name])
-            print("|", " | ".join([name, *measure(site, ROWS[name], arguments)]), "|", flush=True)
-        finally:
-            site.stop()
+    memory = "peak memory of the gateway | of the job's node"
+    print(f"| row | hfcache | compared with | ratio | requests | of the other | {memory} | CPU of all nodes |")
+    print("|---" * 9 + "|")
+    for name, row in rows.items():
+        with contextlib.ExitStack() as cleanup:
+            sites = {system: kind(pathlib.Path(tempfile.mkdtemp(dir=arguments.dir))) for system, kind in kinds.items()}
+            if arguments.previous:
+                (sites["previous"].root / "models").symlink_to(sites["hfcache"].root / "models")
+            for site in sites.values():
+                cleanup.callback(site.stop)
+                site.start()
+                site.start_hub(row)
+            print("|", " | ".join([name, *measure(sites, row, arguments)]), "|", flush=True)
 
 
 if __name__ == "__main__":

@@ -29,8 +29,10 @@ def in_each_state(system, what, read):
     }
     for state, prepare in states.items():
         prepare()
-        before = system.received_bytes()
+        before, cpu = system.received_bytes(), system.cpu_seconds()
         yield f"{what}, {state}", "s", seconds(read)
+        if state == "cold":
+            yield f"{what}, {state}, CPU of all daemons", "s", system.cpu_seconds() - cpu
         yield f"{what}, {state}, received", "MiB", round((system.received_bytes() - before) / MIB)
         if state in ("page cache dropped", "after a restart"):
             yield f"{what}, {state}, peak memory", "MiB", round(system.peak_bytes() / MIB)

@@ -59,13 +59,17 @@ def small(system, writer, reader):
             os.close(file)
             assert len(found) == size and found[:8] == stamp(number), name
 
+    cpu = system.cpu_seconds()
     yield "10,000 files of 16 KiB: create", "files/s", len(names) / seconds(create)
+    yield "… CPU of all daemons for creating", "s", system.cpu_seconds() - cpu
     system.make_cold()
     yield "… `stat` on another node, cold", "files/s", len(names) / seconds(stat)
     system.make_cold()
     yield "… `ls -lR`, cold", "s", seconds(list_all)
     system.make_cold()
+    cpu = system.cpu_seconds()
     yield "… read, cold", "files/s", len(names) / seconds(read)
+    yield "… CPU of all daemons for reading them", "s", system.cpu_seconds() - cpu
     yield "… read again", "files/s", len(names) / seconds(read)
     yield "… `rm -rf`", "files/s", len(names) / seconds(subprocess.check_call, ["rm", "-rf", writer])
 
