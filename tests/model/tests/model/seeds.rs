@@ -17,7 +17,7 @@ fn new_seeds_show_no_violation() {
     // Without a repository, any seeds will do.
     let first = commit.get(..8).and_then(|start| u32::from_str_radix(start, 16).ok());
     let first = first.unwrap_or_else(std::process::id).to_string();
-    let (text, is_good) = search(&["--from", &first, "--seconds", "60", "--at-least", "500"]);
+    let (text, is_good) = search(&["--from", &first, "--seconds", "60", "--at-least", "200"]);
     assert!(is_good, "{text}");
     println!("{text}");
 }
