@@ -249,10 +249,7 @@ def no_second_cluster():
 def install_released():
     k.do("add", 4)
     k.on(4, MAKE_DISKS)
-    install = block("kubectl label node").replace("hfcache-*.tgz", "released.tgz --set image.tag=released")
-    # That chart lacks the quota for its critical pods.
-    quota = f"{GKE_QUOTA} | kubectl -n hfcache create -f -"
-    k.sh(install.replace("helm install", f"{quota}\nhelm install"))
+    k.sh(block("kubectl label node").replace("hfcache-*.tgz", "released.tgz --set image.tag=released"))
     eventually(lambda: is_healthy(1, 2, 3))
     # So that a rebuild over slow links outlasts a step of a rollout.
     k.on(1, f"mkdir {DATA}/mnt/large; head -c 32M /dev/urandom >{DATA}/mnt/large/model.safetensors")
