@@ -13,7 +13,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// All nodes use this port, on different addresses.
-const PORT: u16 = 7_946;
+pub(crate) const PORT: u16 = 7_946;
 /// Time until all members are up and redundancy is full again after any single change.
 pub const HEALTHY: Duration = Duration::from_secs(120);
 
@@ -347,9 +347,7 @@ impl Cluster {
     /// Restarts each node that has an older program with the one under test, one after the other.
     pub fn finish_upgrade(&mut self) {
         for node in self.nodes.iter_mut().filter(|node| node.has_older_program()) {
-            node.install(None);
-            node.make_way();
-            node.start();
+            node.switch_to(None);
         }
         self.wait_healthy();
     }

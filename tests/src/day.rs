@@ -5,6 +5,7 @@
 //! upload a model. Both nodes restart, and then download a model, evict it and download it again. Each node
 //! reads what the other one has stored. The replica stays a gateway to a Hub that is gone afterwards.
 
+use crate::cluster::PORT;
 use crate::hf::Hub;
 use crate::netns::{self, Network};
 use crate::pattern::Pattern;
@@ -37,7 +38,7 @@ pub fn in_cluster(cluster: &mut Cluster, replica: usize) {
 /// Spends the day on a machine whose replica runs as a service.
 pub fn on_machine(machine: &Machine, network: &mut Network, lab: &Lab) {
     let day = DAYS.fetch_add(1, Ordering::Relaxed);
-    let address = SocketAddr::new(network.add(), 7_946);
+    let address = SocketAddr::new(network.add(), PORT);
     let namespace = network.namespace(network.len() - 1);
     let light = Node::new(lab, &format!("day{day}"), address, Some(namespace), None);
     spend(day, lab, Host::Machine(machine), light);

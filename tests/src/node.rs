@@ -186,6 +186,13 @@ impl Node {
         }
     }
 
+    /// Installs a program as [`Node::install`] does, and lets it take over from the running one.
+    pub fn switch_to(&mut self, older: Option<PathBuf>) {
+        self.install(older);
+        self.make_way();
+        self.start();
+    }
+
     /// Whether the installed program has settings for local copies.
     fn knows_copies(&self) -> bool {
         let shown = || self.call(&["config", "show", "--data", &self.data_arg()]).stdout;

@@ -9,13 +9,6 @@ use std::time::Duration;
 
 const SOON: Duration = Duration::from_secs(60);
 
-fn restart_with(cluster: &mut Cluster, node: usize, program: Option<PathBuf>) {
-    let node = cluster.node_mut(node);
-    node.install(program);
-    node.make_way();
-    node.start();
-}
-
 #[test]
 #[ignore = "daily upgrades: needs the released program"]
 fn a_held_upgrade_is_taken_back() {
@@ -40,10 +33,10 @@ fn a_held_upgrade_is_taken_back() {
 
     cluster.node_mut(1).install(None);
     assert_eq!(cluster.node(1).json(&["node", "hold"])["held"], true);
-    restart_with(&mut cluster, 0, None);
+    cluster.node_mut(0).switch_to(None);
     // These nodes still run the release.
     cluster.node(0).json(&["warm", cluster.path(0, "0-100000").to_str().expect("UTF-8"), "--nodes", "n2,n3"]);
-    (1..3).for_each(|node| restart_with(&mut cluster, node, None));
+    (1..3).for_each(|node| cluster.node_mut(node).switch_to(None));
     let is_recorded = |node| cluster.node(node).log_text().contains("members were upgraded");
     if is_older {
         eventually("the leader knows of upgraded members", SOON, || (0..3).any(is_recorded));
@@ -53,12 +46,12 @@ fn a_held_upgrade_is_taken_back() {
     assert!(!has_risen(&cluster));
     assert!(cluster.node(1).tell(&["doctor"]).1.contains("hfcache node hold --release"));
 
-    (0..3).for_each(|node| restart_with(&mut cluster, node, Some(release.clone())));
+    (0..3).for_each(|node| cluster.node_mut(node).switch_to(Some(release.clone())));
     for (name, content) in [files(0), files(1)].concat() {
         assert!(fs::read(cluster.path(2, &name)).expect("read with the release") == content, "{name}");
     }
 
-    (0..3).for_each(|node| restart_with(&mut cluster, node, None));
+    (0..3).for_each(|node| cluster.node_mut(node).switch_to(None));
     assert!(!has_risen(&cluster));
     let advice = cluster.node(1).tell(&["doctor"]).1;
     let line = advice.split('`').find(|part| part.starts_with("hfcache node hold")).expect("a line");
@@ -104,10 +97,10 @@ fn weights_of_the_release_are_compressed_under_running_readers() {
     python.args(["-c", READER]).arg(&original).arg(cluster.path(1, "old"));
     let mut reader = python.stdin(Stdio::piped()).spawn().expect("start a reader");
 
-    restart_with(&mut cluster, 0, None);
+    cluster.node_mut(0).switch_to(None);
     let (status, _, output) = cluster.node(0).tell(&["compress", "start"]);
     assert!(status == Some(1) && output.contains("upgrade it there first"), "{output}");
-    (1..3).for_each(|node| restart_with(&mut cluster, node, None));
+    (1..3).for_each(|node| cluster.node_mut(node).switch_to(None));
     let has_risen = |node| cluster.status(node)["cluster_version"] == hfcache_base::wire::VERSION;
     eventually("the cluster version rises", SOON, || (0..3).all(has_risen));
     cluster.wait_healthy();

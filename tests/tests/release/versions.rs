@@ -5,7 +5,7 @@ use hfcache_base::wire;
 use hfcache_tests::{Cluster, binary, day, eventually, http};
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -17,15 +17,8 @@ fn version_of(program: &Path) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-fn switch(cluster: &mut Cluster, node: usize, older: Option<PathBuf>) {
-    let node = cluster.node_mut(node);
-    node.install(older);
-    node.make_way();
-    node.start();
-}
-
 fn upgrade(cluster: &mut Cluster, node: usize) {
-    switch(cluster, node, None);
+    cluster.node_mut(node).switch_to(None);
 }
 
 #[test]
@@ -116,7 +109,7 @@ fn either_version_takes_over_from_a_leader_of_the_other() {
         let [successor, third] = [[1, 2], [0, 2], [0, 1]][leader];
         for (node, old) in [(successor, !old), (third, old)] {
             if std::mem::replace(&mut is_old[node], old) != old {
-                switch(&mut cluster, node, old.then(|| release.clone()));
+                cluster.node_mut(node).switch_to(old.then(|| release.clone()));
             }
         }
         cluster.wait_healthy();
