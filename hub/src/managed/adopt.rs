@@ -138,7 +138,10 @@ impl ManagedWriter {
         if let Some(restriction) = &addition.claims.restriction {
             self.restrict_import(user, id, restriction).await?;
         }
+        // A move has this lock while the old name is neither a directory nor a link.
+        let lock = repo.lock(RepoLock::Commit).await?;
         let dir = self.store.ensure_repo(id).await?;
+        drop(lock);
         if let Some(restriction) = &addition.claims.restriction {
             // From here on, this task only writes to that very directory.
             self.require_within(user, id, &dir, restriction).await?;

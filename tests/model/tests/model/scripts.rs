@@ -4,8 +4,8 @@ use crate::PROGRAM;
 use hfcache_model::search::{describe, simulate};
 use hfcache_model::steps::Step;
 use hfcache_model::steps::{
-    Access::*, Approval::*, Door::*, File::*, Name::*, Node::*, Op::*, Place::*, Ref::*, Rev::*, Via::*,
-    Who::*,
+    Access::*, Approval::*, Door::*, File::*, Name::*, Node::*, Op::*, Place::*, Policy::*, Ref::*, Rev::*,
+    Via::*, Who::*,
 };
 
 /// Returns what has happened.
@@ -517,5 +517,29 @@ fn a_commit_during_the_first_import_keeps_its_branch() {
         Step(Bob, Light, OrgN, Overlap(98)),
         Step(Root, Light, OrgN, Import(vec![(Weights, Some(3))])),
         Step(Root, Light, OrgN, Commit(Main, vec![(Weights, None)], Xet)),
+    ]);
+}
+
+#[test]
+fn an_import_does_not_take_the_old_name_of_a_repository_that_moves() {
+    holds(&[
+        Step(Alice, Replica, LabM, Create(None)),
+        Step(Bob, Replica, LabM, Commit(Main, vec![(Secret, Some(1)), (Weights, Some(3))], Lfs)),
+        Step(Root, Replica, OrgM, Publish(vec![(Config, Some(1)), (Config, Some(2))])),
+        Step(Root, Light, OrgM, Publish(vec![(Config, Some(0)), (Weights, Some(0)), (Weights, Some(3))])),
+        Step(Alice, Replica, LabM, Policy(Downloads)),
+        Step(Root, Light, OrgM, Wait(1)),
+        Step(Bob, Replica, LabM, Policy(Nothing)),
+        Step(Bob, Replica, LabM, Move(OrgM)),
+        Step(Bob, Replica, LabM, Commit(Main, vec![(Config, Some(2)), (Weights, Some(1))], Xet)),
+        Step(
+            Bob,
+            Light,
+            LabM,
+            Commit(Main, vec![(Weights, Some(0)), (Config, None), (Secret, Some(0))], Lfs),
+        ),
+        Step(Curator, Replica, OrgM, Overlap(9)),
+        Step(Bob, Replica, LabM, Import(vec![(Secret, Some(0)), (Secret, Some(3))])),
+        Step(Root, Light, LabM, Move(LabOdd)),
     ]);
 }
