@@ -162,6 +162,41 @@ pub trait MetaView: Send {
     fn trash_retention(&self) -> Result<u64> {
         Ok(0)
     }
+
+    // The remaining functions ask the index. They return `None` if it cannot answer, as while it is being made.
+
+    /// Up to `limit` names with `--` in a directory that begin with `prefix` in any letter case. They are in
+    /// the order of [`super::index::name_order`], and follow the name `after`.
+    fn indexed_names(
+        &self,
+        _dir: InodeId,
+        _prefix: &[u8],
+        _after: Option<&[u8]>,
+        _limit: usize,
+    ) -> Result<Option<Vec<Vec<u8>>>> {
+        Ok(None)
+    }
+
+    /// Up to `limit` directories after this one that have a regular file with this hash as its name. A hash
+    /// has 40 or 64 hexadecimal digits in lower case.
+    fn dirs_with_file(&self, _hash: &str, _after: InodeId, _limit: usize) -> Result<Option<Vec<InodeId>>> {
+        Ok(None)
+    }
+
+    /// The directory of each symbolic link whose target ends in this hash, for up to `limit` links.
+    fn dirs_with_link(&self, _hash: &str, _limit: usize) -> Result<Option<Vec<InodeId>>> {
+        Ok(None)
+    }
+
+    /// The names of a regular file that are hashes.
+    fn hash_names(&self, _file: InodeId) -> Result<Option<Vec<String>>> {
+        Ok(None)
+    }
+
+    /// The bytes and entries of the trash, by the user who pays for them.
+    fn trash_usage(&self) -> Result<Option<BTreeMap<u32, Usage>>> {
+        Ok(None)
+    }
 }
 
 /// See [`MetaView::fetch`].

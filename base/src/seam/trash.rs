@@ -2,8 +2,9 @@
 
 use super::meta::Meta;
 use crate::limits::TRASH_BATCH_MAX;
-use crate::meta::{Op, Reply, Subject, TrashId, Usage};
+use crate::meta::{Op, Reply, Subject, TrashId, Trashed, Usage};
 use crate::{Error, Kind, Result};
+use std::collections::BTreeMap;
 
 /// Entries read per view.
 const PAGE: usize = 1_024;
@@ -28,6 +29,44 @@ impl dyn Meta + '_ {
                 return Ok((ids, sum));
             }
             after = page.last().map(|entry| entry.id);
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// The entries that were deleted at this path or below it, oldest first. The path has no slash at either
+    /// end. Fails with [`Kind::TooLarge`] if there are more than `most`.
+    pub async fn trash_below(&self, path: &[u8], most: usize) -> Result<Vec<Trashed>> {
+        let is_below = |entry: &Trashed| matches!(entry.path.strip_prefix(path), Some([] | [b'/', ..]));
+        let mut found = Vec::new();
+        let mut after = None;
+        loop {
+            let page = self.read_known(|view| view.trash(after, PAGE)).await?;
+            let Some(last) = page.last() else { return Ok(found) };
+            after = Some(last.id);
+            found.extend(page.into_iter().filter(is_below));
+            if found.len() > most {
+                return Err(Kind::TooLarge.into());
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// The bytes and entries of the trash, by the user who pays for them.
+    pub async fn trash_usage(&self) -> Result<BTreeMap<u32, Usage>> {
+        if let Some(sums) = self.read_known(|view| view.trash_usage()).await? {
+            return Ok(sums);
+        }
+        let mut sums: BTreeMap<u32, Usage> = BTreeMap::new();
+        let mut after = None;
+        loop {
+            let page = self.read_known(|view| view.trash(after, PAGE)).await?;
+            let Some(last) = page.last() else { return Ok(sums) };
+            after = Some(last.id);
+            for entry in &page {
+                let sum = sums.entry(entry.payer.uid).or_default();
+                sum.bytes += entry.attr.allocated;
+                sum.inodes += 1;
+            }
             tokio::task::yield_now().await;
         }
     }

@@ -1,0 +1,47 @@
+//! Finds names in any letter case, with the index or without it.
+
+use super::MetaView;
+use crate::limits::READDIR_PAGE;
+use crate::{InodeId, Result};
+
+/// The key by which [`MetaView::indexed_names`] sorts. A name comes before the longer ones that begin with it.
+pub fn name_order(name: &[u8]) -> Vec<u8> {
+    [name.to_ascii_lowercase().as_slice(), &[0], name].concat()
+}
+
+/// Whether the index has this name. The names of repositories consist of parts with `--` between them.
+pub fn is_compound(name: &[u8]) -> bool {
+    name.windows(2).any(|pair| pair == b"--")
+}
+
+impl dyn MetaView + '_ {
+    /// Like [`MetaView::indexed_names`]. If the index cannot answer, this lists the whole directory.
+    pub fn names_like(
+        &self,
+        dir: InodeId,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<Vec<u8>>> {
+        if let Some(names) = self.indexed_names(dir, prefix, after, limit)? {
+            return Ok(names);
+        }
+        let after = after.map(name_order);
+        let is_wanted = |name: &Vec<u8>| {
+            name.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+                && is_compound(name)
+                && after.as_ref().is_none_or(|after| name_order(name) > *after)
+        };
+        let mut names = Vec::new();
+        let mut cookie = 0;
+        loop {
+            let page = self.readdir(dir, cookie, READDIR_PAGE)?;
+            let Some(last) = page.last() else { break };
+            cookie = last.cookie;
+            names.extend(page.into_iter().map(|entry| entry.name).filter(is_wanted));
+        }
+        names.sort_by_cached_key(|name| name_order(name));
+        names.truncate(limit);
+        Ok(names)
+    }
+}
