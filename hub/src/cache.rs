@@ -5,13 +5,13 @@
 pub(crate) mod add;
 pub(crate) mod branches;
 pub(crate) mod cluster;
+pub(crate) mod commit_records;
 pub(crate) mod content_check;
 pub(crate) mod directory;
 pub(crate) mod evict;
 pub(crate) mod history;
 pub(crate) mod inspect;
 pub(crate) mod io;
-mod last_use;
 mod names;
 pub(crate) mod pins;
 pub(crate) mod policy;
@@ -22,5 +22,6 @@ pub(crate) mod records;
 pub(crate) mod remove;
 pub(crate) mod repo;
 pub(crate) mod scan;
+pub(crate) mod summary;
 #[cfg(test)]
 mod tests;

@@ -27,6 +27,7 @@ pub(crate) mod interest;
 pub(crate) mod message;
 pub(crate) mod pieces;
 pub(crate) mod progress;
+mod redirects;
 pub(crate) mod relay;
 pub(crate) mod resolver;
 pub(crate) mod retry;
@@ -38,6 +39,7 @@ pub(crate) mod upstream;
 
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::http::credentials::{Token, TokenHash, UpstreamCredentials};
+use crate::layout::record::Offer;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{Tree, parse_tree};
 use crate::slots::Uid;
@@ -367,25 +369,18 @@ impl GatewayClient {
         }
     }
 
-    /// Whether a gateway could download all that the cache has of this commit. One that is gated counts if it was downloaded
-    /// before. Fails if the upstream Hub cannot be asked.
-    pub async fn can_download(&self, repo: &RepoId, commit: &str, was_downloaded: bool) -> Result<bool> {
+    /// To whom the upstream Hub offers all that the cache has of a commit. Fails if it cannot be asked.
+    pub async fn offer(&self, repo: &RepoId, commit: &str) -> Result<Offer> {
         let request = if self.router.has(Feature::DownloadChecks) {
             Request::Check { repo: repo.directory(), revision: commit.to_owned() }
         } else {
             Request::Preview { repo: repo.directory(), revision: commit.to_owned(), token: None }
         };
-        match self.ask_commit(Requester::default(), repo, &request).await {
-            Ok(found) => Ok(found == commit),
-            Err(error)
-                if error.cause.is_transient()
-                    || error.cause.is_wrong_set_up()
-                    || error.cause == Cause::WrongResponse =>
-            {
-                Err(Error::new(Kind::Unavailable, error.message))
-            }
-            Err(error) => Ok(was_downloaded && error.is_gated()),
-        }
+        let checked = self.ask_commit(Requester::default(), repo, &request).await;
+        let offer = offer_in(&checked, commit);
+        offer.ok_or_else(|| {
+            Error::new(Kind::Unavailable, checked.map_or_else(|error| error.message, |_| String::new()))
+        })
     }
 
     /// Waits until the cache has a file, or until the first fault. Tells `retry` about the progress.
@@ -476,6 +471,16 @@ impl GatewayClient {
             (Reply::Damaged, _) => Ok(Arrival::Damaged),
             _ => Err(unexpected()),
         }
+    }
+}
+
+/// What the outcome of a check says about a commit.
+fn offer_in(checked: &Result<String, DownloadError>, commit: &str) -> Option<Offer> {
+    match checked {
+        Ok(found) if found == commit => Some(Offer::Site),
+        Err(error) if error.cause.is_no_answer() => None,
+        Err(error) if error.is_gated() => Some(Offer::Admitted),
+        _ => Some(Offer::Nobody),
     }
 }
 

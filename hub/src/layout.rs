@@ -8,6 +8,7 @@ pub(crate) mod managed;
 pub(crate) mod origin;
 pub(crate) mod paths;
 pub(crate) mod pins;
+pub(crate) mod record;
 pub(crate) mod repo_id;
 pub(crate) mod shards;
 pub(crate) mod tree;

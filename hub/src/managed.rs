@@ -2,6 +2,7 @@
 //! needs no rules of its own. Users ask the node for changes, and it decides by the name of the repository.
 
 mod adopt;
+pub(crate) mod backup;
 pub(crate) mod convert;
 mod imported;
 pub(crate) mod removal;
@@ -122,7 +123,7 @@ impl ManagedWriter {
         self.store.charge_pins(id, &self.accounts).await
     }
 
-    /// Removes a user's pins of a commit, or all of theirs. Only root may remove those of all users. Returns
+    /// Removes a user's pins of a revision, or all of theirs. Only root may remove those of all users. Returns
     /// whether there was one.
     pub async fn unpin(
         &self,
@@ -136,6 +137,12 @@ impl ManagedWriter {
             return Err(Error::new(Kind::NotPermitted, "only root may remove the pins of other users"));
         }
         let repo = self.store.repo(id);
+        // Whoever has lost access cannot look the commit up by themselves.
+        let found = match commit {
+            Some(revision) => repo.commit(revision).await?,
+            None => None,
+        };
+        let commit = found.as_deref().or(commit);
         let was_pinned = repo.unpin(commit, |pin| all_users || rights::is_own(pin, Some(user))).await?;
         // Also without a pin, because an earlier attempt may have been interrupted.
         self.store.charge_pins(id, &self.accounts).await?;

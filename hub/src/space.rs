@@ -21,38 +21,28 @@ pub(crate) mod ledger;
 pub(crate) mod needs;
 mod open_files;
 pub(crate) mod plan;
+mod records;
 pub(crate) mod report;
 pub(crate) mod reservations;
+mod upstream;
 mod uses;
+
+pub(crate) use upstream::ask_upstream;
 
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
+use crate::layout::record::Offer;
 use crate::layout::repo_id::RepoId;
+use crate::rules::keep::Replacement;
 use async_trait::async_trait;
-use hfcache_base::meta::{Subject, Timestamp};
+use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::{Chunks, Clock, Meta, MonotonicTime};
 use hfcache_base::{InodeId, NodeId, Result};
 use hfcache_files::Files;
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-
-/// How long the upstream Hub may take to say whether it has a commit.
-const UPSTREAM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// A gateway ends its own check before this time.
-const UPSTREAM_CHECK_TIMEOUT_MAX: Duration = Duration::from_secs(30);
-const INODES_CHECKED_PER_SECOND: u64 = 1_000;
-
-/// How long to wait for a gateway to say whether it could download a commit of this repository again. It looks at
-/// every file, so a large repository gets more time.
-pub(crate) async fn upstream_check_timeout(store: &Store, repo: &RepoId) -> Duration {
-    let quota = async { store.files.quota(Subject::Tree(store.dir(&repo.directory()).await?.ino)).await };
-    // Somebody may have just removed the repository.
-    let inodes = quota.await.map_or(0, |quota| quota.used.inodes);
-    let for_files = Duration::from_secs(inodes / INODES_CHECKED_PER_SECOND);
-    (UPSTREAM_CHECK_TIMEOUT + for_files).min(UPSTREAM_CHECK_TIMEOUT_MAX)
-}
 
 /// What the account needs from its node.
 #[async_trait]
@@ -71,10 +61,15 @@ pub trait SpaceHost: Send + Sync {
     async fn open_on_old_nodes(&self) -> Result<BTreeSet<InodeId>>;
     /// Whether the cluster has a gateway, also if it is away.
     async fn has_gateway(&self) -> bool;
-    /// See [`crate::GatewayClient::can_download`].
-    async fn can_download(&self, repo: &RepoId, commit: &str, was_downloaded: bool) -> Result<bool>;
+    /// See [`crate::GatewayClient::offer`].
+    async fn offer(&self, repo: &RepoId, commit: &str) -> Result<Offer>;
+
     /// See [`crate::ManagedWriter::evict`].
-    async fn remove(&self, repo: &RepoId, commit: &str, is_replaceable: bool) -> Result<bool>;
+    async fn remove(
+        &self,
+        repo: &RepoId,
+        victims: &BTreeMap<String, Replacement>,
+    ) -> Result<BTreeSet<String>>;
 }
 
 pub struct SpaceOptions {

@@ -17,6 +17,7 @@ use crate::cache::records::{Payers, Records};
 use crate::layout::paths::PINS;
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::RepoId;
+use crate::managed::backup::Replaceable;
 use crate::rules::imported::{Author, Restriction};
 use hfcache_base::error::Context;
 use hfcache_base::meta::FileKind;
@@ -41,8 +42,8 @@ pub trait BackupNode {
     fn restriction(&self, repo: &RepoId) -> Result<Option<Restriction>>;
     /// The user and group for which each of these blobs counts.
     fn payers(&self, repo: &RepoId, blobs: &[String]) -> Result<Vec<(u32, u32)>>;
-    /// Whether a gateway says that anybody can download this commit.
-    fn can_download(&self, repo: &RepoId, commit: &str) -> Result<bool>;
+    /// What a gateway could download again.
+    fn replaceable(&self, repo: &RepoId) -> Result<Replaceable>;
 }
 
 /// One run of a backup.
@@ -201,6 +202,11 @@ impl CacheBackup<'_> {
 
     /// `None` if nothing of it has to be saved.
     fn survey(&self, source: &FoundCache, repo: &PlainRepo) -> Result<Option<Surveyed>> {
+        let Replaceable { commits: mut replaceable, is_all } =
+            self.node.map(|node| node.replaceable(&repo.id)).transpose()?.unwrap_or_default();
+        if is_all && !source.has_aliases(&repo.id) {
+            return Ok(None);
+        }
         // Branches move last, so the commits of these are complete when they are read.
         let refs = repo.refs()?;
         let commits = BTreeSet::from_iter(repo.commits()?);
@@ -225,18 +231,9 @@ impl CacheBackup<'_> {
             return Err(changed());
         }
         records.payers = Some(payers);
-        let mut replaceable = BTreeSet::new();
-        for commit in &found.commits {
-            let origin = wait(repo.repo.origin(&commit.commit))?;
-            let is_download = !commit.tree.as_ref().is_some_and(|tree| tree.is_local())
-                && origin.is_none_or(|of| of.is_download() && !of.is_private_download());
-            if let Some(node) = self.node.filter(|_| is_download && records.readers.is_none())
-                && !pins.keep(&commit.commit)
-                && node.can_download(&repo.id, &commit.commit)?
-            {
-                replaceable.insert(commit.commit.clone());
-            }
-        }
+        // It may have been closed or pinned since the node was asked.
+        replaceable
+            .retain(|commit| records.readers.is_none() && commits.contains(commit) && !pins.keep(commit));
         let has_own_names =
             !found.aliases.is_empty() || found.refs.iter().any(|(name, _)| name.starts_with("refs/tags/"));
         let is_needed = replaceable.len() < found.commits.len() || has_own_names || records.readers.is_some();

@@ -144,10 +144,11 @@ impl Repo {
     /// meanwhile.
     pub(crate) async fn add(&self, lock: &Locked, addition: &Addition) -> Result<NotMoved> {
         addition.check()?;
-        let blobs = self.blobs().await?;
-        if let Some(gone) = addition.blobs().into_iter().find(|etag| !blobs.contains(*etag)) {
-            let what = format!("somebody has removed blob {gone} of {} meanwhile; try again", self.id);
-            return Err(Error::new(Kind::Changed, what));
+        for etag in addition.blobs() {
+            if self.io.stat(&self.id.blob_path(etag)).await?.is_none() {
+                let what = format!("somebody has removed blob {etag} of {} meanwhile; try again", self.id);
+                return Err(Error::new(Kind::Changed, what));
+            }
         }
         for new in &addition.commits {
             let origin = addition.claims.records.kept_origin(&new.commit).unwrap_or(&addition.origin);
@@ -167,8 +168,12 @@ impl Repo {
             self.add_alias(alias).await?;
         }
         let mut paths = self.add_records(addition).await?;
-        // Also those that an interrupted command has moved.
-        paths.extend(self.all_refs().await?.iter().map(|(name, _)| self.id.ref_path(name)));
+        // An import also syncs those that an interrupted attempt has moved.
+        let refs = match addition.origin.source {
+            CommitSource::Upload => addition.refs.clone(),
+            _ => self.all_refs().await?,
+        };
+        paths.extend(refs.iter().map(|(name, _)| self.id.ref_path(name)));
         self.sync(paths.into_iter()).await?;
         Ok(stayed)
     }
@@ -183,8 +188,12 @@ impl Repo {
         for (number, pull) in &records.pulls {
             let path = self.pull_path(*number);
             let json = json!(pull).to_string();
-            let is_added = addition.refs.iter().any(|(name, _)| *name == pull_ref(*number));
-            if is_added && json.len() as u64 <= RECORD_MAX && self.io.stat(&path).await?.is_none() {
+            // A backup also brings those of closed ones, so that their numbers are not used again.
+            let is_open = addition.refs.iter().any(|(name, _)| *name == pull_ref(*number));
+            if (is_open || records.payers.is_some())
+                && json.len() as u64 <= RECORD_MAX
+                && self.io.stat(&path).await?.is_none()
+            {
                 self.io.put(&path, json.as_bytes()).await?;
                 paths.push(path);
             }
@@ -211,14 +220,6 @@ impl Repo {
         Ok(content_check)
     }
 
-    /// Whether the list of a commit has come straight from the Hub.
-    pub(crate) async fn has_hub_list(&self, commit: &str) -> Result<bool> {
-        let is_checked =
-            |origin: Origin| origin.confirmed || matches!(origin.source, CommitSource::Upstream { .. });
-        Ok(self.origin(commit).await?.is_some_and(is_checked)
-            && self.tree(commit).await?.is_some_and(|tree| !tree.about.is_null()))
-    }
-
     /// Stores the list of the Hub, and moves away what others have brought against it. `origin` counts if the
     /// commit is new.
     pub(crate) async fn put_hub_list(
@@ -231,11 +232,13 @@ impl Repo {
         self.record_origin(commit, origin).await?;
         self.put_tree(commit, list).await?;
         self.take_away_unlisted(commit).await?;
+        self.records().make(commit).await?;
         // Last, so that an interrupted change is repeated.
         match self.origin(commit).await? {
-            Some(first) if !matches!(first.source, CommitSource::Upstream { .. }) => {
-                let confirmed = Origin { confirmed: true, unchecked: 0, ..first };
-                self.io.put(&self.id.origin_path(commit), &confirmed.to_json()).await
+            Some(first) if !first.is_download() => {
+                self.records()
+                    .replace_origin(commit, &Origin { confirmed: true, unchecked: 0, ..first })
+                    .await
             }
             _ => Ok(()),
         }
@@ -251,6 +254,7 @@ impl Repo {
     ) -> Result<()> {
         self.record_origin(commit, origin).await?;
         self.io.make_dir(&self.id.snapshot_path(commit)).await?;
+        self.records().make(commit).await?;
         self.link_all_here(commit, files.iter().collect()).await
     }
 
@@ -267,6 +271,7 @@ impl Repo {
         {
             self.put_tree(commit, tree).await?;
         }
+        self.records().make(commit).await?;
         if content_check.list().is_some_and(|list| list.files.is_empty()) {
             self.io.make_dir(&self.id.snapshot_path(commit)).await?;
         }
@@ -298,7 +303,9 @@ impl Repo {
         }
         let path = self.id.origin_path(commit);
         self.io.put(&path, &origin.to_json()).await?;
-        self.io.mark_untouched(&path).await
+        self.io.mark_untouched(&path).await?;
+        let Some(index) = self.io.index() else { return Ok(()) };
+        index.end_evicted(&self.id, commit).await
     }
 
     /// Stores the complete list of files of a commit.

@@ -4,6 +4,7 @@ use super::io::Locked;
 use super::repo::{Repo, require_path};
 use crate::layout::branch::{UpdateBlocker, needed};
 use crate::layout::card::README;
+use crate::layout::paths::BEHIND;
 use crate::layout::paths::{FILES_MAX, RepoLock, TREE_MAX, UPSTREAM};
 use crate::layout::repo_id::{RepoKind, is_commit, split_path};
 use crate::layout::tree::{RepoFile, directories_above};
@@ -11,6 +12,7 @@ use hfcache_base::Result;
 use hfcache_base::meta::{FileKind, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use std::collections::BTreeSet;
 
 /// Why a branch stays at its commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -183,6 +185,17 @@ impl Repo {
         Ok(Some(format!(
             "{id}@{name} is behind the Hub, because files of commit {new:.8} are missing; {reason}"
         )))
+    }
+
+    /// Like [`Self::behind`], for all branches.
+    pub(crate) async fn all_behind(&self) -> Result<Vec<String>> {
+        let mut names = BTreeSet::from_iter(self.io.names_below(&self.id.path(UPSTREAM)).await?);
+        names.extend(self.io.names_below(&self.id.path(BEHIND)).await?);
+        let mut reasons = Vec::new();
+        for name in names {
+            reasons.extend(self.behind(&name).await?);
+        }
+        Ok(reasons)
     }
 
     /// Records which commit a branch means upstream, and moves it there now or later.

@@ -1,6 +1,7 @@
 //! The cache of a cluster, through the files of a node and never through its mount. Everything is done with
 //! the permissions of a user.
 
+pub(crate) mod admission;
 mod askers;
 mod blobs;
 pub(crate) mod catalogue;
@@ -10,6 +11,7 @@ pub(crate) mod entries;
 mod files;
 mod folders;
 mod hashes;
+pub(crate) mod index;
 mod manage;
 mod memory;
 pub(crate) mod node_cache;
@@ -25,16 +27,25 @@ pub(crate) mod unchecked;
 
 use super::io::{CacheIo, Stat};
 use super::repo::Repo;
+use crate::layout::etag::is_etag;
 use crate::layout::paths::{BLOBS, LINKS_MAX};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::RepoFile;
 use entries::if_found;
+use futures::future::try_join_all;
 use hfcache_base::access::{READ, SEARCH, is_private};
+use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Deref;
-use store::Store;
+use store::{CONCURRENCY, Store};
+
+/// For more files, listing the blobs is cheaper than asking the index about each.
+pub(crate) const INDEXED_FILES_MAX: usize = 256;
+/// A list of this size has about 200 files.
+const SHORT_LIST_MAX: u64 = 32 << 10;
 
 /// A repository that exists, as one user sees it. Its `id` is its current name, which may differ from the one
 /// that was asked for.
@@ -77,13 +88,21 @@ impl Store {
     /// Like [`Self::repos`], with the directories that only say who may read a repository.
     pub(crate) async fn repo_dirs(&self, kind: Option<RepoKind>) -> Result<Vec<(RepoId, Attr)>> {
         let Some(hub) = self.find("").await? else { return Ok(Vec::new()) };
+        self.require(&hub, READ | SEARCH).await?;
         let mut repos = Vec::new();
-        for (name, attr) in self.entries(&hub).await? {
-            let repo = RepoId::from_directory(&name).filter(|repo| kind.is_none_or(|kind| repo.kind == kind));
+        let mut cookie = 0;
+        loop {
+            let page = self.files.view(move |view| view.readdir(hub.ino, cookie, READDIR_PAGE)).await?;
+            let Some(last) = page.last() else { break };
+            cookie = last.cookie;
             // Links are old names.
-            let Some(repo) = repo.filter(|_| attr.kind == FileKind::Directory) else { continue };
-            if self.require(&attr, READ | SEARCH).await.is_ok() {
-                repos.push((repo, attr));
+            for entry in page.into_iter().filter(|entry| entry.attr.kind == FileKind::Directory) {
+                let repo = RepoId::from_directory(&entry.name);
+                if let Some(repo) = repo.filter(|repo| kind.is_none_or(|kind| repo.kind == kind))
+                    && self.require(&entry.attr, READ | SEARCH).await.is_ok()
+                {
+                    repos.push((repo, entry.attr));
+                }
             }
         }
         repos.sort_by(|(a, _), (b, _)| a.name.cmp(&b.name));
@@ -137,6 +156,38 @@ impl ExistingRepo {
         Ok(entries.filter_map(|(name, attr)| Some((String::from_utf8(name).ok()?, attr))).collect())
     }
 
+    /// The attributes of those of these blobs that are here.
+    pub(crate) async fn blobs_among(&self, etags: &[&str]) -> Result<HashMap<String, Attr>> {
+        let mut found = HashMap::new();
+        let Some(blobs) = self.store.find(&self.id.path(BLOBS)).await? else { return Ok(found) };
+        let etags = Vec::from_iter(etags.iter().copied().filter(|etag| is_etag(etag)));
+        for some in etags.chunks(CONCURRENCY) {
+            let attrs = try_join_all(some.iter().map(|etag| self.store.find_in(&blobs, etag))).await?;
+            found.extend(some.iter().zip(attrs).filter_map(|(etag, attr)| Some(((*etag).to_owned(), attr?))));
+        }
+
+        Ok(found)
+    }
+
+    /// The names and attributes of the blobs among these files.
+    pub(crate) async fn blobs_with_inodes(&self, files: &BTreeSet<InodeId>) -> Result<HashMap<String, Attr>> {
+        let mut names: Option<Vec<String>> = None;
+        if files.len() <= INDEXED_FILES_MAX {
+            let files = files.clone();
+            let find = move |view: &dyn MetaView| {
+                let names = Vec::from_iter(files.iter().map(|file| view.hash_names(*file)));
+                names.into_iter().collect::<Result<Option<Vec<_>>>>()
+            };
+            names = self.store.files.view(find).await?.map(|names| names.concat());
+        }
+        let mut blobs = match names {
+            Some(names) => self.blobs_among(&Vec::from_iter(names.iter().map(String::as_str))).await?,
+            None => self.blob_attrs().await?,
+        };
+        blobs.retain(|_, blob| files.contains(&blob.ino));
+        Ok(blobs)
+    }
+
     /// For each of these blobs, the indexes of the commits that have it.
     pub(crate) async fn commits_with(
         &self,
@@ -167,6 +218,7 @@ impl ExistingRepo {
         let entry = self.entry(commit, path.to_owned()).await?;
         // Earlier releases have let imports add files.
         if entry.content.is_some()
+            && !self.is_long_and_checked(commit).await?
             && self.tree(commit).await?.is_some_and(|list| list.file(path).is_none())
             && !self.store.policy().await?.allows_unlisted_files()
         {
@@ -174,6 +226,14 @@ impl ExistingRepo {
         }
         let attr = self.store.readable(entry.content.map(|content| content.stat)).await?;
         Ok(attr.map(|attr| Blob { attr, etag: entry.etag }))
+    }
+
+    /// Whether one file is not worth reading the list of a commit, because its snapshot has been compared with it.
+    async fn is_long_and_checked(&self, commit: &str) -> Result<bool> {
+        if self.io.stat(&self.id.tree_path(commit)).await?.is_none_or(|list| list.size <= SHORT_LIST_MAX) {
+            return Ok(false);
+        }
+        Ok(self.records().of(commit).await?.list.is_some_and(|list| list.has_no_extras))
     }
 
     /// The content with this hash.

@@ -41,7 +41,7 @@ impl Repo {
     pub(crate) async fn is_unlisted_download(&self, commit: &str) -> Result<bool> {
         Ok(self.io.stat(&self.id.tree_path(commit)).await?.is_none()
             && self.io.stat(&self.id.snapshot_path(commit)).await?.is_some()
-            && self.origin(commit).await?.is_some_and(|origin| origin.is_download()))
+            && self.records().of(commit).await?.is_download())
     }
 
     /// Whether the commit is in the cache, and a gateway may add this file: its list names it, or else the

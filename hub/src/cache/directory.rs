@@ -111,7 +111,9 @@ impl PlainCache {
 
     /// Like [`PlainCache::repo`], also by an alias or in other letter case.
     pub fn find(&self, name: &RepoId) -> Result<PlainRepo> {
-        Ok(self.repo(wait(self.io().stored_name(name))?))
+        // A new name would otherwise cost a listing of the whole cache.
+        let known = self.guard.as_ref().and_then(|node| node.stored_name(name));
+        Ok(self.repo(known.map_or_else(|| wait(self.io().stored_name(name)), Ok)?))
     }
 
     /// A repository, whether it exists or not.
@@ -183,10 +185,9 @@ impl PlainRepo {
         wait(self.repo.scan())
     }
 
-    /// Like [`PlainRepo::scan`], with a sample of the files and no downloads. `names_in` counts the files and
-    /// directories below a directory.
-    pub fn outline(&self, names_in: impl Fn(PathBuf) -> Option<u64>) -> Result<CachedRepo> {
-        wait(self.repo.outline(|dir| names_in(self.cache.path().join(dir))))
+    /// Like [`PlainRepo::scan`], for some commits. `refs` must include their branches and tags.
+    pub fn scan_some(&self, commits: BTreeSet<String>, refs: &[(String, String)]) -> Result<CachedRepo> {
+        wait(self.repo.scan_some(commits, refs))
     }
 
     /// Makes a blob, which must be complete and verified, a file of a commit.
@@ -227,19 +228,20 @@ impl PlainRepo {
 
     /// Its commits, newest first.
     pub fn log(&self) -> Result<Vec<LoggedCommit>> {
-        wait(self.repo.log(&self.scan()?))
+        wait(self.repo.log())
     }
 
     pub fn prune(&self, rule: PruneRule, now: Timestamp, dry_run: bool) -> Result<Pruned> {
         // With the lock, a new tag or branch cannot go with its commit.
         let lock = if dry_run { None } else { Some(wait(self.repo.lock_to_remove())?) };
         let plan = wait(self.repo.plan_prune(rule, now))?;
+        let outcome = wait(self.repo.outcome_of(&plan))?;
         if let Some(lock) = &lock
             && (wait(self.repo.remove_uncommitted(lock, &plan))? || !plan.commits.is_empty())
         {
             wait(self.repo.remove(lock, &plan.commits, RemovalMode::AtOnce))?;
         }
-        Ok(plan.outcome())
+        Ok(outcome)
     }
 
     /// Moves damaged content away and removes the links to it. Returns whether it changed anything.

@@ -2,7 +2,7 @@
 
 use super::io::Locked;
 use super::repo::Repo;
-use super::scan::{CachedRepo, contents};
+use super::scan::{CachedFile, contents};
 use crate::rules::keep::{CommitState, KeepReason, KeepRules, keep_reason};
 use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
@@ -11,13 +11,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
-const SECOND: i64 = 1_000_000_000;
 /// Content that no commit has for so long is left over from an upload that has failed.
-const UNCOMMITTED_AGE: i64 = 3_600 * SECOND;
+const UNCOMMITTED_AGE: i64 = 3_600 * 1_000_000_000;
 /// A tag has a second name that starts like this.
 const TAG_PREFIX: &str = "refs/tags/";
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct LoggedCommit {
     pub commit: String,
     pub parent: Option<String>,
@@ -55,7 +54,6 @@ pub struct Pruned {
 
 /// What pruning would do.
 pub(crate) struct PrunePlan {
-    scanned: CachedRepo,
     pub(crate) commits: BTreeSet<String>,
     pub(crate) kept: BTreeMap<String, KeepReason>,
     /// The blobs that failed uploads have left, with their sizes.
@@ -66,15 +64,6 @@ impl PrunePlan {
     pub(crate) fn spare(&mut self, kept: BTreeMap<String, KeepReason>) {
         self.commits.retain(|commit| !kept.contains_key(commit));
         self.kept.extend(kept);
-    }
-
-    pub(crate) fn outcome(self) -> Pruned {
-        Pruned {
-            bytes: self.scanned.frees(&self.commits) + self.uncommitted.values().sum::<u64>(),
-            commits: self.commits,
-            kept: self.kept.into_iter().map(|(commit, reason)| (commit, reason.label().to_owned())).collect(),
-            uncommitted: self.uncommitted.len() as u64,
-        }
     }
 }
 
@@ -102,78 +91,90 @@ impl PruneRule {
     }
 }
 
-fn parse_date(text: &str) -> Option<Timestamp> {
-    text.parse::<jiff::Timestamp>().ok()?.as_nanosecond().try_into().ok().map(Timestamp)
-}
-
 impl Repo {
-    /// Newest first.
-    pub(crate) async fn log(&self, scanned: &CachedRepo) -> Result<Vec<LoggedCommit>> {
-        let mut references: HashMap<(u64, u64), usize> = HashMap::new();
-        for inode in scanned.revisions.iter().flat_map(|revision| revision.inodes()) {
-            *references.entry(inode).or_default() += 1;
+    /// Newest first, from the records alone. It has neither authors and titles nor sizes.
+    pub(crate) async fn timeline(&self) -> Result<Vec<LoggedCommit>> {
+        let mut names: HashMap<String, Vec<String>> = HashMap::new();
+        for (name, commit) in self.refs().await? {
+            names.entry(commit).or_default().push(name);
         }
+        let pins = self.pins().await?;
         let mut log = Vec::new();
-        for revision in &scanned.revisions {
-            let commit = &revision.commit;
-            let tree = self.tree(commit).await?.unwrap_or_default();
-            let snapshot = self.io.stat(&self.id.snapshot_path(commit)).await?;
-            let text = |name: &str| tree.about["commit"][name].as_str().map(str::to_owned);
-            let arrived =
-                revision.origin.as_ref().map(|origin| Timestamp((origin.time as i64).saturating_mul(SECOND)));
-            let time = text("date").and_then(|date| parse_date(&date)).or(arrived);
-            let tags: Vec<String> = revision
-                .refs
-                .iter()
-                .filter_map(|name| name.strip_prefix(TAG_PREFIX))
-                .map(str::to_owned)
-                .collect();
-            let is_branch = |name: &&String| !name.starts_with(TAG_PREFIX) && !tags.contains(name);
-            let mut unique = contents(&revision.files);
-            unique.retain(|inode, _| references.get(inode) == Some(&1));
+        for (commit, record) in self.records().all().await? {
+            let refs = names.remove(&commit).unwrap_or_default();
+            let tags = Vec::from_iter(
+                refs.iter().filter_map(|name| name.strip_prefix(TAG_PREFIX)).map(str::to_owned),
+            );
+            let is_branch = |name: &String| !name.starts_with(TAG_PREFIX) && !tags.contains(name);
+            let time = match record.time() {
+                Some(time) => Some(time),
+                None => self.io.stat(&self.id.snapshot_path(&commit)).await?.map(|dir| dir.modified),
+            };
             log.push(LoggedCommit {
-                commit: commit.clone(),
-                parent: text("parent"),
-                time: time.or(snapshot.map(|dir| dir.modified)).unwrap_or_default(),
-                author: text("author"),
-                title: text("title"),
-                branches: revision.refs.iter().filter(is_branch).cloned().collect(),
+                time: time.unwrap_or_default(),
+                branches: refs.into_iter().filter(is_branch).collect(),
                 tags,
-                bytes: revision.size(),
-                unique_bytes: unique.values().sum(),
-                is_pinned: scanned.pins.keep(commit),
-                is_upload: revision.is_upload,
+                is_pinned: pins.keep(&commit),
+                is_upload: record.is_upload(),
+                parent: record.list.and_then(|list| list.parent),
+                commit,
+                ..LoggedCommit::default()
             });
         }
         log.sort_by_key(|entry| Reverse(entry.time));
         Ok(log)
     }
 
+    /// Newest first.
+    pub(crate) async fn log(&self) -> Result<Vec<LoggedCommit>> {
+        let mut log = self.timeline().await?;
+        let mut sizes = Vec::new();
+        let mut references: HashMap<(u64, u64), usize> = HashMap::new();
+        for entry in &mut log {
+            let tree = self.tree(&entry.commit).await?.unwrap_or_default();
+            let text = |name: &str| tree.about["commit"][name].as_str().map(str::to_owned);
+            (entry.author, entry.title) = (text("author"), text("title"));
+            let files =
+                Vec::from_iter(self.snapshot(&entry.commit).await?.into_iter().filter_map(CachedFile::of));
+            let of_commit = contents(&files);
+            for inode in of_commit.keys() {
+                *references.entry(*inode).or_default() += 1;
+            }
+            sizes.push(of_commit);
+        }
+        for (entry, mut sizes) in log.iter_mut().zip(sizes) {
+            entry.bytes = sizes.values().sum();
+            sizes.retain(|inode, _| references[inode] == 1);
+            entry.unique_bytes = sizes.values().sum();
+        }
+        Ok(log)
+    }
+
     /// Chooses commits, and spares those with a branch, tag or pin. It knows nothing of jobs.
     pub(crate) async fn plan_prune(&self, rule: PruneRule, now: Timestamp) -> Result<PrunePlan> {
-        let scanned = self.scan().await?;
-        let log = self.log(&scanned).await?;
-        self.plan_among(scanned, rule.select(&log), now).await
+        let log = self.timeline().await?;
+        let has_uploads = log.iter().any(|entry| entry.is_upload);
+        self.plan_among(rule.select(&log), has_uploads, now).await
     }
 
     /// The plan for a branch that gets a commit without a parent.
     pub(crate) async fn plan_squash(&self, branch: &str, new: &str, now: Timestamp) -> Result<PrunePlan> {
-        let scanned = self.scan().await?;
-        let mut log = self.log(&scanned).await?;
+        let mut log = self.timeline().await?;
+        let has_uploads = log.iter().any(|entry| entry.is_upload);
         // An interrupted squash has stored it already.
         log.retain(|entry| entry.commit != new);
         log.iter_mut().for_each(|entry| entry.branches.retain(|name| name != branch));
-        self.plan_among(scanned, PruneRule::Unreachable.select(&log), now).await
+        self.plan_among(PruneRule::Unreachable.select(&log), has_uploads, now).await
     }
 
     async fn plan_among(
         &self,
-        scanned: CachedRepo,
         chosen: Vec<&LoggedCommit>,
+        has_uploads: bool,
         now: Timestamp,
     ) -> Result<PrunePlan> {
-        let uncommitted = self.uncommitted(&scanned, now).await?;
-        let mut plan = PrunePlan { scanned, commits: BTreeSet::new(), kept: BTreeMap::new(), uncommitted };
+        let uncommitted = if has_uploads { self.uncommitted(now).await? } else { BTreeMap::new() };
+        let mut plan = PrunePlan { commits: BTreeSet::new(), kept: BTreeMap::new(), uncommitted };
         for entry in chosen {
             let state = CommitState {
                 has_branch: !entry.branches.is_empty(),
@@ -189,6 +190,20 @@ impl Repo {
         Ok(plan)
     }
 
+    /// What a plan will have done. Call this before it is carried out.
+    pub(crate) async fn outcome_of(&self, plan: &PrunePlan) -> Result<Pruned> {
+        Ok(Pruned {
+            bytes: self.frees(&plan.commits).await? + plan.uncommitted.values().sum::<u64>(),
+            commits: plan.commits.clone(),
+            kept: plan
+                .kept
+                .iter()
+                .map(|(commit, reason)| (commit.clone(), reason.label().to_owned()))
+                .collect(),
+            uncommitted: plan.uncommitted.len() as u64,
+        })
+    }
+
     /// Returns whether there was anything to remove. The lock is that for commits.
     pub(crate) async fn remove_uncommitted(&self, _: &Locked, plan: &PrunePlan) -> Result<bool> {
         for etag in plan.uncommitted.keys() {
@@ -198,17 +213,9 @@ impl Repo {
     }
 
     /// The blobs that failed uploads have left, with their sizes.
-    async fn uncommitted(&self, scanned: &CachedRepo, now: Timestamp) -> Result<BTreeMap<String, u64>> {
+    async fn uncommitted(&self, now: Timestamp) -> Result<BTreeMap<String, u64>> {
         let mut found = BTreeMap::new();
-        if !scanned.revisions.iter().any(|revision| revision.is_upload) {
-            return Ok(found);
-        }
-        let mut unused = self.blobs().await?;
-        for etag in scanned.revisions.iter().flat_map(|revision| &revision.files).flat_map(|file| &file.etag)
-        {
-            unused.remove(etag);
-        }
-        for etag in unused {
+        for etag in self.unused_blobs(self.blobs().await?, &BTreeSet::new()).await? {
             if let Some(blob) = self.blob(&etag).await?
                 && now.0.saturating_sub(blob.modified.0) > UNCOMMITTED_AGE
             {

@@ -1,12 +1,15 @@
 //! What the cache needs from a file system.
 
 use crate::layout::paths::FILES_MAX;
+use crate::layout::record::{Audience, CommitRecord};
+use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
-use hfcache_base::meta::{FileKind, Timestamp};
+use hfcache_base::meta::{FileKind, Timestamp, XattrMode};
 use hfcache_base::{Error, Kind, Result};
 use ring::rand::{SecureRandom, SystemRandom};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -21,6 +24,7 @@ pub(crate) struct Stat {
     pub(crate) inode: (u64, u64),
     pub(crate) accessed: Timestamp,
     pub(crate) modified: Timestamp,
+    pub(crate) changed: Timestamp,
 }
 
 /// A lock, which lasts until this is dropped.
@@ -79,6 +83,54 @@ pub(crate) trait CacheIo: Send + Sync {
 
     /// Does several changes at a time.
     async fn all<'a>(&self, changes: Vec<BoxFuture<'a, Result<()>>>) -> Result<()>;
+
+    /// `None` if questions have to be answered from the files alone.
+    fn index(&self) -> Option<&dyn CacheIndex> {
+        None
+    }
+}
+
+/// The commits of a repository whose snapshots have a link to a blob.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BlobUsers {
+    pub(crate) commits: BTreeSet<String>,
+    /// If the cluster has very many links to such a blob, only some were looked at.
+    pub(crate) are_all: bool,
+}
+
+/// What a cluster knows beside the files: the records of commits, and the way back from names and hashes.
+#[async_trait]
+pub(crate) trait CacheIndex: Send + Sync {
+    /// The names in the cache that equal this one in any letter case.
+    async fn spellings(&self, directory: &str) -> Result<Vec<(String, FileKind)>>;
+
+    /// The commits among the first entries of `snapshots` and `trees`.
+    async fn some_commits(&self, id: &RepoId, count: usize) -> Result<BTreeSet<String>>;
+
+    /// Everything in `refs` with its commit, sorted. `None` if the files have to be read one by one.
+    async fn refs(&self, id: &RepoId) -> Result<Option<Vec<(String, String)>>>;
+
+    /// Leaves out the blobs about which the index cannot answer.
+    async fn blob_users(&self, id: &RepoId, etags: &[String]) -> Result<HashMap<String, BlobUsers>>;
+
+    /// Waits until the index has the links that any node has made.
+    async fn catch_up(&self) -> Result<()>;
+
+    /// `None` unless the whole record is stored.
+    async fn stored_record(&self, id: &RepoId, commit: &str) -> Result<Option<CommitRecord>>;
+
+    /// Like [`CacheIndex::stored_record`], for all commits.
+    async fn stored_records(&self, id: &RepoId) -> Result<BTreeMap<String, Option<CommitRecord>>>;
+
+    /// Ends the record that an eviction has left of a commit, because that is back.
+    async fn end_evicted(&self, id: &RepoId, commit: &str) -> Result<()>;
+
+    /// Who can read a repository now.
+    async fn present_audience(&self, id: &RepoId) -> Result<Audience>;
+
+    async fn raw_attribute(&self, file: &Stat, name: &[u8]) -> Result<Option<Vec<u8>>>;
+
+    async fn put_raw_attribute(&self, file: &Stat, name: &[u8], value: &[u8], mode: XattrMode) -> Result<()>;
 }
 
 impl dyn CacheIo + '_ {

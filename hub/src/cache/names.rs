@@ -13,6 +13,16 @@ impl dyn CacheIo + '_ {
         Ok(self.read_link(directory).await?.and_then(|target| RepoId::from_directory(target.as_bytes())))
     }
 
+    /// The names in the cache that equal this one in any letter case.
+    pub(crate) async fn spellings(&self, directory: &str) -> Result<Vec<(String, FileKind)>> {
+        if let Some(index) = self.index() {
+            return index.spellings(directory).await;
+        }
+        let mut names = self.list("").await?;
+        names.retain(|(name, _)| name.eq_ignore_ascii_case(directory));
+        Ok(names)
+    }
+
     /// The name under which a repository is or would be stored.
     pub(crate) async fn stored_name(&self, id: &RepoId) -> Result<RepoId> {
         let mut id = id.clone();
@@ -22,10 +32,10 @@ impl dyn CacheIo + '_ {
                 Some(stat) if stat.kind == FileKind::Symlink => self.alias_target(&directory).await?,
                 Some(_) => None,
                 None => {
-                    let mut names = self.list("").await?;
+                    let mut names = self.spellings(&directory).await?;
                     // A link may lead back to this spelling.
                     names.sort_by_key(|(_, kind)| *kind == FileKind::Symlink);
-                    match names.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(&directory)) {
+                    match names.into_iter().next() {
                         Some((name, FileKind::Symlink)) => self.alias_target(&name).await?,
                         found => found.and_then(|(name, _)| RepoId::from_directory(name.as_bytes())),
                     }

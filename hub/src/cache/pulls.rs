@@ -35,7 +35,11 @@ impl Repo {
 
     /// Returns its number. It exists as soon as the caller has created its branch.
     pub(crate) async fn record_pull(&self, _: &Locked, pull: &PullRequest) -> Result<u64> {
-        let number = self.pull_numbers().await?.first().map_or(1, |last| last.saturating_add(1));
+        // The record of a closed one stays, so that its number keeps its meaning.
+        let records = self.io.names(&self.id.path(PULLS)).await?;
+        let recorded = records.iter().filter_map(|name| name.strip_suffix(".json")?.parse::<u64>().ok());
+        let number =
+            recorded.chain(self.pull_numbers().await?).max().map_or(1, |last| last.saturating_add(1));
         self.io.put(&self.pull_path(number), json!(pull).to_string().as_bytes()).await?;
         Ok(number)
     }

@@ -3,6 +3,7 @@
 use super::io::{Locked, random_suffix};
 use super::pins::require_no_pods;
 use super::repo::Repo;
+use super::scan::CachedFile;
 use crate::layout::etag::is_etag;
 use crate::layout::paths::{
     FOLDERS, INCOMPLETE, REMOVED, RepoLock, UNFINISHED, commit_of_folder, split_last,
@@ -63,17 +64,14 @@ impl Repo {
                 }
             }
         }
-        let left: Vec<String> = self.commits().await?.difference(commits).cloned().collect();
-        if left.is_empty() {
+        if self.other_commit(commits).await?.is_none() {
             return self.clear().await;
         }
-        let mut unused = BTreeSet::new();
+        let mut linked = BTreeSet::new();
         for dir in &removed {
-            unused.append(&mut self.linked_blobs(dir).await?);
+            linked.append(&mut self.linked_blobs(dir).await?);
         }
-        for commit in &left {
-            unused = &unused - &self.linked_blobs(&self.id.snapshot_path(commit)).await?;
-        }
+        let unused = self.unused_blobs(linked, commits).await?;
         let blobs: Vec<String> = unused.iter().map(|etag| self.id.blob_path(etag)).collect();
         self.io
             .all(blobs.iter().map(|blob| self.io.remove(blob).map(|r| r.map(drop)).boxed()).collect())
@@ -125,6 +123,53 @@ impl Repo {
             self.io.remove(&format!("{}/{path}", self.id.folder_path(&name))).await?;
         }
         Ok(())
+    }
+
+    /// Those of these blobs to which no snapshot has a link, except the snapshots of the commits that `go`.
+    pub(crate) async fn unused_blobs(
+        &self,
+        mut blobs: BTreeSet<String>,
+        go: &BTreeSet<String>,
+    ) -> Result<BTreeSet<String>> {
+        let Some(other) = self.other_commit(go).await? else { return Ok(blobs) };
+        // Most files are the same in all commits.
+        blobs = &blobs - &self.linked_blobs(&self.id.snapshot_path(&other)).await?;
+        let mut unused = BTreeSet::new();
+        if let Some(index) = self.io.index().filter(|_| !blobs.is_empty()) {
+            index.catch_up().await?;
+            for (etag, users) in index.blob_users(&self.id, &Vec::from_iter(blobs.clone())).await? {
+                if !users.commits.is_subset(go) {
+                    blobs.remove(&etag);
+                } else if users.are_all {
+                    unused.extend(blobs.take(&etag));
+                }
+            }
+        }
+        if !blobs.is_empty() {
+            for commit in self.commits().await?.difference(go) {
+                blobs = &blobs - &self.linked_blobs(&self.id.snapshot_path(commit)).await?;
+                if blobs.is_empty() {
+                    break;
+                }
+            }
+        }
+        Ok(&unused | &blobs)
+    }
+
+    /// How much space it frees to remove these commits.
+    pub(crate) async fn frees(&self, commits: &BTreeSet<String>) -> Result<u64> {
+        let (mut blobs, mut plain) = (BTreeMap::new(), BTreeMap::new());
+        for commit in commits {
+            let files = self.snapshot(commit).await?.into_iter().filter_map(CachedFile::of);
+            for file in files.filter(|file| file.is_in(&self.id)) {
+                match file.etag {
+                    Some(etag) => blobs.insert(etag, file.size),
+                    None => plain.insert(file.inode, file.size),
+                };
+            }
+        }
+        let unused = self.unused_blobs(blobs.keys().cloned().collect(), commits).await?;
+        Ok(unused.iter().map(|etag| blobs[etag]).chain(plain.into_values()).sum())
     }
 
     /// The blobs to which the links below a directory lead.

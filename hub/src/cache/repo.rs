@@ -70,6 +70,11 @@ impl Repo {
     /// Everything in `refs` with its commit, sorted. Clients also store there which commit an abbreviation
     /// means.
     pub(crate) async fn all_refs(&self) -> Result<Vec<(String, String)>> {
+        if let Some(index) = self.io.index()
+            && let Some(refs) = index.refs(&self.id).await?
+        {
+            return Ok(refs);
+        }
         let mut found = Vec::new();
         for name in self.io.names_below(&self.id.path(REFS)).await? {
             found.extend(self.read_ref(&name).await?.map(|commit| (name, commit)));
@@ -109,6 +114,21 @@ impl Repo {
         let mut entries = self.io.names(&self.id.path(SNAPSHOTS)).await?;
         entries.extend(self.io.names(&self.id.path(TREES)).await?);
         Ok(entries.iter().filter_map(|name| commit_of_entry(name).map(str::to_owned)).collect())
+    }
+
+    /// Any commit except these.
+    pub(crate) async fn other_commit(&self, except: &BTreeSet<String>) -> Result<Option<String>> {
+        if let Some(index) = self.io.index()
+            && let Some(other) =
+                index.some_commits(&self.id, except.len() + 1).await?.difference(except).next()
+        {
+            return Ok(Some(other.clone()));
+        }
+        Ok(self.commits().await?.difference(except).next().cloned())
+    }
+
+    pub(crate) async fn has_commits(&self) -> Result<bool> {
+        Ok(self.other_commit(&BTreeSet::new()).await?.is_some())
     }
 
     /// All files of a commit, whether they are in the cache or not; `None` if nobody has stored the list.

@@ -3,7 +3,7 @@
 use super::policy::CachePolicy;
 use super::repo::{Repo, SnapshotEntry};
 use crate::layout::etag::is_etag;
-use crate::layout::origin::{CommitSource, Origin};
+use crate::layout::origin::Origin;
 use crate::layout::paths::{BLOBS, INCOMPLETE, RepoLock};
 use crate::layout::pins::Pins;
 use crate::layout::repo_id::{RepoId, RepoKind};
@@ -13,9 +13,6 @@ use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-
-/// How many files of a commit an outline looks at.
-const SAMPLE: usize = 100;
 
 /// A repository with everything that is in the cache.
 #[derive(Clone, Debug)]
@@ -40,9 +37,9 @@ pub struct CachedRevision {
     pub dangling: u64,
     /// The number of files that are not in the cache; `None` if nobody knows all files of this commit.
     pub missing: Option<u64>,
-    /// The number of all its files, if `missing` is exact.
+    /// The number of all its files.
     pub listed: Option<u64>,
-    /// Of a model, whether they are in the cache or not. Empty in an outline.
+    /// Of a model, whether they are in the cache or not.
     pub weights: Vec<WeightSet>,
     /// `None` if a client has written it.
     pub origin: Option<Origin>,
@@ -69,6 +66,13 @@ pub struct CachedFile {
 }
 
 impl CachedFile {
+    /// Whether the content goes with the repository. Clients that use Xet keep it in a store for all
+    /// repositories, which only they clean up.
+    pub(crate) fn is_in(&self, id: &RepoId) -> bool {
+        let dir = id.directory();
+        self.content.components().any(|name| name.as_os_str() == dir.as_str())
+    }
+
     /// `None` for a link that leads nowhere.
     pub(crate) fn of(SnapshotEntry { path, etag, content }: SnapshotEntry) -> Option<Self> {
         let (content, stat) = content.map(|content| (content.resolved, content.stat))?;
@@ -117,7 +121,7 @@ impl CachedRevision {
 
     /// Whether a gateway has downloaded it.
     pub fn is_download(&self) -> bool {
-        matches!(self.origin, Some(Origin { source: CommitSource::Upstream { .. }, .. }))
+        self.origin.as_ref().is_some_and(Origin::is_download)
     }
 
     /// Whether all files are in the cache; `None` if nobody knows.
@@ -127,11 +131,14 @@ impl CachedRevision {
 }
 
 impl CachedRepo {
-    /// Whether the content goes with the repository. Clients that use Xet keep it in a store for all
-    /// repositories, which only they clean up.
     pub(crate) fn owns(&self, file: &CachedFile) -> bool {
-        let dir = self.id.directory();
-        file.content.components().any(|name| name.as_os_str() == dir.as_str())
+        file.is_in(&self.id)
+    }
+
+    /// The revision of `main`, or else the first.
+    pub fn shown(&self) -> Option<&CachedRevision> {
+        let is_main = |revision: &&CachedRevision| revision.refs.iter().any(|name| name == "main");
+        self.revisions.iter().find(is_main).or(self.revisions.first())
     }
 
     fn contents(&self) -> BTreeMap<(u64, u64), u64> {
@@ -166,44 +173,36 @@ impl CachedRepo {
 impl Repo {
     pub(crate) async fn scan(&self) -> Result<CachedRepo> {
         let refs = self.refs().await?;
+        self.scan_some(self.commits().await?, &refs).await
+    }
+
+    /// Only looks at these commits. `refs` must include their branches and tags.
+    pub(crate) async fn scan_some(
+        &self,
+        commits: BTreeSet<String>,
+        refs: &[(String, String)],
+    ) -> Result<CachedRepo> {
+        let mut names: BTreeMap<&String, Vec<String>> = BTreeMap::new();
+        for (name, commit) in refs {
+            names.entry(commit).or_default().push(name.clone());
+        }
+        let records_use = CachePolicy::read(self.io.as_ref()).await?.records_use();
         let mut revisions = Vec::new();
-        for commit in self.commits().await? {
-            revisions.push(self.scan_commit(commit, &refs).await?);
+        for commit in commits {
+            let refs = names.remove(&commit).unwrap_or_default();
+            revisions.push(self.scan_commit(commit, refs, records_use).await?);
         }
         let pins = self.pins().await?;
         let downloads = self.downloads().await?;
         Ok(CachedRepo { id: self.id.clone(), revisions, pins, downloads })
     }
 
-    /// Like [`Repo::scan`], with a sample of the files and no downloads. `names_in` counts the files and
-    /// directories below a snapshot.
-    pub(crate) async fn outline(&self, names_in: impl Fn(&str) -> Option<u64>) -> Result<CachedRepo> {
-        let refs = self.refs().await?;
-        let mut revisions = Vec::new();
-        for commit in self.commits().await? {
-            let Some((tree, names)) =
-                self.tree(&commit).await?.zip(names_in(&self.id.snapshot_path(&commit)))
-            else {
-                revisions.push(self.scan_commit(commit, &refs).await?);
-                continue;
-            };
-            let mut files = Vec::new();
-            for file in tree.files.iter().step_by(tree.files.len() / SAMPLE + 1) {
-                files.extend(CachedFile::of(self.entry(&commit, file.path.clone()).await?));
-            }
-            let missing = Some(tree.names().saturating_sub(names));
-            revisions.push(CachedRevision {
-                files,
-                missing,
-                // Otherwise, missing directories count, too.
-                listed: Some(tree.files.len() as u64).filter(|files| *files == tree.names()),
-                ..self.revision(commit, &refs, Some(&tree)).await?
-            });
-        }
-        Ok(CachedRepo { id: self.id.clone(), revisions, pins: self.pins().await?, downloads: Vec::new() })
-    }
-
-    async fn scan_commit(&self, commit: String, refs: &[(String, String)]) -> Result<CachedRevision> {
+    async fn scan_commit(
+        &self,
+        commit: String,
+        refs: Vec<String>,
+        records_use: bool,
+    ) -> Result<CachedRevision> {
         let entries = self.snapshot(&commit).await?;
         let tree = self.tree(&commit).await?;
         let names = entries.len();
@@ -216,37 +215,25 @@ impl Repo {
         let listed = tree.as_ref().map(|tree| tree.files.len() as u64);
         let weights =
             if self.id.kind == RepoKind::Model { weights(tree.as_deref(), &files) } else { Vec::new() };
+        let mut behind = Vec::new();
+        for name in &refs {
+            behind.extend(self.behind(name).await?);
+        }
+        let record = self.records().of_listed(&commit, tree.as_deref()).await?;
+        let (used, is_upload) = (records_use.then_some(record.used), record.is_upload());
+        let origin = record.origin;
         Ok(CachedRevision {
+            commit,
+            refs,
+            behind,
             files,
             dangling,
             missing,
             listed,
             weights,
-            ..self.revision(commit, refs, tree.as_deref()).await?
-        })
-    }
-
-    /// Without its files.
-    async fn revision(
-        &self,
-        commit: String,
-        refs: &[(String, String)],
-        tree: Option<&Tree>,
-    ) -> Result<CachedRevision> {
-        let refs = Vec::from_iter(refs.iter().filter(|(_, of)| *of == commit).map(|(name, _)| name.clone()));
-        let mut behind = Vec::new();
-        for name in &refs {
-            behind.extend(self.behind(name).await?);
-        }
-        let records_use = CachePolicy::read(self.io.as_ref()).await?.records_use();
-        Ok(CachedRevision {
-            refs,
-            behind,
-            used: if records_use { self.last_use(&commit).await? } else { None },
-            is_upload: tree.is_some_and(Tree::is_local),
-            origin: self.origin(&commit).await?,
-            commit,
-            ..CachedRevision::default()
+            origin,
+            is_upload,
+            used,
         })
     }
 
@@ -261,7 +248,7 @@ impl Repo {
     }
 
     /// The unfinished downloads. Those of killed clients stay for ever, with nobody holding their lock.
-    async fn downloads(&self) -> Result<Vec<Unfinished>> {
+    pub(crate) async fn downloads(&self) -> Result<Vec<Unfinished>> {
         let mut found = Vec::new();
         for (name, etag) in self.unfinished().await? {
             let Some(stat) = self.io.stat(&self.id.blob_path(&name)).await? else { continue };

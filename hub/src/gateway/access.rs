@@ -3,15 +3,18 @@
 
 use super::error::{Cause, DownloadError};
 use super::upstream::Upstream;
-use super::upstream::repos::{Description, is_restricted, named_in};
+use super::upstream::repos::{Description, named_in};
 use crate::accounts::AccountNames;
-use crate::cache::cluster::readers::AdmitError;
+use crate::cache::cluster::admission::AdmitError;
 use crate::cache::cluster::store::Store;
+use crate::cache::io::Locked;
 use crate::cache::repo::Repo;
 use crate::layout::origin::Origin;
 use crate::layout::paths::RepoLock;
+use crate::layout::record::{CommitRecord, is_restricted};
 use crate::layout::repo_id::RepoId;
 use crate::rules::readers::Readers;
+use futures::future::try_join_all;
 use hfcache_base::access::is_private;
 use hfcache_base::meta::Attr;
 use hfcache_base::seam::MonotonicTime;
@@ -22,12 +25,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const REMEMBERED_MAX: usize = 10_000;
+const CONCURRENT_QUESTIONS: usize = 8;
+/// How often new commits may arrive while the Hub is asked about the others.
+const ROUNDS_MAX: usize = 4;
 /// For questions to the Hub during which others wait for a lock.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// For whom something is downloaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Audience {
+pub(super) enum Recipient {
     Everybody,
     /// And the others whom the Hub lets in.
     User(u32),
@@ -73,7 +79,7 @@ impl Access {
         let named = named_in(id, &described.about);
         if upstream.user_token.is_some()
             && !is_restricted(&described.about)
-            && (self.is_private(&named).await? || self.store.repo(&named).commits().await?.is_empty())
+            && (self.is_private(&named).await? || !self.store.repo(&named).has_commits().await?)
             && upstream
                 .as_site()
                 .describe(&named, &described.commit)
@@ -129,12 +135,6 @@ impl Access {
         Ok(self.store.find(&id.directory()).await?.is_some_and(|dir| is_private(&dir)))
     }
 
-    /// The directory of a repository whose readers the Hub chooses.
-    async fn closed(&self, id: &RepoId) -> Result<Option<Attr>, DownloadError> {
-        let Some(dir) = self.store.find(&id.directory()).await? else { return Ok(None) };
-        Ok(matches!(self.store.readers(&dir).await?, Readers::Upstream(_)).then_some(dir))
-    }
-
     /// Opens or closes a repository as its description says, and lets the asking user in or shuts them out.
     /// Fails unless they may download it.
     pub(super) async fn follow(
@@ -143,24 +143,20 @@ impl Access {
         upstream: &Upstream,
         id: &RepoId,
         described: &Description,
-    ) -> Result<Audience, DownloadError> {
+    ) -> Result<Recipient, DownloadError> {
         if let Ok(mut last) = self.remembered(id).try_lock() {
             *last = Some((upstream.clock.now(), essence(&described.about)));
         }
         let refusal = match upstream.as_site().check_gate(id, described).await {
-            Ok(()) => return self.open(upstream, id, described).await.map(|()| Audience::Everybody),
+            Ok(()) => return self.open(upstream, id, described).await.map(|()| Recipient::Everybody),
             // Nobody should wait for a limit that others have used up.
             Err(error) if error.cause.is_refusal() || error.cause == Cause::RateLimited => error,
             Err(error) => return Err(error),
         };
-        let has_closed = refusal.cause.is_hidden() && self.close(id, &described.about).await?;
-        let audience = self.let_in(store, upstream, id, described, refusal).await;
-        // Only now, so that the asking user keeps their pins.
-        if has_closed {
-            let _lock = self.store.repo(id).lock(RepoLock::Commit).await?;
-            self.store.unpin_outsiders(id, &self.accounts).await?;
+        if refusal.cause.is_hidden() {
+            self.close(id, &described.about).await?;
         }
-        audience
+        self.let_in(store, upstream, id, described, refusal).await
     }
 
     /// For a repository that the Hub has refused to the site.
@@ -171,14 +167,15 @@ impl Access {
         id: &RepoId,
         described: &Description,
         refusal: DownloadError,
-    ) -> Result<Audience, DownloadError> {
+    ) -> Result<Recipient, DownloadError> {
         let Some((uid, user)) = upstream.uid.zip(upstream.as_user()) else { return Err(refusal) };
         if let Err(error) = user.check_gate(id, described).await {
             return Err(self.refused(id, uid, error).await?);
         }
-        match store.admit(id, uid).await {
+        let lock = self.require_offered(&user, id, described, Some(uid)).await?;
+        match store.admission(&lock, id).admit(uid, described.about["private"] == true).await {
             Err(AdmitError::WasPublic(_)) if refusal.cause == Cause::RateLimited => Err(refusal),
-            admitted => Ok(admitted.map(|()| Audience::User(uid))?),
+            admitted => Ok(admitted.map(|()| Recipient::User(uid))?),
         }
     }
 
@@ -191,7 +188,7 @@ impl Access {
     ) -> DownloadError {
         let Some((uid, user)) = upstream.uid.zip(upstream.as_user()) else { return error };
         let may_be_lost = error.cause.is_final() || error.cause == Cause::NoRevision;
-        if !may_be_lost || !matches!(self.closed(id).await, Ok(Some(_))) {
+        if !may_be_lost || !matches!(self.store.admitted(id).await, Ok(Some(_))) {
             return error;
         }
         // The error may be that for the site.
@@ -213,71 +210,76 @@ impl Access {
         uid: u32,
         error: DownloadError,
     ) -> Result<DownloadError, DownloadError> {
-        if error.cause.is_final() && self.closed(id).await?.is_some() {
-            self.store.revoke(id, uid, &self.accounts).await?;
+        let is_admitted = self.store.admitted(id).await?.is_some_and(|(_, users)| users.contains(&uid));
+        if !error.cause.is_final() || !is_admitted {
+            return Ok(error);
         }
-        Ok(error)
+        let lock = self.store.repo(id).lock_to_remove().await?;
+        if self.store.admission(&lock, id).refuse(uid, error.cause == Cause::NoRepo).await? {
+            return Ok(error);
+        }
+        let message = format!("the Hub no longer has {id}; you can only load what `hfcache ls {id}` shows");
+        Ok(DownloadError::new(Cause::NoRevision, message))
     }
 
     /// Closes what was downloaded while it was public. Whatever somebody has imported or opened on purpose
-    /// stays as it is. Returns whether it has closed anything.
-    async fn close(&self, id: &RepoId, about: &Value) -> Result<bool, DownloadError> {
+    /// stays as it is.
+    async fn close(&self, id: &RepoId, about: &Value) -> Result<(), DownloadError> {
         let repo = self.store.repo(id);
         if self.public_download(&repo).await?.is_none() {
-            return Ok(false);
+            return Ok(());
         }
         let _lock = repo.lock(RepoLock::Commit).await?;
-        let Some(dir) = self.public_download(&repo).await? else { return Ok(false) };
+        let Some(dir) = self.public_download(&repo).await? else { return Ok(()) };
         self.store.set_readers(&dir, &Readers::Upstream(BTreeSet::new())).await?;
         tracing::info!(target: "hfcache_audit", repo = %id, "closed, because the upstream Hub has restricted it");
-        record_restriction(&repo, about).await.map(|()| true)
+        record_restriction(&repo, about).await
     }
 
     async fn public_download(&self, repo: &Repo) -> Result<Option<Attr>, DownloadError> {
         let Some(dir) = self.store.find(&repo.id.directory()).await?.filter(|dir| !is_private(dir)) else {
             return Ok(None);
         };
-        let commits = repo.commits().await?;
-        for commit in &commits {
-            if !repo.origin(commit).await?.is_some_and(|origin| origin.is_download())
-                || repo.tree(commit).await?.is_some_and(|tree| is_restricted(&tree.about["info"]))
-            {
-                return Ok(None);
-            }
-        }
-        Ok((!commits.is_empty()).then_some(dir))
+        // This also stores who could read each commit, before that changes.
+        let records = repo.records().all().await?;
+        let is_public = |record: &CommitRecord| {
+            record.is_download() && record.list.as_ref().is_none_or(|list| !list.is_restricted)
+        };
+        Ok((!records.is_empty() && records.values().all(is_public)).then_some(dir))
     }
 
-    /// Opens a repository that the site can download now. If it has a commit that the Hub does not
-    /// offer, it stays closed, and this fails for those who cannot read it.
+    /// Opens a repository that the site can download now. If it has a commit that was never meant for
+    /// everybody, it stays closed, and this fails for those who cannot read it.
     async fn open(
         &self,
         upstream: &Upstream,
         id: &RepoId,
         described: &Description,
     ) -> Result<(), DownloadError> {
-        if self.closed(id).await?.is_none() {
-            return Ok(());
-        }
-        let repo = self.store.repo(id);
-        let _lock = repo.lock(RepoLock::Commit).await?;
-        let Some(dir) = self.closed(id).await? else { return Ok(()) };
-        let is_admitted = |readers: Readers| {
-            upstream.uid.is_some_and(|uid| {
-                uid == 0 || matches!(readers, Readers::Upstream(users) if users.contains(&uid))
-            })
+        let Some((_, users)) = self.store.admitted(id).await? else { return Ok(()) };
+        let checked = async {
+            let lock = self.require_offered(upstream, id, described, None).await?;
+            // The Hub may have closed it again while this waited for the lock.
+            let again = async {
+                let now = self.describe(upstream, id, &described.commit).await?;
+                upstream.as_site().check_gate(id, &now).await
+            };
+            let again = upstream.clock.within(QUESTION_TIMEOUT, again).await;
+            again
+                .unwrap_or_else(|| Err(DownloadError::busy(format!("{} is slow", upstream.host()))))
+                .map(|()| lock)
         };
-        let checked =
-            upstream.clock.within(QUESTION_TIMEOUT, require_published(upstream, &repo, described)).await;
-        match checked.unwrap_or_else(|| Err(DownloadError::busy(format!("{} is slow", upstream.host())))) {
-            Err(_) if is_admitted(self.store.readers(&dir).await?) => return Ok(()),
-            checked => checked?,
-        }
+        let _lock = match checked.await {
+            Err(_) if upstream.uid.is_some_and(|uid| uid == 0 || users.contains(&uid)) => return Ok(()),
+            lock => lock?,
+        };
+        let Some((dir, _)) = self.store.admitted(id).await? else { return Ok(()) };
         // These first, so that an interrupted change is repeated.
+        let repo = self.store.repo(id);
         record_restriction(&repo, &described.about).await?;
-        for commit in repo.commits().await? {
-            if let Some(origin) = repo.origin(&commit).await?.filter(Origin::is_private_download) {
-                repo.io.put(&id.origin_path(&commit), &Origin { uid: None, ..origin }.to_json()).await?;
+        for (commit, record) in repo.records().all().await? {
+            if let Some(origin) = record.origin.filter(Origin::is_private_download) {
+                repo.records().replace_origin(&commit, &Origin { uid: None, ..origin }).await?;
             }
         }
         self.store.charge_pins(id, &self.accounts).await?;
@@ -285,38 +287,92 @@ impl Access {
         tracing::info!(target: "hfcache_audit", repo = %id, "opened, because the upstream Hub has published it");
         Ok(())
     }
+
+    /// Fails unless a user, or with `None` everybody, may see all that the cache has of a closed repository.
+    /// Owners often squash its history before they let more people in. Each answer widens the audience of its
+    /// commit, so an interrupted check of a long history continues. Returns the lock for commits.
+    async fn require_offered(
+        &self,
+        upstream: &Upstream,
+        id: &RepoId,
+        described: &Description,
+        user: Option<u32>,
+    ) -> Result<Locked, DownloadError> {
+        let repo = self.store.repo(id);
+        // A commit without an origin has no place for its audience.
+        let mut offered = BTreeSet::new();
+        for _ in 0..ROUNDS_MAX {
+            let lock = repo.lock(RepoLock::Commit).await?;
+            let admitted = self.store.admitted(id).await?;
+            if admitted.is_none_or(|(_, users)| user.is_some_and(|uid| uid == 0 || users.contains(&uid))) {
+                return Ok(lock);
+            }
+            let mut unseen = Vec::from_iter(repo.records().all().await?);
+            unseen.retain(|(commit, record)| {
+                !record.intake.audience.includes(user) && !offered.contains(commit)
+            });
+            if unseen.is_empty() {
+                return Ok(lock);
+            }
+            drop(lock);
+            // The oldest are the likeliest to be gone.
+            unseen.sort_by_key(|(_, record)| record.time());
+            for some in unseen.chunks(CONCURRENT_QUESTIONS) {
+                let ask = |(commit, record)| self.is_offered(upstream, id, described, commit, record, user);
+                let answers = try_join_all(Vec::from_iter(
+                    some.iter().map(|(commit, record)| (commit, record)).map(ask),
+                ))
+                .await?;
+                if let Some(((commit, _), _)) = some.iter().zip(answers).find(|(_, is_offered)| !is_offered) {
+                    return Err(withheld(id, commit, user));
+                }
+                let _lock = repo.lock(RepoLock::Commit).await?;
+                for (commit, _) in some {
+                    repo.records().widen(commit, user).await?;
+                    offered.insert(commit.clone());
+                }
+            }
+        }
+        Err(DownloadError::busy(format!("{id} was changed meanwhile; try again")))
+    }
+
+    async fn is_offered(
+        &self,
+        upstream: &Upstream,
+        id: &RepoId,
+        described: &Description,
+        commit: &String,
+        record: &CommitRecord,
+        user: Option<u32>,
+    ) -> Result<bool, DownloadError> {
+        // Only its list shows that somebody's copy has no other files than the Hub's commit.
+        if record.is_upload() || user.is_none() && !record.is_download() && !record.has_hub_list() {
+            return Ok(false);
+        }
+        if user.is_some() && *commit == described.commit {
+            return Ok(true);
+        }
+        let found = match self.describe(upstream, id, commit).await {
+            Err(error) if error.cause == Cause::NoRevision => return Ok(false),
+            found => found?,
+        };
+        if user.is_none() {
+            upstream.as_site().check_gate(id, &found).await?;
+        }
+        Ok(found.commit == *commit)
+    }
 }
 
-/// Fails unless everybody may read all that the cache has of a closed repository. Owners often squash the
-/// history of a private or gated one before they publish it.
-async fn require_published(
-    upstream: &Upstream,
-    repo: &Repo,
-    described: &Description,
-) -> Result<(), DownloadError> {
-    let id = &repo.id;
-    // The description may be older than what was stored before the lock was free.
-    let now = upstream.describe(id, &described.commit).await?;
-    upstream.as_site().check_gate(id, &now).await?;
-    for commit in repo.commits().await? {
-        let is_download = repo.origin(&commit).await?.is_some_and(|origin| origin.is_download());
-        if is_download && commit == now.commit {
-            continue;
-        }
-        let is_published = (is_download || repo.has_hub_list(&commit).await?)
-            && match upstream.describe(id, &commit).await {
-                Err(error) if error.cause == Cause::NoRevision => false,
-                found => found?.commit == commit,
-            };
-        if !is_published {
-            let message = format!(
-                "{id} is public on the Hub now, but stays closed in this cluster, because it has a commit that the \
-                 Hub does not offer. An administrator can remove that with `hfcache rm {id}@{commit}`"
-            );
-            return Err(DownloadError::new(Cause::Forbidden, message));
-        }
-    }
-    Ok(())
+fn withheld(id: &RepoId, commit: &str, user: Option<u32>) -> DownloadError {
+    let state = match user {
+        None => "is public on the Hub now, but stays closed in this cluster",
+        Some(_) => "stays closed to you in this cluster",
+    };
+    let message = format!(
+        "{id} {state}, because it has a commit that the Hub does not offer. An administrator can remove that with \
+         `hfcache rm {id}@{commit}`"
+    );
+    DownloadError::new(Cause::Forbidden, message)
 }
 
 /// Brings the stored descriptions up to date.
@@ -331,6 +387,7 @@ async fn record_restriction(repo: &Repo, about: &Value) -> Result<(), DownloadEr
                 tree.about["info"][key] = about.get(key).cloned().unwrap_or(false.into());
             }
             repo.put_tree(&commit, &tree).await?;
+            repo.records().make(&commit).await?;
         }
     }
     Ok(())

@@ -1,20 +1,22 @@
 //! Stores the commits of an upstream Hub with their lists of files. A commit with very many files only gets
 //! its list when somebody asks for that.
 
-use super::access::{Access, Audience};
+use super::access::{Access, Recipient};
 use super::download::FetchError;
 use super::error::{Cause, DownloadError};
 use super::interest::Interest;
 use super::message::WantedFile;
 use super::pieces::Source;
+use super::redirects;
 use super::rules::Rules;
 use super::upstream::Upstream;
-use super::upstream::repos::{Description, Listing, is_restricted, named_in, too_many_files};
+use super::upstream::repos::{Description, Listing, named_in, too_many_files};
 use crate::cache::cluster::store::Store;
 use crate::cache::repo::Repo;
 use crate::http::error::ApiError;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::RepoLock;
+use crate::layout::record::is_restricted;
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::{RepoFile, Tree};
 use hfcache_base::Kind;
@@ -160,11 +162,17 @@ impl Commits {
         commit: &str,
     ) -> Result<String, DownloadError> {
         let repo = self.store.repo(id);
-        let mut list = if repo.has_hub_list(commit).await? { repo.tree(commit).await? } else { None };
+        let mut list =
+            if repo.records().of(commit).await?.has_hub_list() { repo.tree(commit).await? } else { None };
         let mut present: Vec<RepoFile> = Vec::new();
         if let Some(list) = &list {
-            let blobs = repo.blobs().await?;
-            present.extend(list.files.iter().filter(|file| blobs.contains(file.etag())).cloned());
+            let held = self
+                .store
+                .existing(id)
+                .await?
+                .ok_or_else(|| DownloadError::busy(format!("{id} was removed")))?;
+            let blobs = held.blobs_among(&Vec::from_iter(list.files.iter().map(RepoFile::etag))).await?;
+            present.extend(list.files.iter().filter(|file| blobs.contains_key(file.etag())).cloned());
         } else {
             present.extend(repo.snapshot(commit).await?.into_iter().filter_map(|entry| {
                 Some(RepoFile::of_blob(entry.path, entry.etag.unwrap_or_default(), entry.content?.stat.size))
@@ -203,9 +211,13 @@ impl Commits {
         listing: Listing,
         interest: &Interest,
     ) -> Result<String, DownloadError> {
-        let known = self.store.stored_name(asked).await?;
+        let mut known = self.store.stored_name(asked).await?;
         if let Some(commit) = self.uploaded(&known, revision).await? {
             return Ok(commit);
+        }
+        if !known.name.eq_ignore_ascii_case(&asked.name) {
+            redirects::check(&self.store, upstream, asked, &known).await?;
+            known = self.store.stored_name(asked).await?;
         }
         let described = match self.describe(upstream, &known, revision).await {
             Ok(described) => described,
@@ -223,18 +235,21 @@ impl Commits {
         let stored = match uploaded {
             Some(commit) => Ok(commit),
             None => {
-                let audience = self.access.follow(&task, upstream, &id, &described).await?;
-                let store = if audience == Audience::Everybody { &self.store } else { &task };
+                let recipient = self.access.follow(&task, upstream, &id, &described).await?;
+                let store = if recipient == Recipient::Everybody { &self.store } else { &task };
                 // A long list takes longer than any client waits, and cannot be continued. Their next attempt
                 // finds it.
                 let _to_the_end = interest.show();
                 let arrival =
-                    Arrival { store, repo: store.repo(&id), revision, described: &described, audience };
+                    Arrival { store, repo: store.repo(&id), revision, described: &described, recipient };
                 self.store_described(upstream, &arrival, listing).await
             }
         };
-        if is_new && self.store.find(&id.directory()).await?.is_some() {
-            self.store.repo(&id).add_alias(&known).await?;
+        if is_new
+            && self.store.find(&id.directory()).await?.is_some()
+            && self.store.repo(&id).add_alias(&known).await?
+        {
+            redirects::note(&self.store, &known).await?;
         }
         stored
     }
@@ -245,18 +260,19 @@ impl Commits {
         new: &Arrival<'_>,
         wish: Listing,
     ) -> Result<String, DownloadError> {
-        let Arrival { store, repo, revision, described, audience } = new;
+        let Arrival { store, repo, revision, described, recipient } = new;
         let Description { commit, about, .. } = described;
         let id = &repo.id;
-        let upstream = &match audience {
-            Audience::User(_) => upstream.as_user().unwrap_or_else(|| upstream.clone()),
+        let upstream = &match recipient {
+            Recipient::User(_) => upstream.as_user().unwrap_or_else(|| upstream.clone()),
             // The Hub masks the hashes for users without access.
-            Audience::Everybody if is_restricted(about) => upstream.as_site(),
-            Audience::Everybody => upstream.clone(),
+            Recipient::Everybody if is_restricted(about) => upstream.as_site(),
+            Recipient::Everybody => upstream.clone(),
         };
         let listing = if new.needs_list().await? { Listing::Complete } else { wish };
         let is_unlisted = repo.is_unlisted_download(commit).await?;
-        let is_known = repo.has_hub_list(commit).await? || is_unlisted && listing == Listing::IfShort;
+        let is_known =
+            repo.records().of(commit).await?.has_hub_list() || is_unlisted && listing == Listing::IfShort;
         let listed = if is_known { None } else { Some(self.list(upstream, id, described, listing).await) };
         let list = match listed.transpose() {
             Err(error) if error.cause == Cause::TooManyFiles => None,
@@ -271,17 +287,20 @@ impl Commits {
             return Ok(commit);
         }
         // What a user's token has shown only goes into the directory that was closed for it.
-        let is_changed = matches!(audience, Audience::User(_)) && !self.access.is_private(id).await?;
+        let is_changed = matches!(recipient, Recipient::User(_)) && !self.access.is_private(id).await?;
         if is_changed || is_known && repo.commit(commit).await?.is_none() {
             return Err(DownloadError::busy(format!("{id} was changed meanwhile; try again")));
         }
         if !is_known {
-            let owner = match audience {
+            let owner = match recipient {
                 // Everybody gets the description of a gated repository, so a gateway can check that before
                 // eviction.
-                Audience::User(uid) => Some(*uid).filter(|_| about["private"] == true),
-                Audience::Everybody => store.ensure_repo(id).await.map(|_| None)?,
+                Recipient::User(uid) => Some(*uid).filter(|_| about["private"] == true),
+                Recipient::Everybody => store.ensure_repo(id).await.map(|_| None)?,
             };
+            if owner.is_some() {
+                store.admission(&lock, id).keep_to_members().await?;
+            }
             let origin = Origin::new(CommitSource::Upstream { url: upstream.url() }, owner, store.now());
             let stored = match &list {
                 Some(list) => repo.put_hub_list(&lock, commit, list, &origin).await,
@@ -298,7 +317,7 @@ impl Commits {
         if !is_commit(revision) {
             repo.follow_upstream(&lock, revision, commit).await?;
         }
-        if wish == Listing::Complete && !repo.has_hub_list(commit).await? {
+        if wish == Listing::Complete && !repo.records().of(commit).await?.has_hub_list() {
             return Err(too_many_files(id));
         }
         Ok(commit.clone())
@@ -311,7 +330,7 @@ impl Commits {
         let wanted = repo.commit(revision).await?;
         let main = repo.commit("main").await?.filter(|main| wanted.as_ref() != Some(main));
         for commit in [wanted.clone(), main].into_iter().flatten() {
-            if repo.tree(&commit).await?.is_some_and(|tree| tree.is_local()) {
+            if repo.records().of(&commit).await?.is_upload() {
                 return wanted.map(Some).ok_or_else(|| ApiError::no_revision(id, revision).into());
             }
         }
@@ -325,7 +344,7 @@ struct Arrival<'a> {
     repo: Repo,
     revision: &'a str,
     described: &'a Description,
-    audience: Audience,
+    recipient: Recipient,
 }
 
 impl Arrival<'_> {

@@ -1,7 +1,7 @@
 //! Why a download has failed, on the whole way from the upstream Hub to the job. Everything decides by the
 //! [`Cause`]. Only this file translates between causes and HTTP statuses.
 
-use crate::cache::cluster::readers::AdmitError;
+use crate::cache::cluster::admission::AdmitError;
 use crate::http::error::{ApiError, GATED, NO_ENTRY, NO_REPO, NO_REVISION};
 use hfcache_base::Error;
 use hyper::StatusCode;
@@ -125,6 +125,11 @@ impl Cause {
 
     pub(crate) const fn is_wrong_set_up(self) -> bool {
         matches!(self, Self::RefusedCertificate | Self::RefusedByProxy)
+    }
+
+    /// Whether it says nothing about what the upstream Hub has.
+    pub(crate) const fn is_no_answer(self) -> bool {
+        self.is_transient() || self.is_wrong_set_up() || matches!(self, Self::WrongResponse)
     }
 
     /// Whether this gateway cannot download anything, so that another one should try.

@@ -1,6 +1,7 @@
 //! What a node does for others, if it is a gateway.
 
 mod card;
+mod checks;
 mod files;
 
 use super::access::Access;
@@ -78,6 +79,7 @@ pub struct GatewayService {
     small_slots: Slots,
     ahead_slots: Slots,
     resolving: Mutex<HashMap<ResolveKey, Resolving>>,
+    checks: Mutex<checks::Checks>,
     space: Arc<CacheSpace>,
     /// The snapshots whose card was asked for.
     cards: Mutex<HashSet<InodeId>>,
@@ -113,6 +115,7 @@ impl GatewayService {
             small_slots: slots(FETCHES_MAX),
             ahead_slots: slots(AHEAD_FETCHES_MAX),
             resolving: Mutex::default(),
+            checks: Mutex::default(),
             cards: Mutex::default(),
             space,
             damaged: Mutex::default(),
@@ -143,7 +146,7 @@ impl GatewayService {
         for (id, _) in self.store.as_user(None).repos(None).await?.into_iter().take(SAMPLES_MAX) {
             let repo = self.store.repo(&id);
             let Some(commit) = repo.commit("main").await? else { continue };
-            if repo.origin(&commit).await?.is_some_and(|origin| origin.is_download())
+            if repo.records().of(&commit).await?.is_download()
                 && let Some(tree) = repo.tree(&commit).await?
                 && let Some(file) = tree.files.iter().find(|file| file.sha256.is_some())
             {
@@ -272,13 +275,7 @@ impl GatewayService {
                     return Err(Error::new(Kind::Protocol, "invalid name of a commit").into());
                 }
                 let upstream = &with(None);
-                self.in_time(
-                    upstream,
-                    what,
-                    self.commits.check_present(upstream, &repo_id(&repo)?, &revision),
-                )
-                .await
-                .map(found)
+                self.in_time(upstream, what, self.check(upstream, repo_id(&repo)?, revision)).await.map(found)
             }
             Request::Preview { repo, revision, token } => {
                 let upstream = &with(token);

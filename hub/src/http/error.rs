@@ -1,7 +1,7 @@
 //! Errors as clients of the Hub understand them: they act on `X-Error-Code` and show `X-Error-Message`.
 
 use crate::budget::OverBudget;
-use crate::cache::cluster::readers::AdmitError;
+use crate::cache::cluster::admission::AdmitError;
 use crate::layout::card::README;
 use crate::layout::repo_id::RepoId;
 use hfcache_base::{Error, Kind};

@@ -66,6 +66,10 @@ impl Origin {
         self.is_download() && self.uid.is_some()
     }
 
+    pub(crate) fn timestamp(&self) -> Timestamp {
+        Timestamp(i64::try_from(self.time).unwrap_or(i64::MAX).saturating_mul(1_000_000_000))
+    }
+
     pub(crate) fn parse(json: &[u8]) -> Option<Self> {
         serde_json::from_slice(json).ok()
     }

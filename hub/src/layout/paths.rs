@@ -25,6 +25,8 @@ pub(crate) const EVICTION_LOCK: &str = ".locks/eviction.lock";
 /// Where clients share blobs between repositories.
 pub(crate) const SHARED_BLOBS: &str = "blobs";
 pub(crate) const WANTED: &str = ".wanted";
+/// The records of evicted commits.
+pub(crate) const EVICTED: &str = ".evicted";
 /// The settings of a managed cache.
 pub(crate) const MANAGED: &str = ".managed";
 /// One cache for each user, through which imports reach a managed cache.

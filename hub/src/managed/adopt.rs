@@ -48,7 +48,10 @@ async fn conform(
     }
     for new in &mut addition.commits {
         let is_folder = new.tree.as_ref().is_some_and(|tree| folder_commit(&tree.files) == new.commit);
-        if is_folder || gateways.upstream_failure().is_some() || repo.has_hub_list(&new.commit).await? {
+        if is_folder
+            || gateways.upstream_failure().is_some()
+            || repo.records().of(&new.commit).await?.has_hub_list()
+        {
             continue;
         }
         let asker = Asker { requester: Requester::of(Some(user)), token: None };
@@ -147,14 +150,17 @@ impl ManagedWriter {
             self.require_within(user, id, &dir, restriction).await?;
         }
         let owner = self.store.dir(&inbox(user)).await?.uid;
-        let staged_inodes = theirs.inodes_below(&staged(id.directory()), None).await?;
+        let staged_inodes = theirs.inodes_below(&staged(id.directory())).await?;
         let blobs: Vec<String> = addition.blobs().into_iter().map(str::to_owned).collect();
         let taken = stream::iter(blobs).map(|etag| self.take(&theirs, staged(id.blob_path(&etag)), id, etag));
         // A failure must not interrupt the others, whose blob may just have left the inbox.
         let results: Vec<_> = taken.buffer_unordered(CONCURRENT_BLOBS).collect().await;
         results.into_iter().collect::<Result<()>>()?;
         let unpaid = self.charge_others(id, &addition).await?;
-        let known = repo.commits().await?;
+        let mut known = Vec::new();
+        for new in &addition.commits {
+            known.extend(repo.commit(&new.commit).await?);
+        }
         let stayed = repo.add(&repo.lock(RepoLock::Commit).await?, &addition).await?;
         for new in &addition.commits {
             if matches!(addition.origin.source, CommitSource::Import { .. }) && !known.contains(&new.commit) {

@@ -57,11 +57,13 @@ impl ManagedWriter {
             self.authorize(user, id).await?;
         }
         let writer = self.store.as_user(policy.writer(Some(user)));
-        let _lock = writer.repo(id).lock(RepoLock::Commit).await?;
+        let lock = writer.repo(id).lock(RepoLock::Commit).await?;
         if let Some(dir) = writer.find(&id.directory()).await? {
             // The size of a directory is the number of its entries.
             if dir.size > 0 || self.store.readers(&dir).await? != Readers::Everybody {
-                return Ok(describe(&self.require_within(user, id, &dir, restriction).await?));
+                let present = self.require_within(user, id, &dir, restriction).await?;
+                self.store.admission(&lock, id).keep_to(&restriction.readers).await?;
+                return Ok(describe(&present));
             }
             // Whoever has made it would keep their rights as its owner.
             writer.remove_dir(&id.directory()).await?;

@@ -2,16 +2,17 @@
 //! skips the trash.
 
 use super::{ManagedWriter, rights};
-use crate::cache::cluster::removal::{RemovalClaim, RemovalRequest};
+use crate::cache::cluster::removal::{MARKED_MAX, RemovalClaim, RemovalRequest};
 use crate::cache::history::{PruneRule, Pruned};
 use crate::gateway::GatewayClient;
 use crate::layout::managed::Evictable;
 use crate::layout::paths::ORIGINS;
 use crate::layout::pins::Pin;
-use crate::layout::repo_id::RepoId;
+use crate::layout::record::CommitRecord;
+use crate::layout::repo_id::{RepoId, is_commit};
 use crate::rules::keep::{KeepReason, KeepRules, Replacement};
 use crate::rules::planted::RepoBug;
-use crate::space::upstream_check_timeout;
+use crate::space::ask_upstream;
 use futures::future::BoxFuture;
 use hfcache_base::access::User;
 use hfcache_base::{Error, Kind, Result};
@@ -35,6 +36,16 @@ pub enum Remover {
 pub struct Removed {
     pub kept: BTreeMap<String, KeepReason>,
     pub is_in_trash: bool,
+}
+
+/// What a removal would take away.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RemovalPreview {
+    pub commits: BTreeSet<String>,
+    /// Whether nothing of the repository would be left.
+    pub is_all: bool,
+    pub is_pinned: bool,
+    pub bytes: u64,
 }
 
 impl ManagedWriter {
@@ -109,27 +120,75 @@ impl ManagedWriter {
         })
     }
 
-    /// Removes a commit that the cluster has chosen to evict. Returns `false` if it must stay after all.
+    /// Removes commits that the cluster has chosen to evict. Returns those that have gone: others must stay
+    /// after all.
     pub fn evict<'a>(
         &'a self,
         id: &'a RepoId,
-        commit: &'a str,
-        is_replaceable: bool,
-    ) -> BoxFuture<'a, Result<bool>> {
+        victims: &'a BTreeMap<String, Replacement>,
+    ) -> BoxFuture<'a, Result<BTreeSet<String>>> {
         Box::pin(async move {
             let writer = Self { store: self.upkeep.clone(), ..self.clone() };
-            let commits = BTreeSet::from([commit.to_owned()]);
-            let mut request =
-                RemovalRequest::new(id, &commits, KeepRules::automatic(&writer.require_managed().await?));
-            if !is_replaceable {
-                request.replacements.insert(commit.to_owned(), Replacement::Unavailable);
+            let rules = KeepRules::automatic(&writer.require_managed().await?);
+            let (downloadable, others): (Vec<_>, Vec<_>) =
+                victims.keys().cloned().partition(|commit| victims[commit] == Replacement::Downloadable);
+            let mut evicted = BTreeSet::new();
+            for (group, skips_trash) in [(downloadable, true), (others, false)] {
+                // A larger mark would hold up the jobs of all commits.
+                for some in group.chunks(MARKED_MAX) {
+                    let commits = BTreeSet::from_iter(some.iter().cloned());
+                    let request = RemovalRequest {
+                        replacements: victims.clone(),
+                        ..RemovalRequest::new(id, &commits, rules)
+                    };
+                    let lock = writer.store.repo(id).lock_to_remove().await?;
+                    let claim = writer.store.claim(&lock, &request).await?;
+                    evicted.extend(claim.commits.clone());
+                    if claim.commits.is_empty() {
+                        claim.give_up().await?;
+                    } else {
+                        writer.carry_out(id, claim, skips_trash).await?;
+                    }
+                }
             }
-            let lock = writer.store.repo(id).lock_to_remove().await?;
-            let claim = writer.store.claim(&lock, &request).await?;
-            if claim.commits.is_empty() {
-                return claim.give_up().await.map(|()| false);
+            Ok(evicted)
+        })
+    }
+
+    /// What removing these revisions would take away; `None` stands for all. It also answers a user who may
+    /// only remove their own downloads, and read nothing.
+    pub fn preview_removal<'a>(
+        &'a self,
+        user: &'a User,
+        id: &'a RepoId,
+        revisions: Option<&'a [String]>,
+    ) -> BoxFuture<'a, Result<RemovalPreview>> {
+        Box::pin(async move {
+            let repo = self.store.repo(id);
+            let visible = self.require_visible(user, id).await;
+            let mut commits = BTreeSet::new();
+            for revision in revisions.into_iter().flatten() {
+                let Some(commit) = repo.commit(revision).await? else {
+                    let reason =
+                        format!("{id}@{revision} is not in the cache; `hfcache ls {id}` lists its revisions");
+                    return visible.and(Err(Error::new(Kind::NotFound, reason)));
+                };
+                commits.insert(commit);
             }
-            writer.carry_out(id, claim, is_replaceable).await.map(|()| true)
+            if revisions.is_none() {
+                let is_named =
+                    |record: &CommitRecord| visible.is_ok() || record.private_owner() == Some(user.uid);
+                let records = repo.records().all().await?.into_iter();
+                commits.extend(records.filter(|(_, record)| is_named(record)).map(|(commit, _)| commit));
+            }
+            self.authorize_removal(user, id, &commits).await?;
+            let pins = repo.pins().await?;
+            Ok(RemovalPreview {
+                is_all: repo.other_commit(&commits).await?.is_none(),
+                is_pinned: commits.iter().any(|commit| pins.keep(commit)),
+                bytes: repo.frees(&commits).await?,
+                commits,
+            })
         })
     }
 
@@ -162,23 +221,24 @@ impl ManagedWriter {
         })
     }
 
-    /// Private downloads count for their users, so those may remove them, whatever their names are.
+    /// Private downloads count for their users, so whoever reads them may remove them, whatever their names
+    /// are. The one who pays may also do so without access.
     async fn authorize_removal(&self, user: &User, id: &RepoId, commits: &BTreeSet<String>) -> Result<()> {
         let Err(refusal) = self.authorize(user, id).await else { return Ok(()) };
         let repo = self.store.repo(id);
-        let known = repo.commits().await?;
+        let mut owners = BTreeSet::new();
         for commit in commits {
-            if !known.contains(commit)
-                || !repo.origin(commit).await?.is_some_and(|origin| origin.is_private_download())
-            {
-                return Err(refusal);
-            }
+            let is_here = is_commit(commit) && repo.commit(commit).await?.is_some();
+            owners.insert(if is_here { repo.records().of(commit).await?.private_owner() } else { None });
         }
-        if commits.is_empty() { Err(refusal) } else { self.require_visible(user, id).await }
+        if owners.is_empty() || owners.contains(&None) {
+            return Err(refusal);
+        }
+        if owners == BTreeSet::from([Some(user.uid)]) { Ok(()) } else { self.require_visible(user, id).await }
     }
 
-    /// Asks the upstream Hub about the commits that could go. Unless the space is needed, imports and gated
-    /// downloads count as lost, and so stay in the trash.
+    /// Asks the upstream Hub about the commits that could go. Unless the space is needed, imports count as
+    /// lost, and so stay in the trash.
     async fn replacements(
         &self,
         request: &RemovalRequest<'_>,
@@ -189,25 +249,19 @@ impl ManagedWriter {
         let kept = self.store.would_keep(request).await?;
         let mut found = BTreeMap::new();
         let mut has_failed = false;
-        for commit in repo.commits().await?.intersection(request.commits) {
-            let is_download = repo.origin(commit).await?.is_some_and(|origin| origin.is_download());
-            let may_be_upstream =
-                is_download || is_eviction && !repo.tree(commit).await?.is_some_and(|tree| tree.is_local());
+        for commit in request.commits.iter().filter(|commit| is_commit(commit)) {
+            let record = repo.records().of(commit).await?;
+            let may_be_upstream = record.is_download() || is_eviction && !record.is_upload();
             let replacement = match gateways {
                 Some(gateways) if may_be_upstream && gateways.exist().await => {
                     if has_failed || kept.contains_key(commit) {
                         Replacement::Unanswered
                     } else {
-                        let timeout = upstream_check_timeout(&self.store, request.id).await;
-                        let asked = gateways.can_download(request.id, commit, is_eviction && is_download);
-                        let answer =
-                            self.store.files.clock().within(timeout, asked).await.and_then(Result::ok);
-                        has_failed = answer.is_none();
-                        match answer {
-                            Some(true) => Replacement::Downloadable,
-                            Some(false) => Replacement::Unavailable,
-                            None => Replacement::Unanswered,
-                        }
+                        let asked =
+                            ask_upstream(&self.store, request.id, commit, gateways.offer(request.id, commit));
+                        let replacement = asked.await?;
+                        has_failed = replacement == Replacement::Unanswered;
+                        replacement
                     }
                 }
                 _ => Replacement::Unavailable,
@@ -221,8 +275,8 @@ impl ManagedWriter {
         if !skips_trash {
             return claim.carry_out().await;
         }
-        let before = self.store.inodes(id).await?;
+        let earlier = self.store.trashed(id).await?;
         claim.carry_out().await?;
-        self.store.purge(id, &(&before - &self.store.inodes(id).await?)).await
+        self.store.purge(id, &earlier).await
     }
 }

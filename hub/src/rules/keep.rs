@@ -3,6 +3,7 @@
 
 use super::planted::RepoBug;
 use crate::layout::managed::{Evictable, ManagedSettings};
+use crate::layout::record::Offer;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -28,12 +29,32 @@ pub enum KeepReason {
 
 /// Whether a commit can be had again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Replacement {
-    /// Also if nobody has asked yet: the upstream Hub is only asked about what would otherwise go.
+pub enum Replacement {
+    /// The Hub has just said that the site can download it. Only then may it skip the trash. This is also
+    /// assumed for a plan, because the Hub is only asked about what would otherwise go.
     #[default]
     Downloadable,
+    /// That takes the token of a user, or the Hub's answer is some minutes old.
+    Likely,
     Unanswered,
     Unavailable,
+}
+
+impl Replacement {
+    /// What a fresh answer of the Hub means for a commit. `has_admitted` is whether the Hub has let any user of
+    /// this site into its repository.
+    pub(crate) const fn of(offer: Offer, is_download: bool, has_admitted: bool) -> Self {
+        match offer {
+            Offer::Site => Self::Downloadable,
+            Offer::Admitted if is_download && has_admitted => Self::Likely,
+            Offer::Admitted | Offer::Nobody => Self::Unavailable,
+        }
+    }
+
+    /// What is left of it if the answer was given a while ago.
+    pub(crate) const fn earlier(self) -> Self {
+        if matches!(self, Self::Downloadable) { Self::Likely } else { self }
+    }
 }
 
 /// What is known about a commit.

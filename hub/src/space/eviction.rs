@@ -1,14 +1,16 @@
 //! Frees space, for a reservation or to keep the cache at its fill level. One node at a time does so.
 
+use super::CacheSpace;
 use super::compression::Saving;
-use super::inventory::FAILURE_BACKOFF;
+use super::inventory::{FAILURE_BACKOFF, Skip};
 use super::ledger::Ledger;
 use super::plan::{Amounts, Capacity, EvictionPlan, EvictionScope, Inventory, Leftover, SpaceReason, Victim};
-use super::{CacheSpace, upstream_check_timeout};
+use super::upstream::{ask_upstream, replacement};
 use crate::cache::io::{CacheIo, Locked};
 use crate::layout::managed::{Evictable, ManagedSettings};
 use crate::layout::paths::{EVICTION_LOCK, RESUMABLE, RepoLock};
 use crate::layout::repo_id::RepoId;
+use crate::rules::keep::Replacement;
 use crate::threads::task_failed;
 use futures::future::BoxFuture;
 use futures::future::join_all;
@@ -21,8 +23,6 @@ use tokio::sync::OwnedMutexGuard;
 
 const CONCURRENT_CHECKS: usize = 16;
 const CONCURRENT_REPOS: usize = 8;
-/// How long to pass over a commit after the upstream Hub has said that it lacks it.
-const NOT_UPSTREAM_BACKOFF: Duration = Duration::from_secs(600);
 /// How long an interrupted download can be continued if its space is not needed.
 const LEFTOVER_AGE_MAX: Duration = Duration::from_secs(86_400);
 
@@ -35,8 +35,8 @@ pub(super) struct EvictionLock {
 /// A plan whose victims may go.
 pub(super) struct Approved {
     pub(super) plan: EvictionPlan,
-    /// The victims that the upstream Hub has.
-    replaceable: BTreeSet<(RepoId, String)>,
+    /// What the upstream Hub has said about the victims.
+    replacements: BTreeMap<(RepoId, String), Replacement>,
     /// What compression saves in the trash.
     saving: Saving,
 }
@@ -141,54 +141,56 @@ impl CacheSpace {
         wanted: Amounts,
         reach: EvictionScope,
     ) -> Approved {
-        let mut asked = BTreeSet::new();
-        let mut replaceable = BTreeSet::new();
+        let mut replacements = BTreeMap::new();
         let mut has_failed = false;
         loop {
             let plan = inventory.plan(wanted, reach);
             let is_in_vain = reach == EvictionScope::Urgent && plan.unmet.most() > 0;
-            if is_in_vain || plan.victims.iter().all(|victim| asked.contains(&key(victim))) {
-                return Approved { plan, replaceable, saving: inventory.saving };
+            if is_in_vain || plan.victims.iter().all(|victim| replacements.contains_key(&key(victim))) {
+                return Approved { plan, replacements, saving: inventory.saving };
             }
             // After a failure, ask ahead, so that many commits share one timeout.
             let mut batch =
                 if has_failed { inventory.plan(Amounts::both(u64::MAX), reach) } else { plan }.victims;
-            batch.retain(|victim| !asked.contains(&key(victim)));
+            batch.retain(|victim| !replacements.contains_key(&key(victim)));
             batch.truncate(CONCURRENT_CHECKS);
-            let checks = Vec::from_iter(batch.iter().map(|victim| self.is_replaceable(victim)));
+            let checks = Vec::from_iter(batch.iter().map(|victim| self.replacement(victim)));
             let answers = join_all(checks).await;
             for (victim, answer) in batch.iter().zip(answers) {
-                asked.insert(key(victim));
-                if answer == Some(true) {
-                    replaceable.insert(key(victim));
-                } else if settings.evict == Evictable::Downloads {
-                    let reason = if answer.is_some() { SpaceReason::Kept } else { SpaceReason::Skipped };
-                    has_failed |= answer.is_none();
-                    self.skip(victim, reason);
-                    inventory.spare(victim, reason);
-                }
+                replacements.insert(key(victim), answer);
+                let reason = match answer {
+                    Replacement::Downloadable | Replacement::Likely => continue,
+                    _ if settings.evict != Evictable::Downloads => continue,
+                    Replacement::Unavailable => SpaceReason::Kept,
+                    Replacement::Unanswered => SpaceReason::Skipped,
+                };
+                has_failed |= reason == SpaceReason::Skipped;
+                self.skip(victim, reason);
+                inventory.spare(victim, reason);
             }
         }
     }
 
-    /// `None` without an answer.
-    async fn is_replaceable(&self, Victim { repo, inventory, .. }: &Victim) -> Option<bool> {
+    async fn replacement(&self, victim: &Victim) -> Replacement {
+        let Victim { repo, inventory, .. } = victim;
         if inventory.is_upload || !self.host.has_gateway().await {
-            return Some(false);
+            return Replacement::Unavailable;
         }
-        let timeout = upstream_check_timeout(&self.store, repo).await;
-        let asked = self.host.can_download(repo, &inventory.commit, inventory.is_download);
-        let answer = self.clock.within(timeout, asked).await.unwrap_or_else(|| Err(Kind::TimedOut.into()));
-        answer
-            .inspect_err(
-                |error| tracing::info!(%repo, %error, "ask whether a commit can be downloaded again"),
-            )
-            .ok()
+        let commit = &inventory.commit;
+        let is_late = self.skipped.lock().get(&key(victim)).is_some_and(|skip| skip.is_answered(inventory));
+        let found = match inventory.answer.filter(|_| is_late) {
+            // Asking again would take just as long.
+            Some(answer) => {
+                replacement(&self.store, repo, commit, answer.offer).await.map(Replacement::earlier)
+            }
+            None => ask_upstream(&self.store, repo, commit, self.host.offer(repo, commit)).await,
+        };
+        found.unwrap_or(Replacement::Unanswered)
     }
 
     fn skip(&self, victim: &Victim, reason: SpaceReason) {
-        let pause = if reason == SpaceReason::Kept { NOT_UPSTREAM_BACKOFF } else { FAILURE_BACKOFF };
-        self.skipped.lock().insert(key(victim), (reason, self.clock.now().after(pause)));
+        let skip = Skip { reason, since: self.clock.now(), answer: victim.inventory.answer };
+        self.skipped.lock().insert(key(victim), skip);
     }
 
     /// Goes on if the caller gives up, so that no commit is left half removed.
@@ -202,7 +204,7 @@ impl CacheSpace {
     }
 
     async fn remove_all(&self, approved: &Approved) -> Result<()> {
-        let Approved { plan, replaceable, saving } = approved;
+        let Approved { plan, replacements, saving } = approved;
         let mut deleted = 0;
         for (id, file) in &plan.leftovers {
             match self.remove_leftover(id, file).await {
@@ -223,14 +225,15 @@ impl CacheSpace {
             deleted += saving.stored(sum.bytes);
         }
         let has_trash = self.meta.read_known(|view| view.trash_retention()).await? > 0;
-        // A repository has only one mark of eviction, so its commits go one after the other.
+
         let mut repos: BTreeMap<&RepoId, Vec<&Victim>> = BTreeMap::new();
         for victim in &plan.victims {
             repos.entry(&victim.repo).or_default().push(victim);
         }
         for some in Vec::from_iter(repos.into_values()).chunks(CONCURRENT_REPOS) {
-            let evictions =
-                Vec::from_iter(some.iter().map(|victims| self.evict_each(victims, replaceable, has_trash)));
+            let evictions = Vec::from_iter(
+                some.iter().map(|victims| self.evict_together(victims, replacements, has_trash)),
+            );
             deleted += join_all(evictions).await.into_iter().sum::<u64>();
         }
         self.meta.recorded().await?;
@@ -241,41 +244,41 @@ impl CacheSpace {
         self.put_evictions(&ledger).await
     }
 
-    /// Returns the bytes that this frees on the disks.
-    async fn evict_each(
+    /// Removes victims of one repository. Returns the bytes that this frees on the disks.
+    async fn evict_together(
         &self,
         victims: &[&Victim],
-        replaceable: &BTreeSet<(RepoId, String)>,
+        replacements: &BTreeMap<(RepoId, String), Replacement>,
         has_trash: bool,
     ) -> u64 {
+        let Some(repo) = victims.first().map(|victim| &victim.repo) else { return 0 };
+        let replacement =
+            |victim: &Victim| replacements.get(&key(victim)).copied().unwrap_or(Replacement::Unanswered);
+        let chosen =
+            victims.iter().map(|victim| (victim.inventory.commit.clone(), replacement(victim))).collect();
+        let evicted = async {
+            let dir = self.store.find(&repo.directory()).await?;
+            let ordered = self.orders().await?.0;
+            if dir.is_none_or(|dir| ordered.contains(&dir.ino)) {
+                return Ok(BTreeSet::new());
+            }
+            self.host.remove(repo, &chosen).await
+        };
+        let commits = evicted.await.unwrap_or_else(|error| {
+            tracing::warn!(%repo, %error, "evict commits; going on with others");
+            victims.iter().for_each(|victim| self.skip(victim, SpaceReason::Skipped));
+            BTreeSet::new()
+        });
         let mut deleted = 0;
-        for victim in victims {
-            let is_replaceable = replaceable.contains(&key(victim));
-            match self.evict(victim, is_replaceable).await {
-                Ok(true) if is_replaceable || !has_trash => deleted += victim.frees.disks,
-                Ok(_) => {}
-                Err(error) => {
-                    tracing::warn!(repo = %victim.repo, %error, "evict a commit; going on with others");
-                    self.skip(victim, SpaceReason::Skipped);
-                }
+        for victim in victims.iter().filter(|victim| commits.contains(&victim.inventory.commit)) {
+            let (commits, bytes) = (BTreeSet::from([&victim.inventory.commit]), victim.frees.quota);
+            tracing::info!(target: "hfcache_audit", %repo, ?commits, bytes, "evicted");
+            metrics::counter!("hfcache_hub_evicted_bytes_total").increment(bytes);
+            if replacement(victim) == Replacement::Downloadable || !has_trash {
+                deleted += victim.frees.disks;
             }
         }
         deleted
-    }
-
-    /// Returns `false` if somebody has begun to use it.
-    async fn evict(&self, victim: &Victim, is_replaceable: bool) -> Result<bool> {
-        let Victim { repo, inventory, frees } = victim;
-        let bytes = frees.quota;
-        let Some(dir) = self.store.find(&repo.directory()).await? else { return Ok(false) };
-        if self.orders().await?.0.contains(&dir.ino)
-            || !self.host.remove(repo, &inventory.commit, is_replaceable).await?
-        {
-            return Ok(false);
-        }
-        tracing::info!(target: "hfcache_audit", %repo, commits = ?BTreeSet::from([&inventory.commit]), bytes, "evicted");
-        metrics::counter!("hfcache_hub_evicted_bytes_total").increment(bytes);
-        Ok(true)
     }
 
     /// Returns the bytes that this frees on the disks.

@@ -5,20 +5,26 @@ use super::CacheSpace;
 use super::compression::Saving;
 use super::ledger::{Ledger, Purpose};
 use super::plan::{CommitInventory, Inventory, Leftover, RepoInventory, SpaceReason};
-use crate::cache::cluster::ExistingRepo;
+use crate::cache::cluster::index::repo_view::{RepoView, answer_in};
+use crate::cache::io::CacheIo;
+use crate::layout::pins::Pins;
+use crate::layout::record::{CommitRecord, HubAnswer, Offer};
+use futures::future::join_all;
+use std::sync::Arc;
+
 use crate::cache::cluster::entries::if_found;
 use crate::layout::etag::is_etag;
 use crate::layout::managed::ManagedSettings;
-use crate::layout::origin::Origin;
+
 use crate::layout::paths::{BLOBS, DAMAGED, INCOMPLETE, PINS, RESUMABLE, RepoLock, UNFINISHED};
 use crate::layout::repo_id::RepoId;
 use crate::rules::keep::{CommitState, KeepReason, KeepRules, Replacement, keep_reason};
 use hfcache_base::access::User;
 use hfcache_base::limits::TRASH_SHARE;
-use hfcache_base::meta::{Attr, Subject, Timestamp, Usage};
+use hfcache_base::meta::{Attr, Subject, Usage};
 use hfcache_base::seam::{MetaView, MonotonicTime};
-use hfcache_base::{Feature, InodeId, Kind, Result};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use hfcache_base::{Error, Feature, InodeId, Kind, Result};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 use tokio::task::consume_budget;
 
@@ -26,45 +32,100 @@ use tokio::task::consume_budget;
 pub(super) const FAILURE_BACKOFF: Duration = Duration::from_secs(15);
 /// An unfinished file without a lock, such as that of an upload, is given up after this time.
 const SILENCE_MAX: Duration = Duration::from_secs(3_600);
+/// How long to believe that the upstream Hub lacks a commit, and an answer that has come late.
+const ANSWER_AGE_MAX: Duration = Duration::from_secs(600);
 /// Background compression changes no counter.
 const SCAN_AGE_MAX: Duration = Duration::from_secs(300);
+/// Repositories to look at in one view. A light member asks about them together.
+const BATCH: usize = 64;
+/// More blobs are listed in several views.
+const BLOBS_MAX: usize = 256;
 
 /// By the directory of their repository.
-pub(super) type RepoScans = BTreeMap<InodeId, RepoScan>;
+pub(super) type RepoScans = BTreeMap<InodeId, Arc<RepoScan>>;
 
 /// What was found in a repository. It is used again while no file comes or goes, because a full cache takes
 /// stock for almost every download.
-#[derive(Clone)]
 pub(super) struct RepoScan {
     made: MonotonicTime,
     usage: Usage,
-    /// For each commit, the file that records its use, and the time in it.
-    records: Vec<(InodeId, Timestamp)>,
+    /// For each commit, the file that records its use.
+    use_files: Vec<Attr>,
     has_pins: bool,
     /// Without reasons.
     inventory: RepoInventory,
 }
 
 impl RepoScan {
-    /// With the latest uses; `None` if anything else has changed.
-    fn updated(&self, view: &dyn MetaView, dir: InodeId) -> Result<Option<Self>> {
-        if view.usage(Subject::Tree(dir))? != self.usage {
+    /// With the latest uses and answers; `None` if anything else has changed.
+    fn updated(&self, view: &dyn MetaView, id: &RepoId, dir: InodeId) -> Result<Option<RepoInventory>> {
+        if self.inventory.id != *id || if_found(view.usage(Subject::Tree(dir)))? != Some(self.usage) {
             return Ok(None);
         }
-        let mut scan = self.clone();
-        for (inventory, (file, used)) in scan.inventory.commits.iter_mut().zip(&self.records) {
-            let Some(now) = if_found(view.attr(*file))?.filter(|now| now.nlink > 0 && now.mtime >= *used)
-            else {
+        let mut inventory = self.inventory.clone();
+        for (commit, then) in inventory.commits.iter_mut().zip(&self.use_files) {
+            let now = if_found(view.attr(then.ino))?;
+            let Some(now) = now.filter(|now| now.nlink > 0 && now.mtime >= then.mtime) else {
                 return Ok(None);
             };
-            inventory.used = inventory.used.max(now.mtime);
+            commit.used = commit.used.max(now.mtime);
+            if now.ctime != then.ctime {
+                commit.answer = answer_in(view, now.ino)?;
+            }
         }
-        Ok(Some(scan))
+        Ok(Some(inventory))
     }
 }
 
-/// Commits that this node could not evict, with the reason, and when to try again.
-pub(super) type SkippedCommits = BTreeMap<(RepoId, String), (SpaceReason, MonotonicTime)>;
+/// What one view shows of a repository.
+struct Survey {
+    usage: Usage,
+    commits: Vec<(String, Option<Attr>, Option<CommitRecord>)>,
+    /// `None` if there are many.
+    blobs: Option<HashMap<String, Attr>>,
+    /// The bytes of unfinished uploads and damaged files.
+    unfinished: u64,
+    blob_bytes: u64,
+    has_pins: bool,
+}
+
+impl Survey {
+    fn of(repo: &RepoView<'_>) -> Result<Self> {
+        let mut commits = Vec::new();
+        for (commit, files) in repo.commits()? {
+            commits.push((commit, files.use_file().cloned(), repo.record(&files)?));
+        }
+        let are_few = repo.part(BLOBS)?.is_none_or(|blobs| blobs.size < BLOBS_MAX as u64);
+        let blobs =
+            if are_few { Some(HashMap::from_iter(repo.some_entries(BLOBS, BLOBS_MAX)?)) } else { None };
+        Ok(Self {
+            usage: repo.view.usage(Subject::Tree(repo.dir))?,
+            commits,
+            blobs,
+            unfinished: repo.usage(UNFINISHED)?.bytes + repo.usage(DAMAGED)?.bytes,
+            blob_bytes: repo.usage(BLOBS)?.bytes,
+            has_pins: repo.part(PINS)?.is_some(),
+        })
+    }
+}
+
+/// A commit that this node could not evict.
+#[derive(Clone, Copy)]
+pub(super) struct Skip {
+    pub(super) reason: SpaceReason,
+    pub(super) since: MonotonicTime,
+    /// What its record said before.
+    pub(super) answer: Option<HubAnswer>,
+}
+
+impl Skip {
+    /// Whether the check that took too long has ended since.
+    pub(super) fn is_answered(&self, commit: &CommitInventory) -> bool {
+        self.reason == SpaceReason::Skipped && commit.answer != self.answer
+    }
+}
+
+pub(super) type SkippedCommits = BTreeMap<(RepoId, String), Skip>;
 
 /// What applies to all repositories.
 struct ScanContext<'a> {
@@ -107,24 +168,32 @@ impl CacheSpace {
             is_any_compressed: totals.saved > 0,
             are_uses_current: self.are_uses_current(settings).await?,
         };
-        self.skipped.lock().retain(|_, (_, until)| self.clock.now() < *until);
+        let now = self.clock.now();
+        self.skipped.lock().retain(|_, skip| now.since(skip.since) < ANSWER_AGE_MAX);
+        let dirs = self.store.repos(None).await?;
+        let present = HashSet::<InodeId>::from_iter(dirs.iter().map(|(_, dir)| dir.ino));
+        let is_recent = |scan: &RepoScan| !all.is_any_compressed || now.since(scan.made) < SCAN_AGE_MAX;
+        self.scans.lock().retain(|dir, scan| present.contains(dir) && is_recent(scan));
         let mut repos = Vec::new();
-        self.scans.lock().retain(|_, scan| self.clock.now().since(scan.made) < SCAN_AGE_MAX);
-        for (id, dir) in self.store.repos(None).await? {
-            consume_budget().await;
-            match if_found(self.repo_inventory(&id, dir.ino, &all).await) {
-                Ok(inventory) => repos.extend(inventory),
-                Err(e) if e.kind().is_transient() => return Err(e),
-                Err(error) => tracing::warn!(repo = %id, %error, "look at a repository"),
+        for some in dirs.chunks(BATCH) {
+            for ((id, _), found) in some.iter().zip(self.repo_inventories(some, &all).await?) {
+                match if_found(found) {
+                    Ok(inventory) => repos.extend(inventory),
+                    Err(e) if e.kind().is_transient() => return Err(e),
+                    Err(error) => tracing::warn!(repo = %id, %error, "look at a repository"),
+                }
             }
         }
-        let (_, trash) = self.meta.oldest_trash(None, Usage::ALL).await?;
         Ok(Inventory {
             repos,
             saving,
-            trash: saving.stored(trash.bytes),
+            trash: saving.stored(self.trash_bytes().await?),
             trash_kept: ledger.disks.size / TRASH_SHARE,
         })
+    }
+
+    pub(super) async fn trash_bytes(&self) -> Result<u64> {
+        Ok(self.meta.trash_usage().await?.values().map(|usage| usage.bytes).sum())
     }
 
     /// The directories in which orders name something, and whether one names the whole cache.
@@ -150,54 +219,88 @@ impl CacheSpace {
         Ok(repos.into_iter().map(|(id, _)| id).collect())
     }
 
+    async fn repo_inventories(
+        &self,
+        repos: &[(RepoId, Attr)],
+        all: &ScanContext<'_>,
+    ) -> Result<Vec<Result<RepoInventory>>> {
+        consume_budget().await;
+        let scans = Vec::from_iter(repos.iter().map(|(_, dir)| self.scans.lock().get(&dir.ino).cloned()));
+        let update = |view: &dyn MetaView| {
+            let one = |((id, dir), scan): (&(RepoId, Attr), &Option<Arc<RepoScan>>)| {
+                let scan = scan.as_ref()?;
+                scan.updated(view, id, dir.ino).ok()?.map(|inventory| (inventory, scan.has_pins))
+            };
+            Ok(Vec::from_iter(repos.iter().zip(&scans).map(one)))
+        };
+        let known = self.meta.read_known(update).await?;
+        let mut found = Vec::new();
+        for ((id, dir), known) in repos.iter().zip(known) {
+            found.push(self.repo_inventory(id, dir.ino, known, all));
+        }
+        Ok(join_all(found).await)
+    }
+
     async fn repo_inventory(
         &self,
         id: &RepoId,
         dir: InodeId,
+        known: Option<(RepoInventory, bool)>,
         all: &ScanContext<'_>,
     ) -> Result<RepoInventory> {
-        let mut known = self.scans.lock().get(&dir).filter(|scan| scan.inventory.id == *id).cloned();
-        if let Some(scan) = known.take() {
-            known = self.meta.read_known(|view| scan.updated(view, dir)).await?;
-        }
-        let mut scan = match known {
-            Some(scan) => scan,
-            None => self.scan(&self.store.existing(id).await?.ok_or(Kind::NotFound)?, all).await?,
+        let (mut inventory, has_pins) = match known {
+            Some(known) => known,
+            None => {
+                let scan = Box::pin(self.scan(id, dir, all)).await?;
+                (scan.inventory.clone(), scan.has_pins)
+            }
         };
-        self.classify(dir, &mut scan, all).await?;
-        Ok(scan.inventory)
+        let pins = if has_pins { Box::pin(self.store.repo(id).pins()).await? } else { Pins::default() };
+        self.classify(dir, &mut inventory, &pins, all);
+        Ok(inventory)
     }
 
-    async fn scan(&self, repo: &ExistingRepo, all: &ScanContext<'_>) -> Result<RepoScan> {
-        // First, so that changes during the survey outdate it.
-        let usage = self.meta.read_known(|view| view.usage(Subject::Tree(repo.dir().ino))).await?;
-        let mut records = Vec::new();
-        let names = Vec::from_iter(repo.commits().await?);
-        let mut commits = Vec::new();
-        for name in &names {
-            let record = repo.use_record(name).await?;
-            let used = record.as_ref().map(|(_, stat)| stat.modified).unwrap_or_default();
-            records.extend(record.map(|(_, stat)| (InodeId(stat.inode.1), used)));
-            commits.push(commit_inventory(repo, name, used).await?);
+    async fn scan(&self, id: &RepoId, dir: InodeId, all: &ScanContext<'_>) -> Result<Arc<RepoScan>> {
+        let survey = self.store.files.view(move |view| Survey::of(&RepoView::open(view, dir)?)).await?;
+        let Survey { usage, unfinished, has_pins, .. } = survey;
+        let existing = || async { self.store.existing(id).await?.ok_or(Error::from(Kind::NotFound)) };
+        let (mut use_files, mut commits) = (Vec::new(), Vec::new());
+        let mut is_one_download = survey.commits.len() == 1;
+        for (commit, use_file, record) in survey.commits {
+            let record = match record {
+                Some(record) => record,
+                None => Box::pin(self.store.repo(id).records().of(&commit)).await?,
+            };
+            is_one_download &= record.is_download();
+            use_files.extend(use_file);
+            commits.push(commit_inventory(commit, record));
         }
-        let blobs = repo.blob_attrs().await?;
+        let blobs = match survey.blobs {
+            Some(blobs) => blobs,
+            None => Box::pin(async { existing().await?.blob_attrs().await }).await?,
+        };
         // The usual case needs no list of files.
-        let is_simple = matches!(commits.as_slice(), [only] if only.is_download);
-        let mut users = if is_simple { HashMap::new() } else { repo.commits_with(&names, &blobs).await? };
+        let mut users = HashMap::new();
+        if !is_one_download {
+            let names = Vec::from_iter(commits.iter().map(|commit| commit.commit.clone()));
+            users = Box::pin(async { existing().await?.commits_with(&names, &blobs).await }).await?;
+        }
         let mut shares: BTreeMap<Vec<usize>, u64> = BTreeMap::new();
         for (name, blob) in &blobs {
-            let users =
-                if is_simple && is_etag(name) { vec![0] } else { users.remove(name).unwrap_or_default() };
+            let users = if is_one_download && is_etag(name) {
+                vec![0]
+            } else {
+                users.remove(name).unwrap_or_default()
+            };
             // Earlier releases only left access times. That of shared content says nothing about one commit.
             if let [only] = users[..] {
                 commits[only].used = commits[only].used.max(blob.atime);
             }
             *shares.entry(users).or_default() += blob.allocated;
         }
-        let unfinished =
-            self.usage(&repo.id.path(UNFINISHED)).await? + self.usage(&repo.id.path(DAMAGED)).await?;
+
         *shares.entry(Vec::new()).or_default() += unfinished;
-        let counted = unfinished + self.usage(&repo.id.path(BLOBS)).await?;
+        let counted = unfinished + survey.blob_bytes;
         *shares.entry(Vec::from_iter(0..commits.len())).or_default() += usage.bytes.saturating_sub(counted);
         let mut saving = Saving::default();
         if all.is_any_compressed {
@@ -205,36 +308,44 @@ impl CacheSpace {
             files.sort_unstable_by_key(|file| (file.allocated, file.ino));
             saving = self.meta.read_known(|view| Saving::estimate(view, &files)).await?;
         }
-        let leftovers = self.leftovers(repo, &blobs, saving, all.ledger).await;
+        let leftovers = self.leftovers(id, &blobs, saving, all.ledger).await;
         // An unfinished file can be given up or completed without a change of the counters.
-        let is_settled = records.len() == commits.len() && blobs.keys().all(|name| is_etag(name));
-        let scan = RepoScan {
-            made: self.clock.now(),
-            usage,
-            records,
-            has_pins: self.store.find_in(repo.dir(), PINS).await?.is_some(),
-            inventory: RepoInventory { id: repo.id.clone(), commits, shares, leftovers, saving },
-        };
+        let is_settled = blobs.keys().all(|name| is_etag(name));
+        let inventory = RepoInventory { id: id.clone(), commits, shares, leftovers, saving };
+        let scan = Arc::new(RepoScan { made: self.clock.now(), usage, use_files, has_pins, inventory });
         if is_settled && self.meta.map().has(Feature::LastUses) {
-            self.scans.lock().insert(repo.dir().ino, scan.clone());
+            self.scans.lock().insert(dir, Arc::clone(&scan));
         }
         Ok(scan)
     }
 
-    async fn classify(&self, ino: InodeId, scan: &mut RepoScan, all: &ScanContext<'_>) -> Result<()> {
-        let RepoInventory { id, commits, .. } = &mut scan.inventory;
-        let pins = if scan.has_pins { Some(self.store.repo(id).pins().await?) } else { None };
-        let dir = id.directory();
+    /// Why a commit is passed over for now, if it is.
+    fn doubt(&self, id: &RepoId, commit: &CommitInventory) -> Option<SpaceReason> {
+        if commit
+            .answer
+            .is_some_and(|answer| answer.offer == Offer::Nobody && self.age(answer.time) < ANSWER_AGE_MAX)
+        {
+            return Some(SpaceReason::Kept);
+        }
+        let skipped = self.skipped.lock();
+        let skip = if skipped.is_empty() { None } else { skipped.get(&(id.clone(), commit.commit.clone())) }?;
+        let is_over = skip.is_answered(commit) || self.clock.now().since(skip.since) >= FAILURE_BACKOFF;
+        (skip.reason == SpaceReason::Kept || !is_over).then_some(skip.reason)
+    }
+
+    fn classify(&self, ino: InodeId, repo: &mut RepoInventory, pins: &Pins, all: &ScanContext<'_>) {
+        let RepoInventory { id, commits, .. } = repo;
         let is_ordered = all.is_all_ordered || all.ordered.contains(&ino);
         // A new commit may rely on content that is there already.
         let is_growing = all.ledger.records.values().any(|record| {
-            record.dir.ends_with(&dir) && matches!(record.purpose, Purpose::Upload | Purpose::Import)
+            matches!(record.purpose, Purpose::Upload | Purpose::Import)
+                && record.dir.ends_with(&id.directory())
         });
         for inventory in commits {
-            let doubt = self.skipped.lock().get(&(id.clone(), inventory.commit.clone())).map(|doubt| doubt.0);
+            let doubt = self.doubt(id, inventory);
             let idle = self.age(inventory.used);
             let state = CommitState {
-                is_pinned: is_ordered || pins.as_ref().is_some_and(|pins| pins.keep(&inventory.commit)),
+                is_pinned: is_ordered || pins.keep(&inventory.commit),
                 is_upload: inventory.is_upload,
                 replacement: if !all.has_gateway || doubt == Some(SpaceReason::Kept) {
                     Replacement::Unavailable
@@ -264,23 +375,22 @@ impl CacheSpace {
                     None => (SpaceReason::Evictable, None),
                 };
         }
-        Ok(())
     }
 
     async fn leftovers(
         &self,
-        repo: &ExistingRepo,
+        id: &RepoId,
         blobs: &HashMap<String, Attr>,
         saving: Saving,
         ledger: &Ledger,
     ) -> Vec<Leftover> {
-        let dir = repo.id.directory();
+        let dir = id.directory();
         let is_continued = ledger.records.values().any(|record| record.dir == dir && record.granted > 0);
         let mut found = Vec::new();
         for (name, file) in blobs {
             let is_abandoned = match name.strip_suffix(RESUMABLE) {
                 Some(etag) => {
-                    !is_continued && !repo.io.is_locked(&repo.id.lock_path(RepoLock::Download(etag))).await
+                    !is_continued && !self.store.is_locked(&id.lock_path(RepoLock::Download(etag))).await
                 }
                 None => name.ends_with(INCOMPLETE) && self.age(file.mtime) > SILENCE_MAX,
             };
@@ -297,17 +407,14 @@ impl CacheSpace {
     }
 }
 
-async fn commit_inventory(repo: &ExistingRepo, commit: &str, used: Timestamp) -> Result<CommitInventory> {
-    let origin = repo.origin(commit).await?;
-    let is_download = origin.as_ref().is_some_and(Origin::is_download);
-    let is_upload = !is_download && repo.tree(commit).await?.is_some_and(|tree| tree.is_local());
-    Ok(CommitInventory {
-        commit: commit.to_owned(),
+fn commit_inventory(commit: String, record: CommitRecord) -> CommitInventory {
+    CommitInventory {
+        commit,
         reason: SpaceReason::Kept,
-        used,
+        used: record.used,
         free_in: None,
-        is_download,
-        is_upload,
-        owner: origin.and_then(|origin| origin.uid),
-    })
+        answer: record.answer,
+        is_upload: record.is_upload(),
+        owner: record.origin.and_then(|origin| origin.uid),
+    }
 }

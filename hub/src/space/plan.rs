@@ -1,11 +1,12 @@
 //! Chooses what gives way, and says why the rest stays. Pure.
 
 use super::compression::Saving;
+use crate::layout::record::HubAnswer;
 use crate::layout::repo_id::RepoId;
 use crate::units;
 use hfcache_base::meta::Timestamp;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Of the disks, or of a quota.
@@ -103,7 +104,7 @@ pub(super) struct CommitInventory {
     pub(super) used: Timestamp,
     /// When it becomes evictable, unless it is used again. `None` if time alone does not free it.
     pub(super) free_in: Option<Duration>,
-    pub(super) is_download: bool,
+    pub(super) answer: Option<HubAnswer>,
     pub(super) is_upload: bool,
     /// Who has uploaded or imported it.
     pub(super) owner: Option<u32>,
@@ -143,11 +144,35 @@ impl RepoInventory {
             }
         })
     }
+}
 
-    /// The shares of a commit that only these commits need.
-    fn frees(&self, commit: usize, gone: &BTreeSet<usize>) -> u64 {
-        let is_freed = |users: &[usize]| users.contains(&commit) && users.iter().all(|at| gone.contains(at));
-        self.shares.iter().filter(|(users, _)| is_freed(users)).map(|(_, bytes)| bytes).sum()
+/// What removing the commits of a repository frees, one after the other.
+struct Freeing {
+    /// For each share, its bytes and how many commits that need it are left.
+    shares: Vec<(u64, usize)>,
+    /// For each commit, the indexes of its shares.
+    needs: Vec<Vec<usize>>,
+}
+
+impl Freeing {
+    fn new(repo: &RepoInventory) -> Self {
+        let mut needs = vec![Vec::new(); repo.commits.len()];
+        for (share, users) in repo.shares.keys().enumerate() {
+            users.iter().for_each(|commit| needs[*commit].push(share));
+        }
+        Self { shares: repo.shares.iter().map(|(users, bytes)| (*bytes, users.len())).collect(), needs }
+    }
+
+    /// Returns the bytes that only this commit has still needed.
+    fn remove(&mut self, commit: usize) -> u64 {
+        self.needs[commit].iter().for_each(|share| self.shares[*share].1 -= 1);
+        self.freed(commit)
+    }
+
+    /// The bytes of a commit that no commit needs any more.
+    fn freed(&self, commit: usize) -> u64 {
+        let shares = self.needs[commit].iter().map(|share| self.shares[*share]);
+        shares.filter(|(_, left)| *left == 0).map(|(bytes, _)| bytes).sum()
     }
 }
 
@@ -235,19 +260,18 @@ impl Inventory {
             }
         }
         candidates.sort_unstable();
-        let mut gone = vec![BTreeSet::new(); self.repos.len()];
+        let mut freeing: BTreeMap<usize, Freeing> = BTreeMap::new();
         let mut chosen = Vec::new();
         for (_, repo, at) in candidates {
             if wanted.most() == 0 {
                 break;
             }
-            gone[repo].insert(at);
-            let bytes = self.repos[repo].frees(at, &gone[repo]);
+            let bytes = freeing.entry(repo).or_insert_with(|| Freeing::new(&self.repos[repo])).remove(at);
             wanted = wanted.minus(self.repos[repo].amounts(bytes));
             chosen.push((repo, at, bytes));
         }
         // What shares all of its content with commits that stay was chosen in vain.
-        chosen.retain(|(repo, at, _)| self.repos[*repo].frees(*at, &gone[*repo]) > 0);
+        chosen.retain(|(repo, at, _)| freeing[repo].freed(*at) > 0);
         let victim = |(repo, at, bytes): (usize, usize, u64)| {
             let repo = &self.repos[repo];
             Victim { repo: repo.id.clone(), inventory: repo.commits[at].clone(), frees: repo.amounts(bytes) }
@@ -269,7 +293,7 @@ mod tests {
             reason: *reason,
             used: Timestamp(*used),
             free_in: (*reason == InUse).then_some(Duration::from_secs(5)),
-            is_download: true,
+            answer: None,
             is_upload: false,
             owner: None,
         };

@@ -9,7 +9,7 @@ use crate::threads::run_on;
 use crate::units;
 use futures::future::BoxFuture;
 use hfcache_base::access::User;
-use hfcache_base::meta::{Subject, Timestamp, TrashId, Usage};
+use hfcache_base::meta::{Subject, Timestamp};
 use hfcache_base::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -17,9 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 const NEXT_MAX: usize = 100;
-/// Entries of the trash per view.
-const PAGE: usize = 512;
-
 /// Output of `space --json`. Scripts depend on it: add fields, but never remove any.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SpaceReport {
@@ -166,7 +163,7 @@ impl CacheSpace {
             evict_above: (settings.evict != Evictable::Nothing).then_some(settings.evict_above),
             viewer: None,
             reasons: inventory.reasons(&ledger),
-            trash: self.meta.oldest_trash(None, Usage::ALL).await?.1.bytes,
+            trash: self.trash_bytes().await?,
             repos: self.repos(&inventory),
             owners: self.owners(&inventory).await?,
             next: self.next(&inventory),
@@ -213,19 +210,8 @@ impl CacheSpace {
         for (reason, uid, bytes) in inventory.repos.iter().flat_map(|repo| repo.parts()) {
             add(shares.entry(uid).or_default(), reason, bytes);
         }
-        let mut after: Option<TrashId> = None;
-        loop {
-            let page = self.meta.read_known(|view| view.trash(after, PAGE)).await?;
-            let Some(last) = page.last() else { break };
-            after = Some(last.id);
-            for entry in &page {
-                add(
-                    shares.entry(Some(entry.payer.uid)).or_default(),
-                    SpaceReason::Trash,
-                    entry.attr.allocated,
-                );
-            }
-            tokio::task::yield_now().await;
+        for (uid, trash) in self.meta.trash_usage().await? {
+            add(shares.entry(Some(uid)).or_default(), SpaceReason::Trash, trash.bytes);
         }
         for quota in self.meta.read_known(|view| view.quotas()).await? {
             if let Subject::User(uid) = quota.subject {

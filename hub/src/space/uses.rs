@@ -108,7 +108,7 @@ impl CacheSpace {
             }
             let Some(settings) = self.settings().await? else { return Ok(true) };
             let repo = self.store.repo(id);
-            let age = repo.last_use(commit).await?.map(|used| self.age(used));
+            let age = repo.records().last_use(commit).await?.map(|used| self.age(used));
             if age.is_some() {
                 self.queue_use(id, commit);
             }
@@ -131,8 +131,8 @@ impl CacheSpace {
 
     /// Pruning spares no upload that nobody has used, however new it is.
     async fn could_be_pruned(&self, id: &RepoId, commit: &str) -> Result<bool> {
-        Ok(self.store.is_never_used(id, commit).await?
-            && self.store.repo(id).tree(commit).await?.is_some_and(|tree| tree.is_local()))
+        let record = self.store.repo(id).records().of(commit).await?;
+        Ok(record.is_unread() && record.is_upload())
     }
 
     pub(super) fn queue_use(&self, id: &RepoId, commit: &str) {
@@ -162,7 +162,7 @@ impl CacheSpace {
 
     async fn record_use(&self, id: &RepoId, commit: &str) -> Result<()> {
         if self.host.may_change() {
-            return self.store.repo(id).record_use(commit).await;
+            return self.store.repo(id).records().record_use(commit).await;
         }
         self.record_use_elsewhere(id, commit, false).await
     }
@@ -248,9 +248,10 @@ impl CacheSpace {
 
     /// Of the many nodes that use a commit, only the first writes.
     async fn renew(&self, id: &RepoId, commit: &str, settings: &ManagedSettings) -> Result<()> {
-        match self.store.repo(id).last_use(commit).await? {
+        let repo = self.store.repo(id);
+        match repo.records().last_use(commit).await? {
             Some(used) if self.age(used) >= settings.renewal() => self.record_use(id, commit).await,
-            Some(_) if self.store.is_never_used(id, commit).await? => self.record_use(id, commit).await,
+            Some(_) if repo.records().of(commit).await?.is_unread() => self.record_use(id, commit).await,
             _ => Ok(()),
         }
     }

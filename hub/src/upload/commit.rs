@@ -4,7 +4,8 @@ use super::Push;
 use super::attributes::{self, ATTRIBUTES, IGNORE_MAX, ignored, is_ignored};
 use super::body::{BodyLimit, Sent, invalid};
 use super::operations::{ApplyError, Header, Line, Lines, Operation, apply, commit_id, not_uploaded};
-use super::refs::branch_ref;
+use crate::rules::names::is_ref;
+
 use crate::cache::cluster::ExistingRepo;
 use crate::cache::pulls::pull_ref;
 use crate::http::connection::repo_url;
@@ -26,7 +27,7 @@ use hfcache_base::meta::{Attr, FileKind, Usage};
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 /// How many small files are stored at the same time, and which are small enough to wait for others.
@@ -44,6 +45,8 @@ const COMMIT: BodyLimit =
 pub(super) const PREUPLOAD: BodyLimit = BodyLimit { memory_min: 24 << 20, ..BodyLimit::JSON };
 /// Most time for comparing the paths of a request with these patterns.
 const MATCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// So many new bytes are announced without a look whether older commits have them.
+const UNLISTED_MAX: u64 = 1 << 20;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -116,7 +119,7 @@ impl Push<'_> {
             }
             tokio::task::coop::consume_budget().await;
         }
-        let warning = self.admit_candidates(&repo, &wanted).await?;
+        let warning = self.admit_candidates(&repo, &tree, &wanted).await?;
         let mut response = json_response(StatusCode::OK, &Value::from_iter([("files", files)]));
         if let Some(warning) = warning {
             warn(&mut response, &format!("quota-{}", repo.id), &warning);
@@ -129,14 +132,21 @@ impl Push<'_> {
     async fn admit_candidates(
         &self,
         repo: &ExistingRepo,
+        tree: &Tree,
         files: &[&Candidate],
     ) -> Result<Option<String>, ApiError> {
-        let sizes: HashSet<u64> = repo.blob_attrs().await?.values().map(|blob| blob.size).collect();
         let mut new: HashSet<(u64, &str)> =
             files.iter().map(|file| (file.size, file.sample.as_str())).collect();
-        new.retain(|(size, _)| !sizes.contains(size));
-        let least = new.iter().map(|(size, _)| *size).fold(0, u64::saturating_add);
-        self.admit(&repo.id, least).await?;
+        let mut without = |sizes: HashSet<u64>| {
+            new.retain(|(size, _)| !sizes.contains(size));
+            new.iter().map(|(size, _)| *size).fold(0, u64::saturating_add)
+        };
+        let least = without(tree.files.iter().map(|file| file.size).collect());
+        // A long history has many blobs, so they are only listed if that can make a difference.
+        if least > UNLISTED_MAX || self.admit(&repo.id, least).await.is_err() {
+            self.admit(&repo.id, without(repo.blob_attrs().await?.values().map(|blob| blob.size).collect()))
+                .await?;
+        }
         let most = files.iter().map(|file| file.size).fold(0, u64::saturating_add);
         match self.paying(&repo.id).await.require_quota(&repo.id, Usage::of_bytes(most)).await {
             Err(e) if e.kind() == Kind::NotPermitted => {
@@ -156,10 +166,8 @@ impl Push<'_> {
         self.reserve(&repo.id).await?;
         let (header, operations) = self.read_commit(&repo.id, sent).await?;
         let lock = self.lock(&repo).await?;
-        let refs = repo.refs().await?;
-        let branch =
-            &branch.strip_prefix(HEADS).map_or_else(|| branch.to_owned(), |name| branch_ref(name, &refs));
-        let parent = head(&repo.id, branch, &refs)?;
+        let (branch, parent) = head(&repo, branch).await?;
+        let branch = &branch;
         let opens_pull =
             Query::parse(self.head.uri.query().unwrap_or_default().as_bytes()).is_set("create_pr");
         if !opens_pull {
@@ -178,7 +186,8 @@ impl Push<'_> {
             Some(parent) => known(&repo, parent).await?,
             None => Vec::new(),
         };
-        let blobs = repo.blob_attrs().await?;
+        let named = operations.iter().filter_map(Operation::blob).chain(before.iter().map(RepoFile::etag));
+        let blobs = repo.blobs_among(&Vec::from_iter(named)).await?;
         let size_of =
             |sha256: &str| blobs.get(sha256).filter(|attr| attr.kind == FileKind::File).map(|attr| attr.size);
         let unprocessable = |error| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, error);
@@ -209,7 +218,7 @@ impl Push<'_> {
                 let commit = commit_id(parent.as_deref(), &files, &message);
                 let about = json!({
                     "commit": self.about_commit(&summary, &description, parent.as_deref()).await,
-                    "info": self.info(&files, &blobs).await?,
+                    "info": self.info(&repo, &files).await?,
                 });
                 let target = pull_request.map(pull_ref);
                 self.add(
@@ -296,14 +305,11 @@ impl Push<'_> {
     }
 
     /// What README.md tells about the repository.
-    pub(super) async fn info(
-        &self,
-        files: &[RepoFile],
-        blobs: &HashMap<String, Attr>,
-    ) -> Result<Value, ApiError> {
-        let readme = files.iter().find(|file| file.path == README).and_then(|file| blobs.get(file.etag()));
+    pub(super) async fn info(&self, repo: &ExistingRepo, files: &[RepoFile]) -> Result<Value, ApiError> {
+        let Some(readme) = files.iter().find(|file| file.path == README) else { return Ok(Value::Null) };
+        let readme = repo.blobs_among(&[readme.etag()]).await?;
         let is_readable = |blob: &&Attr| blob.kind == FileKind::File && blob.size <= README_MAX;
-        let Some(blob) = readme.filter(is_readable) else { return Ok(Value::Null) };
+        let Some(blob) = readme.values().find(is_readable) else { return Ok(Value::Null) };
         let text = self.store.open(blob).await?.read_all(README_MAX).await?;
         Ok(parse_in_place(text, |text| card::info(&String::from_utf8_lossy(&text))))
     }
@@ -337,24 +343,26 @@ fn never_downloaded(path: &str, repo: &RepoId) -> String {
     )
 }
 
-/// The newest commit of a branch. `None` in a repository without any.
-pub(super) fn head(
-    repo: &RepoId,
-    branch: &str,
-    refs: &[(String, String)],
-) -> Result<Option<String>, ApiError> {
-    let find = |name: &str| refs.iter().find(|(found, _)| found == name).map(|(_, commit)| commit.clone());
-    match find(branch) {
-        Some(_) if find(&format!("{TAGS}{branch}")).is_some() => {
-            Err(invalid(format!("{branch} is a tag; commits need a branch, such as {HEADS}{branch}")))
+/// The name under which a branch is stored, however it was spelled, and its newest commit. A repository without
+/// any branch has none.
+pub(super) async fn head(repo: &ExistingRepo, spelled: &str) -> Result<(String, Option<String>), ApiError> {
+    let name = [HEADS, TAGS].iter().find_map(|prefix| spelled.strip_prefix(prefix)).unwrap_or(spelled);
+    let has_tag = repo.read_ref(&format!("{TAGS}{name}")).await?.is_some();
+    let branch = match spelled.starts_with(HEADS) {
+        false if has_tag => {
+            return Err(invalid(format!("{name} is a tag; commits need a branch, such as {HEADS}{name}")));
         }
-        Some(commit) => Ok(Some(commit)),
+        true if !has_tag => name,
+        _ => spelled,
+    };
+    match repo.read_ref(branch).await?.filter(|commit| is_ref(branch, commit)) {
+        Some(commit) => Ok((branch.to_owned(), Some(commit))),
         None if is_commit(branch) => Err(ApiError {
             message: format!("{branch} is a commit; commits need a branch"),
-            ..ApiError::no_revision(repo, branch)
+            ..ApiError::no_revision(&repo.id, branch)
         }),
-        None if refs.is_empty() && branch == "main" => Ok(None),
-        None => Err(ApiError::no_revision(repo, branch)),
+        None if branch == "main" && repo.refs().await?.is_empty() => Ok((branch.to_owned(), None)),
+        None => Err(ApiError::no_revision(&repo.id, branch)),
     }
 }
 

@@ -36,9 +36,9 @@ impl Push<'_> {
     pub(super) async fn duplicate(&self, id: &RepoId, asked: &Duplication) -> Result<Value, ApiError> {
         let from = self.existing(id).await?;
         let to = self.writable(&repo_id(Some(&asked.target.kind), &asked.target.name)?).await?;
-        let held = to.blob_attrs().await?;
-        let wanted = asked.files.iter().map(|file| file.sha256.as_str());
-        let missing: Vec<&str> = wanted.filter(|sha256| !held.contains_key(*sha256)).collect();
+        let mut missing = Vec::from_iter(asked.files.iter().map(|file| file.sha256.as_str()));
+        let held = to.blobs_among(&missing).await?;
+        missing.retain(|sha256| !held.contains_key(*sha256));
         let mut failed = Vec::new();
         for some in missing.chunks(CONCURRENCY) {
             let copies = some.iter().map(|sha256| self.copy(&from, sha256, &to.id));

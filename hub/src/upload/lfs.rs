@@ -47,7 +47,8 @@ impl Push<'_> {
             return Err(ApiError::too_large(PATHS_MAX, "files"));
         }
         let repo = self.writable(id).await?;
-        let blobs = repo.blob_attrs().await?;
+        let blobs =
+            repo.blobs_among(&Vec::from_iter(batch.objects.iter().map(|object| object.oid.as_str()))).await?;
         let mut new: BTreeMap<&str, u64> =
             batch.objects.iter().map(|object| (object.oid.as_str(), object.size)).collect();
         new.retain(|oid, _| !blobs.contains_key(*oid));
@@ -148,7 +149,7 @@ impl Push<'_> {
     }
 
     async fn verify(&self, repo: &RepoId, object: &Object) -> Result<Value, ApiError> {
-        match self.existing(repo).await?.blob_attrs().await?.get(&object.oid) {
+        match self.existing(repo).await?.blobs_among(&[&object.oid]).await?.get(&object.oid) {
             Some(attr) if attr.size == object.size => Ok(json!({})),
             _ => {
                 Err(ApiError::new(StatusCode::NOT_FOUND, "this file was not uploaded completely; try again"))

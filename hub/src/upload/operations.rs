@@ -80,6 +80,14 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
+    /// The content that it needs.
+    pub(super) fn blob(&self) -> Option<&str> {
+        match self {
+            Self::Put { oid: etag, .. } | Self::PutLfs { sha256: etag, .. } => Some(etag),
+            Self::DeleteFile(_) | Self::DeleteFolder(_) => None,
+        }
+    }
+
     /// Bytes of its path and its hash.
     pub(super) const fn text_len(&self) -> usize {
         match self {

@@ -270,7 +270,7 @@ async fn delete(store: &Store, lock: &Locked, id: &RepoId, how: RemovalMode) -> 
     let commits = repo.commits().await?;
     let mut is_upload = !commits.is_empty();
     for commit in &commits {
-        is_upload &= repo.tree(commit).await?.is_some_and(|tree| tree.is_local());
+        is_upload &= repo.records().of(commit).await?.is_upload();
     }
     if how == RemovalMode::AtOnce {
         if is_upload || !repo.is_restricted().await? {

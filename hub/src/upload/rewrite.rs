@@ -80,13 +80,14 @@ impl Push<'_> {
         }
         let repo = self.writable(id).await?;
         let lock = self.lock(&repo).await?;
+        let (branch, newest) = head(&repo, branch).await?;
+        let branch = &branch;
         self.require_free(&repo, branch).await?;
-        let newest = head(&repo.id, branch, &repo.refs().await?)?;
         let newest = newest.ok_or_else(|| ApiError::no_revision(&repo.id, branch))?;
         let files = known(&repo, &newest).await?;
         let about = json!({
             "commit": self.about_commit(&asked.message, "", None).await,
-            "info": self.info(&files, &repo.blob_attrs().await?).await?,
+            "info": self.info(&repo, &files).await?,
         });
         let commit = commit_id(None, &files, &asked.message);
         let mut plan = repo.plan_squash(branch, &commit, self.now()).await?;
@@ -176,7 +177,7 @@ impl Push<'_> {
 async fn affected(repo: &Repo, deletions: &Deletions) -> Result<Vec<LoggedCommit>> {
     let known = repo.commits().await?;
     let mut children: HashMap<Option<String>, Vec<LoggedCommit>> = HashMap::new();
-    for entry in repo.log(&repo.scan().await?).await? {
+    for entry in repo.timeline().await? {
         children.entry(entry.parent.clone().filter(|parent| known.contains(parent))).or_default().push(entry);
     }
     let mut found = Vec::new();

@@ -13,6 +13,7 @@ use hfcache_hub::{
     AccountNames, CacheSpace, ClusterCache, DOWNLOAD_TIMEOUT, ManagedSettings, ManagedWriter, RepoId,
     RepoKind, SpaceHost, SpaceOptions,
 };
+use hfcache_hub::{Offer, Replacement};
 use hfcache_sim::clock::SimClock;
 use hfcache_sim::faults::freeze;
 use hfcache_sim::seeded_rng::SeededRng;
@@ -20,6 +21,7 @@ use hfcache_sim::world::{Machine, Running, World};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::process::Command;
 use std::sync::Arc;
@@ -108,21 +110,21 @@ impl SpaceHost for Host {
     }
 
     /// Slow, so that jobs start between the choice of a commit and its removal. For model 0, no answer comes.
-    async fn can_download(&self, id: &RepoId, _: &str, _: bool) -> Result<bool> {
+    async fn offer(&self, id: &RepoId, _: &str) -> Result<Offer> {
         let time = match id {
             _ if *id == repo(0) => DAY,
             _ if *id == repo(SLOW_MODEL) => Duration::from_secs(6),
             _ => self.0.rng.millis(1..3_000),
         };
         sleep(time).await;
-        Ok(true)
+        Ok(Offer::Site)
     }
 
-    async fn remove(&self, id: &RepoId, commit: &str, is_replaceable: bool) -> Result<bool> {
+    async fn remove(&self, id: &RepoId, victims: &BTreeMap<String, Replacement>) -> Result<BTreeSet<String>> {
         sleep(self.0.rng.millis(1..2_000)).await;
-        let is_evicted = self.1.evict(id, commit, is_replaceable).await?;
-        self.0.evicted.lock().extend(is_evicted.then(|| id.to_string()));
-        Ok(is_evicted)
+        let evicted = self.1.evict(id, victims).await?;
+        self.0.evicted.lock().extend(evicted.iter().map(|_| id.to_string()));
+        Ok(evicted)
     }
 }
 

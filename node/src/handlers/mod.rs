@@ -164,6 +164,7 @@ impl Handler for Requests {
             entry::<downloads::GetDownloads>(),
             entry::<stored::HashStored>(),
             entry::<usage::GetSpace>(),
+            entry::<cache::questions::AskCache>(),
             entry::<usage::GetReposInUse>(),
             entry::<warm::Warm>(),
             entry::<warm::Orders>(),

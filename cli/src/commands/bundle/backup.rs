@@ -4,13 +4,15 @@ use crate::commands::cache::node_with_cache;
 use crate::commands::cache::stored::is_in_cluster;
 use crate::commands::prelude::*;
 use hfcache_base::{Error, Kind};
+use hfcache_hub::Replaceable;
 use hfcache_hub::bundle::BackupNode;
 use hfcache_hub::{PlainCache, RepoId, Restriction};
 use hfcache_node::handlers::cache::backup::{AskForBackup, BackupAnswer, BackupQuestion};
 
 pub struct NodeOfBackup(Client);
 
-/// A name that no other cache has, and the node if the cache is that of a cluster.
+/// A name that no other cache has, and the node if the cache is that of a cluster. That renews some
+/// of the Hub's answers first.
 pub fn identify(cache: &PlainCache) -> Result<(String, Option<NodeOfBackup>)> {
     let path = cache.path().canonicalize()?;
     if !is_in_cluster(&path)? {
@@ -23,6 +25,7 @@ pub fn identify(cache: &PlainCache) -> Result<(String, Option<NodeOfBackup>)> {
         )
     })?;
     let cluster = node.client.ask(AskForBackup { question: BackupQuestion::Cluster })?.cluster;
+    node.client.ask(AskForBackup { question: BackupQuestion::RenewAnswers })?;
     Ok((format!("cluster {cluster}"), Some(NodeOfBackup(node.client))))
 }
 
@@ -41,9 +44,7 @@ impl BackupNode for NodeOfBackup {
         Ok(self.ask(BackupQuestion::Payers { repo: repo.clone(), blobs: blobs.to_vec() })?.payers)
     }
 
-    fn can_download(&self, repo: &RepoId, commit: &str) -> Result<bool, Error> {
-        Ok(self
-            .ask(BackupQuestion::CanDownload { repo: repo.clone(), commit: commit.to_owned() })?
-            .can_download)
+    fn replaceable(&self, repo: &RepoId) -> Result<Replaceable, Error> {
+        Ok(self.ask(BackupQuestion::Replaceable { repo: repo.clone() })?.replaceable)
     }
 }

@@ -127,10 +127,10 @@ impl EvictCommand {
             let of_repo =
                 decisions.iter().filter(|d| d.repo == repo.id && d.verdict == EvictionVerdict::Remove);
             let commits = of_repo.map(|decision| decision.commit.clone()).collect();
-            removals.push(Removal { repo, commits });
+            removals.push(Removal::of(repo, commits));
         }
-        removals.retain(|removal| !removal.commits.is_empty());
-        let freed: u64 = removals.iter().map(Removal::bytes).sum();
+        removals.retain(|removal| !removal.preview.commits.is_empty());
+        let freed: u64 = removals.iter().map(|removal| removal.preview.bytes).sum();
         let too_little = self.free.filter(|wanted| freed < *wanted);
         if let Some(wanted) = too_little {
             note(&format!("only {} of {} can be freed; --dry-run shows why", bytes(freed), bytes(wanted)));

@@ -1,15 +1,17 @@
 //! `hfcache ls`.
 
-use super::summary::{Summary, is_readable, summarize};
-use super::{CacheOptions, ago, copies, now, require_commit, scan, select};
+use super::summary::summarize;
+use super::{CacheOptions, ago, copies, is_readable, node_with_cache, now, require_commit, scan, select};
 use crate::commands::prelude::*;
 use clap::ValueEnum;
 use hfcache_base::meta::Timestamp;
 use hfcache_hub::{
-    CachedRepo, CachedRevision, CommitSource, Origin, PlainCache, PlainRepo, RepoAt, WeightSet,
+    CachedPart, CachedRepo, CachedRevision, Origin, PlainCache, PlainRepo, RepoAt, RepoId, RepoSummary,
+    WeightSet,
 };
 use hfcache_node::describe::{describe_origin, describe_pin};
 use hfcache_node::handlers::cache::copies::{LocalCopies, LocalCopy};
+use hfcache_node::handlers::cache::questions::CacheQuestion;
 use hfcache_node::units::{list, utc};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -30,8 +32,8 @@ enum Sort {
     so STATE says how many files of main are here, and which formats. If it says damaged, run `hfcache verify`. \
     Access times are accurate to a \
     day.\n\n\
-    For a repository with more than 1,000 files, the table takes the size from the cluster's counters and the last use from a \
-    sample, and does not show downloads. Name the repository or add --json to look at every file.\n\n\
+    For a repository with more than 100 files or many revisions, the table relies on counters and samples, and does not show \
+    downloads. Name the repository or add --json to look at every file.\n\n\
     EXAMPLES:\n  \
     hfcache ls\n  \
     hfcache ls --sort size\n  \
@@ -101,65 +103,74 @@ struct ListedContent<'a> {
 impl LsCommand {
     pub fn run(self) -> Result<u8> {
         let cache = self.options.open()?;
-        let selected = select(&cache, &self.repos)?;
         let detailed = !self.repos.is_empty();
         if self.options.quiet && !detailed && self.sort == Sort::Name {
             let is_listed =
-                |repo: &&PlainRepo| is_readable(repo) || !scan(std::slice::from_ref(repo)).is_empty();
-            let names: BTreeSet<_> = selected.iter().filter(is_listed).map(|repo| &repo.id).collect();
+                |repo: &PlainRepo| is_readable(repo) || !scan(std::slice::from_ref(repo)).is_empty();
+            let names =
+                BTreeSet::from_iter(select(&cache, &[])?.into_iter().filter(is_listed).map(|repo| repo.id));
             return names.into_iter().try_for_each(print).map(|()| 0);
         }
-        let mut repos = if detailed || self.options.json {
-            scan(&selected).into_iter().map(Summary::from).collect()
-        } else {
-            summarize(&cache, &selected)
-        };
-        for at in self.repos.iter().filter(|at| at.revision.is_some()) {
-            self.narrow(&cache, &mut repos, at)?;
-        }
-        match self.sort {
-            Sort::Name => repos.sort_by(|a, b| a.repo.id.cmp(&b.repo.id)),
-            Sort::Size => repos.sort_by_key(|summary| Reverse(summary.size)),
-            Sort::Used => repos.sort_by_key(|summary| summary.repo.accessed()),
-        }
         let copies = self.copies.then(|| copies::ask(&cache)).transpose()?;
+        if !detailed && !self.options.json {
+            let mut repos = summarize(&cache)?;
+            self.sort(&mut repos, |(id, summary)| (id.clone(), summary.size, summary.used));
+            return match copies.filter(|_| !repos.is_empty()) {
+                Some(copies) => repos.iter().try_for_each(|(id, of)| print_copies(id, of.size, &copies)),
+                None if self.options.quiet => repos.iter().try_for_each(|(id, _)| print(id)),
+                None => print_table(&repos),
+            }
+            .map(|()| 0);
+        }
+        let mut repos = Vec::new();
+        for repo in select(&cache, &self.repos)? {
+            match self.named_commits(&cache, &repo)? {
+                Some(commits) => repos.push(scan_some(&cache, &repo, commits)?),
+                None => repos.extend(scan(&[repo])),
+            }
+        }
+        self.sort(&mut repos, |repo| (repo.id.clone(), repo.size(), repo.accessed()));
         if self.options.json {
-            let all: Vec<_> = repos.iter().map(|of| listed(&of.repo, detailed, copies.as_ref())).collect();
+            let all: Vec<_> = repos.iter().map(|repo| listed(repo, detailed, copies.as_ref())).collect();
             return print_json(&all).map(|()| 0);
         }
-        if let Some(copies) = copies.filter(|_| !repos.is_empty()) {
-            return repos
-                .iter()
-                .try_for_each(|of| print_copies(of, copies_of(&of.repo, &copies)))
-                .map(|()| 0);
-        }
-        if self.options.quiet {
-            for Summary { repo, .. } in &repos {
-                if detailed {
+        for repo in &repos {
+            match &copies {
+                Some(copies) => print_copies(&repo.id, repo.size(), copies),
+                None if self.options.quiet => {
                     repo.revisions.iter().try_for_each(|of| print(format!("{}@{}", repo.id, of.commit)))
-                } else {
-                    print(&repo.id)
-                }?;
-            }
-            return Ok(0);
+                }
+                None => print_repo(repo),
+            }?;
         }
-        if detailed { repos.iter().try_for_each(|of| print_repo(&of.repo)) } else { print_table(&repos) }
-            .map(|()| 0)
+        Ok(0)
     }
 
-    /// Leaves out the other revisions, unless the repository is also named without one.
-    fn narrow(&self, cache: &PlainCache, repos: &mut [Summary], at: &RepoAt) -> Result<()> {
-        let all: Vec<&RepoAt> = self.repos.iter().filter(|other| other.id == at.id).collect();
-        let Some(summary) = repos.iter_mut().find(|of| of.repo.id == at.id) else { return Ok(()) };
-        let mut commits = Vec::new();
-        for other in all {
-            let Some(revision) = &other.revision else { return Ok(()) };
-            commits.push(require_commit(&cache.repo(at.id.clone()), other, revision)?);
+    /// `key` gives the name, the size and the last use.
+    fn sort<T>(&self, repos: &mut [T], key: impl Fn(&T) -> (RepoId, u64, Option<Timestamp>)) {
+        match self.sort {
+            Sort::Name => repos.sort_by_cached_key(|repo| key(repo).0),
+            Sort::Size => repos.sort_by_cached_key(|repo| Reverse(key(repo).1)),
+            Sort::Used => repos.sort_by_cached_key(|repo| key(repo).2),
         }
-        summary.repo.revisions.retain(|revision| commits.contains(&revision.commit));
-        summary.size = summary.repo.size();
-        Ok(())
     }
+
+    /// `None` unless the repository is only named with revisions.
+    fn named_commits(&self, cache: &PlainCache, repo: &PlainRepo) -> Result<Option<BTreeSet<String>>> {
+        let mut commits = BTreeSet::new();
+        for at in self.repos.iter().filter(|at| cache.find(&at.id).is_ok_and(|named| named.id == repo.id)) {
+            let Some(revision) = &at.revision else { return Ok(None) };
+            commits.insert(require_commit(repo, at, revision)?);
+        }
+        Ok(Some(commits).filter(|commits| !commits.is_empty()))
+    }
+}
+
+fn scan_some(cache: &PlainCache, repo: &PlainRepo, commits: BTreeSet<String>) -> Result<CachedRepo> {
+    let question = CacheQuestion::Refs { repo: repo.id.clone(), commits: commits.clone() };
+    let known = node_with_cache(cache.path()).and_then(|node| node.look_up(question).ok());
+    let refs = known.map_or_else(|| repo.refs(), |answer| Ok(answer.refs));
+    refs.and_then(|refs| repo.scan_some(commits, &refs)).with_context(|| format!("read {}", repo.id))
 }
 
 fn listed_revision<'a>(
@@ -187,8 +198,8 @@ fn listed_revision<'a>(
     }
 }
 
-fn copies_of<'a>(repo: &CachedRepo, all: &'a LocalCopies) -> &'a [LocalCopy] {
-    all.get(&repo.id.to_string()).map_or(&[], Vec::as_slice)
+fn copies_of<'a>(id: &RepoId, all: &'a LocalCopies) -> &'a [LocalCopy] {
+    all.get(&id.to_string()).map_or(&[], Vec::as_slice)
 }
 
 fn listed<'a>(repo: &'a CachedRepo, detailed: bool, copies: Option<&'a LocalCopies>) -> ListedRepo<'a> {
@@ -200,33 +211,20 @@ fn listed<'a>(repo: &'a CachedRepo, detailed: bool, copies: Option<&'a LocalCopi
         accessed: repo.accessed().map(utc),
         pinned: repo.pins.all(),
         downloading: repo.downloads.iter().any(|download| download.locked),
-        copies: copies.map(|all| copies_of(repo, all)),
+        copies: copies.map(|all| copies_of(&repo.id, all)),
         revisions: repo.revisions.iter().map(|revision| listed_revision(repo, revision, detailed)).collect(),
     }
 }
 
 /// `main, v1.0, 2 without a branch`.
-fn revisions(repo: &CachedRepo) -> String {
-    let refs = repo.revisions.iter().flat_map(|revision| &revision.refs);
-    let mut shown: Vec<String> = refs.map(|name| escape(name)).collect();
-    match repo.revisions.iter().filter(|revision| revision.refs.is_empty()).count() {
-        0 => {}
-        others => shown.push(format!("{others} without a branch")),
+fn revisions(repo: &RepoSummary) -> String {
+    let mut shown: Vec<String> = repo.refs.iter().map(|name| escape(name)).collect();
+    match repo.unnamed {
+        Some(0) => {}
+        Some(others) => shown.push(format!("{others} without a branch")),
+        None => shown.push(format!("and more ({})", count(repo.revisions, "revision", "revisions"))),
     }
     shown.join(", ")
-}
-
-/// `download, upload`.
-fn origins(repo: &CachedRepo) -> String {
-    let word = |revision: &CachedRevision| match &revision.origin.as_ref()?.source {
-        CommitSource::Upstream { .. } => Some("download"),
-        CommitSource::Bundle { .. } => Some("bundle"),
-        CommitSource::Import { .. } => Some("import"),
-        CommitSource::Upload => Some("upload"),
-        CommitSource::Unmanaged => None,
-    };
-    let words: BTreeSet<&str> = repo.revisions.iter().filter_map(word).collect();
-    if words.is_empty() { "-".into() } else { list(words) }
 }
 
 fn used(at: Option<Timestamp>) -> String {
@@ -234,54 +232,51 @@ fn used(at: Option<Timestamp>) -> String {
 }
 
 /// `2 of 5 files (safetensors)`. Jobs fetch only what they load, so that is no fault.
-fn cached_part(revision: &CachedRevision) -> Option<String> {
-    let missing = revision.missing.filter(|missing| *missing > 0)?;
-    let files = match revision.listed {
-        Some(all) => format!("{} of {}", all.saturating_sub(missing), count(all, "file", "files")),
+fn cached_part(part: CachedPart, formats: &BTreeSet<String>) -> String {
+    let files = match part.listed {
+        Some(all) => format!("{} of {}", all.saturating_sub(part.missing), count(all, "file", "files")),
         None => "some files".into(),
     };
-    if revision.weights.is_empty() {
-        return Some(files);
+    match Vec::from_iter(formats.iter().map(String::as_str)).join(", ") {
+        _ if !part.has_weights => files,
+        formats if formats.is_empty() => format!("{files} (weights missing)"),
+        formats => format!("{files} ({})", escape(&formats)),
     }
-    let formats = Vec::from_iter(WeightSet::cached_formats(&revision.weights));
-    let formats = if formats.is_empty() { "weights missing".into() } else { escape(&formats.join(", ")) };
-    Some(format!("{files} ({formats})"))
 }
 
-fn state(repo: &CachedRepo) -> String {
+fn state(repo: &RepoSummary) -> String {
     let mut state = Vec::new();
-    let pinned = repo.revisions.iter().filter(|revision| repo.pins.keep(&revision.commit)).count();
-    match pinned {
+    match repo.pinned {
         0 => {}
-        _ if pinned == repo.revisions.len() => state.push("pinned".into()),
-        _ => state.push(format!("{pinned} pinned")),
+        all if all == repo.revisions => state.push("pinned".into()),
+        some => state.push(format!("{some} pinned")),
     }
-    if repo.revisions.iter().any(|revision| revision.dangling > 0) {
+    if repo.is_damaged {
         state.push("damaged".into());
     }
-    let main = repo.revisions.iter().find(|revision| revision.refs.iter().any(|name| name == "main"));
-    state.extend(main.or(repo.revisions.first()).and_then(cached_part));
-    if repo.downloads.iter().any(|download| download.locked) {
+    state.extend(repo.part.map(|part| cached_part(part, &repo.formats)));
+    if repo.is_downloading {
         state.push("downloading".into());
     }
-    if repo.revisions.iter().any(|revision| !revision.behind.is_empty()) {
+    if !repo.behind.is_empty() {
         state.push("behind".into());
     }
     state.join(", ")
 }
 
-fn print_table(repos: &[Summary]) -> Result<()> {
+fn print_table(repos: &[(RepoId, RepoSummary)]) -> Result<()> {
     if repos.is_empty() {
         return print("the cache is empty; `hfcache import DIR` copies an existing one");
     }
-    let row = |Summary { repo, size, files }: &Summary| {
+    let row = |(id, repo): &(RepoId, RepoSummary)| {
+        let origins = if repo.origins.is_empty() { "-".into() } else { list(&repo.origins) };
         [
-            repo.id.to_string(),
-            bytes(*size),
-            files.to_string(),
-            used(repo.accessed()),
+            id.to_string(),
+            bytes(repo.size),
+            repo.files.to_string(),
+            used(repo.used),
             revisions(repo),
-            origins(repo),
+            origins,
             state(repo),
         ]
     };
@@ -289,16 +284,17 @@ fn print_table(repos: &[Summary]) -> Result<()> {
         ["REPOSITORY", ">SIZE", ">FILES", "LAST USED", "REVISIONS", "ORIGIN", "STATE"],
         repos.iter().map(row),
     ))?;
-    for revision in repos.iter().flat_map(|summary| &summary.repo.revisions) {
-        revision.behind.iter().for_each(|reason| note(&escape(reason)));
+    for reason in repos.iter().flat_map(|(_, repo)| &repo.behind) {
+        note(&escape(reason));
     }
-    let total = repos.iter().map(|summary| summary.size).sum();
+    let total = repos.iter().map(|(_, repo)| repo.size).sum();
     print(format!("{}, {}", count(repos.len() as u64, "repository", "repositories"), bytes(total)))
 }
 
-fn print_copies(of: &Summary, copies: &[LocalCopy]) -> Result<()> {
+fn print_copies(id: &RepoId, size: u64, all: &LocalCopies) -> Result<()> {
+    let copies = copies_of(id, all);
     let nodes = count(copies.len() as u64, "node", "nodes");
-    print(format!("{}  {}, copies on {nodes}", of.repo.id, bytes(of.size)))?;
+    print(format!("{id}  {}, copies on {nodes}", bytes(size)))?;
     for LocalCopy { node, name, bytes: size, percent } in copies {
         print(format!("  {:>10}  {:>3}%  {} ({node})", bytes(*size), percent, escape(name)))?;
     }
@@ -313,7 +309,10 @@ fn print_repo(repo: &CachedRepo) -> Result<()> {
         details.dedup();
         match (revision.dangling, revision.missing) {
             (0, Some(0)) => details.push("complete".into()),
-            (0, _) => details.extend(cached_part(revision)),
+            (0, _) => {
+                let formats = WeightSet::cached_formats(&revision.weights);
+                details.extend(CachedPart::of(revision).map(|part| cached_part(part, &formats)));
+            }
             (dangling, _) => details.push(format!("{} without content", count(dangling, "link", "links"))),
         }
         let refs = if revision.refs.is_empty() {

@@ -177,6 +177,10 @@ fn require_commit(repo: &PlainRepo, at: &RepoAt, revision: &str) -> Result<Strin
     found.with_context(|| format!("{at} is not in the cache; `hfcache ls {}` lists its revisions", at.id))
 }
 
+fn is_readable(repo: &PlainRepo) -> bool {
+    rustix::fs::access(repo.dir().join("."), rustix::fs::Access::READ_OK).is_ok()
+}
+
 /// Looks at each repository. Those of other users that this one may not read are left out with a note.
 fn scan(repos: &[PlainRepo]) -> Vec<CachedRepo> {
     let mut scanned = Vec::new();

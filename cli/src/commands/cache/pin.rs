@@ -1,5 +1,6 @@
 //! `hfcache pin` and `hfcache unpin`.
 
+use super::is_readable;
 use super::managed::changes::ManagedCache;
 use super::{CacheOptions, managed, require_commit, select};
 use crate::commands::prelude::*;
@@ -99,7 +100,12 @@ fn each(
     for at in repos {
         for repo in select(&cache, std::slice::from_ref(at))? {
             let revision = at.revision.as_ref();
-            let commit = revision.map(|revision| require_commit(&repo, at, revision)).transpose()?;
+            // Whoever has lost access can still remove their pins. The node then looks the revision up.
+            let commit = if node.is_some() && !is_readable(&repo) {
+                revision.cloned()
+            } else {
+                revision.map(|revision| require_commit(&repo, at, revision)).transpose()?
+            };
             change(node.as_ref(), &repo, at, commit.as_deref())
                 .with_context(|| format!("change the pins of {}", repo.id))?;
             let name = commit.map_or_else(|| repo.id.to_string(), |commit| format!("{}@{commit}", repo.id));

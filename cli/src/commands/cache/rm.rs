@@ -1,10 +1,12 @@
 //! `hfcache rm`, and the removal of revisions for `hfcache evict`.
 
+use super::is_readable;
 use super::managed;
 use super::{CacheOptions, require_commit, select};
 use crate::commands::prelude::*;
 use crate::commands::terminal::confirm;
 use hfcache_hub::{CachedRepo, PlainCache, Remover, RepoAt};
+use hfcache_hub::{RemovalPreview, RepoId};
 use hfcache_node::handlers::cache::changes::{Action, CacheChanged};
 use hfcache_node::units::quote;
 use indicatif::ProgressBar;
@@ -42,8 +44,10 @@ pub struct RmCommand {
 
 /// Revisions to remove from a repository.
 pub struct Removal {
-    pub repo: CachedRepo,
-    pub commits: BTreeSet<String>,
+    id: RepoId,
+    pub preview: RemovalPreview,
+    /// `None` if the node has made the preview.
+    scanned: Option<CachedRepo>,
 }
 
 #[derive(Serialize)]
@@ -57,24 +61,24 @@ struct RemovedRepo {
 }
 
 impl Removal {
-    fn all(&self) -> bool {
-        self.repo.revisions.iter().all(|revision| self.commits.contains(&revision.commit))
-    }
-
-    pub fn bytes(&self) -> u64 {
-        self.repo.frees(&self.commits)
+    pub fn of(repo: CachedRepo, commits: BTreeSet<String>) -> Self {
+        let preview = RemovalPreview {
+            is_all: repo.revisions.iter().all(|revision| commits.contains(&revision.commit)),
+            is_pinned: commits.iter().any(|commit| repo.pins.keep(commit)),
+            bytes: repo.frees(&commits),
+            commits,
+        };
+        Self { id: repo.id.clone(), preview, scanned: Some(repo) }
     }
 
     fn describe(&self) -> String {
-        let id = &self.repo.id;
-        let what = if self.all() {
-            id.to_string()
+        let RemovalPreview { commits, is_all, is_pinned, bytes: size } = &self.preview;
+        let what = if *is_all {
+            self.id.to_string()
         } else {
-            let names: Vec<String> = self.commits.iter().map(|commit| super::short(id, commit)).collect();
-            names.join("  ")
+            Vec::from_iter(commits.iter().map(|commit| super::short(&self.id, commit))).join("  ")
         };
-        let pinned = self.commits.iter().any(|commit| self.repo.pins.keep(commit));
-        format!("{:>10}  {what}{}", bytes(self.bytes()), if pinned { "  (pinned)" } else { "" })
+        format!("{:>10}  {what}{}", bytes(*size), if *is_pinned { "  (pinned)" } else { "" })
     }
 }
 
@@ -95,14 +99,16 @@ pub fn remove(
     options: &CacheOptions,
 ) -> Result<u8> {
     let node = managed(cache)?;
-    for (node, removal) in node.iter().flat_map(|node| removals.iter().map(move |removal| (node, removal))) {
-        let Removal { repo, commits } = removal;
+    for Removal { id, preview, .. } in removals.iter().filter(|removal| removal.scanned.is_some()) {
+        let Some(node) = &node else { break };
         // Nodes of version 0.2.0 only know the first question, which says no to private downloads.
-        node.ask(&repo.id, Action::Check).or_else(|refusal| {
-            node.ask(&repo.id, Action::PlanRemoval { commits: commits.clone(), remover }).map_err(|_| refusal)
+        node.ask(id, Action::Check).or_else(|refusal| {
+            node.ask(id, Action::PlanRemoval { commits: preview.commits.clone(), remover })
+                .map_err(|_| refusal)
         })?;
     }
-    let (what, size) = totals(removals.iter().map(|removal| (&removal.commits, removal.bytes())));
+    let (what, size) =
+        totals(removals.iter().map(|removal| (&removal.preview.commits, removal.preview.bytes)));
     let talk = !options.json && !options.quiet;
     if talk {
         removals.iter().try_for_each(|removal| print(removal.describe()))?;
@@ -117,8 +123,9 @@ pub fn remove(
     let mut in_trash = Vec::new();
     let mut failed = false;
     for removal in removals {
-        bar.set_message(format!("removing {}", removal.repo.id));
-        let Removal { repo: CachedRepo { id, .. }, commits } = removal;
+        bar.set_message(format!("removing {}", removal.id));
+        let Removal { id, preview, scanned } = removal;
+        let commits = &preview.commits;
         let removed = match &node {
             _ if dry_run => Ok(CacheChanged::default()),
             Some(node) => {
@@ -145,9 +152,9 @@ pub fn remove(
         }
         done.push(RemovedRepo {
             repo: id.to_string(),
-            all: removal.all() && commits == removal.commits,
-            bytes: removal.repo.frees(&commits),
-            removed: removed.is_ok() && !dry_run && (!commits.is_empty() || removal.commits.is_empty()),
+            all: preview.is_all && commits == preview.commits,
+            bytes: scanned.as_ref().map_or(preview.bytes, |repo| repo.frees(&commits)),
+            removed: removed.is_ok() && !dry_run && (!commits.is_empty() || preview.commits.is_empty()),
             commits,
         });
     }
@@ -171,7 +178,7 @@ pub fn remove(
                 quote(repo.dir())
             ))?;
         }
-        for repo in removals.iter().map(|removal| cache.repo(removal.repo.id.clone())) {
+        for repo in removals.iter().map(|removal| cache.repo(removal.id.clone())) {
             if repo.is_only_rule() {
                 print(format!(
                     "{} stays restricted if it comes back. To end that: rmdir {}",
@@ -188,17 +195,29 @@ impl RmCommand {
     pub fn run(self) -> Result<u8> {
         let cache = self.options.open()?;
         let mut removals = Vec::new();
+        let node = managed(&cache)?;
         for plain in select(&cache, &self.repos)? {
+            let is_named = |at: &&RepoAt| cache.find(&at.id).is_ok_and(|named| named.id == plain.id);
+            let named = Vec::from_iter(self.repos.iter().filter(is_named));
+            let revisions = named.iter().map(|at| at.revision.clone()).collect();
+            match node.as_ref().map(|node| node.ask(&plain.id, Action::PreviewRemoval(revisions))) {
+                Some(Ok(changed)) => {
+                    removals.push(Removal { id: plain.id, preview: changed.preview, scanned: None });
+                    continue;
+                }
+                Some(Err(refusal)) if !is_readable(&plain) => return Err(refusal),
+                // An older node does not know the question. Any other error is found again below.
+                _ => {}
+            }
             let repo = plain.scan().with_context(|| format!("read {}", plain.id))?;
             let mut commits = BTreeSet::new();
-            for at in self.repos.iter().filter(|at| cache.find(&at.id).is_ok_and(|named| named.id == repo.id))
-            {
+            for at in named {
                 match &at.revision {
                     Some(revision) => drop(commits.insert(require_commit(&plain, at, revision)?)),
                     None => commits.extend(repo.revisions.iter().map(|revision| revision.commit.clone())),
                 }
             }
-            removals.push(Removal { repo, commits });
+            removals.push(Removal::of(repo, commits));
         }
         remove(
             &cache,

@@ -5,7 +5,7 @@ use super::entries::if_found;
 use super::store::Store;
 use crate::layout::paths::{SNAPSHOTS, TREES};
 use crate::layout::repo_id::{RepoId, RepoKind};
-use crate::layout::weights::WeightSet;
+use crate::layout::weights::{Format, WeightSet};
 use crate::slots::Uid;
 use hfcache_base::{InodeId, Result};
 
@@ -37,15 +37,17 @@ impl Store {
 
     /// Whether a commit is a download that has weights, but none of them here with all their shards.
     async fn lacks_weights(&self, id: &RepoId, commit: &str) -> Result<bool> {
-        let repo = self.repo(id);
-        let Some(tree) = repo.tree(commit).await? else { return Ok(false) };
-        let blobs = repo.blobs().await?;
+        let Some(repo) = self.existing(id).await? else { return Ok(false) };
+        if !repo.records().of(commit).await?.is_download() {
+            return Ok(false);
+        }
+        let tree = repo.tree(commit).await?.unwrap_or_default();
+        let weights = Vec::from_iter(tree.files.iter().filter(|file| Format::of(&file.path).is_some()));
+        let blobs = repo.blobs_among(&Vec::from_iter(weights.iter().map(|file| file.etag()))).await?;
         let sets = WeightSet::all(
-            tree.files.iter().map(|file| (file.path.as_str(), file.size, blobs.contains(file.etag()))),
+            weights.iter().map(|file| (file.path.as_str(), file.size, blobs.contains_key(file.etag()))),
         );
-        Ok(!sets.is_empty()
-            && sets.iter().all(|set| set.cached < set.files)
-            && repo.origin(commit).await?.is_some_and(|origin| origin.is_download()))
+        Ok(!sets.is_empty() && sets.iter().all(|set| set.cached < set.files))
     }
 
     /// Call this before a user gets a file of a commit. Without a user, it is for everybody.

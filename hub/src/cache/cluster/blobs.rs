@@ -2,14 +2,20 @@
 //! has a file with permissions of its own, and all of them refer to the same data.
 
 use super::draft::Draft;
+use super::entries::if_found;
+use super::index::repo_of_blobs;
 use super::store::Store;
 use crate::layout::paths::BLOBS;
 use crate::layout::repo_id::RepoId;
 use futures::future::try_join_all;
-use hfcache_base::Result;
+use hfcache_base::access::{READ, SEARCH};
 use hfcache_base::meta::Attr;
+use hfcache_base::seam::MetaView;
+use hfcache_base::{InodeId, Result};
 
-/// Smaller content is not worth a look into all repositories if it has arrived anyway.
+/// Repositories to ask the index for at a time. The first one nearly always does.
+const CANDIDATES: usize = 4;
+/// Smaller content is not worth sharing if it has arrived anyway.
 const SHARED_MIN: u64 = 64 << 10;
 
 impl Store {
@@ -50,22 +56,47 @@ impl Store {
         if !self.policy().await?.deduplicates() {
             return Ok(false);
         }
-        for (_, dir) in reader.repos(None).await? {
-            // Others may be removed meanwhile, or be restricted further down.
-            let Ok(Some(duplicate)) = reader.duplicate_in(&dir, etag).await else { continue };
-            let Ok(content) = reader.open(&duplicate).await else { continue };
-            if self.files.has_hash(&duplicate, etag).await.is_ok_and(|is_right| is_right) {
-                let copy = self.copy(&content, duplicate.size, repo, etag).await?;
-                return self.publish_blob(copy, repo, etag).await.map(|()| true);
+        let mut after = InodeId(0);
+        loop {
+            let (repos, last) = reader.repos_with(etag, after).await?;
+            for id in repos {
+                // Others may be removed meanwhile, or be restricted further down.
+                let Ok(Some(duplicate)) = reader.duplicate_in(&id, etag).await else { continue };
+                let Ok(content) = reader.open(&duplicate).await else { continue };
+                if self.files.has_hash(&duplicate, etag).await.is_ok_and(|is_right| is_right) {
+                    let copy = self.copy(&content, duplicate.size, repo, etag).await?;
+                    return self.publish_blob(copy, repo, etag).await.map(|()| true);
+                }
             }
+            let Some(last) = last else { return Ok(false) };
+            after = last;
         }
-        Ok(false)
     }
 
-    async fn duplicate_in(&self, repo: &Attr, etag: &str) -> Result<Option<Attr>> {
-        match self.find_in(repo, BLOBS).await? {
-            Some(blobs) => self.find_in(&blobs, etag).await,
-            None => Ok(None),
+    /// Some repositories that may have a blob, and where to go on if there are more. Without an index, these are
+    /// all repositories.
+    async fn repos_with(&self, etag: &str, after: InodeId) -> Result<(Vec<RepoId>, Option<InodeId>)> {
+        let (hub, etag) = (self.dir("").await?.ino, etag.to_owned());
+        let find = move |view: &dyn MetaView| {
+            let Some(dirs) = view.dirs_with_file(&etag, after, CANDIDATES)? else { return Ok(None) };
+            let repos = Vec::from_iter(dirs.iter().map(|dir| if_found(repo_of_blobs(view, hub, *dir))));
+            let repos = repos.into_iter().collect::<Result<Vec<_>>>()?.into_iter().flatten().flatten();
+            Ok(Some((repos.collect(), dirs.get(CANDIDATES - 1).copied())))
+        };
+        match self.files.view(find).await? {
+            Some(found) => Ok(found),
+            None => Ok((self.repos(None).await?.into_iter().map(|(id, _)| id).collect(), None)),
         }
+    }
+
+    async fn duplicate_in(&self, id: &RepoId, etag: &str) -> Result<Option<Attr>> {
+        // This is not the repository that the task works on, so it does not count as seen.
+        let mut at = self.dir("").await?;
+        for (name, want) in [(id.directory().as_str(), READ | SEARCH), (BLOBS, SEARCH)] {
+            let Some(dir) = self.find_in(&at, name).await? else { return Ok(None) };
+            self.require(&dir, want).await?;
+            at = dir;
+        }
+        self.find_in(&at, etag).await
     }
 }

@@ -3,15 +3,18 @@
 use super::ExistingRepo;
 use super::node_cache::ClusterCache;
 use super::store::Store;
+use super::stored::StoredRepo;
 use crate::cache::io::CacheIo;
-use crate::cache::scan::{CachedFile, CachedRepo, weights};
-use crate::layout::card::{self, README};
-use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::cache::scan::CachedRepo;
+use crate::cache::summary::RepoSummary;
+use crate::layout::card::README;
+use crate::layout::record::word;
+use crate::layout::repo_id::RepoId;
 use crate::layout::tree::RepoFile;
-use crate::layout::weights::WeightSet;
-use crate::threads::parse_in_place;
+use futures::future::{BoxFuture, join_all};
+
 use hfcache_base::access::User;
-use hfcache_base::meta::Timestamp;
+use hfcache_base::meta::Attr;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::Caller;
 use serde_json::Value;
@@ -19,26 +22,14 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// How much of a card or configuration to read.
 const TEXT_MAX: u32 = 256 << 10;
-/// Most characters of a task, licence or other word from such a file.
-const WORD_MAX: usize = 200;
 /// Most files to name of those that a revision lacks.
 const UNCACHED_MAX: usize = 1_000;
-
-/// What people filter and sort by. Task, licence and formats are those of `main`, or else of another
-/// revision.
-#[derive(Clone, Default)]
-pub struct CatalogueSummary {
-    pub task: Option<String>,
-    pub license: Option<String>,
-    pub formats: BTreeSet<String>,
-    pub used: Option<Timestamp>,
-}
 
 pub struct CatalogueEntry {
     pub repo: CachedRepo,
     pub directory: InodeId,
     pub aliases: Vec<RepoId>,
-    pub summary: CatalogueSummary,
+    pub summary: RepoSummary,
     pub card: Option<String>,
     /// The class in `transformers`, or the task of an adapter in `peft`.
     pub architecture: Option<String>,
@@ -57,9 +48,32 @@ impl CatalogueReader {
         Self(cache.requests.as_user(user))
     }
 
-    pub async fn summary(&self, id: &RepoId) -> Result<CatalogueSummary> {
-        let held = self.0.existing(id).await?.ok_or(Kind::NotFound)?;
-        summarize(&held, shown_commit(&held).await?.as_deref()).await
+    /// The repositories that this user may read and whose names follow `after`, in the order of their IDs.
+    pub async fn repos(&self, after: Option<&RepoId>) -> Result<Vec<StoredRepo>> {
+        let mut repos = match self.0.repos(None).await {
+            Err(e) if e.kind() == Kind::AccessDenied => Vec::new(),
+            repos => repos?,
+        };
+        repos.retain(|(id, _)| after.is_none_or(|after| id > after));
+        repos.sort_by(|(a, _), (b, _)| a.cmp(b));
+        Ok(repos.into_iter().map(|(id, dir)| StoredRepo { id, directory: dir.ino }).collect())
+    }
+
+    /// For each of these repositories. A light member asks about all of them at once, so pass a few dozen.
+    pub fn summaries<'a>(&'a self, repos: &'a [StoredRepo]) -> BoxFuture<'a, Vec<Result<RepoSummary>>> {
+        Box::pin(join_all(Vec::from_iter(repos.iter().map(|repo| self.0.summary(&repo.id, repo.directory)))))
+    }
+
+    /// The branches and tags that mean these commits.
+    pub async fn refs_of(&self, id: &RepoId, commits: &BTreeSet<String>) -> Result<Vec<(String, String)>> {
+        let mut refs = self.0.existing(id).await?.ok_or(Kind::NotFound)?.refs().await?;
+        refs.retain(|(_, commit)| commits.contains(commit));
+        Ok(refs)
+    }
+
+    /// The name under which a repository is or would be stored.
+    pub async fn stored_name(&self, id: &RepoId) -> Result<RepoId> {
+        self.0.stored_name(id).await
     }
 
     /// `None` if the cache has no such repository that this user may read.
@@ -71,53 +85,23 @@ impl CatalogueReader {
     }
 }
 
-async fn shown_commit(held: &ExistingRepo) -> Result<Option<String>> {
-    match held.commit("main").await? {
-        None => Ok(held.commits().await?.pop_first()),
-        main => Ok(main),
+impl Store {
+    /// The start of a file. It is read from the shards, which does not count as a use for eviction.
+    pub(super) async fn start_of(&self, file: &Attr) -> Result<String> {
+        let file = self.files.open(Caller::default(), file.ino).await?;
+        Ok(String::from_utf8_lossy(&self.files.read_stored(&file, 0, TEXT_MAX).await?.bytes).into_owned())
     }
 }
 
-/// The start of a file. It is read from the shards, which does not count as a use for eviction.
 async fn text(held: &ExistingRepo, commit: Option<&str>, path: &str) -> Result<Option<String>> {
     let Some(commit) = commit else { return Ok(None) };
     let Some(blob) = held.file(commit, path).await? else { return Ok(None) };
-    let file = held.store.files.open(Caller::default(), blob.attr.ino).await?;
-    let start = held.store.files.read_stored(&file, 0, TEXT_MAX).await?;
-    Ok(Some(String::from_utf8_lossy(&start.bytes).into_owned()))
+    held.store.start_of(&blob.attr).await.map(Some)
 }
 
 /// `null` if the file is missing or damaged.
 async fn configuration(held: &ExistingRepo, commit: Option<&str>, path: &str) -> Result<Value> {
     Ok(text(held, commit, path).await?.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default())
-}
-
-fn word(text: Option<&str>) -> Option<String> {
-    text.map(|text| text.chars().take(WORD_MAX).collect())
-}
-
-async fn summarize(held: &ExistingRepo, commit: Option<&str>) -> Result<CatalogueSummary> {
-    let Some(commit) = commit else { return Ok(CatalogueSummary::default()) };
-    let tree = held.tree(commit).await?;
-    let mut info = tree.as_ref().map(|tree| tree.about["info"].clone()).unwrap_or_default();
-    if card::license(&info).is_none()
-        && card::task(&info).is_none()
-        && let Some(readme) = text(held, Some(commit), README).await?
-    {
-        info = parse_in_place(readme.as_str(), card::info);
-    }
-    let mut formats = BTreeSet::new();
-    if held.id.kind == RepoKind::Model {
-        let files = Vec::from_iter(held.snapshot(commit).await?.into_iter().filter_map(CachedFile::of));
-        formats = WeightSet::cached_formats(&weights(tree.as_deref(), &files));
-    }
-    let mut used = held.blob_attrs().await?.values().map(|blob| blob.atime).max();
-    if held.store.policy().await?.records_use() {
-        for commit in held.commits().await? {
-            used = used.max(held.last_use(&commit).await?);
-        }
-    }
-    Ok(CatalogueSummary { task: word(card::task(&info)), license: word(card::license(&info)), formats, used })
 }
 
 async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>> {
@@ -130,7 +114,7 @@ async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>
         let others = tree.files.iter().filter(|file| !cached.contains(&file.path));
         uncached.insert(revision.commit.clone(), others.take(UNCACHED_MAX).cloned().collect());
     }
-    let commit = shown_commit(&held).await?;
+    let commit = repo.shown().map(|revision| revision.commit.clone());
     let commit = commit.as_deref();
     // A branch does not wait for its new card.
     let mut card = text(&held, commit, README).await?;
@@ -147,7 +131,7 @@ async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>
         repo,
         directory: held.dir().ino,
         aliases,
-        summary: summarize(&held, commit).await?,
+        summary: store.summary(&held.id, held.dir().ino).await?,
         card,
         architecture: word(config["architectures"][0].as_str().or(adapter["task_type"].as_str())),
         quantisation: word(config["quantization_config"]["quant_method"].as_str()),

@@ -4,7 +4,7 @@ use super::content::Content;
 use super::entries::if_found;
 use super::store::{CONCURRENCY, FILE_MODE, Store};
 use crate::budget::current_user;
-use crate::cache::io::{CacheIo, Locked, Stat};
+use crate::cache::io::{CacheIndex, CacheIo, Locked, Stat};
 use crate::cache::policy::CachePolicy;
 use crate::cache::repo::Repo;
 use crate::layout::paths::{BLOBS, LINKS_MAX, RECORD_MAX, REFS, SHARED_BLOBS, TREE_MAX, follow, split_last};
@@ -28,8 +28,18 @@ const TREE_LARGE: u64 = 1 << 20;
 static LARGE_TREES: LazyLock<Slots> = LazyLock::new(|| Slots::new(8));
 
 fn stat(attr: &Attr) -> Stat {
-    let Attr { kind, size, uid, gid, mode, atime, mtime, .. } = *attr;
-    Stat { kind, size, uid, gid, mode, inode: (0, attr.ino.0), accessed: atime, modified: mtime }
+    let Attr { kind, size, uid, gid, mode, atime, mtime, ctime, .. } = *attr;
+    Stat {
+        kind,
+        size,
+        uid,
+        gid,
+        mode,
+        inode: (0, attr.ino.0),
+        accessed: atime,
+        modified: mtime,
+        changed: ctime,
+    }
 }
 
 impl Store {
@@ -78,6 +88,11 @@ impl Store {
 
 #[async_trait]
 impl CacheIo for Store {
+    /// Without a majority, only the files know which parts of the metadata may be served.
+    fn index(&self) -> Option<&dyn CacheIndex> {
+        if self.files.is_in_outage() { None } else { Some(self) }
+    }
+
     async fn stat(&self, path: &str) -> Result<Option<Stat>> {
         Ok(self.find(path).await?.as_ref().map(stat))
     }

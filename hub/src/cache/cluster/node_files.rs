@@ -13,7 +13,7 @@ use hfcache_base::meta::{
     Attr, Lock, LockKind, NewNode, Op, Payer, Quota, RenameMode, SetAttr, Share, Subject, TrashId, Trashed,
     Usage, XattrMode,
 };
-use hfcache_base::seam::Clock;
+use hfcache_base::seam::{Clock, MetaView};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{Caller, Data, Entry, Files, Handle, OpenMode, Position, Row, StoredBytes, WriteFlags};
 use std::ops::Range;
@@ -226,10 +226,19 @@ impl NodeFiles {
     }
 
     pub(crate) async fn set_xattr(&self, ino: InodeId, name: &[u8], value: &[u8]) -> Result<()> {
+        self.set_xattr_if(ino, name, value, XattrMode::Any).await
+    }
+
+    pub(crate) async fn set_xattr_if(
+        &self,
+        ino: InodeId,
+        name: &[u8],
+        value: &[u8],
+        mode: XattrMode,
+    ) -> Result<()> {
         let name = name.to_vec();
         let value = value.to_vec();
-        let set =
-            async move |files: Arc<Files>| files.set_xattr(ino, &name, &value, XattrMode::Any, false).await;
+        let set = async move |files: Arc<Files>| files.set_xattr(ino, &name, &value, mode, false).await;
         self.limited(&self.changes, set).await
     }
 
@@ -250,15 +259,38 @@ impl NodeFiles {
         Ok(self.call(read).await?.and_then(|bytes| Payer::parse(&bytes)))
     }
 
-    /// A page of the trash, oldest first. The first page waits until all deletions are in the log.
-    pub(crate) async fn trash(&self, after: Option<TrashId>, limit: usize) -> Result<Vec<Trashed>> {
-        let read = async move |files: Arc<Files>| {
-            if after.is_none() {
-                files.meta().catch_up(OPERATION_TIMEOUT).await?;
-            }
-            files.meta().read_known(|view| view.trash(after, limit)).await
+    /// Reads the metadata. Without a majority, that is the last state that this node knows.
+    pub(crate) async fn view<T: Send + 'static>(
+        &self,
+        read: impl Fn(&dyn MetaView) -> Result<T> + Send + Sync + 'static,
+    ) -> Result<T> {
+        consume_budget().await;
+        let now = {
+            let _node = self.runtime().enter();
+            self.files.meta().read_now(|view, _| read(view))
         };
-        self.call(read).await
+        if let Some(found) = now {
+            return found;
+        }
+        let wait = async move |files: Arc<Files>| {
+            tokio::select! {
+                biased;
+                () = files.outage() => files.meta().read_known(&read).await,
+                found = files.meta().read(OPERATION_TIMEOUT, &read) => found,
+            }
+        };
+        self.call(wait).await
+    }
+
+    /// Waits until the log has what nodes have decided by themselves.
+    pub(crate) async fn catch_up(&self) -> Result<()> {
+        self.call(async |files| files.meta().catch_up(OPERATION_TIMEOUT).await).await
+    }
+
+    /// See [`hfcache_base::seam::Meta::trash_below`]. It waits until all deletions are in the log.
+    pub(crate) async fn trash_below(&self, path: Vec<u8>, most: usize) -> Result<Vec<Trashed>> {
+        self.catch_up().await?;
+        self.call(async move |files| files.meta().trash_below(&path, most).await).await
     }
 
     /// The path of a directory from the root of the tree, as the trash has it.

@@ -4,14 +4,15 @@ use super::ExistingRepo;
 use super::entries::if_found;
 use super::store::{CONCURRENCY, Store};
 use crate::accounts::{AccountNames, absent_user};
-use crate::layout::pins::Pinned;
+use crate::cache::io::CacheIndex;
+use crate::layout::pins::{Pinned, Pins};
 use crate::layout::repo_id::RepoId;
 use crate::rules::payer::{Holding, payer};
 use crate::units::bytes;
 use futures::future::try_join_all;
 use hfcache_base::meta::{Attr, FileKind, Payer, Quota, Subject, Usage};
 use hfcache_base::{Error, InodeId, Kind, Result};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 const UNPIN: &str = "Downloads count for you while you pin them. Remove a pin with `hfcache unpin`";
@@ -73,17 +74,16 @@ impl Store {
     ) -> Result<Self> {
         let Some((uid, settings)) = uid.zip(self.policy().await?.settings()) else { return Ok(self.clone()) };
         let repo = self.repo(id);
-        let (holding, advice) =
-            if repo.origin(commit).await?.is_some_and(|origin| origin.is_private_download()) {
-                (
-                    Holding::PrivateDownload,
-                    "Private downloads count for you until you remove them with `hfcache rm`",
-                )
-            } else if repo.pins().await?.on(commit).any(|pin| pin.owner == Some(uid)) {
-                (Holding::Pin, UNPIN)
-            } else {
-                return Ok(self.clone());
-            };
+        let (holding, advice) = if repo.records().of(commit).await?.private_owner().is_some() {
+            (
+                Holding::PrivateDownload,
+                "Private downloads count for you until you remove them with `hfcache rm`",
+            )
+        } else if repo.pins().await?.on(commit).any(|pin| pin.owner == Some(uid)) {
+            (Holding::Pin, UNPIN)
+        } else {
+            return Ok(self.clone());
+        };
         let store = self.paid_by(payer(&absent_user(accounts, uid).await, holding, settings.curators));
         store.require_quota_or(id, Usage { bytes: size, inodes: 1 }, advice).await.map(|()| store)
     }
@@ -136,7 +136,7 @@ impl Store {
         }
         let blobs = match etag {
             Some(_) if payers.is_empty() => return Ok(()),
-            Some(etag) => self.downloaded_blob(id, etag).await?.into_iter().collect(),
+            Some(etag) => self.downloaded_blob(id, etag, &pins).await?.into_iter().collect(),
             None => self.downloaded_blobs(id).await?,
         };
         for some in blobs.chunks(CONCURRENCY) {
@@ -177,27 +177,39 @@ impl Store {
     async fn downloaded_blobs(&self, id: &RepoId) -> Result<Vec<(Attr, Vec<String>)>> {
         let Some(repo) = self.existing(id).await? else { return Ok(Vec::new()) };
         let blobs = repo.blob_attrs().await?;
-        self.downloaded_among(&repo, blobs).await
+        self.downloaded_among(&repo, repo.commits().await?, blobs).await
     }
 
-    async fn downloaded_blob(&self, id: &RepoId, etag: &str) -> Result<Option<(Attr, Vec<String>)>> {
+    async fn downloaded_blob(
+        &self,
+        id: &RepoId,
+        etag: &str,
+        pins: &Pins,
+    ) -> Result<Option<(Attr, Vec<String>)>> {
         let Some((repo, blob)) = self.existing(id).await?.zip(self.find(&id.blob_path(etag)).await?) else {
             return Ok(None);
         };
-        Ok(self.downloaded_among(&repo, HashMap::from([(etag.to_owned(), blob)])).await?.pop())
+        let commits = match self.blob_users(id, &[etag.to_owned()]).await?.remove(etag) {
+            // A pinned commit may list the blob, and have no link to it yet.
+            Some(users) if users.are_all => {
+                let pinned = pins.0.iter().filter_map(|(_, commit)| commit.clone());
+                users.commits.into_iter().chain(pinned).collect()
+            }
+            _ => repo.commits().await?,
+        };
+        Ok(self.downloaded_among(&repo, commits, HashMap::from([(etag.to_owned(), blob)])).await?.pop())
     }
 
     async fn downloaded_among(
         &self,
         repo: &ExistingRepo,
+        commits: BTreeSet<String>,
         mut blobs: HashMap<String, Attr>,
     ) -> Result<Vec<(Attr, Vec<String>)>> {
-        let commits: Vec<String> = repo.commits().await?.into_iter().collect();
+        let commits = Vec::from_iter(commits);
         let mut are_public = Vec::new();
         for commit in &commits {
-            let origin = repo.origin(commit).await?;
-            are_public
-                .push(origin.is_some_and(|origin| origin.is_download() && !origin.is_private_download()));
+            are_public.push(repo.records().of(commit).await?.is_public_download());
         }
         let mut found = Vec::new();
         for (etag, users) in repo.commits_with(&commits, &blobs).await? {

@@ -8,32 +8,16 @@
 use super::entries::if_found;
 use super::store::Store;
 use crate::accounts::{AccountNames, absent_user};
-use crate::layout::paths::RepoLock;
+
 use crate::layout::repo_id::RepoId;
 use crate::rules::readers::{GATE, GATED_UPSTREAM, GateRecord, Readers, RepoGate, named_users};
+use hfcache_base::Result;
 use hfcache_base::access::{User, is_private};
 use hfcache_base::acl::{ACCESS, Acl, DEFAULT, Tag};
 use hfcache_base::meta::{Attr, FileKind, SetAttr, Share};
-use hfcache_base::{Error, Kind, Result};
 use std::sync::Arc;
 
 const ALL: u32 = 7;
-
-/// Why a user could not be let into a repository.
-pub(crate) enum AdmitError {
-    /// Somebody has put it into the cache for everybody.
-    WasPublic(RepoId),
-    /// The owners of an upload of that name choose who may read it.
-    HasGate(RepoId),
-    TooManyShares,
-    Other(Error),
-}
-
-impl From<Error> for AdmitError {
-    fn from(error: Error) -> Self {
-        Self::Other(error)
-    }
-}
 
 impl Store {
     pub(crate) async fn readers(&self, dir: &Attr) -> Result<Readers> {
@@ -105,11 +89,14 @@ impl Store {
     }
 
     /// Removes the pins of users who may not read a repository, so that they cannot keep its owners from
-    /// removing it.
+    /// removing it. What the upstream Hub decides ends no pin.
     pub(crate) async fn unpin_outsiders(&self, id: &RepoId, accounts: &Arc<dyn AccountNames>) -> Result<()> {
         let store = self.as_root();
         let Some(dir) = store.find(&id.directory()).await? else { return Ok(()) };
         let readers = store.readers(&dir).await?;
+        if matches!(readers, Readers::Upstream(_)) {
+            return Ok(());
+        }
         let repo = store.repo(id);
         for uid in repo.pins().await?.owners() {
             if !readers.admit(&absent_user(accounts, uid).await) {
@@ -185,56 +172,9 @@ impl Store {
         Ok(())
     }
 
-    /// Lets a user use a repository to which the other Hub gives them access. The first one creates it.
-    pub(crate) async fn admit(&self, repo: &RepoId, uid: u32) -> Result<(), AdmitError> {
-        let _lock = self.repo(repo).lock(RepoLock::Commit).await?;
-        let dir = self.ensure_repo(repo).await?;
-        let is_open = !is_private(&dir);
-        if !self.is_gated(&dir).await? {
-            if matches!(self.readers(&dir).await?, Readers::Gate(_)) {
-                return Err(AdmitError::HasGate(repo.clone()));
-            }
-            if !is_open {
-                // An administrator has decided which group may use it.
-                return Ok(());
-            }
-            // An import that has failed may have left parts, but nothing that anybody could use.
-            if !self.repo(repo).commits().await?.is_empty() {
-                return Err(AdmitError::WasPublic(repo.clone()));
-            }
-            self.files.set_xattr(dir.ino, GATED_UPSTREAM, b"1").await?;
-        }
-        if is_open {
-            let closed = self.share(&dir, Share { group: Some(0) }).await;
-            closed.map_err(|e| match e.kind() {
-                Kind::NoSpace => AdmitError::TooManyShares,
-                _ => e.into(),
-            })?;
-        }
-        Ok(self.open_to(&self.dir(&repo.directory()).await?, uid).await?)
-    }
-
-    /// Shuts out a user whom the upstream Hub no longer lets in.
-    pub(crate) async fn revoke(
-        &self,
-        repo: &RepoId,
-        uid: u32,
-        accounts: &Arc<dyn AccountNames>,
-    ) -> Result<()> {
-        let _lock = self.repo(repo).lock(RepoLock::Commit).await?;
-        match self.find(&repo.directory()).await? {
-            // Nobody gets past it.
-            Some(dir) if self.is_gated(&dir).await? => {
-                self.change_acl(&dir, ACCESS, uid, None, false).await?;
-                self.unpin_outsiders(repo, accounts).await
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// Adds a user to the lists of a directory and of everything in it. What is created meanwhile inherits
     /// the entry.
-    async fn open_to(&self, top: &Attr, uid: u32) -> Result<()> {
+    pub(super) async fn open_to(&self, top: &Attr, uid: u32) -> Result<()> {
         if uid == User::SUPERUSER.uid || self.acl(top, ACCESS).await?.permissions(Tag::User(uid)).is_some() {
             return Ok(());
         }

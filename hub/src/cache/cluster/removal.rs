@@ -4,13 +4,16 @@
 //! least one of them sees the other. A removal that may take recently used commits also waits a moment: a
 //! node on which one of their files is open objects by taking the mark away.
 
+use super::ExistingRepo;
 use super::entries::if_found;
+use super::index::evicted::EvictedRecord;
 use super::store::Store;
 use crate::cache::history::{PruneRule, Pruned};
 use crate::cache::io::{CacheIo, Locked};
+use crate::cache::repo::Repo;
 use crate::layout::paths::{EVICTION_LOCK, RepoLock};
 use crate::layout::pins::Pin;
-use crate::layout::repo_id::RepoId;
+use crate::layout::repo_id::{RepoId, is_commit};
 use crate::rules::keep::{CommitState, KeepReason, KeepRules, Replacement, keep_reason};
 use crate::rules::readers::Readers;
 use hfcache_base::meta::{Attr, Timestamp};
@@ -23,7 +26,7 @@ use std::time::Duration;
 const MARK: &[u8] = b"trusted.hfcache.evicting";
 const ANY: &str = "*";
 /// Most commits that a mark names.
-const MARKED_MAX: usize = 100;
+pub(crate) const MARKED_MAX: usize = 100;
 const TRIES_MAX: u32 = 5;
 /// Nodes look for marks once a second.
 const OBJECTION_WAIT: Duration = Duration::from_millis(2_500);
@@ -60,6 +63,7 @@ pub(crate) struct RemovalClaim<'a> {
     lock: &'a Locked,
     id: &'a RepoId,
     dir: Option<InodeId>,
+    is_eviction: bool,
     pub(crate) commits: BTreeSet<String>,
     /// The commits that were asked for, but must stay.
     pub(crate) kept: BTreeMap<String, KeepReason>,
@@ -72,15 +76,6 @@ impl<'a> RemovalRequest<'a> {
 }
 
 impl Store {
-    /// Recording a use gives the origin the same mtime and ctime, whereas a new one got its name after it was
-    /// written. New permissions also change the ctime. Then the use shows in that the origin, which was
-    /// written before the list of files, is newer than that.
-    pub(crate) async fn is_never_used(&self, id: &RepoId, commit: &str) -> Result<bool> {
-        let origin = self.find(&id.origin_path(commit)).await?;
-        let Some(origin) = origin.filter(|origin| origin.mtime != origin.ctime) else { return Ok(false) };
-        Ok(self.find(&id.tree_path(commit)).await?.is_none_or(|list| origin.mtime <= list.mtime))
-    }
-
     /// How long a commit stays after a use. A shared directory records none.
     pub(crate) async fn protection(&self) -> Result<Duration> {
         Ok(self.policy().await?.settings().map(|settings| settings.protection()).unwrap_or_default())
@@ -92,16 +87,17 @@ impl Store {
         let pins = repo.pins().await?;
         let records_use = self.policy().await?.records_use();
         let mut states = BTreeMap::new();
-        for commit in repo.commits().await?.intersection(request.commits) {
-            let is_download = repo.origin(commit).await?.is_some_and(|origin| origin.is_download());
-            let used = if records_use { repo.last_use(commit).await? } else { None };
-            let is_pinned = pins.on(commit).any(request.pins);
+        for commit in request.commits {
+            if !is_commit(commit) || repo.commit(commit).await?.is_none() {
+                continue;
+            }
+            let record = repo.records().of(commit).await?;
             let state = CommitState {
-                is_pinned,
-                is_upload: !is_download && repo.tree(commit).await?.is_some_and(|tree| tree.is_local()),
+                is_pinned: pins.on(commit).any(request.pins),
+                is_upload: record.is_upload(),
                 replacement: request.replacements.get(commit).copied().unwrap_or_default(),
-                idle: used.map(|used| self.age(used)),
-                is_unread: self.is_never_used(request.id, commit).await?,
+                idle: records_use.then(|| self.age(record.used)),
+                is_unread: record.is_unread(),
                 ..CommitState::default()
             };
             states.insert(commit.clone(), state);
@@ -152,7 +148,8 @@ impl Store {
         }
         let kept = kept(&states, rules);
         let commits = states.into_keys().filter(|commit| !kept.contains_key(commit)).collect();
-        Ok(RemovalClaim { store: self, lock, id, dir, commits, kept })
+        let is_eviction = matches!(rules, KeepRules::Evict { .. });
+        Ok(RemovalClaim { store: self, lock, id, dir, is_eviction, commits, kept })
     }
 
     async fn mark(&self, dir: Option<InodeId>, commits: &BTreeSet<String>) -> Result<()> {
@@ -167,6 +164,14 @@ impl Store {
     /// Whether a directory has a mark, which a node that has failed may have left.
     pub(crate) async fn is_marked(&self, dir: InodeId) -> Result<bool> {
         Ok(self.attribute::<String>(dir, MARK).await?.is_some())
+    }
+
+    /// The commits that a mark names.
+    pub(crate) async fn marked(&self, repo: &ExistingRepo) -> Result<Vec<String>> {
+        Ok(match self.attribute::<String>(repo.dir().ino, MARK).await?.unwrap_or_default().as_str() {
+            ANY => repo.commits().await?.into_iter().collect(),
+            named => named.split(' ').filter(|commit| is_commit(commit)).map(str::to_owned).collect(),
+        })
     }
 
     pub(crate) async fn is_being_removed(&self, id: &RepoId, commit: &str) -> Result<bool> {
@@ -224,16 +229,17 @@ impl Store {
             RemovalRequest::new(id, &candidates, KeepRules::Prune { unused_for: self.protection().await? });
         let Some(lock) = lock else {
             plan.spare(self.would_keep(&request).await?);
-            return Ok(plan.outcome());
+            return repo.outcome_of(&plan).await;
         };
         let claim = self.claim(&lock, &request).await?;
         plan.spare(claim.kept.clone());
+        let outcome = repo.outcome_of(&plan).await?;
         if repo.remove_uncommitted(&lock, &plan).await? || !claim.commits.is_empty() {
             claim.carry_out().await?;
         } else {
             claim.give_up().await?;
         }
-        Ok(plan.outcome())
+        Ok(outcome)
     }
 }
 
@@ -241,15 +247,26 @@ fn kept(states: &BTreeMap<String, CommitState>, rules: KeepRules) -> BTreeMap<St
     states.iter().filter_map(|(commit, state)| Some((commit.clone(), keep_reason(state, rules)?))).collect()
 }
 
+/// Removing is how people get space again, so it goes on without what cannot be stored.
+fn unless_full(id: &RepoId, stored: Result<()>) -> Result<()> {
+    match stored {
+        Err(error) if !error.kind().is_transient() => {
+            tracing::debug!(repo = %id, %error, "note a removal");
+            Ok(())
+        }
+        stored => stored,
+    }
+}
+
 impl RemovalClaim<'_> {
     /// Removes the commits with their branches and pins. If this is interrupted, it can be repeated.
     pub(crate) async fn carry_out(self) -> Result<()> {
         let removed = async {
             let policy = self.store.policy().await?;
-            if policy.checks_restores() && !self.commits.is_empty() && self.store.files.has_trash().await? {
-                self.write_notes().await?;
-            }
             let repo = self.store.repo(self.id);
+            if policy.checks_restores() && !self.commits.is_empty() {
+                self.remember(&repo).await?;
+            }
             let mut tries = 1;
             loop {
                 match repo.remove(self.lock, &self.commits, policy.removal()).await {
@@ -269,12 +286,39 @@ impl RemovalClaim<'_> {
         if_found(self.store.files.remove_xattr(dir, MARK).await).map(drop)
     }
 
-    async fn write_notes(&self) -> Result<()> {
+    /// Stores what is needed to bring the commits back: from the trash, or after an eviction from the Hub.
+    async fn remember(&self, repo: &Repo) -> Result<()> {
         let Self { store, id, .. } = *self;
-        let repo = store.repo(id);
         let Some(dir) = store.find(&id.directory()).await? else { return Ok(()) };
         let readers = store.readers(&dir).await?;
-        let refs = repo.refs().await?;
+        let mut refs = repo.refs().await?;
+        refs.retain(|(_, commit)| self.commits.contains(commit));
+        if self.is_eviction {
+            for commit in &self.commits {
+                let refs =
+                    refs.iter().filter(|(_, at)| at == commit).map(|(name, _)| name.as_str()).collect();
+                let record =
+                    EvictedRecord { record: repo.records().of(commit).await?, refs, readers: &readers };
+                unless_full(id, store.evicted().keep(id, commit, &record).await)?;
+            }
+        } else if repo.other_commit(&self.commits).await?.is_none() {
+            store.evicted().forget(id, None).await?;
+        }
+        if store.files.has_trash().await? {
+            self.write_notes(repo, &dir, &readers, &refs).await
+        } else {
+            Ok(())
+        }
+    }
+
+    async fn write_notes(
+        &self,
+        repo: &Repo,
+        dir: &Attr,
+        readers: &Readers,
+        refs: &[(String, String)],
+    ) -> Result<()> {
+        let Self { store, id, .. } = *self;
         // The mark has just set this time, by the clock of the trash.
         let mut began = dir.ctime;
         let mut origins: Vec<(&String, Attr)> = Vec::new();
@@ -288,19 +332,16 @@ impl RemovalClaim<'_> {
         }
         store.put_attribute(dir.ino, LAST_REMOVAL, &began).await?;
         for (commit, origin) in origins {
+            // The note changes a time from which a missing record is inferred.
+            repo.records().make(commit).await?;
             let note = RemovalNote {
                 began,
                 files: repo.io.names_below(&id.snapshot_path(commit)).await?.len(),
                 refs: refs.iter().filter(|(_, at)| at == commit).map(|(name, _)| name.clone()).collect(),
                 readers: readers.clone(),
             };
-            match store.put_attribute(origin.ino, NOTE, &note).await {
-                // Removing is how people get space again. A restore then goes by the times in the trash.
-                Err(error) if !error.kind().is_transient() => {
-                    tracing::debug!(repo = %id, %error, "note a removal")
-                }
-                noted => noted?,
-            }
+            // Without a note, a restore goes by the times in the trash.
+            unless_full(id, store.put_attribute(origin.ino, NOTE, &note).await)?;
         }
         Ok(())
     }

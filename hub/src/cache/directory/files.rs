@@ -67,6 +67,7 @@ fn stat(about: &Metadata) -> Stat {
         inode: (about.dev(), about.ino()),
         accessed: time(about.atime(), about.atime_nsec()),
         modified: time(about.mtime(), about.mtime_nsec()),
+        changed: time(about.ctime(), about.ctime_nsec()),
     }
 }
 

@@ -128,6 +128,10 @@ impl FoundCache {
         Ok(Self { place: Place::new(cache.path())?, aliases: cache.aliases()? })
     }
 
+    pub(crate) fn has_aliases(&self, id: &RepoId) -> bool {
+        self.aliases.iter().any(|(_, of)| of == id)
+    }
+
     pub fn repo(&self, id: &RepoId) -> Result<FoundRepo> {
         let aliases =
             self.aliases.iter().filter(|(_, of)| of == id).map(|(alias, _)| alias.clone()).collect();

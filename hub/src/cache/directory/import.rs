@@ -249,7 +249,9 @@ impl PlainImport {
         let ImportOutcome { stayed, unpublished, .. } = outcome;
         imported.refs.retain(|name| !stayed.contains_key(name));
         imported.stayed = stayed.into_iter().collect();
-        imported.unlisted.retain(|commit| !wait(self.to.repo.has_hub_list(commit)).unwrap_or(false));
+        imported.unlisted.retain(|commit| {
+            !wait(self.to.repo.records().of(commit)).is_ok_and(|record| record.has_hub_list())
+        });
         for Unpublished { commit, path, differs } in unpublished {
             imported.linked -= 1;
             if differs {

@@ -28,6 +28,11 @@ pub trait ImportSink: Send + Sync {
 
 /// Asks the node of a cluster, where only it can close a directory.
 pub trait ImportGuard: Send + Sync {
+    /// The name under which a repository is or would be stored; `None` if the node does not say.
+    fn stored_name(&self, _repo: &RepoId) -> Option<RepoId> {
+        None
+    }
+
     /// See [`crate::ManagedWriter::restrict_import`].
     fn restrict(&self, repo: &RepoId, restriction: &Restriction) -> Result<String>;
 }

@@ -5,6 +5,7 @@ use super::exchange::header;
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::retry::{Retried, Retry};
 use crate::layout::paths::TREE_MAX;
+use crate::layout::record::is_restricted;
 use crate::layout::repo_id::{RepoId, is_commit, is_hex, split_path};
 use crate::layout::tree::{RepoFile, Tree};
 use futures::FutureExt;
@@ -36,11 +37,6 @@ pub(crate) struct Description {
 pub(crate) enum Listing {
     Complete,
     IfShort,
-}
-
-/// Whether the Hub calls a repository gated or private.
-pub(crate) fn is_restricted(about: &Value) -> bool {
-    about["private"] == true || !matches!(about["gated"], Value::Null | Value::Bool(false))
 }
 
 /// What the upstream Hub calls a repository. It redirects other spellings and old names.

@@ -1,78 +1,49 @@
 //! What the catalogue shows: the repositories that a user may read, and all about one of them.
 
 use crate::describe::{describe_origin, describe_pin};
+use crate::handlers::cache::questions::SUMMARY_BATCH;
 use crate::running::RunningNode;
 use crate::running::activity::TrafficSum;
 use crate::units::{count, utc};
-use hfcache_base::meta::Subject;
-use hfcache_base::seam::{MetaView, MonotonicTime};
-use hfcache_base::{InodeId, Kind, Result};
-use hfcache_hub::{
-    CachedRevision, CatalogueEntry, CatalogueReader, CatalogueSummary, RepoAt, StoredRepo, User, stored_repos,
-};
-use parking_lot::Mutex;
+use std::iter::repeat_with;
+
+use hfcache_base::{Kind, Result};
+use hfcache_hub::{CachedRevision, CatalogueEntry, CatalogueReader, RepoAt, User};
+
 use serde_json::{Value, json};
-use std::collections::HashMap;
+
 use std::time::Duration;
 use tokio::time::timeout;
 
 /// Most files to list of a revision.
 const FILES_MAX: usize = 1_000;
-/// How long a request reads summaries. The page asks again for the others.
-const LIST_TIME: Duration = Duration::from_secs(1);
+/// How long a request reads summaries. That takes long while records are missing, and the page then asks again.
+const LIST_TIME: Duration = Duration::from_secs(20);
 const REPO_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a summary is valid if the size of its repository stays the same.
-const SUMMARY_TTL: Duration = Duration::from_secs(300);
-const SUMMARIES_MAX: usize = 200_000;
 
-/// By user, because each is read with their permissions.
-pub(super) type Summaries = Mutex<HashMap<(Option<u32>, InodeId), KnownSummary>>;
-
-pub(super) struct KnownSummary {
-    at: MonotonicTime,
-    bytes: u64,
-    summary: CatalogueSummary,
-}
-
-pub(super) async fn list(node: &RunningNode, summaries: &Summaries, user: Option<&User>) -> Result<Value> {
-    let repos = node.look(stored_repos(node.cache()?, user)).await?;
-    let size = |view: &dyn MetaView, repo: &StoredRepo| {
-        view.usage(Subject::Tree(repo.directory)).unwrap_or_default().bytes
-    };
-    let sizes: Vec<u64> =
-        node.meta.read_known(|view| Ok(repos.iter().map(|repo| size(view, repo)).collect())).await?;
+pub(super) async fn list(node: &RunningNode, user: Option<&User>) -> Result<Value> {
     let reader = CatalogueReader::new(node.cache()?, user);
-    summaries.lock().retain(|_, known| node.clock.now().since(known.at) < SUMMARY_TTL);
+    let repos = timeout(REPO_TIMEOUT, reader.repos(None)).await.map_err(|_| Kind::TimedOut)??;
     let began = node.clock.now();
     let mut rows = Vec::new();
-    for (repo, bytes) in repos.iter().zip(sizes) {
-        let key = (user.map(|user| user.uid), repo.directory);
-        let mut summary = summaries
-            .lock()
-            .get(&key)
-            .filter(|known| known.bytes == bytes)
-            .map(|known| known.summary.clone());
-        if summary.is_none() && node.clock.now().since(began) < LIST_TIME {
-            // One that cannot be read is still listed.
-            let read = timeout(REPO_TIMEOUT, reader.summary(&repo.id)).await.ok().and_then(Result::ok);
-            let summary = summary.insert(read.unwrap_or_default()).clone();
-            let mut all = summaries.lock();
-            if all.len() < SUMMARIES_MAX {
-                all.insert(key, KnownSummary { at: node.clock.now(), bytes, summary });
-            }
+    for some in repos.chunks(SUMMARY_BATCH) {
+        let is_pending = node.clock.now().since(began) > LIST_TIME;
+        let read = if is_pending { None } else { timeout(REPO_TIMEOUT, reader.summaries(some)).await.ok() };
+        // One that cannot be read is still listed.
+        let summaries =
+            read.into_iter().flatten().map(Result::unwrap_or_default).chain(repeat_with(Default::default));
+        for (repo, summary) in some.iter().zip(summaries) {
+            rows.push(json!({
+                "name": repo.id.to_string(),
+                "kind": repo.id.kind,
+                "bytes": summary.bytes,
+                "task": summary.task,
+                "license": summary.license,
+                "formats": summary.formats,
+                "used": summary.used.map(utc),
+                "pending": is_pending,
+            }));
         }
-        let is_pending = summary.is_none();
-        let CatalogueSummary { task, license, formats, used } = summary.unwrap_or_default();
-        rows.push(json!({
-            "name": repo.id.to_string(),
-            "kind": repo.id.kind,
-            "bytes": bytes,
-            "task": task,
-            "license": license,
-            "formats": formats,
-            "used": used.map(utc),
-            "pending": is_pending,
-        }));
     }
     Ok(rows.into())
 }

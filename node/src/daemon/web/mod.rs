@@ -24,17 +24,11 @@ pub struct Web {
     node: Arc<RunningNode>,
     collected: Mutex<Option<(MonotonicTime, Arc<Collected>)>>,
     space: Mutex<Option<(MonotonicTime, SpaceReport)>>,
-    summaries: catalogue::Summaries,
 }
 
 impl Web {
     pub fn new(node: Arc<RunningNode>) -> Arc<Self> {
-        Arc::new(Self {
-            node,
-            collected: Mutex::default(),
-            space: Mutex::default(),
-            summaries: Default::default(),
-        })
+        Arc::new(Self { node, collected: Mutex::default(), space: Mutex::default() })
     }
 
     async fn collected(&self) -> Result<Arc<Collected>> {
@@ -93,7 +87,7 @@ impl Pages for Web {
             "/catalogue.json" => {
                 let found = match request.name {
                     Some(name) => catalogue::repository(&self.node, request.user, name).await,
-                    None => catalogue::list(&self.node, &self.summaries, request.user).await,
+                    None => catalogue::list(&self.node, request.user).await,
                 };
                 let found = found.map_err(|e| NoPage::Failed(format!("read the cache: {e}")))?;
                 Page { content_type: "application/json", body: found.to_string().into() }

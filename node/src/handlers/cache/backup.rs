@@ -1,18 +1,29 @@
 //! Tells `bundle create --backup` what the mount does not show.
 
 use crate::handlers::prelude::*;
-use hfcache_hub::{RepoId, Restriction};
-
-/// How long to wait for the upstream Hub. Without its answer, the commit is saved.
-const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(10);
+use hfcache_hub::{Replaceable, RepoId, Restriction};
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BackupQuestion {
     Cluster,
-    Readers { repo: RepoId },
-    Payers { repo: RepoId, blobs: Vec<String> },
-    CanDownload { repo: RepoId, commit: String },
+    Readers {
+        repo: RepoId,
+    },
+    Payers {
+        repo: RepoId,
+        blobs: Vec<String>,
+    },
+    /// Asks the upstream Hub about a few commits. A run begins with this.
+    RenewAnswers,
+    Replaceable {
+        repo: RepoId,
+    },
+    /// From a command of version 0.3.0.
+    CanDownload {
+        repo: RepoId,
+        commit: String,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -22,11 +33,13 @@ pub struct AskForBackup {
 
 /// Only has the field that was asked for.
 #[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct BackupAnswer {
     pub cluster: String,
     pub restriction: Option<Restriction>,
     pub payers: Vec<(u32, u32)>,
     pub can_download: bool,
+    pub replaceable: Replaceable,
 }
 
 impl AdminRequest for AskForBackup {
@@ -47,12 +60,24 @@ impl BackupQuestion {
             Self::Payers { repo, blobs } => {
                 answer.payers = node.managed_writer()?.payers(&repo, &blobs).await?
             }
+            Self::RenewAnswers => {
+                if let Some(gateways) = node.gateways().await {
+                    node.managed_writer()?.renew_answers(gateways).await?;
+                }
+            }
+            Self::Replaceable { repo } => answer.replaceable = replaceable(node, &repo).await?,
             Self::CanDownload { repo, commit } => {
-                let Some(gateways) = node.gateways().await else { return Ok(answer) };
-                let asked = node.clock.within(UPSTREAM_TIMEOUT, gateways.can_download(&repo, &commit, false));
-                answer.can_download = matches!(asked.await, Some(Ok(true)));
+                answer.can_download = replaceable(node, &repo).await?.commits.contains(&commit);
             }
         }
         Ok(answer)
+    }
+}
+
+/// Without a gateway, nothing is. One that is only away changes nothing.
+async fn replaceable(node: &RunningNode, repo: &RepoId) -> Result<Replaceable> {
+    match node.hub.get().and_then(|hub| hub.gateways.as_ref()) {
+        Some(gateways) if gateways.exist().await => node.managed_writer()?.replaceable(repo).await,
+        _ => Ok(Replaceable::default()),
     }
 }

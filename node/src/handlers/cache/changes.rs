@@ -3,6 +3,7 @@
 use crate::handlers::prelude::*;
 use crate::hub::in_cluster;
 use hfcache_base::Feature;
+use hfcache_hub::RemovalPreview;
 use hfcache_hub::{ImportOutcome, KeepReason, Pinned, Removed, Remover, RepoId, Restriction};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -18,6 +19,8 @@ pub enum Action {
     /// Make space for so many more bytes in the inbox.
     Reserve(u64),
     Adopt,
+    /// Only ask what removing these revisions, or with `None` all, would take away.
+    PreviewRemoval(Option<Vec<String>>),
     /// Only ask whether the user may remove these commits, and which would stay.
     PlanRemoval {
         commits: BTreeSet<String>,
@@ -57,6 +60,7 @@ pub struct CacheChanged {
     pub kept: BTreeMap<String, KeepReason>,
     pub is_in_trash: bool,
     pub was_pinned: bool,
+    pub preview: RemovalPreview,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -118,6 +122,9 @@ impl ChangeRepo {
                     }
                     adopted => adopted?,
                 };
+            }
+            Action::PreviewRemoval(revisions) => {
+                outcome.preview = managed_writer.preview_removal(user, repo, revisions.as_deref()).await?;
             }
             Action::PlanRemoval { commits, remover } => {
                 outcome.kept = managed_writer.plan_removal(user, repo, &commits, remover, gateways).await?;

@@ -8,6 +8,7 @@ pub mod downloads;
 pub mod managed;
 pub mod pods;
 pub mod prune;
+pub mod questions;
 pub mod space_host;
 pub mod stored;
 pub mod usage;

@@ -10,6 +10,8 @@ use hfcache_base::{Error, Feature, InodeId, Kind, Result};
 use hfcache_hub::{
     CacheSpace, ClusterCache, DOWNLOAD_TIMEOUT, GatewayClient, RepoId, SpaceHost, SpaceOptions,
 };
+use hfcache_hub::{Offer, Replacement};
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -95,12 +97,15 @@ impl SpaceHost for NodeSpaceHost {
         gateways.exist().await
     }
 
-    async fn can_download(&self, repo: &RepoId, commit: &str, was_downloaded: bool) -> Result<bool> {
-        let gateways = self.gateways().ok_or(Kind::Unavailable)?;
-        gateways.can_download(repo, commit, was_downloaded).await
+    async fn offer(&self, repo: &RepoId, commit: &str) -> Result<Offer> {
+        self.gateways().ok_or(Kind::Unavailable)?.offer(repo, commit).await
     }
 
-    async fn remove(&self, repo: &RepoId, commit: &str, is_replaceable: bool) -> Result<bool> {
-        self.node()?.authorized_writer()?.evict(repo, commit, is_replaceable).await
+    async fn remove(
+        &self,
+        repo: &RepoId,
+        victims: &BTreeMap<String, Replacement>,
+    ) -> Result<BTreeSet<String>> {
+        self.node()?.authorized_writer()?.evict(repo, victims).await
     }
 }

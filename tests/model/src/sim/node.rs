@@ -18,9 +18,11 @@ use hfcache_hub::{
     AccountNames, CacheSpace, ClusterCache, DownloadRules, GatewayClient, GatewayService, Hub, HubOptions,
     ManagedWriter, PublishedCache, RepoId, SpaceHost, SpaceOptions, UpstreamOptions,
 };
+use hfcache_hub::{Offer, Replacement};
 use hfcache_sim::clock::SimClock;
 use hfcache_sim::world::{Machine, Running};
 use http_body_util::BodyExt;
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,17 +103,16 @@ impl SpaceHost for Host {
         self.gateways.exist().await
     }
 
-    async fn can_download(
-        &self,
-        id: &RepoId,
-        commit: &str,
-        was_downloaded: bool,
-    ) -> hfcache_base::Result<bool> {
-        self.gateways.can_download(id, commit, was_downloaded).await
+    async fn offer(&self, id: &RepoId, commit: &str) -> hfcache_base::Result<Offer> {
+        self.gateways.offer(id, commit).await
     }
 
-    async fn remove(&self, id: &RepoId, commit: &str, is_replaceable: bool) -> hfcache_base::Result<bool> {
-        self.writer.evict(id, commit, is_replaceable).await
+    async fn remove(
+        &self,
+        id: &RepoId,
+        victims: &BTreeMap<String, Replacement>,
+    ) -> hfcache_base::Result<BTreeSet<String>> {
+        self.writer.evict(id, victims).await
     }
 }
 

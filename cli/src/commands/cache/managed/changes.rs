@@ -4,6 +4,7 @@ use crate::commands::client::Client;
 use hfcache_hub::{ImportGuard, ImportOutcome, ImportSink, RepoId, Restriction};
 use hfcache_node::admin::client::RequestError;
 use hfcache_node::handlers::cache::changes::{Action, CacheChanged, ChangeRepo};
+use hfcache_node::handlers::cache::questions::{AskCache, CacheAnswer, CacheQuestion};
 use std::io;
 use std::path::PathBuf;
 
@@ -19,6 +20,10 @@ impl ManagedCache {
         self.client.ask(ChangeRepo { repo: repo.clone(), action, user: None })
     }
 
+    pub fn look_up(&self, question: CacheQuestion) -> anyhow::Result<CacheAnswer> {
+        self.client.ask(AskCache { question, user: None })
+    }
+
     fn ask_io(&self, repo: &RepoId, action: Action) -> io::Result<CacheChanged> {
         self.ask(repo, action).map_err(|e| match e.downcast_ref() {
             Some(RequestError::Unreachable(reason)) => {
@@ -30,6 +35,10 @@ impl ManagedCache {
 }
 
 impl ImportGuard for ManagedCache {
+    fn stored_name(&self, repo: &RepoId) -> Option<RepoId> {
+        self.look_up(CacheQuestion::StoredName(repo.clone())).ok()?.stored_name
+    }
+
     fn restrict(&self, repo: &RepoId, restriction: &Restriction) -> io::Result<String> {
         Ok(self.ask_io(repo, Action::Restrict(restriction.clone()))?.readers)
     }

@@ -1,0 +1,37 @@
+//! Gives each commit its record, after an upgrade or after root has written into the cache.
+
+use super::CacheSpace;
+use futures::future::{BoxFuture, join_all};
+use hfcache_base::Result;
+use std::sync::Arc;
+
+const CONCURRENT_REPOS: usize = 16;
+
+impl CacheSpace {
+    /// Also ends old records of evicted commits. Jobs go on meanwhile, and it can be interrupted.
+    pub fn make_records<'a>(self: &'a Arc<Self>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let began = self.clock.now();
+            let mut made = 0;
+            for some in self.store.repos(None).await?.chunks(CONCURRENT_REPOS) {
+                let repos = Vec::from_iter(some.iter().map(|(id, _)| self.store.repo(id)));
+                let counts =
+                    join_all(Vec::from_iter(repos.iter().map(|repo| repo.records().make_all()))).await;
+                for (repo, count) in repos.iter().zip(counts) {
+                    match count {
+                        Ok(count) => made += count,
+                        Err(error) if error.kind().is_transient() => return Err(error),
+                        Err(error) => {
+                            tracing::warn!(repo = %repo.id, %error, "make the records of a repository")
+                        }
+                    }
+                }
+            }
+            if made > 0 {
+                let seconds = self.clock.now().since(began).as_secs_f32();
+                tracing::info!(commits = made, seconds, "made the records of commits");
+            }
+            self.store.evicted().expire().await
+        })
+    }
+}
