@@ -1,6 +1,7 @@
 //! How long a request waits while the upstream Hub, a gateway or the cluster is away.
 
 use super::Hub;
+use crate::gateway::error::Cause;
 use crate::gateway::retry::{Retried, Retry};
 use crate::http::connection::RequestContext;
 use crate::http::error::ApiError;
@@ -87,6 +88,8 @@ impl<'a> Wait<'a> {
             error.message
         );
         // After a status from 500, clients would ask again and again.
-        Err(ApiError { status: StatusCode::FAILED_DEPENDENCY, message, ..error }.shown())
+        Err(ApiError { status: StatusCode::FAILED_DEPENDENCY, message, ..error }
+            .caused_by(Cause::Other)
+            .shown())
     }
 }

@@ -5,48 +5,9 @@ use crate::cache::cluster::readers::AdmitError;
 use crate::http::error::{ApiError, GATED, NO_ENTRY, NO_REPO, NO_REVISION};
 use hfcache_base::Error;
 use hyper::StatusCode;
-use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Cause {
-    // These pass by themselves.
-    /// The upstream Hub cannot be reached, or has stopped sending.
-    UpstreamDown,
-    /// A gateway or the cluster does not respond.
-    GatewayDown,
-    /// The upstream Hub or the gateway is there, but cannot answer yet.
-    Busy,
-    /// The rate limit of a token, or of the gateway's address, is used up.
-    RateLimited,
-
-    // An administrator has to mend these.
-    RefusedCertificate,
-    RefusedByProxy,
-
-    // The upstream Hub refuses whoever asks with this token.
-    /// It does not know who asks.
-    UnknownToken,
-    /// It gives no reason, as for a token with too few rights.
-    Forbidden,
-    Gated,
-    /// The repository does not exist, or is private.
-    NoRepo,
-
-    // These are the same for everybody.
-    NoRevision,
-    NoFile,
-    /// The upstream Hub does not know such a question.
-    NoRoute,
-    /// The upstream Hub has sent something else than was asked for.
-    WrongResponse,
-    TooManyFiles,
-    SiteRule,
-    CacheFull,
-    /// The commit was removed from the cache meanwhile.
-    CommitRemoved,
-    Other,
-}
+pub(crate) use crate::http::cause::Cause;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DownloadError {
@@ -59,7 +20,7 @@ pub(crate) struct DownloadError {
 }
 
 impl Cause {
-    /// What a status means if it comes from the cache or from an older gateway.
+    /// What a status means if nothing else is known, as from an older gateway.
     fn of(status: StatusCode, code: Option<&str>) -> Self {
         match (status, code) {
             (StatusCode::UNAUTHORIZED, _) => Self::UnknownToken,
@@ -81,7 +42,7 @@ impl Cause {
 
     /// The cause of what a client is about to be told.
     pub(crate) fn of_response(error: &ApiError) -> Self {
-        Self::of(error.status, error.code)
+        error.cause.unwrap_or_else(|| Self::of(error.status, error.code))
     }
 
     /// What a status means if it comes from the upstream Hub.
@@ -115,45 +76,6 @@ impl Cause {
             Self::CacheFull => (StatusCode::INSUFFICIENT_STORAGE, None),
             Self::CommitRemoved => (StatusCode::CONFLICT, None),
             Self::Other => (StatusCode::INTERNAL_SERVER_ERROR, None),
-        }
-    }
-
-    /// Whether a later attempt may succeed.
-    pub(crate) const fn is_transient(self) -> bool {
-        matches!(self, Self::UpstreamDown | Self::GatewayDown | Self::Busy | Self::RateLimited)
-    }
-
-    pub(crate) const fn is_wrong_set_up(self) -> bool {
-        matches!(self, Self::RefusedCertificate | Self::RefusedByProxy)
-    }
-
-    /// Whether this gateway cannot download anything, so that another one should try.
-    pub(crate) const fn is_cut_off(self) -> bool {
-        matches!(self, Self::UpstreamDown | Self::GatewayDown) || self.is_wrong_set_up()
-    }
-
-    /// Whether another token may get the repository.
-    pub(crate) const fn is_refusal(self) -> bool {
-        self.is_hidden() || matches!(self, Self::Forbidden)
-    }
-
-    /// Whether that refusal is certainly the Hub's, and about the repository.
-    pub(crate) const fn is_hidden(self) -> bool {
-        self.is_final() || matches!(self, Self::UnknownToken)
-    }
-
-    /// Whether the Hub knows who asks and says no.
-    pub(crate) const fn is_final(self) -> bool {
-        matches!(self, Self::Gated | Self::NoRepo)
-    }
-
-    /// What the administrator of the gateway can do.
-    pub(crate) const fn advice(self) -> Option<&'static str> {
-        match self {
-            Self::UpstreamDown => Some("if this lasts, check hub.upstream, hub.proxy and the firewall"),
-            Self::RefusedCertificate => Some("check hub.upstream, or set hub.ca to a certificate to trust"),
-            Self::RefusedByProxy => Some("put the name and password into hub.proxy"),
-            _ => None,
         }
     }
 }
@@ -190,14 +112,20 @@ impl From<DownloadError> for ApiError {
     fn from(error: DownloadError) -> Self {
         let (status, code) = error.status.unwrap_or(error.cause.status());
         let is_shown = error.cause.is_wrong_set_up();
-        Self { code, retry_after: error.pause, is_shown, ..Self::new(status, error.message) }
+        Self {
+            code,
+            retry_after: error.pause,
+            is_shown,
+            ..Self::new(status, error.message).caused_by(error.cause)
+        }
     }
 }
 
 impl From<ApiError> for DownloadError {
     fn from(error: ApiError) -> Self {
+        let cause = Cause::of_response(&error);
         let ApiError { status, code, message, retry_after, .. } = error;
-        Self { cause: Cause::of(status, code), message, pause: retry_after, status: Some((status, code)) }
+        Self { cause, message, pause: retry_after, status: Some((status, code)) }
     }
 }
 
@@ -216,6 +144,7 @@ impl From<AdmitError> for DownloadError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hfcache_base::Kind;
 
     #[test]
     fn the_statuses_of_the_upstream_never_look_like_faults_of_the_cluster() {
@@ -224,6 +153,34 @@ mod tests {
         {
             let status = StatusCode::from_u16(status).unwrap();
             assert_eq!(DownloadError::of_upstream(status, None, String::new()).cause, cause);
+        }
+    }
+
+    #[test]
+    fn causes_that_share_a_status_stay_apart() {
+        use Cause::{Busy, GatewayDown, RateLimited, RefusedByProxy, RefusedCertificate, UpstreamDown};
+        for cause in [Busy, RateLimited, GatewayDown, UpstreamDown, RefusedByProxy, RefusedCertificate] {
+            let pause = Some(Duration::from_secs(7));
+            let told = ApiError::from(DownloadError { pause, ..DownloadError::new(cause, "no") });
+            assert_eq!(Cause::of_response(&told), cause);
+            let retried = DownloadError::from(told);
+            assert_eq!((retried.cause, retried.pause), (cause, pause));
+        }
+    }
+
+    #[test]
+    fn errors_of_the_cluster_have_a_cause() {
+        for (kind, cause, status) in [
+            (Kind::AccessDenied, Cause::Gated, 403),
+            (Kind::ReadOnly, Cause::Forbidden, 403),
+            (Kind::Unavailable, Cause::GatewayDown, 503),
+            (Kind::NoSpace, Cause::CacheFull, 507),
+            (Kind::TooLarge, Cause::Other, 413),
+            (Kind::Corrupt, Cause::Other, 500),
+        ] {
+            assert_eq!(ApiError::from(Error::from(kind)).cause, Some(cause));
+            let error = DownloadError::from(Error::from(kind));
+            assert_eq!((error.cause, ApiError::from(error).status.as_u16()), (cause, status));
         }
     }
 

@@ -1,5 +1,6 @@
 //! Errors as clients of the Hub understand them: they act on `X-Error-Code` and show `X-Error-Message`.
 
+use super::cause::Cause;
 use crate::budget::OverBudget;
 use crate::cache::cluster::readers::AdmitError;
 use crate::layout::card::README;
@@ -19,6 +20,8 @@ pub(crate) const NO_REVISION: &str = "RevisionNotFound";
 pub(crate) struct ApiError {
     pub(crate) status: StatusCode,
     pub(crate) code: Option<&'static str>,
+    /// `None` if only the status is known.
+    pub(crate) cause: Option<Cause>,
     pub(crate) message: String,
     /// Clients remember that a file does not exist in this commit.
     pub(crate) commit: Option<String>,
@@ -40,12 +43,17 @@ impl ApiError {
         Self {
             status,
             code: None,
+            cause: None,
             message: message.into(),
             commit: None,
             retry_after: None,
             is_shown: false,
             is_in_status_line: false,
         }
+    }
+
+    pub(crate) fn caused_by(self, cause: Cause) -> Self {
+        Self { cause: Some(cause), ..self }
     }
 
     /// A code that another Hub has sent.
@@ -65,7 +73,7 @@ impl ApiError {
 
     /// This is the only status after which all clients try again.
     pub(crate) fn busy(message: impl Into<String>) -> Self {
-        Self::new(StatusCode::TOO_MANY_REQUESTS, message)
+        Self::new(StatusCode::TOO_MANY_REQUESTS, message).caused_by(Cause::Busy)
     }
 
     fn is_busy(&self) -> bool {
@@ -107,15 +115,17 @@ impl ApiError {
 
     pub(crate) fn no_repo(repo: &RepoId) -> Self {
         Self::with_code(NO_REPO, format!("{} is not in the cache of this cluster", repo.name))
+            .caused_by(Cause::NoRepo)
     }
 
     pub(crate) fn no_revision(repo: &RepoId, revision: &str) -> Self {
         let message = format!("revision {revision} of {} is not in the cache of this cluster", repo.name);
-        Self::with_code(NO_REVISION, message)
+        Self::with_code(NO_REVISION, message).caused_by(Cause::NoRevision)
     }
 
     pub(crate) fn no_entry(repo: &RepoId, path: &str) -> Self {
         Self::with_code(NO_ENTRY, format!("{} has no {path} in the cache of this cluster", repo.name))
+            .caused_by(Cause::NoFile)
     }
 
     /// A file that may exist, but cannot be used. Without a code, programs take it for optional and go on.
@@ -169,27 +179,34 @@ impl ApiError {
 
 impl From<Error> for ApiError {
     fn from(error: Error) -> Self {
-        match error.kind() {
+        let (cause, status, message) = match error.kind() {
             Kind::AccessDenied => {
                 let message = "only some users of this cluster may read this repository; if you have access to it on the Hub, \
                                set HF_TOKEN to your token";
-                Self { code: Some(GATED), ..Self::new(StatusCode::FORBIDDEN, message) }
+                (Cause::Gated, StatusCode::FORBIDDEN, message.into())
             }
-            kind if kind.is_transient() || kind == Kind::Fenced => {
-                Self::new(StatusCode::SERVICE_UNAVAILABLE, "this node cannot reach its cluster")
+            kind if kind.is_transient() || kind == Kind::Fenced => (
+                Cause::GatewayDown,
+                StatusCode::SERVICE_UNAVAILABLE,
+                "this node cannot reach its cluster".into(),
+            ),
+            kind if kind.is_full() => (
+                Cause::CacheFull,
+                StatusCode::INSUFFICIENT_STORAGE,
+                format!("the shared cache is full: {error}"),
+            ),
+            Kind::TooLarge => (Cause::Other, StatusCode::PAYLOAD_TOO_LARGE, error.to_string()),
+            Kind::NotPermitted => (Cause::Forbidden, StatusCode::FORBIDDEN, error.to_string()),
+            Kind::Changed => (Cause::GatewayDown, StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+            Kind::ReadOnly => {
+                (Cause::Forbidden, StatusCode::FORBIDDEN, "this node may only read the shared cache".into())
             }
-            kind if kind.is_full() => {
-                Self::new(StatusCode::INSUFFICIENT_STORAGE, format!("the shared cache is full: {error}"))
-            }
-            Kind::TooLarge => Self::new(StatusCode::PAYLOAD_TOO_LARGE, error.to_string()),
-            Kind::NotPermitted => Self::new(StatusCode::FORBIDDEN, error.to_string()),
-            Kind::Changed => Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
-            Kind::ReadOnly => Self::new(StatusCode::FORBIDDEN, "this node may only read the shared cache"),
             _ => {
                 tracing::warn!(error = %error, "answer a client of the Hub endpoint");
-                Self::new(StatusCode::INTERNAL_SERVER_ERROR, format!("read the cache: {error}"))
+                (Cause::Other, StatusCode::INTERNAL_SERVER_ERROR, format!("read the cache: {error}"))
             }
-        }
+        };
+        Self { code: (cause == Cause::Gated).then_some(GATED), ..Self::new(status, message).caused_by(cause) }
     }
 }
 
@@ -207,7 +224,7 @@ impl From<AdmitError> for ApiError {
                     "{repo} is restricted on the Hub, but everybody can use what this cluster has of it. To \
                      get more for those with access, an administrator must remove it first: hfcache rm {repo}"
                 );
-                Self::new(StatusCode::FORBIDDEN, message)
+                Self::new(StatusCode::FORBIDDEN, message).caused_by(Cause::Forbidden)
             }
             AdmitError::HasGate(repo) => {
                 let message = format!(
@@ -215,12 +232,13 @@ impl From<AdmitError> for ApiError {
                      administrator must remove that first, and then its empty directory {} with rmdir",
                     repo.directory()
                 );
-                Self::new(StatusCode::FORBIDDEN, message)
+                Self::new(StatusCode::FORBIDDEN, message).caused_by(Cause::Forbidden)
             }
             AdmitError::TooManyShares => Self::new(
                 StatusCode::INSUFFICIENT_STORAGE,
                 "the cluster has too many directories with rules for sharing; see `hfcache share ls`",
-            ),
+            )
+            .caused_by(Cause::CacheFull),
             AdmitError::Other(error) => error.into(),
         }
     }
