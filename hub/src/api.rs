@@ -1,4 +1,13 @@
-//! Answers requests.
+//! Answers requests. [`Hub`] finds the route, and gives the work to one of these. Each only uses those that
+//! follow it:
+//!
+//! ```text
+//! Descriptions            describes repositories, commits and their files
+//! MountClients  Ollama    clients with needs of their own
+//! FileSender  Revisions   sends files; finds repositories and commits
+//! UpstreamHub             asks through the gateways
+//! Waits  Wishes           waits out faults; records what is missing
+//! ```
 
 mod continued;
 mod files;
@@ -15,6 +24,7 @@ mod resolve;
 mod space;
 mod unlisted;
 mod unsupported;
+mod upstream;
 mod upstream_access;
 mod waiting;
 mod wanted;
@@ -42,8 +52,8 @@ use crate::space::CacheSpace;
 use crate::threads::parse_in_place;
 use crate::upload::body::{BodyLimit, RequestBody, Sent};
 use crate::upload::{self, Push};
-use crate::wanted::recorder::Recorder;
 use bytes::Bytes;
+use files::FileSender;
 use futures::future::BoxFuture;
 use hfcache_base::Result;
 use hfcache_base::access::User;
@@ -53,16 +63,24 @@ use hyper::body::Body;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, RANGE, USER_AGENT};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
-use ollama::SmallLayers;
+use info::Descriptions;
+use mounted::MountClients;
+use ollama::Ollama;
 use recent::Recent;
+use resolve::Revisions;
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
+use upstream::UpstreamHub;
+use waiting::Waits;
+use wanted::Wishes;
 
 /// Tells `hfcache pull` for how many seconds to ask again.
 pub const TIMEOUT_HEADER: &str = "x-hfcache-timeout";
 /// The branch that clients mean if they do not name one.
 const DEFAULT_BRANCH: &str = "main";
+/// What the Hub chooses for Ollama without a tag.
+const DEFAULT_QUANTIZATION: &str = "Q4_K_M";
 
 /// The cached repositories of a cluster, for clients of the Hugging Face Hub.
 pub struct Hub {
@@ -70,18 +88,12 @@ pub struct Hub {
     store: Store,
     options: HubOptions,
     budgets: Budgets,
-    demands: Demands,
-    /// Whom the upstream Hub has let into repositories that are not public.
-    checked_in: Recent,
-    /// Who has asked about a blob that was missing, as clients do before a download.
-    announced: Recent,
-    small_layers: SmallLayers,
-    /// Whose jobs have waited in vain.
-    timed_out: Recent,
-    updates: Updates,
-    /// Who has asked for a list of files.
-    listings: Recent,
-    wanted: Arc<Recorder>,
+    upstream: Arc<UpstreamHub>,
+    revisions: Arc<Revisions>,
+    descriptions: Descriptions,
+    files: Arc<FileSender>,
+    mount_clients: MountClients,
+    ollama: Ollama,
 }
 
 pub struct HubOptions {
@@ -121,20 +133,57 @@ impl HubOptions {
 impl Hub {
     pub fn new(cache: &ClusterCache, options: HubOptions) -> Arc<Self> {
         let store = cache.requests.clone();
-        let wanted = Recorder::new(store.clone(), Arc::clone(&options.clock));
-        let recent = || Recent::new(&options.clock);
+        let waits = Arc::new(Waits::new(&options));
+        let wishes = Arc::new(Wishes::new(&store, &options.clock));
+        let upstream = Arc::new(UpstreamHub {
+            client: options.gateways.clone(),
+            store: store.clone(),
+            recheck: options.recheck,
+            waits: Arc::clone(&waits),
+        });
+        let revisions = Arc::new(Revisions {
+            store: store.clone(),
+            upstream: Arc::clone(&upstream),
+            waits: Arc::clone(&waits),
+            wishes: Arc::clone(&wishes),
+            space: options.space.clone(),
+            checked_in: Recent::new(&options.clock),
+            updates: Updates::default(),
+        });
+        let descriptions = Descriptions {
+            store: store.clone(),
+            revisions: Arc::clone(&revisions),
+            upstream: Arc::clone(&upstream),
+            wishes: Arc::clone(&wishes),
+        };
+        let files = Arc::new(FileSender {
+            store: store.clone(),
+            upstream: Arc::clone(&upstream),
+            waits: Arc::clone(&waits),
+            wishes: Arc::clone(&wishes),
+            demands: Demands::new(),
+            announced: Recent::new(&options.clock),
+            plain_max: options.plain_max,
+        });
+        let mount_clients = MountClients {
+            store: store.clone(),
+            revisions: Arc::clone(&revisions),
+            files: Arc::clone(&files),
+            waits,
+            wishes,
+        };
+        let ollama = Ollama::new(Arc::clone(&files), Arc::clone(&upstream));
+        let budgets = Budgets::default();
         Arc::new(Self {
             store,
-            budgets: Budgets::default(),
-            demands: Demands::new(),
-            checked_in: recent(),
-            announced: recent(),
-            small_layers: SmallLayers::default(),
-            timed_out: recent(),
-            updates: Updates::default(),
-            listings: recent(),
-            wanted,
             options,
+            budgets,
+            upstream,
+            revisions,
+            descriptions,
+            files,
+            mount_clients,
+            ollama,
         })
     }
 
@@ -234,52 +283,62 @@ impl Hub {
             Route::File { repo, revision, path }
                 if precedes_download(head) && Mounted::of(head).is_some() =>
             {
-                return self.mounted_head(context, repo, &revision, &path).await;
+                return self.mount_clients.head(context, repo, &revision, &path).await;
             }
             Route::File { repo, revision, path } => {
-                let (found, commit) = self.revision(context, repo.clone(), &revision).await?;
-                return match self.file(&found, &commit, &path, context).await {
+                let (found, commit) = self.revisions.revision(context, repo.clone(), &revision).await?;
+                return match self.files.file(&found, &commit, &path, context).await {
                     // The upstream Hub has lost that commit, and the gateway has checked the branch again.
                     Err(error) if Cause::of_response(&error) == Cause::NoRevision && commit != revision => {
-                        let (found, commit) = Box::pin(self.revision(context, repo, &revision)).await?;
-                        Box::pin(self.file(&found, &commit, &path, context)).await
+                        let (found, commit) =
+                            Box::pin(self.revisions.revision(context, repo, &revision)).await?;
+                        Box::pin(self.files.file(&found, &commit, &path, context)).await
                     }
                     sent => sent,
                 };
             }
             Route::OllamaManifest { repo, tag } => {
-                let (repo, commit) = self.revision(context, repo, DEFAULT_BRANCH).await?;
-                return self.ollama_manifest(&repo, &commit, &tag, context).await;
+                let (repo, commit) = self.revisions.revision(context, repo, DEFAULT_BRANCH).await?;
+                return self.ollama.manifest(&repo, &commit, &tag, context).await;
             }
             Route::OllamaBlob { repo, name } => {
-                let (repo, commit) = self.revision(context, repo, DEFAULT_BRANCH).await?;
-                return self.ollama_blob(&repo, &commit, &name, context).await;
+                let (repo, commit) = self.revisions.revision(context, repo, DEFAULT_BRANCH).await?;
+                return self.ollama.blob(&repo, &commit, &name, context).await;
             }
             Route::Reserve { repo, revision } => {
                 let selected = sent.read_all(&BodyLimit::JSON).await?;
-                let (repo, commit) = self.revision(context, repo, &revision).await?;
+                let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;
                 self.reserve(&repo, &commit, &selected).await.map(|()| json!({}))?
             }
             Route::Pull { repo, revision, path } => {
-                let (repo, commit) = self.revision(context, repo, &revision).await?;
-                self.pull(&repo, &commit, &path, context).await?
+                let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;
+                self.files.pull(&repo, &commit, &path, context).await?
             }
             Route::Info { repo, revision } => {
-                return self.info(context, repo, revision.as_deref().unwrap_or(DEFAULT_BRANCH), &query).await;
+                return self
+                    .descriptions
+                    .info(context, repo, revision.as_deref().unwrap_or(DEFAULT_BRANCH), &query)
+                    .await;
             }
             Route::Tree { repo, revision, path } => {
-                let (repo, commit) = self.revision(context, repo, &revision).await?;
-                return self.tree(context, &repo, &commit, &path, &query).await;
+                let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;
+                return self.descriptions.tree(context, &repo, &commit, &path, &query).await;
             }
             Route::PathsInfo { repo, revision } => {
-                let (repo, commit) = self.revision(context, repo, &revision).await?;
-                self.paths_info(context, &repo, &commit, &query).await?
+                let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;
+                self.descriptions.paths_info(context, &repo, &commit, &query).await?
             }
-            Route::Refs { repo } => return self.refs(context, repo, query.is_set("include_prs")).await,
-            Route::Organization(name) => self.organization(context, name).await,
+            Route::Refs { repo } => {
+                return self.descriptions.refs(context, repo, query.is_set("include_prs")).await;
+            }
+            Route::Organization(name) => self.upstream.organization(context, name).await,
             Route::Commits { repo, revision } => {
-                let (repo, commit) = self.revision(context, repo, &revision).await?;
-                match self.upstream_page(context, &repo, RepoList::Commits(commit.clone())).await? {
+                let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;
+                match self
+                    .descriptions
+                    .upstream_page(context, &repo, RepoList::Commits(commit.clone()))
+                    .await?
+                {
                     Some(page) => return Ok(page),
                     None => {
                         let here = history::commits(&repo, commit, &query).await?;
@@ -288,8 +347,8 @@ impl Hub {
                 }
             }
             Route::PullRequests { repo } => {
-                let repo = self.repo(context, repo).await?;
-                match self.upstream_page(context, &repo, RepoList::Discussions).await? {
+                let repo = self.revisions.repo(context, repo).await?;
+                match self.descriptions.upstream_page(context, &repo, RepoList::Discussions).await? {
                     Some(page) => return Ok(page),
                     None => {
                         let here = history::pull_requests(&repo, &query).await?;
@@ -298,14 +357,19 @@ impl Hub {
                 }
             }
             Route::PullRequest { repo, number } => {
-                history::pull_request(&self.repo(context, repo).await?, number).await?
+                history::pull_request(&self.revisions.repo(context, repo).await?, number).await?
             }
-            Route::AuthCheck { repo } => self.repo(context, repo).await.map(|_| json!({}))?,
-            Route::LargeFiles { repo } => return Ok(self.large_files(&self.repo(context, repo).await?, head)),
+            Route::AuthCheck { repo } => self.revisions.repo(context, repo).await.map(|_| json!({}))?,
+            Route::LargeFiles { repo } => {
+                return Ok(self.files.large_files(&self.revisions.repo(context, repo).await?, head));
+            }
             Route::LargePart { pass, part } => {
-                return self.large_part(&self.repo(context, pass.repo).await?, &part, context).await;
+                return self
+                    .files
+                    .large_part(&self.revisions.repo(context, pass.repo).await?, &part, context)
+                    .await;
             }
-            Route::List(kind) => return self.search(context, kind, &query).await,
+            Route::List(kind) => return self.descriptions.search(context, kind, &query).await,
             Route::WhoAmI if !head.headers.contains_key(AUTHORIZATION) => {
                 return Err(ApiError::new(StatusCode::UNAUTHORIZED, "the request has no token"));
             }
@@ -325,14 +389,14 @@ impl Hub {
         Ok(json_response(StatusCode::OK, &answer))
     }
 
-    fn asker(context: RequestContext<'_>) -> Asker {
-        Asker { requester: Requester::of(context.user), token: context.token() }
-    }
-
     async fn user_name(&self, user: Option<&User>) -> Result<String> {
         let policy = self.store.policy().await?;
         Ok(accounts::name(&self.options.accounts, user, policy.has_namespaces()).await)
     }
+}
+
+fn asker(context: RequestContext<'_>) -> Asker {
+    Asker { requester: Requester::of(context.user), token: context.token() }
 }
 
 fn check_card(form: Result<Query, ApiError>) -> Response<HubBody> {

@@ -1,7 +1,7 @@
 //! Requests for the rest of a file. If the part that their client has may be damaged, it must not become a
 //! file that looks complete.
 
-use super::Hub;
+use super::files::FileSender;
 use crate::cache::cluster::unchecked::Received;
 use crate::http::connection::RequestContext;
 use crate::http::content::{Part, part};
@@ -16,7 +16,7 @@ use std::time::Duration;
 /// Longer than any download.
 const ANNOUNCED_AGE_MAX: Duration = Duration::from_secs(86_400);
 
-impl Hub {
+impl FileSender {
     /// The part of a file to send.
     pub(super) async fn part_to_send(
         &self,

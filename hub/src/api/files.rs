@@ -1,7 +1,13 @@
 //! Answers requests for files: from the cache, or while a gateway downloads them.
 
-use super::Hub;
+use super::asker;
+use super::recent::Recent;
+use super::upstream::UpstreamHub;
+use super::waiting::Waits;
+use super::wanted::Wishes;
+use crate::ahead::downloads::Demands;
 use crate::cache::cluster::content::Content;
+use crate::cache::cluster::store::Store;
 use crate::cache::cluster::{Blob, ExistingRepo};
 use crate::gateway::message::WantedFile;
 use crate::gateway::relay::Relay;
@@ -38,7 +44,19 @@ pub(super) enum Located {
     Upstream(Relay),
 }
 
-impl Hub {
+pub(super) struct FileSender {
+    pub(super) store: Store,
+    pub(super) upstream: Arc<UpstreamHub>,
+    pub(super) waits: Arc<Waits>,
+    pub(super) wishes: Arc<Wishes>,
+    pub(super) demands: Demands,
+    /// Who has asked about a blob that was missing, as clients do before a download.
+    pub(super) announced: Recent,
+    /// Python clients refuse to load larger files over plain HTTP.
+    pub(super) plain_max: u64,
+}
+
+impl FileSender {
     pub(super) async fn file(
         &self,
         repo: &ExistingRepo,
@@ -101,7 +119,7 @@ impl Hub {
         if head.method == Method::HEAD {
             self.announce(context, &etag);
         }
-        if head.method == Method::HEAD && relay.wanted.file.size > self.options.plain_max {
+        if head.method == Method::HEAD && relay.wanted.file.size > self.plain_max {
             // Clients check no parts, so they get them from a complete file only.
             warn(
                 &mut response,
@@ -115,7 +133,8 @@ impl Hub {
             let is_picking = text(head, RANGE).is_some_and(|asked| !asked.ends_with('-'))
                 && range.end - start < relay.wanted.file.size;
             let demand = if is_picking { None } else { Some(self.demands.add(&relay).await?) };
-            *response.body_mut() = HubBody::Right(relay.send(range, is_picking, self.retry(), demand).await?);
+            *response.body_mut() =
+                HubBody::Right(relay.send(range, is_picking, self.waits.retry(), demand).await?);
             downloaded(start);
         }
         Ok(response)
@@ -141,12 +160,9 @@ impl Hub {
             _ if listed.is_some_and(|listed| listed.size != file.size) => false,
             // They read the file themselves.
             (true, Some(_)) => true,
-            (true, None) => self
-                .options
-                .clock
-                .within(HEAD_WAIT, files.has_hash(&file, &etag))
-                .await
-                .unwrap_or(Ok(true))?,
+            (true, None) => {
+                self.waits.clock.within(HEAD_WAIT, files.has_hash(&file, &etag)).await.unwrap_or(Ok(true))?
+            }
             (false, _) => files.has_hash(&file, &etag).await?,
         };
         if is_right { Ok((file, etag)) } else { Err(changed(repo, path)) }
@@ -158,7 +174,7 @@ impl Hub {
             if !self.store.files.is_dirty(file.ino) {
                 break;
             }
-            self.options.clock.sleep(SAVED_PAUSE).await;
+            self.waits.clock.sleep(SAVED_PAUSE).await;
         }
         let file = self.store.files.attr(file.ino).await?.attr;
         self.store.files.require_unchanged(&file).await?;
@@ -207,11 +223,11 @@ impl Hub {
         if repo.tree(commit).await?.is_none() && repo.is_absent(commit, path).await? {
             return Err(absent());
         }
-        let (file, is_local) = if self.is_unlisted(repo, commit).await? {
-            (self.unlisted_file(context, repo, commit, path).await?, false)
+        let (file, is_local) = if self.upstream.is_unlisted(repo, commit).await? {
+            (self.upstream.unlisted_file(context, repo, commit, path).await?, false)
         } else {
-            let Ok(tree) = self.complete_tree(context, repo, commit).await? else {
-                self.record_wanted(context.user, &repo.id, commit, Some(path));
+            let Ok(tree) = self.upstream.complete_tree(context, repo, commit).await? else {
+                self.wishes.record_wanted(context.user, &repo.id, commit, Some(path));
                 // Programs ask for many optional files, and get the same answer as without a network. But this
                 // library then builds another model than the one that was published.
                 let guesses = text(context.head, USER_AGENT)
@@ -229,9 +245,9 @@ impl Hub {
             cluster.advance(commit).await?;
             return Ok(Located::Here(blob));
         }
-        match self.gateways().await {
+        match self.upstream.gateways().await {
             Some(gateways) if !is_local => {
-                let asker = Self::asker(context);
+                let asker = asker(context);
                 let token = gateways.token_for(&asker, is_private(repo.dir()));
                 let wanted = FileRequest {
                     requester: asker.requester,
@@ -245,7 +261,7 @@ impl Hub {
                 }))
             }
             _ => {
-                self.record_wanted(context.user, &repo.id, commit, Some(path));
+                self.wishes.record_wanted(context.user, &repo.id, commit, Some(path));
                 Err(ApiError::not_held(&repo.id, path, file.sha256.is_some()).recorded())
             }
         }

@@ -1,9 +1,14 @@
 //! Answers questions about repositories, commits and their lists of files.
 
+use super::DEFAULT_BRANCH;
 use super::history::last_commits;
+use super::mounted::warn_if_behind;
+use super::resolve::Revisions;
 use super::unlisted::is_passed;
-use super::{DEFAULT_BRANCH, Hub};
+use super::upstream::UpstreamHub;
+use super::wanted::Wishes;
 use crate::cache::cluster::ExistingRepo;
+use crate::cache::cluster::store::Store;
 use crate::gateway::message::UpstreamQuery;
 use crate::gateway::upstream::repos::too_many_files;
 use crate::http::connection::{RequestContext, endpoint};
@@ -30,7 +35,14 @@ const PASSED_PATHS_MAX: usize = 1_000;
 /// Repositories per page.
 const REPOS_PAGE: usize = 1_000;
 
-impl Hub {
+pub(super) struct Descriptions {
+    pub(super) store: Store,
+    pub(super) revisions: Arc<Revisions>,
+    pub(super) upstream: Arc<UpstreamHub>,
+    pub(super) wishes: Arc<Wishes>,
+}
+
+impl Descriptions {
     pub(super) async fn info(
         &self,
         context: RequestContext<'_>,
@@ -42,31 +54,36 @@ impl Hub {
             tree.files.iter().map(|file| file.sibling(query.is_set("blobs"))).collect::<Value>()
         };
         if query.is_set("dry_run")
-            && self.options.gateways.as_ref().is_some_and(|gateways| gateways.has(Feature::Previews))
+            && self.upstream.client.as_ref().is_some_and(|gateways| gateways.has(Feature::Previews))
         {
-            let (commit, tree) = self.preview(context, &id, revision).await?;
+            let (commit, tree) = self.revisions.preview(context, &id, revision).await?;
             return Ok(json_response(
                 StatusCode::OK,
                 &json!({ "id": id.name, "sha": commit, "siblings": siblings(&tree) }),
             ));
         }
-        let (repo, commit) = self.revision(context, id, revision).await?;
-        self.record_listing(context, &repo.id);
+        let (repo, commit) = self.revisions.revision(context, id, revision).await?;
+        self.wishes.record_listing(context, &repo.id);
         let mut info = repository(&repo.id, &repo.snapshot_dir(&commit).await?);
         info["private"] = is_private(repo.dir()).into();
-        let is_unlisted = self.is_unlisted(&repo, &commit).await?;
+        let is_unlisted = self.upstream.is_unlisted(&repo, &commit).await?;
         let tree = if !is_unlisted {
-            self.complete_tree(context, &repo, &commit).await?.ok()
+            self.upstream.complete_tree(context, &repo, &commit).await?.ok()
         } else if query.is_set("blobs") {
-            Some(self.long_tree(context, &repo, &commit).await?.ok_or_else(|| too_many_files(&repo.id))?)
+            Some(
+                self.upstream
+                    .long_tree(context, &repo, &commit)
+                    .await?
+                    .ok_or_else(|| too_many_files(&repo.id))?,
+            )
         } else {
             None
         };
         let mut about = tree.as_ref().map(|tree| tree.about["info"].clone());
         // Without the upstream Hub, the files that are here still load.
-        if tree.is_none() && is_unlisted && self.is_upstream_reachable().await {
+        if tree.is_none() && is_unlisted && self.upstream.is_reachable().await {
             let query = UpstreamQuery::Description { repo: repo.id.directory(), commit: commit.clone() };
-            about = Some(self.ask_about_commit(context, &repo, &query).await?);
+            about = Some(self.upstream.ask_about_commit(context, &repo, &query).await?);
         }
         if let (Some(info), Some(Value::Object(about))) = (info.as_object_mut(), about) {
             info.extend(about);
@@ -82,7 +99,7 @@ impl Hub {
         }
         let mut response = json_response(StatusCode::OK, &info);
         if Mounted::of(context.head).is_some() {
-            self.warn_if_behind(&repo, revision, &mut response).await;
+            warn_if_behind(&repo, revision, &mut response).await;
         }
         // Most clients only need the commit. The others ask for the tree if there are no siblings.
         if info["siblings"].is_null() {
@@ -111,8 +128,8 @@ impl Hub {
         commit: &str,
         is_whole: bool,
     ) -> Result<Arc<Tree>, ApiError> {
-        self.complete_tree(context, repo, commit).await?.map_err(|_| {
-            self.record_wanted(context.user, &repo.id, commit, None);
+        self.upstream.complete_tree(context, repo, commit).await?.map_err(|_| {
+            self.wishes.record_wanted(context.user, &repo.id, commit, None);
             ApiError::unlisted(&repo.id, is_whole)
         })
     }
@@ -129,10 +146,10 @@ impl Hub {
         // The whole list is worth storing. Whoever asks for a part gets that from the upstream Hub.
         let is_whole = under.is_empty() && query.is_set("recursive");
         if is_passed(context)
-            || self.is_unlisted(repo, commit).await?
-                && (!is_whole || self.long_tree(context, repo, commit).await?.is_none())
+            || self.upstream.is_unlisted(repo, commit).await?
+                && (!is_whole || self.upstream.long_tree(context, repo, commit).await?.is_none())
         {
-            return self.unlisted_tree(context, repo, commit, under).await;
+            return self.upstream.unlisted_tree(context, repo, commit, under).await;
         }
         let listed = self.listed(context, repo, commit, under.is_empty()).await?;
         let entries = tree(&listed.files, under, query.is_set("recursive"));
@@ -149,11 +166,18 @@ impl Hub {
         query: &Query,
     ) -> Result<Value, ApiError> {
         let paths = Vec::from_iter(query.all("paths").take(PASSED_PATHS_MAX + 1).map(str::to_owned));
-        let mut described = if paths.len() <= PASSED_PATHS_MAX && self.is_unlisted(repo, commit).await? {
+        let mut described = if paths.len() <= PASSED_PATHS_MAX
+            && self.upstream.is_unlisted(repo, commit).await?
+        {
             let expand = query.is_set("expand");
             let asked =
                 UpstreamQuery::Paths { repo: repo.id.directory(), commit: commit.to_owned(), paths, expand };
-            self.ask_about_commit(context, repo, &asked).await?.as_array().cloned().unwrap_or_default()
+            self.upstream
+                .ask_about_commit(context, repo, &asked)
+                .await?
+                .as_array()
+                .cloned()
+                .unwrap_or_default()
         } else {
             let listed = self.listed(context, repo, commit, false).await?;
             describe(repo, commit, query, &entries_at(&listed, query.all("paths"))).await?
@@ -195,7 +219,7 @@ impl Hub {
     }
 
     async fn is_tagged(&self, user: Option<&User>, id: &RepoId, tags: &[&str]) -> Result<bool, ApiError> {
-        match self.existing_revision(user, id, DEFAULT_BRANCH).await {
+        match self.revisions.existing_revision(user, id, DEFAULT_BRANCH).await {
             Ok(Some((repo, commit))) => {
                 Ok(repo.tree(&commit).await?.is_some_and(|tree| has_tags(&tree.about["info"], tags)))
             }

@@ -2,8 +2,7 @@
 //! instead how to put the file together from parts, as Xet does it. Recent ones also get uploads back the way
 //! they have sent them. All other clients, and all other files, get the file as it is.
 
-use super::Hub;
-use super::files::changed;
+use super::files::{FileSender, changed};
 use crate::cache::cluster::ExistingRepo;
 use crate::http::audit;
 use crate::http::body::Pieces;
@@ -24,9 +23,9 @@ const XET_HASH: HeaderName = HeaderName::from_static("x-xet-hash");
 /// From this version on, `huggingface_hub` requires an `hf_xet` that understands these answers.
 const XET_SINCE: (u32, u32) = (1, 28);
 
-impl Hub {
+impl FileSender {
     /// Adds where a client learns how to put a large file together.
-    pub(crate) async fn offer_parts(
+    pub(super) async fn offer_parts(
         &self,
         repo: &ExistingRepo,
         commit: &str,
@@ -36,7 +35,7 @@ impl Hub {
         headers: &mut HeaderMap,
     ) {
         let is_upload = async || matches!(repo.tree(commit).await, Ok(Some(tree)) if tree.is_local());
-        let is_offered = size > self.options.plain_max || size > 0 && can_use_xet(head) && is_upload().await;
+        let is_offered = size > self.plain_max || size > 0 && can_use_xet(head) && is_upload().await;
         if !is_offered || Naming::of(etag) != Naming::Sha256 {
             return;
         }
@@ -49,13 +48,13 @@ impl Hub {
 
     /// Tells where the large files of a repository are. The address itself is the secret, because clients
     /// send no token there.
-    pub(crate) fn large_files(&self, repo: &ExistingRepo, head: &Parts) -> Response<HubBody> {
+    pub(super) fn large_files(&self, repo: &ExistingRepo, head: &Parts) -> Response<HubBody> {
         TransferToken::new(Purpose::Download, &repo.id, repo.dir().ino, today(), &token_of(head))
             .for_xet(head)
     }
 
     /// Answers requests at that address. What the user may read is checked each time.
-    pub(crate) async fn large_part(
+    pub(super) async fn large_part(
         &self,
         repo: &ExistingRepo,
         wanted: &LargePart,

@@ -2,15 +2,17 @@
 //! answer, they use it, and neither lock nor download anything. In a managed cache they cannot write, so
 //! everything that they would write is there, too.
 
-use super::Hub;
-use super::files::Located;
+use super::asker;
+use super::files::{FileSender, Located};
 use super::notices::Awaited;
-use super::waiting::Wait;
+use super::resolve::Revisions;
+use super::waiting::Waits;
+use super::wanted::Wishes;
 use crate::cache::cluster::ExistingRepo;
+use crate::cache::cluster::store::Store;
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::message::WantedFile;
 use crate::gateway::retry::Retry;
-use crate::gateway::updates::Update;
 use crate::http::connection::RequestContext;
 use crate::http::error::{ApiError, NO_ENTRY};
 use crate::http::response::{ApiResult, HubBody, text, warn};
@@ -18,7 +20,6 @@ use crate::layout::paths::split_last;
 use crate::layout::repo_id::{RepoId, is_commit};
 use futures::FutureExt;
 use hfcache_base::Result;
-use hfcache_base::access::is_private;
 use hyper::header::ACCEPT_ENCODING;
 use hyper::{Method, Response};
 use std::sync::Arc;
@@ -27,21 +28,33 @@ use std::sync::Arc;
 const MOVES_MAX: usize = 3;
 /// Most marks of absent files in a directory. Everybody can cause them.
 const MARKS_MAX: u64 = 200;
-/// Most links for other spellings of names, counted together with the repositories.
-const NAMES_MAX: u64 = 200_000;
 
-impl Hub {
+pub(super) struct MountClients {
+    pub(super) store: Store,
+    pub(super) revisions: Arc<Revisions>,
+    pub(super) files: Arc<FileSender>,
+    pub(super) waits: Arc<Waits>,
+    pub(super) wishes: Arc<Wishes>,
+}
+
+impl MountClients {
     /// Answers HEAD when the file is in the cache.
-    pub(super) async fn mounted_head(
+    pub(super) async fn head(
         &self,
         context: RequestContext<'_>,
         id: RepoId,
         revision: &str,
         path: &str,
     ) -> ApiResult {
-        let wait = Wait::new(self, context, &id);
-        let awaited =
-            Awaited { hub: self, context, repo: &id, revision, path, fault: Arc::clone(&wait.fault) };
+        let wait = self.waits.begin(context, &id);
+        let awaited = Awaited {
+            revisions: &self.revisions,
+            context,
+            repo: &id,
+            revision,
+            path,
+            fault: Arc::clone(&wait.fault),
+        };
         let answered = wait.run(|wait| self.try_head(context, &id, revision, path, &mut wait.retry).boxed());
         tokio::select! {
             biased;
@@ -64,16 +77,16 @@ impl Hub {
             && text(context.head, ACCEPT_ENCODING).is_some_and(|codings| codings.contains("gzip"));
         let mut moves = 0;
         loop {
-            let (repo, commit) = self.try_revision(context, id, revision).await?;
-            self.record_asker(context, &repo, &commit).await;
-            match self.locate(&repo, &commit, path, context).await {
+            let (repo, commit) = self.revisions.try_revision(context, id, revision).await?;
+            self.files.record_asker(context, &repo, &commit).await;
+            match self.files.locate(&repo, &commit, path, context).await {
                 Ok(Located::Upstream(relay)) if !is_read_only && moves <= MOVES_MAX => {
-                    let demand = self.demands.add(&relay).await?;
-                    self.demands.runs.begin(&relay).await?;
-                    self.demands.runs.note(relay.wanted.requester.uid, &repo.id, &commit, path);
+                    let demand = self.files.demands.add(&relay).await?;
+                    self.files.demands.runs.begin(&relay).await?;
+                    self.files.demands.runs.note(relay.wanted.requester.uid, &repo.id, &commit, path);
                     let copying = demand.copy(&relay.wanted.file);
                     match relay.gateways.store(&relay.wanted, retry).await {
-                        Ok(()) => copying.catch_up(&self.options.clock).await,
+                        Ok(()) => copying.catch_up(&self.waits.clock).await,
                         // The cache or the upstream Hub has lost the commit, so the revision is looked up again.
                         Err(error) if error.cause == Cause::CommitRemoved => {}
                         Err(error)
@@ -87,16 +100,19 @@ impl Hub {
                 }
                 Ok(located) => {
                     if !is_read_only && moves == 0 {
-                        self.demands.renew(&repo.id, &commit, path);
-                        self.demands.runs.note(Self::asker(context).requester.uid, &repo.id, &commit, path);
+                        self.files.demands.renew(&repo.id, &commit, path);
+                        self.files.demands.runs.note(asker(context).requester.uid, &repo.id, &commit, path);
                     }
-                    let mut response = self.send(&repo, &commit, path, located, context).await?;
-                    self.warn_if_behind(&repo, revision, &mut response).await;
+                    let mut response = self.files.send(&repo, &commit, path, located, context).await?;
+                    warn_if_behind(&repo, revision, &mut response).await;
                     return Ok(response);
                 }
                 Err(error) if error.code == Some(NO_ENTRY) => {
                     let marked = self.store.files.unless_outage(self.mark_absent(&repo, &commit, path));
-                    log(marked.await.unwrap_or(Ok(())));
+                    // Nodes that may not change the cache do without.
+                    if let Some(Err(error)) = marked.await {
+                        tracing::debug!(%error, "mark a file as absent");
+                    }
                     // With the commit, clients would try to write the mark themselves, and print an error.
                     return Err(ApiError { commit: None, ..error });
                 }
@@ -116,28 +132,13 @@ impl Hub {
         // Its code keeps programs from going on with defaults instead of a small file.
         let missing = ApiError::not_held(&repo.id, &file.path, file.sha256.is_some());
         if error.cause.is_transient() || error.cause.is_wrong_set_up() {
-            self.record_wanted(context.user, &repo.id, &file.commit, Some(&file.path));
+            self.wishes.record_wanted(context.user, &repo.id, &file.commit, Some(&file.path));
             return ApiError { code: missing.code, ..error.into() };
         }
         // Other errors would make clients wait for half a minute, and then take the file for optional.
         let told: ApiError =
             if error.cause.is_hidden() { error.into() } else { missing.because(&error.message) };
         told.shown()
-    }
-
-    /// Tells a job that it does not get the newest commit.
-    pub(super) async fn warn_if_behind(
-        &self,
-        repo: &ExistingRepo,
-        revision: &str,
-        response: &mut Response<HubBody>,
-    ) {
-        if !is_commit(revision)
-            && !self.store.files.is_in_outage()
-            && let Ok(Some(reason)) = repo.behind(revision).await
-        {
-            warn(response, &format!("behind-{}", repo.id), &reason);
-        }
     }
 
     /// Spares later jobs the question, and tells those without a network.
@@ -155,71 +156,14 @@ impl Hub {
         }
         Ok(())
     }
-
-    /// Clients write the commit to `refs/REVISION` unless it is there, however they have spelled the
-    /// revision.
-    pub(super) async fn prepare_mount(
-        &self,
-        repo: &ExistingRepo,
-        name: &RepoId,
-        revision: &str,
-        commit: &str,
-    ) {
-        let prepare = async {
-            repo.make_locks_dir(name).await?;
-            // Clients look for the name as they have spelled it.
-            if *name != repo.id && self.store.dir("").await?.size < NAMES_MAX {
-                self.store.repo(&repo.id).add_alias(name).await?;
-            }
-            let cluster = self.store.repo(&repo.id);
-            let path = repo.id.ref_path(revision);
-            if is_commit(revision) || cluster.io.stat(&path).await?.is_some() {
-                return Ok(());
-            }
-            match revision.strip_prefix("refs/").and_then(|rest| rest.split_once('/')) {
-                // As a link, it moves with the branch.
-                Some((_, short)) => {
-                    let target = format!("{}{short}", "../".repeat(revision.matches('/').count()));
-                    cluster.io.symlink(&path, &target).await.map(drop)
-                }
-                None => cluster.set_ref(revision, commit).await,
-            }
-        };
-        log(prepare.await);
-    }
-
-    /// Lets a gateway check a branch and fetch what its new commit lacks, and waits a little for that.
-    /// Returns whether there was anything to do.
-    pub(super) async fn update(
-        &self,
-        context: RequestContext<'_>,
-        repo: &ExistingRepo,
-        branch: &str,
-        is_old: bool,
-    ) -> Result<bool, ApiError> {
-        if self.store.files.is_in_outage() || !is_old && repo.pending(branch).await?.is_none() {
-            return Ok(false);
-        }
-        let Some(gateways) = self.gateways().await else { return Ok(false) };
-        let mut asker = Self::asker(context);
-        asker.requester.is_background = true;
-        let update = Update {
-            gateways: Arc::clone(gateways),
-            repo: self.store.repo(&repo.id),
-            branch: branch.to_owned(),
-            is_old,
-            asker,
-            is_private: is_private(repo.dir()),
-            timeout: self.options.timeout,
-        };
-        self.store.files.unless_outage(self.updates.wait_for(update)).await;
-        Ok(true)
-    }
 }
 
-/// Nodes that may not change the cache do without. Most clients do not mind.
-fn log(prepared: Result<()>) {
-    if let Err(error) = prepared {
-        tracing::debug!(%error, "prepare the cache for a client of the mount");
+/// Tells a job that it does not get the newest commit.
+pub(super) async fn warn_if_behind(repo: &ExistingRepo, revision: &str, response: &mut Response<HubBody>) {
+    if !is_commit(revision)
+        && !repo.store.files.is_in_outage()
+        && let Ok(Some(reason)) = repo.behind(revision).await
+    {
+        warn(response, &format!("behind-{}", repo.id), &reason);
     }
 }

@@ -4,7 +4,7 @@
 //! redirected to the same file, with a warning. The path says what the job was told so far, because some
 //! versions drop the query.
 
-use super::Hub;
+use super::resolve::Revisions;
 use super::waiting::LastFault;
 use crate::gateway::message::Requester;
 use crate::gateway::progress::DownloadProgress;
@@ -72,7 +72,7 @@ fn prints_notices(head: &Parts) -> bool {
 
 /// A file that a job waits for.
 pub(super) struct Awaited<'a> {
-    pub(super) hub: &'a Hub,
+    pub(super) revisions: &'a Revisions,
     pub(super) context: RequestContext<'a>,
     pub(super) repo: &'a RepoId,
     pub(super) revision: &'a str,
@@ -107,7 +107,7 @@ impl Awaited<'_> {
         let mut waited = Duration::ZERO;
         loop {
             let pause = waited.clamp(TICK, QUIET_TIME);
-            self.hub.options.clock.sleep(pause).await;
+            self.revisions.waits.clock.sleep(pause).await;
             waited += pause;
             let Some(missing) = self.progress(false).await else { continue };
             if missing.size > SMALL_FILE_MAX || waited >= QUIET_TIME {
@@ -123,7 +123,7 @@ impl Awaited<'_> {
     }
 
     async fn advance(&self, earlier_lines: usize) -> Notice {
-        let clock = &self.hub.options.clock;
+        let clock = &self.revisions.waits.clock;
         // Most files arrive before the gateways need to be asked.
         clock.sleep(QUIET_TIME).await;
         loop {
@@ -149,9 +149,9 @@ impl Awaited<'_> {
 
     async fn stall(&self) -> Notice {
         loop {
-            self.hub.options.clock.sleep(QUIET_TIME).await;
+            self.revisions.waits.clock.sleep(QUIET_TIME).await;
             if let Some(reason) = self.recent_fault() {
-                let limit = rough(self.hub.options.timeout.as_secs());
+                let limit = rough(self.revisions.waits.timeout.as_secs());
                 let message = format!("waiting up to {limit} for {}, because {reason}", self.repo);
                 return Notice { kind: FAULT, topic: reason, message };
             }
@@ -160,18 +160,18 @@ impl Awaited<'_> {
 
     fn recent_fault(&self) -> Option<String> {
         let (time, reason) = self.fault.lock().clone()?;
-        (self.hub.options.clock.now().since(time) <= QUIET_TIME).then_some(reason)
+        (self.revisions.waits.clock.now().since(time) <= QUIET_TIME).then_some(reason)
     }
 
     /// `None` unless the file is known to be missing, and the user may read it.
     async fn progress(&self, asks_gateways: bool) -> Option<DownloadProgress> {
-        let id = self.hub.store.stored_name(self.repo).await.ok()?;
+        let id = self.revisions.store.stored_name(self.repo).await.ok()?;
         let (repo, commit) =
-            self.hub.existing_revision(self.context.user, &id, self.revision).await.ok()??;
+            self.revisions.existing_revision(self.context.user, &id, self.revision).await.ok()??;
         if repo.has_file(&commit, self.path).await.ok()? {
             return None;
         }
-        let gateways = self.hub.gateways().await?;
+        let gateways = self.revisions.upstream.gateways().await?;
         let requester = Requester::of(self.context.user);
         let running = if asks_gateways { gateways.running(requester).await.ok()? } else { Vec::new() };
         DownloadProgress::of(&repo, &commit, self.path, &running).await.ok()?

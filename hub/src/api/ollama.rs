@@ -3,8 +3,9 @@
 
 mod templates;
 
-use super::Hub;
-use super::files::Located;
+use super::DEFAULT_QUANTIZATION;
+use super::files::{FileSender, Located};
+use super::upstream::UpstreamHub;
 use crate::cache::cluster::ExistingRepo;
 use crate::gateway::message::UpstreamQuery;
 use crate::gateway::upstream::queries::{OLLAMA_SETTING_MAX, OLLAMA_SETTINGS};
@@ -26,8 +27,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use templates::{ChatFormat, FORMATS};
 
-/// What the Hub chooses without a tag.
-pub(super) const DEFAULT_QUANTIZATION: &str = "Q4_K_M";
 /// The keys at the start of a model are read in such steps, up to this size.
 const KEYS_STEP: u32 = 4 << 20;
 const KEYS_MAX: usize = 64 << 20;
@@ -36,9 +35,13 @@ const LAYERS_MAX: usize = 64;
 /// Templates and other settings by their kind.
 type Settings = BTreeMap<&'static str, Vec<u8>>;
 
-/// The settings that the upstream Hub has made, by their sha256. Ollama asks for them right after the manifest.
-#[derive(Default)]
-pub(super) struct SmallLayers(Mutex<HashMap<(RepoId, String), Vec<u8>>>);
+pub(super) struct Ollama {
+    files: Arc<FileSender>,
+    upstream: Arc<UpstreamHub>,
+    /// The settings that the upstream Hub has made, by their sha256. Ollama asks for them right after the
+    /// manifest.
+    small_layers: Mutex<HashMap<(RepoId, String), Vec<u8>>>,
+}
 
 /// Whether the name of a GGUF file ends with this quantization, or is this name.
 fn is_named(file: &RepoFile, tag: &str) -> bool {
@@ -115,9 +118,13 @@ fn unknown_format(repo: &RepoId, model: &RepoFile) -> ApiError {
     ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, message)
 }
 
-impl Hub {
+impl Ollama {
+    pub(super) fn new(files: Arc<FileSender>, upstream: Arc<UpstreamHub>) -> Self {
+        Self { files, upstream, small_layers: Mutex::default() }
+    }
+
     /// The list of layers.
-    pub(crate) async fn ollama_manifest(
+    pub(super) async fn manifest(
         &self,
         repo: &ExistingRepo,
         commit: &str,
@@ -163,9 +170,9 @@ impl Hub {
         let mut own = Settings::new();
         for kind in OLLAMA_SETTINGS {
             if tree.file(kind).is_some_and(|file| file.size <= OLLAMA_SETTING_MAX as u64)
-                && let Located::Upstream(relay) = self.locate(repo, commit, kind, context).await?
+                && let Located::Upstream(relay) = self.files.locate(repo, commit, kind, context).await?
             {
-                relay.gateways.store(&relay.wanted, &mut self.retry()).await?;
+                relay.gateways.store(&relay.wanted, &mut self.files.waits.retry()).await?;
             }
             own.extend(self.setting(repo, commit, kind).await?.map(|content| (kind, content)));
         }
@@ -194,12 +201,12 @@ impl Hub {
         context: RequestContext<'_>,
     ) -> Settings {
         let query = UpstreamQuery::OllamaSettings { repo: repo.id.directory(), tag: tag.to_owned() };
-        let answer = self.ask_upstream(context, repo, query).await.unwrap_or_default();
+        let answer = self.upstream.ask(context, repo, query).await.unwrap_or_default();
         let made: Settings = OLLAMA_SETTINGS
             .into_iter()
             .filter_map(|kind| Some((kind, answer[kind].as_str()?.into())))
             .collect();
-        let mut layers = self.small_layers.0.lock();
+        let mut layers = self.small_layers.lock();
         if layers.len() >= LAYERS_MAX {
             layers.clear();
         }
@@ -219,14 +226,14 @@ impl Hub {
         while (start.len() as u64) < model.size && start.len() < KEYS_MAX {
             let offset = start.len() as u64;
             let len = u64::from(KEYS_STEP).min(model.size - offset);
-            let next = match self.locate(repo, commit, &model.path, context).await? {
+            let next = match self.files.locate(repo, commit, &model.path, context).await? {
                 Located::Here(blob) => repo.store.open(&blob.attr).await?.read_exact(offset, len).await?,
                 Located::Upstream(relay) => {
                     match relay.gateways.range(&relay.wanted, offset, len as u32).await {
                         Some(bytes) => bytes.into(),
                         None => relay
                             .gateways
-                            .store(&relay.wanted, &mut self.retry())
+                            .store(&relay.wanted, &mut self.files.waits.retry())
                             .await
                             .map(|()| Vec::new())?,
                     }
@@ -252,7 +259,7 @@ impl Hub {
     }
 
     /// A layer: the model itself, or something small that is made from the repository.
-    pub(crate) async fn ollama_blob(
+    pub(super) async fn blob(
         &self,
         repo: &ExistingRepo,
         commit: &str,
@@ -264,7 +271,7 @@ impl Hub {
             name.strip_prefix("sha256:").filter(|sha256| is_hex(sha256, 64)).ok_or_else(ApiError::no_page)?;
         let tree = choices(repo, commit).await?;
         let mut response = match tree.with_blob(wanted).next() {
-            Some(model) => self.file(repo, commit, &model.path, context).await?,
+            Some(model) => self.files.file(repo, commit, &model.path, context).await?,
             None => {
                 let mut small: Vec<Vec<u8>> =
                     tree.files.iter().filter(|file| file.sha256.is_some()).map(config).collect();
@@ -274,7 +281,7 @@ impl Hub {
                 small.extend(
                     FORMATS.iter().flat_map(|format| [format.template.into(), format.params().into()]),
                 );
-                small.extend(self.small_layers.0.lock().get(&(repo.id.clone(), wanted.to_owned())).cloned());
+                small.extend(self.small_layers.lock().get(&(repo.id.clone(), wanted.to_owned())).cloned());
                 let content = small.into_iter().find(|content| sha256(content) == wanted);
                 let content = content.ok_or_else(|| ApiError::no_entry(&repo.id, name))?;
                 let mut response = Response::new(HubBody::Left(Default::default()));

@@ -1,45 +1,42 @@
-//! Questions about what the cache cannot know: all branches, commits and pull requests of a repository, and
-//! who has published it. Loaders choose files by the answers, so these must not depend on what is cached.
+//! Questions about what the cache cannot know: all branches, commits and pull requests of a repository.
+//! Loaders choose files by the answers, so these must not depend on what is cached.
 
-use super::{DEFAULT_BRANCH, Hub};
+use super::DEFAULT_BRANCH;
+use super::info::Descriptions;
+use super::upstream::{passed_page, query_to_pass_on};
 use crate::cache::cluster::ExistingRepo;
 use crate::gateway::message::{RepoList, UpstreamQuery};
-use crate::http::connection::{RequestContext, endpoint};
+use crate::http::connection::RequestContext;
 use crate::http::describe::refs;
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
-use crate::http::response::{ApiResult, HubBody, json_response, value, warn};
+use crate::http::response::{ApiResult, HubBody, json_response, warn};
 use crate::http::route::Query;
 use crate::layout::repo_id::RepoId;
-use hfcache_base::access::is_private;
-use hyper::header::LINK;
 use hyper::{Response, StatusCode};
-use serde_json::{Value, json};
+use serde_json::Value;
 
-/// Longest query that is passed on.
-const QUERY_MAX: usize = 1_024;
-
-impl Hub {
+impl Descriptions {
     /// The branches and tags of the upstream Hub, or else those that a bundle has listed, or else those that
     /// are here.
     pub(super) async fn refs(&self, context: RequestContext<'_>, id: RepoId, with_prs: bool) -> ApiResult {
-        let repo = self.repo(context, id.clone()).await?;
+        let repo = self.revisions.repo(context, id.clone()).await?;
         let mut here = repo.refs().await?;
         if has_uploads(&repo).await? {
             return Ok(json_response(StatusCode::OK, &refs(&here, with_prs)));
         }
         let query = UpstreamQuery::Refs { repo: repo.id.directory(), with_prs };
-        let upstream = self.ask_upstream(context, &repo, query).await;
+        let upstream = self.upstream.ask(context, &repo, query).await;
         let Some(upstream) = upstream.filter(|refs| refs["branches"].is_array()) else {
             let Some(published) = repo.published_refs().await? else {
-                self.record_refs(context, &repo.id);
+                self.wishes.record_refs(context, &repo.id);
                 return only_here(&repo, "branches and tags", &refs(&here, with_prs)).await;
             };
             return Ok(json_response(StatusCode::OK, &with_held(published.lists(with_prs), here, with_prs)));
         };
         // llama.cpp only names commits from now on, and relies on the ref that it writes for offline runs.
         if Mounted::of(context.head).is_some()
-            && let Err(error) = self.try_revision(context, &id, DEFAULT_BRANCH).await
+            && let Err(error) = self.revisions.try_revision(context, &id, DEFAULT_BRANCH).await
         {
             tracing::debug!(repo = %id, error = error.message, "update the default branch");
         }
@@ -55,63 +52,17 @@ impl Hub {
         repo: &ExistingRepo,
         list: RepoList,
     ) -> Result<Option<Response<HubBody>>, ApiError> {
-        if self.gateways().await.is_none() || has_uploads(repo).await? {
+        if self.upstream.gateways().await.is_none() || has_uploads(repo).await? {
             return Ok(None);
         }
-        let query = Self::query_to_pass_on(context)?;
+        let query = query_to_pass_on(context)?;
         let upstream_query = UpstreamQuery::Page { repo: repo.id.directory(), list, query: query.to_owned() };
-        let answer = self.ask_upstream(context, repo, upstream_query).await;
+        let answer = self.upstream.ask(context, repo, upstream_query).await;
         // The rest of the Hub's list cannot come from here.
         if answer.is_none() && Query::parse(query.as_bytes()).get("p").is_some_and(|page| page != "0") {
             return Err(ApiError::busy("the upstream Hub does not continue this list; try again later"));
         }
-        Ok(answer.map(|answer| Self::passed_page(context, &answer)))
-    }
-
-    pub(super) fn query_to_pass_on(context: RequestContext<'_>) -> Result<&str, ApiError> {
-        let query = context.head.uri.query().unwrap_or_default();
-        if query.len() > QUERY_MAX {
-            Err(ApiError::too_large(QUERY_MAX, "bytes in its query"))
-        } else {
-            Ok(query)
-        }
-    }
-
-    /// The response for a page that a gateway has passed on.
-    pub(super) fn passed_page(context: RequestContext<'_>, answer: &Value) -> Response<HubBody> {
-        let mut response = json_response(StatusCode::OK, &answer["page"]);
-        if let Some(next) = answer["next"].as_str() {
-            let url = format!("{}{}?{next}", endpoint(context.head), context.head.uri.path());
-            if !url.contains(['<', '>']) {
-                response.headers_mut().insert(LINK, value(&format!("<{url}>; rel=\"next\"")));
-            }
-        }
-        response
-    }
-
-    /// `None` if there is no answer in time.
-    pub(super) async fn ask_upstream(
-        &self,
-        context: RequestContext<'_>,
-        repo: &ExistingRepo,
-        query: UpstreamQuery,
-    ) -> Option<Value> {
-        let gateways = self.gateways().await?;
-        let mut asker = Self::asker(context);
-        asker.token = gateways.token_for(&asker, is_private(repo.dir()));
-        gateways.pass_on(&asker, query, self.options.recheck).await.ok()
-    }
-
-    /// `kernels` only runs the code of publishers that the Hub trusts. Without the Hub, it trusts none.
-    pub(super) async fn organization(&self, context: RequestContext<'_>, name: String) -> Value {
-        let unknown = json!({ "name": name, "fullname": name });
-        let Some(gateways) = self.gateways().await else { return unknown };
-        let mut asker = Self::asker(context);
-        asker.token = gateways.token_for(&asker, false);
-        gateways
-            .pass_on(&asker, UpstreamQuery::Organization(name), self.options.recheck)
-            .await
-            .unwrap_or(unknown)
+        Ok(answer.map(|answer| passed_page(context, &answer)))
     }
 }
 

@@ -1,29 +1,48 @@
 //! From the names in a request to a repository and a commit. A gateway finds out what is not in the cache,
 //! and checks branches again after some time.
 
-use super::waiting::Wait;
-use super::{DEFAULT_BRANCH, Hub};
+use super::recent::Recent;
+use super::upstream::UpstreamHub;
+use super::waiting::Waits;
+use super::wanted::Wishes;
+use super::{DEFAULT_BRANCH, asker};
+use crate::cache::cluster::store::Store;
 use crate::cache::cluster::{ExistingRepo, is_only_rule};
-use crate::gateway::error::{Cause, DownloadError};
-use crate::gateway::{GatewayClient, Lookup};
+use crate::gateway::Lookup;
+use crate::gateway::updates::{Update, Updates};
 use crate::http::connection::RequestContext;
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
-use crate::layout::repo_id::RepoId;
+use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::Tree;
+use crate::space::CacheSpace;
 use futures::FutureExt;
-use hfcache_base::access::User;
+use hfcache_base::access::{User, is_private};
 use hfcache_base::meta::Timestamp;
 use std::sync::Arc;
 
-impl Hub {
+/// Most links for other spellings of names, counted together with the repositories.
+const NAMES_MAX: u64 = 200_000;
+
+pub(super) struct Revisions {
+    pub(super) store: Store,
+    pub(super) upstream: Arc<UpstreamHub>,
+    pub(super) waits: Arc<Waits>,
+    pub(super) wishes: Arc<Wishes>,
+    pub(super) space: Option<Arc<CacheSpace>>,
+    /// Whom the upstream Hub has let into repositories that are not public.
+    pub(super) checked_in: Recent,
+    pub(super) updates: Updates,
+}
+
+impl Revisions {
     /// A repository that this user may read.
     pub(super) async fn repo(
         &self,
         context: RequestContext<'_>,
         id: RepoId,
     ) -> Result<ExistingRepo, ApiError> {
-        Wait::new(self, context, &id).run(|_| self.try_repo(context, &id).boxed()).await
+        self.waits.begin(context, &id).run(|_| self.try_repo(context, &id).boxed()).await
     }
 
     async fn try_repo(&self, context: RequestContext<'_>, name: &RepoId) -> Result<ExistingRepo, ApiError> {
@@ -61,10 +80,10 @@ impl Hub {
         name: RepoId,
         revision: &str,
     ) -> Result<(ExistingRepo, String), ApiError> {
-        Wait::new(self, context, &name).run(|_| self.try_revision(context, &name, revision).boxed()).await
+        self.waits.begin(context, &name).run(|_| self.try_revision(context, &name, revision).boxed()).await
     }
 
-    /// Like [`Hub::revision`], but does not wait for the end of a fault.
+    /// Like [`Self::revision`], but does not wait for the end of a fault.
     pub(super) async fn try_revision(
         &self,
         context: RequestContext<'_>,
@@ -118,7 +137,7 @@ impl Hub {
         // These clients have caches of their own, and can get what the newer commit still lacks, unless the
         // upstream Hub is away, or has closed or deleted the repository since.
         match repo.pending(revision).await? {
-            Some((_, newer)) if is_confirmed && self.is_upstream_reachable().await => Ok((repo, newer)),
+            Some((_, newer)) if is_confirmed && self.upstream.is_reachable().await => Ok((repo, newer)),
             _ => Ok((repo, commit)),
         }
     }
@@ -131,10 +150,10 @@ impl Hub {
         revision: &str,
         is_held: bool,
     ) -> Result<(), ApiError> {
-        let error = match self.gateways().await {
+        let error = match self.upstream.gateways().await {
             Some(gateways) => {
                 let lookup = Lookup { is_optional: is_held, needs_list: false };
-                match gateways.resolve(&Self::asker(context), id, revision, lookup).await {
+                match gateways.resolve(&asker(context), id, revision, lookup).await {
                     Ok(_) => {
                         context
                             .credentials()
@@ -149,7 +168,7 @@ impl Hub {
             None => self.missing(context.user, id, revision).await?.recorded(),
         };
         if !is_held {
-            self.record_request(context, id, revision);
+            self.wishes.record_request(context, id, revision);
         }
         Err(error)
     }
@@ -181,74 +200,83 @@ impl Hub {
                 None => is_unlisted = true,
             }
         }
-        let Some(gateways) = self.gateways().await else {
+        let Some(gateways) = self.upstream.gateways().await else {
             return match held {
                 Some(held) => Ok(held),
                 None if is_unlisted => Err(ApiError::unlisted(id, true)),
                 None => Err(self.missing(context.user, id, revision).await?),
             };
         };
-        let found = gateways.preview(&Self::asker(context), id, revision).await;
+        let found = gateways.preview(&asker(context), id, revision).await;
         found.map(|(commit, tree)| (commit, Arc::new(tree))).or_else(|error| held.ok_or(error.into()))
     }
 
-    /// The complete list of files. Older clients do not store it, but a gateway can. Without a list, the inner
-    /// error says why no gateway has got it.
-    pub(super) async fn complete_tree(
-        &self,
-        context: RequestContext<'_>,
-        repo: &ExistingRepo,
-        commit: &str,
-    ) -> Result<Result<Arc<Tree>, Option<DownloadError>>, ApiError> {
-        if let Some(tree) = repo.tree(commit).await? {
-            return Ok(Ok(tree));
-        }
-        let Some(gateways) = self.gateways().await else { return Ok(Err(None)) };
-        // While the upstream Hub is away, the files that are here must load without it.
-        let lookup = Lookup { is_optional: gateways.upstream_failure().is_some(), needs_list: true };
-        match gateways.resolve(&Self::asker(context), &repo.id, commit, lookup).await {
-            Ok(_) => Ok(repo.tree(commit).await?.ok_or(None)),
-            Err(error) => Ok(Err(Some(error))),
-        }
-    }
-
-    /// The files of a commit that a gateway has stored without its list. It waits while that arrives. `None`
-    /// if it is too long.
-    pub(super) async fn long_tree(
-        &self,
-        context: RequestContext<'_>,
-        repo: &ExistingRepo,
-        commit: &str,
-    ) -> Result<Option<Arc<Tree>>, ApiError> {
-        Wait::new(self, context, &repo.id).run(|_| self.try_long_tree(context, repo, commit).boxed()).await
-    }
-
-    async fn try_long_tree(
-        &self,
-        context: RequestContext<'_>,
-        repo: &ExistingRepo,
-        commit: &str,
-    ) -> Result<Option<Arc<Tree>>, ApiError> {
-        match self.complete_tree(context, repo, commit).await? {
-            Err(Some(error)) if error.cause != Cause::TooManyFiles => Err(error.into()),
-            tree => Ok(tree.ok()),
-        }
-    }
-
     fn is_old(&self, branch: Option<Timestamp>) -> bool {
-        let now = self.options.clock.wall();
-        branch.is_some_and(|checked| now.0.saturating_sub(checked.0) > self.options.recheck.as_nanos() as i64)
+        let now = self.waits.clock.wall();
+        branch
+            .is_some_and(|checked| now.0.saturating_sub(checked.0) > self.upstream.recheck.as_nanos() as i64)
     }
 
-    /// `None` if the cluster has no gateway, so that waiting is of no use.
-    pub(super) async fn gateways(&self) -> Option<&Arc<GatewayClient>> {
-        let gateways = self.options.gateways.as_ref()?;
-        gateways.exist().await.then_some(gateways)
+    /// Keeps a commit from being evicted. Returns `false` if that has just happened.
+    async fn protect(&self, repo: &ExistingRepo, commit: &str) -> Result<bool, ApiError> {
+        let Some(space) = &self.space else { return Ok(true) };
+        Ok(space.protect(&repo.id, commit).await?)
     }
 
-    /// Whether a download could start now, as far as this node knows.
-    pub(super) async fn is_upstream_reachable(&self) -> bool {
-        let Some(gateways) = &self.options.gateways else { return false };
-        !self.store.files.is_in_outage() && gateways.upstream_failure().is_none() && gateways.any().await
+    /// Clients write the commit to `refs/REVISION` unless it is there, however they have spelled the
+    /// revision.
+    async fn prepare_mount(&self, repo: &ExistingRepo, name: &RepoId, revision: &str, commit: &str) {
+        let prepare = async {
+            repo.make_locks_dir(name).await?;
+            // Clients look for the name as they have spelled it.
+            if *name != repo.id && self.store.dir("").await?.size < NAMES_MAX {
+                self.store.repo(&repo.id).add_alias(name).await?;
+            }
+            let cluster = self.store.repo(&repo.id);
+            let path = repo.id.ref_path(revision);
+            if is_commit(revision) || cluster.io.stat(&path).await?.is_some() {
+                return Ok(());
+            }
+            match revision.strip_prefix("refs/").and_then(|rest| rest.split_once('/')) {
+                // As a link, it moves with the branch.
+                Some((_, short)) => {
+                    let target = format!("{}{short}", "../".repeat(revision.matches('/').count()));
+                    cluster.io.symlink(&path, &target).await.map(drop)
+                }
+                None => cluster.set_ref(revision, commit).await,
+            }
+        };
+        // Nodes that may not change the cache do without. Most clients do not mind.
+        if let Err(error) = prepare.await {
+            tracing::debug!(%error, "prepare the cache for a client of the mount");
+        }
+    }
+
+    /// Lets a gateway check a branch and fetch what its new commit lacks, and waits a little for that.
+    /// Returns whether there was anything to do.
+    async fn update(
+        &self,
+        context: RequestContext<'_>,
+        repo: &ExistingRepo,
+        branch: &str,
+        is_old: bool,
+    ) -> Result<bool, ApiError> {
+        if self.store.files.is_in_outage() || !is_old && repo.pending(branch).await?.is_none() {
+            return Ok(false);
+        }
+        let Some(gateways) = self.upstream.gateways().await else { return Ok(false) };
+        let mut asker = asker(context);
+        asker.requester.is_background = true;
+        let update = Update {
+            gateways: Arc::clone(gateways),
+            repo: self.store.repo(&repo.id),
+            branch: branch.to_owned(),
+            is_old,
+            asker,
+            is_private: is_private(repo.dir()),
+            timeout: self.waits.timeout,
+        };
+        self.store.files.unless_outage(self.updates.wait_for(update)).await;
+        Ok(true)
     }
 }

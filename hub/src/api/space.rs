@@ -1,4 +1,4 @@
-//! Tells the account of space what clients use and what they are about to download.
+//! Tells the account of space what clients are about to download.
 
 use super::Hub;
 use crate::cache::cluster::ExistingRepo;
@@ -7,12 +7,6 @@ use crate::layout::tree::RepoFile;
 use hyper::StatusCode;
 
 impl Hub {
-    /// Keeps a commit from being evicted. Returns `false` if that has just happened.
-    pub(super) async fn protect(&self, repo: &ExistingRepo, commit: &str) -> Result<bool, ApiError> {
-        let Some(space) = &self.options.space else { return Ok(true) };
-        Ok(space.protect(&repo.id, commit).await?)
-    }
-
     /// Makes space for a pull. `selected` has a `1` or `0` for each file of the commit, in the order of their
     /// paths.
     pub(super) async fn reserve(
@@ -27,7 +21,7 @@ impl Hub {
             let message = format!("send a 0 or 1 for each of the {} files", tree.files.len());
             return Err(ApiError::new(StatusCode::BAD_REQUEST, message));
         }
-        if !self.is_upstream_reachable().await {
+        if !self.upstream.is_reachable().await {
             return Ok(());
         }
         let files: Vec<&RepoFile> = tree

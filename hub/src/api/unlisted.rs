@@ -1,8 +1,8 @@
 //! Answers for commits that have so many files that the cache has no list of them. The upstream Hub is asked
 //! what the client asks, so that the work is in proportion to the request.
 
-use super::Hub;
-use super::waiting::Wait;
+use super::asker;
+use super::upstream::{UpstreamHub, passed_page, query_to_pass_on};
 use crate::cache::cluster::ExistingRepo;
 use crate::gateway::error::Cause;
 use crate::gateway::message::{RepoList, UpstreamQuery};
@@ -24,7 +24,7 @@ pub(super) fn is_passed(context: RequestContext<'_>) -> bool {
     context.head.uri.query().is_some_and(|query| query.ends_with(PASSED))
 }
 
-impl Hub {
+impl UpstreamHub {
     /// Whether gateways answer for the files of this commit.
     pub(super) async fn is_unlisted(&self, repo: &ExistingRepo, commit: &str) -> Result<bool, ApiError> {
         Ok(repo.is_unlisted_download(commit).await?
@@ -39,7 +39,7 @@ impl Hub {
         query: UpstreamQuery,
     ) -> Result<Value, ApiError> {
         let gateways = self.gateways().await.ok_or_else(|| ApiError::no_repo(&repo.id))?;
-        Ok(gateways.pass_on(&Self::asker(context), query, Duration::MAX).await?)
+        Ok(gateways.pass_on(&asker(context), query, Duration::MAX).await?)
     }
 
     /// Asks a gateway about a commit, and waits out faults like the request for a revision.
@@ -49,7 +49,7 @@ impl Hub {
         repo: &ExistingRepo,
         query: &UpstreamQuery,
     ) -> Result<Value, ApiError> {
-        Wait::new(self, context, &repo.id).run(|_| self.ask_once(context, repo, query.clone()).boxed()).await
+        self.waits.begin(context, &repo.id).run(|_| self.ask_once(context, repo, query.clone()).boxed()).await
     }
 
     /// `None` if the commit has no such file.
@@ -83,14 +83,13 @@ impl Hub {
         path: &str,
     ) -> ApiResult {
         let list = RepoList::Tree { commit: commit.to_owned(), path: path.to_owned() };
-        let query =
-            Self::query_to_pass_on(context)?.trim_end_matches(PASSED).trim_end_matches('&').to_owned();
+        let query = query_to_pass_on(context)?.trim_end_matches(PASSED).trim_end_matches('&').to_owned();
         let mut answer = self
             .ask_about_commit(context, repo, &UpstreamQuery::Page { repo: repo.id.directory(), list, query })
             .await?;
         if let Some(next) = answer["next"].as_str() {
             answer["next"] = format!("{next}&{PASSED}").into();
         }
-        Ok(Self::passed_page(context, &answer))
+        Ok(passed_page(context, &answer))
     }
 }

@@ -1,7 +1,8 @@
 //! Repositories that are not public: the other Hub decides who may use them, as long as it can be asked. The
 //! answer becomes a file permission, so that it also holds without the other Hub, and on the mount.
 
-use super::Hub;
+use super::asker;
+use super::resolve::Revisions;
 use crate::gateway::Lookup;
 use crate::http::connection::RequestContext;
 use crate::http::error::ApiError;
@@ -9,11 +10,11 @@ use crate::http::mounted::Mounted;
 use crate::layout::repo_id::RepoId;
 use hfcache_base::access::is_private;
 
-impl Hub {
+impl Revisions {
     /// Asks the other Hub from time to time whether a user may still use a closed repository, and whenever
     /// somebody cannot read it: they may have got access, or it may be public now. Readers without a token of
     /// their own keep the permissions that they have here.
-    pub(crate) async fn check_in(
+    pub(super) async fn check_in(
         &self,
         context: RequestContext<'_>,
         id: &RepoId,
@@ -25,12 +26,12 @@ impl Hub {
         let has_access = matches!(self.store.as_user(context.user).existing(id).await, Ok(Some(_)));
         let uid = context.credentials().map(|credentials| credentials.uid);
         if has_access
-            && uid.is_none_or(|uid| self.checked_in.is_recent(&id.directory(), uid, self.options.recheck))
+            && uid.is_none_or(|uid| self.checked_in.is_recent(&id.directory(), uid, self.upstream.recheck))
         {
             return Ok(());
         }
-        let Some(gateways) = self.gateways().await else { return Ok(()) };
-        let asker = Self::asker(context);
+        let Some(gateways) = self.upstream.gateways().await else { return Ok(()) };
+        let asker = asker(context);
         let asked = gateways.resolve(&asker, id, revision, Lookup::default());
         let Some(uid) = uid else {
             return match gateways.briefly(asked).await {

@@ -1,6 +1,7 @@
 //! How long a request waits while the upstream Hub, a gateway or the cluster is away.
 
-use super::Hub;
+use super::HubOptions;
+use super::recent::Recent;
 use crate::gateway::error::Cause;
 use crate::gateway::retry::{Retried, Retry};
 use crate::http::connection::RequestContext;
@@ -8,7 +9,7 @@ use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
 use crate::layout::repo_id::RepoId;
 use futures::future::BoxFuture;
-use hfcache_base::seam::MonotonicTime;
+use hfcache_base::seam::{Clock, MonotonicTime};
 use hyper::StatusCode;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -17,10 +18,35 @@ use std::time::Duration;
 /// After a failure, loaders ask for other files within this time. They do not wait all over again.
 const FAILURE_WINDOW: Duration = Duration::from_secs(5);
 
-impl Hub {
+pub(super) struct Waits {
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) timeout: Duration,
+    /// Whose jobs have waited in vain.
+    timed_out: Recent,
+}
+
+impl Waits {
+    pub(super) fn new(HubOptions { clock, timeout, .. }: &HubOptions) -> Self {
+        Self { clock: Arc::clone(clock), timeout: *timeout, timed_out: Recent::new(clock) }
+    }
+
     /// For a job, or for a transfer that has begun.
     pub(super) fn retry(&self) -> Retry {
-        Retry::new(&self.options.clock, Retried::Job(self.options.timeout))
+        Retry::new(&self.clock, Retried::Job(self.timeout))
+    }
+
+    pub(super) fn begin<'a>(&'a self, context: RequestContext<'_>, repo: &'a RepoId) -> Wait<'a> {
+        let uid = context.user.map_or(u32::MAX, |user| user.uid);
+        let is_job = Mounted::of(context.head).is_some();
+        let retried = if !is_job {
+            Retried::Request
+        } else if self.timed_out.is_recent(&repo.directory(), uid, FAILURE_WINDOW) {
+            Retried::Job(Duration::ZERO)
+        } else {
+            Retried::Job(self.timeout)
+        };
+        let retry = Retry::new(&self.clock, retried);
+        Wait { waits: self, repo, uid, is_job, retry, fault: LastFault::default() }
     }
 }
 
@@ -28,7 +54,7 @@ impl Hub {
 pub(super) type LastFault = Arc<Mutex<Option<(MonotonicTime, String)>>>;
 
 pub(super) struct Wait<'a> {
-    hub: &'a Hub,
+    waits: &'a Waits,
     repo: &'a RepoId,
     uid: u32,
     /// Its cache is the mount, and it waits as long as the node says.
@@ -37,27 +63,7 @@ pub(super) struct Wait<'a> {
     pub(super) fault: LastFault,
 }
 
-impl<'a> Wait<'a> {
-    pub(super) fn new(hub: &'a Hub, context: RequestContext<'_>, repo: &'a RepoId) -> Self {
-        let uid = context.user.map_or(u32::MAX, |user| user.uid);
-        let is_job = Mounted::of(context.head).is_some();
-        let retried = if !is_job {
-            Retried::Request
-        } else if hub.timed_out.is_recent(&repo.directory(), uid, FAILURE_WINDOW) {
-            Retried::Job(Duration::ZERO)
-        } else {
-            Retried::Job(hub.options.timeout)
-        };
-        Self {
-            hub,
-            repo,
-            uid,
-            is_job,
-            retry: Retry::new(&hub.options.clock, retried),
-            fault: LastFault::default(),
-        }
-    }
-
+impl Wait<'_> {
     /// Repeats an attempt until it succeeds, fails for good, or the time is up.
     pub(super) async fn run<T>(
         mut self,
@@ -68,7 +74,7 @@ impl<'a> Wait<'a> {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
-            *self.fault.lock() = Some((self.hub.options.clock.now(), error.message.clone()));
+            *self.fault.lock() = Some((self.waits.clock.now(), error.message.clone()));
             self.pause(error).await?;
         }
     }
@@ -79,12 +85,12 @@ impl<'a> Wait<'a> {
         if !self.is_job || !last.cause.is_transient() {
             return Err(error);
         }
-        self.hub.timed_out.add(&self.repo.directory(), self.uid);
+        self.waits.timed_out.add(&self.repo.directory(), self.uid);
         let message = format!(
             "gave up on {} after {} s without progress, because {}. Start the job again later; the download will \
              continue",
             self.repo,
-            self.hub.options.timeout.as_secs(),
+            self.waits.timeout.as_secs(),
             error.message
         );
         // After a status from 500, clients would ask again and again.

@@ -1,15 +1,19 @@
 //! Tells from a request what its client is after, for `hfcache wanted`.
 
-use super::ollama::DEFAULT_QUANTIZATION;
-use super::{DEFAULT_BRANCH, Hub};
+use super::recent::Recent;
+use super::{DEFAULT_BRANCH, DEFAULT_QUANTIZATION};
+use crate::cache::cluster::store::Store;
 use crate::http::connection::RequestContext;
 use crate::http::response::text;
 use crate::http::route::Route;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::wanted::choice::is_gguf;
 use crate::wanted::record::Wanted;
+use crate::wanted::recorder::Recorder;
 use hfcache_base::access::{NOBODY, User};
+use hfcache_base::seam::Clock;
 use hyper::header::USER_AGENT;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Libraries that take one format of the weights from the list of files.
@@ -25,7 +29,17 @@ fn is_sent_by(context: RequestContext<'_>, libraries: &[&str]) -> bool {
     text(context.head, USER_AGENT).is_some_and(|agent| libraries.iter().any(|name| agent.contains(name)))
 }
 
-impl Hub {
+pub(super) struct Wishes {
+    recorder: Arc<Recorder>,
+    /// Who has asked for a list of files.
+    listings: Recent,
+}
+
+impl Wishes {
+    pub(super) fn new(store: &Store, clock: &Arc<dyn Clock>) -> Self {
+        Self { recorder: Recorder::new(store.clone(), Arc::clone(clock)), listings: Recent::new(clock) }
+    }
+
     /// Records a request for a revision that is missing.
     pub(super) fn record_request(&self, context: RequestContext<'_>, repo: &RepoId, revision: &str) {
         let mut wanted = Wanted { revision: revision.to_owned(), path: None, all: false, refs: false };
@@ -44,13 +58,13 @@ impl Hub {
             // Other kinds come whole anyway.
             _ => wanted.all = repo.kind == RepoKind::Model && !is_sent_by(context, &LOADERS),
         }
-        self.wanted.note(uid(context.user), repo, wanted);
+        self.recorder.note(uid(context.user), repo, wanted);
     }
 
     /// Records that a client has got only those branches and tags that are here.
     pub(super) fn record_refs(&self, context: RequestContext<'_>, repo: &RepoId) {
         let wanted = Wanted { revision: DEFAULT_BRANCH.into(), refs: true, ..Wanted::default() };
-        self.wanted.note(uid(context.user), repo, wanted);
+        self.recorder.note(uid(context.user), repo, wanted);
     }
 
     /// Remembers that a client may be about to download a whole revision.
@@ -66,6 +80,6 @@ impl Hub {
         let all = self.listings.is_recent(&repo.directory(), uid(user), LISTING_AGE_MAX)
             && !path.is_some_and(is_gguf);
         let wanted = Wanted { revision: commit.to_owned(), path: path.map(str::to_owned), all, refs: false };
-        self.wanted.note(uid(user), repo, wanted);
+        self.recorder.note(uid(user), repo, wanted);
     }
 }

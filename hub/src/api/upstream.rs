@@ -1,0 +1,131 @@
+//! Asks the upstream Hub through the gateways, if the cluster has any.
+
+use super::asker;
+use super::waiting::Waits;
+use crate::cache::cluster::ExistingRepo;
+use crate::cache::cluster::store::Store;
+use crate::gateway::error::{Cause, DownloadError};
+use crate::gateway::message::UpstreamQuery;
+use crate::gateway::{GatewayClient, Lookup};
+use crate::http::connection::{RequestContext, endpoint};
+use crate::http::error::ApiError;
+use crate::http::response::{HubBody, json_response, value};
+use crate::layout::tree::Tree;
+use futures::FutureExt;
+use hfcache_base::access::is_private;
+use hyper::header::LINK;
+use hyper::{Response, StatusCode};
+use serde_json::{Value, json};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Longest query that is passed on.
+const QUERY_MAX: usize = 1_024;
+
+pub(super) struct UpstreamHub {
+    pub(super) client: Option<Arc<GatewayClient>>,
+    pub(super) store: Store,
+    /// How long its answers are valid.
+    pub(super) recheck: Duration,
+    pub(super) waits: Arc<Waits>,
+}
+
+impl UpstreamHub {
+    /// `None` if the cluster has no gateway, so that waiting is of no use.
+    pub(super) async fn gateways(&self) -> Option<&Arc<GatewayClient>> {
+        let gateways = self.client.as_ref()?;
+        gateways.exist().await.then_some(gateways)
+    }
+
+    /// Whether a download could start now, as far as this node knows.
+    pub(super) async fn is_reachable(&self) -> bool {
+        let Some(gateways) = &self.client else { return false };
+        !self.store.files.is_in_outage() && gateways.upstream_failure().is_none() && gateways.any().await
+    }
+
+    /// The complete list of files. Older clients do not store it, but a gateway can. Without a list, the inner
+    /// error says why no gateway has got it.
+    pub(super) async fn complete_tree(
+        &self,
+        context: RequestContext<'_>,
+        repo: &ExistingRepo,
+        commit: &str,
+    ) -> Result<Result<Arc<Tree>, Option<DownloadError>>, ApiError> {
+        if let Some(tree) = repo.tree(commit).await? {
+            return Ok(Ok(tree));
+        }
+        let Some(gateways) = self.gateways().await else { return Ok(Err(None)) };
+        // While the upstream Hub is away, the files that are here must load without it.
+        let lookup = Lookup { is_optional: gateways.upstream_failure().is_some(), needs_list: true };
+        match gateways.resolve(&asker(context), &repo.id, commit, lookup).await {
+            Ok(_) => Ok(repo.tree(commit).await?.ok_or(None)),
+            Err(error) => Ok(Err(Some(error))),
+        }
+    }
+
+    /// The files of a commit that a gateway has stored without its list. It waits while that arrives. `None`
+    /// if it is too long.
+    pub(super) async fn long_tree(
+        &self,
+        context: RequestContext<'_>,
+        repo: &ExistingRepo,
+        commit: &str,
+    ) -> Result<Option<Arc<Tree>>, ApiError> {
+        self.waits.begin(context, &repo.id).run(|_| self.try_long_tree(context, repo, commit).boxed()).await
+    }
+
+    async fn try_long_tree(
+        &self,
+        context: RequestContext<'_>,
+        repo: &ExistingRepo,
+        commit: &str,
+    ) -> Result<Option<Arc<Tree>>, ApiError> {
+        match self.complete_tree(context, repo, commit).await? {
+            Err(Some(error)) if error.cause != Cause::TooManyFiles => Err(error.into()),
+            tree => Ok(tree.ok()),
+        }
+    }
+
+    /// `None` if there is no answer in time.
+    pub(super) async fn ask(
+        &self,
+        context: RequestContext<'_>,
+        repo: &ExistingRepo,
+        query: UpstreamQuery,
+    ) -> Option<Value> {
+        let gateways = self.gateways().await?;
+        let mut asker = asker(context);
+        asker.token = gateways.token_for(&asker, is_private(repo.dir()));
+        gateways.pass_on(&asker, query, self.recheck).await.ok()
+    }
+
+    /// `kernels` only runs the code of publishers that the Hub trusts. Without the Hub, it trusts none.
+    pub(super) async fn organization(&self, context: RequestContext<'_>, name: String) -> Value {
+        let unknown = json!({ "name": name, "fullname": name });
+        let Some(gateways) = self.gateways().await else { return unknown };
+        let mut asker = asker(context);
+        asker.token = gateways.token_for(&asker, false);
+        gateways.pass_on(&asker, UpstreamQuery::Organization(name), self.recheck).await.unwrap_or(unknown)
+    }
+}
+
+pub(super) fn query_to_pass_on(context: RequestContext<'_>) -> Result<&str, ApiError> {
+    let query = context.head.uri.query().unwrap_or_default();
+    if query.len() > QUERY_MAX {
+        Err(ApiError::too_large(QUERY_MAX, "bytes in its query"))
+    } else {
+        Ok(query)
+    }
+}
+
+/// The response for a page that a gateway has passed on.
+pub(super) fn passed_page(context: RequestContext<'_>, answer: &Value) -> Response<HubBody> {
+    let mut response = json_response(StatusCode::OK, &answer["page"]);
+    if let Some(next) = answer["next"].as_str() {
+        let url = format!("{}{}?{next}", endpoint(context.head), context.head.uri.path());
+        if !url.contains(['<', '>']) {
+            response.headers_mut().insert(LINK, value(&format!("<{url}>; rel=\"next\"")));
+        }
+    }
+    response
+}
