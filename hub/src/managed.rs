@@ -7,8 +7,6 @@ mod imported;
 pub(crate) mod removal;
 pub(crate) mod restore;
 pub(crate) mod rights;
-mod trashed;
-pub(crate) mod undo;
 mod volumes;
 
 use crate::accounts::AccountNames;

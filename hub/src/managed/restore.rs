@@ -1,154 +1,160 @@
-//! Checks what comes back from the trash into a managed cache. The trash also has what was taken away as
-//! wrong, earlier copies of a commit, and files from the time when all users could write there.
+//! Decides what comes back from the trash into the cache. The path of a repository or commit means that its
+//! removal is undone as a whole. Other entries come back one by one: the node restores those like any file,
+//! and asks an [`EntryRestore`] about them.
+
+mod check;
+mod trashed;
+pub(crate) mod undo;
 
 use super::ManagedWriter;
-use crate::cache::cluster::store::Store;
-use crate::cache::content_check::ContentCheck;
-use crate::layout::etag::is_etag;
-use crate::layout::paths::{
-    ABSENT, BLOBS, FOLDERS, PINS, RECORD_MAX, REFS, SNAPSHOTS, TREE_MAX, TREES, commit_of_folder, follow,
-    split_last,
-};
-use crate::layout::repo_id::{RepoId, is_commit};
-use crate::layout::tree::parse_tree;
-use crate::rules::names::{commit_of_entry, parse_ref};
-use crate::threads::compute;
-use hfcache_base::meta::{Attr, FileKind};
+use crate::layout::paths::{PINS, SNAPSHOTS};
+use crate::layout::repo_id::RepoId;
+use check::RestoreCheck;
+use hfcache_base::access::User;
+use hfcache_base::meta::{Attr, FileKind, Trashed};
 use hfcache_base::{Error, Kind, Result};
+use std::collections::BTreeSet;
+use undo::RestoredRepo;
 
-/// For one restore. Paths start at the directory of the cache.
-pub struct RestoreCheck {
-    store: Store,
-    /// The check of the last snapshot, whose files come one after the other.
-    content_check: Option<(String, ContentCheck)>,
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RestoreOptions {
+    pub dry_run: bool,
+    /// This node may not change a managed cache, so it undoes no removal.
+    pub is_read_only: bool,
 }
 
 impl ManagedWriter {
-    /// `None` if the cache is not managed.
-    pub async fn restore_check(&self) -> Result<Option<RestoreCheck>> {
-        let policy = self.store.policy().await?;
-        Ok(policy.checks_restores().then(|| RestoreCheck { store: self.store.clone(), content_check: None }))
-    }
-}
-
-fn error(reason: &str) -> Error {
-    Error::new(Kind::Corrupt, format!("{reason}; restore it outside of the cache with --to"))
-}
-
-impl RestoreCheck {
-    /// Files come back in the order in which commits are added: content and lists, snapshots, marks, and
-    /// branches last.
-    pub fn stage(path: &str) -> u8 {
-        match path.split('/').nth(1) {
-            Some(SNAPSHOTS | FOLDERS) => 1,
-            Some(ABSENT) => 2,
-            Some(REFS) => 3,
-            _ => 0,
+    /// Undoes the last removal from the repository at this path of a managed cache, or that of the commit.
+    /// `None` if the path is something else, or if the trash has no such commit that this user may restore. If
+    /// this is interrupted, it can be repeated.
+    pub async fn restore(
+        &self,
+        user: &User,
+        path: &str,
+        options: RestoreOptions,
+    ) -> Result<Option<RestoredRepo>> {
+        let Some((id, commit)) = removal_at(path) else { return Ok(None) };
+        let Some(check) = self.restore_check().await? else { return Ok(None) };
+        if options.is_read_only {
+            let reason = "this node may not change a managed cache; use another node";
+            return Err(Error::new(Kind::ReadOnly, reason));
         }
-    }
-
-    /// Whether a path holds pins. A pin only comes back when its removal is undone: any other one in the trash
-    /// has ended, and its owner may no longer be allowed to have it.
-    pub fn is_pin(path: &str) -> bool {
-        let mut names = path.split('/');
-        names.next().and_then(|name| RepoId::from_directory(name.as_bytes())).is_some()
-            && names.next() == Some(PINS)
-    }
-
-    /// Why a link or branch that is restored by itself would lead nowhere.
-    pub async fn missing_target(&self, path: &str, entry: &Attr) -> Result<Option<String>> {
-        let names: Vec<&str> = path.splitn(3, '/').collect();
-        let Some(id) = RepoId::from_directory(names[0].as_bytes()) else { return Ok(None) };
-        let is_there = match (names.get(1).copied(), entry.kind) {
-            (Some(SNAPSHOTS), FileKind::Symlink) => {
-                let target =
-                    String::from_utf8_lossy(&self.store.files.readlink(entry.ino).await?).into_owned();
-                self.store.find(&id.blob_path(split_last(&target).1)).await?.is_some()
-            }
-            (Some(REFS), FileKind::File) if entry.size <= RECORD_MAX => {
-                match parse_ref(&self.store.open(entry).await?.read_all(RECORD_MAX).await?) {
-                    Some(commit) => self.store.repo(&id).commit(&commit).await?.is_some(),
-                    None => false,
-                }
-            }
-            _ => true,
+        let Some(mut restored) = self.undo(check, user, &id, commit, options.dry_run).await? else {
+            return Ok(None);
         };
-        Ok((!is_there).then(|| "what it refers to is not in the cache; restore the whole repository".into()))
+        for (path, _) in &mut restored.failed {
+            *path = id.path(path);
+        }
+        if !options.dry_run {
+            tracing::info!(target: "hfcache_audit", uid = user.uid, repo = %id, commit, "restored");
+        }
+        Ok(Some(restored))
+    }
+
+    /// `cache` is the path of the cache as the trash has it, with a slash at its end.
+    pub async fn entry_restore(&self, cache: Vec<u8>, options: RestoreOptions) -> Result<EntryRestore> {
+        Ok(EntryRestore { writer: self.clone(), cache, options, check: self.restore_check().await? })
+    }
+}
+
+/// The repository, and maybe the commit, whose directory has this path in the cache.
+fn removal_at(path: &str) -> Option<(RepoId, Option<&str>)> {
+    let (repo, commit) = match path.split('/').collect::<Vec<_>>()[..] {
+        [repo] | [repo, SNAPSHOTS] => (repo, None),
+        [repo, SNAPSHOTS, commit] => (repo, Some(commit)),
+        _ => return None,
+    };
+    Some((RepoId::from_directory(repo.as_bytes())?, commit))
+}
+
+/// What the cache has to say about a restore of single entries. Paths start at the root of the tree.
+pub struct EntryRestore {
+    writer: ManagedWriter,
+    cache: Vec<u8>,
+    options: RestoreOptions,
+    /// `None` if the cache is not managed.
+    check: Option<RestoreCheck>,
+}
+
+impl EntryRestore {
+    fn in_cache(&self, path: &[u8]) -> Option<String> {
+        Some(String::from_utf8_lossy(path.strip_prefix(self.cache.as_slice())?).into_owned())
+    }
+
+    fn repo_of(&self, entry: &Trashed) -> Option<RepoId> {
+        RepoId::from_directory(self.in_cache(&entry.path)?.split('/').next()?.as_bytes())
+    }
+
+    /// For a restore of `from` to its old place: takes away the entries that must not come back by
+    /// themselves. If root restores a directory above the cache, this undoes the last removal from each
+    /// repository, and adds that to `done`. Messages call the path `shown`.
+    pub async fn take_over(
+        &self,
+        from: &[u8],
+        shown: &str,
+        is_root: bool,
+        entries: &mut Vec<Trashed>,
+        done: &mut RestoredRepo,
+    ) -> Result<()> {
+        if self.check.is_none() {
+            return Ok(());
+        }
+        self.leave_out_pins(shown, entries)?;
+        if !is_root || self.in_cache(from).is_some() {
+            return Ok(());
+        }
+        let repos: BTreeSet<RepoId> = entries.iter().filter_map(|entry| self.repo_of(entry)).collect();
+        let mut taken = BTreeSet::new();
+        for id in repos {
+            match self.writer.restore(&User::SUPERUSER, &id.directory(), self.options).await {
+                Ok(None) => continue,
+                Ok(Some(restored)) => done.add(restored),
+                Err(e) if e.kind() == Kind::NotPermitted => done.refused.push((id.clone(), e.to_string())),
+                // Its last removal is undone already.
+                Err(e) if e.kind() == Kind::NotFound => {}
+                Err(e) => return Err(e),
+            }
+            taken.insert(id);
+        }
+        entries.retain(|entry| self.repo_of(entry).is_none_or(|id| !taken.contains(&id)));
+        Ok(())
+    }
+
+    /// A pin only comes back when its removal is undone: any other one in the trash has ended, and its owner
+    /// may no longer be allowed to have it. Fails if only the directories above the pins would be restored.
+    fn leave_out_pins(&self, shown: &str, entries: &mut Vec<Trashed>) -> Result<()> {
+        let is_pin = |entry: &Trashed| {
+            self.repo_of(entry).is_some()
+                && self.in_cache(&entry.path).is_some_and(|path| path.split('/').nth(1) == Some(PINS))
+        };
+        let found = entries.len();
+        entries.retain(|entry| !is_pin(entry));
+        if entries.len() < found && entries.iter().all(|entry| entry.attr.kind == FileKind::Directory) {
+            let reason = format!(
+                "the trash only has former pins at {shown}, and those are not restored. Use `hfcache pin` to pin \
+                 again, and `hfcache pull` for a download that was removed"
+            );
+            return Err(Error::new(Kind::NotFound, reason));
+        }
+        Ok(())
+    }
+
+    /// Sorts files into groups. Each must be back before the next begins.
+    pub fn in_order<'a>(&self, files: &'a mut [Trashed]) -> Vec<&'a [Trashed]> {
+        let stage = |entry: &Trashed| self.in_cache(&entry.path).map_or(0, |path| RestoreCheck::stage(&path));
+        files.sort_by_cached_key(stage);
+        files.chunk_by(|a, b| stage(a) == stage(b)).collect()
     }
 
     /// Why an entry may not get this path.
-    pub async fn objection(&mut self, path: &str, entry: &Attr) -> Result<Option<String>> {
-        match self.admit(path, entry).await {
+    pub async fn objection(&mut self, path: &[u8], entry: &Attr) -> Result<Option<String>> {
+        let Some((path, check)) = self.in_cache(path).zip(self.check.as_mut()) else { return Ok(None) };
+        match check.admit(&path, entry).await {
             Err(e) if e.kind().is_transient() => Err(e),
-            admitted => Ok(admitted.err().map(|e| e.to_string())),
+            Err(e) => Ok(Some(e.to_string())),
+            // A dry run has not restored the targets.
+            Ok(()) if self.options.dry_run => Ok(None),
+            Ok(()) => check.missing_target(&path, entry).await,
         }
-    }
-
-    pub(super) async fn admit(&mut self, path: &str, entry: &Attr) -> Result<()> {
-        let names: Vec<&str> = path.splitn(4, '/').collect();
-        let Some(id) = RepoId::from_directory(names[0].as_bytes()) else { return Ok(()) };
-        if entry.kind == FileKind::Symlink {
-            let target = String::from_utf8_lossy(&self.store.files.readlink(entry.ino).await?).into_owned();
-            return self.admit_link(path, &target).await;
-        }
-        if entry.uid != 0 || entry.mode & 0o022 != 0 {
-            return Err(error("users could change it, but the cache is managed"));
-        }
-        if entry.kind == FileKind::Directory {
-            return Ok(());
-        }
-        match names[1..] {
-            [BLOBS, etag] if is_etag(etag) => self.require_hash(entry, etag).await,
-            [TREES, name] => {
-                let Some(commit) = commit_of_entry(name) else { return Ok(()) };
-                let json = self.store.open(entry).await?.read_all(TREE_MAX).await?;
-                let list = compute(move || parse_tree(&json)).await?.ok_or_else(|| error("it is damaged"))?;
-                self.store.repo(&id).content_check(commit).await?.admit_list(&list)
-            }
-            [SNAPSHOTS | FOLDERS, name, file] if is_commit(commit_of_folder(name)) => {
-                let content_check = self.content_check(&id, commit_of_folder(name)).await?;
-                match content_check.blob_at(file).map(str::to_owned) {
-                    Some(etag) => self.require_hash(entry, &etag).await,
-                    None if content_check.lacks(file) => Err(error("its commit has no such file")),
-                    None => Ok(()),
-                }
-            }
-            [ABSENT, commit, file] => self.content_check(&id, commit).await?.admit_mark(file),
-            _ => Ok(()),
-        }
-    }
-
-    pub(super) async fn admit_link(&mut self, path: &str, target: &str) -> Result<()> {
-        let names: Vec<&str> = path.splitn(4, '/').collect();
-        let Some(id) = RepoId::from_directory(names[0].as_bytes()) else { return Ok(()) };
-        let target = follow(path, target).ok_or_else(|| error("it leads out of the cache"))?;
-        match names[1..] {
-            [SNAPSHOTS, commit, file] if target == id.blob_path(split_last(&target).1) => {
-                self.content_check(&id, commit).await?.admit_file(file, split_last(&target).1)
-            }
-            [BLOBS, etag] if is_etag(etag) => {
-                let shared = self.store.find(&target).await?.ok_or_else(|| error("it leads nowhere"))?;
-                self.require_hash(&shared, etag).await
-            }
-            [SNAPSHOTS | FOLDERS | TREES | ABSENT, ..] | [_] => Err(error("the cache has no such links")),
-            _ => Ok(()),
-        }
-    }
-
-    async fn require_hash(&self, file: &Attr, etag: &str) -> Result<()> {
-        if self.store.files.has_hash(file, etag).await? {
-            Ok(())
-        } else {
-            Err(error("its content is damaged"))
-        }
-    }
-
-    async fn content_check(&mut self, id: &RepoId, commit: &str) -> Result<&ContentCheck> {
-        let snapshot = id.snapshot_path(commit);
-        let known = match self.content_check.take().filter(|(of, _)| *of == snapshot) {
-            Some(known) => known,
-            None => (snapshot, self.store.repo(id).content_check(commit).await?),
-        };
-        Ok(&self.content_check.insert(known).1)
     }
 }

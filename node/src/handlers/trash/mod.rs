@@ -16,6 +16,8 @@ const PAGE: usize = 1_024;
 /// Entries per line sent to the command. Each has a path of up to 4 KiB, which may be six times as long in
 /// JSON.
 const LINE: usize = 128;
+/// Most entries below a path that `trash ls` and `trash empty` load at once.
+const LOADED_MAX: usize = 100_000;
 
 /// A deleted file, as printed by `trash ls`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,7 +58,7 @@ impl AdminRequest for List {
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<TrashTotals> {
         let scope = TrashScope::new(node, self.path.as_deref(), self.user.as_ref()).await?;
-        let mut pages = TrashPages::new(node.meta.as_ref());
+        let mut pages = TrashPages::near(node.meta.as_ref(), &scope.above, LOADED_MAX).await?;
         let mut totals =
             TrashTotals { retention: retention(node.meta.as_ref()).await?, ..Default::default() };
         loop {
@@ -108,7 +110,7 @@ impl AdminRequest for Empty {
         // Wrong clocks may have left entries from the future, which come last.
         let takes_all = self.older_seconds == 0;
         let is_wanted = |at| at <= before || takes_all && at > later(now, CLOCK_JUMP);
-        let mut pages = TrashPages::new(meta);
+        let mut pages = TrashPages::near(meta, &scope.above, LOADED_MAX).await?;
         let mut deleted = TrashTotals { retention: retention(meta).await?, ..Default::default() };
         loop {
             let page = pages.next().await?;
@@ -155,11 +157,15 @@ impl<'a> TrashScope<'a> {
     }
 }
 
+/// The path of the cache from the root of the tree, with a slash at its end.
+fn cache_path(paths: &MountPaths) -> Vec<u8> {
+    [paths.subdir.as_slice(), &[HUB.into(), Vec::new()]].concat().join(&b'/')
+}
+
 /// Whether a path is in a repository of a managed cache that this user may change. Its files belong to root.
 async fn is_in_own_repo(node: &RunningNode, user: Option<&User>, path: &[u8]) -> bool {
-    let hub = [node.paths.subdir.as_slice(), &[HUB.into(), Vec::new()]].concat().join(&b'/');
     let repo = path
-        .strip_prefix(hub.as_slice())
+        .strip_prefix(cache_path(&node.paths).as_slice())
         .and_then(|rest| RepoId::from_directory(rest.split(|b| *b == b'/').next()?));
     match (user, repo, node.authorized_writer()) {
         (Some(user), Some(repo), Ok(managed_writer)) => managed_writer.authorize(user, &repo).await.is_ok(),
@@ -218,16 +224,34 @@ pub async fn retention(meta: &dyn Meta) -> Result<u64> {
 pub struct TrashPages<'a> {
     meta: &'a dyn Meta,
     after: Option<TrashId>,
+    /// The remaining entries, if they were read at once.
+    loaded: Option<std::vec::IntoIter<Trashed>>,
 }
 
 impl<'a> TrashPages<'a> {
     pub const fn new(meta: &'a dyn Meta) -> Self {
-        Self { meta, after: None }
+        Self { meta, after: None, loaded: None }
+    }
+
+    /// Reads only the entries at or below a path. If there are more than `most`, the pages have the whole trash.
+    pub async fn near(meta: &'a dyn Meta, path: &[u8], most: usize) -> Result<Self> {
+        if path.is_empty() {
+            return Ok(Self::new(meta));
+        }
+        // Waits until this node knows all deletions.
+        meta.read_recorded(QUORUM_TIMEOUT, |view| view.trash_retention()).await?;
+        match meta.trash_below(path, most).await {
+            Err(e) if e.kind() == Kind::TooLarge => Ok(Self::new(meta)),
+            found => Ok(Self { loaded: Some(found?.into_iter()), ..Self::new(meta) }),
+        }
     }
 
     pub async fn next(&mut self) -> Result<Vec<Trashed>> {
         // Give other tasks a chance to run.
         tokio::task::yield_now().await;
+        if let Some(loaded) = &mut self.loaded {
+            return Ok(loaded.take(PAGE).collect());
+        }
         let read = |view: &dyn MetaView| view.trash(self.after, PAGE);
         let page = match self.after {
             None => self.meta.read_recorded(QUORUM_TIMEOUT, read).await?,

@@ -1,6 +1,6 @@
 //! Restores files from the trash.
 
-use super::{TrashPages, describe, is_below, is_in_own_repo, is_read_only, is_shown, tree_path};
+use super::{TrashPages, cache_path, describe, is_below, is_in_own_repo, is_read_only, is_shown, tree_path};
 use crate::handlers::exposure::{Destination, PRIVATE, REPLACED, check_directories, levels};
 use crate::handlers::prelude::*;
 use crate::mount::paths::{MountPaths, look_up, require};
@@ -12,8 +12,8 @@ use hfcache_base::meta::{FileKind, Op, Reply, Trashed};
 use hfcache_base::seam::Meta;
 use hfcache_base::seam::MetaView;
 use hfcache_base::seam::views::{is_gone, snapshot_beside};
-use hfcache_hub::{HUB, RepoId, RestoreCheck};
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use hfcache_hub::{EntryRestore, HUB, RestoreOptions, RestoredRepo};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
 
 /// Maximum number of concurrent changes.
@@ -53,9 +53,6 @@ pub fn names(path: &[u8]) -> Vec<Vec<u8>> {
     path.split(|b| *b == b'/').filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect()
 }
 
-/// The newest entry of each path to restore.
-type Newest = BTreeMap<Vec<u8>, Trashed>;
-
 /// Restores the newest version of a path with everything below it. Entries that cannot be restored are
 /// reported as progress and counted; they are not an error.
 #[derive(Serialize, Deserialize)]
@@ -89,53 +86,45 @@ impl AdminRequest for Restore {
         let from = tree_path(paths, &self.path)?;
         let to = self.to.map(|to| tree_path(paths, &to)).transpose()?;
         let most = if user.is_some() { USER_RESTORE_MAX } else { RESTORE_MAX };
-        let check = node.managed_writer()?.restore_check().await?;
-        let mut done = Restored::default();
-        let in_place = check.is_some() && to.is_none();
-        if in_place
-            && let Some((repo, commit)) = in_cache(paths, &from).as_deref().and_then(removal_at)
-            && undo(node, user.as_ref(), &repo, commit.as_deref(), dry_run, progress, &mut done).await?
+        let writer = node.managed_writer()?;
+        let options = RestoreOptions { dry_run, is_read_only: !node.may_change_cache() };
+        if to.is_none()
+            && let Some(path) = from.strip_prefix(cache_path(paths).as_slice())
         {
-            return Ok(done);
+            let (user, path) = (user.clone().unwrap_or(User::SUPERUSER), String::from_utf8_lossy(path));
+            if let Some(restored) = progress.during(writer.restore(&user, &path, options)).await? {
+                return Ok(report(restored, paths, progress).await);
+            }
         }
+        let cache = writer.entry_restore(cache_path(paths), options).await?;
         let is_own = to.is_none() && is_in_own_repo(node, user.as_ref(), &from).await;
         let user = user.filter(|_| !is_own);
         let shown = |entry: &Trashed| {
             if is_own { is_read_only(entry) } else { is_shown(entry, paths, user.as_ref()) }
         };
         let mut newest = choose(meta, &from, to.is_none(), most, shown).await?;
-        if !newest.keys().any(|path| is_below(path, &from)) {
-            let shown = describe(paths, &from);
+        let shown = describe(paths, &from);
+        if !newest.iter().any(|entry| is_below(&entry.path, &from)) {
             return Err(Error::new(
                 Kind::NotFound,
                 format!("{shown} is not in the trash; `hfcache trash ls` lists its contents"),
             ));
         }
-        if in_place {
-            leave_out_pins(paths, &from, &mut newest)?;
-        }
-        if in_place && user.is_none() && in_cache(paths, &from).is_none() {
-            let repo_of =
-                |path: &[u8]| RepoId::from_directory(in_cache(paths, path)?.split('/').next()?.as_bytes());
-            for repo in newest.keys().filter_map(|path| repo_of(path)).collect::<BTreeSet<_>>() {
-                let is_undone = match undo(node, None, &repo, None, dry_run, progress, &mut done).await {
-                    Err(e) if e.kind() == Kind::NotPermitted => {
-                        done.failed += 1;
-                        progress.send(Failed { path: repo.to_string(), why: e.to_string() }).await;
-                        true
-                    }
-                    // Its last removal is undone already.
-                    Err(e) if e.kind() == Kind::NotFound => true,
-                    undone => undone?,
-                };
-                newest.retain(|path, _| !is_undone || repo_of(path).as_ref() != Some(&repo));
-            }
+        let mut done = Restored::default();
+        if to.is_none() {
+            let mut restored = RestoredRepo::default();
+            let taken = progress
+                .during(cache.take_over(&from, &shown, user.is_none(), &mut newest, &mut restored))
+                .await;
+            done = report(restored, paths, progress).await;
+            taken?;
         }
         let (dirs, mut rest): (Vec<_>, Vec<_>) =
-            newest.into_values().partition(|t| t.attr.kind == FileKind::Directory);
+            newest.into_iter().partition(|t| t.attr.kind == FileKind::Directory);
+        let groups = cache.in_order(&mut rest);
         let known = HashMap::new();
         let made = HashSet::new();
-        let mut work = Restoring { check, meta, paths, user, from, to, dry_run, progress, known, made, done };
+        let mut work = Restoring { cache, meta, paths, user, from, to, dry_run, progress, known, made, done };
         // Sorted by path, so each directory comes before its contents.
         for some in dirs.chunks(CHANGES_MAX) {
             for dir in some {
@@ -143,14 +132,11 @@ impl AdminRequest for Restore {
             }
             progress.send(work.done).await;
         }
-        let stage =
-            |entry: &Trashed| in_cache(paths, &entry.path).map_or(0, |path| RestoreCheck::stage(&path));
-        rest.sort_by_cached_key(stage);
-        let stages: Vec<&[Trashed]> = rest.chunk_by(|a, b| stage(a) == stage(b)).collect();
-        let batches: Vec<&[Trashed]> = stages.iter().flat_map(|stage| stage.chunks(CHANGES_MAX)).collect();
-        for some in batches {
-            work.files(some).await?;
-            progress.send(work.done).await;
+        for group in groups {
+            for some in group.chunks(CHANGES_MAX) {
+                work.files(some).await?;
+                progress.send(work.done).await;
+            }
         }
         let Restored { files, failed, .. } = work.done;
         if !dry_run {
@@ -160,70 +146,46 @@ impl AdminRequest for Restore {
     }
 }
 
-/// See [`RestoreCheck::is_pin`]. Fails if only the directories above the pins would be restored.
-fn leave_out_pins(paths: &MountPaths, from: &[u8], newest: &mut Newest) -> Result<()> {
-    let found = newest.len();
-    newest.retain(|path, _| !in_cache(paths, path).is_some_and(|path| RestoreCheck::is_pin(&path)));
-    if newest.len() < found && newest.values().all(|entry| entry.attr.kind == FileKind::Directory) {
-        let reason = format!(
-            "the trash only has former pins at {}, and those are not restored. Use `hfcache pin` to pin again, \
-             and `hfcache pull` for a download that was removed",
-            describe(paths, from)
-        );
-        return Err(Error::new(Kind::NotFound, reason));
-    }
-    Ok(())
-}
-
-/// The repository, and maybe the commit, whose directory has this path in the cache.
-fn removal_at(path: &str) -> Option<(RepoId, Option<String>)> {
-    let (repo, commit) = match path.split('/').collect::<Vec<_>>()[..] {
-        [repo] | [repo, "snapshots"] => (repo, None),
-        [repo, "snapshots", commit] => (repo, Some(commit.to_owned())),
-        _ => return None,
-    };
-    Some((RepoId::from_directory(repo.as_bytes())?, commit))
-}
-
-/// Undoes a removal from a managed cache. Returns `false` if the trash has no commit for that.
-async fn undo(
-    node: &RunningNode,
-    user: Option<&User>,
-    repo: &RepoId,
-    commit: Option<&str>,
-    dry_run: bool,
-    progress: &Progress,
-    done: &mut Restored,
-) -> Result<bool> {
-    let user = &user.cloned().unwrap_or(User::SUPERUSER);
-    let writer = node.authorized_writer()?;
-    let Some(restored) = progress.during(writer.restore(user, repo, commit, dry_run)).await? else {
-        return Ok(false);
-    };
-    done.files += restored.files;
-    done.directories += restored.directories;
-    done.bytes += restored.bytes;
-    for (path, why) in restored.failed {
-        done.failed += 1;
-        let path = node.paths.mount.join(HUB).join(repo.directory()).join(path);
+/// Sends the failures of what the cache has restored by itself, and counts them.
+async fn report(restored: RestoredRepo, paths: &MountPaths, progress: &Progress) -> Restored {
+    let RestoredRepo { files, directories, bytes, failed, refused } = restored;
+    let done = Restored { files, directories, bytes, failed: (failed.len() + refused.len()) as u64 };
+    for (path, why) in failed {
+        let path = paths.mount.join(HUB).join(path);
         progress.send(Failed { path: escape(&path.to_string_lossy()), why }).await;
     }
-    if !dry_run {
-        tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, commit, "restored");
+    for (repo, why) in refused {
+        progress.send(Failed { path: repo.to_string(), why }).await;
     }
-    Ok(true)
+    done
 }
 
-/// The newest entry of each path at or below `from`. With `above`, also the deleted parent directories.
+/// The highest directory above a path that is missing, or else the path itself.
+async fn highest_missing<'a>(meta: &dyn Meta, path: &'a [u8]) -> Result<&'a [u8]> {
+    let find = |view: &dyn MetaView| {
+        let is_directory =
+            |path: &[u8]| look_up(view, &names(path)).is_ok_and(|at| at.kind == FileKind::Directory);
+        let mut top = path;
+        while !split(top).0.is_empty() && !is_directory(split(top).0) {
+            top = split(top).0;
+        }
+        Ok(top)
+    };
+    meta.read_recorded(QUORUM_TIMEOUT, find).await
+}
+
+/// The newest entry of each path at or below `from`, sorted by path. With `above`, also the deleted parent
+/// directories.
 async fn choose(
     meta: &dyn Meta,
     from: &[u8],
     above: bool,
     most: usize,
     is_shown: impl Fn(&Trashed) -> bool,
-) -> Result<Newest> {
-    let mut pages = TrashPages::new(meta);
-    let mut newest = Newest::new();
+) -> Result<Vec<Trashed>> {
+    let top = if above { highest_missing(meta, from).await? } else { from };
+    let mut pages = TrashPages::near(meta, top, most).await?;
+    let mut newest: BTreeMap<Vec<u8>, Trashed> = BTreeMap::new();
     loop {
         let page = pages.next().await?;
         if page.is_empty() {
@@ -261,18 +223,11 @@ async fn choose(
     for path in hidden {
         newest.remove(&path);
     }
-    Ok(newest)
-}
-
-/// A path in the tree as one in the cache.
-fn in_cache(paths: &MountPaths, path: &[u8]) -> Option<String> {
-    let hub = [paths.subdir.as_slice(), &[HUB.into(), Vec::new()]].concat().join(&b'/');
-    Some(String::from_utf8_lossy(path.strip_prefix(hub.as_slice())?).into_owned())
+    Ok(newest.into_values().collect())
 }
 
 struct Restoring<'a> {
-    /// `None` if the cache is not managed.
-    check: Option<RestoreCheck>,
+    cache: EntryRestore,
     meta: &'a dyn Meta,
     paths: &'a MountPaths,
     /// `None` may do everything.
@@ -364,15 +319,7 @@ impl Restoring<'_> {
 
     /// Whether a managed cache refuses an entry at this path. Reports that.
     async fn is_refused(&mut self, entry: &Trashed, path: &[u8]) -> Result<bool> {
-        let Some((check, below)) = self.check.as_mut().zip(in_cache(self.paths, path)) else {
-            return Ok(false);
-        };
-        let mut reason = check.objection(&below, &entry.attr).await?;
-        // A dry run has not restored the targets.
-        if reason.is_none() && !self.dry_run {
-            reason = check.missing_target(&below, &entry.attr).await?;
-        }
-        let Some(reason) = reason else { return Ok(false) };
+        let Some(reason) = self.cache.objection(path, &entry.attr).await? else { return Ok(false) };
         self.done.failed += 1;
         self.progress.send(Failed { path: describe(self.paths, path), why: reason }).await;
         Ok(true)

@@ -33,7 +33,9 @@ impl Parts {
                 report.pruned = writer.prune(user, id, rule, false).await?.commits;
             }
             Op::Restore(_) => {
-                let restored = writer.restore(user, id, commit.as_deref(), false).await?;
+                let snapshot = commit.map(|commit| format!("/snapshots/{commit}")).unwrap_or_default();
+                let restored =
+                    writer.restore(user, &(id.directory() + &snapshot), Default::default()).await?;
                 report.is_incomplete = !restored.context("it is not in the trash")?.failed.is_empty();
             }
             Op::EmptyTrash => {

@@ -3,8 +3,7 @@
 //! No lock keeps the trash from losing entries meanwhile. So blobs and lists come back first, while a commit
 //! can still stay away. Its links, branches and origin are read beforehand, and written anew if they are lost.
 
-use super::ManagedWriter;
-use super::restore::RestoreCheck;
+use super::check::RestoreCheck;
 use super::trashed::{
     Removal, commit_of, emptied_meanwhile, find_removal, former_readers, is_in, is_private_download,
 };
@@ -15,6 +14,7 @@ use crate::cache::cluster::trash::TrashEntry;
 use crate::cache::io::CacheIo;
 use crate::layout::paths::{BLOBS, FOLDERS, ORIGINS, RECORD_MAX, REFS, SNAPSHOTS, TREES, split_last};
 use crate::layout::repo_id::RepoId;
+use crate::managed::ManagedWriter;
 use crate::rules::names::{are_nested, parse_ref};
 use crate::rules::readers::Readers;
 use futures::future::join_all;
@@ -33,8 +33,19 @@ pub struct RestoredRepo {
     pub files: u64,
     pub directories: u64,
     pub bytes: u64,
-    /// What could not come back, by its path in the directory of the repository, and why.
+    /// What could not come back, by its path in the cache, and why.
     pub failed: Vec<(String, String)>,
+    /// The repositories of which nothing may come back, and why.
+    pub refused: Vec<(RepoId, String)>,
+}
+
+impl RestoredRepo {
+    pub(super) fn add(&mut self, other: Self) {
+        self.files += other.files;
+        self.directories += other.directories;
+        self.bytes += other.bytes;
+        self.failed.extend(other.failed);
+    }
 }
 
 /// Whether a path is neither a blob nor in a folder. A blob only comes back for a commit that needs it. A
@@ -49,16 +60,15 @@ fn list_of(commit: &str) -> String {
 }
 
 impl ManagedWriter {
-    /// Undoes the last removal from a repository, or that of one commit. `None` if the trash has no such
-    /// commit that this user may restore. If this is interrupted, it can be repeated.
-    pub async fn restore(
+    /// See [`Self::restore`]. The paths of failures start at the directory of the repository.
+    pub(super) async fn undo(
         &self,
+        check: RestoreCheck,
         user: &User,
         id: &RepoId,
         commit: Option<&str>,
         dry_run: bool,
     ) -> Result<Option<RestoredRepo>> {
-        let Some(check) = self.restore_check().await? else { return Ok(None) };
         let store = &self.store;
         let may_change = self.authorize(user, id).await.is_ok();
         if !may_change && !matches!(store.as_user(Some(user)).existing(id).await, Ok(Some(_))) {
