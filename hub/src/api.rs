@@ -11,6 +11,7 @@
 
 mod continued;
 mod files;
+mod fresh;
 mod history;
 pub(crate) mod info;
 mod large;
@@ -21,6 +22,7 @@ mod ollama;
 mod passed;
 mod recent;
 mod resolve;
+mod search;
 mod space;
 mod unlisted;
 mod unsupported;

@@ -248,6 +248,11 @@ impl GatewayClient {
         answer
     }
 
+    /// Lets the next [`Self::resolve`] of this revision ask a gateway, whatever was answered a moment ago.
+    pub(crate) fn forget(&self, repo: &RepoId, revision: &str) {
+        self.answers.lock().retain(|key, _| key.0 != *repo || key.1 != revision);
+    }
+
     async fn ask_revision(
         &self,
         asker: &Asker,

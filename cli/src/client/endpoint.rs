@@ -25,6 +25,8 @@ pub struct HubEndpoint {
     /// Whether to wait for an upstream Hub, a gateway or a node that is away, and not only for one that is
     /// busy.
     pub outlasts_outages: bool,
+    /// Whether the upstream Hub must be asked about a branch, however recently that was done.
+    pub wants_newest: bool,
     /// Is told why the client waits.
     pub on_wait: fn(&str),
     waiting: Mutex<Waiting>,
@@ -68,6 +70,7 @@ impl HubEndpoint {
             url,
             token,
             outlasts_outages: false,
+            wants_newest: false,
             on_wait: |reason| tracing::info!("{reason}"),
             waiting: Mutex::default(),
         }
@@ -161,6 +164,8 @@ pub struct Selection {
     pub repo: RepoAt,
     pub commit: String,
     pub files: Vec<RepoFile>,
+    /// Why the upstream Hub has not confirmed that this is the newest commit.
+    pub unchecked: Option<String>,
     all: Vec<RepoFile>,
 }
 
@@ -233,7 +238,13 @@ pub async fn select(
     dry_run: bool,
 ) -> Result<Selection> {
     let revision = repo.revision.as_deref().unwrap_or("main");
-    let query = if dry_run { "blobs=true&dry_run=true" } else { "blobs=true" };
+    let query = if dry_run {
+        "blobs=true&dry_run=true"
+    } else if endpoint.wants_newest {
+        "blobs=true&behind=true&fresh=true"
+    } else {
+        "blobs=true"
+    };
     let about = endpoint.ask(Method::GET, &api(repo, &["revision", revision]), query).await?;
     endpoint.has_progressed();
     let commit = about["sha"].as_str().context("the endpoint does not name the commit")?.to_owned();
@@ -252,7 +263,8 @@ pub async fn select(
     if files.is_empty() {
         bail!("no file matches");
     }
-    Ok(Selection { repo: repo.clone(), commit, files, all })
+    let unchecked = about["unchecked"].as_str().map(str::to_owned);
+    Ok(Selection { repo: repo.clone(), commit, files, unchecked, all })
 }
 
 /// Waits until the cluster has a file.

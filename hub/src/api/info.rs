@@ -1,6 +1,5 @@
 //! Answers questions about repositories, commits and their lists of files.
 
-use super::DEFAULT_BRANCH;
 use super::history::last_commits;
 use super::mounted::warn_if_behind;
 use super::resolve::Revisions;
@@ -12,28 +11,27 @@ use crate::cache::cluster::store::Store;
 use crate::gateway::message::UpstreamQuery;
 use crate::gateway::upstream::repos::too_many_files;
 use crate::http::connection::{RequestContext, endpoint};
-use crate::http::describe::{has_tags, is_found, repository, wanted_tags};
-use crate::http::error::{ApiError, GATED};
+use crate::http::describe::repository;
+use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
 use crate::http::response::{ApiResult, HubBody, json_response, value, warn};
 use crate::http::route::Query;
-use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{RepoEntry, Tree, entries_at, tree};
-use hfcache_base::access::{User, is_private};
+use hfcache_base::access::is_private;
 use hfcache_base::meta::Attr;
 use hfcache_base::{Feature, Result};
 use hyper::header::LINK;
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use serde_json::{Value, json};
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Entries per page of a tree. llama.cpp only reads the first page.
 const TREE_PAGE: usize = 10_000;
 /// For more paths, a commit without a list gets it.
 const PASSED_PATHS_MAX: usize = 1_000;
-/// Repositories per page.
-const REPOS_PAGE: usize = 1_000;
 
 pub(super) struct Descriptions {
     pub(super) store: Store,
@@ -62,7 +60,12 @@ impl Descriptions {
                 &json!({ "id": id.name, "sha": commit, "siblings": siblings(&tree) }),
             ));
         }
-        let (repo, commit) = self.revisions.revision(context, id, revision).await?;
+        let (repo, commit, unchecked) = if query.is_set("fresh") {
+            Box::pin(self.revisions.newest_revision(context, id, revision)).await?
+        } else {
+            let (repo, commit) = self.revisions.revision(context, id, revision).await?;
+            (repo, commit, None)
+        };
         self.wishes.record_listing(context, &repo.id);
         let mut info = repository(&repo.id, &repo.snapshot_dir(&commit).await?);
         info["private"] = is_private(repo.dir()).into();
@@ -97,6 +100,9 @@ impl Descriptions {
         if query.is_set("behind") {
             info["behind"] = repo.behind(revision).await?.into();
         }
+        if let Some(reason) = unchecked {
+            info["unchecked"] = reason.into();
+        }
         let mut response = json_response(StatusCode::OK, &info);
         if Mounted::of(context.head).is_some() {
             warn_if_behind(&repo, revision, &mut response).await;
@@ -112,7 +118,7 @@ impl Descriptions {
         Ok(response)
     }
 
-    async fn describe_gate(&self, dir: &Attr, info: &mut Value) -> Result<()> {
+    pub(super) async fn describe_gate(&self, dir: &Attr, info: &mut Value) -> Result<()> {
         if let Some(gate) = self.store.gate(dir).await? {
             info["gated"] = json!(gate.approval);
             info["private"] = gate.private.into();
@@ -192,41 +198,6 @@ impl Descriptions {
         }
         Ok(described.into())
     }
-
-    pub(super) async fn search(
-        &self,
-        context: RequestContext<'_>,
-        kind: RepoKind,
-        query: &Query,
-    ) -> ApiResult {
-        let tags = wanted_tags(query);
-        let mut found = Vec::new();
-        for (repo, dir) in self.store.as_user(context.user).repos(Some(kind)).await? {
-            if is_found(&repo, query)
-                && (tags.is_empty() || self.is_tagged(context.user, &repo, &tags).await?)
-            {
-                found.push((repo, dir));
-            }
-        }
-        let (page, next) = page(found, query, REPOS_PAGE);
-        let mut described = Vec::new();
-        for (repo, dir) in &page {
-            let mut info = repository(repo, dir);
-            self.describe_gate(dir, &mut info).await?;
-            described.push(info);
-        }
-        Ok(json_page(described, next, query, context.head))
-    }
-
-    async fn is_tagged(&self, user: Option<&User>, id: &RepoId, tags: &[&str]) -> Result<bool, ApiError> {
-        match self.revisions.existing_revision(user, id, DEFAULT_BRANCH).await {
-            Ok(Some((repo, commit))) => {
-                Ok(repo.tree(&commit).await?.is_some_and(|tree| has_tags(&tree.about["info"], tags)))
-            }
-            Err(error) if error.code != Some(GATED) => Err(error),
-            _ => Ok(false),
-        }
-    }
 }
 
 /// Describes entries, with their last commit if the client wants to know it.
@@ -244,18 +215,29 @@ async fn describe(
     Ok(described)
 }
 
+/// The positions in a list that the query asks for.
+pub(super) fn page_range(query: &Query, max: usize) -> Range<usize> {
+    let number = |name| query.get(name).and_then(|text| text.parse::<usize>().ok());
+    let start = number("cursor").unwrap_or(0);
+    start..start.saturating_add(number("limit").unwrap_or(max).clamp(1, max))
+}
+
 /// The part of a list that the query asks for, and where the next page starts.
 pub(crate) fn page<T>(mut all: Vec<T>, query: &Query, max: usize) -> (Vec<T>, Option<usize>) {
-    let number = |name| query.get(name).and_then(|text| text.parse::<usize>().ok());
-    let start = number("cursor").unwrap_or(0).min(all.len());
-    let end = (start + number("limit").unwrap_or(max).clamp(1, max)).min(all.len());
+    let asked = page_range(query, max);
+    let (start, end) = (asked.start.min(all.len()), asked.end.min(all.len()));
     let next = (end < all.len()).then_some(end);
     all.truncate(end);
     (all.split_off(start), next)
 }
 
 /// The link to the next page leads to the host that the client asked, whatever its name for this node.
-fn json_page(page: Vec<Value>, next: Option<usize>, query: &Query, head: &Parts) -> Response<HubBody> {
+pub(super) fn json_page(
+    page: Vec<Value>,
+    next: Option<usize>,
+    query: &Query,
+    head: &Parts,
+) -> Response<HubBody> {
     let mut response = json_response(StatusCode::OK, &page.into());
     if let (Some(next), Some(endpoint)) =
         (next, Some(endpoint(head)).filter(|endpoint| !endpoint.contains(['<', '>'])))

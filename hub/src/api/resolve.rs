@@ -35,6 +35,19 @@ pub(super) struct Revisions {
     pub(super) updates: Updates,
 }
 
+/// What a request has asked the upstream Hub about its name and revision so far.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Checked {
+    Nothing,
+    Confirmed,
+    InVain,
+}
+
+/// Whether a name leads to a repository that is not only spelled differently.
+pub(super) fn is_redirected(name: &RepoId, stored: &RepoId) -> bool {
+    !name.name.eq_ignore_ascii_case(&stored.name)
+}
+
 impl Revisions {
     /// A repository that this user may read.
     pub(super) async fn repo(
@@ -46,7 +59,7 @@ impl Revisions {
     }
 
     async fn try_repo(&self, context: RequestContext<'_>, name: &RepoId) -> Result<ExistingRepo, ApiError> {
-        let id = self.store.stored_name(name).await?;
+        let id = self.current_name(context, name, DEFAULT_BRANCH).await?;
         self.check_in(context, &id, DEFAULT_BRANCH).await?;
         if let Some(found) = self.existing_repo(context.user, &id).await? {
             return Ok(found);
@@ -90,12 +103,22 @@ impl Revisions {
         name: &RepoId,
         revision: &str,
     ) -> Result<(ExistingRepo, String), ApiError> {
-        let (repo, commit) = self.find_revision(context, name, revision).await?;
+        self.try_checked(context, name, revision, Checked::Nothing).await
+    }
+
+    pub(super) async fn try_checked(
+        &self,
+        context: RequestContext<'_>,
+        name: &RepoId,
+        revision: &str,
+        checked: Checked,
+    ) -> Result<(ExistingRepo, String), ApiError> {
+        let (repo, commit) = self.find_revision(context, name, revision, checked).await?;
         if self.protect(&repo, &commit).await? {
             return Ok((repo, commit));
         }
         // A commit that is stored again counts as used.
-        Box::pin(self.find_revision(context, name, revision)).await
+        Box::pin(self.find_revision(context, name, revision, checked)).await
     }
 
     async fn find_revision(
@@ -103,8 +126,12 @@ impl Revisions {
         context: RequestContext<'_>,
         name: &RepoId,
         revision: &str,
+        checked: Checked,
     ) -> Result<(ExistingRepo, String), ApiError> {
-        let id = self.store.stored_name(name).await?;
+        let id = match checked {
+            Checked::Nothing => self.current_name(context, name, revision).await?,
+            Checked::Confirmed | Checked::InVain => self.store.stored_name(name).await?,
+        };
         self.check_in(context, &id, revision).await?;
         let is_mounted = Mounted::of(context.head).is_some();
         let again = async || {
@@ -118,8 +145,12 @@ impl Revisions {
                 self.resolve(context, &id, revision, false).await?;
                 again().await?
             }
+            Some(held) if checked == Checked::InVain => {
+                is_confirmed = false;
+                held
+            }
             Some(held) => {
-                let is_old = self.is_old(held.0.branch_time(revision).await?);
+                let is_old = checked == Checked::Nothing && self.is_old(held.0.branch_time(revision).await?);
                 // Better an older commit than none.
                 let is_renewed = if is_mounted {
                     self.update(context, &held.0, revision, is_old).await?
@@ -155,10 +186,7 @@ impl Revisions {
                 let lookup = Lookup { is_optional: is_held, needs_list: false };
                 match gateways.resolve(&asker(context), id, revision, lookup).await {
                     Ok(_) => {
-                        context
-                            .credentials()
-                            .iter()
-                            .for_each(|user| self.checked_in.add(&id.directory(), user.uid));
+                        self.note_admitted(context, id);
                         return Ok(());
                     }
                     Err(error) if error.cause.is_cut_off() => error.into(),
@@ -173,6 +201,13 @@ impl Revisions {
         Err(error)
     }
 
+    /// The upstream Hub has just answered the token of this request.
+    pub(super) fn note_admitted(&self, context: RequestContext<'_>, id: &RepoId) {
+        if let Some(user) = context.credentials() {
+            self.checked_in.add(&id.directory(), user.uid);
+        }
+    }
+
     async fn missing(&self, user: Option<&User>, id: &RepoId, revision: &str) -> Result<ApiError, ApiError> {
         Ok(match self.existing_repo(user, id).await? {
             Some(repo) if !is_only_rule(repo.dir()) => ApiError::no_revision(id, revision),
@@ -184,10 +219,10 @@ impl Revisions {
     pub(super) async fn preview(
         &self,
         context: RequestContext<'_>,
-        id: &RepoId,
+        name: &RepoId,
         revision: &str,
     ) -> Result<(String, Arc<Tree>), ApiError> {
-        let id = &self.store.stored_name(id).await?;
+        let id = &self.store.stored_name(name).await?;
         let mut held = None;
         let mut is_unlisted = false;
         // The upstream Hub may admit somebody who has no access here yet.
@@ -207,14 +242,19 @@ impl Revisions {
                 None => Err(self.missing(context.user, id, revision).await?),
             };
         };
-        let found = gateways.preview(&asker(context), id, revision).await;
+        let asker = asker(context);
+        let is_link = is_redirected(name, id);
+        let mut found = gateways.preview(&asker, if is_link { name } else { id }, revision).await;
+        // A pull would keep the link then.
+        if is_link && found.as_ref().is_err_and(|error| error.cause.is_refusal()) {
+            found = gateways.preview(&asker, id, revision).await;
+        }
         found.map(|(commit, tree)| (commit, Arc::new(tree))).or_else(|error| held.ok_or(error.into()))
     }
 
-    fn is_old(&self, branch: Option<Timestamp>) -> bool {
+    pub(super) fn is_old(&self, time: Option<Timestamp>) -> bool {
         let now = self.waits.clock.wall();
-        branch
-            .is_some_and(|checked| now.0.saturating_sub(checked.0) > self.upstream.recheck.as_nanos() as i64)
+        time.is_some_and(|checked| now.0.saturating_sub(checked.0) > self.upstream.recheck.as_nanos() as i64)
     }
 
     /// Keeps a commit from being evicted. Returns `false` if that has just happened.

@@ -317,6 +317,47 @@ async fn repositories_are_found_by_tag() {
     assert_eq!(fixture.json("/api/models?filter=gguf&filter=onnx").await, json!([]));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_search_goes_on_until_its_page_is_full() {
+    let fixture = Fixture::new().await;
+    let hub = fixture.dir("hub").await;
+    for number in 0..30 {
+        let alias = format!("models--acme--alias{number}");
+        fixture.node.symlink(hub, &alias, "models--acme--tiny").await.expect("make a link");
+    }
+    for name in [
+        "models--ACME--Zoo",
+        "models--acme--closed",
+        "models--acme2--x",
+        "models--gpt",
+        "datasets--acme--rows",
+    ] {
+        fixture.put(&format!("hub/{name}/refs/main"), COMMIT.as_bytes()).await;
+    }
+    fixture.set_mode("hub/models--acme--closed", 0o750).await;
+    for (query, names, has_next) in [
+        ("", &["acme/tiny", "ACME/Zoo", "acme2/x", "gpt"][..], false),
+        ("limit=2", &["acme/tiny", "ACME/Zoo"], true),
+        ("limit=2&cursor=2", &["acme2/x", "gpt"], false),
+        ("author=Acme&limit=1", &["acme/tiny"], true),
+        ("author=Acme&limit=2", &["acme/tiny", "ACME/Zoo"], false),
+        ("search=GP&limit=1", &["gpt"], false),
+        ("cursor=18446744073709551615", &[], false),
+    ] {
+        let response = fixture.ask(None, "GET", &format!("/api/models?{query}"), &[]).await;
+        assert_eq!(header(&response, "link").is_some(), has_next, "{query}");
+        let found: Vec<Value> = serde_json::from_slice(&body(response).await).expect("JSON");
+        let found: Vec<&str> = found.iter().filter_map(|repo| repo["id"].as_str()).collect();
+        assert_eq!(found, names, "{query}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pull_without_gateways_gets_no_warning() {
+    let about = Fixture::new().await.json("/api/models/acme/tiny/revision/main?behind=true&fresh=true").await;
+    assert_eq!((&about["sha"], about.get("unchecked")), (&json!(COMMIT), None));
+}
+
 /// In the order in which Ollama asks.
 #[tokio::test(flavor = "multi_thread")]
 async fn ollama_finds_a_model_with_its_template() {

@@ -173,6 +173,37 @@ fn jobs_outlast_outages_of_the_hub_until_their_deadline() {
 }
 
 #[test]
+fn pull_always_asks_the_hub_about_a_branch() {
+    require!(Root);
+    let world = World::start("pull-asks", 1, &["moving"]);
+    let pull = |repo: &str| {
+        let (output, log) = succeeds(hf::start(world.pull(&[repo, "--json"])));
+        let pulled: serde_json::Value = serde_json::from_str(&output).expect("JSON");
+        (pulled[0]["commit"].as_str().expect("a commit").to_owned(), log)
+    };
+    let (old, _) = pull("acme/moving");
+    world.hub.commit("acme/moving", &[(WEIGHTS, model("new")[1].1)]);
+    let known = http::ask(world.node().hub(), "GET", "/api/models/acme/moving?behind=true", "", b"").body;
+    assert!(String::from_utf8_lossy(&known).contains(&old), "other clients do not cause a question");
+    let (new, log) = pull("acme/moving");
+    assert!(new != old && log.is_empty(), "{log}");
+    let main = std::fs::read_to_string(world.node().path("hub/models--acme--moving/refs/main"));
+    assert_eq!(main.expect("read the branch"), new);
+
+    world.hub.get("/_down?kind=drop");
+    let (cached, log) = pull("acme/moving");
+    assert_eq!(cached, new);
+    assert!(log.contains("may not be the newest: 127.0.0.1 cannot be reached"), "{log}");
+    assert_eq!(pull(&format!("acme/moving@{new}")), (new.clone(), String::new()));
+
+    // The failure is not remembered.
+    world.hub.get("/_down");
+    world.hub.commit("acme/moving", &[(WEIGHTS, model("newer")[1].1)]);
+    let (newest, log) = pull("acme/moving");
+    assert!(newest != new && log.is_empty(), "{log}");
+}
+
+#[test]
 #[ignore = "daily cluster: waits for three minutes"]
 fn jobs_outlast_outages_of_45_seconds() {
     require!(Root);

@@ -128,6 +128,7 @@ impl PullCommand {
             None => HubEndpoint::of(&self.node.running()?, own_token())?,
         };
         endpoint.on_wait = note;
+        endpoint.wants_newest = true;
         endpoint.outlasts_outages = !self.dry_run;
         let is_wanted = self.patterns.matcher()?;
         let mut failures = Failures { is_list: self.repos.len() > 1, count: 0 };
@@ -135,6 +136,11 @@ impl PullCommand {
         for repo in &self.repos {
             let selected = select(&endpoint, repo, &is_wanted, self.dry_run).await;
             selections.extend(failures.pass(selected.with_context(|| format!("look up {repo}")))?);
+        }
+        for Selection { repo, unchecked, .. } in &selections {
+            if let Some(reason) = unchecked {
+                note(&format!("using the cached commit of {repo}, which may not be the newest: {reason}"));
+            }
         }
         if self.dry_run {
             return self.print_plan(&selections).map(|()| failures.status(self.repos.len()));

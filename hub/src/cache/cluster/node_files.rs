@@ -138,6 +138,26 @@ impl NodeFiles {
         self.call(async move |files| files.readdir(dir, cookie, limit, true, false).await).await
     }
 
+    /// Names with `--` that begin with `prefix` in any letter case, and follow the name `after`.
+    pub(crate) async fn names_like(
+        &self,
+        dir: InodeId,
+        prefix: &str,
+        after: Option<Vec<u8>>,
+        limit: usize,
+    ) -> Result<Vec<Vec<u8>>> {
+        let prefix = prefix.to_owned();
+        let read = async move |files: Arc<Files>| {
+            // Waits until this node knows what others have changed in the directory.
+            files.readdir(dir, 0, 1, false, true).await?;
+            files
+                .meta()
+                .read_known(|view| view.names_like(dir, prefix.as_bytes(), after.as_deref(), limit))
+                .await
+        };
+        self.call(read).await
+    }
+
     pub(crate) async fn xattr(&self, ino: InodeId, name: &[u8]) -> Result<Option<Vec<u8>>> {
         let name = name.to_vec();
         match self.call(async move |files| files.xattr(ino, &name).await).await {
