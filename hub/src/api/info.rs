@@ -1,36 +1,46 @@
 //! Answers questions about repositories, commits and their lists of files.
 
 use super::history::last_commits;
+use super::mounted::warn_if_behind;
+use super::resolve::Revisions;
 use super::unlisted::is_passed;
-use super::{DEFAULT_BRANCH, Hub};
+use super::upstream::UpstreamHub;
+use super::wanted::Wishes;
 use crate::cache::cluster::ExistingRepo;
+use crate::cache::cluster::store::Store;
 use crate::gateway::message::UpstreamQuery;
 use crate::gateway::upstream::repos::too_many_files;
 use crate::http::connection::{RequestContext, endpoint};
-use crate::http::describe::{has_tags, is_found, repository, wanted_tags};
-use crate::http::error::{ApiError, GATED};
+use crate::http::describe::repository;
+use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
 use crate::http::response::{ApiResult, HubBody, json_response, value, warn};
 use crate::http::route::Query;
-use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{RepoEntry, Tree, entries_at, tree};
-use hfcache_base::access::{User, is_private};
+use hfcache_base::access::is_private;
 use hfcache_base::meta::Attr;
 use hfcache_base::{Feature, Result};
 use hyper::header::LINK;
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use serde_json::{Value, json};
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Entries per page of a tree. llama.cpp only reads the first page.
 const TREE_PAGE: usize = 10_000;
 /// For more paths, a commit without a list gets it.
 const PASSED_PATHS_MAX: usize = 1_000;
-/// Repositories per page.
-const REPOS_PAGE: usize = 1_000;
 
-impl Hub {
+pub(super) struct Descriptions {
+    pub(super) store: Store,
+    pub(super) revisions: Arc<Revisions>,
+    pub(super) upstream: Arc<UpstreamHub>,
+    pub(super) wishes: Arc<Wishes>,
+}
+
+impl Descriptions {
     pub(super) async fn info(
         &self,
         context: RequestContext<'_>,
@@ -42,31 +52,41 @@ impl Hub {
             tree.files.iter().map(|file| file.sibling(query.is_set("blobs"))).collect::<Value>()
         };
         if query.is_set("dry_run")
-            && self.options.gateways.as_ref().is_some_and(|gateways| gateways.has(Feature::Previews))
+            && self.upstream.client.as_ref().is_some_and(|gateways| gateways.has(Feature::Previews))
         {
-            let (commit, tree) = self.preview(context, &id, revision).await?;
+            let (commit, tree) = self.revisions.preview(context, &id, revision).await?;
             return Ok(json_response(
                 StatusCode::OK,
                 &json!({ "id": id.name, "sha": commit, "siblings": siblings(&tree) }),
             ));
         }
-        let (repo, commit) = self.revision(context, id, revision).await?;
-        self.record_listing(context, &repo.id);
+        let (repo, commit, unchecked) = if query.is_set("fresh") {
+            Box::pin(self.revisions.newest_revision(context, id, revision)).await?
+        } else {
+            let (repo, commit) = self.revisions.revision(context, id, revision).await?;
+            (repo, commit, None)
+        };
+        self.wishes.record_listing(context, &repo.id);
         let mut info = repository(&repo.id, &repo.snapshot_dir(&commit).await?);
         info["private"] = is_private(repo.dir()).into();
-        let is_unlisted = self.is_unlisted(&repo, &commit).await?;
+        let is_unlisted = self.upstream.is_unlisted(&repo, &commit).await?;
         let tree = if !is_unlisted {
-            self.complete_tree(context, &repo, &commit).await?.ok()
+            self.upstream.complete_tree(context, &repo, &commit).await?.ok()
         } else if query.is_set("blobs") {
-            Some(self.long_tree(context, &repo, &commit).await?.ok_or_else(|| too_many_files(&repo.id))?)
+            Some(
+                self.upstream
+                    .long_tree(context, &repo, &commit)
+                    .await?
+                    .ok_or_else(|| too_many_files(&repo.id))?,
+            )
         } else {
             None
         };
         let mut about = tree.as_ref().map(|tree| tree.about["info"].clone());
         // Without the upstream Hub, the files that are here still load.
-        if tree.is_none() && is_unlisted && self.is_upstream_reachable().await {
+        if tree.is_none() && is_unlisted && self.upstream.is_reachable().await {
             let query = UpstreamQuery::Description { repo: repo.id.directory(), commit: commit.clone() };
-            about = Some(self.ask_about_commit(context, &repo, &query).await?);
+            about = Some(self.upstream.ask_about_commit(context, &repo, &query).await?);
         }
         if let (Some(info), Some(Value::Object(about))) = (info.as_object_mut(), about) {
             info.extend(about);
@@ -80,9 +100,12 @@ impl Hub {
         if query.is_set("behind") {
             info["behind"] = repo.behind(revision).await?.into();
         }
+        if let Some(reason) = unchecked {
+            info["unchecked"] = reason.into();
+        }
         let mut response = json_response(StatusCode::OK, &info);
         if Mounted::of(context.head).is_some() {
-            self.warn_if_behind(&repo, revision, &mut response).await;
+            warn_if_behind(&repo, revision, &mut response).await;
         }
         // Most clients only need the commit. The others ask for the tree if there are no siblings.
         if info["siblings"].is_null() {
@@ -95,7 +118,7 @@ impl Hub {
         Ok(response)
     }
 
-    async fn describe_gate(&self, dir: &Attr, info: &mut Value) -> Result<()> {
+    pub(super) async fn describe_gate(&self, dir: &Attr, info: &mut Value) -> Result<()> {
         if let Some(gate) = self.store.gate(dir).await? {
             info["gated"] = json!(gate.approval);
             info["private"] = gate.private.into();
@@ -111,8 +134,8 @@ impl Hub {
         commit: &str,
         is_whole: bool,
     ) -> Result<Arc<Tree>, ApiError> {
-        self.complete_tree(context, repo, commit).await?.map_err(|_| {
-            self.record_wanted(context.user, &repo.id, commit, None);
+        self.upstream.complete_tree(context, repo, commit).await?.map_err(|_| {
+            self.wishes.record_wanted(context.user, &repo.id, commit, None);
             ApiError::unlisted(&repo.id, is_whole)
         })
     }
@@ -129,10 +152,10 @@ impl Hub {
         // The whole list is worth storing. Whoever asks for a part gets that from the upstream Hub.
         let is_whole = under.is_empty() && query.is_set("recursive");
         if is_passed(context)
-            || self.is_unlisted(repo, commit).await?
-                && (!is_whole || self.long_tree(context, repo, commit).await?.is_none())
+            || self.upstream.is_unlisted(repo, commit).await?
+                && (!is_whole || self.upstream.long_tree(context, repo, commit).await?.is_none())
         {
-            return self.unlisted_tree(context, repo, commit, under).await;
+            return self.upstream.unlisted_tree(context, repo, commit, under).await;
         }
         let listed = self.listed(context, repo, commit, under.is_empty()).await?;
         let entries = tree(&listed.files, under, query.is_set("recursive"));
@@ -149,11 +172,18 @@ impl Hub {
         query: &Query,
     ) -> Result<Value, ApiError> {
         let paths = Vec::from_iter(query.all("paths").take(PASSED_PATHS_MAX + 1).map(str::to_owned));
-        let mut described = if paths.len() <= PASSED_PATHS_MAX && self.is_unlisted(repo, commit).await? {
+        let mut described = if paths.len() <= PASSED_PATHS_MAX
+            && self.upstream.is_unlisted(repo, commit).await?
+        {
             let expand = query.is_set("expand");
             let asked =
                 UpstreamQuery::Paths { repo: repo.id.directory(), commit: commit.to_owned(), paths, expand };
-            self.ask_about_commit(context, repo, &asked).await?.as_array().cloned().unwrap_or_default()
+            self.upstream
+                .ask_about_commit(context, repo, &asked)
+                .await?
+                .as_array()
+                .cloned()
+                .unwrap_or_default()
         } else {
             let listed = self.listed(context, repo, commit, false).await?;
             describe(repo, commit, query, &entries_at(&listed, query.all("paths"))).await?
@@ -167,41 +197,6 @@ impl Hub {
             }
         }
         Ok(described.into())
-    }
-
-    pub(super) async fn search(
-        &self,
-        context: RequestContext<'_>,
-        kind: RepoKind,
-        query: &Query,
-    ) -> ApiResult {
-        let tags = wanted_tags(query);
-        let mut found = Vec::new();
-        for (repo, dir) in self.store.as_user(context.user).repos(Some(kind)).await? {
-            if is_found(&repo, query)
-                && (tags.is_empty() || self.is_tagged(context.user, &repo, &tags).await?)
-            {
-                found.push((repo, dir));
-            }
-        }
-        let (page, next) = page(found, query, REPOS_PAGE);
-        let mut described = Vec::new();
-        for (repo, dir) in &page {
-            let mut info = repository(repo, dir);
-            self.describe_gate(dir, &mut info).await?;
-            described.push(info);
-        }
-        Ok(json_page(described, next, query, context.head))
-    }
-
-    async fn is_tagged(&self, user: Option<&User>, id: &RepoId, tags: &[&str]) -> Result<bool, ApiError> {
-        match self.existing_revision(user, id, DEFAULT_BRANCH).await {
-            Ok(Some((repo, commit))) => {
-                Ok(repo.tree(&commit).await?.is_some_and(|tree| has_tags(&tree.about["info"], tags)))
-            }
-            Err(error) if error.code != Some(GATED) => Err(error),
-            _ => Ok(false),
-        }
     }
 }
 
@@ -220,18 +215,29 @@ async fn describe(
     Ok(described)
 }
 
+/// The positions in a list that the query asks for.
+pub(super) fn page_range(query: &Query, max: usize) -> Range<usize> {
+    let number = |name| query.get(name).and_then(|text| text.parse::<usize>().ok());
+    let start = number("cursor").unwrap_or(0);
+    start..start.saturating_add(number("limit").unwrap_or(max).clamp(1, max))
+}
+
 /// The part of a list that the query asks for, and where the next page starts.
 pub(crate) fn page<T>(mut all: Vec<T>, query: &Query, max: usize) -> (Vec<T>, Option<usize>) {
-    let number = |name| query.get(name).and_then(|text| text.parse::<usize>().ok());
-    let start = number("cursor").unwrap_or(0).min(all.len());
-    let end = (start + number("limit").unwrap_or(max).clamp(1, max)).min(all.len());
+    let asked = page_range(query, max);
+    let (start, end) = (asked.start.min(all.len()), asked.end.min(all.len()));
     let next = (end < all.len()).then_some(end);
     all.truncate(end);
     (all.split_off(start), next)
 }
 
 /// The link to the next page leads to the host that the client asked, whatever its name for this node.
-fn json_page(page: Vec<Value>, next: Option<usize>, query: &Query, head: &Parts) -> Response<HubBody> {
+pub(super) fn json_page(
+    page: Vec<Value>,
+    next: Option<usize>,
+    query: &Query,
+    head: &Parts,
+) -> Response<HubBody> {
     let mut response = json_response(StatusCode::OK, &page.into());
     if let (Some(next), Some(endpoint)) =
         (next, Some(endpoint(head)).filter(|endpoint| !endpoint.contains(['<', '>'])))
