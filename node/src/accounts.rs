@@ -12,6 +12,9 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+/// Most keys for one run of `getent`, so that a directory service can answer them in time.
+const KEYS_MAX: usize = 50;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Database {
     Passwd,
@@ -66,6 +69,22 @@ impl Database {
             self.ask(&id.to_string()).ok().flatten().and_then(|line| line.split(':').next().map(escape));
         named.filter(|name| !name.is_empty()).unwrap_or_else(|| id.to_string())
     }
+
+    /// The names of those IDs that have one, safe to print. Asks for many at a time.
+    pub fn names(self, ids: &[u32]) -> HashMap<u32, String> {
+        let mut names = HashMap::new();
+        for some in ids.chunks(KEYS_MAX) {
+            let keys = Vec::from_iter(some.iter().map(u32::to_string));
+            // After a failure, each further question would wait just as long.
+            let Ok(entries) = Getent::default().ask_all(self.file(), &keys) else { break };
+            names.extend(entries.lines().filter_map(|entry| {
+                let mut fields = entry.split(':');
+                let name = fields.next().filter(|name| !name.is_empty())?;
+                Some((fields.nth(1)?.parse::<u32>().ok()?, escape(name)))
+            }));
+        }
+        names
+    }
 }
 
 struct Getent {
@@ -82,10 +101,20 @@ impl Default for Getent {
 impl Getent {
     /// The entry for a key, or `None` if there is none. Fails if the directory service gives no answer.
     fn ask(&self, database: &str, key: &str) -> Result<Option<String>> {
+        Ok(self.ask_all(database, &[key.to_owned()])?.lines().next().map(str::to_owned))
+    }
+
+    /// One line for each key that has an entry.
+    fn ask_all(&self, database: &str, keys: &[String]) -> Result<String> {
         const NOT_FOUND: i32 = 2;
         let mut command = Command::new(&self.program);
         // `--`, because a name may look like an option.
-        command.args(["--", database, key]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        command
+            .args(["--", database])
+            .args(keys)
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::null());
         let mut child = command.spawn().context("run getent; use the numeric ID instead")?;
         let mut output = child.stdout.take().context("read from getent")?;
         let (send, said) = mpsc::channel();
@@ -98,9 +127,11 @@ impl Getent {
             let _ended = child.kill();
         }
         match (child.wait()?.code(), text) {
-            (Some(0), Some(text)) => Ok(String::from_utf8_lossy(&text).lines().next().map(str::to_owned)),
-            (Some(NOT_FOUND), _) => Ok(None),
-            _ => bail!("the directory service does not answer; check `getent {database} {}`", escape(key)),
+            (Some(0 | NOT_FOUND), Some(text)) => Ok(String::from_utf8_lossy(&text).into_owned()),
+            _ => bail!(
+                "the directory service does not answer; check `getent {database} {}`",
+                escape(&keys.join(" "))
+            ),
         }
     }
 
@@ -218,6 +249,7 @@ mod tests {
         assert_eq!(Database::Passwd.id("root").unwrap(), 0);
         assert_eq!((Database::Passwd.name(0), Database::Group.name(0)), ("root".into(), "root".into()));
         assert_eq!(Database::Group.name(3_999_999_999), "3999999999");
+        assert_eq!(Database::Passwd.names(&[3_999_999_999, 0]), [(0, "root".to_owned())].into());
         let accounts = Accounts::default();
         assert_eq!((accounts.groups(0)[0], accounts.groups(3_999_999_999)), (0, Vec::new()));
         for bad in ["", "4294967295", "no-such-group-here", "--help", "a:b"] {

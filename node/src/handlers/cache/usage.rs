@@ -1,20 +1,22 @@
 //! Tells where the space of a managed cache is, and what must stay.
 
+use crate::accounts::Database;
 use crate::handlers::prelude::*;
-use crate::hub::Names;
 use crate::running::file_use::open_repos;
 use hfcache_base::blocking;
-use hfcache_hub::{AccountNames, RepoId, SpaceReport};
+use hfcache_hub::{RepoId, SpaceReport};
 
 /// What this user may see of a report, with the names of the owners. `None` is anybody.
 pub async fn shown_to(node: &RunningNode, report: SpaceReport, user: Option<&User>) -> Result<SpaceReport> {
     let mut report = node.cache_space()?.report_for(report, user).await?;
     let ids = node.config.mount.ids().map_err(|e| Error::new(Kind::Invalid, format!("{e:#}")))?;
     blocking::run(move || {
-        let names = Names(Arc::new(ids));
+        let local = report.owners.iter().filter_map(|owner| ids.users.to_local(owner.uid?));
+        let names = Database::Passwd.names(&Vec::from_iter(local));
+        let name = |uid| names.get(&ids.users.to_local(uid)?).cloned();
         for owner in &mut report.owners {
             owner.name = match owner.uid {
-                Some(uid) => names.user_name(uid).unwrap_or_else(|| uid.to_string()),
+                Some(uid) => name(uid).unwrap_or_else(|| uid.to_string()),
                 None => "(the cache)".into(),
             };
         }
