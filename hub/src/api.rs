@@ -138,11 +138,6 @@ impl Hub {
         })
     }
 
-    /// Removes unfinished uploads that nobody continues. Call this from time to time.
-    pub async fn clean_up(&self) -> Result<()> {
-        upload::clean_up(&self.store).await
-    }
-
     /// Answers with what this user may read or change; `None` is anybody.
     pub fn answer<'a, B>(
         &'a self,

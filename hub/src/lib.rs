@@ -109,6 +109,7 @@ pub use space::reservations::ReservationGuard;
 pub use space::{CacheSpace, SpaceHost, SpaceOptions};
 pub use threads::EndpointThreads;
 pub use units::{bytes, rough};
+pub use upload::upkeep::CacheUpkeep;
 pub use wanted::choice::FileChoice;
 pub use wanted::record::Wanted;
 pub use wanted::{WantedRepo, clear_wanted, dismiss_wanted, read_wanted};

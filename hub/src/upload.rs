@@ -12,12 +12,11 @@ mod repos;
 mod rewrite;
 pub(crate) mod route;
 mod settings;
-mod upkeep;
+pub(crate) mod upkeep;
 mod xet;
 mod xorbs;
 
 pub(crate) use route::Route;
-pub(crate) use upkeep::clean_up;
 
 use crate::accounts::{self, AccountNames};
 use crate::cache::add::{Addition, NewCommit};

@@ -2,20 +2,23 @@
 //! bundle brings it.
 //!
 //! The `recorder` of each node adds requests to a `record`. They cross the air gap as one `line` each. There,
-//! a `choice` tells which files the jobs will need.
+//! a `choice` tells which files the jobs will need. Requests that are fulfilled or old end by `expiry`.
 
 pub(crate) mod choice;
+pub(crate) mod expiry;
 pub(crate) mod line;
 pub(crate) mod record;
 pub(crate) mod recorder;
 
 use crate::cache::directory::{PlainCache, wait};
+use crate::cache::io::CacheIo;
 use crate::cache::repo::Repo;
 use crate::layout::origin::CommitSource;
 use crate::layout::paths::WANTED;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
 use choice::{FileChoice, is_gguf};
+use hfcache_base::meta::FileKind;
 use record::{Record, Wanted};
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -30,6 +33,40 @@ pub struct WantedRepo {
     pub wanted: Wanted,
     /// Seconds since 1970.
     pub time: u64,
+}
+
+/// The names in the cache, listed once for many questions.
+pub(crate) struct ListedNames {
+    /// By their spelling in lower case.
+    spellings: HashMap<String, Vec<RepoId>>,
+}
+
+impl ListedNames {
+    pub(crate) async fn read(io: &dyn CacheIo) -> hfcache_base::Result<Self> {
+        let mut spellings: HashMap<String, Vec<RepoId>> = HashMap::new();
+        let mut names = io.list("").await?;
+        // A directory counts before a link in another letter case.
+        names.sort_by_key(|(_, kind)| *kind == FileKind::Symlink);
+        for (name, _) in names {
+            if let Some(id) = RepoId::from_directory(name.as_bytes()) {
+                spellings.entry(name.to_ascii_lowercase()).or_default().push(id);
+            }
+        }
+        Ok(Self { spellings })
+    }
+
+    /// The name under which a repository is or would be stored.
+    pub(crate) async fn stored_name(&self, io: &dyn CacheIo, id: &RepoId) -> hfcache_base::Result<RepoId> {
+        match self.spellings.get(&id.directory().to_ascii_lowercase()) {
+            Some(known) => io.stored_name(known.iter().find(|name| *name == id).unwrap_or(&known[0])).await,
+            None => Ok(id.clone()),
+        }
+    }
+}
+
+/// Whose requests a file with this name has.
+fn user_of(record: &str) -> Option<u32> {
+    record.strip_suffix(".json")?.parse().ok()
 }
 
 /// What the cache has of a revision.
@@ -80,12 +117,17 @@ impl Present {
 pub fn read_wanted(cache: &PlainCache) -> io::Result<Vec<WantedRepo>> {
     let io = cache.io();
     let mut found = Vec::new();
-    for directory in wait(io.names(WANTED))? {
+    let directories = wait(io.names(WANTED))?;
+    if directories.is_empty() {
+        return Ok(found);
+    }
+    let names = wait(ListedNames::read(io.as_ref()))?;
+    for directory in directories {
         let Some(id) = RepoId::from_directory(directory.as_bytes()) else { continue };
-        let repo = cache.find(&id)?.repo;
+        let repo = cache.repo(wait(names.stored_name(io.as_ref(), &id))?).repo;
         let mut revisions = HashMap::new();
         for name in wait(io.names(&format!("{WANTED}/{directory}")))? {
-            let Some(uid) = name.strip_suffix(".json").and_then(|uid| uid.parse().ok()) else { continue };
+            let Some(uid) = user_of(&name) else { continue };
             let record = match wait(Record::read(repo.io.as_ref(), &id, uid)) {
                 // In a shared directory, anybody can put a file there.
                 Err(e) if e.kind() == io::ErrorKind::PermissionDenied => continue,

@@ -21,8 +21,6 @@ use tracing::{info, warn};
 
 /// In the data directory: like `hub.socket`, but it refuses all changes. For pods with a read-only volume.
 pub const READERS_SOCKET: &str = "read.sock";
-/// How often each node looks for unfinished uploads.
-const CLEAN_UP_PAUSE: Duration = Duration::from_secs(6 * 60 * 60);
 /// When to warn about a certificate. The alert HfcacheCertificateExpires does so, too.
 const RENEW_BEFORE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
@@ -129,15 +127,6 @@ fn serve(
     };
     let tls = config.tls()?.map(Arc::new);
     let hub = Hub::new(&cache, options);
-    let upkeep = Arc::clone(&hub);
-    tokio::spawn(async move {
-        loop {
-            tokio::time::sleep(CLEAN_UP_PAUSE).await;
-            if let Err(error) = upkeep.clean_up().await {
-                warn!(%error, "remove unfinished uploads");
-            }
-        }
-    });
     for (socket, is_read_only) in
         [(data.path().join(&config.socket), false), (data.path().join(READERS_SOCKET), true)]
     {

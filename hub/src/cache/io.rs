@@ -72,7 +72,7 @@ pub(crate) trait CacheIo: Send + Sync {
     async fn sync(&self, dirs: &[String]) -> Result<()>;
 
     /// Takes the exclusive `flock` of a file. Without `wait`, fails with [`Kind::WouldBlock`] if somebody
-    /// else has it.
+    /// else has it. The holder may remove the file: whoever waits for it then locks a new one.
     async fn lock(&self, path: &str, wait: bool) -> Result<Locked>;
     /// Whether somebody has the lock of a file. If this user may not open it, somebody else might.
     async fn is_locked(&self, path: &str) -> bool;

@@ -1,21 +1,80 @@
-//! Removes what was never finished: parts of files, imports, and repositories whose creation or removal was
-//! interrupted.
+//! Removes what was never finished, such as parts of files and imports, and what would only grow: requests,
+//! lock files, and links to repositories that are gone.
 
 use super::xorbs::purge_all;
+use crate::cache::cluster::entries::if_found;
+use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
 use crate::http::signed_url::{DAY, today};
-use crate::layout::paths::{BLOBS, GATEWAY_LOCKS, INBOXES, REMOVED_PREFIX, STAGED_PREFIX, UNFINISHED};
+use crate::layout::paths::{
+    BLOBS, EVICTION_LOCK, GATEWAY_LOCKS, INBOXES, LOCKS, REMOVED_PREFIX, STAGED_PREFIX, UNFINISHED, WANTED,
+};
 use crate::layout::repo_id::RepoId;
-use hfcache_base::Result;
-use hfcache_base::meta::FileKind;
+use crate::wanted::{ListedNames, expiry};
+use hfcache_base::meta::{FileKind, Timestamp};
+use hfcache_base::{Kind, Result};
 use std::time::Duration;
 
 /// How long an interrupted import can be continued, in days.
 const IMPORT_DAYS: u32 = 7;
+/// How long an automatic link outlives its repository, in days.
+const LINK_DAYS: u32 = 90;
+/// On a link for a name that the Hub redirects.
+const REDIRECT: &[u8] = b"trusted.hfcache.redirect";
+/// On an automatic link: when its repository was first found to be gone.
+const DANGLING: &[u8] = b"trusted.hfcache.dangling";
+/// On the lock file for eviction: when the commits that were there before first got their records.
+const RECORDS_MADE: &[u8] = b"trusted.hfcache.records-made";
 
-/// Removes what nobody has used for some time.
-pub(crate) async fn clean_up(store: &Store) -> Result<()> {
+/// The periodic work on the whole cache. One node does it for the cluster.
+pub struct CacheUpkeep {
+    store: Store,
+}
+
+impl CacheUpkeep {
+    /// From this cluster version on, commits have records, and all nodes notice if a lock file is removed
+    /// while they wait for it.
+    pub const CLUSTER_VERSION: u8 = 13;
+
+    pub fn new(cache: &ClusterCache) -> Self {
+        Self { store: cache.upkeep.clone() }
+    }
+
+    /// Removes what nobody has used for some time. A part that fails does not hold up the others.
+    pub async fn clean_up(&self, cluster_version: u8) -> Result<()> {
+        let store = &self.store;
+        let names = ListedNames::read(store).await?;
+        let mut results = vec![
+            remove_unfinished(store).await,
+            expiry::expire(store, &names).await,
+            remove_dangling_links(store, &names).await,
+            remove_locks(store, GATEWAY_LOCKS).await,
+        ];
+        if cluster_version >= Self::CLUSTER_VERSION {
+            results.push(remove_locks(store, WANTED).await);
+            results.push(remove_lock_directories(store).await);
+        }
+        results.into_iter().collect()
+    }
+
+    /// Whether any node has called [`Self::note_records`] for this cache.
+    pub async fn has_records(&self) -> Result<bool> {
+        let Some(file) = self.store.find(EVICTION_LOCK).await? else { return Ok(false) };
+        Ok(self.store.attribute::<Timestamp>(file.ino, RECORDS_MADE).await?.is_some())
+    }
+
+    /// Notes that all commits of a managed cache have got their records.
+    pub async fn note_records(&self) -> Result<()> {
+        if self.store.find(EVICTION_LOCK).await?.is_none() {
+            drop(self.store.lock(EVICTION_LOCK, true).await?);
+        }
+        let file = self.store.find(EVICTION_LOCK).await?.ok_or(Kind::NotFound)?;
+        self.store.put_attribute(file.ino, RECORDS_MADE, &self.store.now()).await
+    }
+}
+
+async fn remove_unfinished(store: &Store) -> Result<()> {
     let io: &dyn CacheIo = store;
     for name in io.names("").await? {
         if name.starts_with(REMOVED_PREFIX)
@@ -49,11 +108,63 @@ pub(crate) async fn clean_up(store: &Store) -> Result<()> {
             }
         }
     }
-    for name in io.names(GATEWAY_LOCKS).await? {
-        let path = format!("{GATEWAY_LOCKS}/{name}");
-        if is_older(store, &path, DAY).await? && !io.is_locked(&path).await {
-            io.remove(&path).await?;
+    Ok(())
+}
+
+/// Removes links whose repository has been gone for long, unless a person has made them.
+async fn remove_dangling_links(store: &Store, names: &ListedNames) -> Result<()> {
+    for (alias, target) in (store as &dyn CacheIo).aliases().await? {
+        let path = alias.directory();
+        let Some(link) = store.find(&path).await? else { continue };
+        let is_spelling = path.eq_ignore_ascii_case(&target.directory());
+        if !is_spelling && if_found(store.files.xattr(link.ino, REDIRECT).await)?.flatten().is_none() {
+            continue;
         }
+        let stored = store.find(&names.stored_name(store, &target).await?.directory()).await?;
+        let is_gone = stored.is_none_or(|dir| dir.kind != FileKind::Directory);
+        let changed = match (is_gone, store.attribute::<Timestamp>(link.ino, DANGLING).await?) {
+            (true, None) => store.put_attribute(link.ino, DANGLING, &store.now()).await,
+            (true, Some(since)) if store.age(since) > LINK_DAYS * DAY => store.discard(&path).await.map(drop),
+            (false, Some(_)) => store.files.remove_xattr(link.ino, DANGLING).await,
+            _ => Ok(()),
+        };
+        if_found(changed)?;
+    }
+    Ok(())
+}
+
+/// Removes the locks of repositories and aliases that are gone. Clients do not notice if a lock file is
+/// removed, but they create their repository before they open one.
+async fn remove_lock_directories(store: &Store) -> Result<()> {
+    for (name, kind) in store.list(LOCKS).await? {
+        let path = format!("{LOCKS}/{name}");
+        if kind != FileKind::Directory
+            || RepoId::from_directory(name.as_bytes()).is_none()
+            || store.find(&name).await?.is_some()
+            || !is_older(store, &path, DAY).await?
+        {
+            continue;
+        }
+        remove_locks(store, &path).await?;
+        if store.discard(&path).await? && store.find(&name).await?.is_some() {
+            // It has just come back, and clients of version 0 fail without this directory.
+            store.make_dir(&path).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the old lock files in a directory that nobody holds.
+async fn remove_locks(store: &Store, dir: &str) -> Result<()> {
+    for (name, kind) in store.list(dir).await? {
+        let path = format!("{dir}/{name}");
+        if kind != FileKind::File || !name.ends_with(".lock") || !is_older(store, &path, DAY).await? {
+            continue;
+        }
+        // Only its holder may remove one. Whoever has opened it meanwhile gets the lock afterwards, sees that
+        // the name is gone, and begins again.
+        let Some(_lock) = store.lock_if_free(&path).await? else { continue };
+        store.discard(&path).await?;
     }
     Ok(())
 }

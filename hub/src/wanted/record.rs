@@ -64,6 +64,11 @@ pub(super) fn record_path(repo: &RepoId, uid: u32) -> String {
     format!("{WANTED}/{}/{uid}.json", repo.directory())
 }
 
+/// Whoever changes or removes a record of this user holds this lock.
+pub(super) fn lock_path(uid: u32) -> String {
+    format!("{WANTED}/{uid}.lock")
+}
+
 fn seconds(time: Timestamp) -> u64 {
     u64::try_from(time.0 / 1_000_000_000).unwrap_or(0)
 }

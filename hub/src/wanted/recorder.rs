@@ -1,6 +1,7 @@
 //! Records requests in the background. Each user has a queue, a lock and bounds of their own.
 
-use super::record::{Record, Wanted, record_path};
+use super::record::{Record, Wanted, lock_path, record_path};
+use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
 use crate::layout::paths::{WANTED, split_last};
@@ -16,6 +17,8 @@ use std::time::Duration;
 const QUEUED_MAX: usize = 10_000;
 /// Most repositories with requests of one user.
 const REPOS_MAX: usize = 1_000;
+/// Counting them looks at the whole list, so a node only does it before every so many new ones of a user.
+const COUNT_EVERY: usize = 50;
 /// Between two batches of a user.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
@@ -27,11 +30,13 @@ pub(crate) struct Recorder {
     clock: Arc<dyn Clock>,
     /// A user has an entry as long as a task writes for them.
     queues: Mutex<HashMap<u32, Queue>>,
+    /// How many more repositories each user may ask for before they are counted again.
+    uncounted: Mutex<HashMap<u32, usize>>,
 }
 
 impl Recorder {
     pub(crate) fn new(store: Store, clock: Arc<dyn Clock>) -> Arc<Self> {
-        Arc::new(Self { store, clock, queues: Mutex::default() })
+        Arc::new(Self { store, clock, queues: Mutex::default(), uncounted: Mutex::default() })
     }
 
     pub(crate) fn note(self: &Arc<Self>, uid: u32, repo: &RepoId, wanted: Wanted) {
@@ -83,7 +88,7 @@ impl Recorder {
         if has_all(&Record::read(&self.store, repo, uid).await?) {
             return Ok(());
         }
-        let _lock = self.store.lock(&format!("{WANTED}/{uid}.lock"), true).await?;
+        let _lock = self.store.lock(&lock_path(uid), true).await?;
         let mut record = Record::read(&self.store, repo, uid).await?;
         if has_all(&record) {
             return Ok(());
@@ -97,7 +102,11 @@ impl Recorder {
         }
         let path = record_path(repo, uid);
         let replaced = self.store.find(&path).await?;
-        self.store.put(&path, &record.into_json().ok_or(Kind::Internal)?).await?;
+        let json = record.into_json().ok_or(Kind::Internal)?;
+        // The directory may be removed meanwhile, with the last record of another user.
+        if if_found(self.store.put(&path, &json).await)?.is_none() {
+            self.store.put(&path, &json).await?;
+        }
         let Some(replaced) = replaced else { return Ok(()) };
         self.store.purge_removed([replaced.ino], replaced.uid).await
     }
@@ -108,6 +117,10 @@ impl Recorder {
         if self.store.dir(WANTED).await?.size < REPOS_MAX as u64 {
             return Ok(());
         }
+        if let Some(left @ 1..) = self.uncounted.lock().get_mut(&uid) {
+            *left -= 1;
+            return Ok(());
+        }
         let mut own = Vec::new();
         for (name, _) in self.store.list(WANTED).await? {
             let Some(repo) = RepoId::from_directory(name.as_bytes()) else { continue };
@@ -116,10 +129,11 @@ impl Recorder {
             tokio::task::consume_budget().await;
         }
         own.sort();
-        for (_, path) in &own[..(own.len() + 1).saturating_sub(REPOS_MAX)] {
-            self.store.remove(path).await?;
-            self.store.remove_dir(split_last(path).0).await?;
+        for (_, path) in &own[..(own.len() + COUNT_EVERY).saturating_sub(REPOS_MAX)] {
+            self.store.discard(path).await?;
+            self.store.discard(split_last(path).0).await?;
         }
+        self.uncounted.lock().insert(uid, COUNT_EVERY - 1);
         Ok(())
     }
 }

@@ -2,11 +2,12 @@
 
 mod full_disks;
 mod senders;
+mod upkeep;
 
 use bytes::Bytes;
 use data_encoding::BASE64;
 use hfcache_base::meta::{SetAttr, SetTime, Timestamp};
-use hfcache_hub::{ClusterCache, Hub, HubBody, HubOptions, User};
+use hfcache_hub::{CacheUpkeep, ClusterCache, Hub, HubBody, HubOptions, User};
 use hfcache_sim::mini::{FastClock, Node, ROOT, World, noise};
 use http_body_util::{BodyExt, Full};
 use hyper::{Request, Response};
@@ -101,6 +102,11 @@ impl Desk {
         let found = response.status() == 200;
         let body = response.into_body().collect().await.expect("a whole body").to_bytes();
         found.then(|| body.to_vec())
+    }
+
+    async fn clean_up(&self) {
+        let upkeep = CacheUpkeep::new(&ClusterCache::new(&self.node.files, ROOT));
+        upkeep.clean_up(CacheUpkeep::CLUSTER_VERSION).await.expect("clean up");
     }
 
     async fn head(&self) -> String {
@@ -296,7 +302,7 @@ async fn a_repository_exists_whole_or_not_at_all() {
     let left = desk.node.mkdir(cache, ".new-2").await.expect("make a directory");
     let set = SetAttr { mtime: Some(SetTime::To(Timestamp(1))), ..SetAttr::default() };
     desk.node.setattr(left, set).await.expect("make it old");
-    desk.hub.clean_up().await.expect("clean up");
+    desk.clean_up().await;
     assert!(desk.node.lookup(cache, ".new-1").await.is_ok());
     assert!(desk.node.lookup(cache, ".new-2").await.is_err());
 }
@@ -426,7 +432,7 @@ async fn unfinished_uploads_are_removed_after_some_time() {
     }
     let removed = desk.node.mkdir(cache, ".removed-5").await.expect("make a directory");
     desk.node.put(removed, "part", b"x").await;
-    desk.hub.clean_up().await.expect("clean up");
+    desk.clean_up().await;
     let names = async |dir| -> Vec<String> {
         let rows = desk.node.list(dir, 100, false).await;
         let names = rows.iter().map(|row| String::from_utf8_lossy(&row.name).into_owned());

@@ -34,6 +34,7 @@ use crate::workers::old_members::RemoveOldMembers;
 use crate::workers::private_files::RemovePrivateFiles;
 use crate::workers::search::SearchMembers;
 use crate::workers::trim::TrimTrash;
+use crate::workers::upkeep::{Caretaker, KeepUp};
 use crate::workers::warm::KeepWarm;
 use crate::workers::watch::{RecordMajority, SaveScrub, WatchActivity, WatchClock, WatchDisks};
 use crate::workers::{self, Worker};
@@ -306,9 +307,13 @@ impl Parts {
             let root = startup::shown_root(node.meta.as_ref(), &node.config).await?;
             self.serve(&node, root, handover, found, false).await?;
         }
-        self.work(&node, RemovePrivateFiles(node.clone()));
+        if !node.metadata.is_light() && !node.config.mount.read_only {
+            let caretaker = Caretaker::new(node.clone());
+            self.work(&node, RemovePrivateFiles { node: node.clone(), caretaker: caretaker.clone() });
+            self.work(&node, Evict { node: node.clone(), caretaker: caretaker.clone() });
+            self.work(&node, KeepUp::new(node.clone(), caretaker));
+        }
         self.work(&node, KeepWarm::new(node.clone()));
-        self.work(&node, Evict { node: node.clone(), expired: node.clock.now() });
         self.work(&node, RenewUses(node.clone()));
         self.work(&node, RenewReservations(node.clone()));
         self.work(&node, FindMappings::new(node.clone()));

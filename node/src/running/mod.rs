@@ -222,8 +222,13 @@ impl RunningNode {
 
     /// Whether this node may write to the cache as root.
     pub fn may_change_cache(&self) -> bool {
-        let rights = self.meta.map().rights_of(self.net.me());
-        !self.config.mount.read_only && rights.allowed != Allowed::Read && rights.users.is_none()
+        !self.config.mount.read_only && self.may_write_as_root(self.net.me())
+    }
+
+    /// Whether the rights of a member allow that. Its own settings may still forbid it.
+    pub fn may_write_as_root(&self, node: NodeId) -> bool {
+        let rights = self.meta.map().rights_of(node);
+        rights.allowed != Allowed::Read && rights.users.is_none()
     }
 
     /// Like [`RunningNode::managed_writer`], if it may.

@@ -1,6 +1,7 @@
 //! Keeps the account of space up to date: this node's uses and reservations, and the fill level of the
 //! cache.
 
+use super::upkeep::Caretaker;
 use super::{Next, Worker};
 use crate::running::RunningNode;
 use hfcache_base::Result;
@@ -12,30 +13,21 @@ use std::time::Duration;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long not to look at all repositories again if nothing could be evicted.
 const STUCK_PAUSE: Duration = Duration::from_secs(10);
-const EXPIRE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How often to look for mappings within the time for which a use protects a model.
 const SCANS_PER_PROTECTION: u32 = 5;
 
 pub struct Evict {
     pub node: Arc<RunningNode>,
-    pub expired: MonotonicTime,
+    pub caretaker: Arc<Caretaker>,
 }
 
 impl Worker for Evict {
     const NAME: &str = "evict";
 
     async fn step(&mut self) -> Result<Next> {
-        let node = &self.node;
-        // Voters are few, and in every cluster.
-        let is_watching =
-            !node.config.hub.upstream.is_empty() || node.meta.status().voters.contains(&node.net.me());
-        if !is_watching || !node.may_change_cache() {
+        let space = self.node.cache_space()?;
+        if space.settings().await?.is_none() || !self.caretaker.is_me().await {
             return Ok(Next::Every(CHECK_INTERVAL));
-        }
-        let space = node.cache_space()?;
-        if node.clock.now().since(self.expired) > EXPIRE_INTERVAL {
-            self.expired = node.clock.now();
-            space.expire().await?;
         }
         Ok(if space.keep_level().await? { Next::Every(CHECK_INTERVAL) } else { Next::After(STUCK_PAUSE) })
     }

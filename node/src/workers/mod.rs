@@ -11,6 +11,7 @@ pub mod old_members;
 pub mod private_files;
 pub mod search;
 pub mod trim;
+pub mod upkeep;
 pub mod warm;
 pub mod watch;
 

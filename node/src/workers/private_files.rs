@@ -1,5 +1,6 @@
 //! Removes what users have written beside models that are gone, however they went.
 
+use super::upkeep::Caretaker;
 use super::{Next, Worker};
 use crate::running::RunningNode;
 use hfcache_base::limits::READDIR_PAGE;
@@ -14,25 +15,26 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Most changes for one user in one round, so that the others get their turn.
 const REMOVALS_MAX: usize = 2_000;
 
-pub struct RemovePrivateFiles(pub Arc<RunningNode>);
+pub struct RemovePrivateFiles {
+    pub node: Arc<RunningNode>,
+    pub caretaker: Arc<Caretaker>,
+}
 
 impl Worker for RemovePrivateFiles {
     const NAME: &str = "remove-private-files";
 
     async fn step(&mut self) -> Result<Next> {
-        let node = &self.0;
-        let is_voter = node.meta.status().voters.contains(&node.net.me());
-        if is_voter
-            && !node.config.mount.read_only
-            && let Some(files) = node.mount.files()
+        let node = &self.node;
+        if let Some(files) = node.mount.files()
             && let Some(assets) = self.directory(node.shown_root()?, ASSETS)
+            && self.caretaker.is_me().await
         {
             let mut cookie = 0;
             while let Some(users) = self.next_page(assets.ino, &mut cookie).await? {
                 for dir in users.iter().filter_map(|user| self.directory(user.attr.ino, PRIVATE)) {
                     match self.clean(&files.uncached(), &dir).await {
                         Err(e) if e.kind().is_transient() => return Err(e),
-                        // Another voter may have been faster.
+                        // Another node may have been faster.
                         Err(error) => tracing::debug!(uid = dir.uid, %error, "remove files beside a model"),
                         Ok(()) => {}
                     }
@@ -46,13 +48,13 @@ impl Worker for RemovePrivateFiles {
 /// They look at the last known state, which recalls no directory from a node that works in it.
 impl RemovePrivateFiles {
     fn directory(&self, parent: InodeId, name: &str) -> Option<Attr> {
-        let found = self.0.meta.read_stale().lookup(parent, name.as_bytes());
+        let found = self.node.meta.read_stale().lookup(parent, name.as_bytes());
         found.ok().filter(|attr| attr.kind == FileKind::Directory)
     }
 
     async fn next_page(&self, dir: InodeId, cookie: &mut u64) -> Result<Option<Vec<DirEntry>>> {
         tokio::task::yield_now().await;
-        let page = self.0.meta.read_stale().readdir(dir, *cookie, READDIR_PAGE)?;
+        let page = self.node.meta.read_stale().readdir(dir, *cookie, READDIR_PAGE)?;
         let Some(last) = page.last() else { return Ok(None) };
         *cookie = last.cookie;
         Ok(Some(page))
@@ -64,7 +66,7 @@ impl RemovePrivateFiles {
         while let Some(page) = self.next_page(dir.ino, &mut cookie).await? {
             for entry in page {
                 let Some(snapshot) = snapshot_of(&entry.name) else { continue };
-                let seems_gone = is_gone(self.0.meta.read_stale().attr(snapshot));
+                let seems_gone = is_gone(self.node.meta.read_stale().attr(snapshot));
                 if seems_gone && is_gone(files.attr(snapshot).await.map(|entry| entry.attr)) {
                     self.remove(files, dir, entry, &mut budget).await?;
                 }
@@ -90,7 +92,7 @@ impl RemovePrivateFiles {
                 files.unlink(caller, parent, &entry.name).await?;
                 continue;
             }
-            let child = self.0.meta.read_stale().readdir(ino, 0, 1)?.pop();
+            let child = self.node.meta.read_stale().readdir(ino, 0, 1)?.pop();
             match child.filter(|_| uid == top.uid) {
                 Some(child) => path.extend([(parent, entry), (ino, child)]),
                 None => files.rmdir(caller, parent, &entry.name).await?,

@@ -20,9 +20,11 @@ use hfcache_base::meta::{Attr, FileKind, NewNode, RenameMode, SetAttr, SetTime, 
 use hfcache_base::{Kind, Result};
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 /// Whoever can open a file can lock it. In a shared directory, its policy lets everybody do so.
 const LOCK_MODE: u32 = 0o600;
+const RELEASE_WAIT: Duration = Duration::from_secs(1);
 /// Only a few larger lists of files are read at a time, because each needs several times its size in memory.
 const TREE_LARGE: u64 = 1 << 20;
 static LARGE_TREES: LazyLock<Slots> = LazyLock::new(|| Slots::new(8));
@@ -57,6 +59,32 @@ impl Store {
         let file = self.create(path, FILE_MODE).await?;
         file.write(0, padded.into()).await?;
         file.save().await
+    }
+
+    /// Removes a file, a link or an empty directory that nobody would want back, without the trash. Returns
+    /// whether it has.
+    pub(crate) async fn discard(&self, path: &str) -> Result<bool> {
+        let Some(found) = self.find(path).await? else { return Ok(false) };
+        let is_removed = match found.kind {
+            // The size of a directory is the number of its entries.
+            FileKind::Directory => found.size == 0 && self.remove_dir(path).await?,
+            _ => self.remove(path).await?,
+        };
+        if is_removed {
+            self.purge_removed([found.ino], found.uid).await?;
+        }
+        Ok(is_removed)
+    }
+
+    /// `None` if somebody keeps the lock. It waits a moment, because even this task's own last lock is only
+    /// released in the background.
+    pub(crate) async fn lock_if_free(&self, path: &str) -> Result<Option<Locked>> {
+        match self.lock(path, false).await {
+            Err(e) if e.kind() == Kind::WouldBlock => {
+                self.files.clock().within(RELEASE_WAIT, self.lock(path, true)).await.transpose()
+            }
+            lock => lock.map(Some),
+        }
     }
 
     async fn regular(&self, path: &str) -> Result<Option<Attr>> {
@@ -269,9 +297,24 @@ impl CacheIo for Store {
     }
 
     async fn lock(&self, path: &str, wait: bool) -> Result<Locked> {
-        let file = self.create(path, LOCK_MODE).await?;
-        file.lock(wait).await?;
-        Ok(Box::new(file))
+        let mut losses = 0;
+        loop {
+            let locked = async {
+                let file = self.create(path, LOCK_MODE).await?;
+                file.lock(wait).await.map(|()| file)
+            };
+            match locked.await {
+                // The last holder may have removed the file, and then its lock excludes nobody.
+                Ok(file) => {
+                    if self.find(path).await?.is_some_and(|named| named.ino == file.ino()) {
+                        return Ok(Box::new(file));
+                    }
+                }
+                // Its directory may have gone, too.
+                Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) && losses < 2 => losses += 1,
+                Err(e) => return Err(e),
+            }
+        }
     }
 
     async fn is_locked(&self, path: &str) -> bool {
@@ -287,5 +330,30 @@ impl CacheIo for Store {
             try_join_all(changes.by_ref().take(CONCURRENCY).collect::<Vec<_>>()).await?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cache::cluster::node_cache::ClusterCache;
+    use crate::layout::paths::HUB;
+    use hfcache_sim::mini::{ROOT, World};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn whoever_waits_for_a_lock_file_that_is_removed_locks_a_new_one() {
+        let node = World::empty().node();
+        node.mkdir(ROOT, HUB).await.unwrap();
+        let store = ClusterCache::new(&node.files, ROOT).requests;
+        let path = ".locks/models--a/commit.lock";
+        let first = store.lock(path, true).await.unwrap();
+        let remove = async {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            assert!(store.discard(path).await.unwrap() && store.discard(split_last(path).0).await.unwrap());
+            drop(first);
+        };
+        let (second, ()) = tokio::join!(store.lock(path, true), remove);
+        let _second = second.unwrap();
+        assert_eq!(store.lock(path, false).await.err().map(|e| e.kind()), Some(Kind::WouldBlock));
     }
 }

@@ -262,12 +262,22 @@ impl CacheIo for Directory {
     async fn lock(&self, path: &str, wait: bool) -> Result<Locked> {
         let mut options = File::options();
         options.write(true).create(true).truncate(false).custom_flags(libc::O_NOFOLLOW);
-        let file = self.create(path, |path| options.open(path))?;
-        match if wait { file.lock().map_err(TryLockError::Error) } else { file.try_lock() } {
-            Err(TryLockError::WouldBlock) => Err(Kind::WouldBlock.into()),
-            // Some parallel file systems are mounted without locks. Nobody else gets one there, either.
-            Err(TryLockError::Error(e)) if e.kind() != ErrorKind::Unsupported => Err(Error::io(e)),
-            _ => Ok(Box::new(file)),
+        loop {
+            let file = self.create(path, |path| options.open(path))?;
+            match if wait { file.lock().map_err(TryLockError::Error) } else { file.try_lock() } {
+                Err(TryLockError::WouldBlock) => return Err(Kind::WouldBlock.into()),
+                Err(TryLockError::Error(e)) if e.kind() != ErrorKind::Unsupported => {
+                    return Err(Error::io(e));
+                }
+                // Some parallel file systems are mounted without locks. Nobody else gets one there, either.
+                Err(TryLockError::Error(_)) => return Ok(Box::new(file)),
+                Ok(()) => {}
+            }
+            // The last holder may have removed the file, and then its lock excludes nobody.
+            let locked = stat(&file.metadata()?).inode;
+            if self.stat(path).await?.is_some_and(|named| named.inode == locked) {
+                return Ok(Box::new(file));
+            }
         }
     }
 

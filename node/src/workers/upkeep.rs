@@ -1,0 +1,170 @@
+//! Periodic work on the whole cache, and which node does it.
+
+use super::{Next, Worker};
+use crate::running::RunningNode;
+use crate::running::node_info::{NodeInfo, ask};
+use hfcache_base::limits::CALL_TIMEOUT;
+use hfcache_base::meta::RaftStatus;
+use hfcache_base::seam::MonotonicTime;
+use hfcache_base::{NodeId, Result};
+use hfcache_hub::CacheUpkeep;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(3_600);
+/// How long a choice holds while the leader stays the same.
+const CHOICE_AGE_MAX: Duration = Duration::from_secs(60);
+const RETRY_AFTER: Duration = Duration::from_secs(60);
+
+/// The one node that looks after the whole cache: the leader, or else the first replica that may change the
+/// cache. Each node works that out by itself. If nodes disagree for a moment, work is only done twice. So it
+/// is while nodes of older releases run, which do this work without asking.
+pub struct Caretaker {
+    node: Arc<RunningNode>,
+    last: Mutex<Option<Choice>>,
+}
+
+struct Choice {
+    made: MonotonicTime,
+    leader: NodeId,
+    is_me: bool,
+}
+
+/// The replicas that have their turn before this one: the leader, the voters, and then the others.
+fn ahead_of(me: NodeId, status: &RaftStatus) -> Vec<NodeId> {
+    let mut others = Vec::from_iter(status.voters.iter().chain(&status.learners).copied());
+    others.retain(|node| Some(*node) != status.leader);
+    others.sort_by_key(|node| (!status.voters.contains(node), *node));
+    status.leader.into_iter().chain(others).take_while(|node| *node != me).collect()
+}
+
+/// Nodes whose mount is read-only do not have this worker.
+fn is_able(info: &NodeInfo) -> bool {
+    info.leased && info.workers.iter().any(|worker| worker.name == KeepUp::NAME)
+}
+
+impl Caretaker {
+    pub fn new(node: Arc<RunningNode>) -> Arc<Self> {
+        Arc::new(Self { node, last: Mutex::default() })
+    }
+
+    pub async fn is_me(&self) -> bool {
+        let node = &self.node;
+        let status = node.meta.status();
+        let Some(leader) = status.leader.filter(|_| node.may_change_cache()) else { return false };
+        // Held while asking: other workers wait for the same answer.
+        let mut last = self.last.lock().await;
+        if let Some(choice) = last.as_ref()
+            && choice.leader == leader
+            && node.clock.now().since(choice.made) < CHOICE_AGE_MAX
+        {
+            return choice.is_me;
+        }
+        let mut is_me = true;
+        for other in ahead_of(node.net.me(), &status) {
+            if node.may_write_as_root(other)
+                && ask(node.net.as_ref(), other, CALL_TIMEOUT).await.is_ok_and(|info| is_able(&info))
+            {
+                is_me = false;
+                break;
+            }
+        }
+        *last = Some(Choice { made: node.clock.now(), leader, is_me });
+        is_me
+    }
+}
+
+/// Does the hourly work, and makes the records of commits as soon as a cache can have them.
+pub struct KeepUp {
+    node: Arc<RunningNode>,
+    caretaker: Arc<Caretaker>,
+    /// When this node has started or last done the hourly work. It goes on counting while another node is
+    /// the caretaker, so that a change of leader does not put the work off.
+    done: MonotonicTime,
+    records: Records,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Records {
+    /// Only the cache can tell whether they were made.
+    Unknown,
+    /// The cache was not managed, so it may have commits without records, whatever was made before.
+    Missing,
+    Made,
+}
+
+impl KeepUp {
+    pub fn new(node: Arc<RunningNode>, caretaker: Arc<Caretaker>) -> Self {
+        Self { done: node.clock.now(), node, caretaker, records: Records::Unknown }
+    }
+
+    async fn make_first_records(&mut self, upkeep: &CacheUpkeep) -> Result<()> {
+        let space = self.node.cache_space()?;
+        if space.settings().await?.is_none() {
+            self.records = Records::Missing;
+        } else if self.records == Records::Unknown && upkeep.has_records().await? {
+            self.records = Records::Made;
+        } else if self.records != Records::Made {
+            if self.caretaker.is_me().await {
+                space.make_records().await?;
+                upkeep.note_records().await?;
+            }
+            self.records = Records::Unknown;
+        }
+        Ok(())
+    }
+}
+
+impl Worker for KeepUp {
+    const NAME: &str = "upkeep";
+
+    fn retry_after(&self) -> Duration {
+        RETRY_AFTER
+    }
+
+    async fn step(&mut self) -> Result<Next> {
+        let node = Arc::clone(&self.node);
+        let upkeep = CacheUpkeep::new(node.cache()?);
+        let version = node.meta.map().version();
+        let has_records = version >= CacheUpkeep::CLUSTER_VERSION;
+        if node.clock.now().since(self.done) >= UPKEEP_INTERVAL && self.caretaker.is_me().await {
+            self.done = node.clock.now();
+            let space = node.cache_space()?;
+            // A part that fails does not hold up the others.
+            let mut results = vec![space.expire().await, upkeep.clean_up(version).await];
+            if has_records && space.settings().await?.is_some() {
+                results.push(space.make_records().await);
+            }
+            results.into_iter().collect::<Result<()>>()?;
+        }
+        if has_records {
+            match self.make_first_records(&upkeep).await {
+                // Nodes restart and leaders change around the time at which the cluster version rises.
+                Err(error) if error.kind().is_transient() => tracing::debug!(%error, "make records"),
+                made => made?,
+            }
+        }
+        Ok(Next::Every(CHECK_INTERVAL))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_leader_comes_first_and_learners_last() {
+        let ids = |ids: &[u64]| Vec::from_iter(ids.iter().copied().map(NodeId));
+        let status = RaftStatus {
+            leader: Some(NodeId(4)),
+            voters: ids(&[5, 4, 3]),
+            learners: ids(&[2, 1]),
+            ..RaftStatus::default()
+        };
+        for (me, ahead) in [(4, &[][..]), (3, &[4]), (5, &[4, 3]), (2, &[4, 3, 5, 1])] {
+            assert_eq!(ahead_of(NodeId(me), &status), ids(ahead), "{me}");
+        }
+    }
+}
