@@ -185,6 +185,7 @@ impl Parts {
                 json_file::read(&data.last_majority(), "").ok().flatten().unwrap_or(0),
             )),
             kept: Mutex::default(),
+            repo_sizes: Mutex::default(),
             workers: Arc::default(),
             hub: OnceLock::new(),
             cache: OnceLock::new(),

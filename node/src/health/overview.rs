@@ -3,19 +3,24 @@
 use super::report::Status;
 use crate::health;
 use crate::running::RunningNode;
-use crate::running::activity::{Busy, PlaceStatus, STEP, TrafficStatus, TrafficSum, UserStatus, busiest};
+use crate::running::activity::{
+    Busy, PlaceStatus, ROWS_MAX, STEP, TrafficStatus, TrafficSum, UserStatus, busiest,
+};
 use crate::units::utc;
 use hfcache_base::meta::{Subject, Usage};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
-use hfcache_hub::{Download, User, missing_repos, stored_repos};
+use hfcache_hub::{Download, StoredRepo, User, missing_repos, stored_repos};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Most missing repositories to list.
 const MISSING_MAX: usize = 100;
+/// How long a light member ranks a repository by the same size.
+const SIZE_AGE_MAX: Duration = Duration::from_secs(300);
 
 /// Output of `top --json`. Scripts depend on it: add fields, but never remove any.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -130,9 +135,10 @@ impl Collected {
             tracing::debug!(error = %e, "list repositories");
             Default::default()
         });
+        let shown = self.worth_asking(node, &repos).await?;
         let places = |view: &dyn MetaView| {
             let mut places = Vec::new();
-            for repo in &repos {
+            for repo in &shown {
                 places.push(self.place(view, repo.directory, repo.id.to_string(), true));
             }
             if sees_all {
@@ -175,6 +181,36 @@ impl Collected {
             users: busiest(users, |user: &UserStatus| (user.busy, 0)),
             missing: missing.collect(),
         })
+    }
+
+    /// The repositories that may be among the rows. A light member has to ask for the size of each one, so it
+    /// chooses them by the sizes that it remembers.
+    async fn worth_asking<'r>(
+        &self,
+        node: &RunningNode,
+        repos: &'r [StoredRepo],
+    ) -> Result<Vec<&'r StoredRepo>> {
+        if !node.metadata.is_light() || repos.len() <= ROWS_MAX {
+            return Ok(repos.iter().collect());
+        }
+        let now = node.clock.now();
+        let mut unknown = Vec::from_iter(repos.iter().map(|repo| repo.directory));
+        {
+            let mut sizes = node.repo_sizes.lock();
+            sizes.retain(|_, (learned, _)| now.since(*learned) < SIZE_AGE_MAX);
+            unknown.retain(|directory| !sizes.contains_key(directory));
+        }
+        let ask = |view: &dyn MetaView| {
+            let size = |directory| view.usage(Subject::Tree(directory)).unwrap_or_default().bytes;
+            Ok(Vec::from_iter(unknown.iter().map(|directory| (*directory, (now, size(*directory))))))
+        };
+        let learned = node.meta.read_known(ask).await?;
+        let mut sizes = node.repo_sizes.lock();
+        sizes.extend(learned);
+        Ok(busiest(repos.iter().collect(), |repo: &&StoredRepo| {
+            let (place, _) = self.sum.places.get(&repo.directory).copied().unwrap_or_default();
+            (place.busy, sizes.get(&repo.directory).map_or(0, |(_, bytes)| *bytes))
+        }))
     }
 
     fn place(

@@ -22,7 +22,7 @@ const HISTORY: usize = 150;
 /// Once nothing happens any more, a mean below this counts as zero.
 const IDLE_BELOW: u64 = 64 * KIB;
 /// Most places, and most users, to report to other nodes.
-const ROWS_MAX: usize = 200;
+pub const ROWS_MAX: usize = 200;
 
 /// Bytes, or bytes per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

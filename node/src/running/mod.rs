@@ -92,6 +92,8 @@ pub struct RunningNode {
     pub last_majority: Arc<AtomicI64>,
     /// How far the standing orders for this node are fulfilled.
     pub kept: Mutex<Vec<KeptStatus>>,
+    /// The sizes of repositories as a light member has last learned them, and when.
+    pub repo_sizes: Mutex<HashMap<InodeId, (MonotonicTime, u64)>>,
     pub workers: WorkerStates,
     /// Unset until it has started.
     pub hub: OnceLock<Endpoint>,
