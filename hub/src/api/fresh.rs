@@ -58,7 +58,7 @@ impl Revisions {
     async fn is_upload(&self, id: &RepoId, revision: &str) -> Result<bool> {
         let repo = self.store.repo(id);
         let Some(commit) = repo.commit(revision).await? else { return Ok(false) };
-        Ok(repo.tree(&commit).await?.is_some_and(|tree| tree.is_local()))
+        Ok(repo.records().of(&commit).await?.is_upload())
     }
 
     /// Like [`Self::revision`], for `hfcache pull`. Also says why the commit may not be the newest.

@@ -34,7 +34,7 @@ impl FileSender {
         head: &Parts,
         headers: &mut HeaderMap,
     ) {
-        let is_upload = async || matches!(repo.tree(commit).await, Ok(Some(tree)) if tree.is_local());
+        let is_upload = async || repo.records().of(commit).await.is_ok_and(|record| record.is_upload());
         let is_offered = size > self.plain_max || size > 0 && can_use_xet(head) && is_upload().await;
         if !is_offered || Naming::of(etag) != Naming::Sha256 {
             return;

@@ -79,7 +79,7 @@ pub(super) async fn only_here(repo: &ExistingRepo, what: &str, list: &Value) -> 
 /// Then a repository of the same name on the upstream Hub does not matter.
 async fn has_uploads(repo: &ExistingRepo) -> Result<bool, ApiError> {
     for (_, commit) in repo.refs().await? {
-        if repo.tree(&commit).await?.is_some_and(|tree| tree.is_local()) {
+        if repo.records().of(&commit).await?.is_upload() {
             return Ok(true);
         }
     }

@@ -81,6 +81,8 @@ impl Commits {
         id: &RepoId,
         revision: &str,
     ) -> Result<(String, Tree), DownloadError> {
+        let is_redirect = redirects::is_redirect(&self.store, id).await?;
+        let id = &if is_redirect { id.clone() } else { self.store.stored_name(id).await? };
         let described = self.describe(upstream, id, revision).await?;
         let tree = self
             .list(&upstream.with_access(id, &described).await?, id, &described, Listing::Complete)

@@ -5,12 +5,10 @@ use super::upstream::Upstream;
 use super::upstream::repos::named_in;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
+use crate::layout::paths::REDIRECT;
 use crate::layout::repo_id::RepoId;
 use hfcache_base::Result;
 use hfcache_base::meta::{Attr, FileKind};
-
-/// On a link whose name the Hub has redirected. Any other link is a person's alias, and stays.
-const REDIRECT: &[u8] = b"trusted.hfcache.redirect";
 
 /// The links with this name in any letter case.
 async fn links(store: &Store, name: &RepoId) -> Result<Vec<(String, Attr)>> {
@@ -20,6 +18,16 @@ async fn links(store: &Store, name: &RepoId) -> Result<Vec<(String, Attr)>> {
         found.extend(link.map(|link| (spelled, link)));
     }
     Ok(found)
+}
+
+/// Whether the Hub has redirected this name, so that it also decides what the name means in future.
+pub(super) async fn is_redirect(store: &Store, name: &RepoId) -> Result<bool> {
+    for (_, link) in links(store, name).await? {
+        if store.files.xattr(link.ino, REDIRECT).await?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Records that the Hub redirects a name.
@@ -39,10 +47,7 @@ pub(super) async fn check(
     known: &RepoId,
 ) -> Result<(), DownloadError> {
     let links = links(store, name).await?;
-    let mut is_redirect = false;
-    for (_, link) in &links {
-        is_redirect |= store.files.xattr(link.ino, REDIRECT).await?.is_some();
-    }
+    let is_redirect = is_redirect(store, name).await?;
     match meaning(upstream, name).await? {
         // Earlier releases and imports leave no attribute.
         Some(meant) if meant.name.eq_ignore_ascii_case(&known.name) && !is_redirect => {

@@ -25,6 +25,8 @@ pub(crate) const EVICTION_LOCK: &str = ".locks/eviction.lock";
 /// Where clients share blobs between repositories.
 pub(crate) const SHARED_BLOBS: &str = "blobs";
 pub(crate) const WANTED: &str = ".wanted";
+/// The attribute of a link whose name the Hub has redirected. A link without it may be a person's alias.
+pub(crate) const REDIRECT: &[u8] = b"trusted.hfcache.redirect";
 /// The records of evicted commits.
 pub(crate) const EVICTED: &str = ".evicted";
 /// The settings of a managed cache.

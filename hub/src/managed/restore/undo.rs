@@ -74,7 +74,7 @@ impl ManagedWriter {
         if !may_change && !matches!(store.as_user(Some(user)).existing(id).await, Ok(Some(_))) {
             return Ok(None);
         }
-        let _lock = if dry_run { None } else { Some(store.repo(id).lock_to_remove().await?) };
+        let lock = if dry_run { None } else { Some(store.repo(id).lock_to_remove().await?) };
         let entries = store.trashed(id).await?;
         let Some(removal) = find_removal(store, id, &entries, commit).await? else { return Ok(None) };
         if !may_change && !is_private_download(store, &removal).await? {
@@ -111,8 +111,11 @@ impl ManagedWriter {
         if whole.is_empty() {
             return Ok(Some(undo.done));
         }
-        if !dry_run {
+        if let Some(lock) = &lock {
             let dir = store.ensure_repo(id).await?;
+            if let Some(readers) = &readers {
+                store.admission(lock, id).keep_to(readers).await?;
+            }
             if let Some(readers) = readers.filter(|readers| dir.size == 0 && *readers != Readers::Everybody)
                 && store.readers(&dir).await? == Readers::Everybody
             {
