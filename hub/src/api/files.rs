@@ -151,7 +151,10 @@ impl FileSender {
     ) -> Result<(Attr, String), ApiError> {
         let files = &self.store.files;
         let file = self.saved(blob.attr).await?;
-        let tree = repo.tree(commit).await?;
+        // A job that reads one file of the mount should not pay for the list of a large dataset.
+        let is_job = head.method == Method::HEAD && Mounted::of(head).is_some();
+        let tree =
+            if is_job && repo.is_long_and_checked(commit).await? { None } else { repo.tree(commit).await? };
         let listed = tree.as_ref().and_then(|tree| tree.file(path));
         let Some(etag) = listed.map(|listed| listed.etag().to_owned()).or(blob.etag) else {
             return Ok((file.clone(), files.etag_of(&file).await?));

@@ -229,11 +229,12 @@ impl ExistingRepo {
     }
 
     /// Whether one file is not worth reading the list of a commit, because its snapshot has been compared with it.
-    async fn is_long_and_checked(&self, commit: &str) -> Result<bool> {
+    pub(crate) async fn is_long_and_checked(&self, commit: &str) -> Result<bool> {
         if self.io.stat(&self.id.tree_path(commit)).await?.is_none_or(|list| list.size <= SHORT_LIST_MAX) {
             return Ok(false);
         }
-        Ok(self.records().of(commit).await?.list.is_some_and(|list| list.has_no_extras))
+        Ok(self.records().of(commit).await?.list.is_some_and(|list| list.has_no_extras)
+            && !self.store.policy().await?.users_write())
     }
 
     /// The content with this hash.

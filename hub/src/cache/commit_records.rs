@@ -101,8 +101,7 @@ impl CommitRecords<'_> {
             {
                 let mut facts = ListFacts::of(tree, stamp);
                 if keeps {
-                    let held = io.names_below(&id.snapshot_path(commit)).await?;
-                    facts.has_no_extras = held.iter().all(|path| tree.file(path).is_some());
+                    facts.has_no_extras = self.is_as_listed(commit, tree).await?;
                     self.store(file, RECORD, &facts, XattrMode::Any).await?;
                 }
                 record.list = Some(facts);
@@ -125,6 +124,12 @@ impl CommitRecords<'_> {
             self.store(&file, RECORD, &record.intake, XattrMode::Create).await?;
         }
         Ok(record)
+    }
+
+    /// Whether all that the snapshot has is in the list. Earlier releases have let imports add files.
+    async fn is_as_listed(self, commit: &str, tree: &Tree) -> Result<bool> {
+        let held = self.repo.io.names_below(&self.repo.id.snapshot_path(commit)).await?;
+        Ok(held.iter().all(|path| tree.file(path).is_some()))
     }
 
     /// Whoever can read a repository now is right to see all of its commits, so this is never too wide.

@@ -1,6 +1,6 @@
 //! Gets what the table of `hfcache ls` says about each repository.
 
-use super::managed::ManagedCache;
+use super::managed::changes::ManagedCache;
 use super::{node_with_cache, scan, select};
 use crate::commands::prelude::*;
 use hfcache_hub::{PlainCache, RepoId, RepoSummary};
