@@ -143,6 +143,10 @@ features! {
     13 => {
         /// Sessions from 2^32 on, which a recovery by an earlier release leaves, number their own inodes.
         WideSessions,
+        /// The state has an index of names, hashes and the trash.
+        Index,
+        /// A light member that looks up one name fetches only a few entries of the directory.
+        SmallParts,
     }
 }
 

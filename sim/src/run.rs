@@ -403,7 +403,7 @@ async fn different_states(running: &BTreeMap<NodeId, Arc<Consensus>>) -> Option<
     Some("the nodes never reach the same index".into())
 }
 
-/// The checksum that each node keeps up to date must be that of its state.
+/// The checksum that each node keeps up to date must be that of its state, and so must its index.
 async fn wrong_checksum(running: &BTreeMap<NodeId, Arc<Consensus>>, index: u64, sum: u64) -> Option<String> {
     for (id, node) in running {
         match node.newest_checksum().await {
@@ -415,6 +415,9 @@ async fn wrong_checksum(running: &BTreeMap<NodeId, Arc<Consensus>>, index: u64, 
             }
             Ok(_) => {}
             Err(e) => return Some(format!("{id} cannot read its state: {e}")),
+        }
+        if let Some(difference) = node.index_difference().unwrap_or_else(|e| Some(e.to_string())) {
+            return Some(format!("the index of {id} is wrong: {difference}"));
         }
     }
     None

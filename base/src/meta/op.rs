@@ -374,6 +374,12 @@ pub enum Op {
     },
     /// Sets the cluster time back, after wrong clocks have moved it far ahead. Nothing else ever does.
     SetTimeBack(Timestamp),
+    /// Begins to build the index, or does the next batch of its build or check. Has no effect if the index is
+    /// complete and nobody has asked for a check.
+    BuildIndex,
+    /// Has the leader compare a complete index with the tree and the trash, and mend it. A running check
+    /// begins again. Returns [`crate::seam::index::IndexStatus::mended`] as [`Reply::Count`].
+    CheckIndex,
 }
 
 /// Decisions of a session, in order, and directories that it returns after them.
@@ -483,6 +489,8 @@ impl Op {
             Self::MakeLight(_) => ("make light member", Feature::LightMembers, All, Other),
             Self::ReserveQuota { .. } => ("reserve quota", Feature::QuotaReservations, Mount, Other),
             Self::SetTimeBack(_) => ("set time back", Feature::TimeGoesBack, All, Other),
+            Self::BuildIndex => ("build index", Feature::Index, All, Other),
+            Self::CheckIndex => ("check index", Feature::Index, Mount, Other),
         };
         OpInfo { name, feature, needs, effect }
     }

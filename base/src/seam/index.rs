@@ -1,8 +1,21 @@
-//! Finds names in any letter case, with the index or without it.
+//! Finds names in any letter case, with the index or without it, and has the index checked.
 
-use super::MetaView;
-use crate::limits::READDIR_PAGE;
-use crate::{InodeId, Result};
+use super::{Clock, Meta, MetaView};
+use crate::limits::{OPERATION_TIMEOUT, READDIR_PAGE};
+use crate::meta::{Op, Reply};
+use crate::{Error, InodeId, Kind, Result};
+use std::time::Duration;
+
+/// How often to look whether a check has ended.
+const CHECK_POLL: Duration = Duration::from_millis(200);
+
+/// Of a complete index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IndexStatus {
+    pub is_being_checked: bool,
+    /// The rows that all checks so far have added, changed or removed.
+    pub mended: u64,
+}
 
 /// The key by which [`MetaView::indexed_names`] sorts. A name comes before the longer ones that begin with it.
 pub fn name_order(name: &[u8]) -> Vec<u8> {
@@ -43,5 +56,25 @@ impl dyn MetaView + '_ {
         names.sort_by_cached_key(|name| name_order(name));
         names.truncate(limit);
         Ok(names)
+    }
+}
+
+impl dyn Meta + '_ {
+    /// Has the index compared with the tree and the trash, and waits for that. Returns how many of its rows
+    /// were mended, or `None` if there is no complete index. The check goes on if the future is dropped.
+    pub async fn check_index(&self, clock: &dyn Clock) -> Result<Option<u64>> {
+        let status = || self.read(OPERATION_TIMEOUT, |view| view.index_status());
+        if status().await?.is_none() {
+            return Ok(None);
+        }
+        let Reply::Count(before) = self.commit(Op::CheckIndex).await? else {
+            return Err(Error::new(Kind::Internal, "check index: unexpected reply"));
+        };
+        loop {
+            clock.sleep(CHECK_POLL).await;
+            if let Some(IndexStatus { is_being_checked: false, mended }) = status().await? {
+                return Ok(Some(mended.saturating_sub(before)));
+            }
+        }
     }
 }

@@ -183,7 +183,8 @@ pub trait MetaView: Send {
         Ok(None)
     }
 
-    /// The directory of each symbolic link whose target ends in this hash, for up to `limit` links.
+    /// The directory of each symbolic link whose target has this hash as its last component, for up to `limit`
+    /// links.
     fn dirs_with_link(&self, _hash: &str, _limit: usize) -> Result<Option<Vec<InodeId>>> {
         Ok(None)
     }
@@ -195,6 +196,20 @@ pub trait MetaView: Send {
 
     /// The bytes and entries of the trash, by the user who pays for them.
     fn trash_usage(&self) -> Result<Option<BTreeMap<u32, Usage>>> {
+        Ok(None)
+    }
+
+    /// Up to `limit` entries of the trash at this path or below it, by path and inode, after this pair.
+    fn indexed_trash(
+        &self,
+        _path: &[u8],
+        _after: Option<(&[u8], InodeId)>,
+        _limit: usize,
+    ) -> Result<Option<Vec<Trashed>>> {
+        Ok(None)
+    }
+
+    fn index_status(&self) -> Result<Option<super::index::IndexStatus>> {
         Ok(None)
     }
 }

@@ -36,6 +36,26 @@ impl dyn Meta + '_ {
     /// The entries that were deleted at this path or below it, oldest first. The path has no slash at either
     /// end. Fails with [`Kind::TooLarge`] if there are more than `most`.
     pub async fn trash_below(&self, path: &[u8], most: usize) -> Result<Vec<Trashed>> {
+        let mut found: Vec<Trashed> = Vec::new();
+        loop {
+            let after = found.last().map(|last| (last.path.as_slice(), last.id.ino));
+            let Some(page) = self.read_known(|view| view.indexed_trash(path, after, PAGE)).await? else {
+                return self.scan_trash_below(path, most).await;
+            };
+            let is_last = page.len() < PAGE;
+            found.extend(page);
+            if found.len() > most {
+                return Err(Kind::TooLarge.into());
+            }
+            if is_last {
+                found.sort_unstable_by_key(|entry| entry.id);
+                return Ok(found);
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn scan_trash_below(&self, path: &[u8], most: usize) -> Result<Vec<Trashed>> {
         let is_below = |entry: &Trashed| matches!(entry.path.strip_prefix(path), Some([] | [b'/', ..]));
         let mut found = Vec::new();
         let mut after = None;

@@ -211,6 +211,8 @@ fn operations() -> Vec<Op> {
         Op::MakeLight(NodeId(2)),
         Op::ReserveQuota { subject: Subject::Group(100), dir: InodeId(3) },
         Op::SetTimeBack(Timestamp(1 << 60)),
+        Op::BuildIndex,
+        Op::CheckIndex,
     ]
 }
 

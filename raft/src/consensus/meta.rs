@@ -12,6 +12,7 @@ use hfcache_base::meta::{
     Attr, ChunkRef, Content, DirEntry, Op, Quota, RaftStatus, Rate, Reply, Session, SetAttr, Share,
     SharedMap, Subject, Timestamp, Token, Totals, TrashId, Trashed, Usage,
 };
+use hfcache_base::seam::index::IndexStatus;
 use hfcache_base::seam::{ChangeSink, FileLocks, Meta, MetaView, MonotonicTime};
 use hfcache_base::{ChunkId, Error, InodeId, Kind, LightMember, NodeId, Result, Rights, SessionId};
 use std::cell::{Cell, RefCell};
@@ -138,6 +139,7 @@ impl<R: kv::Read + Send> MetaView for Watched<'_, R> {
         fn content(&self, ino: InodeId) -> Result<(Attr, Content)>;
         fn xattr(&self, ino: InodeId, name: &[u8]) -> Result<Option<Vec<u8>>>;
         fn xattrs(&self, ino: InodeId) -> Result<Vec<Vec<u8>>>;
+        fn indexed_names(&self, dir: InodeId, prefix: &[u8], after: Option<&[u8]>, limit: usize) -> Result<Option<Vec<Vec<u8>>>>;
     }
 
     forward! {
@@ -157,6 +159,12 @@ impl<R: kv::Read + Send> MetaView for Watched<'_, R> {
         fn trash(&self, after: Option<TrashId>, limit: usize) -> Result<Vec<Trashed>>;
         fn trash_entries(&self) -> Result<u64>;
         fn trash_retention(&self) -> Result<u64>;
+        fn dirs_with_file(&self, hash: &str, after: InodeId, limit: usize) -> Result<Option<Vec<InodeId>>>;
+        fn dirs_with_link(&self, hash: &str, limit: usize) -> Result<Option<Vec<InodeId>>>;
+        fn hash_names(&self, file: InodeId) -> Result<Option<Vec<String>>>;
+        fn trash_usage(&self) -> Result<Option<BTreeMap<u32, Usage>>>;
+        fn indexed_trash(&self, path: &[u8], after: Option<(&[u8], InodeId)>, limit: usize) -> Result<Option<Vec<Trashed>>>;
+        fn index_status(&self) -> Result<Option<IndexStatus>>;
     }
 
     forward! {

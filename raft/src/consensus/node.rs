@@ -430,6 +430,11 @@ impl Consensus {
         Ok(StateChecksum { index: at.map_or(0, |at| at.index), sum: reader.checksum()? })
     }
 
+    /// See [`crate::state::StateView::index_difference`].
+    pub fn index_difference(&self) -> Result<Option<String>> {
+        crate::state::StateView::new(self.store.reader()).index_difference()
+    }
+
     /// The checksum of the state, as this node has kept it up to date; `None` before the first change.
     pub async fn newest_checksum(&self) -> Result<Option<StateChecksum>> {
         Ok(self.store.newest_checksums().await?.into_iter().next())

@@ -89,6 +89,7 @@ const fn is_shown(table: Table, is_deletion: bool) -> bool {
             | Table::DirName
             | Table::Delegation
             | Table::Delegated
+            | Table::Index
     )
 }
 

@@ -75,6 +75,8 @@ pub enum Table {
     Reservation = 60,
     /// Delegated directory, key in `Reservation` → nothing: the reservations that end when it is returned.
     ReservedWith = 61,
+    /// What follows from `Dentry` and `Trash`, sorted for the reverse questions. See `state::index`.
+    Index = 70,
 }
 
 /// A key in memory. Only those with names need an allocation.

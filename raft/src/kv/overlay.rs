@@ -23,6 +23,13 @@ impl Rows {
         })
     }
 
+    /// Whether a key that starts with `prefix` was changed or deleted.
+    pub fn has_prefix(&self, table: Table, prefix: &[u8]) -> bool {
+        let from = (Bound::Included(prefix), Bound::Unbounded);
+        let next = self.0.get(&table).and_then(|rows| rows.range::<[u8], _>(from).next());
+        next.is_some_and(|(key, _)| key.starts_with(prefix))
+    }
+
     /// Adds newer changes.
     pub fn extend(&mut self, newer: Self) {
         for (table, rows) in newer.0 {

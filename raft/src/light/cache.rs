@@ -15,6 +15,9 @@ use std::time::Duration;
 
 /// About how much memory an entry of a map takes.
 const OVERHEAD: usize = 192;
+/// A member that has so many parts of a directory, or more than so many entries, asks for large parts.
+const SMALL_PARTS_MAX: usize = 12;
+const FEW_ENTRIES: usize = 96;
 
 /// An inode and the last hash of some of its entries, or 0 for its other rows.
 pub(super) type PartId = (InodeId, u64);
@@ -55,7 +58,7 @@ fn hash_of(table: Table, key: &[u8]) -> Option<u64> {
 /// The part that has a row of this inode.
 pub(super) fn want_for(ino: InodeId, table: Table, key: &[u8]) -> Want {
     match table {
-        Table::Dentry => Want::Entries(ino, hash_of(table, key).unwrap_or(0).min(LAST_HASH)),
+        Table::Dentry => Want::Entry(ino, hash_of(table, key).unwrap_or(0).min(LAST_HASH)),
         _ => Want::Inode(ino),
     }
 }
@@ -68,7 +71,7 @@ impl Cache {
     pub fn find(&self, want: Want) -> Option<(PartId, &Held)> {
         let (id, held) = match want {
             Want::Inode(ino) => self.parts.get_key_value(&(ino, 0))?,
-            Want::Entries(dir, hash) => {
+            Want::Entries(dir, hash) | Want::Entry(dir, hash) => {
                 let next = self.parts.range((dir, hash.max(1))..=(dir, u64::MAX)).next();
                 next.filter(|(_, held)| held.first_hash <= hash)?
             }
@@ -78,6 +81,14 @@ impl Cache {
 
     pub fn has(&self, want: Want) -> bool {
         self.find(want).is_some()
+    }
+
+    /// Whether lookups in a directory still get small parts, if so many others have just missed, too.
+    pub fn is_rarely_used(&self, dir: InodeId, missed: usize) -> bool {
+        let parts = self.parts.range((dir, 1)..=(dir, u64::MAX)).take(SMALL_PARTS_MAX).count();
+        // A large part replaces the small ones in it, so their number alone could fall again.
+        parts + missed < SMALL_PARTS_MAX
+            && self.rows(dir, Table::Dentry, Unbounded).nth(FEW_ENTRIES).is_none()
     }
 
     pub fn parts(&self) -> impl Iterator<Item = (&PartId, &Held)> {

@@ -207,7 +207,7 @@ impl Meta for Light {
     }
 
     fn read_stale(&self) -> Box<dyn MetaView + '_> {
-        LightView::boxed(self.cached_state.clone(), Vec::new())
+        LightView::boxed(self.cached_state.clone(), self.delegations.clone(), Vec::new())
     }
 
     async fn settled(&self, index: u64, deadline: Duration) -> Result<()> {

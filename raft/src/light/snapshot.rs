@@ -40,10 +40,14 @@ impl Snapshot {
 
     /// Uses the part that has a row of this inode.
     fn access(&self, ino: InodeId, table: Table, key: &[u8]) -> Result<PartId> {
+        self.access_part(want_for(ino, table, key), table)
+    }
+
+    fn access_part(&self, want: Want, table: Table) -> Result<PartId> {
+        let ino = want.inode();
         if self.recorded.is_some_and(|end| end.is_before(ino)) {
             return Ok((ino, LAST_HASH));
         }
-        let want = want_for(ino, table, key);
         let mut accessed = self.accessed.lock();
         let Some((id, held)) = self.cache.find(want) else {
             accessed.missing.push(want);
@@ -75,11 +79,11 @@ impl Read for Snapshot {
     fn scan(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: PairVisitor<'_>) -> Result<()> {
         let (Included(start) | Excluded(start)) = from else { return Err(only_on_replicas()) };
         let ino = inode_of(table, start).ok_or_else(only_on_replicas)?;
-        let (_, mut last) = self.access(ino, table, start)?;
+        let (_, mut last) = self.access_part(want_for(ino, table, start).widened(), table)?;
         // Rows in a gap between two parts would go unnoticed.
         let mut reach = |hash: u64| {
             while table == Table::Dentry && last < hash {
-                (_, last) = self.access(ino, table, &key::dentries(ino, last + 1))?;
+                (_, last) = self.access_part(Want::Entries(ino, (last + 1).min(LAST_HASH)), table)?;
             }
             Ok::<_, Error>(())
         };
@@ -119,6 +123,11 @@ impl DecidedSnapshot {
 
     pub fn accessed(&self) -> MutexGuard<'_, Accessed> {
         self.cached().accessed.lock()
+    }
+
+    /// Whether a decision that is not recorded yet changes a row of the index that starts like this.
+    pub fn changes_index(&self, prefix: &[u8]) -> bool {
+        [&self.rows.rows, &self.rows.under.rows].iter().any(|rows| rows.has_prefix(Table::Index, prefix))
     }
 
     /// The rules, if they stand for this table. They lack the rows that only the log acts on, like the trash.

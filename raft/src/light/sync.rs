@@ -21,6 +21,8 @@ use hfcache_base::placement::mix;
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{Health, MetaView, MonotonicTime};
 use hfcache_base::{Error, Feature, InodeId, Kind, NodeId, Result, SessionId};
+use std::collections::BTreeSet;
+use std::mem::discriminant;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,6 +57,19 @@ pub(super) struct Syncer {
     refused: u32,
     /// The last serving replica, if it has stopped responding.
     silent: Option<NodeId>,
+}
+
+/// Asks for large parts where lookups keep missing. Without a `cache`, the replicas may know no others.
+fn sized(wants: &BTreeSet<Want>, cache: Option<&Cache>) -> Vec<Want> {
+    let wants = Vec::from_iter(wants.iter().copied());
+    let by_inode = wants.chunk_by(|a, b| a.inode() == b.inode() && discriminant(a) == discriminant(b));
+    by_inode
+        .flat_map(|some| {
+            let is_small = matches!(some[0], Want::Entry(dir, _)
+                if cache.is_some_and(|cache| cache.is_rarely_used(dir, some.len() - 1)));
+            some.iter().map(move |want| if is_small { *want } else { want.widened() })
+        })
+        .collect()
 }
 
 impl Syncer {
@@ -249,6 +264,7 @@ impl Syncer {
             let known = cached_state.known.lock();
             (known.serving_replica.map_or(0, |(_, ticket)| ticket), known.lease)
         };
+        let cache = cached_state.map().has(Feature::SmallParts).then(|| cached_state.cache());
         let _seen = cached_state.requested.notified().now_or_never();
         let mut pending = cached_state.pending.lock();
         if cached_state.session.awake.notified().now_or_never().is_some() {
@@ -273,7 +289,7 @@ impl Syncer {
             session: cached_state.session.state().id,
             wants_lease,
             forgotten: self.forgotten.clone(),
-            wants: pending.wants.iter().copied().collect(),
+            wants: sized(&pending.wants, cache.as_ref()),
             stays: false,
             timeout,
             awaits: unsettled.into_iter().chain(awaited).min(),

@@ -2,6 +2,7 @@
 
 use super::cached_state::CachedState;
 use super::snapshot::{DecidedSnapshot, only_on_replicas};
+use crate::delegations::Delegations;
 use crate::kv::Memory;
 use crate::member::query::{Query, TRASH_PAGE_MAX};
 use crate::member::route::Route;
@@ -11,8 +12,9 @@ use hfcache_base::meta::{
     Attr, ChunkRef, Content, DirEntry, Quota, Rate, Session, SetAttr, Share, Subject, Timestamp, Token,
     Totals, TrashId, Trashed, Usage,
 };
+use hfcache_base::seam::index::IndexStatus;
 use hfcache_base::seam::{Fetch, MetaView};
-use hfcache_base::{ChunkId, InodeId, Kind, LightMember, NodeId, Result, SessionId};
+use hfcache_base::{ChunkId, Feature, InodeId, Kind, LightMember, NodeId, Result, SessionId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,6 +27,7 @@ type Answers = Vec<(Query, Arc<Memory>, u64)>;
 
 pub(super) struct LightView {
     cached_state: Arc<CachedState>,
+    delegations: Arc<Delegations>,
     snapshot: DecidedSnapshot,
     answers: Answers,
     unanswered: RefCell<Vec<Query>>,
@@ -32,10 +35,14 @@ pub(super) struct LightView {
 }
 
 impl LightView {
-    pub fn boxed(cached_state: Arc<CachedState>, answers: Answers) -> Box<dyn MetaView> {
+    pub fn boxed(
+        cached_state: Arc<CachedState>,
+        delegations: Arc<Delegations>,
+        answers: Answers,
+    ) -> Box<dyn MetaView> {
         let snapshot = cached_state.snapshot();
         let (unanswered, recalls) = Default::default();
-        Box::new(Self { cached_state, snapshot, answers, unanswered, recalls })
+        Box::new(Self { cached_state, delegations, snapshot, answers, unanswered, recalls })
     }
 
     fn state(&self) -> StateView<&DecidedSnapshot> {
@@ -75,6 +82,15 @@ impl LightView {
         let mut accessed = self.snapshot.accessed();
         accessed.settles_at = accessed.settles_at.max(*settles_at);
         read(StateView::new(rows))
+    }
+
+    /// Like `asked`. Before the cluster has the index, a replica may not know the query.
+    fn indexed<T>(
+        &self,
+        query: Query,
+        read: impl FnOnce(StateView<&Memory>) -> Result<Option<T>>,
+    ) -> Result<Option<T>> {
+        if self.cached_state.map().has(Feature::Index) { self.asked(query, read) } else { Ok(None) }
     }
 }
 
@@ -128,10 +144,22 @@ impl MetaView for LightView {
         let mut answers = self.answers.clone();
         // Without a lease, the reader has not asked for the newest state.
         let is_exact = cached_state.known.lock().lease > cached_state.clock.now();
+        // The serving replica only knows of the decisions that are recorded.
+        let lacks_decisions = queries
+            .iter()
+            .filter_map(Query::decided_prefix)
+            .any(|prefix| self.snapshot.changes_index(&prefix));
+        let delegations = self.delegations.clone();
         Some(Box::pin(async move {
+            if lacks_decisions {
+                cached_state.session.within(deadline, delegations.recorded()).await??;
+            }
+            // Content without links is deleted, so a replica that is behind must never say that there are none.
+            let is_exact =
+                |query: &Query| is_exact || lacks_decisions || matches!(query, Query::DirsWithLink(..));
             for some in queries.chunks(CONCURRENT_QUERIES) {
                 let asked = try_join_all(
-                    some.iter().map(|query| cached_state.answer(query.clone(), is_exact, deadline)),
+                    some.iter().map(|query| cached_state.answer(query.clone(), is_exact(query), deadline)),
                 );
                 let asked = cached_state.session.unless_lost(asked).await?;
                 answers.extend(
@@ -139,7 +167,7 @@ impl MetaView for LightView {
                 );
             }
             cached_state.session.unless_lost(cached_state.fetch(missing, deadline)).await?;
-            Ok(Self::boxed(cached_state, answers))
+            Ok(Self::boxed(cached_state, delegations, answers))
         }))
     }
 
@@ -202,6 +230,58 @@ impl MetaView for LightView {
                 return Ok(all);
             }
         }
+    }
+
+    fn indexed_names(
+        &self,
+        dir: InodeId,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Option<Vec<Vec<u8>>>> {
+        // The directory may only exist here so far.
+        let is_directory = self.parent(dir);
+        let query = Query::IndexedNames { dir, prefix: prefix.to_vec(), after: after.map(Vec::from), limit };
+        let names = self.indexed(query, |state| {
+            // It may have been returned since, but this answer lacks the decisions.
+            if state.session_of(dir)?.is_some_and(|session| !self.is_own(session)) {
+                self.recalls.borrow_mut().insert(dir);
+            }
+            state.ask_index(|index| index.names(dir, prefix, after, limit))
+        });
+        is_directory.and(names)
+    }
+
+    fn dirs_with_file(&self, hash: &str, after: InodeId, limit: usize) -> Result<Option<Vec<InodeId>>> {
+        let query = Query::DirsWithFile(hash.to_owned(), after, limit);
+        self.indexed(query, |state| state.dirs_with_file(hash, after, limit))
+    }
+
+    fn dirs_with_link(&self, hash: &str, limit: usize) -> Result<Option<Vec<InodeId>>> {
+        self.indexed(Query::DirsWithLink(hash.to_owned(), limit), |state| state.dirs_with_link(hash, limit))
+    }
+
+    fn hash_names(&self, file: InodeId) -> Result<Option<Vec<String>>> {
+        self.indexed(Query::HashNames(file), |state| state.hash_names(file))
+    }
+
+    fn trash_usage(&self) -> Result<Option<BTreeMap<u32, Usage>>> {
+        self.indexed(Query::TrashUsage, |state| state.trash_usage())
+    }
+
+    fn indexed_trash(
+        &self,
+        path: &[u8],
+        after: Option<(&[u8], InodeId)>,
+        limit: usize,
+    ) -> Result<Option<Vec<Trashed>>> {
+        let last = after.map(|(path, ino)| (path.to_vec(), ino));
+        let query = Query::IndexedTrash { path: path.to_vec(), after: last, limit };
+        self.indexed(query, |state| state.indexed_trash(path, after, limit))
+    }
+
+    fn index_status(&self) -> Result<Option<IndexStatus>> {
+        self.indexed(Query::IndexStatus, |state| state.index_status())
     }
 
     fn light_member(&self, id: NodeId) -> Result<Option<LightMember>> {

@@ -2,6 +2,7 @@
 //! reads for it, so whoever asked computes the result with the same code.
 
 use crate::kv::{Memory, PairVisitor, Read, Table, Value, Write};
+use crate::state::index::rows;
 use crate::state::{self, StateView, key};
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Subject, TrashId};
@@ -35,12 +36,40 @@ pub enum Query {
     LightMembers,
     /// The directories of a session, and how many of its decisions are recorded. Since cluster version 11.
     Delegated(SessionId),
+    /// With the delegation of the directory. This and the rest are since cluster version 13.
+    IndexedNames {
+        dir: InodeId,
+        prefix: Vec<u8>,
+        after: Option<Vec<u8>>,
+        limit: usize,
+    },
+    DirsWithFile(String, InodeId, usize),
+    DirsWithLink(String, usize),
+    HashNames(InodeId),
+    TrashUsage,
+    IndexedTrash {
+        path: Vec<u8>,
+        after: Option<(Vec<u8>, InodeId)>,
+        limit: usize,
+    },
+    IndexStatus,
 }
 
 /// Most entries of the trash in one answer.
 pub(crate) const TRASH_PAGE_MAX: usize = 16 * READDIR_PAGE;
 
 impl Query {
+    /// What the keys of the index start with that it reads, if the decisions of a node can change them.
+    pub(crate) fn decided_prefix(&self) -> Option<Vec<u8>> {
+        match self {
+            Self::IndexedNames { dir, prefix, .. } => Some(rows::names_in(*dir, prefix)),
+            Self::DirsWithFile(hash, ..) => rows::files_named(hash.as_bytes()),
+            Self::DirsWithLink(hash, _) => rows::links_to(hash.as_bytes()),
+            Self::HashNames(file) => Some(rows::hashes_of(*file)),
+            _ => None,
+        }
+    }
+
     /// The rows that answer it. If it fails because something does not exist, it does so with these rows,
     /// too.
     pub(crate) fn rows(&self, state: impl Read + Sync) -> Result<Memory> {
@@ -75,6 +104,19 @@ impl Query {
                 state::journaled(&recording, session).and(state::delegated_to(&recording, session)).map(drop)
             }
             Self::LightMembers => view.light_members().map(drop),
+            Self::IndexedNames { dir, ref prefix, ref after, limit } => {
+                let names = view.ask_index(|index| index.names(dir, prefix, after.as_deref(), limit));
+                names.and(view.session_of(dir)).map(drop)
+            }
+            Self::DirsWithFile(ref hash, after, limit) => view.dirs_with_file(hash, after, limit).map(drop),
+            Self::DirsWithLink(ref hash, limit) => view.dirs_with_link(hash, limit).map(drop),
+            Self::HashNames(file) => view.hash_names(file).map(drop),
+            Self::TrashUsage => view.trash_usage().map(drop),
+            Self::IndexedTrash { ref path, ref after, limit } => {
+                let after = after.as_ref().map(|(path, ino)| (path.as_slice(), *ino));
+                view.indexed_trash(path, after, limit).map(drop)
+            }
+            Self::IndexStatus => view.index_status().map(drop),
         };
         match read {
             Err(e) if e.kind() != hfcache_base::Kind::NotFound => Err(e),

@@ -95,12 +95,22 @@ pub enum Want {
     Inode(InodeId),
     /// The entries of a directory around the one with this hash.
     Entries(InodeId, u64),
+    /// The same for a lookup, which needs only few of them. Since cluster version 13.
+    Entry(InodeId, u64),
 }
 
 impl Want {
     pub(crate) const fn inode(self) -> InodeId {
-        let (Self::Inode(ino) | Self::Entries(ino, _)) = self;
+        let (Self::Inode(ino) | Self::Entries(ino, _) | Self::Entry(ino, _)) = self;
         ino
+    }
+
+    /// Asks for as many entries as a part can have.
+    pub(crate) const fn widened(self) -> Self {
+        match self {
+            Self::Entry(dir, hash) => Self::Entries(dir, hash),
+            other => other,
+        }
     }
 }
 

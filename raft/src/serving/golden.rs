@@ -38,6 +38,13 @@ fn queries() -> Vec<Query> {
         Query::LightMemberWithKey([7; 32]),
         Query::LightMembers,
         Query::Delegated(SESSION),
+        Query::IndexedNames { dir: INO, prefix: b"a".to_vec(), after: Some(b"b".to_vec()), limit: 7 },
+        Query::DirsWithFile("ab".into(), INO, 7),
+        Query::DirsWithLink("ab".into(), 7),
+        Query::HashNames(INO),
+        Query::TrashUsage,
+        Query::IndexedTrash { path: b"a".to_vec(), after: Some((b"b".to_vec(), INO)), limit: 7 },
+        Query::IndexStatus,
     ]
 }
 
@@ -104,6 +111,8 @@ fn messages_are_written_as_ever() {
         ReplicaCall::Probe { inodes: [INO].into(), except: NODE },
     ];
     golden.variants("call", calls, |call| call);
+    let lookup = SyncRequest { wants: vec![Want::Entry(INO, 7)], ..SyncRequest::default() };
+    golden.writes("lookup", &ReplicaCall::Sync(lookup));
     golden.variants("query", queries(), |query| ReplicaCall::Query { query, is_exact: false });
 
     let rows =

@@ -15,6 +15,12 @@ use std::ops::Bound::{Excluded, Included};
 const ENTRIES_MAX: usize = 256;
 /// Bytes of inodes to send along with the entries that name them.
 const AHEAD_BYTES: usize = 256 << 10;
+/// Most entries for a lookup, and bytes of the other inodes that come with them.
+const SMALL_PART: (usize, usize) = (8, 4 << 10);
+/// A directory within these limits comes whole, like the files of most models.
+const SMALL_DIRECTORY: (usize, usize) = (16, 32 << 10);
+/// The narrowest range of hashes.
+const MASK_MIN: u64 = u8::MAX as u64;
 /// After so many bytes, further requests have to wait for the next call.
 const REPLY_BYTES: usize = 4 << 20;
 
@@ -40,7 +46,10 @@ pub(super) fn read(
         }
         match *want {
             Want::Inode(ino) => reading.with_ancestors(ino)?,
+            Want::Entries(dir, hash) | Want::Entry(dir, hash) if reading.covers(dir, hash.min(LAST_HASH)) => {
+            }
             Want::Entries(dir, hash) => reading.entries(dir, hash.min(LAST_HASH))?,
+            Want::Entry(dir, hash) => reading.entry(dir, hash.min(LAST_HASH))?,
         }
     }
     Ok(reading.parts)
@@ -91,41 +100,76 @@ impl Reading<'_> {
         Ok(())
     }
 
-    fn entries(&mut self, dir: InodeId, hash: u64) -> Result<()> {
-        let covers =
-            |part: &StatePart| part.ino == dir && part.entries.is_some_and(|(a, z)| (a..=z).contains(&hash));
-        if self.parts.iter().any(covers) {
-            return Ok(());
-        }
-        self.with_ancestors(dir)?;
-        // Halves the range around the hash until its entries fit.
-        let mut mask = LAST_HASH;
+    /// Whether the reply has the entries around this hash.
+    fn covers(&self, dir: InodeId, hash: u64) -> bool {
+        let covers = |(first, last): (u64, u64)| (first..=last).contains(&hash);
+        self.parts.iter().any(|part| part.ino == dir && part.entries.is_some_and(covers))
+    }
+
+    /// The entries whose hashes differ from this one only in `mask`, unless there are more than `most`.
+    fn around(&self, dir: InodeId, hash: u64, mask: u64, most: usize) -> Result<Option<Vec<StateRow>>> {
+        let most = if mask > MASK_MIN { most } else { usize::MAX };
+        let from = key::dentries(dir, hash & !mask);
+        let to = key::dentries(dir, (hash | mask) + 1);
         let mut rows = Vec::new();
-        loop {
-            let most = if mask > u64::from(u8::MAX) { ENTRIES_MAX } else { usize::MAX };
-            let from = key::dentries(dir, hash & !mask);
-            let to = key::dentries(dir, (hash | mask) + 1);
-            self.state.scan(Table::Dentry, Included(&from), Excluded(&to), &mut |key, value| {
-                rows.push(StateRow::new(Table::Dentry, key, Some(value)));
-                rows.len() <= most
-            })?;
-            if rows.len() <= most {
-                break;
-            }
-            rows.clear();
-            mask >>= 1;
-        }
-        // The wanted one first.
-        let start = rows.partition_point(|row| key::dentry_parts(&row.key).is_some_and(|(at, _)| at < hash));
-        let end = self.bytes + AHEAD_BYTES;
-        for value in rows[start..].iter().chain(&rows[..start]).filter_map(|row| row.value.as_deref()) {
+        self.state.scan(Table::Dentry, Included(&from), Excluded(&to), &mut |key, value| {
+            rows.push(StateRow::new(Table::Dentry, key, Some(value)));
+            rows.len() <= most
+        })?;
+        Ok((rows.len() <= most).then_some(rows))
+    }
+
+    /// Adds the inodes of entries until they have so many bytes. Returns whether all have fewer.
+    fn inodes_of<'r>(&mut self, rows: impl Iterator<Item = &'r StateRow>, bytes: usize) -> Result<bool> {
+        let end = self.bytes.saturating_add(bytes);
+        for value in rows.filter_map(|row| row.value.as_deref()) {
             let ino = record::decode(Table::Dentry, value)?;
             if self.bytes < end && !(self.has)(ino) {
                 self.inode(ino)?;
             }
         }
+        Ok(self.bytes < end)
+    }
+
+    fn entries(&mut self, dir: InodeId, hash: u64) -> Result<()> {
+        self.with_ancestors(dir)?;
+        // Halves the range around the hash until its entries fit.
+        let mut mask = LAST_HASH;
+        let rows = loop {
+            match self.around(dir, hash, mask, ENTRIES_MAX)? {
+                Some(rows) => break rows,
+                None => mask >>= 1,
+            }
+        };
+        // The wanted one first.
+        let start = rows.partition_point(|row| key::dentry_parts(&row.key).is_some_and(|(at, _)| at < hash));
+        self.inodes_of(rows[start..].iter().chain(&rows[..start]), AHEAD_BYTES)?;
         self.add(dir, Some((hash & !mask, hash | mask)), rows);
         Ok(())
+    }
+
+    /// Halves the range until the inodes fit, too. If some were left out, each would cost a round trip, and the
+    /// member would not notice that it needs larger parts.
+    fn entry(&mut self, dir: InodeId, hash: u64) -> Result<()> {
+        self.with_ancestors(dir)?;
+        let is_wanted = |row: &&StateRow| key::dentry_parts(&row.key).is_some_and(|(at, _)| at == hash);
+        let mut mask = LAST_HASH;
+        loop {
+            let (most, bytes) = if mask == LAST_HASH { SMALL_DIRECTORY } else { SMALL_PART };
+            if let Some(rows) = self.around(dir, hash, mask, most)? {
+                self.inodes_of(rows.iter().filter(is_wanted), usize::MAX)?;
+                let before = (self.parts.len(), self.bytes);
+                if self.inodes_of(rows.iter(), bytes)? || mask <= MASK_MIN {
+                    self.add(dir, Some((hash & !mask, hash | mask)), rows);
+                    return Ok(());
+                }
+                for part in self.parts.drain(before.0..) {
+                    self.inodes.remove(&part.ino);
+                }
+                self.bytes = before.1;
+            }
+            mask >>= 1;
+        }
     }
 }
 

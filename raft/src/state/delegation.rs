@@ -167,6 +167,7 @@ pub fn decide(txn: &mut dyn Write, session: SessionId, decision: &JournalEntry) 
         txn: &mut transaction,
         counters: Counters { totals, ..counters },
         given: Some(Given { time: decision.time, ino: decision.ino, inline_max: LATE_BYTES_MAX }),
+        is_deciding: true,
         session,
         changes: Vec::new(),
         ledger: Ledger::default(),

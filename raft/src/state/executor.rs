@@ -35,6 +35,8 @@ pub(crate) struct Executor<'a> {
     pub counters: Counters,
     /// Set while a decision of a session is executed: what the session used for it.
     pub given: Option<Given>,
+    /// Whether the rows are only shown on this node, until the log has the decision.
+    pub is_deciding: bool,
     pub session: SessionId,
     pub changes: Vec<Change>,
     /// Changes of usage by this command.

@@ -1,5 +1,6 @@
 //! Every record of the state, as it is on disk.
 
+use super::index::{Pass, Stage};
 use super::lock_rules::{HeldLocks, LockRecord, Queue};
 use super::record::{
     Body, ChunkBatch, ChunkRecord, Counters, ExtentRecord, Inode, JournalRecord, Maintenance, MapRecord,
@@ -147,6 +148,13 @@ fn records_are_written_as_ever() {
     let rights = Rights { allowed: Allowed::Mount, users };
     golden.writes("light", &LightMember { member, name: "gpu7".into(), domain: "rack".into(), rights });
     golden.writes("directory-name", &b"name".to_vec());
+    golden.writes("index", &300u64);
+    golden.variants("index-pass", [Stage::Rows, Stage::Names, Stage::Trash], |stage| Pass {
+        since: Timestamp(9),
+        stage,
+        after: Some(b"key".to_vec()),
+        sums: [(7, Usage { bytes: 3, inodes: 4 })].into(),
+    });
     golden.finish();
 }
 

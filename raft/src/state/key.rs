@@ -24,6 +24,12 @@ pub(crate) const TRASH: &[u8] = b"trash";
 /// Number of trash entries.
 pub(crate) const TRASH_ENTRIES: &[u8] = b"trash-entries";
 
+/// How many rows of the index were mended. Exists once the index is complete.
+pub(crate) const INDEX: &[u8] = b"index";
+
+/// How far the build or a check of the index has come.
+pub(crate) const INDEX_PASS: &[u8] = b"index-pass";
+
 /// What a session has at an inode.
 #[derive(Clone, Copy)]
 #[repr(u8)]

@@ -9,6 +9,7 @@
 //! delegation directories about which one node decides
 //! light      members without log and state
 //! rights     what the node of a session may do
+//! index      names, hashes and the trash, for the reverse questions
 //! usage      usage counters, quotas                  view      the state as seen by readers
 //! record, key                                        tables (docs/formats/state.md)
 //! executor, transaction                              the context of one command, and how it is rolled back
@@ -25,6 +26,7 @@ mod executor;
 mod file;
 #[cfg(test)]
 mod golden;
+pub(crate) mod index;
 pub(crate) mod key;
 pub(crate) mod light;
 pub(crate) mod lock_rules;
@@ -82,6 +84,7 @@ pub fn apply(txn: &mut dyn Write, now: Timestamp, command: &Command) -> Result<O
         txn: &mut transaction,
         counters,
         given: None,
+        is_deciding: false,
         session: command.session,
         changes: Vec::new(),
         ledger: Ledger::default(),
@@ -215,6 +218,7 @@ fn without_session(op: &Op) -> bool {
             | Op::Reap
             | Op::ExpireTrash
             | Op::SetTimeBack(_)
+            | Op::BuildIndex
             | Op::EmptyTrash(_)
             | Op::UpdateVersions(_)
             | Op::Journal(_)
@@ -335,6 +339,8 @@ impl Executor<'_> {
                 self.add_light(name, *addr, domain, key, token)
             }
             Op::MakeLight(id) => self.make_light(*id),
+            Op::BuildIndex => self.build_index(),
+            Op::CheckIndex => self.check_index(),
         }
     }
 }

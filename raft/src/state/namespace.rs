@@ -43,11 +43,13 @@ impl Executor<'_> {
         Ok(inode)
     }
 
-    fn named(&self, parent: InodeId, name: &[u8]) -> Result<Option<InodeId>> {
+    pub fn named(&self, parent: InodeId, name: &[u8]) -> Result<Option<InodeId>> {
         self.get(Table::Dentry, &key::dentry(parent, name))
     }
 
+    /// Adds a name, or gives it to another inode. Both inodes must be stored.
     pub fn put_name(&mut self, parent: InodeId, name: &[u8], ino: InodeId) -> Result<()> {
+        self.index_name(parent, name, Some(ino))?;
         self.put(Table::Dentry, &key::dentry(parent, name), &ino)
     }
 
@@ -224,6 +226,7 @@ impl Executor<'_> {
     }
 
     fn drop_name(&mut self, parent: InodeId, name: &[u8]) -> Result<()> {
+        self.index_name(parent, name, None)?;
         self.delete(Table::Dentry, &key::dentry(parent, name))?;
         self.changed(Change::Entry { parent, name: name.to_vec() });
         Ok(())

@@ -13,6 +13,7 @@
 //! for its owner, but not for any directory.
 
 use super::executor::{Executor, Step};
+use super::index::Trashing;
 use super::key::{self, Item, check_name};
 use super::record::{self, Body, Inode, Orphan, TrashRecord, damaged};
 use crate::kv::{Read as _, Table, Write as _};
@@ -70,6 +71,7 @@ impl Executor<'_> {
         }
         let at = Timestamp(self.now().0.max(0));
         self.put(Table::Trash, &key::inode(ino), &TrashRecord { at, path })?;
+        self.index_trashed(ino, Trashing::Enters)?;
         self.count_trash(1)?;
         self.txn.put(Table::TrashOrder, &key::trash_order(TrashId { at, ino }), &[])
     }
@@ -81,6 +83,7 @@ impl Executor<'_> {
             Some(row) if row.at == id.at => {}
             _ => return Ok(false),
         }
+        self.index_trashed(id.ino, Trashing::Leaves)?;
         self.delete(Table::Trash, &at)?;
         self.delete(Table::TrashOrder, &key::trash_order(id))?;
         self.count_trash(-1)?;

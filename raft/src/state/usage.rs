@@ -17,6 +17,7 @@ mod reservations;
 pub(crate) use reservations::quota_slices;
 
 use super::executor::{Executor, Fail, Step};
+use super::index::Trashing;
 use super::key;
 use super::record::{self, Body, Inode, InodeHead, damaged, decode};
 use super::transaction::UsageDelta;
@@ -78,7 +79,12 @@ impl Executor<'_> {
             }
         }
         self.count_inode(inode, 1)?;
-        self.put(Table::Inode, &key::inode(ino), inode)
+        self.put(Table::Inode, &key::inode(ino), inode)?;
+        if inode.attr.nlink == 0 {
+            // A file in the trash can still be open, and get another size or payer.
+            self.index_trashed(ino, Trashing::Changes)?;
+        }
+        Ok(())
     }
 
     pub fn delete_inode(&mut self, ino: InodeId) -> Result<()> {

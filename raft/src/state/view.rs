@@ -1,5 +1,6 @@
 //! The state as seen by readers.
 
+use super::index::{self, IndexReader};
 use super::key::{self, Item};
 use super::lock_rules::LockRecord;
 use super::record::{
@@ -13,6 +14,7 @@ use hfcache_base::meta::{
     Subject, Timestamp, Token, Totals, TrashId, Trashed, Usage,
 };
 use hfcache_base::seam::MetaView;
+use hfcache_base::seam::index::IndexStatus;
 use hfcache_base::{ChunkId, ClusterMap, InodeId, Kind, LightMember, NodeId, Result, Rights, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -77,6 +79,21 @@ impl<R: Read> StateView<R> {
             false
         })?;
         Ok(any)
+    }
+
+    /// When the build or check of the index began, if one is running.
+    pub fn index_pass_since(&self) -> Result<Option<Timestamp>> {
+        Ok(index::pass(&self.store)?.map(|pass| pass.since))
+    }
+
+    /// Names a row in which a complete index differs from the tree and the trash. Reads all three.
+    pub fn index_difference(&self) -> Result<Option<String>> {
+        index::difference(&self.store)
+    }
+
+    /// Asks the index, if it is complete.
+    pub(crate) fn ask_index<T>(&self, ask: impl FnOnce(IndexReader<'_>) -> Result<T>) -> Result<Option<T>> {
+        IndexReader::of(&self.store)?.map(ask).transpose()
     }
 
     /// The time of the newest command.
@@ -452,5 +469,44 @@ impl<R: Read + Send> MetaView for StateView<R> {
 
     fn trash_retention(&self) -> Result<u64> {
         Ok(get(&self.store, Table::Single, key::TRASH)?.unwrap_or_default())
+    }
+
+    fn indexed_names(
+        &self,
+        dir: InodeId,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Option<Vec<Vec<u8>>>> {
+        self.ask_index(|index| self.directory(dir).and_then(|_| index.names(dir, prefix, after, limit)))
+    }
+
+    fn dirs_with_file(&self, hash: &str, after: InodeId, limit: usize) -> Result<Option<Vec<InodeId>>> {
+        self.ask_index(|index| index.dirs_with_file(hash, after, limit))
+    }
+
+    fn dirs_with_link(&self, hash: &str, limit: usize) -> Result<Option<Vec<InodeId>>> {
+        self.ask_index(|index| index.dirs_with_link(hash, limit))
+    }
+
+    fn hash_names(&self, file: InodeId) -> Result<Option<Vec<String>>> {
+        self.ask_index(|index| index.hash_names(file))
+    }
+
+    fn trash_usage(&self) -> Result<Option<BTreeMap<u32, Usage>>> {
+        self.ask_index(|index| index.trash_usage())
+    }
+
+    fn indexed_trash(
+        &self,
+        path: &[u8],
+        after: Option<(&[u8], InodeId)>,
+        limit: usize,
+    ) -> Result<Option<Vec<Trashed>>> {
+        self.ask_index(|index| index.trash(path, after, limit))
+    }
+
+    fn index_status(&self) -> Result<Option<IndexStatus>> {
+        self.ask_index(|index| index.status())
     }
 }

@@ -1,4 +1,4 @@
-//! Background work of the leader: membership, unreachable nodes, and more copies for chunks that
+//! Background work of the leader: membership, unreachable nodes, the index, and more copies for chunks that
 //! were written when the cluster was smaller.
 
 use super::membership::{Group, MembershipChange, new_states, plan};
@@ -28,6 +28,8 @@ const CAUGHT_UP: u64 = 1_000;
 /// meanwhile.
 const RAISE_PAGE: usize = 1_024;
 const RAISE_TIME_MAX: Duration = Duration::from_millis(250);
+/// For how long in each round the index is built or checked.
+const INDEX_TIME_MAX: Duration = Duration::from_millis(250);
 /// Most new chunks with missing parity to remember. Beyond that, all chunks are checked again.
 const UPDATES_MAX: usize = 65_536;
 
@@ -123,6 +125,7 @@ impl LeaderTasks {
             log_failure("update node states", self.update_states().await);
             log_failure("change membership", self.change_membership().await);
             log_failure("update the cluster version", self.update_versions().await);
+            log_failure("build the index", self.build_index().await);
             log_failure("replace the gossip key", self.replace_gossip_key().await);
             log_failure("add parity", self.raise_parity(&mut raising).await);
         }
@@ -241,6 +244,32 @@ impl LeaderTasks {
         if !supported.is_empty() && cluster_version::check(&map, &op).is_ok() {
             self.leader.decide(op).await?;
             tracing::info!(?supported, cluster_version = self.store.map().version(), "members were upgraded");
+        }
+        Ok(())
+    }
+
+    /// Goes on with the build of the index, or with its check.
+    async fn build_index(&self) -> Result<()> {
+        if !self.store.map().has(Feature::Index) {
+            return Ok(());
+        }
+        let is_complete = self.view().index_status()?.is_some();
+        let since = self.view().index_pass_since()?;
+        // The build makes the state grow, and the cluster works without an index.
+        let is_due = if is_complete { since.is_some() } else { !self.store.disk_space().is_closed() };
+        if !is_due {
+            return Ok(());
+        }
+        let since = since.unwrap_or_else(|| self.leader.time());
+        let until = self.clock.now().after(INDEX_TIME_MAX);
+        while self.clock.now() < until {
+            self.leader.decide(Op::BuildIndex).await?;
+            if self.view().index_pass_since()?.is_none() {
+                let took = Duration::from_nanos(self.leader.time().0.saturating_sub(since.0).max(0) as u64);
+                let done = if is_complete { "checked" } else { "built" };
+                tracing::info!(?took, "{done} the index of the metadata");
+                break;
+            }
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ mod continues;
 mod deleted;
 mod fenced_reads;
 mod harness;
+mod index;
 mod light;
 mod light_delegations;
 mod parity;

@@ -241,13 +241,13 @@ fn any_op(rng: &SeededRng, w: &mut World, s: SessionId, dirs: &[InodeId], files:
     let dir = || dirs[rng.under(dirs.len() as u64) as usize];
     let parent = dir();
     let other = dir();
-    let name = format!("n{}", rng.under(6));
-    let new_name = format!("n{}", rng.under(6));
+    let name = NAMES[rng.under(6) as usize].to_owned();
+    let new_name = NAMES[rng.under(6) as usize].to_owned();
     let file = files.get(rng.under(files.len().max(1) as u64) as usize).copied().unwrap_or(parent);
     match rng.under(14) {
         0..=3 => create(parent, &name, NewNode::File),
         4 => create(parent, &name, NewNode::Directory),
-        5 => create(parent, &name, NewNode::Symlink(b"t".to_vec())),
+        5 => create(parent, &name, link_to(&new_name)),
         6 => link(file, parent, &name),
         7 => unlink(parent, &name),
         8 => rmdir(parent, &name),
@@ -328,6 +328,11 @@ fn the_log_repeats_every_decision_with_the_same_result() {
                     let list = if attr.kind == FileKind::Directory { &mut dirs } else { &mut files };
                     list.push(attr.ino);
                 }
+            }
+            if round == seed % 5 {
+                w.begin_index();
+            } else if round > seed % 5 {
+                super::index::compare_answers(&StateView::new(&own.own), false);
             }
             own.store_bytes(&mut w);
             let op = own.journal(vec![]);

@@ -3,6 +3,7 @@
 mod data;
 mod delegations;
 mod errors;
+mod index;
 mod local_locks;
 mod locks;
 mod model;

@@ -45,7 +45,7 @@ impl Run {
     }
 
     fn name(&mut self) -> String {
-        format!("n{}", self.rng.under(5))
+        NAMES[self.rng.under(5) as usize].to_owned()
     }
 
     fn pieces(&mut self) -> (Vec<Piece>, u64) {
@@ -104,7 +104,7 @@ impl Run {
             }
             0..=3 => create(dir, &name, NewNode::File),
             4..=6 => create(dir, &name, NewNode::Directory),
-            7 => create(dir, &name, NewNode::Symlink(b"t".to_vec())),
+            7 => create(dir, &name, link_to(&new_name)),
             8 => link(id, dir, &name),
             9..=10 => unlink(dir, &name),
             11 => rmdir(dir, &name),
@@ -325,8 +325,14 @@ fn the_namespace_is_a_tree_of_files_made_of_bytes() {
             trash,
             versions: HashMap::new(),
         };
-        for _ in 0..250 {
+        for step in 0..250 {
+            if step == seed % 7 * 20 {
+                run.world.begin_index();
+            }
             run.step();
+            if step % 10 == 0 && step > seed % 7 * 20 {
+                super::index::compare_answers(&run.world.view(), true);
+            }
             run.compare();
             run.compare_usage();
         }

@@ -4,13 +4,19 @@
 
 use hfcache_base::meta::*;
 use hfcache_base::seam::MetaView as _;
-use hfcache_base::{ChunkId, InodeId, Kind, NodeId, Scheme, SessionId};
+use hfcache_base::{ChunkId, Feature, InodeId, Kind, NodeId, Scheme, SessionId};
 use hfcache_raft::kv::{Memory, Table};
 use hfcache_raft::state::{Outcome, StateView, apply};
 use std::collections::BTreeMap;
 
 pub const ROOT: InodeId = InodeId::ROOT;
 pub const SECOND: i64 = 1_000_000_000;
+
+pub const SHA1: &str = "0123456789abcdef0123456789abcdef012345ff";
+/// Begins with the other hash.
+pub const SHA256: &str = "0123456789abcdef0123456789abcdef012345ff0123456789abcdef01234567";
+/// For random tests: names with all kinds of rows in the index.
+pub const NAMES: [&str; 6] = ["n", "a--B", "A--b", SHA1, SHA256, "a--b--c"];
 
 pub struct World {
     pub store: Memory,
@@ -60,6 +66,14 @@ impl World {
         }
     }
 
+    /// Raises the cluster version, and does the first batch of the index.
+    pub fn begin_index(&mut self) {
+        let nodes =
+            self.view().map().unwrap().nodes.keys().map(|id| (*id, Feature::Index.version())).collect();
+        self.run(SessionId(0), Op::UpdateVersions(nodes)).unwrap();
+        self.run(SessionId(0), Op::BuildIndex).unwrap();
+    }
+
     pub fn view(&self) -> StateView<&Memory> {
         StateView::new(&self.store)
     }
@@ -78,9 +92,9 @@ impl World {
         view.has_attr(*ino, set).is_ok_and(|has| has).then(|| view.attr(*ino).unwrap())
     }
 
-    /// Applies a command and checks three invariants: a retry changes nothing and gets the same reply, a
-    /// failed command changes nothing but replies, and setting what an inode already has changes nothing but
-    /// its ctime.
+    /// Applies a command and checks four invariants: a retry changes nothing and gets the same reply, a
+    /// failed command changes nothing but replies, setting what an inode already has changes nothing but its
+    /// ctime, and the index agrees with the tree and the trash.
     pub fn outcome(&mut self, session: SessionId, op: Op) -> Outcome {
         let already = self.already(&op);
         let command = self.command(session, op);
@@ -108,6 +122,7 @@ impl World {
             assert!(again.applied.changes.is_empty());
             assert_eq!(after, self.store, "{command:?} changed something when repeated");
         }
+        assert_eq!(self.view().index_difference().unwrap(), None, "{command:?}");
         self.log.push((now, command));
         outcome
     }
@@ -168,6 +183,10 @@ pub fn add_node(n: u8, token: Option<TokenUse>) -> Op {
 pub fn create(parent: InodeId, name: &str, node: NewNode) -> Op {
     let name = name.as_bytes().to_vec();
     Op::Create { parent, name, node, mode: 0o644, umask: 0, uid: 10, gid: 20, exclusive: true }
+}
+
+pub fn link_to(name: &str) -> NewNode {
+    NewNode::Symlink(format!("../blobs/{name}").into_bytes())
 }
 
 pub fn unlink(parent: InodeId, name: &str) -> Op {
