@@ -5,13 +5,15 @@
 
 use super::UserViews;
 use crate::request::{Call, Opened, Reply};
+use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::ops::ControlFlow;
 use std::time::Duration;
+use tokio::sync::OnceCell;
 
 pub(super) const MAIN: &str = "main";
 /// How the repositories begin that are at the top. The other kinds have a directory there.
@@ -23,11 +25,13 @@ const NUMBERS: u64 = 1 << 55;
 const FIRST: u64 = InodeId::FIRST_UNSTORED.0 + NUMBERS;
 /// What is forgotten gets the same number again when its path is used.
 const KNOWN_MAX: usize = 1 << 16;
-/// How long a name may outlast its repositories. Finding a directory takes a search of `hub`.
+/// How long a name may outlast its repositories. To find a directory, a light member asks a replica.
 const NAME_TTL: Duration = Duration::from_secs(5);
-/// Most names in one reply, and the bytes of one page of `hub`.
+/// Most names in one reply.
 const PAGE: usize = 128;
-const HUB_PAGE: u32 = 64 << 10;
+/// Names to read from `hub` at a time. For a lookup the first one will do, unless it has another letter case.
+const HUB_PAGE: usize = 8_192;
+const FIRST_PAGE: usize = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Named {
@@ -128,26 +132,60 @@ impl UserViews {
         Ok(Entry { attr, attr_ttl: NAME_TTL, name_ttl: NAME_TTL })
     }
 
-    /// Calls `visit` with each name in `hub`, until that breaks.
+    /// In an outage, it reads the last known state.
+    async fn names_in_hub(
+        &self,
+        hub: InodeId,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<Vec<u8>>> {
+        let meta = &self.options.meta;
+        let read = |state: &dyn MetaView| state.names_like(hub, prefix, after, limit);
+        if let Some(names) = meta.read_now(|state, _| read(state)) {
+            return names;
+        }
+        tokio::select! {
+            biased;
+            () = self.options.files.outage() => meta.read_known(&read).await,
+            names = meta.read(OPERATION_TIMEOUT, &read) => names,
+        }
+    }
+
+    /// Calls `visit` with the names in `hub` that have this prefix in any letter case, until it returns true.
+    /// It reads `limit` names at first. Returns whether it was stopped.
     async fn search_hub(
         &self,
-        caller: Caller,
         hub: InodeId,
-        mut visit: impl FnMut(Row) -> ControlFlow<()> + Send,
-    ) -> Result<()> {
-        let mut cookie = 0;
+        prefix: &[u8],
+        mut limit: usize,
+        mut visit: impl FnMut(&[u8]) -> bool + Send,
+    ) -> Result<bool> {
+        let mut after = None;
         loop {
-            let page = Call::Readdir { handle: 0, cookie, size: HUB_PAGE, plus: false };
-            let Reply::Rows(rows) = self.ask(caller, hub, page).await? else {
-                return Err(Kind::Internal.into());
-            };
-            let Some(last) = rows.last() else { return Ok(()) };
-            cookie = last.cookie;
-            if rows.into_iter().try_for_each(&mut visit).is_break() {
-                return Ok(());
+            let mut names = self.names_in_hub(hub, prefix, after.as_deref(), limit).await?;
+            let is_stopped = names.iter().any(|name| visit(name));
+            if is_stopped || names.len() < limit {
+                return Ok(is_stopped);
             }
+            after = names.pop();
+            limit = HUB_PAGE;
             tokio::task::yield_now().await;
         }
+    }
+
+    /// The directory with this name, if a repository is in it.
+    async fn find_directory(&self, hub: InodeId, beginning: &[u8], name: &[u8]) -> Result<Option<Named>> {
+        let kind = [name, SEPARATOR].concat();
+        let is_kind = beginning == TOP && OTHER_KINDS.contains(&kind.as_slice());
+        let prefix = if is_kind { kind } else { [beginning, &kind].concat() };
+        let named = Named::Directory(prefix.clone());
+        // A light member may have nobody to ask.
+        if self.options.files.is_in_outage() && self.names.lock().0.values().any(|known| *known == named) {
+            return Ok(Some(named));
+        }
+        let is_in_it = |repo: &[u8]| child(beginning, repo).is_some_and(|(_, of_repo)| of_repo == named);
+        Ok(self.search_hub(hub, &prefix, FIRST_PAGE, is_in_it).await?.then_some(named))
     }
 
     /// An organisation wins against a repository of the same name that has none.
@@ -158,14 +196,7 @@ impl UserViews {
         let hub = self.hub(caller).await?.ino;
         let mut found = None;
         if beginning == TOP || OTHER_KINDS.contains(&beginning) {
-            let visit = |row: Row| match child(beginning, &row.name) {
-                Some((listed, named @ Named::Directory(_))) if listed == name => {
-                    found = Some(named);
-                    ControlFlow::Break(())
-                }
-                _ => ControlFlow::Continue(()),
-            };
-            self.search_hub(caller, hub, visit).await?;
+            found = self.find_directory(hub, beginning, name).await?;
         }
         if found.is_none() && self.find(caller, hub, &[beginning, name].concat()).await?.is_some() {
             found = Some(link(beginning, name));
@@ -185,21 +216,26 @@ impl UserViews {
         let dots = [(&b"."[..], 1), (b"..", 2)].into_iter().filter(|(_, cookie)| *cookie > after);
         let mut rows = Vec::from_iter(dots.map(|(name, at)| row(name.to_vec(), id, FileKind::Directory, at)));
         let hub = self.hub(caller).await?.ino;
-        let mut children = BTreeMap::<(u64, Vec<u8>), Vec<(Named, Row)>>::new();
-        let visit = |repo: Row| {
-            if let Some((name, named)) = child(beginning, &repo.name).filter(|(name, _)| !name.is_empty()) {
+        let mut children = BTreeMap::<(u64, Vec<u8>), Vec<(Named, Vec<u8>)>>::new();
+        let mut visit = |repo: &[u8]| {
+            if let Some((name, named)) = child(beginning, repo).filter(|(name, _)| !name.is_empty()) {
                 let cookie = (hash(&name) >> 2) + 3;
                 if cookie > after {
-                    children.entry((cookie, name)).or_default().push((named, repo));
+                    children.entry((cookie, name)).or_default().push((named, repo.to_vec()));
                 }
             }
-            ControlFlow::Continue(())
+            false
         };
-        self.search_hub(caller, hub, visit).await?;
+        self.search_hub(hub, beginning, HUB_PAGE, &mut visit).await?;
+        if beginning == TOP {
+            for kind in OTHER_KINDS {
+                self.search_hub(hub, kind, HUB_PAGE, &mut visit).await?;
+            }
+        }
         for ((cookie, name), mut repos) in children {
             repos.sort_by_key(|(named, _)| matches!(named, Named::Link(_)));
             for (named, repo) in repos {
-                if self.has_main(caller, hub, repo).await? {
+                if self.has_main(caller, hub, &repo).await? {
                     let Attr { ino, kind, .. } = self.named_entry(caller, &named).await?.attr;
                     rows.push(row(name, ino, kind, cookie));
                     break;
@@ -212,10 +248,9 @@ impl UserViews {
         Ok(rows)
     }
 
-    async fn has_main(&self, caller: Caller, hub: InodeId, repo: Row) -> Result<bool> {
-        let name = String::from_utf8_lossy(&repo.name).into_owned();
-        Ok(!self.usable_repos(caller, caller.uid, hub, vec![repo]).await?.is_empty()
-            && self.options.published.commit_of(&name, MAIN).await?.is_some())
+    async fn has_main(&self, caller: Caller, hub: InodeId, repo: &[u8]) -> Result<bool> {
+        Ok(self.is_listed(caller, &OnceCell::new(), caller.uid, hub, repo).await?
+            && self.options.published.commit_of(&String::from_utf8_lossy(repo), MAIN).await?.is_some())
     }
 }
 

@@ -26,12 +26,25 @@ impl UserViews {
     ) -> Result<Vec<Row>> {
         let user = &OnceCell::new();
         let checked = stream::iter(rows).map(|row| async move {
-            match self.is_usable(caller, user, owner, hub, &row.name).await {
-                Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::Uncached) => Ok(None),
-                is_usable => is_usable.map(|is_usable| is_usable.then_some(row)),
-            }
+            let is_listed = self.is_listed(caller, user, owner, hub, &row.name).await;
+            is_listed.map(|is_listed| is_listed.then_some(row))
         });
         checked.buffered(CONCURRENT_CHECKS).try_filter_map(|row| ready(Ok(row))).try_collect().await
+    }
+
+    /// The same for one name. `user` keeps the groups of the caller.
+    pub(super) async fn is_listed(
+        &self,
+        caller: Caller,
+        user: &OnceCell<User>,
+        owner: u32,
+        hub: InodeId,
+        name: &[u8],
+    ) -> Result<bool> {
+        match self.is_usable(caller, user, owner, hub, name).await {
+            Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::Uncached) => Ok(false),
+            is_usable => is_usable,
+        }
     }
 
     async fn is_usable(

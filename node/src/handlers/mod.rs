@@ -163,6 +163,7 @@ impl Handler for Requests {
             entry::<copies::GetCopies>(),
             entry::<downloads::GetDownloads>(),
             entry::<stored::HashStored>(),
+            entry::<meta::CheckIndex>(),
             entry::<usage::GetSpace>(),
             entry::<usage::GetReposInUse>(),
             entry::<warm::Warm>(),

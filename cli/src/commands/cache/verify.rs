@@ -1,9 +1,11 @@
 //! `hfcache verify`.
 
-use super::{CacheOptions, require_commit, select, short, stored};
+use super::{CacheOptions, node_of, require_commit, select, short, stored};
 use crate::commands::prelude::*;
-use crate::commands::terminal::progress_bar;
+use crate::commands::terminal::{progress_bar, spinner};
 use hfcache_hub::{Defect, DefectiveFile, PlainCache, RepoAt, RepoId, Verification, Verified};
+use hfcache_node::admin::client::RequestError;
+use hfcache_node::handlers::meta::CheckIndex;
 use std::collections::BTreeMap;
 
 #[derive(Debug, Args)]
@@ -12,7 +14,7 @@ use std::collections::BTreeMap;
     against the list of its files, if a client has stored one. The exit status is 1 if anything is wrong. Programs often \
     download only the files they need; --ignore-missing accepts that.\n\n\
     In the mount, a file only counts as damaged if the cluster has stored it that way. If only the copy on this node is damaged, \
-    that is repaired.\n\n\
+    that is repaired. If root names no repository, the index of the cluster's metadata is checked and mended, too.\n\n\
     Nothing else is changed without --remove, which moves damaged files to the directory `.damaged` of their repository. Clients \
     then download them again.\n\n\
     EXAMPLES:\n  \
@@ -45,6 +47,8 @@ struct Report {
     forbidden: Vec<String>,
     /// Files of which only this node had a damaged copy.
     repaired: Vec<String>,
+    /// Entries of the cluster's index that were wrong; `None` if it was not checked.
+    mended: Option<u64>,
     defective: Vec<ReportedFile>,
 }
 
@@ -62,6 +66,15 @@ struct ReportedFile {
 impl VerifyCommand {
     pub fn run(self) -> Result<u8> {
         let cache = self.options.open()?;
+        let index = self.check_index(&cache);
+        match &index {
+            Ok(Some(mended @ 1..)) => {
+                note(&format!("mended {} of the cluster's index", count(*mended, "entry", "entries")));
+            }
+            Ok(_) => {}
+            Err(e) => note(&format!("cannot check the cluster's index: {e:#}")),
+        }
+        let mended = index.unwrap_or_default();
         let verification = self.prepare(&cache)?;
         let size = verification.bytes();
         let bar = progress_bar(size, "verifying")?;
@@ -76,7 +89,7 @@ impl VerifyCommand {
         }
         let status = u8::from(!verified.defective.is_empty());
         if self.options.json {
-            print_json(&report(verified, size, &removed))?;
+            print_json(&report(verified, size, &removed, mended))?;
         } else if self.options.quiet {
             for file in &verified.defective {
                 print(escape(&format!("{}/{}", place(file), file.path)))?;
@@ -85,6 +98,24 @@ impl VerifyCommand {
             print_text(&verified, size, removed.contains(&true))?;
         }
         Ok(status)
+    }
+
+    /// Returns how many entries were mended; `None` if there is no index, or this user may not have it checked.
+    fn check_index(&self, cache: &PlainCache) -> Result<Option<u64>> {
+        if !self.repos.is_empty() || !stored::is_in_cluster(cache.path())? {
+            return Ok(None);
+        }
+        let data = self.options.node.data.clone().or_else(|| Some(node_of(cache.path())?.data));
+        let Some(data) = data else { return Ok(None) };
+        let spinner = spinner("checking the index")?;
+        let checked = Client { data: Some(data), json: false }.ask(CheckIndex {});
+        spinner.finish_and_clear();
+        // A node of an earlier release does not know the request.
+        let is_not_offered = |e: &anyhow::Error| {
+            matches!(e.downcast_ref(), Some(RequestError::Refused(reply))
+                if ["NotPermitted", "Protocol"].contains(&reply.kind.as_str()))
+        };
+        checked.map(|checked| checked.mended).or_else(|e| if is_not_offered(&e) { Ok(None) } else { Err(e) })
     }
 
     fn prepare(&self, cache: &PlainCache) -> Result<Verification> {
@@ -125,7 +156,7 @@ fn place(file: &DefectiveFile) -> String {
     file.commit.as_ref().map_or_else(|| file.repo.to_string(), |commit| short(&file.repo, commit))
 }
 
-fn report(verified: Verified, bytes: u64, removed: &[bool]) -> Report {
+fn report(verified: Verified, bytes: u64, removed: &[bool], mended: Option<u64>) -> Report {
     let file = |(file, removed): (DefectiveFile, &bool)| ReportedFile {
         repo: file.repo.to_string(),
         commit: file.commit,
@@ -140,6 +171,7 @@ fn report(verified: Verified, bytes: u64, removed: &[bool]) -> Report {
         unknown: verified.unknown,
         forbidden: verified.forbidden.iter().map(|path| path.display().to_string()).collect(),
         repaired: verified.repaired.iter().map(|path| path.display().to_string()).collect(),
+        mended,
         defective: verified.defective.into_iter().zip(removed).map(file).collect(),
     }
 }

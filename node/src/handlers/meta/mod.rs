@@ -1,4 +1,4 @@
-//! Writes, lists and checks backups of the metadata.
+//! Writes, lists and checks backups of the metadata, and checks its index.
 
 pub mod deleted;
 pub mod recreate;
@@ -31,6 +31,28 @@ impl AdminRequest for Backup {
         };
         progress.during(recorded).await;
         Ok(progress.during(node.backups()?.write()).await?.into())
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct CheckIndex {}
+
+#[derive(Serialize, Deserialize)]
+pub struct CheckedIndex {
+    /// `None` if the cluster has no complete index.
+    pub mended: Option<u64>,
+}
+
+impl AdminRequest for CheckIndex {
+    const OP: &str = "check-index";
+    type Reply = CheckedIndex;
+
+    async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<CheckedIndex> {
+        let mended = progress.during(node.meta.check_index(node.clock.as_ref())).await?;
+        if let Some(mended @ 1..) = mended {
+            tracing::warn!(mended, "the index of the metadata was wrong, and is mended");
+        }
+        Ok(CheckedIndex { mended })
     }
 }
 
