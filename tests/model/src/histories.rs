@@ -3,7 +3,7 @@
 
 use crate::steps::{
     Access, Approval, Changes, Door, File, Name, Node, Op, Place, Policy, Ref, Rev, Spender, Step, Token,
-    VERSIONS, Via, Who,
+    VERSIONS, Via, Who, has_gateway,
 };
 use hfcache_base::seeded_rng::SeededRng;
 use proptest::collection::vec;
@@ -15,7 +15,7 @@ use proptest::test_runner::TestRunner;
 use std::fmt::Debug;
 
 /// Half of the histories have all operations of one area, and few others.
-const THEMES: [&str; 9] = [
+const THEMES: [&str; 14] = [
     "Publish,Allow,Forget,Load,Import,Open,Close,Capacity,Evict,Wait",
     "Create,Commit,Remove,Prune,Squash,Private,Restore,EmptyTrash",
     "Commit,Load,Open,Close,Wait,Prune,Squash,Compress",
@@ -25,6 +25,11 @@ const THEMES: [&str; 9] = [
     "Publish,Load,Damage,Remove,Restore,Pin,Unpin",
     "Publish,Allow,Forget,Load,Remove,Token,SiteToken,Limit,Break,Wait,Overlap",
     "Publish,Load,Remove,Kill,Break",
+    "Publish,Allow,Forget,Load,Pin,Unpin,Remove,Restore,Wait,Upgrade",
+    "Publish,Rename,Load,Remove,Alias,Wait,Upgrade",
+    "Publish,Allow,Load,Pin,Capacity,Evict,Slow,Wait",
+    "Publish,Allow,Load,Private,Gate,Move,Pin,Wait",
+    "Publish,Import,Load,Capacity,Evict,Remove,Wait,Isolate",
 ];
 
 /// One of these, each as often as its weight says.
@@ -83,8 +88,11 @@ impl Swarm {
         let (changes, rev, branch) = (|| changes.clone(), || rev.clone(), || branch.clone());
         let just = |op: Op| Just(op).boxed();
         let via = among(&[(4, Via::Lfs), (4, Via::Xet), (1, Via::PullRequest)]);
-        let door =
-            || select(&[Door::Endpoint, Door::Range, Door::Job, Door::Job, Door::View, Door::Mount][..]);
+        let door = || {
+            select(
+                &[Door::Endpoint, Door::Range, Door::Job, Door::Job, Door::Pull, Door::View, Door::Mount][..],
+            )
+        };
         let lasting = select(&[Door::Endpoint, Door::View, Door::Mount][..]);
         let approval = weighted(0.8, select(&[Approval::Auto, Approval::Manual][..]));
         let policy = select(&[Policy::Nothing, Policy::Downloads, Policy::Imports, Policy::All][..]);
@@ -162,6 +170,10 @@ impl Swarm {
             (350, vec![(2, changes().prop_map(Op::Publish).boxed())]),
             (250, vec![(2, access().prop_map(Op::Allow).boxed())]),
             (150, vec![(1, (0..2_usize).prop_map(Op::Forget).boxed())]),
+            (100, vec![(2, other.clone().prop_map(Op::Rename).boxed())]),
+            (40, vec![(1, just(Op::Slow))]),
+            (40, vec![(1, just(Op::Isolate))]),
+            (80, vec![(1, just(Op::Upgrade))]),
             (80, vec![(2, just(Op::Damage)), (2, just(Op::Break))]),
             (
                 100,
@@ -216,12 +228,16 @@ pub fn histories(
     if !theme.is_empty() {
         names.truncate(1);
         names[0].1 = if theme.contains("Publish") {
-            Name::OrgM
+            if rng.one_in(4) { Name::AliceM } else { Name::OrgM }
         } else if rng.one_in(2) {
             Name::LabM
         } else {
             names[0].1
         };
+        // One download makes room for another, and a new name is asked for, too.
+        if theme.contains("Capacity") || theme.contains("Rename") {
+            names.push((3, Name::OrgN));
+        }
     }
     let files = [
         (700, 3, File::Config),
@@ -238,7 +254,10 @@ pub fn histories(
         (100, 2, Ref::Nested),
         (250, 4, Ref::Digit),
         (50, 1, Ref::Hex),
-        (150, 1, Ref::Pull),
+        (200, 2, Ref::Pull),
+        (100, 2, Ref::HeadsMain),
+        (100, 2, Ref::HeadsDev),
+        (100, 2, Ref::TagsDev),
     ];
     let branch = among(&some_of(&rng, &branches));
     let rev =
@@ -263,7 +282,7 @@ pub fn histories(
     for (_, name) in names {
         let mut add =
             |op: BoxedStrategy<Op>| beginning.push(vec(Swarm::step(Just(name).boxed(), op), 0..=1).boxed());
-        if name.namespace() == "org" || rng.one_in(8) {
+        if name.namespace() == "org" || theme.contains("Publish") || rng.one_in(8) {
             (0..4).for_each(|_| add(changes.clone().prop_map(Op::Publish).boxed()));
             add(access().prop_map(Op::Allow).boxed());
         } else {
@@ -279,6 +298,9 @@ pub fn histories(
     let join = move |parts: Vec<Vec<Step>>| {
         let mut steps =
             Vec::from_iter(parts.concat().into_iter().filter(|step| !without.contains(&step.3.kind())));
+        if !has_gateway(&steps) {
+            steps.retain(|step| !matches!(step.3, Op::Kill(..)));
+        }
         // Only jobs wait for another gateway.
         for at in 1..steps.len() {
             if let [Step(.., Op::Kill(..)), Step(.., Op::Load(_, _, door))] = &mut steps[at - 1..=at] {

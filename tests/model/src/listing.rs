@@ -2,7 +2,7 @@
 //! as use.
 
 use crate::spec::{Listed, Listing, Pinned};
-use crate::steps::{File, Name, Who};
+use crate::steps::{File, HEADS, Name, TAGS, Who};
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use serde_json::Value;
@@ -25,6 +25,8 @@ pub trait Mounted {
 
     /// The users who can get into a directory.
     async fn readers(&self, path: &str) -> Result<BTreeSet<Who>>;
+
+    async fn mode(&self, path: &str) -> Result<u32>;
 }
 
 /// All files and links below a directory, by their paths in it.
@@ -55,6 +57,7 @@ pub async fn list(mount: &dyn Mounted, name: Name) -> Result<Listing> {
     }
     let repo = format!("hub/{}", name.directory());
     listing.readers = Some(mount.readers(&repo).await?);
+    listing.is_closed = mount.mode(&repo).await? & 0o001 == 0;
     let blobs = mount.entries(&format!("{repo}/blobs")).await?;
     listing.blobs = blobs.iter().filter_map(|(hash, _)| File::with_hash(hash)).collect();
     for (list, _) in mount.entries(&format!("{repo}/trees")).await? {
@@ -90,15 +93,19 @@ pub async fn list(mount: &dyn Mounted, name: Name) -> Result<Listing> {
     }
     for (path, _) in below(mount, &format!("{repo}/refs")).await? {
         let id = mount.text(&format!("{repo}/refs/{path}")).await?;
-        match path.strip_prefix("refs/tags/") {
+        match path.strip_prefix(TAGS) {
             Some(tag) => listing.tags.insert(tag.to_owned(), id),
             None => listing.branches.insert(path, id),
         };
     }
     // A tag also has its short name, and a branch of that name has a long one.
-    let branches = std::mem::take(&mut listing.branches).into_iter();
-    let branches = branches.filter(|(name, id)| listing.tags.get(name) != Some(id));
-    listing.branches =
-        branches.map(|(name, id)| (name.trim_start_matches("refs/heads/").to_owned(), id)).collect();
+    let mut branches = std::mem::take(&mut listing.branches);
+    branches.retain(|name, id| listing.tags.get(name) != Some(id));
+    for (name, id) in &branches {
+        // Two spellings that differ both stay, so that they cannot match the model.
+        let short =
+            name.strip_prefix(HEADS).filter(|short| branches.get(*short).is_none_or(|other| other == id));
+        listing.branches.insert(short.unwrap_or(name).to_owned(), id.clone());
+    }
     Ok(listing)
 }

@@ -30,6 +30,9 @@ struct Options {
     /// Begin no history after this time
     #[arg(long, default_value_t = 60)]
     seconds: u64,
+    /// Shrink a failing history for at most so many seconds
+    #[arg(long, default_value_t = 240)]
+    shrink: u64,
     /// The average number of steps in a history
     #[arg(long, default_value_t = 60)]
     length: usize,
@@ -69,7 +72,10 @@ fn play(options: &Options) -> Result<()> {
     let history: Vec<Step> = serde_json::from_reader(std::io::stdin().lock())?;
     let played = if let Some((program, python)) = options.real.as_ref().zip(options.python.as_ref()) {
         tokio::runtime::Runtime::new()?.block_on(Box::pin(async {
-            anyhow::Ok(play::play(&RealSite::found(program, python).await?, &history, options.thrifty).await)
+            anyhow::Ok(
+                play::play(&RealSite::found(program, python, &history).await?, &history, options.thrifty)
+                    .await,
+            )
         }))?
     } else {
         entropy::set_seed(1);
@@ -121,6 +127,7 @@ fn main() -> Result<()> {
     let search = Search {
         seeds: first..options.seed.map_or(u64::MAX, |seed| seed + 1),
         time: Duration::from_secs(options.seconds),
+        shrink_time: Duration::from_secs(options.shrink),
         length: options.length,
         jobs: options.jobs.unwrap_or(std::thread::available_parallelism()?.get()),
         only: options.only,

@@ -1,11 +1,11 @@
 //! The upstream Hub, in memory. It answers as huggingface.co does.
 
 use crate::spec::Action;
-use crate::spec::upstream::{Conditions, HubRepo};
+use crate::spec::upstream::{Conditions, HubRepos, change};
 use crate::steps::{Access, File, Name, Op, Spender, Token, Who, git_id};
 use async_trait::async_trait;
 use bytes::Bytes;
-use hfcache_hub::{Transport, TransportError, TransportFailure};
+use hfcache_hub::{Transport, TransportError, TransportFailure, is_commit};
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, ETAG, RANGE};
 use hyper::http::response::Builder;
 use hyper::{HeaderMap, Method, Response};
@@ -21,12 +21,14 @@ use tokio::time::Instant;
 const LATENCY: Duration = Duration::from_millis(10);
 /// A little shorter than a job waits.
 const STALL: Duration = Duration::from_secs(25);
+/// Longer than eviction waits for an answer.
+pub const SLOWNESS: Duration = Duration::from_secs(7);
 
 pub const SITE_TOKEN: &str = "hf_site";
 
 pub struct MockHub {
     started: Instant,
-    repos: Mutex<BTreeMap<Name, HubRepo>>,
+    repos: Mutex<HubRepos>,
     conditions: Mutex<Conditions>,
     /// How many tokens each user has replaced.
     replaced: Mutex<BTreeMap<Who, u32>>,
@@ -77,7 +79,11 @@ impl MockHub {
         self.stalls_next.fetch_or(action.op == Op::Stall, Ordering::Relaxed);
         *self.replaced.lock().entry(action.who).or_default() += u32::from(matches!(action.op, Op::Token(_)));
         self.conditions.lock().change(action.who, &action.op, self.started.elapsed());
-        self.repos.lock().entry(action.name).or_default().change(&action.op, &action.title);
+        change(&mut self.repos.lock(), action);
+    }
+
+    pub fn is_slow(&self) -> bool {
+        self.conditions.lock().is_slow(self.started.elapsed())
     }
 
     /// The token that this user has now.
@@ -114,7 +120,7 @@ impl MockHub {
         let is_known = spender != Spender::Address;
         if path == "/api/whoami-v2" {
             return if is_known {
-                data(&json!({ "type": "user" }))
+                data(&json!({ "type": "user", "name": who.map_or("site", Who::login) }))
             } else {
                 refusal(401, "Invalid username or password.")
             };
@@ -127,8 +133,8 @@ impl MockHub {
             return (Response::builder().status(404), Bytes::new());
         };
         let repos = self.repos.lock();
-        let found = repos.iter().find(|(known, repo)| {
-            let is_hidden = matches!(repo.access, Access::Hidden(..)) && !repo.admits(who);
+        let found = Name::ALL.into_iter().zip(repos.iter()).find(|(known, repo)| {
+            let is_hidden = repo.is_private() && !repo.admits(who);
             known.text().eq_ignore_ascii_case(&format!("{namespace}/{name}"))
                 && !repo.commits.is_empty()
                 && !is_hidden
@@ -153,9 +159,10 @@ impl MockHub {
         };
         match rest {
             [] | ["revision", _] => data(&json!({
-                "id": name.text(),
+                // A client that has followed a redirect sees the new name.
+                "id": repo.redirect.unwrap_or(name).text(),
                 "sha": commit,
-                "private": matches!(repo.access, Access::Hidden(..)),
+                "private": repo.is_private(),
                 "gated": if matches!(repo.access, Access::Gated(..)) { json!("manual") } else { json!(false) },
                 "siblings": Value::from_iter(files.keys().map(|file| json!({ "rfilename": file.path() }))),
             })),
@@ -207,7 +214,11 @@ impl MockHub {
 #[async_trait]
 impl Transport for MockHub {
     async fn ask(&self, request: reqwest::Request) -> Result<reqwest::Response, TransportError> {
-        tokio::time::sleep(LATENCY).await;
+        let revision = request.url().path().split_once("/revision/");
+        let is_site =
+            request.headers().get(AUTHORIZATION).is_none_or(|token| *token == format!("Bearer {SITE_TOKEN}"));
+        let is_check = is_site && revision.is_some_and(|(_, revision)| is_commit(revision));
+        tokio::time::sleep(if is_check && self.is_slow() { SLOWNESS } else { LATENCY }).await;
         let (head, body) = self.answer(request.method(), request.url().path(), request.headers());
         let response = head.url(request.url().clone()).body(body);
         response.map(Into::into).map_err(|e| TransportFailure::Broken(e.to_string()).into())

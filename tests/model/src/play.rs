@@ -1,8 +1,8 @@
 //! Plays one history against the model and a site, and compares them after each step.
 
 use crate::site::Site;
-use crate::spec::{Action, Listing, Model, Outcome, Promise, Report, Violation, require};
-use crate::steps::{Door, Name, Node, Op, Step, Via, Who, git_id};
+use crate::spec::{Action, Listing, Meanwhile, Model, Outcome, Promise, Violation, any_of, require};
+use crate::steps::{Door, HEADS, Name, Node, Op, Step, TAGS, Via, Who, git_id, has_gateway};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -58,7 +58,7 @@ struct Player<'a> {
 pub async fn play(site: &dyn Site, history: &[Step], is_thrifty: bool) -> Played {
     let mut player = Player {
         site,
-        states: vec![Model::default()],
+        states: vec![Model::new(has_gateway(history))],
         played: Played::default(),
         titles: [].into(),
         turn: 0,
@@ -92,7 +92,7 @@ fn together(steps: &[Step]) -> usize {
     let is_work = |step: &Step| {
         !step.3.is_setting()
             && !step.3.is_modifier()
-            && !matches!(step.3, Op::Wait(_) | Op::Finish | Op::Close | Op::Recover)
+            && !matches!(step.3, Op::Wait(_) | Op::Finish | Op::Close | Op::Recover | Op::Upgrade)
     };
     let is_repeatable = |op: &Op| {
         !matches!(
@@ -128,22 +128,13 @@ fn unusable(error: &anyhow::Error) -> Violation {
     }
 }
 
-/// All states that can follow, or else the first reason why there is none.
-fn any_of(results: impl IntoIterator<Item = Result<Vec<Model>, Violation>>) -> Result<Vec<Model>, Violation> {
-    let (good, bad): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
-    match bad.into_iter().next() {
-        Some(violation) if good.is_empty() => violation,
-        _ => Ok(good.into_iter().flatten().flatten().collect()),
-    }
-}
-
 fn after(
     states: &[Model],
     action: &Action,
     outcome: &Outcome,
-    is_disturbed: bool,
+    meanwhile: Meanwhile,
 ) -> Result<Vec<Model>, Violation> {
-    any_of(states.iter().map(|state| state.after(action, outcome, is_disturbed)))
+    any_of(states.iter().map(|state| state.after(action, outcome, meanwhile)))
 }
 
 impl Player<'_> {
@@ -205,12 +196,13 @@ impl Player<'_> {
                 self.note(other, &second);
                 self.settle(&names, |states| {
                     let orders = [[(one, &first), (other, &second)], [(other, &second), (one, &first)]];
-                    any_of(orders.map(|[a, b]| after(&after(states, a.0, a.1, true)?, b.0, b.1, true)))
+                    any_of(orders.map(|[a, b]| {
+                        after(&after(states, a.0, a.1, Meanwhile::Step(b.0))?, b.0, b.1, Meanwhile::Step(a.0))
+                    }))
                 })
                 .await
             }
             (Step(_, node, _, Op::Crash(delay)), [action]) => self.crash(*node, *delay, action, &names).await,
-            // A job notices nothing but a pause.
             (Step(.., Op::Kill(gateway, delay)), [action]) => {
                 let kill = async {
                     sleep(Duration::from_millis(*delay)).await;
@@ -221,12 +213,12 @@ impl Player<'_> {
                 let outcome = outcome?;
                 self.note(action, &outcome);
                 self.played.counts.entry("Kill".into()).or_default().0 += 1;
-                self.settle(&names, |states| after(states, action, &outcome, false)).await
+                self.settle(&names, |states| after(states, action, &outcome, Meanwhile::Kill)).await
             }
             (_, [action]) => {
                 let outcome = self.perform(action).await?;
                 self.note(action, &outcome);
-                self.settle(&names, |states| after(states, action, &outcome, false)).await
+                self.settle(&names, |states| after(states, action, &outcome, Meanwhile::Nothing)).await
             }
             _ => Ok(()),
         }
@@ -251,44 +243,25 @@ impl Player<'_> {
         self.played.counts.entry("Crash".into()).or_default().0 += 1;
         self.each(|state, now| state.crash(node, now));
         if matches!(outcome, Outcome::Done(_)) {
-            return self.settle(names, |states| after(states, action, &outcome, true)).await;
+            return self.settle(names, |states| after(states, action, &outcome, Meanwhile::Crash)).await;
         }
-        let both = |states: &[Model]| {
-            let done = Outcome::Done(Report { is_incomplete: true, ..Report::default() });
-            let finished = after(states, action, &done, true);
-            // docs/limits.md names what repeating a call does not complete.
-            let halfway = match (&action.op, &finished) {
-                // The link from the old name comes in a second step. A move back first removes that link.
-                (Op::Move(to), Ok(moved)) => {
-                    let goes_back = |state: &&Model| state.repo(*to).moved_to == Some(state.target(action));
-                    let begun = states.iter().filter(goes_back).map(|state| state.without_link(*to));
-                    moved.iter().map(|state| state.without_link(action.name)).chain(begun).collect()
-                }
-                // The readers go last.
-                (Op::Delete, Ok(_)) => {
-                    states.iter().map(|state| state.emptied(state.target(action))).collect()
-                }
-                _ => Vec::new(),
-            };
-            let states = any_of([after(states, action, &outcome, true), finished])?;
-            Ok([states, halfway].concat())
-        };
+        let both = |states: &[Model]| any_of(states.iter().map(|state| state.interrupted(action, &outcome)));
         let states = both(&self.states)?;
         for (name, seen) in self.look(names).await? {
             Model::compare_between(&states, name, &seen)?;
         }
         let repeated = self.perform(action).await?;
         self.note(action, &repeated);
-        self.settle(names, |states| after(&both(states)?, action, &repeated, false)).await?;
-        // A removal that was repeated can be two in the trash.
-        self.each(|state, _| state.doubt_trash(&Name::ALL));
+        self.settle(names, |states| after(&both(states)?, action, &repeated, Meanwhile::Nothing)).await?;
+        self.each(|state, _| state.repeat(action));
         Ok(())
     }
 
     /// The names whose content these actions can change.
     fn concerned(&self, actions: &[Action]) -> BTreeSet<Name> {
         if self.states[0].evicts()
-            || actions.iter().any(|action| matches!(action.op, Op::Wait(_) | Op::Capacity(_)))
+            || self.states[0].has_redirects()
+            || actions.iter().any(|action| matches!(action.op, Op::Wait(_) | Op::Capacity(_) | Op::Upgrade))
         {
             return Name::ALL.into();
         }
@@ -342,7 +315,8 @@ impl Player<'_> {
         next: impl Fn(&[Model]) -> Result<Vec<Model>, Violation>,
     ) -> Result<Vec<Model>, Violation> {
         let paid = self.site.paid().await.map_err(|e| unusable(&e))?;
-        self.each(|state, now| state.now = now);
+        let used = self.site.used().await.map_err(|e| unusable(&e))?;
+        self.each(|state, now| (state.now, state.used) = (now, used.max(state.used)));
         let mut before = self.states.clone();
         before.extend(
             self.states.iter().filter(|state| state.evicts()).map(|state| state.after_evictions(listings)),
@@ -350,6 +324,7 @@ impl Player<'_> {
         let compared = next(&before)?.into_iter().map(|mut state| {
             listings.iter().try_for_each(|(name, seen)| state.compare(*name, seen))?;
             state.compare_payments(&paid)?;
+            state.used = used;
             Ok(vec![state])
         });
         let mut states = Vec::new();
@@ -373,7 +348,10 @@ impl Player<'_> {
         is_full: bool,
     ) -> Result<(), Violation> {
         let repo = model.repo(model.follow(name));
-        let revisions = repo.branches.keys().chain(repo.tags.keys()).chain(repo.commits.keys());
+        let branches = repo.branches.keys().filter(|name| !name.starts_with("refs/"));
+        let long = branches.map(|name| format!("{HEADS}{name}"));
+        let long = Vec::from_iter(long.chain(repo.tags.keys().map(|name| format!("{TAGS}{name}"))));
+        let revisions = repo.branches.keys().chain(repo.tags.keys()).chain(repo.commits.keys()).chain(&long);
         let files = revisions.filter_map(|revision| Some((revision, &repo.commits[repo.meaning(revision)?])));
         let files = Vec::from_iter(files.flat_map(|(revision, commit)| {
             commit.present.iter().map(move |file| (revision, *file, commit.files[file]))
@@ -387,7 +365,8 @@ impl Player<'_> {
             let reader = (
                 who,
                 [Node::Replica, Node::Light][turn / 3 % 2],
-                [Door::Endpoint, Door::View, Door::Mount][turn % 3],
+                [Door::Endpoint, Door::View, Door::Mount]
+                    [if revision.starts_with(HEADS) { 0 } else { turn % 3 }],
             );
             if reader.2 == Door::View
                 && repo.meaning(revision).is_some_and(|id| repo.commits[id].may_be_hidden())

@@ -12,7 +12,7 @@ use crate::listing::{Found, Mounted, list};
 use crate::mock_hub::{MockHub, SITE_TOKEN};
 use crate::site::{Site, repo_path};
 use crate::spec::{Action, Listing, NOTICE, Outcome, Report};
-use crate::steps::{Door, File, Name, Node, Op, VERSIONS, Via, Who};
+use crate::steps::{Door, File, HEADS, Name, Node, Op, Step, VERSIONS, Via, Who, has_gateway};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use async_trait::async_trait;
 use futures::stream;
@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Read};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -84,7 +84,7 @@ fn read_unnoticed(path: &Path) -> Result<Vec<u8>> {
 
 impl RealSite {
     /// This process must be the first in new namespaces. The nodes end with it.
-    pub async fn found(program: &Path, python: &Path) -> Result<Self> {
+    pub async fn found(program: &Path, python: &Path, history: &[Step]) -> Result<Self> {
         ensure!(std::process::id() == 1, "a real site needs namespaces of its own");
         let hub = Arc::new(MockHub::default());
         tokio::spawn(serve(hub.clone(), TcpListener::bind(("0.0.0.0", UPSTREAM_PORT)).await?));
@@ -97,7 +97,11 @@ impl RealSite {
             .args(["-c", include_str!("real/site.py")])
             .arg(program);
         command
-            .arg(format!("http://127.0.0.1:{UPSTREAM_PORT}"))
+            .arg(if has_gateway(history) {
+                format!("http://127.0.0.1:{UPSTREAM_PORT}")
+            } else {
+                String::new()
+            })
             .arg(SITE_TOKEN)
             .arg(json!(users).to_string());
         let output = command.stdout(Stdio::piped()).spawn()?.stdout.context("open its output")?;
@@ -122,7 +126,7 @@ impl RealSite {
     async fn try_to(&self, action: &Action) -> Result<Report> {
         let Action { who, node, op, .. } = action;
         let mut process = match op {
-            _ if op.is_upstream() => {
+            _ if op.is_upstream() || *op == Op::Isolate => {
                 self.hub.change(action);
                 return Ok(Report::default());
             }
@@ -175,6 +179,10 @@ impl Mounted for RealSite {
         Ok(String::from_utf8(read_unnoticed(&in_mount(Node::Replica, path))?)?)
     }
 
+    async fn mode(&self, path: &str) -> Result<u32> {
+        Ok(std::fs::metadata(in_mount(Node::Replica, path))?.mode())
+    }
+
     async fn readers(&self, path: &str) -> Result<BTreeSet<Who>> {
         let mut readers = BTreeSet::new();
         for who in Who::ALL {
@@ -192,10 +200,13 @@ impl Site for RealSite {
 
     /// The client sends no commit that changes nothing, and without a removal, `trash restore` takes single files.
     /// `evict` cannot name a commit. A transfer of a file this small does not stay open. Root is only known at the
-    /// address for jobs, because it could be a proxy.
+    /// address for jobs, because it could be a proxy. The tests of upgrades use the real programs of earlier releases.
     fn can(&self, Action { who, op, .. }: &Action, changes_nothing: bool) -> bool {
-        let is_unknown = *who == Who::Root && matches!(op, Op::Load(_, _, Door::Endpoint | Door::Range));
-        !changes_nothing && !is_unknown && !matches!(op, Op::Evict(_) | Op::Open(_, _, Door::Endpoint))
+        let is_unknown =
+            *who == Who::Root && matches!(op, Op::Load(_, _, Door::Endpoint | Door::Range | Door::Pull));
+        !changes_nothing
+            && !is_unknown
+            && !matches!(op, Op::Evict(_) | Op::Open(_, _, Door::Endpoint) | Op::Slow | Op::Upgrade)
     }
 
     async fn perform(&self, action: &Action) -> Outcome {
@@ -223,7 +234,8 @@ impl Site for RealSite {
         file: File,
     ) -> Result<Option<u8>> {
         let stored = repo_path(Who::Root, Door::Mount, name);
-        let named = read_unnoticed(&in_mount(node, &format!("{stored}/refs/{revision}")));
+        let read = |name: &str| read_unnoticed(&in_mount(node, &format!("{stored}/refs/{name}")));
+        let named = read(revision).or_else(|_| read(revision.trim_start_matches(HEADS)));
         let commit = named.map_or_else(|_| Ok(revision.to_owned()), String::from_utf8)?;
         let path = |repo: &str| format!("{repo}/snapshots/{commit}/{}", file.path());
         let door = if door == Door::View { door } else { Door::Mount };
@@ -245,5 +257,11 @@ impl Site for RealSite {
             paid.insert(who, quota["bytes"]["used"].as_u64().context("the usage is missing")?);
         }
         Ok(paid)
+    }
+
+    async fn used(&self) -> Result<u64> {
+        let mut root = self.process(Who::Root, Node::Replica).await?;
+        let quota = root.ask(requests::command(&["quota", "get", "MOUNT/hub"])).await?;
+        quota["bytes"]["used"].as_u64().context("the usage is missing")
     }
 }

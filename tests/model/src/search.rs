@@ -22,6 +22,8 @@ pub struct Search {
     pub seeds: Range<u64>,
     /// No history begins after this time.
     pub time: Duration,
+    /// How long a failing history may shrink.
+    pub shrink_time: Duration,
     /// The average number of steps.
     pub length: usize,
     pub jobs: usize,
@@ -107,7 +109,8 @@ impl Search {
             rng_seed: RngSeed::Fixed(seed),
             failure_persistence: None,
             max_shrink_iters: 2_000,
-            max_shrink_time: 240_000,
+            // Zero would mean no limit.
+            max_shrink_time: (self.shrink_time.as_millis() as u32).max(1),
             ..Config::default()
         };
         let mut runner = TestRunner::new(config);

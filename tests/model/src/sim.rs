@@ -14,16 +14,16 @@ mod commands;
 mod mount;
 mod node;
 
-use crate::listing::list;
-use crate::mock_hub::MockHub;
+use crate::listing::{Mounted, list};
+use crate::mock_hub::{MockHub, SLOWNESS};
 use crate::site::{Site, repo_path, written_path};
 use crate::spec::{Action, Listing, Outcome, Report, UNUSED_FOR};
-use crate::steps::{CURATORS, Door, File, Name, Node, Op, Policy, Step, VERSIONS, Who};
+use crate::steps::{CURATORS, Door, File, Name, Node, Op, Policy, Step, VERSIONS, Who, has_gateway};
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use client::{Client, Upload};
 use hfcache_base::InodeId;
-use hfcache_base::meta::{self, Limit, NewNode, Subject};
+use hfcache_base::meta::{self, Limit, NewNode, Subject, Trashed};
 use hfcache_files::Caller;
 use hfcache_hub::{Evictable, HubBody, ManagedSettings};
 use hfcache_sim::world::World;
@@ -33,16 +33,21 @@ use mount::OpenFile;
 use node::Parts;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
 /// A light member needs this long to find a replica again.
 const RECOVERY: Duration = Duration::from_secs(20);
+/// The attributes that the last release did not write.
+const NEW_ATTRIBUTES: [&[u8]; 3] =
+    [b"trusted.hfcache.record", b"trusted.hfcache.answer", b"trusted.hfcache.redirect"];
 
 pub struct SimSite {
     world: Arc<World>,
     hub: Arc<MockHub>,
+    has_gateway: bool,
     nodes: Mutex<BTreeMap<usize, Arc<Parts>>>,
     jobs: Mutex<BTreeMap<Who, (Arc<Parts>, Job)>>,
     uploads: Mutex<BTreeMap<Who, Upload>>,
@@ -69,6 +74,7 @@ impl SimSite {
         let site = Self {
             world,
             hub: Arc::default(),
+            has_gateway: has_gateway(history),
             nodes: Mutex::default(),
             jobs: Mutex::default(),
             uploads: Mutex::default(),
@@ -99,7 +105,8 @@ impl SimSite {
     /// Waits until a machine runs.
     async fn parts(&self, at: usize) -> Result<Arc<Parts>> {
         let machine = &self.world.machines[at];
-        let is_gateway = !machine.id.is_light() && (at > 0 || self.world.machines.len() == 2);
+        let is_gateway =
+            self.has_gateway && !machine.id.is_light() && (at > 0 || self.world.machines.len() == 2);
         for _ in 0..1_000 {
             if let Some(parts) = self.nodes.lock().get(&at).filter(|parts| parts.running.power.is_on()) {
                 return Ok(parts.clone());
@@ -115,15 +122,42 @@ impl SimSite {
         bail!("machine {at} does not start")
     }
 
-    /// Its endpoint and gateway only come back after `away`.
-    async fn cut_power(&self, at: usize, away: Duration) -> Result<()> {
+    /// Their endpoints and gateways only come back after `away`.
+    async fn restart(&self, machines: Range<usize>, away: Duration, lose_power: bool) -> Result<()> {
         self.world.machines.iter().for_each(|machine| machine.is_away(away + RECOVERY));
-        self.world.restart(&self.world.machines[at], true);
+        machines.clone().for_each(|at| self.world.restart(&self.world.machines[at], lose_power));
         sleep(away).await;
-        self.parts(at).await?;
+        for at in machines {
+            self.parts(at).await?;
+        }
         sleep(RECOVERY).await;
         self.start_all().await?;
         self.world.first_wrong().map_or(Ok(()), |wrong| bail!(wrong))
+    }
+
+    async fn trash(&self) -> Result<Vec<Trashed>> {
+        Ok(self.node(Node::Replica).await?.running.meta.read_known(|view| view.trash(None, 100_000)).await?)
+    }
+
+    /// Removes the new attributes from links and origins, also in the trash, and restarts all nodes.
+    async fn upgrade(&self) -> Result<()> {
+        let parts = self.node(Node::Replica).await?;
+        let (files, mount) = (&parts.running.files, &parts.observer.mount);
+        let top = mount.find(Who::Root, "hub").await?.ino;
+        let mut inodes = Vec::from_iter(self.trash().await?.iter().map(|entry| entry.attr.ino));
+        for (name, _) in mount.entries("hub").await?.iter().filter(|(name, _)| name.starts_with("models--")) {
+            inodes.push(files.lookup(top, name.as_bytes()).await?.attr.ino);
+            for (origin, _) in mount.entries(&format!("hub/{name}/.origins")).await? {
+                let found = mount.find(Who::Root, &format!("hub/{name}/.origins/{origin}")).await;
+                inodes.extend(found.map(|attr| attr.ino));
+            }
+        }
+        for (ino, name) in inodes.into_iter().flat_map(|ino| NEW_ATTRIBUTES.map(|name| (ino, name))) {
+            if files.xattr(ino, name).await.is_ok() {
+                parts.running.meta.commit(meta::Op::RemoveXattr { ino, name: name.to_vec() }).await?;
+            }
+        }
+        self.restart(0..self.world.machines.len(), Duration::ZERO, false).await
     }
 
     async fn set_quota(&self, subject: Subject, files: Option<u64>) -> Result<()> {
@@ -137,7 +171,12 @@ impl SimSite {
         let client = Client { hub: &parts.hub, who: *who, token: &self.hub.token(*who) };
         match op {
             Op::Load(_, file, door) => {
-                return node::load(&client, &parts.mount, *door, *name, revision, *file).await;
+                let loaded = node::load(&client, &parts.mount, *door, *name, revision, *file).await;
+                // What goes on in the background belongs to this step.
+                if door.is_online() && self.hub.is_slow() {
+                    sleep(2 * SLOWNESS).await;
+                }
+                return loaded;
             }
             Op::Open(_, file, Door::Endpoint) => {
                 let body = client.download(*name, revision, *file, Door::Endpoint).await?.1;
@@ -192,6 +231,7 @@ impl SimSite {
                 self.node(Node::Replica).await?.running.store.compress(CompressOrder::Start)?;
                 sleep(Duration::from_secs(2)).await;
             }
+            Op::Isolate => {}
             Op::Wait(seconds) => sleep(Duration::from_secs(*seconds)).await,
             _ if op.is_command() => return parts.command(action).await,
             _ => return client.call(action).await,
@@ -224,6 +264,9 @@ impl Site for SimSite {
 
     async fn perform(&self, action: &Action) -> Outcome {
         let performed = async {
+            if action.op == Op::Upgrade {
+                return self.upgrade().await.map(|()| Report::default());
+            }
             let parts = self.node(action.node).await?;
             parts
                 .running
@@ -236,15 +279,19 @@ impl Site for SimSite {
     }
 
     async fn crash(&self, node: Node) -> Result<()> {
-        self.cut_power(self.machine_of(node), Duration::ZERO).await
+        let at = self.machine_of(node);
+        self.restart(at..at + 1, Duration::ZERO, true).await
     }
 
     async fn kill_gateway(&self, which: usize) -> Result<()> {
-        self.cut_power(1 + which, node::TIMEOUT).await
+        self.restart(1 + which..2 + which, client::TIMEOUT, true).await
     }
 
     async fn list(&self, name: Name) -> Result<Listing> {
-        list(&self.node(Node::Replica).await?.observer.mount, name).await
+        let listing = list(&self.node(Node::Replica).await?.observer.mount, name).await?;
+        let content =
+            |entry: &Trashed| File::with_hash(str::from_utf8(&entry.path).ok()?.split_once("/blobs/")?.1);
+        Ok(Listing { trash: Some(self.trash().await?.iter().filter_map(content).collect()), ..listing })
     }
 
     async fn peek(
@@ -270,5 +317,11 @@ impl Site for SimSite {
             Who::ALL.into_iter().map(|who| Ok((who, view.usage(Subject::User(who.uid()))?.bytes))).collect()
         };
         Ok(meta.read_known(of).await?)
+    }
+
+    async fn used(&self) -> Result<u64> {
+        let parts = self.node(Node::Replica).await?;
+        let top = Subject::Tree(parts.observer.mount.find(Who::Root, "hub").await?.ino);
+        Ok(parts.running.meta.read_known(move |view| view.usage(top)).await?.bytes)
     }
 }

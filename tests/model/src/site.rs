@@ -1,4 +1,4 @@
-//! What the model needs from a real cache: a replica, a light member, and one gateway or two.
+//! What the model needs from a real cache: a replica, a light member, and up to two gateways.
 
 use crate::spec::{Action, Listing, Outcome};
 use crate::steps::{Door, File, Name, Node, Place, Who};
@@ -36,12 +36,18 @@ pub trait Site {
 
     /// The bytes that count for each user.
     async fn paid(&self) -> Result<BTreeMap<Who, u64>>;
+
+    /// The bytes that count for the quota of the cache.
+    async fn used(&self) -> Result<u64>;
 }
 
 /// Where a user finds a repository in the mount. Root has no view.
 pub fn repo_path(who: Who, door: Door, name: Name) -> String {
-    let view =
-        if door == Door::Mount || who == Who::Root { String::new() } else { format!(".uid-{}/", who.uid()) };
+    let view = if matches!(door, Door::Mount | Door::Pull) || who == Who::Root {
+        String::new()
+    } else {
+        format!(".uid-{}/", who.uid())
+    };
     format!("hub/{view}{}", name.directory())
 }
 

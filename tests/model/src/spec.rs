@@ -5,24 +5,38 @@
 //! this file  the state, and who may read, what must stay and who pays
 //! plan       what a step means in this state
 //! verdict    whether it must succeed, may succeed, or must fail
-//! effect     what its success changes
+//! limits     the sentences of the manual that excuse a failure
+//! room       what eviction may and must take, and who may lack space
+//! links      what a name means that the Hub has redirected
+//! report     what a success may say
+//! effect     what a success changes
 //! restore    what comes back from the trash
 //! compare    what the cache may look like afterwards
+//! readers    who may read it then
 //! upstream   the other Hub
 //! ```
 
 mod compare;
 mod effect;
+mod limits;
+mod links;
 mod plan;
+mod readers;
+mod report;
 mod restore;
+mod room;
 pub mod upstream;
 mod verdict;
 
 pub use compare::{Listed, Listing};
-pub use effect::{Outcome, Report};
+pub use effect::Meanwhile;
+pub use limits::LIMITS;
 pub use plan::Action;
+pub use report::{Outcome, Report};
 
-use crate::steps::{Access, Approval, CURATORS, Door, File, Files, Name, Node, Policy, Who};
+use crate::steps::{Approval, CURATORS, Door, File, Files, HEADS, Name, Node, Policy, TAGS, Who};
+use limits::UNPAID_PIN;
+use links::Link;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -65,6 +79,17 @@ pub fn require(
     if holds { Ok(()) } else { Err(Violation { promise, rule: rule.to_owned(), details: details() }) }
 }
 
+/// All states that can follow, or else the first reason why there is none.
+pub fn any_of(
+    results: impl IntoIterator<Item = Result<Vec<Model>, Violation>>,
+) -> Result<Vec<Model>, Violation> {
+    let (good, bad): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
+    match bad.into_iter().next() {
+        Some(violation) if good.is_empty() => violation,
+        _ => Ok(good.into_iter().flatten().flatten().collect()),
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Model {
     pub repos: [Repo; Name::ALL.len()],
@@ -81,7 +106,11 @@ pub struct Model {
     /// Of each user who has ever had one.
     quotas: BTreeMap<Who, u64>,
     paid: BTreeMap<Who, u64>,
-    has_capacity: bool,
+    /// The quota of the cache, and the most that it is known to have held during this step.
+    capacity: Option<u64>,
+    pub used: u64,
+    /// The large files for which a transfer to a repository may have kept a reservation, and when it ended.
+    reservations: Vec<(Name, u64, Duration)>,
     policy: Policy,
     /// Counts the commits, to keep their order.
     serial: u64,
@@ -95,11 +124,14 @@ pub struct Model {
 pub struct Repo {
     /// The repository that had this name before a move.
     pub moved_to: Option<Name>,
+    link: Link,
     pub readers: Readers,
     pub commits: BTreeMap<String, Commit>,
     /// Pull requests are branches, too.
     pub branches: BTreeMap<String, String>,
     pub tags: BTreeMap<String, String>,
+    /// The pull requests that it has ever had.
+    pulls: BTreeSet<String>,
     pins: BTreeSet<(Who, Pinned)>,
     /// Pins that a restore may have brought back.
     optional_pins: BTreeSet<(Who, Pinned)>,
@@ -109,8 +141,17 @@ pub struct Repo {
     is_established: bool,
     /// Content that this step has removed.
     dropped: BTreeSet<(File, u8)>,
+    /// The part of it that must be in the trash.
+    trashed: BTreeSet<(File, u8)>,
+    /// When it was last seen closed with a user, and whether it was ever seen closed without one.
+    attended: Option<Duration>,
+    was_deserted: bool,
+    /// Somebody has opened it although the Hub restricts it.
+    was_opened: bool,
     /// When anybody last did something that may count as use.
     touched: Option<Duration>,
+    /// When a commit or a file was last seen to arrive.
+    grown: Option<Duration>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -122,6 +163,10 @@ pub struct Commit {
     parent: Option<String>,
     title: String,
     serial: u64,
+    arrived: Duration,
+    /// The users to whom the cache may give it although the Hub no longer does, and those to whom it must.
+    meant_for: BTreeSet<Who>,
+    known_for: BTreeSet<Who>,
     /// When a job has certainly used it last.
     used: Option<Duration>,
     /// The promises leave open whether it is there, so the next look decides.
@@ -169,6 +214,8 @@ pub struct Gate {
 #[derive(Clone, Debug, PartialEq)]
 struct Removal {
     taken: Repo,
+    /// Those for whom any of it may count.
+    payers: BTreeSet<Who>,
     is_undone: bool,
 }
 
@@ -201,6 +248,11 @@ impl Readers {
         Who::ALL.into_iter().filter(|who| self.include(*who)).collect()
     }
 
+    /// Whether it is closed, and open to somebody besides root.
+    fn has_user(&self) -> bool {
+        *self != Self::All && self.users().len() > 1
+    }
+
     /// A private repository belongs to the group in its name if the user is a member, or else to their own.
     fn private(who: Who, name: Name) -> Self {
         Self::Group(name.group().filter(|group| who.groups().contains(group)).unwrap_or(who.groups()[0]))
@@ -226,10 +278,27 @@ fn payer(who: Who, name: Name) -> Option<Who> {
 }
 
 impl Repo {
-    /// As in git, a name that both have means the tag.
+    /// As in git, a short name that both have means the tag.
     pub fn meaning(&self, revision: &str) -> Option<&String> {
+        if let Some(name) = revision.strip_prefix(HEADS) {
+            return self.branches.get(name).or(self.tags.get(name));
+        }
+        let name = revision.trim_start_matches(TAGS);
         let commit = || self.commits.get_key_value(revision).map(|(id, _)| id);
-        self.tags.get(revision).or(self.branches.get(revision)).or_else(commit)
+        self.tags.get(name).or(self.branches.get(name)).or_else(commit)
+    }
+
+    /// Whether a long name takes a branch for a tag, or a tag for a branch.
+    fn is_misnamed(&self, revision: &str) -> bool {
+        revision.strip_prefix(HEADS).is_some_and(|name| !self.branches.contains_key(name))
+            || revision.strip_prefix(TAGS).is_some_and(|name| !self.tags.contains_key(name))
+    }
+
+    /// Owners who close a repository end these pins. The Hub never does.
+    fn end_pins_of_outsiders(&mut self) {
+        if !matches!(self.readers, Readers::Admitted(_)) {
+            self.pins.retain(|(owner, _)| self.readers.include(*owner));
+        }
     }
 
     fn is_named(&self, id: &str) -> bool {
@@ -287,6 +356,7 @@ impl Repo {
             Pinned::Branch(branch) => !self.branches.contains_key(branch),
         };
         taken.pins = self.pins.extract_if(.., goes).collect();
+        self.pulls.retain(|_| !self.commits.is_empty());
         taken
     }
 
@@ -323,6 +393,12 @@ impl Commit {
 }
 
 impl Model {
+    pub fn new(has_gateway: bool) -> Self {
+        let mut model = Self::default();
+        model.upstream.is_out_of_reach = !has_gateway;
+        model
+    }
+
     pub fn repo(&self, name: Name) -> &Repo {
         &self.repos[name as usize]
     }
@@ -361,40 +437,6 @@ impl Model {
             || self.repo(name).touched.is_some_and(|touched| self.began < touched + UNUSED_FOR + 2 * NOTICE)
     }
 
-    /// Whether a gateway could download all that the cluster has of a commit.
-    fn may_be_replaceable(&self, name: Name, id: &str) -> bool {
-        let commit = &self.repo(name).commits[id];
-        let is_offered = self.upstream.lately(name, self.began).any(|hub| {
-            hub.files(id).is_some()
-                && match hub.access {
-                    Access::Public => true,
-                    Access::Gated(..) => commit.source != Source::Import,
-                    Access::Hidden(..) => false,
-                }
-        });
-        commit.present.is_empty() && commit.source != Source::Upload
-            || is_offered && !commit.present.contains(&File::Pickle)
-    }
-
-    fn is_evictable(&self, name: Name, id: &str, policy: Policy) -> bool {
-        match policy {
-            Policy::Nothing => false,
-            Policy::Downloads => self.may_be_replaceable(name, id),
-            Policy::Imports => self.repo(name).commits[id].source != Source::Upload,
-            Policy::All => true,
-        }
-    }
-
-    /// Whether the cluster may remove a commit by itself.
-    fn may_evict(&self, name: Name, id: &str) -> bool {
-        self.has_capacity && self.is_evictable(name, id, self.policy) && self.protection(name, id).is_none()
-    }
-
-    /// Whether things can change without a step that names them.
-    pub const fn evicts(&self) -> bool {
-        self.has_capacity
-    }
-
     /// Who can be the one that pays for a content. Empty if it may count for nobody.
     fn payers(&self, name: Name, content: (File, u8)) -> BTreeSet<Who> {
         let repo = self.repo(name);
@@ -404,10 +446,11 @@ impl Model {
         let listing = repo.ids(|_, commit| commit.files.get(&content.0) == Some(&content.1));
         let is_pinned = having.iter().any(|id| !repo.pinners(id).is_empty());
         let pinners: BTreeSet<Who> = listing.iter().flat_map(|id| repo.pinners(id)).collect();
-        // Root and curators pin for everybody, and a file that arrives later may fit into no quota.
-        let pays_for_pin =
-            |who: &Who| !matches!(who, Who::Root | Who::Curator) && !self.quotas.contains_key(who);
-        let is_pinned_download = repo.readers == Readers::All
+        // Root and curators pin for everybody.
+        let pays_for_pin = |who: &Who| {
+            !matches!(who, Who::Root | Who::Curator) && !UNPAID_PIN.applies_if(self.quotas.contains_key(who))
+        };
+        let is_pinned_download = matches!(repo.readers, Readers::All | Readers::Admitted(_))
             && having.iter().all(|id| repo.commits[id].source == Source::Download)
             && is_pinned
             && pinners.iter().all(pays_for_pin);

@@ -10,6 +10,10 @@ use std::sync::LazyLock;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step(pub Who, pub Node, pub Name, pub Op);
 
+pub fn has_gateway(history: &[Step]) -> bool {
+    history.iter().all(|step| step.3 != Op::Isolate)
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
     // Calls of `huggingface_hub`.
@@ -68,6 +72,10 @@ pub enum Op {
     Allow(Access),
     /// Forgets all commits but so many of the newest.
     Forget(usize),
+    /// Gives the repository this name, and redirects the old one until somebody publishes under it.
+    Rename(Name),
+    /// For two minutes, it takes long to confirm a commit to the site, as if that had very many files.
+    Slow,
     /// Damages its next transfer, if that begins soon.
     Damage,
     /// Breaks off its next transfer.
@@ -86,6 +94,10 @@ pub enum Op {
     Capacity(Option<u64>),
     Policy(Policy),
     Compress,
+    /// A history with this step has no gateway.
+    Isolate,
+    /// All nodes restart, and find the cache as the last release would have left it.
+    Upgrade,
 
     /// So many seconds pass.
     Wait(u64),
@@ -103,12 +115,28 @@ impl Op {
         self.is_setting()
             || self.is_modifier()
             || matches!(self, Self::Finish | Self::Close | Self::EmptyTrash | Self::Compress | Self::Wait(_))
-            || matches!(self, Self::Damage | Self::Break | Self::Stall)
+            || matches!(self, Self::Damage | Self::Break | Self::Stall | Self::Upgrade)
     }
 
     pub const fn is_setting(&self) -> bool {
-        matches!(self, Self::Quota(_) | Self::Capacity(_) | Self::Policy(_))
-            || matches!(self, Self::Token(_) | Self::SiteToken(_) | Self::Limit(_))
+        matches!(self, Self::Quota(_) | Self::Capacity(_) | Self::Policy(_) | Self::Isolate)
+            || matches!(self, Self::Token(_) | Self::SiteToken(_) | Self::Limit(_) | Self::Slow)
+    }
+
+    pub const fn asks_hub(&self) -> bool {
+        matches!(self, Self::Load(_, _, door) if door.is_online())
+    }
+
+    pub const fn removes(&self) -> bool {
+        matches!(
+            self,
+            Self::Remove(_)
+                | Self::Evict(_)
+                | Self::Delete
+                | Self::Prune(_)
+                | Self::Squash(_)
+                | Self::Purge(_)
+        )
     }
 
     /// Whether it only says how the next steps run.
@@ -120,7 +148,10 @@ impl Op {
         matches!(
             self,
             Self::Publish(_) | Self::Allow(_) | Self::Forget(_) | Self::Damage | Self::Break | Self::Stall
-        ) || matches!(self, Self::Token(_) | Self::SiteToken(_) | Self::Limit(_))
+        ) || matches!(
+            self,
+            Self::Rename(_) | Self::Slow | Self::Token(_) | Self::SiteToken(_) | Self::Limit(_)
+        )
     }
 
     /// Its name, without the values.
@@ -215,13 +246,32 @@ pub enum Ref {
     /// It looks like an abbreviated commit.
     Hex,
     Pull,
+    HeadsMain,
+    HeadsDev,
+    TagsDev,
 }
 
-impl Ref {
-    pub const ALL: [Self; 6] = [Self::Main, Self::Dev, Self::Nested, Self::Digit, Self::Hex, Self::Pull];
+/// The long names of branches and tags begin with these.
+pub const HEADS: &str = "refs/heads/";
+pub const TAGS: &str = "refs/tags/";
 
+impl Ref {
     pub const fn text(self) -> &'static str {
-        ["main", "dev", "dev/v1", "3", "abcdef0", "refs/pr/1"][self as usize]
+        [
+            "main",
+            "dev",
+            "dev/v1",
+            "3",
+            "abcdef0",
+            "refs/pr/1",
+            "refs/heads/main",
+            "refs/heads/dev",
+            "refs/tags/dev",
+        ][self as usize]
+    }
+
+    pub const fn is_long(self) -> bool {
+        matches!(self, Self::HeadsMain | Self::HeadsDev | Self::TagsDev)
     }
 }
 
@@ -340,6 +390,8 @@ pub enum Door {
     Range,
     /// It asks the endpoint about the file, and reads it in its view.
     Job,
+    /// It runs `hfcache pull --include` for the file, and reads it in the mount.
+    Pull,
     /// It reads in its view without asking.
     View,
     Mount,

@@ -82,7 +82,10 @@ def found(program, upstream, site_token, users):
     lines = (f"{names.get(gid, f'g{gid}')}:x:{gid}:{','.join(members)}\n" for gid, members in groups.items())
     (etc / "group").write_text("".join(lines))
     run("mount", "--bind", etc, "/etc")
-    start("Replica", "init", "--managed", "--upstream", upstream, settings=[f"hub.upstream_token={site_token}"])
+    if upstream:
+        start("Replica", "init", "--managed", "--upstream", upstream, settings=[f"hub.upstream_token={site_token}"])
+    else:
+        start("Replica", "init", "--managed")
     data = ["--data", TOP / "Replica/data"]
     run(PROGRAM, "managed", "set", "--curators", "curators", "--unused-for", "10s", *data)
     start("Light", "join", json.loads(run(PROGRAM, "token", "create", "--json", *data))["token"], "--light")
@@ -171,6 +174,10 @@ class User:
         return {"commit": made.oid, "pull": made.pr_revision}
 
     def load(self, repo, revision, path, door, range):
+        if door == "Pull":
+            [pulled] = self.command(["pull", f"{repo}@{revision}", "--include", path])
+            snapshot = self.mount / "hub" / f"models--{repo.replace('/', '--')}" / "snapshots" / pulled["commit"]
+            return {**pulled, "text": (snapshot / path).read_text()}
         if door == "Range":
             headers = {"Range": f"bytes={range[0]}-{range[1] - 1}", "Authorization": f"Bearer {self.token}"}
             reply = get_session().get(

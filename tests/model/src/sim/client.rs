@@ -3,7 +3,7 @@
 use super::mount::user;
 use crate::spec::{Action, Report};
 use crate::steps::{Approval, Door, File, Name, Op, RANGE, Via, Who};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use data_encoding::{BASE64, HEXLOWER};
 use hfcache_hub::{Hub, HubBody, mounted_url};
@@ -12,7 +12,12 @@ use hyper::http::request::Builder;
 use hyper::{Request, Response};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
+/// The setting `hub.timeout`.
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 const HOST: &str = "127.0.0.1:8610";
 /// The key with which Xet hashes a chunk.
 const OF_CHUNK: [u8; 32] = [
@@ -31,6 +36,10 @@ pub struct Upload(Option<(String, Vec<u8>)>);
 
 fn quote(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
+
+fn quoted_path(file: File) -> String {
+    Vec::from_iter(file.path().split('/').map(quote)).join("/")
 }
 
 fn header<B>(response: &Response<B>, name: &str) -> Option<String> {
@@ -84,8 +93,7 @@ impl Client<'_> {
         file: File,
         door: Door,
     ) -> Result<(String, HubBody)> {
-        let path = Vec::from_iter(file.path().split('/').map(quote)).join("/");
-        let address = format!("/{}/resolve/{}/{path}", name.text(), quote(revision));
+        let address = format!("/{}/resolve/{}/{}", name.text(), quote(revision), quoted_path(file));
         let request = match door {
             Door::Job => self.request("HEAD", &(mounted_url("", None) + &address)),
             Door::Range => self
@@ -95,6 +103,39 @@ impl Client<'_> {
         };
         let response = self.send(request, "").await?;
         Ok((header(&response, "x-repo-commit").context("the commit is missing")?, response.into_body()))
+    }
+
+    /// Does what `hfcache pull --include` does for one file. Returns the commit, and whether it would warn.
+    pub async fn pull(&self, name: Name, revision: &str, file: File) -> Result<(String, bool)> {
+        let api = |rest: String| format!("/api/models/{}/{rest}", name.text());
+        let describe = |query: &str| api(format!("revision/{}?{query}", quote(revision)));
+        let about = self.insist("GET", &describe("blobs=true&behind=true")).await?;
+        let commit = about["sha"].as_str().context("the commit is missing")?;
+        let siblings = about["siblings"].as_array().context("the files are missing")?;
+        let paths = BTreeSet::from_iter(siblings.iter().filter_map(|sibling| sibling["rfilename"].as_str()));
+        ensure!(paths.contains(file.path()), "no file matches");
+        let marks: String = paths.iter().map(|path| if *path == file.path() { '1' } else { '0' }).collect();
+        match self.ask("POST", &api(format!("reserve-space/{commit}")), marks).await {
+            Err(error) if error.to_string().starts_with("507") => return Err(error),
+            _ => {}
+        }
+        let address = api(format!("pull/{commit}/{}", quoted_path(file)));
+        while self.insist("POST", &address).await?["stored"] != true {}
+        let after = self.insist("GET", &describe("behind=true")).await?;
+        Ok((commit.to_owned(), about["behind"].is_string() || after["behind"].is_string()))
+    }
+
+    /// Waits through rate limits and outages, as `hfcache pull` does.
+    async fn insist(&self, method: &str, address: &str) -> Result<Value> {
+        let end = Instant::now() + TIMEOUT;
+        let passes =
+            |error: &anyhow::Error| ["429", "503"].iter().any(|status| error.to_string().starts_with(status));
+        loop {
+            match self.ask(method, address, "").await {
+                Err(error) if passes(&error) && Instant::now() < end => sleep(Duration::from_secs(1)).await,
+                answer => return answer,
+            }
+        }
     }
 
     pub async fn call(&self, action: &Action) -> Result<Report> {

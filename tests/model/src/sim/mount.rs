@@ -204,6 +204,10 @@ impl Mounted for Mount {
         Ok(String::from_utf8(self.read(Who::Root, path).await?)?)
     }
 
+    async fn mode(&self, path: &str) -> anyhow::Result<u32> {
+        Ok(self.find(Who::Root, path).await?.mode)
+    }
+
     async fn readers(&self, path: &str) -> anyhow::Result<BTreeSet<Who>> {
         let dir = self.find(Who::Root, path).await?;
         let mut readers = BTreeSet::new();

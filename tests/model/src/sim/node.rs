@@ -1,6 +1,6 @@
 //! One run of a node's program, wired as the real one is.
 
-use super::client::Client;
+use super::client::{Client, TIMEOUT};
 use super::mount::Mount;
 use crate::mock_hub::{MockHub, SITE_TOKEN};
 use crate::site::repo_path;
@@ -25,9 +25,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
-
-/// The setting `hub.timeout`.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Parts {
     pub running: Running,
@@ -235,7 +232,10 @@ pub async fn load(
     let who = client.who;
     let repo = repo_path(who, door, name);
     let mut commit = revision.to_owned();
-    if door.is_online() {
+    let mut is_behind = false;
+    if door == Door::Pull {
+        (commit, is_behind) = client.pull(name, revision, file).await?;
+    } else if door.is_online() {
         let body;
         (commit, body) = client.download(name, revision, file, door).await?;
         if door != Door::Job {
@@ -246,5 +246,5 @@ pub async fn load(
         commit = String::from_utf8(mount.read(who, &format!("{repo}/refs/{revision}")).await?)?;
     }
     let bytes = mount.read(who, &format!("{repo}/snapshots/{commit}/{}", file.path())).await?;
-    Ok(Report { commit: Some(commit), bytes: Some(bytes), ..Report::default() })
+    Ok(Report { commit: Some(commit), bytes: Some(bytes), is_behind, ..Report::default() })
 }

@@ -3,9 +3,9 @@
 
 use super::Promise::{Durability, Fairness, Integrity, Privacy, Use};
 use super::effect::UNKNOWN;
-use super::upstream::HubRepo;
-use super::{Commit, Model, Pinned, Readers, Repo, Source, Violation, require};
-use crate::steps::{Access, File, Files, LARGE, Name, Who};
+use super::upstream::MEMORY;
+use super::{Model, Pinned, Readers, Repo, Source, Violation, require};
+use crate::steps::{File, Files, LARGE, Name, Who};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What is stored under a name.
@@ -14,12 +14,16 @@ pub struct Listing {
     pub moved_to: Option<Name>,
     /// Who can get into its directory, if it has one.
     pub readers: Option<BTreeSet<Who>>,
+    /// Whether it keeps other users out.
+    pub is_closed: bool,
     pub commits: BTreeMap<String, Listed>,
     pub branches: BTreeMap<String, String>,
     pub tags: BTreeMap<String, String>,
     pub pins: BTreeSet<(Who, Pinned)>,
     /// All content, also without a commit.
     pub blobs: BTreeSet<(File, u8)>,
+    /// The content in the trash of the whole cache, if the site can tell.
+    pub trash: Option<BTreeSet<(File, u8)>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -39,25 +43,16 @@ impl Model {
             for id in
                 self.repo(*name).ids(|id, _| !seen.commits.contains_key(id) && self.may_evict(*name, id))
             {
-                next.remove(*name, &[id].into());
+                next.evict(*name, id);
             }
             next.doubt_order(*name, self.trash[*name as usize].len());
         }
         next
     }
 
-    /// A copy of this state in which this name leads to no other.
-    pub fn without_link(&self, name: Name) -> Self {
-        let mut next = self.clone();
-        next.repo_mut(name).moved_to = None;
-        next
-    }
-
-    /// A copy of this state in which a repository has lost its commits, but not its readers.
-    pub fn emptied(&self, name: Name) -> Self {
-        let mut next = self.clone();
-        next.remove(name, &self.repo(name).ids(|_, _| true));
-        next
+    /// The Hub can have been asked before this step.
+    fn evict(&mut self, name: Name, id: String) {
+        self.remove_as_of(name, &[id].into(), self.began.saturating_sub(MEMORY));
     }
 
     /// Of several evictions since the trash had so many removals, any may have been the last.
@@ -76,14 +71,20 @@ impl Model {
         })?;
         self.repo_mut(name).moved_to = seen.moved_to;
         self.learn_ids(name, seen);
-        // A pin ends with its owner's access, and the same step may then evict its commit. Readers are checked below.
-        if let Some(readers) = &seen.readers {
-            self.repo_mut(name).pins.retain(|(owner, _)| readers.contains(owner));
+        let repo = &mut self.repos[name as usize];
+        if repo.readers.has_user() || seen.is_closed && seen.readers.iter().any(|users| users.len() > 1) {
+            repo.attended = Some(self.now);
         }
         self.compare_commits(name, seen)?;
         self.compare_refs(name, seen)?;
         self.compare_readers(name, seen)?;
         let repo = self.repo_mut(name);
+        repo.pulls.extend(repo.branches.keys().filter(|name| name.starts_with("refs/pr/")).cloned());
+        let trashed = &std::mem::take(&mut repo.trashed) - &seen.blobs;
+        let is_safe = seen.trash.as_ref().is_none_or(|trash| trashed.is_subset(trash));
+        require(is_safe, Durability, "only what the site can download again skips the trash", || {
+            format!("{name:?} has lost {trashed:?}, and the trash has {:?}", seen.trash)
+        })?;
         let left = &(&std::mem::take(&mut repo.dropped) & &seen.blobs) - &repo.contents();
         let is_awaited = |(file, version): &(File, u8)| {
             self.sending.values().any(|(sent, _)| sent.files.get(file) == Some(version))
@@ -151,7 +152,7 @@ impl Model {
                 "a commit stays whole until it is removed",
                 details,
             )?;
-            self.remove(name, &[id].into());
+            self.evict(name, id);
         }
         self.doubt_order(name, removals);
         for (id, found) in &seen.commits {
@@ -174,8 +175,12 @@ impl Model {
                     || commit.is_download() && is_uploaded(*file)
             });
             require(may_come, Integrity, "only a gateway adds files to a commit", details)?;
+            let has_grown = commit.is_arriving || commit.present.len() < found.files.len();
             commit.present = found.files.keys().copied().collect();
             commit.is_optional = false;
+            if has_grown {
+                self.repos[name as usize].grown = Some(self.now);
+            }
         }
         Ok(())
     }
@@ -210,81 +215,6 @@ impl Model {
                 )
             },
         )
-    }
-
-    fn compare_readers(&mut self, name: Name, seen: &Listing) -> Result<(), Violation> {
-        let everybody = Readers::All.users();
-        let found = seen.readers.clone().unwrap_or_else(|| everybody.clone());
-        let repo = self.repo(name);
-        let before = repo.readers.users();
-        let lately = || self.upstream.lately(name, self.began);
-        let is_up_to_hub = match repo.readers {
-            Readers::Admitted(_) => true,
-            Readers::All => {
-                (!repo.is_established && repo.commits.values().all(|commit| commit.is_arriving)
-                    || repo.may_close())
-                    && lately().any(|hub| hub.access != Access::Public)
-            }
-            _ => false,
-        };
-        let may_differ = |who: &Who| {
-            lately().any(|hub| {
-                hub.admits(Some(*who)) == found.contains(who)
-                    || hub.commits.is_empty() && !found.contains(who)
-            })
-        };
-        // Those whom the Hub admits get into a repository that has just closed when they ask.
-        let is_new = repo.readers == Readers::All;
-        let is_right =
-            found == before || is_up_to_hub && (is_new || (&found ^ &before).iter().all(may_differ));
-        require(is_right, Privacy, "exactly those can read who may", || {
-            format!("{found:?} can read {name:?}, whose readers are {:?}", repo.readers)
-        })?;
-        let opens = found == everybody && found != before;
-        let is_exposed = |commit: &Commit| commit.is_arriving || opens && commit.is_download();
-        // A name that is restricted to a group stays so for whatever arrives.
-        let is_for_group = matches!(repo.readers, Readers::Group(_));
-        for id in &repo.ids(|_, commit| is_exposed(commit) && !commit.present.is_empty() && !is_for_group) {
-            let is_for = |who: &Who, hub: &HubRepo| {
-                hub.admits(Some(*who)) && (hub.files(id).is_some() || found != everybody)
-            };
-            let stranger = found
-                .iter()
-                .find(|who| **who != Who::Root && !self.upstream.ever(name).any(|hub| is_for(who, hub)));
-            require(
-                stranger.is_none(),
-                Privacy,
-                "a download has the readers that it has on the Hub",
-                || format!("{stranger:?} can read {id} of {name:?}"),
-            )?;
-        }
-        if opens {
-            self.publish(name);
-        }
-        let repo = self.repo_mut(name);
-        if found != before {
-            repo.readers = if found == everybody { Readers::All } else { Readers::Admitted(found.clone()) };
-        }
-        repo.commits.values_mut().for_each(|commit| commit.is_arriving &= commit.present.is_empty());
-        repo.is_established = repo.commits.values().any(|commit| !commit.is_arriving);
-        let optional = std::mem::take(&mut repo.optional_pins);
-        repo.pins.extend(&optional & &seen.pins);
-        // Of two who ask while a download closes, the second is shut out for a moment.
-        let may_end =
-            |pin: &(Who, Pinned)| is_new && found != before && found.len() > 2 && !seen.pins.contains(pin);
-        repo.pins.retain(|pin| found.contains(&pin.0) && !may_end(pin));
-        require(repo.pins == seen.pins, Use, "readers keep their pins, and nobody else does", || {
-            format!("{name:?} has {:?}, not {:?}", seen.pins, repo.pins)
-        })
-    }
-
-    /// What was downloaded for its owners is a download like any other once the Hub publishes it.
-    fn publish(&mut self, name: Name) {
-        let commits = self.repo_mut(name).commits.values_mut();
-        commits.filter(|commit| commit.is_download()).for_each(|commit| commit.source = Source::Download);
-        for ((other, ..), payers) in &mut self.bringers {
-            payers.extend((*other == name).then_some(None));
-        }
     }
 
     /// Each set of users pays at least for the large files that nobody else can be paying for.

@@ -1,33 +1,27 @@
 //! What an action changes. Where the promises leave a choice, there is one model for each.
 
-use super::Promise::{Durability, Integrity, Privacy, Use};
-use super::{
-    Action, Commit, Gate, Job, Model, Pinned, Readers, Removal, Repo, Source, Violation, may_change,
-    owners_of_gate, payer, require,
+use super::limits::{
+    CHANGED_MEANWHILE, COPY_IS_USE, CRASHED_DELETE, CRASHED_MOVE, CRASHED_REMOVAL, FAILED_CREATE, LEFT_OUT,
+    MOVED_TRASH, RESTART, XET_PARTS,
 };
-use crate::steps::{Access, Approval, Door, File, Files, Name, Node, Op, RANGE, Via, Who, changed, room_for};
+use super::upstream::HubRepo;
+use super::{
+    Action, Commit, Gate, Job, Link, Model, Outcome, Pinned, Readers, Removal, Repo, Report, Source,
+    Violation, any_of, may_change, owners_of_gate, payer,
+};
+use crate::steps::{Approval, Door, File, Files, Name, Node, Op, Via, Who, changed, room_for};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-#[derive(Clone, Debug)]
-pub enum Outcome {
-    Done(Report),
-    Refused(String),
-}
-
-/// What a successful call says.
-#[derive(Clone, Debug, Default)]
-pub struct Report {
-    /// The commit that was made or read.
-    pub commit: Option<String>,
-    /// The branch of a new pull request.
-    pub pull: Option<String>,
-    /// What was read, or read back after it was written.
-    pub bytes: Option<Vec<u8>>,
-    pub pruned: BTreeSet<String>,
-    pub requests: BTreeSet<Who>,
-    /// A restore has named something that it could not bring back.
-    pub is_incomplete: bool,
+/// What else happens during an action.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Meanwhile<'a> {
+    Nothing,
+    Step(&'a Action),
+    /// A node loses power.
+    Crash,
+    /// One of two gateways does.
+    Kill,
 }
 
 /// Begins the name of a commit until a look at the cache tells its real one.
@@ -39,25 +33,40 @@ impl Model {
         &self,
         action: &Action,
         outcome: &Outcome,
-        is_disturbed: bool,
+        meanwhile: Meanwhile,
     ) -> Result<Vec<Self>, Violation> {
-        self.judge(action, outcome, is_disturbed)?;
+        let named = self.relinked(action);
+        let mut states = any_of(named.iter().map(|state| state.after_named(action, outcome, meanwhile)))?;
+        if matches!(outcome, Outcome::Refused(_)) && self.has_redirects() {
+            states.extend(Vec::from_iter(states.iter().map(|state| state.with_links_of(self))));
+        }
+        Ok(states)
+    }
+
+    fn after_named(
+        &self,
+        action: &Action,
+        outcome: &Outcome,
+        meanwhile: Meanwhile,
+    ) -> Result<Vec<Self>, Violation> {
+        self.judge(action, outcome, meanwhile)?;
         let mut next = self.clone();
+        next.reserve(action, matches!(outcome, Outcome::Done(_)) && meanwhile == Meanwhile::Nothing);
+        next.trim_trash(action);
         next.attempt(action);
         if action.op == Op::Close {
             next.jobs.remove(&action.who);
         }
         let Outcome::Done(report) = outcome else {
-            // An upload with Xet that does not fit gives up all parts that its user has sent to the repository.
-            if matches!(action.op, Op::Commit(_, _, Via::Xet)) && self.may_lack_space(action) {
+            let may_not_fit = self.may_lack_room(action, meanwhile) || self.may_lack_quota(action);
+            if XET_PARTS.applies_if(matches!(action.op, Op::Commit(_, _, Via::Xet)) && may_not_fit) {
                 let sent = next.sending.get_mut(&action.who);
                 let same = sent.filter(|(sent, _)| self.target(sent) == self.target(action));
                 same.into_iter().for_each(|(_, may_end)| *may_end = true);
             }
-            // A private repository is closed before it is filled. If that fails, an empty name may stay closed.
             let mut closed = next.clone();
             closed.repo_mut(action.name).readers = Readers::private(action.who, action.name);
-            let may_close = action.op == Op::Create(Some(true))
+            let may_close = FAILED_CREATE.applies_if(action.op == Op::Create(Some(true)))
                 && self.repo(action.name).commits.is_empty()
                 && may_change(action.who, action.name);
             return Ok([next].into_iter().chain(may_close.then_some(closed)).collect());
@@ -65,17 +74,52 @@ impl Model {
         self.check_report(action, report)?;
         let mut states = next.succeed(action, report);
         // An upload at the same time may bring the same content again.
-        states
-            .iter_mut()
-            .flat_map(|state| &mut state.repos)
-            .for_each(|repo| repo.dropped.retain(|_| !is_disturbed));
+        for repo in states.iter_mut().flat_map(|state| &mut state.repos) {
+            repo.dropped.retain(|_| meanwhile == Meanwhile::Nothing);
+        }
         Ok(states)
+    }
+
+    /// The states in which a crash can leave an action that has not reported success.
+    pub fn interrupted(&self, action: &Action, outcome: &Outcome) -> Result<Vec<Self>, Violation> {
+        let done = Outcome::Done(Report { is_incomplete: true, ..Report::default() });
+        let finished = self.after(action, &done, Meanwhile::Crash);
+        let unlinked = |state: &Self, name: Name| {
+            let mut next = state.clone();
+            next.repo_mut(name).moved_to = None;
+            next
+        };
+        let name = self.target(action);
+        let mut halfway = Vec::new();
+        match (&action.op, &finished) {
+            // The link from the old name comes in a second step. A move back first removes that link.
+            (Op::Move(to), Ok(moved)) if CRASHED_MOVE.applies() => {
+                halfway.extend(moved.iter().map(|state| unlinked(state, action.name)));
+                halfway.extend((self.repo(*to).moved_to == Some(name)).then(|| unlinked(self, *to)));
+            }
+            // The readers go last.
+            (Op::Delete, Ok(_)) if CRASHED_DELETE.applies() => {
+                halfway.push(self.clone());
+                halfway[0].remove(name, &self.repo(name).ids(|_, _| true));
+            }
+            _ => {}
+        }
+        Ok([any_of([self.after(action, outcome, Meanwhile::Crash), finished])?, halfway].concat())
+    }
+
+    /// A removal that was interrupted and repeated can be two in the trash.
+    pub fn repeat(&mut self, action: &Action) {
+        if CRASHED_REMOVAL
+            .applies_if(action.op.removes() || matches!(action.op, Op::Restore(_)) || self.evicts())
+        {
+            self.doubt_trash(&Name::ALL);
+        }
     }
 
     /// A crash ends the programs on its node, and those that wait for it.
     pub fn crash(&mut self, node: Node, now: Duration) {
         self.now = now;
-        self.sending.values_mut().for_each(|(_, may_end)| *may_end = true);
+        self.sending.values_mut().for_each(|(_, may_end)| *may_end = RESTART.applies());
         self.sending.retain(|_, (action, _)| action.node != node);
         for job in self.jobs.values_mut() {
             self.repos[job.name as usize].touched = Some(self.now);
@@ -106,8 +150,11 @@ impl Model {
         }
         match op {
             Op::Load(_, _, door) if door.is_online() => {
-                for hub in self.upstream.lately(name, self.began) {
-                    let payer = Some(*who).filter(|_| matches!(hub.access, Access::Hidden(..)));
+                let is_open = self.repo(name).readers.include(*who);
+                for hub in
+                    self.upstream.lately(name, self.began).filter(|hub| is_open || hub.admits(Some(*who)))
+                {
+                    let payer = Some(*who).filter(|_| hub.is_private());
                     for (file, version) in hub.commits.iter().flat_map(|(_, files)| files) {
                         self.bringers.entry((name, *file, *version)).or_default().insert(payer);
                     }
@@ -115,13 +162,14 @@ impl Model {
             }
             Op::CopyFrom(source) => self.repos[self.follow(*source) as usize].touched = Some(self.now),
             Op::Commit(_, _, Via::Sent) => drop(self.sending.remove(who)),
-            // A large file that the user can read in another repository is copied from there.
             Op::Commit(_, _, Via::Lfs | Via::PullRequest) => {
                 let large = action.files.iter().filter(|(file, _)| file.is_large());
                 let large = large.map(|(file, version)| (*file, *version)).collect();
                 for other in Name::ALL.into_iter().filter(|other| *other != name) {
                     let source = &mut self.repos[other as usize];
-                    if source.readers.include(*who) && !source.contents().is_disjoint(&large) {
+                    if COPY_IS_USE
+                        .applies_if(source.readers.include(*who) && !source.contents().is_disjoint(&large))
+                    {
                         source.touched = Some(self.now);
                     }
                 }
@@ -153,80 +201,12 @@ impl Model {
         }
     }
 
-    /// Whether a load can take this user's access away, and their pins with it, because the Hub restricts a
-    /// download.
-    fn may_be_shut_out(&self, name: Name, who: Who) -> bool {
-        let repo = self.repo(name);
-        let mut lately = self.upstream.lately(name, self.began);
-        match repo.readers {
-            _ if who == Who::Root => false,
-            Readers::Admitted(_) => lately.any(|hub| !hub.admits(Some(who))),
-            _ => repo.may_close() && lately.any(|hub| hub.access != Access::Public),
-        }
-    }
-
-    fn check_report(&self, action: &Action, report: &Report) -> Result<(), Violation> {
-        let name = self.target(action);
-        let repo = self.repo(name);
-        let is_content = |file: File, version: u8, door: Door| {
-            let bytes = &file.content(version).bytes;
-            report.bytes.as_deref() == Some(if door == Door::Range { &bytes[RANGE] } else { bytes })
-        };
-        let got = || format!("got {:?} bytes of {:?}", report.bytes.as_ref().map(Vec::len), report.commit);
-        match &action.op {
-            Op::Load(_, file, door) => {
-                let id = report.commit.as_deref().unwrap_or_default();
-                let local = repo.meaning(&action.revision);
-                let hold = Pinned::Branch(action.revision.clone());
-                let mut holders = repo.pins.iter().filter(|(_, pinned)| *pinned == hold);
-                let may_move = local.is_none_or(|id| repo.commits[id].source != Source::Upload)
-                    && holders.all(|(owner, _)| self.may_be_shut_out(name, *owner));
-                let mut published = self.upstream.ever(name).filter_map(|hub| hub.meaning(&action.revision));
-                let files = match local.filter(|local| *local == id || local.starts_with(UNKNOWN)) {
-                    Some(id) => Some(&repo.commits[id].files),
-                    None => published.find(|(other, _)| may_move && other == id).map(|(_, files)| files),
-                };
-                require(files.is_some(), Integrity, "a name leads to its commit", got)?;
-                let is_right =
-                    files.and_then(|files| files.get(file)).is_some_and(|v| is_content(*file, *v, *door));
-                require(is_right, Integrity, "a reader gets the published bytes", got)
-            }
-            Op::Close => {
-                let job = self.jobs.get(&action.who);
-                let is_right = job.is_none_or(|job| is_content(job.content.0, job.content.1, job.door));
-                require(is_right, Integrity, "a reader gets the published bytes", got)
-            }
-            Op::Write(_) => {
-                require(is_content(File::Weights, 0, Door::View), Durability, "what was written stays", got)
-            }
-            Op::Prune(keep) => {
-                let may_go = repo.ids(|id, commit| commit.source == Source::Upload && !repo.is_named(id));
-                let uploads = repo.ids(|_, commit| commit.source == Source::Upload).len();
-                let is_right =
-                    report.pruned.is_subset(&may_go) && report.pruned.len() <= uploads.saturating_sub(*keep);
-                require(is_right, Durability, "pruning only takes old uploads without a name", || {
-                    format!("{report:?}")
-                })?;
-                let rule = report.pruned.iter().find_map(|id| self.protection(name, id));
-                require(rule.is_none(), Use, rule.unwrap_or_default(), || format!("{report:?}"))
-            }
-            Op::ListRequests => {
-                let Readers::Gate(gate) = &repo.readers else { return Ok(()) };
-                let pending =
-                    gate.requests.iter().filter(|(_, decision)| decision.is_none()).map(|(who, _)| who);
-                require(pending.eq(&report.requests), Privacy, "owners see who has asked", || {
-                    format!("{report:?}")
-                })
-            }
-            _ => Ok(()),
-        }
-    }
-
     fn succeed(mut self, action: &Action, report: &Report) -> Vec<Self> {
         let Action { who, op, revision, title, .. } = action;
         let name = self.target(action);
         let unknown = || format!("{UNKNOWN}{title}");
-        let head = self.repo(name).branches.get(revision).cloned();
+        let branch = action.branch();
+        let head = self.repo(name).branches.get(branch).cloned();
         let files = head.as_ref().map(|id| self.repo(name).commits[id].files.clone()).unwrap_or_default();
         let is_alias = matches!(op, Op::Alias(other) if self.follow(*other) == name);
         let removals = self.trash[name as usize].len();
@@ -252,13 +232,13 @@ impl Model {
                     let id = report.commit.clone().unwrap_or_else(unknown);
                     self.add(
                         name,
-                        report.pull.as_deref().or(Some(revision)),
+                        report.pull.as_deref().or(Some(branch)),
                         id,
                         self.upload(new, head, title),
                     );
                 }
             }
-            Op::Send(_) => drop(self.sending.insert(*who, (action.clone(), self.quotas.contains_key(who)))),
+            Op::Send(_) => drop(self.sending.insert(*who, (action.clone(), false))),
             Op::Branch(new, _) | Op::Tag(new, _) => {
                 let named = repo.meaning(revision).map(|id| (new.text().to_owned(), id.clone()));
                 if matches!(op, Op::Tag(..)) { repo.tags.extend(named) } else { repo.branches.extend(named) }
@@ -266,8 +246,8 @@ impl Model {
             Op::DeleteBranch(_) => drop(repo.branches.remove(revision)),
             Op::DeleteTag(_) => drop(repo.tags.remove(revision)),
             Op::Squash(_) => {
-                let squashed = repo.squashed(revision);
-                self.add(name, Some(revision), unknown(), self.upload(files, None, title));
+                let squashed = repo.squashed(branch);
+                self.add(name, Some(branch), unknown(), self.upload(files, None, title));
                 self.remove(name, &squashed);
             }
             Op::Purge(_) => self.purge(name, action.files.get(&File::Weights)),
@@ -285,6 +265,10 @@ impl Model {
             Op::Private(_) | Op::Gate(_) => {
                 let old = repo.readers.clone();
                 repo.readers = old.clone().with(op, *who, name);
+                if matches!(old, Readers::Admitted(_)) && repo.readers == Readers::All {
+                    repo.was_opened = true;
+                    repo.commits.values_mut().for_each(|commit| commit.meant_for = Who::ALL.into());
+                }
                 // Who makes a private repository private again may or may not choose its group anew.
                 if matches!((&old, &repo.readers), (Readers::Group(_), Readers::Group(_))) {
                     others.push(self.clone());
@@ -315,7 +299,10 @@ impl Model {
                 self.disturb(name);
             }
             Op::Restore(_) => return self.restore(action, report),
-            Op::EmptyTrash => self.doubt_trash(&Name::ALL),
+            Op::EmptyTrash => {
+                self.doubt_trash(&Name::ALL);
+                self.repos.iter_mut().for_each(|repo| repo.trashed.clear());
+            }
             Op::Pin(None) => drop(repo.pins.insert((*who, Pinned::All))),
             Op::Pin(Some(_)) => {
                 repo.pins.extend(action.commits.iter().map(|id| (*who, Pinned::Commit(id.clone()))))
@@ -323,7 +310,7 @@ impl Model {
             Op::Hold(_) => drop(repo.pins.insert((*who, Pinned::Branch(revision.clone())))),
             Op::Unpin => repo.pins.retain(|(owner, _)| owner != who),
             Op::Alias(other) if !is_alias => {
-                self.repo_mut(*other).moved_to = Some(name);
+                (self.repo_mut(*other).moved_to, self.repo_mut(*other).link) = (Some(name), Link::Made);
                 self.doubt_trash(&[*other]);
             }
             // All is as before, except that a backup leaves out what can be downloaded again.
@@ -331,7 +318,7 @@ impl Model {
                 let left_out = self.repo(name).ids(|id, commit| {
                     commit.source != Source::Upload
                         && self.repo(name).pinners(id).is_empty()
-                        && self.may_be_replaceable(name, id)
+                        && LEFT_OUT.applies_if(self.may_be_public(name, id, Duration::ZERO))
                 });
                 // If the repository has other commits, these come back without their files.
                 for (id, commit) in &mut self.repo_mut(name).commits {
@@ -352,18 +339,24 @@ impl Model {
                     }
                 }
                 self.trash[name as usize].clear();
+                self.repo_mut(name).pulls.clear();
+                self.forget_audiences(name);
                 self.upstream.asked.extend([name]);
             }
             Op::Load(_, file, door) if door.is_online() => {
                 let id = report.commit.clone().unwrap_or_default();
                 self.arrive(name, &id);
                 self.mark_used(name, &id);
-                if let Some(commit) = self.repo_mut(name).commits.get_mut(&id).filter(|_| *door == Door::Job)
+                if let Some(commit) = self
+                    .repo_mut(name)
+                    .commits
+                    .get_mut(&id)
+                    .filter(|_| matches!(door, Door::Job | Door::Pull))
                 {
                     commit.present.insert(*file);
                 }
                 // What happens at the same time may find the branch of this download.
-                if revision == "main"
+                if branch == "main"
                     && self.repo(name).meaning("main").is_none()
                     && self.repo(name).commits.contains_key(&id)
                 {
@@ -382,21 +375,39 @@ impl Model {
                 );
             }
             _ if op.is_upstream() => self.upstream.change(action, self.now),
-            Op::Quota(Some(files)) => {
-                self.quotas.insert(*who, room_for(*files));
-                self.sending.entry(*who).and_modify(|(_, may_end)| *may_end = true);
-                self.doubt_trash(&Name::ALL);
-            }
+            Op::Quota(Some(files)) => drop(self.quotas.insert(*who, room_for(*files))),
             Op::Quota(None) => drop(self.quotas.entry(*who).and_modify(|quota| *quota = u64::MAX / 2)),
-            Op::Capacity(files) => self.has_capacity = files.is_some(),
+            Op::Capacity(files) => self.capacity = files.map(room_for),
             Op::Policy(policy) => self.policy = *policy,
+            Op::Upgrade => {
+                for node in [Node::Replica, Node::Light] {
+                    self.crash(node, self.now);
+                }
+                for name in Name::ALL {
+                    self.forget_audiences(name);
+                    let link = &mut self.repo_mut(name).link;
+                    *link = if *link == Link::Made { Link::Made } else { Link::OldRedirect };
+                }
+            }
             _ => {}
         }
         if let Some(last) = self.trash[name as usize].get_mut(removals) {
             last.taken.former_names = names;
         }
+        self.repos.iter_mut().for_each(Repo::end_pins_of_outsiders);
         others.insert(0, self);
         others
+    }
+
+    /// Without its records, the cache can only take a commit to be for the present readers of its repository.
+    fn forget_audiences(&mut self, name: Name) {
+        let Repo { readers, commits, .. } = self.repo_mut(name);
+        for commit in commits.values_mut() {
+            commit.known_for.retain(|who| readers.include(*who));
+            commit.meant_for = readers.users();
+        }
+        let removed = self.trash[name as usize].iter_mut().flat_map(|old| old.taken.commits.values_mut());
+        removed.for_each(|commit| commit.known_for.clear());
     }
 
     fn upload(&self, files: Files, parent: Option<String>, title: &str) -> Commit {
@@ -409,6 +420,9 @@ impl Model {
             parent,
             title,
             serial,
+            arrived: self.began,
+            meant_for: BTreeSet::new(),
+            known_for: BTreeSet::new(),
             used: None,
             is_optional: false,
             is_arriving: false,
@@ -421,14 +435,17 @@ impl Model {
         let repo = self.repo_mut(name);
         repo.branches.extend(branch.map(|branch| (branch.to_owned(), id.clone())));
         let present = commit.present.clone();
-        repo.commits.entry(id).or_insert(commit).present.extend(present);
+        // Whoever brings a commit gives it to the present readers.
+        let readers = if commit.is_arriving { BTreeSet::new() } else { repo.readers.users() };
+        let commit = repo.commits.entry(id).or_insert(commit);
+        commit.present.extend(present);
+        commit.meant_for.extend(readers);
     }
 
     /// Adds a commit of the upstream Hub, without any of its files.
     pub(super) fn arrive(&mut self, name: Name, id: &str) {
         let Some(files) = self.upstream.ever(name).find_map(|hub| hub.files(id)) else { return };
-        let is_private =
-            self.upstream.lately(name, self.began).any(|hub| matches!(hub.access, Access::Hidden(..)));
+        let is_private = self.upstream.lately(name, self.began).any(HubRepo::is_private);
         let source = if is_private { Source::PrivateDownload } else { Source::Download };
         let commit = Commit {
             source,
@@ -445,10 +462,16 @@ impl Model {
         }
     }
 
-    /// Only what can be downloaded again may skip the trash.
-    pub(super) fn remove(&mut self, name: Name, ids: &BTreeSet<String>) {
-        let may_skip =
-            self.repo(name).ids(|id, _| !self.quotas.is_empty() || self.may_be_replaceable(name, id));
+    fn remove(&mut self, name: Name, ids: &BTreeSet<String>) {
+        self.remove_as_of(name, ids, self.began);
+    }
+
+    /// A commit may only skip the trash if the Hub has said since this time that the site itself can download it.
+    pub(super) fn remove_as_of(&mut self, name: Name, ids: &BTreeSet<String>, since: Duration) {
+        let may_skip = self.repo(name).ids(|id, _| self.may_be_public(name, id, since));
+        let bringers = self.bringers.iter().filter(|((other, ..), _)| *other == name);
+        let pinners = self.repo(name).pins.iter().map(|(owner, _)| *owner);
+        let payers = bringers.flat_map(|(_, users)| users.iter().flatten().copied()).chain(pinners).collect();
         let repo = &mut self.repos[name as usize];
         let mut taken = repo.take(ids);
         if taken.commits.is_empty() {
@@ -456,7 +479,13 @@ impl Model {
         }
         repo.dropped.extend(taken.contents());
         taken.commits.iter_mut().for_each(|(id, commit)| commit.is_optional = may_skip.contains(id));
-        self.trash[name as usize].push(Removal { taken, is_undone: false });
+        let (skipping, kept): (Vec<_>, Vec<_>) = taken.commits.values().partition(|old| old.is_optional);
+        repo.trashed.extend(kept.into_iter().flat_map(Commit::contents));
+        // Content that stays for a public commit can go with it.
+        let is_public =
+            |content: &(File, u8)| skipping.iter().any(|old| old.contents().any(|other| other == *content));
+        repo.trashed.retain(|content| !is_public(content));
+        self.trash[name as usize].push(Removal { taken, payers, is_undone: false });
         for job in self.jobs.values_mut().filter(|job| job.name == name) {
             job.commit.take_if(|id| ids.contains(id));
         }
@@ -469,12 +498,12 @@ impl Model {
             self.sending.iter().filter(|(_, (sent, _))| self.follow(sent.name) == name).map(|(who, _)| *who),
         );
         for who in disturbed {
-            self.sending.entry(who).and_modify(|(_, may_end)| *may_end = true);
+            self.sending.entry(who).and_modify(|(_, may_end)| *may_end = CHANGED_MEANWHILE.applies());
         }
     }
 
     /// From now on, anything of these repositories may be missing from the trash.
-    pub fn doubt_trash(&mut self, names: &[Name]) {
+    pub(super) fn doubt_trash(&mut self, names: &[Name]) {
         for name in names {
             let all =
                 self.trash[*name as usize].iter_mut().flat_map(|removal| removal.taken.commits.values_mut());
@@ -514,7 +543,9 @@ impl Model {
         *self.repo_mut(to) = repo;
         // What was removed under the new name is from another repository, and what was removed under the old one
         // may lack content that has moved.
-        self.doubt_trash(&[from, to]);
+        if MOVED_TRASH.applies() {
+            self.doubt_trash(&[from, to]);
+        }
         for ((_, file, version), payers) in
             self.bringers.clone().into_iter().filter(|((name, ..), _)| *name == from)
         {
@@ -530,6 +561,9 @@ impl Model {
 impl Readers {
     /// After a change of settings, which leaves the other setting as it is.
     fn with(self, op: &Op, who: Who, name: Name) -> Self {
+        if matches!(self, Self::Admitted(_)) && *op != Op::Private(false) {
+            return self;
+        }
         let gate = if let Self::Gate(gate) = &self { Some(gate.clone()) } else { None };
         let was_private = gate.as_ref().map_or(self != Self::All, |gate| gate.is_private);
         let is_private = if let Op::Private(wish) = op { *wish } else { was_private };

@@ -2,7 +2,7 @@
 
 use super::effect::UNKNOWN;
 use super::{Model, Readers};
-use crate::steps::{File, Files, Name, Node, Op, Place, Ref, Rev, Step, Via, Who, changed, git_id};
+use crate::steps::{File, Files, HEADS, Name, Node, Op, Place, Ref, Rev, Step, Via, Who, changed, git_id};
 use std::collections::BTreeSet;
 
 /// A step as a site can perform it.
@@ -19,6 +19,13 @@ pub struct Action {
     pub commits: BTreeSet<String>,
     /// The content that it brings, copies or deletes.
     pub files: Files,
+}
+
+impl Action {
+    /// The short name of its revision, if that is a branch.
+    pub(super) fn branch(&self) -> &str {
+        self.revision.trim_start_matches(HEADS)
+    }
 }
 
 impl Model {
@@ -48,7 +55,7 @@ impl Model {
             Op::Commit(branch, changes, via) => {
                 action.revision = branch.text().into();
                 action.files = changed(Files::new(), changes);
-                let old = repo.branches.get(branch.text()).map(|id| &repo.commits[id].files);
+                let old = repo.branches.get(action.branch()).map(|id| &repo.commits[id].files);
                 let deleted = old.into_iter().flatten().filter(|(file, _)| {
                     changes.contains(&(**file, None)) && !action.files.contains_key(file)
                 });
@@ -70,15 +77,13 @@ impl Model {
                 action.files = weights(&source.commits[source.meaning("main")?].files)?;
             }
             Op::Branch(_, rev) | Op::Tag(_, rev) | Op::Load(rev, ..) => action.revision = revision(rev)?,
+            // These calls take short names.
+            Op::DeleteBranch(name) | Op::DeleteTag(name) if name.is_long() => return None,
             Op::DeleteBranch(name) | Op::DeleteTag(name) | Op::Squash(name) => {
                 action.revision = name.text().into()
             }
             Op::Hold(name) => action.revision = repo.branches.get_key_value(name.text())?.0.clone(),
             Op::Purge(rev) => action.files = weights(&repo.commits[&commit(rev)?].files)?,
-            // The manual does not say what these mean for a download that the Hub restricts.
-            Op::Private(_) | Op::Gate(_) | Op::Move(_) if matches!(repo.readers, Readers::Admitted(_)) => {
-                return None;
-            }
             Op::Import(changes) => {
                 let own = || (git_id(action.title.as_bytes()), changed(Files::new(), changes));
                 (action.revision, action.files) = hub.commits.last().cloned().unwrap_or_else(own);
@@ -111,8 +116,7 @@ impl Model {
             Op::Alias(_) if repo.commits.is_empty() => return None,
             Op::Recover => {
                 let is_busy = self.jobs.values().any(|job| job.name == target) || !self.sending.is_empty();
-                action.who =
-                    (!is_busy && !repo.commits.is_empty() && !self.has_capacity).then_some(Who::Root)?;
+                action.who = (!is_busy && !repo.commits.is_empty() && !self.evicts()).then_some(Who::Root)?;
             }
             // Root has no view.
             Op::Write(_) | Op::Quota(_) if who == Who::Root => return None,

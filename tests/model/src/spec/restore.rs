@@ -1,6 +1,6 @@
 //! What a restore brings back: the last removal, or one commit, and never to more readers than it had.
 
-use super::{Action, Commit, Model, Readers, Removal, Repo, Report};
+use super::{Action, Commit, Meanwhile, Model, Readers, Removal, Repo, Report};
 use crate::steps::{Approval, Name, Who};
 
 impl Removal {
@@ -22,6 +22,7 @@ impl Model {
 
     fn would_expose(&self, name: Name, removal: &Removal) -> bool {
         match (&self.repo(name).readers, &removal.taken.readers) {
+            // The next look checks for whom each commit was meant.
             (Readers::Admitted(_), Readers::Admitted(_)) => false,
             // Whoever was accepted since would only have had to ask.
             (now @ Readers::Gate(_), then @ Readers::Gate(gate))
@@ -34,19 +35,26 @@ impl Model {
         }
     }
 
-    /// Whether nothing can keep this removal from being undone.
-    pub(super) fn is_certain(&self, action: &Action, removal: &Removal) -> bool {
-        let Removal { taken, is_undone } = removal;
+    pub(super) fn has_new_readers(&self, name: Name, removal: &Removal) -> bool {
+        !self.is_vacant(name) && ![&Readers::All, &self.repo(name).readers].contains(&&removal.taken.readers)
+    }
+
+    /// Whether the model knows that this removal is the last, and that the trash has all of it.
+    pub(super) fn is_in_trash(&self, action: &Action, Removal { taken, is_undone, .. }: &Removal) -> bool {
         let repo = self.repo(action.name);
         // A download can come and be evicted without being seen, and is then the last removal.
-        let may_be_older = self.has_capacity && self.is_on_hub(action.name);
-        let has_same_readers =
-            self.is_vacant(action.name) || [&Readers::All, &repo.readers].contains(&&taken.readers);
+        let may_be_older = self.evicts() && self.is_on_hub(action.name);
         !is_undone
             && !may_be_older
-            && has_same_readers
-            && taken.readers.include(action.who)
             && taken.commits.iter().all(|(id, old)| !old.is_optional && !repo.commits.contains_key(id))
+    }
+
+    /// Whether nothing can keep this removal from being undone.
+    fn is_certain(&self, action: &Action, removal: &Removal) -> bool {
+        self.is_in_trash(action, removal)
+            && !self.has_new_readers(action.name, removal)
+            && removal.taken.readers.include(action.who)
+            && !self.may_lack_room(action, Meanwhile::Nothing)
     }
 
     /// If the trash has nothing of a removal any more, an earlier one can be the last.
@@ -58,8 +66,7 @@ impl Model {
             }
             let mut next = self.clone();
             if !self.would_expose(action.name, removal) {
-                let may_lack =
-                    report.is_incomplete && (self.has_capacity || !self.is_certain(action, removal));
+                let may_lack = report.is_incomplete && !self.is_certain(action, removal);
                 next.undo(action, at, may_lack);
             }
             let named = next.with_former_names(action.name);
@@ -72,10 +79,12 @@ impl Model {
             }
         }
         // It may have said that nothing could come back.
-        states.extend(report.is_incomplete.then_some(self.clone()).filter(|_| {
-            self.restorable(action)
-                .is_none_or(|removal| self.has_capacity || !self.is_certain(action, removal))
-        }));
+        states.extend(
+            report
+                .is_incomplete
+                .then_some(self.clone())
+                .filter(|_| self.restorable(action).is_none_or(|removal| !self.is_certain(action, removal))),
+        );
         if states.is_empty() { vec![self] } else { states }
     }
 

@@ -1,15 +1,16 @@
-//! The upstream Hub, which changes, closes, opens and forgets repositories, and refuses tokens.
+//! The upstream Hub, which changes, closes, opens, renames and forgets repositories, and refuses tokens.
 
 use super::{Action, RECHECK};
-use crate::steps::{Access, Files, Name, Op, Spender, Token, Who, changed, git_id};
+use crate::steps::{Access, Files, HEADS, Name, Op, Spender, Token, Who, changed, git_id};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long a node may believe what the Hub has said.
-const MEMORY: Duration = RECHECK.saturating_add(Duration::from_secs(12));
+pub(super) const MEMORY: Duration = RECHECK.saturating_add(Duration::from_secs(12));
 
 /// Longer than a job waits.
 const LIMIT_LASTS: Duration = Duration::from_secs(60);
+const SLOWNESS_LASTS: Duration = Duration::from_secs(120);
 const DAMAGE_LASTS: Duration = Duration::from_secs(10);
 /// How long a gateway refuses a file that was damaged twice.
 const DAMAGE_PAUSE: Duration = Duration::from_secs(600);
@@ -22,6 +23,7 @@ pub struct Conditions {
     limits: BTreeMap<Spender, Duration>,
     /// When the limit ends that a token had as it expired.
     last_limits: BTreeMap<Spender, Duration>,
+    slow_until: Option<Duration>,
     pub damages_until: Option<Duration>,
     /// How often the Hub was told to damage a transfer.
     damages: u32,
@@ -37,6 +39,10 @@ impl Conditions {
         self.limits.get(&spender)?.checked_sub(now)
     }
 
+    pub fn is_slow(&self, now: Duration) -> bool {
+        self.slow_until.is_some_and(|until| now < until)
+    }
+
     fn set_token(&mut self, spender: Spender, token: Token) {
         let before = self.tokens.insert(spender, token);
         if token == Token::Invalid && before != Some(token) {
@@ -50,6 +56,7 @@ impl Conditions {
             // A better one would be a new one, and need a restart.
             Op::SiteToken(token) => self.set_token(Spender::Site, self.token(Spender::Site).max(*token)),
             Op::Limit(spender) => self.limits.extend([(*spender, now + LIMIT_LASTS)]),
+            Op::Slow => self.slow_until = Some(now + SLOWNESS_LASTS),
             Op::Damage => {
                 self.damages_until = Some(now + DAMAGE_LASTS);
                 self.damages += 1;
@@ -59,9 +66,11 @@ impl Conditions {
     }
 }
 
-/// One without commits does not exist.
+/// What a name means. One without commits does not exist.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HubRepo {
+    /// The present name of the repository that had this one. The other fields are then a copy.
+    pub redirect: Option<Name>,
     pub access: Access,
     /// The last one is that of `main`.
     pub commits: Vec<(String, Files)>,
@@ -73,7 +82,7 @@ impl HubRepo {
     }
 
     pub fn meaning(&self, revision: &str) -> Option<&(String, Files)> {
-        if revision == "main" {
+        if revision.trim_start_matches(HEADS) == "main" {
             self.commits.last()
         } else {
             self.commits.iter().find(|(id, _)| id == revision)
@@ -88,15 +97,49 @@ impl HubRepo {
         }
     }
 
-    pub fn change(&mut self, op: &Op, title: &str) {
-        match op {
-            Op::Publish(changes) => {
-                let before = self.commits.last().map(|(_, files)| files.clone()).unwrap_or_default();
-                self.commits.push((git_id(title.as_bytes()), changed(before, changes)));
+    pub const fn is_private(&self) -> bool {
+        matches!(self.access, Access::Hidden(..))
+    }
+
+    /// Whether its answer may suspend a user. What is not found under their own name, they have deleted.
+    pub(super) fn refuses(&self, who: Who, name: Name) -> bool {
+        let is_missing = self.commits.is_empty() || self.is_private() && !self.admits(Some(who));
+        if is_missing { name.user() != Some(who) } else { !self.admits(Some(who)) }
+    }
+}
+
+pub type HubRepos = [HubRepo; Name::ALL.len()];
+
+pub fn change(repos: &mut HubRepos, Action { name, op, title, .. }: &Action) {
+    let present = repos[*name as usize].redirect.unwrap_or(*name);
+    let is_taken = |repo: &HubRepo| repo.redirect.is_none() && !repo.commits.is_empty();
+    match op {
+        Op::Publish(changes) => {
+            let repo = &mut repos[*name as usize];
+            if repo.redirect.is_some() {
+                *repo = HubRepo::default();
             }
-            Op::Allow(access) => self.access = *access,
-            Op::Forget(kept) => drop(self.commits.drain(..self.commits.len().saturating_sub(*kept))),
-            _ => {}
+            let before = repo.commits.last().map(|(_, files)| files.clone()).unwrap_or_default();
+            repo.commits.push((git_id(title.as_bytes()), changed(before, changes)));
+        }
+        Op::Allow(access) => repos[present as usize].access = *access,
+        Op::Forget(kept) => {
+            let commits = &mut repos[present as usize].commits;
+            commits.drain(..commits.len().saturating_sub(*kept));
+        }
+        Op::Rename(to) if is_taken(&repos[present as usize]) && !is_taken(&repos[*to as usize]) => {
+            repos[*to as usize] = repos[present as usize].clone();
+            repos[present as usize].redirect = Some(present);
+            repos
+                .iter_mut()
+                .filter(|old| old.redirect == Some(present))
+                .for_each(|old| old.redirect = Some(*to));
+        }
+        _ => {}
+    }
+    for at in 0..repos.len() {
+        if let Some(to) = repos[at].redirect {
+            repos[at] = HubRepo { redirect: Some(to), ..repos[to as usize].clone() };
         }
     }
 }
@@ -107,7 +150,9 @@ pub(super) struct Upstream {
     states: [Vec<(HubRepo, Duration)>; Name::ALL.len()],
     /// Until somebody uses a name, no node knows anything about it.
     pub(super) asked: BTreeSet<Name>,
-    pub(super) conditions: Conditions,
+    conditions: Conditions,
+    /// Without a gateway, the Hub is as good as empty.
+    pub(super) is_out_of_reach: bool,
 }
 
 impl Default for Upstream {
@@ -116,6 +161,7 @@ impl Default for Upstream {
             states: Name::ALL.map(|_| vec![(HubRepo::default(), Duration::MAX)]),
             asked: [].into(),
             conditions: Conditions::default(),
+            is_out_of_reach: false,
         }
     }
 }
@@ -126,14 +172,18 @@ impl Upstream {
         &states[states.len() - 1].0
     }
 
+    /// The states that it has had from this time on.
+    pub(super) fn since(&self, name: Name, time: Duration) -> impl Iterator<Item = &HubRepo> {
+        self.states[name as usize].iter().filter(move |(_, ended)| time < *ended).map(|(hub, _)| hub)
+    }
+
     /// The states that a node may still take for the current one.
     pub(super) fn lately(&self, name: Name, now: Duration) -> impl Iterator<Item = &HubRepo> {
-        let states = self.states[name as usize].iter();
-        states.filter(move |(_, ended)| now < ended.saturating_add(MEMORY)).map(|(hub, _)| hub)
+        self.since(name, now.saturating_sub(MEMORY))
     }
 
     pub(super) fn ever(&self, name: Name) -> impl Iterator<Item = &HubRepo> {
-        self.lately(name, Duration::ZERO)
+        self.since(name, Duration::ZERO)
     }
 
     fn is_limited(&self, spender: Spender, now: Duration) -> bool {
@@ -164,6 +214,14 @@ impl Upstream {
         !self.is_limited(Spender::Site, now) && !self.is_limited(Spender::Address, now)
     }
 
+    pub(super) fn site_token(&self) -> Token {
+        self.conditions.token(Spender::Site)
+    }
+
+    pub(super) fn may_be_slow(&self, now: Duration) -> bool {
+        self.conditions.is_slow(now.saturating_sub(MEMORY))
+    }
+
     pub(super) fn may_damage(&self, now: Duration) -> bool {
         self.conditions.damages_until.is_some_and(|until| now < until + MEMORY)
     }
@@ -173,17 +231,20 @@ impl Upstream {
         self.conditions.damages > 1 && self.may_damage(now.saturating_sub(DAMAGE_PAUSE))
     }
 
-    pub(super) fn change(&mut self, Action { who, name, op, title, .. }: &Action, now: Duration) {
-        self.conditions.change(*who, op, now);
-        let name = *name;
-        let mut hub = self.now(name).clone();
-        hub.change(op, title);
-        if hub == *self.now(name) {
+    pub(super) fn change(&mut self, action: &Action, now: Duration) {
+        if self.is_out_of_reach {
             return;
         }
-        let states = &mut self.states[name as usize];
-        states.retain(|_| self.asked.contains(&name));
-        states.iter_mut().for_each(|(_, ended)| *ended = now.min(*ended));
-        states.push((hub, Duration::MAX));
+        self.conditions.change(action.who, &action.op, now);
+        let mut repos = Name::ALL.map(|name| self.now(name).clone());
+        change(&mut repos, action);
+        for (name, hub) in Name::ALL.into_iter().zip(repos) {
+            if hub != *self.now(name) {
+                let states = &mut self.states[name as usize];
+                states.retain(|_| self.asked.contains(&name));
+                states.iter_mut().for_each(|(_, ended)| *ended = now.min(*ended));
+                states.push((hub, Duration::MAX));
+            }
+        }
     }
 }

@@ -1,10 +1,18 @@
 //! Whether an action must succeed, may succeed, or must fail.
 
 use super::Promise::{self, Durability, Fairness, Integrity, Privacy, Use};
+use super::limits::*;
 use super::upstream::HubRepo;
-use super::{Action, Commit, Model, Outcome, Readers, Source, Violation, may_change, require};
-use crate::steps::{Access, Door, File, Files, LARGE, Name, Op, Place, Policy, Ref, Via, Who};
+use super::{
+    Action, Commit, Meanwhile, Model, NOTICE, Outcome, Readers, Source, UNUSED_FOR, Violation, may_change,
+    require,
+};
+use crate::steps::{Access, Door, File, Files, HEADS, Name, Op, Place, Policy, Ref, TAGS, Via, Who};
 use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long a load without a gateway may take to fail, together with the looks after it.
+const AT_ONCE: Duration = Duration::from_secs(10);
 
 /// Without any entry, the action must succeed.
 #[derive(Default)]
@@ -18,65 +26,84 @@ impl Verdict {
         self.forbidden = self.forbidden.or(applies.then_some((promise, rule)));
     }
 
-    const fn may_fail_if(&mut self, applies: bool) {
+    /// The user asks for something sensible, and has to live without it.
+    const fn may_fail_if(&mut self, applies: bool, limit: Limit) {
+        self.may_fail |= limit.applies_if(applies);
+    }
+
+    /// It names something that does not exist, or takes a name that does. The Hub would refuse it, too.
+    const fn is_pointless_if(&mut self, applies: bool) {
+        self.may_fail |= applies;
+    }
+
+    /// The model lacks the facts to tell. This excuses nothing, but a fault would go unnoticed.
+    const fn is_unknown_if(&mut self, applies: bool) {
         self.may_fail |= applies;
     }
 }
 
 impl Model {
-    /// `is_disturbed`: something else has happened at the same time, so that a failure is acceptable.
     pub(super) fn judge(
         &self,
         action: &Action,
         outcome: &Outcome,
-        is_disturbed: bool,
+        meanwhile: Meanwhile,
     ) -> Result<(), Violation> {
-        let verdict = self.verdict(action);
-        match (outcome, verdict.forbidden) {
+        let mut v = self.verdict(action);
+        let why = match (outcome, v.forbidden) {
             (Outcome::Done(_), Some((promise, rule))) => {
-                require(false, promise, rule, || "it succeeded".into())
+                return require(false, promise, rule, || "it succeeded".into());
             }
-            (Outcome::Refused(why), None) => {
-                let is_for_space = ["full", "quota"].iter().any(|word| why.to_lowercase().contains(word));
-                let is_excused = is_disturbed
-                    || verdict.may_fail
-                    || is_for_space && self.may_lack_space(action)
-                    || why.contains("sends damaged content") && self.upstream.may_pause(self.began);
-                let promise = match action.op {
-                    Op::Private(_) | Op::Gate(_) | Op::Reject(_) => Privacy,
-                    Op::Restore(_) => Durability,
-                    Op::Close => Use,
-                    _ => Fairness,
-                };
-                require(is_excused, promise, "what is allowed succeeds", || why.clone())
-            }
-            _ => Ok(()),
+            (Outcome::Refused(why), None) => why,
+            _ => return Ok(()),
+        };
+        if self.upstream.is_out_of_reach
+            && matches!(action.op, Op::Load(..))
+            && meanwhile == Meanwhile::Nothing
+        {
+            require(self.now < self.began + AT_ONCE, Fairness, "nobody waits without a gateway", || {
+                why.clone()
+            })?;
         }
+        match meanwhile {
+            Meanwhile::Crash => v.may_fail |= RESTART.applies() || NO_MAJORITY.applies(),
+            Meanwhile::Step(other) => v.may_fail_if(self.disturbs(other, action), CHANGED_MEANWHILE),
+            // A job notices nothing but a pause.
+            Meanwhile::Nothing | Meanwhile::Kill => {}
+        }
+        if ["full", "quota"].iter().any(|word| why.to_lowercase().contains(word)) {
+            v.may_fail |= self.may_lack_room(action, meanwhile) || self.may_lack_quota(action);
+        }
+        v.may_fail_if(
+            why.contains("sends damaged content") && self.upstream.may_pause(self.began),
+            DAMAGED_TWICE,
+        );
+        let promise = match action.op {
+            Op::Private(_) | Op::Gate(_) | Op::Reject(_) => Privacy,
+            Op::Restore(_) => Durability,
+            Op::Close => Use,
+            _ => Fairness,
+        };
+        require(v.may_fail, promise, "what is allowed succeeds", || why.clone())
     }
 
-    /// Closing and removing also work without any space.
-    pub(super) fn may_lack_space(&self, action: &Action) -> bool {
-        let needs_none = matches!(
-            action.op,
-            Op::Private(true)
-                | Op::Reject(_)
-                | Op::Delete
-                | Op::Remove(_)
-                | Op::Prune(_)
-                | Op::Unpin
-                | Op::Close
-        );
-        let large = match action.op {
-            Op::Pin(_) | Op::Hold(_) | Op::Restore(_) => u64::from(u8::MAX),
-            Op::Load(..) | Op::Write(_) => 2,
-            _ => action.files.keys().filter(|file| file.is_large()).count() as u64,
-        };
-        let unfinished =
-            self.sending.get(&action.who).map(|(sent, _)| sent.files.keys().filter(|file| file.is_large()));
-        let large = large + unfinished.map_or(0, Iterator::count) as u64;
-        let needed = self.paid.get(&action.who).unwrap_or(&0) + large * LARGE + LARGE / 4;
-        !needs_none
-            && (self.has_capacity || self.quotas.get(&action.who).is_some_and(|quota| needed > *quota))
+    /// Whether an action can fail in the middle of another, although it would work both before and after it.
+    fn disturbs(&self, other: &Action, action: &Action) -> bool {
+        let name = self.target(other);
+        let is_same = name == self.target(action)
+            || matches!(action.op, Op::CopyFrom(source) if self.follow(source) == name);
+        match other.op {
+            Op::EmptyTrash => matches!(action.op, Op::Restore(_)),
+            Op::Move(_) | Op::Private(_) | Op::Gate(_) | Op::Reject(_) => is_same,
+            // It can close the repository, or suspend its other readers.
+            Op::Load(_, _, door) => {
+                is_same
+                    && door.is_online()
+                    && self.upstream.lately(name, self.began).any(|hub| hub.access != Access::Public)
+                    && !(action.op.asks_hub() && self.upstream.knows(action.who, self.began))
+            }
+            _ => is_same && other.op.removes(),
+        }
     }
 
     fn verdict(&self, action: &Action) -> Verdict {
@@ -89,7 +116,10 @@ impl Model {
             Op::Load(_, file, door) | Op::Open(_, file, door) => {
                 self.judge_load(&mut v, action, *file, *door)
             }
-            Op::Close => v.may_fail_if(self.jobs.get(who).is_none_or(|job| job.commit.is_none())),
+            Op::Close => {
+                v.is_pointless_if(!self.jobs.contains_key(who));
+                v.may_fail_if(self.jobs.get(who).is_some_and(|job| job.commit.is_none()), CHANGED_MEANWHILE);
+            }
             Op::Write(place) => {
                 v.never_if(*place == Place::Published, Integrity, "no user changes a published file");
                 v.never_if(
@@ -97,10 +127,13 @@ impl Model {
                     Privacy,
                     "only readers get into a repository",
                 );
-                v.may_fail_if(*place == Place::Top);
-                v.may_fail_if(repo.commits.get(&action.revision).is_some_and(Commit::may_be_hidden));
+                v.may_fail_if(*place == Place::Top, TEMPORARY_NAME);
+                v.may_fail_if(
+                    repo.commits.get(&action.revision).is_some_and(Commit::may_be_hidden),
+                    NOT_IN_VIEW,
+                );
             }
-            Op::Ask => v.may_fail_if(!matches!(&repo.readers, Readers::Gate(gate) if !gate.is_private)),
+            Op::Ask => v.is_pointless_if(!matches!(&repo.readers, Readers::Gate(gate) if !gate.is_private)),
             Op::Pin(_) => v.never_if(!can_read, Privacy, "only readers pin"),
             Op::Alias(other) => {
                 v.never_if(
@@ -113,71 +146,95 @@ impl Model {
                     Durability,
                     "a name is only taken once",
                 );
-                v.may_fail_if(*who != Who::Root || *other == name || self.is_on_hub(*other));
-                v.may_fail_if(
-                    self.repo(*other).readers != Readers::All || self.repo(*other).moved_to.is_some(),
-                );
+                v.is_pointless_if(*other == name || self.repo(*other).moved_to.is_some());
+                self.judge_new_name(&mut v, *other);
             }
-            Op::Unpin => v.may_fail_if(!repo.pins.iter().any(|(owner, _)| owner == who)),
-            Op::EmptyTrash | Op::Compress | Op::Wait(_) => return v,
+            Op::Unpin => v.is_pointless_if(!repo.pins.iter().any(|(owner, _)| owner == who)),
+            Op::EmptyTrash | Op::Compress | Op::Upgrade | Op::Wait(_) => return v,
             _ if op.is_upstream() || op.is_setting() => return v,
             _ => {
-                let is_private_download = |commit: &Commit| commit.source == Source::PrivateDownload;
-                let is_theirs = can_read
-                    && matches!(repo.readers, Readers::Admitted(_))
-                    && match op {
-                        Op::Remove(_) | Op::Evict(_) | Op::Delete => {
-                            repo.commits.values().any(is_private_download)
-                        }
-                        _ => matches!(op, Op::Restore(_)),
-                    };
-                let has_right = may_change(*who, name);
-                v.never_if(!has_right && !is_theirs, Durability, "only its owners change a repository");
-                v.may_fail_if(!can_read);
-                let removes_own_download = matches!(op, Op::Remove(_))
-                    && repo.commits.values().all(is_private_download)
-                    && self.upstream.ever(name).all(|hub| matches!(hub.access, Access::Hidden(..)));
-                v.may_fail_if(!has_right && !removes_own_download);
+                self.judge_right(&mut v, action, name);
                 self.judge_change(&mut v, action, name);
             }
         }
         let can_begin = matches!(op, Op::Create(_) | Op::Import(_) | Op::Restore(_) | Op::Load(..));
-        v.may_fail_if(repo.commits.is_empty() && !can_begin);
+        v.is_pointless_if(repo.commits.is_empty() && !can_begin);
         v
+    }
+
+    fn judge_new_name(&self, v: &mut Verdict, name: Name) {
+        v.may_fail_if(self.repo(name).readers != Readers::All, RESTRICTED_NAME);
+        v.may_fail_if(self.is_on_hub(name), EMPTY_DIRECTORY);
+    }
+
+    /// Besides its owners, the readers of a private download can remove it. So can the user for whom it counts, even
+    /// after the Hub has refused them.
+    fn judge_right(&self, v: &mut Verdict, action: &Action, name: Name) {
+        let Action { who, op, commits, .. } = action;
+        let repo = self.repo(name);
+        let can_read = repo.readers.include(*who);
+        let payers = |id: &String| {
+            let files = repo.commits.get(id).into_iter().flat_map(|commit| &commit.files);
+            Vec::from_iter(files.filter_map(|(file, version)| self.bringers.get(&(name, *file, *version))))
+        };
+        let may_pay = repo.commits.keys().flat_map(payers).any(|users| users.contains(&Some(*who)));
+        let may_be_theirs = match op {
+            Op::Remove(_) | Op::Evict(_) | Op::Delete => {
+                (can_read || may_pay)
+                    && repo.commits.values().any(|old| old.source == Source::PrivateDownload)
+            }
+            Op::Restore(_) => can_read && matches!(repo.readers, Readers::Admitted(_)),
+            _ => false,
+        };
+        let has_right = may_change(*who, name);
+        v.never_if(!has_right && !may_be_theirs, Durability, "only its owners change a repository");
+        let is_theirs = |id: &String| {
+            let Some(commit) = repo.commits.get(id) else { return false };
+            let is_only_payer = !commit.present.is_empty()
+                && payers(id).into_iter().all(|users| users.iter().eq([&Some(*who)]));
+            commit.source == Source::PrivateDownload
+                && self.upstream.lately(name, commit.arrived).all(HubRepo::is_private)
+                && (can_read || is_only_payer)
+        };
+        if !matches!(op, Op::Remove(_)) || !commits.iter().all(is_theirs) {
+            v.may_fail_if(!can_read, ONLY_READERS);
+            v.may_fail_if(!has_right, ONLY_RM);
+        }
     }
 
     fn judge_change(&self, v: &mut Verdict, action: &Action, name: Name) {
         let Action { who, op, revision, .. } = action;
         let repo = self.repo(name);
         let can_read = repo.readers.include(*who);
-        let head = repo.branches.get(revision).map(|id| &repo.commits[id]);
+        let branch = action.branch();
+        let head = repo.branches.get(branch).map(|id| &repo.commits[id]);
+        let hub_decides = matches!(repo.readers, Readers::Admitted(_));
         let moves_branch = |v: &mut Verdict, is_held: bool| {
             v.never_if(head.is_none() && !repo.branches.is_empty(), Integrity, "a commit needs a branch");
             v.never_if(is_held, Integrity, "a held branch stays");
-            v.may_fail_if(repo.tags.contains_key(revision));
-            v.may_fail_if(head.is_none_or(|head| head.present.len() < head.files.len()));
+            v.never_if(revision.starts_with(TAGS), Integrity, "a commit needs a branch");
+            v.is_pointless_if(head.is_none());
+            v.may_fail_if(repo.tags.contains_key(revision), TAG_FIRST);
+            v.may_fail_if(head.is_some_and(|head| head.present.len() < head.files.len()), PARTIAL_DOWNLOAD);
         };
         let respects_pins = |v: &mut Verdict, mut owners: BTreeSet<Who>| {
             owners.remove(who);
-            // The pin of somebody who has just lost access is about to end.
-            v.may_fail_if(!owners.is_empty());
-            let holds = owners.iter().any(|owner| repo.readers.include(*owner));
-            v.never_if(holds, Use, "a pin holds against everybody else");
+            v.never_if(!owners.is_empty(), Use, "a pin holds against everybody else");
         };
         let removes = |v: &mut Verdict, ids: &BTreeSet<String>| {
             respects_pins(v, ids.iter().flat_map(|id| repo.pinners(id)).collect());
             v.never_if(ids.iter().any(|id| self.is_open(name, id)), Use, "what a job has open stays");
-            v.may_fail_if(self.may_seem_open(name));
+            v.may_fail_if(self.may_seem_open(name), SHARED_USE);
         };
         let cleans = |v: &mut Verdict, ids: &BTreeSet<String>| {
             let rule = ids.iter().find_map(|id| self.protection(name, id));
             v.never_if(rule.is_some(), Use, rule.unwrap_or_default());
-            v.may_fail_if(self.may_seem_used(name));
+            v.may_fail_if(self.may_seem_used(name), SHARED_USE);
         };
         match op {
             Op::Create(_) => {
                 v.never_if(repo.meaning("main").is_some(), Durability, "a name is only taken once");
-                v.may_fail_if(!repo.commits.is_empty());
+                v.is_pointless_if(!repo.commits.is_empty());
             }
             Op::Commit(_, _, via) => {
                 v.never_if(
@@ -185,10 +242,10 @@ impl Model {
                     Fairness,
                     "names have no control characters",
                 );
-                moves_branch(v, *via != Via::PullRequest && repo.is_held(revision));
-                v.may_fail_if(*via == Via::Sent && self.sending.get(who).is_none_or(|(_, may_end)| *may_end));
+                moves_branch(v, *via != Via::PullRequest && repo.is_held(branch));
+                v.may_fail |= *via == Via::Sent && self.sending.get(who).is_none_or(|(_, may_end)| *may_end);
             }
-            Op::Send(_) => v.may_fail_if(action.files.contains_key(&File::Escape)),
+            Op::Send(_) => v.is_pointless_if(action.files.contains_key(&File::Escape)),
             Op::CopyFrom(source) => {
                 let source = self.repo(self.follow(*source));
                 let content = (File::Weights, action.files[&File::Weights]);
@@ -199,41 +256,49 @@ impl Model {
                     Privacy,
                     "a hash does not give the content",
                 );
-                v.may_fail_if(!is_offered);
-                moves_branch(v, repo.is_held(revision));
+                v.is_pointless_if(!is_offered);
+                moves_branch(v, repo.is_held(branch));
             }
             Op::Branch(new, _) | Op::Tag(new, _) => {
                 let own = if matches!(op, Op::Tag(..)) { &repo.tags } else { &repo.branches };
                 v.never_if(own.contains_key(new.text()), Integrity, "a branch or tag is only created once");
                 v.never_if(
-                    matches!(new, Ref::Hex | Ref::Pull),
+                    matches!(new, Ref::Hex | Ref::Pull) || new.is_long(),
                     Integrity,
                     "no name looks like another revision",
                 );
                 v.never_if(repo.meaning(revision).is_none(), Integrity, "a branch or tag needs a commit");
-                v.may_fail_if(repo.is_in_the_way(new.text()) || matches!(op, Op::Tag(Ref::Main, _)));
+                v.is_pointless_if(repo.is_in_the_way(new.text()) || matches!(op, Op::Tag(Ref::Main, _)));
+                v.is_pointless_if(repo.is_misnamed(revision));
             }
             Op::DeleteBranch(_) => {
-                v.never_if(repo.is_held(revision), Integrity, "a held branch stays");
-                v.may_fail_if(head.is_none() || revision == "main");
+                v.never_if(repo.is_held(branch), Integrity, "a held branch stays");
+                v.is_pointless_if(head.is_none() || revision == "main");
             }
-            Op::DeleteTag(_) => v.may_fail_if(!repo.tags.contains_key(revision) || repo.is_held(revision)),
+            Op::DeleteTag(_) => {
+                v.is_pointless_if(!repo.tags.contains_key(revision));
+                v.may_fail_if(repo.is_held(branch), HOLD);
+            }
             Op::Squash(_) => {
-                moves_branch(v, repo.is_held(revision));
-                cleans(v, &repo.squashed(revision));
+                moves_branch(v, repo.is_held(branch));
+                cleans(v, &repo.squashed(branch));
             }
             Op::Purge(_) => {
                 let rewritten = repo.rewritten(action.files.get(&File::Weights));
                 cleans(v, &rewritten);
-                v.may_fail_if(rewritten.iter().any(|id| repo.commits[id].source != Source::Upload));
+                v.may_fail_if(
+                    rewritten.iter().any(|id| repo.commits[id].source != Source::Upload),
+                    PARTIAL_DOWNLOAD,
+                );
             }
             Op::Move(to) => {
                 v.never_if(!may_change(*who, *to), Durability, "only its owners change a repository");
                 v.never_if(!can_read, Privacy, "only readers decide who may read");
                 v.never_if(!self.repo(*to).commits.is_empty(), Durability, "a name is only taken once");
-                // A failed download can leave a directory without commits.
-                v.may_fail_if(self.repo(*to).readers != Readers::All || self.is_on_hub(*to));
-                v.may_fail_if(self.repo(*to).moved_to.is_some_and(|other| other != name));
+                // Under another name, the Hub would refuse all its readers.
+                v.never_if(hub_decides, Privacy, "the Hub decides about a download that it restricts");
+                v.is_pointless_if(self.repo(*to).moved_to.is_some_and(|other| other != name));
+                self.judge_new_name(v, *to);
                 // Jobs go on under the old name.
                 respects_pins(v, repo.pins.iter().map(|(owner, _)| *owner).collect());
             }
@@ -242,27 +307,36 @@ impl Model {
             Op::Evict(_) => {
                 cleans(v, &action.commits);
                 let policy = self.policy.clamp(Policy::Downloads, Policy::Imports);
-                let lost =
-                    repo.ids(|id, _| action.commits.contains(id) && !self.is_evictable(name, id, policy));
-                v.never_if(!lost.is_empty(), Durability, "eviction spares what cannot be downloaded");
+                for id in action.commits.iter().filter(|id| repo.commits.contains_key(*id)) {
+                    let (may_go, must_go) = self.is_evictable(name, id, policy);
+                    v.never_if(!may_go, Durability, "eviction spares what cannot be downloaded");
+                    v.is_unknown_if(!must_go);
+                }
                 // What has just arrived counts as used.
-                v.may_fail_if(true);
+                let is_new = repo.grown.is_some_and(|at| self.began < at + UNUSED_FOR + 2 * NOTICE);
+                v.may_fail_if(is_new, SHARED_USE);
+                v.may_fail_if(self.upstream.may_be_slow(self.began), SLOW_CHECK);
             }
             Op::Private(_) | Op::Gate(_) => {
-                v.never_if(!can_read, Privacy, "only readers decide who may read")
+                v.never_if(!can_read, Privacy, "only readers decide who may read");
+                let adds_gate = hub_decides && matches!(op, Op::Gate(Some(_)));
+                v.never_if(adds_gate, Privacy, "the Hub decides about a download that it restricts");
             }
             Op::Accept(user) | Op::Reject(user) => {
                 v.never_if(!can_read, Privacy, "only readers decide who may read");
-                let Readers::Gate(gate) = &repo.readers else { return v.may_fail_if(true) };
+                let Readers::Gate(gate) = &repo.readers else { return v.is_pointless_if(true) };
                 let is_accepted = matches!(op, Op::Accept(_));
-                v.may_fail_if(
+                v.is_pointless_if(
                     gate.owners.contains(user) || gate.requests.get(user) == Some(&Some(is_accepted)),
                 );
-                v.may_fail_if(!is_accepted && !gate.requests.contains_key(user));
+                v.is_pointless_if(!is_accepted && !gate.requests.contains_key(user));
             }
-            Op::ListRequests => v.may_fail_if(!matches!(repo.readers, Readers::Gate(_))),
+            Op::ListRequests => v.is_pointless_if(!matches!(repo.readers, Readers::Gate(_))),
             Op::Restore(_) => {
-                v.may_fail_if(self.restorable(action).is_none_or(|removal| !self.is_certain(action, removal)))
+                let Some(removal) = self.restorable(action) else { return v.is_pointless_if(true) };
+                v.may_fail_if(self.has_new_readers(name, removal), NEW_READERS);
+                v.may_fail_if(!removal.taken.readers.include(*who), ONLY_READERS);
+                v.is_unknown_if(!self.is_in_trash(action, removal));
             }
             _ => {}
         }
@@ -275,73 +349,92 @@ impl Model {
         let local = repo.meaning(revision).map(|id| (id, &repo.commits[id]));
         let can_read = repo.readers.include(*who);
         let is_here = local.is_some_and(|(_, commit)| commit.present.contains(&file));
+        v.is_pointless_if(local.is_some() && repo.is_misnamed(revision));
         if !door.is_online() {
             v.never_if(!can_read, Privacy, "only readers get a file");
-            v.may_fail_if(door == Door::View && local.is_some_and(|(_, commit)| commit.may_be_hidden()));
-            return v.may_fail_if(!is_here);
+            let is_hidden = door == Door::View && local.is_some_and(|(_, commit)| commit.may_be_hidden());
+            v.may_fail_if(is_hidden, NOT_IN_VIEW);
+            v.may_fail_if(revision.starts_with(HEADS), SHORT_OFFLINE);
+            return v.is_pointless_if(!is_here);
         }
+        self.judge_admission(v, *who, name);
 
         let hubs = || self.upstream.lately(name, self.began);
-        let admits = |hub: &HubRepo| hub.admits(Some(*who));
-        let shuts_out = |hub: &HubRepo| {
-            matches!(hub.access, Access::Gated(..)) && !hub.commits.is_empty() && !admits(hub)
-        };
-        let hub_decides = matches!(repo.readers, Readers::Admitted(_));
-        let is_download = repo.commits.values().all(|commit| commit.source == Source::Download);
-        let is_known = self.upstream.knows(*who, self.began);
+        let is_open = |hub: &HubRepo| hub.admits(Some(*who)) && !hub.commits.is_empty();
         let is_restricted = hubs().any(|hub| hub.access != Access::Public);
-        let is_admitted = hub_decides && hubs().any(admits);
-        v.never_if(!can_read && !is_admitted, Privacy, "only readers get a file");
-        let is_shut_out =
-            hub_decides && is_download && *who != Who::Root && is_known && hubs().all(shuts_out);
-        v.never_if(is_shut_out, Privacy, "who loses access on the Hub loses it here");
-        let is_open = |hub: &HubRepo| admits(hub) && !hub.commits.is_empty();
-        let is_welcome = is_known && hubs().all(is_open);
-        v.may_fail_if((hub_decides || is_restricted && repo.may_close()) && !is_welcome);
-        // A commit that the Hub does not offer keeps a repository closed. A gate still lets single users in.
-        let stays_restricted = hubs().all(|hub| hub.access != Access::Public);
-        let is_harmless = |id: &String, commit: &Commit| {
-            commit.source == Source::Download && stays_restricted
-                || commit.is_download() && hubs().all(|hub| hub.files(id).is_some())
+        let is_known = self.upstream.knows(*who, self.began);
+        let may_not_come = |v: &mut Verdict| {
+            v.may_fail_if(is_restricted && !is_known, HUB_DECIDES);
+            v.may_fail_if(!self.upstream.serves(*who, self.began), RATE_LIMIT);
+            v.may_fail_if(self.upstream.may_damage(self.began), DAMAGED_ONCE);
+            v.may_fail_if(file == File::Pickle, DENIED_FILE);
         };
-        v.may_fail_if(!can_read && !repo.commits.iter().all(|(id, commit)| is_harmless(id, commit)));
-
-        // The branch may move to a commit whose file cannot come.
-        let is_reachable = is_known || !is_restricted && self.upstream.serves(*who, self.began);
-        let is_sound = is_reachable && !self.upstream.may_damage(self.began);
-        let can_come = |files: &Files| files.contains_key(&file) && file != File::Pickle && is_sound;
-        let mut published = self.upstream.ever(name).filter_map(|hub| hub.meaning(revision));
-        let may_move = revision == "main" && local.is_none_or(|(_, commit)| commit.source != Source::Upload);
-        v.may_fail_if(may_move && published.any(|(_, files)| !can_come(files)));
-        // Until its next check, the branch can mean a newer commit whose files the Hub has just withdrawn.
-        let is_newer = |hub: &HubRepo| {
-            hub.meaning(revision).zip(local).is_some_and(|((published, _), (held, _))| published != held)
-        };
-        v.may_fail_if(may_move && hubs().any(|hub| is_open(hub) && is_newer(hub)) && !hubs().all(is_open));
+        // The branch may move to a commit without the file. Jobs keep the old one until the new one is complete.
+        let may_move = action.branch() == "main" && local.is_none_or(|(_, old)| old.source != Source::Upload);
+        let is_other = |(id, _): &&(String, Files)| may_move && local.is_none_or(|(old, _)| old != id);
+        let others =
+            Vec::from_iter(self.upstream.ever(name).filter_map(|hub| hub.meaning(revision)).filter(is_other));
+        v.is_pointless_if(others.iter().any(|(_, files)| !files.contains_key(&file)));
+        if NEW_AT_ONCE.applies_if(door != Door::Job && !others.is_empty()) {
+            may_not_come(v);
+            v.may_fail_if(!hubs().all(is_open) && hubs().any(is_open), RECHECKED);
+        }
         if is_here && can_read {
             return;
         }
 
-        // It has to be downloaded. What stays public here gets nothing that is restricted there.
+        // It has to be downloaded.
+        may_not_come(v);
         let offers = |hub: &HubRepo, revision| {
-            admits(hub) && hub.meaning(revision).is_some_and(|(_, files)| can_come(files))
+            is_open(hub) && hub.meaning(revision).is_some_and(|(_, files)| files.contains_key(&file))
         };
-        v.may_fail_if(
-            !hubs().all(|hub| offers(hub, revision) && local.is_none_or(|(id, _)| offers(hub, id))),
-        );
-        v.may_fail_if(repo.commits.values().any(|commit| commit.source == Source::Upload));
+        let is_offered = |hub: &HubRepo| offers(hub, revision) && local.is_none_or(|(id, _)| offers(hub, id));
+        v.is_pointless_if(!is_offered(self.upstream.now(name)));
+        v.may_fail_if(!hubs().all(is_offered), RECHECKED);
+        let is_upload = |commit: &Commit| commit.source == Source::Upload;
+        v.may_fail_if(repo.commits.values().any(is_upload), UPLOAD_HIDES);
         // A node remembers for a moment that an upload has hidden the repository of the Hub.
         let mut removed = self.trash[name as usize].iter().flat_map(|removal| removal.taken.commits.values());
-        v.may_fail_if(self.may_seem_used(name) && removed.any(|commit| commit.source == Source::Upload));
-        let is_new = repo.touched.is_none() && repo.readers == Readers::All;
-        let closes = repo.readers == Readers::All && is_download && self.upstream.serves_site(self.began);
-        v.may_fail_if(!hub_decides && !is_new && !closes && is_restricted);
+        v.may_fail_if(self.may_seem_used(name) && removed.any(is_upload), RECHECKED);
+        if is_restricted && !matches!(repo.readers, Readers::Admitted(_)) {
+            let is_download = repo.commits.values().all(|commit| commit.source == Source::Download);
+            v.may_fail_if(repo.readers != Readers::All, RESTRICTED_NAME);
+            v.may_fail_if(!is_download || repo.was_opened, STAYS_OPEN);
+            v.may_fail_if(repo.touched.is_some() && !self.upstream.serves_site(self.began), RATE_LIMIT);
+        }
+    }
+
+    /// Whether the Hub lets a user into a download, or keeps them out.
+    fn judge_admission(&self, v: &mut Verdict, who: Who, name: Name) {
+        let repo = self.repo(name);
+        let can_read = repo.readers.include(who);
+        let hubs = || self.upstream.lately(name, self.began);
+        let hub_decides = matches!(repo.readers, Readers::Admitted(_));
+        let is_known = self.upstream.knows(who, self.began);
+        let is_admitted = hub_decides && hubs().any(|hub| hub.admits(Some(who)));
+        v.never_if(!can_read && !is_admitted, Privacy, "only readers get a file");
+        let shuts_out = |hub: &HubRepo| {
+            matches!(hub.access, Access::Gated(..)) && !hub.commits.is_empty() && !hub.admits(Some(who))
+        };
+        let is_download = repo.commits.values().all(|commit| commit.source == Source::Download);
+        let is_shut_out = hub_decides && is_download && who != Who::Root && is_known && hubs().all(shuts_out);
+        v.never_if(is_shut_out, Privacy, "who loses access on the Hub loses it here");
+        let closes = repo.may_close() && hubs().any(|hub| hub.access != Access::Public);
+        let is_refused = hubs().any(|hub| hub.refuses(who, name));
+        v.may_fail_if((hub_decides || closes) && is_refused, HUB_DECIDES);
+        let is_unwelcome = !is_known || hubs().any(|hub| !hub.admits(Some(who)));
+        v.may_fail_if((closes || !can_read) && is_unwelcome, HUB_DECIDES);
+        let is_for_them = |(id, commit): (&String, &Commit)| {
+            commit.known_for.contains(&who)
+                || commit.is_download() && hubs().all(|hub| hub.files(id).is_some())
+        };
+        v.may_fail_if(!can_read && !repo.commits.iter().all(is_for_them), OTHERS_HISTORY);
     }
 
     /// A file that was closed a moment ago may still seem open.
     fn may_seem_open(&self, name: Name) -> bool {
         self.jobs.values().any(|job| job.name == name)
-            || self.repo(name).touched.is_some_and(|touched| self.began < touched + 2 * super::NOTICE)
+            || self.repo(name).touched.is_some_and(|touched| self.began < touched + 2 * NOTICE)
     }
 
     pub(super) fn is_on_hub(&self, name: Name) -> bool {

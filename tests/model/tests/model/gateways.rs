@@ -4,21 +4,21 @@ use crate::scripts::holds;
 use hfcache_model::steps::{Access::*, Door::*, File::*, Name::*, Node::*, Op::*, Ref::*, Rev::*, Who::*};
 use hfcache_model::steps::{Approval, Spender, Step, Token, Via, Who};
 
-fn hub(op: hfcache_model::steps::Op) -> Step {
+pub fn hub(op: hfcache_model::steps::Op) -> Step {
     Step(Root, Replica, OrgM, op)
 }
 
-fn publish(weights: u8) -> Step {
+pub fn publish(weights: u8) -> Step {
     hub(Publish(vec![(Config, Some(0)), (Weights, Some(weights))]))
 }
 
-fn load(who: Who) -> Step {
+pub fn load(who: Who) -> Step {
     Step(who, Light, OrgM, Load(Named(Main), Weights, Job))
 }
 
 /// The model leaves some results open. This says which loads of a history succeed.
 #[track_caller]
-fn loads(history: &[Step], wanted: &[bool]) {
+pub fn loads(history: &[Step], wanted: &[bool]) {
     let log = holds(history);
     let results =
         Vec::from_iter(log.iter().filter(|line| line.contains(" Load(")).map(|line| line.contains(": done")));

@@ -2,6 +2,8 @@
 
 mod crashes;
 mod gateways;
+mod hub;
+mod manual;
 mod restores;
 mod scripts;
 mod seeds;

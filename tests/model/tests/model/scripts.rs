@@ -2,11 +2,11 @@
 
 use crate::PROGRAM;
 use hfcache_model::search::{describe, simulate};
-use hfcache_model::steps::Step;
 use hfcache_model::steps::{
     Access::*, Approval::*, Door::*, File::*, Name::*, Node::*, Op::*, Place::*, Policy::*, Ref::*, Rev::*,
     Via::*, Who::*,
 };
+use hfcache_model::steps::{Ref, Step};
 
 /// Returns what has happened.
 #[track_caller]
@@ -541,5 +541,26 @@ fn an_import_does_not_take_the_old_name_of_a_repository_that_moves() {
         Step(Curator, Replica, OrgM, Overlap(9)),
         Step(Bob, Replica, LabM, Import(vec![(Secret, Some(0)), (Secret, Some(3))])),
         Step(Root, Light, LabM, Move(LabOdd)),
+    ]);
+}
+
+#[test]
+fn the_number_of_a_closed_pull_request_is_not_used_again() {
+    holds(&[
+        Step(Alice, Replica, AliceM, Create(None)),
+        Step(Alice, Replica, AliceM, Commit(Main, vec![(Config, Some(0))], PullRequest)),
+        Step(Alice, Replica, AliceM, DeleteBranch(Ref::Pull)),
+        Step(Alice, Replica, AliceM, Commit(Main, vec![(Config, Some(1))], PullRequest)),
+    ]);
+}
+
+#[test]
+fn all_spellings_of_a_revision_mean_the_same() {
+    holds(&[
+        Step(Alice, Replica, AliceM, Create(None)),
+        Step(Alice, Replica, AliceM, Tag(Dev, Named(Main))),
+        Step(Alice, Replica, AliceM, Commit(TagsDev, vec![(Config, Some(0))], Lfs)),
+        Step(Alice, Replica, AliceM, Commit(HeadsDev, vec![(Config, Some(1))], Lfs)),
+        Step(Alice, Replica, AliceM, Commit(HeadsMain, vec![(Config, Some(2))], Lfs)),
     ]);
 }

@@ -1,0 +1,90 @@
+//! A name that the Hub redirects becomes a link, which follows the Hub from then on. Any other link stays.
+
+use super::limits::{OLD_LINK, RECHECKED};
+use super::upstream::HubRepo;
+use super::{Action, Model};
+use crate::steps::{Door, Name, Op};
+
+/// Why a name leads to another.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Link {
+    /// By a move or an alias.
+    #[default]
+    Made,
+    Redirect,
+    /// From the last release, which did not tell the two apart.
+    OldRedirect,
+}
+
+impl Model {
+    /// The states in which the name of an action has each of the meanings that it may have.
+    pub(super) fn relinked(&self, action: &Action) -> Vec<Self> {
+        let is_asked = action.op.asks_hub();
+        let mut states = if is_asked { self.relinked_from(action.name, &[]) } else { vec![self.clone()] };
+        if is_asked && self.is_outdated(action) {
+            states.retain(|state| state.follow(action.name) != self.follow(action.name));
+        }
+        states
+    }
+
+    fn relinked_from(&self, name: Name, passed: &[Name]) -> Vec<Self> {
+        let repo = self.repo(name);
+        let is_redirect = repo.moved_to.is_some() && repo.link != Link::Made;
+        let is_vacant = repo.moved_to.is_none() && repo.commits.is_empty();
+        let mut links = vec![(repo.moved_to, repo.link)];
+        for hub in self.upstream.lately(name, self.began).filter(|_| is_redirect || is_vacant) {
+            let ends = [hub.redirect, hub.redirect.map(|to| self.follow(to))];
+            for to in ends.into_iter().filter(|_| !hub.commits.is_empty()) {
+                if links.iter().all(|(known, _)| *known != to) {
+                    links.push((to, Link::Redirect));
+                }
+            }
+        }
+        let passed = [passed, &[name]].concat();
+        let states = links.into_iter().flat_map(|(to, link)| {
+            let mut next = self.clone();
+            next.upstream.asked.insert(name);
+            (next.repo_mut(name).moved_to, next.repo_mut(name).link) = (to, link);
+            match to {
+                Some(to) if passed.contains(&to) => Vec::new(),
+                Some(to) => next.relinked_from(to, &passed),
+                None => vec![next],
+            }
+        });
+        states.collect()
+    }
+
+    /// Whether the cache must have learnt that the Hub means another repository by the name of a load.
+    fn is_outdated(&self, Action { who, name, op, .. }: &Action) -> bool {
+        let repo = self.repo(*name);
+        let local = self.follow(*name);
+        let is_other = |hub: &HubRepo| {
+            let meant = hub.redirect.unwrap_or(*name);
+            !hub.commits.is_empty()
+                && (!hub.is_private() || hub.admits(Some(*who)) && self.upstream.knows(*who, self.began))
+                && (meant == *name || self.follow(meant) != local)
+                && self.upstream.lately(local, self.began).all(|old| old.redirect != Some(meant))
+        };
+        let may_be_early = RECHECKED.applies_if(!matches!(op, Op::Load(_, _, Door::Pull)));
+        repo.moved_to.is_some()
+            && repo.link != Link::Made
+            && !OLD_LINK.applies_if(repo.link == Link::OldRedirect)
+            && self.upstream.serves(*who, self.began)
+            && self.upstream.since(*name, self.began).all(is_other)
+            && (!may_be_early || self.upstream.lately(*name, self.began).all(is_other))
+    }
+
+    /// A load that fails need not store what it has learnt about its name.
+    pub(super) fn with_links_of(&self, old: &Self) -> Self {
+        let mut next = self.clone();
+        for (repo, old) in next.repos.iter_mut().zip(&old.repos) {
+            (repo.moved_to, repo.link) = (old.moved_to, old.link);
+        }
+        next
+    }
+
+    /// Whether a load can concern other names than its own.
+    pub fn has_redirects(&self) -> bool {
+        Name::ALL.into_iter().any(|name| self.upstream.ever(name).any(|hub| hub.redirect.is_some()))
+    }
+}

@@ -1,0 +1,119 @@
+//! Who may read a repository after a step. The readers of a download follow the Hub, so the model learns them from
+//! a look, if they were allowed.
+
+use super::Promise::{Privacy, Use};
+use super::limits::{FIRST_PRIVATE, STALE_READER};
+use super::upstream::HubRepo;
+use super::{Commit, Listing, Model, Readers, Source, Violation, require};
+use crate::steps::{Access, Name, Who};
+use std::collections::BTreeSet;
+
+impl Model {
+    pub(super) fn compare_readers(&mut self, name: Name, seen: &Listing) -> Result<(), Violation> {
+        let found = seen.readers.clone().unwrap_or_else(|| Readers::All.users());
+        let repo = self.repo(name);
+        let before = repo.readers.users();
+        let lately = || self.upstream.lately(name, self.began);
+        let was_closed = matches!(repo.readers, Readers::Admitted(_));
+        let is_new = !repo.is_established && repo.commits.values().all(|commit| commit.is_arriving);
+        let closes = repo.readers == Readers::All
+            && seen.is_closed
+            && (is_new || repo.may_close())
+            && lately().any(|hub| hub.access != Access::Public);
+        let opens = was_closed && !seen.is_closed;
+        let is_private_news =
+            |commit: &Commit| commit.is_arriving && commit.source == Source::PrivateDownload;
+        let may_suspend = FIRST_PRIVATE.applies_if(repo.commits.values().any(is_private_news))
+            && self.upstream.ever(name).any(|hub| !hub.is_private() && !hub.commits.is_empty());
+        let is_as_on_hub = |who: &Who| {
+            if found.contains(who) {
+                lately().any(|hub| hub.admits(Some(*who)))
+            } else {
+                may_suspend || lately().any(|hub| hub.refuses(*who, name))
+            }
+        };
+        let is_right = match repo.readers {
+            // Those whom the Hub admits get in when they ask.
+            Readers::All if closes => found.iter().all(|who| *who == Who::Root || is_as_on_hub(who)),
+            Readers::Admitted(_) => {
+                (&found ^ &before).iter().all(is_as_on_hub)
+                    && (!opens || lately().any(|hub| hub.access == Access::Public))
+            }
+            _ => found == before,
+        };
+        require(is_right, Privacy, "exactly those can read who may", || {
+            format!("{found:?} can read {name:?}, whose readers are {:?}", repo.readers)
+        })?;
+        self.compare_audiences(name, &found, was_closed || closes)?;
+        if opens {
+            self.publish(name);
+        } else if was_closed || closes {
+            self.repo_mut(name).readers = Readers::Admitted(found.clone());
+        }
+        let repo = self.repo_mut(name);
+        repo.was_deserted |= seen.is_closed && !repo.readers.has_user();
+        repo.commits.values_mut().for_each(|commit| commit.is_arriving &= commit.present.is_empty());
+        repo.is_established = repo.commits.values().any(|commit| !commit.is_arriving);
+        let optional = std::mem::take(&mut repo.optional_pins);
+        repo.pins.extend(&optional & &seen.pins);
+        repo.end_pins_of_outsiders();
+        require(repo.pins == seen.pins, Use, "only its owner, or that of the repository, ends a pin", || {
+            format!("{name:?} has {:?}, not {:?}", seen.pins, repo.pins)
+        })
+    }
+
+    /// Nobody gets at a commit through the Hub unless the Hub has offered it to them, or they could read it before.
+    fn compare_audiences(
+        &mut self,
+        name: Name,
+        found: &BTreeSet<Who>,
+        hub_decides: bool,
+    ) -> Result<(), Violation> {
+        let Self { repos, upstream, began, .. } = self;
+        let repo = &mut repos[name as usize];
+        let admitted = if let Readers::Admitted(users) = &repo.readers { users.clone() } else { [].into() };
+        for (id, commit) in &mut repo.commits {
+            let offers = |hub: &HubRepo, who| hub.admits(Some(who)) && hub.files(id).is_some();
+            let is_private = upstream.ever(name).all(|hub| hub.files(id).is_none() || hub.is_private());
+            for who in Who::ALL {
+                // A licence that somebody has accepted gives them nothing private.
+                let is_stale = STALE_READER.applies_if(admitted.contains(&who))
+                    && upstream.ever(name).any(|hub| hub.admits(Some(who)) && hub.is_private() >= is_private);
+                if who == Who::Root
+                    || upstream.lately(name, *began).any(|hub| offers(hub, who))
+                    || commit.is_arriving && (is_stale || upstream.ever(name).any(|hub| offers(hub, who)))
+                {
+                    commit.meant_for.insert(who);
+                }
+            }
+            if commit.present.is_empty() && commit.is_arriving {
+                continue;
+            }
+            // A name that is restricted to a group stays so for whatever arrives.
+            if hub_decides || commit.is_arriving && !matches!(repo.readers, Readers::Group(_)) {
+                let stranger = found.difference(&commit.meant_for).next();
+                require(
+                    stranger.is_none(),
+                    Privacy,
+                    "nobody reads a commit that was not meant for them",
+                    || format!("{stranger:?} can read {id} of {name:?}"),
+                )?;
+            }
+            commit.meant_for.extend(found);
+            if commit.is_download() && (hub_decides || commit.is_arriving && repo.readers == Readers::All) {
+                commit.known_for.extend(found);
+            }
+        }
+        Ok(())
+    }
+
+    /// What was downloaded for its owners is a download like any other once the Hub publishes it.
+    fn publish(&mut self, name: Name) {
+        self.repo_mut(name).readers = Readers::All;
+        let commits = self.repo_mut(name).commits.values_mut();
+        commits.filter(|commit| commit.is_download()).for_each(|commit| commit.source = Source::Download);
+        for ((other, ..), payers) in &mut self.bringers {
+            payers.extend((*other == name).then_some(None));
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! What the Hub says may suspend access, but destroys nothing, and a name means what it means there.
+
+use crate::gateways::{hub, load, loads, publish};
+use crate::scripts::holds;
+use hfcache_model::steps::{Access::*, Door, File::*, Name::*, Node::*, Op::*, Ref::*, Rev::*, Who::*};
+use hfcache_model::steps::{Name, Op, Step, Who};
+
+fn through(who: Who, name: Name, door: Door) -> Step {
+    Step(who, Light, name, Load(Named(Main), Weights, door))
+}
+
+fn by(who: Who, op: Op) -> Step {
+    Step(who, Light, OrgM, op)
+}
+
+/// Bob needs the space of `org/m` for another model.
+fn displace() -> [Step; 4] {
+    let other = Step(Root, Replica, OrgN, Publish(vec![(Weights, Some(3))]));
+    [other, hub(Wait(16)), hub(Capacity(Some(1))), through(Bob, OrgN, Door::Job)]
+}
+
+#[test]
+fn a_gate_on_the_hub_ends_no_pin() {
+    for admitted in [Carol, Alice] {
+        let gated = [hub(Allow(Gated(admitted, admitted))), hub(Wait(16)), load(Bob)];
+        let pinned = [publish(0), load(Alice), by(Alice, Pin(Some(Named(Main))))];
+        loads(&[&pinned[..], &gated, &displace(), &[by(Alice, Unpin)]].concat(), &[true, false, false]);
+    }
+}
+
+#[test]
+fn a_gated_download_stays_while_nobody_is_admitted() {
+    let gated = [publish(0), load(Alice), hub(Allow(Gated(Carol, Carol))), hub(Wait(16)), load(Bob)];
+    loads(&[&gated[..], &displace()].concat(), &[true, false, false]);
+}
+
+#[test]
+fn a_gated_download_is_evicted_through_the_trash() {
+    let gated = [publish(0), hub(Allow(Gated(Alice, Alice))), load(Alice)];
+    loads(&[&gated[..], &displace()].concat(), &[true, true]);
+}
+
+#[test]
+fn a_gate_shows_no_private_history() {
+    let private = [publish(0), hub(Allow(Hidden(Alice, Alice))), load(Alice)];
+    let released = [publish(1), hub(Forget(1)), hub(Allow(Gated(Alice, Bob))), hub(Wait(16)), load(Bob)];
+    let removed = [by(Alice, Remove(Some(Back(0)))), load(Bob), hub(Restore(None))];
+    loads(&[&private[..], &released, &removed].concat(), &[true, false, true]);
+}
+
+#[test]
+fn a_licence_gives_nothing_private() {
+    let gated = [publish(0), hub(Allow(Gated(Alice, Bob))), load(Bob)];
+    let private = [hub(Allow(Hidden(Alice, Alice))), publish(1), hub(Wait(16)), load(Alice)];
+    loads(&[&gated[..], &private].concat(), &[true, true]);
+}
+
+#[test]
+fn who_deletes_a_private_repository_on_the_hub_can_remove_it_here() {
+    for (name, still_loads) in [(OrgM, false), (AliceM, true)] {
+        let step = |op| Step(Alice, Light, name, op);
+        let load = through(Alice, name, Door::Job);
+        let private =
+            [step(Publish(vec![(Weights, Some(0))])), step(Allow(Hidden(Alice, Alice))), load.clone()];
+        let deleted =
+            [step(Pin(None)), step(Forget(0)), step(Wait(16)), load, step(Wait(16)), step(Remove(None))];
+        loads(&[&private[..], &deleted].concat(), &[true, still_loads]);
+    }
+}
+
+#[test]
+fn a_name_that_the_hub_uses_again_means_the_new_model() {
+    let renamed = [publish(0), hub(Rename(OrgN)), load(Alice), publish(1)];
+    let removed = Step(Root, Replica, OrgN, Remove(None));
+    for later in [
+        vec![hub(Wait(16)), load(Bob)],
+        vec![through(Bob, OrgM, Door::Pull)],
+        vec![removed, hub(Wait(16)), load(Bob)],
+    ] {
+        loads(&[&renamed[..], &later].concat(), &[true, true]);
+    }
+}
+
+#[test]
+fn a_pull_gets_the_new_commit() {
+    let pull = through(Alice, OrgM, Door::Pull);
+    let log = holds(&[publish(0), pull.clone(), publish(1), pull, through(Bob, OrgM, Door::Mount)]);
+    let commit = |line: &String| line.rsplit(' ').next().map(str::to_owned);
+    assert_eq!(commit(&log[3]), commit(&log[4]), "{log:#?}");
+}
+
+#[test]
+fn a_slow_check_fails_no_download() {
+    loads(&[&[publish(0), load(Alice), hub(Slow)][..], &displace()].concat(), &[true, true]);
+}
+
+#[test]
+fn an_upgrade_keeps_readers_pins_and_payers() {
+    let private =
+        [publish(0), hub(Allow(Hidden(Alice, Alice))), load(Alice), by(Alice, Pin(None)), hub(Upgrade)];
+    let released =
+        [publish(1), hub(Forget(1)), hub(Allow(Gated(Alice, Bob))), hub(Wait(16)), load(Bob), load(Alice)];
+    loads(&[&private[..], &released].concat(), &[true, false, true]);
+}
+
+#[test]
+fn nothing_is_evicted_without_a_gateway() {
+    let imported = [hub(Isolate), hub(Import(vec![(Weights, Some(0))]))];
+    loads(&[&imported[..], &displace(), &[load(Alice)]].concat(), &[false, true]);
+}
