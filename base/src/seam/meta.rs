@@ -189,6 +189,11 @@ pub trait MetaView: Send {
         Ok(None)
     }
 
+    /// The symbolic links in a directory whose whole target is this name, if that has `--`.
+    fn links_named(&self, _dir: InodeId, _target: &[u8]) -> Result<Option<Vec<Vec<u8>>>> {
+        Ok(None)
+    }
+
     /// The names of a regular file that are hashes.
     fn hash_names(&self, _file: InodeId) -> Result<Option<Vec<String>>> {
         Ok(None)

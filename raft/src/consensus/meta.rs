@@ -161,6 +161,7 @@ impl<R: kv::Read + Send> MetaView for Watched<'_, R> {
         fn trash_retention(&self) -> Result<u64>;
         fn dirs_with_file(&self, hash: &str, after: InodeId, limit: usize) -> Result<Option<Vec<InodeId>>>;
         fn dirs_with_link(&self, hash: &str, limit: usize) -> Result<Option<Vec<InodeId>>>;
+        fn links_named(&self, dir: InodeId, target: &[u8]) -> Result<Option<Vec<Vec<u8>>>>;
         fn hash_names(&self, file: InodeId) -> Result<Option<Vec<String>>>;
         fn trash_usage(&self) -> Result<Option<BTreeMap<u32, Usage>>>;
         fn indexed_trash(&self, path: &[u8], after: Option<(&[u8], InodeId)>, limit: usize) -> Result<Option<Vec<Trashed>>>;

@@ -261,6 +261,10 @@ impl MetaView for LightView {
         self.indexed(Query::DirsWithLink(hash.to_owned(), limit), |state| state.dirs_with_link(hash, limit))
     }
 
+    fn links_named(&self, dir: InodeId, target: &[u8]) -> Result<Option<Vec<Vec<u8>>>> {
+        self.indexed(Query::LinksNamed(dir, target.to_vec()), |state| state.links_named(dir, target))
+    }
+
     fn hash_names(&self, file: InodeId) -> Result<Option<Vec<String>>> {
         self.indexed(Query::HashNames(file), |state| state.hash_names(file))
     }

@@ -53,6 +53,7 @@ pub enum Query {
         limit: usize,
     },
     IndexStatus,
+    LinksNamed(InodeId, Vec<u8>),
 }
 
 /// Most entries of the trash in one answer.
@@ -66,6 +67,7 @@ impl Query {
             Self::DirsWithFile(hash, ..) => rows::files_named(hash.as_bytes()),
             Self::DirsWithLink(hash, _) => rows::links_to(hash.as_bytes()),
             Self::HashNames(file) => Some(rows::hashes_of(*file)),
+            Self::LinksNamed(dir, target) => Some(rows::aliases_of(*dir, target)),
             _ => None,
         }
     }
@@ -111,6 +113,7 @@ impl Query {
             Self::DirsWithFile(ref hash, after, limit) => view.dirs_with_file(hash, after, limit).map(drop),
             Self::DirsWithLink(ref hash, limit) => view.dirs_with_link(hash, limit).map(drop),
             Self::HashNames(file) => view.hash_names(file).map(drop),
+            Self::LinksNamed(dir, ref target) => view.links_named(dir, target).map(drop),
             Self::TrashUsage => view.trash_usage().map(drop),
             Self::IndexedTrash { ref path, ref after, limit } => {
                 let after = after.as_ref().map(|(path, ino)| (path.as_slice(), *ino));

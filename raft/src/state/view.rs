@@ -489,6 +489,10 @@ impl<R: Read + Send> MetaView for StateView<R> {
         self.ask_index(|index| index.dirs_with_link(hash, limit))
     }
 
+    fn links_named(&self, dir: InodeId, target: &[u8]) -> Result<Option<Vec<Vec<u8>>>> {
+        self.ask_index(|index| index.links_named(dir, target))
+    }
+
     fn hash_names(&self, file: InodeId) -> Result<Option<Vec<String>>> {
         self.ask_index(|index| index.hash_names(file))
     }

@@ -104,6 +104,18 @@ async fn configuration(held: &ExistingRepo, commit: Option<&str>, path: &str) ->
     Ok(text(held, commit, path).await?.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default())
 }
 
+/// Sorted.
+async fn aliases_of(store: &Store, id: &RepoId) -> Result<Vec<RepoId>> {
+    let (hub, target) = (store.dir("").await?.ino, id.directory());
+    Ok(match store.files.view(move |view| view.links_named(hub, target.as_bytes())).await? {
+        Some(names) => names.iter().filter_map(|name| RepoId::from_directory(name)).collect(),
+        None => {
+            let all = <dyn CacheIo>::aliases(store).await?.into_iter();
+            all.filter(|(_, of)| of == id).map(|(alias, _)| alias).collect()
+        }
+    })
+}
+
 async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>> {
     let Some(held) = store.existing(&store.stored_name(name).await?).await? else { return Ok(None) };
     let repo = held.scan().await?;
@@ -125,8 +137,7 @@ async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>
     }
     let config = configuration(&held, commit, "config.json").await?;
     let adapter = configuration(&held, commit, "adapter_config.json").await?;
-    let aliases = <dyn CacheIo>::aliases(store).await?.into_iter().filter(|(_, of)| *of == held.id);
-    let aliases = aliases.map(|(alias, _)| alias).collect();
+    let aliases = aliases_of(store, &held.id).await?;
     Ok(Some(CatalogueEntry {
         repo,
         directory: held.dir().ino,

@@ -79,6 +79,11 @@ impl<'a> IndexReader<'a> {
         Ok(self.entries(&prefix, None, limit)?.into_iter().map(|(dir, _)| dir).collect())
     }
 
+    pub fn links_named(&self, dir: InodeId, target: &[u8]) -> Result<Vec<Vec<u8>>> {
+        let found = self.entries(&rows::aliases_of(dir, target), None, usize::MAX)?;
+        Ok(found.into_iter().map(|(_, name)| name).collect())
+    }
+
     /// In order, and each only once.
     pub fn hash_names(&self, file: InodeId) -> Result<Vec<String>> {
         let found = self.entries(&rows::hashes_of(file), None, usize::MAX)?;

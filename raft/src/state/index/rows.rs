@@ -14,6 +14,7 @@ const HASH: u8 = 2;
 const LINK: u8 = 3;
 const TRASHED: u8 = 4;
 pub(super) const SUM: u8 = 5;
+const ALIAS: u8 = 6;
 
 const DIGITS: &[u8; 16] = b"0123456789abcdef";
 
@@ -64,6 +65,11 @@ pub(crate) fn links_to(hash: &[u8]) -> Option<Vec<u8>> {
     Some([vec![LINK], pack(hash)?].concat())
 }
 
+/// The name of the link follows.
+pub(crate) fn aliases_of(dir: InodeId, target: &[u8]) -> Vec<u8> {
+    [&[ALIAS][..], &key::inode(dir), target, &[0]].concat()
+}
+
 /// What the keys of the entries at a path start with if `next` is 0, and of those below it if that is a slash.
 pub(super) fn trashed_at(path: &[u8], next: u8) -> Vec<u8> {
     [&[TRASHED], path, &[next]].concat()
@@ -81,7 +87,7 @@ pub(super) fn sum(uid: u32) -> Vec<u8> {
 /// two names share a row, and only who may change the directory changes them.
 pub(super) fn of_name(store: &dyn Read, dir: InodeId, called: &[u8], ino: InodeId) -> Result<Vec<Vec<u8>>> {
     let mut keys = Vec::from_iter(is_compound(called).then(|| name(dir, called)));
-    let dir = key::inode(dir);
+    let (parent, dir) = (dir, key::inode(dir));
     let inode: Option<InodeHead> = record::get(store, Table::Inode, &key::inode(ino))?;
     match inode.map(|inode| inode.body) {
         Some(Body::File { .. }) => {
@@ -93,6 +99,9 @@ pub(super) fn of_name(store: &dyn Read, dir: InodeId, called: &[u8], ino: InodeI
         Some(Body::Symlink { target }) => {
             let start = target.rsplit(|byte| *byte == b'/').next().and_then(links_to);
             keys.extend(start.map(|start| [start.as_slice(), &dir, called].concat()));
+            if is_compound(&target) && key::check_name(&target).is_ok() {
+                keys.push([aliases_of(parent, &target).as_slice(), called].concat());
+            }
         }
         _ => {}
     }
@@ -119,7 +128,7 @@ pub(super) enum Source {
 pub(super) fn source(at: &[u8]) -> Option<Source> {
     let (tag, rest) = at.split_first()?;
     let (dir, name) = match *tag {
-        NAME => {
+        NAME | ALIAS => {
             let (dir, order) = split_inode(rest)?;
             (dir, order.rsplit(|byte| *byte == 0).next()?.to_vec())
         }
