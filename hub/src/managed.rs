@@ -110,6 +110,7 @@ impl ManagedWriter {
         }
         self.store
             .paid_by(payer(user, Holding::Pin, settings.curators))
+            .billing()
             .require_quota_for_pin(id, &what)
             .await?;
         let repo = self.store.repo(id);
@@ -118,7 +119,7 @@ impl ManagedWriter {
         if let Err(error) = self.require_visible(user, id).await {
             return repo.unpin(None, |pin| pin.owner == Some(user.uid)).await.and(Err(error));
         }
-        self.store.charge_pins(id, &self.accounts).await
+        self.store.billing().charge_pins(id, &self.accounts).await
     }
 
     /// Removes a user's pins of a revision, or all of theirs. Only root may remove those of all users. Returns
@@ -143,7 +144,7 @@ impl ManagedWriter {
         let commit = found.as_deref().or(commit);
         let was_pinned = repo.unpin(commit, |pin| all_users || rights::is_own(pin, Some(user))).await?;
         // Also without a pin, because an earlier attempt may have been interrupted.
-        self.store.charge_pins(id, &self.accounts).await?;
+        self.store.billing().charge_pins(id, &self.accounts).await?;
         if was_pinned {
             return Ok(true);
         }
@@ -158,7 +159,10 @@ impl ManagedWriter {
         // A removal that has found no rule would delete this one.
         let _lock = self.store.repo(id).lock_to_remove().await?;
         let repo = self.store.existing(id).await?.ok_or(Kind::NotFound)?;
-        self.store.set_readers(repo.dir(), &group.map_or(Readers::Everybody, Readers::Group)).await?;
-        self.store.unpin_outsiders(id, &self.accounts).await
+        self.store
+            .permissions()
+            .set_readers(repo.dir(), &group.map_or(Readers::Everybody, Readers::Group))
+            .await?;
+        self.store.permissions().unpin_outsiders(id, &self.accounts).await
     }
 }

@@ -167,7 +167,7 @@ impl<'a> Push<'a> {
 
     /// Refuses new content that cannot be stored, before it is sent.
     async fn admit(&self, id: &RepoId, bytes: u64) -> Result<(), ApiError> {
-        self.paying(id).await.require_quota(id, Usage::of_bytes(bytes)).await?;
+        self.paying(id).await.billing().require_quota(id, Usage::of_bytes(bytes)).await?;
         let Some(space) = self.space else { return Ok(()) };
         space.announce_upload(self.uid(), id, bytes).await
     }
@@ -228,7 +228,7 @@ impl<'a> Push<'a> {
     ) -> Result<(), ApiError> {
         let addition = self.addition(branch, commit, tree);
         let repo = self.store.repo(id);
-        let added = tokio::spawn(async move { repo.add(&lock, &addition).await });
+        let added = tokio::spawn(async move { repo.writer().add(&lock, &addition).await });
         Ok(added.await.map_err(task_failed)?.map(drop)?)
     }
 }

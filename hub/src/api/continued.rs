@@ -40,7 +40,7 @@ impl FileSender {
         // Unlike a download, it begins without HEAD.
         let can_start_again = !text(head, USER_AGENT).is_some_and(|agent| agent.contains("hf_hub/"))
             || self.announced.is_recent(etag, uid.unwrap_or(NOBODY), ANNOUNCED_AGE_MAX);
-        match self.store.received(repo, etag, uid).await? {
+        match self.store.unchecked().received(repo, etag, uid).await? {
             Received::Sound => Ok(part),
             _ if is_open && can_start_again => Ok(Part::Whole),
             Received::Doubtful if !is_open => Ok(part),

@@ -74,7 +74,11 @@ impl FileSender {
     }
 
     async fn show_snapshot(&self, repo: &ExistingRepo, commit: &str, uid: Option<u32>) {
-        let recorded = self.store.files.unless_outage(self.store.record_asker(&repo.id, commit, uid)).await;
+        let recorded = self
+            .store
+            .files
+            .unless_outage(self.store.snapshot_askers().record_asker(&repo.id, commit, uid))
+            .await;
         if let Some(Err(error)) = recorded {
             tracing::debug!(repo = %repo.id, %error, "record who has asked for a file");
         }
@@ -242,10 +246,11 @@ impl FileSender {
         let file = &file.ok_or_else(absent)?;
         let cluster = self.store.repo(&repo.id);
         // A node that may not change the cache leaves this to a gateway.
-        if let Some(Ok(true)) = self.store.files.unless_outage(cluster.link_if_here(commit, file)).await
+        if let Some(Ok(true)) =
+            self.store.files.unless_outage(cluster.writer().link_if_here(commit, file)).await
             && let Some(blob) = repo.file(commit, path).await?
         {
-            cluster.advance(commit).await?;
+            cluster.branches().advance(commit).await?;
             return Ok(Located::Here(blob));
         }
         match self.upstream.gateways().await {

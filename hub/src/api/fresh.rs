@@ -125,7 +125,7 @@ impl Revisions {
             return Ok((id, false));
         };
         let is_id = is_commit(revision)
-            || commit.starts_with(revision) && repo.branch_time(revision).await?.is_none();
+            || commit.starts_with(revision) && repo.branches().branch_time(revision).await?.is_none();
         let short = revision.strip_prefix(HEADS).or_else(|| revision.strip_prefix(TAGS)).unwrap_or(revision);
         let pins = repo.pins().await?;
         let is_fixed =

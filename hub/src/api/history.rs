@@ -113,8 +113,8 @@ fn is_same(entry: &RepoEntry<'_>, new: &Tree, old: &Tree) -> bool {
 pub(super) async fn pull_requests(repo: &ExistingRepo, query: &Query) -> Result<Value, ApiError> {
     let mut found = Vec::new();
     if query.get("type") != Some("discussion") && query.get("status") != Some("closed") {
-        for number in repo.pull_numbers().await? {
-            let pull = repo.pull(number).await?;
+        for number in repo.pulls().pull_numbers().await? {
+            let pull = repo.pulls().pull(number).await?;
             let pull = pull.filter(|pull| query.get("author").is_none_or(|author| author == pull.author));
             found.extend(pull.map(|pull| (number, pull)));
         }
@@ -127,7 +127,7 @@ pub(super) async fn pull_requests(repo: &ExistingRepo, query: &Query) -> Result<
 }
 
 pub(super) async fn pull_request(repo: &ExistingRepo, number: u64) -> Result<Value, ApiError> {
-    let Some(pull) = repo.pull(number).await? else {
+    let Some(pull) = repo.pulls().pull(number).await? else {
         let message = format!("{} has no pull request {number} in this cluster", repo.id);
         return Err(ApiError::new(StatusCode::NOT_FOUND, message));
     };

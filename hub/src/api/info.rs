@@ -98,7 +98,7 @@ impl Descriptions {
         info["sha"] = commit.into();
         // For `hfcache pull`.
         if query.is_set("behind") {
-            info["behind"] = repo.behind(revision).await?.into();
+            info["behind"] = repo.branches().behind(revision).await?.into();
         }
         if let Some(reason) = unchecked {
             info["unchecked"] = reason.into();
@@ -119,7 +119,7 @@ impl Descriptions {
     }
 
     pub(super) async fn describe_gate(&self, dir: &Attr, info: &mut Value) -> Result<()> {
-        if let Some(gate) = self.store.gate(dir).await? {
+        if let Some(gate) = self.store.permissions().gate(dir).await? {
             info["gated"] = json!(gate.approval);
             info["private"] = gate.private.into();
         }

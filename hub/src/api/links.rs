@@ -57,7 +57,7 @@ impl Hub {
             return None;
         };
         let held = self.store.existing(&self.store.stored_name(&repo).await.ok()?).await.ok()??;
-        self.store.gate(held.dir()).await.ok()?.filter(|gate| !gate.private)?;
+        self.store.permissions().gate(held.dir()).await.ok()?.filter(|gate| !gate.private)?;
         // Programs look for the Hub's words.
         Some(format!(
             "Access to {} {} is restricted and you are not in the authorized list. Ask for access with \

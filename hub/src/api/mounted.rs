@@ -162,7 +162,7 @@ impl MountClients {
 pub(super) async fn warn_if_behind(repo: &ExistingRepo, revision: &str, response: &mut Response<HubBody>) {
     if !is_commit(revision)
         && !repo.store.files.is_in_outage()
-        && let Ok(Some(reason)) = repo.behind(revision).await
+        && let Ok(Some(reason)) = repo.branches().behind(revision).await
     {
         warn(response, &format!("behind-{}", repo.id), &reason);
     }

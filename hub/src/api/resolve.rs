@@ -150,7 +150,8 @@ impl Revisions {
                 held
             }
             Some(held) => {
-                let is_old = checked == Checked::Nothing && self.is_old(held.0.branch_time(revision).await?);
+                let is_old = checked == Checked::Nothing
+                    && self.is_old(held.0.branches().branch_time(revision).await?);
                 // Better an older commit than none.
                 let is_renewed = if is_mounted {
                     self.update(context, &held.0, revision, is_old).await?
@@ -167,7 +168,7 @@ impl Revisions {
         }
         // These clients have caches of their own, and can get what the newer commit still lacks, unless the
         // upstream Hub is away, or has closed or deleted the repository since.
-        match repo.pending(revision).await? {
+        match repo.branches().pending(revision).await? {
             Some((_, newer)) if is_confirmed && self.upstream.is_reachable().await => Ok((repo, newer)),
             _ => Ok((repo, commit)),
         }
@@ -283,7 +284,7 @@ impl Revisions {
                     let target = format!("{}{short}", "../".repeat(revision.matches('/').count()));
                     cluster.io.symlink(&path, &target).await.map(drop)
                 }
-                None => cluster.set_ref(revision, commit).await,
+                None => cluster.branches().set_ref(revision, commit).await,
             }
         };
         // Nodes that may not change the cache do without. Most clients do not mind.
@@ -301,7 +302,7 @@ impl Revisions {
         branch: &str,
         is_old: bool,
     ) -> Result<bool, ApiError> {
-        if self.store.files.is_in_outage() || !is_old && repo.pending(branch).await?.is_none() {
+        if self.store.files.is_in_outage() || !is_old && repo.branches().pending(branch).await?.is_none() {
             return Ok(false);
         }
         let Some(gateways) = self.upstream.gateways().await else { return Ok(false) };

@@ -55,7 +55,7 @@ impl Revisions {
 
     async fn is_gated(&self, id: &RepoId) -> Result<bool, ApiError> {
         match self.store.find(&id.directory()).await? {
-            Some(dir) => Ok(is_private(&dir) && self.store.is_gated(&dir).await?),
+            Some(dir) => Ok(is_private(&dir) && self.store.permissions().is_gated(&dir).await?),
             None => Ok(false),
         }
     }

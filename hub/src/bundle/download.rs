@@ -143,11 +143,11 @@ impl Downloader {
                 records: Records { published_refs: remote.refs.clone(), ..Records::default() },
             },
         };
-        repo.repo.add(&repo.repo.lock(RepoLock::Commit).await?, &addition).await?;
+        repo.repo.writer().add(&repo.repo.lock(RepoLock::Commit).await?, &addition).await?;
         match remote.asked.revision.as_deref().unwrap_or("main") {
             commit if is_commit(commit) => Ok(()),
             // As clients do, whatever files the old commit had.
-            branch => repo.repo.set_ref(branch, &remote.commit).await,
+            branch => repo.repo.branches().set_ref(branch, &remote.commit).await,
         }
     }
 

@@ -157,7 +157,7 @@ impl<'a> BundleImport<'a> {
         let mut elsewhere = None;
         for bundled in &manifest.repositories {
             let repo = cache.find(&bundled.id()?)?;
-            futures::executor::block_on(repo.repo.admit(&new_commit(bundled)))?;
+            futures::executor::block_on(repo.repo.writer().admit(&new_commit(bundled)))?;
             for file in bundled.present() {
                 let etag = file.etag();
                 let Some(info) = blobs.get(etag) else { continue };

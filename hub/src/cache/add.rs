@@ -139,14 +139,27 @@ impl Addition {
     }
 }
 
+/// Adds to one repository.
+#[derive(Clone, Copy)]
+pub(crate) struct RepoWriter<'a> {
+    repo: &'a Repo,
+}
+
 impl Repo {
+    pub(crate) const fn writer(&self) -> RepoWriter<'_> {
+        RepoWriter { repo: self }
+    }
+}
+
+impl RepoWriter<'_> {
     /// Returns when everything is durable. The lock is that for commits, so that nobody removes the blobs
     /// meanwhile.
-    pub(crate) async fn add(&self, lock: &Locked, addition: &Addition) -> Result<NotMoved> {
+    pub(crate) async fn add(self, lock: &Locked, addition: &Addition) -> Result<NotMoved> {
         addition.check()?;
         for etag in addition.blobs() {
-            if self.io.stat(&self.id.blob_path(etag)).await?.is_none() {
-                let what = format!("somebody has removed blob {etag} of {} meanwhile; try again", self.id);
+            if self.repo.io.stat(&self.repo.id.blob_path(etag)).await?.is_none() {
+                let what =
+                    format!("somebody has removed blob {etag} of {} meanwhile; try again", self.repo.id);
                 return Err(Error::new(Kind::Changed, what));
             }
         }
@@ -156,65 +169,66 @@ impl Repo {
         }
         let mut stayed = NotMoved::new();
         for (name, commit) in &addition.refs {
-            let is_kept = addition.keeps_refs && self.read_ref(name).await?.is_some_and(|old| old != *commit);
+            let is_kept =
+                addition.keeps_refs && self.repo.read_ref(name).await?.is_some_and(|old| old != *commit);
             let reason = if is_kept {
                 Some(NotMovedReason::Exists)
             } else {
-                self.move_ref(lock, name, commit).await?
+                self.repo.branches().move_ref(lock, name, commit).await?
             };
             stayed.extend(reason.map(|reason| (name.clone(), reason)));
         }
         for alias in &addition.aliases {
-            self.add_alias(alias).await?;
+            self.repo.add_alias(alias).await?;
         }
         let mut paths = self.add_records(addition).await?;
         // An import also syncs those that an interrupted attempt has moved.
         let refs = match addition.origin.source {
             CommitSource::Upload => addition.refs.clone(),
-            _ => self.all_refs().await?,
+            _ => self.repo.all_refs().await?,
         };
-        paths.extend(refs.iter().map(|(name, _)| self.id.ref_path(name)));
+        paths.extend(refs.iter().map(|(name, _)| self.repo.id.ref_path(name)));
         self.sync(paths.into_iter()).await?;
         Ok(stayed)
     }
 
     /// Stores the pull requests, pins and lists of an addition, once its branches are there. Returns their paths.
-    async fn add_records(&self, addition: &Addition) -> Result<Vec<String>> {
+    async fn add_records(self, addition: &Addition) -> Result<Vec<String>> {
         let records = &addition.claims.records;
         let mut paths = Vec::new();
         if let Some(refs) = &records.published_refs {
-            paths.extend(self.put_published_refs(refs).await?);
+            paths.extend(self.repo.put_published_refs(refs).await?);
         }
         for (number, pull) in &records.pulls {
-            let path = self.pull_path(*number);
+            let path = self.repo.pulls().pull_path(*number);
             let json = json!(pull).to_string();
             // A backup also brings those of closed ones, so that their numbers are not used again.
             let is_open = addition.refs.iter().any(|(name, _)| *name == pull_ref(*number));
             if (is_open || records.payers.is_some())
                 && json.len() as u64 <= RECORD_MAX
-                && self.io.stat(&path).await?.is_none()
+                && self.repo.io.stat(&path).await?.is_none()
             {
-                self.io.put(&path, json.as_bytes()).await?;
+                self.repo.io.put(&path, json.as_bytes()).await?;
                 paths.push(path);
             }
         }
         for pin in records.pins.iter().filter_map(|name| Pin::parse(name)).filter(|pin| pin.pod.is_none()) {
             let exists = match &pin.what {
                 Pinned::All => true,
-                Pinned::Commit(commit) => self.commit(commit).await?.is_some(),
-                Pinned::Branch(name) => self.read_ref(name).await?.is_some(),
+                Pinned::Commit(commit) => self.repo.commit(commit).await?.is_some(),
+                Pinned::Branch(name) => self.repo.read_ref(name).await?.is_some(),
             };
             if exists {
-                self.io.mark(&self.pin_path(&pin)).await?;
-                paths.push(self.pin_path(&pin));
+                self.repo.io.mark(&self.repo.pin_path(&pin)).await?;
+                paths.push(self.repo.pin_path(&pin));
             }
         }
         Ok(paths)
     }
 
     /// Fails if a commit contradicts the cache. Changes nothing.
-    pub(crate) async fn admit(&self, new: &NewCommit) -> Result<ContentCheck> {
-        let mut content_check = self.content_check(&new.commit).await?;
+    pub(crate) async fn admit(self, new: &NewCommit) -> Result<ContentCheck> {
+        let mut content_check = self.repo.content_check(&new.commit).await?;
         new.tree.iter().try_for_each(|tree| content_check.admit_list(tree))?;
         new.files.iter().try_for_each(|(path, etag)| content_check.admit_file(path, etag))?;
         Ok(content_check)
@@ -223,7 +237,7 @@ impl Repo {
     /// Stores the list of the Hub, and moves away what others have brought against it. `origin` counts if the
     /// commit is new.
     pub(crate) async fn put_hub_list(
-        &self,
+        self,
         _: &Locked,
         commit: &str,
         list: &Tree,
@@ -231,12 +245,13 @@ impl Repo {
     ) -> Result<()> {
         self.record_origin(commit, origin).await?;
         self.put_tree(commit, list).await?;
-        self.take_away_unlisted(commit).await?;
-        self.records().make(commit).await?;
+        self.repo.inspector().take_away_unlisted(commit).await?;
+        self.repo.records().make(commit).await?;
         // Last, so that an interrupted change is repeated.
-        match self.origin(commit).await? {
+        match self.repo.origin(commit).await? {
             Some(first) if !first.is_download() => {
-                self.records()
+                self.repo
+                    .records()
                     .replace_origin(commit, &Origin { confirmed: true, unchecked: 0, ..first })
                     .await
             }
@@ -246,19 +261,19 @@ impl Repo {
 
     /// Stores a commit of the Hub without its list. Of the given files, it gets those whose content is here.
     pub(crate) async fn put_unlisted(
-        &self,
+        self,
         _: &Locked,
         commit: &str,
         files: &[RepoFile],
         origin: &Origin,
     ) -> Result<()> {
         self.record_origin(commit, origin).await?;
-        self.io.make_dir(&self.id.snapshot_path(commit)).await?;
-        self.records().make(commit).await?;
+        self.repo.io.make_dir(&self.repo.id.snapshot_path(commit)).await?;
+        self.repo.records().make(commit).await?;
         self.link_all_here(commit, files.iter().collect()).await
     }
 
-    async fn add_commit(&self, lock: &Locked, new: &NewCommit, origin: &Origin) -> Result<()> {
+    async fn add_commit(self, lock: &Locked, new: &NewCommit, origin: &Origin) -> Result<()> {
         let NewCommit { commit, tree, files, absent, unchecked, is_from_hub } = new;
         if let Some(list) = tree.as_ref().filter(|_| *is_from_hub) {
             self.put_hub_list(lock, commit, list, origin).await?;
@@ -267,108 +282,112 @@ impl Repo {
         self.record_origin(commit, &Origin { unchecked: *unchecked, ..origin.clone() }).await?;
         // Before the files, so that nobody takes the first ones for all.
         if let Some(tree) = tree
-            && self.tree(commit).await?.is_none()
+            && self.repo.tree(commit).await?.is_none()
         {
             self.put_tree(commit, tree).await?;
         }
-        self.records().make(commit).await?;
+        self.repo.records().make(commit).await?;
         if content_check.list().is_some_and(|list| list.files.is_empty()) {
-            self.io.make_dir(&self.id.snapshot_path(commit)).await?;
+            self.repo.io.make_dir(&self.repo.id.snapshot_path(commit)).await?;
         }
         let links = files.iter().filter(|(path, _)| !content_check.has_unchecked(path));
-        self.io.all(links.map(|(path, etag)| self.link(commit, path, etag).boxed()).collect()).await?;
+        self.repo.io.all(links.map(|(path, etag)| self.link(commit, path, etag).boxed()).collect()).await?;
         let linked: BTreeSet<&String> = files.iter().map(|(path, _)| path).collect();
         let absent = absent.iter().filter(|path| !content_check.has(path) && !linked.contains(path));
         let marks: Vec<String> =
-            absent.map(|path| format!("{}/{path}", self.id.absent_path(commit))).collect();
-        self.io.all(marks.iter().map(|mark| self.io.mark(mark)).collect()).await?;
-        let others = [self.id.blob_path(""), self.id.tree_path(commit), self.id.origin_path(commit)];
-        self.sync(files.iter().map(|(path, _)| self.id.file_path(commit, path)).chain(marks).chain(others))
-            .await
+            absent.map(|path| format!("{}/{path}", self.repo.id.absent_path(commit))).collect();
+        self.repo.io.all(marks.iter().map(|mark| self.repo.io.mark(mark)).collect()).await?;
+        let others =
+            [self.repo.id.blob_path(""), self.repo.id.tree_path(commit), self.repo.id.origin_path(commit)];
+        self.sync(
+            files.iter().map(|(path, _)| self.repo.id.file_path(commit, path)).chain(marks).chain(others),
+        )
+        .await
     }
 
     /// Makes these paths durable, with all directories above them. Their content must be durable already.
-    pub(crate) async fn sync(&self, paths: impl Iterator<Item = String>) -> Result<()> {
+    pub(crate) async fn sync(self, paths: impl Iterator<Item = String>) -> Result<()> {
         let mut dirs = BTreeSet::from([String::new()]);
         for path in paths {
             dirs.extend(directories_above(&path).map(str::to_owned));
         }
-        self.io.sync(&dirs.into_iter().rev().collect::<Vec<_>>()).await
+        self.repo.io.sync(&dirs.into_iter().rev().collect::<Vec<_>>()).await
     }
 
     /// Does nothing if the commit has an origin.
-    pub(crate) async fn record_origin(&self, commit: &str, origin: &Origin) -> Result<()> {
-        if self.origin(commit).await?.is_some() {
+    pub(crate) async fn record_origin(self, commit: &str, origin: &Origin) -> Result<()> {
+        if self.repo.origin(commit).await?.is_some() {
             return Ok(());
         }
-        let path = self.id.origin_path(commit);
-        self.io.put(&path, &origin.to_json()).await?;
-        self.io.mark_untouched(&path).await?;
-        let Some(index) = self.io.index() else { return Ok(()) };
-        index.end_evicted(&self.id, commit).await
+        let path = self.repo.id.origin_path(commit);
+        self.repo.io.put(&path, &origin.to_json()).await?;
+        self.repo.io.mark_untouched(&path).await?;
+        let Some(index) = self.repo.io.index() else { return Ok(()) };
+        index.end_evicted(&self.repo.id, commit).await
     }
 
     /// Stores the complete list of files of a commit.
-    pub(crate) async fn put_tree(&self, commit: &str, tree: &Tree) -> Result<()> {
+    pub(crate) async fn put_tree(self, commit: &str, tree: &Tree) -> Result<()> {
         let json = tree_file(tree);
         if json.len() as u64 > TREE_MAX {
-            let what = format!("the list of files of {} is larger than {} MiB", self.id, TREE_MAX >> 20);
+            let what = format!("the list of files of {} is larger than {} MiB", self.repo.id, TREE_MAX >> 20);
             return Err(Error::new(Kind::TooLarge, what));
         }
-        self.io.put(&self.id.tree_path(commit), &json).await?;
+        self.repo.io.put(&self.repo.id.tree_path(commit), &json).await?;
         // Clients believe these marks before they look for a file.
-        for path in self.absent(commit).await?.iter().filter(|path| tree.file(path).is_some()) {
-            self.io.remove(&format!("{}/{path}", self.id.absent_path(commit))).await?;
+        for path in self.repo.absent(commit).await?.iter().filter(|path| tree.file(path).is_some()) {
+            self.repo.io.remove(&format!("{}/{path}", self.repo.id.absent_path(commit))).await?;
         }
         Ok(())
     }
 
     /// Makes a blob, which must be complete and checked, a file of a commit.
-    pub(crate) async fn link(&self, commit: &str, path: &str, etag: &str) -> Result<()> {
+    pub(crate) async fn link(self, commit: &str, path: &str, etag: &str) -> Result<()> {
         require_path(path)?;
-        let link = self.id.file_path(commit, path);
+        let link = self.repo.id.file_path(commit, path);
         let target = link_target(path, etag);
-        if self.io.symlink(&link, &target).await? || self.io.read_link(&link).await?.as_ref() == Some(&target)
+        if self.repo.io.symlink(&link, &target).await?
+            || self.repo.io.read_link(&link).await?.as_ref() == Some(&target)
         {
             return Ok(());
         }
         // Whoever reads the file at the same time finds either the old or the new link.
-        let temporary = self.id.path(&format!("{BLOBS}/link.{}.tmp", random_suffix()?));
-        self.io.symlink(&temporary, &target).await?;
-        let renamed = self.io.rename(&temporary, &link).await;
+        let temporary = self.repo.id.path(&format!("{BLOBS}/link.{}.tmp", random_suffix()?));
+        self.repo.io.symlink(&temporary, &target).await?;
+        let renamed = self.repo.io.rename(&temporary, &link).await;
         if renamed.is_err() {
-            self.io.remove(&temporary).await?;
+            self.repo.io.remove(&temporary).await?;
         }
         renamed
     }
 
     /// Links a blob after work that has taken a while. Fails unless the list of the commit still names the
     /// file.
-    pub(crate) async fn link_listed(&self, commit: &str, path: &str, etag: &str) -> Result<()> {
-        if !self.lists(commit, path, etag).await? {
+    pub(crate) async fn link_listed(self, commit: &str, path: &str, etag: &str) -> Result<()> {
+        if !self.repo.lists(commit, path, etag).await? {
             return Err(Error::new(
                 Kind::Changed,
-                format!("{path} of {} was removed meanwhile; try again", self.id),
+                format!("{path} of {} was removed meanwhile; try again", self.repo.id),
             ));
         }
         self.link(commit, path, etag).await
     }
 
     /// Links a file if its content is here, or empty: clients download neither. Returns whether it is linked.
-    pub(crate) async fn link_if_here(&self, commit: &str, file: &RepoFile) -> Result<bool> {
+    pub(crate) async fn link_if_here(self, commit: &str, file: &RepoFile) -> Result<bool> {
         let etag = file.etag();
-        if self.blob(etag).await?.is_none() {
+        if self.repo.blob(etag).await?.is_none() {
             if Naming::of(etag).hash(0).finish() != etag {
                 return Ok(false);
             }
-            self.io.mark(&self.id.blob_path(etag)).await?;
+            self.repo.io.mark(&self.repo.id.blob_path(etag)).await?;
         }
         self.link(commit, &file.path, etag).await.map(|()| true)
     }
 
     /// Links each of these files whose content is here.
-    pub(crate) async fn link_all_here(&self, commit: &str, files: Vec<&RepoFile>) -> Result<()> {
+    pub(crate) async fn link_all_here(self, commit: &str, files: Vec<&RepoFile>) -> Result<()> {
         let link = |file| self.link_if_here(commit, file).map(|linked| linked.map(drop)).boxed();
-        self.io.all(files.into_iter().map(link).collect()).await
+        self.repo.io.all(files.into_iter().map(link).collect()).await
     }
 }

@@ -26,20 +26,34 @@ pub enum NotMovedReason {
     Exists,
 }
 
+/// The branches and tags of one repository.
+#[derive(Clone, Copy)]
+pub(crate) struct Branches<'a> {
+    repo: &'a Repo,
+}
+
 impl Repo {
+    pub(crate) const fn branches(&self) -> Branches<'_> {
+        Branches { repo: self }
+    }
+}
+
+impl Branches<'_> {
     /// Makes a branch or tag refer to a commit, whatever it referred to before.
-    pub(crate) async fn set_ref(&self, name: &str, commit: &str) -> Result<()> {
+    pub(crate) async fn set_ref(self, name: &str, commit: &str) -> Result<()> {
         require_path(name)?;
         // A longer name, such as `dev/v1` for `dev`, can leave empty directories when it fails or goes.
-        for path in [self.id.ref_path(name), self.id.upstream_path(name), self.id.behind_path(name)] {
+        for path in
+            [self.repo.id.ref_path(name), self.repo.id.upstream_path(name), self.repo.id.behind_path(name)]
+        {
             self.remove_empty_directories(path).await?;
         }
-        self.io.put(&self.id.ref_path(name), commit.as_bytes()).await
+        self.repo.io.put(&self.repo.id.ref_path(name), commit.as_bytes()).await
     }
 
     /// Never removes a file, because clients of a shared directory add branches without the lock.
-    async fn remove_empty_directories(&self, top: String) -> Result<()> {
-        if self.io.stat(&top).await?.is_none_or(|stat| stat.kind != FileKind::Directory) {
+    async fn remove_empty_directories(self, top: String) -> Result<()> {
+        if self.repo.io.stat(&top).await?.is_none_or(|stat| stat.kind != FileKind::Directory) {
             return Ok(());
         }
         let mut dirs = vec![top];
@@ -47,23 +61,23 @@ impl Repo {
         while let Some(dir) = dirs.get(listed).filter(|_| dirs.len() <= FILES_MAX).cloned() {
             listed += 1;
             let below =
-                self.io.list(&dir).await?.into_iter().filter(|(_, kind)| *kind == FileKind::Directory);
+                self.repo.io.list(&dir).await?.into_iter().filter(|(_, kind)| *kind == FileKind::Directory);
             dirs.extend(below.map(|(name, _)| format!("{dir}/{name}")));
         }
         for dir in dirs.iter().rev() {
-            self.io.remove_dir(dir).await?;
+            self.repo.io.remove_dir(dir).await?;
         }
         Ok(())
     }
 
     /// Removes a branch or tag, and directories that only it needed.
-    pub(crate) async fn remove_ref(&self, name: &str) -> Result<()> {
+    pub(crate) async fn remove_ref(self, name: &str) -> Result<()> {
         require_path(name)?;
-        self.io.remove(&self.id.ref_path(name)).await?;
-        self.io.remove(&self.id.upstream_path(name)).await?;
-        self.io.remove(&self.id.behind_path(name)).await?;
+        self.repo.io.remove(&self.repo.id.ref_path(name)).await?;
+        self.repo.io.remove(&self.repo.id.upstream_path(name)).await?;
+        self.repo.io.remove(&self.repo.id.behind_path(name)).await?;
         for dir in directories_above(name) {
-            if !self.io.remove_dir(&self.id.ref_path(dir)).await? {
+            if !self.repo.io.remove_dir(&self.repo.id.ref_path(dir)).await? {
                 break;
             }
         }
@@ -71,27 +85,27 @@ impl Repo {
     }
 
     /// When a branch or tag was last checked or changed; `None` for commits.
-    pub(crate) async fn branch_time(&self, revision: &str) -> Result<Option<Timestamp>> {
+    pub(crate) async fn branch_time(self, revision: &str) -> Result<Option<Timestamp>> {
         if is_commit(revision) || split_path(revision).is_none() {
             return Ok(None);
         }
-        Ok(self.io.stat(&self.id.ref_path(revision)).await?.map(|stat| stat.modified))
+        Ok(self.repo.io.stat(&self.repo.id.ref_path(revision)).await?.map(|stat| stat.modified))
     }
 
     /// Creates a branch, or moves it if the new commit is ready. Links the files that have not changed.
     pub(crate) async fn move_ref(
-        &self,
+        self,
         _: &Locked,
         name: &str,
         commit: &str,
     ) -> Result<Option<NotMovedReason>> {
-        let old = self.read_ref(name).await?;
+        let old = self.repo.read_ref(name).await?;
         if let Some(old) = old.as_ref().filter(|old| *old != commit) {
-            if self.pins().await?.hold(name) {
+            if self.repo.pins().await?.hold(name) {
                 return Ok(Some(NotMovedReason::Held));
             }
-            if let Some(tree) = self.tree(commit).await? {
-                self.link_all_here(commit, tree.files.iter().collect()).await?;
+            if let Some(tree) = self.repo.tree(commit).await? {
+                self.repo.writer().link_all_here(commit, tree.files.iter().collect()).await?;
             }
             if !self.lacking(name, old, commit).await?.is_empty() {
                 return Ok(Some(NotMovedReason::Incomplete));
@@ -100,21 +114,22 @@ impl Repo {
         if old.as_deref() != Some(commit) {
             self.set_ref(name, commit).await?;
         }
-        self.io.remove(&self.id.upstream_path(name)).await?;
-        self.io.remove(&self.id.behind_path(name)).await?;
+        self.repo.io.remove(&self.repo.id.upstream_path(name)).await?;
+        self.repo.io.remove(&self.repo.id.behind_path(name)).await?;
         Ok(None)
     }
 
     /// The files that keep a branch from moving between two commits. None if nobody knows the files of the
     /// new one.
-    pub(crate) async fn lacking(&self, name: &str, old: &str, new: &str) -> Result<Vec<RepoFile>> {
-        let Some(tree) = self.tree(new).await? else { return Ok(Vec::new()) };
-        let before = self.tree(old).await?;
-        let held = self.cached_files(new).await?;
+    pub(crate) async fn lacking(self, name: &str, old: &str, new: &str) -> Result<Vec<RepoFile>> {
+        let Some(tree) = self.repo.tree(new).await? else { return Ok(Vec::new()) };
+        let before = self.repo.tree(old).await?;
+        let held = self.repo.cached_files(new).await?;
         let refused = self.blocker(name, old, Some(new)).await?.unwrap_or_default().refused;
-        let mut used = self.cached_files(old).await?;
+        let mut used = self.repo.cached_files(old).await?;
         // Unless somebody has wanted the whole model, its card is only here for the catalogue.
-        if self.id.kind == RepoKind::Model && before.as_ref().is_some_and(|all| used.len() < all.files.len())
+        if self.repo.id.kind == RepoKind::Model
+            && before.as_ref().is_some_and(|all| used.len() < all.files.len())
         {
             used.remove(README);
         }
@@ -123,16 +138,16 @@ impl Repo {
     }
 
     /// `None` also if the record is about other commits.
-    async fn blocker(&self, name: &str, old: &str, new: Option<&str>) -> Result<Option<UpdateBlocker>> {
-        let json = self.io.read(&self.id.behind_path(name), TREE_MAX).await?;
+    async fn blocker(self, name: &str, old: &str, new: Option<&str>) -> Result<Option<UpdateBlocker>> {
+        let json = self.repo.io.read(&self.repo.id.behind_path(name), TREE_MAX).await?;
         let found: Option<UpdateBlocker> = json.and_then(|json| serde_json::from_slice(&json).ok());
         Ok(found.filter(|found| found.old == old && found.new.as_deref() == new))
     }
 
     /// Records that these files of a branch's next commit cannot come. It moves if it can do without them.
-    pub(crate) async fn give_up(&self, name: &str, paths: &[String], reason: &str) -> Result<()> {
-        let lock = self.lock(RepoLock::Commit).await?;
-        let Some(old) = self.read_ref(name).await? else { return Ok(()) };
+    pub(crate) async fn give_up(self, name: &str, paths: &[String], reason: &str) -> Result<()> {
+        let lock = self.repo.lock(RepoLock::Commit).await?;
+        let Some(old) = self.repo.read_ref(name).await? else { return Ok(()) };
         let new = self.pending(name).await?.map(|(_, new)| new);
         let known = self.blocker(name, &old, new.as_deref()).await?.unwrap_or_default();
         let mut now = UpdateBlocker { old, new, reason: reason.to_owned(), ..known.clone() };
@@ -140,12 +155,15 @@ impl Repo {
         if now == known {
             return Ok(());
         }
-        self.io.put(&self.id.behind_path(name), json!(now).to_string().as_bytes()).await?;
+        self.repo.io.put(&self.repo.id.behind_path(name), json!(now).to_string().as_bytes()).await?;
         if let Some(new) = &now.new
             && self.move_ref(&lock, name, new).await? == Some(NotMovedReason::Incomplete)
         {
             // It may have recorded one of these files as the next to wait for.
-            self.io.put(&self.id.upstream_path(name), format!("{} {new}", now.old).as_bytes()).await?;
+            self.repo
+                .io
+                .put(&self.repo.id.upstream_path(name), format!("{} {new}", now.old).as_bytes())
+                .await?;
             drop(lock);
             self.advance(new).await?;
         }
@@ -153,9 +171,9 @@ impl Repo {
     }
 
     /// The branches that cannot move without this file.
-    pub(crate) async fn waiting_for(&self, commit: &str, path: &str) -> Result<Vec<String>> {
+    pub(crate) async fn waiting_for(self, commit: &str, path: &str) -> Result<Vec<String>> {
         let mut waiting = Vec::new();
-        for name in self.io.names_below(&self.id.path(UPSTREAM)).await? {
+        for name in self.repo.io.names_below(&self.repo.id.path(UPSTREAM)).await? {
             if let Some((old, _)) = self.pending(&name).await?.filter(|(_, new)| new == commit)
                 && self.lacking(&name, &old, commit).await?.iter().any(|file| file.path == path)
             {
@@ -166,18 +184,18 @@ impl Repo {
     }
 
     /// Says why a branch does not follow the upstream Hub, if that is so.
-    pub(crate) async fn behind(&self, name: &str) -> Result<Option<String>> {
+    pub(crate) async fn behind(self, name: &str) -> Result<Option<String>> {
         // Each request of a job comes here, and nearly always there is neither record.
         if split_path(name).is_none()
-            || self.io.stat(&self.id.upstream_path(name)).await?.is_none()
-                && self.io.stat(&self.id.behind_path(name)).await?.is_none()
+            || self.repo.io.stat(&self.repo.id.upstream_path(name)).await?.is_none()
+                && self.repo.io.stat(&self.repo.id.behind_path(name)).await?.is_none()
         {
             return Ok(None);
         }
-        let Some(old) = self.read_ref(name).await? else { return Ok(None) };
+        let Some(old) = self.repo.read_ref(name).await? else { return Ok(None) };
         let new = self.pending(name).await?.map(|(_, new)| new);
         let reason = self.blocker(name, &old, new.as_deref()).await?.map(|blocker| blocker.reason);
-        let id = &self.id;
+        let id = &self.repo.id;
         let Some(new) = new else {
             return Ok(reason.map(|reason| format!("{id}@{name} gets no updates: {reason}")));
         };
@@ -188,9 +206,9 @@ impl Repo {
     }
 
     /// Like [`Self::behind`], for all branches.
-    pub(crate) async fn all_behind(&self) -> Result<Vec<String>> {
-        let mut names = BTreeSet::from_iter(self.io.names_below(&self.id.path(UPSTREAM)).await?);
-        names.extend(self.io.names_below(&self.id.path(BEHIND)).await?);
+    pub(crate) async fn all_behind(self) -> Result<Vec<String>> {
+        let mut names = BTreeSet::from_iter(self.repo.io.names_below(&self.repo.id.path(UPSTREAM)).await?);
+        names.extend(self.repo.io.names_below(&self.repo.id.path(BEHIND)).await?);
         let mut reasons = Vec::new();
         for name in names {
             reasons.extend(self.behind(&name).await?);
@@ -199,51 +217,51 @@ impl Repo {
     }
 
     /// Records which commit a branch means upstream, and moves it there now or later.
-    pub(crate) async fn follow_upstream(&self, lock: &Locked, name: &str, commit: &str) -> Result<()> {
+    pub(crate) async fn follow_upstream(self, lock: &Locked, name: &str, commit: &str) -> Result<()> {
         if self.move_ref(lock, name, commit).await? == Some(NotMovedReason::Incomplete)
             && self.pending(name).await?.is_none_or(|(_, new)| new != commit)
-            && let Some(old) = self.read_ref(name).await?
+            && let Some(old) = self.repo.read_ref(name).await?
         {
             // With the old commit, because a client may move the branch, too.
-            self.io.put(&self.id.upstream_path(name), format!("{old} {commit}").as_bytes()).await?;
+            self.repo.io.put(&self.repo.id.upstream_path(name), format!("{old} {commit}").as_bytes()).await?;
         }
         // The time of the file says when the branch was checked.
-        self.io.touch(&self.id.ref_path(name)).await
+        self.repo.io.touch(&self.repo.id.ref_path(name)).await
     }
 
     /// The commit of a branch, and the newer one whose files are not all here yet.
-    pub(crate) async fn pending(&self, name: &str) -> Result<Option<(String, String)>> {
+    pub(crate) async fn pending(self, name: &str) -> Result<Option<(String, String)>> {
         Ok(self.awaited(name).await?.map(|(commits, _)| commits))
     }
 
     /// Like [`Self::pending`], with a file that was missing at the last attempt.
-    async fn awaited(&self, name: &str) -> Result<Option<((String, String), Option<String>)>> {
-        let path = self.id.upstream_path(name);
-        if split_path(name).is_none() || self.io.stat(&path).await?.is_none() {
+    async fn awaited(self, name: &str) -> Result<Option<((String, String), Option<String>)>> {
+        let path = self.repo.id.upstream_path(name);
+        if split_path(name).is_none() || self.repo.io.stat(&path).await?.is_none() {
             return Ok(None);
         }
-        let Some(old) = self.read_ref(name).await? else { return Ok(None) };
-        let Some(record) = self.record(&path).await? else { return Ok(None) };
+        let Some(old) = self.repo.read_ref(name).await? else { return Ok(None) };
+        let Some(record) = self.repo.record(&path).await? else { return Ok(None) };
         let record = String::from_utf8_lossy(&record);
         let mut fields = record.splitn(3, ' ');
         let Some(from) = fields.next() else { return Ok(None) };
         let Some(new) = fields.next() else { return Ok(None) };
         let may_move = from == old
             && is_commit(new)
-            && self.tree(new).await?.is_some()
-            && !self.pins().await?.hold(name);
+            && self.repo.tree(new).await?.is_some()
+            && !self.repo.pins().await?.hold(name);
         let path = fields.next().filter(|path| split_path(path).is_some());
         Ok(may_move.then(|| ((old, new.to_owned()), path.map(str::to_owned))))
     }
 
     /// Moves the branches that have only waited for files of this commit. This follows each download, so a
     /// branch records one of its missing files, and only looks at the others when that has arrived.
-    pub(crate) async fn advance(&self, commit: &str) -> Result<()> {
-        for name in self.io.names_below(&self.id.path(UPSTREAM)).await? {
+    pub(crate) async fn advance(self, commit: &str) -> Result<()> {
+        for name in self.repo.io.names_below(&self.repo.id.path(UPSTREAM)).await? {
             if self.may_be_ready(&name, commit).await?.is_none() {
                 continue;
             }
-            let lock = self.lock(RepoLock::Commit).await?;
+            let lock = self.repo.lock(RepoLock::Commit).await?;
             while let Some(old) = self.may_be_ready(&name, commit).await?
                 && self.move_ref(&lock, &name, commit).await? == Some(NotMovedReason::Incomplete)
             {
@@ -251,7 +269,7 @@ impl Repo {
                 // With the middle one, half of them arrive before the next look, in either order.
                 let Some(file) = lacking.get(lacking.len() / 2) else { continue };
                 let record = format!("{old} {commit} {}", file.path);
-                self.io.put(&self.id.upstream_path(&name), record.as_bytes()).await?;
+                self.repo.io.put(&self.repo.id.upstream_path(&name), record.as_bytes()).await?;
                 break;
             }
         }
@@ -259,9 +277,9 @@ impl Repo {
     }
 
     /// The commit of a branch that waits for this one, unless it is known to lack a file.
-    async fn may_be_ready(&self, name: &str, commit: &str) -> Result<Option<String>> {
+    async fn may_be_ready(self, name: &str, commit: &str) -> Result<Option<String>> {
         Ok(match self.awaited(name).await?.filter(|((_, new), _)| new == commit) {
-            Some((_, Some(path))) if !self.has_file(commit, &path).await? => None,
+            Some((_, Some(path))) if !self.repo.has_file(commit, &path).await? => None,
             awaited => awaited.map(|((old, _), _)| old),
         })
     }

@@ -182,22 +182,22 @@ impl PlainRepo {
     }
 
     pub fn scan(&self) -> Result<CachedRepo> {
-        wait(self.repo.scan())
+        wait(self.repo.scanner().scan())
     }
 
     /// Like [`PlainRepo::scan`], for some commits. `refs` must include their branches and tags.
     pub fn scan_some(&self, commits: BTreeSet<String>, refs: &[(String, String)]) -> Result<CachedRepo> {
-        wait(self.repo.scan_some(commits, refs))
+        wait(self.repo.scanner().scan_some(commits, refs))
     }
 
     /// Makes a blob, which must be complete and verified, a file of a commit.
     pub fn link(&self, commit: &str, path: &str, etag: &str) -> Result<()> {
-        wait(self.repo.link(commit, path, etag))
+        wait(self.repo.writer().link(commit, path, etag))
     }
 
     /// Makes a branch or tag refer to a commit. Call this last: from then on, clients use the commit.
     pub fn set_ref(&self, name: &str, commit: &str) -> Result<()> {
-        wait(self.repo.set_ref(name, commit))
+        wait(self.repo.branches().set_ref(name, commit))
     }
 
     /// Returns `false` if the name means something else already.
@@ -223,29 +223,29 @@ impl PlainRepo {
     /// who may read.
     pub fn remove(&self, commits: &BTreeSet<String>) -> Result<()> {
         let lock = wait(self.repo.lock_to_remove())?;
-        wait(self.repo.remove(&lock, commits, RemovalMode::AtOnce))
+        wait(self.repo.remover().remove(&lock, commits, RemovalMode::AtOnce))
     }
 
     /// Its commits, newest first.
     pub fn log(&self) -> Result<Vec<LoggedCommit>> {
-        wait(self.repo.log())
+        wait(self.repo.history().log())
     }
 
     pub fn prune(&self, rule: PruneRule, now: Timestamp, dry_run: bool) -> Result<Pruned> {
         // With the lock, a new tag or branch cannot go with its commit.
         let lock = if dry_run { None } else { Some(wait(self.repo.lock_to_remove())?) };
-        let plan = wait(self.repo.plan_prune(rule, now))?;
-        let outcome = wait(self.repo.outcome_of(&plan))?;
+        let plan = wait(self.repo.history().plan_prune(rule, now))?;
+        let outcome = wait(self.repo.history().outcome_of(&plan))?;
         if let Some(lock) = &lock
-            && (wait(self.repo.remove_uncommitted(lock, &plan))? || !plan.commits.is_empty())
+            && (wait(self.repo.history().remove_uncommitted(lock, &plan))? || !plan.commits.is_empty())
         {
-            wait(self.repo.remove(lock, &plan.commits, RemovalMode::AtOnce))?;
+            wait(self.repo.remover().remove(lock, &plan.commits, RemovalMode::AtOnce))?;
         }
         Ok(outcome)
     }
 
     /// Moves damaged content away and removes the links to it. Returns whether it changed anything.
     pub fn take_away(&self, file: &DefectiveFile) -> Result<bool> {
-        wait(self.repo.take_away(file))
+        wait(self.repo.inspector().take_away(file))
     }
 }

@@ -91,16 +91,28 @@ impl PruneRule {
     }
 }
 
+/// The commits of one repository, by time.
+#[derive(Clone, Copy)]
+pub(crate) struct History<'a> {
+    repo: &'a Repo,
+}
+
 impl Repo {
+    pub(crate) const fn history(&self) -> History<'_> {
+        History { repo: self }
+    }
+}
+
+impl History<'_> {
     /// Newest first, from the records alone. It has neither authors and titles nor sizes.
-    pub(crate) async fn timeline(&self) -> Result<Vec<LoggedCommit>> {
+    pub(crate) async fn timeline(self) -> Result<Vec<LoggedCommit>> {
         let mut names: HashMap<String, Vec<String>> = HashMap::new();
-        for (name, commit) in self.refs().await? {
+        for (name, commit) in self.repo.refs().await? {
             names.entry(commit).or_default().push(name);
         }
-        let pins = self.pins().await?;
+        let pins = self.repo.pins().await?;
         let mut log = Vec::new();
-        for (commit, record) in self.records().all().await? {
+        for (commit, record) in self.repo.records().all().await? {
             let refs = names.remove(&commit).unwrap_or_default();
             let tags = Vec::from_iter(
                 refs.iter().filter_map(|name| name.strip_prefix(TAG_PREFIX)).map(str::to_owned),
@@ -108,7 +120,9 @@ impl Repo {
             let is_branch = |name: &String| !name.starts_with(TAG_PREFIX) && !tags.contains(name);
             let time = match record.time() {
                 Some(time) => Some(time),
-                None => self.io.stat(&self.id.snapshot_path(&commit)).await?.map(|dir| dir.modified),
+                None => {
+                    self.repo.io.stat(&self.repo.id.snapshot_path(&commit)).await?.map(|dir| dir.modified)
+                }
             };
             log.push(LoggedCommit {
                 time: time.unwrap_or_default(),
@@ -126,16 +140,17 @@ impl Repo {
     }
 
     /// Newest first.
-    pub(crate) async fn log(&self) -> Result<Vec<LoggedCommit>> {
+    pub(crate) async fn log(self) -> Result<Vec<LoggedCommit>> {
         let mut log = self.timeline().await?;
         let mut sizes = Vec::new();
         let mut references: HashMap<(u64, u64), usize> = HashMap::new();
         for entry in &mut log {
-            let tree = self.tree(&entry.commit).await?.unwrap_or_default();
+            let tree = self.repo.tree(&entry.commit).await?.unwrap_or_default();
             let text = |name: &str| tree.about["commit"][name].as_str().map(str::to_owned);
             (entry.author, entry.title) = (text("author"), text("title"));
-            let files =
-                Vec::from_iter(self.snapshot(&entry.commit).await?.into_iter().filter_map(CachedFile::of));
+            let files = Vec::from_iter(
+                self.repo.snapshot(&entry.commit).await?.into_iter().filter_map(CachedFile::of),
+            );
             let of_commit = contents(&files);
             for inode in of_commit.keys() {
                 *references.entry(*inode).or_default() += 1;
@@ -151,14 +166,14 @@ impl Repo {
     }
 
     /// Chooses commits, and spares those with a branch, tag or pin. It knows nothing of jobs.
-    pub(crate) async fn plan_prune(&self, rule: PruneRule, now: Timestamp) -> Result<PrunePlan> {
+    pub(crate) async fn plan_prune(self, rule: PruneRule, now: Timestamp) -> Result<PrunePlan> {
         let log = self.timeline().await?;
         let has_uploads = log.iter().any(|entry| entry.is_upload);
         self.plan_among(rule.select(&log), has_uploads, now).await
     }
 
     /// The plan for a branch that gets a commit without a parent.
-    pub(crate) async fn plan_squash(&self, branch: &str, new: &str, now: Timestamp) -> Result<PrunePlan> {
+    pub(crate) async fn plan_squash(self, branch: &str, new: &str, now: Timestamp) -> Result<PrunePlan> {
         let mut log = self.timeline().await?;
         let has_uploads = log.iter().any(|entry| entry.is_upload);
         // An interrupted squash has stored it already.
@@ -168,7 +183,7 @@ impl Repo {
     }
 
     async fn plan_among(
-        &self,
+        self,
         chosen: Vec<&LoggedCommit>,
         has_uploads: bool,
         now: Timestamp,
@@ -191,9 +206,9 @@ impl Repo {
     }
 
     /// What a plan will have done. Call this before it is carried out.
-    pub(crate) async fn outcome_of(&self, plan: &PrunePlan) -> Result<Pruned> {
+    pub(crate) async fn outcome_of(self, plan: &PrunePlan) -> Result<Pruned> {
         Ok(Pruned {
-            bytes: self.frees(&plan.commits).await? + plan.uncommitted.values().sum::<u64>(),
+            bytes: self.repo.remover().frees(&plan.commits).await? + plan.uncommitted.values().sum::<u64>(),
             commits: plan.commits.clone(),
             kept: plan
                 .kept
@@ -205,18 +220,18 @@ impl Repo {
     }
 
     /// Returns whether there was anything to remove. The lock is that for commits.
-    pub(crate) async fn remove_uncommitted(&self, _: &Locked, plan: &PrunePlan) -> Result<bool> {
+    pub(crate) async fn remove_uncommitted(self, _: &Locked, plan: &PrunePlan) -> Result<bool> {
         for etag in plan.uncommitted.keys() {
-            self.io.remove(&self.id.blob_path(etag)).await?;
+            self.repo.io.remove(&self.repo.id.blob_path(etag)).await?;
         }
         Ok(!plan.uncommitted.is_empty())
     }
 
     /// The blobs that failed uploads have left, with their sizes.
-    async fn uncommitted(&self, now: Timestamp) -> Result<BTreeMap<String, u64>> {
+    async fn uncommitted(self, now: Timestamp) -> Result<BTreeMap<String, u64>> {
         let mut found = BTreeMap::new();
-        for etag in self.unused_blobs(self.blobs().await?, &BTreeSet::new()).await? {
-            if let Some(blob) = self.blob(&etag).await?
+        for etag in self.repo.remover().unused_blobs(self.repo.blobs().await?, &BTreeSet::new()).await? {
+            if let Some(blob) = self.repo.blob(&etag).await?
                 && now.0.saturating_sub(blob.modified.0) > UNCOMMITTED_AGE
             {
                 found.insert(etag, blob.size);

@@ -95,11 +95,23 @@ impl Check {
     }
 }
 
+/// Looks for defects in one repository.
+#[derive(Clone, Copy)]
+pub(crate) struct Inspector<'a> {
+    repo: &'a Repo,
+}
+
 impl Repo {
+    pub(crate) const fn inspector(&self) -> Inspector<'_> {
+        Inspector { repo: self }
+    }
+}
+
+impl Inspector<'_> {
     /// Looks at the whole repository, or only at one commit.
-    pub(crate) async fn inspect(&self, only: Option<&str>) -> Result<Inspection> {
+    pub(crate) async fn inspect(self, only: Option<&str>) -> Result<Inspection> {
         let check = |place, stat, etag: &str| Check {
-            repo: self.id.clone(),
+            repo: self.repo.id.clone(),
             place,
             stat,
             etag: etag.to_owned(),
@@ -109,31 +121,31 @@ impl Repo {
         let mut found = Inspection::default();
         let mut blobs = BTreeMap::new();
         if only.is_none() {
-            for etag in self.blobs().await? {
-                if let Some(stat) = self.blob(&etag).await? {
-                    blobs.insert(etag.clone(), check(self.id.blob_path(&etag), stat, &etag));
+            for etag in self.repo.blobs().await? {
+                if let Some(stat) = self.repo.blob(&etag).await? {
+                    blobs.insert(etag.clone(), check(self.repo.id.blob_path(&etag), stat, &etag));
                 }
             }
         }
-        for commit in self.commits().await? {
+        for commit in self.repo.commits().await? {
             if only.is_some_and(|only| only != commit) {
                 continue;
             }
             let defective = |path: &str, defect| DefectiveFile {
-                repo: self.id.clone(),
+                repo: self.repo.id.clone(),
                 commit: Some(commit.clone()),
                 path: path.to_owned(),
                 defect,
                 blob: None,
             };
-            found.unknown += self.origin(&commit).await?.map_or(0, |origin| origin.unchecked);
-            let tree = self.tree(&commit).await?;
+            found.unknown += self.repo.origin(&commit).await?.map_or(0, |origin| origin.unchecked);
+            let tree = self.repo.tree(&commit).await?;
             let mut expected: BTreeMap<&str, &str> = tree
                 .iter()
                 .flat_map(|tree| &tree.files)
                 .map(|file| (file.path.as_str(), file.etag()))
                 .collect();
-            for SnapshotEntry { path, etag, content } in self.snapshot(&commit).await? {
+            for SnapshotEntry { path, etag, content } in self.repo.snapshot(&commit).await? {
                 let wanted = expected.remove(path.as_str());
                 let name = (commit.clone(), path.clone());
                 if content.is_some() && wanted.is_none() && tree.is_some() {
@@ -166,14 +178,14 @@ impl Repo {
     /// Moves damaged content to the directory `.damaged` and removes the links to it, so that the file is
     /// downloaded again. Returns whether it changed anything. Does nothing for files that are missing or
     /// cannot be read.
-    pub(crate) async fn take_away(&self, file: &DefectiveFile) -> Result<bool> {
+    pub(crate) async fn take_away(self, file: &DefectiveFile) -> Result<bool> {
         if matches!(file.defect, Defect::Missing | Defect::Unreadable(_)) {
             return Ok(false);
         }
         // First the content: a client that finds it without a link uses it again. If it is absent, it was
         // moved away with another file that has the same content.
         if let Some((blob, inode)) = &file.blob
-            && let Some((_, now)) = self.io.file_behind(blob).await?
+            && let Some((_, now)) = self.repo.io.file_behind(blob).await?
         {
             if now.inode != *inode {
                 // Somebody has stored it again since.
@@ -182,10 +194,10 @@ impl Repo {
             self.move_away(blob).await?;
         }
         if let Some(commit) = &file.commit {
-            self.remove_from_folders(commit, &file.path).await?;
-            let name = self.id.file_path(commit, &file.path);
-            match self.io.read_link(&name).await? {
-                Some(_) => drop(self.io.remove(&name).await?),
+            self.repo.remover().remove_from_folders(commit, &file.path).await?;
+            let name = self.repo.id.file_path(commit, &file.path);
+            match self.repo.io.read_link(&name).await? {
+                Some(_) => drop(self.repo.io.remove(&name).await?),
                 // Without links, this is the content itself.
                 None => self.move_away(&name).await?,
             }
@@ -195,34 +207,34 @@ impl Repo {
 
     /// Takes the files out of a snapshot that its list does not name. Their links go to `.damaged`, where
     /// they still lead to their content.
-    pub(crate) async fn take_away_unlisted(&self, commit: &str) -> Result<()> {
-        let Some(list) = self.tree(commit).await? else { return Ok(()) };
-        let policy = CachePolicy::read(self.io.as_ref()).await?;
-        for SnapshotEntry { path, etag, .. } in self.snapshot(commit).await? {
+    pub(crate) async fn take_away_unlisted(self, commit: &str) -> Result<()> {
+        let Some(list) = self.repo.tree(commit).await? else { return Ok(()) };
+        let policy = CachePolicy::read(self.repo.io.as_ref()).await?;
+        for SnapshotEntry { path, etag, .. } in self.repo.snapshot(commit).await? {
             let listed = list.file(&path).map(|file| file.etag());
-            let name = self.id.file_path(commit, &path);
+            let name = self.repo.id.file_path(commit, &path);
             match etag {
                 Some(etag) if listed != Some(etag.as_str()) => {
-                    self.io.symlink(&self.damaged_path(&path)?, &format!("../{BLOBS}/{etag}")).await?;
-                    self.io.remove(&name).await?;
+                    self.repo.io.symlink(&self.damaged_path(&path)?, &format!("../{BLOBS}/{etag}")).await?;
+                    self.repo.io.remove(&name).await?;
                 }
                 None if listed.is_none() && !policy.allows_unlisted_files() => self.move_away(&name).await?,
                 _ => continue,
             }
-            self.remove_from_folders(commit, &path).await?;
-            tracing::warn!(repo = %self.id, commit, path, "the Hub has not published this file; moved it to {DAMAGED}");
+            self.repo.remover().remove_from_folders(commit, &path).await?;
+            tracing::warn!(repo = %self.repo.id, commit, path, "the Hub has not published this file; moved it to {DAMAGED}");
         }
         Ok(())
     }
 
-    fn damaged_path(&self, path: &str) -> Result<String> {
+    fn damaged_path(self, path: &str) -> Result<String> {
         // The suffix must fit into the longest name.
         let name = split_last(path).1.char_indices().take_while(|(at, _)| *at < 200);
         let name: String = name.map(|(_, letter)| letter).collect();
-        Ok(self.id.path(&format!("{DAMAGED}/{name}.{}", random_suffix()?)))
+        Ok(self.repo.id.path(&format!("{DAMAGED}/{name}.{}", random_suffix()?)))
     }
 
-    pub(crate) async fn move_away(&self, path: &str) -> Result<()> {
-        self.io.rename(path, &self.damaged_path(path)?).await
+    pub(crate) async fn move_away(self, path: &str) -> Result<()> {
+        self.repo.io.rename(path, &self.damaged_path(path)?).await
     }
 }

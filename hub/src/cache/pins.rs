@@ -51,7 +51,7 @@ impl Repo {
             return Err(Error::new(Kind::NotFound, format!("{} {what}", self.id)));
         }
         self.io.mark(&self.pin_path(pin)).await?;
-        self.sync([self.pin_path(pin)].into_iter()).await
+        self.writer().sync([self.pin_path(pin)].into_iter()).await
     }
 
     /// Makes these the pins of the pods on a machine. Leaves out commits that are gone.

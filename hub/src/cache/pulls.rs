@@ -24,37 +24,53 @@ pub(crate) fn pull_ref(number: u64) -> String {
     format!("{PREFIX}{number}")
 }
 
+/// The pull requests of one repository.
+#[derive(Clone, Copy)]
+pub(crate) struct PullRequests<'a> {
+    repo: &'a Repo,
+}
+
 impl Repo {
+    pub(crate) const fn pulls(&self) -> PullRequests<'_> {
+        PullRequests { repo: self }
+    }
+}
+
+impl PullRequests<'_> {
     /// Newest first.
-    pub(crate) async fn pull_numbers(&self) -> Result<Vec<u64>> {
-        let names = self.io.names(&self.id.ref_path(PREFIX)).await?;
+    pub(crate) async fn pull_numbers(self) -> Result<Vec<u64>> {
+        let names = self.repo.io.names(&self.repo.id.ref_path(PREFIX)).await?;
         let mut numbers: Vec<u64> = names.iter().filter_map(|name| name.parse().ok()).collect();
         numbers.sort_unstable_by(|a, b| b.cmp(a));
         Ok(numbers)
     }
 
     /// Returns its number. It exists as soon as the caller has created its branch.
-    pub(crate) async fn record_pull(&self, _: &Locked, pull: &PullRequest) -> Result<u64> {
+    pub(crate) async fn record_pull(self, _: &Locked, pull: &PullRequest) -> Result<u64> {
         // The record of a closed one stays, so that its number keeps its meaning.
-        let records = self.io.names(&self.id.path(PULLS)).await?;
+        let records = self.repo.io.names(&self.repo.id.path(PULLS)).await?;
         let recorded = records.iter().filter_map(|name| name.strip_suffix(".json")?.parse::<u64>().ok());
         let number =
             recorded.chain(self.pull_numbers().await?).max().map_or(1, |last| last.saturating_add(1));
-        self.io.put(&self.pull_path(number), json!(pull).to_string().as_bytes()).await?;
+        self.repo.io.put(&self.pull_path(number), json!(pull).to_string().as_bytes()).await?;
         Ok(number)
     }
 
     /// `None` also for one that was downloaded.
-    pub(crate) async fn pull(&self, number: u64) -> Result<Option<PullRequest>> {
-        let Some(commit) = self.read_ref(&pull_ref(number)).await? else { return Ok(None) };
-        if let Some(json) = self.record(&self.pull_path(number)).await? {
+    pub(crate) async fn pull(self, number: u64) -> Result<Option<PullRequest>> {
+        let Some(commit) = self.repo.read_ref(&pull_ref(number)).await? else { return Ok(None) };
+        if let Some(json) = self.repo.record(&self.pull_path(number)).await? {
             return Ok(serde_json::from_slice(&json).ok());
         }
         // Older nodes and bundles leave no record.
-        Ok(self.tree(&commit).await?.and_then(|tree| PullRequest::deserialize(&tree.about["commit"]).ok()))
+        Ok(self
+            .repo
+            .tree(&commit)
+            .await?
+            .and_then(|tree| PullRequest::deserialize(&tree.about["commit"]).ok()))
     }
 
-    pub(super) fn pull_path(&self, number: u64) -> String {
-        self.id.path(&format!("{PULLS}/{number}.json"))
+    pub(super) fn pull_path(self, number: u64) -> String {
+        self.repo.id.path(&format!("{PULLS}/{number}.json"))
     }
 }

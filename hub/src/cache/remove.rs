@@ -21,7 +21,17 @@ pub(crate) enum RemovalMode {
     InPlace,
 }
 
+/// Removes from one repository.
+#[derive(Clone, Copy)]
+pub(crate) struct RepoRemover<'a> {
+    repo: &'a Repo,
+}
+
 impl Repo {
+    pub(crate) const fn remover(&self) -> RepoRemover<'_> {
+        RepoRemover { repo: self }
+    }
+
     /// The lock for commits. Removing is how people get space again, so it does without if there is no space
     /// for its file. Uploads and imports then get no lock either.
     pub(crate) async fn lock_to_remove(&self) -> Result<Locked> {
@@ -30,70 +40,72 @@ impl Repo {
             lock => lock,
         }
     }
+}
 
+impl RepoRemover<'_> {
     /// Removes commits with their branches and pins. With the last commit, all goes except the rule of who
     /// may read. The lock is that for commits. If this is interrupted, it can be repeated.
-    pub(crate) async fn remove(
-        &self,
-        _: &Locked,
-        commits: &BTreeSet<String>,
-        how: RemovalMode,
-    ) -> Result<()> {
-        let pins = self.pins().await?;
-        require_no_pods(&self.id, commits.iter().flat_map(|commit| pins.on(commit)))?;
+    pub(crate) async fn remove(self, _: &Locked, commits: &BTreeSet<String>, how: RemovalMode) -> Result<()> {
+        let pins = self.repo.pins().await?;
+        require_no_pods(&self.repo.id, commits.iter().flat_map(|commit| pins.on(commit)))?;
         for commit in commits {
-            self.unpin(Some(commit), |_| true).await?;
+            self.repo.unpin(Some(commit), |_| true).await?;
             // First, so that nobody finds half of it, and the trash gets each file under the name of its
             // blob.
             for name in self.folders(commit).await? {
-                let draft = self.id.folder_draft_path(&name);
-                self.io.remove_all(&draft).await?;
-                self.io.rename(&self.id.folder_path(&name), &draft).await?;
-                self.io.remove_all(&draft).await?;
+                let draft = self.repo.id.folder_draft_path(&name);
+                self.repo.io.remove_all(&draft).await?;
+                self.repo.io.rename(&self.repo.id.folder_path(&name), &draft).await?;
+                self.repo.io.remove_all(&draft).await?;
             }
         }
         self.remove_refs_to(commits).await?;
-        let mut removed = vec![self.id.path(REMOVED)];
+        let mut removed = vec![self.repo.id.path(REMOVED)];
         for commit in commits {
-            let snapshot = self.id.snapshot_path(commit);
+            let snapshot = self.repo.id.snapshot_path(commit);
             match how {
                 RemovalMode::InPlace => removed.push(snapshot),
                 RemovalMode::AtOnce => {
-                    let away = self.id.path(&format!("{REMOVED}/{commit}.{}", random_suffix()?));
-                    self.io.rename(&snapshot, &away).await?;
+                    let away = self.repo.id.path(&format!("{REMOVED}/{commit}.{}", random_suffix()?));
+                    self.repo.io.rename(&snapshot, &away).await?;
                 }
             }
         }
-        if self.other_commit(commits).await?.is_none() {
-            return self.clear().await;
+        if self.repo.other_commit(commits).await?.is_none() {
+            return self.repo.clear().await;
         }
         let mut linked = BTreeSet::new();
         for dir in &removed {
             linked.append(&mut self.linked_blobs(dir).await?);
         }
         let unused = self.unused_blobs(linked, commits).await?;
-        let blobs: Vec<String> = unused.iter().map(|etag| self.id.blob_path(etag)).collect();
-        self.io
-            .all(blobs.iter().map(|blob| self.io.remove(blob).map(|r| r.map(drop)).boxed()).collect())
+        let blobs: Vec<String> = unused.iter().map(|etag| self.repo.id.blob_path(etag)).collect();
+        self.repo
+            .io
+            .all(blobs.iter().map(|blob| self.repo.io.remove(blob).map(|r| r.map(drop)).boxed()).collect())
             .await?;
         if how == RemovalMode::InPlace {
             // Uploads get a new address, so that clients do not refer to content that has gone.
-            self.io.touch(&self.id.path(UNFINISHED)).await?;
+            self.repo.io.touch(&self.repo.id.path(UNFINISHED)).await?;
         }
         let records = commits.iter().flat_map(|commit| {
             // The origin goes last, so that the trash keeps its note of the removal the longest.
-            [self.id.absent_path(commit), self.id.tree_path(commit), self.id.origin_path(commit)]
+            [
+                self.repo.id.absent_path(commit),
+                self.repo.id.tree_path(commit),
+                self.repo.id.origin_path(commit),
+            ]
         });
         removed.extend(records);
         for path in removed {
-            self.io.remove_all(&path).await?;
+            self.repo.io.remove_all(&path).await?;
         }
         Ok(())
     }
 
-    async fn remove_refs_to(&self, commits: &BTreeSet<String>) -> Result<()> {
+    async fn remove_refs_to(self, commits: &BTreeSet<String>) -> Result<()> {
         let (mut gone, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            self.all_refs().await?.into_iter().partition(|(_, commit)| commits.contains(commit));
+            self.repo.all_refs().await?.into_iter().partition(|(_, commit)| commits.contains(commit));
         // A branch that had to leave its short name to a tag gets it. The tag goes afterwards, so that a
         // removal that is repeated still finds this work.
         for (long, commit) in &others {
@@ -101,43 +113,43 @@ impl Repo {
                 && gone.contains_key(&format!("refs/tags/{name}"))
             {
                 gone.remove(name);
-                self.set_ref(name, commit).await?;
-                self.remove_ref(long).await?;
+                self.repo.branches().set_ref(name, commit).await?;
+                self.repo.branches().remove_ref(long).await?;
             }
         }
         for name in gone.keys() {
-            self.remove_ref(name).await?;
+            self.repo.branches().remove_ref(name).await?;
         }
         Ok(())
     }
 
     /// The names of the folders of a commit, also of unfinished ones.
-    async fn folders(&self, commit: &str) -> Result<BTreeSet<String>> {
-        let entries = self.io.names(&self.id.path(FOLDERS)).await?;
+    async fn folders(self, commit: &str) -> Result<BTreeSet<String>> {
+        let entries = self.repo.io.names(&self.repo.id.path(FOLDERS)).await?;
         let names = entries.iter().map(|entry| entry.trim_start_matches('.').trim_end_matches(INCOMPLETE));
         Ok(names.filter(|name| commit_of_folder(name) == commit).map(str::to_owned).collect())
     }
 
-    pub(super) async fn remove_from_folders(&self, commit: &str, path: &str) -> Result<()> {
+    pub(super) async fn remove_from_folders(self, commit: &str, path: &str) -> Result<()> {
         for name in self.folders(commit).await? {
-            self.io.remove(&format!("{}/{path}", self.id.folder_path(&name))).await?;
+            self.repo.io.remove(&format!("{}/{path}", self.repo.id.folder_path(&name))).await?;
         }
         Ok(())
     }
 
     /// Those of these blobs to which no snapshot has a link, except the snapshots of the commits that `go`.
     pub(crate) async fn unused_blobs(
-        &self,
+        self,
         mut blobs: BTreeSet<String>,
         go: &BTreeSet<String>,
     ) -> Result<BTreeSet<String>> {
-        let Some(other) = self.other_commit(go).await? else { return Ok(blobs) };
+        let Some(other) = self.repo.other_commit(go).await? else { return Ok(blobs) };
         // Most files are the same in all commits.
-        blobs = &blobs - &self.linked_blobs(&self.id.snapshot_path(&other)).await?;
+        blobs = &blobs - &self.linked_blobs(&self.repo.id.snapshot_path(&other)).await?;
         let mut unused = BTreeSet::new();
-        if let Some(index) = self.io.index().filter(|_| !blobs.is_empty()) {
+        if let Some(index) = self.repo.io.index().filter(|_| !blobs.is_empty()) {
             index.catch_up().await?;
-            for (etag, users) in index.blob_users(&self.id, &Vec::from_iter(blobs.clone())).await? {
+            for (etag, users) in index.blob_users(&self.repo.id, &Vec::from_iter(blobs.clone())).await? {
                 if !users.commits.is_subset(go) {
                     blobs.remove(&etag);
                 } else if users.are_all {
@@ -146,8 +158,8 @@ impl Repo {
             }
         }
         if !blobs.is_empty() {
-            for commit in self.commits().await?.difference(go) {
-                blobs = &blobs - &self.linked_blobs(&self.id.snapshot_path(commit)).await?;
+            for commit in self.repo.commits().await?.difference(go) {
+                blobs = &blobs - &self.linked_blobs(&self.repo.id.snapshot_path(commit)).await?;
                 if blobs.is_empty() {
                     break;
                 }
@@ -157,11 +169,11 @@ impl Repo {
     }
 
     /// How much space it frees to remove these commits.
-    pub(crate) async fn frees(&self, commits: &BTreeSet<String>) -> Result<u64> {
+    pub(crate) async fn frees(self, commits: &BTreeSet<String>) -> Result<u64> {
         let (mut blobs, mut plain) = (BTreeMap::new(), BTreeMap::new());
         for commit in commits {
-            let files = self.snapshot(commit).await?.into_iter().filter_map(CachedFile::of);
-            for file in files.filter(|file| file.is_in(&self.id)) {
+            let files = self.repo.snapshot(commit).await?.into_iter().filter_map(CachedFile::of);
+            for file in files.filter(|file| file.is_in(&self.repo.id)) {
                 match file.etag {
                     Some(etag) => blobs.insert(etag, file.size),
                     None => plain.insert(file.inode, file.size),
@@ -173,10 +185,10 @@ impl Repo {
     }
 
     /// The blobs to which the links below a directory lead.
-    async fn linked_blobs(&self, dir: &str) -> Result<BTreeSet<String>> {
+    async fn linked_blobs(self, dir: &str) -> Result<BTreeSet<String>> {
         let mut found = BTreeSet::new();
-        for name in self.io.names_below(dir).await? {
-            let target = self.io.read_link(&format!("{dir}/{name}")).await?.unwrap_or_default();
+        for name in self.repo.io.names_below(dir).await? {
+            let target = self.repo.io.read_link(&format!("{dir}/{name}")).await?.unwrap_or_default();
             found.extend(Some(split_last(&target).1).filter(|etag| is_etag(etag)).map(str::to_owned));
         }
         Ok(found)

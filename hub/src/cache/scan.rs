@@ -170,15 +170,27 @@ impl CachedRepo {
     }
 }
 
+/// Looks at the files of one repository.
+#[derive(Clone, Copy)]
+pub(crate) struct Scanner<'a> {
+    repo: &'a Repo,
+}
+
 impl Repo {
-    pub(crate) async fn scan(&self) -> Result<CachedRepo> {
-        let refs = self.refs().await?;
-        self.scan_some(self.commits().await?, &refs).await
+    pub(crate) const fn scanner(&self) -> Scanner<'_> {
+        Scanner { repo: self }
+    }
+}
+
+impl Scanner<'_> {
+    pub(crate) async fn scan(self) -> Result<CachedRepo> {
+        let refs = self.repo.refs().await?;
+        self.scan_some(self.repo.commits().await?, &refs).await
     }
 
     /// Only looks at these commits. `refs` must include their branches and tags.
     pub(crate) async fn scan_some(
-        &self,
+        self,
         commits: BTreeSet<String>,
         refs: &[(String, String)],
     ) -> Result<CachedRepo> {
@@ -186,25 +198,25 @@ impl Repo {
         for (name, commit) in refs {
             names.entry(commit).or_default().push(name.clone());
         }
-        let records_use = CachePolicy::read(self.io.as_ref()).await?.records_use();
+        let records_use = CachePolicy::read(self.repo.io.as_ref()).await?.records_use();
         let mut revisions = Vec::new();
         for commit in commits {
             let refs = names.remove(&commit).unwrap_or_default();
             revisions.push(self.scan_commit(commit, refs, records_use).await?);
         }
-        let pins = self.pins().await?;
+        let pins = self.repo.pins().await?;
         let downloads = self.downloads().await?;
-        Ok(CachedRepo { id: self.id.clone(), revisions, pins, downloads })
+        Ok(CachedRepo { id: self.repo.id.clone(), revisions, pins, downloads })
     }
 
     async fn scan_commit(
-        &self,
+        self,
         commit: String,
         refs: Vec<String>,
         records_use: bool,
     ) -> Result<CachedRevision> {
-        let entries = self.snapshot(&commit).await?;
-        let tree = self.tree(&commit).await?;
+        let entries = self.repo.snapshot(&commit).await?;
+        let tree = self.repo.tree(&commit).await?;
         let names = entries.len();
         let files: Vec<CachedFile> = entries.into_iter().filter_map(CachedFile::of).collect();
         let held: BTreeSet<&str> = files.iter().map(|file| file.path.as_str()).collect();
@@ -214,12 +226,12 @@ impl Repo {
         let dangling = (names - files.len()) as u64;
         let listed = tree.as_ref().map(|tree| tree.files.len() as u64);
         let weights =
-            if self.id.kind == RepoKind::Model { weights(tree.as_deref(), &files) } else { Vec::new() };
+            if self.repo.id.kind == RepoKind::Model { weights(tree.as_deref(), &files) } else { Vec::new() };
         let mut behind = Vec::new();
         for name in &refs {
-            behind.extend(self.behind(name).await?);
+            behind.extend(self.repo.branches().behind(name).await?);
         }
-        let record = self.records().of_listed(&commit, tree.as_deref()).await?;
+        let record = self.repo.records().of_listed(&commit, tree.as_deref()).await?;
         let (used, is_upload) = (records_use.then_some(record.used), record.is_upload());
         let origin = record.origin;
         Ok(CachedRevision {
@@ -238,29 +250,29 @@ impl Repo {
     }
 
     /// The names in `blobs` of downloads that are not finished, each with the name that it will get.
-    pub(crate) async fn unfinished(&self) -> Result<Vec<(String, String)>> {
+    pub(crate) async fn unfinished(self) -> Result<Vec<(String, String)>> {
         let with_etag = |name: String| {
             // `ETAG.incomplete`, or `ETAG.RANDOM.incomplete`.
             let etag = name.strip_suffix(INCOMPLETE)?.split('.').next()?.to_owned();
             Some((name, etag))
         };
-        Ok(self.io.names(&self.id.path(BLOBS)).await?.into_iter().filter_map(with_etag).collect())
+        Ok(self.repo.io.names(&self.repo.id.path(BLOBS)).await?.into_iter().filter_map(with_etag).collect())
     }
 
     /// The unfinished downloads. Those of killed clients stay for ever, with nobody holding their lock.
-    pub(crate) async fn downloads(&self) -> Result<Vec<Unfinished>> {
+    pub(crate) async fn downloads(self) -> Result<Vec<Unfinished>> {
         let mut found = Vec::new();
         for (name, etag) in self.unfinished().await? {
-            let Some(stat) = self.io.stat(&self.id.blob_path(&name)).await? else { continue };
+            let Some(stat) = self.repo.io.stat(&self.repo.id.blob_path(&name)).await? else { continue };
             let locks = [
-                self.id.lock_path(RepoLock::Download(&etag)),
-                self.id.lock_path(RepoLock::Client(&etag)),
+                self.repo.id.lock_path(RepoLock::Download(&etag)),
+                self.repo.id.lock_path(RepoLock::Client(&etag)),
                 // That of older clients in Rust.
-                self.id.blob_path(&format!("{etag}.lock")),
+                self.repo.id.blob_path(&format!("{etag}.lock")),
             ];
             let mut locked = false;
             for lock in &locks {
-                locked = locked || is_etag(&etag) && self.io.is_locked(lock).await;
+                locked = locked || is_etag(&etag) && self.repo.io.is_locked(lock).await;
             }
             found.push(Unfinished { size: stat.size, modified: stat.modified, locked });
         }

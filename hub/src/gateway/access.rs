@@ -231,7 +231,7 @@ impl Access {
         }
         let _lock = repo.lock(RepoLock::Commit).await?;
         let Some(dir) = self.public_download(&repo).await? else { return Ok(()) };
-        self.store.set_readers(&dir, &Readers::Upstream(BTreeSet::new())).await?;
+        self.store.permissions().set_readers(&dir, &Readers::Upstream(BTreeSet::new())).await?;
         tracing::info!(target: "hfcache_audit", repo = %id, "closed, because the upstream Hub has restricted it");
         record_restriction(&repo, about).await
     }
@@ -282,8 +282,8 @@ impl Access {
                 repo.records().replace_origin(&commit, &Origin { uid: None, ..origin }).await?;
             }
         }
-        self.store.charge_pins(id, &self.accounts).await?;
-        self.store.set_readers(&dir, &Readers::Everybody).await?;
+        self.store.billing().charge_pins(id, &self.accounts).await?;
+        self.store.permissions().set_readers(&dir, &Readers::Everybody).await?;
         tracing::info!(target: "hfcache_audit", repo = %id, "opened, because the upstream Hub has published it");
         Ok(())
     }
@@ -386,7 +386,7 @@ async fn record_restriction(repo: &Repo, about: &Value) -> Result<(), DownloadEr
             for key in ["gated", "private"] {
                 tree.about["info"][key] = about.get(key).cloned().unwrap_or(false.into());
             }
-            repo.put_tree(&commit, &tree).await?;
+            repo.writer().put_tree(&commit, &tree).await?;
             repo.records().make(&commit).await?;
         }
     }

@@ -21,17 +21,21 @@ pub(super) async fn checked(
         let Some(repo) = store.existing(id).await? else { return Ok(()) };
         if let Err(error) = answer {
             let is_closed = error.cause == Cause::SiteRule || error.is_gated() && !is_private(repo.dir());
-            return if is_closed { repo.give_up(branch, &[], &error.message).await } else { Ok(()) };
+            return if is_closed {
+                repo.branches().give_up(branch, &[], &error.message).await
+            } else {
+                Ok(())
+            };
         }
-        let Some((old, new)) = repo.pending(branch).await? else { return Ok(()) };
-        let mut denied = repo.lacking(branch, &old, &new).await?;
+        let Some((old, new)) = repo.branches().pending(branch).await? else { return Ok(()) };
+        let mut denied = repo.branches().lacking(branch, &old, &new).await?;
         denied.retain(|file| rules.check_file(&file.path).is_err());
         let largest = denied.iter().max_by_key(|file| file.size);
         let Some(error) = largest.and_then(|file| rules.check_file(&file.path).err()) else {
             return Ok(());
         };
         let paths = Vec::from_iter(denied.into_iter().map(|file| file.path));
-        repo.give_up(branch, &paths, &error.message).await
+        repo.branches().give_up(branch, &paths, &error.message).await
     };
     log(record.await);
 }
@@ -52,8 +56,8 @@ pub(super) async fn refused(repo: &Repo, file: &WantedFile, error: &DownloadErro
         reason = format!("{}: {reason}", file.path);
     }
     let record = async {
-        for branch in repo.waiting_for(&file.commit, &file.path).await? {
-            repo.give_up(&branch, &paths, &reason).await?;
+        for branch in repo.branches().waiting_for(&file.commit, &file.path).await? {
+            repo.branches().give_up(&branch, &paths, &reason).await?;
         }
         Ok(())
     };

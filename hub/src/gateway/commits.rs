@@ -305,19 +305,19 @@ impl Commits {
             }
             let origin = Origin::new(CommitSource::Upstream { url: upstream.url() }, owner, store.now());
             let stored = match &list {
-                Some(list) => repo.put_hub_list(&lock, commit, list, &origin).await,
+                Some(list) => repo.writer().put_hub_list(&lock, commit, list, &origin).await,
                 None => Err(Kind::TooLarge.into()),
             };
             match stored {
                 Err(error) if error.kind() == Kind::TooLarge => {
                     list.iter().for_each(|_| self.set_too_large(commit));
-                    repo.put_unlisted(&lock, commit, &carried, &origin).await?;
+                    repo.writer().put_unlisted(&lock, commit, &carried, &origin).await?;
                 }
                 stored => stored?,
             }
         }
         if !is_commit(revision) {
-            repo.follow_upstream(&lock, revision, commit).await?;
+            repo.branches().follow_upstream(&lock, revision, commit).await?;
         }
         if wish == Listing::Complete && !repo.records().of(commit).await?.has_hub_list() {
             return Err(too_many_files(id));

@@ -75,14 +75,14 @@ pub(super) async fn download(
     let WantedFile { commit, size, .. } = &source.file;
     let etag = source.file.etag();
     let uid = if store.repo(&source.repo).blob(etag).await?.is_none() { source.upstream.uid } else { None };
-    let store = &store.for_download(&source.repo, commit, *size, uid, accounts).await?;
+    let store = &store.billing().for_download(&source.repo, commit, *size, uid, accounts).await?;
     let mut retry = Retry::new(store.files.clock(), Retried::Storing);
     let file = source.file.listed();
     loop {
         let reserved = space.reserve_file(&source.repo, commit, &file, source.is_background).await;
         let _room = reserved.map_err(|error| DownloadError::from(error_of(error)))?;
         let error = match store_file(store, source, report).await {
-            Ok(()) => return Ok(store.charge_pins_of(&source.repo, Some(etag), accounts).await?),
+            Ok(()) => return Ok(store.billing().charge_pins_of(&source.repo, Some(etag), accounts).await?),
             Err(FetchError::Refused(error)) if error.cause == Cause::CacheFull => error,
             failed => return failed,
         };
@@ -113,22 +113,23 @@ async fn store_file(
         };
         // A list of files proves nothing, so content is only taken from where everybody may read it.
         if repo.blob(etag).await?.is_none()
-            && !store.copy_duplicate(&store.as_user(None), &repo.id, etag).await?
+            && !store.blobs().copy_duplicate(&store.as_user(None), &repo.id, etag).await?
         {
             let mut draft = store.resume(&repo.id, etag).await?;
             let is_right = download_and_check(&mut draft, source, report).await?;
             // If this fails, the marks stay, and those users start again.
-            let _settled = store.settle_unchecked(&repo.id, etag, draft.content().ino(), is_right).await;
+            let _settled =
+                store.unchecked().settle_unchecked(&repo.id, etag, draft.content().ino(), is_right).await;
             if !is_right {
                 // Nobody must continue it, so its name goes before the lock.
                 draft.remove_now().await;
                 return Err(FetchError::Damaged);
             }
-            store.keep_blob(draft, &repo.id, etag).await?;
+            store.blobs().keep_blob(draft, &repo.id, etag).await?;
         }
     }
     let linked = link(&repo, &source.file).await;
-    store.tidy_after_download(&repo.id, &source.file.commit, &source.file.path, etag).await?;
+    store.removals().tidy_after_download(&repo.id, &source.file.commit, &source.file.path, etag).await?;
     Ok(linked?)
 }
 
@@ -136,11 +137,11 @@ async fn store_file(
 /// for it twice.
 pub(crate) async fn link(repo: &Repo, file: &WantedFile) -> Result<()> {
     let WantedFile { commit, path, .. } = file;
-    repo.link_listed(commit, path, file.etag()).await?;
+    repo.writer().link_listed(commit, path, file.etag()).await?;
     let tree = repo.tree(commit).await?.unwrap_or_default();
     let same = tree.with_blob(file.etag()).filter(|other| other.size == file.size && other.path != *path);
-    repo.link_all_here(commit, same.collect()).await?;
-    repo.advance(commit).await
+    repo.writer().link_all_here(commit, same.collect()).await?;
+    repo.branches().advance(commit).await
 }
 
 /// Takes the lock of clients that download through the mount. Waits for one that has it only as long as its
@@ -153,7 +154,7 @@ async fn wait_for_client(clock: &Arc<dyn Clock>, repo: &Repo, etag: &str) -> Res
             return lock.map(Some);
         }
         let mut written = 0;
-        for (name, _) in repo.unfinished().await?.into_iter().filter(|(_, of)| of == etag) {
+        for (name, _) in repo.scanner().unfinished().await?.into_iter().filter(|(_, of)| of == etag) {
             written += repo.io.stat(&repo.id.blob_path(&name)).await?.map_or(0, |file| file.size);
         }
         if before.replace(written) == Some(written) {

@@ -186,7 +186,8 @@ impl Fetch {
         let mut marked = self.marked.lock().await;
         if !marked.contains(&(uid, download)) {
             let Source { repo, file, .. } = self.source.as_ref();
-            if let Err(error) = self.store.mark_unchecked(repo, file.etag(), uid, download).await {
+            if let Err(error) = self.store.unchecked().mark_unchecked(repo, file.etag(), uid, download).await
+            {
                 tracing::debug!(%repo, %error, "record who receives unchecked bytes");
                 return false;
             }

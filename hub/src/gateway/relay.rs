@@ -142,7 +142,8 @@ impl Relay {
             && let Ok(repo) = file.check()
         {
             // No download has this inode, so the part counts as lost.
-            let _marked = self.store.mark_unchecked(&repo, file.etag(), requester.uid, InodeId::ROOT).await;
+            let _marked =
+                self.store.unchecked().mark_unchecked(&repo, file.etag(), requester.uid, InodeId::ROOT).await;
         }
     }
 

@@ -90,9 +90,9 @@ impl Update {
         if self.is_old {
             self.check().await?;
         }
-        let Some((old, new)) = self.repo.pending(&self.branch).await? else { return Ok(()) };
+        let Some((old, new)) = self.repo.branches().pending(&self.branch).await? else { return Ok(()) };
         report.send_replace(Stage::Fetching);
-        let lacking = self.repo.lacking(&self.branch, &old, &new).await?;
+        let lacking = self.repo.branches().lacking(&self.branch, &old, &new).await?;
         if lacking.is_empty() {
             // They have come another way.
             return self.check().await;
@@ -115,7 +115,7 @@ impl Update {
         while let Err(error) = self.gateways.store(&wanted, &mut retry).await {
             let WantedFile { commit, path, .. } = &wanted.file;
             if !error.cause.is_transient()
-                && !self.repo.waiting_for(commit, path).await?.contains(&self.branch)
+                && !self.repo.branches().waiting_for(commit, path).await?.contains(&self.branch)
             {
                 break;
             }

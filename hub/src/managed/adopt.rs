@@ -83,7 +83,7 @@ impl ManagedWriter {
     pub async fn admit_import(&self, user: &User, id: &RepoId, bytes: u64) -> Result<()> {
         self.authorize(user, id).await?;
         let payer = rights::payer(&self.require_managed().await?, &self.accounts, user, id).await;
-        self.store.paid_by(payer).require_quota(id, Usage::of_bytes(bytes)).await
+        self.store.paid_by(payer).billing().require_quota(id, Usage::of_bytes(bytes)).await
     }
 
     /// Completes it. If this is interrupted, it can be repeated.
@@ -136,7 +136,7 @@ impl ManagedWriter {
         };
         // Before any content is stored for it.
         for new in addition.commits.iter().filter(|new| !new.is_from_hub) {
-            repo.admit(new).await?;
+            repo.writer().admit(new).await?;
         }
         if let Some(restriction) = &addition.claims.restriction {
             self.restrict_import(user, id, restriction).await?;
@@ -150,7 +150,7 @@ impl ManagedWriter {
             self.require_within(user, id, &dir, restriction).await?;
         }
         let owner = self.store.dir(&inbox(user)).await?.uid;
-        let staged_inodes = theirs.inodes_below(&staged(id.directory())).await?;
+        let staged_inodes = theirs.trash().inodes_below(&staged(id.directory())).await?;
         let blobs: Vec<String> = addition.blobs().into_iter().map(str::to_owned).collect();
         let taken = stream::iter(blobs).map(|etag| self.take(&theirs, staged(id.blob_path(&etag)), id, etag));
         // A failure must not interrupt the others, whose blob may just have left the inbox.
@@ -161,14 +161,14 @@ impl ManagedWriter {
         for new in &addition.commits {
             known.extend(repo.commit(&new.commit).await?);
         }
-        let stayed = repo.add(&repo.lock(RepoLock::Commit).await?, &addition).await?;
+        let stayed = repo.writer().add(&repo.lock(RepoLock::Commit).await?, &addition).await?;
         for new in &addition.commits {
             if matches!(addition.origin.source, CommitSource::Import { .. }) && !known.contains(&new.commit) {
                 self.store.forget_use(id, &new.commit).await?;
             }
         }
         theirs.remove_all(&staged(id.directory())).await?;
-        if let Err(error) = self.store.purge_removed(staged_inodes, owner).await {
+        if let Err(error) = self.store.trash().purge_removed(staged_inodes, owner).await {
             tracing::debug!(repo = %id, %error, "take the inbox out of the trash");
         }
         tracing::info!(target: "hfcache_audit", uid = user.uid, repo = %id, "imported");
@@ -199,7 +199,7 @@ impl ManagedWriter {
         if file.nlink == 1 && (is_root || theirs.caller().uid == file.uid) {
             let _gone = self.store.files.discard(file.ino).await;
         }
-        self.store.keep_blob(copy, id, &etag).await?;
+        self.store.blobs().keep_blob(copy, id, &etag).await?;
         if let Some(blob) = self.store.find(&id.blob_path(&etag)).await? {
             // Eviction goes by the last use in the other cache.
             let used = SetAttr { atime: Some(SetTime::To(file.atime.min(blob.atime))), ..SetAttr::default() };

@@ -65,7 +65,7 @@ impl ManagedWriter {
     /// The commits that a backup leaves out if the Hub has them, and the number of all commits.
     async fn candidates(&self, id: &RepoId) -> Result<(BTreeMap<String, CommitRecord>, usize)> {
         let Some(dir) = self.store.find(&id.directory()).await? else { return Ok(Default::default()) };
-        if self.store.readers(&dir).await? != Readers::Everybody {
+        if self.store.permissions().readers(&dir).await? != Readers::Everybody {
             return Ok(Default::default());
         }
         let repo = self.store.repo(id);

@@ -93,7 +93,7 @@ impl Conversion<'_> {
             .collect();
         for (id, _) in self.store.repos(None).await? {
             let repo = self.store.repo(&id);
-            let inspection = repo.inspect(None).await?;
+            let inspection = repo.inspector().inspect(None).await?;
             found.repos += 1;
             found.unknown += inspection.unknown;
             found
@@ -182,11 +182,12 @@ impl Conversion<'_> {
             if repo.origin(&commit).await?.is_some() {
                 continue;
             }
-            repo.record_origin(
-                &commit,
-                &Origin::new(CommitSource::Unmanaged, Some(first.uid), first.modified),
-            )
-            .await?;
+            repo.writer()
+                .record_origin(
+                    &commit,
+                    &Origin::new(CommitSource::Unmanaged, Some(first.uid), first.modified),
+                )
+                .await?;
             self.store.forget_use(&repo.id, &commit).await?;
         }
         for pin in repo.pins().await?.iter().filter(|pin| pin.owner.is_none() && pin.pod.is_none()) {
@@ -209,7 +210,7 @@ impl Conversion<'_> {
         let Some(sealed) = if_found(self.store.files.set_attr(inode.ino, set).await)? else { return Ok(()) };
         if inode.uid != 0 && !is_lock && mode & 0o044 == 0 {
             let readable = SetAttr { mode: Some(mode | mode >> 3 & 0o050), ..SetAttr::default() };
-            self.store.change_acl(&sealed.attr, ACCESS, inode.uid, Some(7), true).await?;
+            self.store.permissions().change_acl(&sealed.attr, ACCESS, inode.uid, Some(7), true).await?;
             self.store.files.set_attr(inode.ino, readable).await?;
         }
         Ok(())
@@ -228,7 +229,7 @@ impl Conversion<'_> {
             && let etag = split_last(&target).1
             && is_etag(etag)
         {
-            return self.store.repo(&id).link(commit, file, etag).await.map(|()| None);
+            return self.store.repo(&id).writer().link(commit, file, etag).await.map(|()| None);
         }
         Ok(Some(path))
     }
@@ -237,7 +238,7 @@ impl Conversion<'_> {
     /// form that all clients accept without writing.
     pub async fn clean(&self, found: &Examination) -> Result<()> {
         for file in &found.defective {
-            self.store.repo(&file.repo).take_away(file).await?;
+            self.store.repo(&file.repo).inspector().take_away(file).await?;
         }
         for (id, _) in self.store.repos(None).await? {
             let repo = self.store.repo(&id);
@@ -245,7 +246,7 @@ impl Conversion<'_> {
             self.store.remove_all(&id.path(UPSTREAM)).await?;
             for (name, commit) in repo.all_refs().await? {
                 if repo.record(&id.ref_path(&name)).await?.is_some_and(|text| text != commit.as_bytes()) {
-                    repo.set_ref(&name, &commit).await?;
+                    repo.branches().set_ref(&name, &commit).await?;
                 }
             }
             for commit in repo.commits().await? {
@@ -258,7 +259,7 @@ impl Conversion<'_> {
                     .await?
                     .is_some_and(|file| file.size != tree_file(&tree).len() as u64)
                 {
-                    repo.put_tree(&commit, &tree).await?;
+                    repo.writer().put_tree(&commit, &tree).await?;
                 }
                 for path in repo.absent(&commit).await?.iter().filter(|path| tree.file(path).is_some()) {
                     self.store.remove(&format!("{}/{path}", id.absent_path(&commit))).await?;

@@ -22,7 +22,7 @@ impl ManagedWriter {
     /// `None` if everybody may read it.
     pub async fn restriction(&self, id: &RepoId) -> Result<Option<Restriction>> {
         let dir = self.store.find(&id.directory()).await?.ok_or(Kind::NotFound)?;
-        let readers = self.store.readers(&dir).await?;
+        let readers = self.store.permissions().readers(&dir).await?;
         Ok((readers != Readers::Everybody).then_some(Restriction { readers, author: Author::Root }))
     }
 
@@ -60,7 +60,7 @@ impl ManagedWriter {
         let lock = writer.repo(id).lock(RepoLock::Commit).await?;
         if let Some(dir) = writer.find(&id.directory()).await? {
             // The size of a directory is the number of its entries.
-            if dir.size > 0 || self.store.readers(&dir).await? != Readers::Everybody {
+            if dir.size > 0 || self.store.permissions().readers(&dir).await? != Readers::Everybody {
                 let present = self.require_within(user, id, &dir, restriction).await?;
                 self.store.admission(&lock, id).keep_to(&restriction.readers).await?;
                 return Ok(describe(&present));
@@ -72,8 +72,8 @@ impl ManagedWriter {
         // Under another name, so that an interruption leaves no half of a rule.
         let staged = format!("{STAGED_PREFIX}{}", random_suffix()?);
         let published = async {
-            self.store.set_readers(&writer.dir(&staged).await?, &readers).await?;
-            writer.publish_repo(&staged, id).await
+            self.store.permissions().set_readers(&writer.dir(&staged).await?, &readers).await?;
+            writer.directories().publish_repo(&staged, id).await
         };
         if let Err(error) = published.await {
             // Otherwise, it goes after a day.
@@ -107,7 +107,7 @@ impl ManagedWriter {
         if dir.kind != FileKind::Directory {
             return Err(Error::new(Kind::Changed, format!("{id} was renamed meanwhile; repeat the import")));
         }
-        let present = self.store.readers(dir).await?;
+        let present = self.store.permissions().readers(dir).await?;
         restriction.require_within(id, &present, &self.readers_for(user, id, restriction).await?)?;
         Ok(present)
     }

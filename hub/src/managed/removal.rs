@@ -64,7 +64,7 @@ impl ManagedWriter {
             if matches!(request.rules, KeepRules::Evict { scope: Evictable::Downloads, .. }) {
                 request.replacements = self.replacements(&request, gateways).await?;
             }
-            self.store.would_keep(&request).await
+            self.store.removals().would_keep(&request).await
         })
     }
 
@@ -94,7 +94,7 @@ impl ManagedWriter {
                 let named = commits.iter().flat_map(|commit| pins.on(commit)).collect();
                 rights::require_unpinned(&self.accounts, Some(user), id, named).await?;
             }
-            let claim = self.store.claim(&lock, &request).await?;
+            let claim = self.store.removals().claim(&lock, &request).await?;
             let kept = claim.kept.clone();
             if !kept.is_empty() && !is_eviction {
                 claim.give_up().await?;
@@ -114,7 +114,7 @@ impl ManagedWriter {
                 || RepoBug::SkippedTrash.is_planted();
             self.carry_out(id, claim, skips_trash).await?;
             if !pins.owners().is_empty() {
-                self.store.charge_pins(id, &self.accounts).await?;
+                self.store.billing().charge_pins(id, &self.accounts).await?;
             }
             Ok(Removed { kept, is_in_trash: !skips_trash && self.store.files.has_trash().await? })
         })
@@ -142,7 +142,7 @@ impl ManagedWriter {
                         ..RemovalRequest::new(id, &commits, rules)
                     };
                     let lock = writer.store.repo(id).lock_to_remove().await?;
-                    let claim = writer.store.claim(&lock, &request).await?;
+                    let claim = writer.store.removals().claim(&lock, &request).await?;
                     evicted.extend(claim.commits.clone());
                     if claim.commits.is_empty() {
                         claim.give_up().await?;
@@ -186,7 +186,7 @@ impl ManagedWriter {
             Ok(RemovalPreview {
                 is_all: repo.other_commit(&commits).await?.is_none(),
                 is_pinned: commits.iter().any(|commit| pins.keep(commit)),
-                bytes: repo.frees(&commits).await?,
+                bytes: repo.remover().frees(&commits).await?,
                 commits,
             })
         })
@@ -201,7 +201,7 @@ impl ManagedWriter {
     ) -> BoxFuture<'a, Result<Pruned>> {
         Box::pin(async move {
             self.authorize(user, id).await?;
-            self.store.prune(id, rule, dry_run).await
+            self.store.removals().prune(id, rule, dry_run).await
         })
     }
 
@@ -246,7 +246,7 @@ impl ManagedWriter {
     ) -> Result<BTreeMap<String, Replacement>> {
         let is_eviction = matches!(request.rules, KeepRules::Evict { .. });
         let repo = self.store.repo(request.id);
-        let kept = self.store.would_keep(request).await?;
+        let kept = self.store.removals().would_keep(request).await?;
         let mut found = BTreeMap::new();
         let mut has_failed = false;
         for commit in request.commits.iter().filter(|commit| is_commit(commit)) {
@@ -275,8 +275,8 @@ impl ManagedWriter {
         if !skips_trash {
             return claim.carry_out().await;
         }
-        let earlier = self.store.trashed(id).await?;
+        let earlier = self.store.trash().trashed(id).await?;
         claim.carry_out().await?;
-        self.store.purge(id, &earlier).await
+        self.store.trash().purge(id, &earlier).await
     }
 }

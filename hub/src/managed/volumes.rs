@@ -22,7 +22,7 @@ impl ManagedWriter {
         }
         self.require_visible(user, id).await?;
         let writer = self.store.policy().await?.writer(Some(user));
-        self.store.as_user(writer).make_folder(id, commit, marks).await
+        self.store.as_user(writer).folders().make_folder(id, commit, marks).await
     }
 
     /// Says which commits the pods of a machine use: of one repository, or of all.

@@ -102,7 +102,7 @@ impl CacheSpace {
         self.uses.lock().watched.retain(|_, used| now.since(*used) < settings.protection() / 2);
         let dirs: Vec<InodeId> = self.uses.lock().watched.keys().copied().collect();
         for dir in dirs {
-            if self.store.is_marked(dir).await?
+            if self.store.removals().is_marked(dir).await?
                 && let Some(repo) = self.repo_in(dir).await?
                 && let Some(commit) = self.open_and_marked(&repo).await?
             {
@@ -114,8 +114,8 @@ impl CacheSpace {
 
     async fn open_and_marked(&self, repo: &ExistingRepo) -> Result<Option<String>> {
         let mut marked = Vec::new();
-        for commit in self.store.marked(repo).await? {
-            if self.store.is_being_removed(&repo.id, &commit).await? {
+        for commit in self.store.removals().marked(repo).await? {
+            if self.store.removals().is_being_removed(&repo.id, &commit).await? {
                 marked.push(commit);
             }
         }
@@ -133,7 +133,7 @@ impl CacheSpace {
     /// Stops the removal of a commit, because a program has one of its files open.
     pub async fn keep_open(&self, id: &RepoId, commit: &str) -> Result<()> {
         if self.host.may_change() {
-            self.store.object(id, commit).await
+            self.store.removals().object(id, commit).await
         } else {
             self.record_use_elsewhere(id, commit, true).await
         }

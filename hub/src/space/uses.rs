@@ -122,7 +122,7 @@ impl CacheSpace {
                     _ => {}
                 }
             }
-            while !self.files.is_in_outage() && self.store.is_being_removed(id, commit).await? {
+            while !self.files.is_in_outage() && self.store.removals().is_being_removed(id, commit).await? {
                 self.clock.sleep(EVICTION_POLL).await;
             }
             Ok(repo.commit(commit).await?.is_some())

@@ -148,7 +148,7 @@ impl Push<'_> {
                 .await?;
         }
         let most = files.iter().map(|file| file.size).fold(0, u64::saturating_add);
-        match self.paying(&repo.id).await.require_quota(&repo.id, Usage::of_bytes(most)).await {
+        match self.paying(&repo.id).await.billing().require_quota(&repo.id, Usage::of_bytes(most)).await {
             Err(e) if e.kind() == Kind::NotPermitted => {
                 Ok(Some(format!("If all these files have changed, the upload will fail. {e}")))
             }
@@ -276,7 +276,7 @@ impl Push<'_> {
                         let size = content.len() as u64;
                         small.push((oid.clone(), content));
                         if small.len() >= CONCURRENT_BLOBS || size > SMALL_MAX {
-                            self.paying(repo).await.put_blobs(repo, &small).await?;
+                            self.paying(repo).await.blobs().put_blobs(repo, &small).await?;
                             small.clear();
                         }
                         Operation::Put { path: file.path, oid, size }
@@ -296,7 +296,7 @@ impl Push<'_> {
                 }
             }
         }
-        self.paying(repo).await.put_blobs(repo, &small).await?;
+        self.paying(repo).await.blobs().put_blobs(repo, &small).await?;
         let header: Header = header.ok_or_else(|| invalid("the commit has no header"))?;
         if header.summary.len() + header.description.len() > MESSAGE_MAX {
             return Err(invalid(format!("the message has more than {MESSAGE_MAX} bytes")));

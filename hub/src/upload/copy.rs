@@ -60,7 +60,7 @@ impl Push<'_> {
         }
         let copy = self.store.copy(&from.store.open(&blob).await?, blob.size, to, sha256).await?;
         self.store.files.require_unchanged(&blob).await?;
-        self.paying(to).await.publish_blob(copy, to, sha256).await?;
+        self.paying(to).await.blobs().publish_blob(copy, to, sha256).await?;
         Ok(true)
     }
 }

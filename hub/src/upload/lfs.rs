@@ -130,7 +130,7 @@ impl Push<'_> {
     ) -> Result<Value, ApiError> {
         sent.begin(&FILE).await?;
         let store = self.paying(repo).await;
-        let limit = store.payer_limit().await?;
+        let limit = store.billing().payer_limit().await?;
         let mut draft = self.store.draft(&self.unfinished(repo, day).await?, oid).await?;
         let mut hash = Context::new(&SHA256);
         while let Some(piece) = sent.next().await? {
@@ -138,13 +138,13 @@ impl Push<'_> {
             draft.append(&piece).await?;
             // The client may have announced another size.
             if draft.len() > limit {
-                store.require_quota(repo, Usage::of_bytes(draft.len())).await?;
+                store.billing().require_quota(repo, Usage::of_bytes(draft.len())).await?;
             }
         }
         if hex(hash.finish()) != oid {
             return Err(invalid(format!("the content was damaged on its way: its sha256 is not {oid}")));
         }
-        store.keep_blob(draft, repo, oid).await?;
+        store.blobs().keep_blob(draft, repo, oid).await?;
         Ok(json!({}))
     }
 

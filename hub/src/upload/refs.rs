@@ -137,9 +137,9 @@ impl Push<'_> {
         // Also if the client goes away, so that whoever gets the lock next finds the result.
         let created = tokio::spawn(async move {
             for name in &names {
-                changed.move_ref(&lock, name, &commit).await?;
+                changed.branches().move_ref(&lock, name, &commit).await?;
             }
-            changed.sync(names.iter().map(|name| changed.id.ref_path(name))).await
+            changed.writer().sync(names.iter().map(|name| changed.id.ref_path(name))).await
         });
         Ok(created.await.map_err(task_failed)??)
     }
@@ -175,7 +175,7 @@ impl Push<'_> {
             date: date(self.now()),
             base: Some(base.trim_start_matches(HEADS).to_owned()),
         };
-        Ok(self.store.repo(id).record_pull(lock, &pull).await?)
+        Ok(self.store.repo(id).pulls().record_pull(lock, &pull).await?)
     }
 
     pub(super) async fn delete_branch(&self, id: &RepoId, name: &str) -> Result<Value, ApiError> {
@@ -202,7 +202,7 @@ impl Push<'_> {
             // The interrupted removal of a tag can leave the branch of that name under both of its names.
             let long = format!("{HEADS}{name}");
             if is_tag && find(&long).is_some() && find(&long) == find(name) {
-                changed.remove_ref(&long).await?;
+                changed.branches().remove_ref(&long).await?;
             }
             let message = format!("Invalid rev id: {name}");
             return Err(ApiError { message, ..ApiError::no_revision(&repo.id, name) });
@@ -211,12 +211,12 @@ impl Push<'_> {
         match find(&branch) {
             _ if !is_tag => {}
             // The branch gets the short name.
-            Some(commit) => changed.set_ref(name, commit).await?,
-            None => changed.remove_ref(name).await?,
+            Some(commit) => changed.branches().set_ref(name, commit).await?,
+            None => changed.branches().remove_ref(name).await?,
         }
-        changed.remove_ref(&stored).await?;
+        changed.branches().remove_ref(&stored).await?;
         if is_tag {
-            changed.remove_ref(&branch).await?;
+            changed.branches().remove_ref(&branch).await?;
         }
         self.note(&repo.id, "deleted branch or tag", Some(name));
         Ok(json!({}))

@@ -88,17 +88,17 @@ impl NewRepo {
     async fn fill(&self, store: &Store) -> Result<()> {
         let dir = store.dir(&self.id.directory()).await?;
         if let Some(readers) = &self.readers {
-            store.set_readers(&dir, readers).await?;
+            store.permissions().set_readers(&dir, readers).await?;
         }
-        store.put_blobs(&self.id, &[(git_oid(&self.attributes), self.attributes.clone())]).await?;
-        store.repo(&self.id).add(&self.lock, &self.addition).await.map(drop)
+        store.blobs().put_blobs(&self.id, &[(git_oid(&self.attributes), self.attributes.clone())]).await?;
+        store.repo(&self.id).writer().add(&self.lock, &self.addition).await.map(drop)
     }
 
     async fn stage(&self, store: &Store) -> Result<()> {
         let staged = format!("{STAGED_PREFIX}{}", random_suffix()?);
         let published = async {
             self.fill(&store.staging(&self.id, &staged)).await?;
-            store.publish_repo(&staged, &self.id).await
+            store.directories().publish_repo(&staged, &self.id).await
         };
         let published = published.await;
         if published.is_err() {
@@ -168,7 +168,7 @@ impl Push<'_> {
         settings: &Settings,
     ) -> Result<bool, ApiError> {
         let left = match &empty {
-            Some(dir) => self.store.readers(dir).await?,
+            Some(dir) => self.store.permissions().readers(dir).await?,
             None => Readers::Everybody,
         };
         let readers = self.readers_after(id, &left, ReadersChange::Create(settings.wish()?)).await?;
@@ -233,7 +233,7 @@ impl Push<'_> {
         if to == repo.id || other != repo.id && root.find(&other.directory()).await?.is_some() {
             return Err(taken);
         }
-        let old = self.store.readers(repo.dir()).await?;
+        let old = self.store.permissions().readers(repo.dir()).await?;
         let mut readers = old.clone();
         if to.namespace() != repo.id.namespace() {
             self.own_gate(&repo).await?;
@@ -246,13 +246,13 @@ impl Push<'_> {
         let moved = tokio::spawn(async move {
             let _lock = lock;
             if readers != old || matches!(readers, Readers::Gate(_)) {
-                store.set_readers(&dir, &readers).await?;
+                store.permissions().set_readers(&dir, &readers).await?;
             }
-            let moved = store.move_repo(&id, &name).await;
+            let moved = store.directories().move_repo(&id, &name).await;
             if moved.is_err() && readers != old {
-                store.set_readers(&dir, &old).await?;
+                store.permissions().set_readers(&dir, &old).await?;
             }
-            moved.and(store.unpin_outsiders(&name, &accounts).await)
+            moved.and(store.permissions().unpin_outsiders(&name, &accounts).await)
         });
         match moved.await.map_err(task_failed)? {
             Err(e) if e.kind() == Kind::Exists => return Err(taken),
@@ -274,16 +274,16 @@ async fn delete(store: &Store, lock: &Locked, id: &RepoId, how: RemovalMode) -> 
     }
     if how == RemovalMode::AtOnce {
         if is_upload || !repo.is_restricted().await? {
-            return Ok(store.remove_repo(id).await?);
+            return Ok(store.directories().remove_repo(id).await?);
         }
-        return Ok(repo.remove(lock, &commits, RemovalMode::InPlace).await?);
+        return Ok(repo.remover().remove(lock, &commits, RemovalMode::InPlace).await?);
     }
     // The caller has checked the pins.
     let request = RemovalRequest {
         pins: &|_| false,
         ..RemovalRequest::new(id, &commits, KeepRules::Remove { spares_open: true })
     };
-    let claim = store.claim(lock, &request).await?;
+    let claim = store.removals().claim(lock, &request).await?;
     if !claim.kept.is_empty() {
         claim.give_up().await?;
         let message = format!(

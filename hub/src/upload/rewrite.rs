@@ -60,11 +60,11 @@ async fn claim_all<'a>(
     lock: &'a Locked,
     request: &RemovalRequest<'a>,
 ) -> Result<RemovalClaim<'a>, ApiError> {
-    let claim = store.claim(lock, request).await?;
+    let claim = store.removals().claim(lock, request).await?;
     let Some((commit, reason)) = claim.kept.first_key_value() else { return Ok(claim) };
     let mut refusal = must_stay(request.id, commit, &format!("is {}", reason.label()));
     if *reason != KeepReason::Pinned {
-        let protection = rough(store.protection().await?.as_secs());
+        let protection = rough(store.removals().protection().await?.as_secs());
         refusal.message += &format!(". Try again when no program has loaded it for {protection}");
     }
     claim.give_up().await?;
@@ -90,7 +90,7 @@ impl Push<'_> {
             "info": self.info(&repo, &files).await?,
         });
         let commit = commit_id(None, &files, &asked.message);
-        let mut plan = repo.plan_squash(branch, &commit, self.now()).await?;
+        let mut plan = repo.history().plan_squash(branch, &commit, self.now()).await?;
         plan.commits.extend(
             plan.kept
                 .iter()
@@ -102,11 +102,11 @@ impl Push<'_> {
         let id = repo.id.clone();
         // Also if the client goes away, so that no commit is left in part.
         let squashed = tokio::spawn(async move {
-            let rules = KeepRules::Prune { unused_for: store.protection().await? };
+            let rules = KeepRules::Prune { unused_for: store.removals().protection().await? };
             let claim = claim_all(&store, &lock, &RemovalRequest::new(&id, &plan.commits, rules)).await?;
             let repo = store.repo(&id);
-            repo.add(&lock, &addition).await?;
-            repo.remove_uncommitted(&lock, &plan).await?;
+            repo.writer().add(&lock, &addition).await?;
+            repo.history().remove_uncommitted(&lock, &plan).await?;
             Ok::<_, ApiError>(claim.carry_out().await?)
         });
         squashed.await.map_err(task_failed)??;
@@ -160,12 +160,12 @@ impl Push<'_> {
         // Also if the client goes away, so that no commit is left in part.
         let rewritten = tokio::spawn(async move {
             let commits = affected.iter().map(|entry| entry.commit.clone()).collect();
-            let rules = KeepRules::Rewrite { unused_for: store.protection().await? };
+            let rules = KeepRules::Rewrite { unused_for: store.removals().protection().await? };
             let claim = claim_all(&store, &lock, &RemovalRequest::new(&id, &commits, rules)).await?;
             let repo = store.repo(&id);
             rewrite(&repo, &lock, &affected, &deletions).await?;
             claim.carry_out().await?;
-            Ok::<_, ApiError>(repo.sync([id.ref_path("")].into_iter()).await?)
+            Ok::<_, ApiError>(repo.writer().sync([id.ref_path("")].into_iter()).await?)
         });
         rewritten.await.map_err(task_failed)??;
         self.note(&repo.id, "deleted large files", None);
@@ -177,7 +177,7 @@ impl Push<'_> {
 async fn affected(repo: &Repo, deletions: &Deletions) -> Result<Vec<LoggedCommit>> {
     let known = repo.commits().await?;
     let mut children: HashMap<Option<String>, Vec<LoggedCommit>> = HashMap::new();
-    for entry in repo.timeline().await? {
+    for entry in repo.history().timeline().await? {
         children.entry(entry.parent.clone().filter(|parent| known.contains(parent))).or_default().push(entry);
     }
     let mut found = Vec::new();
@@ -214,12 +214,12 @@ async fn rewrite(repo: &Repo, lock: &Locked, affected: &[LoggedCommit], deletion
             origin: origin.unwrap_or_else(|| Origin::new(CommitSource::Upload, None, entry.time)),
             claims: Default::default(),
         };
-        repo.add(lock, &addition).await?;
+        repo.writer().add(lock, &addition).await?;
         replaced.insert(entry.commit.clone(), commit);
     }
     for (name, old) in repo.refs().await? {
         if let Some(new) = replaced.get(&old) {
-            repo.set_ref(&name, new).await?;
+            repo.branches().set_ref(&name, new).await?;
         }
     }
     Ok(())

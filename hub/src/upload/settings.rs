@@ -102,7 +102,7 @@ impl Push<'_> {
 
     /// Fails unless this user may change it. In a shared directory, accepted users can write, too.
     pub(super) async fn own_gate(&self, repo: &ExistingRepo) -> Result<Option<RepoGate>, ApiError> {
-        let Some(gate) = self.store.gate(repo.dir()).await? else { return Ok(None) };
+        let Some(gate) = self.store.permissions().gate(repo.dir()).await? else { return Ok(None) };
         let user = self.user.ok_or_else(unidentified)?;
         if self.policy.users_write() && !gate.owners.contains(&user.uid) && !user.gids.contains(&gate.group) {
             return Err(forbidden(format!("only the owners of {} decide who may read it", repo.id)));
@@ -121,11 +121,11 @@ impl Push<'_> {
     pub(super) async fn change_settings(&self, id: &RepoId, settings: &Settings) -> Result<Value, ApiError> {
         let (repo, lock) = self.locked(id).await?;
         self.own_gate(&repo).await?;
-        let old = self.store.readers(repo.dir()).await?;
+        let old = self.store.permissions().readers(repo.dir()).await?;
         let readers = self.readers_after(&repo.id, &old, ReadersChange::Settings(settings.wish()?)).await?;
         // An interrupted change of a gate has stored its record, but maybe not yet its list.
         if readers == old && !matches!(readers, Readers::Gate(_)) {
-            self.store.unpin_outsiders(&repo.id, self.accounts).await?;
+            self.store.permissions().unpin_outsiders(&repo.id, self.accounts).await?;
             return Ok(json!({}));
         }
         let what = match readers {
@@ -162,8 +162,8 @@ impl Push<'_> {
         let dir = repo.dir().clone();
         let stored = tokio::spawn(async move {
             let _lock = lock;
-            store.set_readers(&dir, &readers).await?;
-            store.unpin_outsiders(&id, &accounts).await
+            store.permissions().set_readers(&dir, &readers).await?;
+            store.permissions().unpin_outsiders(&id, &accounts).await
         });
         Ok(stored.await.map_err(task_failed)??)
     }
@@ -174,8 +174,12 @@ impl Push<'_> {
         let id = &store.stored_name(id).await?;
         let find = async || {
             let repo = store.existing(id).await?.ok_or_else(|| no_gate(id))?;
-            let gate =
-                store.gate(repo.dir()).await?.filter(|gate| !gate.private).ok_or_else(|| no_gate(id))?;
+            let gate = store
+                .permissions()
+                .gate(repo.dir())
+                .await?
+                .filter(|gate| !gate.private)
+                .ok_or_else(|| no_gate(id))?;
             Ok::<_, ApiError>((repo, gate))
         };
         let (repo, _) = find().await?;

@@ -155,7 +155,7 @@ impl Push<'_> {
     /// have.
     async fn limit_xorbs(&self, repo: &RepoId, dir: &Attr) -> Result<(), ApiError> {
         let store = self.paying(repo).await;
-        let limit = store.payer_limit().await?;
+        let limit = store.billing().payer_limit().await?;
         if limit == u64::MAX {
             return Ok(());
         }
@@ -167,7 +167,7 @@ impl Push<'_> {
         let (names, sent) = sender.xorbs(dir).await?;
         if sent > limit {
             sender.give_up(repo, dir, &names).await?;
-            store.require_quota(repo, Usage::of_bytes(sent)).await?;
+            store.billing().require_quota(repo, Usage::of_bytes(sent)).await?;
         }
         Ok(())
     }
@@ -200,13 +200,13 @@ async fn join_all(
         growth.inodes += 1;
         new.push(file);
     }
-    store.require_quota(repo, growth).await?;
+    store.billing().require_quota(repo, growth).await?;
     for file in new {
         let (draft, sha256) = xorbs.join(file).await?;
         if file.sha256.as_ref().is_some_and(|wanted| *wanted != sha256) {
             return Err(invalid("the parts of a file do not have its sha256; upload it again"));
         }
-        store.keep_blob(draft, repo, &sha256).await?;
+        store.blobs().keep_blob(draft, repo, &sha256).await?;
         xorbs.record_blob(file, &sha256).await?;
     }
     Ok(())

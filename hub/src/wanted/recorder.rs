@@ -108,7 +108,7 @@ impl Recorder {
             self.store.put(&path, &json).await?;
         }
         let Some(replaced) = replaced else { return Ok(()) };
-        self.store.purge_removed([replaced.ino], replaced.uid).await
+        self.store.trash().purge_removed([replaced.ino], replaced.uid).await
     }
 
     /// Removes the oldest records of a user who has too many.

@@ -55,7 +55,11 @@ impl Store {
     /// The directory of a repository whose readers the Hub chooses, and these readers.
     pub(crate) async fn admitted(&self, id: &RepoId) -> Result<Option<(Attr, BTreeSet<u32>)>> {
         let Some(dir) = self.find(&id.directory()).await? else { return Ok(None) };
-        Ok(if let Readers::Upstream(users) = self.readers(&dir).await? { Some((dir, users)) } else { None })
+        Ok(if let Readers::Upstream(users) = self.permissions().readers(&dir).await? {
+            Some((dir, users))
+        } else {
+            None
+        })
     }
 }
 
@@ -65,8 +69,8 @@ impl Admission<'_> {
         let Self { store, id } = *self;
         let dir = store.ensure_repo(id).await?;
         let is_open = !is_private(&dir);
-        if !store.is_gated(&dir).await? {
-            if matches!(store.readers(&dir).await?, Readers::Gate(_)) {
+        if !store.permissions().is_gated(&dir).await? {
+            if matches!(store.permissions().readers(&dir).await?, Readers::Gate(_)) {
                 return Err(AdmitError::HasGate(id.clone()));
             }
             if !is_open {
@@ -80,7 +84,7 @@ impl Admission<'_> {
             store.files.set_xattr(dir.ino, GATED_UPSTREAM, b"1").await?;
         }
         if is_open {
-            let closed = store.share(&dir, Share { group: Some(0) }).await;
+            let closed = store.directories().share(&dir, Share { group: Some(0) }).await;
             closed.map_err(|e| match e.kind() {
                 Kind::NoSpace => AdmitError::TooManyShares,
                 _ => e.into(),
@@ -97,7 +101,7 @@ impl Admission<'_> {
         if new != old || store.files.xattr(dir.ino, STANDING).await?.is_none() {
             self.put_standing(&dir, &new).await?;
         }
-        Ok(store.open_to(&store.dir(&id.directory()).await?, uid).await?)
+        Ok(store.permissions().open_to(&store.dir(&id.directory()).await?, uid).await?)
     }
 
     /// Shuts out a user whom the Hub no longer lets in, and returns `true`. If it says that there is no such
@@ -142,7 +146,7 @@ impl Admission<'_> {
         self.store.repo(self.id).records().make_all().await?;
         let is_managed = !self.store.policy().await?.users_write();
         for uid in users {
-            self.store.change_acl(&dir, ACCESS, uid, None, is_managed).await?;
+            self.store.permissions().change_acl(&dir, ACCESS, uid, None, is_managed).await?;
             tracing::info!(target: "hfcache_audit", uid, repo = %self.id, "suspended a reader");
         }
         self.store.files.fsync_names(dir.ino).await
@@ -154,7 +158,7 @@ impl Admission<'_> {
         }
         // An earlier release or an import has made the list.
         let records = self.store.repo(self.id).records().all().await?;
-        let members = match self.store.readers(dir).await? {
+        let members = match self.store.permissions().readers(dir).await? {
             Readers::Upstream(users) if records.values().any(|record| record.private_owner().is_some()) => {
                 users
             }

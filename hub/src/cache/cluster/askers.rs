@@ -18,17 +18,29 @@ fn attribute(uid: Uid) -> String {
     format!("{ASKER}{}", uid.map_or_else(|| EVERYBODY.to_owned(), |uid| uid.to_string()))
 }
 
+/// Records and tells who has asked for a snapshot.
+#[derive(Clone, Copy)]
+pub(crate) struct SnapshotAskers<'a> {
+    store: &'a Store,
+}
+
 impl Store {
+    pub(crate) const fn snapshot_askers(&self) -> SnapshotAskers<'_> {
+        SnapshotAskers { store: self }
+    }
+}
+
+impl SnapshotAskers<'_> {
     /// The directory with the attributes; `None` if this repository has no use for them.
-    async fn askers_dir(&self, id: &RepoId) -> Result<Option<InodeId>> {
+    async fn askers_dir(self, id: &RepoId) -> Result<Option<InodeId>> {
         if id.kind != RepoKind::Model {
             return Ok(None);
         }
-        Ok(self.find(&id.path(TREES)).await?.map(|dir| dir.ino))
+        Ok(self.store.find(&id.path(TREES)).await?.map(|dir| dir.ino))
     }
 
-    async fn askers(&self, dir: InodeId) -> Result<Vec<String>> {
-        let names = if_found(self.files.xattrs(dir).await)?.unwrap_or_default().into_iter();
+    async fn askers(self, dir: InodeId) -> Result<Vec<String>> {
+        let names = if_found(self.store.files.xattrs(dir).await)?.unwrap_or_default().into_iter();
         Ok(names
             .filter_map(|name| String::from_utf8(name).ok())
             .filter(|name| name.starts_with(ASKER))
@@ -36,8 +48,8 @@ impl Store {
     }
 
     /// Whether a commit is a download that has weights, but none of them here with all their shards.
-    async fn lacks_weights(&self, id: &RepoId, commit: &str) -> Result<bool> {
-        let Some(repo) = self.existing(id).await? else { return Ok(false) };
+    async fn lacks_weights(self, id: &RepoId, commit: &str) -> Result<bool> {
+        let Some(repo) = self.store.existing(id).await? else { return Ok(false) };
         if !repo.records().of(commit).await?.is_download() {
             return Ok(false);
         }
@@ -51,32 +63,33 @@ impl Store {
     }
 
     /// Call this before a user gets a file of a commit. Without a user, it is for everybody.
-    pub(crate) async fn record_asker(&self, id: &RepoId, commit: &str, uid: Uid) -> Result<()> {
+    pub(crate) async fn record_asker(self, id: &RepoId, commit: &str, uid: Uid) -> Result<()> {
         let Some(dir) = self.askers_dir(id).await? else { return Ok(()) };
-        if self.files.memory.askers.contains(dir, commit, uid) {
+        if self.store.files.memory.askers.contains(dir, commit, uid) {
             return Ok(());
         }
         let recorded = async {
             let askers = self.askers(dir).await?;
             let is_shown = if askers.is_empty() {
                 // What was there without the attributes stays in all views.
-                self.find(&id.path(SNAPSHOTS)).await?.is_some()
+                self.store.find(&id.path(SNAPSHOTS)).await?.is_some()
             } else {
                 askers.contains(&attribute(uid)) || askers.contains(&attribute(None))
             };
-            if !is_shown && self.policy().await?.records_use() && self.lacks_weights(id, commit).await? {
-                self.files.set_xattr(dir, attribute(uid).as_bytes(), b"1").await?;
+            if !is_shown && self.store.policy().await?.records_use() && self.lacks_weights(id, commit).await?
+            {
+                self.store.files.set_xattr(dir, attribute(uid).as_bytes(), b"1").await?;
             }
             Ok(())
         };
         let recorded = recorded.await;
         // This also helps on a node that may not change the cache.
-        self.files.memory.askers.insert(dir, commit, uid);
+        self.store.files.memory.askers.insert(dir, commit, uid);
         recorded
     }
 
     /// Whether the view of a user has the snapshot of a commit, or without a commit, any snapshot.
-    pub(super) async fn is_shown(&self, id: &RepoId, commit: Option<&str>, uid: u32) -> Result<bool> {
+    pub(super) async fn is_shown(self, id: &RepoId, commit: Option<&str>, uid: u32) -> Result<bool> {
         let Some(dir) = self.askers_dir(id).await? else { return Ok(true) };
         let askers = self.askers(dir).await?;
         if askers.is_empty() || [Some(uid), None].into_iter().any(|uid| askers.contains(&attribute(uid))) {
@@ -84,11 +97,12 @@ impl Store {
         }
         let commits = match commit {
             Some(commit) => vec![commit.to_owned()],
-            None => self.repo(id).io.names(&id.path(SNAPSHOTS)).await?,
+            None => self.store.repo(id).io.names(&id.path(SNAPSHOTS)).await?,
         };
         for commit in &commits {
-            let has_asked =
-                [Some(uid), None].into_iter().any(|uid| self.files.memory.askers.contains(dir, commit, uid));
+            let has_asked = [Some(uid), None]
+                .into_iter()
+                .any(|uid| self.store.files.memory.askers.contains(dir, commit, uid));
             if has_asked || !self.lacks_weights(id, commit).await? {
                 return Ok(true);
             }

@@ -18,53 +18,65 @@ const CANDIDATES: usize = 4;
 /// Smaller content is not worth sharing if it has arrived anyway.
 const SHARED_MIN: u64 = 64 << 10;
 
+/// Stores the blobs of repositories.
+#[derive(Clone, Copy)]
+pub(crate) struct BlobStore<'a> {
+    store: &'a Store,
+}
+
 impl Store {
+    pub(crate) const fn blobs(&self) -> BlobStore<'_> {
+        BlobStore { store: self }
+    }
+}
+
+impl BlobStore<'_> {
     /// Makes a draft, whose hash the caller has checked, a blob of a repository.
-    pub(crate) async fn keep_blob(&self, draft: Draft, repo: &RepoId, etag: &str) -> Result<()> {
+    pub(crate) async fn keep_blob(self, draft: Draft, repo: &RepoId, etag: &str) -> Result<()> {
         // Whoever has the content learns nothing from a repository that they may not read.
-        if draft.len() >= SHARED_MIN && self.copy_duplicate(&self.as_root(), repo, etag).await? {
+        if draft.len() >= SHARED_MIN && self.copy_duplicate(&self.store.as_root(), repo, etag).await? {
             draft.remove();
             return Ok(());
         }
         self.publish_blob(draft, repo, etag).await
     }
 
-    pub(crate) async fn publish_blob(&self, draft: Draft, repo: &RepoId, etag: &str) -> Result<()> {
+    pub(crate) async fn publish_blob(self, draft: Draft, repo: &RepoId, etag: &str) -> Result<()> {
         draft.save().await?;
         let content = draft.content();
-        self.charge(repo, content.ino(), draft.len()).await?;
-        self.files.record_hash(&self.files.attr(content.ino()).await?.attr, etag).await;
-        draft.rename(self.dir(&repo.path(BLOBS)).await?.ino, etag).await
+        self.store.billing().charge(repo, content.ino(), draft.len()).await?;
+        self.store.files.record_hash(&self.store.files.attr(content.ino()).await?.attr, etag).await;
+        draft.rename(self.store.dir(&repo.path(BLOBS)).await?.ino, etag).await
     }
 
     /// Stores blobs, whose hashes the caller has checked, unless the repository has them.
-    pub(crate) async fn put_blobs(&self, repo: &RepoId, blobs: &[(String, Vec<u8>)]) -> Result<()> {
+    pub(crate) async fn put_blobs(self, repo: &RepoId, blobs: &[(String, Vec<u8>)]) -> Result<()> {
         try_join_all(blobs.iter().map(|(etag, content)| self.put_blob(repo, etag, content))).await.map(drop)
     }
 
-    async fn put_blob(&self, repo: &RepoId, etag: &str, content: &[u8]) -> Result<()> {
-        if self.repo(repo).blob(etag).await?.is_some() {
+    async fn put_blob(self, repo: &RepoId, etag: &str, content: &[u8]) -> Result<()> {
+        if self.store.repo(repo).blob(etag).await?.is_some() {
             return Ok(());
         }
-        let mut draft = self.draft(&self.dir(&repo.path(BLOBS)).await?, etag).await?;
+        let mut draft = self.store.draft(&self.store.dir(&repo.path(BLOBS)).await?, etag).await?;
         draft.append(content).await?;
         self.keep_blob(draft, repo, etag).await
     }
 
     /// Takes a blob from another repository that `reader` may read. Returns whether there was one.
-    pub(crate) async fn copy_duplicate(&self, reader: &Self, repo: &RepoId, etag: &str) -> Result<bool> {
-        if !self.policy().await?.deduplicates() {
+    pub(crate) async fn copy_duplicate(self, reader: &Store, repo: &RepoId, etag: &str) -> Result<bool> {
+        if !self.store.policy().await?.deduplicates() {
             return Ok(false);
         }
         let mut after = InodeId(0);
         loop {
-            let (repos, last) = reader.repos_with(etag, after).await?;
+            let (repos, last) = reader.blobs().repos_with(etag, after).await?;
             for id in repos {
                 // Others may be removed meanwhile, or be restricted further down.
-                let Ok(Some(duplicate)) = reader.duplicate_in(&id, etag).await else { continue };
+                let Ok(Some(duplicate)) = reader.blobs().duplicate_in(&id, etag).await else { continue };
                 let Ok(content) = reader.open(&duplicate).await else { continue };
-                if self.files.has_hash(&duplicate, etag).await.is_ok_and(|is_right| is_right) {
-                    let copy = self.copy(&content, duplicate.size, repo, etag).await?;
+                if self.store.files.has_hash(&duplicate, etag).await.is_ok_and(|is_right| is_right) {
+                    let copy = self.store.copy(&content, duplicate.size, repo, etag).await?;
                     return self.publish_blob(copy, repo, etag).await.map(|()| true);
                 }
             }
@@ -75,28 +87,28 @@ impl Store {
 
     /// Some repositories that may have a blob, and where to go on if there are more. Without an index, these are
     /// all repositories.
-    async fn repos_with(&self, etag: &str, after: InodeId) -> Result<(Vec<RepoId>, Option<InodeId>)> {
-        let (hub, etag) = (self.dir("").await?.ino, etag.to_owned());
+    async fn repos_with(self, etag: &str, after: InodeId) -> Result<(Vec<RepoId>, Option<InodeId>)> {
+        let (hub, etag) = (self.store.dir("").await?.ino, etag.to_owned());
         let find = move |view: &dyn MetaView| {
             let Some(dirs) = view.dirs_with_file(&etag, after, CANDIDATES)? else { return Ok(None) };
             let repos = Vec::from_iter(dirs.iter().map(|dir| if_found(repo_of_blobs(view, hub, *dir))));
             let repos = repos.into_iter().collect::<Result<Vec<_>>>()?.into_iter().flatten().flatten();
             Ok(Some((repos.collect(), dirs.get(CANDIDATES - 1).copied())))
         };
-        match self.files.view(find).await? {
+        match self.store.files.view(find).await? {
             Some(found) => Ok(found),
-            None => Ok((self.repos(None).await?.into_iter().map(|(id, _)| id).collect(), None)),
+            None => Ok((self.store.repos(None).await?.into_iter().map(|(id, _)| id).collect(), None)),
         }
     }
 
-    async fn duplicate_in(&self, id: &RepoId, etag: &str) -> Result<Option<Attr>> {
+    async fn duplicate_in(self, id: &RepoId, etag: &str) -> Result<Option<Attr>> {
         // This is not the repository that the task works on, so it does not count as seen.
-        let mut at = self.dir("").await?;
+        let mut at = self.store.dir("").await?;
         for (name, want) in [(id.directory().as_str(), READ | SEARCH), (BLOBS, SEARCH)] {
-            let Some(dir) = self.find_in(&at, name).await? else { return Ok(None) };
-            self.require(&dir, want).await?;
+            let Some(dir) = self.store.find_in(&at, name).await? else { return Ok(None) };
+            self.store.require(&dir, want).await?;
             at = dir;
         }
-        self.find_in(&at, etag).await
+        self.store.find_in(&at, etag).await
     }
 }

@@ -118,7 +118,7 @@ async fn aliases_of(store: &Store, id: &RepoId) -> Result<Vec<RepoId>> {
 
 async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>> {
     let Some(held) = store.existing(&store.stored_name(name).await?).await? else { return Ok(None) };
-    let repo = held.scan().await?;
+    let repo = held.scanner().scan().await?;
     let mut uncached = BTreeMap::new();
     for revision in repo.revisions.iter().filter(|revision| revision.missing != Some(0)) {
         let tree = held.tree(&revision.commit).await?.unwrap_or_default();

@@ -81,7 +81,7 @@ impl Store {
             _ => self.remove(path).await?,
         };
         if is_removed {
-            self.purge_removed([found.ino], found.uid).await?;
+            self.trash().purge_removed([found.ino], found.uid).await?;
         }
         Ok(is_removed)
     }

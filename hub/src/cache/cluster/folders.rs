@@ -11,11 +11,23 @@ use crate::layout::tree::RepoFile;
 use futures::FutureExt;
 use hfcache_base::{Error, InodeId, Kind, Result};
 
+/// Makes the folders of commits.
+#[derive(Clone, Copy)]
+pub(crate) struct Folders<'a> {
+    store: &'a Store,
+}
+
 impl Store {
+    pub(crate) const fn folders(&self) -> Folders<'_> {
+        Folders { store: self }
+    }
+}
+
+impl Folders<'_> {
     /// Makes the folder of a commit, or mends it. It appears with all files or not at all. Changes nothing if
     /// it is right.
-    pub(crate) async fn make_folder(&self, id: &RepoId, commit: &str, marks: Option<&str>) -> Result<()> {
-        let repo = self.repo(id);
+    pub(crate) async fn make_folder(self, id: &RepoId, commit: &str, marks: Option<&str>) -> Result<()> {
+        let repo = self.store.repo(id);
         let name = folder_name(commit, marks);
         let folder = id.folder_path(&name);
         let tree = repo.tree(commit).await?.ok_or_else(|| {
@@ -30,27 +42,29 @@ impl Store {
             let mut marks = marks.bytes();
             files.retain(|_| marks.next() == Some(b'1'));
         }
-        if self.find(&folder).await?.is_some()
+        if self.store.find(&folder).await?.is_some()
             && self.unlinked(&repo, commit, &folder, &files).await?.is_empty()
         {
             return Ok(());
         }
         let _lock = repo.lock(RepoLock::Commit).await?;
-        let is_new = self.find(&folder).await?.is_none();
+        let is_new = self.store.find(&folder).await?.is_none();
         let dir = if is_new { id.folder_draft_path(&name) } else { folder.clone() };
         let unlinked = self.unlinked(&repo, commit, &dir, &files).await?;
-        self.make_dir(&dir).await?;
-        self.all(unlinked.iter().map(|(path, blob)| self.hard_link(path, *blob).boxed()).collect()).await?;
-        repo.sync(unlinked.into_iter().map(|(path, _)| path)).await?;
+        self.store.make_dir(&dir).await?;
+        self.store
+            .all(unlinked.iter().map(|(path, blob)| self.hard_link(path, *blob).boxed()).collect())
+            .await?;
+        repo.writer().sync(unlinked.into_iter().map(|(path, _)| path)).await?;
         if is_new {
-            self.rename(&dir, &folder).await?;
+            self.store.rename(&dir, &folder).await?;
         }
-        repo.sync([folder].into_iter()).await
+        repo.writer().sync([folder].into_iter()).await
     }
 
     /// The paths in a folder that do not lead to their blobs yet. Fails if a blob is missing.
     async fn unlinked(
-        &self,
+        self,
         repo: &Repo,
         commit: &str,
         dir: &str,
@@ -69,18 +83,18 @@ impl Store {
             })?;
             let path = format!("{dir}/{}", file.path);
             let blob = InodeId(content.stat.inode.1);
-            if self.find(&path).await?.is_none_or(|linked| linked.ino != blob) {
+            if self.store.find(&path).await?.is_none_or(|linked| linked.ino != blob) {
                 found.push((path, blob));
             }
         }
         Ok(found)
     }
 
-    async fn hard_link(&self, path: &str, blob: InodeId) -> Result<()> {
-        self.remove(path).await?;
+    async fn hard_link(self, path: &str, blob: InodeId) -> Result<()> {
+        self.store.remove(path).await?;
         let (dir, name) = split_last(path);
-        let dir = self.dir(dir).await?;
-        self.require_write(&dir).await?;
-        self.files.link(self.caller(), blob, dir.ino, name.as_bytes()).await
+        let dir = self.store.dir(dir).await?;
+        self.store.require_write(&dir).await?;
+        self.store.files.link(self.store.caller(), blob, dir.ino, name.as_bytes()).await
     }
 }

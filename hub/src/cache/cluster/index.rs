@@ -158,7 +158,7 @@ impl CacheIndex for Store {
 
     async fn present_audience(&self, id: &RepoId) -> Result<Audience> {
         let Some(dir) = self.find(&id.directory()).await? else { return Ok(Audience::default()) };
-        Ok(match self.readers(&dir).await? {
+        Ok(match self.permissions().readers(&dir).await? {
             Readers::Everybody => Audience::Everybody,
             Readers::Upstream(users) => Audience::Users(users),
             // The Hub admits nobody to such a repository.

@@ -45,7 +45,11 @@ impl Published for PublishedCache {
         let id = RepoId::from_directory(repo.as_bytes()).filter(|_| commit.is_none_or(is_commit));
         let Some(id) = id else { return Ok(true) };
         // Without a majority, nothing could be downloaded instead.
-        self.store.files.unless_outage(self.store.is_shown(&id, commit, uid)).await.unwrap_or(Ok(true))
+        self.store
+            .files
+            .unless_outage(self.store.snapshot_askers().is_shown(&id, commit, uid))
+            .await
+            .unwrap_or(Ok(true))
     }
 
     async fn commit_of(&self, repo: &str, branch: &str) -> Result<Option<String>> {

@@ -17,26 +17,38 @@ use std::sync::Arc;
 
 const UNPIN: &str = "Downloads count for you while you pin them. Remove a pin with `hfcache unpin`";
 
+/// Checks and charges the quotas of payers.
+#[derive(Clone, Copy)]
+pub(crate) struct Billing<'a> {
+    store: &'a Store,
+}
+
 impl Store {
+    pub(crate) const fn billing(&self) -> Billing<'_> {
+        Billing { store: self }
+    }
+
     /// Nobody pays until all members of the cluster know payers.
     pub(crate) fn paid_by(&self, payer: Option<Payer>) -> Self {
         let mut store = self.clone();
         store.payer = payer.filter(|_| self.files.has_payers());
         store
     }
+}
 
+impl Billing<'_> {
     /// The most bytes that the payer may have.
-    pub(crate) async fn payer_limit(&self) -> Result<u64> {
-        let Some(payer) = self.payer else { return Ok(u64::MAX) };
+    pub(crate) async fn payer_limit(self) -> Result<u64> {
+        let Some(payer) = self.store.payer else { return Ok(u64::MAX) };
         let mut limit = u64::MAX;
         for subject in payer.subjects() {
-            limit = limit.min(self.files.quota(subject).await?.limit.bytes.unwrap_or(u64::MAX));
+            limit = limit.min(self.store.files.quota(subject).await?.limit.bytes.unwrap_or(u64::MAX));
         }
         Ok(limit)
     }
 
     /// Fails unless the payer has space for this, if necessary in place of their trash.
-    pub(crate) async fn require_quota(&self, repo: &RepoId, growth: Usage) -> Result<()> {
+    pub(crate) async fn require_quota(self, repo: &RepoId, growth: Usage) -> Result<()> {
         self.require_quota_or(
             repo,
             growth,
@@ -45,17 +57,17 @@ impl Store {
         .await
     }
 
-    async fn require_quota_or(&self, repo: &RepoId, growth: Usage, advice: &str) -> Result<()> {
-        let Some(payer) = self.payer.filter(|_| growth != Usage::default()) else { return Ok(()) };
-        match self.files.exceeded_quota(payer, growth).await? {
+    async fn require_quota_or(self, repo: &RepoId, growth: Usage, advice: &str) -> Result<()> {
+        let Some(payer) = self.store.payer.filter(|_| growth != Usage::default()) else { return Ok(()) };
+        match self.store.files.exceeded_quota(payer, growth).await? {
             Some(quota) => Err(over_quota(repo, &quota, growth, advice)),
             None => Ok(()),
         }
     }
 
-    pub(super) async fn charge(&self, repo: &RepoId, blob: InodeId, size: u64) -> Result<()> {
-        let Some(payer) = self.payer else { return Ok(()) };
-        let charged = self.files.set_payer(blob, payer).await;
+    pub(super) async fn charge(self, repo: &RepoId, blob: InodeId, size: u64) -> Result<()> {
+        let Some(payer) = self.store.payer else { return Ok(()) };
+        let charged = self.store.files.set_payer(blob, payer).await;
         if charged.as_ref().is_err_and(|e| e.kind() == Kind::Quota) {
             self.require_quota(repo, Usage { bytes: size, inodes: 1 }).await?;
         }
@@ -65,15 +77,17 @@ impl Store {
     /// The store for a file that a gateway downloads for this user. Fails if it would count for them, and
     /// does not fit.
     pub(crate) async fn for_download(
-        &self,
+        self,
         id: &RepoId,
         commit: &str,
         size: u64,
         uid: Option<u32>,
         accounts: &Arc<dyn AccountNames>,
-    ) -> Result<Self> {
-        let Some((uid, settings)) = uid.zip(self.policy().await?.settings()) else { return Ok(self.clone()) };
-        let repo = self.repo(id);
+    ) -> Result<Store> {
+        let Some((uid, settings)) = uid.zip(self.store.policy().await?.settings()) else {
+            return Ok(self.store.clone());
+        };
+        let repo = self.store.repo(id);
         let (holding, advice) = if repo.records().of(commit).await?.private_owner().is_some() {
             (
                 Holding::PrivateDownload,
@@ -82,21 +96,21 @@ impl Store {
         } else if repo.pins().await?.on(commit).any(|pin| pin.owner == Some(uid)) {
             (Holding::Pin, UNPIN)
         } else {
-            return Ok(self.clone());
+            return Ok(self.store.clone());
         };
-        let store = self.paid_by(payer(&absent_user(accounts, uid).await, holding, settings.curators));
-        store.require_quota_or(id, Usage { bytes: size, inodes: 1 }, advice).await.map(|()| store)
+        let store = self.store.paid_by(payer(&absent_user(accounts, uid).await, holding, settings.curators));
+        store.billing().require_quota_or(id, Usage { bytes: size, inodes: 1 }, advice).await.map(|()| store)
     }
 
     /// Fails unless the payer has space for the downloads that a new pin would keep.
-    pub(crate) async fn require_quota_for_pin(&self, id: &RepoId, what: &Pinned) -> Result<()> {
-        if self.payer.is_none() {
+    pub(crate) async fn require_quota_for_pin(self, id: &RepoId, what: &Pinned) -> Result<()> {
+        if self.store.payer.is_none() {
             return Ok(());
         }
         let commit = match what {
             Pinned::All => None,
             Pinned::Commit(commit) => Some(commit.clone()),
-            Pinned::Branch(name) => self.repo(id).read_ref(name).await?,
+            Pinned::Branch(name) => self.store.repo(id).read_ref(name).await?,
         };
         let mut growth = Usage::default();
         for (blob, commits) in self.downloaded_blobs(id).await? {
@@ -112,21 +126,22 @@ impl Store {
 
     /// Lets each downloaded blob count for one of the users who pin it, or else for nobody. One that fits
     /// nobody's quota stays, because a pin must not fail the download of another user.
-    pub(crate) async fn charge_pins(&self, id: &RepoId, accounts: &Arc<dyn AccountNames>) -> Result<()> {
+    pub(crate) async fn charge_pins(self, id: &RepoId, accounts: &Arc<dyn AccountNames>) -> Result<()> {
         self.charge_pins_of(id, None, accounts).await
     }
 
     /// Like [`Store::charge_pins`]. With `etag`, only for that blob.
     pub(crate) async fn charge_pins_of(
-        &self,
+        self,
         id: &RepoId,
         etag: Option<&str>,
         accounts: &Arc<dyn AccountNames>,
     ) -> Result<()> {
-        let Some(settings) = self.policy().await?.settings().filter(|_| self.files.has_payers()) else {
+        let Some(settings) = self.store.policy().await?.settings().filter(|_| self.store.files.has_payers())
+        else {
             return Ok(());
         };
-        let pins = self.repo(id).pins().await?;
+        let pins = self.store.repo(id).pins().await?;
         let mut payers = BTreeMap::new();
         for uid in pins.owners() {
             payers.extend(
@@ -152,13 +167,13 @@ impl Store {
         Ok(())
     }
 
-    async fn charge_one_of(&self, blob: &Attr, payers: Vec<Payer>) -> Result<()> {
+    async fn charge_one_of(self, blob: &Attr, payers: Vec<Payer>) -> Result<()> {
         let old = self.paying_user(blob).await?;
         if payers.iter().any(|payer| Some(payer.uid) == old) {
             return Ok(());
         }
         for payer in payers.into_iter().chain(old.map(|_| Payer { uid: 0, gid: 0 })) {
-            match if_found(self.files.set_payer(blob.ino, payer).await) {
+            match if_found(self.store.files.set_payer(blob.ino, payer).await) {
                 Err(e) if e.kind() == Kind::Quota => {}
                 charged => return charged.map(drop),
             }
@@ -166,30 +181,32 @@ impl Store {
         Ok(())
     }
 
-    async fn paying_user(&self, blob: &Attr) -> Result<Option<u32>> {
-        Ok(if_found(self.files.payer(blob.ino).await)?
+    async fn paying_user(self, blob: &Attr) -> Result<Option<u32>> {
+        Ok(if_found(self.store.files.payer(blob.ino).await)?
             .flatten()
             .map(|payer| payer.uid)
             .filter(|uid| *uid != 0))
     }
 
     /// The blobs that nobody has brought, each with the commits that have it.
-    async fn downloaded_blobs(&self, id: &RepoId) -> Result<Vec<(Attr, Vec<String>)>> {
-        let Some(repo) = self.existing(id).await? else { return Ok(Vec::new()) };
+    async fn downloaded_blobs(self, id: &RepoId) -> Result<Vec<(Attr, Vec<String>)>> {
+        let Some(repo) = self.store.existing(id).await? else { return Ok(Vec::new()) };
         let blobs = repo.blob_attrs().await?;
         self.downloaded_among(&repo, repo.commits().await?, blobs).await
     }
 
     async fn downloaded_blob(
-        &self,
+        self,
         id: &RepoId,
         etag: &str,
         pins: &Pins,
     ) -> Result<Option<(Attr, Vec<String>)>> {
-        let Some((repo, blob)) = self.existing(id).await?.zip(self.find(&id.blob_path(etag)).await?) else {
+        let Some((repo, blob)) =
+            self.store.existing(id).await?.zip(self.store.find(&id.blob_path(etag)).await?)
+        else {
             return Ok(None);
         };
-        let commits = match self.blob_users(id, &[etag.to_owned()]).await?.remove(etag) {
+        let commits = match self.store.blob_users(id, &[etag.to_owned()]).await?.remove(etag) {
             // A pinned commit may list the blob, and have no link to it yet.
             Some(users) if users.are_all => {
                 let pinned = pins.0.iter().filter_map(|(_, commit)| commit.clone());
@@ -201,7 +218,7 @@ impl Store {
     }
 
     async fn downloaded_among(
-        &self,
+        self,
         repo: &ExistingRepo,
         commits: BTreeSet<String>,
         mut blobs: HashMap<String, Attr>,

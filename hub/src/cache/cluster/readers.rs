@@ -19,81 +19,93 @@ use std::sync::Arc;
 
 const ALL: u32 = 7;
 
+/// The permissions of repositories.
+#[derive(Clone, Copy)]
+pub(crate) struct Permissions<'a> {
+    store: &'a Store,
+}
+
 impl Store {
-    pub(crate) async fn readers(&self, dir: &Attr) -> Result<Readers> {
-        let acl = self.files.xattr(dir.ino, ACCESS).await?;
-        let gate = if is_private(dir) { self.files.xattr(dir.ino, GATE).await? } else { None };
+    pub(crate) const fn permissions(&self) -> Permissions<'_> {
+        Permissions { store: self }
+    }
+}
+
+impl Permissions<'_> {
+    pub(crate) async fn readers(self, dir: &Attr) -> Result<Readers> {
+        let acl = self.store.files.xattr(dir.ino, ACCESS).await?;
+        let gate = if is_private(dir) { self.store.files.xattr(dir.ino, GATE).await? } else { None };
         let is_upstream = is_private(dir) && self.is_gated(dir).await?;
         Ok(Readers::of(dir.into(), acl.as_deref(), gate.as_deref(), is_upstream))
     }
 
     /// `None` unless the owners of the repository decide who may read it.
-    pub(crate) async fn gate(&self, dir: &Attr) -> Result<Option<RepoGate>> {
+    pub(crate) async fn gate(self, dir: &Attr) -> Result<Option<RepoGate>> {
         Ok(if let Readers::Gate(gate) = self.readers(dir).await? { Some(gate) } else { None })
     }
 
     /// Whether the upstream Hub decides who may use the repository in this directory.
-    pub(crate) async fn is_gated(&self, dir: &Attr) -> Result<bool> {
-        Ok(self.files.xattr(dir.ino, GATED_UPSTREAM).await?.is_some())
+    pub(crate) async fn is_gated(self, dir: &Attr) -> Result<bool> {
+        Ok(self.store.files.xattr(dir.ino, GATED_UPSTREAM).await?.is_some())
     }
 
     /// Replaces the rule of a repository, and returns when that is durable.
-    pub(crate) async fn set_readers(&self, dir: &Attr, readers: &Readers) -> Result<()> {
-        let dir = &self.files.attr(dir.ino).await?.attr;
+    pub(crate) async fn set_readers(self, dir: &Attr, readers: &Readers) -> Result<()> {
+        let dir = &self.store.files.attr(dir.ino).await?.attr;
         let old = self.readers(dir).await?;
         // Only root can set the attributes, and the caller has checked who owns a gate.
-        let root = self.as_root();
+        let root = self.store.as_root();
         match (readers, &old) {
-            (Readers::Gate(gate), _) => root.set_gate(dir, gate, &old).await?,
+            (Readers::Gate(gate), _) => root.permissions().set_gate(dir, gate, &old).await?,
             // In this order, the owners of the gate keep their access all the time.
             (Readers::Everybody, Readers::Gate(_)) => {
-                root.share(dir, Share { group: None }).await?;
-                root.remove_lists(dir).await?;
+                root.directories().share(dir, Share { group: None }).await?;
+                root.permissions().remove_lists(dir).await?;
             }
             (Readers::Group(gid), Readers::Gate(gate)) => {
-                root.put_gate(dir, gate, Some(*gid)).await?;
-                root.share(dir, Share { group: Some(*gid) }).await?;
-                root.remove_lists(dir).await?;
+                root.permissions().put_gate(dir, gate, Some(*gid)).await?;
+                root.directories().share(dir, Share { group: Some(*gid) }).await?;
+                root.permissions().remove_lists(dir).await?;
             }
             (Readers::Everybody | Readers::Group(_), _) => {
-                self.require_write(dir).await?;
-                root.remove_lists(dir).await?;
+                self.store.require_write(dir).await?;
+                root.permissions().remove_lists(dir).await?;
                 let group = if let Readers::Group(gid) = readers { Some(*gid) } else { None };
-                self.share(dir, Share { group }).await?;
+                self.store.directories().share(dir, Share { group }).await?;
             }
             (Readers::Upstream(users), _) => {
-                root.remove_lists(dir).await?;
+                root.permissions().remove_lists(dir).await?;
                 root.files.set_xattr(dir.ino, GATED_UPSTREAM, b"1").await?;
-                root.share(dir, Share { group: Some(0) }).await?;
+                root.directories().share(dir, Share { group: Some(0) }).await?;
                 for uid in users {
-                    root.open_to(&self.files.attr(dir.ino).await?.attr, *uid).await?;
+                    root.permissions().open_to(&self.store.files.attr(dir.ino).await?.attr, *uid).await?;
                 }
             }
             (Readers::Custom { mode, gid, acl, .. }, _) => {
-                root.remove_lists(dir).await?;
+                root.permissions().remove_lists(dir).await?;
                 let mut list = acl
                     .as_deref()
                     .map(Acl::parse)
                     .transpose()?
                     .flatten()
                     .unwrap_or_else(|| Acl::of_mode(*mode));
-                if !self.policy().await?.users_write() {
+                if !self.store.policy().await?.users_write() {
                     list.set_mode(list.mode() & !0o022);
                 }
                 let closed = SetAttr { mode: Some(0o700), gid: Some(*gid), ..SetAttr::default() };
-                self.files.set_attr(dir.ino, closed).await?;
-                self.files.set_xattr(dir.ino, ACCESS, &list.to_bytes()).await?;
+                self.store.files.set_attr(dir.ino, closed).await?;
+                self.store.files.set_xattr(dir.ino, ACCESS, &list.to_bytes()).await?;
             }
         }
-        self.files.fsync_names(dir.ino).await
+        self.store.files.fsync_names(dir.ino).await
     }
 
     /// Removes the pins of users who may not read a repository, so that they cannot keep its owners from
     /// removing it. What the upstream Hub decides ends no pin.
-    pub(crate) async fn unpin_outsiders(&self, id: &RepoId, accounts: &Arc<dyn AccountNames>) -> Result<()> {
-        let store = self.as_root();
+    pub(crate) async fn unpin_outsiders(self, id: &RepoId, accounts: &Arc<dyn AccountNames>) -> Result<()> {
+        let store = self.store.as_root();
         let Some(dir) = store.find(&id.directory()).await? else { return Ok(()) };
-        let readers = store.readers(&dir).await?;
+        let readers = store.permissions().readers(&dir).await?;
         if matches!(readers, Readers::Upstream(_)) {
             return Ok(());
         }
@@ -101,19 +113,19 @@ impl Store {
         for uid in repo.pins().await?.owners() {
             if !readers.admit(&absent_user(accounts, uid).await) {
                 repo.unpin(None, |pin| pin.owner == Some(uid)).await?;
-                store.charge_pins(id, accounts).await?;
+                store.billing().charge_pins(id, accounts).await?;
             }
         }
         Ok(())
     }
 
-    async fn set_gate(&self, dir: &Attr, gate: &RepoGate, old: &Readers) -> Result<()> {
+    async fn set_gate(self, dir: &Attr, gate: &RepoGate, old: &Readers) -> Result<()> {
         let is_new = !matches!(old, Readers::Gate(_));
         if is_new {
             self.remove_lists(dir).await?;
         }
-        let dir = &self.files.attr(dir.ino).await?.attr;
-        let is_managed = !self.policy().await?.users_write();
+        let dir = &self.store.files.attr(dir.ino).await?.attr;
+        let is_managed = !self.store.policy().await?.users_write();
         // Nobody has more access than the record says: they lose it before, and get it afterwards.
         let listed: Vec<u32> = named_users(&self.acl(dir, ACCESS).await?).collect();
         for uid in listed.iter().filter(|uid| !gate.admits(**uid)) {
@@ -130,7 +142,7 @@ impl Store {
             }
         }
         if is_new || other_group.is_some() {
-            self.share(dir, Share { group: Some(gate.group) }).await?;
+            self.store.directories().share(dir, Share { group: Some(gate.group) }).await?;
         }
         if other_group.is_some() {
             self.put_gate(dir, gate, None).await?;
@@ -138,47 +150,47 @@ impl Store {
         Ok(())
     }
 
-    async fn put_gate(&self, dir: &Attr, gate: &RepoGate, other_group: Option<u32>) -> Result<()> {
-        self.put_attribute(dir.ino, GATE, &GateRecord { gate: gate.clone(), other_group }).await
+    async fn put_gate(self, dir: &Attr, gate: &RepoGate, other_group: Option<u32>) -> Result<()> {
+        self.store.put_attribute(dir.ino, GATE, &GateRecord { gate: gate.clone(), other_group }).await
     }
 
     /// Leaves the decision to the mode and the group of the directory.
-    async fn remove_lists(&self, dir: &Attr) -> Result<()> {
+    async fn remove_lists(self, dir: &Attr) -> Result<()> {
         let is_upstream = self.is_gated(dir).await?;
-        let has_gate = self.files.xattr(dir.ino, GATE).await?.is_some();
-        if !is_upstream && !has_gate && self.policy().await?.users_write() {
+        let has_gate = self.store.files.xattr(dir.ino, GATE).await?.is_some();
+        if !is_upstream && !has_gate && self.store.policy().await?.users_write() {
             // Its list may be that of the whole shared directory.
             return Ok(());
         }
-        if self.files.xattr(dir.ino, ACCESS).await?.is_some() {
-            let mode = self.files.attr(dir.ino).await?.attr.mode;
-            self.files.set_xattr(dir.ino, ACCESS, &Acl::of_mode(mode).to_bytes()).await?;
+        if self.store.files.xattr(dir.ino, ACCESS).await?.is_some() {
+            let mode = self.store.files.attr(dir.ino).await?.attr.mode;
+            self.store.files.set_xattr(dir.ino, ACCESS, &Acl::of_mode(mode).to_bytes()).await?;
         }
         if is_upstream {
             // New files would inherit a list that keeps the new readers out.
             let forget = |inode: Attr| async move {
                 match inode.kind {
-                    FileKind::Directory => self.files.remove_xattr(inode.ino, DEFAULT).await,
+                    FileKind::Directory => self.store.files.remove_xattr(inode.ino, DEFAULT).await,
                     _ => Ok(()),
                 }
             };
             forget(dir.clone()).await?;
-            self.change_below(dir, forget).await?;
-            self.files.remove_xattr(dir.ino, GATED_UPSTREAM).await?;
+            self.store.change_below(dir, forget).await?;
+            self.store.files.remove_xattr(dir.ino, GATED_UPSTREAM).await?;
         }
         if has_gate {
-            self.files.remove_xattr(dir.ino, GATE).await?;
+            self.store.files.remove_xattr(dir.ino, GATE).await?;
         }
         Ok(())
     }
 
     /// Adds a user to the lists of a directory and of everything in it. What is created meanwhile inherits
     /// the entry.
-    pub(super) async fn open_to(&self, top: &Attr, uid: u32) -> Result<()> {
+    pub(super) async fn open_to(self, top: &Attr, uid: u32) -> Result<()> {
         if uid == User::SUPERUSER.uid || self.acl(top, ACCESS).await?.permissions(Tag::User(uid)).is_some() {
             return Ok(());
         }
-        let is_managed = !self.policy().await?.users_write();
+        let is_managed = !self.store.policy().await?.users_write();
         let open = |inode: Attr, lists: &'static [&'static [u8]]| async move {
             for name in lists.iter().filter(|name| **name == ACCESS || inode.kind == FileKind::Directory) {
                 self.change_acl(&inode, name, uid, Some(ALL), is_managed).await?;
@@ -186,13 +198,13 @@ impl Store {
             Ok(())
         };
         open(top.clone(), &[DEFAULT]).await?;
-        self.change_below(top, |inode| open(inode, &[DEFAULT, ACCESS])).await?;
+        self.store.change_below(top, |inode| open(inode, &[DEFAULT, ACCESS])).await?;
         // Last, so that an interrupted change is repeated.
         open(top.clone(), &[ACCESS]).await
     }
 
-    async fn acl(&self, inode: &Attr, name: &[u8]) -> Result<Acl> {
-        let found = if_found(self.files.xattr(inode.ino, name).await)?.flatten();
+    async fn acl(self, inode: &Attr, name: &[u8]) -> Result<Acl> {
+        let found = if_found(self.store.files.xattr(inode.ino, name).await)?.flatten();
         let found = found.map(|value| Acl::parse(&value)).transpose()?.flatten();
         Ok(found.unwrap_or_else(|| Acl::of_mode(inode.mode)))
     }
@@ -200,7 +212,7 @@ impl Store {
     /// In a read-only directory, the mask of the list keeps everybody from writing. The entries are the same
     /// in both kinds of cache.
     pub(crate) async fn change_acl(
-        &self,
+        self,
         inode: &Attr,
         name: &[u8],
         uid: u32,
@@ -211,6 +223,6 @@ impl Store {
         if is_managed {
             list.set_mode(list.mode() & !0o022);
         }
-        if_found(self.files.set_xattr(inode.ino, name, &list.to_bytes()).await).map(drop)
+        if_found(self.store.files.set_xattr(inode.ino, name, &list.to_bytes()).await).map(drop)
     }
 }

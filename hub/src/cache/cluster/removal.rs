@@ -75,17 +75,29 @@ impl<'a> RemovalRequest<'a> {
     }
 }
 
+/// Decides which commits may go, and marks them.
+#[derive(Clone, Copy)]
+pub(crate) struct Removals<'a> {
+    store: &'a Store,
+}
+
 impl Store {
+    pub(crate) const fn removals(&self) -> Removals<'_> {
+        Removals { store: self }
+    }
+}
+
+impl<'a> Removals<'a> {
     /// How long a commit stays after a use. A shared directory records none.
-    pub(crate) async fn protection(&self) -> Result<Duration> {
-        Ok(self.policy().await?.settings().map(|settings| settings.protection()).unwrap_or_default())
+    pub(crate) async fn protection(self) -> Result<Duration> {
+        Ok(self.store.policy().await?.settings().map(|settings| settings.protection()).unwrap_or_default())
     }
 
     /// The states of the commits that exist. Branches and tags are left to the caller.
-    async fn states(&self, request: &RemovalRequest<'_>) -> Result<BTreeMap<String, CommitState>> {
-        let repo = self.repo(request.id);
+    async fn states(self, request: &RemovalRequest<'_>) -> Result<BTreeMap<String, CommitState>> {
+        let repo = self.store.repo(request.id);
         let pins = repo.pins().await?;
-        let records_use = self.policy().await?.records_use();
+        let records_use = self.store.policy().await?.records_use();
         let mut states = BTreeMap::new();
         for commit in request.commits {
             if !is_commit(commit) || repo.commit(commit).await?.is_none() {
@@ -96,7 +108,7 @@ impl Store {
                 is_pinned: pins.on(commit).any(request.pins),
                 is_upload: record.is_upload(),
                 replacement: request.replacements.get(commit).copied().unwrap_or_default(),
-                idle: records_use.then(|| self.age(record.used)),
+                idle: records_use.then(|| self.store.age(record.used)),
                 is_unread: record.is_unread(),
                 ..CommitState::default()
             };
@@ -107,22 +119,22 @@ impl Store {
 
     /// The commits that would stay, as far as that is known without asking the nodes. Changes nothing.
     pub(crate) async fn would_keep(
-        &self,
+        self,
         request: &RemovalRequest<'_>,
     ) -> Result<BTreeMap<String, KeepReason>> {
         Ok(kept(&self.states(request).await?, request.rules))
     }
 
     /// Marks commits, and then decides which of them may go. The lock is that for commits.
-    pub(crate) async fn claim<'a>(
-        &'a self,
+    pub(crate) async fn claim(
+        self,
         lock: &'a Locked,
         request: &RemovalRequest<'a>,
     ) -> Result<RemovalClaim<'a>> {
         let RemovalRequest { id, rules, .. } = *request;
         let protection = self.protection().await?;
         let has_jobs = !protection.is_zero() && !request.commits.is_empty();
-        let dir = if has_jobs { self.find(&id.directory()).await?.map(|dir| dir.ino) } else { None };
+        let dir = if has_jobs { self.store.find(&id.directory()).await?.map(|dir| dir.ino) } else { None };
         self.mark(dir, request.commits).await?;
         let mut states = self.states(request).await?;
         let may_be_open = |state: &CommitState| {
@@ -136,8 +148,8 @@ impl Store {
         if let Some(ino) = dir
             && !doubtful.is_empty()
         {
-            self.files.clock().sleep(OBJECTION_WAIT).await;
-            let is_open = self.attribute::<String>(ino, MARK).await?.is_none();
+            self.store.files.clock().sleep(OBJECTION_WAIT).await;
+            let is_open = self.store.attribute::<String>(ino, MARK).await?.is_none();
             if is_open {
                 self.mark(dir, &(request.commits - &doubtful)).await?;
             }
@@ -149,45 +161,47 @@ impl Store {
         let kept = kept(&states, rules);
         let commits = states.into_keys().filter(|commit| !kept.contains_key(commit)).collect();
         let is_eviction = matches!(rules, KeepRules::Evict { .. });
-        Ok(RemovalClaim { store: self, lock, id, dir, is_eviction, commits, kept })
+        Ok(RemovalClaim { store: self.store, lock, id, dir, is_eviction, commits, kept })
     }
 
-    async fn mark(&self, dir: Option<InodeId>, commits: &BTreeSet<String>) -> Result<()> {
+    async fn mark(self, dir: Option<InodeId>, commits: &BTreeSet<String>) -> Result<()> {
         let Some(dir) = dir else { return Ok(()) };
         let names: Vec<&str> = commits.iter().map(String::as_str).collect();
-        self.put_attribute(dir, MARK, &if names.len() > MARKED_MAX { ANY.into() } else { names.join(" ") })
+        self.store
+            .put_attribute(dir, MARK, &if names.len() > MARKED_MAX { ANY.into() } else { names.join(" ") })
             .await?;
         // A node that decides alone in this directory would keep the mark to itself.
-        self.files.fsync_names(dir).await
+        self.store.files.fsync_names(dir).await
     }
 
     /// Whether a directory has a mark, which a node that has failed may have left.
-    pub(crate) async fn is_marked(&self, dir: InodeId) -> Result<bool> {
-        Ok(self.attribute::<String>(dir, MARK).await?.is_some())
+    pub(crate) async fn is_marked(self, dir: InodeId) -> Result<bool> {
+        Ok(self.store.attribute::<String>(dir, MARK).await?.is_some())
     }
 
     /// The commits that a mark names.
-    pub(crate) async fn marked(&self, repo: &ExistingRepo) -> Result<Vec<String>> {
-        Ok(match self.attribute::<String>(repo.dir().ino, MARK).await?.unwrap_or_default().as_str() {
+    pub(crate) async fn marked(self, repo: &ExistingRepo) -> Result<Vec<String>> {
+        Ok(match self.store.attribute::<String>(repo.dir().ino, MARK).await?.unwrap_or_default().as_str() {
             ANY => repo.commits().await?.into_iter().collect(),
             named => named.split(' ').filter(|commit| is_commit(commit)).map(str::to_owned).collect(),
         })
     }
 
-    pub(crate) async fn is_being_removed(&self, id: &RepoId, commit: &str) -> Result<bool> {
-        let Some(dir) = self.find(&id.directory()).await? else { return Ok(false) };
-        let mark: String = self.attribute(dir.ino, MARK).await?.unwrap_or_default();
+    pub(crate) async fn is_being_removed(self, id: &RepoId, commit: &str) -> Result<bool> {
+        let Some(dir) = self.store.find(&id.directory()).await? else { return Ok(false) };
+        let mark: String = self.store.attribute(dir.ino, MARK).await?.unwrap_or_default();
         // A node that has failed leaves its mark, but not its lock.
         Ok(mark.split(' ').any(|marked| marked == commit || marked == ANY)
-            && (self.is_locked(&id.lock_path(RepoLock::Commit)).await || self.is_locked(EVICTION_LOCK).await))
+            && (self.store.is_locked(&id.lock_path(RepoLock::Commit)).await
+                || self.store.is_locked(EVICTION_LOCK).await))
     }
 
     /// Tells a removal that waits that a file of this commit is open.
-    pub(crate) async fn object(&self, id: &RepoId, commit: &str) -> Result<()> {
+    pub(crate) async fn object(self, id: &RepoId, commit: &str) -> Result<()> {
         if self.is_being_removed(id, commit).await?
-            && let Some(dir) = self.find(&id.directory()).await?
+            && let Some(dir) = self.store.find(&id.directory()).await?
         {
-            self.files.remove_xattr(dir.ino, MARK).await?;
+            self.store.files.remove_xattr(dir.ino, MARK).await?;
         }
         Ok(())
     }
@@ -195,14 +209,14 @@ impl Store {
     /// A download adds its file without the lock, so a removal can miss the link, or take the blob. This
     /// waits for such a removal, and takes away what it has left.
     pub(crate) async fn tidy_after_download(
-        &self,
+        self,
         id: &RepoId,
         commit: &str,
         path: &str,
         etag: &str,
     ) -> Result<()> {
-        let repo = self.repo(id);
-        let Some(dir) = self.find(&id.directory()).await? else { return Ok(()) };
+        let repo = self.store.repo(id);
+        let Some(dir) = self.store.find(&id.directory()).await? else { return Ok(()) };
         if !self.is_marked(dir.ino).await?
             && (repo.tree(commit).await?.is_some() || repo.is_unlisted_download(commit).await?)
             && repo.blob(etag).await?.is_some()
@@ -211,30 +225,32 @@ impl Store {
         }
         let lock = repo.lock_to_remove().await?;
         if repo.tree(commit).await?.is_none() && repo.origin(commit).await?.is_none() {
-            repo.remove(&lock, &BTreeSet::from([commit.to_owned()]), self.policy().await?.removal()).await?;
+            repo.remover()
+                .remove(&lock, &BTreeSet::from([commit.to_owned()]), self.store.policy().await?.removal())
+                .await?;
         } else if repo.blob(etag).await?.is_none() {
-            self.remove(&id.file_path(commit, path)).await?;
+            self.store.remove(&id.file_path(commit, path)).await?;
         }
         Ok(())
     }
 
     /// Removes the old commits that nothing refers to and nobody uses.
-    pub(crate) async fn prune(&self, id: &RepoId, rule: PruneRule, dry_run: bool) -> Result<Pruned> {
-        let repo = self.repo(id);
+    pub(crate) async fn prune(self, id: &RepoId, rule: PruneRule, dry_run: bool) -> Result<Pruned> {
+        let repo = self.store.repo(id);
         // With the lock, a new tag or branch cannot go with its commit.
         let lock = if dry_run { None } else { Some(repo.lock_to_remove().await?) };
-        let mut plan = repo.plan_prune(rule, self.now()).await?;
+        let mut plan = repo.history().plan_prune(rule, self.store.now()).await?;
         let candidates = plan.commits.clone();
         let request =
             RemovalRequest::new(id, &candidates, KeepRules::Prune { unused_for: self.protection().await? });
         let Some(lock) = lock else {
             plan.spare(self.would_keep(&request).await?);
-            return repo.outcome_of(&plan).await;
+            return repo.history().outcome_of(&plan).await;
         };
         let claim = self.claim(&lock, &request).await?;
         plan.spare(claim.kept.clone());
-        let outcome = repo.outcome_of(&plan).await?;
-        if repo.remove_uncommitted(&lock, &plan).await? || !claim.commits.is_empty() {
+        let outcome = repo.history().outcome_of(&plan).await?;
+        if repo.history().remove_uncommitted(&lock, &plan).await? || !claim.commits.is_empty() {
             claim.carry_out().await?;
         } else {
             claim.give_up().await?;
@@ -269,7 +285,7 @@ impl RemovalClaim<'_> {
             }
             let mut tries = 1;
             loop {
-                match repo.remove(self.lock, &self.commits, policy.removal()).await {
+                match repo.remover().remove(self.lock, &self.commits, policy.removal()).await {
                     // Downloads that were running have added files meanwhile.
                     Err(e) if e.kind() == Kind::NotEmpty && tries < TRIES_MAX => tries += 1,
                     removed => return removed,
@@ -290,7 +306,7 @@ impl RemovalClaim<'_> {
     async fn remember(&self, repo: &Repo) -> Result<()> {
         let Self { store, id, .. } = *self;
         let Some(dir) = store.find(&id.directory()).await? else { return Ok(()) };
-        let readers = store.readers(&dir).await?;
+        let readers = store.permissions().readers(&dir).await?;
         let mut refs = repo.refs().await?;
         refs.retain(|(_, commit)| self.commits.contains(commit));
         if self.is_eviction {

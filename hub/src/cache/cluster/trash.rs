@@ -20,15 +20,28 @@ pub(crate) struct TrashEntry {
     pub(crate) attr: Attr,
 }
 
+/// The part of the trash that has come from the cache.
+#[derive(Clone, Copy)]
+pub(crate) struct CacheTrash<'a> {
+    store: &'a Store,
+}
+
 impl Store {
+    pub(crate) const fn trash(&self) -> CacheTrash<'_> {
+        CacheTrash { store: self }
+    }
+}
+
+impl CacheTrash<'_> {
     /// Oldest first.
-    pub(crate) async fn trashed(&self, id: &RepoId) -> Result<Vec<TrashEntry>> {
-        let hub = self.files.path(self.dir("").await?.ino).await?;
+    pub(crate) async fn trashed(self, id: &RepoId) -> Result<Vec<TrashEntry>> {
+        let hub = self.store.files.path(self.store.dir("").await?.ino).await?;
         let top = [hub.as_slice(), id.directory().as_bytes()].join(&b'/');
-        let entries = self.files.trash_below(top.clone(), ENTRIES_MAX).await.map_err(|e| match e.kind() {
-            Kind::TooLarge => Error::new(Kind::TooLarge, format!("the trash has too many files of {id}")),
-            _ => e,
-        })?;
+        let entries =
+            self.store.files.trash_below(top.clone(), ENTRIES_MAX).await.map_err(|e| match e.kind() {
+                Kind::TooLarge => Error::new(Kind::TooLarge, format!("the trash has too many files of {id}")),
+                _ => e,
+            })?;
         let relative = |entry: Trashed| {
             let path = std::str::from_utf8(entry.path.get(top.len()..)?).ok()?.trim_start_matches('/');
             Some(TrashEntry { id: entry.id, path: path.to_owned(), attr: entry.attr })
@@ -37,22 +50,22 @@ impl Store {
     }
 
     /// The path of the blob that a link in the trash leads to.
-    pub(crate) async fn blob_of(&self, link: &TrashEntry) -> Result<Option<String>> {
+    pub(crate) async fn blob_of(self, link: &TrashEntry) -> Result<Option<String>> {
         if link.attr.kind != FileKind::Symlink {
             return Ok(None);
         }
-        let target = if_found(self.files.readlink(link.id.ino).await)?;
+        let target = if_found(self.store.files.readlink(link.id.ino).await)?;
         Ok(target.map(|target| format!("{BLOBS}/{}", split_last(&String::from_utf8_lossy(&target)).1)))
     }
 
     /// The inode at a path and all below it.
-    pub(crate) async fn inodes_below(&self, path: &str) -> Result<HashSet<InodeId>> {
+    pub(crate) async fn inodes_below(self, path: &str) -> Result<HashSet<InodeId>> {
         let mut found = HashSet::new();
-        let mut todo: Vec<Attr> = self.find(path).await?.into_iter().collect();
+        let mut todo: Vec<Attr> = self.store.find(path).await?.into_iter().collect();
         while let Some(next) = todo.pop() {
             found.insert(next.ino);
             if next.kind == FileKind::Directory {
-                let entries = if_found(self.entries(&next).await)?.unwrap_or_default();
+                let entries = if_found(self.store.entries(&next).await)?.unwrap_or_default();
                 todo.extend(entries.into_iter().map(|(_, attr)| attr));
             }
         }
@@ -61,26 +74,26 @@ impl Store {
 
     /// Takes working files that were just removed out of the trash, if they belong to `owner`.
     pub(crate) async fn purge_removed(
-        &self,
+        self,
         inodes: impl IntoIterator<Item = InodeId>,
         owner: u32,
     ) -> Result<()> {
         let mut ids = Vec::new();
         for ino in inodes {
-            if let Some(entry) = if_found(self.files.attr(ino).await)?
+            if let Some(entry) = if_found(self.store.files.attr(ino).await)?
                 && entry.attr.nlink == 0
                 && entry.attr.uid == owner
             {
                 ids.push(TrashId { at: entry.attr.ctime, ino });
             }
         }
-        self.files.empty_trash(ids).await
+        self.store.files.empty_trash(ids).await
     }
 
     /// Permanently deletes what the trash has got of a repository since it had the `earlier` entries. It spares
     /// what was in `.damaged`, which no Hub has, and what other entries need to be restored: the blobs of their
     /// links, and the directories above them.
-    pub(crate) async fn purge(&self, id: &RepoId, earlier: &[TrashEntry]) -> Result<()> {
+    pub(crate) async fn purge(self, id: &RepoId, earlier: &[TrashEntry]) -> Result<()> {
         let earlier: HashSet<TrashId> = earlier.iter().map(|entry| entry.id).collect();
         let is_own = |entry: &TrashEntry| {
             !earlier.contains(&entry.id) && entry.path.split_once('/').is_none_or(|(dir, _)| dir != DAMAGED)
@@ -97,6 +110,6 @@ impl Store {
             needed.remove(&entry.path);
         }
         let unneeded = own.iter().filter(|entry| !needed.contains(&entry.path));
-        self.files.empty_trash(unneeded.map(|entry| entry.id).collect()).await
+        self.store.files.empty_trash(unneeded.map(|entry| entry.id).collect()).await
     }
 }

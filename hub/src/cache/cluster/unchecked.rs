@@ -40,18 +40,30 @@ fn prefix(etag: &str, uid: Uid) -> String {
     format!("{MARK}{etag}.{}.", uid.unwrap_or(NOBODY))
 }
 
+/// The marks of those who have received unchecked bytes.
+#[derive(Clone, Copy)]
+pub(crate) struct UncheckedMarks<'a> {
+    store: &'a Store,
+}
+
 impl Store {
+    pub(crate) const fn unchecked(&self) -> UncheckedMarks<'_> {
+        UncheckedMarks { store: self }
+    }
+}
+
+impl UncheckedMarks<'_> {
     /// The directory with the marks, and those whose names begin like this.
     async fn unchecked_marks(
-        &self,
+        self,
         id: &RepoId,
         prefix: &str,
     ) -> Result<Option<(InodeId, Vec<(String, Mark)>)>> {
-        let Some(dir) = self.find(&id.path(BLOBS)).await? else { return Ok(None) };
+        let Some(dir) = self.store.find(&id.path(BLOBS)).await? else { return Ok(None) };
         let mut marks = Vec::new();
-        for name in if_found(self.files.xattrs(dir.ino).await)?.unwrap_or_default() {
+        for name in if_found(self.store.files.xattrs(dir.ino).await)?.unwrap_or_default() {
             if name.starts_with(prefix.as_bytes())
-                && let Some(mark) = self.attribute(dir.ino, &name).await?
+                && let Some(mark) = self.store.attribute(dir.ino, &name).await?
             {
                 marks.push((String::from_utf8_lossy(&name).into_owned(), mark));
             }
@@ -60,25 +72,27 @@ impl Store {
     }
 
     pub(crate) async fn mark_unchecked(
-        &self,
+        self,
         id: &RepoId,
         etag: &str,
         uid: Uid,
         download: InodeId,
     ) -> Result<()> {
         let Some((dir, marks)) = self.unchecked_marks(id, MARK).await? else { return Ok(()) };
-        for (name, _) in marks.iter().filter(|(_, mark)| self.age(mark.time) > AGE_MAX) {
-            self.files.remove_xattr(dir, name.as_bytes()).await?;
+        for (name, _) in marks.iter().filter(|(_, mark)| self.store.age(mark.time) > AGE_MAX) {
+            self.store.files.remove_xattr(dir, name.as_bytes()).await?;
         }
         let name = format!("{}{}", prefix(etag, uid), download.0);
-        self.put_attribute(dir, name.as_bytes(), &Mark { time: self.now(), is_damaged: false }).await?;
+        self.store
+            .put_attribute(dir, name.as_bytes(), &Mark { time: self.store.now(), is_damaged: false })
+            .await?;
         // A node that decides alone in this directory could lose the mark.
-        self.files.fsync_names(dir).await
+        self.store.files.fsync_names(dir).await
     }
 
     /// Records the verdict about a download for all who have received a part of it.
     pub(crate) async fn settle_unchecked(
-        &self,
+        self,
         id: &RepoId,
         etag: &str,
         download: InodeId,
@@ -89,16 +103,17 @@ impl Store {
         };
         for (name, _) in marks.iter().filter(|(name, _)| name.ends_with(&format!(".{}", download.0))) {
             if is_right {
-                self.files.remove_xattr(dir, name.as_bytes()).await?;
+                self.store.files.remove_xattr(dir, name.as_bytes()).await?;
             } else {
-                self.put_attribute(dir, name.as_bytes(), &Mark { time: self.now(), is_damaged: true })
+                self.store
+                    .put_attribute(dir, name.as_bytes(), &Mark { time: self.store.now(), is_damaged: true })
                     .await?;
             }
         }
         Ok(())
     }
 
-    pub(crate) async fn received(&self, id: &RepoId, etag: &str, uid: Uid) -> Result<Received> {
+    pub(crate) async fn received(self, id: &RepoId, etag: &str, uid: Uid) -> Result<Received> {
         let prefix = prefix(etag, uid);
         let marks = self.unchecked_marks(id, &prefix).await?.map(|(_, marks)| marks).unwrap_or_default();
         if marks.is_empty() {
@@ -107,10 +122,11 @@ impl Store {
         let mut alive = Vec::new();
         // In this order, because the download becomes the blob.
         for name in [format!("{etag}{RESUMABLE}"), etag.to_owned()] {
-            alive
-                .extend(self.find(&id.blob_path(&name)).await?.map(|file| format!("{prefix}{}", file.ino.0)));
+            alive.extend(
+                self.store.find(&id.blob_path(&name)).await?.map(|file| format!("{prefix}{}", file.ino.0)),
+            );
         }
-        let judge = |(name, mark): &(String, Mark)| match self.age(mark.time) {
+        let judge = |(name, mark): &(String, Mark)| match self.store.age(mark.time) {
             age if mark.is_damaged && age < RETRY_TIME => Received::JustDamaged,
             age if age < AGE_MAX && (mark.is_damaged || !alive.contains(name)) => Received::Doubtful,
             _ => Received::Sound,

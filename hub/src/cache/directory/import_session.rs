@@ -154,7 +154,8 @@ impl ImportSession {
         }
         let Some(sink) = &self.target.cache.sink else {
             let unpaid = if self.target.cache.guard.is_some() { self.give_away(addition)? } else { 0 };
-            let stayed = wait(async { repo.add(&repo.lock(RepoLock::Commit).await?, addition).await })?;
+            let stayed =
+                wait(async { repo.writer().add(&repo.lock(RepoLock::Commit).await?, addition).await })?;
             return Ok(ImportOutcome { stayed, unpaid, ..ImportOutcome::default() });
         };
         wait(repo.io.put(&repo.id.path(ADDITION), &serde_json::to_vec(addition)?))?;

@@ -118,7 +118,7 @@ impl Verification {
                 .extend(self.shards.list_defect(repo, &commit).map(|list_defect| (commit, list_defect)));
         }
         let list_defect = |commit: &Option<String>| list_defects.get(commit.as_ref()?).cloned();
-        let mut found = wait(repo.repo.inspect(only))?;
+        let mut found = wait(repo.repo.inspector().inspect(only))?;
         if !repo.cache.policy()?.allows_unlisted_files() {
             found.defective.append(&mut found.extra);
         }

@@ -145,7 +145,9 @@ pub(super) async fn former_readers(
     }
     let is_top = |entry: &&TrashEntry| entry.path.is_empty() && entry.attr.kind == FileKind::Directory;
     match entries.iter().filter(is_top).find(|entry| entry.id.at >= *removal.times.start()) {
-        Some(dir) => if_found(store.readers(&dir.attr).await)?.map(Some).ok_or_else(emptied_meanwhile),
+        Some(dir) => {
+            if_found(store.permissions().readers(&dir.attr).await)?.map(Some).ok_or_else(emptied_meanwhile)
+        }
         None => Ok(None),
     }
 }

@@ -75,7 +75,7 @@ impl ManagedWriter {
             return Ok(None);
         }
         let lock = if dry_run { None } else { Some(store.repo(id).lock_to_remove().await?) };
-        let entries = store.trashed(id).await?;
+        let entries = store.trash().trashed(id).await?;
         let Some(removal) = find_removal(store, id, &entries, commit).await? else { return Ok(None) };
         if !may_change && !is_private_download(store, &removal).await? {
             return Ok(None);
@@ -94,8 +94,8 @@ impl ManagedWriter {
             }
             // An interrupted restore may have left an empty directory without its rule.
             if let Some(readers) = &readers
-                && (dir.size > 0 || store.readers(dir).await? != Readers::Everybody)
-                && !store.readers(dir).await?.is_within(readers)
+                && (dir.size > 0 || store.permissions().readers(dir).await? != Readers::Everybody)
+                && !store.permissions().readers(dir).await?.is_within(readers)
             {
                 let reason = format!(
                     "more users can read {id} now than when these commits were removed. Restrict it as it \
@@ -117,9 +117,9 @@ impl ManagedWriter {
                 store.admission(lock, id).keep_to(readers).await?;
             }
             if let Some(readers) = readers.filter(|readers| dir.size == 0 && *readers != Readers::Everybody)
-                && store.readers(&dir).await? == Readers::Everybody
+                && store.permissions().readers(&dir).await? == Readers::Everybody
             {
-                store.set_readers(&dir, &readers).await?;
+                store.permissions().set_readers(&dir, &readers).await?;
             }
             let last: Option<Timestamp> = store.attribute(dir.ino, LAST_REMOVAL).await?;
             store
@@ -134,9 +134,9 @@ impl ManagedWriter {
         if !dry_run {
             let dir = store.dir(&id.directory()).await?;
             // Files of a gated download only name the users that it had when they went.
-            store.make_readable(&dir).await?;
-            store.unpin_outsiders(id, &self.accounts).await?;
-            store.charge_pins(id, &self.accounts).await?;
+            store.directories().make_readable(&dir).await?;
+            store.permissions().unpin_outsiders(id, &self.accounts).await?;
+            store.billing().charge_pins(id, &self.accounts).await?;
             store.files.fsync_names(dir.ino).await?;
         }
         Ok(Some(undo.done))
@@ -480,7 +480,7 @@ impl<'a> Undo<'a> {
                 }
                 Some(entry) => self.put_back_records(vec![entry]).await?,
                 None if self.dry_run || repo.read_ref(&name).await?.is_some() => {}
-                None => repo.set_ref(&name, &commit).await?,
+                None => repo.branches().set_ref(&name, &commit).await?,
             }
         }
         if self.dry_run {

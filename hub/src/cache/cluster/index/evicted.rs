@@ -64,7 +64,7 @@ impl Evicted {
         if removed.len() as u64 >= dir.size && store.remove_dir(&dir_of(id)).await? {
             removed.push(dir.ino);
         }
-        store.purge_removed(removed, 0).await
+        store.trash().purge_removed(removed, 0).await
     }
 
     pub(crate) async fn expire(&self) -> Result<()> {

@@ -62,7 +62,7 @@ impl Store {
     async fn complete(&self, repo: &Repo, glance: Glance) -> Result<RepoSummary> {
         let Glance { mut summary, mut shown, .. } = glance;
         if glance.lacks_records || glance.is_unusual {
-            let scanned = self.repo(&repo.id).scan().await?;
+            let scanned = self.repo(&repo.id).scanner().scan().await?;
             summary = RepoSummary { bytes: summary.bytes, ..RepoSummary::of(&scanned) };
             if let Some(commit) = scanned.shown().map(|revision| revision.commit.clone()) {
                 shown = repo.records().of(&commit).await?.list.map(|facts| (commit, facts));
@@ -74,10 +74,11 @@ impl Store {
                 summary.pinned = commits.iter().filter(|commit| pins.keep(commit)).count() as u64;
             }
             if glance.has_unfinished_files {
-                summary.is_downloading = repo.downloads().await?.iter().any(|download| download.locked);
+                summary.is_downloading =
+                    repo.scanner().downloads().await?.iter().any(|download| download.locked);
             }
             if glance.may_be_behind {
-                summary.behind = repo.all_behind().await?;
+                summary.behind = repo.branches().all_behind().await?;
             }
         }
         if let Some((commit, mut facts)) = shown {
