@@ -106,7 +106,10 @@ async fn add(repo: &Repo, commit: &str, files: Files<'_>) -> NotMoved {
         store(repo, content).await;
     }
     let lock = repo.lock(RepoLock::Commit).await.unwrap();
-    repo.add(&lock, &addition(NewCommit::complete(commit, tree(files)), CommitSource::Upload)).await.unwrap()
+    repo.writer()
+        .add(&lock, &addition(NewCommit::complete(commit, tree(files)), CommitSource::Upload))
+        .await
+        .unwrap()
 }
 
 async fn main_of(repo: &Repo) -> String {
@@ -127,8 +130,11 @@ async fn a_commit_has_the_layout_of_the_clients(repo: Repo) {
     assert_eq!(repo.commit("../refs/main").await.unwrap(), None);
 
     let lock = repo.lock(RepoLock::Commit).await.unwrap();
-    repo.add(&lock, &addition(NewCommit::complete(OLD, tree(FIRST)), CommitSource::Unmanaged)).await.unwrap();
-    let scan = repo.scan().await.unwrap();
+    repo.writer()
+        .add(&lock, &addition(NewCommit::complete(OLD, tree(FIRST)), CommitSource::Unmanaged))
+        .await
+        .unwrap();
+    let scan = repo.scanner().scan().await.unwrap();
     assert_eq!((scan.size(), scan.revisions[0].missing), (4, Some(0)));
     assert_eq!(
         scan.revisions[0].origin.as_ref().unwrap().source,
@@ -148,7 +154,10 @@ async fn nothing_is_added_without_its_blobs_or_against_the_list(repo: Repo) {
     ] {
         let files = vec![(path.into(), oid(content))];
         let new = NewCommit { commit: commit.into(), files, ..NewCommit::default() };
-        assert_eq!(repo.add(&lock, &addition(new, CommitSource::Upload)).await.unwrap_err().kind(), kind);
+        assert_eq!(
+            repo.writer().add(&lock, &addition(new, CommitSource::Upload)).await.unwrap_err().kind(),
+            kind
+        );
     }
     assert_eq!(repo.commits().await.unwrap(), BTreeSet::from([OLD.into()]));
     assert_eq!(repo.entry(OLD, "README.md".into()).await.unwrap().etag, Some(oid("old")));
@@ -156,19 +165,19 @@ async fn nothing_is_added_without_its_blobs_or_against_the_list(repo: Repo) {
 
 async fn a_branch_waits_for_the_files_that_it_had(repo: Repo) {
     add(&repo, OLD, FIRST).await;
-    repo.put_tree(NEW, &tree(SECOND)).await.unwrap();
+    repo.writer().put_tree(NEW, &tree(SECOND)).await.unwrap();
     let lock = repo.lock(RepoLock::Commit).await.unwrap();
-    repo.follow_upstream(&lock, "main", NEW).await.unwrap();
+    repo.branches().follow_upstream(&lock, "main", NEW).await.unwrap();
     drop(lock);
-    repo.advance(NEW).await.unwrap();
+    repo.branches().advance(NEW).await.unwrap();
     assert_eq!(main_of(&repo).await, OLD);
-    assert_eq!(repo.pending("main").await.unwrap(), Some((OLD.into(), NEW.into())));
+    assert_eq!(repo.branches().pending("main").await.unwrap(), Some((OLD.into(), NEW.into())));
     assert_eq!(held(&repo, NEW).await, "a/same b/same empty", "unchanged files are linked");
 
     store(&repo, "new").await;
-    repo.link(NEW, "README.md", &oid("new")).await.unwrap();
-    repo.advance(NEW).await.unwrap();
-    assert_eq!((main_of(&repo).await.as_str(), repo.pending("main").await.unwrap()), (NEW, None));
+    repo.writer().link(NEW, "README.md", &oid("new")).await.unwrap();
+    repo.branches().advance(NEW).await.unwrap();
+    assert_eq!((main_of(&repo).await.as_str(), repo.branches().pending("main").await.unwrap()), (NEW, None));
 }
 
 async fn a_held_branch_stays(repo: Repo) {
@@ -188,11 +197,11 @@ async fn removing_keeps_what_other_commits_need(repo: Repo) {
         add(&repo, OLD, FIRST).await;
         add(&repo, NEW, SECOND).await;
         let lock = repo.lock_to_remove().await.unwrap();
-        repo.remove(&lock, &BTreeSet::from([NEW.into()]), how).await.unwrap();
+        repo.remover().remove(&lock, &BTreeSet::from([NEW.into()]), how).await.unwrap();
         assert_eq!(repo.blobs().await.unwrap(), BTreeSet::from(["old", "x", ""].map(oid)));
         assert_eq!((repo.refs().await.unwrap(), repo.origin(NEW).await.unwrap()), (Vec::new(), None));
         assert_eq!(held(&repo, OLD).await, "README.md a/same b/same empty");
-        repo.remove(&lock, &BTreeSet::from([OLD.into()]), how).await.unwrap();
+        repo.remover().remove(&lock, &BTreeSet::from([OLD.into()]), how).await.unwrap();
         assert_eq!(repo.io.stat(&repo.id.directory()).await.unwrap(), None);
     }
 }
@@ -203,13 +212,13 @@ async fn only_empty_directories_give_way_to_a_branch(repo: Repo) {
     for place in &places {
         repo.io.make_dir(&format!("{place}/a/b")).await.unwrap();
     }
-    repo.set_ref("dev", OLD).await.unwrap();
+    repo.branches().set_ref("dev", OLD).await.unwrap();
     assert_eq!(repo.read_ref("dev").await.unwrap().as_deref(), Some(OLD));
     for place in &places[1..] {
         assert_eq!(repo.io.stat(place).await.unwrap(), None);
     }
-    repo.set_ref("fix/a/b", OLD).await.unwrap();
-    assert!(repo.set_ref("fix", OLD).await.is_err());
+    repo.branches().set_ref("fix/a/b", OLD).await.unwrap();
+    assert!(repo.branches().set_ref("fix", OLD).await.is_err());
     assert_eq!(repo.read_ref("fix/a/b").await.unwrap().as_deref(), Some(OLD));
 }
 
@@ -230,7 +239,7 @@ async fn changes_never_follow_links(repo: Repo) {
     repo.io.make_dir(&repo.id.directory()).await.unwrap();
     repo.io.put("outside/main", b"kept").await.unwrap();
     repo.io.symlink(&repo.id.path("refs"), "../outside").await.unwrap();
-    assert!(repo.set_ref("main", OLD).await.is_err());
+    assert!(repo.branches().set_ref("main", OLD).await.is_err());
     assert!(!repo.io.remove(&repo.id.ref_path("main")).await.unwrap_or(false));
     repo.io.remove_all(&repo.id.directory()).await.unwrap();
     assert_eq!(repo.io.list("outside").await.unwrap(), [("main".to_owned(), FileKind::File)]);
@@ -240,13 +249,13 @@ async fn changes_never_follow_links(repo: Repo) {
 
 async fn wrong_and_dangling_links_are_found(repo: Repo) {
     add(&repo, OLD, FIRST).await;
-    repo.link(OLD, "a/same", &oid("old")).await.unwrap();
+    repo.writer().link(OLD, "a/same", &oid("old")).await.unwrap();
     repo.io.remove(&repo.id.blob_path(&oid(""))).await.unwrap();
-    let found = repo.inspect(None).await.unwrap().defective;
+    let found = repo.inspector().inspect(None).await.unwrap().defective;
     let defects: Vec<_> = found.iter().map(|file| (file.path.as_str(), file.defect.clone())).collect();
     assert_eq!(defects, [("a/same", Defect::Mismatch), ("empty", Defect::Dangling)]);
     for file in &found {
-        assert!(repo.take_away(file).await.unwrap());
+        assert!(repo.inspector().take_away(file).await.unwrap());
     }
     assert_eq!(held(&repo, OLD).await, "README.md b/same");
 }
