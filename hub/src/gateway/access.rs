@@ -210,8 +210,8 @@ impl Access {
         uid: u32,
         error: DownloadError,
     ) -> Result<DownloadError, DownloadError> {
-        let is_admitted = self.store.admitted(id).await?.is_some_and(|(_, users)| users.contains(&uid));
-        if !error.cause.is_final() || !is_admitted {
+        let Some((_, users)) = self.store.admitted(id).await? else { return Ok(error) };
+        if error.cause != Cause::NoRepo && !(error.cause.is_final() && users.contains(&uid)) {
             return Ok(error);
         }
         let lock = self.store.repo(id).lock_to_remove().await?;
@@ -219,7 +219,8 @@ impl Access {
             return Ok(error);
         }
         let message = format!("the Hub no longer has {id}; you can only load what `hfcache ls {id}` shows");
-        Ok(DownloadError::new(Cause::NoRevision, message))
+        // Whoever has just got it back tries again.
+        Ok(DownloadError::new(if users.contains(&uid) { Cause::NoRevision } else { Cause::Busy }, message))
     }
 
     /// Closes what was downloaded while it was public. Whatever somebody has imported or opened on purpose

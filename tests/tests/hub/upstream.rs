@@ -188,11 +188,12 @@ fn ls_takes_large_repositories_from_the_counters(site: &Site) {
         row()
     );
     let looks = |command: &str| -> u64 {
-        let count =
-            format!("strace -f -o calls {command} >/dev/null; grep -c 'wide/snapshots/.*/[0-9]' calls");
+        let count = format!(
+            "strace -f -o calls {command} >/dev/null; grep -c 'wide/snapshots/.*/[0-9]' calls || true"
+        );
         bob.ok(&count).parse().expect("a number")
     };
-    assert!(looks("hfcache ls") <= 200 && looks("hfcache ls --json") >= WIDE);
+    assert!(looks("hfcache ls") == 0 && looks("hfcache ls --json") >= WIDE);
 }
 
 const CHECKS: &[Check<Site>] = &[

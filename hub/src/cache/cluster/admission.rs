@@ -105,21 +105,24 @@ impl Admission<'_> {
     }
 
     /// Shuts out a user whom the Hub no longer lets in, and returns `true`. If it says that there is no such
-    /// repository, that may be because they have deleted it. Then whoever pays for a part of it keeps it.
+    /// repository, that may be because they have deleted it. Then whoever pays for a part of it keeps it, or
+    /// gets it back, as soon as no other reader is left to whom the Hub may still show it.
     pub(crate) async fn refuse(&self, uid: u32, is_missing: bool) -> Result<bool> {
         let Some((dir, users)) = self.store.admitted(self.id).await? else { return Ok(true) };
         let records = self.store.repo(self.id).records().all().await?;
-        if is_missing
-            && users.contains(&uid)
+        let mut standing = self.standing(&dir).await?;
+        let keeps = is_missing
             && records.values().any(|record| record.private_owner() == Some(uid))
-        {
-            let mut standing = self.standing(&dir).await?;
-            if standing.refused.insert(uid) {
-                self.put_standing(&dir, &standing).await?;
-            }
-            return Ok(false);
+            && users.iter().all(|other| *other == uid || standing.refused.contains(other))
+            && (users.contains(&uid)
+                || records.values().all(|record| record.intake.audience.includes(Some(uid))));
+        if !keeps {
+            return self.suspend(|other| other == uid).await.map(|()| true);
         }
-        self.suspend(|other| other == uid).await.map(|()| true)
+        if standing.refused.insert(uid) {
+            self.put_standing(&dir, &standing).await?;
+        }
+        self.store.permissions().open_to(&dir, uid).await.map(|()| false)
     }
 
     /// Call this before a private commit arrives. Those whom only a gate has admitted have to ask again.

@@ -83,7 +83,7 @@ impl Store {
         }
         if let Some((commit, mut facts)) = shown {
             if let Some(etag) = &facts.unread_card
-                && let Some(blob) = self.readable(repo.blob(etag).await?).await?
+                && let Ok(Some(blob)) = self.readable(repo.blob(etag).await?).await
                 && let Some(text) = if_found(self.start_of(&blob).await)?
             {
                 facts.describe(&parse_in_place(text.as_str(), card::info));
