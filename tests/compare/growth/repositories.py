@@ -30,8 +30,8 @@ def repositories(site, steps):
         site.idle("30 idle seconds, full, nothing evictable", 30)
         site.fill(None)
         air_gap(site)
-        site.measure("restart", 1, site.store.restart, then=3)
-        # Now the kernel has no names of the mount to free.
+        # At the unmount, the kernel frees each name that the rows above have used. The second time, there are none.
+        site.measure("restart", 10, site.store.restart, then=3)
         site.measure("restart again", 1, site.store.restart, then=3)
         site.gateway(True)
         downloads(site, numbers)
