@@ -34,7 +34,7 @@ struct Glance {
     has_pins: bool,
     has_unfinished_files: bool,
     may_be_behind: bool,
-    /// It has files that are no links, or shares blobs with other repositories, as some clients leave it.
+    /// It lacks a blob, has files that are no links, or shares blobs with other repositories.
     is_unusual: bool,
 }
 
@@ -200,7 +200,7 @@ impl Glance {
             if link.kind == FileKind::Symlink {
                 let target = String::from_utf8_lossy(&repo.view.readlink(link.ino)?).into_owned();
                 let etag = split_last(&target).1;
-                self.summary.is_damaged |= !blobs.contains_key(etag) && repo.find(BLOBS, etag)?.is_none();
+                self.is_unusual |= !blobs.contains_key(etag) && repo.find(BLOBS, etag)?.is_none();
             }
         }
         let unlisted = ListFacts::default();
