@@ -234,6 +234,11 @@ impl Push<'_> {
             return Err(taken);
         }
         let old = self.store.permissions().readers(repo.dir()).await?;
+        // The Hub would refuse all its readers under another name.
+        if matches!(old, Readers::Upstream(_)) {
+            let reason = format!("the upstream Hub decides who may read {}, so it keeps its name", repo.id);
+            return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
+        }
         let mut readers = old.clone();
         if to.namespace() != repo.id.namespace() {
             self.own_gate(&repo).await?;
