@@ -31,6 +31,7 @@ impl Revisions {
             && !self.is_upload(&id, revision).await?
             && let Some(gateways) = self.upstream.gateways().await
         {
+            let revision = self.stored_revision(&id, revision).await?;
             let lookup = Lookup { is_optional: true, ..Lookup::default() };
             // Without an answer, the link stays as it is.
             let _ = Box::pin(gateways.resolve(&asker(context), name, revision, lookup)).await;
@@ -86,6 +87,7 @@ impl Revisions {
         let Ok((id, follows)) = self.follows_upstream(context, name, revision).await else {
             return Ok((Checked::Nothing, None));
         };
+        let revision = self.stored_revision(&id, revision).await?;
         // Also an error must not be remembered: the revision may have appeared since.
         gateways.forget(&id, revision);
         let is_link = is_redirected(name, &id)

@@ -66,6 +66,7 @@ impl Descriptions {
             let (repo, commit) = self.revisions.revision(context, id, revision).await?;
             (repo, commit, None)
         };
+        let revision = self.revisions.stored_revision(&repo.id, revision).await?;
         self.wishes.record_listing(context, &repo.id);
         let mut info = repository(&repo.id, &repo.snapshot_dir(&commit).await?);
         info["private"] = is_private(repo.dir()).into();

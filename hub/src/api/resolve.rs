@@ -11,6 +11,7 @@ use crate::cache::cluster::{ExistingRepo, is_only_rule};
 use crate::gateway::Lookup;
 use crate::gateway::updates::{Update, Updates};
 use crate::http::connection::RequestContext;
+use crate::http::describe::HEADS;
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
 use crate::layout::repo_id::{RepoId, is_commit};
@@ -132,6 +133,7 @@ impl Revisions {
             Checked::Nothing => self.current_name(context, name, revision).await?,
             Checked::Confirmed | Checked::InVain => self.store.stored_name(name).await?,
         };
+        let (spelled, revision) = (revision, self.stored_revision(&id, revision).await?);
         self.check_in(context, &id, revision).await?;
         let is_mounted = Mounted::of(context.head).is_some();
         let again = async || {
@@ -163,7 +165,7 @@ impl Revisions {
             }
         };
         if is_mounted {
-            self.store.files.unless_outage(self.prepare_mount(&repo, name, revision, &commit)).await;
+            self.store.files.unless_outage(self.prepare_mount(&repo, name, spelled, &commit)).await;
             return Ok((repo, commit));
         }
         // These clients have caches of their own, and can get what the newer commit still lacks, unless the
@@ -172,6 +174,18 @@ impl Revisions {
             Some((_, newer)) if is_confirmed && self.upstream.is_reachable().await => Ok((repo, newer)),
             _ => Ok((repo, commit)),
         }
+    }
+
+    /// Both spellings of the default branch share one file, so that they cannot differ. Any other short name may be a
+    /// tag on the upstream Hub.
+    pub(super) async fn stored_revision<'a>(
+        &self,
+        id: &RepoId,
+        revision: &'a str,
+    ) -> hfcache_base::Result<&'a str> {
+        let is_default = revision.strip_prefix(HEADS) == Some(DEFAULT_BRANCH)
+            && self.store.repo(id).read_ref(revision).await?.is_none();
+        Ok(if is_default { DEFAULT_BRANCH } else { revision })
     }
 
     /// Lets a gateway store the commit of a revision. Records it if that is not possible.
