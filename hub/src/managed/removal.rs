@@ -8,7 +8,6 @@ use crate::gateway::GatewayClient;
 use crate::layout::managed::Evictable;
 use crate::layout::paths::ORIGINS;
 use crate::layout::pins::Pin;
-use crate::layout::record::CommitRecord;
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::rules::keep::{KeepReason, KeepRules, Replacement};
 use crate::rules::planted::RepoBug;
@@ -176,10 +175,10 @@ impl ManagedWriter {
                 commits.insert(commit);
             }
             if revisions.is_none() {
-                let is_named =
-                    |record: &CommitRecord| visible.is_ok() || record.private_owner() == Some(user.uid);
-                let records = repo.records().all().await?.into_iter();
-                commits.extend(records.filter(|(_, record)| is_named(record)).map(|(commit, _)| commit));
+                commits = match visible {
+                    Ok(()) => repo.commits().await?,
+                    Err(_) => self.store.billing().private_commits(id, user.uid).await?,
+                };
             }
             self.authorize_removal(user, id, &commits).await?;
             let pins = repo.pins().await?;
@@ -234,7 +233,9 @@ impl ManagedWriter {
         if owners.is_empty() || owners.contains(&None) {
             return Err(refusal);
         }
-        if owners == BTreeSet::from([Some(user.uid)]) { Ok(()) } else { self.require_visible(user, id).await }
+        let Err(hidden) = self.require_visible(user, id).await else { return Ok(()) };
+        let own = self.store.billing().private_commits(id, user.uid).await?;
+        if commits.is_subset(&own) { Ok(()) } else { Err(hidden) }
     }
 
     /// Asks the upstream Hub about the commits that could go. Unless the space is needed, imports count as

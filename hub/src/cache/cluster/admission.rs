@@ -108,10 +108,9 @@ impl Admission<'_> {
     /// repository, that may be because they have deleted it. Then whoever pays for a part of it keeps it.
     pub(crate) async fn refuse(&self, uid: u32, is_missing: bool) -> Result<bool> {
         let Some((dir, users)) = self.store.admitted(self.id).await? else { return Ok(true) };
-        let records = self.store.repo(self.id).records().all().await?;
         if is_missing
             && users.contains(&uid)
-            && records.values().any(|record| record.private_owner() == Some(uid))
+            && !self.store.billing().private_commits(self.id, uid).await?.is_empty()
         {
             let mut standing = self.standing(&dir).await?;
             if standing.refused.insert(uid) {

@@ -181,6 +181,32 @@ impl Billing<'_> {
         Ok(())
     }
 
+    /// The private downloads that count for a user: they have asked for the commit first, or for one of its files.
+    pub(crate) async fn private_commits(self, id: &RepoId, uid: u32) -> Result<BTreeSet<String>> {
+        let Some(repo) = self.store.existing(id).await? else { return Ok(BTreeSet::new()) };
+        let (mut own, mut others) = (BTreeSet::new(), Vec::new());
+        for (commit, record) in repo.records().all().await? {
+            match record.private_owner() {
+                Some(owner) if owner == uid => drop(own.insert(commit)),
+                Some(_) => others.push(commit),
+                None => {}
+            }
+        }
+        if others.is_empty() || !self.store.files.has_payers() {
+            return Ok(own);
+        }
+        let mut paid = HashMap::new();
+        for (etag, blob) in repo.blob_attrs().await? {
+            if self.paying_user(&blob).await? == Some(uid) {
+                paid.insert(etag, blob);
+            }
+        }
+        for (etag, users) in repo.commits_with(&others, &paid).await? {
+            own.extend(users.iter().filter(|_| paid.contains_key(&etag)).map(|at| others[*at].clone()));
+        }
+        Ok(own)
+    }
+
     async fn paying_user(self, blob: &Attr) -> Result<Option<u32>> {
         Ok(if_found(self.store.files.payer(blob.ino).await)?
             .flatten()
