@@ -91,7 +91,9 @@ pub async fn list(mount: &dyn Mounted, name: Name) -> Result<Listing> {
         };
         listing.pins.insert((owner, what));
     }
-    for (path, _) in below(mount, &format!("{repo}/refs")).await? {
+    // The links are other spellings for clients of the mount.
+    let refs = below(mount, &format!("{repo}/refs")).await?;
+    for (path, _) in refs.into_iter().filter(|(_, found)| *found == Found::File) {
         let id = mount.text(&format!("{repo}/refs/{path}")).await?;
         match path.strip_prefix(TAGS) {
             Some(tag) => listing.tags.insert(tag.to_owned(), id),

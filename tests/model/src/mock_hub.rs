@@ -120,7 +120,7 @@ impl MockHub {
         let is_known = spender != Spender::Address;
         if path == "/api/whoami-v2" {
             return if is_known {
-                data(&json!({ "type": "user", "name": who.map_or("site", Who::login) }))
+                data(&json!({ "type": "user" }))
             } else {
                 refusal(401, "Invalid username or password.")
             };

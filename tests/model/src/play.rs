@@ -261,7 +261,9 @@ impl Player<'_> {
     fn concerned(&self, actions: &[Action]) -> BTreeSet<Name> {
         if self.states[0].evicts()
             || self.states[0].has_redirects()
-            || actions.iter().any(|action| matches!(action.op, Op::Wait(_) | Op::Capacity(_) | Op::Upgrade))
+            || actions.iter().any(|action| {
+                matches!(action.op, Op::Wait(_) | Op::Capacity(_) | Op::Upgrade | Op::Rename(_))
+            })
         {
             return Name::ALL.into();
         }

@@ -14,7 +14,7 @@ mod commands;
 mod mount;
 mod node;
 
-use crate::listing::{Mounted, list};
+use crate::listing::{Found, Mounted, list};
 use crate::mock_hub::{MockHub, SLOWNESS};
 use crate::site::{Site, repo_path, written_path};
 use crate::spec::{Action, Listing, Outcome, Report, UNUSED_FOR};
@@ -41,8 +41,7 @@ use tokio::time::sleep;
 /// A light member needs this long to find a replica again.
 const RECOVERY: Duration = Duration::from_secs(20);
 /// The attributes that the last release did not write.
-const NEW_ATTRIBUTES: [&[u8]; 3] =
-    [b"trusted.hfcache.record", b"trusted.hfcache.answer", b"trusted.hfcache.redirect"];
+const NEW_ATTRIBUTES: [&str; 5] = ["record", "answer", "redirect", "standing", "records-made"];
 
 pub struct SimSite {
     world: Arc<World>,
@@ -139,22 +138,31 @@ impl SimSite {
         Ok(self.node(Node::Replica).await?.running.meta.read_known(|view| view.trash(None, 100_000)).await?)
     }
 
-    /// Removes the new attributes from links and origins, also in the trash, and restarts all nodes.
+    /// Removes the new attributes everywhere, also in the trash, and restarts all nodes.
     async fn upgrade(&self) -> Result<()> {
         let parts = self.node(Node::Replica).await?;
         let (files, mount) = (&parts.running.files, &parts.observer.mount);
         let top = mount.find(Who::Root, "hub").await?.ino;
         let mut inodes = Vec::from_iter(self.trash().await?.iter().map(|entry| entry.attr.ino));
-        for (name, _) in mount.entries("hub").await?.iter().filter(|(name, _)| name.starts_with("models--")) {
-            inodes.push(files.lookup(top, name.as_bytes()).await?.attr.ino);
-            for (origin, _) in mount.entries(&format!("hub/{name}/.origins")).await? {
-                let found = mount.find(Who::Root, &format!("hub/{name}/.origins/{origin}")).await;
-                inodes.extend(found.map(|attr| attr.ino));
+        let mut todo = vec![("hub".to_owned(), top)];
+        while let Some((path, dir)) = todo.pop() {
+            inodes.push(dir);
+            for (name, found) in mount.entries(&path).await? {
+                // Eviction may just have taken it.
+                let Ok(entry) = files.lookup(dir, name.as_bytes()).await else { continue };
+                match found {
+                    Found::Directory if name == "blobs" || name.starts_with(".uid-") => {}
+                    Found::Directory => todo.push((format!("{path}/{name}"), entry.attr.ino)),
+                    _ => inodes.push(entry.attr.ino),
+                }
             }
         }
-        for (ino, name) in inodes.into_iter().flat_map(|ino| NEW_ATTRIBUTES.map(|name| (ino, name))) {
-            if files.xattr(ino, name).await.is_ok() {
-                parts.running.meta.commit(meta::Op::RemoveXattr { ino, name: name.to_vec() }).await?;
+        let is_new = |name: &Vec<u8>| {
+            NEW_ATTRIBUTES.iter().any(|new| *name == format!("trusted.hfcache.{new}").as_bytes())
+        };
+        for ino in inodes {
+            for name in files.xattrs(Caller::default(), ino).await.into_iter().flatten().filter(is_new) {
+                parts.running.meta.commit(meta::Op::RemoveXattr { ino, name }).await?;
             }
         }
         self.restart(0..self.world.machines.len(), Duration::ZERO, false).await

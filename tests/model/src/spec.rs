@@ -146,6 +146,10 @@ pub struct Repo {
     /// When it was last seen closed with a user, and whether it was ever seen closed without one.
     attended: Option<Duration>,
     was_deserted: bool,
+    /// This step has asked the Hub for it while it had no commits, and so may have closed its name.
+    was_vacant: bool,
+    /// This step may have brought commits back.
+    is_restored: bool,
     /// Somebody has opened it although the Hub restricts it.
     was_opened: bool,
     /// When anybody last did something that may count as use.

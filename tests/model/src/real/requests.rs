@@ -117,6 +117,6 @@ pub fn report(op: &Op, reply: &Value) -> Report {
             .filter(|who| texts(reply).iter().any(|login| login == who.login()))
             .collect(),
         is_incomplete: matches!(op, Op::Restore(_)) && reply["failed"] != 0,
-        is_behind: reply["behind"].is_string(),
+        is_behind: reply["behind"].is_string() || reply["unchecked"].is_string(),
     }
 }

@@ -109,7 +109,7 @@ impl Client<'_> {
     pub async fn pull(&self, name: Name, revision: &str, file: File) -> Result<(String, bool)> {
         let api = |rest: String| format!("/api/models/{}/{rest}", name.text());
         let describe = |query: &str| api(format!("revision/{}?{query}", quote(revision)));
-        let about = self.insist("GET", &describe("blobs=true&behind=true")).await?;
+        let about = self.insist("GET", &describe("blobs=true&behind=true&fresh=true")).await?;
         let commit = about["sha"].as_str().context("the commit is missing")?;
         let siblings = about["siblings"].as_array().context("the files are missing")?;
         let paths = BTreeSet::from_iter(siblings.iter().filter_map(|sibling| sibling["rfilename"].as_str()));
@@ -122,7 +122,7 @@ impl Client<'_> {
         let address = api(format!("pull/{commit}/{}", quoted_path(file)));
         while self.insist("POST", &address).await?["stored"] != true {}
         let after = self.insist("GET", &describe("behind=true")).await?;
-        Ok((commit.to_owned(), about["behind"].is_string() || after["behind"].is_string()))
+        Ok((commit.to_owned(), about["unchecked"].is_string() || after["behind"].is_string()))
     }
 
     /// Waits through rate limits and outages, as `hfcache pull` does.

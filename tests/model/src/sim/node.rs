@@ -16,14 +16,12 @@ use hfcache_fuse::export::{ExportOptions, Ids};
 use hfcache_fuse::views::{UserViews, ViewsOptions};
 use hfcache_hub::{
     AccountNames, CacheSpace, ClusterCache, DownloadRules, GatewayClient, GatewayService, Hub, HubOptions,
-    ManagedWriter, PublishedCache, RepoId, SpaceHost, SpaceOptions, UpstreamOptions,
+    ManagedWriter, Offer, PublishedCache, Replacement, RepoId, SpaceHost, SpaceOptions, UpstreamOptions,
 };
-use hfcache_hub::{Offer, Replacement};
 use hfcache_sim::clock::SimClock;
 use hfcache_sim::world::{Machine, Running};
 use http_body_util::BodyExt;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;

@@ -150,6 +150,7 @@ impl Model {
         }
         match op {
             Op::Load(_, _, door) if door.is_online() => {
+                self.repo_mut(name).was_vacant |= self.repo(name).commits.is_empty();
                 let is_open = self.repo(name).readers.include(*who);
                 for hub in
                     self.upstream.lately(name, self.began).filter(|hub| is_open || hub.admits(Some(*who)))
@@ -162,6 +163,7 @@ impl Model {
             }
             Op::CopyFrom(source) => self.repos[self.follow(*source) as usize].touched = Some(self.now),
             Op::Commit(_, _, Via::Sent) => drop(self.sending.remove(who)),
+            Op::Restore(_) | Op::Recover => self.repo_mut(name).is_restored = true,
             Op::Commit(_, _, Via::Lfs | Via::PullRequest) => {
                 let large = action.files.iter().filter(|(file, _)| file.is_large());
                 let large = large.map(|(file, version)| (*file, *version)).collect();
@@ -386,7 +388,7 @@ impl Model {
                 for name in Name::ALL {
                     self.forget_audiences(name);
                     let link = &mut self.repo_mut(name).link;
-                    *link = if *link == Link::Made { Link::Made } else { Link::OldRedirect };
+                    *link = if *link == Link::Made { Link::Made } else { Link::Doubtful };
                 }
             }
             _ => {}
@@ -479,12 +481,7 @@ impl Model {
         }
         repo.dropped.extend(taken.contents());
         taken.commits.iter_mut().for_each(|(id, commit)| commit.is_optional = may_skip.contains(id));
-        let (skipping, kept): (Vec<_>, Vec<_>) = taken.commits.values().partition(|old| old.is_optional);
-        repo.trashed.extend(kept.into_iter().flat_map(Commit::contents));
-        // Content that stays for a public commit can go with it.
-        let is_public =
-            |content: &(File, u8)| skipping.iter().any(|old| old.contents().any(|other| other == *content));
-        repo.trashed.retain(|content| !is_public(content));
+        repo.trashed.extend(taken.commits.values().filter(|old| !old.is_optional).flat_map(Commit::contents));
         self.trash[name as usize].push(Removal { taken, payers, is_undone: false });
         for job in self.jobs.values_mut().filter(|job| job.name == name) {
             job.commit.take_if(|id| ids.contains(id));

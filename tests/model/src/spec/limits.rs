@@ -48,9 +48,11 @@ limits! {
     STALE_READER "limits.md" "Whoever has lost access there, and has not used their token since, can also read the commits that arrive meanwhile."
     OTHERS_HISTORY "limits.md" "A user is not let into a closed download while it has a commit that the Hub does not offer them, and that they could not read before."
     FIRST_PRIVATE "limits.md" "When a private commit arrives in a download that was gated, its other readers have to ask for it again."
+    RESTORED_READERS "limits.md" "After a restore, so do those who were not admitted at the time of the removal."
     STAYS_OPEN "limits.md" "A repository that is open here because somebody has imported or opened it gets no files that the Hub restricts."
     UPLOAD_HIDES "gateway.md" "Uploaded repositories stay as they are, even if the Hub has one of the same name."
-    OLD_LINK "limits.md" "An old name that a gateway of version 0.4 or earlier has added counts as an alias, and stays if the Hub uses that name again."
+    OLD_LINK "limits.md" "An old name that an earlier release has added only follows the Hub if somebody uses it while the Hub still redirects it."
+    ALIAS_AS_ON_HUB "limits.md" "An alias that agrees with a redirect of the Hub follows the Hub from then on, too."
 
     // Space.
     NO_ROOM "space.md" "Otherwise they fail, and nothing is evicted"

@@ -1,8 +1,8 @@
 //! A name that the Hub redirects becomes a link, which follows the Hub from then on. Any other link stays.
 
-use super::limits::{OLD_LINK, RECHECKED};
+use super::limits::{ALIAS_AS_ON_HUB, OLD_LINK, RECHECKED, UPLOAD_HIDES};
 use super::upstream::HubRepo;
-use super::{Action, Model};
+use super::{Action, Model, Source};
 use crate::steps::{Door, Name, Op};
 
 /// Why a name leads to another.
@@ -12,8 +12,8 @@ pub(super) enum Link {
     #[default]
     Made,
     Redirect,
-    /// From the last release, which did not tell the two apart.
-    OldRedirect,
+    /// The cache may take it for either.
+    Doubtful,
 }
 
 impl Model {
@@ -31,7 +31,10 @@ impl Model {
         let repo = self.repo(name);
         let is_redirect = repo.moved_to.is_some() && repo.link != Link::Made;
         let is_vacant = repo.moved_to.is_none() && repo.commits.is_empty();
-        let mut links = vec![(repo.moved_to, repo.link)];
+        let is_as_on_hub =
+            self.upstream.lately(name, self.began).any(|hub| hub.redirect == Some(self.follow(name)));
+        let is_mistaken = ALIAS_AS_ON_HUB.applies_if(repo.link == Link::Made && is_as_on_hub);
+        let mut links = vec![(repo.moved_to, if is_mistaken { Link::Doubtful } else { repo.link })];
         for hub in self.upstream.lately(name, self.began).filter(|_| is_redirect || is_vacant) {
             let ends = [hub.redirect, hub.redirect.map(|to| self.follow(to))];
             for to in ends.into_iter().filter(|_| !hub.commits.is_empty()) {
@@ -68,7 +71,9 @@ impl Model {
         let may_be_early = RECHECKED.applies_if(!matches!(op, Op::Load(_, _, Door::Pull)));
         repo.moved_to.is_some()
             && repo.link != Link::Made
-            && !OLD_LINK.applies_if(repo.link == Link::OldRedirect)
+            && !OLD_LINK.applies_if(repo.link == Link::Doubtful)
+            && !UPLOAD_HIDES
+                .applies_if(self.repo(local).commits.values().any(|old| old.source == Source::Upload))
             && self.upstream.serves(*who, self.began)
             && self.upstream.since(*name, self.began).all(is_other)
             && (!may_be_early || self.upstream.lately(*name, self.began).all(is_other))
@@ -77,7 +82,9 @@ impl Model {
     /// A load that fails need not store what it has learnt about its name.
     pub(super) fn with_links_of(&self, old: &Self) -> Self {
         let mut next = self.clone();
-        for (repo, old) in next.repos.iter_mut().zip(&old.repos) {
+        for (repo, old) in
+            next.repos.iter_mut().zip(&old.repos).filter(|(new, old)| new.moved_to != old.moved_to)
+        {
             (repo.moved_to, repo.link) = (old.moved_to, old.link);
         }
         next

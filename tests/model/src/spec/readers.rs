@@ -2,13 +2,44 @@
 //! a look, if they were allowed.
 
 use super::Promise::{Privacy, Use};
-use super::limits::{FIRST_PRIVATE, STALE_READER};
+use super::limits::{FIRST_PRIVATE, RESTORED_READERS, RESTRICTED_NAME, STALE_READER};
 use super::upstream::HubRepo;
 use super::{Commit, Listing, Model, Readers, Source, Violation, require};
 use crate::steps::{Access, Name, Who};
 use std::collections::BTreeSet;
 
 impl Model {
+    /// Who may pay for each file of a commit.
+    fn bringers_of(&self, name: Name, commit: &Commit) -> impl Iterator<Item = &BTreeSet<Option<Who>>> {
+        commit.files.iter().filter_map(move |(file, version)| self.bringers.get(&(name, *file, *version)))
+    }
+
+    pub(super) fn may_pay(&self, who: Who, name: Name) -> bool {
+        let mut private =
+            self.repo(name).commits.values().filter(|old| old.source == Source::PrivateDownload);
+        private.any(|commit| self.bringers_of(name, commit).any(|users| users.contains(&Some(who))))
+    }
+
+    /// Whether a commit has certainly come from a private repository, which was never published since.
+    pub(super) fn is_private(&self, name: Name, commit: &Commit) -> bool {
+        commit.source == Source::PrivateDownload
+            && self.upstream.lately(name, commit.arrived).all(HubRepo::is_private)
+    }
+
+    /// Whether a private commit certainly counts for this user.
+    pub(super) fn pays_for(&self, who: Who, name: Name, commit: &Commit) -> bool {
+        self.is_private(name, commit)
+            && !commit.present.is_empty()
+            && self.bringers_of(name, commit).all(|users| users.iter().eq([&Some(who)]))
+    }
+
+    /// Whether the Hub's answer may suspend a user. Who pays for a repository that is not found may have deleted it.
+    pub(super) fn may_be_refused(&self, who: Who, name: Name) -> bool {
+        let is_payer = self.repo(name).commits.values().any(|commit| self.pays_for(who, name, commit));
+        let refuses = |hub: &HubRepo| if hub.is_missing(who) { !is_payer } else { !hub.admits(Some(who)) };
+        self.upstream.lately(name, self.began).any(refuses)
+    }
+
     pub(super) fn compare_readers(&mut self, name: Name, seen: &Listing) -> Result<(), Violation> {
         let found = seen.readers.clone().unwrap_or_else(|| Readers::All.users());
         let repo = self.repo(name);
@@ -18,18 +49,26 @@ impl Model {
         let is_new = !repo.is_established && repo.commits.values().all(|commit| commit.is_arriving);
         let closes = repo.readers == Readers::All
             && seen.is_closed
-            && (is_new || repo.may_close())
+            && (is_new || repo.may_close() || RESTRICTED_NAME.applies_if(repo.was_vacant))
             && lately().any(|hub| hub.access != Access::Public);
         let opens = was_closed && !seen.is_closed;
         let is_private_news =
             |commit: &Commit| commit.is_arriving && commit.source == Source::PrivateDownload;
         let may_suspend = FIRST_PRIVATE.applies_if(repo.commits.values().any(is_private_news))
             && self.upstream.ever(name).any(|hub| !hub.is_private() && !hub.commits.is_empty());
+        let is_restored = RESTORED_READERS.applies_if(repo.is_restored);
+        // What another user finds on the Hub was not deleted.
+        let was_shut_out = |who: Who| {
+            let is_other = |other: &Who| *other != who && lately().any(|hub| !hub.is_missing(*other));
+            found.iter().any(is_other)
+                && self.upstream.ever(name).any(|hub| hub.is_missing(who))
+                && self.may_pay(who, name)
+        };
         let is_as_on_hub = |who: &Who| {
             if found.contains(who) {
                 lately().any(|hub| hub.admits(Some(*who)))
             } else {
-                may_suspend || lately().any(|hub| hub.refuses(*who, name))
+                may_suspend || is_restored || self.may_be_refused(*who, name) || was_shut_out(*who)
             }
         };
         let is_right = match repo.readers {
@@ -51,6 +90,7 @@ impl Model {
             self.repo_mut(name).readers = Readers::Admitted(found.clone());
         }
         let repo = self.repo_mut(name);
+        (repo.is_restored, repo.was_vacant) = (false, false);
         repo.was_deserted |= seen.is_closed && !repo.readers.has_user();
         repo.commits.values_mut().for_each(|commit| commit.is_arriving &= commit.present.is_empty());
         repo.is_established = repo.commits.values().any(|commit| !commit.is_arriving);

@@ -132,7 +132,8 @@ impl Model {
             Op::Load(_, file, door) if door.is_online() => count_large([file]),
             Op::Restore(_) => {
                 let removed = self.trash[action.name as usize].iter().flat_map(|old| old.taken.contents());
-                count_large(BTreeSet::from_iter(removed).iter().map(|(file, _)| file))
+                // It keeps 64 KiB free for its records.
+                count_large(BTreeSet::from_iter(removed).iter().map(|(file, _)| file)) + 1
             }
             Op::Purge(_) => 0,
             op if XET_LATE.applies_if(op.uses_xet()) => 2 * own,

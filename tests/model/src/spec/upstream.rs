@@ -101,10 +101,9 @@ impl HubRepo {
         matches!(self.access, Access::Hidden(..))
     }
 
-    /// Whether its answer may suspend a user. What is not found under their own name, they have deleted.
-    pub(super) fn refuses(&self, who: Who, name: Name) -> bool {
-        let is_missing = self.commits.is_empty() || self.is_private() && !self.admits(Some(who));
-        if is_missing { name.user() != Some(who) } else { !self.admits(Some(who)) }
+    /// Whether it tells a user that there is no such repository.
+    pub(super) fn is_missing(&self, who: Who) -> bool {
+        self.commits.is_empty() || self.is_private() && !self.admits(Some(who))
     }
 }
 

@@ -173,15 +173,10 @@ impl Model {
         let Action { who, op, commits, .. } = action;
         let repo = self.repo(name);
         let can_read = repo.readers.include(*who);
-        let payers = |id: &String| {
-            let files = repo.commits.get(id).into_iter().flat_map(|commit| &commit.files);
-            Vec::from_iter(files.filter_map(|(file, version)| self.bringers.get(&(name, *file, *version))))
-        };
-        let may_pay = repo.commits.keys().flat_map(payers).any(|users| users.contains(&Some(*who)));
         let may_be_theirs = match op {
             Op::Remove(_) | Op::Evict(_) | Op::Delete => {
-                (can_read || may_pay)
-                    && repo.commits.values().any(|old| old.source == Source::PrivateDownload)
+                self.may_pay(*who, name)
+                    || can_read && repo.commits.values().any(|old| old.source == Source::PrivateDownload)
             }
             Op::Restore(_) => can_read && matches!(repo.readers, Readers::Admitted(_)),
             _ => false,
@@ -190,11 +185,7 @@ impl Model {
         v.never_if(!has_right && !may_be_theirs, Durability, "only its owners change a repository");
         let is_theirs = |id: &String| {
             let Some(commit) = repo.commits.get(id) else { return false };
-            let is_only_payer = !commit.present.is_empty()
-                && payers(id).into_iter().all(|users| users.iter().eq([&Some(*who)]));
-            commit.source == Source::PrivateDownload
-                && self.upstream.lately(name, commit.arrived).all(HubRepo::is_private)
-                && (can_read || is_only_payer)
+            can_read && self.is_private(name, commit) || self.pays_for(*who, name, commit)
         };
         if !matches!(op, Op::Remove(_)) || !commits.iter().all(is_theirs) {
             v.may_fail_if(!can_read, ONLY_READERS);
@@ -420,8 +411,7 @@ impl Model {
         let is_shut_out = hub_decides && is_download && who != Who::Root && is_known && hubs().all(shuts_out);
         v.never_if(is_shut_out, Privacy, "who loses access on the Hub loses it here");
         let closes = repo.may_close() && hubs().any(|hub| hub.access != Access::Public);
-        let is_refused = hubs().any(|hub| hub.refuses(who, name));
-        v.may_fail_if((hub_decides || closes) && is_refused, HUB_DECIDES);
+        v.may_fail_if((hub_decides || closes) && self.may_be_refused(who, name), HUB_DECIDES);
         let is_unwelcome = !is_known || hubs().any(|hub| !hub.admits(Some(who)));
         v.may_fail_if((closes || !can_read) && is_unwelcome, HUB_DECIDES);
         let is_for_them = |(id, commit): (&String, &Commit)| {

@@ -125,7 +125,7 @@ fn a_job_outlives_either_gateway() {
 }
 
 #[test]
-fn one_load_can_close_a_download_and_evict_what_an_outsider_had_pinned() {
+fn a_load_that_closes_a_download_spares_what_an_outsider_has_pinned() {
     holds(&[
         hub(Publish(vec![(Weights, Some(3))])),
         hub(Publish(vec![(Weights, None), (Pickle, Some(2)), (Weights, Some(0))])),
@@ -160,7 +160,7 @@ fn a_job_whose_token_stays_at_the_gateway_learns_of_a_late_failure() {
 }
 
 #[test]
-fn one_load_can_close_a_download_and_move_the_branch_that_an_outsider_had_held() {
+fn a_load_that_closes_a_download_leaves_the_branch_that_an_outsider_holds() {
     loads(
         &[
             hub(Publish(vec![(Weights, Some(1))])),
@@ -170,8 +170,9 @@ fn one_load_can_close_a_download_and_move_the_branch_that_an_outsider_had_held()
             hub(Wait(4)),
             Step(Curator, Replica, OrgM, Hold(Main)),
             Step(Alice, Light, OrgM, Load(Named(Main), Config, Job)),
+            load(Alice),
         ],
-        &[true, true],
+        &[true, false, true],
     );
 }
 

@@ -56,16 +56,32 @@ fn a_licence_gives_nothing_private() {
 }
 
 #[test]
-fn who_deletes_a_private_repository_on_the_hub_can_remove_it_here() {
-    for (name, still_loads) in [(OrgM, false), (AliceM, true)] {
-        let step = |op| Step(Alice, Light, name, op);
-        let load = through(Alice, name, Door::Job);
-        let private =
-            [step(Publish(vec![(Weights, Some(0))])), step(Allow(Hidden(Alice, Alice))), load.clone()];
-        let deleted =
-            [step(Pin(None)), step(Forget(0)), step(Wait(16)), load, step(Wait(16)), step(Remove(None))];
-        loads(&[&private[..], &deleted].concat(), &[true, still_loads]);
+fn who_deletes_a_private_repository_on_the_hub_keeps_it_here() {
+    let private = [publish(0), hub(Allow(Hidden(Alice, Alice))), load(Alice), by(Alice, Pin(None))];
+    let deleted = [hub(Forget(0)), hub(Wait(16)), load(Alice), through(Alice, OrgM, Door::View)];
+    loads(&[&private[..], &deleted, &[hub(Wait(16)), by(Alice, Remove(None))]].concat(), &[true, true, true]);
+}
+
+#[test]
+fn who_pays_for_a_private_download_can_remove_it_without_access() {
+    let private = [
+        publish(0),
+        hub(Allow(Hidden(Alice, Bob))),
+        by(Alice, Load(Named(Main), Config, Door::Job)),
+        load(Bob),
+    ];
+    for payer in [Alice, Bob] {
+        let gated = [hub(Allow(Gated(Carol, Carol))), hub(Wait(16)), load(payer), by(payer, Remove(None))];
+        let log = holds(&[&private[..], &gated].concat());
+        assert!(log[6].contains(": refused") && log[7].contains(": done"), "{log:#?}");
     }
+}
+
+#[test]
+fn both_spellings_of_main_are_one_branch() {
+    let long = by(Alice, Load(Named(HeadsMain), Weights, Door::Job));
+    let history = [publish(0), long.clone(), through(Bob, OrgM, Door::Mount), publish(1), hub(Wait(4)), long];
+    loads(&history, &[true, true, true]);
 }
 
 #[test]
@@ -107,4 +123,24 @@ fn an_upgrade_keeps_readers_pins_and_payers() {
 fn nothing_is_evicted_without_a_gateway() {
     let imported = [hub(Isolate), hub(Import(vec![(Weights, Some(0))]))];
     loads(&[&imported[..], &displace(), &[load(Alice)]].concat(), &[false, true]);
+}
+
+#[test]
+fn a_download_that_the_hub_restricts_keeps_its_name() {
+    let gated = [publish(0), hub(Allow(Gated(Curator, Curator))), load(Curator), by(Curator, Move(OrgN))];
+    loads(&[&gated[..], &[hub(Wait(16)), load(Curator)]].concat(), &[true, true]);
+}
+
+#[test]
+fn the_command_evicts_what_is_idle() {
+    let log = holds(&[publish(0), load(Alice), hub(Wait(17)), hub(Evict(Named(Main)))]);
+    assert!(log[3].contains(": done"), "{log:#?}");
+}
+
+#[test]
+fn a_load_may_overlap_a_rename_or_the_creation_of_its_name() {
+    for other in [Rename(OrgN), Create(Some(false))] {
+        let private = [publish(0), hub(Allow(Hidden(Alice, Alice))), hub(Overlap(5))];
+        holds(&[&private[..], &[load(Alice), hub(other)]].concat());
+    }
 }
