@@ -20,6 +20,7 @@ use crate::layout::record::is_restricted;
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::{RepoFile, Tree};
 use hfcache_base::Kind;
+use hfcache_base::meta::FileKind;
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::collections::HashSet;
@@ -225,13 +226,16 @@ impl Commits {
             Ok(described) => described,
             Err(error) => return Err(self.access.undescribed(upstream, &known, error).await),
         };
-        // What is here stays where it is.
-        let is_new = self.store.find(&known.directory()).await?.is_none();
-        let id = if is_new {
-            self.store.stored_name(&named_in(&known, &described.about)).await?
-        } else {
-            known.clone()
+        let named = named_in(&known, &described.about);
+        // What is here stays where it is. A link has come while the Hub was asked, usually by the same redirect.
+        let is_new = match self.store.find(&known.directory()).await? {
+            Some(found) if found.kind != FileKind::Symlink => false,
+            Some(_) if named == known => {
+                return Err(DownloadError::busy(format!("{known} was changed meanwhile; try again")));
+            }
+            _ => true,
         };
+        let id = if is_new { self.store.stored_name(&named).await? } else { known.clone() };
         let uploaded = if id == known { None } else { self.uploaded(&id, revision).await? };
         let task = self.store.for_one_task();
         let stored = match uploaded {

@@ -46,7 +46,7 @@ limits! {
     RECHECKED "gateway.md" "A branch such as `main` is checked again when somebody uses it after `hub.recheck`."
     HUB_DECIDES "limits.md" "A download that the Hub restricts is only for users whom the Hub admits with a valid token."
     STALE_READER "limits.md" "Whoever has lost access there, and has not used their token since, can also read the commits that arrive meanwhile."
-    OTHERS_HISTORY "limits.md" "A user is not let into a closed download while it has a commit that the Hub does not offer them, and that they could not read before."
+    OTHERS_HISTORY "gateway.md" "While the cluster has a commit that was never public, and that the Hub no longer offers, the repository stays closed to new readers."
     FIRST_PRIVATE "limits.md" "When a private commit arrives in a download that was gated, its other readers have to ask for it again."
     RESTORED_READERS "limits.md" "After a restore, so do those who were not admitted at the time of the removal."
     STAYS_OPEN "limits.md" "A repository that is open here because somebody has imported or opened it gets no files that the Hub restricts."

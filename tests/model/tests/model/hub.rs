@@ -144,3 +144,10 @@ fn a_load_may_overlap_a_rename_or_the_creation_of_its_name() {
         holds(&[&private[..], &[load(Alice), hub(other)]].concat());
     }
 }
+
+#[test]
+fn two_jobs_may_be_the_first_to_use_an_old_name() {
+    let renamed = [publish(0), hub(Rename(OrgN)), hub(Slow), hub(Overlap(1_000))];
+    let by_commit = Step(Bob, Replica, OrgM, Load(Back(0), Weights, Door::Job));
+    loads(&[&renamed[..], &[load(Alice), by_commit]].concat(), &[true, true]);
+}
