@@ -150,6 +150,8 @@ pub struct Repo {
     was_vacant: bool,
     /// This step may have brought commits back.
     is_restored: bool,
+    /// An upgrade has found it without records.
+    is_old: bool,
     /// Somebody has opened it although the Hub restricts it.
     was_opened: bool,
     /// When anybody last did something that may count as use.

@@ -403,7 +403,8 @@ impl Model {
 
     /// Without its records, the cache can only take a commit to be for the present readers of its repository.
     fn forget_audiences(&mut self, name: Name) {
-        let Repo { readers, commits, .. } = self.repo_mut(name);
+        let Repo { readers, commits, is_old, .. } = self.repo_mut(name);
+        *is_old = *readers != Readers::All;
         for commit in commits.values_mut() {
             commit.known_for.retain(|who| readers.include(*who));
             commit.meant_for = readers.users();

@@ -35,7 +35,7 @@ limits! {
     CRASHED_DELETE "limits.md" "If a node crashes during `delete_repo`, a private or gated name may stay restricted"
     CRASHED_REMOVAL "limits.md" "If a removal was interrupted and repeated, a restore may bring back only a part of it."
     FAILED_CREATE "limits.md" "If the creation of a private repository fails, its name may stay private."
-    CHANGED_MEANWHILE "limits.md" "A call can fail if somebody removes commits of its repository, moves it or changes its readers before the call has ended."
+    CHANGED_MEANWHILE "limits.md" "A call can fail if somebody removes commits of its repository, or changes its name or its readers, before the call has ended."
 
     // The Hub.
     RATE_LIMIT "gateway.md" "They fail with the reason once there has been no progress for `hub.timeout`."
@@ -47,7 +47,7 @@ limits! {
     HUB_DECIDES "limits.md" "A download that the Hub restricts is only for users whom the Hub admits with a valid token."
     STALE_READER "limits.md" "Whoever has lost access there, and has not used their token since, can also read the commits that arrive meanwhile."
     OTHERS_HISTORY "gateway.md" "While the cluster has a commit that was never public, and that the Hub no longer offers, the repository stays closed to new readers."
-    FIRST_PRIVATE "limits.md" "When a private commit arrives in a download that was gated, its other readers have to ask for it again."
+    FIRST_PRIVATE "limits.md" "When a private commit arrives in a download that was gated, or that an earlier release has closed, its other readers have to ask for it again."
     RESTORED_READERS "limits.md" "After a restore, so do those who were not admitted at the time of the removal."
     STAYS_OPEN "limits.md" "A repository that is open here because somebody has imported or opened it gets no files that the Hub restricts."
     UPLOAD_HIDES "gateway.md" "Uploaded repositories stay as they are, even if the Hub has one of the same name."

@@ -55,7 +55,8 @@ impl Model {
         let is_private_news =
             |commit: &Commit| commit.is_arriving && commit.source == Source::PrivateDownload;
         let may_suspend = FIRST_PRIVATE.applies_if(repo.commits.values().any(is_private_news))
-            && self.upstream.ever(name).any(|hub| !hub.is_private() && !hub.commits.is_empty());
+            && (repo.is_old
+                || self.upstream.ever(name).any(|hub| !hub.is_private() && !hub.commits.is_empty()));
         let is_restored = RESTORED_READERS.applies_if(repo.is_restored);
         // What another user finds on the Hub was not deleted.
         let was_shut_out = |who: Who| {

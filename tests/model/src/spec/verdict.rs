@@ -93,6 +93,8 @@ impl Model {
         let is_same = name == self.target(action)
             || matches!(action.op, Op::CopyFrom(source) if self.follow(source) == name);
         match other.op {
+            // Its name has become a link since the command has looked it up.
+            _ if action.op.is_command() && action.name != self.target(action) => true,
             Op::EmptyTrash => matches!(action.op, Op::Restore(_)),
             Op::Move(_) | Op::Private(_) | Op::Gate(_) | Op::Reject(_) => is_same,
             // It can close the repository, or suspend its other readers.

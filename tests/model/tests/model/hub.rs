@@ -151,3 +151,9 @@ fn two_jobs_may_be_the_first_to_use_an_old_name() {
     let by_commit = Step(Bob, Replica, OrgM, Load(Back(0), Weights, Door::Job));
     loads(&[&renamed[..], &[load(Alice), by_commit]].concat(), &[true, true]);
 }
+
+#[test]
+fn a_reader_whom_an_upgrade_leaves_in_doubt_gets_in_again() {
+    let removed = [publish(0), hub(Allow(Hidden(Alice, Bob))), load(Bob), hub(Remove(None)), hub(Upgrade)];
+    loads(&[&removed[..], &[load(Alice), load(Bob)]].concat(), &[true, true, true]);
+}
