@@ -112,8 +112,8 @@ impl Admission<'_> {
         let records = self.store.repo(self.id).records().all().await?;
         let mut standing = self.standing(&dir).await?;
         let keeps = is_missing
-            && records.values().any(|record| record.private_owner() == Some(uid))
             && users.iter().all(|other| *other == uid || standing.refused.contains(other))
+            && !self.store.billing().private_commits(self.id, uid).await?.is_empty()
             && (users.contains(&uid)
                 || records.values().all(|record| record.intake.audience.includes(Some(uid))));
         if !keeps {
