@@ -45,6 +45,7 @@ limits! {
     NEW_AT_ONCE "gateway.md" "Clients with a cache of their own get the new commit at once."
     RECHECKED "gateway.md" "A branch such as `main` is checked again when somebody uses it after `hub.recheck`."
     HUB_DECIDES "limits.md" "A download that the Hub restricts is only for users whom the Hub admits with a valid token."
+    OTHER_READERS "gateway.md" "So if other users here can read it, you only get it back once the Hub has refused them, too."
     STALE_READER "limits.md" "Whoever has lost access there, and has not used their token since, can also read the commits that arrive meanwhile."
     OTHERS_HISTORY "gateway.md" "While the cluster has a commit that was never public, and that the Hub no longer offers, the repository stays closed to new readers."
     FIRST_PRIVATE "limits.md" "When a private commit arrives in a download that was gated, or that an earlier release has closed, its other readers have to ask for it again."

@@ -2,7 +2,7 @@
 //! a look, if they were allowed.
 
 use super::Promise::{Privacy, Use};
-use super::limits::{FIRST_PRIVATE, RESTORED_READERS, RESTRICTED_NAME, STALE_READER};
+use super::limits::{FIRST_PRIVATE, OTHER_READERS, RESTORED_READERS, RESTRICTED_NAME, STALE_READER};
 use super::upstream::HubRepo;
 use super::{Commit, Listing, Model, Readers, Source, Violation, require};
 use crate::steps::{Access, Name, Who};
@@ -35,9 +35,18 @@ impl Model {
 
     /// Whether the Hub's answer may suspend a user. Who pays for a repository that is not found may have deleted it.
     pub(super) fn may_be_refused(&self, who: Who, name: Name) -> bool {
-        let is_payer = self.repo(name).commits.values().any(|commit| self.pays_for(who, name, commit));
-        let refuses = |hub: &HubRepo| if hub.is_missing(who) { !is_payer } else { !hub.admits(Some(who)) };
+        let repo = self.repo(name);
+        let has_others = repo.readers.users().iter().any(|other| ![who, Who::Root].contains(other));
+        let keeps = !OTHER_READERS.applies_if(has_others)
+            && repo.commits.values().any(|commit| self.pays_for(who, name, commit));
+        let refuses = |hub: &HubRepo| if hub.is_missing(who) { !keeps } else { !hub.admits(Some(who)) };
         self.upstream.lately(name, self.began).any(refuses)
+    }
+
+    /// Whether the Hub may let a user in, or a payer may get back what it no longer finds.
+    pub(super) fn may_be_admitted(&self, who: Who, name: Name) -> bool {
+        let admits = |hub: &HubRepo| hub.admits(Some(who)) || hub.is_missing(who) && self.may_pay(who, name);
+        self.upstream.lately(name, self.began).any(admits)
     }
 
     pub(super) fn compare_readers(&mut self, name: Name, seen: &Listing) -> Result<(), Violation> {
@@ -67,7 +76,7 @@ impl Model {
         };
         let is_as_on_hub = |who: &Who| {
             if found.contains(who) {
-                lately().any(|hub| hub.admits(Some(*who)))
+                self.may_be_admitted(*who, name)
             } else {
                 may_suspend || is_restored || self.may_be_refused(*who, name) || was_shut_out(*who)
             }

@@ -102,7 +102,9 @@ impl Model {
                 is_same
                     && door.is_online()
                     && self.upstream.lately(name, self.began).any(|hub| hub.access != Access::Public)
-                    && !(action.op.asks_hub() && self.upstream.knows(action.who, self.began))
+                    && (!action.op.asks_hub()
+                        || !self.upstream.knows(action.who, self.began)
+                        || self.upstream.lately(name, self.began).any(|hub| hub.is_missing(action.who)))
             }
             _ => is_same && other.op.removes(),
         }
@@ -404,7 +406,7 @@ impl Model {
         let hubs = || self.upstream.lately(name, self.began);
         let hub_decides = matches!(repo.readers, Readers::Admitted(_));
         let is_known = self.upstream.knows(who, self.began);
-        let is_admitted = hub_decides && hubs().any(|hub| hub.admits(Some(who)));
+        let is_admitted = hub_decides && self.may_be_admitted(who, name);
         v.never_if(!can_read && !is_admitted, Privacy, "only readers get a file");
         let shuts_out = |hub: &HubRepo| {
             matches!(hub.access, Access::Gated(..)) && !hub.commits.is_empty() && !hub.admits(Some(who))
