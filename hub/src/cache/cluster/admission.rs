@@ -115,7 +115,8 @@ impl Admission<'_> {
             && users.iter().all(|other| *other == uid || standing.refused.contains(other))
             && !self.store.billing().private_commits(self.id, uid).await?.is_empty()
             && (users.contains(&uid)
-                || records.values().all(|record| record.intake.audience.includes(Some(uid))));
+                || records.values().all(|record| record.intake.audience.includes(Some(uid))))
+            && !self.store.billing().private_commits(self.id, uid).await?.is_empty();
         if !keeps {
             return self.suspend(|other| other == uid).await.map(|()| true);
         }
