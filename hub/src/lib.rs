@@ -46,7 +46,7 @@ pub use api::{Hub, HubOptions, TIMEOUT_HEADER};
 pub use budget::ClientId;
 pub use cache::add::{ImportOutcome, Unpublished};
 pub use cache::branches::NotMovedReason;
-pub use cache::cluster::catalogue::{CatalogueEntry, CatalogueReader};
+pub use cache::cluster::index::catalogue::{CatalogueEntry, CatalogueReader};
 pub use cache::cluster::node_cache::ClusterCache;
 pub use cache::cluster::published::PublishedCache;
 pub use cache::cluster::stored::{

@@ -4,7 +4,6 @@
 pub(crate) mod admission;
 mod askers;
 mod blobs;
-pub(crate) mod catalogue;
 pub(crate) mod content;
 pub(crate) mod draft;
 pub(crate) mod entries;

@@ -2,11 +2,19 @@
 //! for the kind of cache.
 
 use super::io::CacheIo;
-use super::remove::RemovalMode;
 use crate::layout::managed::{ManagedSettings, is_managed};
 use crate::layout::paths::{MANAGED, RECORD_MAX};
 use hfcache_base::access::User;
 use hfcache_base::{Error, Kind, Result};
+
+/// How a snapshot goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RemovalMode {
+    /// Nobody finds half of it.
+    AtOnce,
+    /// File by file, so that the trash knows where each one was.
+    InPlace,
+}
 
 static ROOT: User = User::SUPERUSER;
 

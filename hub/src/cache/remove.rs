@@ -2,6 +2,7 @@
 
 use super::io::{Locked, random_suffix};
 use super::pins::require_no_pods;
+use super::policy::RemovalMode;
 use super::repo::Repo;
 use super::scan::CachedFile;
 use crate::layout::etag::is_etag;
@@ -11,15 +12,6 @@ use crate::layout::paths::{
 use futures::FutureExt;
 use hfcache_base::Result;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// How a snapshot goes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RemovalMode {
-    /// Nobody finds half of it.
-    AtOnce,
-    /// File by file, so that the trash knows where each one was.
-    InPlace,
-}
 
 /// Removes from one repository.
 #[derive(Clone, Copy)]

@@ -6,7 +6,7 @@ use super::cluster::node_cache::ClusterCache;
 use super::directory::PlainCache;
 use super::inspect::Defect;
 use super::io::CacheIo;
-use super::remove::RemovalMode;
+use super::policy::RemovalMode;
 use super::repo::Repo;
 use crate::layout::etag::git_oid;
 use crate::layout::origin::{CommitSource, Origin};

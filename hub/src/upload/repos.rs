@@ -11,7 +11,7 @@ use crate::cache::cluster::removal::RemovalRequest;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::{CacheIo, Locked, random_suffix};
 use crate::cache::pins::require_no_pods;
-use crate::cache::remove::RemovalMode;
+use crate::cache::policy::RemovalMode;
 use crate::http::connection::repo_url;
 use crate::http::error::ApiError;
 use crate::http::response::{ApiResult, json_response};

@@ -32,12 +32,12 @@ pub struct Summary {
     compressed: bool,
     /// Of the files in the parts, without those that an earlier bundle has.
     bytes: u64,
-    pub repositories: Vec<RepoSummary>,
+    pub repositories: Vec<InspectedRepo>,
     parts: Vec<PartSummary>,
 }
 
 #[derive(Serialize)]
-pub struct RepoSummary {
+pub struct InspectedRepo {
     repository: String,
     commit: String,
     refs: Vec<String>,
@@ -61,7 +61,7 @@ struct PartSummary {
     sha256: String,
 }
 
-impl RepoSummary {
+impl InspectedRepo {
     fn new(repo: &BundledRepo, restricted: &BTreeMap<RepoId, String>) -> Self {
         let paths = |wanted: &dyn Fn(&BundledFile) -> bool| {
             repo.files.iter().filter(|file| wanted(file)).map(|file| file.path.clone()).collect()
@@ -124,7 +124,7 @@ impl Summary {
             repositories: manifest
                 .repositories
                 .iter()
-                .map(|repo| RepoSummary::new(repo, &restricted))
+                .map(|repo| InspectedRepo::new(repo, &restricted))
                 .collect(),
             parts: manifest.parts.iter().map(part).collect(),
         }
@@ -142,7 +142,7 @@ impl Summary {
     }
 
     fn describe(&self) -> String {
-        let repos: Vec<String> = self.repositories.iter().map(RepoSummary::describe).collect();
+        let repos: Vec<String> = self.repositories.iter().map(InspectedRepo::describe).collect();
         let signed = if self.signed { "signed" } else { "not signed" };
         format!(
             "{}\ncreated {} by {}, {signed}\n\n{}",

@@ -113,7 +113,6 @@ impl Admission<'_> {
         let mut standing = self.standing(&dir).await?;
         let keeps = is_missing
             && users.iter().all(|other| *other == uid || standing.refused.contains(other))
-            && !self.store.billing().private_commits(self.id, uid).await?.is_empty()
             && (users.contains(&uid)
                 || records.values().all(|record| record.intake.audience.includes(Some(uid))))
             && !self.store.billing().private_commits(self.id, uid).await?.is_empty();

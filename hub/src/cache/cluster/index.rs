@@ -1,6 +1,7 @@
 //! Answers questions from the metadata of the cluster, without walking paths or opening files. Its index leads
 //! from names in any letter case, and from hashes, back to directories. See ADR 0027.
 
+pub(crate) mod catalogue;
 pub(crate) mod evicted;
 pub(crate) mod repo_view;
 pub(crate) mod summaries;

@@ -63,6 +63,13 @@ fn who_deletes_a_private_repository_on_the_hub_keeps_it_here() {
 }
 
 #[test]
+fn a_payer_gets_a_deleted_repository_back_once_all_readers_were_refused() {
+    let shared = [publish(0), hub(Allow(Hidden(Alice, Bob))), load(Alice), load(Bob), hub(Forget(0))];
+    let refused = [hub(Wait(16)), load(Alice), load(Bob), hub(Wait(16)), load(Alice)];
+    loads(&[&shared[..], &refused].concat(), &[true, true, false, false, true]);
+}
+
+#[test]
 fn who_pays_for_a_private_download_can_remove_it_without_access() {
     let private = [
         publish(0),

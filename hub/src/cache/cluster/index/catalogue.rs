@@ -1,9 +1,9 @@
 //! Describes a repository for people who look for a model.
 
-use super::ExistingRepo;
-use super::node_cache::ClusterCache;
-use super::store::Store;
-use super::stored::StoredRepo;
+use crate::cache::cluster::ExistingRepo;
+use crate::cache::cluster::node_cache::ClusterCache;
+use crate::cache::cluster::store::Store;
+use crate::cache::cluster::stored::StoredRepo;
 use crate::cache::io::CacheIo;
 use crate::cache::scan::CachedRepo;
 use crate::cache::summary::RepoSummary;
