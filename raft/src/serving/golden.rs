@@ -45,6 +45,7 @@ fn queries() -> Vec<Query> {
         Query::TrashUsage,
         Query::IndexedTrash { path: b"a".to_vec(), after: Some((b"b".to_vec(), INO)), limit: 7 },
         Query::IndexStatus,
+        Query::LinksNamed(INO, b"a".to_vec()),
     ]
 }
 
