@@ -13,16 +13,17 @@ mod volumes;
 use crate::accounts::AccountNames;
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
-use crate::cache::io::CacheIo;
+use crate::cache::io::{CacheIndex, CacheIo};
 use crate::layout::managed::ManagedSettings;
 use crate::layout::origin::Origin;
 use crate::layout::paths::{EVICTION_LOCK, MANAGED};
 use crate::layout::pins::{Pin, Pinned};
-use crate::layout::repo_id::RepoId;
+use crate::layout::repo_id::{RepoId, is_commit};
 use crate::rules::payer::{Holding, payer};
 use crate::rules::readers::Readers;
 use hfcache_base::access::User;
 use hfcache_base::{Error, Kind, Result};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The settings are padded to this length, so that new ones fit into their file when the cache is full.
@@ -90,11 +91,15 @@ impl ManagedWriter {
         }
     }
 
-    /// Where the commits of a repository have come from, as far as that is known.
-    pub async fn origins(&self, id: &RepoId) -> Result<Vec<(String, Origin)>> {
+    /// Where commits have come from, as far as that is known: those among `names`, or else any `most` of them.
+    pub async fn origins(&self, id: &RepoId, names: &[String], most: usize) -> Result<Vec<(String, Origin)>> {
         let repo = self.store.repo(id);
+        let mut commits = BTreeSet::from_iter(names.iter().filter(|name| is_commit(name)).cloned());
+        if commits.is_empty() {
+            commits = self.store.some_commits(id, most).await?;
+        }
         let mut found = Vec::new();
-        for commit in repo.commits().await? {
+        for commit in commits.into_iter().take(most) {
             found.extend(repo.origin(&commit).await?.map(|origin| (commit, origin)));
         }
         Ok(found)

@@ -3,8 +3,10 @@
 //! one, so that its link is not idle in between.
 
 use super::sets::{numbered, shards_of};
+use crate::cache::cluster::ExistingRepo;
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
+use crate::cache::io::CacheIndex;
 use crate::cache::repo::Repo;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::{RepoFile, Tree};
@@ -12,7 +14,7 @@ use hfcache_base::seam::{Clock, MonotonicTime};
 use hfcache_base::{InodeId, Result};
 use hfcache_files::Load;
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::broadcast::error::RecvError;
@@ -96,13 +98,11 @@ impl NextShards {
         let dir = self.store.files.directory_path(ino).await?;
         let id = dir.split(|byte| *byte == b'/').find_map(RepoId::from_directory);
         let Some(id) = id.filter(|id| id.kind == RepoKind::Model) else { return Ok(Vec::new()) };
-        let repo = self.store.repo(&id);
+        let Some(repo) = self.store.existing(&id).await? else { return Ok(Vec::new()) };
         let size = self.store.files.attr(ino).await?.attr.size;
         // Commits may share a shard. The branch is the best guess.
         let main = repo.commit("main").await?;
-        let mut commits = Vec::from_iter(repo.commits().await?);
-        commits.sort_by_key(|commit| Some(commit) != main.as_ref());
-        for commit in commits {
+        for commit in main.into_iter().chain(candidates(&repo, ino).await?) {
             let tree = files_of(&repo, &commit).await?;
             for file in tree.files.iter().filter(|file| file.size == size) {
                 if self.blob(&id, file).await? != Some(ino) {
@@ -123,6 +123,14 @@ impl NextShards {
     async fn blob(&self, id: &RepoId, file: &RepoFile) -> Result<Option<InodeId>> {
         Ok(self.store.repo(id).blob(file.etag()).await?.map(|blob| InodeId(blob.inode.1)))
     }
+}
+
+/// Commits that may have a file.
+async fn candidates(repo: &ExistingRepo, ino: InodeId) -> Result<BTreeSet<String>> {
+    let etags = Vec::from_iter(repo.blobs_with_inodes(&[ino].into()).await?.into_keys());
+    let users = repo.store.blob_users(&repo.id, &etags).await?;
+    let linked = BTreeSet::from_iter(users.into_values().flat_map(|users| users.commits));
+    if linked.is_empty() { repo.commits().await } else { Ok(linked) }
 }
 
 /// Older clients store no list of files.

@@ -16,8 +16,9 @@ use std::time::Duration;
 /// About how much memory an entry of a map takes.
 const OVERHEAD: usize = 192;
 /// A member that has so many parts of a directory, or more than so many entries, asks for large parts.
-const SMALL_PARTS_MAX: usize = 12;
-const FEW_ENTRIES: usize = 96;
+/// That leaves room for a commit that looks up the blobs of a usual model, among those of a long history.
+const SMALL_PARTS_MAX: usize = 24;
+const FEW_ENTRIES: usize = 160;
 
 /// An inode and the last hash of some of its entries, or 0 for its other rows.
 pub(super) type PartId = (InodeId, u64);

@@ -234,10 +234,8 @@ async fn origins(node: &RunningNode, asked: &[Vec<u8>], found: &[Vec<u8>]) -> BT
     let Ok(managed_writer) = node.managed_writer() else {
         return BTreeMap::new();
     };
-    let all = managed_writer.origins(&id).await.unwrap_or_default();
-    let (named, others): (Vec<_>, Vec<_>) =
-        all.into_iter().partition(|(commit, _)| asked.iter().any(|name| name == commit.as_bytes()));
-    if named.is_empty() { others } else { named }.into_iter().take(ORIGINS_MAX).collect()
+    let names = Vec::from_iter(asked.iter().map(|name| String::from_utf8_lossy(name).into_owned()));
+    managed_writer.origins(&id, &names, ORIGINS_MAX).await.unwrap_or_default().into_iter().collect()
 }
 
 /// Looks up a path and follows symbolic links, also the last one. Returns where they lead. An ordinary user
