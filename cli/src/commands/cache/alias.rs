@@ -7,7 +7,7 @@ use serde_json::json;
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Programs load a repository under each of its names, from one copy. GatewayClient add old names and other spellings by \
+    after_help = "Programs load a repository under each of its names, from one copy. Gateways add old names and other spellings by \
     themselves, and bundles and imports carry all of them. In a managed cache, only root can add or remove one.\n\n\
     EXAMPLES:\n  \
     hfcache alias                                 list all\n  \
