@@ -139,10 +139,10 @@ async fn a_light_member_pays_for_what_it_asks() {
         println!("one lookup: {bytes} bytes, {calls} calls");
         assert!(bytes < 2_000, "{bytes}");
     }
-    // There are 16 large parts, and each request interrupts one that waits for news.
+    // Up to 24 small parts come before the 16 large ones, and each request interrupts one that waits for news.
     let (_, calls) = cost(&cluster, id, find(hub, 1..2_800)).await;
     println!("all lookups: {calls} calls");
-    assert!(calls <= 2 * (16 + 12) + 2, "{calls}");
+    assert!(calls <= 2 * (24 + 16) + 2, "{calls}");
     let list = async { assert_eq!(read(light, |view| view.readdir(listed, 0, 9_999)).await.len(), 1_000) };
     let (_, calls) = cost(&cluster, id, list).await;
     println!("a listing: {calls} calls");

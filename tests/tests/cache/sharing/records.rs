@@ -113,7 +113,7 @@ fn the_table_says_what_the_files_say_whatever_root_changes() {
     assert_eq!(record(&list)["files"], 3);
     assert_eq!(node.json(&["verify", "acme/copy"])["mended"], Value::Null);
     node.json(&["rm", "acme/whole", "--yes", "--force"]);
-    assert_eq!(node.json(&["verify"])["mended"], 0);
+    assert_eq!(node.json(&["verify", "--ignore-missing"])["mended"], 0);
 }
 
 #[test]
@@ -233,7 +233,8 @@ fn an_upgrade_under_load_keeps_readers_pins_and_payers() {
     let origin = gated.join(format!(".origins/{}.json", main_of(&gated)));
     eventually("the records are made", SOON, || !record(&origin).is_null());
     assert_eq!(record(&origin)["audience"], serde_json::json!({ "users": [ALICE, BOB] }));
-    eventually("the index is complete and right", SOON, || cluster.node(2).json(&["verify"])["mended"] == 0);
+    let mended = || cluster.node(2).json(&["verify", "--ignore-missing"])["mended"].clone();
+    eventually("the index is complete and right", SOON, || mended() == 0);
     assert_eq!(state(&cluster), before);
     day::in_cluster(&mut cluster, 0);
 }

@@ -61,7 +61,11 @@ impl CatalogueReader {
 
     /// For each of these repositories. A light member asks about all of them at once, so pass a few dozen.
     pub fn summaries<'a>(&'a self, repos: &'a [StoredRepo]) -> BoxFuture<'a, Vec<Result<RepoSummary>>> {
-        Box::pin(join_all(Vec::from_iter(repos.iter().map(|repo| self.0.summary(&repo.id, repo.directory)))))
+        Box::pin(async move {
+            let records_use = self.0.policy().await.is_ok_and(|policy| policy.records_use());
+            let one = |repo: &'a StoredRepo| self.0.summary(&repo.id, repo.directory, records_use);
+            join_all(Vec::from_iter(repos.iter().map(one))).await
+        })
     }
 
     /// The branches and tags that mean these commits.
@@ -142,7 +146,7 @@ async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>
         repo,
         directory: held.dir().ino,
         aliases,
-        summary: store.summary(&held.id, held.dir().ino).await?,
+        summary: store.summary(&held.id, held.dir().ino, store.policy().await?.records_use()).await?,
         card,
         architecture: word(config["architectures"][0].as_str().or(adapter["task_type"].as_str())),
         quantisation: word(config["quantization_config"]["quant_method"].as_str()),

@@ -40,9 +40,9 @@ struct Glance {
 
 impl Store {
     /// The caller has checked that the user may read the repository.
-    pub(crate) async fn summary(&self, id: &RepoId, dir: InodeId) -> Result<RepoSummary> {
+    pub(crate) async fn summary(&self, id: &RepoId, dir: InodeId, records_use: bool) -> Result<RepoSummary> {
         let kind = id.kind;
-        let look = || self.files.view(move |view| Glance::of(&RepoView::open(view, dir)?, kind));
+        let look = || self.files.view(move |view| Glance::of(&RepoView::open(view, dir)?, kind, records_use));
         let glance = look().await?;
         if glance.is_enough() {
             return Ok(glance.summary);
@@ -109,7 +109,7 @@ impl Glance {
         !(lacks_records || has_unread_card || has_pins || has_unfinished_files || may_be_behind || is_unusual)
     }
 
-    fn of(repo: &RepoView<'_>, kind: RepoKind) -> Result<Self> {
+    fn of(repo: &RepoView<'_>, kind: RepoKind, records_use: bool) -> Result<Self> {
         let mut glance = Self::default();
         let commits = repo.commits()?;
         let main = glance.add_refs(repo, &commits)?;
@@ -121,8 +121,10 @@ impl Glance {
         let summary = &mut glance.summary;
         summary.bytes = repo.view.usage(Subject::Tree(repo.dir))?.bytes;
         summary.revisions = commits.len() as u64;
-        summary.used =
-            summary.used.max(commits.values().filter_map(|files| Some(files.use_file()?.mtime)).max());
+        if records_use {
+            let uses = commits.values().filter_map(|files| Some(files.use_file()?.mtime));
+            summary.used = summary.used.max(uses.max());
+        }
 
         let shown = main.and_then(|main| commits.get_key_value(&main)).or(commits.first_key_value());
         let Some((commit, files)) = shown else { return Ok(glance) };
