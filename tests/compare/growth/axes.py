@@ -41,7 +41,8 @@ def commits(site, steps):
         site.page("catalogue, one repository", 10, f"/catalogue.json?name={repo}", times=1)
         backup(site, 10)
         kept = len(os.listdir(store.hub / directory(repo) / "snapshots")) - 1
-        site.command("prune, one commit goes", 1, "prune", repo, "--keep", kept, "--yes", times=1)
+        # To keep the newest commits, it has to know the time of each.
+        site.command("prune, one commit goes", 10, "prune", repo, "--keep", kept, "--yes", times=1)
         remove_and_restore(site, repo, 10)
 
 
