@@ -171,8 +171,8 @@ impl Model {
         v.may_fail_if(self.is_on_hub(name), EMPTY_DIRECTORY);
     }
 
-    /// Besides its owners, the readers of a private download can remove it. So can the user for whom it counts, even
-    /// after the Hub has refused them.
+    /// Besides its owners, the readers of a private download can remove and restore it. The user for whom it
+    /// counts can also remove it after the Hub has refused them.
     fn judge_right(&self, v: &mut Verdict, action: &Action, name: Name) {
         let Action { who, op, commits, .. } = action;
         let repo = self.repo(name);
@@ -182,7 +182,12 @@ impl Model {
                 self.may_pay(*who, name)
                     || can_read && repo.commits.values().any(|old| old.source == Source::PrivateDownload)
             }
-            Op::Restore(_) => can_read && matches!(repo.readers, Readers::Admitted(_)),
+            Op::Restore(_) => {
+                let removals = self.trash[name as usize].iter();
+                let mut removed = removals.flat_map(|removal| removal.taken.commits.values());
+                let has_private = removed.any(|old| old.source == Source::PrivateDownload);
+                can_read && (has_private || matches!(repo.readers, Readers::Admitted(_)))
+            }
             _ => false,
         };
         let has_right = may_change(*who, name);
