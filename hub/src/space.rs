@@ -7,12 +7,13 @@
 //! 1. [`needs`] works out how many bytes are missing, and makes a request for them.
 //! 2. [`reservations`] adds the request to this node's reservation for that directory, and writes its record
 //!    into the [`ledger`]. If the records of all nodes fit, the request is granted.
-//! 3. Otherwise, [`inventory`] lists what takes space, [`plan`] chooses what goes, and `eviction` removes it.
+//! 3. Otherwise, `choice` has [`inventory`] list what takes space and [`plan`] pick what goes. `eviction` removes it.
 //! 4. If too little can go, `forecast` says when that changes. The request then waits, or is refused.
 //!
 //! Meanwhile, `uses` records the last use of each commit that a job asks for or has open. For a time after
 //! that, its *protection*, the commit is not evicted.
 
+mod choice;
 mod compression;
 mod eviction;
 mod forecast;
@@ -100,6 +101,8 @@ pub struct CacheSpace {
     /// The largest recent size of the disks, and when it was seen.
     peak: Mutex<(u64, MonotonicTime)>,
     skipped: Mutex<inventory::SkippedCommits>,
+    /// Until when [`CacheSpace::keep_level`] takes no stock.
+    stuck_until: Mutex<MonotonicTime>,
     /// Lets only one task of this node wait for the lock of the cluster.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
@@ -126,6 +129,7 @@ impl CacheSpace {
             scans: Mutex::default(),
             peak: Mutex::default(),
             skipped: Mutex::default(),
+            stuck_until: Mutex::default(),
             turn: Arc::default(),
         })
     }

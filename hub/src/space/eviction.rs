@@ -25,6 +25,10 @@ const CONCURRENT_CHECKS: usize = 16;
 const CONCURRENT_REPOS: usize = 8;
 /// How long an interrupted download can be continued if its space is not needed.
 const LEFTOVER_AGE_MAX: Duration = Duration::from_secs(86_400);
+/// How long not to look at all repositories again if nothing could be evicted. Whoever needs space meanwhile
+/// evicts by themselves.
+const STUCK_PAUSE_MIN: Duration = Duration::from_secs(10);
+const STUCK_PAUSE_PER_REPO: Duration = Duration::from_millis(25);
 
 /// The right to evict.
 pub(super) struct EvictionLock {
@@ -65,34 +69,37 @@ impl CacheSpace {
         Ok(EvictionLock { _in_cluster: in_cluster, _on_node: on_node })
     }
 
-    /// Evicts if the cache is above its upper level. Returns `false` if it is, and nothing can go for a
-    /// while.
-    pub fn keep_level(self: &Arc<Self>) -> BoxFuture<'_, Result<bool>> {
+    /// Evicts if the cache is above its upper level. Call this every few seconds.
+    pub fn keep_level(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let Some(settings) = self.settings().await? else { return Ok(true) };
+            let Some(settings) = self.settings().await? else { return Ok(()) };
             let ledger = self.ledger().await?;
             // A node that is still alive writes its reservation again.
             for name in &ledger.expired {
                 self.remove_record(ledger.file, name).await?;
             }
-            if excess(&settings, &ledger, 0).most() == 0 && ledger.evictions.problem.is_none() {
-                return Ok(true);
+            let has_work = match excess(&settings, &ledger, 0).most() {
+                0 => ledger.evictions.problem.is_some(),
+                _ => self.clock.now() >= *self.stuck_until.lock(),
+            };
+            if !has_work {
+                return Ok(());
             }
             let turn = self.take_turn().await?;
             // Another node may have had its turn meanwhile.
-            let Some(settings) = self.store.policy().await?.settings() else { return Ok(true) };
+            let Some(settings) = self.store.policy().await?.settings() else { return Ok(()) };
             let mut ledger = self.ledger().await?;
             let wanted = excess(&settings, &ledger, 0);
             if wanted.most() == 0 {
-                return self.put_problem(&mut ledger, None).await.map(|()| true);
+                return self.put_problem(&mut ledger, None).await;
             }
             let mut inventory = self.inventory(&settings, &ledger).await?;
             let approved = self.approve(&settings, &mut inventory, wanted, EvictionScope::Routine).await;
             if !approved.plan.is_empty() {
-                return self.carry_out(turn, approved).await.map(|()| true);
+                return self.carry_out(turn, approved).await;
             }
             if !self.are_uses_current(&settings).await? {
-                return Ok(true);
+                return Ok(());
             }
             let problem = format!(
                 "the cache is more than {}% full, and nothing can be evicted: {}",
@@ -100,7 +107,11 @@ impl CacheSpace {
                 inventory.summary(&ledger)
             );
             self.put_problem(&mut ledger, Some(problem)).await?;
-            Ok(!inventory.plan(wanted, EvictionScope::Within(FAILURE_BACKOFF)).victims.is_empty())
+            if inventory.plan(wanted, EvictionScope::Within(FAILURE_BACKOFF)).victims.is_empty() {
+                let pause = STUCK_PAUSE_PER_REPO.saturating_mul(inventory.repos.len() as u32);
+                *self.stuck_until.lock() = self.clock.now().after(pause.max(STUCK_PAUSE_MIN));
+            }
+            Ok(())
         })
     }
 

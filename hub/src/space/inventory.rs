@@ -37,7 +37,7 @@ const ANSWER_AGE_MAX: Duration = Duration::from_secs(600);
 /// Background compression changes no counter.
 const SCAN_AGE_MAX: Duration = Duration::from_secs(300);
 /// Repositories to look at in one view. A light member asks about them together.
-const BATCH: usize = 64;
+pub(super) const BATCH: usize = 64;
 /// More blobs are listed in several views.
 const BLOBS_MAX: usize = 256;
 
@@ -128,7 +128,7 @@ impl Skip {
 pub(super) type SkippedCommits = BTreeMap<(RepoId, String), Skip>;
 
 /// What applies to all repositories.
-struct ScanContext<'a> {
+pub(super) struct ScanContext<'a> {
     settings: &'a ManagedSettings,
     ledger: &'a Ledger,
     /// Directories that orders name, and all above them.
@@ -136,7 +136,8 @@ struct ScanContext<'a> {
     is_all_ordered: bool,
     open: BTreeSet<InodeId>,
     has_gateway: bool,
-    is_any_compressed: bool,
+    /// What compression saves on all files.
+    saving: Saving,
     are_uses_current: bool,
 }
 
@@ -155,9 +156,18 @@ pub(super) fn ancestors(view: &dyn MetaView, mut dir: InodeId) -> Result<Vec<Ino
 
 impl CacheSpace {
     pub(super) async fn inventory(&self, settings: &ManagedSettings, ledger: &Ledger) -> Result<Inventory> {
+        let (all, dirs) = self.begin_inventory(settings, ledger).await?;
+        self.inventory_of(&dirs, &all).await
+    }
+
+    /// Also returns all repositories.
+    pub(super) async fn begin_inventory<'a>(
+        &self,
+        settings: &'a ManagedSettings,
+        ledger: &'a Ledger,
+    ) -> Result<(ScanContext<'a>, Vec<(RepoId, Attr)>)> {
         let (ordered, is_all_ordered) = self.orders().await?;
         let totals = self.meta.read_known(|view| view.totals()).await?;
-        let saving = Saving { saved: totals.saved, of: totals.bytes };
         let all = ScanContext {
             settings,
             ledger,
@@ -165,18 +175,26 @@ impl CacheSpace {
             is_all_ordered,
             open: self.host.open_on_old_nodes().await?,
             has_gateway: self.host.has_gateway().await,
-            is_any_compressed: totals.saved > 0,
+            saving: Saving { saved: totals.saved, of: totals.bytes },
             are_uses_current: self.are_uses_current(settings).await?,
         };
         let now = self.clock.now();
         self.skipped.lock().retain(|_, skip| now.since(skip.since) < ANSWER_AGE_MAX);
         let dirs = self.store.repos(None).await?;
         let present = HashSet::<InodeId>::from_iter(dirs.iter().map(|(_, dir)| dir.ino));
-        let is_recent = |scan: &RepoScan| !all.is_any_compressed || now.since(scan.made) < SCAN_AGE_MAX;
+        let is_recent = |scan: &RepoScan| totals.saved == 0 || now.since(scan.made) < SCAN_AGE_MAX;
         self.scans.lock().retain(|dir, scan| present.contains(dir) && is_recent(scan));
+        Ok((all, dirs))
+    }
+
+    pub(super) async fn inventory_of(
+        &self,
+        dirs: &[(RepoId, Attr)],
+        all: &ScanContext<'_>,
+    ) -> Result<Inventory> {
         let mut repos = Vec::new();
         for some in dirs.chunks(BATCH) {
-            for ((id, _), found) in some.iter().zip(self.repo_inventories(some, &all).await?) {
+            for ((id, _), found) in some.iter().zip(self.repo_inventories(some, all).await?) {
                 match if_found(found) {
                     Ok(inventory) => repos.extend(inventory),
                     Err(e) if e.kind().is_transient() => return Err(e),
@@ -186,9 +204,9 @@ impl CacheSpace {
         }
         Ok(Inventory {
             repos,
-            saving,
-            trash: saving.stored(self.trash_bytes().await?),
-            trash_kept: ledger.disks.size / TRASH_SHARE,
+            saving: all.saving,
+            trash: all.saving.stored(self.trash_bytes().await?),
+            trash_kept: all.ledger.disks.size / TRASH_SHARE,
         })
     }
 
@@ -303,7 +321,7 @@ impl CacheSpace {
         let counted = unfinished + survey.blob_bytes;
         *shares.entry(Vec::from_iter(0..commits.len())).or_default() += usage.bytes.saturating_sub(counted);
         let mut saving = Saving::default();
-        if all.is_any_compressed {
+        if all.saving.saved > 0 {
             let mut files = Vec::from_iter(blobs.values());
             files.sort_unstable_by_key(|file| (file.allocated, file.ino));
             saving = self.meta.read_known(|view| Saving::estimate(view, &files)).await?;

@@ -7,7 +7,7 @@ use super::CacheSpace;
 use super::eviction::excess;
 use super::forecast::Forecast;
 use super::ledger::{Ledger, Purpose, RECORD_LIFETIME, RECORD_PREFIX, ReservationRecord};
-use super::plan::{EvictionScope, Inventory, SpaceReason};
+use super::plan::EvictionScope;
 use crate::layout::managed::ManagedSettings;
 use crate::layout::repo_id::RepoId;
 use crate::threads::run_on;
@@ -175,8 +175,7 @@ impl CacheSpace {
         if wanted.most() == 0 {
             return Ok(());
         }
-        let mut inventory = self.inventory(settings, &ledger).await?;
-        inventory.keep_for(need);
+        let (inventory, _) = self.take_stock(settings, &ledger).await?.next(need, wanted).await?;
         let wait = inventory
             .forecast(&ledger, &need.dir, wanted, settings.protection())
             .map(|forecast| forecast.wait);
@@ -396,9 +395,7 @@ impl CacheSpace {
         if wanted.most() == 0 {
             return self.announce(reservation, waiting).await.map(|()| Availability::Coming);
         }
-        let mut inventory = self.inventory(&settings, &ledger).await?;
-        inventory.keep_for(need);
-        let approved = self.approve(&settings, &mut inventory, wanted, EvictionScope::Urgent).await;
+        let (inventory, approved) = self.choose(&settings, &ledger, need, wanted).await?;
         let unmet = approved.plan.unmet.most();
         if let Some(turn) = turn.filter(|_| unmet == 0) {
             self.announce(reservation, waiting).await?;
@@ -519,19 +516,4 @@ fn no_space(need: &SpaceRequest, bytes: u64, unmet: u64, summary: &str, wait: Op
 fn error(reason: String) -> Error {
     metrics::counter!("hfcache_hub_refused_reservations_total").increment(1);
     Error::new(Kind::NoSpace, reason)
-}
-
-impl Inventory {
-    /// A request cannot get space from what it builds on.
-    fn keep_for(&mut self, need: &SpaceRequest) {
-        for repo in self.repos.iter_mut().filter(|repo| repo.id == need.repo) {
-            repo.leftovers.retain(|file| !need.resumes.contains(&file.name));
-            for inventory in
-                repo.commits.iter_mut().filter(|inventory| Some(&inventory.commit) == need.commit.as_ref())
-            {
-                inventory.reason = inventory.reason.min(SpaceReason::InUse);
-                inventory.free_in = None;
-            }
-        }
-    }
 }

@@ -11,8 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long not to look at all repositories again if nothing could be evicted.
-const STUCK_PAUSE: Duration = Duration::from_secs(10);
 /// How often to look for mappings within the time for which a use protects a model.
 const SCANS_PER_PROTECTION: u32 = 5;
 
@@ -26,10 +24,10 @@ impl Worker for Evict {
 
     async fn step(&mut self) -> Result<Next> {
         let space = self.node.cache_space()?;
-        if space.settings().await?.is_none() || !self.caretaker.is_me().await {
-            return Ok(Next::Every(CHECK_INTERVAL));
+        if space.settings().await?.is_some() && self.caretaker.is_me().await {
+            space.keep_level().await?;
         }
-        Ok(if space.keep_level().await? { Next::Every(CHECK_INTERVAL) } else { Next::After(STUCK_PAUSE) })
+        Ok(Next::Every(CHECK_INTERVAL))
     }
 }
 

@@ -31,12 +31,27 @@ impl Node {
         let blob = self.load(model, size, false).await?;
         sleep(3 * SECOND).await;
         let age = ManagedSettings::default().protection().as_secs() as i64 - seconds;
-        let used = Some(SetTime::To(Timestamp(self.clock.wall().0 - age * 1_000_000_000)));
-        for path in [blob, format!("hub/models--m{model}/.origins/{COMMIT}.json")] {
-            let ino = self.find(&path).await?.ok_or(Kind::NotFound)?;
-            self.files.set_attr(ino, SetAttr { atime: used, mtime: used, ..SetAttr::default() }).await?;
-        }
-        Ok(())
+        self.set_age(&blob, age).await?;
+        self.set_age(&format!("hub/models--m{model}/.origins/{COMMIT}.json"), age).await
+    }
+
+    async fn set_age(&self, path: &str, seconds: i64) -> Result<()> {
+        let used = Some(SetTime::To(Timestamp(self.clock.wall().0 - seconds * 1_000_000_000)));
+        let ino = self.find(path).await?.ok_or(Kind::NotFound)?;
+        self.files.set_attr(ino, SetAttr { atime: used, mtime: used, ..SetAttr::default() }).await.map(drop)
+    }
+
+    /// Stores a model whose origin and content were last used so many hours ago.
+    async fn store_old(&self, model: u64, source: &str, size: u64, hours: (i64, i64)) -> Result<()> {
+        let dir = format!("hub/models--m{model}");
+        let (origin, blob) = (format!("{dir}/.origins/{COMMIT}.json"), format!("{dir}/blobs/{model:064}"));
+        self.put(&origin, json!({ "source": source, "url": "", "time": 0 }).to_string().as_bytes()).await?;
+        let file = json!({ "size": size, "blob_id": COMMIT, "lfs_sha256": format!("{model:064}") });
+        let tree = json!({ "format_version": 1, "files": { "weights": file } }).to_string();
+        self.put(&format!("{dir}/trees/{COMMIT}.json"), tree.as_bytes()).await?;
+        self.put(&blob, &vec![7; size as usize]).await?;
+        self.set_age(&origin, hours.0 * 3_600).await?;
+        self.set_age(&blob, hours.1 * 3_600).await
     }
 
     /// Downloads a dataset with files of 1 MiB in their order, like a job.
@@ -86,6 +101,27 @@ async fn room_is_made_for_what_can_succeed() {
         node.load(6, 3 * MIB / 2, true).await.unwrap();
         assert_eq!(node.evicted(), "m2 m3");
         assert_eq!(node.load(7, MIB, true).await.unwrap_err().kind(), Kind::NoSpace, "the budget is spent");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_cache_evicts_in_the_order_of_use() {
+    with_defaults(async |node| {
+        // Only the content of this one shows that it was used later than all others.
+        node.store_old(100, "upstream", 3 * MIB, (900, 2)).await.unwrap();
+        node.store_old(101, "upstream", 3 * MIB, (800, 800)).await.unwrap();
+        node.store_old(102, "upstream", 3 * MIB, (300, 300)).await.unwrap();
+        node.store_old(103, "upstream", 3 * MIB, (10, 10)).await.unwrap();
+        for model in 200..500 {
+            let hours = 700 - 2 * (model as i64 - 200);
+            node.store_old(model, "upload", 1, (hours, hours)).await.unwrap();
+        }
+        sleep(20 * SECOND).await;
+        for (model, evicted) in [(1, "m101"), (2, "m101 m102"), (3, "m101 m102 m103")] {
+            node.load(model, if model == 1 { 5 * MIB } else { 3 * MIB }, false).await.unwrap();
+            assert_eq!(node.evicted(), evicted);
+        }
     })
     .await;
 }

@@ -209,7 +209,7 @@ impl Parts {
     }
 
     async fn work(&self, is_gateway: bool, evicts: bool) {
-        let evict = || async move { if evicts { self.space.keep_level().await } else { Ok(true) } };
+        let evict = || async move { if evicts { self.space.keep_level().await } else { Ok(()) } };
         tokio::join!(
             self.gateways.clone().register(is_gateway),
             self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_uses()),
