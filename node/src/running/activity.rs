@@ -23,6 +23,10 @@ const HISTORY: usize = 150;
 const IDLE_BELOW: u64 = 64 * KIB;
 /// Most places, and most users, to report to other nodes.
 pub const ROWS_MAX: usize = 200;
+/// Most users that a light member reports. Such nodes are many, and each has few jobs at a time.
+const LIGHT_USERS_MAX: usize = 16;
+/// Most directories whose traffic a report adds up, because the place of each has to be looked up.
+const DIRECTORIES_MAX: usize = 2 * ROWS_MAX;
 
 /// Bytes, or bytes per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -173,6 +177,12 @@ impl TrafficSum {
         Self { busy, history: info.history.clone(), places, users }
     }
 
+    /// What a light member tells its serving replica.
+    pub fn of_light_member(info: &TrafficStatus, busy: Busy) -> Self {
+        let users = info.users.iter().take(LIGHT_USERS_MAX).map(|user| (user.uid, user.busy)).collect();
+        Self { users, ..Self::of(info, busy) }
+    }
+
     /// Both histories end now.
     pub fn add(&mut self, other: &Self) {
         self.busy += other.busy;
@@ -270,7 +280,11 @@ impl Activity {
             place.busy += busy;
             place.hot += hot;
         };
-        directories.into_iter().for_each(|(directory, busy)| add(directory, busy, 0));
+        for (directory, busy) in
+            most_busy(Vec::from_iter(directories), DIRECTORIES_MAX, |(_, busy)| (*busy, 0))
+        {
+            add(directory, busy, 0);
+        }
         hot.iter().for_each(|(directory, bytes)| add(*directory, Busy::default(), *bytes));
         let places = busiest(found.into_values().collect(), |place: &PlaceStatus| (place.busy, place.hot));
         let users = users.into_iter().map(|(uid, busy)| UserStatus { uid, busy }).collect();
@@ -300,13 +314,17 @@ fn measure<K: Copy + Eq + Hash>(
 }
 
 /// The rows with the most traffic, then with the most local copies.
-pub fn busiest<T>(mut rows: Vec<T>, traffic: impl Fn(&T) -> (Busy, u64)) -> Vec<T> {
+pub fn busiest<T>(rows: Vec<T>, traffic: impl Fn(&T) -> (Busy, u64)) -> Vec<T> {
+    most_busy(rows, ROWS_MAX, traffic)
+}
+
+fn most_busy<T>(mut rows: Vec<T>, count: usize, traffic: impl Fn(&T) -> (Busy, u64)) -> Vec<T> {
     let sum = |flow: Flow| flow.sum();
     rows.sort_by_cached_key(|row| {
         let (busy, hot) = traffic(row);
         Reverse((sum(busy.per_second), hot, sum(busy.total)))
     });
-    rows.truncate(ROWS_MAX);
+    rows.truncate(count);
     rows
 }
 

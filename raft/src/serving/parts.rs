@@ -16,7 +16,7 @@ const ENTRIES_MAX: usize = 256;
 /// Bytes of inodes to send along with the entries that name them.
 const AHEAD_BYTES: usize = 256 << 10;
 /// Most entries for a lookup, and bytes of the other inodes that come with them.
-const SMALL_PART: (usize, usize) = (8, 4 << 10);
+const SMALL_PART: (usize, usize) = (8, 2 << 10);
 /// A directory within these limits comes whole, like the files of most models.
 const SMALL_DIRECTORY: (usize, usize) = (16, 32 << 10);
 /// The narrowest range of hashes.

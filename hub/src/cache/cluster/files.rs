@@ -7,7 +7,10 @@ use crate::budget::current_user;
 use crate::cache::io::{CacheIndex, CacheIo, Locked, Stat};
 use crate::cache::policy::CachePolicy;
 use crate::cache::repo::Repo;
-use crate::layout::paths::{BLOBS, LINKS_MAX, RECORD_MAX, REFS, SHARED_BLOBS, TREE_MAX, follow, split_last};
+use crate::layout::managed::is_managed;
+use crate::layout::paths::{
+    BLOBS, LINKS_MAX, MANAGED, RECORD_MAX, REFS, SHARED_BLOBS, TREE_MAX, follow, split_last,
+};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{Tree, parse_tree};
 use crate::slots::Slots;
@@ -51,7 +54,16 @@ impl Store {
     }
 
     pub(crate) async fn policy(&self) -> Result<CachePolicy> {
-        CachePolicy::read(&self.as_root()).await
+        let root = self.as_root();
+        let Some(dir) = root.find("").await? else { return Ok(CachePolicy::Shared) };
+        let file = root.find_in(&dir, MANAGED).await?.filter(|file| is_managed(dir.uid, dir.mode, file.uid));
+        let Some(file) = file else { return Ok(CachePolicy::Shared) };
+        if let Some(settings) = self.files.memory.settings.get(&file) {
+            return Ok(CachePolicy::Managed(settings));
+        }
+        let policy = CachePolicy::read(&root).await?;
+        policy.settings().into_iter().for_each(|settings| self.files.memory.settings.put(&file, settings));
+        Ok(policy)
     }
 
     /// For a commit that was used elsewhere before: lets the access times of its files say when.

@@ -1,6 +1,7 @@
 //! What a node remembers about versions of files, because it takes long to find out.
 
 use crate::layout::etag::Naming;
+use crate::layout::managed::ManagedSettings;
 use crate::layout::paths::TREE_MAX;
 use crate::layout::tree::Tree;
 use crate::slots::Uid;
@@ -51,6 +52,21 @@ pub(crate) struct Memory {
     pub(super) trees: Trees,
     pub(super) hashes: Hashes,
     pub(super) askers: Askers,
+    pub(super) settings: LastSettings,
+}
+
+/// The settings of a managed cache. Every request needs them, and so does periodic work on idle nodes.
+#[derive(Default)]
+pub(crate) struct LastSettings(Mutex<Option<(Version, ManagedSettings)>>);
+
+impl LastSettings {
+    pub(super) fn get(&self, file: &Attr) -> Option<ManagedSettings> {
+        self.0.lock().as_ref().filter(|(of, _)| *of == version(file)).map(|(_, settings)| settings.clone())
+    }
+
+    pub(super) fn put(&self, file: &Attr, settings: ManagedSettings) {
+        *self.0.lock() = Some((version(file), settings));
+    }
 }
 
 /// Who has asked this node for files of which commit, by the directory of its list.
