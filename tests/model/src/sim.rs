@@ -181,7 +181,7 @@ impl SimSite {
             Op::Load(_, file, door) => {
                 let loaded = node::load(&client, &parts.mount, *door, *name, revision, *file).await;
                 // What goes on in the background belongs to this step.
-                if door.is_online() && self.hub.is_slow() {
+                if self.has_gateway && door.is_online() && self.hub.is_slow() {
                     sleep(2 * SLOWNESS).await;
                 }
                 return loaded;
