@@ -46,14 +46,10 @@ impl Revisions {
         if let Some(link) = self.store.stat(&directory).await? {
             return Ok(Some(link.modified));
         }
-        let Some(cache) = self.store.find("").await? else { return Ok(None) };
-        let first = self.store.files.names_like(cache.ino, &directory, None, 1).await?.pop();
-        match first.filter(|first| first.eq_ignore_ascii_case(directory.as_bytes())) {
-            Some(other) => {
-                Ok(self.store.stat(&String::from_utf8_lossy(&other)).await?.map(|link| link.modified))
-            }
-            None => Ok(None),
-        }
+        let Some((other, _)) = <dyn CacheIo>::spellings(&self.store, &directory).await?.pop() else {
+            return Ok(None);
+        };
+        Ok(self.store.stat(&other).await?.map(|link| link.modified))
     }
 
     async fn is_upload(&self, id: &RepoId, revision: &str) -> Result<bool> {

@@ -44,10 +44,16 @@ impl CommitRecords<'_> {
 
     /// The records of all commits.
     pub(crate) async fn all(self) -> Result<BTreeMap<String, CommitRecord>> {
+        Ok(self.all_counting().await?.0)
+    }
+
+    /// Also returns how many had no whole record.
+    async fn all_counting(self) -> Result<(BTreeMap<String, CommitRecord>, u64)> {
         let stored = match self.index {
             Some(index) => index.stored_records(&self.repo.id).await?,
             None => self.repo.commits().await?.into_iter().map(|commit| (commit, None)).collect(),
         };
+        let made = stored.values().filter(|record| record.is_none()).count() as u64;
         let mut records = BTreeMap::new();
         for (commit, record) in stored {
             let record = match record {
@@ -56,7 +62,7 @@ impl CommitRecords<'_> {
             };
             records.insert(commit, record);
         }
-        Ok(records)
+        Ok((records, made))
     }
 
     /// Stores what the record of a commit lacks. This needs no lock.
@@ -71,13 +77,7 @@ impl CommitRecords<'_> {
 
     /// Like [`Self::make`], for all commits. Returns how many had no whole record.
     pub(crate) async fn make_all(self) -> Result<u64> {
-        let Some(index) = self.index else { return Ok(0) };
-        let mut stored = index.stored_records(&self.repo.id).await?;
-        stored.retain(|_, record| record.is_none());
-        for commit in stored.keys() {
-            Box::pin(self.infer(commit, None, true)).await?;
-        }
-        Ok(stored.len() as u64)
+        if self.index.is_some() { Ok(self.all_counting().await?.1) } else { Ok(0) }
     }
 
     /// Completes the stored parts of a record from the files, and with `keeps` stores the result.

@@ -109,12 +109,10 @@ impl Admission<'_> {
     /// gets it back, as soon as no other reader is left to whom the Hub may still show it.
     pub(crate) async fn refuse(&self, uid: u32, is_missing: bool) -> Result<bool> {
         let Some((dir, users)) = self.store.admitted(self.id).await? else { return Ok(true) };
-        let records = self.store.repo(self.id).records().all().await?;
         let mut standing = self.standing(&dir).await?;
         let keeps = is_missing
             && users.iter().all(|other| *other == uid || standing.refused.contains(other))
-            && (users.contains(&uid)
-                || records.values().all(|record| record.intake.audience.includes(Some(uid))))
+            && (users.contains(&uid) || self.is_all_meant_for(uid).await?)
             && !self.store.billing().private_commits(self.id, uid).await?.is_empty();
         if !keeps {
             return self.suspend(|other| other == uid).await.map(|()| true);
@@ -123,6 +121,11 @@ impl Admission<'_> {
             self.put_standing(&dir, &standing).await?;
         }
         self.store.permissions().open_to(&dir, uid).await.map(|()| false)
+    }
+
+    async fn is_all_meant_for(&self, uid: u32) -> Result<bool> {
+        let records = self.store.repo(self.id).records().all().await?;
+        Ok(records.values().all(|record| record.intake.audience.includes(Some(uid))))
     }
 
     /// Call this before a private commit arrives. Those whom only a gate has admitted have to ask again.
