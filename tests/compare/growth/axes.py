@@ -70,7 +70,8 @@ def branches(site, steps):
         site.command("ls", 1, "ls", times=1)
         site.command("ls REPO@BRANCH", 1, "ls", f"{repo}@{last}", times=1)
         site.command("space", 10, "space", times=1)
-        backup(site, 1, also="hub")
+        # It has to read the record of each commit, to know that it can leave that out.
+        backup(site, 10, also="hub")
         site.command("rm REPO@BRANCH", 1, "rm", f"{repo}@{last}", "--yes", "--force", times=1)
         goal = count_commits() - math.ceil(0.03 * step.stop)
         site.measure("eviction of 3% of the branches", 10, partial(evict_down_to, goal), then=5)
@@ -92,7 +93,8 @@ def files(site, steps):
         site.command("ls", 1, "ls")
         site.command("space", 10, "space", times=1)
         site.page("catalogue", 1, "/catalogue.json", times=1)
-        site.job("a commit that adds one file", 1, jobs.push_new, name, {"more.json": 100})
+        # Each snapshot has a link for each of its files.
+        site.job("a commit that adds one file", 10, jobs.push_new, name, {"more.json": 100})
         site.command("rm REPO", 10, "rm", repo, "--yes", "--force", times=1)
         site.store.cli("trash", "empty", "--yes")
 
