@@ -125,10 +125,17 @@ impl Acl {
     /// A copy of this list with these permissions for a user, or without an entry for them.
     #[must_use]
     pub fn with_user(&self, uid: u32, permissions: Option<u32>) -> Self {
+        self.with(Tag::User(uid), permissions)
+    }
+
+    /// Like [`Self::with_user`], for a named user or group.
+    #[must_use]
+    pub fn with(&self, named: Tag, permissions: Option<u32>) -> Self {
         let mut entries = self.entries.clone();
-        entries.retain(|(tag, _)| *tag != Tag::User(uid));
+        entries.retain(|(tag, _)| *tag != named);
         if let Some(permissions) = permissions {
-            entries.insert(1.min(entries.len()), (Tag::User(uid), permissions));
+            entries
+                .insert(entries.partition_point(|(tag, _)| tag.rank() < named.rank()), (named, permissions));
             if self.permissions(Tag::Mask).is_none() {
                 let mask = permissions | self.permissions(Tag::OwningGroup).unwrap_or(0);
                 entries.insert(entries.len() - 1, (Tag::Mask, mask));

@@ -258,8 +258,10 @@ impl Hub {
     async fn try_answer(&self, context: RequestContext<'_>, sent: &mut Sent<'_>) -> ApiResult {
         let RequestContext { user, head } = context;
         if let Some(route) = upload::Route::find(&head.method, head.uri.path()) {
+            let HubOptions { accounts, space, .. } = &self.options;
             let push =
-                Push::new(&self.store, &self.options.accounts, self.options.space.as_ref(), context).await?;
+                Push::new(&self.store, accounts, space.as_ref(), self.upstream.client.as_deref(), context)
+                    .await?;
             return push.answer(route, sent).await;
         }
         let Some(route) = Route::find(&head.method, head.uri.path()) else {

@@ -36,6 +36,7 @@ pub(crate) mod rules;
 pub(crate) mod service;
 pub(crate) mod updates;
 pub(crate) mod upstream;
+mod visibility;
 
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::http::credentials::{Token, TokenHash, UpstreamCredentials};

@@ -8,6 +8,7 @@ mod imported;
 pub(crate) mod removal;
 pub(crate) mod restore;
 pub(crate) mod rights;
+pub(crate) mod sharing;
 mod volumes;
 
 use crate::accounts::AccountNames;

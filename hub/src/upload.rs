@@ -5,6 +5,7 @@ pub(crate) mod attributes;
 pub(crate) mod body;
 pub(crate) mod commit;
 mod copy;
+mod hub_names;
 mod lfs;
 pub(crate) mod operations;
 mod refs;
@@ -24,10 +25,11 @@ use crate::cache::cluster::ExistingRepo;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::Locked;
 use crate::cache::policy::CachePolicy;
+use crate::gateway::GatewayClient;
 use crate::http::audit;
 use crate::http::connection::RequestContext;
 use crate::http::error::{ApiError, GATED};
-use crate::http::response::{ApiResult, json_response};
+use crate::http::response::{ApiResult, json_response, warn};
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::RepoId;
@@ -38,6 +40,8 @@ use crate::threads::task_failed;
 use body::Sent;
 use hfcache_base::access::User;
 use hfcache_base::meta::{Timestamp, Usage};
+use hfcache_base::{Error, Kind};
+use hub_names::WAY_TO_THE_HUB;
 use hyper::StatusCode;
 use hyper::http::request::Parts;
 use route::Part;
@@ -52,6 +56,7 @@ const EVICTION_WAIT: Duration = Duration::from_secs(60);
 pub(crate) struct Push<'a> {
     accounts: &'a Arc<dyn AccountNames>,
     space: Option<&'a Arc<CacheSpace>>,
+    gateways: Option<&'a GatewayClient>,
     user: Option<&'a User>,
     head: &'a Parts,
     policy: CachePolicy,
@@ -64,12 +69,13 @@ impl<'a> Push<'a> {
         store: &Store,
         accounts: &'a Arc<dyn AccountNames>,
         space: Option<&'a Arc<CacheSpace>>,
+        gateways: Option<&'a GatewayClient>,
         context: RequestContext<'a>,
     ) -> Result<Self, ApiError> {
         let RequestContext { user, head } = context;
         let policy = store.policy().await?;
         let store = store.as_user(policy.writer(user));
-        Ok(Self { accounts, space, user, head, policy, store: store.for_one_task() })
+        Ok(Self { accounts, space, gateways, user, head, policy, store: store.for_one_task() })
     }
 
     pub(crate) async fn answer(mut self, route: Route, sent: &mut Sent<'_>) -> ApiResult {
@@ -107,9 +113,19 @@ impl<'a> Push<'a> {
             Route::Discuss => return Err(refs::no_discussions()),
             Route::MayWrite { repo } => self.writable(&repo).await.map(|_| json!({}))?,
             Route::Preupload { repo, branch } => {
-                return self.preupload(&repo, &branch, &sent.json_within(&commit::PREUPLOAD).await?).await;
+                let asked = sent.json_within(&commit::PREUPLOAD).await?;
+                return self.explain(&repo, self.preupload(&repo, &branch, &asked).await).await;
             }
-            Route::Commit { repo, branch } => self.commit(&repo, &branch, sent).await?,
+            Route::Commit { repo, branch } => {
+                let answer = self.explain(&repo, self.commit(&repo, &branch, sent).await).await?;
+                let mut response = json_response(StatusCode::OK, &answer);
+                warn(
+                    &mut response,
+                    "cluster",
+                    &format!("This commit stays in the cluster; {WAY_TO_THE_HUB}."),
+                );
+                return Ok(response);
+            }
             Route::Duplicate { repo } => self.duplicate(&repo, &sent.json().await?).await?,
             Route::Squash { repo, branch } => self.squash(&repo, &branch, &sent.json().await?).await?,
             Route::CreateBranch { repo, name } => {
@@ -155,7 +171,13 @@ impl<'a> Push<'a> {
     /// In a shared directory, only permissions count.
     async fn authorize(&self, id: &RepoId) -> Result<(), ApiError> {
         let Some(settings) = &self.policy.settings() else { return Ok(()) };
-        Ok(rights::authorize(settings, self.accounts, self.user, id).await?)
+        let explain = |refusal: Error| {
+            Error::new(
+                Kind::NotPermitted,
+                format!("{refusal}. This is the cache of the cluster; {WAY_TO_THE_HUB}"),
+            )
+        };
+        Ok(rights::authorize(settings, self.accounts, self.user, id).await.map_err(explain)?)
     }
 
     /// Stores the blobs of a repository, so that they count for this user.

@@ -155,7 +155,7 @@ impl Login<'_> {
         let user = self.user;
         let script = format!("{}\n{script}", self.profile).replace('\'', "'\\''");
         format!(
-            "cd /var/home/{user}; exec setpriv --reuid={user} --regid={user} --init-groups \
+            "cd /var/home/{user}; exec setpriv --reuid={user} --regid=$(id -g {user}) --init-groups \
              env -i HOME=$PWD PATH=$PATH NO_COLOR=1 sh -euc '{script}'"
         )
     }

@@ -98,7 +98,7 @@ enum Command {
     /// Let the cluster own the cache, so no model changes by accident
     #[command(subcommand)]
     Managed(managed::ManagedCommand),
-    /// Share directories between users
+    /// Share repositories and directories between users
     #[command(subcommand)]
     Share(share::ShareCommand),
     /// Limit disk usage per directory, user or group

@@ -120,7 +120,7 @@ impl Descriptions {
     }
 
     pub(super) async fn describe_gate(&self, dir: &Attr, info: &mut Value) -> Result<()> {
-        if let Some(gate) = self.store.permissions().gate(dir).await? {
+        if let Some(gate) = self.store.permissions().gate(dir).await?.filter(|gate| !gate.is_only_private) {
             info["gated"] = json!(gate.approval);
             info["private"] = gate.private.into();
         }

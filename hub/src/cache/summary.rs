@@ -3,6 +3,7 @@
 use super::scan::{CachedRepo, CachedRevision};
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::weights::WeightSet;
+use crate::rules::readers::ReaderList;
 use hfcache_base::meta::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -36,6 +37,8 @@ pub struct RepoSummary {
     pub formats: BTreeSet<String>,
     pub task: Option<String>,
     pub license: Option<String>,
+    /// `None` is everybody.
+    pub readers: Option<ReaderList>,
 }
 
 /// How much of a revision is not in the cache.

@@ -44,6 +44,11 @@ pub(crate) fn info(readme: &str) -> Value {
     info
 }
 
+/// Whether a card has the texts or fields of a gate. That also shows in YAML that cannot be parsed.
+pub(crate) fn is_gated(readme: &str) -> bool {
+    split_card(readme).0.lines().any(|line| line.trim_start_matches(['"', '\'']).starts_with("extra_gated_"))
+}
+
 /// The licence in such a description.
 pub(crate) fn license(info: &Value) -> Option<&str> {
     let tag = || info["tags"].as_array()?.iter().find_map(|tag| tag.as_str()?.strip_prefix("license:"));

@@ -18,7 +18,7 @@ use crate::layout::tree::tree_file;
 use futures::future::try_join_all;
 use futures::{StreamExt, stream};
 use hfcache_base::access::is_private;
-use hfcache_base::acl::ACCESS;
+use hfcache_base::acl::{ACCESS, Tag};
 use hfcache_base::limits::SHARES_MAX;
 use hfcache_base::meta::{Attr, FileKind, SetAttr, Share};
 use hfcache_base::{Error, InodeId, Kind, Result};
@@ -74,6 +74,12 @@ impl ManagedWriter {
         }
         self.store.remove_all(INBOXES).await?;
         for (_, dir) in private {
+            // From now on, the policy closes each file to everybody whom its own list does not name.
+            for named in
+                self.store.permissions().gate(&dir).await?.map(|gate| gate.entries()).unwrap_or_default()
+            {
+                self.store.permissions().add_everywhere(&dir, named).await?;
+            }
             self.store.files.set_share(dir.ino, Some(policy(&dir))).await?;
         }
         self.store.remove(MANAGED).await?;
@@ -210,7 +216,10 @@ impl Conversion<'_> {
         let Some(sealed) = if_found(self.store.files.set_attr(inode.ino, set).await)? else { return Ok(()) };
         if inode.uid != 0 && !is_lock && mode & 0o044 == 0 {
             let readable = SetAttr { mode: Some(mode | mode >> 3 & 0o050), ..SetAttr::default() };
-            self.store.permissions().change_acl(&sealed.attr, ACCESS, inode.uid, Some(7), true).await?;
+            self.store
+                .permissions()
+                .change_acl(&sealed.attr, ACCESS, Tag::User(inode.uid), Some(7), true)
+                .await?;
             self.store.files.set_attr(inode.ino, readable).await?;
         }
         Ok(())

@@ -6,6 +6,7 @@ use crate::layout::managed::ManagedSettings;
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::RepoId;
 use crate::rules::payer::{self, Holding, Namespace};
+use crate::rules::readers::{Owners, ReadersRefusal, RepoGate};
 use hfcache_base::access::{NOBODY, User};
 use hfcache_base::meta::Payer;
 use hfcache_base::{Error, Kind, Result};
@@ -49,6 +50,49 @@ async fn namespace_of(accounts: &Arc<dyn AccountNames>, user: &User, id: &RepoId
         }
         None => Namespace::Other,
     }
+}
+
+/// To whom a restricted repository of this name would belong once this user has changed it.
+pub(crate) async fn owners(accounts: &Arc<dyn AccountNames>, user: Option<&User>, id: &RepoId) -> Owners {
+    let mut owners = Owners::default();
+    let Some(user) = user else { return owners };
+    let namespace = id.namespace().unwrap_or_default();
+    let namesake = accounts::user_id(accounts, namespace).await;
+    let group = accounts::group_id(accounts, namespace).await;
+    // Many sites have a group with the name of each user, to which they may add others.
+    owners.is_member = namesake != Some(user.uid) && group.is_some_and(|group| user.gids.contains(&group));
+    owners.group = group.filter(|_| owners.is_member || namesake.is_none());
+    if user.uid != NOBODY {
+        owners.users.extend(namesake.into_iter().chain([user.uid]));
+    }
+    owners
+}
+
+/// In a shared directory, all readers can write, so its permissions do not say who decides about them.
+pub(crate) fn require_owner(gate: &RepoGate, user: &User, id: &RepoId) -> Result<()> {
+    if user.uid == 0 || gate.owners.contains(&user.uid) || user.gids.contains(&gate.group) {
+        return Ok(());
+    }
+    Err(Error::new(Kind::NotPermitted, format!("only the owners of {id} decide who may read it")))
+}
+
+pub(crate) fn refused(refusal: ReadersRefusal, id: &RepoId) -> Error {
+    let reason = match refusal {
+        ReadersRefusal::UnknownUser => {
+            "only users that this node can identify may use private or gated repositories".into()
+        }
+        ReadersRefusal::UpstreamDecides => format!("the upstream Hub decides who may read {id}"),
+        ReadersRefusal::IsPublic => {
+            format!("everybody can read {id}; `hfcache share repo {id} --public --remove` makes it private")
+        }
+        ReadersRefusal::SetByHand => {
+            format!(
+                "somebody has set the permissions of {id} by hand; root can replace them with `hfcache share set`"
+            )
+        }
+        ReadersRefusal::IsOwner => format!("the owners of {id} can always read it"),
+    };
+    Error::new(Kind::NotPermitted, reason)
 }
 
 /// Who pays for what a user adds to a repository.

@@ -1,13 +1,13 @@
 //! Who may read what an import brings. Its source says who could read it before. That is believed as far as
 //! it keeps people out, but only root's own files may give rights that the importer could not give.
 
-use super::readers::{AccessStatus, Approval, Readers, RepoGate, named_users};
+use super::readers::{AccessStatus, Readers, RepoGate, named_users};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::access::{Ownership, READ, SEARCH, User, may};
 use hfcache_base::acl::Acl;
 use hfcache_base::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// Who could have written a file of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +26,87 @@ pub struct Restriction {
     pub(crate) author: Author,
 }
 
+/// What the upstream Hub says to the site about a name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum HubVisibility {
+    Open,
+    Gated,
+    /// It is private, or there is none.
+    Hidden,
+    /// With the reason.
+    Unanswered(String),
+}
+
+/// For whom somebody imports, whatever the source says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ImportFor {
+    Everybody,
+    User(u32),
+    Group(u32),
+}
+
+/// What is known about new commits whose source does not restrict them.
+pub(crate) struct Signs<'a> {
+    /// `None` without a gateway.
+    pub(crate) hub: Option<&'a HubVisibility>,
+    /// They have their names from a Hub, and are no plain folder.
+    pub(crate) are_downloads: bool,
+    pub(crate) has_gated_card: bool,
+    /// Of the source.
+    pub(crate) owner: u32,
+    /// The readers of the repository here.
+    pub(crate) present: &'a Readers,
+}
+
+impl Signs<'_> {
+    /// The readers that keep closed what is known to be closed, and the reason. Fails if only the Hub could tell.
+    pub(crate) fn readers(&self) -> Result<Option<(Readers, &'static str)>> {
+        let owner = BTreeSet::from([self.owner]);
+        let admitted = Readers::Upstream(&owner - &BTreeSet::from([0]));
+        let private = Readers::Gate(RepoGate::private(owner));
+        let hidden = "the Hub does not show it to this site";
+        Ok(match (self.hub, self.present) {
+            // Its readers have to show that the Hub offers them these commits, too.
+            (Some(HubVisibility::Hidden), Readers::Upstream(_)) if self.are_downloads => {
+                Some((admitted, hidden))
+            }
+            (Some(HubVisibility::Open), _) => None,
+            (_, present) if *present != Readers::Everybody => None,
+            (Some(HubVisibility::Gated), _) if self.are_downloads => {
+                Some((admitted, "the Hub has a gate for it"))
+            }
+            // The Hub does not know the commit of a folder, and so would admit nobody else to it.
+            (Some(HubVisibility::Gated), _) => Some((private, "the Hub has a gate for it")),
+            (Some(HubVisibility::Hidden), _) if self.are_downloads => Some((private, hidden)),
+            (Some(HubVisibility::Unanswered(reason)), _) if self.are_downloads => {
+                let advice =
+                    "repeat the import later, or choose its readers with --public, --user or --group";
+                let what = format!("only the Hub knows whether it is private, but {reason}; {advice}");
+                return Err(Error::new(Kind::Unavailable, what));
+            }
+            _ => self.has_gated_card.then_some((private, "its card shows that it is gated")),
+        })
+    }
+}
+
+impl ImportFor {
+    /// `None` is everybody. An importer other than root stays a reader.
+    pub(crate) fn readers(self, importer: &User) -> Option<Readers> {
+        let mut own = RepoGate::private(BTreeSet::from([importer.uid]));
+        match self {
+            Self::Everybody => return None,
+            Self::User(uid) if importer.uid == 0 || importer.uid == uid => own.owners = BTreeSet::from([uid]),
+            Self::User(uid) => own.guests.users = BTreeSet::from([uid]),
+            Self::Group(gid) if importer.uid == 0 || importer.gids.contains(&gid) => {
+                return Some(Readers::Group(gid));
+            }
+            Self::Group(gid) => own.guests.groups = BTreeSet::from([gid]),
+        }
+        Some(Readers::Gate(own))
+    }
+}
+
 impl Restriction {
     /// The readers of a repository that this import creates. `namesake` is the user whose namespace it is in.
     pub(crate) fn readers_for(&self, importer: &User, namesake: Option<u32>) -> Readers {
@@ -35,13 +116,7 @@ impl Restriction {
             _ => importer.uid,
         };
         let may_name = |group: u32| importer.uid == 0 || importer.gids.contains(&group);
-        let mut gate = RepoGate {
-            approval: Approval::Manual,
-            private: true,
-            owners: BTreeSet::from([owner]),
-            group: 0,
-            requests: BTreeMap::new(),
-        };
+        let mut gate = RepoGate { is_only_private: false, ..RepoGate::private(BTreeSet::from([owner])) };
         match &self.readers {
             Readers::Everybody => return Readers::Everybody,
             Readers::Group(group) if may_name(*group) => return Readers::Group(*group),
@@ -96,17 +171,17 @@ impl Restriction {
 
 /// Completes the sentence "Only … may read it".
 pub(crate) fn describe(readers: &Readers) -> String {
-    let users =
-        |uids: &BTreeSet<u32>| Vec::from_iter(uids.iter().map(|uid| format!("user {uid}"))).join(", ");
     match readers {
         Readers::Everybody => "everybody".into(),
         Readers::Group(0) => "root".into(),
         Readers::Group(group) => format!("group {group}"),
         Readers::Upstream(_) => "users whom the upstream Hub admits".into(),
         Readers::Gate(gate) => {
-            let group = if gate.group == 0 { String::new() } else { format!(", group {}", gate.group) };
-            let accepted = if gate.private { "" } else { " and accepted users" };
-            format!("{}{group}{accepted}", users(&gate.owners))
+            let users = gate.owners.union(&gate.guests.users).map(|uid| format!("user {uid}"));
+            let groups = [&gate.group].into_iter().filter(|gid| **gid != 0).chain(&gate.guests.groups);
+            let named = Vec::from_iter(users.chain(groups.map(|gid| format!("group {gid}")))).join(", ");
+            let named = if named.is_empty() { "root".into() } else { named };
+            format!("{named}{}", if gate.private { "" } else { " and accepted users" })
         }
         Readers::Custom { mode, uid, gid, acl } => {
             let list = if acl.is_some() { " and an access control list" } else { "" };
@@ -127,11 +202,11 @@ mod tests {
 
     fn gate(owners: &[u32], group: u32, accepted: &[u32]) -> Readers {
         Readers::Gate(RepoGate {
-            approval: Approval::Manual,
             private: accepted.is_empty(),
-            owners: owners.iter().copied().collect(),
             group,
             requests: accepted.iter().map(|uid| (*uid, (AccessStatus::Accepted, 0))).collect(),
+            is_only_private: false,
+            ..RepoGate::private(owners.iter().copied().collect())
         })
     }
 

@@ -3,6 +3,7 @@
 use super::Push;
 use super::attributes::{self, ATTRIBUTES};
 use super::body::invalid;
+use super::hub_names::on_the_hub;
 use super::operations::commit_id;
 use super::settings::Settings;
 use crate::cache::add::Addition;
@@ -14,7 +15,7 @@ use crate::cache::pins::require_no_pods;
 use crate::cache::policy::RemovalMode;
 use crate::http::connection::repo_url;
 use crate::http::error::ApiError;
-use crate::http::response::{ApiResult, json_response};
+use crate::http::response::{ApiResult, json_response, warn};
 use crate::layout::etag::git_oid;
 use crate::layout::paths::{RepoLock, STAGED_PREFIX};
 use crate::layout::repo_id::{RepoId, RepoKind};
@@ -129,6 +130,10 @@ impl Push<'_> {
         if self.store.as_root().repo(&repo).read_ref("main").await?.is_some() {
             return self.exists(&repo);
         }
+        let is_on_hub = self.is_on_hub(&repo).await;
+        if is_on_hub == Some(true) {
+            return self.conflict(&repo, &on_the_hub(&repo));
+        }
         let lock = self.store.repo(&repo).lock(RepoLock::Commit).await?;
         let dir = self.store.find(&repo.directory()).await?.filter(|dir| dir.kind != FileKind::Symlink);
         // In a shared directory, a client may be downloading.
@@ -138,7 +143,14 @@ impl Push<'_> {
             return self.exists(&repo);
         }
         self.note(&repo, "created", None);
-        Ok(json_response(StatusCode::OK, &json!({ "url": repo_url(self.head, &repo), "name": repo.name })))
+        let mut response =
+            json_response(StatusCode::OK, &json!({ "url": repo_url(self.head, &repo), "name": repo.name }));
+        if is_on_hub.is_none() {
+            let warning =
+                format!("The Hub does not answer. If it has {repo}, this upload hides that in the cluster.");
+            warn(&mut response, &format!("hides-{repo}"), &warning);
+        }
+        Ok(response)
     }
 
     /// A refused upload leaves content without a commit, and an interrupted creation leaves the first commit
@@ -152,9 +164,12 @@ impl Push<'_> {
     }
 
     fn exists(&self, id: &RepoId) -> ApiResult {
+        self.conflict(id, &format!("{} already exists", id.name))
+    }
+
+    fn conflict(&self, id: &RepoId, reason: &str) -> ApiResult {
         // Clients that accept this read the URL.
-        let answer =
-            json!({ "error": format!("{} already exists", id.name), "url": repo_url(self.head, id) });
+        let answer = json!({ "error": reason, "url": repo_url(self.head, id) });
         Ok(json_response(StatusCode::CONFLICT, &answer))
     }
 
@@ -232,6 +247,9 @@ impl Push<'_> {
         let other = root.stored_name(&to).await?;
         if to == repo.id || other != repo.id && root.find(&other.directory()).await?.is_some() {
             return Err(taken);
+        }
+        if other != repo.id && self.is_on_hub(&to).await == Some(true) {
+            return Err(ApiError::new(StatusCode::CONFLICT, on_the_hub(&to)));
         }
         let old = self.store.permissions().readers(repo.dir()).await?;
         // The Hub would refuse all its readers under another name.

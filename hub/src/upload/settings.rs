@@ -1,4 +1,4 @@
-//! Who may read a repository: everybody, one group, or those whom its owners accept.
+//! Who may read a repository: everybody, its owners, or those whom its owners accept.
 
 use super::Push;
 use super::body::invalid;
@@ -7,9 +7,8 @@ use crate::cache::cluster::ExistingRepo;
 use crate::cache::io::Locked;
 use crate::http::error::ApiError;
 use crate::layout::repo_id::RepoId;
-use crate::rules::readers::{
-    AccessStatus, Approval, Owners, Readers, ReadersChange, ReadersRefusal, RepoGate, Wish,
-};
+use crate::managed::rights;
+use crate::rules::readers::{AccessStatus, Approval, NAMED_MAX, Readers, ReadersChange, RepoGate, Wish};
 use crate::threads::task_failed;
 use crate::units::date;
 use hfcache_base::access::NOBODY;
@@ -18,9 +17,6 @@ use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::sync::Arc;
-
-/// Most users with a request for one repository. They must fit into an access control list.
-const REQUESTS_MAX: usize = 500;
 
 #[derive(Deserialize)]
 pub(crate) struct Settings {
@@ -80,34 +76,18 @@ impl Push<'_> {
         old: &Readers,
         change: ReadersChange,
     ) -> Result<Readers, ApiError> {
-        let mut owners = Owners::default();
-        if let Some(user) = self.user {
-            let namespace = id.namespace().unwrap_or_default();
-            owners.group = accounts::group_id(self.accounts, namespace).await;
-            owners.is_member = owners.group.is_some_and(|group| user.gids.contains(&group));
-            owners.primary_group = user.gids.first().copied();
-            if user.uid != NOBODY {
-                owners
-                    .users
-                    .extend(accounts::user_id(self.accounts, namespace).await.into_iter().chain([user.uid]));
-            }
-        }
-        old.after(change, &owners).map_err(|refusal| match refusal {
-            ReadersRefusal::UnknownUser => unidentified(),
-            ReadersRefusal::UpstreamDecides => {
-                forbidden(format!("the upstream Hub decides who may read {id}"))
-            }
-        })
+        let owners = rights::owners(self.accounts, self.user, id).await;
+        Ok(old.after(change, &owners).map_err(|refusal| rights::refused(refusal, id))?)
     }
 
     /// Fails unless this user may change it. In a shared directory, accepted users can write, too.
     pub(super) async fn own_gate(&self, repo: &ExistingRepo) -> Result<Option<RepoGate>, ApiError> {
         let Some(gate) = self.store.permissions().gate(repo.dir()).await? else { return Ok(None) };
         let user = self.user.ok_or_else(unidentified)?;
-        if self.policy.users_write() && !gate.owners.contains(&user.uid) && !user.gids.contains(&gate.group) {
-            return Err(forbidden(format!("only the owners of {} decide who may read it", repo.id)));
+        if self.policy.users_write() {
+            rights::require_owner(&gate, user, &repo.id)?;
         }
-        Ok(Some(gate))
+        Ok(Some(gate).filter(|gate| !gate.is_only_private))
     }
 
     /// The repository as it is once nobody else changes it.
@@ -128,9 +108,9 @@ impl Push<'_> {
             self.store.permissions().unpin_outsiders(&repo.id, self.accounts).await?;
             return Ok(json!({}));
         }
-        let what = match readers {
+        let what = match &readers {
             Readers::Everybody => "made public",
-            Readers::Gate(_) => "gated",
+            Readers::Gate(gate) if !gate.is_only_private => "gated",
             _ => "made private",
         };
         let is_changed = readers != old;
@@ -142,9 +122,9 @@ impl Push<'_> {
     }
 
     async fn store_gate(&self, lock: Locked, repo: &ExistingRepo, gate: RepoGate) -> Result<(), ApiError> {
-        if gate.requests.len() > REQUESTS_MAX {
-            let advice = "an administrator can open it to a group with `hfcache share set`";
-            return Err(forbidden(format!("{} has requests of {REQUESTS_MAX} users; {advice}", repo.id)));
+        if gate.requests.len() + gate.guests.users.len() + gate.guests.groups.len() > NAMED_MAX {
+            let advice = "its owners can open it to a group with `hfcache share repo`";
+            return Err(forbidden(format!("{} has requests of {NAMED_MAX} users; {advice}", repo.id)));
         }
         self.store_readers(lock, repo, Readers::Gate(gate)).await
     }

@@ -18,7 +18,7 @@ use crate::admin::{AdminRequest, Progress, Requester};
 use crate::running::RunningNode;
 use async_trait::async_trait;
 use cache::{changes, convert, copies, downloads, managed, pods, stored, usage, warm};
-use diagnose::{fsck, mtu, scrub, status, upstream, why};
+use diagnose::{fsck, mtu, private, scrub, status, upstream, why};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hfcache_base::{Error, Kind, Result};
@@ -135,6 +135,7 @@ impl Handler for Requests {
             entry::<config::SetLogLevel>(),
             entry::<mtu::CheckMtu>(),
             entry::<upstream::CheckUpstream>(),
+            entry::<private::FindPrivateInNameOnly>(),
             entry::<leave::Leave>(),
             entry::<managed::GetManaged>(),
             entry::<managed::SetManaged>(),

@@ -202,6 +202,8 @@ pub enum Readers {
     #[default]
     All,
     Group(u32),
+    /// It is private, and its name is not that of a group of the user who has made it so.
+    Owners(BTreeSet<Who>),
     Gate(Gate),
     /// The users whom the upstream Hub has let in.
     Admitted(BTreeSet<Who>),
@@ -246,7 +248,7 @@ impl Readers {
                     gate.owners.contains(&who)
                         || !gate.is_private && gate.requests.get(&who) == Some(&Some(true))
                 }
-                Self::Admitted(admitted) => admitted.contains(&who),
+                Self::Admitted(users) | Self::Owners(users) => users.contains(&who),
             }
     }
 
@@ -259,9 +261,15 @@ impl Readers {
         *self != Self::All && self.users().len() > 1
     }
 
-    /// A private repository belongs to the group in its name if the user is a member, or else to their own.
+    /// A private repository belongs to the group in its name if the user is a member, or else to them and to
+    /// those whose name it has.
     fn private(who: Who, name: Name) -> Self {
-        Self::Group(name.group().filter(|group| who.groups().contains(group)).unwrap_or(who.groups()[0]))
+        let group = name.group().filter(|group| who.groups().contains(group));
+        group.map_or_else(|| Self::Owners(owners_of_gate(who, name)), Self::Group)
+    }
+
+    const fn is_private(&self) -> bool {
+        matches!(self, Self::Group(_) | Self::Owners(_))
     }
 }
 

@@ -1,13 +1,14 @@
 //! `hfcache ls`.
 
+use super::readers::{self, ReaderNames};
 use super::summary::summarize;
-use super::{CacheOptions, ago, copies, is_readable, node_with_cache, now, require_commit, scan, select};
+use super::{CacheOptions, ago, copies, node_with_cache, now, readable, require_commit, scan, select};
 use crate::commands::prelude::*;
 use clap::ValueEnum;
 use hfcache_base::meta::Timestamp;
 use hfcache_hub::{
-    CachedPart, CachedRepo, CachedRevision, Origin, PlainCache, PlainRepo, RepoAt, RepoId, RepoSummary,
-    WeightSet,
+    CachedPart, CachedRepo, CachedRevision, Origin, PlainCache, PlainRepo, ReaderList, RepoAt, RepoId,
+    RepoSummary, WeightSet,
 };
 use hfcache_node::describe::{describe_origin, describe_pin};
 use hfcache_node::handlers::cache::copies::{LocalCopies, LocalCopy};
@@ -29,7 +30,7 @@ enum Sort {
 #[derive(Debug, Args)]
 #[command(
     after_help = "Content that several revisions share counts once. Jobs fetch only the files that they load, \
-    so STATE says how many files of main are here, and which formats. If it says damaged, run `hfcache verify`. \
+    so STATE says how many files of main are here, and which formats. It also names the readers of a private one. If it says damaged, run `hfcache verify`. \
     Access times are accurate to a \
     day.\n\n\
     For a repository with more than 100 files or many revisions, the table relies on counters and samples, and does not show \
@@ -66,6 +67,8 @@ struct ListedRepo<'a> {
     /// Whether all revisions are pinned.
     pinned: bool,
     downloading: bool,
+    /// `null` is everybody.
+    readers: Option<ReaderList>,
     #[serde(skip_serializing_if = "Option::is_none")]
     copies: Option<&'a [LocalCopy]>,
     revisions: Vec<ListedRevision<'a>>,
@@ -105,10 +108,7 @@ impl LsCommand {
         let cache = self.options.open()?;
         let detailed = !self.repos.is_empty();
         if self.options.quiet && !detailed && self.sort == Sort::Name {
-            let is_listed =
-                |repo: &PlainRepo| is_readable(repo) || !scan(std::slice::from_ref(repo)).is_empty();
-            let names =
-                BTreeSet::from_iter(select(&cache, &[])?.into_iter().filter(is_listed).map(|repo| repo.id));
+            let names = BTreeSet::from_iter(readable(&cache)?.into_iter().map(|repo| repo.id));
             return names.into_iter().try_for_each(print).map(|()| 0);
         }
         let copies = self.copies.then(|| copies::ask(&cache)).transpose()?;
@@ -123,15 +123,18 @@ impl LsCommand {
             .map(|()| 0);
         }
         let mut repos = Vec::new();
-        for repo in select(&cache, &self.repos)? {
+        for repo in if detailed { select(&cache, &self.repos)? } else { readable(&cache)? } {
             match self.named_commits(&cache, &repo)? {
                 Some(commits) => repos.push(scan_some(&cache, &repo, commits)?),
                 None => repos.extend(scan(&[repo])),
             }
         }
         self.sort(&mut repos, |repo| (repo.id.clone(), repo.size(), repo.accessed()));
+        let readers = |repo: &CachedRepo| readers::of(&cache.repo(repo.id.clone())).unwrap_or_default();
         if self.options.json {
-            let all: Vec<_> = repos.iter().map(|repo| listed(repo, detailed, copies.as_ref())).collect();
+            let all = Vec::from_iter(
+                repos.iter().map(|repo| listed(repo, readers(repo), detailed, copies.as_ref())),
+            );
             return print_json(&all).map(|()| 0);
         }
         for repo in &repos {
@@ -140,7 +143,7 @@ impl LsCommand {
                 None if self.options.quiet => {
                     repo.revisions.iter().try_for_each(|of| print(format!("{}@{}", repo.id, of.commit)))
                 }
-                None => print_repo(repo),
+                None => print_repo(repo, &readers(repo)),
             }?;
         }
         Ok(0)
@@ -202,7 +205,12 @@ fn copies_of<'a>(id: &RepoId, all: &'a LocalCopies) -> &'a [LocalCopy] {
     all.get(&id.to_string()).map_or(&[], Vec::as_slice)
 }
 
-fn listed<'a>(repo: &'a CachedRepo, detailed: bool, copies: Option<&'a LocalCopies>) -> ListedRepo<'a> {
+fn listed<'a>(
+    repo: &'a CachedRepo,
+    readers: Option<ReaderList>,
+    detailed: bool,
+    copies: Option<&'a LocalCopies>,
+) -> ListedRepo<'a> {
     ListedRepo {
         repo: repo.id.to_string(),
         kind: repo.id.kind.plural(),
@@ -211,6 +219,7 @@ fn listed<'a>(repo: &'a CachedRepo, detailed: bool, copies: Option<&'a LocalCopi
         accessed: repo.accessed().map(utc),
         pinned: repo.pins.all(),
         downloading: repo.downloads.iter().any(|download| download.locked),
+        readers,
         copies: copies.map(|all| copies_of(&repo.id, all)),
         revisions: repo.revisions.iter().map(|revision| listed_revision(repo, revision, detailed)).collect(),
     }
@@ -244,7 +253,7 @@ fn cached_part(part: CachedPart, formats: &BTreeSet<String>) -> String {
     }
 }
 
-fn state(repo: &RepoSummary) -> String {
+fn state(repo: &RepoSummary, names: &ReaderNames) -> String {
     let mut state = Vec::new();
     match repo.pinned {
         0 => {}
@@ -261,6 +270,9 @@ fn state(repo: &RepoSummary) -> String {
     if !repo.behind.is_empty() {
         state.push("behind".into());
     }
+    if repo.readers.is_some() {
+        state.push(format!("only for {}", names.some(&repo.readers)));
+    }
     state.join(", ")
 }
 
@@ -268,6 +280,7 @@ fn print_table(repos: &[(RepoId, RepoSummary)]) -> Result<()> {
     if repos.is_empty() {
         return print("the cache is empty; `hfcache import DIR` copies an existing one");
     }
+    let names = ReaderNames::of(repos.iter().map(|(_, repo)| &repo.readers));
     let row = |(id, repo): &(RepoId, RepoSummary)| {
         let origins = if repo.origins.is_empty() { "-".into() } else { list(&repo.origins) };
         [
@@ -277,7 +290,7 @@ fn print_table(repos: &[(RepoId, RepoSummary)]) -> Result<()> {
             used(repo.used),
             revisions(repo),
             origins,
-            state(repo),
+            state(repo, &names),
         ]
     };
     print(table(
@@ -301,8 +314,11 @@ fn print_copies(id: &RepoId, size: u64, all: &LocalCopies) -> Result<()> {
     Ok(())
 }
 
-fn print_repo(repo: &CachedRepo) -> Result<()> {
+fn print_repo(repo: &CachedRepo, readers: &Option<ReaderList>) -> Result<()> {
     print(format!("{}  {} in {}", repo.id, bytes(repo.size()), count(repo.files(), "file", "files")))?;
+    if readers.is_some() {
+        print(format!("  only for {}", ReaderNames::of([readers]).all(readers)))?;
+    }
     for revision in &repo.revisions {
         let mut details = vec![format!("last used {}", used(revision.accessed()))];
         details.extend(repo.pins.on(&revision.commit).map(describe_pin));

@@ -13,6 +13,7 @@ pub mod ls;
 pub mod managed;
 pub mod pin;
 pub mod pull;
+pub mod readers;
 pub mod rm;
 pub mod stored;
 pub mod summary;
@@ -179,6 +180,15 @@ fn require_commit(repo: &PlainRepo, at: &RepoAt, revision: &str) -> Result<Strin
 
 fn is_readable(repo: &PlainRepo) -> bool {
     rustix::fs::access(repo.dir().join("."), rustix::fs::Access::READ_OK).is_ok()
+}
+
+/// All repositories, except those that others keep private.
+fn readable(cache: &PlainCache) -> Result<Vec<PlainRepo>> {
+    let is_closed = |repo: &PlainRepo| {
+        rustix::fs::access(repo.dir().join("."), rustix::fs::Access::READ_OK)
+            == Err(rustix::io::Errno::ACCESS)
+    };
+    Ok(select(cache, &[])?.into_iter().filter(|repo| !is_closed(repo)).collect())
 }
 
 /// Looks at each repository. Those of other users that this one may not read are left out with a note.

@@ -1,9 +1,9 @@
 //! Gets what the table of `hfcache ls` says about each repository.
 
 use super::managed::changes::ManagedCache;
-use super::{node_with_cache, scan, select};
+use super::{node_with_cache, readable, readers, scan};
 use crate::commands::prelude::*;
-use hfcache_hub::{PlainCache, RepoId, RepoSummary};
+use hfcache_hub::{CachedRepo, PlainCache, RepoId, RepoSummary};
 use hfcache_node::handlers::cache::questions::CacheQuestion;
 
 /// Asks the node of the cache. Without one, as in a container, it looks at every file.
@@ -11,7 +11,11 @@ pub fn summarize(cache: &PlainCache) -> Result<Vec<(RepoId, RepoSummary)>> {
     if let Some(Ok(summaries)) = node_with_cache(cache.path()).as_ref().map(ask) {
         return Ok(summaries);
     }
-    Ok(scan(&select(cache, &[])?).iter().map(|repo| (repo.id.clone(), RepoSummary::of(repo))).collect())
+    let summary = |repo: &CachedRepo| RepoSummary {
+        readers: readers::of(&cache.repo(repo.id.clone())).unwrap_or_default(),
+        ..RepoSummary::of(repo)
+    };
+    Ok(scan(&readable(cache)?).iter().map(|repo| (repo.id.clone(), summary(repo))).collect())
 }
 
 fn ask(node: &ManagedCache) -> Result<Vec<(RepoId, RepoSummary)>> {

@@ -1,5 +1,6 @@
 //! `hfcache share`: shares directories and changes the permissions of existing files in them.
 
+use crate::commands::cache::readers::ShareRepoCommand;
 use crate::commands::prelude::*;
 use hfcache_node::accounts::Database;
 use hfcache_node::handlers::space::share::{Changed, Clear, List, Set};
@@ -7,6 +8,8 @@ use hfcache_node::mount::paths::resolve;
 
 #[derive(Debug, Subcommand)]
 pub enum ShareCommand {
+    /// Share a private repository with a user or a group, or take that back
+    Repo(ShareRepoCommand),
     /// Share a directory: all users can read, change and delete everything in it
     #[command(
         after_help = "Everything in a shared directory is readable and writable for all users, or only for members \
@@ -53,6 +56,7 @@ pub enum ShareCommand {
 impl ShareCommand {
     pub fn run(self) -> anyhow::Result<u8> {
         match self {
+            Self::Repo(command) => command.run(),
             Self::Set { path, group, keep, dry_run, client } => {
                 let group = group.as_deref().map(|g| Database::Group.id(g)).transpose()?;
                 let path = resolve(&path)?;

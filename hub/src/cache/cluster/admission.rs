@@ -6,7 +6,7 @@ use crate::cache::io::Locked;
 use crate::layout::repo_id::RepoId;
 use crate::rules::readers::{GATED_UPSTREAM, Readers};
 use hfcache_base::access::is_private;
-use hfcache_base::acl::ACCESS;
+use hfcache_base::acl::{ACCESS, Tag};
 use hfcache_base::meta::{Attr, Share};
 use hfcache_base::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
@@ -101,7 +101,7 @@ impl Admission<'_> {
         if new != old || store.files.xattr(dir.ino, STANDING).await?.is_none() {
             self.put_standing(&dir, &new).await?;
         }
-        Ok(store.permissions().open_to(&store.dir(&id.directory()).await?, uid).await?)
+        Ok(store.permissions().open_to(&store.dir(&id.directory()).await?, Tag::User(uid)).await?)
     }
 
     /// Shuts out a user whom the Hub no longer lets in, and returns `true`. If it says that there is no such
@@ -120,7 +120,7 @@ impl Admission<'_> {
         if standing.refused.insert(uid) {
             self.put_standing(&dir, &standing).await?;
         }
-        self.store.permissions().open_to(&dir, uid).await.map(|()| false)
+        self.store.permissions().open_to(&dir, Tag::User(uid)).await.map(|()| false)
     }
 
     async fn is_all_meant_for(&self, uid: u32) -> Result<bool> {
@@ -152,7 +152,7 @@ impl Admission<'_> {
         self.store.repo(self.id).records().make_all().await?;
         let is_managed = !self.store.policy().await?.users_write();
         for uid in users {
-            self.store.permissions().change_acl(&dir, ACCESS, uid, None, is_managed).await?;
+            self.store.permissions().change_acl(&dir, ACCESS, Tag::User(uid), None, is_managed).await?;
             tracing::info!(target: "hfcache_audit", uid, repo = %self.id, "suspended a reader");
         }
         self.store.files.fsync_names(dir.ino).await

@@ -10,7 +10,7 @@ use super::store::Store;
 use crate::accounts::{AccountNames, absent_user};
 
 use crate::layout::repo_id::RepoId;
-use crate::rules::readers::{GATE, GATED_UPSTREAM, GateRecord, Readers, RepoGate, named_users};
+use crate::rules::readers::{GATE, GATED_UPSTREAM, GateRecord, Readers, RepoGate};
 use hfcache_base::Result;
 use hfcache_base::access::{User, is_private};
 use hfcache_base::acl::{ACCESS, Acl, DEFAULT, Tag};
@@ -39,7 +39,7 @@ impl Permissions<'_> {
         Ok(Readers::of(dir.into(), acl.as_deref(), gate.as_deref(), is_upstream))
     }
 
-    /// `None` unless the owners of the repository decide who may read it.
+    /// `None` unless the owners of the repository name those who may read it.
     pub(crate) async fn gate(self, dir: &Attr) -> Result<Option<RepoGate>> {
         Ok(if let Readers::Gate(gate) = self.readers(dir).await? { Some(gate) } else { None })
     }
@@ -78,7 +78,9 @@ impl Permissions<'_> {
                 root.files.set_xattr(dir.ino, GATED_UPSTREAM, b"1").await?;
                 root.directories().share(dir, Share { group: Some(0) }).await?;
                 for uid in users {
-                    root.permissions().open_to(&self.store.files.attr(dir.ino).await?.attr, *uid).await?;
+                    root.permissions()
+                        .open_to(&self.store.files.attr(dir.ino).await?.attr, Tag::User(*uid))
+                        .await?;
                 }
             }
             (Readers::Custom { mode, gid, acl, .. }, _) => {
@@ -127,18 +129,22 @@ impl Permissions<'_> {
         let dir = &self.store.files.attr(dir.ino).await?.attr;
         let is_managed = !self.store.policy().await?.users_write();
         // Nobody has more access than the record says: they lose it before, and get it afterwards.
-        let listed: Vec<u32> = named_users(&self.acl(dir, ACCESS).await?).collect();
-        for uid in listed.iter().filter(|uid| !gate.admits(**uid)) {
-            self.change_acl(dir, ACCESS, *uid, None, is_managed).await?;
+        let mut listed = Vec::from_iter(self.acl(dir, ACCESS).await?.entries().iter().map(|(tag, _)| *tag));
+        listed.retain(|tag| matches!(tag, Tag::User(_) | Tag::Group(_)));
+        let wanted = gate.entries();
+        for tag in listed.iter().filter(|tag| !wanted.contains(tag)) {
+            self.change_acl(dir, ACCESS, *tag, None, is_managed).await?;
         }
-        let other_group = Some(dir.gid).filter(|gid| *gid != gate.group && !is_new);
+        let had_group = matches!(old, Readers::Gate(_) | Readers::Group(_));
+        let other_group = Some(dir.gid).filter(|gid| *gid != gate.group && had_group);
         self.put_gate(dir, gate, other_group).await?;
-        for uid in gate.admitted().filter(|uid| !listed.contains(uid)).collect::<Vec<_>>() {
-            if is_managed {
-                // The directory itself decides who gets to what is in it.
-                self.change_acl(dir, ACCESS, uid, Some(ALL), true).await?;
+        // Unless it has ever been in a shared directory, it decides by itself who gets to what is in it.
+        let decides_alone = is_managed && self.store.files.xattr(dir.ino, DEFAULT).await?.is_none();
+        for tag in wanted.iter().filter(|tag| !listed.contains(tag)) {
+            if decides_alone {
+                self.change_acl(dir, ACCESS, *tag, Some(ALL), true).await?;
             } else {
-                self.open_to(dir, uid).await?;
+                self.open_to(dir, *tag).await?;
             }
         }
         if is_new || other_group.is_some() {
@@ -184,16 +190,22 @@ impl Permissions<'_> {
         Ok(())
     }
 
-    /// Adds a user to the lists of a directory and of everything in it. What is created meanwhile inherits
-    /// the entry.
-    pub(super) async fn open_to(self, top: &Attr, uid: u32) -> Result<()> {
-        if uid == User::SUPERUSER.uid || self.acl(top, ACCESS).await?.permissions(Tag::User(uid)).is_some() {
+    /// Lets a user or group into a directory and everything in it, unless its list has them already.
+    pub(super) async fn open_to(self, top: &Attr, named: Tag) -> Result<()> {
+        if named == Tag::User(User::SUPERUSER.uid)
+            || self.acl(top, ACCESS).await?.permissions(named).is_some()
+        {
             return Ok(());
         }
+        self.add_everywhere(top, named).await
+    }
+
+    /// Adds an entry to the lists of a directory and of everything in it. What is created meanwhile inherits it.
+    pub(crate) async fn add_everywhere(self, top: &Attr, named: Tag) -> Result<()> {
         let is_managed = !self.store.policy().await?.users_write();
         let open = |inode: Attr, lists: &'static [&'static [u8]]| async move {
             for name in lists.iter().filter(|name| **name == ACCESS || inode.kind == FileKind::Directory) {
-                self.change_acl(&inode, name, uid, Some(ALL), is_managed).await?;
+                self.change_acl(&inode, name, named, Some(ALL), is_managed).await?;
             }
             Ok(())
         };
@@ -215,11 +227,11 @@ impl Permissions<'_> {
         self,
         inode: &Attr,
         name: &[u8],
-        uid: u32,
+        named: Tag,
         permissions: Option<u32>,
         is_managed: bool,
     ) -> Result<()> {
-        let mut list = self.acl(inode, name).await?.with_user(uid, permissions);
+        let mut list = self.acl(inode, name).await?.with(named, permissions);
         if is_managed {
             list.set_mode(list.mode() & !0o022);
         }

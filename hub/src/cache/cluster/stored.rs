@@ -10,7 +10,7 @@ use crate::layout::paths::{BLOBS, FOLDERS, HUB, MANAGED, SNAPSHOTS, commit_of_fo
 use crate::layout::paths::{PINS, WANTED};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::threads::compute;
-use hfcache_base::access::User;
+use hfcache_base::access::{User, is_private};
 use hfcache_base::meta::{Attr, FileKind, Timestamp};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{Error, InodeId, Kind, Result};
@@ -24,13 +24,20 @@ const PIECE: u32 = 8 << 20;
 pub struct StoredRepo {
     pub id: RepoId,
     pub directory: InodeId,
+    pub is_private: bool,
+}
+
+impl StoredRepo {
+    pub(super) fn new((id, dir): (RepoId, Attr)) -> Self {
+        Self { id, directory: dir.ino, is_private: is_private(&dir) }
+    }
 }
 
 /// All repositories that this user may read; `None` is anybody. Empty if the user may not read the cache.
 pub async fn stored_repos(cache: &ClusterCache, user: Option<&User>) -> Result<Vec<StoredRepo>> {
     match cache.requests.as_user(user).repos(None).await {
         Err(e) if e.kind() == Kind::AccessDenied => Ok(Vec::new()),
-        found => Ok(found?.into_iter().map(|(id, attr)| StoredRepo { id, directory: attr.ino }).collect()),
+        found => Ok(found?.into_iter().map(StoredRepo::new).collect()),
     }
 }
 

@@ -1,6 +1,7 @@
 //! Finds repositories in whatever people bring, for imports and bundles: a cache, one of its repositories, a
 //! folder from `hf download --local-dir`, a git clone, or any other folder. Changes nothing there.
 
+mod audience;
 mod cache;
 mod folder;
 mod git;
@@ -10,6 +11,7 @@ mod tree;
 pub use tree::FoundTree;
 
 use super::place::Place;
+use super::readers::closed_among_neighbours;
 use super::{PlainCache, invalid, wait};
 use crate::cache::records::Records;
 use crate::layout::etag::is_etag;
@@ -204,6 +206,9 @@ impl FoundRepo {
             (repo.restriction, repo.records) = records::read(&top)?;
             // It may have been opened after a secret was removed, or closed before one was added.
             repo.restriction = repo.restriction.or(before);
+        }
+        if repo.restriction.is_none() && !is_cached {
+            repo.restriction = closed_among_neighbours(&repo.place);
         }
         // Nobody pays for a second copy that somebody else makes under another name.
         if !is_cached || !repo.dir.ends_with(repo.id.directory()) {

@@ -4,8 +4,9 @@
 use super::PlainRepo;
 use super::place::{Place, user};
 use crate::rules::imported::Restriction;
-use crate::rules::readers::{GATE, GATED_UPSTREAM, Readers};
-use hfcache_base::acl::ACCESS;
+use crate::rules::readers::{GATE, GATED_UPSTREAM, Readers, RepoGate, named_users};
+use hfcache_base::access::{Ownership, READ, SEARCH, User, may};
+use hfcache_base::acl::{ACCESS, Acl, Tag};
 use hfcache_base::meta::SET_GID;
 use rustix::io::Errno;
 use std::fs::{self, DirBuilder, File, Permissions};
@@ -21,7 +22,7 @@ pub(super) struct Traces {
 }
 
 /// What the permissions of a directory say.
-fn readers_of(dir: &Place) -> Result<Readers> {
+pub(super) fn readers_of(dir: &Place) -> Result<Readers> {
     let about = dir.metadata()?;
     let [acl, gate, gated] = [ACCESS, GATE, GATED_UPSTREAM].map(|name| dir.xattr(name));
     Ok(Readers::of((&about).into(), acl?.as_deref(), gate?.as_deref(), gated?.is_some()))
@@ -43,9 +44,8 @@ pub(super) fn restriction(dir: &Place, traces: Traces) -> Result<Option<Restrict
     let is_like_cache = cache.metadata().is_ok_and(|cache| rule(&cache) == rule(&about))
         && cache.xattr(ACCESS).is_ok_and(|of_cache| of_cache == acl);
     let is_roots = about.uid() == 0;
-    let is_marked = traces.has_origins || is_roots || about.mode() & SET_GID != 0 || acl.is_some();
     let is_for_group = traces.has_origins && is_roots && about.gid() != 0;
-    if !(traces.is_from_node || is_for_group || is_marked && !is_like_cache) {
+    if !(traces.is_from_node || is_for_group || !is_like_cache) {
         return Ok(None);
     }
     // A user's copy gets their primary group if they are not in the right one, and that may be everybody's.
@@ -56,6 +56,48 @@ pub(super) fn restriction(dir: &Place, traces: Traces) -> Result<Option<Restrict
         readers = Readers::Custom { mode: about.mode() & 0o7777, uid: about.uid(), gid: about.gid(), acl };
     }
     Ok(Some(Restriction { readers, author: dir.author()? }))
+}
+
+/// The readers of a folder or file, if they are fewer than those of a directory above it.
+pub(super) fn closed_unlike(place: &Place, above: &Place) -> Result<Option<Restriction>> {
+    let readers = plain_readers(place)?;
+    let is_closed = readers != Readers::Everybody && !plain_readers(above)?.is_within(&readers);
+    is_closed.then(|| Ok(Restriction { readers, author: place.author()? })).transpose()
+}
+
+/// In a directory such as `/tmp`, each user's folders are closed as a matter of course.
+pub(super) fn closed_among_neighbours(dir: &Place) -> Option<Restriction> {
+    let above = Place::new(dir.resolved().ok()?.parent()?).ok()?;
+    if above.metadata().ok()?.mode() & libc::S_ISVTX != 0 {
+        return None;
+    }
+    closed_unlike(dir, &above).ok()?
+}
+
+/// Who can read a file or a directory, as a rule for a repository.
+fn plain_readers(place: &Place) -> Result<Readers> {
+    let (about, acl) = (place.metadata()?, place.xattr(ACCESS)?);
+    let list = acl.as_deref().and_then(|acl| Acl::parse(acl).ok().flatten());
+    let want = if about.is_dir() { READ | SEARCH } else { READ };
+    let dir = Ownership::from(&about);
+    let reads = |uid, gids| may(Some(&User { uid, gids }), dir, list.as_ref(), want);
+    let named = Vec::from_iter(list.iter().flat_map(|list| list.entries()).map(|(tag, _)| *tag));
+    let mut gate = RepoGate::private([dir.uid].into_iter().filter(|uid| *uid != 0).collect());
+    let mut are_all = reads(u32::MAX, Vec::new());
+    for tag in named.into_iter().chain([Tag::Group(dir.gid)]) {
+        let (id, is_reader, guests) = match tag {
+            Tag::User(uid) => (uid, reads(uid, Vec::new()), &mut gate.guests.users),
+            Tag::Group(gid) => (gid, reads(u32::MAX, vec![gid]), &mut gate.guests.groups),
+            _ => continue,
+        };
+        guests.extend(Some(id).filter(|id| is_reader && *id != 0));
+        are_all &= is_reader;
+    }
+    // A group cannot be let in except for one member.
+    if list.iter().flat_map(named_users).any(|uid| !reads(uid, Vec::new())) {
+        gate.guests.groups.clear();
+    }
+    Ok(if are_all { Readers::Everybody } else { Readers::Gate(gate) })
 }
 
 /// Creates the directory of a repository for its group, or else for this user alone. Fails if there is one with

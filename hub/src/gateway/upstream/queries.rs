@@ -50,7 +50,7 @@ impl Upstream {
                 self.address(["api", "organizations", name, "overview"])
             }
             UpstreamQuery::Description { repo, commit: name } => {
-                self.api(&id(repo)?, &["revision", commit(name)?])
+                self.api(&id(repo)?, &["revision", if name == "main" { name } else { commit(name)? }])
             }
             UpstreamQuery::Page { repo, list, query } => {
                 return self.shared_page(&id(repo)?, list, query).await;

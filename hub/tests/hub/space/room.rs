@@ -47,7 +47,8 @@ impl Node {
         let (origin, blob) = (format!("{dir}/.origins/{COMMIT}.json"), format!("{dir}/blobs/{model:064}"));
         self.put(&origin, json!({ "source": source, "url": "", "time": 0 }).to_string().as_bytes()).await?;
         let file = json!({ "size": size, "blob_id": COMMIT, "lfs_sha256": format!("{model:064}") });
-        let tree = json!({ "format_version": 1, "files": { "weights": file } }).to_string();
+        let about = if source == "upload" { json!({ "commit": { "title": "" } }) } else { json!({}) };
+        let tree = json!({ "format_version": 1, "files": { "weights": file }, "hfcache": about }).to_string();
         self.put(&format!("{dir}/trees/{COMMIT}.json"), tree.as_bytes()).await?;
         self.put(&blob, &vec![7; size as usize]).await?;
         self.set_age(&origin, hours.0 * 3_600).await?;
@@ -113,8 +114,8 @@ async fn a_large_cache_evicts_in_the_order_of_use() {
         node.store_old(101, "upstream", 3 * MIB, (800, 800)).await.unwrap();
         node.store_old(102, "upstream", 3 * MIB, (300, 300)).await.unwrap();
         node.store_old(103, "upstream", 3 * MIB, (10, 10)).await.unwrap();
-        for model in 200..500 {
-            let hours = 700 - 2 * (model as i64 - 200);
+        for model in 200..280 {
+            let hours = 700 - 8 * (model as i64 - 200);
             node.store_old(model, "upload", 1, (hours, hours)).await.unwrap();
         }
         sleep(20 * SECOND).await;

@@ -4,7 +4,10 @@ use crate::handlers::prelude::*;
 use crate::hub::in_cluster;
 use hfcache_base::Feature;
 use hfcache_hub::RemovalPreview;
-use hfcache_hub::{ImportOutcome, KeepReason, Pinned, Removed, Remover, RepoId, Restriction};
+use hfcache_hub::{
+    HubVisibility, ImportOutcome, KeepReason, Pinned, ReaderList, Removed, Remover, RepoId, Restriction,
+    Sharing,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
@@ -15,6 +18,13 @@ pub enum Action {
     Check,
     /// Close it for an import. This also works in a shared directory.
     Restrict(Restriction),
+    /// Only ask what the upstream Hub has under its name. This also works in a shared directory.
+    AskHub,
+    /// Change its readers. This also works in a shared directory.
+    Share {
+        change: Sharing,
+        dry_run: bool,
+    },
     OpenInbox,
     /// Make space for so many more bytes in the inbox.
     Reserve(u64),
@@ -55,6 +65,10 @@ pub struct CacheChanged {
     pub inbox: PathBuf,
     /// Who may read the repository, in words.
     pub readers: String,
+    /// The same as a list; `None` is everybody.
+    pub reader_list: Option<ReaderList>,
+    /// `None` without a gateway.
+    pub on_hub: Option<HubVisibility>,
     #[serde(flatten)]
     pub delivered: ImportOutcome,
     pub kept: BTreeMap<String, KeepReason>,
@@ -97,6 +111,17 @@ impl ChangeRepo {
             Action::Check => managed_writer.authorize(user, repo).await?,
             Action::Restrict(restriction) => {
                 outcome.readers = managed_writer.restrict_import(user, repo, &restriction).await?;
+            }
+            Action::AskHub => {
+                if let Some(gateways) = gateways
+                    && gateways.exist().await
+                {
+                    outcome.on_hub = Some(Box::pin(gateways.visibility(repo)).await);
+                }
+            }
+            Action::Share { change, dry_run } => {
+                outcome.reader_list =
+                    Box::pin(managed_writer.share(user, repo, &change, dry_run)).await?.list();
             }
             Action::OpenInbox => {
                 // Who runs the node counts as root, but has their own permissions in the mount.

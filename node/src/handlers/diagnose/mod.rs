@@ -2,6 +2,7 @@
 
 pub mod fsck;
 pub mod mtu;
+pub mod private;
 pub mod scrub;
 pub mod status;
 pub mod upstream;

@@ -271,8 +271,8 @@ impl Model {
                     repo.was_opened = true;
                     repo.commits.values_mut().for_each(|commit| commit.meant_for = Who::ALL.into());
                 }
-                // Who makes a private repository private again may or may not choose its group anew.
-                if matches!((&old, &repo.readers), (Readers::Group(_), Readers::Group(_))) {
+                // Who makes a private repository private again may or may not choose its owners anew.
+                if old.is_private() && repo.readers.is_private() {
                     others.push(self.clone());
                     self.repo_mut(name).readers = old;
                 }
@@ -535,7 +535,7 @@ impl Model {
                 gate.owners = owners_of_gate(who, to);
                 gate.requests.retain(|asker, _| *asker != who && Some(*asker) != to.user());
             }
-            readers @ Readers::Group(_) => *readers = Readers::private(who, to),
+            readers if readers.is_private() => *readers = Readers::private(who, to),
             _ => {}
         }
         *self.repo_mut(to) = repo;

@@ -51,6 +51,7 @@ limits! {
     FIRST_PRIVATE "limits.md" "When a private commit arrives in a download that was gated, or that an earlier release has closed, its other readers have to ask for it again."
     RESTORED_READERS "limits.md" "After a restore, so do those who were not admitted at the time of the removal."
     STAYS_OPEN "limits.md" "A repository that is open here because somebody has imported or opened it gets no files that the Hub restricts."
+    HUB_HAS_NAME "uploads.md" "With a gateway, you cannot create a repository under a name that the Hub has, nor move one there."
     UPLOAD_HIDES "gateway.md" "Uploaded repositories stay as they are, even if the Hub has one of the same name."
     OLD_LINK "limits.md" "An old name that an earlier release has added only follows the Hub if somebody uses it while the Hub still redirects it."
     ALIAS_AS_ON_HUB "limits.md" "An alias that agrees with a redirect of the Hub follows the Hub from then on, too."

@@ -139,8 +139,8 @@ impl Model {
             if commit.present.is_empty() && commit.is_arriving {
                 continue;
             }
-            // A name that is restricted to a group stays so for whatever arrives.
-            if hub_decides || commit.is_arriving && !matches!(repo.readers, Readers::Group(_)) {
+            // A name that is private stays so for whatever arrives.
+            if hub_decides || commit.is_arriving && !repo.readers.is_private() {
                 let stranger = found.difference(&commit.meant_for).next();
                 require(
                     stranger.is_none(),

@@ -55,6 +55,14 @@ impl Model {
                 return require(false, promise, rule, || "it succeeded".into());
             }
             (Outcome::Refused(why), None) => why,
+            (Outcome::Done(_), None)
+                if matches!(action.op, Op::Create(_)) && meanwhile == Meanwhile::Nothing =>
+            {
+                let hides = self.is_shown_by_hub(action.name);
+                return require(!hides, Integrity, "an upload hides nothing of the Hub", || {
+                    "it succeeded".into()
+                });
+            }
             _ => return Ok(()),
         };
         if self.upstream.is_out_of_reach
@@ -235,6 +243,7 @@ impl Model {
             Op::Create(_) => {
                 v.never_if(repo.meaning("main").is_some(), Durability, "a name is only taken once");
                 v.is_pointless_if(!repo.commits.is_empty());
+                v.may_fail_if(self.is_on_hub(name), HUB_HAS_NAME);
             }
             Op::Commit(_, _, via) => {
                 v.never_if(
@@ -434,6 +443,15 @@ impl Model {
     fn may_seem_open(&self, name: Name) -> bool {
         self.jobs.values().any(|job| job.name == name)
             || self.repo(name).touched.is_some_and(|touched| self.began < touched + 2 * NOTICE)
+    }
+
+    /// Whether a gateway certainly finds a repository there.
+    fn is_shown_by_hub(&self, name: Name) -> bool {
+        let upstream = &self.upstream;
+        !upstream.is_out_of_reach
+            && upstream.serves_site(self.began)
+            && !upstream.may_be_slow(self.began)
+            && upstream.lately(name, self.began).all(|hub| !hub.commits.is_empty() && !hub.is_private())
     }
 
     pub(super) fn is_on_hub(&self, name: Name) -> bool {

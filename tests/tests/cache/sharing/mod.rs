@@ -7,6 +7,7 @@ mod content_check;
 mod eviction;
 mod others;
 mod owners;
+mod readers;
 mod records;
 mod space;
 mod tools;

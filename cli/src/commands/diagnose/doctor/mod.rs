@@ -5,6 +5,7 @@ mod intercept;
 pub mod machine;
 pub mod mtu;
 pub mod node;
+mod private;
 mod upstream;
 
 use crate::commands::prelude::*;

@@ -1,6 +1,6 @@
 //! Checks ports and mount and, if the node is running, the other nodes and their clocks.
 
-use super::{Finding, Level, mtu};
+use super::{Finding, Level, mtu, private};
 use hfcache_base::seam::Clock;
 use hfcache_node::address::{self, DEFAULT_PORT};
 use hfcache_node::admin::client;
@@ -79,7 +79,7 @@ pub(super) fn examine(data: &DataDir, config: &Config) -> Vec<Finding> {
     }
     let reply = client::ask(data, GetStatus {}, Duration::from_secs(15), |_| ());
     match reply.map_err(anyhow::Error::from).and_then(client::parse::<Status>) {
-        Ok(status) => [evaluate(&status), mtu::examine(data)].concat(),
+        Ok(status) => [evaluate(&status), mtu::examine(data), private::examine(data)].concat(),
         Err(e) => vec![Finding::fail("node", format!("{e:#}"), "check its log; if it hangs, restart it")],
     }
 }

@@ -56,14 +56,21 @@ impl CatalogueReader {
         };
         repos.retain(|(id, _)| after.is_none_or(|after| id > after));
         repos.sort_by(|(a, _), (b, _)| a.cmp(b));
-        Ok(repos.into_iter().map(|(id, dir)| StoredRepo { id, directory: dir.ino }).collect())
+        Ok(repos.into_iter().map(StoredRepo::new).collect())
     }
 
     /// For each of these repositories. A light member asks about all of them at once, so pass a few dozen.
     pub fn summaries<'a>(&'a self, repos: &'a [StoredRepo]) -> BoxFuture<'a, Vec<Result<RepoSummary>>> {
         Box::pin(async move {
             let records_use = self.0.policy().await.is_ok_and(|policy| policy.records_use());
-            let one = |repo: &'a StoredRepo| self.0.summary(&repo.id, repo.directory, records_use);
+            let one = |repo: &'a StoredRepo| async move {
+                let mut summary = self.0.summary(&repo.id, repo.directory, records_use).await?;
+                if repo.is_private {
+                    let dir = self.0.files.attr(repo.directory).await?.attr;
+                    summary.readers = Box::pin(self.0.permissions().readers(&dir)).await?.list();
+                }
+                Ok(summary)
+            };
             join_all(Vec::from_iter(repos.iter().map(one))).await
         })
     }

@@ -1,14 +1,19 @@
 //! `hfcache import`.
 
+mod audience;
+
 use super::managed;
-use super::{CacheOptions, describe_not_moved, for_import, select, stored};
+use super::readers::ReaderNames;
+use super::{CacheOptions, describe_not_moved, for_import, node_with_cache, select, stored};
 use crate::commands::prelude::*;
 use crate::commands::terminal::progress_bar;
+use audience::Audience;
 use hfcache_base::seam::views::outside_view;
 use hfcache_hub::{
-    FoundCache, FoundRepo, FoundTree, ImportOptions, Imported, NotMovedReason, PlainCache, PlainImport,
-    RepoAt, RepoId,
+    FoundCache, FoundRepo, FoundTree, ImportFor, ImportOptions, Imported, NotMovedReason, PlainCache,
+    PlainImport, ReaderList, RepoAt, RepoId,
 };
+use hfcache_node::accounts::Database;
 use hfcache_node::handlers::cache::changes::Action;
 use hfcache_node::units::list;
 use std::collections::BTreeMap;
@@ -18,11 +23,14 @@ use std::collections::BTreeMap;
     after_help = "DIR is a cache with directories like `models--org--name`, one of these, a folder from `hf download --local-dir`, \
     a git clone, any folder with the files of a repository, or a tree of such folders named ORG/NAME. It may be in use, and is not changed. Each file is checked against \
     its hash, if anything tells that; damaged ones are refused and reported, and the exit status is 1. What the cache has already \
-    is not copied again, so you can repeat an interrupted import. What the owner of DIR may not read is refused, also for root. \
-    A private or gated repository stays closed.\n\n\
+    is not copied again, so you can repeat an interrupted import. What the owner of DIR may not read is refused, also for root.\n\n\
+    Everybody can read what you import, except folders that are closed unlike their neighbours, and models that the Hub keeps \
+    closed. Without a gateway, only a card can show that a model is gated, and nothing shows that it is private. The summary \
+    and --dry-run say who can read each repository. An import never changes the readers of one that exists.\n\n\
     EXAMPLES:\n  \
     hfcache import ~/.cache/huggingface/hub --dry-run\n  \
     hfcache import /scratch/hub org/name datasets/org/name\n  \
+    hfcache import /home/carol/.cache/huggingface/hub --user carol\n  \
     hfcache import ./checkpoint --as alice/thesis"
 )]
 pub struct ImportCommand {
@@ -41,6 +49,15 @@ pub struct ImportCommand {
     /// The other cache has all files of each revision, also where it has no list of them
     #[arg(long)]
     complete: bool,
+    /// Only this user may read the new repositories (name or ID)
+    #[arg(long, value_name = "USER", group = "readers")]
+    user: Option<String>,
+    /// Only this group may read them (name or ID)
+    #[arg(long, value_name = "GROUP", group = "readers")]
+    group: Option<String>,
+    /// Everybody may read them, also those that are private or gated elsewhere
+    #[arg(long, group = "readers")]
+    public: bool,
     /// Only show what would be imported, without checking hashes
     #[arg(long)]
     dry_run: bool,
@@ -70,6 +87,8 @@ struct ImportedRepo {
     /// Files that do not belong to the repository.
     skipped: Vec<String>,
     refused: Vec<RefusedFile>,
+    /// Who can read it; `null` is everybody.
+    readers: Option<ReaderList>,
     /// Why the import stopped.
     error: Option<String>,
     #[serde(skip)]
@@ -105,6 +124,7 @@ impl ImportedRepo {
             unchecked: done.unchecked,
             skipped: done.skipped,
             refused: refused.collect(),
+            readers: None,
             error,
             notes: done.notes,
         }
@@ -138,6 +158,8 @@ impl ImportCommand {
         if let Some(at) = self.repos.iter().chain(&self.name).find(|at| at.revision.is_some()) {
             bail!("{at}: only whole repositories can be imported; leave out @REVISION");
         }
+        let mut audience =
+            Audience::new(self.chosen_readers()?, node.clone().or_else(|| node_with_cache(to.path())));
         let mut done = Vec::new();
         let mut plans = Vec::new();
         for (id, found) in self.find(&self.from, &to)? {
@@ -149,17 +171,25 @@ impl ImportCommand {
                 if self.complete {
                     found.assume_complete();
                 }
-                PlainImport::plan(found, &target)
+                let reason = audience.decide(&mut found, &target)?;
+                let readers = found.readers_in(&target)?.list();
+                Ok((PlainImport::plan(found, &target)?, readers, reason))
             });
             plan.map_or_else(|e| done.push(ImportedRepo::new(&id, Err(e))), |plan| plans.push(plan));
         }
         let options = ImportOptions { update_refs: self.update_refs };
-        let bar = progress_bar(plans.iter().map(PlainImport::bytes).sum(), "importing")?;
-        for plan in plans {
+        let bar = progress_bar(plans.iter().map(|(plan, ..)| plan.bytes()).sum(), "importing")?;
+        for (plan, planned_readers, reason) in plans {
             let repo = plan.repo().clone();
             let result =
                 if self.dry_run { plan.preview(options) } else { plan.run(options, &|n| bar.inc(n)) };
-            done.push(ImportedRepo::new(&repo, result));
+            let mut imported = ImportedRepo::new(&repo, result);
+            let stored = to.repo(repo).readers().ok().flatten().filter(|_| !self.dry_run);
+            imported.readers = stored.map_or(planned_readers, |readers| readers.list());
+            imported.notes.extend(reason.map(|reason| {
+                format!("it stays closed, because {reason}; `hfcache share repo` lets others in")
+            }));
+            done.push(imported);
         }
         bar.finish_and_clear();
         if self.options.json {
@@ -169,7 +199,7 @@ impl ImportCommand {
             done.iter().filter(|repo| repo.error.is_none()).try_for_each(|repo| print(&repo.repo))?;
             done.iter().for_each(ImportedRepo::explain);
         } else {
-            self.print_text(&done)?;
+            self.print_text(&done, &audience)?;
         }
         if done.iter().any(|repo| !repo.refused.is_empty())
             && PlainCache::found_in(&from).is_some()
@@ -181,6 +211,14 @@ impl ImportCommand {
             ));
         }
         Ok(u8::from(done.iter().any(ImportedRepo::failed)))
+    }
+
+    fn chosen_readers(&self) -> Result<Option<ImportFor>> {
+        Ok(match (&self.user, &self.group) {
+            (Some(user), _) => Some(ImportFor::User(Database::Passwd.id(user)?)),
+            (_, Some(group)) => Some(ImportFor::Group(Database::Group.id(group)?)),
+            _ => self.public.then_some(ImportFor::Everybody),
+        })
     }
 
     /// `None` unless the source is a tree of folders that has the repositories which were named.
@@ -201,8 +239,10 @@ impl ImportCommand {
             }
             repos.retain(|(id, _)| self.repos.iter().any(|at| at.id == *id));
         }
-        let read =
-            |(id, path): (RepoId, PathBuf)| (id.clone(), FoundRepo::in_folder(&from.join(path), Some(id)));
+        let read = |(id, path): (RepoId, PathBuf)| {
+            let found = FoundRepo::in_folder(&from.join(&path), Some(id.clone()));
+            (id, found.and_then(|mut found| found.keep_readers_in(from, &path).map(|()| found)))
+        };
         Ok(Some(repos.into_iter().map(read).collect()))
     }
 
@@ -247,14 +287,20 @@ impl ImportCommand {
         Ok(all)
     }
 
-    fn print_text(&self, done: &[ImportedRepo]) -> Result<()> {
+    fn print_text(&self, done: &[ImportedRepo], audience: &Audience) -> Result<()> {
+        let names = ReaderNames::of(done.iter().map(|repo| &repo.readers));
         for repo in done.iter().filter(|repo| repo.error.is_none()) {
             let copied = match repo.copied {
                 0 => "nothing new".into(),
                 files => format!("{}, {}", count(files, "new file", "new files"), bytes(repo.bytes)),
             };
             let refs = if repo.refs.is_empty() { String::new() } else { format!("; {}", list(&repo.refs)) };
-            print(escape(&format!("{}  {copied}{refs}", repo.repo)))?;
+            let readers = if audience.is_cluster() {
+                format!("; for {}", names.some(&repo.readers))
+            } else {
+                String::new()
+            };
+            print(escape(&format!("{}  {copied}{refs}{readers}", repo.repo)))?;
         }
         done.iter().for_each(ImportedRepo::explain);
         let good = done.iter().filter(|repo| !repo.failed()).count() as u64;
@@ -264,7 +310,9 @@ impl ImportCommand {
             0 => String::new(),
             bad => format!(" {} not complete.", count(bad, "repository is", "repositories are")),
         };
-        print(format!("{did} {}, {copied}.{not}", count(good, "repository", "repositories")))
+        print(format!("{did} {}, {copied}.{not}", count(good, "repository", "repositories")))?;
+        let public = done.iter().filter(|repo| repo.error.is_none() && repo.readers.is_none()).count();
+        audience.summary(public as u64, self.dry_run).into_iter().try_for_each(print)
     }
 }
 

@@ -1,0 +1,41 @@
+//! Uploads stay in the cluster, under names that look like those of the Hub. This keeps the two apart for users.
+
+use super::Push;
+use crate::gateway::Asker;
+use crate::gateway::message::Requester;
+use crate::http::connection::RequestContext;
+use crate::http::error::{ApiError, NO_REPO};
+use crate::layout::repo_id::RepoId;
+use hyper::StatusCode;
+
+pub(super) const WAY_TO_THE_HUB: &str = "to publish on the Hub, run the program with `env -u HF_ENDPOINT`";
+
+/// Why a name cannot be created here.
+pub(super) fn on_the_hub(id: &RepoId) -> String {
+    format!(
+        "{id} exists on the Hub, and an upload to this cluster would hide it from everybody here. Choose another \
+         name, or, {WAY_TO_THE_HUB}"
+    )
+}
+
+impl Push<'_> {
+    /// `None` if the Hub does not answer. Without a gateway, no upload can hide anything.
+    pub(super) async fn is_on_hub(&self, id: &RepoId) -> Option<bool> {
+        let Some(gateways) = self.gateways else { return Some(false) };
+        if !gateways.exist().await {
+            return Some(false);
+        }
+        let token = RequestContext { user: self.user, head: self.head }.token();
+        Box::pin(gateways.has_name(&Asker { requester: Requester::of(self.user), token }, id)).await
+    }
+
+    /// Clients go on after `create_repo` has said that a repository exists, and then do not find it here.
+    pub(super) async fn explain<T>(&self, id: &RepoId, result: Result<T, ApiError>) -> Result<T, ApiError> {
+        match result {
+            Err(error) if error.code == Some(NO_REPO) && self.is_on_hub(id).await == Some(true) => {
+                Err(ApiError::new(StatusCode::CONFLICT, on_the_hub(id)))
+            }
+            result => result,
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Who can read what comes in: private uploads, what their owners share, and imports.
+
+use hfcache_tests::Checks;
+use hfcache_tests::hf::{Hub, Pins};
+use hfcache_tests::pattern::Pattern;
+use hfcache_tests::site::{Login, Site};
+use serde_json::json;
+use std::path::Path;
+
+const USERS: [&str; 3] = ["alice", "bob", "carol"];
+const ENDPOINT: &str = "http://127.0.0.1:8610";
+
+/// The users who can read a file of a repository. The mount and the endpoint must agree.
+fn readers(site: &Site, repo: &str, file: &str) -> String {
+    let dir = format!("/hf/hub/models--{}", repo.replace('/', "--"));
+    let reads = |user: &&'static str| {
+        let ways = [
+            format!("cat {dir}/snapshots/*/{file}"),
+            format!("curl -f {ENDPOINT}/{repo}/resolve/main/{file}"),
+        ];
+        let [mount, endpoint] = ways.map(|way| site.login(user, 0).run(&way).status.success());
+        assert_eq!(mount, endpoint, "{user} reads {repo}");
+        mount
+    };
+    Vec::from_iter(USERS.into_iter().filter(reads)).join(" ")
+}
+
+fn uploader<'a>(site: &'a Site, user: &'static str, env: &str) -> Login<'a> {
+    site.login(user, 0)
+        .using(Pins::Hub2)
+        .after(&format!("eval \"$(hfcache env {env})\"; export HF_TOKEN=hf_any"))
+}
+
+fn private_means_only_me(site: &Site, env: &str) {
+    let (alice, bob) = (uploader(site, "alice", env), site.login("bob", 0));
+    let thesis = || readers(site, "alice/thesis", "notes");
+    alice.ok("echo a >notes; hf upload alice/thesis notes --private; hf upload lab/plans notes --private");
+    assert_eq!((thesis(), readers(site, "lab/plans", "notes")), ("alice".into(), "alice carol".into()));
+    let about = alice.json(&format!("curl -f {ENDPOINT}/api/models/alice/thesis"));
+    assert_eq!((&about["private"], about["gated"].as_str()), (&json!(true), None));
+    alice.sees("hfcache ls", "only for alice");
+    for options in ["", "-q", "--json"] {
+        let listed = bob.ok(&format!("hfcache ls {options} 2>&1"));
+        assert!(!listed.contains("thesis") && !listed.contains("denied"), "{listed}");
+    }
+
+    let share = |options: &str| alice.ok(&format!("hfcache share repo alice/thesis {options}"));
+    assert_eq!(share("--user bob --dry-run"), "alice/thesis would be readable for alice, bob.");
+    assert_eq!(thesis(), "alice");
+    assert_eq!(
+        share("--user bob --group librarians"),
+        "alice/thesis is readable for alice, bob, group librarians."
+    );
+    alice.ok("echo b >more; hf upload alice/thesis more");
+    assert_eq!(readers(site, "alice/thesis", "more"), "alice bob carol");
+    assert_eq!(
+        bob.json("hfcache ls alice/thesis --json")[0]["readers"],
+        json!({ "users": [61001, 61002], "groups": [62002] })
+    );
+    bob.refused("hfcache share repo alice/thesis --public", "only ");
+    alice.refused("hfcache share repo alice/thesis --user alice --remove", "can always read it");
+    share("--group librarians --remove");
+    assert_eq!(thesis(), "alice bob");
+    share("--user bob --remove");
+    assert_eq!(thesis(), "alice");
+    share("--public");
+    assert_eq!(thesis(), "alice bob carol");
+    alice.refused("hfcache share repo alice/thesis --user bob", "everybody can read");
+    share("--public --remove");
+    share("--user bob");
+    assert_eq!(thesis(), "alice bob");
+
+    alice.ok("hfcache share repo lab/plans --user bob");
+    assert_eq!(readers(site, "lab/plans", "notes"), "alice bob carol");
+    alice.ok("hfcache share repo lab/plans --user bob --remove");
+    assert_eq!(readers(site, "lab/plans", "notes"), "alice carol");
+}
+
+fn doctor_names_what_is_private_in_name_only(site: &Site) {
+    let root = site.login("root", 0);
+    uploader(site, "alice", "").ok("echo a >notes; hf upload alice/old notes");
+    // What earlier releases have made of a private upload.
+    root.ok("hfcache share set /hf/hub/models--alice--old --group lab");
+    root.sees("hfcache doctor || true", "members of group lab can read these private uploads: alice/old\n");
+    root.ok("hfcache share repo alice/old --group lab --remove");
+    assert_eq!(readers(site, "alice/old", "notes"), "alice");
+    assert!(!root.ok("hfcache doctor || true").contains("private uploads"));
+}
+
+fn a_push_hides_nothing_of_the_hub(site: &Site) {
+    let alice = uploader(site, "alice", "").after("echo {} >scores.json");
+    alice.refused("hf upload alice/published scores.json", "exists on the Hub");
+    site.login("bob", 0).job(Pins::Hub2).fetches("alice/published", &files(0));
+    alice.refused("hf upload hubname/thesis scores.json", "env -u HF_ENDPOINT");
+    alice.sees("hf upload alice/new scores.json", "stays in the cluster");
+    alice.refused("hf repos move alice/new alice/other", "exists on the Hub");
+}
+
+fn an_import_keeps_closed_what_the_hub_does(site: &Site) {
+    site.hub.get("/_gate?repo=acme/gated&tokens=hf_carol,hf_alice");
+    site.hub.get("/_hide?repo=acme/private&tokens=hf_carol");
+    let download = "for name in open gated private; do HF_TOKEN=hf_carol hf download acme/$name; done";
+    site.login("carol", 0).outside(Pins::Hub2).ok(download);
+    let root = site.login("root", 0);
+    let import = "hfcache import /var/home/carol/.cache/huggingface/hub";
+
+    site.hub.get("/_api?route=revision&kind=object&times=1000");
+    root.refused(import, "only the Hub knows whether it is private");
+    site.hub.get("/_api?route=revision&kind=object&times=0");
+    root.ok("! ls -d /hf/hub/models--acme--*");
+    for options in ["--dry-run", ""] {
+        let said = root.ok(&format!("{import} {options} 2>&1"));
+        assert_eq!(
+            (said.matches("for carol").count(), said.matches("for everybody").count()),
+            (2, 1),
+            "{said}"
+        );
+        assert!(said.contains("read 1 repository.") && said.contains("the Hub has a gate for it"), "{said}");
+    }
+    let found = ["open", "gated", "private"].map(|name| readers(site, &format!("acme/{name}"), "a.json"));
+    assert_eq!(found, ["alice bob carol", "carol", "carol"]);
+    site.login("alice", 0).job(Pins::Hub2).after("export HF_TOKEN=hf_alice").fetches("acme/gated", &files(3));
+    root.sees(import, "Imported 3 repositories");
+}
+
+fn an_import_keeps_the_readers_of_closed_folders(site: &Site) {
+    let root = site.login("root", 0).after("cd /var/home; umask 022");
+    root.ok(r"for name in org/open org/licensed org/weights org/llama closed/all; do
+            mkdir -p tree/$name; echo {} >tree/$name/config.json; echo $name >tree/$name/model.bin
+        done
+        chgrp lab tree/org/licensed; chmod o-rwx tree/org/licensed
+        chown bob tree/org/weights/model.bin; chmod 600 tree/org/weights/model.bin
+        chgrp librarians tree/closed; chmod 750 tree/closed
+        printf -- '---\nextra_gated_prompt: Agree\n---\n' >tree/org/llama/README.md");
+    root.sees(
+        "hfcache import tree --dry-run",
+        "would be able to read 1 repository. Nothing shows whether one is private",
+    );
+    root.sees("hfcache import tree", "org/llama: it stays closed, because its card shows that it is gated");
+    let found = ["org/open", "org/licensed", "org/weights", "org/llama", "closed/all"];
+    let found = found.map(|repo| readers(site, repo, "model.bin"));
+    assert_eq!(found, ["alice bob carol", "alice carol", "bob", "", "carol"]);
+    root.sees("hfcache import tree", "Imported 5 repositories");
+
+    for (name, options, wanted) in [
+        ("licensed", "", "alice carol"),
+        ("open", "--user bob", "bob"),
+        ("weights", "--group lab", "alice carol"),
+        ("llama", "--public", "alice bob carol"),
+    ] {
+        root.ok(&format!("hfcache import tree/org/{name} --as copy/{name} {options}"));
+        assert_eq!(readers(site, &format!("copy/{name}"), "model.bin"), wanted, "{name}");
+    }
+    root.refused(
+        "hfcache import tree/org/open --as org/open --user bob --dry-run",
+        "everybody may read org/open here",
+    );
+    site.login("alice", 0).ok("hfcache import /var/home/tree/org/open --as alice/copy --user bob");
+    assert_eq!(readers(site, "alice/copy", "model.bin"), "alice bob");
+}
+
+fn files(seed: u64) -> [(&'static str, Pattern); 2] {
+    [("a.json", Pattern::new(seed, 70)), ("model.bin", Pattern::new(seed, 100_000))]
+}
+
+fn site(name: &str, options: &str) -> Option<Site> {
+    let publish = |repos: &Path| {
+        let names = ["alice/published", "alice/other", "acme/open", "acme/gated", "acme/private"];
+        (0..).zip(names).for_each(|(seed, name)| Hub::put(repos, name, &files(seed)));
+    };
+    let site = Site::new(name, 1, publish)?;
+    // Alice and Carol get one primary group.
+    site.login("root", 0).ok("sed -i -E 's/^(alice|carol)(:x:[0-9]+):[0-9]+/\\1\\2:62001/' /etc/passwd");
+    site.start(options);
+    Some(site)
+}
+
+#[test]
+fn with_a_gateway() {
+    let Some(site) = site("readers-gateway", "--managed --upstream $HUB") else { return };
+    let mut checks = Checks::default();
+    checks.run("private uploads", || private_means_only_me(&site, ""));
+    checks.run("doctor", || doctor_names_what_is_private_in_name_only(&site));
+    checks.run("pushes", || a_push_hides_nothing_of_the_hub(&site));
+    checks.run("a user's cache", || an_import_keeps_closed_what_the_hub_does(&site));
+    checks.run("as a shared directory", || {
+        site.login("root", 0).ok("hfcache managed off");
+        assert_eq!(readers(&site, "alice/thesis", "notes"), "alice bob");
+    });
+    checks.finish();
+}
+
+#[test]
+fn in_a_shared_directory_without_a_gateway() {
+    let Some(site) = site("readers-shared", "") else { return };
+    let mut checks = Checks::default();
+    checks.run("private uploads", || private_means_only_me(&site, "--endpoint"));
+    checks.run("as a managed cache", || {
+        site.login("root", 0).ok("hfcache managed on");
+        site.login("alice", 0).ok("hfcache share repo alice/thesis --user carol");
+        assert_eq!(readers(&site, "alice/thesis", "notes"), "alice bob carol");
+    });
+    checks.run("folders", || an_import_keeps_the_readers_of_closed_folders(&site));
+    checks.finish();
+}
