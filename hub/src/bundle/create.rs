@@ -99,7 +99,7 @@ impl BundlePlan {
         part_max: Option<u64>,
         partial: bool,
     ) -> Result<Self> {
-        let mut scan = Scan::new(chosen, partial)?;
+        let mut scan = Scan::new(chosen, have, partial)?;
         scan.order.retain(|etag| !have.contains(etag));
         Self::of(scan, part_max)
     }

@@ -61,6 +61,11 @@ impl Remote {
         choice.narrow(self.at.id.kind, &self.tree.files, &mut self.files)
     }
 
+    /// Leaves out the large files that the other side has. Small ones may name further repositories to pack.
+    pub fn skip(&mut self, have: &BTreeSet<String>) {
+        self.files.retain(|file| Naming::of(file.etag()) != Naming::Sha256 || !have.contains(file.etag()));
+    }
+
     /// The files that were asked for and do not exist.
     pub fn absent(&self, choice: &FileChoice) -> Vec<String> {
         choice.absent(&self.tree)

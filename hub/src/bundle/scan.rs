@@ -39,6 +39,8 @@ pub(super) struct Scan {
     /// The names of the blobs, in the order of the files.
     pub(super) order: Vec<String>,
     pub(super) records: Vec<BundledRecords>,
+    /// The blobs that the other side has.
+    have: BTreeSet<String>,
     /// The blobs that several repositories have. A bundle stores them once.
     shared: HashSet<String>,
     /// Blobs with their sizes, of which a repository is known to have the content.
@@ -170,9 +172,9 @@ fn shared<'a>(
 }
 
 impl Scan {
-    pub(super) fn new(chosen: &Chosen, partial: bool) -> Result<Self> {
+    pub(super) fn new(chosen: &Chosen, have: &BTreeSet<String>, partial: bool) -> Result<Self> {
         let shared = shared(chosen.0.iter().map(|(repo, _)| repo), &HashSet::new());
-        let mut scan = Self { shared, ..Self::default() };
+        let mut scan = Self { shared, have: have.clone(), ..Self::default() };
         for (repo, commits) in &chosen.0 {
             for commit in commits {
                 let nothing = FoundCommit { commit: commit.clone(), ..FoundCommit::default() };
@@ -269,8 +271,11 @@ impl Scan {
                 held.iter().map(|(path, content)| described(repo, path, content)).collect::<Result<_>>()?
             }
         };
-        let files: Vec<BundledFile> =
-            listed.into_iter().map(|file| self.file(repo, file, &mut held)).collect();
+        let mut files = Vec::from_iter(listed.into_iter().map(|file| self.file(repo, file, &mut held)));
+        // The list has all that a manifest says about a large file, so it need not be here.
+        for file in files.iter_mut().filter(|file| file.lfs && self.have.contains(file.etag())) {
+            file.missing = false;
+        }
         let missing: Vec<&str> =
             files.iter().filter(|file| file.missing).map(|file| file.path.as_str()).collect();
         let is_useless = missing.len() == files.len() && !found.is_empty() && !self.is_backup;

@@ -84,6 +84,26 @@ fn one_bundle_brings_each_revision_and_quantisation() {
 }
 
 #[test]
+fn an_update_downloads_only_what_the_cluster_lacks() {
+    let Some(site) = site("air-gap-update", 1, &["acme/model"]) else { return };
+    let root = site.login("root", 0).after("export HF_ENDPOINT=$HUB");
+    let carry = |name: &str, options: &str| {
+        root.ok(&format!(
+            "hfcache bundle create {options} --cache cache-{name} -o {name}; \
+             hfcache bundle import {name} --unsigned --update-refs"
+        ));
+    };
+    carry("first", "acme/model --download");
+    let files = [("config.json", Pattern::new(10, 80)), FILES[1]];
+    site.hub.commit("acme/model", &files[..1]);
+    root.ok("hfcache ls -q >models.txt; hfcache bundle have >have.txt");
+    carry("update", "--from models.txt --have have.txt");
+    assert_eq!(site.hub.count("BYTES acme/model/model.safetensors"), 70_000);
+    let alice = site.login("alice", 0).job(Pins::Hub2);
+    alice.fetches(&in_turn(&alice, "acme/model", &files).1, &files);
+}
+
+#[test]
 fn a_trip_shows_one_row_for_a_job_and_leaves_no_trash() {
     let Some(site) = site("tidy-trip", 1, &["acme/model"]) else { return };
     let [root, alice] = ["root", "alice"].map(|user| site.login(user, 0));

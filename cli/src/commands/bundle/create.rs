@@ -65,7 +65,7 @@ pub struct CreateBundle {
     /// Leave out files of an earlier bundle; its manifest.json is enough; can be repeated
     #[arg(long, value_name = "BUNDLE")]
     since: Vec<PathBuf>,
-    /// Leave out files in a list from `hfcache bundle have`
+    /// Leave out files in a list from `hfcache bundle have`; large ones are not even downloaded
     #[arg(long, value_name = "LIST")]
     have: Option<PathBuf>,
     /// Keep all files of the bundle smaller than this, such as 4GiB for FAT32
@@ -115,11 +115,11 @@ impl CreateBundle {
         if self.dry_run && self.download.is_wanted() {
             let cache = PlainCache::new(self.cache.clone().map_or_else(own_cache, Ok)?);
             let Downloaded { blobs, failed, .. } =
-                self.download.run(&self.repos, &cache, &self.output, true)?;
+                self.download.run(&self.repos, &have, &cache, &self.output, true)?;
             let size = blobs.iter().filter(|(etag, _)| !have.contains(*etag)).map(|(_, size)| size).sum();
             return self.show_size(size, failed);
         }
-        let (mut chosen, failed) = self.choose()?;
+        let (mut chosen, failed) = self.choose(&have)?;
         if self.complete {
             chosen.assume_complete();
         }
@@ -205,13 +205,13 @@ impl CreateBundle {
     }
 
     /// What to pack, and what could not be downloaded.
-    fn choose(&self) -> Result<(Chosen, Vec<String>)> {
+    fn choose(&self, have: &BTreeSet<String>) -> Result<(Chosen, Vec<String>)> {
         if self.download.is_wanted() {
             let cache = PlainCache::new(self.cache.clone().map_or_else(own_cache, Ok)?);
             std::fs::create_dir_all(cache.path())
                 .with_context(|| format!("create {}", cache.path().display()))?;
             let Downloaded { commits, failed, .. } =
-                self.download.run(&self.repos, &cache, &self.output, false)?;
+                self.download.run(&self.repos, have, &cache, &self.output, false)?;
             if commits.is_empty() {
                 bail!("nothing was downloaded, so there is nothing to pack");
             }

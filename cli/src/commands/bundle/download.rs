@@ -104,6 +104,7 @@ impl DownloadArgs {
     pub fn run(
         &self,
         named: &[RepoAt],
+        have: &BTreeSet<String>,
         cache: &PlainCache,
         output: &Output,
         is_dry: bool,
@@ -121,13 +122,14 @@ impl DownloadArgs {
         let runtime = tokio::runtime::Runtime::new()?;
         let downloader = Downloader::new(options, cache.clone(), &(Arc::new(RealClock) as Arc<dyn Clock>))?;
         while let Some((at, choice)) = requests.pop() {
-            let remote = match runtime.block_on(self.download(&downloader, &at, &choice, output, is_dry)) {
-                Ok(remote) => remote,
-                Err(e) => {
-                    done.fail(format!("{at}: {e}"));
-                    continue;
-                }
-            };
+            let remote =
+                match runtime.block_on(self.download(&downloader, &at, &choice, have, output, is_dry)) {
+                    Ok(remote) => remote,
+                    Err(e) => {
+                        done.fail(format!("{at}: {e}"));
+                        continue;
+                    }
+                };
             let base =
                 downloader.base_model(&remote).map(|base| ("is an adapter for", base, FileChoice::USUAL));
             let code = |id| ("loads code from", RepoAt { id, revision: None }, FileChoice::default());
@@ -152,6 +154,7 @@ impl DownloadArgs {
         downloader: &Downloader,
         at: &RepoAt,
         choice: &FileChoice,
+        have: &BTreeSet<String>,
         output: &Output,
         is_dry: bool,
     ) -> Result<Remote> {
@@ -170,6 +173,7 @@ impl DownloadArgs {
                 "{at}: left out {files} that nobody has asked for ({size}); --all-formats takes them"
             ));
         }
+        remote.skip(have);
         if is_dry {
             return Ok(remote);
         }
