@@ -29,7 +29,7 @@ use crate::gateway::GatewayClient;
 use crate::http::audit;
 use crate::http::connection::RequestContext;
 use crate::http::error::{ApiError, GATED};
-use crate::http::response::{ApiResult, json_response, warn};
+use crate::http::response::{ApiResult, json_response};
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::RepoId;
@@ -41,7 +41,7 @@ use body::Sent;
 use hfcache_base::access::User;
 use hfcache_base::meta::{Timestamp, Usage};
 use hfcache_base::{Error, Kind};
-use hub_names::WAY_TO_THE_HUB;
+use hub_names::{WAY_TO_THE_HUB, tell_where};
 use hyper::StatusCode;
 use hyper::http::request::Parts;
 use route::Part;
@@ -117,13 +117,10 @@ impl<'a> Push<'a> {
                 return self.explain(&repo, self.preupload(&repo, &branch, &asked).await).await;
             }
             Route::Commit { repo, branch } => {
+                let takes_over = self.follows_hub(&repo, &branch).await;
                 let answer = self.explain(&repo, self.commit(&repo, &branch, sent).await).await?;
                 let mut response = json_response(StatusCode::OK, &answer);
-                warn(
-                    &mut response,
-                    "cluster",
-                    &format!("This commit stays in the cluster; {WAY_TO_THE_HUB}."),
-                );
+                tell_where(&mut response, &repo, takes_over);
                 return Ok(response);
             }
             Route::Duplicate { repo } => self.duplicate(&repo, &sent.json().await?).await?,

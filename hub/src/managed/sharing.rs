@@ -41,6 +41,10 @@ impl ManagedWriter {
             Sharing::Add(named) => old.with(named),
             Sharing::Remove(named) => old.without(named, &owners),
             Sharing::MakePublic => old.after(ReadersChange::Settings(Wish::PUBLIC), &owners),
+            // Earlier releases have called it private for a group that may contain everybody.
+            Sharing::MakePrivate if matches!(old, Readers::Group(_)) => {
+                Readers::Everybody.after(ReadersChange::Settings(Wish::PRIVATE), &owners)
+            }
             Sharing::MakePrivate => old.after(ReadersChange::Settings(Wish::PRIVATE), &owners),
         };
         let new = new.map_err(|refusal| rights::refused(refusal, id))?;

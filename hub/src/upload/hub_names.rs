@@ -5,8 +5,9 @@ use crate::gateway::Asker;
 use crate::gateway::message::Requester;
 use crate::http::connection::RequestContext;
 use crate::http::error::{ApiError, NO_REPO};
+use crate::http::response::{HubBody, warn};
 use crate::layout::repo_id::RepoId;
-use hyper::StatusCode;
+use hyper::{Response, StatusCode};
 
 pub(super) const WAY_TO_THE_HUB: &str = "to publish on the Hub, run the program with `env -u HF_ENDPOINT`";
 
@@ -18,7 +19,27 @@ pub(super) fn on_the_hub(id: &RepoId) -> String {
     )
 }
 
+/// Adds to the answer to a commit where it has gone. Clients show each topic once.
+pub(super) fn tell_where(response: &mut Response<HubBody>, id: &RepoId, takes_over: bool) {
+    let mut text = format!("This commit to {id} stays in the cluster; {WAY_TO_THE_HUB}.");
+    if takes_over {
+        text +=
+            " The cluster had downloaded this repository, and gets no further revisions of it from the Hub.";
+    }
+    warn(response, &format!("cluster-{id}"), &text);
+}
+
 impl Push<'_> {
+    /// Whether a commit to this branch ends the downloads of its repository.
+    pub(super) async fn follows_hub(&self, id: &RepoId, branch: &str) -> bool {
+        let is_download = async {
+            let repo = self.existing(id).await.ok()?;
+            let head = repo.commit(branch).await.ok()??;
+            Some(repo.records().of(&head).await.ok()?.is_download())
+        };
+        branch == "main" && Box::pin(is_download).await == Some(true)
+    }
+
     /// `None` if the Hub does not answer. Without a gateway, no upload can hide anything.
     pub(super) async fn is_on_hub(&self, id: &RepoId) -> Option<bool> {
         let Some(gateways) = self.gateways else { return Some(false) };

@@ -51,7 +51,11 @@ impl ShareRepoCommand {
         }
         let change = self.change()?;
         let cache = self.options.open()?;
-        let repo = select(&cache, std::slice::from_ref(&self.repo))?.remove(0);
+        let mut repo = cache.find(&self.repo.id).with_context(|| format!("look up {}", self.repo))?;
+        // A name keeps its readers after a removal.
+        if !repo.is_only_rule() {
+            repo = select(&cache, std::slice::from_ref(&self.repo))?.remove(0);
+        }
         let readers = match change {
             Some(change) => {
                 let node = managed(&cache)?.or_else(|| node_with_cache(cache.path()));

@@ -38,6 +38,8 @@ pub struct FoundRepo {
     pub(crate) skipped: Vec<String>,
     /// `None` if it is public.
     pub(crate) restriction: Option<Restriction>,
+    /// The file or folder whose permissions have led to that, unless the source is a cache.
+    pub(crate) closed_path: Option<String>,
     /// Without the readers.
     pub(crate) records: Records,
 }
@@ -177,8 +179,9 @@ impl FoundRepo {
                  --as ORG/NAME",
             )
         })?;
-        let (commits, refs, aliases, skipped, restriction, records) = Default::default();
-        let mut repo = Self { id, dir, place, commits, refs, aliases, skipped, restriction, records };
+        let (commits, refs, aliases, skipped, restriction, closed_path, records) = Default::default();
+        let mut repo =
+            Self { id, dir, place, commits, refs, aliases, skipped, restriction, closed_path, records };
         let is_cached = has_layout_of_cache(&repo);
         // A snapshot or folder has the readers of the repository that it is in.
         let is_repo = |dir: &Path| {
@@ -209,6 +212,7 @@ impl FoundRepo {
         }
         if repo.restriction.is_none() && !is_cached {
             repo.restriction = closed_among_neighbours(&repo.place);
+            repo.closed_path = repo.restriction.as_ref().map(|_| repo.place.shown());
         }
         // Nobody pays for a second copy that somebody else makes under another name.
         if !is_cached || !repo.dir.ends_with(repo.id.directory()) {

@@ -131,6 +131,14 @@ impl PlainImport {
                 from.dir.display()
             )));
         }
+        // A repeated import brings nothing that those could read with whom it was shared since.
+        if from.restriction.is_some()
+            && sources.iter().all(|source| source.held)
+            && !from.commits.iter().any(|found| found.is_new_in(to))
+            && to.readers()?.is_some_and(|readers| readers.list().is_some())
+        {
+            from.restriction = None;
+        }
         Ok(Self { from, to: to.clone(), sources, files })
     }
 

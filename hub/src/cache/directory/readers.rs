@@ -48,6 +48,10 @@ pub(super) fn restriction(dir: &Place, traces: Traces) -> Result<Option<Restrict
     if !(traces.is_from_node || is_for_group || !is_like_cache) {
         return Ok(None);
     }
+    if !(traces.has_origins || is_roots || about.mode() & SET_GID != 0 || acl.is_some()) {
+        // No cluster has set these permissions, but its owner.
+        return Ok(Some(Restriction { readers: plain_readers(dir)?, author: dir.author()? }));
+    }
     // A user's copy gets their primary group if they are not in the right one, and that may be everybody's.
     if !is_roots
         && matches!(readers, Readers::Group(_))

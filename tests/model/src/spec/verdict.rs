@@ -245,7 +245,10 @@ impl Model {
                 v.is_pointless_if(!repo.commits.is_empty());
                 v.may_fail_if(self.is_on_hub(name), HUB_HAS_NAME);
             }
-            Op::Commit(_, _, via) => {
+            Op::Commit(_, changes, via) => {
+                // A commit at the same time may have deleted it. The Hub refuses that, too.
+                let is_gone = |file| head.is_some_and(|head| !head.files.contains_key(file));
+                v.is_pointless_if(changes.iter().any(|(file, version)| version.is_none() && is_gone(file)));
                 v.never_if(
                     action.files.contains_key(&File::Escape),
                     Fairness,

@@ -85,12 +85,15 @@ fn doctor_names_what_is_private_in_name_only(site: &Site) {
     root.ok("hfcache share repo alice/old --group lab --remove");
     assert_eq!(readers(site, "alice/old", "notes"), "alice");
     assert!(!root.ok("hfcache doctor || true").contains("private uploads"));
+    root.ok("hfcache share set /hf/hub/models--alice--old --group lab");
+    site.login("alice", 0).sees("hfcache share repo alice/old --public --remove", "readable for alice.");
 }
 
 fn a_push_hides_nothing_of_the_hub(site: &Site) {
     let alice = uploader(site, "alice", "").after("echo {} >scores.json");
     alice.refused("hf upload alice/published scores.json", "exists on the Hub");
     site.login("bob", 0).job(Pins::Hub2).fetches("alice/published", &files(0));
+    alice.sees("hf upload alice/published scores.json", "gets no further revisions");
     alice.refused("hf upload hubname/thesis scores.json", "env -u HF_ENDPOINT");
     alice.sees("hf upload alice/new scores.json", "stays in the cluster");
     alice.refused("hf repos move alice/new alice/other", "exists on the Hub");
@@ -121,6 +124,10 @@ fn an_import_keeps_closed_what_the_hub_does(site: &Site) {
     assert_eq!(found, ["alice bob carol", "carol", "carol"]);
     site.login("alice", 0).job(Pins::Hub2).after("export HF_TOKEN=hf_alice").fetches("acme/gated", &files(3));
     root.sees(import, "Imported 3 repositories");
+    root.sees(
+        "mkdir own; echo {} >own/config.json; hfcache import own --as alice/other --dry-run",
+        "this hides the Hub",
+    );
 }
 
 fn an_import_keeps_the_readers_of_closed_folders(site: &Site) {
@@ -140,7 +147,8 @@ fn an_import_keeps_the_readers_of_closed_folders(site: &Site) {
     let found = ["org/open", "org/licensed", "org/weights", "org/llama", "closed/all"];
     let found = found.map(|repo| readers(site, repo, "model.bin"));
     assert_eq!(found, ["alice bob carol", "alice carol", "bob", "", "carol"]);
-    root.sees("hfcache import tree", "Imported 5 repositories");
+    root.sees("hfcache import tree --dry-run", "not everybody can read /var/home/tree/org/weights/model.bin");
+    root.sees("hfcache share repo closed/all --user bob; hfcache import tree", "Imported 5 repositories");
 
     for (name, options, wanted) in [
         ("licensed", "", "alice carol"),

@@ -1,8 +1,8 @@
-//! For whom an import is, and what its summary says about that.
+//! For whom an import is, and what it says about that.
 
 use crate::commands::cache::managed::changes::ManagedCache;
 use crate::commands::prelude::*;
-use hfcache_hub::{FoundRepo, HubVisibility, ImportFor, PlainRepo};
+use hfcache_hub::{FoundRepo, HubVisibility, ImportFor, PlainRepo, ReaderList, Readers};
 use hfcache_node::handlers::cache::changes::Action;
 
 pub(super) struct Audience {
@@ -15,6 +15,13 @@ pub(super) struct Audience {
     has_doubts: bool,
 }
 
+/// Who will be able to read a repository, and what the user should know about that.
+pub(super) struct PlannedReaders {
+    /// `None` is everybody.
+    pub(super) list: Option<ReaderList>,
+    pub(super) notes: Vec<String>,
+}
+
 impl Audience {
     pub(super) const fn new(chosen: Option<ImportFor>, node: Option<ManagedCache>) -> Self {
         Self { chosen, node, failure: None, has_doubts: false }
@@ -24,30 +31,61 @@ impl Audience {
         self.node.is_some()
     }
 
-    /// Returns why a repository stays closed although the permissions of its source are open.
+    /// `None` without a gateway.
+    fn ask_hub(&mut self, to: &PlainRepo) -> Option<HubVisibility> {
+        let node = self.node.as_ref()?;
+        let answer = self.failure.clone().or_else(|| match node.ask(&to.id, Action::AskHub) {
+            Ok(answer) => answer.on_hub,
+            Err(error) => Some(HubVisibility::Unanswered(format!("{error:#}"))),
+        });
+        self.failure = answer.clone().filter(|answer| matches!(answer, HubVisibility::Unanswered(_)));
+        answer
+    }
+
     pub(super) fn decide(
         &mut self,
         found: &mut FoundRepo,
         to: &PlainRepo,
-    ) -> std::io::Result<Option<&'static str>> {
+    ) -> std::io::Result<PlannedReaders> {
+        let mut asked = None;
+        let mut reason = None;
         if let Some(chosen) = self.chosen {
             found.import_for(chosen);
-            return Ok(None);
+        } else if self.is_cluster() {
+            reason = found.keep_closed(to, || asked.insert(self.ask_hub(to)).clone())?.map(str::to_owned);
         }
-        let Some(node) = &self.node else { return Ok(None) };
-        let mut is_unconfirmed = false;
-        let ask_hub = || {
-            let answer = self.failure.clone().or_else(|| match node.ask(&to.id, Action::AskHub) {
-                Ok(answer) => answer.on_hub,
-                Err(error) => Some(HubVisibility::Unanswered(format!("{error:#}"))),
-            });
-            self.failure = answer.clone().filter(|answer| matches!(answer, HubVisibility::Unanswered(_)));
-            is_unconfirmed = answer != Some(HubVisibility::Open);
-            answer
-        };
-        let reason = found.keep_closed(to, ask_hub)?;
-        self.has_doubts |= is_unconfirmed && reason.is_none();
-        Ok(reason)
+        let readers = found.readers_in(to)?;
+        let is_public = readers.list().is_none();
+        let mut notes = Vec::new();
+        if let Some(reason) =
+            reason.or(found.closed_path().map(|path| format!("not everybody can read {path}")))
+        {
+            let advice = match readers {
+                Readers::Upstream(_) => "others get in with a token that has access there",
+                _ => "`hfcache share repo` lets others in",
+            };
+            notes.push(format!("it stays closed, because {reason}; {advice}"));
+        }
+        if self.chosen == Some(ImportFor::Everybody) && !is_public {
+            notes.push("its name keeps its readers here; `hfcache share repo --public` opens it".into());
+        }
+        self.has_doubts |=
+            is_public && asked.as_ref().is_some_and(|answer| *answer != Some(HubVisibility::Open));
+        let may_hide =
+            found.has_new_folder(to) || !is_public && to.commits().is_ok_and(|commits| commits.is_empty());
+        match asked.unwrap_or_else(|| if may_hide { self.ask_hub(to) } else { None }) {
+            Some(HubVisibility::Open) if may_hide => {
+                notes.push(
+                    "this hides the Hub's public repository of that name from the users of the cluster"
+                        .into(),
+                );
+            }
+            Some(HubVisibility::Unanswered(reason)) if is_public => {
+                notes.push(format!("nobody has checked whether the Hub has a gate for it: {reason}"));
+            }
+            _ => {}
+        }
+        Ok(PlannedReaders { list: readers.list(), notes })
     }
 
     /// `public` is the number of repositories that everybody can read.

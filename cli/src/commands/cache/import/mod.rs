@@ -24,13 +24,13 @@ use std::collections::BTreeMap;
     a git clone, any folder with the files of a repository, or a tree of such folders named ORG/NAME. It may be in use, and is not changed. Each file is checked against \
     its hash, if anything tells that; damaged ones are refused and reported, and the exit status is 1. What the cache has already \
     is not copied again, so you can repeat an interrupted import. What the owner of DIR may not read is refused, also for root.\n\n\
-    Everybody can read what you import, except folders that are closed unlike their neighbours, and models that the Hub keeps \
+    Everybody can read what you import, except folders that are closed unlike their neighbours, and downloads that the Hub keeps \
     closed. Without a gateway, only a card can show that a model is gated, and nothing shows that it is private. The summary \
     and --dry-run say who can read each repository. An import never changes the readers of one that exists.\n\n\
     EXAMPLES:\n  \
     hfcache import ~/.cache/huggingface/hub --dry-run\n  \
     hfcache import /scratch/hub org/name datasets/org/name\n  \
-    hfcache import /home/carol/.cache/huggingface/hub --user carol\n  \
+    hfcache import /home/carol/.cache/huggingface/hub lab/model --user carol\n  \
     hfcache import ./checkpoint --as alice/thesis"
 )]
 pub struct ImportCommand {
@@ -49,7 +49,7 @@ pub struct ImportCommand {
     /// The other cache has all files of each revision, also where it has no list of them
     #[arg(long)]
     complete: bool,
-    /// Only this user may read the new repositories (name or ID)
+    /// Only you and this user may read the new repositories (name or ID)
     #[arg(long, value_name = "USER", group = "readers")]
     user: Option<String>,
     /// Only this group may read them (name or ID)
@@ -171,24 +171,21 @@ impl ImportCommand {
                 if self.complete {
                     found.assume_complete();
                 }
-                let reason = audience.decide(&mut found, &target)?;
-                let readers = found.readers_in(&target)?.list();
-                Ok((PlainImport::plan(found, &target)?, readers, reason))
+                let readers = audience.decide(&mut found, &target)?;
+                Ok((PlainImport::plan(found, &target)?, readers))
             });
             plan.map_or_else(|e| done.push(ImportedRepo::new(&id, Err(e))), |plan| plans.push(plan));
         }
         let options = ImportOptions { update_refs: self.update_refs };
-        let bar = progress_bar(plans.iter().map(|(plan, ..)| plan.bytes()).sum(), "importing")?;
-        for (plan, planned_readers, reason) in plans {
+        let bar = progress_bar(plans.iter().map(|(plan, _)| plan.bytes()).sum(), "importing")?;
+        for (plan, planned) in plans {
             let repo = plan.repo().clone();
             let result =
                 if self.dry_run { plan.preview(options) } else { plan.run(options, &|n| bar.inc(n)) };
             let mut imported = ImportedRepo::new(&repo, result);
             let stored = to.repo(repo).readers().ok().flatten().filter(|_| !self.dry_run);
-            imported.readers = stored.map_or(planned_readers, |readers| readers.list());
-            imported.notes.extend(reason.map(|reason| {
-                format!("it stays closed, because {reason}; `hfcache share repo` lets others in")
-            }));
+            imported.readers = stored.map_or(planned.list, |readers| readers.list());
+            imported.notes.extend(planned.notes);
             done.push(imported);
         }
         bar.finish_and_clear();

@@ -24,6 +24,10 @@ impl FoundCommit {
         self.tree.as_ref().is_none_or(|tree| !tree.is_local() && folder_commit(&tree.files) != self.commit)
     }
 
+    pub(crate) fn is_new_in(&self, to: &PlainRepo) -> bool {
+        !matches!(to.commit(&self.commit), Ok(Some(_)))
+    }
+
     fn has_gated_card(&self) -> bool {
         let readme =
             self.files.iter().find(|(path, _)| path == README).and_then(|(_, file)| file.as_ref().ok());
@@ -47,14 +51,17 @@ impl FoundRepo {
         ways.dedup();
         let mut found: Option<Restriction> = None;
         for way in ways {
-            let closed = match closed_unlike(&top.join(way), &top) {
+            let closed = match closed_unlike(&top.join(&way), &top) {
                 // The file is in the layout of a cache or of git.
                 Err(e) if e.kind() == ErrorKind::NotFound => None,
                 closed => closed?,
             };
             let Some(closed) = closed else { continue };
+            if found.as_ref().is_some_and(|outer| outer.readers.is_within(&closed.readers)) {
+                continue;
+            }
+            self.closed_path = Some(top.join(way).shown());
             found = Some(match found {
-                Some(outer) if outer.readers.is_within(&closed.readers) => outer,
                 // Nobody knows who is among both.
                 Some(outer) if !closed.readers.is_within(&outer.readers) => {
                     let owner = self.place.metadata()?.uid();
@@ -69,8 +76,19 @@ impl FoundRepo {
 
     /// Replaces whatever the source says about the readers.
     pub fn import_for(&mut self, readers: ImportFor) {
+        self.closed_path = None;
         self.restriction =
             readers.readers(&importer()).map(|readers| Restriction { readers, author: Author::Root });
+    }
+
+    /// The file or folder of the source that keeps people out.
+    pub fn closed_path(&self) -> Option<&str> {
+        self.closed_path.as_deref()
+    }
+
+    /// Whether it has a commit that is not there yet, and of which no Hub knows.
+    pub fn has_new_folder(&self, to: &PlainRepo) -> bool {
+        self.commits.iter().any(|found| !found.is_download() && found.is_new_in(to))
     }
 
     /// Closes it if the Hub or its card shows that it is not for everybody, and returns why. `ask_hub` gives
@@ -81,10 +99,8 @@ impl FoundRepo {
         ask_hub: impl FnOnce() -> Option<HubVisibility>,
     ) -> Result<Option<&'static str>> {
         // A cluster has decided about what has origins.
-        let is_new = |found: &&FoundCommit| {
-            !self.records.origins.contains_key(&found.commit)
-                && !matches!(to.commit(&found.commit), Ok(Some(_)))
-        };
+        let is_new =
+            |found: &&FoundCommit| !self.records.origins.contains_key(&found.commit) && found.is_new_in(to);
         let new = Vec::from_iter(self.commits.iter().filter(is_new));
         if self.restriction.is_some() || new.is_empty() {
             return Ok(None);
