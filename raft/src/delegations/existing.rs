@@ -18,6 +18,9 @@ const BUSY: (u32, Duration) = (8, Duration::from_secs(1));
 const SIBLING_WINDOW: Duration = Duration::from_secs(10);
 /// Most directories to ask for at a time.
 const ASK_MAX: usize = DIRECTORIES_MAX / 4;
+/// The directories in one that has more are only asked for once the changes go on in them. Otherwise, a few
+/// changes would take all repositories of a cache, or all snapshots of one, away from other nodes.
+const WIDTH_MAX: u32 = 16;
 /// A directory that another node needed is not asked for again for this long. Doubles each time, up to the
 /// maximum.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
@@ -30,10 +33,10 @@ fn above(view: &dyn MetaView, dir: InodeId) -> Option<InodeId> {
     view.parent(dir).ok().filter(|parent| *parent != InodeId::ROOT)
 }
 
-/// The last one first.
-fn subdirectories(view: &dyn MetaView, dir: InodeId) -> Result<Vec<InodeId>> {
+/// The last one first. None if there are more than `most`.
+fn subdirectories(view: &dyn MetaView, dir: InodeId, most: u32) -> Result<Vec<InodeId>> {
     // Without any, only its entry and `.` refer to it.
-    if dir == InodeId::ROOT || view.attr(dir)?.nlink <= 2 {
+    if dir == InodeId::ROOT || !(1..=most).contains(&view.attr(dir)?.nlink.saturating_sub(2)) {
         return Ok(Vec::new());
     }
     let rows = view.readdir(dir, 0, DELEGATE_MAX)?.into_iter().rev().map(|row| row.attr);
@@ -120,9 +123,11 @@ impl Delegations {
     async fn tree(&self, top: InodeId) -> Result<Vec<InodeId>> {
         let mut found = Vec::new();
         let mut open = vec![top];
+        let has_top = self.own.lock().held.contains_key(&top);
         while let Some(dir) = open.pop().filter(|_| found.len() < ASK_MAX) {
             found.push(dir);
-            open.extend(self.host.read(|state| subdirectories(&StateView::new(state), dir)).await?);
+            let most = if dir == top && has_top { u32::MAX } else { WIDTH_MAX };
+            open.extend(self.host.read(|state| subdirectories(&StateView::new(state), dir, most)).await?);
         }
         Ok(found)
     }
