@@ -23,10 +23,8 @@ const HISTORY: usize = 150;
 const IDLE_BELOW: u64 = 64 * KIB;
 /// Most places, and most users, to report to other nodes.
 pub const ROWS_MAX: usize = 200;
-/// Most users that a light member reports. Such nodes are many, and each has few jobs at a time.
-const LIGHT_USERS_MAX: usize = 16;
-/// Most directories whose traffic a report adds up, because the place of each has to be looked up.
-const DIRECTORIES_MAX: usize = 2 * ROWS_MAX;
+/// The same for a light member. Such nodes are many, and each has few jobs at a time.
+pub const LIGHT_ROWS_MAX: usize = 16;
 
 /// Bytes, or bytes per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,12 +175,6 @@ impl TrafficSum {
         Self { busy, history: info.history.clone(), places, users }
     }
 
-    /// What a light member tells its serving replica.
-    pub fn of_light_member(info: &TrafficStatus, busy: Busy) -> Self {
-        let users = info.users.iter().take(LIGHT_USERS_MAX).map(|user| (user.uid, user.busy)).collect();
-        Self { users, ..Self::of(info, busy) }
-    }
-
     /// Both histories end now.
     pub fn add(&mut self, other: &Self) {
         self.busy += other.busy;
@@ -265,8 +257,9 @@ impl Activity {
         self.0.lock().repair.estimate()
     }
 
-    /// Adds up directories by the place they belong to. `hot` are the bytes of local copies by directory.
-    pub fn report(&self, hot: &HashMap<InodeId, u64>, places: &mut Places<'_>) -> TrafficStatus {
+    /// Adds up directories by the place they belong to. `hot` are the bytes of local copies by directory. It
+    /// only looks up the places of as many others as it takes for so many `rows`.
+    pub fn report(&self, hot: &HashMap<InodeId, u64>, places: &mut Places<'_>, rows: usize) -> TrafficStatus {
         let (history, directories, users) = {
             let state = self.0.lock();
             (state.history.clone(), state.directories.clone(), state.users.clone())
@@ -280,15 +273,13 @@ impl Activity {
             place.busy += busy;
             place.hot += hot;
         };
-        for (directory, busy) in
-            most_busy(Vec::from_iter(directories), DIRECTORIES_MAX, |(_, busy)| (*busy, 0))
-        {
+        for (directory, busy) in most_busy(Vec::from_iter(directories), 2 * rows, |(_, busy)| (*busy, 0)) {
             add(directory, busy, 0);
         }
         hot.iter().for_each(|(directory, bytes)| add(*directory, Busy::default(), *bytes));
         let places = busiest(found.into_values().collect(), |place: &PlaceStatus| (place.busy, place.hot));
         let users = users.into_iter().map(|(uid, busy)| UserStatus { uid, busy }).collect();
-        let users = busiest(users, |user: &UserStatus| (user.busy, 0));
+        let users = most_busy(users, rows, |user: &UserStatus| (user.busy, 0));
         TrafficStatus { history, places, users, ..TrafficStatus::default() }
     }
 }

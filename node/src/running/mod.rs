@@ -181,7 +181,8 @@ impl RunningNode {
     /// Who reads and writes what through this node.
     pub async fn traffic(&self) -> TrafficStatus {
         let hot: HashMap<InodeId, u64> = self.store.copy_store().by_directory().into_iter().collect();
-        let report = |view: &dyn MetaView| Ok(self.activity.report(&hot, &mut self.places(view)));
+        let rows = if self.metadata.is_light() { activity::LIGHT_ROWS_MAX } else { activity::ROWS_MAX };
+        let report = |view: &dyn MetaView| Ok(self.activity.report(&hot, &mut self.places(view), rows));
         let mut info = self.meta.read_known(report).await.unwrap_or_default();
         info.downloads =
             self.hub.get().and_then(|hub| Some(hub.gateway.as_ref()?.downloads())).unwrap_or_default();

@@ -40,7 +40,7 @@ impl Worker for ReportToReplica {
             let info = node.traffic().await;
             let busy = Busy { per_second, total: Flow::of_counters(&metrics::counters()) };
             let request = StatusRequest {
-                light_traffic: Some(TrafficSum::of_light_member(&info, busy)),
+                light_traffic: Some(TrafficSum::of(&info, busy)),
                 program: Some(node.info().program()),
                 ..StatusRequest::default()
             };
