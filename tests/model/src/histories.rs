@@ -129,6 +129,13 @@ impl Swarm {
             (250, vec![(1, just(Op::Delete))]),
             (400, vec![(3, any::<bool>().prop_map(Op::Private).boxed())]),
             (
+                350,
+                vec![(
+                    4,
+                    (anybody(), weighted(0.6, Just(()))).prop_map(|(a, b)| Op::Share(a, b.is_some())).boxed(),
+                )],
+            ),
+            (
                 300,
                 vec![
                     (2, approval.prop_map(Op::Gate).boxed()),

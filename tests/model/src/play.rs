@@ -92,7 +92,10 @@ fn together(steps: &[Step]) -> usize {
     let is_work = |step: &Step| {
         !step.3.is_setting()
             && !step.3.is_modifier()
-            && !matches!(step.3, Op::Wait(_) | Op::Finish | Op::Close | Op::Recover | Op::Upgrade)
+            && !matches!(
+                step.3,
+                Op::Wait(_) | Op::Share(..) | Op::Finish | Op::Close | Op::Recover | Op::Upgrade
+            )
     };
     let is_repeatable = |op: &Op| {
         !matches!(

@@ -201,9 +201,8 @@ pub enum Pinned {
 pub enum Readers {
     #[default]
     All,
-    Group(u32),
-    /// It is private, and its name is not that of a group of the user who has made it so.
-    Owners(BTreeSet<Who>),
+    /// With its owners, and the guests with whom they have shared it.
+    Private(BTreeSet<Who>, BTreeSet<Who>),
     Gate(Gate),
     /// The users whom the upstream Hub has let in.
     Admitted(BTreeSet<Who>),
@@ -214,6 +213,7 @@ pub struct Gate {
     approval: Approval,
     is_private: bool,
     owners: BTreeSet<Who>,
+    guests: BTreeSet<Who>,
     /// Whether each request was accepted; `None` while it is pending.
     requests: BTreeMap<Who, Option<bool>>,
 }
@@ -243,12 +243,13 @@ impl Readers {
         who == Who::Root
             || match self {
                 Self::All => true,
-                Self::Group(group) => who.groups().contains(group),
+                Self::Private(owners, guests) => owners.contains(&who) || guests.contains(&who),
                 Self::Gate(gate) => {
                     gate.owners.contains(&who)
+                        || gate.guests.contains(&who)
                         || !gate.is_private && gate.requests.get(&who) == Some(&Some(true))
                 }
-                Self::Admitted(users) | Self::Owners(users) => users.contains(&who),
+                Self::Admitted(admitted) => admitted.contains(&who),
             }
     }
 
@@ -261,15 +262,28 @@ impl Readers {
         *self != Self::All && self.users().len() > 1
     }
 
-    /// A private repository belongs to the group in its name if the user is a member, or else to them and to
-    /// those whose name it has.
+    /// A private repository belongs to the user who has made it so, and to those whose name it has.
     fn private(who: Who, name: Name) -> Self {
-        let group = name.group().filter(|group| who.groups().contains(group));
-        group.map_or_else(|| Self::Owners(owners_of_gate(who, name)), Self::Group)
+        Self::Private(owners_of_gate(who, name), BTreeSet::new())
     }
 
     const fn is_private(&self) -> bool {
-        matches!(self, Self::Group(_) | Self::Owners(_))
+        matches!(self, Self::Private(..))
+    }
+
+    fn is_owner(&self, who: Who) -> bool {
+        who == Who::Root
+            || matches!(self, Self::Private(owners, _) | Self::Gate(Gate { owners, .. }) if owners.contains(&who))
+    }
+
+    fn share(&mut self, user: Who, adds: bool) {
+        if let Self::Private(_, guests) | Self::Gate(Gate { guests, .. }) = self {
+            guests.retain(|guest| *guest != user);
+            guests.extend(adds.then_some(user));
+        }
+        if let (Self::Gate(gate), false) = (self, adds) {
+            gate.requests.entry(user).and_modify(|is_accepted| *is_accepted = Some(false));
+        }
     }
 }
 

@@ -54,6 +54,8 @@ pub enum Op {
     Pin(Option<Rev>),
     Hold(Ref),
     Unpin,
+    /// Lets a colleague read it, or takes that back.
+    Share(Who, bool),
     /// Gives the repository this other name.
     Alias(Name),
     /// Root saves a backup, loses the repository with its trash, and imports the backup.

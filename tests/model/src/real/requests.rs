@@ -84,6 +84,8 @@ pub fn request(action: &Action) -> Result<Value> {
         Op::Pin(None) => command(&["pin", repo]),
         Op::Pin(Some(_)) => command(&["pin", &first]),
         Op::Hold(_) => command(&["pin", &format!("{repo}@{revision}"), "--hold"]),
+        Op::Share(user, true) => command(&["share", "repo", repo, "--user", user.login()]),
+        Op::Share(user, false) => command(&["share", "repo", repo, "--user", user.login(), "--remove"]),
         Op::Unpin => command(&["unpin", repo]),
         Op::Load(_, file, door) => {
             let range = [RANGE.start, RANGE.end];

@@ -7,7 +7,7 @@ use crate::spec::{Action, Report, UNUSED_FOR};
 use crate::steps::{Op, Who};
 use anyhow::{Context, Result, bail, ensure};
 use hfcache_base::limits::OPERATION_TIMEOUT;
-use hfcache_hub::{Pinned, PruneRule, Remover, RepoId, RepoKind};
+use hfcache_hub::{Pinned, PruneRule, ReaderList, Remover, RepoId, RepoKind, Sharing};
 use serde_json::{Value, json};
 
 impl Parts {
@@ -53,6 +53,11 @@ impl Parts {
             Op::Alias(other) => {
                 ensure!(other != name, "the name exists already");
                 self.mount.make_link(*who, &format!("hub/{}", other.directory()), &name.directory()).await?
+            }
+            Op::Share(guest, adds) => {
+                let named = ReaderList { users: [guest.uid()].into(), ..ReaderList::default() };
+                let change = if *adds { Sharing::Add(named) } else { Sharing::Remove(named) };
+                writer.share(user, id, &change, false).await?;
             }
             Op::Unpin => drop(writer.unpin(user, id, None, false).await?),
             _ => bail!("{op:?} is no command"),

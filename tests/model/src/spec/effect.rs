@@ -310,6 +310,7 @@ impl Model {
                 repo.pins.extend(action.commits.iter().map(|id| (*who, Pinned::Commit(id.clone()))))
             }
             Op::Hold(_) => drop(repo.pins.insert((*who, Pinned::Branch(revision.clone())))),
+            Op::Share(user, adds) => repo.readers.share(*user, *adds),
             Op::Unpin => repo.pins.retain(|(owner, _)| owner != who),
             Op::Alias(other) if !is_alias => {
                 (self.repo_mut(*other).moved_to, self.repo_mut(*other).link) = (Some(name), Link::Made);
@@ -535,7 +536,7 @@ impl Model {
                 gate.owners = owners_of_gate(who, to);
                 gate.requests.retain(|asker, _| *asker != who && Some(*asker) != to.user());
             }
-            readers if readers.is_private() => *readers = Readers::private(who, to),
+            Readers::Private(owners, _) => *owners = owners_of_gate(who, to),
             _ => {}
         }
         *self.repo_mut(to) = repo;
@@ -566,15 +567,20 @@ impl Readers {
         let was_private = gate.as_ref().map_or(self != Self::All, |gate| gate.is_private);
         let is_private = if let Op::Private(wish) = op { *wish } else { was_private };
         let approval = if let Op::Gate(wish) = op { *wish } else { gate.as_ref().map(|gate| gate.approval) };
+        let guests = match self {
+            Self::Private(_, guests) | Self::Gate(Gate { guests, .. }) => guests,
+            _ => BTreeSet::new(),
+        };
         match (approval, gate) {
             (Some(approval), Some(gate)) => Self::Gate(Gate { approval, is_private, ..gate }),
             (Some(approval), None) => Self::Gate(Gate {
                 approval,
                 is_private,
                 owners: owners_of_gate(who, name),
+                guests,
                 requests: [].into(),
             }),
-            (None, _) if is_private => Self::private(who, name),
+            (None, _) if is_private => Self::Private(owners_of_gate(who, name), guests),
             (None, _) => Self::All,
         }
     }

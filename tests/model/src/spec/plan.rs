@@ -109,6 +109,7 @@ impl Model {
                 action.revision = commit(rev).filter(|id| repo.commits[id].present.contains(file))?;
                 return (!self.jobs.contains_key(&who)).then_some(action);
             }
+            Op::Share(user, _) if repo.readers.is_owner(*user) => return None,
             Op::Close => {
                 let (who, job) = self.jobs.get_key_value(&who).or(self.jobs.iter().next())?;
                 (action.who, action.node, action.name) = (*who, job.node, job.name);
@@ -168,6 +169,7 @@ impl Model {
             Op::Move(to) => repo.commits.is_empty() || !self.repo(*to).commits.is_empty(),
             Op::Delete | Op::Private(_) | Op::Gate(_) => repo.commits.is_empty(),
             Op::Restore(_) => self.restorable(action).is_none(),
+            Op::Share(..) => !matches!(repo.readers, Readers::Private(..) | Readers::Gate(_)),
             Op::Unpin => repo.pins.is_empty(),
             _ => false,
         }
@@ -188,6 +190,7 @@ impl Op {
                 | Self::Pin(_)
                 | Self::Hold(_)
                 | Self::Unpin
+                | Self::Share(..)
                 | Self::Alias(_)
                 | Self::Recover
         )

@@ -27,8 +27,10 @@ impl Op {
 
     /// Closing and removing also work without any space.
     const fn needs_space(&self) -> bool {
-        !matches!(self, Self::Private(true) | Self::Reject(_) | Self::Unpin | Self::Close)
-            && !matches!(self, Self::Delete | Self::Remove(_) | Self::Evict(_) | Self::Prune(_))
+        !matches!(
+            self,
+            Self::Private(true) | Self::Reject(_) | Self::Share(_, false) | Self::Unpin | Self::Close
+        ) && !matches!(self, Self::Delete | Self::Remove(_) | Self::Evict(_) | Self::Prune(_))
             && !matches!(self, Self::Wait(_) | Self::Compress | Self::EmptyTrash | Self::Upgrade)
             && !self.is_upstream()
             && !self.is_setting()

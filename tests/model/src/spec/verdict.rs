@@ -87,7 +87,7 @@ impl Model {
             DAMAGED_TWICE,
         );
         let promise = match action.op {
-            Op::Private(_) | Op::Gate(_) | Op::Reject(_) => Privacy,
+            Op::Private(_) | Op::Gate(_) | Op::Reject(_) | Op::Share(..) => Privacy,
             Op::Restore(_) => Durability,
             Op::Close => Use,
             _ => Fairness,
@@ -342,6 +342,10 @@ impl Model {
                     gate.owners.contains(user) || gate.requests.get(user) == Some(&Some(is_accepted)),
                 );
                 v.is_pointless_if(!is_accepted && !gate.requests.contains_key(user));
+            }
+            Op::Share(..) => {
+                v.never_if(!can_read, Privacy, "only readers decide who may read");
+                v.is_pointless_if(!matches!(repo.readers, Readers::Private(..) | Readers::Gate(_)));
             }
             Op::ListRequests => v.is_pointless_if(!matches!(repo.readers, Readers::Gate(_))),
             Op::Restore(_) => {
