@@ -1,15 +1,17 @@
 //! `hfcache bundle import`.
 
 use super::Output;
+use super::inspect::{InspectedRepo, Summary};
 use crate::commands::cache::managed::changes::ManagedCache;
 use crate::commands::cache::stored::is_in_cluster;
 use crate::commands::cache::{describe_not_moved, for_import, managed};
 use crate::commands::client::NodeChoice;
 use crate::commands::prelude::*;
 use hfcache_hub::bundle::{Bundle, BundleArchive, BundleImport, RefChange};
-use hfcache_hub::{HUB, PlainCache};
+use hfcache_hub::{HUB, PlainCache, RepoAt};
 use hfcache_node::handlers::cache::changes::Action;
 use hfcache_node::handlers::diagnose::status::GetNodeInfo;
+use std::collections::BTreeSet;
 use std::io::{IsTerminal, copy, sink, stdin};
 
 #[derive(Debug, Args)]
@@ -64,6 +66,18 @@ fn describe(change: &RefChange) -> String {
         Some(reason) => format!("{name}: stays at {old}, because {}", describe_not_moved(reason)),
         None if change.kept => format!("{name}: stays at {old}; use --update-refs to move it to {new}"),
         None => format!("{name}: {old} -> {new}"),
+    }
+}
+
+/// A bundle is how an isolated cluster gets gated models, so they are not closed.
+fn warn_of_gated(summary: &Summary, cache: &PlainCache) {
+    for name in BTreeSet::from_iter(summary.repositories.iter().filter_map(InspectedRepo::if_gated)) {
+        let readers = name.parse().ok().and_then(|RepoAt { id, .. }| cache.repo(id).readers().ok()?);
+        if readers.is_none_or(|readers| readers.list().is_none()) {
+            note(&format!(
+                "{name} is gated on the Hub, but open to everybody here; `hfcache share repo {name} --public --remove` closes it"
+            ));
+        }
     }
 }
 
@@ -144,6 +158,9 @@ impl ImportBundle {
         };
         self.output.show(&imported, || imported.describe())?;
         import.notes().iter().for_each(|text| note(text));
+        if node.is_some() {
+            warn_of_gated(&Summary::new(&manifest, key.is_some()), &cache);
+        }
         for (repo, file) in import.unpublished() {
             note(&format!(
                 "left out {} of {repo}, which the Hub has not published in this commit",

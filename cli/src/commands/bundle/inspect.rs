@@ -62,6 +62,11 @@ struct PartSummary {
 }
 
 impl InspectedRepo {
+    /// Its name, if the Hub has a gate for it.
+    pub fn if_gated(&self) -> Option<&str> {
+        (self.gated == Some(true) && self.readers.is_none()).then_some(&self.repository)
+    }
+
     fn new(repo: &BundledRepo, restricted: &BTreeMap<RepoId, String>) -> Self {
         let paths = |wanted: &dyn Fn(&BundledFile) -> bool| {
             repo.files.iter().filter(|file| wanted(file)).map(|file| file.path.clone()).collect()
