@@ -405,6 +405,7 @@ fn commands_print_the_documented_fields() {
             ("ls", ""),
             ("verify", ""),
             ("warm", "org/name"),
+            ("share repo", "org/name"),
             ("alias", "short org/name"),
             ("folder", "org/name"),
             ("pin", "org/name"),

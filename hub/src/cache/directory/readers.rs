@@ -50,7 +50,7 @@ pub(super) fn restriction(dir: &Place, traces: Traces) -> Result<Option<Restrict
     }
     if !(traces.has_origins || is_roots || about.mode() & SET_GID != 0 || acl.is_some()) {
         // No cluster has set these permissions, but its owner.
-        return Ok(Some(Restriction { readers: plain_readers(dir)?, author: dir.author()? }));
+        return closed_unlike(dir, &cache);
     }
     // A user's copy gets their primary group if they are not in the right one, and that may be everybody's.
     if !is_roots

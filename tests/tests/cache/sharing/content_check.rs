@@ -135,7 +135,7 @@ fn the_list_of_the_hub_rules_when_it_comes_later(site: &Site) {
              mkdir -p $R/.no_exist/$C; touch $R/.no_exist/$C/config.json");
     site.hub.get("/_api?route=revision&kind=status404&times=1");
     root.ok(
-        "hfcache import $R; test -e $S/model.py; curl -sf -o /dev/null $E/acme/late/resolve/$C/other || true",
+        "hfcache import $R --public; test -e $S/model.py; curl -sf -o /dev/null $E/acme/late/resolve/$C/other || true",
     );
     assert_eq!(root.ok("hfcache pull acme/late >&2; ls $S | xargs"), "config.json model.bin");
     root.sees("sha256sum $S/model.bin", &weights("late").sha256());
