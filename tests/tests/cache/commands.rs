@@ -226,7 +226,7 @@ fn caches_of_all_clients_are_understood() {
     left_out_for_others(cache);
 }
 
-/// What a user may not read is left out with a note.
+/// What others keep private is no error.
 fn left_out_for_others(cache: &Path) {
     require!(Root);
     let private = cache.join("models--acme--v0");
@@ -238,5 +238,5 @@ fn left_out_for_others(cache: &Path) {
     command.args(["--reuid=1001", "--regid=1001", "--clear-groups"]).arg(&program);
     let (code, out, err) = run(command, cache, &["ls", "-q"]);
     assert_eq!((code, out.as_str()), (Some(0), "acme/v1\nacme/v2\n"), "{err}");
-    assert!(err.contains("left out acme/v0"), "{err}");
+    assert_eq!(err, "");
 }
