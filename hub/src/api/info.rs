@@ -3,7 +3,7 @@
 use super::history::last_commits;
 use super::mounted::warn_if_behind;
 use super::resolve::Revisions;
-use super::unlisted::is_passed;
+use super::unlisted::{is_passed, stored_answer};
 use super::upstream::UpstreamHub;
 use super::wanted::Wishes;
 use crate::cache::cluster::ExistingRepo;
@@ -85,9 +85,13 @@ impl Descriptions {
         };
         let mut about = tree.as_ref().map(|tree| tree.about["info"].clone());
         // Without the upstream Hub, the files that are here still load.
-        if tree.is_none() && is_unlisted && self.upstream.is_reachable().await {
+        if tree.is_none() && is_unlisted {
             let query = UpstreamQuery::Description { repo: repo.id.directory(), commit: commit.clone() };
-            about = Some(self.upstream.ask_about_commit(context, &repo, &query).await?);
+            about = if self.upstream.is_reachable().await {
+                Some(self.upstream.ask_about_commit(context, &repo, &query).await?)
+            } else {
+                stored_answer(&repo, &query).await.and_then(Result::ok)
+            };
         }
         if let (Some(info), Some(Value::Object(about))) = (info.as_object_mut(), about) {
             info.extend(about);

@@ -11,6 +11,7 @@ use crate::http::connection::RequestContext;
 use crate::http::error::ApiError;
 use crate::http::response::ApiResult;
 use crate::layout::tree::RepoFile;
+use crate::threads::compute;
 use futures::FutureExt;
 use hfcache_base::{Error, Feature, Kind};
 use serde_json::Value;
@@ -22,6 +23,19 @@ const PASSED: &str = "upstream=true";
 /// Whether a request continues such a list.
 pub(super) fn is_passed(context: RequestContext<'_>) -> bool {
     context.head.uri.query().is_some_and(|query| query.ends_with(PASSED))
+}
+
+/// What the Hub has answered before, if a gateway has stored that.
+pub(super) async fn stored_answer(
+    repo: &ExistingRepo,
+    query: &UpstreamQuery,
+) -> Option<Result<Value, ApiError>> {
+    let (_, commit) = query.commit()?;
+    let json = repo.stored_answer(commit, &query.key()).await.ok()??;
+    Some(match compute(move || serde_json::from_slice(&json).ok()).await.ok()?? {
+        Value::Null => Err(ApiError::no_entry(&repo.id, "such path").in_commit(commit)),
+        answer => Ok(answer),
+    })
 }
 
 impl UpstreamHub {
@@ -39,7 +53,17 @@ impl UpstreamHub {
         query: UpstreamQuery,
     ) -> Result<Value, ApiError> {
         let gateways = self.gateways().await.ok_or_else(|| ApiError::no_repo(&repo.id))?;
-        Ok(gateways.pass_on(&asker(context), query, Duration::MAX).await?)
+        if !self.is_reachable().await
+            && let Some(answer) = stored_answer(repo, &query).await
+        {
+            return answer;
+        }
+        match gateways.pass_on(&asker(context), query.clone(), Duration::MAX).await {
+            Err(error) if error.cause.is_transient() => {
+                stored_answer(repo, &query).await.unwrap_or_else(|| Err(error.into()))
+            }
+            answer => Ok(answer?),
+        }
     }
 
     /// Asks a gateway about a commit, and waits out faults like the request for a revision.

@@ -84,6 +84,7 @@ impl RepoRemover<'_> {
             // The origin goes last, so that the trash keeps its note of the removal the longest.
             [
                 self.repo.id.absent_path(commit),
+                self.repo.id.answers_path(commit),
                 self.repo.id.tree_path(commit),
                 self.repo.id.origin_path(commit),
             ]

@@ -116,6 +116,23 @@ pub(crate) enum RepoList {
 }
 
 impl UpstreamQuery {
+    /// The commit whose files this query is about. The answer to such a query stays true.
+    pub(crate) fn commit(&self) -> Option<(RepoId, &str)> {
+        let (Self::Page { repo, list: RepoList::Tree { commit, .. }, .. }
+        | Self::Description { repo, commit }
+        | Self::File { repo, commit, .. }
+        | Self::Paths { repo, commit, .. }) = self
+        else {
+            return None;
+        };
+        RepoId::from_directory(repo.as_bytes()).zip(is_commit(commit).then_some(commit.as_str()))
+    }
+
+    /// Identifies a stored answer. Unlike a message, it does not depend on the version of the cluster.
+    pub(crate) fn key(&self) -> Vec<u8> {
+        serde_json::json!(self).to_string().into_bytes()
+    }
+
     /// What gateways need to understand this query.
     pub(crate) const fn feature(&self) -> Feature {
         match self {

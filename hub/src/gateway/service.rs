@@ -3,6 +3,7 @@
 mod card;
 mod checks;
 mod files;
+mod queries;
 
 use super::access::Access;
 use super::behind;
@@ -286,9 +287,8 @@ impl GatewayService {
                 self.in_time(upstream, what, self.range(upstream, file, offset, max)).await
             }
             Request::PassOn { query, token } => {
-                let upstream = &with(token);
-                let json = self.in_time(upstream, what, upstream.answer(&query)).await?;
-                Ok(Answer { body: json.to_string().into(), ..answer(&Reply::Answered) })
+                let json = Box::pin(self.pass_on(&with(token), what, &query)).await?;
+                Ok(Answer { body: json.into(), ..answer(&Reply::Answered) })
             }
             Request::FetchWith { token, file, damages, offset, max } => {
                 self.fetch(with(Some(token)), requester, file, damages, offset, max).await

@@ -46,6 +46,8 @@ pub(crate) const TREES: &str = "trees";
 pub(crate) const ABSENT: &str = ".no_exist";
 /// Commits as plain files, which are hard links to blobs.
 pub(crate) const FOLDERS: &str = "folders";
+/// What the Hub has said about commits without a list.
+pub(crate) const ANSWERS: &str = ".answers";
 pub(crate) const PINS: &str = ".pins";
 pub(crate) const ORIGINS: &str = ".origins";
 pub(crate) const PULLS: &str = ".pulls";
@@ -76,6 +78,10 @@ pub(crate) const TREE_MAX: u64 = 64 << 20;
 pub(crate) const PUBLISHED_REFS_MAX: u64 = 4 << 20;
 /// Largest branch, origin or other record.
 pub(crate) const RECORD_MAX: u64 = 64 << 10;
+/// Largest stored answer of the Hub. A description names many files.
+pub(crate) const ANSWER_MAX: u64 = 16 << 20;
+/// Most stored answers for one commit.
+pub(crate) const ANSWERS_MAX: usize = 1_000;
 /// Most files of a commit, and most entries of a directory.
 pub(crate) const FILES_MAX: usize = 1_000_000;
 /// Most links to follow from a snapshot to a file.
@@ -140,6 +146,10 @@ impl RepoId {
 
     pub(crate) fn absent_path(&self, commit: &str) -> String {
         self.path(&format!("{ABSENT}/{commit}"))
+    }
+
+    pub(crate) fn answers_path(&self, commit: &str) -> String {
+        self.path(&format!("{ANSWERS}/{commit}"))
     }
 
     pub(crate) fn origin_path(&self, commit: &str) -> String {

@@ -42,6 +42,27 @@ fn one_file_of_many_costs_a_few_calls(site: &Site) {
     site.hub.get("/_page?entries=1000");
 }
 
+fn a_part_of_a_large_dataset_loads_without_the_hub(site: &Site) {
+    let load = r#"timeout 60 python -c 'import datasets; print(datasets.load_dataset("acme/corpus", "en")["train"][0])'"#;
+    let root = site.login("root", 0);
+    let repo = "/hf/hub/datasets--acme--corpus";
+    // With so many pages, the gateway stores no list.
+    site.hub.get("/_page?entries=2");
+    site.login("alice", 1).job(Pins::Data).sees(load, "hello");
+    root.ok(&format!("test ! -e {repo}/trees"));
+    site.hub.get("/_page?entries=1000");
+
+    site.hub.get("/_down?kind=drop");
+    // No answer is left in memory.
+    root.ok("systemctl restart hfcache; ls /hf/hub");
+    site.wait_ready(true);
+    site.login("bob", 0).job(Pins::Data).sees(load, "hello");
+    site.hub.get("/_down");
+    eventually("the Hub is asked again", SOON, || {
+        root.run("hfcache pull acme/last --dry-run").status.success()
+    });
+}
+
 fn small_files_arrive_ahead_of_a_job_that_takes_all(site: &Site) {
     let bob = site.login("bob", 1).job(Pins::Hub2);
     let fetch = |range: &str| {
@@ -182,6 +203,7 @@ const CHECKS: &[Check<Site>] = &[
     ("what_only_one_user_sees_is_private", what_only_one_user_sees_is_private),
     ("a_list_goes_on_after_a_wrong_name", a_list_goes_on_after_a_wrong_name),
     ("a_gateway_says_what_it_cannot_reach", a_gateway_says_what_it_cannot_reach),
+    ("a_part_of_a_large_dataset_loads_without_the_hub", a_part_of_a_large_dataset_loads_without_the_hub),
     ("ollama_gets_a_template_or_a_way_out", ollama_gets_a_template_or_a_way_out),
     ("plain_http_needs_no_authorities", plain_http_needs_no_authorities),
     (
@@ -198,7 +220,7 @@ fn put_gguf(repos: &Path, repo: &str, bytes: &[u8]) {
 #[test]
 fn users_get_what_the_hub_would_give_them() {
     let Some(site) = Site::new("like-direct", 2, |repos| {
-        for (seed, name) in (1..).zip(["part", "second", "later", "mirrored", "unmarked"]) {
+        for (seed, name) in (1..).zip(["part", "second", "later", "mirrored", "unmarked", "last"]) {
             Hub::put(repos, &format!("acme/{name}"), &model(seed));
         }
         for number in 1..=60 {
@@ -206,6 +228,17 @@ fn users_get_what_the_hub_would_give_them() {
         }
         for number in 0..200 {
             Hub::put(repos, "acme/run", &[(&format!("{number:03}"), Pattern::new(200 + number, 9))]);
+        }
+        for number in 0..12 {
+            Hub::put(
+                repos,
+                "datasets/acme/corpus",
+                &[(&format!("en/{number}.txt"), Pattern::new(number, 9))],
+            );
+        }
+        let card = "---\nconfigs:\n- config_name: en\n  data_files: en/*.csv\n---\n";
+        for (path, text) in [("README.md", card), ("en/train.csv", "word\nhello\n")] {
+            std::fs::write(repos.join("datasets/acme/corpus").join(path), text).expect("write the dataset");
         }
         Hub::put(repos, "acme/rows", &[("train.bin", ROWS)]);
         for (repo, template) in [("acme/chat", CHAT_ML), ("acme/odd", "{{ messages | join('~') }}")] {
