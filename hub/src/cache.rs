@@ -3,7 +3,6 @@
 //! commands use a directory (`directory`).
 
 pub(crate) mod add;
-mod answers;
 pub(crate) mod branches;
 pub(crate) mod cluster;
 pub(crate) mod commit_records;

@@ -1,5 +1,7 @@
 //! Reads a repository.
 
+mod answers;
+
 use super::io::{CacheIo, Locked, Stat};
 use crate::layout::etag::is_etag;
 use crate::layout::origin::Origin;

@@ -1,7 +1,7 @@
 //! Keeps what the Hub has said about a commit that has too many files for a list. A commit never changes, so
 //! these answers can stand in for the Hub while it is away.
 
-use super::repo::Repo;
+use super::Repo;
 use crate::layout::etag::git_oid;
 use crate::layout::paths::{ANSWER_MAX, ANSWERS_MAX};
 use hfcache_base::Result;
