@@ -18,14 +18,14 @@ const BUSY: (u32, Duration) = (8, Duration::from_secs(1));
 const SIBLING_WINDOW: Duration = Duration::from_secs(10);
 /// Most directories to ask for at a time.
 const ASK_MAX: usize = DIRECTORIES_MAX / 4;
-/// The directories in one that has more are only asked for once the changes go on in them. Otherwise, a few
-/// changes would take all repositories of a cache, or all snapshots of one, away from other nodes.
+/// The directories in one that has more are only asked for after changes in so many of them. Otherwise, one
+/// upload would take all repositories of a cache, or all snapshots of one, away from other nodes.
 const WIDTH_MAX: u32 = 16;
 /// A directory that another node needed is not asked for again for this long. Doubles each time, up to the
 /// maximum.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(64);
-/// Most directories to remember for these two.
+/// Most directories to remember for each of these rules.
 const NOTES_MAX: usize = 4_096;
 
 /// The parent of a directory, except the root: nobody asks for everything.
@@ -75,8 +75,27 @@ impl OwnDelegations {
             if *count >= BUSY.0 {
                 return Some(at);
             }
-            at = above(view, at)?;
+            let parent = above(view, at)?;
+            self.visit(parent, at, now);
+            at = parent;
         }
+    }
+
+    /// Records a change in or below `child`.
+    fn visit(&mut self, parent: InodeId, child: InodeId, now: MonotonicTime) {
+        let (children, since) = self.visited.entry(parent).or_insert_with(|| (BTreeSet::new(), now));
+        if now.since(*since) >= SIBLING_WINDOW {
+            children.clear();
+            *since = now;
+        }
+        if children.len() < WIDTH_MAX as usize {
+            children.insert(child);
+        }
+    }
+
+    /// Whether a program seems to go through all directories in this one.
+    fn is_walked(&self, dir: InodeId) -> bool {
+        self.visited.get(&dir).is_some_and(|(children, _)| children.len() >= WIDTH_MAX as usize)
     }
 }
 
@@ -93,6 +112,9 @@ impl Delegations {
         let view = StateView::new(self.host.state());
         if own.busy.len() > NOTES_MAX {
             own.busy.retain(|_, (_, since)| now.since(*since) < BUSY.1);
+        }
+        if own.visited.len() > NOTES_MAX {
+            own.visited.retain(|_, (_, since)| now.since(*since) < BUSY.1);
         }
         for dir in dirs {
             if let Some(held) = own.held.get_mut(dir) {
@@ -123,10 +145,10 @@ impl Delegations {
     async fn tree(&self, top: InodeId) -> Result<Vec<InodeId>> {
         let mut found = Vec::new();
         let mut open = vec![top];
-        let has_top = self.own.lock().held.contains_key(&top);
+        let is_walked = self.own.lock().is_walked(top);
         while let Some(dir) = open.pop().filter(|_| found.len() < ASK_MAX) {
             found.push(dir);
-            let most = if dir == top && has_top { u32::MAX } else { WIDTH_MAX };
+            let most = if dir == top && is_walked { u32::MAX } else { WIDTH_MAX };
             open.extend(self.host.read(|state| subdirectories(&StateView::new(state), dir, most)).await?);
         }
         Ok(found)

@@ -13,7 +13,7 @@ use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{InodeId, SessionId};
 use serde_bytes::ByteBuf;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -122,6 +122,8 @@ pub(super) struct OwnDelegations {
     /// Directories that are not delegated to this node, and how often and since when it changes something in
     /// or below them.
     pub busy: HashMap<InodeId, (u32, MonotonicTime)>,
+    /// For each directory: some of those in it in or below which this node has changed something, and since when.
+    pub visited: HashMap<InodeId, (BTreeSet<InodeId>, MonotonicTime)>,
     /// Directories that other nodes asked for: how often, and when last.
     pub needed_elsewhere: HashMap<InodeId, (u32, MonotonicTime)>,
     /// This node is asking for directories.
