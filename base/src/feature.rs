@@ -147,6 +147,8 @@ features! {
         Index,
         /// A light member that looks up one name fetches only a few entries of the directory.
         SmallParts,
+        /// Gateways pass on files that are not stored, and record who has received them.
+        Streams,
     }
 }
 

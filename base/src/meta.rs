@@ -7,6 +7,7 @@
 mod attr;
 mod change;
 mod content;
+mod cookie;
 mod lock;
 mod op;
 mod share;
@@ -18,6 +19,7 @@ mod xattr;
 pub use attr::{Attr, DirEntry, FileKind, SET_GID, SetAttr, SetTime, Timestamp};
 pub use change::{Applied, Change};
 pub use content::{ChunkLengths, ChunkRef, Content, Extent, Piece};
+pub use cookie::name_cookie;
 pub use lock::{Lock, LockHolder, LockKind, LockReply};
 pub use op::{
     Command, Journal, JournalEntry, NewNode, Op, OpEffect, OpInfo, RenameMode, Reply, Token, TokenUse,

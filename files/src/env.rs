@@ -11,6 +11,7 @@ use crate::committed::unwritten::Unwritten;
 use crate::committed::walks::Walks;
 use crate::committed::write_throttle::WriteThrottle;
 use crate::traffic::TrafficCounters;
+use futures::future::BoxFuture;
 use hfcache_base::limits::{CELL, CHUNK_TARGET, Tuning, WRITER_CHUNKS_IN_FLIGHT};
 use hfcache_base::meta::{Attr, Op, Reply, SetAttr};
 use hfcache_base::seam::{Chunks, Clock, Meta, MetaView, MonotonicTime};
@@ -19,8 +20,8 @@ use outage::Outage;
 use overload::OVERLOAD_MAX;
 use parking_lot::Mutex;
 use std::future::Future;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::Semaphore;
@@ -43,6 +44,9 @@ pub(crate) fn puts_per_file() -> usize {
 
 /// Begins to fetch a cell that a reader will probably ask for.
 pub(crate) type Wanted = Box<dyn FnOnce(&Arc<Env>) + Send>;
+
+/// Pauses, and then says whether the disks are about to have more room.
+pub type WaitForRoom = Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
 
 pub(crate) struct Env {
     pub(crate) meta: Arc<dyn Meta>,
@@ -82,6 +86,7 @@ pub(crate) struct Env {
     pub(crate) unwritten: Unwritten,
     pub(crate) walks: Walks,
     pub(crate) outage: Outage,
+    pub(crate) wait_for_room: OnceLock<WaitForRoom>,
     trash_searches: TrashSearches,
     pub(crate) puts: Semaphore,
 }
@@ -133,6 +138,7 @@ impl Env {
             read_only,
             saves_early,
             session: Session::default(),
+            wait_for_room: OnceLock::new(),
             pages: PageVersions::default(),
             attr_changes: AtomicUsize::new(0),
             uncached_changes: AtomicUsize::new(0),

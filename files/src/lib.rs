@@ -37,6 +37,7 @@ mod lost;
 mod names;
 mod open;
 mod outage;
+mod room;
 mod traffic;
 mod write_back;
 
@@ -50,6 +51,7 @@ pub use committed::prefetch::turn_of;
 #[doc(hidden)]
 pub use committed::readahead::{Ahead, Readahead};
 pub use copies::StoredBytes;
+pub use env::WaitForRoom;
 pub use env::outage::IsManaged;
 pub use file::{Allocate, Data, Load, is_twin, without_twin};
 pub use handle::{Handle, OpenMode};

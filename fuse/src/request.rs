@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use hfcache_base::meta::{Lock, NewNode, RenameMode, SetAttr, XattrMode};
+use hfcache_base::seam::views::PLACEHOLDERS;
 use hfcache_base::{InodeId, Result};
 use hfcache_files::{Caller, Data, Entry, FrontCache, Row, StatFs, WriteFlags};
 use std::pin::Pin;
@@ -222,11 +223,6 @@ impl Call {
         self.into()
     }
 
-    /// Whether a signal may end the request early. Others finish, because they change something or are short.
-    pub const fn is_interruptible(&self) -> bool {
-        matches!(self, Self::Read { .. } | Self::Lock { .. })
-    }
-
     /// Whether a second execution would do something else than the first.
     pub const fn takes_effect_once(&self) -> bool {
         match self {
@@ -271,6 +267,15 @@ impl Call {
 }
 
 impl Request {
+    /// Whether a signal may end the request early. Others finish, because they change something or are short.
+    pub fn is_interruptible(&self) -> bool {
+        match self.call {
+            Call::Read { .. } | Call::Lock { .. } => true,
+            Call::Open { .. } | Call::Readlink => PLACEHOLDERS.contains(&self.ino.0),
+            _ => false,
+        }
+    }
+
     /// Directories that the kernel may keep locked during this request, as far as known.
     pub fn directories(&self) -> impl Iterator<Item = InodeId> {
         let other = if let Call::Rename { new_parent, .. } = self.call { Some(new_parent) } else { None };

@@ -130,13 +130,18 @@ async fn serve(files: &Arc<Files>, handles: &Handles, request: Request) -> Resul
             files.read(&*handles.get(ino, handle)?, offset, size).await.map(Reply::Data)
         }
         Call::Write { handle, offset, data, flags, .. } => {
-            let written = files.write(&*handles.get(ino, handle)?, offset, &data, flags).await;
+            let handle = handles.get(ino, handle)?;
+            let written = files.while_room_comes(|| files.write(&handle, offset, &data, flags)).await;
             written.map(|()| Reply::Written(data.len() as u32))
         }
         Call::Flush { handle, lock_owner } => {
-            files.flush(&*handles.get(ino, handle)?, lock_owner).await.map(done)
+            let handle = handles.get(ino, handle)?;
+            files.while_room_comes(|| files.flush(&handle, lock_owner)).await.map(done)
         }
-        Call::Fsync { handle } => files.fsync(&*handles.get(ino, handle)?).await.map(done),
+        Call::Fsync { handle } => {
+            let handle = handles.get(ino, handle)?;
+            files.while_room_comes(|| files.fsync(&handle)).await.map(done)
+        }
         Call::Fsyncdir => files.fsync_names(ino).await.map(done),
         Call::Release { handle, flocked } => {
             let handle = handles.0.write().remove(&handle).ok_or(Kind::BadHandle)?;

@@ -17,17 +17,21 @@
 //! by_name        the directories and links of `hub/.by-name`, which is a view that belongs to nobody
 //! plain          the repositories in it
 //! jobs           the commit that each job sees there
+//! evicted        paths whose files were evicted or lost, which come back when they are used
+//! placeholders   what stands at these paths meanwhile
 //! nodes          what the inode numbers of views stand for
 //! notifications  tells the kernel about changes under these numbers, too
 //! ```
 
 mod by_name;
 mod changes;
+mod evicted;
 mod guards;
 mod jobs;
 mod lookup;
 mod nodes;
 mod notifications;
+mod placeholders;
 mod plain;
 mod private;
 mod refs;
@@ -45,9 +49,10 @@ use hfcache_base::seam::views::{BY_NAME, CALLER, Published, view_owner};
 use hfcache_base::seam::{Clock, Meta, MetaView};
 use hfcache_base::{HandoverLog, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Files, FrontCache};
-use nodes::{Backing, Node, Nodes};
+use nodes::{Backing, NOBODY, Node, Nodes};
 use notifications::Notifications;
 use parking_lot::Mutex;
+use placeholders::Placeholders;
 use scratch::Scratch;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -63,6 +68,8 @@ pub struct ViewsOptions {
     pub groups: Arc<dyn Fn(u32) -> Vec<u32> + Send + Sync>,
     /// The job of a thread of this machine. It may block.
     pub job_of: fn(u32) -> Job,
+    /// Whether a thread of this machine was told not to ask the Hub. It may block.
+    pub is_offline: fn(u32) -> bool,
     pub files: Arc<Files>,
     pub meta: Arc<dyn Meta>,
     pub clock: Arc<dyn Clock>,
@@ -76,6 +83,7 @@ pub struct UserViews {
     nodes: Arc<Mutex<Nodes>>,
     scratch: Mutex<Scratch>,
     names: Mutex<by_name::NameNumbers>,
+    placeholders: Mutex<Placeholders>,
     held: Mutex<jobs::HeldCommits>,
     notifications: OnceLock<Arc<Notifications>>,
 }
@@ -126,6 +134,7 @@ impl UserViews {
     pub fn new(options: ViewsOptions, inner: Arc<dyn FileSystem>) -> Result<Arc<Self>> {
         let nodes = Arc::new(Mutex::new(Nodes::new(Arc::clone(&options.handover), options.clock.wall())?));
         let scratch = Mutex::new(Scratch::new(Arc::clone(&options.handover), Arc::clone(&options.clock))?);
+        let placeholders = Mutex::new(Placeholders::new(Arc::clone(&options.handover))?);
         Ok(Arc::new_cyclic(|me| Self {
             me: me.clone(),
             inner,
@@ -133,6 +142,7 @@ impl UserViews {
             nodes,
             scratch,
             names: Mutex::default(),
+            placeholders,
             held: Mutex::default(),
             notifications: OnceLock::new(),
         }))
@@ -152,7 +162,9 @@ impl UserViews {
     /// [`Kind::Stale`] makes the kernel look up the whole path again.
     fn node(&self, id: InodeId) -> Result<Arc<Node>> {
         let known = self.nodes.lock().get(id);
-        known.or_else(|| self.scratch.lock().directory(id).map(Arc::new)).ok_or_else(|| Kind::Stale.into())
+        let known = known.or_else(|| self.scratch.lock().directory(id).map(Arc::new));
+        let placeholder = || self.placeholders.lock().get(id)?.as_scratch().map(Arc::new);
+        known.or_else(placeholder).ok_or_else(|| Kind::Stale.into())
     }
 
     async fn serve_outside(&self, request: Request) -> Result<Reply> {
@@ -165,7 +177,7 @@ impl UserViews {
                 }
                 if name == BY_NAME.as_bytes()
                     && self.find(request.caller, request.ino, name).await?.is_none()
-                    && let Some(top) = Box::pin(self.top(request.caller, request.ino, plain::NOBODY)).await?
+                    && let Some(top) = Box::pin(self.top(request.caller, request.ino, NOBODY)).await?
                 {
                     return Ok(Reply::Entry(top));
                 }
@@ -183,7 +195,13 @@ impl UserViews {
         }
         self.guard(&request).await?;
         let changed = notifications::changed_by(&request);
-        let reply = self.inner.serve(request).await?;
+        let Request { caller, pid, ino, .. } = request;
+        let completed = evicted::is_completed(&request.call).then(|| request.call.clone());
+        let reply = match (self.inner.serve(request).await, completed) {
+            (Ok(reply), Some(Call::Lookup { .. })) => reply,
+            (answer, Some(call)) => Box::pin(self.complete_outside(caller, pid, ino, call, answer)).await?,
+            (answer, None) => answer?,
+        };
         if let Some(notifications) = self.notifications.get() {
             notifications
                 .own_change(changed, self.options.files.runtime(), self.options.clock.as_ref())
@@ -197,8 +215,11 @@ impl UserViews {
         if by_name::has_number(id) {
             return Box::pin(self.serve_by_name(caller, id, call)).await;
         }
+        if placeholders::has_number(id) {
+            return Box::pin(self.serve_placeholder(caller, pid, id, call)).await;
+        }
         let node = self.nodes.lock().get(id);
-        if let Some(dir) = node.filter(|node| node.owner == plain::NOBODY) {
+        if let Some(dir) = node.filter(|node| node.owner == NOBODY) {
             return Box::pin(self.serve_plain(caller, pid, id, &dir, call)).await;
         }
         let caller = self.acting(caller, id, &call).await;
@@ -207,10 +228,13 @@ impl UserViews {
             Call::Lookup { name } if name == b"hub" && self.node(id)?.path.is_empty() => {
                 Box::pin(self.link_to(caller, b".".to_vec())).await.map(Reply::Entry)
             }
-            Call::Lookup { name } => self.lookup(caller, &*self.node(id)?, name).await.map(Reply::Entry),
+            Call::Lookup { name } => self.lookup(caller, pid, &*self.node(id)?, name).await.map(Reply::Entry),
             Call::Readdir { handle, cookie, size, plus } => {
                 let page = |cookie| Call::Readdir { handle, cookie, size, plus };
-                Box::pin(self.list(caller, &*self.node(id)?, cookie, page)).await.map(Reply::Rows)
+                let dir = self.node(id)?;
+                let rows = Box::pin(self.list(caller, &dir, cookie, page)).await?;
+                let visit = evicted::Visit::of(caller, pid, &dir);
+                Box::pin(self.with_placeholders(&visit, cookie, rows, false)).await.map(Reply::Rows)
             }
             Call::Make { .. }
             | Call::Create { .. }

@@ -20,6 +20,7 @@ mod mounted;
 mod notices;
 mod ollama;
 mod passed;
+mod paths;
 mod recent;
 mod resolve;
 mod search;
@@ -166,6 +167,7 @@ impl Hub {
             demands: Demands::new(),
             announced: Recent::new(&options.clock),
             plain_max: options.plain_max,
+            space: options.space.clone(),
         });
         let mount_clients = MountClients {
             store: store.clone(),
@@ -176,7 +178,7 @@ impl Hub {
         };
         let ollama = Ollama::new(Arc::clone(&files), Arc::clone(&upstream));
         let budgets = Budgets::default();
-        Arc::new(Self {
+        let hub = Arc::new(Self {
             store,
             options,
             budgets,
@@ -186,7 +188,9 @@ impl Hub {
             files,
             mount_clients,
             ollama,
-        })
+        });
+        cache.fetch_from(Arc::<Self>::downgrade(&hub));
+        hub
     }
 
     /// Answers with what this user may read or change; `None` is anybody.

@@ -13,7 +13,7 @@
 //! 4. `download` reserves space, writes the ranges that [`pieces`] brings, and checks the hash. Only then
 //!    does the file get its name.
 //! 5. A job that reads from the mount waits until then. Other clients get the bytes as they arrive, through
-//!    the [`relay`].
+//!    the [`relay`]. What is not to be stored is only `passing` through.
 //!
 //! All steps report an [`error`] of one type, and [`retry`] says who repeats what.
 
@@ -25,6 +25,7 @@ pub(crate) mod error;
 pub(crate) mod fetch;
 pub(crate) mod interest;
 pub(crate) mod message;
+mod passing;
 pub(crate) mod pieces;
 pub(crate) mod progress;
 mod redirects;
@@ -36,7 +37,7 @@ pub(crate) mod rules;
 pub(crate) mod service;
 pub(crate) mod updates;
 pub(crate) mod upstream;
-mod visibility;
+pub(crate) mod visibility;
 
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::http::credentials::{Token, TokenHash, UpstreamCredentials};
@@ -362,16 +363,21 @@ impl GatewayClient {
         answer.unwrap_or_else(|| Err(DownloadError::busy("the upstream Hub is slow")))
     }
 
-    /// Bytes of a file straight from the upstream Hub, at most `max`. `None` if they can only be had by
-    /// downloading it.
-    pub(crate) async fn range(&self, wanted: &FileRequest, offset: u64, max: u32) -> Option<Bytes> {
-        if !self.has(Feature::Previews) {
-            return None;
+    /// Bytes of a file straight from the upstream Hub, at most `max`. Without any, it only checks the rules.
+    pub(crate) async fn range(
+        &self,
+        wanted: &FileRequest,
+        offset: u64,
+        max: u32,
+    ) -> Result<Bytes, DownloadError> {
+        if !self.has(if max == 0 { Feature::Streams } else { Feature::Previews }) {
+            let reason = "this works once all nodes are upgraded; see `hfcache status`";
+            return Err(DownloadError::new(Cause::NoRoute, reason));
         }
         let request = Request::Range { token: wanted.token.clone(), file: wanted.file.clone(), offset, max };
-        match self.router.ask(wanted.requester, wanted.file.etag(), &request).await {
-            Ok((Reply::Arrived { .. }, bytes)) if (1..=max as usize).contains(&bytes.len()) => Some(bytes),
-            _ => None,
+        match self.router.ask(wanted.requester, wanted.file.etag(), &request).await? {
+            (Reply::Arrived { .. }, bytes) if bytes.len() <= max as usize => Ok(bytes),
+            _ => Err(unexpected()),
         }
     }
 

@@ -4,6 +4,7 @@
 mod adopt;
 pub(crate) mod backup;
 pub(crate) mod convert;
+pub(crate) mod guests;
 mod imported;
 pub(crate) mod removal;
 pub(crate) mod restore;
@@ -33,6 +34,7 @@ const SETTINGS_LEN: usize = 160;
 /// Changes a managed cache for users.
 #[derive(Clone)]
 pub struct ManagedWriter {
+    cache: ClusterCache,
     store: Store,
     /// For eviction, which must not wait behind requests.
     upkeep: Store,
@@ -41,7 +43,7 @@ pub struct ManagedWriter {
 
 impl ManagedWriter {
     pub fn new(cache: &ClusterCache, accounts: Arc<dyn AccountNames>) -> Self {
-        Self { store: cache.requests.clone(), upkeep: cache.upkeep.clone(), accounts }
+        Self { cache: cache.clone(), store: cache.requests.clone(), upkeep: cache.upkeep.clone(), accounts }
     }
 
     /// `None` if the cache is not managed.

@@ -62,6 +62,8 @@ pub struct Endpoint {
     /// endpoint.
     pub gateway: Option<Arc<GatewayService>>,
     pub gateways: Option<Arc<GatewayClient>>,
+    /// It also gets the evicted files whose paths programs use.
+    pub hub: Option<Arc<Hub>>,
 }
 
 /// Starts to serve the cache, on threads of its own. They end with `tasks`.
@@ -106,16 +108,6 @@ fn serve(
     let is_gateway = !config.upstream.is_empty();
     tokio::spawn(Arc::clone(&gateways).register(is_gateway));
     tokio::spawn(hfcache_hub::copy_next_shards(&cache));
-    let endpoint = |url, tls| Endpoint {
-        url,
-        tls,
-        is_gateway,
-        gateway: Some(gateway),
-        gateways: Some(Arc::clone(&gateways)),
-    };
-    let (Some(address), Some(url)) = (config.address()?, config.url()) else {
-        return Ok(endpoint("off".into(), Vec::new()));
-    };
     let options = HubOptions {
         accounts: names,
         gateways: Some(Arc::clone(&gateways)),
@@ -125,8 +117,19 @@ fn serve(
         space: Some(space),
         ..HubOptions::new(clock)
     };
-    let tls = config.tls()?.map(Arc::new);
     let hub = Hub::new(&cache, options);
+    let endpoint = |url, tls| Endpoint {
+        url,
+        tls,
+        is_gateway,
+        gateway: Some(gateway),
+        gateways: Some(Arc::clone(&gateways)),
+        hub: Some(Arc::clone(&hub)),
+    };
+    let (Some(address), Some(url)) = (config.address()?, config.url()) else {
+        return Ok(endpoint("off".into(), Vec::new()));
+    };
+    let tls = config.tls()?.map(Arc::new);
     for (socket, is_read_only) in
         [(data.path().join(&config.socket), false), (data.path().join(READERS_SOCKET), true)]
     {

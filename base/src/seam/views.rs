@@ -1,10 +1,14 @@
 //! What the mount and the cache share about the views of users (docs/adr/0023-a-view-for-each-user.md).
 
+use crate::access::User;
 use crate::meta::Attr;
 use crate::seam::MetaView;
 use crate::{InodeId, Kind, Result};
 use async_trait::async_trait;
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Has a directory for each user, see [`user_directory`].
 pub const ASSETS: &str = "assets";
@@ -19,6 +23,12 @@ pub const PRIVATE: &str = ".snapshots";
 /// In the directory of the cache: each repository as `ORG/NAME`. Like a view, it is neither stored nor listed.
 pub const BY_NAME: &str = ".by-name";
 
+/// In the directory of the cache: the records of evicted commits. The mount does not list it.
+pub const EVICTED: &str = ".evicted";
+/// The inode numbers of what the mount shows at the paths of evicted files, see [`is_placeholder`].
+pub const PLACEHOLDERS: Range<u64> =
+    InodeId::FIRST_UNSTORED.0 + (1 << 54)..InodeId::FIRST_UNSTORED.0 + (1 << 55);
+
 const VIEW_PREFIX: &str = ".uid-";
 
 /// What the list of a commit has at a path, whether that is in the cache yet or not.
@@ -30,6 +40,23 @@ pub enum Listed {
     File(Vec<u8>),
 }
 
+/// By their paths in a commit.
+pub type FileSizes = BTreeMap<String, u64>;
+
+/// The files that a commit had whenever it was evicted.
+pub struct FormerFiles {
+    pub sizes: Arc<FileSizes>,
+    /// Whether they can be expected to come back for this user. Only then are they mixed with what is here.
+    pub is_offered: bool,
+}
+
+/// A file of a repository that a program waits for.
+#[derive(Clone, Debug)]
+pub enum AbsentFile {
+    Evicted { commit: String, path: String },
+    Lost { etag: String },
+}
+
 /// What views need to know about the cache.
 #[async_trait]
 pub trait Published: Send + Sync + 'static {
@@ -37,12 +64,28 @@ pub trait Published: Send + Sync + 'static {
     async fn listed(&self, repo: &str, commit: &str, path: &str) -> Result<Listed>;
     /// Whether the view of this user has the snapshot of a commit, or without a commit, any snapshot.
     async fn is_shown(&self, repo: &str, commit: Option<&str>, uid: u32) -> Result<bool>;
-    /// The commit of a branch, if the cache has that.
-    async fn commit_of(&self, repo: &str, branch: &str) -> Result<Option<String>>;
+    /// The commit that [`BY_NAME`] shows of a repository. It may be evicted.
+    async fn commit_by_name(&self, repo: &str) -> Result<Option<String>>;
+    async fn has_evicted(&self, repo: &str) -> Result<bool>;
+    /// `None` unless the commit was evicted, and this user may know its files.
+    async fn former_files(&self, repo: &str, commit: &str, uid: u32) -> Result<Option<FormerFiles>>;
+    /// Whether a blob was set aside because its data is lost.
+    async fn is_lost(&self, repo: &str, etag: &str) -> Result<bool>;
+    /// Waits until a file is in the cache again.
+    async fn fetch(&self, user: &User, repo: &str, file: AbsentFile) -> Result<()>;
+    /// Ends the paths of an evicted commit, or of all of a repository.
+    async fn forget(&self, repo: &str, commit: Option<&str>) -> Result<()>;
+    /// The names that lead from the top of the cache to a directory; `None` if it is elsewhere.
+    fn path_in_cache(&self, view: &dyn MetaView, dir: InodeId) -> Option<Vec<String>>;
     /// Whether a file is in a managed cache.
     fn is_managed(&self, view: &dyn MetaView, ino: InodeId) -> bool;
     /// Whether it is also a published file, or the list of a commit.
     fn is_content(&self, view: &dyn MetaView, ino: InodeId) -> bool;
+}
+
+/// Whether a file in any file system only stands for one that was evicted. `changed` is its ctime in seconds.
+pub fn is_placeholder(ino: u64, changed: i64) -> bool {
+    PLACEHOLDERS.contains(&ino) && changed == 0
 }
 
 pub fn user_directory(uid: u32) -> String {

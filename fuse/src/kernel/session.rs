@@ -276,7 +276,7 @@ impl Channel {
         let began = Instant::now();
         let once = request.call.takes_effect_once().then_some(request.caller.request);
         let answer = Answer { channel: Arc::clone(self), unique, once, layout, name, began, sent: false };
-        let interruptible = request.call.is_interruptible();
+        let interruptible = request.is_interruptible();
         let work = request.call.work();
         let delay = session.gate.as_ref().zip(work).map(|(gate, work)| gate.wait(request.caller, work));
         if let Some(delay) = delay.filter(|delay| !delay.is_zero()) {

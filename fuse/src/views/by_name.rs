@@ -4,10 +4,12 @@
 //! through the directory of the repository, and checks who may read it.
 
 use super::UserViews;
+use super::rules::MAIN;
 use crate::request::{Call, Opened, Reply};
 use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::MetaView;
+use hfcache_base::seam::views::EVICTED;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
 use std::collections::{BTreeMap, HashMap};
@@ -15,7 +17,6 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 use tokio::sync::OnceCell;
 
-pub(super) const MAIN: &str = "main";
 /// How the repositories begin that are at the top. The other kinds have a directory there.
 pub(super) const TOP: &[u8] = b"models--";
 const OTHER_KINDS: [&[u8]; 2] = [b"datasets--", b"spaces--"];
@@ -117,7 +118,7 @@ impl UserViews {
         self.named_entry(caller, &Named::Link(target)).await
     }
 
-    async fn hub(&self, caller: Caller) -> Result<Attr> {
+    pub(super) async fn hub(&self, caller: Caller) -> Result<Attr> {
         Ok(self.find(caller, InodeId::ROOT, b"hub").await?.ok_or(Kind::NotFound)?.attr)
     }
 
@@ -174,8 +175,14 @@ impl UserViews {
         }
     }
 
-    /// The directory with this name, if a repository is in it.
-    async fn find_directory(&self, hub: InodeId, beginning: &[u8], name: &[u8]) -> Result<Option<Named>> {
+    /// The directory with this name, if a repository is in it, or was until its eviction.
+    async fn find_directory(
+        &self,
+        caller: Caller,
+        hub: InodeId,
+        beginning: &[u8],
+        name: &[u8],
+    ) -> Result<Option<Named>> {
         let kind = [name, SEPARATOR].concat();
         let is_kind = beginning == TOP && OTHER_KINDS.contains(&kind.as_slice());
         let prefix = if is_kind { kind } else { [beginning, &kind].concat() };
@@ -185,7 +192,14 @@ impl UserViews {
             return Ok(Some(named));
         }
         let is_in_it = |repo: &[u8]| child(beginning, repo).is_some_and(|(_, of_repo)| of_repo == named);
-        Ok(self.search_hub(hub, &prefix, FIRST_PAGE, is_in_it).await?.then_some(named))
+        let mut is_found = self.search_hub(hub, &prefix, FIRST_PAGE, is_in_it).await?;
+        if !is_found
+            && !self.options.files.is_in_outage()
+            && let Some(evicted) = self.find(caller, hub, EVICTED.as_bytes()).await?
+        {
+            is_found = self.search_hub(evicted.attr.ino, &prefix, FIRST_PAGE, is_in_it).await?;
+        }
+        Ok(is_found.then_some(named))
     }
 
     /// An organisation wins against a repository of the same name that has none.
@@ -196,15 +210,19 @@ impl UserViews {
         let hub = self.hub(caller).await?.ino;
         let mut found = None;
         if beginning == TOP || OTHER_KINDS.contains(&beginning) {
-            found = self.find_directory(hub, beginning, name).await?;
+            found = self.find_directory(caller, hub, beginning, name).await?;
         }
-        if found.is_none() && self.find(caller, hub, &[beginning, name].concat()).await?.is_some() {
+        let repo = [beginning, name].concat();
+        if found.is_none()
+            && (self.find(caller, hub, &repo).await?.is_some()
+                || self.options.published.has_evicted(&String::from_utf8_lossy(&repo)).await?)
+        {
             found = Some(link(beginning, name));
         }
         self.named_entry(caller, &found.ok_or(Kind::NotFound)?).await
     }
 
-    /// Only lists what leads to a repository that the caller may read and that has `main`.
+    /// Only lists what leads to a repository that the caller may read and whose commit is here.
     pub(super) async fn list_by_name(
         &self,
         caller: Caller,
@@ -249,8 +267,12 @@ impl UserViews {
     }
 
     async fn has_main(&self, caller: Caller, hub: InodeId, repo: &[u8]) -> Result<bool> {
-        Ok(self.is_listed(caller, &OnceCell::new(), caller.uid, hub, repo).await?
-            && self.options.published.commit_of(&String::from_utf8_lossy(repo), MAIN).await?.is_some())
+        if !self.is_listed(caller, &OnceCell::new(), caller.uid, hub, repo).await? {
+            return Ok(false);
+        }
+        let repo = String::from_utf8_lossy(repo);
+        let Some(commit) = self.options.published.commit_by_name(&repo).await? else { return Ok(false) };
+        Ok(self.stored(caller, &[&repo, "snapshots", &commit]).await?.is_some())
     }
 }
 

@@ -1,7 +1,7 @@
 //! Creates, renames and removes names in a view. No call that is passed on names a published directory.
 
 use super::lookup::check_length;
-use super::nodes::Node;
+use super::nodes::{NOBODY, Node};
 use super::rules::{self, Addition};
 use super::{UserViews, is_in_view};
 use crate::request::{Call, Reply};
@@ -124,6 +124,10 @@ impl UserViews {
     /// The directory to which something is renamed. With [`Kind::CrossDevice`], programs copy instead.
     fn destination(&self, from: &Node, id: InodeId) -> Result<Arc<Node>> {
         let to = is_in_view(id).then(|| self.node(id)).transpose()?;
+        // In `.by-name`, all users have the same number for a directory.
+        let to = to.map(|to| {
+            if to.owner == NOBODY && to.backing == from.backing { Arc::new(from.clone()) } else { to }
+        });
         to.filter(|to| to.owner == from.owner && to.snapshot.is_some() == from.snapshot.is_some())
             .ok_or_else(|| Kind::CrossDevice.into())
     }

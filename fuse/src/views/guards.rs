@@ -64,7 +64,7 @@ impl UserViews {
     /// In a view, root acts as its owner.
     pub(super) async fn acting(&self, caller: Caller, id: InodeId, call: &Call) -> Caller {
         let owner = || {
-            let of_directory = self.nodes.lock().get(id).map(|node| node.owner);
+            let of_directory = self.node(id).ok().map(|node| node.owner);
             of_directory.or_else(|| self.scratch.lock().owner(id))
         };
         let Some(uid) = (caller.uid == 0).then(owner).flatten() else { return caller };

@@ -1,6 +1,5 @@
 //! Keeps each job on the commit with which it has begun to load a repository by its path. Pure.
 
-use hfcache_base::InodeId;
 use hfcache_base::seam::MonotonicTime;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +18,7 @@ pub enum Job {
 }
 
 /// By job and repository: the commit, and when it was last used.
-type OfUser = BTreeMap<(Job, InodeId), (String, MonotonicTime)>;
+type OfUser = BTreeMap<(Job, String), (String, MonotonicTime)>;
 
 #[derive(Default)]
 pub(super) struct HeldCommits {
@@ -27,18 +26,18 @@ pub(super) struct HeldCommits {
 }
 
 impl HeldCommits {
-    pub(super) fn get(&self, uid: u32, job: Job, repo: InodeId, now: MonotonicTime) -> Option<String> {
-        let (commit, used) = self.users.get(&uid)?.get(&(job, repo))?;
+    pub(super) fn get(&self, uid: u32, job: Job, repo: &str, now: MonotonicTime) -> Option<String> {
+        let (commit, used) = self.users.get(&uid)?.get(&(job, repo.to_owned()))?;
         (now.since(*used) < HOLD).then(|| commit.clone())
     }
 
-    pub(super) fn hold(&mut self, uid: u32, job: Job, repo: InodeId, commit: String, now: MonotonicTime) {
+    pub(super) fn hold(&mut self, uid: u32, job: Job, repo: &str, commit: String, now: MonotonicTime) {
         let held = self.users.entry(uid).or_default();
         if held.len() >= USER_MAX {
             let mut times = Vec::from_iter(held.values().map(|(_, used)| *used));
             let median = *times.select_nth_unstable(USER_MAX / 2).1;
             held.retain(|_, (_, used)| *used > median);
         }
-        held.insert((job, repo), (commit, now));
+        held.insert((job, repo.to_owned()), (commit, now));
     }
 }

@@ -2,8 +2,9 @@
 //! and its names are never cached, so that others can use the same path. Others only find added directories,
 //! and cannot open them.
 
-use super::nodes::{Backing, Node, Numbered};
-use super::{UserViews, plain, rules};
+use super::evicted::Visit;
+use super::nodes::{Backing, NOBODY, Node, Numbered};
+use super::{UserViews, rules};
 use crate::request::{Call, Reply};
 use hfcache_base::limits::READ_LEASE;
 use hfcache_base::meta::{Attr, FileKind};
@@ -58,20 +59,43 @@ impl UserViews {
         self.options.published.is_shown(&String::from_utf8_lossy(repo), commit.as_deref(), uid).await
     }
 
-    pub(super) async fn lookup(&self, caller: Caller, dir: &Node, name: Vec<u8>) -> Result<Entry> {
+    pub(super) async fn lookup(&self, caller: Caller, pid: u32, dir: &Node, name: Vec<u8>) -> Result<Entry> {
         if let Some(entry) = self.published(caller, dir, &name).await? {
-            if !rules::has_own_number(&dir.path, &entry.attr) {
-                return Ok(entry);
-            }
-            let node = Node {
-                owner: dir.owner,
-                path: dir.path_of(&name),
-                backing: Backing::Published(entry.attr.ino),
-                snapshot: dir.snapshot.or(rules::has_snapshots(&dir.path).then_some(entry.attr.ino)),
-            };
-            return self.numbered(caller, node, entry).await;
+            return self.as_published(caller, dir, &name, entry).await;
         }
-        let added = self.added(caller, dir, &name).await;
+        let visit = Visit::of(caller, pid, dir);
+        let mut may_have_placeholder = true;
+        if let Backing::Published(snapshots) = dir.backing
+            && rules::has_snapshots(&dir.path)
+            && let Some(hidden) = self.find(caller, snapshots, &name).await?
+        {
+            // It is hidden so that loaders go on to ask the Hub, which this one would not.
+            let is_offline = self.options.is_offline;
+            if self.options.files.runtime().spawn_blocking(move || is_offline(pid)).await.unwrap_or(false) {
+                return self
+                    .as_published(caller, dir, &name, Entry { name_ttl: Duration::ZERO, ..hidden })
+                    .await;
+            }
+            may_have_placeholder = self.replaces_hidden(&visit, &name).await?;
+        }
+        match self.added_for(caller, dir, &name).await {
+            Err(e) if e.kind() == Kind::NotFound && may_have_placeholder => {
+                Box::pin(self.placeholder(&visit, &name)).await
+            }
+            added => added,
+        }
+    }
+
+    async fn as_published(&self, caller: Caller, dir: &Node, name: &[u8], entry: Entry) -> Result<Entry> {
+        if !rules::has_own_number(&dir.path, &entry.attr) {
+            return Ok(entry);
+        }
+        self.numbered(caller, dir.published_child(name, entry.attr.ino), entry).await
+    }
+
+    /// What the owner has added, as far as the caller may see it.
+    pub(super) async fn added_for(&self, caller: Caller, dir: &Node, name: &[u8]) -> Result<Entry> {
+        let added = self.added(caller, dir, name).await;
         if caller.uid == dir.owner {
             return added;
         }
@@ -132,7 +156,10 @@ impl UserViews {
     /// Makes the kernel let the owner of the view write to what they may read. Nobody may read more.
     pub(super) async fn show(&self, caller: Caller, node: &Node, attr: &mut Attr) -> Result<()> {
         let Backing::Published(ino) = node.backing else { return Ok(()) };
-        if node.owner == plain::NOBODY {
+        if node.owner == NOBODY {
+            if self.is_saved_dataset(caller, node).await? {
+                attr.mode |= 0o222;
+            }
             attr.nlink = attr.nlink.min(1);
             return Ok(());
         }

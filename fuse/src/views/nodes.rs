@@ -1,6 +1,7 @@
 //! What the inode numbers of views stand for. They are recorded, because the kernel keeps them across
 //! restarts.
 
+use super::rules::has_snapshots;
 use hfcache_base::handover::Topic;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{HandoverLog, InodeId, Result, versioned};
@@ -10,6 +11,9 @@ use std::sync::Arc;
 
 /// For all users of a machine. What is forgotten gets a new number when its path is used again.
 const NODES_MAX: usize = 1 << 16;
+
+/// The owner of the nodes in `hub/.by-name`. No user has this number.
+pub(super) const NOBODY: u32 = u32::MAX;
 
 /// Names from the top of a view.
 pub(super) type Path = Vec<Vec<u8>>;
@@ -47,6 +51,12 @@ pub(super) struct Node {
 impl Node {
     pub(super) fn path_of(&self, name: &[u8]) -> Path {
         self.path.iter().cloned().chain([name.to_vec()]).collect()
+    }
+
+    /// A published directory or ref in this one.
+    pub(super) fn published_child(&self, name: &[u8], ino: InodeId) -> Self {
+        let snapshot = self.snapshot.or(has_snapshots(&self.path).then_some(ino));
+        Self { owner: self.owner, path: self.path_of(name), backing: Backing::Published(ino), snapshot }
     }
 }
 

@@ -1,9 +1,12 @@
 //! The repositories below `hub/.by-name`. They are shown as they are stored, except that nobody can change
-//! them, that snapshots have the blobs in place of their links, and that `main` leads to a snapshot.
+//! them, that snapshots have the blobs in place of their links, and that `main` leads to a snapshot. Beside a
+//! saved dataset, each user can keep files of their own, as in their view.
 
 use super::UserViews;
-use super::by_name::{MAIN, TOP};
-use super::nodes::{Backing, Node};
+use super::by_name::TOP;
+use super::evicted::Visit;
+use super::nodes::{Backing, NOBODY, Node};
+use super::rules::MAIN;
 use crate::request::{Call, Reply};
 use hfcache_base::access::{SEARCH, may};
 use hfcache_base::meta::FileKind;
@@ -11,9 +14,9 @@ use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
 use std::time::Duration;
 
-/// The owner of these nodes. No user has this number.
-pub(super) const NOBODY: u32 = u32::MAX;
 const SNAPSHOTS: &str = "snapshots";
+/// `Dataset.save_to_disk` writes this file. `shuffle` and `map` later store their results beside it.
+const SAVED_STATE: &[u8] = b"state.json";
 
 /// Whether the files in a directory belong to a commit.
 fn is_in_snapshot(dir: &Node) -> bool {
@@ -32,18 +35,30 @@ impl UserViews {
         let ino = dir.backing.ino().ok_or(Kind::Stale)?;
         match call {
             Call::Lookup { name } if dir.path.len() == 1 && name == MAIN.as_bytes() => {
-                self.main_link(caller, pid, ino, &dir.path[0]).await.map(Reply::Entry)
+                self.main_link(caller, pid, &String::from_utf8_lossy(&dir.path[0])).await.map(Reply::Entry)
             }
             Call::Lookup { name } if dir.path.is_empty() && !name.windows(2).any(|pair| pair == b"--") => {
                 self.find_by_name(caller, TOP, &name).await.map(Reply::Entry)
             }
-            Call::Lookup { name } => self.plain_entry(caller, dir, ino, &name).await.map(Reply::Entry),
+            Call::Lookup { name } => match self.plain_entry(caller, dir, ino, &name).await {
+                Err(e) if e.kind() == Kind::NotFound => self.unpublished(caller, pid, dir, &name).await,
+                found => found,
+            }
+            .map(Reply::Entry),
+            Call::Create { .. } | Call::Unlink { .. } | Call::Rename { .. }
+                if self.is_saved_dataset(caller, dir).await? =>
+            {
+                self.change(caller, &Node { owner: caller.uid, ..dir.clone() }, call).await
+            }
             Call::Readdir { cookie, .. } if dir.path.is_empty() => {
                 self.list_by_name(caller, id, TOP, cookie).await.map(Reply::Rows)
             }
             Call::Readdir { handle, cookie, size, .. } => {
                 let page = Call::Readdir { handle, cookie, size, plus: false };
-                self.plain_rows(caller, dir, ino, page).await.map(Reply::Rows)
+                let rows = self.plain_rows(caller, dir, ino, page).await?;
+                self.with_placeholders(&Visit::of(caller, pid, dir), cookie, rows, false)
+                    .await
+                    .map(Reply::Rows)
             }
             Call::Getattr => {
                 let mut entry = self.entry(caller, ino, call).await?;
@@ -62,6 +77,29 @@ impl UserViews {
         }
     }
 
+    pub(super) async fn is_saved_dataset(&self, caller: Caller, dir: &Node) -> Result<bool> {
+        match dir.backing {
+            Backing::Published(ino) if dir.snapshot.is_some() && dir.path[0].starts_with(b"datasets--") => {
+                Ok(self.find(caller, ino, SAVED_STATE).await?.is_some())
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// A file of the caller beside a saved dataset, or else a placeholder.
+    async fn unpublished(&self, caller: Caller, pid: u32, dir: &Node, name: &[u8]) -> Result<Entry> {
+        if self.is_saved_dataset(caller, dir).await? {
+            match self.private_entry(caller, &Node { owner: caller.uid, ..dir.clone() }, name).await {
+                Ok(own) if own.attr.kind == FileKind::File => {
+                    return Ok(Entry { name_ttl: Duration::ZERO, ..own });
+                }
+                Err(e) if e.kind() != Kind::NotFound => return Err(e),
+                _ => {}
+            }
+        }
+        self.placeholder(&Visit::of(caller, pid, dir), name).await
+    }
+
     async fn plain_entry(&self, caller: Caller, dir: &Node, ino: InodeId, name: &[u8]) -> Result<Entry> {
         if matches!(name, b"." | b"..") {
             return Err(Kind::NotFound.into());
@@ -69,9 +107,7 @@ impl UserViews {
         let entry = self.entry(caller, ino, Call::Lookup { name: name.to_vec() }).await?;
         match entry.attr.kind {
             FileKind::Directory => {
-                let backing = Backing::Published(entry.attr.ino);
-                let node = Node { owner: NOBODY, path: dir.path_of(name), backing, snapshot: None };
-                self.numbered(caller, node, entry).await
+                self.numbered(caller, dir.published_child(name, entry.attr.ino), entry).await
             }
             FileKind::Symlink if is_in_snapshot(dir) => {
                 let blob = self.blob(caller, dir, ino, entry.attr.ino).await?;
@@ -118,20 +154,16 @@ impl UserViews {
         Ok(self.find(caller, blobs.attr.ino, etag).await?.filter(|blob| blob.attr.kind == FileKind::File))
     }
 
-    /// The link to the snapshot of `main`, or to the one with which this job has begun.
-    async fn main_link(&self, caller: Caller, pid: u32, repo: InodeId, name: &[u8]) -> Result<Entry> {
-        let snapshots = self.find(caller, repo, SNAPSHOTS.as_bytes()).await?.ok_or(Kind::NotFound)?.attr.ino;
+    /// The link to the snapshot that a repository has here, or to the one with which this job has begun.
+    pub(super) async fn main_link(&self, caller: Caller, pid: u32, repo: &str) -> Result<Entry> {
         let job_of = self.options.job_of;
         let job = self.options.files.runtime().spawn_blocking(move || job_of(pid));
         let job = job.await.map_err(|_| Kind::Internal)?;
         let now = self.options.clock.now();
         let held = self.held.lock().get(caller.uid, job, repo, now);
         let commit = match held {
-            Some(commit) if self.find(caller, snapshots, commit.as_bytes()).await?.is_some() => commit,
-            _ => {
-                let name = String::from_utf8_lossy(name);
-                self.options.published.commit_of(&name, MAIN).await?.ok_or(Kind::NotFound)?
-            }
+            Some(commit) if self.has_path_to(caller, repo, &commit).await? => commit,
+            _ => self.options.published.commit_by_name(repo).await?.ok_or(Kind::NotFound)?,
         };
         let target = format!("{SNAPSHOTS}/{commit}");
         self.held.lock().hold(caller.uid, job, repo, commit, now);

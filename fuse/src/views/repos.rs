@@ -59,15 +59,17 @@ impl UserViews {
             return Ok(matches!(name, b"." | b".."));
         }
         let Some(repo) = self.repo_dir(caller, hub, name).await? else { return Ok(false) };
-        if !may(None, &repo, None, READ | SEARCH) {
-            let user = user.get_or_init(|| self.with_groups(caller)).await;
-            let acl = self.acl(caller, repo.ino).await?;
-            if !may(Some(user), &repo, acl.as_ref(), READ | SEARCH) {
-                return Ok(false);
-            }
-        }
-        Ok(self.find(caller, repo.ino, b"snapshots").await?.is_some()
+        Ok(self.may_enter(caller, user, &repo).await?
+            && self.find(caller, repo.ino, b"snapshots").await?.is_some()
             && self.shows(owner, name, None).await?)
+    }
+
+    pub(super) async fn may_enter(&self, caller: Caller, user: &OnceCell<User>, repo: &Attr) -> Result<bool> {
+        if may(None, repo, None, READ | SEARCH) {
+            return Ok(true);
+        }
+        let user = user.get_or_init(|| self.with_groups(caller)).await;
+        Ok(may(Some(user), repo, self.acl(caller, repo.ino).await?.as_ref(), READ | SEARCH))
     }
 
     /// Follows the link of another spelling.

@@ -39,7 +39,7 @@ impl FileSender {
         // A server may ignore a range. But a stream of `HfFileSystem` would take the whole file for the rest.
         // Unlike a download, it begins without HEAD.
         let can_start_again = !text(head, USER_AGENT).is_some_and(|agent| agent.contains("hf_hub/"))
-            || self.announced.is_recent(etag, uid.unwrap_or(NOBODY), ANNOUNCED_AGE_MAX);
+            || self.is_announced(context, etag);
         match self.store.unchecked().received(repo, etag, uid).await? {
             Received::Sound => Ok(part),
             _ if is_open && can_start_again => Ok(Part::Whole),
@@ -49,6 +49,10 @@ impl FileSender {
                 Err(ApiError::new(StatusCode::PRECONDITION_FAILED, message).shown())
             }
         }
+    }
+
+    pub(super) fn is_announced(&self, context: RequestContext<'_>, etag: &str) -> bool {
+        self.announced.is_recent(etag, context.user.map_or(NOBODY, |user| user.uid), ANNOUNCED_AGE_MAX)
     }
 
     /// Records that a client is about to download a file that is not in the cache.

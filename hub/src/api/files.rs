@@ -10,7 +10,8 @@ use crate::cache::cluster::content::Content;
 use crate::cache::cluster::store::Store;
 use crate::cache::cluster::{Blob, ExistingRepo};
 use crate::gateway::message::WantedFile;
-use crate::gateway::relay::Relay;
+use crate::gateway::relay::{Relay, Storing, Transfer};
+use crate::gateway::retry::Retried;
 use crate::gateway::{Arrival, FileRequest};
 use crate::http::audit;
 use crate::http::connection::RequestContext;
@@ -19,6 +20,9 @@ use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
 use crate::http::response::{ApiResult, HubBody, LINKED_ETAG, LINKED_SIZE, REPO_COMMIT, text, value, warn};
 use crate::layout::etag::Naming;
+use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::space::CacheSpace;
+use hfcache_base::Feature;
 use hfcache_base::access::is_private;
 use hfcache_base::meta::Attr;
 use hyper::header::{
@@ -54,6 +58,7 @@ pub(super) struct FileSender {
     pub(super) announced: Recent,
     /// Python clients refuse to load larger files over plain HTTP.
     pub(super) plain_max: u64,
+    pub(super) space: Option<Arc<CacheSpace>>,
 }
 
 impl FileSender {
@@ -136,12 +141,41 @@ impl FileSender {
             // To continue a download, clients leave the end open.
             let is_picking = text(head, RANGE).is_some_and(|asked| !asked.ends_with('-'))
                 && range.end - start < relay.wanted.file.size;
-            let demand = if is_picking { None } else { Some(self.demands.add(&relay).await?) };
-            *response.body_mut() =
-                HubBody::Right(relay.send(range, is_picking, self.waits.retry(), demand).await?);
+            let storing = self.storing(context, &repo.id, &relay, &range).await;
+            let demand = if is_picking || storing == Storing::Never {
+                None
+            } else {
+                Some(self.demands.add(&relay).await?)
+            };
+            let transfer = Transfer { range, is_picking, storing, retried: Retried::Job(self.waits.timeout) };
+            *response.body_mut() = HubBody::Right(relay.send(transfer, demand).await?);
             downloaded(start);
         }
         Ok(response)
+    }
+
+    /// A client that downloads asks about a file first. One that streams does not.
+    async fn storing(
+        &self,
+        context: RequestContext<'_>,
+        id: &RepoId,
+        relay: &Relay,
+        range: &Range<u64>,
+    ) -> Storing {
+        let file = &relay.wanted.file;
+        if !relay.gateways.has(Feature::Streams) {
+            return Storing::Always;
+        }
+        if self.is_announced(context, file.etag()) {
+            // It would put a file together from parts that nobody has checked.
+            return if *range == (0..file.size) { Storing::IfItFits } else { Storing::Always };
+        }
+        match &self.space {
+            Some(space) if id.kind == RepoKind::Dataset && space.would_displace(id, &file.listed()).await => {
+                Storing::Never
+            }
+            _ => Storing::IfItFits,
+        }
     }
 
     /// The version of a file that has the hash which the commit promises, and that hash.

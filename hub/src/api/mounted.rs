@@ -136,8 +136,11 @@ impl MountClients {
             return ApiError { code: missing.code, ..error.into() };
         }
         // Other errors would make clients wait for half a minute, and then take the file for optional.
-        let told: ApiError =
-            if error.cause.is_hidden() { error.into() } else { missing.because(&error.message) };
+        let told: ApiError = match error.cause {
+            Cause::CacheFull => missing.because(&error.message).caused_by(Cause::CacheFull),
+            cause if cause.is_hidden() => error.into(),
+            _ => missing.because(&error.message),
+        };
         told.shown()
     }
 

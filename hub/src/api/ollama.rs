@@ -229,7 +229,13 @@ impl Ollama {
             let next = match self.files.locate(repo, commit, &model.path, context).await? {
                 Located::Here(blob) => repo.store.open(&blob.attr).await?.read_exact(offset, len).await?,
                 Located::Upstream(relay) => {
-                    match relay.gateways.range(&relay.wanted, offset, len as u32).await {
+                    match relay
+                        .gateways
+                        .range(&relay.wanted, offset, len as u32)
+                        .await
+                        .ok()
+                        .filter(|bytes| !bytes.is_empty())
+                    {
                         Some(bytes) => bytes.into(),
                         None => relay
                             .gateways

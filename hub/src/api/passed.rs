@@ -12,6 +12,7 @@ use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
 use crate::http::response::{ApiResult, HubBody, json_response, warn};
 use crate::http::route::Query;
+use crate::layout::branch::BY_NAME;
 use crate::layout::repo_id::RepoId;
 use hyper::{Response, StatusCode};
 use serde_json::Value;
@@ -41,7 +42,7 @@ impl Descriptions {
             tracing::debug!(repo = %id, error = error.message, "update the default branch");
         }
         let pins = repo.pins().await?;
-        here.retain(|(name, _)| pins.hold(name));
+        here.retain(|(name, _)| pins.hold(name) || name == BY_NAME);
         Ok(json_response(StatusCode::OK, &with_held(upstream, here, with_prs)))
     }
 
@@ -78,8 +79,8 @@ pub(super) async fn only_here(repo: &ExistingRepo, what: &str, list: &Value) -> 
 
 /// Then a repository of the same name on the upstream Hub does not matter.
 async fn has_uploads(repo: &ExistingRepo) -> Result<bool, ApiError> {
-    for (_, commit) in repo.refs().await? {
-        if repo.records().of(&commit).await?.is_upload() {
+    for (name, commit) in repo.refs().await? {
+        if name != BY_NAME && repo.records().of(&commit).await?.is_upload() {
             return Ok(true);
         }
     }

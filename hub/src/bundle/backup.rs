@@ -168,7 +168,7 @@ impl CacheBackup<'_> {
             let repo = self.cache.repo(id);
             let mut outcome = Err(changed());
             for _ in 0..ATTEMPTS {
-                outcome = if repo.dir().try_exists()? { self.survey(&source, &repo) } else { Ok(None) };
+                outcome = if repo.exists()? { self.survey(&source, &repo) } else { Ok(None) };
                 if outcome.is_ok() {
                     break;
                 }

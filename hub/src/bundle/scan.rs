@@ -73,7 +73,7 @@ impl Chosen {
         }
         for at in wanted {
             let repo = cache.find(&at.id)?;
-            if !repo.dir().is_dir() {
+            if !repo.exists()? {
                 return Err(not_found(format!("{} is not in the cache; --download gets it", at.id)));
             }
             if chosen.0.iter().all(|(other, _)| other.id != repo.id) {

@@ -321,9 +321,7 @@ impl RepoWriter<'_> {
         }
         let path = self.repo.id.origin_path(commit);
         self.repo.io.put(&path, &origin.to_json()).await?;
-        self.repo.io.mark_untouched(&path).await?;
-        let Some(index) = self.repo.io.index() else { return Ok(()) };
-        index.end_evicted(&self.repo.id, commit).await
+        self.repo.io.mark_untouched(&path).await
     }
 
     /// Stores the complete list of files of a commit.

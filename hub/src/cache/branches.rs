@@ -24,6 +24,8 @@ pub enum NotMovedReason {
     Incomplete,
     /// It was only to be created, and somebody else was faster.
     Exists,
+    /// Only the upstream Hub may say what it means, and that names another commit.
+    Upstream,
 }
 
 /// The branches and tags of one repository.

@@ -3,7 +3,7 @@
 
 pub(crate) mod admission;
 mod askers;
-mod blobs;
+pub(crate) mod blobs;
 pub(crate) mod content;
 pub(crate) mod draft;
 pub(crate) mod entries;

@@ -8,6 +8,7 @@ pub(crate) mod import_session;
 pub(crate) mod parallel;
 pub(crate) mod place;
 mod readers;
+mod stored;
 pub(crate) mod sync;
 pub(crate) mod verify;
 
@@ -135,6 +136,15 @@ pub struct PlainRepo {
 impl PlainRepo {
     pub fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    /// Whether it has a directory, or a link to one. The placeholder of an evicted one does not count.
+    pub fn exists(&self) -> Result<bool> {
+        let about = files::if_found(stored::stored_metadata(&self.dir.join(".")));
+        match about {
+            Err(e) if e.kind() == ErrorKind::PermissionDenied => Ok(self.dir.try_exists()?),
+            about => Ok(about?.is_some()),
+        }
     }
 
     /// Whether its directory is empty, and only says who may read it.

@@ -122,9 +122,6 @@ pub(crate) trait CacheIndex: Send + Sync {
     /// Like [`CacheIndex::stored_record`], for all commits.
     async fn stored_records(&self, id: &RepoId) -> Result<BTreeMap<String, Option<CommitRecord>>>;
 
-    /// Ends the record that an eviction has left of a commit, because that is back.
-    async fn end_evicted(&self, id: &RepoId, commit: &str) -> Result<()>;
-
     /// Who can read a repository now.
     async fn present_audience(&self, id: &RepoId) -> Result<Audience>;
 

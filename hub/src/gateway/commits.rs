@@ -14,12 +14,14 @@ use super::upstream::repos::{Description, Listing, named_in, too_many_files};
 use crate::cache::cluster::store::Store;
 use crate::cache::repo::Repo;
 use crate::http::error::ApiError;
+use crate::layout::branch::{BY_NAME, MAIN};
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::RepoLock;
 use crate::layout::record::is_restricted;
 use crate::layout::repo_id::{RepoId, is_commit};
-use crate::layout::tree::{RepoFile, Tree};
+use crate::layout::tree::{RepoFile, Tree, folder_commit};
 use hfcache_base::Kind;
+use hfcache_base::access::is_private;
 use hfcache_base::meta::FileKind;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -224,6 +226,9 @@ impl Commits {
         }
         let described = match self.describe(upstream, &known, revision).await {
             Ok(described) => described,
+            Err(error) if error.cause.is_hidden() && self.has_local_main(&known).await? => {
+                return Err(ApiError::no_revision(&known, revision).into());
+            }
             Err(error) => return Err(self.access.undescribed(upstream, &known, error).await),
         };
         let named = named_in(&known, &described.about);
@@ -251,11 +256,8 @@ impl Commits {
                 self.store_described(upstream, &arrival, listing).await
             }
         };
-        if is_new
-            && self.store.find(&id.directory()).await?.is_some()
-            && self.store.repo(&id).add_alias(&known).await?
-        {
-            redirects::note(&self.store, &known).await?;
+        if is_new && id != known && self.store.find(&id.directory()).await?.is_some() {
+            redirects::add(&self.store, &known, &id).await?;
         }
         stored
     }
@@ -334,13 +336,25 @@ impl Commits {
     async fn uploaded(&self, id: &RepoId, revision: &str) -> Result<Option<String>, DownloadError> {
         let Some(repo) = self.store.existing(id).await? else { return Ok(None) };
         let wanted = repo.commit(revision).await?;
-        let main = repo.commit("main").await?.filter(|main| wanted.as_ref() != Some(main));
-        for commit in [wanted.clone(), main].into_iter().flatten() {
-            if repo.records().of(&commit).await?.is_upload() {
-                return wanted.map(Some).ok_or_else(|| ApiError::no_revision(id, revision).into());
-            }
+        if let Some(commit) = &wanted
+            && (revision == BY_NAME || repo.records().of(commit).await?.is_upload())
+        {
+            return Ok(wanted);
         }
-        Ok(None)
+        let Some(main) = repo.commit(MAIN).await? else { return Ok(None) };
+        let record = repo.records().of(&main).await?;
+        // A public folder may be a copy from the Hub, made before the site had a gateway.
+        let is_folder = |tree: Arc<Tree>| folder_commit(&tree.files) == main;
+        if !record.is_upload() || !is_private(repo.dir()) && repo.tree(&main).await?.is_some_and(is_folder) {
+            return Ok(None);
+        }
+        wanted.map(Some).ok_or_else(|| ApiError::no_revision(id, revision).into())
+    }
+
+    async fn has_local_main(&self, id: &RepoId) -> Result<bool, DownloadError> {
+        let repo = self.store.repo(id);
+        let Some(main) = repo.commit(MAIN).await? else { return Ok(false) };
+        Ok(repo.records().of(&main).await?.is_upload())
     }
 }
 

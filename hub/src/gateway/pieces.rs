@@ -182,7 +182,7 @@ impl Source {
     /// A few bytes, which no hash covers.
     pub(crate) async fn read(&self, mut range: Range<u64>) -> Result<Bytes, DownloadError> {
         let opened = self.open(&range).await?;
-        if !opened.is_part {
+        if !opened.is_part && range != (0..self.file.size) {
             return Err(DownloadError::new(Cause::NoRoute, "the upstream Hub ignores ranges"));
         }
         let (send, mut receive) = channel(Semaphore::MAX_PERMITS);

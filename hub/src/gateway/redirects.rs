@@ -30,8 +30,18 @@ pub(super) async fn is_redirect(store: &Store, name: &RepoId) -> Result<bool> {
     Ok(false)
 }
 
+/// Lets an old name lead to a repository, with the paths that it has had.
+pub(super) async fn add(store: &Store, old: &RepoId, id: &RepoId) -> Result<()> {
+    store.evicted().copy(old, id).await?;
+    if store.repo(id).add_alias(old).await? {
+        note(store, old).await?;
+        store.evicted().forget(old, None).await?;
+    }
+    Ok(())
+}
+
 /// Records that the Hub redirects a name.
-pub(super) async fn note(store: &Store, name: &RepoId) -> Result<()> {
+async fn note(store: &Store, name: &RepoId) -> Result<()> {
     for (_, link) in links(store, name).await? {
         store.files.set_xattr(link.ino, REDIRECT, b"1").await?;
     }

@@ -1,13 +1,15 @@
 //! Sends a file to a client while it arrives in the cluster.
 
-use super::error::DownloadError;
+use super::error::{Cause, DownloadError};
 use super::message::WantedFile;
+use super::passing::Passing;
 use super::retry::{Retried, Retry};
 use super::{Arrival, FileRequest, GatewayClient};
 use crate::budget::piece_size;
 use crate::cache::cluster::store::Store;
 use crate::http::body::{Pieces, Sender};
 use bytes::Bytes;
+use futures::FutureExt;
 use hfcache_base::{Error, Feature, InodeId, Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
@@ -35,6 +37,31 @@ pub(crate) struct Relay {
     pub(crate) wanted: FileRequest,
 }
 
+/// Whether a client's request puts its file into the cache.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Storing {
+    Always,
+    IfItFits,
+    Never,
+}
+
+/// What one client wants of it.
+#[derive(Clone)]
+pub(crate) struct Transfer {
+    pub(crate) range: Range<u64>,
+    /// It wants only this range, and does not continue a download.
+    pub(crate) is_picking: bool,
+    pub(crate) storing: Storing,
+    /// Once it has begun.
+    pub(crate) retried: Retried,
+}
+
+impl Transfer {
+    fn passes_after(&self, error: &DownloadError) -> bool {
+        error.cause == Cause::CacheFull && self.storing == Storing::IfItFits
+    }
+}
+
 impl Relay {
     /// `done` and `damages` are what the gateway has said last.
     async fn next(
@@ -51,20 +78,18 @@ impl Relay {
     }
 
     /// Starts to send a range. Fails if the upstream Hub refuses the file. The connection breaks if what was
-    /// sent may be wrong. A client that `is_picking` wants only this range, and does not continue a download.
-    /// `held` is dropped when the transfer ends.
+    /// sent may be wrong. `held` is dropped when the transfer ends.
     pub(crate) async fn send(
         self,
-        range: Range<u64>,
-        is_picking: bool,
-        retry: Retry,
+        transfer: Transfer,
         held: impl Send + 'static,
     ) -> Result<Pieces, DownloadError> {
+        let Transfer { ref range, is_picking, storing, .. } = transfer;
         let len = range.end - range.start;
         if is_picking
             && len <= PEEK_MAX
             && self.wanted.file.size > PEEK_MAX
-            && let Some(bytes) = self.pass_on(&range).await.filter(|bytes| bytes.len() as u64 == len)
+            && let Some(bytes) = self.pass_on(range).await.filter(|bytes| bytes.len() as u64 == len)
         {
             return Ok(Pieces::produce(async move |sender| {
                 // The client may have left.
@@ -72,33 +97,50 @@ impl Relay {
                 Ok(())
             }));
         }
+        if storing == Storing::Never {
+            match self.pass(&transfer).await {
+                // The upstream Hub knows no ranges.
+                Err(error) if error.cause == Cause::NoRoute => {}
+                passed => return passed,
+            }
+        }
         let mut first = Arrival::Damaged;
         // Nothing was sent yet. A gateway refuses a file that is damaged again.
         while matches!(first, Arrival::Damaged) {
-            first =
-                Retry::new(&self.gateways.clock, Retried::Request).run(|| self.next(&range, 0, None)).await?;
+            first = match Retry::new(&self.gateways.clock, Retried::Request)
+                .run(|| self.next(range, 0, None))
+                .await
+            {
+                Err(full) if transfer.passes_after(&full) => return self.pass(&transfer).await.or(Err(full)),
+                first => first?,
+            };
         }
         Ok(Pieces::produce(async move |sender| {
             let WantedFile { repo, path, .. } = &self.wanted.file;
-            let sent = self.send_to(&sender, first, range, is_picking, retry).await;
+            let sent = self.send_to(&sender, first, transfer).await;
             drop(held);
             sent.inspect_err(|error| tracing::warn!(repo, path, %error, "send file that is being downloaded"))
         }))
     }
 
-    async fn pass_on(&self, range: &Range<u64>) -> Option<Bytes> {
-        let max = u64::from(PIECE).min(range.end - range.start) as u32;
-        self.gateways.range(&self.wanted, range.start, max).await
+    async fn pass(&self, transfer: &Transfer) -> Result<Pieces, DownloadError> {
+        let Transfer { range, is_picking, retried, .. } = transfer.clone();
+        let passing = Passing::begin(&self.gateways, &self.wanted, range, is_picking).await?;
+        let WantedFile { repo, path, .. } = self.wanted.file.clone();
+        Ok(Pieces::produce(async move |sender| {
+            let sent = passing.send_to(&sender, retried).boxed().await;
+            sent.inspect_err(|error| tracing::warn!(repo, path, %error, "pass a file on"))
+        }))
     }
 
-    async fn send_to(
-        &self,
-        sender: &Sender,
-        mut arrival: Arrival,
-        mut range: Range<u64>,
-        is_picking: bool,
-        mut retry: Retry,
-    ) -> Result<()> {
+    async fn pass_on(&self, range: &Range<u64>) -> Option<Bytes> {
+        let max = u64::from(PIECE).min(range.end - range.start) as u32;
+        self.gateways.range(&self.wanted, range.start, max).await.ok()
+    }
+
+    async fn send_to(&self, sender: &Sender, mut arrival: Arrival, transfer: Transfer) -> Result<()> {
+        let Transfer { mut range, is_picking, retried, .. } = transfer.clone();
+        let mut retry = Retry::new(&self.gateways.clock, retried);
         loop {
             let (done, damages, mut next) = match arrival {
                 Arrival::Some { done, damages, next } => (done, damages, next),
@@ -127,6 +169,11 @@ impl Relay {
             };
             arrival = match next {
                 Ok(arrival) => arrival,
+                Err(full) if range == transfer.range && transfer.passes_after(&full) => {
+                    let passing = Passing::begin(&self.gateways, &self.wanted, range, is_picking).await;
+                    let passing = passing.map_err(|_| Error::new(Kind::NoSpace, full.message))?;
+                    return passing.send_to(sender, retried).boxed().await;
+                }
                 Err(error) => {
                     retry.after(error).await.map_err(|e| Error::new(Kind::Unavailable, e.message))?;
                     Arrival::Some { done, damages, next: Bytes::new() }

@@ -1,15 +1,32 @@
 //! Asks what the upstream Hub has under a name, before an import or an upload takes it.
 
 use super::error::{Cause, DownloadError};
-use super::message::{Requester, UpstreamQuery};
+use super::message::{RepoList, Requester, UpstreamQuery};
 use super::{Asker, GatewayClient};
+use crate::layout::branch::MAIN;
 use crate::layout::record::is_restricted;
-use crate::layout::repo_id::RepoId;
+use crate::layout::repo_id::{RepoId, is_commit};
+use crate::layout::tree::PublishedFiles;
 use crate::rules::imported::HubVisibility;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(30);
+const REFS_MAX: usize = 5_000;
+/// Each commit with which a folder is compared costs requests to the Hub.
+const CANDIDATES_MAX: usize = 12;
+const FILES_MAX: usize = 10_000;
+
+/// What the upstream Hub has of a repository.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct HubRevisions {
+    /// The commits of its branches and tags.
+    pub refs: BTreeMap<String, String>,
+    /// Those of which a folder may be a copy, the most likely first.
+    pub commits: Vec<String>,
+}
 
 impl GatewayClient {
     async fn describe_main(&self, asker: &Asker, repo: &RepoId) -> Result<Value, DownloadError> {
@@ -36,6 +53,48 @@ impl GatewayClient {
             Err(error) if error.is_gated() || error.cause == Cause::NoRevision => Some(true),
             Err(error) => error.cause.is_hidden().then_some(false),
         }
+    }
+
+    /// As far as the Hub tells the site.
+    pub async fn revisions(&self, repo: &RepoId, with_history: bool) -> HubRevisions {
+        let site = Asker { requester: Requester::default(), token: None };
+        let ask = async |query| self.pass_on(&site, query, Duration::ZERO).await.unwrap_or_default();
+        let commit = |value: &Value| value.as_str().filter(|commit| is_commit(commit)).map(str::to_owned);
+        let mut found = HubRevisions::default();
+        let lists = ask(UpstreamQuery::Refs { repo: repo.directory(), with_prs: false }).await;
+        for entry in
+            ["branches", "tags"].iter().filter_map(|list| lists[list].as_array()).flatten().take(REFS_MAX)
+        {
+            found.refs.extend(entry["name"].as_str().map(str::to_owned).zip(commit(&entry["targetCommit"])));
+        }
+        if !found.refs.contains_key(MAIN) {
+            let about = self.describe_main(&site, repo).await.unwrap_or_default();
+            found.refs.extend(commit(&about["sha"]).map(|commit| (MAIN.to_owned(), commit)));
+        }
+        let Some(main) = found.refs.get(MAIN).filter(|_| with_history).cloned() else { return found };
+        let list = RepoList::Commits(main.clone());
+        let history = ask(UpstreamQuery::Page { repo: repo.directory(), list, query: String::new() }).await;
+        let older = history["page"].as_array().into_iter().flatten().filter_map(|entry| commit(&entry["id"]));
+        let named = found.refs.values().take(CANDIDATES_MAX / 2).cloned();
+        for commit in [main].into_iter().chain(named).chain(older) {
+            if found.commits.len() < CANDIDATES_MAX && !found.commits.contains(&commit) {
+                found.commits.push(commit);
+            }
+        }
+        found
+    }
+
+    /// Empty if the Hub does not show them to the site, or if there are very many.
+    pub async fn files(&self, repo: &RepoId, commit: &str) -> PublishedFiles {
+        let site = Asker { requester: Requester::default(), token: None };
+        let found = self.clock.within(VISIBILITY_TIMEOUT, self.preview(&site, repo, commit)).await;
+        let files =
+            found.and_then(Result::ok).map(|(_, tree)| tree.files).filter(|files| files.len() <= FILES_MAX);
+        files
+            .into_iter()
+            .flatten()
+            .map(|file| (file.path.clone(), (file.size, file.etag().to_owned())))
+            .collect()
     }
 
     /// Whether the site could download a repository for everybody.

@@ -4,6 +4,10 @@ use super::tree::{RepoFile, Tree};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
+pub(crate) const MAIN: &str = "main";
+/// The branch that `.by-name` prefers to `main`. Imported folders get it, and no Hub moves it.
+pub(crate) const BY_NAME: &str = "by-name";
+
 /// What keeps a branch from following the upstream Hub.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UpdateBlocker {

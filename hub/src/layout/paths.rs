@@ -27,8 +27,10 @@ pub(crate) const SHARED_BLOBS: &str = "blobs";
 pub(crate) const WANTED: &str = ".wanted";
 /// The attribute of a link whose name the Hub has redirected. A link without it may be a person's alias.
 pub(crate) const REDIRECT: &[u8] = b"trusted.hfcache.redirect";
-/// The records of evicted commits.
-pub(crate) const EVICTED: &str = ".evicted";
+pub(crate) use hfcache_base::seam::views::EVICTED;
+/// Has a file for each repository with lost files, named by the inode number of its directory.
+pub(crate) const LOST: &str = ".lost";
+pub(crate) const LOST_LOCK: &str = ".locks/lost.lock";
 /// The settings of a managed cache.
 pub(crate) const MANAGED: &str = ".managed";
 /// One cache for each user, through which imports reach a managed cache.

@@ -2,7 +2,7 @@
 //! docs/formats/cache.md describes how it is stored.
 
 use super::card::{self, README};
-use super::origin::Origin;
+use super::origin::{CommitSource, Origin};
 use super::tree::Tree;
 use super::weights::WeightSet;
 use hfcache_base::meta::Timestamp;
@@ -122,7 +122,10 @@ impl CommitRecord {
 
     /// Whether it was made in a cluster, so that no Hub has it.
     pub(crate) fn is_upload(&self) -> bool {
-        !self.is_download() && self.list.as_ref().is_some_and(|list| list.is_local)
+        let came_as_upload =
+            || self.origin.as_ref().is_some_and(|origin| origin.source == CommitSource::Upload);
+        // Its list may be lost.
+        !self.is_download() && self.list.as_ref().map_or_else(came_as_upload, |list| list.is_local)
     }
 
     /// Whether its list has come straight from the Hub.

@@ -24,6 +24,9 @@ pub struct RepoFile {
     pub sha256: Option<String>,
 }
 
+/// The size and the blob of each file of a commit, by its path.
+pub type PublishedFiles = BTreeMap<String, (u64, String)>;
+
 /// All files of a commit, sorted by path, and what else is known about it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(try_from = "KnownTree", into = "KnownTree")]

@@ -1,8 +1,10 @@
 //! Takes what a user has imported from their inbox. They can still change the files there, so each one is
 //! copied first, which shares its data, and then the copy is hashed.
 
+use super::guests::Importer;
 use super::{ManagedWriter, rights};
-use crate::cache::add::{Addition, ImportOutcome, Unpublished};
+use crate::cache::add::{Addition, ImportOutcome, NotMoved, Unpublished};
+use crate::cache::cluster::blobs::lost::LostFiles;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
 use crate::cache::repo::Repo;
@@ -62,15 +64,19 @@ async fn conform(
             None => break,
         }
     }
-    unpublished.sort_by_key(|file| !file.differs);
-    unpublished.truncate(UNPUBLISHED_MAX);
     Ok(unpublished)
 }
 
 impl ManagedWriter {
     /// Prepares an import. Returns the path of the user's inbox in the cache. `owner` is who writes there.
-    pub async fn open_inbox(&self, user: &User, owner: u32, id: &RepoId) -> Result<String> {
-        self.authorize(user, id).await?;
+    pub async fn open_inbox(
+        &self,
+        user: &User,
+        owner: u32,
+        id: &RepoId,
+        gateways: Option<&GatewayClient>,
+    ) -> Result<String> {
+        self.importer(user, id, gateways).await?;
         let top = self.store.dir(INBOXES).await?;
         self.store.make(&top, &user.uid.to_string(), NewNode::Directory, 0o700).await?;
         let set = SetAttr { uid: Some(owner), ..SetAttr::default() };
@@ -80,8 +86,16 @@ impl ManagedWriter {
 
     /// Fails unless this user may add so many bytes, so that nothing is evicted for an import that cannot
     /// succeed.
-    pub async fn admit_import(&self, user: &User, id: &RepoId, bytes: u64) -> Result<()> {
-        self.authorize(user, id).await?;
+    pub async fn admit_import(
+        &self,
+        user: &User,
+        id: &RepoId,
+        bytes: u64,
+        gateways: Option<&GatewayClient>,
+    ) -> Result<()> {
+        if self.importer(user, id, gateways).await? == Importer::Guest {
+            return Ok(());
+        }
         let payer = rights::payer(&self.require_managed().await?, &self.accounts, user, id).await;
         self.store.paid_by(payer).billing().require_quota(id, Usage::of_bytes(bytes)).await
     }
@@ -94,19 +108,24 @@ impl ManagedWriter {
         now: Timestamp,
         gateways: Option<&GatewayClient>,
     ) -> Result<ImportOutcome> {
+        let importer = self.importer(user, id, gateways).await?;
         let payer = rights::payer(&self.require_managed().await?, &self.accounts, user, id).await;
+        // Like a download, what a guest brings counts for nobody.
+        let payer = payer.filter(|_| importer == Importer::Owner);
         let task = Self { store: self.store.for_one_task().paid_by(payer), ..self.clone() };
-        task.take_import(user, id, now, gateways).await
+        let outcome = task.take_import(user, importer, id, now, gateways).await?;
+        LostFiles::new(&self.cache).mend(id).await?;
+        Ok(outcome)
     }
 
     async fn take_import(
         &self,
         user: &User,
+        importer: Importer,
         id: &RepoId,
         now: Timestamp,
         gateways: Option<&GatewayClient>,
     ) -> Result<ImportOutcome> {
-        self.authorize(user, id).await?;
         // With their permissions, because a name in the inbox may belong to a file of somebody else.
         let theirs = self.store.as_user(Some(user));
         let staged = |path: String| format!("{}/{path}", inbox(user));
@@ -130,10 +149,22 @@ impl ManagedWriter {
             }
         }
         let repo = self.store.repo(id);
-        let unpublished = match gateways {
-            Some(gateways) => conform(gateways, user, &repo, &mut addition).await?,
-            None => Vec::new(),
+        let (mut unpublished, unconfirmed) = match gateways {
+            Some(gateways) if importer == Importer::Guest => {
+                Box::pin(self.confirm(gateways, user, id, &mut addition)).await?
+            }
+            Some(gateways) => (conform(gateways, user, &repo, &mut addition).await?, NotMoved::new()),
+            None => Default::default(),
         };
+        unpublished.sort_by_key(|file| !file.differs);
+        unpublished.truncate(UNPUBLISHED_MAX);
+        if addition.commits.is_empty() && importer == Importer::Guest {
+            theirs.remove_all(&staged(id.directory())).await?;
+            return Err(Error::new(
+                Kind::NotPermitted,
+                format!("the Hub has not published these files as {id}; --as gives them a name of yours"),
+            ));
+        }
         // Before any content is stored for it.
         for new in addition.commits.iter().filter(|new| !new.is_from_hub) {
             repo.writer().admit(new).await?;
@@ -161,7 +192,8 @@ impl ManagedWriter {
         for new in &addition.commits {
             known.extend(repo.commit(&new.commit).await?);
         }
-        let stayed = repo.writer().add(&repo.lock(RepoLock::Commit).await?, &addition).await?;
+        let mut stayed = repo.writer().add(&repo.lock(RepoLock::Commit).await?, &addition).await?;
+        stayed.extend(unconfirmed);
         for new in &addition.commits {
             if matches!(addition.origin.source, CommitSource::Import { .. }) && !known.contains(&new.commit) {
                 self.store.forget_use(id, &new.commit).await?;

@@ -5,11 +5,13 @@ use super::{ManagedWriter, rights};
 use crate::cache::cluster::removal::{MARKED_MAX, RemovalClaim, RemovalRequest};
 use crate::cache::history::{PruneRule, Pruned};
 use crate::gateway::GatewayClient;
+use crate::layout::branch::{BY_NAME, MAIN};
 use crate::layout::managed::Evictable;
 use crate::layout::paths::ORIGINS;
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::rules::keep::{KeepReason, KeepRules, Replacement};
+use crate::rules::names::find_commit;
 use crate::rules::planted::RepoBug;
 use crate::space::ask_upstream;
 use futures::future::BoxFuture;
@@ -104,6 +106,9 @@ impl ManagedWriter {
             if !kept.is_empty() && claim.commits.is_empty() {
                 return claim.give_up().await.map(|()| Removed { kept, is_in_trash: false });
             }
+            if !is_eviction {
+                self.store.evicted().forget(id, Some(commits)).await?;
+            }
             let is_replaceable =
                 |commit| request.replacements.get(commit) == Some(&Replacement::Downloadable);
             // An interrupted removal can leave only the origins, whose notes a restore needs.
@@ -165,9 +170,18 @@ impl ManagedWriter {
         Box::pin(async move {
             let repo = self.store.repo(id);
             let visible = self.require_visible(user, id).await;
+            let (evicted, named) = match self.authorize(user, id).await {
+                Ok(()) => (self.store.evicted().commits(id).await?, self.store.evicted().named(id).await?),
+                Err(_) => Default::default(),
+            };
             let mut commits = BTreeSet::new();
             for revision in revisions.into_iter().flatten() {
-                let Some(commit) = repo.commit(revision).await? else {
+                let was_evicted =
+                    || find_commit(revision, evicted.iter().map(String::as_str)).map(str::to_owned);
+                let was_named =
+                    || named.clone().filter(|named| revision == if named.is_kept { BY_NAME } else { MAIN });
+                let found = repo.commit(revision).await?.or_else(was_evicted);
+                let Some(commit) = found.or_else(|| was_named().map(|named| named.commit)) else {
                     let reason =
                         format!("{id}@{revision} is not in the cache; `hfcache ls {id}` lists its revisions");
                     return visible.and(Err(Error::new(Kind::NotFound, reason)));
@@ -176,14 +190,14 @@ impl ManagedWriter {
             }
             if revisions.is_none() {
                 commits = match visible {
-                    Ok(()) => repo.commits().await?,
+                    Ok(()) => &repo.commits().await? | &evicted,
                     Err(_) => self.store.billing().private_commits(id, user.uid).await?,
                 };
             }
             self.authorize_removal(user, id, &commits).await?;
             let pins = repo.pins().await?;
             Ok(RemovalPreview {
-                is_all: repo.other_commit(&commits).await?.is_none(),
+                is_all: repo.other_commit(&commits).await?.is_none() && evicted.is_subset(&commits),
                 is_pinned: commits.iter().any(|commit| pins.keep(commit)),
                 bytes: repo.remover().frees(&commits).await?,
                 commits,

@@ -29,6 +29,7 @@ const LEFTOVER_AGE_MAX: Duration = Duration::from_secs(86_400);
 /// evicts by themselves.
 const STUCK_PAUSE_MIN: Duration = Duration::from_secs(10);
 const STUCK_PAUSE_PER_REPO: Duration = Duration::from_millis(25);
+const ROOM_PAUSE: Duration = Duration::from_secs(1);
 
 /// The right to evict.
 pub(super) struct EvictionLock {
@@ -113,6 +114,22 @@ impl CacheSpace {
             }
             Ok(())
         })
+    }
+
+    /// For a write outside of the cache that has found the disks full. Pauses, and returns whether eviction is
+    /// making room.
+    pub async fn wait_for_room(&self) -> bool {
+        let is_coming = async || {
+            let Some(settings) = self.settings().await? else { return Ok(false) };
+            let ledger = self.ledger().await?;
+            let is_due = excess(&settings, &ledger, 0).disks > 0 && ledger.evictions.problem.is_none();
+            Result::<bool>::Ok(is_due || ledger.deleted() > 0)
+        };
+        if !is_coming().await.unwrap_or(false) {
+            return false;
+        }
+        self.clock.sleep(ROOM_PAUSE).await;
+        true
     }
 
     async fn put_problem(&self, ledger: &mut Ledger, problem: Option<String>) -> Result<()> {

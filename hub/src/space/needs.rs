@@ -160,6 +160,25 @@ impl CacheSpace {
         Ok(())
     }
 
+    /// Whether storing a file that is streamed would evict others for more than a sample of its dataset.
+    pub(crate) async fn would_displace(self: &Arc<Self>, id: &RepoId, file: &RepoFile) -> bool {
+        let (me, id, file) = (Arc::clone(self), id.clone(), file.clone());
+        let find = async move {
+            let Some(settings) = me.settings().await? else { return Ok(false) };
+            let ledger = me.ledger().await?;
+            let dir = id.directory();
+            let is_coming =
+                me.store.find(&id.blob_path(&format!("{}{RESUMABLE}", file.etag()))).await?.is_some();
+            if is_coming || ledger.is_pulled(&dir) || excess(&settings, &ledger, file.size).most() == 0 {
+                return Ok(false);
+            }
+            let granted = ledger.sum(|record| if record.dir == dir { record.granted } else { 0 });
+            let taken = me.usage(&dir).await?.saturating_add(granted).saturating_add(file.size);
+            Ok(taken > ledger.tightest().size / SAMPLE_SHARE)
+        };
+        run_on(self.files.runtime(), find).await.unwrap_or(false)
+    }
+
     async fn is_pulled(self: &Arc<Self>, id: &RepoId) -> Result<bool> {
         let me = Arc::clone(self);
         let ledger = run_on(self.files.runtime(), async move { me.ledger().await }).await?;

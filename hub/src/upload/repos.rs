@@ -314,6 +314,7 @@ async fn delete(store: &Store, lock: &Locked, id: &RepoId, how: RemovalMode) -> 
         );
         return Err(ApiError::new(StatusCode::CONFLICT, message));
     }
+    store.evicted().forget(id, None).await?;
     claim.carry_out().await?;
     if is_upload {
         store.remove_dir(&id.directory()).await?;

@@ -119,8 +119,10 @@ async fn remove_dangling_links(store: &Store, names: &ListedNames) -> Result<()>
         if !is_spelling && if_found(store.files.xattr(link.ino, REDIRECT).await)?.flatten().is_none() {
             continue;
         }
-        let stored = store.find(&names.stored_name(store, &target).await?.directory()).await?;
-        let is_gone = stored.is_none_or(|dir| dir.kind != FileKind::Directory);
+        let target = names.stored_name(store, &target).await?;
+        let is_gone =
+            store.find(&target.directory()).await?.is_none_or(|dir| dir.kind != FileKind::Directory)
+                && !store.evicted().has(&target).await?;
         let changed = match (is_gone, store.attribute::<Timestamp>(link.ino, DANGLING).await?) {
             (true, None) => store.put_attribute(link.ino, DANGLING, &store.now()).await,
             (true, Some(since)) if store.age(since) > LINK_DAYS * DAY => store.discard(&path).await.map(drop),

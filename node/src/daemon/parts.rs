@@ -30,6 +30,7 @@ use crate::workers::drain::DrainDisks;
 use crate::workers::eviction::{Evict, FindMappings, RenewReservations, RenewUses};
 use crate::workers::guard::RenewGuard;
 use crate::workers::light::ReportToReplica;
+use crate::workers::lost::MendLost;
 use crate::workers::old_members::RemoveOldMembers;
 use crate::workers::private_files::RemovePrivateFiles;
 use crate::workers::search::SearchMembers;
@@ -312,6 +313,7 @@ impl Parts {
             let caretaker = Caretaker::new(node.clone());
             self.work(&node, RemovePrivateFiles { node: node.clone(), caretaker: caretaker.clone() });
             self.work(&node, Evict { node: node.clone(), caretaker: caretaker.clone() });
+            self.work(&node, MendLost::new(node.clone(), caretaker.clone()));
             self.work(&node, KeepUp::new(node.clone(), caretaker));
         }
         self.work(&node, KeepWarm::new(node.clone()));

@@ -8,6 +8,20 @@ pub fn job_of(thread: u32) -> Job {
     slurm_job(&read("cgroup")).map_or_else(|| Job::Process(process(&read("status")).unwrap_or(0)), Job::Slurm)
 }
 
+/// Whether a thread was started with a variable that keeps Hugging Face's libraries from asking the Hub.
+pub fn is_offline(thread: u32) -> bool {
+    says_offline(&std::fs::read(format!("/proc/{thread}/environ")).unwrap_or_default())
+}
+
+fn says_offline(environment: &[u8]) -> bool {
+    String::from_utf8_lossy(environment).split('\0').filter_map(|entry| entry.split_once('=')).any(
+        |(name, value)| {
+            ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"].contains(&name)
+                && ["1", "on", "yes", "true"].contains(&value.to_ascii_lowercase().as_str())
+        },
+    )
+}
+
 fn slurm_job(cgroups: &str) -> Option<u64> {
     let mut of_slurm = cgroups.lines().filter(|line| line.contains("slurm"));
     of_slurm.find_map(|line| line.split('/').find_map(|name| name.strip_prefix("job_")?.parse().ok()))
@@ -27,5 +41,11 @@ mod tests {
         assert_eq!(slurm_job("9:pids:/\n4:freezer:/slurm/uid_1000/job_7/step_batch\n"), Some(7));
         assert_eq!(slurm_job("0::/user.slice/job_5\n"), None);
         assert_eq!(process("Name:\tpython\nTgid:\t412\nPid:\t415\n"), Some(412));
+    }
+
+    #[test]
+    fn only_a_true_value_means_offline() {
+        assert!(says_offline(b"A=1\0HF_HUB_OFFLINE=Yes\0"));
+        assert!(!says_offline(b"HF_HUB_OFFLINE=0\0MY_HF_HUB_OFFLINE=1\0"));
     }
 }

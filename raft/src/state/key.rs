@@ -1,8 +1,8 @@
 //! Keys. Numbers are big endian, so that they sort correctly. Part of the on-disk format.
 
 use hfcache_base::limits::NAME_MAX;
-use hfcache_base::meta::{Subject, Timestamp, TrashId};
-use hfcache_base::{ChunkId, InodeId, Kind, NodeId, SessionId, placement};
+use hfcache_base::meta::{Subject, Timestamp, TrashId, name_cookie};
+use hfcache_base::{ChunkId, InodeId, Kind, NodeId, SessionId};
 
 /// Counters, state time and totals.
 pub(crate) const COUNTERS: &[u8] = b"counters";
@@ -181,7 +181,7 @@ pub(crate) fn dentries(parent: InodeId, hash: u64) -> [u8; 16] {
 
 pub(crate) fn dentry(parent: InodeId, name: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(16 + name.len());
-    key.extend_from_slice(&dentries(parent, name_hash(name)));
+    key.extend_from_slice(&dentries(parent, name_cookie(name)));
     key.extend_from_slice(name);
     key
 }
@@ -189,16 +189,6 @@ pub(crate) fn dentry(parent: InodeId, name: &[u8]) -> Vec<u8> {
 pub(crate) fn dentry_parts(key: &[u8]) -> Option<(u64, &[u8])> {
     let hash = u64::from_be_bytes(key.get(8..16)?.try_into().ok()?);
     Some((hash, key.get(16..)?))
-}
-
-/// The position of a name in its directory, also its cookie: 63 bits, because the kernel's offsets are
-/// signed; never 0, 1 or 2 (start, `.` and `..`), and never the maximum, which some programs take for the
-/// end. FNV-1a, then the chunk mixer. Must never change.
-pub(crate) fn name_hash(name: &[u8]) -> u64 {
-    let fnv = name
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325u64, |h, b| (h ^ u64::from(*b)).wrapping_mul(0x0000_0100_0000_01b3));
-    (placement::mix(fnv) >> 1).clamp(3, i64::MAX as u64 - 1)
 }
 
 pub(crate) fn check_name(name: &[u8]) -> Result<(), Kind> {
@@ -218,10 +208,10 @@ mod tests {
 
     #[test]
     fn the_name_hash_is_fixed_for_ever() {
-        assert_eq!(name_hash(b""), placement::mix(0xcbf2_9ce4_8422_2325) >> 1);
+        assert_eq!(name_cookie(b""), hfcache_base::placement::mix(0xcbf2_9ce4_8422_2325) >> 1);
         for name in [b"a".as_slice(), b"config.json", &[255; 255]] {
-            assert!((3..i64::MAX as u64).contains(&name_hash(name)));
+            assert!((3..i64::MAX as u64).contains(&name_cookie(name)));
         }
-        assert_eq!(dentry_parts(&dentry(InodeId(7), b"x")), Some((name_hash(b"x"), b"x".as_slice())));
+        assert_eq!(dentry_parts(&dentry(InodeId(7), b"x")), Some((name_cookie(b"x"), b"x".as_slice())));
     }
 }

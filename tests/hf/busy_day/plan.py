@@ -73,6 +73,18 @@ def make_models(dice, scale):
     return {f"acme/m{rank:03}": files_of(weight * unit, scale.cache) for rank, weight in enumerate(weights, 1)}
 
 
+def use_saved_paths(dice, jobs):
+    """Lets a third of the jobs load by a path that an earlier job has saved."""
+    loaded, later = set(), []
+    for job in jobs:
+        if job["kind"] != "killed":
+            if job["repo"] in loaded:
+                later.append(job)
+            loaded.add(job["repo"])
+    for job in dice.sample(later, len(jobs) // 3):
+        job["kind"] = dice.choice(["saved snapshot", "saved name"])
+
+
 def make_jobs(dice, models, count, seconds):
     """One job for each model. The others choose by Zipf's law."""
     popular = dice.choices(list(models), [1 / rank for rank in range(1, len(models) + 1)], k=count - len(models))
@@ -80,6 +92,7 @@ def make_jobs(dice, models, count, seconds):
     for job in jobs[len(models) :: KILL_EVERY]:
         job["kind"] = "killed"
     dice.shuffle(jobs)
+    use_saved_paths(dice, jobs)
     jobs.insert(len(jobs) // 2, {"repo": OVERSIZED, "kind": "snapshot"})
     times = sorted(dice.uniform(0, seconds) for _ in jobs)
     for number, job in enumerate(jobs):

@@ -37,6 +37,27 @@ def load_snapshot(job, hashes):
     for name, sha256 in hashes.items():
         time.sleep(job["pause"])
         check(folder / name, sha256)
+    report("saved", repo=job["repo"], commit=folder.name)
+
+
+def saved_commit(repo):
+    """Waits for the job that loads it first, which may be late."""
+    while True:
+        for line in Path(sys.argv[1], "log").read_text().split("\n")[:-1]:
+            if '"saved"' in line and (event := json.loads(line))["repo"] == repo:
+                return event["commit"]
+        time.sleep(0.5)
+
+
+def load_saved(job, hashes):
+    """Never asks the endpoint."""
+    snapshot = f"models--{job['repo'].replace('/', '--')}/snapshots/{saved_commit(job['repo'])}"
+    view = Path(os.environ["HF_HUB_CACHE"])
+    folder = view / snapshot if job["kind"] == "saved snapshot" else view.parent / ".by-name" / job["repo"]
+    for name, sha256 in hashes.items():
+        report("asked", repo=job["repo"], files=[name])
+        check(folder / name, sha256)
+        time.sleep(job["pause"])
 
 
 def load_files(job, hashes):
@@ -52,6 +73,7 @@ def load_files(job, hashes):
     for name, path in paths.items():
         time.sleep(job["pause"])
         check(path, hashes[name])
+    report("saved", repo=job["repo"], commit=Path(paths["config.json"]).parent.name)
 
 
 def run_job(job, hashes):
@@ -59,7 +81,8 @@ def run_job(job, hashes):
     if child := os.fork():
         return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     try:
-        (load_snapshot if job["kind"] == "snapshot" else load_files)(job, hashes)
+        loaders = {"snapshot": load_snapshot, "files": load_files, "killed": load_files}
+        loaders.get(job["kind"], load_saved)(job, hashes)
     except Exception:
         report("error", number=job["number"], text=traceback.format_exc(limit=-2))
         os._exit(1)

@@ -3,7 +3,7 @@
 
 use crate::steps::{
     Access, Approval, Changes, Door, File, Name, Node, Op, Place, Policy, Ref, Rev, Spender, Step, Token,
-    VERSIONS, Via, Who, has_gateway,
+    VERSIONS, Via, Way, Who, has_gateway,
 };
 use hfcache_base::seeded_rng::SeededRng;
 use proptest::collection::vec;
@@ -15,7 +15,10 @@ use proptest::test_runner::TestRunner;
 use std::fmt::Debug;
 
 /// Half of the histories have all operations of one area, and few others.
-const THEMES: [&str; 14] = [
+const THEMES: [&str; 17] = [
+    "Publish,Load,Evict,Wait,Capacity,Remove,MoveIn",
+    "Publish,Load,Evict,Wait,Allow,Import,Overlap",
+    "Publish,Commit,Load,Lose,Pin,Import,MoveIn,Overlap",
     "Publish,Allow,Forget,Load,Import,Open,Close,Capacity,Evict,Wait",
     "Create,Commit,Remove,Prune,Squash,Private,Restore,EmptyTrash",
     "Commit,Load,Open,Close,Wait,Prune,Squash,Compress",
@@ -89,10 +92,12 @@ impl Swarm {
         let just = |op: Op| Just(op).boxed();
         let via = among(&[(4, Via::Lfs), (4, Via::Xet), (1, Via::PullRequest)]);
         let door = || {
-            select(
-                &[Door::Endpoint, Door::Range, Door::Job, Door::Job, Door::Pull, Door::View, Door::Mount][..],
-            )
+            let by_name = select(&[Door::Endpoint, Door::Range, Door::Job, Door::Job, Door::Pull][..]);
+            let by_path =
+                select(&[Door::View, Door::Mount, Door::Path(Way::Folder), Door::Path(Way::ByName)][..]);
+            Union::new_weighted(vec![(5, by_name), (4, by_path)])
         };
+        let saved = select(&[Door::View, Door::Mount, Door::Path(Way::Folder)][..]);
         let lasting = select(&[Door::Endpoint, Door::View, Door::Mount][..]);
         let approval = weighted(0.8, select(&[Approval::Auto, Approval::Manual][..]));
         let policy = select(&[Policy::Nothing, Policy::Downloads, Policy::Imports, Policy::All][..]);
@@ -146,6 +151,11 @@ impl Swarm {
                 ],
             ),
             (350, vec![(3, changes().prop_map(Op::Import).boxed())]),
+            (
+                200,
+                vec![(2, (changes(), weighted(0.4, anybody())).prop_map(|(a, b)| Op::MoveIn(a, b)).boxed())],
+            ),
+            (150, vec![(2, rev().prop_map(Op::Lose).boxed())]),
             (500, vec![(3, weighted(0.4, rev()).prop_map(Op::Remove).boxed())]),
             (200, vec![(2, rev().prop_map(Op::Evict).boxed())]),
             (300, vec![(2, (1..3_usize).prop_map(Op::Prune).boxed())]),
@@ -159,7 +169,18 @@ impl Swarm {
                     (2, just(Op::Unpin)),
                 ],
             ),
-            (800, vec![(8, (rev(), file.clone(), door()).prop_map(|(a, b, c)| Op::Load(a, b, c)).boxed())]),
+            (
+                800,
+                vec![
+                    (8, (rev(), file.clone(), door()).prop_map(|(a, b, c)| Op::Load(a, b, c)).boxed()),
+                    (
+                        4,
+                        (0..3_usize, file.clone(), saved)
+                            .prop_map(|(a, b, c)| Op::Load(Rev::Gone(a), b, c))
+                            .boxed(),
+                    ),
+                ],
+            ),
             (
                 400,
                 vec![
@@ -207,7 +228,8 @@ impl Swarm {
                 Op::Load(..) | Op::Open(..) | Op::Ask | Op::Pin(_) | Op::Unpin | Op::Write(_) | Op::Token(_)
             );
             let owner = |name| if matches!(op, Op::Alias(_)) { Just(Who::Root).boxed() } else { owner(name) };
-            let who = if dice < if is_for_all { 6 } else { 1 } { anybody() } else { owner(name) };
+            let guests = if matches!(op, Op::Import(_)) { 3 } else { 1 };
+            let who = if dice < if is_for_all { 6 } else { guests } { anybody() } else { owner(name) };
             who.prop_map(move |who| Step(who, node, name, op.clone()))
         };
         // A history only shrinks by losing steps, which keeps that quick.
@@ -307,6 +329,16 @@ pub fn histories(
             Vec::from_iter(parts.concat().into_iter().filter(|step| !without.contains(&step.3.kind())));
         if !has_gateway(&steps) {
             steps.retain(|step| !matches!(step.3, Op::Kill(..)));
+        }
+        // What was just used cannot be evicted, so every other attempt comes after a pause.
+        let mut pauses = [true, false].into_iter().cycle();
+        for at in (1..steps.len()).rev() {
+            if matches!(steps[at].3, Op::Evict(_))
+                && !steps[at - 1].3.is_modifier()
+                && pauses.next() == Some(true)
+            {
+                steps.insert(at, Step(Who::Root, Node::Replica, steps[at].2, Op::Wait(16)));
+            }
         }
         // Only jobs wait for another gateway.
         for at in 1..steps.len() {

@@ -100,18 +100,27 @@ fn together(steps: &[Step]) -> usize {
     let is_repeatable = |op: &Op| {
         !matches!(
             op,
-            Op::Commit(_, _, Via::PullRequest) | Op::Open(..) | Op::Publish(_) | Op::Prune(_) | Op::Send(_)
+            Op::Commit(_, _, Via::PullRequest)
+                | Op::Open(..)
+                | Op::Publish(_)
+                | Op::Prune(_)
+                | Op::Send(_)
+                | Op::Lose(_)
         )
     };
     let is_lasting = |step: &Step| matches!(step.3, Op::Open(..) | Op::Send(_) | Op::Write(_));
     // The model only learns the names of rewritten commits from a look.
     let prunes_rewritten =
         |one: &Step, other: &Step| matches!((&one.3, &other.3), (Op::Prune(_), Op::Purge(_) | Op::Squash(_)));
+    let meets_loss =
+        |one: &Step, other: &Step| matches!(one.3, Op::Lose(_)) && !matches!(other.3, Op::Load(..));
     match steps {
         [Step(.., Op::Overlap(_)), one, other, ..]
             if is_work(one)
                 && !prunes_rewritten(one, other)
                 && !prunes_rewritten(other, one)
+                && !meets_loss(one, other)
+                && !meets_loss(other, one)
                 && is_work(other)
                 && !(one.0 == other.0 && (is_lasting(one) || one.3.kind() == other.3.kind())) =>
         {
@@ -166,7 +175,8 @@ impl Player<'_> {
 
     fn note(&mut self, action: &Action, outcome: &Outcome) {
         let Action { who, node, name, op, revision, commits, .. } = action;
-        let counts = self.played.counts.entry(op.kind()).or_default();
+        let kind = if self.states[0].is_path_to_evicted(action) { "Evicted path".into() } else { op.kind() };
+        let counts = self.played.counts.entry(kind).or_default();
         let result = match outcome {
             Outcome::Done(report) => {
                 counts.0 += 1;

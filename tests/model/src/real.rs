@@ -16,6 +16,7 @@ use crate::steps::{Door, File, HEADS, Name, Node, Op, Step, VERSIONS, Via, Who, 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use async_trait::async_trait;
 use futures::stream;
+use hfcache_base::seam::views::PLACEHOLDERS;
 use hfcache_hub::is_commit;
 use http_body_util::StreamBody;
 use hyper::body::{Frame, Incoming};
@@ -25,7 +26,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Read};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirEntryExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -172,7 +173,10 @@ impl Mounted for RealSite {
             };
             Ok((entry.file_name().to_string_lossy().into_owned(), found))
         };
-        entries.map(describe).collect()
+        entries
+            .filter(|entry| !entry.as_ref().is_ok_and(|entry| PLACEHOLDERS.contains(&entry.ino())))
+            .map(describe)
+            .collect()
     }
 
     async fn text(&self, path: &str) -> Result<String> {
@@ -200,12 +204,14 @@ impl Site for RealSite {
 
     /// The client sends no commit that changes nothing, and without a removal, `trash restore` takes single files.
     /// `evict` cannot name a commit. A transfer of a file this small does not stay open. Root is only known at the
-    /// address for jobs, because it could be a proxy. The tests of upgrades use the real programs of earlier releases.
+    /// address for jobs, because it could be a proxy. The tests of upgrades use the real programs of earlier releases,
+    /// and those of folders and lost files use real trees and disks.
     fn can(&self, Action { who, op, .. }: &Action, changes_nothing: bool) -> bool {
         let is_unknown =
             *who == Who::Root && matches!(op, Op::Load(_, _, Door::Endpoint | Door::Range | Door::Pull));
         !changes_nothing
             && !is_unknown
+            && !matches!(op, Op::MoveIn(..) | Op::Lose(_) | Op::Load(_, _, Door::Path(_)))
             && !matches!(op, Op::Evict(_) | Op::Open(_, _, Door::Endpoint) | Op::Slow | Op::Upgrade)
     }
 

@@ -18,7 +18,7 @@ use crate::listing::{Found, Mounted, list};
 use crate::mock_hub::{MockHub, SLOWNESS};
 use crate::site::{Site, repo_path, written_path};
 use crate::spec::{Action, Listing, Outcome, Report, UNUSED_FOR};
-use crate::steps::{CURATORS, Door, File, Name, Node, Op, Policy, Step, VERSIONS, Who, has_gateway};
+use crate::steps::{CURATORS, Door, File, Name, Node, Op, Policy, Step, VERSIONS, Way, Who, has_gateway};
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use client::{Client, Upload};
@@ -179,9 +179,13 @@ impl SimSite {
         let client = Client { hub: &parts.hub, who: *who, token: &self.hub.token(*who) };
         match op {
             Op::Load(_, file, door) => {
+                let folder =
+                    if *door == Door::Path(Way::Folder) { parts.make_folder(action).await } else { Ok(()) };
                 let loaded = node::load(&client, &parts.mount, *door, *name, revision, *file).await;
+                let loaded =
+                    loaded.map_err(|error| folder.err().into_iter().fold(error, anyhow::Error::context));
                 // What goes on in the background belongs to this step.
-                if self.has_gateway && door.is_online() && self.hub.is_slow() {
+                if self.has_gateway && door.way().is_none() && self.hub.is_slow() {
                     sleep(2 * SLOWNESS).await;
                 }
                 return loaded;

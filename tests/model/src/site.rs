@@ -1,7 +1,7 @@
 //! What the model needs from a real cache: a replica, a light member, and up to two gateways.
 
 use crate::spec::{Action, Listing, Outcome};
-use crate::steps::{Door, File, Name, Node, Place, Who};
+use crate::steps::{Door, File, Name, Node, Place, Way, Who};
 use anyhow::Result;
 use async_trait::async_trait;
 use std::collections::BTreeMap;
@@ -43,7 +43,9 @@ pub trait Site {
 
 /// Where a user finds a repository in the mount. Root has no view.
 pub fn repo_path(who: Who, door: Door, name: Name) -> String {
-    let view = if matches!(door, Door::Mount | Door::Pull) || who == Who::Root {
+    let view = if matches!(door, Door::Mount | Door::Pull | Door::Path(Way::Mount | Way::Folder))
+        || who == Who::Root
+    {
         String::new()
     } else {
         format!(".uid-{}/", who.uid())

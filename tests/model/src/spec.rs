@@ -6,6 +6,7 @@
 //! plan       what a step means in this state
 //! verdict    whether it must succeed, may succeed, or must fail
 //! limits     the sentences of the manual that excuse a failure
+//! paths      which saved paths must work, and which must not
 //! room       what eviction may and must take, and who may lack space
 //! links      what a name means that the Hub has redirected
 //! report     what a success may say
@@ -18,8 +19,10 @@
 
 mod compare;
 mod effect;
+mod judgement;
 mod limits;
 mod links;
+mod paths;
 mod plan;
 mod readers;
 mod report;
@@ -125,6 +128,7 @@ pub struct Repo {
     /// The repository that had this name before a move.
     pub moved_to: Option<Name>,
     link: Link,
+    paths: paths::Paths,
     pub readers: Readers,
     pub commits: BTreeMap<String, Commit>,
     /// Pull requests are branches, too.

@@ -44,6 +44,8 @@ pub enum Op {
     // Commands.
     /// Imports a commit of the Hub's repository of this name, or one with these files if it has none.
     Import(Changes),
+    /// Root imports the same from a folder, which may be closed to all but one user.
+    MoveIn(Changes, Option<Who>),
     /// Without a revision, the whole repository.
     Remove(Option<Rev>),
     Evict(Rev),
@@ -96,6 +98,8 @@ pub enum Op {
     Capacity(Option<u64>),
     Policy(Policy),
     Compress,
+    /// The weights of a revision cannot be read, until the cache has replaced them or else their disk is back.
+    Lose(Rev),
     /// A history with this step has no gateway.
     Isolate,
     /// All nodes restart, and find the cache as the last release would have left it.
@@ -126,7 +130,7 @@ impl Op {
     }
 
     pub const fn asks_hub(&self) -> bool {
-        matches!(self, Self::Load(_, _, door) if door.is_online())
+        matches!(self, Self::Load(_, _, door) if door.is_online()) || matches!(self, Self::Lose(_))
     }
 
     pub const fn removes(&self) -> bool {
@@ -282,6 +286,8 @@ pub enum Rev {
     Named(Ref),
     /// The commit that is so many behind the newest of the repository.
     Back(usize),
+    /// One of the commits that were evicted or removed.
+    Gone(usize),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -397,13 +403,38 @@ pub enum Door {
     /// It reads in its view without asking.
     View,
     Mount,
+    /// It uses a path that it has saved, whose file may have to be downloaded.
+    Path(Way),
 }
+
+/// Where a path leads through.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Way {
+    View,
+    Mount,
+    /// That of `hfcache folder`, which makes it if all files are there.
+    Folder,
+    ByName,
+}
+
+/// The branch of an imported folder.
+pub const BY_NAME: &str = "by-name";
 
 pub const RANGE: std::ops::Range<usize> = 3..11;
 
 impl Door {
     pub const fn is_online(self) -> bool {
         !matches!(self, Self::View | Self::Mount)
+    }
+
+    /// `None` unless it only uses the mount.
+    pub const fn way(self) -> Option<Way> {
+        match self {
+            Self::View => Some(Way::View),
+            Self::Mount => Some(Way::Mount),
+            Self::Path(way) => Some(way),
+            _ => None,
+        }
     }
 }
 

@@ -12,8 +12,8 @@ use hfcache_node::data::DataDir;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Prints the path of a folder in the mount with all files of one commit, without symbolic links. It takes no space, and \
-    is the same on all nodes. A gateway downloads what is missing. The folder goes when the commit is removed or evicted, which \
-    `hfcache pin` prevents.\n\n\
+    is the same on all nodes. A gateway downloads what is missing. If the commit is evicted, which `hfcache pin` prevents, \
+    its files are downloaded again when they are used.\n\n\
     EXAMPLES:\n  \
     hfcache folder org/model@v1.0\n  \
     apptainer run --bind \"$(hfcache folder org/model)\":/model:ro image.sif"

@@ -130,7 +130,7 @@ impl LsCommand {
             }
         }
         self.sort(&mut repos, |repo| (repo.id.clone(), repo.size(), repo.accessed()));
-        let readers = |repo: &CachedRepo| readers::of(&cache.repo(repo.id.clone())).unwrap_or_default();
+        let readers = |repo: &CachedRepo| readers::of(&cache.repo(repo.id.clone()));
         if self.options.json {
             let all = Vec::from_iter(
                 repos.iter().map(|repo| listed(repo, readers(repo), detailed, copies.as_ref())),

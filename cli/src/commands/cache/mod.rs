@@ -118,6 +118,7 @@ pub fn own_token() -> Option<String> {
 pub const fn describe_not_moved(reason: NotMovedReason) -> &'static str {
     match reason {
         NotMovedReason::Exists => "somebody has just created it; --update-refs moves it",
+        NotMovedReason::Upstream => "it means another commit on the Hub",
         NotMovedReason::Held => "a pin holds it",
         NotMovedReason::Incomplete => "the new commit lacks files that the old one has here",
     }
@@ -144,7 +145,7 @@ fn select(cache: &PlainCache, wanted: &[RepoAt]) -> Result<Vec<PlainRepo>> {
     let mut found: Vec<PlainRepo> = Vec::new();
     for at in wanted {
         let repo = cache.find(&at.id).with_context(|| format!("look up {}", at.id))?;
-        if !repo.dir().is_dir() || repo.is_only_rule() {
+        if !repo.exists().unwrap_or(false) || repo.is_only_rule() {
             let near = near_names(cache, &at.id);
             let tip = if near.is_empty() {
                 "`hfcache ls` lists what is".into()

@@ -63,7 +63,10 @@ impl ShareRepoCommand {
                     .context("only a node can share a repository; run this on one, outside of containers")?;
                 node.ask(&repo.id, Action::Share { change, dry_run: self.dry_run })?.reader_list
             }
-            None => of(&repo).with_context(|| format!("look at {}", repo.id))?,
+            None => repo
+                .readers()
+                .with_context(|| format!("look at {}", repo.id))?
+                .and_then(|readers| readers.list()),
         };
         if self.options.json {
             print_json(&json!({ "repo": repo.id.to_string(), "readers": readers }))?;
@@ -93,12 +96,13 @@ impl ShareRepoCommand {
 }
 
 /// Who can read a repository, by the permissions of its directory; `None` is everybody.
-pub(super) fn of(repo: &PlainRepo) -> std::io::Result<Option<ReaderList>> {
+pub(super) fn of(repo: &PlainRepo) -> Option<ReaderList> {
     // Most are open, and their mode says so without a look at any attribute.
-    if repo.dir().metadata()?.mode() & 0o005 == 0o005 {
-        return Ok(None);
+    if repo.dir().metadata().is_ok_and(|dir| dir.mode() & 0o005 == 0o005) {
+        return None;
     }
-    Ok(repo.readers()?.and_then(|readers| readers.list()))
+    // What cannot be found out must not look public.
+    repo.readers().ok().flatten().map_or_else(|| Some(ReaderList::default()), |readers| readers.list())
 }
 
 /// The names of some users and groups. A directory service is slow, so they are looked up together.

@@ -2,10 +2,11 @@
 
 use super::is_readable;
 use super::managed;
+use super::managed::changes::ManagedCache;
 use super::{CacheOptions, require_commit, select};
 use crate::commands::prelude::*;
 use crate::commands::terminal::confirm;
-use hfcache_hub::{CachedRepo, PlainCache, Remover, RepoAt};
+use hfcache_hub::{CachedRepo, PlainCache, PlainRepo, Remover, RepoAt};
 use hfcache_hub::{RemovalPreview, RepoId};
 use hfcache_node::handlers::cache::changes::{Action, CacheChanged};
 use hfcache_node::units::quote;
@@ -16,7 +17,8 @@ use std::time::Duration;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Removes revisions with their branches, and the content that no other revision needs. Without @REVISION, \
-    removes all revisions. Programs that have a file open can still read it. Removes pinned revisions, too.\n\n\
+    removes all revisions. Programs that have a file open can still read it. Removes pinned revisions, too, and \
+    ends the paths of evicted ones.\n\n\
     In a managed cache, you can remove your own repositories, those of your groups, and your private downloads, unless somebody else \
     has pinned them or a program has one of their files open. \
     They go to the trash, unless they were downloaded and the Hub says that it still has them. A repository that only some users \
@@ -196,7 +198,24 @@ impl RmCommand {
         let cache = self.options.open()?;
         let mut removals = Vec::new();
         let node = managed(&cache)?;
-        for plain in select(&cache, &self.repos)? {
+        let mut repos: Vec<PlainRepo> = Vec::new();
+        for at in &self.repos {
+            let plain = cache.find(&at.id).with_context(|| format!("look up {}", at.id))?;
+            // Of an evicted one, only the node knows.
+            let has_commits = |node: &ManagedCache| {
+                node.ask(&plain.id, Action::PreviewRemoval(None))
+                    .is_ok_and(|found| !found.preview.commits.is_empty())
+            };
+            if let Err(missing) = select(&cache, std::slice::from_ref(at))
+                && !node.as_ref().is_some_and(has_commits)
+            {
+                return Err(missing);
+            }
+            if repos.iter().all(|other| other.id != plain.id) {
+                repos.push(plain);
+            }
+        }
+        for plain in repos {
             let is_named = |at: &&RepoAt| cache.find(&at.id).is_ok_and(|named| named.id == plain.id);
             let named = Vec::from_iter(self.repos.iter().filter(is_named));
             let revisions = named.iter().map(|at| at.revision.clone()).collect();

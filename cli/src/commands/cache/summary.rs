@@ -12,7 +12,7 @@ pub fn summarize(cache: &PlainCache) -> Result<Vec<(RepoId, RepoSummary)>> {
         return Ok(summaries);
     }
     let summary = |repo: &CachedRepo| RepoSummary {
-        readers: readers::of(&cache.repo(repo.id.clone())).unwrap_or_default(),
+        readers: readers::of(&cache.repo(repo.id.clone())),
         ..RepoSummary::of(repo)
     };
     Ok(scan(&readable(cache)?).iter().map(|repo| (repo.id.clone(), summary(repo))).collect())

@@ -61,6 +61,11 @@ fn describe(found: &Findings, files: &[UnreadableFile]) -> String {
     let mut lines = vec![format!("Checked {}.", count(found.chunks, "chunk", "chunks"))];
     if files.is_empty() {
         lines.push("All files can be read.".into());
+        if found.unreadable_chunks > 0 && found.unheard.is_empty() {
+            lines.push(
+                "Some data in the trash is lost. `hfcache trash empty` ends the warning about it.".into(),
+            );
+        }
     } else {
         lines.push(format!("{} cannot be read.", count(files.len() as u64, "file", "files")));
         let repos: BTreeSet<&String> = files.iter().filter_map(|file| file.repo.as_ref()).collect();
@@ -77,8 +82,8 @@ fn describe(found: &Findings, files: &[UnreadableFile]) -> String {
         });
     } else if !files.is_empty() {
         lines.push(
-            "All nodes are reachable, so the data is lost, unless `hfcache status` names a disk that can be mounted again. Otherwise, \
-             delete these files, and download them again."
+            "All nodes are reachable, so the data is lost, unless `hfcache status` names a disk that can be mounted again. In repositories, \
+             these files count as missing now: a gateway downloads them again, and an import or a backup brings back the rest."
                 .into(),
         );
     }
@@ -105,7 +110,7 @@ mod tests {
         let file = UnreadableFile { path: "/hf/hub/x".into(), size: 3, repo: Some("org/name".into()) };
         let lost = describe(&fine, &[file.clone(), file.clone()]);
         assert!(lost.contains("2 files cannot be read.\nDamaged repositories: org/name.\n"), "{lost}");
-        assert!(lost.contains("download them again"), "{lost}");
+        assert!(lost.contains("downloads them again"), "{lost}");
         let away = describe(&Findings { unheard: vec![NodeId(3)], ..fine }, &[file]);
         assert!(away.contains("Unreachable: n3. Start") && !away.contains("lost"), "{away}");
     }

@@ -2,6 +2,7 @@
 
 use crate::commands::prelude::*;
 use hfcache_base::seam::views::{BY_NAME, outside_view};
+use hfcache_hub::HUB;
 use hfcache_node::describe::describe_origin;
 use hfcache_node::handlers::diagnose::why::explain::State;
 use hfcache_node::handlers::diagnose::why::{LockReport, Report, Why};
@@ -39,6 +40,13 @@ fn describe(report: &Report) -> String {
     text
 }
 
+/// Also by a link, such as that which has replaced a site's tree of models. It looks at nothing below a cache.
+fn leads_through_by_name(path: &Path) -> bool {
+    let has_it = |path: &Path| path.iter().any(|name| name == BY_NAME);
+    let mut outside = path.ancestors().filter(|dir| !dir.iter().any(|name| name == HUB));
+    has_it(path) || outside.any(|dir| dir.read_link().is_ok_and(|target| has_it(&target)))
+}
+
 #[derive(Debug, Args)]
 #[command(
     after_help = "Shows which nodes have the data of PATH, what is missing, and for a file also who has it open or locked. The exit \
@@ -60,7 +68,7 @@ impl WhyCommand {
         // Without looking at the mount, which may not respond.
         let mut path = std::path::absolute(self.client.path_or_repo(&self.path))?;
         // But only the mount knows where these paths lead.
-        if path.iter().any(|name| name == BY_NAME) {
+        if leads_through_by_name(&path) {
             path = path.canonicalize().with_context(|| format!("open {}", path.display()))?;
         }
         let path = outside_view(&path);

@@ -8,6 +8,7 @@ use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::weights::{Format, WeightSet};
 use crate::slots::Uid;
 use hfcache_base::{InodeId, Result};
+use std::collections::BTreeSet;
 
 /// On the directory `trees`, followed by the ID of a user, or by [`EVERYBODY`]. Without any such attribute,
 /// all views have all snapshots.
@@ -86,6 +87,16 @@ impl SnapshotAskers<'_> {
         // This also helps on a node that may not change the cache.
         self.store.files.memory.askers.insert(dir, commit, uid);
         recorded
+    }
+
+    /// The users whose views have the snapshot of a commit; `None` is everybody.
+    pub(super) async fn only_for(self, id: &RepoId, commit: &str) -> Result<Option<BTreeSet<u32>>> {
+        let Some(dir) = self.askers_dir(id).await? else { return Ok(None) };
+        let askers = self.askers(dir).await?;
+        if askers.is_empty() || askers.contains(&attribute(None)) || !self.lacks_weights(id, commit).await? {
+            return Ok(None);
+        }
+        Ok(Some(askers.iter().filter_map(|name| name[ASKER.len()..].parse().ok()).collect()))
     }
 
     /// Whether the view of a user has the snapshot of a commit, or without a commit, any snapshot.

@@ -1,6 +1,8 @@
 //! Stores blobs. In a managed cache, equal content is stored once, whichever repositories contain it: each
 //! has a file with permissions of its own, and all of them refer to the same data.
 
+pub(crate) mod lost;
+
 use super::draft::Draft;
 use super::entries::if_found;
 use super::index::repo_of_blobs;
@@ -12,11 +14,13 @@ use hfcache_base::access::{READ, SEARCH};
 use hfcache_base::meta::Attr;
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
+use hfcache_files::Caller;
 
 /// Repositories to ask the index for at a time. The first one nearly always does.
 const CANDIDATES: usize = 4;
 /// Smaller content is not worth sharing if it has arrived anyway.
 const SHARED_MIN: u64 = 64 << 10;
+const CHECKED_PIECE: u32 = 8 << 20;
 
 /// Stores the blobs of repositories.
 #[derive(Clone, Copy)]
@@ -33,8 +37,7 @@ impl Store {
 impl BlobStore<'_> {
     /// Makes a draft, whose hash the caller has checked, a blob of a repository.
     pub(crate) async fn keep_blob(self, draft: Draft, repo: &RepoId, etag: &str) -> Result<()> {
-        // Whoever has the content learns nothing from a repository that they may not read.
-        if draft.len() >= SHARED_MIN && self.copy_duplicate(&self.store.as_root(), repo, etag).await? {
+        if draft.len() >= SHARED_MIN && self.copy_sound_duplicate(repo, etag).await? {
             draft.remove();
             return Ok(());
         }
@@ -65,6 +68,28 @@ impl BlobStore<'_> {
 
     /// Takes a blob from another repository that `reader` may read. Returns whether there was one.
     pub(crate) async fn copy_duplicate(self, reader: &Store, repo: &RepoId, etag: &str) -> Result<bool> {
+        self.copy_from(reader, repo, etag, false).await
+    }
+
+    /// Like [`Self::copy_duplicate`], for whoever has or had the content: they learn nothing from a repository
+    /// that they may not read, and must not get bytes that are lost.
+    async fn copy_sound_duplicate(self, repo: &RepoId, etag: &str) -> Result<bool> {
+        self.copy_from(&self.store.as_root(), repo, etag, true).await
+    }
+
+    /// Whether a file can be read from the disks of the cluster, whatever copies this node has.
+    async fn has_all_shards(self, file: &Attr) -> bool {
+        let files = &self.store.files;
+        let Ok(open) = files.open(Caller::default(), file.ino).await else { return false };
+        for offset in (0..file.size).step_by(CHECKED_PIECE as usize) {
+            if files.read_stored(&open, offset, CHECKED_PIECE).await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+
+    async fn copy_from(self, reader: &Store, repo: &RepoId, etag: &str, must_be_sound: bool) -> Result<bool> {
         if !self.store.policy().await?.deduplicates() {
             return Ok(false);
         }
@@ -75,7 +100,9 @@ impl BlobStore<'_> {
                 // Others may be removed meanwhile, or be restricted further down.
                 let Ok(Some(duplicate)) = reader.blobs().duplicate_in(&id, etag).await else { continue };
                 let Ok(content) = reader.open(&duplicate).await else { continue };
-                if self.store.files.has_hash(&duplicate, etag).await.is_ok_and(|is_right| is_right) {
+                if self.store.files.has_hash(&duplicate, etag).await.is_ok_and(|is_right| is_right)
+                    && (!must_be_sound || self.has_all_shards(&duplicate).await)
+                {
                     let copy = self.store.copy(&content, duplicate.size, repo, etag).await?;
                     return self.publish_blob(copy, repo, etag).await.map(|()| true);
                 }

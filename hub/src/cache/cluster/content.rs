@@ -58,6 +58,11 @@ impl Content {
         self.files.save_chunks(&self.handle).await
     }
 
+    /// Whether this node has a copy of the first bytes.
+    pub(crate) fn is_local(&self, len: u64) -> bool {
+        self.files.is_local(&self.handle, 0..len)
+    }
+
     /// Empty at the end of the file.
     pub(crate) async fn read(&self, offset: u64, size: u64) -> Result<Vec<Bytes>> {
         match self.files.read(&self.handle, offset, size as u32).await? {

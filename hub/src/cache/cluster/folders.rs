@@ -5,7 +5,7 @@
 use super::store::Store;
 use crate::cache::io::CacheIo;
 use crate::cache::repo::{Repo, require_path};
-use crate::layout::paths::{RepoLock, folder_name, split_last};
+use crate::layout::paths::{FOLDERS, RepoLock, commit_of_folder, folder_name, split_last};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::RepoFile;
 use futures::FutureExt;
@@ -88,6 +88,21 @@ impl Folders<'_> {
             }
         }
         Ok(found)
+    }
+
+    /// Gives all folders a blob in place of another file with that content.
+    pub(super) async fn relink(self, id: &RepoId, etag: &str, blob: InodeId) -> Result<()> {
+        let repo = self.store.repo(id);
+        for name in repo.io.names(&id.path(FOLDERS)).await? {
+            let tree = repo.tree(commit_of_folder(&name)).await?.unwrap_or_default();
+            for file in tree.with_blob(etag) {
+                let path = format!("{}/{}", id.folder_path(&name), file.path);
+                if self.store.find(&path).await?.is_some_and(|old| old.ino != blob) {
+                    self.hard_link(&path, blob).await?;
+                }
+            }
+        }
+        Ok(())
     }
 
     async fn hard_link(self, path: &str, blob: InodeId) -> Result<()> {

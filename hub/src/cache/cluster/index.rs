@@ -1,6 +1,7 @@
 //! Answers questions from the metadata of the cluster, without walking paths or opening files. Its index leads
 //! from names in any letter case, and from hashes, back to directories. See ADR 0027.
 
+mod by_name;
 pub(crate) mod catalogue;
 pub(crate) mod evicted;
 pub(crate) mod repo_view;
@@ -151,10 +152,6 @@ impl CacheIndex for Store {
             repo.commits()?.into_iter().map(record).collect()
         };
         Ok(self.view_repo(id, read).await?.unwrap_or_default())
-    }
-
-    async fn end_evicted(&self, id: &RepoId, commit: &str) -> Result<()> {
-        self.evicted().forget(id, Some(commit)).await
     }
 
     async fn present_audience(&self, id: &RepoId) -> Result<Audience> {

@@ -10,7 +10,8 @@ use futures::future::{BoxFuture, Shared};
 use hfcache_base::meta::{Attr, Timestamp};
 use hfcache_base::{InodeId, Kind};
 use parking_lot::Mutex;
-use std::collections::{HashMap, HashSet};
+use std::any::Any;
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -18,6 +19,7 @@ use tokio::time::Instant;
 /// Most hashes to remember.
 const HASHES_MAX: usize = 50_000;
 const ASKERS_MAX: usize = 10_000;
+const PARSED_MAX: usize = 8;
 
 /// Size and time also show changes that are not saved yet.
 type Version = (InodeId, u64, u64, Timestamp);
@@ -53,6 +55,25 @@ pub(crate) struct Memory {
     pub(super) hashes: Hashes,
     pub(super) askers: Askers,
     pub(super) settings: LastSettings,
+    pub(super) evicted: ParsedFiles,
+}
+
+/// What the last few large files of one kind were parsed to.
+#[derive(Default)]
+pub(crate) struct ParsedFiles(Mutex<VecDeque<(Version, Parsed)>>);
+
+type Parsed = Arc<dyn Any + Send + Sync>;
+
+impl ParsedFiles {
+    pub(super) fn get(&self, file: &Attr) -> Option<Parsed> {
+        self.0.lock().iter().find(|(of, _)| *of == version(file)).map(|(_, parsed)| Arc::clone(parsed))
+    }
+
+    pub(super) fn put(&self, file: &Attr, parsed: Parsed) {
+        let mut all = self.0.lock();
+        all.truncate(PARSED_MAX - 1);
+        all.push_front((version(file), parsed));
+    }
 }
 
 /// The settings of a managed cache. Every request needs them, and so does periodic work on idle nodes.

@@ -408,8 +408,12 @@ impl NodeFiles {
         self.limited(&self.changes, create).await
     }
 
+    pub(crate) fn is_local(&self, file: &OpenHandle, range: Range<u64>) -> bool {
+        self.files.is_local(&file.handle, range)
+    }
+
     pub(crate) async fn read(&self, file: &Arc<OpenHandle>, offset: u64, size: u32) -> Result<Data> {
-        let is_local = self.files.is_local(&file.handle, offset..offset.saturating_add(size.into()));
+        let is_local = self.is_local(file, offset..offset.saturating_add(size.into()));
         let file = Arc::clone(file);
         let read = async move |files: Arc<Files>| files.read(&file.handle, offset, size).await;
         if is_local { self.call(read).await } else { self.limited(&self.fetches, read).await }

@@ -6,7 +6,7 @@
 
 use super::ExistingRepo;
 use super::entries::if_found;
-use super::index::evicted::EvictedRecord;
+use super::index::evicted::{EvictedRecord, NamedCommit};
 use super::store::Store;
 use crate::cache::history::{PruneRule, Pruned};
 use crate::cache::io::{CacheIo, Locked};
@@ -17,6 +17,7 @@ use crate::layout::repo_id::{RepoId, is_commit};
 use crate::rules::keep::{CommitState, KeepReason, KeepRules, Replacement, keep_reason};
 use crate::rules::readers::Readers;
 use hfcache_base::meta::{Attr, Timestamp};
+use hfcache_base::seam::views::FileSizes;
 use hfcache_base::{InodeId, Kind, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -263,6 +264,17 @@ fn kept(states: &BTreeMap<String, CommitState>, rules: KeepRules) -> BTreeMap<St
     states.iter().filter_map(|(commit, state)| Some((commit.clone(), keep_reason(state, rules)?))).collect()
 }
 
+/// The files in the snapshot of a commit.
+async fn file_sizes(repo: &Repo, commit: &str) -> Result<FileSizes> {
+    // A list that cannot be read must not keep its commit from going.
+    if let Ok(Some(tree)) = repo.tree(commit).await {
+        let paths = repo.io.names_below(&repo.id.snapshot_path(commit)).await?.into_iter();
+        return Ok(paths.filter_map(|path| tree.file(&path).map(|file| (path, file.size))).collect());
+    }
+    let entries = repo.snapshot(commit).await?.into_iter();
+    Ok(entries.filter_map(|entry| Some((entry.path, entry.content?.stat.size))).collect())
+}
+
 /// Removing is how people get space again, so it goes on without what cannot be stored.
 fn unless_full(id: &RepoId, stored: Result<()>) -> Result<()> {
     match stored {
@@ -280,17 +292,28 @@ impl RemovalClaim<'_> {
         let removed = async {
             let policy = self.store.policy().await?;
             let repo = self.store.repo(self.id);
+            let mut unstored = Vec::new();
+            let mut named = None;
             if policy.checks_restores() && !self.commits.is_empty() {
-                self.remember(&repo).await?;
+                named = self
+                    .store
+                    .commit_by_name(self.id)
+                    .await?
+                    .filter(|named| self.commits.contains(&named.commit));
+                unstored = self.remember(&repo, named.as_ref()).await?;
             }
             let mut tries = 1;
             loop {
                 match repo.remover().remove(self.lock, &self.commits, policy.removal()).await {
                     // Downloads that were running have added files meanwhile.
                     Err(e) if e.kind() == Kind::NotEmpty && tries < TRIES_MAX => tries += 1,
-                    removed => return removed,
+                    removed => break removed?,
                 }
             }
+            for (commit, record) in unstored {
+                unless_full(self.id, self.keep_paths(commit, record, named.as_ref()).await)?;
+            }
+            Ok(())
         };
         let removed = removed.await;
         removed.and(self.give_up().await)
@@ -303,27 +326,55 @@ impl RemovalClaim<'_> {
     }
 
     /// Stores what is needed to bring the commits back: from the trash, or after an eviction from the Hub.
-    async fn remember(&self, repo: &Repo) -> Result<()> {
+    /// Returns the records for which there is no space yet. `named` is the one that `.by-name` shows.
+    async fn remember(
+        &self,
+        repo: &Repo,
+        named: Option<&NamedCommit>,
+    ) -> Result<Vec<(&String, EvictedRecord)>> {
         let Self { store, id, .. } = *self;
-        let Some(dir) = store.find(&id.directory()).await? else { return Ok(()) };
+        let mut unstored = Vec::new();
+        let Some(dir) = store.find(&id.directory()).await? else { return Ok(unstored) };
         let readers = store.permissions().readers(&dir).await?;
         let mut refs = repo.refs().await?;
         refs.retain(|(_, commit)| self.commits.contains(commit));
         if self.is_eviction {
             for commit in &self.commits {
-                let refs =
-                    refs.iter().filter(|(_, at)| at == commit).map(|(name, _)| name.as_str()).collect();
-                let record =
-                    EvictedRecord { record: repo.records().of(commit).await?, refs, readers: &readers };
-                unless_full(id, store.evicted().keep(id, commit, &record).await)?;
+                let record = EvictedRecord {
+                    record: repo.records().of(commit).await?,
+                    readers: readers.clone(),
+                    askers: store.snapshot_askers().only_for(id, commit).await?,
+                    files: file_sizes(repo, commit).await?.into(),
+                };
+                match self.keep_paths(commit, record.clone(), named).await {
+                    Err(error) if !error.kind().is_transient() => unstored.push((commit, record)),
+                    kept => kept?,
+                }
             }
-        } else if repo.other_commit(&self.commits).await?.is_none() {
-            store.evicted().forget(id, None).await?;
+        } else {
+            store.evicted().forget(id, Some(&self.commits)).await?;
+            if named.is_some() {
+                // Otherwise an older commit would take its place.
+                store.evicted().set_named(id, None).await?;
+            }
         }
         if store.files.has_trash().await? {
-            self.write_notes(repo, &dir, &readers, &refs).await
-        } else {
-            Ok(())
+            self.write_notes(repo, &dir, &readers, &refs).await?;
+        }
+        Ok(unstored)
+    }
+
+    async fn keep_paths(
+        &self,
+        commit: &str,
+        record: EvictedRecord,
+        named: Option<&NamedCommit>,
+    ) -> Result<()> {
+        let evicted = self.store.evicted();
+        evicted.keep(self.id, commit, record).await?;
+        match named.filter(|named| named.commit == commit) {
+            Some(named) => evicted.set_named(self.id, Some(named)).await,
+            None => Ok(()),
         }
     }
 

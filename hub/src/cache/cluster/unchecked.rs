@@ -15,6 +15,8 @@ use std::time::Duration;
 
 /// On the directory `blobs`, followed by `ETAG.UID.INODE`. The inode is that of the download.
 const MARK: &str = "trusted.hfcache.unchecked.";
+/// In place of the blob, for all files of a repository that are passed on.
+const PASSED: &str = "passed";
 const AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 /// How long a client that fetches a file in several ranges may ask for the last one again.
 const RETRY_TIME: Duration = Duration::from_secs(600);
@@ -90,6 +92,20 @@ impl UncheckedMarks<'_> {
         self.store.files.fsync_names(dir).await
     }
 
+    /// Records that a user receives files which are not stored. Nobody can check later what they have of these.
+    pub(crate) async fn mark_passed(self, id: &RepoId, uid: Uid) -> Result<()> {
+        if !self.has_passed(id, uid, AGE_MAX / 2).await? {
+            self.store.dir(&id.path(BLOBS)).await?;
+            self.mark_unchecked(id, PASSED, uid, InodeId::ROOT).await?;
+        }
+        Ok(())
+    }
+
+    async fn has_passed(self, id: &RepoId, uid: Uid, age_max: Duration) -> Result<bool> {
+        let marks = self.unchecked_marks(id, &prefix(PASSED, uid)).await?.map(|(_, marks)| marks);
+        Ok(marks.unwrap_or_default().iter().any(|(_, mark)| self.store.age(mark.time) < age_max))
+    }
+
     /// Records the verdict about a download for all who have received a part of it.
     pub(crate) async fn settle_unchecked(
         self,
@@ -116,8 +132,10 @@ impl UncheckedMarks<'_> {
     pub(crate) async fn received(self, id: &RepoId, etag: &str, uid: Uid) -> Result<Received> {
         let prefix = prefix(etag, uid);
         let marks = self.unchecked_marks(id, &prefix).await?.map(|(_, marks)| marks).unwrap_or_default();
+        let least =
+            if self.has_passed(id, uid, AGE_MAX).await? { Received::Doubtful } else { Received::Sound };
         if marks.is_empty() {
-            return Ok(Received::Sound);
+            return Ok(least);
         }
         let mut alive = Vec::new();
         // In this order, because the download becomes the blob.
@@ -131,6 +149,6 @@ impl UncheckedMarks<'_> {
             age if age < AGE_MAX && (mark.is_damaged || !alive.contains(name)) => Received::Doubtful,
             _ => Received::Sound,
         };
-        Ok(marks.iter().map(judge).max().unwrap_or(Received::Sound))
+        Ok(marks.iter().map(judge).fold(least, Received::max))
     }
 }

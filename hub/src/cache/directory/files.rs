@@ -3,6 +3,7 @@
 use super::hashing::open;
 use super::parallel::each;
 use super::place::read_acl;
+use super::stored::{stored_entries, stored_metadata};
 use crate::cache::io::{CacheIo, Locked, Stat, random_suffix};
 use crate::layout::paths::{TREE_MAX, split_last};
 use crate::layout::repo_id::split_path;
@@ -145,15 +146,16 @@ impl Directory {
 #[async_trait]
 impl CacheIo for Directory {
     async fn stat(&self, path: &str) -> Result<Option<Stat>> {
-        Ok(if_found(fs::symlink_metadata(self.root.join(path)))?.as_ref().map(stat))
+        Ok(if_found(stored_metadata(&self.root.join(path)))?.as_ref().map(stat))
     }
 
     async fn file_behind(&self, path: &str) -> Result<Option<(PathBuf, Stat)>> {
         let find = || {
-            let about = fs::symlink_metadata(self.root.join(path))?;
+            let about = stored_metadata(&self.root.join(path))?;
             if !about.is_symlink() {
                 return Ok((self.resolve(path)?, stat(&about)));
             }
+            stored_metadata(&self.root.join(split_last(path).0).join(fs::read_link(self.root.join(path))?))?;
             let resolved = fs::canonicalize(self.root.join(path))?;
             fs::metadata(&resolved).map(|about| (resolved, stat(&about)))
         };
@@ -162,8 +164,7 @@ impl CacheIo for Directory {
 
     async fn list(&self, dir: &str) -> Result<Vec<(String, FileKind)>> {
         let mut found = Vec::new();
-        for entry in if_found(fs::read_dir(self.root.join(dir)))?.into_iter().flatten() {
-            let entry = entry?;
+        for entry in if_found(stored_entries(&self.root.join(dir)))?.into_iter().flatten() {
             found.extend(entry.file_name().into_string().ok().zip(if_found(entry.file_type())?.map(kind)));
         }
         found.sort_by(|a, b| a.0.cmp(&b.0));
@@ -182,7 +183,8 @@ impl CacheIo for Directory {
     }
 
     async fn read_link(&self, path: &str) -> Result<Option<String>> {
-        match if_found(fs::read_link(self.root.join(path))) {
+        let path = self.root.join(path);
+        match if_found(stored_metadata(&path).and_then(|_| fs::read_link(&path))) {
             Err(e) if e.kind() == ErrorKind::InvalidInput => Ok(None),
             target => Ok(target?.map(|target| target.to_string_lossy().into_owned())),
         }

@@ -5,6 +5,7 @@ mod audience;
 mod cache;
 mod folder;
 mod git;
+mod published;
 mod records;
 mod tree;
 
@@ -42,6 +43,7 @@ pub struct FoundRepo {
     pub(crate) closed_path: Option<String>,
     /// Without the readers.
     pub(crate) records: Records,
+    is_folder: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -180,9 +182,22 @@ impl FoundRepo {
             )
         })?;
         let (commits, refs, aliases, skipped, restriction, closed_path, records) = Default::default();
-        let mut repo =
-            Self { id, dir, place, commits, refs, aliases, skipped, restriction, closed_path, records };
+        let is_folder = false;
+        let mut repo = Self {
+            id,
+            dir,
+            place,
+            commits,
+            refs,
+            aliases,
+            skipped,
+            restriction,
+            closed_path,
+            records,
+            is_folder,
+        };
         let is_cached = has_layout_of_cache(&repo);
+        repo.is_folder = !is_cached;
         // A snapshot or folder has the readers of the repository that it is in.
         let is_repo = |dir: &Path| {
             dir.file_name().is_some_and(|name| RepoId::from_directory(name.as_encoded_bytes()).is_some())

@@ -6,6 +6,7 @@ use crate::gateway::download::{FetchError, link};
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::fetch::{Fetch, key};
 use crate::gateway::message::{Reply, Requester, WantedFile};
+use crate::gateway::passing;
 use crate::gateway::pieces::Source;
 use crate::gateway::upstream::Upstream;
 use crate::gateway::upstream::repos::Listing;
@@ -51,10 +52,18 @@ impl GatewayService {
     ) -> Result<Answer, DownloadError> {
         let repo = file.check()?;
         let range = offset..offset.saturating_add(max.min(RANGE_MAX).into()).min(file.size);
+        self.commits.check_rules(upstream, &repo, &file).await?;
+        if max == 0 {
+            return Ok(answer(&Reply::Arrived { done: 0, damages: 0 }));
+        }
         if range.is_empty() {
             return Err(Error::new(Kind::Protocol, "the range is outside of the file").into());
         }
-        self.commits.check_rules(upstream, &repo, &file).await?;
+        if offset == 0 && max == passing::PIECE && range.end < file.size {
+            // A stream begins, whose client gets bytes before their hash is known.
+            upstream.require_budget()?;
+            self.store.unchecked().mark_passed(&repo, upstream.uid).await?;
+        }
         // Only the asking user gets these bytes, so their token may always go along.
         let source = Source { upstream: Arc::new(upstream.clone()), repo, file, is_background: false };
         let body = source.read(range).await?;

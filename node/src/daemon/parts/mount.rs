@@ -12,6 +12,7 @@ use crate::mount::guard::{self, FoundMount, Guard};
 use crate::running::RunningNode;
 use crate::system::RealRng;
 use anyhow::{Context, Result};
+use futures::future::OptionFuture;
 use hfcache_base::{Allowed, HandoverLog, InodeId};
 use hfcache_files::{Files, FilesOptions};
 use hfcache_fuse::export::{Export, ExportOptions, RateLimiter};
@@ -19,7 +20,7 @@ use hfcache_fuse::kernel::{Mount, MountOptions};
 use hfcache_fuse::request::FileSystem;
 use hfcache_fuse::views::{UserViews, ViewsOptions};
 use hfcache_fuse::{Server, Twins};
-use hfcache_hub::{ClusterCache, PublishedCache};
+use hfcache_hub::{CacheSpace, ClusterCache, PublishedCache};
 use std::sync::Arc;
 use tracing::{info, warn};
 
@@ -44,6 +45,13 @@ impl Parts {
         let pages = Web::new(node.clone());
         let cache = node.cache()?.clone();
         let space = NodeSpaceHost::open(node, &cache);
+        let account = Arc::downgrade(&space);
+        files.wait_for_room_with(Box::new(move || {
+            let space = account.upgrade();
+            Box::pin(async move {
+                OptionFuture::from(space.as_deref().map(CacheSpace::wait_for_room)).await == Some(true)
+            })
+        }));
         let cluster = hub::Cluster { cache, net, meta, clock, space, pages };
         if let Err(e) = data.create_root_secret(&RealRng::default()) {
             warn!(error = format!("{e:#}"), "the Hub endpoint cannot identify root");
@@ -105,6 +113,7 @@ impl Parts {
             published,
             groups: Arc::new(move |uid| accounts.groups(uid)),
             job_of: crate::mount::jobs::job_of,
+            is_offline: crate::mount::jobs::is_offline,
             files: files.clone(),
             meta: meta.clone(),
             clock: clock.clone(),

@@ -3,7 +3,7 @@
 use crate::handlers::prelude::*;
 use crate::hub::in_cluster;
 use hfcache_base::Feature;
-use hfcache_hub::RemovalPreview;
+use hfcache_hub::{HubRevisions, PublishedFiles, RemovalPreview};
 use hfcache_hub::{
     HubVisibility, ImportOutcome, KeepReason, Pinned, ReaderList, Removed, Remover, RepoId, Restriction,
     Sharing,
@@ -16,10 +16,18 @@ use std::path::PathBuf;
 pub enum Action {
     /// Only ask whether the user may change the repository.
     Check,
+    /// Only ask whether they may import into it, also as a guest.
+    CheckImport,
     /// Close it for an import. This also works in a shared directory.
     Restrict(Restriction),
     /// Only ask what the upstream Hub has under its name. This also works in a shared directory.
     AskHub,
+    /// Only ask which revisions it has there. This also works in a shared directory.
+    AskRevisions {
+        with_history: bool,
+    },
+    /// Only ask which files one of these commits has.
+    AskFiles(String),
     /// Change its readers. This also works in a shared directory.
     Share {
         change: Sharing,
@@ -69,6 +77,8 @@ pub struct CacheChanged {
     pub reader_list: Option<ReaderList>,
     /// `None` without a gateway.
     pub on_hub: Option<HubVisibility>,
+    pub revisions: HubRevisions,
+    pub files: PublishedFiles,
     #[serde(flatten)]
     pub delivered: ImportOutcome,
     pub kept: BTreeMap<String, KeepReason>,
@@ -109,6 +119,20 @@ impl ChangeRepo {
         let gateways = node.hub.get().and_then(|hub| hub.gateways.as_deref());
         match self.action {
             Action::Check => managed_writer.authorize(user, repo).await?,
+            Action::CheckImport => {
+                let _role =
+                    managed_writer.importer(user, repo, node.gateways().await.map(Arc::as_ref)).await?;
+            }
+            Action::AskRevisions { with_history } => {
+                if let Some(gateways) = gateways {
+                    outcome.revisions = Box::pin(gateways.revisions(repo, with_history)).await;
+                }
+            }
+            Action::AskFiles(commit) => {
+                if let Some(gateways) = gateways {
+                    outcome.files = Box::pin(gateways.files(repo, &commit)).await;
+                }
+            }
             Action::Restrict(restriction) => {
                 outcome.readers = managed_writer.restrict_import(user, repo, &restriction).await?;
             }
@@ -127,11 +151,14 @@ impl ChangeRepo {
                 // Who runs the node counts as root, but has their own permissions in the mount.
                 let runner = User { uid: rustix::process::geteuid().as_raw(), gids: Vec::new() };
                 let owner = self.user.clone().or_else(|| in_cluster(&node.config.mount.ids().ok()?, &runner));
-                outcome.inbox =
-                    managed_writer.open_inbox(user, owner.map_or(0, |owner| owner.uid), repo).await?.into();
+                let (owner, gateways) =
+                    (owner.map_or(0, |owner| owner.uid), node.gateways().await.map(Arc::as_ref));
+                outcome.inbox = managed_writer.open_inbox(user, owner, repo, gateways).await?.into();
             }
             Action::Reserve(bytes) => {
-                managed_writer.admit_import(user, repo, bytes).await?;
+                managed_writer
+                    .admit_import(user, repo, bytes, node.gateways().await.map(Arc::as_ref))
+                    .await?;
                 node.cache_space()?.reserve_import(user.uid, repo, bytes).await?;
             }
             Action::Adopt => {

@@ -5,7 +5,7 @@ use crate::handlers::prelude::*;
 use hfcache_base::InodeId;
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::seam::Meta;
-use hfcache_hub::RepoId;
+use hfcache_hub::{LostFiles, RepoId};
 use hfcache_storage::{Findings, fsck};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,17 +35,24 @@ impl AdminRequest for Fsck {
         let map = node.meta.map();
         let view = || node.meta.read_stale();
         let (findings, files) = progress.during(fsck(node.net.as_ref(), &map, &view, &tell)).await?;
-        for (directory, files) in by_directory(node.meta.as_ref(), files)? {
+        for (directory, files) in by_directory(node.meta.as_ref(), &files)? {
             for some in name(node, directory, &files)?.chunks(LINE) {
                 progress.send(some).await;
             }
+        }
+        if findings.unheard.is_empty()
+            && node.may_change_cache()
+            && let Ok(cache) = node.cache()
+            && let Err(error) = progress.during(LostFiles::new(cache).set(&files)).await
+        {
+            tracing::warn!(%error, "let lost files count as missing");
         }
         Ok(findings)
     }
 }
 
 /// Groups files by the directory that they are in.
-fn by_directory(meta: &dyn Meta, files: Vec<InodeId>) -> Result<BTreeMap<InodeId, BTreeSet<InodeId>>> {
+fn by_directory(meta: &dyn Meta, files: &[InodeId]) -> Result<BTreeMap<InodeId, BTreeSet<InodeId>>> {
     let mut directories: BTreeMap<InodeId, BTreeSet<InodeId>> = BTreeMap::new();
     for some in files.chunks(READDIR_PAGE) {
         let view = meta.read_stale();

@@ -4,7 +4,7 @@ use super::mount::user;
 use super::node::Parts;
 use crate::mock_hub::describe;
 use crate::spec::{Action, Report, UNUSED_FOR};
-use crate::steps::{Op, Who};
+use crate::steps::{BY_NAME, File, Op, Who};
 use anyhow::{Context, Result, bail, ensure};
 use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_hub::{Pinned, PruneRule, ReaderList, Remover, RepoId, RepoKind, Sharing};
@@ -20,12 +20,35 @@ impl Parts {
         let now = self.clock.wall();
         let mut report = Report::default();
         match op {
-            Op::Import(_) => self.import(action, id).await?,
+            Op::Import(_) | Op::MoveIn(..) => self.import(action, id).await?,
+            Op::Lose(_) => {
+                let blob = format!(
+                    "hub/{}/blobs/{}",
+                    name.directory(),
+                    File::Weights.content(action.files[&File::Weights]).hash
+                );
+                self.lost.set(&[self.mount.find(Who::Root, &blob).await?.ino]).await?;
+                self.lost.mend_all(true).await?;
+                report.is_incomplete = self.lost.exist().await?;
+                self.lost.set(&[]).await?;
+                self.lost.mend_all(false).await?;
+                ensure!(!self.lost.exist().await?, "a file that can be read still counts as lost");
+            }
             Op::Remove(_) | Op::Evict(_) => {
                 let evict = Remover::Evict { unused_for: UNUSED_FOR, uploads: false };
                 let remover = if matches!(op, Op::Evict(_)) { evict } else { Remover::Command };
                 let _recorded = self.space.renew_uses().await;
-                let kept = writer.remove(user, id, commits, remover, Some(&self.gateways)).await?.kept;
+                let mut commits = commits.clone();
+                if *op == Op::Remove(None)
+                    && let Ok(preview) = writer.preview_removal(user, id, None).await
+                {
+                    // The model only names those that are stored.
+                    for commit in preview.commits {
+                        let list = format!("hub/{}/trees/{commit}.json", name.directory());
+                        commits.extend(self.mount.find(Who::Root, &list).await.is_err().then_some(commit));
+                    }
+                }
+                let kept = writer.remove(user, id, &commits, remover, Some(&self.gateways)).await?.kept;
                 ensure!(kept.is_empty(), "it keeps {kept:?}");
             }
             Op::Prune(keep) => {
@@ -65,13 +88,30 @@ impl Parts {
         Ok(report)
     }
 
+    pub async fn make_folder(&self, Action { who, name, revision, .. }: &Action) -> Result<()> {
+        let id = RepoId::new(RepoKind::Model, name.text()).context("parse the name")?;
+        let stored = self.mount.resolve(Who::Root, &format!("hub/{}", id.directory())).await?.1.pop();
+        let id = RepoId::from_directory(stored.unwrap_or_default().as_bytes()).context("follow the name")?;
+        Ok(self.writer.make_folder(&user(*who), &id, revision, None).await?)
+    }
+
     /// The command itself needs a real file system. This puts the same into the user's inbox.
     async fn import(&self, action: &Action, id: &RepoId) -> Result<()> {
-        let Action { who, name, revision, files, .. } = action;
+        let Action { who, name, op, revision, files, .. } = action;
         let Self { writer, mount, space, .. } = self;
         let user = &user(*who);
         let stored = format!("hub/{}", name.directory());
-        let staged = format!("hub/{}/{}", writer.open_inbox(user, user.uid, id).await?, name.directory());
+        let gateways = Some(self.gateways.as_ref());
+        let mut restriction = Value::Null;
+        if let Op::MoveIn(_, Some(reader)) = op {
+            let gate = json!({
+                "approval": "manual", "private": true, "owners": [reader.uid()], "group": 0, "requests": {}, "is_only_private": true,
+            });
+            restriction = json!({ "readers": { "gate": gate }, "author": "root" });
+            writer.restrict_import(user, id, &serde_json::from_value(restriction.clone())?).await?;
+        }
+        let staged =
+            format!("hub/{}/{}", writer.open_inbox(user, user.uid, id, gateways).await?, name.directory());
         let mut missing = Vec::new();
         let mut list = json!({});
         for (file, version) in files {
@@ -84,25 +124,27 @@ impl Parts {
                 json!({ "size": entry["size"], "blob_id": entry["oid"], "lfs_sha256": entry["lfs"]["oid"] });
         }
         let bytes = missing.iter().map(|content| content.bytes.len() as u64).sum();
-        writer.admit_import(user, id, bytes).await?;
+        writer.admit_import(user, id, bytes, gateways).await?;
         space.reserve_import(user.uid, id, bytes).await?;
         mount.make_dir(*who, &staged).await?;
         mount.make_dir(*who, &format!("{staged}/blobs")).await?;
         for content in missing {
             mount.write(*who, &format!("{staged}/blobs/{}", content.hash), &content.bytes).await?;
         }
-        let has_main = mount.find(*who, &format!("{stored}/refs/main")).await.is_ok();
+        let branch = if matches!(op, Op::Import(_)) { "main" } else { BY_NAME };
+        let has_branch = mount.find(*who, &format!("{stored}/refs/{branch}")).await.is_ok();
         let links = Value::from_iter(
             files.iter().map(|(file, version)| json!([file.path(), file.content(*version).hash])),
         );
         let addition = json!({
             "commits": [{ "commit": revision, "tree": { "format_version": 1, "files": list }, "files": links, "absent": [] }],
-            "refs": Vec::from_iter((!has_main).then_some(["main", revision])),
+            "refs": Vec::from_iter((!has_branch).then_some([branch, revision])),
+            "claims": { "restriction": restriction },
             "keeps_refs": true,
             "origin": { "source": "import", "path": "/home/cache", "time": 0 },
         });
         mount.write(*who, &format!("{staged}/addition.json"), addition.to_string().as_bytes()).await?;
-        let adopt = || writer.adopt(user, id, self.clock.wall(), Some(&self.gateways));
+        let adopt = || writer.adopt(user, id, self.clock.wall(), gateways);
         match adopt().await {
             Err(e) if e.kind().is_full() => {
                 let _room = space.reserve_copy(Some(user.uid), id).await?;

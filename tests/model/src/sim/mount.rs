@@ -8,15 +8,22 @@ use bytes::Bytes;
 use hfcache_base::access::{READ, SEARCH, User, WRITE, depends_on_acl, may};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind, NewNode};
+use hfcache_base::seam::views::PLACEHOLDERS;
 use hfcache_base::{Error, InodeId, Kind, Result};
-use hfcache_files::{Caller, WriteFlags};
+use hfcache_files::{Caller, Row, WriteFlags};
 use hfcache_fuse::request::{Call, FileSystem, Reply, Request};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 const LINKS_MAX: usize = 40;
 
-pub struct Mount(pub Arc<dyn FileSystem>);
+/// The mount as one process uses it.
+pub struct Mount {
+    stack: Arc<dyn FileSystem>,
+    pid: u32,
+    last_pid: Arc<AtomicU32>,
+}
 
 pub struct OpenFile {
     who: Who,
@@ -32,10 +39,27 @@ fn unexpected() -> Error {
     Error::new(Kind::Internal, "the reply does not fit the request")
 }
 
+/// The kernel repeats a call with a path once if it has met an inode that is gone.
+async fn once_more<T, F: Future<Output = Result<T>>>(call: impl Fn() -> F) -> Result<T> {
+    match call().await {
+        Err(e) if e.kind() == Kind::Stale => call().await,
+        result => result,
+    }
+}
+
 impl Mount {
+    pub fn new(stack: Arc<dyn FileSystem>) -> Self {
+        Self { stack, pid: 0, last_pid: Arc::default() }
+    }
+
+    pub fn for_new_process(&self) -> Self {
+        let pid = self.last_pid.fetch_add(1, Ordering::Relaxed) + 1;
+        Self { stack: self.stack.clone(), pid, last_pid: self.last_pid.clone() }
+    }
+
     async fn ask(&self, who: Who, ino: InodeId, call: Call) -> Result<Reply> {
         let caller = Caller { uid: who.uid(), gid: who.groups()[0], umask: 0o022, request: 0 };
-        self.0.serve(Request { caller, pid: 0, ino, call }).await
+        self.stack.serve(Request { caller, pid: self.pid, ino, call }).await
     }
 
     async fn attr(&self, who: Who, ino: InodeId, call: Call) -> Result<Attr> {
@@ -65,6 +89,15 @@ impl Mount {
 
     /// Follows all links.
     pub async fn find(&self, who: Who, path: &str) -> Result<Attr> {
+        Ok(self.resolve(who, path).await?.0)
+    }
+
+    /// Also returns the names that lead there without links.
+    pub async fn resolve(&self, who: Who, path: &str) -> Result<(Attr, Vec<String>)> {
+        once_more(|| self.walk(who, path)).await
+    }
+
+    async fn walk(&self, who: Who, path: &str) -> Result<(Attr, Vec<String>)> {
         let names =
             |path: &str| Vec::from_iter(path.rsplit('/').filter(|name| !name.is_empty()).map(str::to_owned));
         let mut at = self.attr(who, InodeId::ROOT, Call::Getattr).await?;
@@ -74,12 +107,12 @@ impl Mount {
         while let Some(name) = todo.pop() {
             self.permit(who, &at, SEARCH).await?;
             if name == ".." {
-                at = above.pop().unwrap_or(at);
+                at = above.pop().map_or(at, |(dir, _)| dir);
                 continue;
             }
-            let found = self.attr(who, at.ino, Call::Lookup { name: name.into_bytes() }).await?;
+            let found = self.attr(who, at.ino, Call::Lookup { name: name.clone().into_bytes() }).await?;
             if found.kind != FileKind::Symlink {
-                above.push(std::mem::replace(&mut at, found));
+                above.push((std::mem::replace(&mut at, found), name));
             } else if links < LINKS_MAX {
                 links += 1;
                 todo.extend(names(&String::from_utf8_lossy(
@@ -89,7 +122,7 @@ impl Mount {
                 return Err(Kind::TooManyLinks.into());
             }
         }
-        Ok(at)
+        Ok((at, above.into_iter().map(|(_, name)| name).collect()))
     }
 
     async fn open_as(&self, who: Who, file: &Attr, want: u32, flags: i32) -> Result<OpenFile> {
@@ -101,7 +134,8 @@ impl Mount {
     }
 
     pub async fn open(&self, who: Who, path: &str) -> Result<OpenFile> {
-        self.open_as(who, &self.find(who, path).await?, READ, libc::O_RDONLY).await
+        once_more(|| async { self.open_as(who, &self.walk(who, path).await?.0, READ, libc::O_RDONLY).await })
+            .await
     }
 
     async fn close(&self, OpenFile { who, ino, handle }: OpenFile) -> Result<()> {
@@ -187,7 +221,9 @@ impl Mounted for Mount {
             return Err(unexpected().into());
         };
         let mut entries = Vec::new();
-        for row in rows.into_iter().filter(|row| row.name != b"." && row.name != b"..") {
+        let is_stored =
+            |row: &Row| row.name != b"." && row.name != b".." && !PLACEHOLDERS.contains(&row.ino.0);
+        for row in rows.into_iter().filter(is_stored) {
             let found = match row.kind {
                 FileKind::Directory => Found::Directory,
                 FileKind::Symlink => {

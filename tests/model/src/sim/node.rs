@@ -5,7 +5,7 @@ use super::mount::Mount;
 use crate::mock_hub::{MockHub, SITE_TOKEN};
 use crate::site::repo_path;
 use crate::spec::{RECHECK, Report};
-use crate::steps::{Door, File, LAB, Name, Who};
+use crate::steps::{Door, File, LAB, Name, Way, Who};
 use anyhow::Result;
 use async_trait::async_trait;
 use hfcache_base::seam::{Clock, ServiceId};
@@ -16,7 +16,8 @@ use hfcache_fuse::export::{ExportOptions, Ids};
 use hfcache_fuse::views::{UserViews, ViewsOptions};
 use hfcache_hub::{
     AccountNames, CacheSpace, ClusterCache, DownloadRules, GatewayClient, GatewayService, Hub, HubOptions,
-    ManagedWriter, Offer, PublishedCache, Replacement, RepoId, SpaceHost, SpaceOptions, UpstreamOptions,
+    LostFiles, ManagedWriter, Offer, PublishedCache, Replacement, RepoId, SpaceHost, SpaceOptions,
+    UpstreamOptions,
 };
 use hfcache_sim::clock::SimClock;
 use hfcache_sim::world::{Machine, Running};
@@ -30,6 +31,7 @@ pub struct Parts {
     pub running: Running,
     pub clock: Arc<dyn Clock>,
     pub hub: Arc<Hub>,
+    pub lost: LostFiles,
     pub mount: Mount,
     pub writer: Arc<ManagedWriter>,
     pub gateways: Arc<GatewayClient>,
@@ -117,12 +119,13 @@ fn mount(running: &Running, files: &Arc<Files>, cache: &ClusterCache) -> Result<
         published: Box::new(PublishedCache::new(cache)),
         groups: Arc::new(|uid| Accounts.groups(uid)),
         job_of: hfcache_fuse::views::Job::Process,
+        is_offline: |_| false,
         files: files.clone(),
         meta: running.meta.clone(),
         clock: files.clock().clone(),
         handover: HandoverLog::unread(),
     };
-    Ok(Mount(UserViews::new(options, Server::new(files.clone(), Handle::current(), Vec::new()))?))
+    Ok(Mount::new(UserViews::new(options, Server::new(files.clone(), Handle::current(), Vec::new()))?))
 }
 
 impl Observer {
@@ -183,6 +186,7 @@ impl Parts {
         };
         let parts = Arc::new(Self {
             hub: Hub::new(&cache, options),
+            lost: LostFiles::new(&cache),
             mount: mount(&running, &files, &cache)?,
             observer: Observer::new(&running, &clock)?,
             running,
@@ -232,9 +236,16 @@ pub async fn load(
     let repo = repo_path(who, door, name);
     let mut commit = revision.to_owned();
     let mut is_behind = false;
-    if door == Door::Pull {
+    if door == Door::Path(Way::ByName) {
+        // Both belong to one job, which keeps its commit.
+        let mount = &mount.for_new_process();
+        let path = format!("hub/.by-name/{}", name.text());
+        let bytes = mount.read(who, &format!("{path}/{}", file.path())).await?;
+        let commit = mount.resolve(who, &path).await?.1.pop();
+        return Ok(Report { commit, bytes: Some(bytes), ..Report::default() });
+    } else if door == Door::Pull {
         (commit, is_behind) = client.pull(name, revision, file).await?;
-    } else if door.is_online() {
+    } else if door.way().is_none() {
         let body;
         (commit, body) = client.download(name, revision, file, door).await?;
         if door != Door::Job {
@@ -244,6 +255,7 @@ pub async fn load(
     } else if revision.len() != 40 {
         commit = String::from_utf8(mount.read(who, &format!("{repo}/refs/{revision}")).await?)?;
     }
-    let bytes = mount.read(who, &format!("{repo}/snapshots/{commit}/{}", file.path())).await?;
+    let part = if door == Door::Path(Way::Folder) { "folders" } else { "snapshots" };
+    let bytes = mount.for_new_process().read(who, &format!("{repo}/{part}/{commit}/{}", file.path())).await?;
     Ok(Report { commit: Some(commit), bytes: Some(bytes), is_behind, ..Report::default() })
 }

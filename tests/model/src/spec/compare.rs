@@ -5,7 +5,7 @@ use super::Promise::{Durability, Fairness, Integrity, Privacy, Use};
 use super::effect::UNKNOWN;
 use super::upstream::MEMORY;
 use super::{Model, Pinned, Readers, Repo, Source, Violation, require};
-use crate::steps::{File, Files, LARGE, Name, Who};
+use crate::steps::{BY_NAME, File, Files, LARGE, Name, Who};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What is stored under a name.
@@ -52,7 +52,9 @@ impl Model {
 
     /// The Hub can have been asked before this step.
     fn evict(&mut self, name: Name, id: String) {
-        self.remove_as_of(name, &[id].into(), self.began.saturating_sub(MEMORY));
+        let ids = [id].into();
+        self.repo_mut(name).keep_paths(&ids);
+        self.remove_as_of(name, &ids, self.began.saturating_sub(MEMORY));
     }
 
     /// Of several evictions since the trash had so many removals, any may have been the last.
@@ -140,8 +142,10 @@ impl Model {
             if found.is_none()
                 && (commit.is_optional || commit.present.is_empty() && commit.source != Source::Upload)
             {
-                let repo = self.repo_mut(name);
-                repo.take(&[id].into());
+                let (repo, ids) = (self.repo_mut(name), [id].into());
+                repo.keep_paths(&ids);
+                repo.paths.doubt(Some(&ids));
+                repo.take(&ids);
                 continue;
             }
             let rule = self.protection(name, &id);
@@ -194,6 +198,11 @@ impl Model {
             for (name, id) in former.into_iter().filter(|(name, id)| found.get(name) == Some(id)) {
                 own.entry(name).or_insert(id);
             }
+        }
+        // The commit of an imported folder gets its branch again when it returns.
+        let repo = self.repo_mut(name);
+        if let Some(id) = seen.branches.get(BY_NAME).filter(|id| repo.paths.kept.contains(*id)) {
+            repo.branches.entry(BY_NAME.into()).or_insert_with(|| id.clone());
         }
         let repo = self.repo(name);
         let is_free = !repo.is_held("main")

@@ -9,7 +9,7 @@ use super::{
     Action, Commit, Gate, Job, Link, Model, Outcome, Pinned, Readers, Removal, Repo, Report, Source,
     Violation, any_of, may_change, owners_of_gate, payer,
 };
-use crate::steps::{Approval, Door, File, Files, Name, Node, Op, Via, Who, changed, room_for};
+use crate::steps::{Approval, BY_NAME, Door, File, Files, Name, Node, Op, Via, Who, changed, room_for};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -35,6 +35,7 @@ impl Model {
         outcome: &Outcome,
         meanwhile: Meanwhile,
     ) -> Result<Vec<Self>, Violation> {
+        let action = &self.as_fetched(action);
         let named = self.relinked(action);
         let mut states = any_of(named.iter().map(|state| state.after_named(action, outcome, meanwhile)))?;
         if matches!(outcome, Outcome::Refused(_)) && self.has_redirects() {
@@ -53,6 +54,10 @@ impl Model {
         let mut next = self.clone();
         next.reserve(action, matches!(outcome, Outcome::Done(_)) && meanwhile == Meanwhile::Nothing);
         next.trim_trash(action);
+        if matches!(outcome, Outcome::Done(_)) && meanwhile == Meanwhile::Nothing {
+            next.end_paths(action);
+        }
+        next.doubt_paths(action);
         next.attempt(action);
         if action.op == Op::Close {
             next.jobs.remove(&action.who);
@@ -65,8 +70,12 @@ impl Model {
                 same.into_iter().for_each(|(_, may_end)| *may_end = true);
             }
             let mut closed = next.clone();
-            closed.repo_mut(action.name).readers = Readers::private(action.who, action.name);
-            let may_close = FAILED_CREATE.applies_if(action.op == Op::Create(Some(true)))
+            closed.repo_mut(action.name).readers = match action.op {
+                Op::MoveIn(_, Some(reader)) => Readers::Private([reader].into(), [].into()),
+                _ => Readers::private(action.who, action.name),
+            };
+            let may_close = FAILED_CREATE
+                .applies_if(matches!(action.op, Op::Create(Some(true)) | Op::MoveIn(_, Some(_))))
                 && self.repo(action.name).commits.is_empty()
                 && may_change(action.who, action.name);
             return Ok([next].into_iter().chain(may_close.then_some(closed)).collect());
@@ -138,7 +147,7 @@ impl Model {
         let Action { who, op, .. } = action;
         let name = self.target(action);
         let may_read_source = |source: &Name| self.repo(self.follow(*source)).readers.include(*who);
-        if matches!(op, Op::Commit(..) | Op::Send(_) | Op::Import(_))
+        if matches!(op, Op::Commit(..) | Op::Send(_) | Op::Import(_) | Op::MoveIn(..))
             || matches!(op, Op::CopyFrom(source) if may_read_source(source))
         {
             for (file, version) in &action.files {
@@ -179,7 +188,7 @@ impl Model {
             _ => {}
         }
         match op {
-            Op::Load(..) | Op::Import(_) => self.upstream.asked.extend([name]),
+            Op::Load(..) | Op::Import(_) | Op::MoveIn(..) | Op::Lose(_) => self.upstream.asked.extend([name]),
             Op::Move(to) | Op::Alias(to) => self.upstream.asked.extend([*to]),
             _ => {}
         }
@@ -190,6 +199,8 @@ impl Model {
                 | Op::Close
                 | Op::Write(_)
                 | Op::Import(_)
+                | Op::MoveIn(..)
+                | Op::Lose(_)
                 | Op::Restore(_)
                 | Op::Recover
         ) {
@@ -289,13 +300,30 @@ impl Model {
                 }
                 _ => {}
             },
-            Op::Import(_) => {
-                let branch = repo.meaning("main").is_none().then_some("main");
+            // The Hub decides about its `main`, so the next look does.
+            Op::Import(_) if !may_change(*who, name) => {
+                self.arrive(name, revision);
+                let commit = self.repo_mut(name).commits.get_mut(revision);
+                commit.into_iter().for_each(|commit| commit.present.extend(action.files.keys()));
+            }
+            Op::Import(_) | Op::MoveIn(..) => {
+                let wanted = if matches!(op, Op::Import(_)) { "main" } else { BY_NAME };
+                let branch = repo.meaning(wanted).is_none().then_some(wanted);
+                if let Op::MoveIn(_, reader) = op {
+                    repo.paths.kept.insert(revision.clone());
+                    if let (Some(reader), Readers::All) = (reader, &repo.readers) {
+                        repo.readers = Readers::Private([*reader].into(), [].into());
+                    }
+                }
                 let commit =
                     Commit { source: Source::Import, ..self.upload(action.files.clone(), None, title) };
                 self.add(name, branch, revision.clone(), commit);
             }
-            Op::Remove(_) | Op::Evict(_) => self.remove(name, &action.commits),
+            Op::Remove(_) => self.remove(name, &action.commits),
+            Op::Evict(_) => {
+                repo.keep_paths(&action.commits);
+                self.remove(name, &action.commits)
+            }
             Op::Prune(_) => {
                 self.remove(name, &report.pruned);
                 self.disturb(name);
@@ -345,6 +373,11 @@ impl Model {
                 self.repo_mut(name).pulls.clear();
                 self.forget_audiences(name);
                 self.upstream.asked.extend([name]);
+            }
+            Op::Load(_, file, Door::Path(_)) => {
+                let id = report.commit.clone().unwrap_or_default();
+                self.arrive(name, &id);
+                self.repo_mut(name).commits.entry(id).and_modify(|commit| commit.present.extend([*file]));
             }
             Op::Load(_, file, door) if door.is_online() => {
                 let id = report.commit.clone().unwrap_or_default();

@@ -56,6 +56,13 @@ limits! {
     OLD_LINK "limits.md" "An old name that an earlier release has added only follows the Hub if somebody uses it while the Hub still redirects it."
     ALIAS_AS_ON_HUB "limits.md" "An alias that agrees with a redirect of the Hub follows the Hub from then on, too."
 
+    // Paths.
+    PATH_NEEDS_HUB "limits.md" "The path of an evicted or lost file only works while a gateway can download that file."
+    PATH_WITHOUT_TOKEN "limits.md" "A path carries no token, so what the Hub only gives to a user has to be loaded by name or pulled again."
+    BY_NAME_BEHIND "limits.md" "A path in `.by-name` stays with an evicted commit until the new `main` has the files that the old one had."
+    LOST_MEANWHILE "limits.md" "Until a lost file is replaced, whatever needs it can fail."
+    GUEST_IMPORT "limits.md" "Without the right to change a repository, users can only import what the Hub confirms to be public."
+
     // Space.
     NO_ROOM "space.md" "Otherwise they fail, and nothing is evicted"
     BRIMFUL "limits.md" "While the cache is completely full, as after its quota was lowered, any change but a removal can fail until eviction has made room."

@@ -2,7 +2,9 @@
 
 use super::effect::UNKNOWN;
 use super::{Model, Readers};
-use crate::steps::{File, Files, HEADS, Name, Node, Op, Place, Ref, Rev, Step, Via, Who, changed, git_id};
+use crate::steps::{
+    Door, File, Files, HEADS, Name, Node, Op, Place, Ref, Rev, Step, Via, Way, Who, changed, git_id,
+};
 use std::collections::BTreeSet;
 
 /// A step as a site can perform it.
@@ -37,6 +39,10 @@ impl Model {
         let hub = self.upstream.now(target);
         let revision = |rev: &Rev| match rev {
             Rev::Named(name) => Some(name.text().to_owned()),
+            Rev::Gone(number) => {
+                let all = repo.paths.saved();
+                Some(all[number.checked_rem(all.len())?].clone())
+            }
             Rev::Back(back) => {
                 let mut own = Vec::from_iter(&repo.commits);
                 own.sort_by_key(|(_, commit)| commit.serial);
@@ -76,6 +82,20 @@ impl Model {
                 let source = self.repo(self.follow(*source));
                 action.files = weights(&source.commits[source.meaning("main")?].files)?;
             }
+            Op::Load(_, _, Door::Path(Way::ByName)) => {}
+            Op::Load(rev, _, Door::Path(_)) => {
+                action.revision = commit(rev).or_else(|| revision(rev).filter(|id| id.len() == 40))?
+            }
+            // A removal or a crash in the middle would find the file under another name.
+            Op::Lose(rev) => {
+                let id = commit(rev)
+                    .filter(|id| !self.evicts() && repo.commits[id].present.contains(&File::Weights))?;
+                action.files = weights(&repo.commits[&id].files)?;
+                action.commits = repo.ids(|_, other| {
+                    other.contents().any(|(file, version)| action.files.get(&file) == Some(&version))
+                });
+                (action.who, action.node) = (Who::Root, Node::Replica);
+            }
             Op::Branch(_, rev) | Op::Tag(_, rev) | Op::Load(rev, ..) => action.revision = revision(rev)?,
             // These calls take short names.
             Op::DeleteBranch(name) | Op::DeleteTag(name) if name.is_long() => return None,
@@ -84,13 +104,17 @@ impl Model {
             }
             Op::Hold(name) => action.revision = repo.branches.get_key_value(name.text())?.0.clone(),
             Op::Purge(rev) => action.files = weights(&repo.commits[&commit(rev)?].files)?,
-            Op::Import(changes) => {
+            Op::Import(changes) | Op::MoveIn(changes, _) => {
+                if matches!(op, Op::MoveIn(..)) {
+                    action.who = Who::Root;
+                }
                 let own = || (git_id(action.title.as_bytes()), changed(Files::new(), changes));
                 (action.revision, action.files) = hub.commits.last().cloned().unwrap_or_else(own);
                 if action.files.is_empty() || action.files.contains_key(&File::Escape) {
                     return None;
                 }
             }
+            Op::Remove(None) if repo.commits.is_empty() && !repo.paths.saved().is_empty() => {}
             Op::Remove(None) | Op::Pin(None) | Op::Prune(_) => {
                 action.commits = Some(repo.ids(|_, _| true)).filter(|all| !all.is_empty())?;
             }
@@ -155,6 +179,8 @@ impl Model {
         let local = repo.meaning(&action.revision).map(|id| &repo.commits[id]);
         match &action.op {
             Op::Create(_) => !repo.commits.is_empty(),
+            Op::Load(_, _, Door::Path(Way::ByName)) => repo.commits.is_empty() && !repo.paths.has_named(),
+            Op::Load(Rev::Gone(_), ..) => false,
             Op::Load(_, file, door) => {
                 let remote = self.upstream.now(name).meaning(&action.revision).filter(|_| door.is_online());
                 local.is_none_or(|local| !local.present.contains(file))
@@ -182,6 +208,8 @@ impl Op {
         matches!(
             self,
             Self::Import(_)
+                | Self::MoveIn(..)
+                | Self::Lose(_)
                 | Self::Remove(_)
                 | Self::Evict(_)
                 | Self::Prune(_)

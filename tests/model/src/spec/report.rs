@@ -4,7 +4,7 @@ use super::Promise::{Durability, Integrity, Privacy, Use};
 use super::effect::UNKNOWN;
 use super::upstream::HubRepo;
 use super::{Action, Meanwhile, Model, Readers, Source, Violation, require};
-use crate::steps::{Access, Door, File, Op, RANGE, Who};
+use crate::steps::{Access, Door, File, Op, RANGE, Way, Who};
 use std::collections::BTreeSet;
 
 #[derive(Clone, Debug)]
@@ -24,7 +24,7 @@ pub struct Report {
     pub bytes: Option<Vec<u8>>,
     pub pruned: BTreeSet<String>,
     pub requests: BTreeSet<Who>,
-    /// A restore has named something that it could not bring back.
+    /// A restore has named something that it could not bring back, or a lost file was not replaced.
     pub is_incomplete: bool,
     /// A pull has warned that jobs get an older commit.
     pub is_behind: bool,
@@ -40,6 +40,12 @@ impl Model {
         };
         let got = || format!("got {:?} bytes of {:?}", report.bytes.as_ref().map(Vec::len), report.commit);
         match &action.op {
+            Op::Load(_, file, Door::Path(Way::ByName)) => self.check_by_name(name, *file, report),
+            Op::Lose(_) => {
+                let is_there = action.commits.iter().all(|id| self.is_fetchable(name, id, File::Weights));
+                let is_right = !report.is_incomplete || !is_there || self.has_redirects();
+                require(is_right, Durability, "a gateway replaces what is lost", got)
+            }
             Op::Load(_, file, door) => {
                 let id = report.commit.as_deref().unwrap_or_default();
                 let local = repo.meaning(&action.revision);

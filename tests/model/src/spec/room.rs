@@ -5,7 +5,7 @@ use super::limits::{
 };
 use super::upstream::{HubRepo, MEMORY};
 use super::{Action, Meanwhile, Model, Readers, Source};
-use crate::steps::{Access, File, LARGE, Name, Op, Policy, Token, Via, Who};
+use crate::steps::{Access, Door, File, LARGE, Name, Op, Policy, Token, Via, Who};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -139,7 +139,7 @@ impl Model {
             }
             Op::Purge(_) => 0,
             op if XET_LATE.applies_if(op.uses_xet()) => 2 * own,
-            op if IMPORT_TWICE.applies_if(matches!(op, Op::Import(_))) => 2 * own,
+            op if IMPORT_TWICE.applies_if(matches!(op, Op::Import(_) | Op::MoveIn(..))) => 2 * own,
             _ => own,
         }
     }
@@ -152,7 +152,9 @@ impl Model {
         };
         let files = match action.op {
             Op::Commit(_, _, Via::Lfs) if is_done && action.files.iter().all(is_new) => 0,
-            Op::Commit(..) | Op::Send(_) | Op::Import(_) | Op::CopyFrom(_) => self.growth(action),
+            Op::Commit(..) | Op::Send(_) | Op::Import(_) | Op::MoveIn(..) | Op::CopyFrom(_) => {
+                self.growth(action)
+            }
             Op::Load(..) if !is_done => self.growth(action),
             _ => return,
         };
@@ -172,6 +174,8 @@ impl Model {
             Meanwhile::Crash | Meanwhile::Kill => (self.growth(action), false),
         };
         let needed = self.growth(action) + others + reserved.map(|(_, files, _)| files).sum::<u64>();
+        // What does not fit is passed on.
+        let needed = if matches!(action.op, Op::Load(_, _, Door::Endpoint)) { 0 } else { needed };
         let evicts_nothing = is_other_used
             || RESTORE_ROOM.applies_if(matches!(action.op, Op::Restore(_)))
             || XET_LATE.applies_if(action.op.uses_xet() && !self.repo(name).contents().is_empty());

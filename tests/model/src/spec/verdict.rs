@@ -1,6 +1,7 @@
 //! Whether an action must succeed, may succeed, or must fail.
 
-use super::Promise::{self, Durability, Fairness, Integrity, Privacy, Use};
+use super::Promise::{Durability, Fairness, Integrity, Privacy, Use};
+use super::judgement::Verdict;
 use super::limits::*;
 use super::upstream::HubRepo;
 use super::{
@@ -13,34 +14,6 @@ use std::time::Duration;
 
 /// How long a load without a gateway may take to fail, together with the looks after it.
 const AT_ONCE: Duration = Duration::from_secs(10);
-
-/// Without any entry, the action must succeed.
-#[derive(Default)]
-struct Verdict {
-    forbidden: Option<(Promise, &'static str)>,
-    may_fail: bool,
-}
-
-impl Verdict {
-    fn never_if(&mut self, applies: bool, promise: Promise, rule: &'static str) {
-        self.forbidden = self.forbidden.or(applies.then_some((promise, rule)));
-    }
-
-    /// The user asks for something sensible, and has to live without it.
-    const fn may_fail_if(&mut self, applies: bool, limit: Limit) {
-        self.may_fail |= limit.applies_if(applies);
-    }
-
-    /// It names something that does not exist, or takes a name that does. The Hub would refuse it, too.
-    const fn is_pointless_if(&mut self, applies: bool) {
-        self.may_fail |= applies;
-    }
-
-    /// The model lacks the facts to tell. This excuses nothing, but a fault would go unnoticed.
-    const fn is_unknown_if(&mut self, applies: bool) {
-        self.may_fail |= applies;
-    }
-}
 
 impl Model {
     pub(super) fn judge(
@@ -75,11 +48,14 @@ impl Model {
         }
         match meanwhile {
             Meanwhile::Crash => v.may_fail |= RESTART.applies() || NO_MAJORITY.applies(),
+            Meanwhile::Step(other) if matches!(other.op, Op::Lose(_)) => {
+                v.may_fail_if(self.target(other) == self.target(action), LOST_MEANWHILE)
+            }
             Meanwhile::Step(other) => v.may_fail_if(self.disturbs(other, action), CHANGED_MEANWHILE),
             // A job notices nothing but a pause.
             Meanwhile::Nothing | Meanwhile::Kill => {}
         }
-        if ["full", "quota"].iter().any(|word| why.to_lowercase().contains(word)) {
+        if ["full", "quota", "nospace"].iter().any(|word| why.to_lowercase().contains(word)) {
             v.may_fail |= self.may_lack_room(action, meanwhile) || self.may_lack_quota(action);
         }
         v.may_fail_if(
@@ -104,7 +80,8 @@ impl Model {
             // Its name has become a link since the command has looked it up.
             _ if action.op.is_command() && action.name != self.target(action) => true,
             Op::EmptyTrash => matches!(action.op, Op::Restore(_)),
-            Op::Move(_) | Op::Private(_) | Op::Gate(_) | Op::Reject(_) => is_same,
+            Op::Move(_) | Op::Private(_) | Op::Gate(_) | Op::Reject(_) | Op::MoveIn(_, Some(_)) => is_same,
+            _ if matches!(action.op, Op::MoveIn(_, Some(_))) => is_same,
             // It can close the repository, or suspend its other readers.
             Op::Load(_, _, door) => {
                 is_same
@@ -125,6 +102,22 @@ impl Model {
         let can_read = repo.readers.include(*who);
         let mut v = Verdict::default();
         match op {
+            Op::Load(_, file, Door::Path(way)) => self.judge_path(&mut v, action, *file, *way),
+            Op::Lose(_) => return v,
+            Op::Import(_) if !may_change(*who, name) => {
+                let offers =
+                    |hub: &HubRepo| hub.access == Access::Public && hub.files(&action.revision).is_some();
+                let is_published = self.upstream.lately(name, self.began).any(offers);
+                v.never_if(!is_published, Integrity, "a guest only imports what the Hub has published");
+                v.never_if(repo.readers != Readers::All, Durability, "only its owners change a repository");
+                v.never_if(action.files.contains_key(&File::Pickle), Integrity, "rules hold for guests");
+                let is_confirmed =
+                    action.files.keys().all(|file| self.is_fetchable(name, &action.revision, *file));
+                v.may_fail_if(
+                    !is_confirmed || !self.is_shown_by_hub(name) || self.has_redirects(),
+                    GUEST_IMPORT,
+                );
+            }
             Op::Load(_, file, door) | Op::Open(_, file, door) => {
                 self.judge_load(&mut v, action, *file, *door)
             }
@@ -169,7 +162,8 @@ impl Model {
                 self.judge_change(&mut v, action, name);
             }
         }
-        let can_begin = matches!(op, Op::Create(_) | Op::Import(_) | Op::Restore(_) | Op::Load(..));
+        let can_begin =
+            matches!(op, Op::Create(_) | Op::Import(_) | Op::MoveIn(..) | Op::Restore(_) | Op::Load(..));
         v.is_pointless_if(repo.commits.is_empty() && !can_begin);
         v
     }
@@ -256,6 +250,16 @@ impl Model {
                 );
                 moves_branch(v, *via != Via::PullRequest && repo.is_held(branch));
                 v.may_fail |= *via == Via::Sent && self.sending.get(who).is_none_or(|(_, may_end)| *may_end);
+            }
+            Op::MoveIn(_, Some(reader)) => {
+                let has_others =
+                    repo.readers.users().iter().any(|other| ![*reader, Who::Root].contains(other));
+                let is_taken = repo.readers != Readers::All || !repo.commits.is_empty();
+                v.never_if(is_taken && has_others, Privacy, "nothing closed becomes open on its way in");
+                // An empty directory may be left of a download, and others may get in later.
+                v.is_unknown_if(
+                    is_taken || self.is_on_hub(name) || repo.touched.is_some() || repo.grown.is_some(),
+                );
             }
             Op::Send(_) => v.is_pointless_if(action.files.contains_key(&File::Escape)),
             Op::CopyFrom(source) => {

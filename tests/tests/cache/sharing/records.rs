@@ -155,12 +155,17 @@ fn a_backup_asks_little_and_a_record_outlives_its_eviction() {
     let evicted = cluster.path(0, "hub/.evicted/models--acme--model0").join(main_of(&repo));
     eventually("it is evicted", SOON, || {
         node.call(&["evict", "--unused-for", "1s", "--yes", "--data", &node.data_arg()]);
-        !repo.exists()
+        !node.call_ok(&["ls", "--quiet", "--data", &node.data_arg()]).contains("acme/model0")
     });
     let kept = record(&evicted);
-    assert_eq!((&kept["refs"][0], &kept["record"]["list"]["files"]), (&"main".into(), &3.into()), "{kept}");
+    assert_eq!(
+        (&kept["files"]["config.json"], &kept["record"]["list"]["files"]),
+        (&300.into(), &3.into()),
+        "{kept}"
+    );
     assert_eq!(kept["record"]["answer"]["offer"], "site");
     assert_eq!(load(node.hub(), BOB, "", "acme/model0", "config.json"), 200);
+    node.call_ok(&["rm", "acme/model0", "--yes", "--force", "--data", &node.data_arg()]);
     assert!(!evicted.exists());
 }
 

@@ -1,5 +1,6 @@
 //! For whom an import is, and what it says about that.
 
+use super::folders;
 use crate::commands::cache::managed::changes::ManagedCache;
 use crate::commands::prelude::*;
 use hfcache_hub::{FoundRepo, HubVisibility, ImportFor, PlainRepo, ReaderList, Readers};
@@ -72,8 +73,13 @@ impl Audience {
         self.has_doubts |=
             is_public && asked.as_ref().is_some_and(|answer| *answer != Some(HubVisibility::Open));
         let may_hide =
-            found.has_new_folder(to) || !is_public && to.commits().is_ok_and(|commits| commits.is_empty());
-        match asked.unwrap_or_else(|| if may_hide { self.ask_hub(to) } else { None }) {
+            !is_public && (found.has_new_folder(to) || to.commits().is_ok_and(|commits| commits.is_empty()));
+        let hub =
+            asked.unwrap_or_else(|| if may_hide || found.is_folder() { self.ask_hub(to) } else { None });
+        if let Some(node) = self.node.as_ref().filter(|_| found.is_folder()) {
+            notes.extend(folders::place(node, found, &to.id, hub.as_ref(), is_public));
+        }
+        match hub {
             Some(HubVisibility::Open) if may_hide => {
                 notes.push(
                     "this hides the Hub's public repository of that name from the users of the cluster"

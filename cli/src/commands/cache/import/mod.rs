@@ -1,8 +1,10 @@
 //! `hfcache import`.
 
 mod audience;
+mod folders;
 
 use super::managed;
+use super::managed::changes::ManagedCache;
 use super::readers::ReaderNames;
 use super::{CacheOptions, describe_not_moved, for_import, node_with_cache, select, stored};
 use crate::commands::prelude::*;
@@ -27,6 +29,8 @@ use std::collections::BTreeMap;
     Everybody can read what you import, except folders that are closed unlike their neighbours, and downloads that the Hub keeps \
     closed. Without a gateway, only a card can show that a model is gated, and nothing shows that it is private. The summary \
     and --dry-run say who can read each repository. An import never changes the readers of one that exists.\n\n\
+    With a gateway, every user can import what the Hub has published, and a folder becomes the commit of the Hub that has its \
+    files. Its path in hub/.by-name keeps these files, through the branch `by-name`.\n\n\
     EXAMPLES:\n  \
     hfcache import ~/.cache/huggingface/hub --dry-run\n  \
     hfcache import /scratch/hub org/name datasets/org/name\n  \
@@ -165,9 +169,11 @@ impl ImportCommand {
         for (id, found) in self.find(&self.from, &to)? {
             let plan = found.and_then(|mut found| {
                 let target = to.find(&id)?;
-                node.iter()
-                    .try_for_each(|node| node.ask(&target.id, Action::Check).map(drop))
-                    .map_err(std::io::Error::other)?;
+                // Older nodes only know the first question.
+                let check = |node: &ManagedCache| {
+                    node.ask(&target.id, Action::Check).or_else(|_| node.ask(&target.id, Action::CheckImport))
+                };
+                node.as_ref().map(check).transpose().map_err(std::io::Error::other)?;
                 if self.complete {
                     found.assume_complete();
                 }

@@ -40,7 +40,7 @@ impl CommitFiles {
 }
 
 /// The name of a directory.
-pub(super) fn name_of(view: &dyn MetaView, dir: InodeId) -> Result<String> {
+pub(crate) fn name_of(view: &dyn MetaView, dir: InodeId) -> Result<String> {
     let path = view.path(dir)?;
     Ok(String::from_utf8_lossy(path.rsplit(|byte| *byte == b'/').next().unwrap_or_default()).into_owned())
 }

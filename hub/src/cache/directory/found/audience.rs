@@ -20,7 +20,7 @@ fn importer() -> User {
 }
 
 impl FoundCommit {
-    fn is_download(&self) -> bool {
+    pub(super) fn is_download(&self) -> bool {
         self.tree.as_ref().is_none_or(|tree| !tree.is_local() && folder_commit(&tree.files) != self.commit)
     }
 
@@ -140,7 +140,7 @@ impl FoundRepo {
 impl PlainRepo {
     /// What the permissions of its directory say; `None` if it has none.
     pub fn readers(&self) -> Result<Option<Readers>> {
-        if !self.dir().try_exists()? {
+        if !self.exists()? {
             return Ok(None);
         }
         readers_of(&Place::new(self.dir())?).map(Some)

@@ -28,7 +28,7 @@ pub fn explain(report: &Report, me: NodeId, has_quorum: bool) -> (State, String)
         let reason = if away.is_empty() {
             format!(
                 "Data is lost: {chunks} cannot be read from any node. Unless `hfcache status` names a disk that can be mounted \
-                 again, delete it and download it again."
+                 again, run `hfcache fsck`, and then download or import it again."
             )
         } else {
             format!(

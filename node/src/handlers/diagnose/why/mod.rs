@@ -15,7 +15,7 @@ use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, ChunkRef, FileKind, Lock, LockKind, Timestamp};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{ChunkId, InodeId, NodeId};
-use hfcache_hub::{HUB, Origin, RepoId};
+use hfcache_hub::{HUB, Origin, PublishedCache, RepoId};
 use hfcache_storage::{Held, Located, locate};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -196,6 +196,16 @@ impl Why {
     /// Why there is nothing at this path.
     async fn missing(&self, node: &RunningNode, names: &[Vec<u8>]) -> Result<Error> {
         let path = names.join(&b'/');
+        let shown = describe(&node.paths, &path);
+        if let Some([hub, below @ ..]) = names.strip_prefix(node.paths.subdir.as_slice())
+            && hub == HUB.as_bytes()
+        {
+            let below = Vec::from_iter(below.iter().map(|name| String::from_utf8_lossy(name).into_owned()));
+            let user = self.user.clone().unwrap_or(User::SUPERUSER);
+            if let Some(reason) = PublishedCache::new(node.cache()?).explain_absence(&below, &user).await? {
+                return Ok(Error::new(Kind::NotFound, format!("{shown} {reason}")));
+            }
+        }
         let mut deleted = None;
         if self.user.is_none() {
             let mut pages = TrashPages::new(node.meta.as_ref());
@@ -212,7 +222,6 @@ impl Why {
                     .or(deleted);
             }
         }
-        let shown = describe(&node.paths, &path);
         let reason = match deleted {
             Some(at) => {
                 format!("{shown} was deleted at {}. To restore it: hfcache trash restore {shown}", utc(at))

@@ -1,0 +1,254 @@
+//! A path that has worked keeps working after an eviction or a loss, and looking at the cache downloads nothing.
+
+use hfcache_tests::hf::{Hub, Pins};
+use hfcache_tests::pattern::Pattern;
+use hfcache_tests::site::{Login, Site};
+use hfcache_tests::{Check, Checks, eventually, measure};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+const SOON: Duration = Duration::from_secs(120);
+const EVICTED: [&str; 9] =
+    ["view", "folder", "named", "walked", "slow", "gone", "removed", "renamed", "gated"];
+
+/// Each model has weights of its own, which the cache cannot take from another.
+fn files(name: &str) -> [(&'static str, Pattern); 3] {
+    let weights = Pattern::new(name.bytes().map(u64::from).sum(), 1_100_000);
+    [
+        ("config.json", Pattern::new(1, 70)),
+        ("model.safetensors", weights),
+        ("images/a b.png", Pattern::new(3, 9_000)),
+    ]
+}
+
+/// In this shell, `$R` is the directory of a model, `$S` its snapshot, `$F` its folder and `$N` its path by name.
+fn with_paths<'a>(site: &'a Site, user: &'static str, name: &str) -> Login<'a> {
+    let commits = site.dir("commits");
+    site.login(user, 1).after(&format!(
+        "NAME={name}; C=$(cat {}/{name}); R=/hf/hub/models--acme--{name}; S=$R/snapshots/$C; F=$R/folders/$C; N=/hf/hub/.by-name/acme/{name}",
+        commits.display()
+    ))
+}
+
+#[track_caller]
+fn has_files(login: &Login<'_>, dir: &str) {
+    for (path, content) in files(&login.ok("echo $NAME")) {
+        assert_eq!(
+            login.ok(&format!("sha256sum <\"{dir}/{path}\" | cut -c -64")),
+            content.sha256(),
+            "{path}"
+        );
+    }
+}
+
+fn downloads(site: &Site, name: &str) -> u64 {
+    site.hub.count(&format!("START acme/{name}/model.safetensors"))
+}
+
+fn evict_all(site: &Site) {
+    let root = site.login("root", 0);
+    eventually("all is evicted", SOON, || {
+        root.ok("hfcache evict --unused-for 1s --yes >/dev/null 2>&1 || true; hfcache ls --quiet").is_empty()
+    });
+}
+
+fn each_kind_of_path_comes_back(site: &Site) {
+    has_files(&with_paths(site, "bob", "view"), "/hf/hub/.uid-$(id -u)/models--acme--view/snapshots/$C");
+    has_files(&with_paths(site, "bob", "folder"), "$F");
+    let bob = with_paths(site, "bob", "named");
+    // A loader lists the folder before it opens anything.
+    assert_eq!(bob.ok("test -d $N; ls $N/ | xargs"), "config.json images model.safetensors");
+    assert_eq!(bob.ok("stat -c %s $N/model.safetensors; test ! -e $N/other.json"), "1100000");
+    has_files(&bob, "$N");
+    site.login("alice", 0).job(Pins::Hub2).fetches("acme/named", &files("named"));
+}
+
+fn walking_neither_shows_nor_fetches(site: &Site) {
+    let before = downloads(site, "walked");
+    for user in ["root", "bob"] {
+        let login = with_paths(site, user, "walked").job(Pins::Hub2);
+        let seen = login.ok(
+            "ls -aR /hf/hub $HF_HUB_CACHE/ /hf/hub/.by-name 2>&1 || true; find -L /hf/hub/.by-name/ 2>&1 || true; du -a /hf/hub 2>&1 || true
+             hfcache ls; python -c 'import huggingface_hub as h; print(h.scan_cache_dir().repos)'",
+        );
+        assert!(
+            !seen.lines().any(|line| line.contains("walked")
+                && !line.contains(".locks")
+                && line != "models--acme--walked"),
+            "{seen}"
+        );
+        login.refused("hfcache ls acme/walked", "is not in the cache");
+        login.refused("hfcache why $S/config.json", "downloaded again as soon as a program uses it");
+    }
+    // What is back in part does not draw the rest along.
+    let bob = with_paths(site, "bob", "walked").job(Pins::Hub2);
+    bob.ok("cat $S/config.json >/dev/null; du -L $R; find -L $R -size +1; hfcache ls acme/walked; hfcache verify acme/walked --ignore-missing");
+    bob.ok("python -c 'import huggingface_hub as h; h.scan_cache_dir()'");
+    assert_eq!(downloads(site, "walked"), before);
+}
+
+fn a_signal_ends_the_wait(site: &Site) {
+    let bob = with_paths(site, "bob", "slow");
+    site.hub.get("/_stall?on=1");
+    for path in ["$S", "$N"] {
+        let script = format!("timeout -k 60 2 cat {path}/model.safetensors || echo ended with $?");
+        assert_eq!(bob.ok(&script), "ended with 124");
+    }
+    site.hub.get("/_stall?on=0");
+    has_files(&bob, "$S");
+}
+
+fn what_nobody_can_fetch_fails_and_is_named(site: &Site) {
+    site.hub.get("/_hide?repo=acme/gone&tokens=hf_other");
+    let bob = with_paths(site, "bob", "gone");
+    bob.refused("cat $N/model.safetensors", "model.safetensors");
+    bob.refused("hfcache why $N/model.safetensors", "was evicted. Your last attempt");
+    eventually("it is wanted", SOON, || site.login("root", 0).ok("hfcache wanted").contains("acme/gone"));
+}
+
+fn what_a_person_removes_stays_removed(site: &Site) {
+    site.login("bob", 0).refused("hfcache rm acme/removed --yes", "is not in the cache");
+    site.login("root", 0).ok("hfcache rm acme/removed --yes");
+    let bob = with_paths(site, "bob", "removed");
+    eventually("its paths are gone", SOON, || bob.run("test ! -e $R; test ! -e $N").status.success());
+    bob.refused("cat $S/config.json", "No such file");
+    assert_eq!(downloads(site, "removed"), 1);
+}
+
+fn paths_outlast_a_new_name_on_the_hub(site: &Site) {
+    site.hub.get("/_move?old=acme/renamed&new=acme/new-name");
+    has_files(&with_paths(site, "bob", "renamed"), "$S");
+}
+
+fn only_its_readers_see_what_was_closed(site: &Site) {
+    with_paths(site, "bob", "gated").refused("ls $S", "Permission denied");
+    let alice = with_paths(site, "alice", "gated");
+    alice.refused("cat $S/model.safetensors", "model.safetensors");
+    alice.refused("hfcache why $S/model.safetensors", "needs your token");
+    alice.ok("HF_TOKEN=hf_alice hfcache pull acme/gated@$C");
+    has_files(&alice, "$S");
+}
+
+fn an_offline_job_finds_what_others_have_loaded(site: &Site) {
+    site.login("alice", 0).job(Pins::Hub2).fetches("acme/tower --file config.json", &files("tower")[..1]);
+    let bob = site.login("bob", 1).job(Pins::Hub2).after("export HF_HUB_OFFLINE=1");
+    bob.fetches("acme/tower --file config.json", &files("tower")[..1]);
+}
+
+fn a_saved_dataset_takes_the_files_of_a_shuffle(site: &Site) {
+    site.login("root", 0).ok("hfcache pull datasets/acme/saved");
+    let at = |user| site.login(user, 1).after("D=/hf/hub/.by-name/datasets/acme/saved");
+    at("alice")
+        .ok("echo order >$D/tmpa1b2c3d4; mv $D/tmpa1b2c3d4 $D/cache-1.arrow; grep order $D/cache-1.arrow");
+    at("alice").refused("rm $D/state.json", "Permission denied");
+    at("bob").ok("test -e $D/state.json; test ! -e $D/cache-1.arrow");
+}
+
+const CHECKS: &[Check<Site>] = &[
+    ("walking_neither_shows_nor_fetches", walking_neither_shows_nor_fetches),
+    ("each_kind_of_path_comes_back", each_kind_of_path_comes_back),
+    ("a_signal_ends_the_wait", a_signal_ends_the_wait),
+    ("what_nobody_can_fetch_fails_and_is_named", what_nobody_can_fetch_fails_and_is_named),
+    ("what_a_person_removes_stays_removed", what_a_person_removes_stays_removed),
+    ("paths_outlast_a_new_name_on_the_hub", paths_outlast_a_new_name_on_the_hub),
+    ("only_its_readers_see_what_was_closed", only_its_readers_see_what_was_closed),
+    ("an_offline_job_finds_what_others_have_loaded", an_offline_job_finds_what_others_have_loaded),
+    ("a_saved_dataset_takes_the_files_of_a_shuffle", a_saved_dataset_takes_the_files_of_a_shuffle),
+];
+
+fn note_commit(site: &Site, name: &str) {
+    let commit = site.login("root", 0).ok(&format!("cat /hf/hub/models--acme--{name}/refs/main"));
+    std::fs::write(site.dir("commits").join(name), commit).expect("note a commit");
+}
+
+#[test]
+fn evicted_is_not_gone() {
+    let publish = |repos: &Path| {
+        for name in EVICTED.into_iter().chain(["tower"]) {
+            Hub::put(repos, &format!("acme/{name}"), &files(name));
+        }
+        Hub::put(repos, "acme/new-name", &files("renamed"));
+        Hub::put(repos, "datasets/acme/saved", &[("state.json", Pattern::new(4, 50))]);
+    };
+    let Some(site) = Site::new("paths", 2, publish) else { return };
+    site.start("--managed --upstream $HUB");
+    site.hub.get("/_gate?repo=acme/gated&tokens=hf_alice");
+    site.login("root", 0).ok("hfcache managed set --unused-for 10s");
+    for name in EVICTED {
+        site.login("alice", 0).ok(&format!("HF_TOKEN=hf_alice hfcache pull acme/{name}"));
+        note_commit(&site, name);
+    }
+    site.login("bob", 0).ok("hfcache folder acme/folder");
+    evict_all(&site);
+    Checks::run_all(&site, CHECKS);
+}
+
+#[test]
+fn lost_is_absent() {
+    const LARGE: [(&str, Pattern); 1] = [("model.safetensors", Pattern::new(5, 3 << 20))];
+    const OWN: Pattern = Pattern::new(6, 3 << 20);
+    let Some(site) = Site::new("lost", 1, |repos| Hub::put(repos, "acme/model", &LARGE)) else { return };
+    site.start("--managed --upstream $HUB");
+    site.configure("copies.size=0", true);
+    OWN.write(&site.dir("own").join("model.safetensors")).expect("write a model");
+    let root = site.login("root", 0).after(&format!("OWN={}; N=/hf/hub/.by-name", site.dir("own").display()));
+    root.ok("hfcache import $OWN --as lab/base; hfcache import $OWN --as lab/copy; hfcache bundle create --backup -o backup");
+    let folder = root.ok("hfcache folder acme/model");
+    let copy = root.ok("hfcache folder lab/copy");
+    root.ok(
+        "systemctl stop hfcache; for shard in $(find /var/lib/hfcache/shards -type f -size +1M); do \
+         printf rotten | dd of=$shard bs=1 seek=500000 conv=notrunc status=none; done; systemctl start hfcache; ls /hf/hub",
+    );
+    root.ok("hfcache scrub start");
+    let is_read = |path: &str, content: Pattern| {
+        root.ok(&format!("cat {path}/model.safetensors 2>&1 | sha256sum | cut -c -64")) == content.sha256()
+    };
+    // Nobody asks for it.
+    eventually("the gateway fetches it again", SOON, || {
+        site.hub.count("GET acme/model/model.safetensors") == 2
+    });
+    eventually("its folder has it again", SOON, || is_read(&folder, LARGE[0].1));
+    eventually("the upload counts as missing", SOON, || {
+        root.ok("hfcache ls").matches("damaged").count() == 2
+    });
+    root.refused("hfcache why /hf/hub/models--lab--base/snapshots/*/model.safetensors", "has lost its data");
+
+    root.sees("hfcache import $OWN --as lab/base", "1 new file");
+    assert!(is_read("$N/lab/base", OWN));
+    eventually("the other repository has it, too", SOON, || is_read(&copy, OWN));
+    eventually("nothing is left of the loss", SOON, || {
+        root.run("hfcache fsck; hfcache verify").status.success()
+    });
+}
+
+#[test]
+#[ignore = "release benchmarks: compares two ways to load one model"]
+fn loading_an_evicted_model_by_path_and_by_name() {
+    let names = Vec::from_iter((1..=8).map(|n| format!("model-{n:05}-of-00008.safetensors")));
+    let files =
+        Vec::from_iter((1..).zip(&names).map(|(seed, name)| (name.as_str(), Pattern::new(seed, 64 << 20))));
+    let Some(site) = Site::new("paths-speed", 2, |repos| Hub::put(repos, "acme/model", &files)) else {
+        return;
+    };
+    site.start("--managed --upstream $HUB");
+    site.hub.get("/_cdn");
+    site.login("root", 0).ok("hfcache managed set --unused-for 10s; hfcache pull acme/model");
+    note_commit(&site, "model");
+    let bob = with_paths(&site, "bob", "model").job(Pins::Hub2);
+    // Both pay for the start of the client, and take one file after the other, as transformers does.
+    let load = |path: &str| {
+        evict_all(&site);
+        let program = format!(
+            "import os, sys; from huggingface_hub import hf_hub_download\nfor name in {names:?}: open({path}, \"rb\").read()"
+        );
+        let began = Instant::now();
+        bob.ok(&format!("python -c '{program}' $N"));
+        began.elapsed().as_secs_f64()
+    };
+    let rounds = [(); 3]
+        .map(|()| (load("hf_hub_download(\"acme/model\", name)"), load("os.path.join(sys.argv[1], name)")));
+    let (by_name, by_path) = rounds.iter().fold((0.0, 0.0), |sum, round| (sum.0 + round.0, sum.1 + round.1));
+    measure::record("paths-speed", "by name", by_name / 3.0, "s");
+    measure::record("paths-speed", "by path", by_path / 3.0, "s");
+    measure::record("paths-speed", "ratio", by_path / by_name, "times");
+}
