@@ -271,7 +271,7 @@ impl Request {
     pub fn is_interruptible(&self) -> bool {
         match self.call {
             Call::Read { .. } | Call::Lock { .. } => true,
-            Call::Open { .. } | Call::Readlink => PLACEHOLDERS.contains(&self.ino.0),
+            Call::Open { .. } | Call::Readlink | Call::Getattr => PLACEHOLDERS.contains(&self.ino.0),
             _ => false,
         }
     }

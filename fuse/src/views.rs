@@ -70,6 +70,8 @@ pub struct ViewsOptions {
     pub job_of: fn(u32) -> Job,
     /// Whether a thread of this machine was told not to ask the Hub. It may block.
     pub is_offline: fn(u32) -> bool,
+    /// Whether a thread of this machine belongs to `cp` or the like. It may block.
+    pub is_copying: fn(u32) -> bool,
     pub files: Arc<Files>,
     pub meta: Arc<dyn Meta>,
     pub clock: Arc<dyn Clock>,

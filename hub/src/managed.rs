@@ -6,6 +6,7 @@ pub(crate) mod backup;
 pub(crate) mod convert;
 pub(crate) mod guests;
 mod imported;
+mod kept_paths;
 pub(crate) mod removal;
 pub(crate) mod restore;
 pub(crate) mod rights;

@@ -69,8 +69,8 @@ pub trait Published: Send + Sync + 'static {
     async fn has_evicted(&self, repo: &str) -> Result<bool>;
     /// `None` unless the commit was evicted, and this user may know its files.
     async fn former_files(&self, repo: &str, commit: &str, uid: u32) -> Result<Option<FormerFiles>>;
-    /// Whether a blob was set aside because its data is lost.
-    async fn is_lost(&self, repo: &str, etag: &str) -> Result<bool>;
+    /// `None` unless a blob was set aside because its data is lost.
+    async fn lost_size(&self, repo: &str, etag: &str) -> Result<Option<u64>>;
     /// Waits until a file is in the cache again.
     async fn fetch(&self, user: &User, repo: &str, file: AbsentFile) -> Result<()>;
     /// Ends the paths of an evicted commit, or of all of a repository.

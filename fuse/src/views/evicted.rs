@@ -99,7 +99,7 @@ impl UserViews {
                     (published.has_evicted(repo).await?, Shape::Directory)
                 }
                 [repo, part, etag] if part == BLOBS => {
-                    (published.is_lost(repo, etag).await?, Shape::FetchingLink(visit.thread))
+                    (published.lost_size(repo, etag).await?.is_some(), Shape::FetchingLink(visit.thread))
                 }
                 _ => return Ok(None),
             };
@@ -111,7 +111,7 @@ impl UserViews {
         };
         let now = self.options.clock.now();
         Ok(Some(if visit.is_plain() {
-            Shape::File(*size)
+            self.file_shape(visit, *size).await
         } else if self.placeholders.lock().continues_walk(visit.thread, commit, now) {
             Shape::LinkToFolder
         } else {
@@ -120,10 +120,30 @@ impl UserViews {
         }))
     }
 
+    async fn file_shape(&self, visit: &Visit, size: u64) -> Shape {
+        let (is_copying, thread) = (self.options.is_copying, visit.thread);
+        let asked = self.options.files.runtime().spawn_blocking(move || is_copying(thread));
+        if asked.await.unwrap_or(false) { Shape::CopiedFile(thread) } else { Shape::File(size) }
+    }
+
+    /// The placeholder for a link that is shown as a file, if its blob is lost.
+    pub(super) async fn lost_file(&self, visit: &Visit, link: InodeId) -> Result<Option<Entry>> {
+        let Reply::Value(target) = self.ask(visit.caller, link, Call::Readlink).await? else {
+            return Ok(None);
+        };
+        let target = String::from_utf8_lossy(&target);
+        let (repo, etag) = (visit.dir[0].as_str(), target.rsplit('/').next().unwrap_or_default());
+        let Some(size) = self.options.published.lost_size(repo, etag).await? else { return Ok(None) };
+        let path = [repo, BLOBS, etag].map(str::to_owned).into();
+        let placeholder = Placeholder { owner: visit.owner, path, shape: self.file_shape(visit, size).await };
+        self.placeholder_entry(visit.caller, &placeholder).await.map(Some)
+    }
+
     async fn placeholder_entry(&self, caller: Caller, placeholder: &Placeholder) -> Result<Entry> {
         let (kind, mode, size) = match placeholder.shape {
             Shape::Directory => (FileKind::Directory, 0o755, 0),
             Shape::File(size) => (FileKind::File, 0o644, size),
+            Shape::CopiedFile(_) => (FileKind::File, 0o644, 0),
             Shape::FetchingLink(_) | Shape::LinkToFolder => {
                 (FileKind::Symlink, 0o777, way_to_folder(&placeholder.path).len() as u64)
             }
@@ -133,7 +153,12 @@ impl UserViews {
         let uid = writer.unwrap_or(hub.uid);
         let ino = self.placeholders.lock().number(placeholder);
         let attr = Attr { ino, kind, mode, uid, size, nlink: 1, allocated: 0, ctime: Timestamp(0), ..hub };
-        Ok(Entry { attr, attr_ttl: ATTR_TTL, name_ttl: Duration::ZERO })
+        let is_copied = matches!(placeholder.shape, Shape::CopiedFile(_));
+        Ok(Entry {
+            attr,
+            attr_ttl: if is_copied { Duration::ZERO } else { ATTR_TTL },
+            name_ttl: Duration::ZERO,
+        })
     }
 
     pub(super) async fn serve_placeholder(
@@ -160,12 +185,14 @@ impl UserViews {
                 let dots = [row(b".", 1), row(b"..", 2)].into_iter().filter(|dot| dot.cookie > cookie);
                 self.with_placeholders(&visit(), cookie, dots.collect(), true).await.map(Reply::Rows)
             }
-            (Call::Open { flags }, Shape::File(_))
+            (Call::Open { flags }, Shape::File(_) | Shape::CopiedFile(_))
                 if flags & (libc::O_ACCMODE | libc::O_TRUNC) as u32 == 0 =>
             {
                 self.fetch(caller, id, &placeholder.path).await
             }
-            (Call::Readlink, Shape::FetchingLink(_)) => self.fetch(caller, id, &placeholder.path).await,
+            (Call::Readlink, Shape::FetchingLink(_)) | (Call::Getattr, Shape::CopiedFile(_)) => {
+                self.fetch(caller, id, &placeholder.path).await
+            }
             (Call::Readlink, Shape::LinkToFolder) => Ok(Reply::Value(way_to_folder(&placeholder.path))),
             (Call::Getattr, _) => self.placeholder_entry(caller, &placeholder).await.map(Reply::Attr),
             (Call::Opendir { .. }, _) => Ok(Reply::Opened(Opened::default())),

@@ -29,6 +29,9 @@ pub(super) enum Shape {
     FetchingLink(u32),
     /// It leads to the same file in the folder of its commit.
     LinkToFolder,
+    /// With the thread that copies it. Asking for its attributes fetches the file, because `cp` gives up if it
+    /// opens another inode than it has seen.
+    CopiedFile(u32),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

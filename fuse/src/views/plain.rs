@@ -40,7 +40,7 @@ impl UserViews {
             Call::Lookup { name } if dir.path.is_empty() && !name.windows(2).any(|pair| pair == b"--") => {
                 self.find_by_name(caller, TOP, &name).await.map(Reply::Entry)
             }
-            Call::Lookup { name } => match self.plain_entry(caller, dir, ino, &name).await {
+            Call::Lookup { name } => match self.plain_entry(caller, pid, dir, ino, &name).await {
                 Err(e) if e.kind() == Kind::NotFound => self.unpublished(caller, pid, dir, &name).await,
                 found => found,
             }
@@ -55,7 +55,7 @@ impl UserViews {
             }
             Call::Readdir { handle, cookie, size, .. } => {
                 let page = Call::Readdir { handle, cookie, size, plus: false };
-                let rows = self.plain_rows(caller, dir, ino, page).await?;
+                let rows = self.plain_rows(caller, pid, dir, ino, page).await?;
                 self.with_placeholders(&Visit::of(caller, pid, dir), cookie, rows, false)
                     .await
                     .map(Reply::Rows)
@@ -100,7 +100,14 @@ impl UserViews {
         self.placeholder(&Visit::of(caller, pid, dir), name).await
     }
 
-    async fn plain_entry(&self, caller: Caller, dir: &Node, ino: InodeId, name: &[u8]) -> Result<Entry> {
+    async fn plain_entry(
+        &self,
+        caller: Caller,
+        pid: u32,
+        dir: &Node,
+        ino: InodeId,
+        name: &[u8],
+    ) -> Result<Entry> {
         if matches!(name, b"." | b"..") {
             return Err(Kind::NotFound.into());
         }
@@ -110,7 +117,7 @@ impl UserViews {
                 self.numbered(caller, dir.published_child(name, entry.attr.ino), entry).await
             }
             FileKind::Symlink if is_in_snapshot(dir) => {
-                let blob = self.blob(caller, dir, ino, entry.attr.ino).await?;
+                let blob = self.content(caller, pid, dir, ino, entry.attr.ino).await?;
                 let of_link = entry.name_ttl;
                 Ok(blob.map_or(entry, |blob| Entry { name_ttl: blob.name_ttl.min(of_link), ..blob }))
             }
@@ -118,16 +125,38 @@ impl UserViews {
         }
     }
 
-    async fn plain_rows(&self, caller: Caller, dir: &Node, ino: InodeId, page: Call) -> Result<Vec<Row>> {
+    async fn plain_rows(
+        &self,
+        caller: Caller,
+        pid: u32,
+        dir: &Node,
+        ino: InodeId,
+        page: Call,
+    ) -> Result<Vec<Row>> {
         let Reply::Rows(mut rows) = self.ask(caller, ino, page).await? else {
             return Err(Kind::Internal.into());
         };
         for row in rows.iter_mut().filter(|row| row.kind == FileKind::Symlink && is_in_snapshot(dir)) {
-            if let Some(blob) = self.blob(caller, dir, ino, row.ino).await? {
+            if let Some(blob) = self.content(caller, pid, dir, ino, row.ino).await? {
                 (row.ino, row.kind) = (blob.attr.ino, blob.attr.kind);
             }
         }
         Ok(rows)
+    }
+
+    /// What is shown in place of a link.
+    async fn content(
+        &self,
+        caller: Caller,
+        pid: u32,
+        dir: &Node,
+        ino: InodeId,
+        link: InodeId,
+    ) -> Result<Option<Entry>> {
+        match self.blob(caller, dir, ino, link).await? {
+            None => self.lost_file(&Visit::of(caller, pid, dir), link).await,
+            blob => Ok(blob),
+        }
     }
 
     /// The blob to which a link in `dir` leads. Any other link is left to the kernel, which checks the

@@ -55,7 +55,7 @@ impl Revisions {
     async fn is_upload(&self, id: &RepoId, revision: &str) -> Result<bool> {
         let repo = self.store.repo(id);
         let Some(commit) = repo.commit(revision).await? else { return Ok(false) };
-        Ok(repo.records().of(&commit).await?.is_upload())
+        Ok(repo.records().of(&commit).await?.is_upload() && !repo.branches().is_provisional(revision).await?)
     }
 
     /// Like [`Self::revision`], for `hfcache pull`. Also says why the commit may not be the newest.

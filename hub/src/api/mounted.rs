@@ -37,7 +37,19 @@ pub(super) struct MountClients {
     pub(super) wishes: Arc<Wishes>,
 }
 
+/// Added to the extensions of the request for a file whose path a program uses.
+#[derive(Clone)]
+pub(super) struct ByPath;
+
 impl MountClients {
+    /// Whether a person has ended the paths of a commit.
+    pub(super) async fn is_removed(&self, name: &RepoId, commit: &str) -> Result<bool> {
+        let id = self.store.stored_name(name).await?;
+        Ok(self.store.repo(&id).commit(commit).await?.is_none()
+            && self.store.evicted().read(&id, commit).await?.is_none()
+            && self.store.evicted().read(name, commit).await?.is_none())
+    }
+
     /// Answers HEAD when the file is in the cache.
     pub(super) async fn head(
         &self,
@@ -77,6 +89,9 @@ impl MountClients {
             && text(context.head, ACCEPT_ENCODING).is_some_and(|codings| codings.contains("gzip"));
         let mut moves = 0;
         loop {
+            if context.head.extensions.get::<ByPath>().is_some() && self.is_removed(id, revision).await? {
+                return Err(ApiError::no_revision(id, revision));
+            }
             let (repo, commit) = self.revisions.try_revision(context, id, revision).await?;
             self.files.record_asker(context, &repo, &commit).await;
             match self.files.locate(&repo, &commit, path, context).await {

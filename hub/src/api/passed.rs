@@ -80,7 +80,10 @@ pub(super) async fn only_here(repo: &ExistingRepo, what: &str, list: &Value) -> 
 /// Then a repository of the same name on the upstream Hub does not matter.
 async fn has_uploads(repo: &ExistingRepo) -> Result<bool, ApiError> {
     for (name, commit) in repo.refs().await? {
-        if name != BY_NAME && repo.records().of(&commit).await?.is_upload() {
+        if name != BY_NAME
+            && repo.records().of(&commit).await?.is_upload()
+            && !repo.branches().is_provisional(&name).await?
+        {
             return Ok(true);
         }
     }

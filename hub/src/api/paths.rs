@@ -1,6 +1,7 @@
 //! Gets the files whose paths programs use in the mount, in the way in which a job gets them by name.
 
 use super::Hub;
+use super::mounted::ByPath;
 use crate::budget::ClientId;
 use crate::cache::cluster::node_cache::FileSource;
 use crate::http::cause::Cause;
@@ -39,11 +40,14 @@ impl FileSource for Hub {
         let request = Request::head(format!("/{id}/resolve/{commit}/{}", names.join("/"))).body(());
         let mut request = request.map_err(|_| Kind::NameTooLong)?;
         Mounted::assume(&mut request);
+        request.extensions_mut().insert(ByPath);
         let context = RequestContext { user: Some(user), head: &request.into_parts().0 };
         let budget = self.budgets.of(ClientId::User(user.uid));
         let asked = Box::pin(self.mount_clients.head(context, id.clone(), commit, path));
         let Err(error) = budget.run(asked).await else { return Ok(()) };
-        self.files.wishes.record_wanted(Some(user), id, commit, Some(path));
+        if !self.mount_clients.is_removed(id, commit).await.unwrap_or(false) {
+            self.files.wishes.record_wanted(Some(user), id, commit, Some(path));
+        }
         Err(Error::new(kind_of(&error), error.message))
     }
 }

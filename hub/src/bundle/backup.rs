@@ -13,7 +13,7 @@ use crate::cache::directory::found::{FoundCache, FoundRepo};
 use crate::cache::directory::place::Place;
 use crate::cache::directory::sync::{create_dirs, sync_dir};
 use crate::cache::directory::{PlainCache, PlainRepo, wait};
-use crate::cache::records::{Payers, Records};
+use crate::cache::records::{KeptPath, Payers, Records};
 use crate::layout::paths::PINS;
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::RepoId;
@@ -44,6 +44,8 @@ pub trait BackupNode {
     fn payers(&self, repo: &RepoId, blobs: &[String]) -> Result<Vec<(u32, u32)>>;
     /// What a gateway could download again.
     fn replaceable(&self, repo: &RepoId) -> Result<Replaceable>;
+    fn imported_folders(&self) -> Result<BTreeSet<RepoId>>;
+    fn kept_path(&self, repo: &RepoId) -> Result<Option<KeptPath>>;
 }
 
 /// One run of a backup.
@@ -197,6 +199,14 @@ impl CacheBackup<'_> {
                 scan.records.push(old);
             }
         }
+        if let Some(node) = self.node {
+            for id in node.imported_folders()? {
+                match node.kept_path(&id) {
+                    Ok(path) => path.into_iter().for_each(|path| scan.keep_path(&id, path)),
+                    Err(error) => failed.push(format!("the path of {id}: {error}")),
+                }
+            }
+        }
         Ok((scan, failed))
     }
 
@@ -318,6 +328,15 @@ impl Scan {
             }
         }
         self.records.push(BundledRecords::new(&repo.id, records));
+    }
+
+    fn keep_path(&mut self, id: &RepoId, path: KeptPath) {
+        match self.records.iter_mut().find(|repo| repo.is_of(id)) {
+            Some(repo) => repo.records.kept_path = Some(path),
+            None => self
+                .records
+                .push(BundledRecords::new(id, Records { kept_path: Some(path), ..Records::default() })),
+        }
     }
 
     /// A file that the cache has lost or damaged since the last run stays in the backup.

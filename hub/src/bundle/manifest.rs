@@ -3,7 +3,7 @@
 
 use super::cells::index_size;
 use super::part::{BLOCK, PartEntry, entry_name, parse_entry_name, part_name, part_number, part_size};
-use crate::cache::records::Records;
+use crate::cache::records::{KeptPath, Records};
 use crate::layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
 use crate::layout::tree::{RepoFile, Tree, directories_above};
 use crate::rules::imported::describe;
@@ -169,6 +169,14 @@ impl BundledRecords {
 
     pub fn id(&self) -> Result<RepoId> {
         repo_id(self.kind, &self.name)
+    }
+
+    pub(super) fn is_of(&self, id: &RepoId) -> bool {
+        self.kind == id.kind && self.name == id.name
+    }
+
+    pub const fn kept_path(&self) -> Option<&KeptPath> {
+        self.records.kept_path.as_ref()
     }
 
     /// Who may read it, in words; `None` if everybody may.

@@ -2,7 +2,7 @@
 
 use super::io::Locked;
 use super::repo::{Repo, require_path};
-use crate::layout::branch::{UpdateBlocker, needed};
+use crate::layout::branch::{BY_NAME, MAIN, UpdateBlocker, needed};
 use crate::layout::card::README;
 use crate::layout::paths::BEHIND;
 use crate::layout::paths::{FILES_MAX, RepoLock, TREE_MAX, UPSTREAM};
@@ -41,6 +41,16 @@ impl Repo {
 }
 
 impl Branches<'_> {
+    /// Whether a branch only has an imported folder until the Hub has said what it has under this name.
+    pub(crate) async fn is_provisional(self, name: &str) -> Result<bool> {
+        if name != MAIN {
+            return Ok(false);
+        }
+        let Some(folder) = self.repo.read_ref(BY_NAME).await? else { return Ok(false) };
+        Ok(self.repo.read_ref(MAIN).await?.as_ref() == Some(&folder)
+            && self.repo.records().of(&folder).await?.is_upload())
+    }
+
     /// Makes a branch or tag refer to a commit, whatever it referred to before.
     pub(crate) async fn set_ref(self, name: &str, commit: &str) -> Result<()> {
         require_path(name)?;

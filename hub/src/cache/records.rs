@@ -6,6 +6,7 @@ use crate::layout::origin::{CommitSource, Origin};
 use crate::rules::imported::{Author, Restriction};
 use crate::rules::readers::Readers;
 use hfcache_base::meta::Payer;
+use hfcache_base::seam::views::FileSizes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -29,6 +30,17 @@ pub(crate) struct Records {
     /// The names of their files. Only a backup has them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) pins: Vec<String>,
+    /// Only a backup has it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) kept_path: Option<KeptPath>,
+}
+
+/// What `.by-name` shows of an imported folder that is a commit of the Hub. With this, the path works without
+/// the content.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptPath {
+    pub(crate) commit: String,
+    pub(crate) files: FileSizes,
 }
 
 /// The user and group for which each blob counts. User 0 is nobody.
@@ -90,6 +102,7 @@ impl Records {
         self.origins.retain(|_, origin| author.may_state(origin));
         if author != Author::Root {
             self.payers = None;
+            self.kept_path = None;
             self.pins.clear();
         }
     }

@@ -227,7 +227,9 @@ impl Commits {
         let described = match self.describe(upstream, &known, revision).await {
             Ok(described) => described,
             Err(error) if error.cause.is_hidden() && self.has_local_main(&known).await? => {
-                return Err(ApiError::no_revision(&known, revision).into());
+                self.confirm_main(&known).await?;
+                let own = self.uploaded(&known, revision).await?;
+                return own.ok_or_else(|| ApiError::no_revision(&known, revision).into());
             }
             Err(error) => return Err(self.access.undescribed(upstream, &known, error).await),
         };
@@ -338,6 +340,7 @@ impl Commits {
         let wanted = repo.commit(revision).await?;
         if let Some(commit) = &wanted
             && (revision == BY_NAME || repo.records().of(commit).await?.is_upload())
+            && !repo.branches().is_provisional(revision).await?
         {
             return Ok(wanted);
         }
@@ -349,6 +352,18 @@ impl Commits {
             return Ok(None);
         }
         wanted.map(Some).ok_or_else(|| ApiError::no_revision(id, revision).into())
+    }
+
+    /// The Hub has nothing under the name of an imported folder, so nobody who takes it there later moves `main`.
+    async fn confirm_main(&self, id: &RepoId) -> Result<(), DownloadError> {
+        let repo = self.store.repo(id);
+        if repo.branches().is_provisional(MAIN).await? {
+            let _lock = repo.lock(RepoLock::Commit).await?;
+            if repo.branches().is_provisional(MAIN).await? {
+                repo.branches().remove_ref(BY_NAME).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn has_local_main(&self, id: &RepoId) -> Result<bool, DownloadError> {

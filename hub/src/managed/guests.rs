@@ -52,7 +52,7 @@ impl ManagedWriter {
         }
     }
 
-    async fn is_open_to_guests(&self, id: &RepoId) -> Result<bool> {
+    pub(super) async fn is_open_to_guests(&self, id: &RepoId) -> Result<bool> {
         let Some(repo) = self.store.existing(id).await? else { return Ok(true) };
         Ok(repo.id == *id && self.store.permissions().readers(repo.dir()).await? == Readers::Everybody)
     }

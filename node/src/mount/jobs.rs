@@ -13,6 +13,12 @@ pub fn is_offline(thread: u32) -> bool {
     says_offline(&std::fs::read(format!("/proc/{thread}/environ")).unwrap_or_default())
 }
 
+/// Whether a thread is one of the programs that refuse to copy a file whose inode changes between `stat` and `open`.
+pub fn is_copying(thread: u32) -> bool {
+    let name = std::fs::read_to_string(format!("/proc/{thread}/comm")).unwrap_or_default();
+    ["cp", "install", "mv"].contains(&name.trim_end())
+}
+
 fn says_offline(environment: &[u8]) -> bool {
     String::from_utf8_lossy(environment).split('\0').filter_map(|entry| entry.split_once('=')).any(
         |(name, value)| {

@@ -179,7 +179,7 @@ fn each_commit_says_where_it_came_from(site: &Site) {
     // What a user brings is checked, whatever its names say.
     let own = alice.outside(Pins::Hub2).after("export HF_HUB_CACHE=~/own");
     own.ok("hf download alice/brought; hf download acme/g0");
-    alice.refused("hfcache import own acme/g0", "only root and curators");
+    alice.refused("hfcache import own/models--acme--g0 --as acme/unknown", "only root and curators");
     alice.ok("cp -a own damaged; chmod -R u+w damaged; echo x | dd of=$(echo damaged/*brought/snapshots/*)/model.bin conv=notrunc");
     alice.refused("hfcache import damaged alice/brought", "model.bin");
     alice.ok("hfcache import own alice/brought; rm -r own damaged");

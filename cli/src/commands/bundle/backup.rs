@@ -6,8 +6,9 @@ use crate::commands::prelude::*;
 use hfcache_base::{Error, Kind};
 use hfcache_hub::Replaceable;
 use hfcache_hub::bundle::BackupNode;
-use hfcache_hub::{PlainCache, RepoId, Restriction};
+use hfcache_hub::{KeptPath, PlainCache, RepoId, Restriction};
 use hfcache_node::handlers::cache::backup::{AskForBackup, BackupAnswer, BackupQuestion};
+use std::collections::BTreeSet;
 
 pub struct NodeOfBackup(Client);
 
@@ -46,5 +47,13 @@ impl BackupNode for NodeOfBackup {
 
     fn replaceable(&self, repo: &RepoId) -> Result<Replaceable, Error> {
         Ok(self.ask(BackupQuestion::Replaceable { repo: repo.clone() })?.replaceable)
+    }
+
+    fn imported_folders(&self) -> Result<BTreeSet<RepoId>, Error> {
+        Ok(self.ask(BackupQuestion::ImportedFolders)?.folders)
+    }
+
+    fn kept_path(&self, repo: &RepoId) -> Result<Option<KeptPath>, Error> {
+        Ok(self.ask(BackupQuestion::KeptPath { repo: repo.clone() })?.kept_path)
     }
 }

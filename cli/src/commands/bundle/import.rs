@@ -144,6 +144,11 @@ impl ImportBundle {
             };
             bar.finish_and_clear();
             done?;
+            for records in manifest.records.iter().filter(|_| manifest.backup_of.is_some()) {
+                if let Some((node, path)) = node.as_ref().zip(records.kept_path()) {
+                    node.ask(&records.id()?, Action::RestorePath(path.clone()))?;
+                }
+            }
             if is_piped {
                 // Otherwise, the sender would fail with a broken pipe.
                 copy(&mut stdin(), &mut sink())?;

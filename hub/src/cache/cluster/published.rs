@@ -90,7 +90,7 @@ impl PublishedCache {
             |file: &String| path.is_empty() || *file == path || file.starts_with(&format!("{path}/"));
         let evicted = self.evicted_record(id, &commit, user.uid).await?;
         let (what, record) = match evicted.filter(|evicted| evicted.files.keys().any(has_path)) {
-            _ if self.is_lost(&id.directory(), &etag.unwrap_or_default()).await? => {
+            _ if self.lost_size(&id.directory(), &etag.unwrap_or_default()).await?.is_some() => {
                 ("has lost its data", self.store.repo(id).records().of(&commit).await?)
             }
             Some(evicted) => ("was evicted", evicted.record.clone()),
@@ -167,12 +167,13 @@ impl Published for PublishedCache {
         Ok(Some(FormerFiles { sizes: Arc::clone(&evicted.files), is_offered }))
     }
 
-    async fn is_lost(&self, repo: &str, etag: &str) -> Result<bool> {
+    async fn lost_size(&self, repo: &str, etag: &str) -> Result<Option<u64>> {
         let Some(id) = RepoId::from_directory(repo.as_bytes()).filter(|_| is_etag(etag)) else {
-            return Ok(false);
+            return Ok(None);
         };
         self.ask_absent(async {
-            Ok(self.store.find(&lost_path(&id, etag)).await?.is_some() && self.is_managed_now().await?)
+            let Some(file) = self.store.find(&lost_path(&id, etag)).await? else { return Ok(None) };
+            Ok(self.is_managed_now().await?.then_some(file.size))
         })
         .await
     }

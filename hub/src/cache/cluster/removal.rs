@@ -265,7 +265,7 @@ fn kept(states: &BTreeMap<String, CommitState>, rules: KeepRules) -> BTreeMap<St
 }
 
 /// The files in the snapshot of a commit.
-async fn file_sizes(repo: &Repo, commit: &str) -> Result<FileSizes> {
+pub(crate) async fn file_sizes(repo: &Repo, commit: &str) -> Result<FileSizes> {
     // A list that cannot be read must not keep its commit from going.
     if let Ok(Some(tree)) = repo.tree(commit).await {
         let paths = repo.io.names_below(&repo.id.snapshot_path(commit)).await?.into_iter();

@@ -114,6 +114,7 @@ impl Parts {
             groups: Arc::new(move |uid| accounts.groups(uid)),
             job_of: crate::mount::jobs::job_of,
             is_offline: crate::mount::jobs::is_offline,
+            is_copying: crate::mount::jobs::is_copying,
             files: files.clone(),
             meta: meta.clone(),
             clock: clock.clone(),

@@ -1,7 +1,8 @@
 //! Tells `bundle create --backup` what the mount does not show.
 
 use crate::handlers::prelude::*;
-use hfcache_hub::{Replaceable, RepoId, Restriction};
+use hfcache_hub::{KeptPath, Replaceable, RepoId, Restriction};
+use std::collections::BTreeSet;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -17,6 +18,10 @@ pub enum BackupQuestion {
     /// Asks the upstream Hub about a few commits. A run begins with this.
     RenewAnswers,
     Replaceable {
+        repo: RepoId,
+    },
+    ImportedFolders,
+    KeptPath {
         repo: RepoId,
     },
     /// From a command of version 0.3.0.
@@ -40,6 +45,8 @@ pub struct BackupAnswer {
     pub payers: Vec<(u32, u32)>,
     pub can_download: bool,
     pub replaceable: Replaceable,
+    pub folders: BTreeSet<RepoId>,
+    pub kept_path: Option<KeptPath>,
 }
 
 impl AdminRequest for AskForBackup {
@@ -66,6 +73,8 @@ impl BackupQuestion {
                 }
             }
             Self::Replaceable { repo } => answer.replaceable = replaceable(node, &repo).await?,
+            Self::ImportedFolders => answer.folders = node.managed_writer()?.imported_folders().await?,
+            Self::KeptPath { repo } => answer.kept_path = node.managed_writer()?.kept_path(&repo).await?,
             Self::CanDownload { repo, commit } => {
                 answer.can_download = replaceable(node, &repo).await?.commits.contains(&commit);
             }

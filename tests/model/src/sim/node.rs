@@ -120,6 +120,7 @@ fn mount(running: &Running, files: &Arc<Files>, cache: &ClusterCache) -> Result<
         groups: Arc::new(|uid| Accounts.groups(uid)),
         job_of: hfcache_fuse::views::Job::Process,
         is_offline: |_| false,
+        is_copying: |_| false,
         files: files.clone(),
         meta: running.meta.clone(),
         clock: files.clock().clone(),

@@ -72,6 +72,31 @@ fn an_imported_path_keeps_its_content_through_an_eviction(site: &Site) {
     });
 }
 
+fn a_backup_keeps_the_path_of_an_evicted_folder(site: &Site) {
+    let root = site.login("root", 0);
+    root.ok("hfcache bundle create --backup -o backup; hfcache rm org/copied --yes --force");
+    eventually("the path is gone", Duration::from_secs(30), || {
+        root.run("test ! -e /srv/models/org/copied").status.success()
+    });
+    root.ok("hfcache bundle import backup --unsigned");
+    has_weights(site, "/srv/models/org/copied", files("copied", 1)[1].1);
+}
+
+fn a_folder_loads_by_name_until_the_hub_has_answered(site: &Site) {
+    let root = site.login("root", 0);
+    let main = |name: &str| root.ok(&format!("cat /hf/hub/models--org--{name}/refs/main"));
+    site.configure("hub.upstream=http://127.0.0.1:9", true);
+    root.ok("mkdir early; echo {} >early/config.json; for name in late ours; do hfcache import early --as org/$name; done");
+    let folder = main("late");
+    site.configure(&format!("hub.upstream={}", site.hub.endpoint()), true);
+    root.ok("hfcache pull org/late org/ours");
+    assert!(main("late") != folder && main("ours") == folder);
+    assert_eq!(
+        root.ok("cat /srv/models/org/late/config.json; ls /hf/hub/models--org--ours/refs"),
+        "{}\nmain"
+    );
+}
+
 fn a_user_only_imports_what_the_hub_has_published(site: &Site) {
     let bob = site.login("bob", 0);
     bob.outside(Pins::Hub2).ok("hf download org/guest --local-dir guest");
@@ -110,6 +135,8 @@ const CHECKS: &[Check<Site>] = &[
         "an_imported_path_keeps_its_content_through_an_eviction",
         an_imported_path_keeps_its_content_through_an_eviction,
     ),
+    ("a_backup_keeps_the_path_of_an_evicted_folder", a_backup_keeps_the_path_of_an_evicted_folder),
+    ("a_folder_loads_by_name_until_the_hub_has_answered", a_folder_loads_by_name_until_the_hub_has_answered),
     ("a_user_only_imports_what_the_hub_has_published", a_user_only_imports_what_the_hub_has_published),
     ("a_stream_passes_a_full_cache_without_flushing_it", a_stream_passes_a_full_cache_without_flushing_it),
 ];
@@ -117,7 +144,7 @@ const CHECKS: &[Check<Site>] = &[
 #[test]
 fn a_site_moves_in() {
     let publish = |repos: &Path| {
-        for name in ["model", "copied", "changed", "own", "guest"] {
+        for name in ["model", "copied", "changed", "own", "guest", "late"] {
             Hub::put(repos, &format!("org/{name}"), &files(name, 1));
         }
         for (path, content) in (0..SHARDS).map(shard) {

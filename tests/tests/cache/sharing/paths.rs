@@ -8,8 +8,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 const SOON: Duration = Duration::from_secs(120);
-const EVICTED: [&str; 9] =
-    ["view", "folder", "named", "walked", "slow", "gone", "removed", "renamed", "gated"];
+const EVICTED: [&str; 11] =
+    ["view", "folder", "named", "copied", "awaited", "walked", "slow", "gone", "removed", "renamed", "gated"];
 
 /// Each model has weights of its own, which the cache cannot take from another.
 fn files(name: &str) -> [(&'static str, Pattern); 3] {
@@ -61,6 +61,23 @@ fn each_kind_of_path_comes_back(site: &Site) {
     assert_eq!(bob.ok("stat -c %s $N/model.safetensors; test ! -e $N/other.json"), "1100000");
     has_files(&bob, "$N");
     site.login("alice", 0).job(Pins::Hub2).fetches("acme/named", &files("named"));
+}
+
+fn cp_copies_what_was_evicted(site: &Site) {
+    let bob = with_paths(site, "bob", "copied");
+    bob.ok("cp $N/config.json one; cp -rL $S all");
+    has_files(&bob, "all");
+}
+
+fn a_waiting_program_does_not_undo_a_removal(site: &Site) {
+    let root = with_paths(site, "root", "awaited");
+    site.hub.get("/_stall?on=1");
+    root.ok("(cat $N/model.safetensors >/dev/null || touch failed) >/dev/null 2>&1 &");
+    eventually("it is being downloaded", SOON, || downloads(site, "awaited") == 2);
+    root.ok("hfcache rm acme/awaited --yes --force");
+    site.hub.get("/_stall?on=0");
+    eventually("the program fails", SOON, || root.run("test -e failed").status.success());
+    root.ok("test ! -e $S");
 }
 
 fn walking_neither_shows_nor_fetches(site: &Site) {
@@ -147,6 +164,8 @@ fn a_saved_dataset_takes_the_files_of_a_shuffle(site: &Site) {
 const CHECKS: &[Check<Site>] = &[
     ("walking_neither_shows_nor_fetches", walking_neither_shows_nor_fetches),
     ("each_kind_of_path_comes_back", each_kind_of_path_comes_back),
+    ("cp_copies_what_was_evicted", cp_copies_what_was_evicted),
+    ("a_waiting_program_does_not_undo_a_removal", a_waiting_program_does_not_undo_a_removal),
     ("a_signal_ends_the_wait", a_signal_ends_the_wait),
     ("what_nobody_can_fetch_fails_and_is_named", what_nobody_can_fetch_fails_and_is_named),
     ("what_a_person_removes_stays_removed", what_a_person_removes_stays_removed),
@@ -212,6 +231,7 @@ fn lost_is_absent() {
         root.ok("hfcache ls").matches("damaged").count() == 2
     });
     root.refused("hfcache why /hf/hub/models--lab--base/snapshots/*/model.safetensors", "has lost its data");
+    assert_eq!(root.ok("find $N/lab/base/ -type f -size 3M -printf %f"), "model.safetensors");
 
     root.sees("hfcache import $OWN --as lab/base", "1 new file");
     assert!(is_read("$N/lab/base", OWN));

@@ -3,7 +3,7 @@
 use super::folders;
 use crate::commands::cache::managed::changes::ManagedCache;
 use crate::commands::prelude::*;
-use hfcache_hub::{FoundRepo, HubVisibility, ImportFor, PlainRepo, ReaderList, Readers};
+use hfcache_hub::{FoundRepo, HubVisibility, ImportFor, Importer, PlainRepo, ReaderList, Readers};
 use hfcache_node::handlers::cache::changes::Action;
 
 pub(super) struct Audience {
@@ -21,6 +21,8 @@ pub(super) struct PlannedReaders {
     /// `None` is everybody.
     pub(super) list: Option<ReaderList>,
     pub(super) notes: Vec<String>,
+    /// Whether the Hub has been found to show it to the site.
+    pub(super) is_on_hub: bool,
 }
 
 impl Audience {
@@ -47,6 +49,7 @@ impl Audience {
         &mut self,
         found: &mut FoundRepo,
         to: &PlainRepo,
+        importer: Importer,
     ) -> std::io::Result<PlannedReaders> {
         let mut asked = None;
         let mut reason = None;
@@ -77,8 +80,9 @@ impl Audience {
         let hub =
             asked.unwrap_or_else(|| if may_hide || found.is_folder() { self.ask_hub(to) } else { None });
         if let Some(node) = self.node.as_ref().filter(|_| found.is_folder()) {
-            notes.extend(folders::place(node, found, &to.id, hub.as_ref(), is_public));
+            notes.extend(folders::place(node, found, to, hub.as_ref(), is_public, importer));
         }
+        let is_on_hub = hub == Some(HubVisibility::Open);
         match hub {
             Some(HubVisibility::Open) if may_hide => {
                 notes.push(
@@ -91,7 +95,7 @@ impl Audience {
             }
             _ => {}
         }
-        Ok(PlannedReaders { list: readers.list(), notes })
+        Ok(PlannedReaders { list: readers.list(), notes, is_on_hub })
     }
 
     /// `public` is the number of repositories that everybody can read.

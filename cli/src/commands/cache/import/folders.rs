@@ -1,7 +1,7 @@
 //! Which commit and which branches a folder gets in the cache of a cluster.
 
 use crate::commands::cache::managed::changes::ManagedCache;
-use hfcache_hub::{FoundRepo, HubVisibility, RepoId};
+use hfcache_hub::{FoundRepo, HubVisibility, Importer, PlainRepo, RepoId};
 use hfcache_node::accounts::Database;
 use hfcache_node::handlers::cache::changes::Action;
 
@@ -15,38 +15,54 @@ fn is_local(id: &RepoId) -> bool {
 pub(super) fn place(
     node: &ManagedCache,
     found: &mut FoundRepo,
-    id: &RepoId,
+    to: &PlainRepo,
     hub: Option<&HubVisibility>,
     is_public: bool,
+    importer: Importer,
 ) -> Option<String> {
-    let shares_name = match hub {
-        Some(HubVisibility::Open) => is_public,
-        Some(HubVisibility::Gated) => !found.is_unknown(),
-        Some(HubVisibility::Unanswered(_)) => is_public && !is_local(id),
-        Some(HubVisibility::Hidden) | None => false,
-    };
-    if !shares_name {
-        found.keep_path(|_, _| true);
-        return None;
+    let id = &to.id;
+    match hub {
+        Some(HubVisibility::Open) if is_public => {}
+        Some(HubVisibility::Gated) if !found.is_unknown() => {}
+        Some(HubVisibility::Unanswered(_)) if is_public && !is_local(id) => {
+            return place_unchecked(found, to);
+        }
+        _ => {
+            found.keep_path(|_, _| true);
+            return None;
+        }
     }
-    let is_answered = !matches!(hub, Some(HubVisibility::Unanswered(_)));
-    let asked = is_answered.then(|| node.ask(id, Action::AskRevisions { with_history: found.is_unknown() }));
-    let revisions = asked.and_then(Result::ok).map(|answer| answer.revisions).unwrap_or_default();
+    let asked = node.ask(id, Action::AskRevisions { with_history: found.is_unknown() });
+    let revisions = asked.map(|answer| answer.revisions).unwrap_or_default();
     if found.is_unknown() {
         let files = |commit: &String| {
             Some((commit.clone(), node.ask(id, Action::AskFiles(commit.clone())).ok()?.files))
         };
         found.recognise(revisions.commits.iter().filter_map(files));
     }
-    if found.keep_path(|name, commit| revisions.refs.get(name).is_some_and(|meant| meant == commit)) {
+    // A guest has no say in what a path shows, and the node chooses their branches.
+    if importer == Importer::Guest
+        || found.keep_path(|name, commit| revisions.refs.get(name).is_some_and(|meant| meant == commit))
+    {
         return None;
     }
-    let what = match (is_answered, found.is_unknown()) {
-        (false, _) => "the Hub has not said what it has under this name",
-        (true, true) => "its files equal no recent commit of the Hub's repository of that name",
-        (true, false) => "it is not the newest commit of the Hub",
+    let what = if found.is_unknown() {
+        "its files equal no recent commit of the Hub's repository of that name"
+    } else {
+        "it is not the newest commit of the Hub"
     };
     Some(format!(
         "{what}, so `main` is left to the Hub; its path in .by-name and the revision `by-name` have these files"
     ))
+}
+
+fn place_unchecked(found: &mut FoundRepo, to: &PlainRepo) -> Option<String> {
+    found.keep_path(|_, _| false);
+    if to.refs().is_ok_and(|refs| refs.iter().any(|(name, _)| name == "main")) {
+        return Some(
+            "the Hub has not answered, so `main` stays; the revision `by-name` has these files".into(),
+        );
+    }
+    found.add_provisional_main();
+    Some("the Hub has not answered; if it has a repository of this name, `main` will follow that".into())
 }

@@ -12,8 +12,8 @@ use crate::commands::terminal::progress_bar;
 use audience::Audience;
 use hfcache_base::seam::views::outside_view;
 use hfcache_hub::{
-    FoundCache, FoundRepo, FoundTree, ImportFor, ImportOptions, Imported, NotMovedReason, PlainCache,
-    PlainImport, ReaderList, RepoAt, RepoId,
+    FoundCache, FoundRepo, FoundTree, ImportFor, ImportOptions, Imported, Importer, NotMovedReason,
+    PlainCache, PlainImport, ReaderList, RepoAt, RepoId,
 };
 use hfcache_node::accounts::Database;
 use hfcache_node::handlers::cache::changes::Action;
@@ -170,14 +170,16 @@ impl ImportCommand {
             let plan = found.and_then(|mut found| {
                 let target = to.find(&id)?;
                 // Older nodes only know the first question.
-                let check = |node: &ManagedCache| {
-                    node.ask(&target.id, Action::Check).or_else(|_| node.ask(&target.id, Action::CheckImport))
+                let check = |node: &ManagedCache| match node.ask(&target.id, Action::Check) {
+                    Ok(_) => Ok(Importer::Owner),
+                    Err(_) => node.ask(&target.id, Action::CheckImport).map(|_| Importer::Guest),
                 };
-                node.as_ref().map(check).transpose().map_err(std::io::Error::other)?;
+                let importer =
+                    node.as_ref().map_or(Ok(Importer::Owner), check).map_err(std::io::Error::other)?;
                 if self.complete {
                     found.assume_complete();
                 }
-                let readers = audience.decide(&mut found, &target)?;
+                let readers = audience.decide(&mut found, &target, importer)?;
                 Ok((PlainImport::plan(found, &target)?, readers))
             });
             plan.map_or_else(|e| done.push(ImportedRepo::new(&id, Err(e))), |plan| plans.push(plan));
@@ -191,7 +193,13 @@ impl ImportCommand {
             let mut imported = ImportedRepo::new(&repo, result);
             let stored = to.repo(repo).readers().ok().flatten().filter(|_| !self.dry_run);
             imported.readers = stored.map_or(planned.list, |readers| readers.list());
-            imported.notes.extend(planned.notes);
+            if imported.error.is_none() {
+                imported.notes.extend(planned.notes);
+            }
+            if self.dry_run && planned.is_on_hub {
+                // The node would get the lists from there.
+                imported.unlisted.clear();
+            }
             done.push(imported);
         }
         bar.finish_and_clear();

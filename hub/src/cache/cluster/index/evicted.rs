@@ -64,6 +64,12 @@ impl Evicted {
         Ok(self.0.find(&dir_of(id)).await?.is_some_and(|dir| dir.size > 0))
     }
 
+    /// The repositories that have records.
+    pub(crate) async fn repos(&self) -> Result<Vec<RepoId>> {
+        let names = <dyn CacheIo>::names(&self.0, EVICTED).await?;
+        Ok(names.iter().filter_map(|name| RepoId::from_directory(name.as_bytes())).collect())
+    }
+
     /// Also those that are back.
     pub(crate) async fn commits(&self, id: &RepoId) -> Result<BTreeSet<String>> {
         let names = <dyn CacheIo>::names(&self.0, &dir_of(id)).await?;

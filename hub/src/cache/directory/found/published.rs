@@ -59,4 +59,9 @@ impl FoundRepo {
         }
         has_main
     }
+
+    /// Lets a folder that has its own branch be `main`, too, until a gateway has asked the Hub.
+    pub fn add_provisional_main(&mut self) {
+        self.refs.extend(self.commits.first().map(|found| (MAIN.into(), found.commit.clone())));
+    }
 }
