@@ -164,6 +164,7 @@ daily_simulation() {
 daily_simulation_with_new_seeds() {
   simulate --count "$SIM_SEEDS" --workload shared
   simulate --count $((SIM_SEEDS * 4)) --workload trees
+  simulate --count "$SIM_SEEDS" --workload growth
   simulate --count $((SIM_SEEDS / 2)) --workload shared --light
   simulate --count $((SIM_SEEDS * 2)) --workload trees --light
 }

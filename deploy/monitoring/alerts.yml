@@ -120,6 +120,22 @@ groups:
           summary: "no node has saved a backup of the metadata for two days"
           runbook: docs/runbook.md#hfcachebackupold
 
+      - alert: HfcacheCacheBackupOld
+        expr: time() - max by (job) (hfcache_cache_backup_timestamp_seconds > 0) > 3 * 24 * 3600
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "no backup of the cache has been complete for three days"
+          runbook: docs/runbook.md#hfcachecachebackupold
+
+      - alert: HfcacheTokenExpires
+        expr: min by (job) (hfcache_token_expiry_timestamp_seconds > 0) - time() < 14 * 24 * 3600
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "a token with which machines join expires within two weeks"
+          runbook: docs/runbook.md#hfcachetokenexpires
+
       - alert: HfcacheWantedRepositories
         expr: max by (job) (hfcache_wanted_repositories) > 0
         for: 10m

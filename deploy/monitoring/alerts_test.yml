@@ -84,6 +84,30 @@ tests:
               summary: no node has saved a backup of the metadata for two days
               runbook: docs/runbook.md#hfcachebackupold
 
+  - name: an old backup of the cache, and a token near its end
+    interval: 5m
+    input_series:
+      - { series: 'hfcache_cache_backup_timestamp_seconds{job="hfcache", instance="node1"}', values: "1x900" }
+      - { series: 'hfcache_token_expiry_timestamp_seconds{job="hfcache", instance="node1"}', values: "1296000x900" }
+      - { series: 'hfcache_token_expiry_timestamp_seconds{job="hfcache", instance="node2"}', values: "0x900" }
+    alert_rule_test:
+      - { eval_time: 70h, alertname: HfcacheCacheBackupOld }
+      - eval_time: 74h
+        alertname: HfcacheCacheBackupOld
+        exp_alerts:
+          - exp_labels: { severity: warning, job: hfcache }
+            exp_annotations:
+              summary: no backup of the cache has been complete for three days
+              runbook: docs/runbook.md#hfcachecachebackupold
+      - { eval_time: 20h, alertname: HfcacheTokenExpires }
+      - eval_time: 26h
+        alertname: HfcacheTokenExpires
+        exp_alerts:
+          - exp_labels: { severity: warning, job: hfcache }
+            exp_annotations:
+              summary: a token with which machines join expires within two weeks
+              runbook: docs/runbook.md#hfcachetokenexpires
+
   - name: a node in maintenance is quiet
     interval: 1m
     input_series:

@@ -8,19 +8,26 @@
 //! checksums   hashes of blobs                   signature
 //! stream      input and output of parts         download gets what to pack from a Hub
 //! cells       compressed parts                  archive  a bundle from a pipe
-//!                                               backup   a bundle that is kept up to date
+//! seal        the checksum of a manifest        backup   a bundle that is kept up to date
+//! sessions    repositories during an import     listing  what a backup lists
+//! content     reads blobs for an import         old_parts which of its parts stay
 //! ```
 
 mod archive;
 mod backup;
 mod cells;
 mod checksums;
+mod content;
 mod create;
 mod download;
 mod import;
+mod listing;
 mod manifest;
+mod old_parts;
 mod part;
 mod scan;
+mod seal;
+mod sessions;
 mod signature;
 mod stream;
 mod verify;
@@ -29,7 +36,7 @@ pub use archive::{ArchivedParts, BundleArchive};
 pub use backup::{BackedUp, BackupNode, CacheBackup};
 pub use create::{BundlePlan, blobs_of, parse_blobs};
 pub use download::{Downloader, Remote};
-pub use import::{BundleImport, RefChange};
+pub use import::{BundleImport, ImportScope, RefChange};
 pub use manifest::{BundlePart, BundledFile, BundledRecords, BundledRepo, Manifest};
 pub use scan::Chosen;
 pub use signature::{BundleKey, BundleSigner, generate_key};
@@ -47,6 +54,9 @@ use std::path::{Path, PathBuf};
 
 const MANIFEST: &str = "manifest.json";
 const SIGNATURE: &str = "manifest.json.minisig";
+/// Only a backup has it, with a signature of its own.
+const COPY: &str = "manifest.json.copy";
+const COPY_SIGNATURE: &str = "manifest.json.copy.minisig";
 /// Largest signature to read.
 const SIGNATURE_MAX: u64 = 4 << 10;
 
@@ -58,7 +68,10 @@ pub type BundleProgress<'a> = &'a (dyn Fn(u64) + Sync);
 pub struct Bundle {
     pub dir: PathBuf,
     pub(crate) manifest: Vec<u8>,
-    pub(crate) signature: Option<String>,
+    /// That of the manifest, and that of its copy.
+    pub(crate) signatures: Vec<String>,
+    /// Whether the copy stands in for a manifest that is damaged or missing.
+    pub uses_copy: bool,
     /// Who could have written its manifest.
     pub author: Author,
 }
@@ -100,7 +113,16 @@ impl Bundle {
             return Err(Error::new(Kind::Invalid, what));
         }
         let path = if path.is_dir() { path.join(MANIFEST) } else { path.to_owned() };
-        let (manifest, author) = match read_file(&path, manifest::MANIFEST_MAX) {
+        let copy = path.with_added_extension("copy");
+        let mut read = read_file(&path, manifest::MANIFEST_MAX);
+        let mut uses_copy = false;
+        if copy.exists()
+            && !read.as_ref().is_ok_and(|(json, _)| seal::is_sound(json))
+            && let Ok(spare) = read_file(&copy, manifest::MANIFEST_MAX)
+        {
+            (read, uses_copy) = (Ok(spare), true);
+        }
+        let (manifest, author) = match read {
             Err(e) if e.kind() == Kind::NotFound => {
                 let what =
                     format!("{} does not exist; use the directory of a complete bundle", path.display());
@@ -108,13 +130,15 @@ impl Bundle {
             }
             read => read.doing(|| format!("read {}", path.display()))?,
         };
+        let spare = read_file(&signature_of(&copy), SIGNATURE_MAX).ok();
         let signature = signature_of(&path);
         let signature = match read_file(&signature, SIGNATURE_MAX) {
-            Err(e) if e.kind() == Kind::NotFound => None,
+            Err(e) if e.kind() == Kind::NotFound || spare.is_some() => None,
             read => Some(read.doing(|| format!("read {}", signature.display()))?),
         };
-        let signature = signature.map(|(text, _)| String::from_utf8_lossy(&text).into_owned());
-        Ok(Self { dir: dir.to_owned(), manifest, signature, author })
+        let signatures =
+            signature.into_iter().chain(spare).map(|(text, _)| String::from_utf8_lossy(&text).into_owned());
+        Ok(Self { dir: dir.to_owned(), manifest, signatures: signatures.collect(), uses_copy, author })
     }
 
     /// As the origin of its commits. `key` has signed it.
@@ -128,10 +152,14 @@ impl Bundle {
     }
 }
 
+fn free_space(dir: &Path) -> Result<u64> {
+    let found = rustix::fs::statvfs(dir).map_err(std::io::Error::from)?;
+    Ok(found.f_bavail.saturating_mul(found.f_frsize))
+}
+
 /// Fails if a file system has less space than needed.
 fn require_space(dir: &Path, needed: u64) -> Result<()> {
-    let found = rustix::fs::statvfs(dir).map_err(std::io::Error::from)?;
-    let free = found.f_bavail.saturating_mul(found.f_frsize);
+    let free = free_space(dir)?;
     if free >= needed {
         return Ok(());
     }

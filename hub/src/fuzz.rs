@@ -244,7 +244,8 @@ pub fn signature(text: &str) {
     let bundle = Bundle {
         dir: PathBuf::new(),
         manifest: b"{}".into(),
-        signature: Some(text.into()),
+        signatures: vec![text.into()],
+        uses_copy: false,
         author: Author::Anybody,
     };
     assert!(keys.len() == 1 && bundle.check_signature(&keys).is_err(), "forged: {text}");

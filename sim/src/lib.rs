@@ -6,6 +6,7 @@
 //! run      one simulation: work, faults, recovery, checks
 //! clients  programs that use the files of the cluster
 //! trees    programs that work in delegated directories
+//! growth   disks that fill up, slow links, and nodes that join and leave
 //! faults   what goes wrong while they work
 //! accidents  accidents in a healthy cluster
 //! world    machines, and the real parts that run on them
@@ -23,6 +24,7 @@ pub mod clock;
 pub mod crowd;
 pub mod disk;
 pub mod faults;
+pub mod growth;
 pub mod kernel;
 pub mod link;
 pub mod mini;

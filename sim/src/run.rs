@@ -2,6 +2,7 @@
 //! completely.
 
 use crate::clients::{self, Client, ClientLog, REGISTERS};
+use crate::growth::{self, Growth};
 use crate::seeded_rng::SeededRng;
 use crate::trees::Trees;
 use crate::world::World;
@@ -32,13 +33,15 @@ pub enum Workload {
     Shared,
     /// Nodes work in delegated directories, and others look at them
     Trees,
+    /// Unequal disks fill up, links are slow, and nodes join and leave
+    Growth,
 }
 
 impl Workload {
     /// How long things break by default.
     pub fn trouble(self) -> Duration {
         Duration::from_secs(match self {
-            Self::Shared => 40,
+            Self::Shared | Self::Growth => 40,
             Self::Trees => 15,
         })
     }
@@ -86,13 +89,17 @@ pub async fn simulate(plan: Plan) -> Report {
     let nodes = match plan.workload {
         Workload::Shared => *rng.pick(&[1, 2, 2, 3, 3, 3, 4, 5]),
         Workload::Trees => *rng.pick(&[2, 2, 3, 3, 3, 4]),
+        Workload::Growth => growth::MACHINES,
     };
-    let light = if plan.has_light { SeededRng::new(plan.seed, "light").within(1..4) } else { 0 };
+    let is_growth = matches!(plan.workload, Workload::Growth);
+    let members = if is_growth { growth::FIRST_MEMBERS } else { nodes };
+    let light =
+        if plan.has_light && !is_growth { SeededRng::new(plan.seed, "light").within(1..4) } else { 0 };
     // Old kernels cannot do that. The clients of `shared` end with their process, and would never release
     // their locks.
     let keeps_mounts =
         matches!(plan.workload, Workload::Trees) && SeededRng::new(plan.seed, "mounts").happens(700);
-    let world = match World::found(plan.seed, (nodes, light), keeps_mounts).await {
+    let world = match World::found_with(plan.seed, (nodes, light), keeps_mounts, members).await {
         Ok(world) => world,
         Err(e) => {
             let wrong = Some(format!("cannot found a cluster: {e}"));
@@ -104,6 +111,7 @@ pub async fn simulate(plan: Plan) -> Report {
     }
     let (faults, operations) = match plan.workload {
         Workload::Trees => work_in_trees(&world, &rng, plan).await,
+        Workload::Growth => grow(&world, &rng, plan).await,
         Workload::Shared => work(&world, &rng, plan).await.unwrap_or_else(|e| {
             world.wrong(|| format!("cannot prepare the files: {e}"));
             (0, 0)
@@ -137,6 +145,22 @@ async fn audit(world: Arc<World>) {
             }
         }
     }
+}
+
+/// Returns the numbers of changes and operations.
+async fn grow(world: &Arc<World>, rng: &SeededRng, plan: Plan) -> (usize, usize) {
+    let growth = Growth::new(world, plan.seed);
+    // A step takes two seconds on average.
+    let (changes, (files, operations)) =
+        tokio::join!(growth.change(2 * plan.trouble), growth.work(plan.trouble.as_secs()));
+    world.machines.iter().for_each(|machine| machine.disk().enlarge());
+    recover(world, "disks", growth::waste).await;
+    recover(world, "the data", not_whole).await;
+    growth.check_slow_node().await;
+    for (number, size) in files {
+        growth.check(rng, number, size).await;
+    }
+    (changes, operations)
 }
 
 /// Returns the numbers of faults and operations.

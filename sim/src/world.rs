@@ -251,6 +251,16 @@ pub(crate) fn add_node(id: NodeId, storage: bool) -> Op {
 impl World {
     /// Founds a cluster of so many replicas and light members, and waits until all are ready.
     pub async fn found(seed: u64, (nodes, light): (u64, u64), keeps_mounts: bool) -> Result<Arc<Self>> {
+        Self::found_with(seed, (nodes, light), keeps_mounts, nodes).await
+    }
+
+    /// Only the first `members` replicas belong to the cluster. The others can [`World::join`] it.
+    pub async fn found_with(
+        seed: u64,
+        (nodes, light): (u64, u64),
+        keeps_mounts: bool,
+        members: u64,
+    ) -> Result<Arc<Self>> {
         let start = Instant::now();
         let rng = SeededRng::new(seed, "world");
         let machine = |id| Machine::new(id, seed, start, rng.within(0..2_001) as i64 - 1_000);
@@ -277,18 +287,22 @@ impl World {
         world.start_program(first, None).await?;
         let consensus = first.running().and_then(|first| first.consensus).ok_or(Kind::Unavailable)?;
         consensus.commit_for_cluster(Op::CreateToken(token())).await?;
-        for machine in &world.replicas()[1..] {
-            match consensus.commit_for_cluster(add_node(machine.id, true)).await? {
-                Reply::Node(node) if node.id == machine.id => {}
-                other => return Err(Error::new(Kind::Internal, format!("joined as {other:?}"))),
-            }
-            world.start_program(machine, None).await?;
+        for machine in &world.replicas()[1..members as usize] {
+            world.join(&consensus, machine).await?;
         }
         for machine in world.light_members() {
             world.admit(machine.id.0).await?;
         }
         try_join_all(world.light_members().iter().map(|machine| world.start_program(machine, None))).await?;
         Ok(world)
+    }
+
+    /// Admits the next replica, and waits until it is ready.
+    pub async fn join(self: &Arc<Self>, through: &Consensus, machine: &Arc<Machine>) -> Result<()> {
+        match through.commit_for_cluster(add_node(machine.id, true)).await? {
+            Reply::Node(node) if node.id == machine.id => self.start_program(machine, None).await,
+            other => Err(Error::new(Kind::Internal, format!("joined as {other:?}"))),
+        }
     }
 
     pub fn replicas(&self) -> &[Arc<Machine>] {
@@ -439,7 +453,11 @@ impl World {
         let mut options = StoreOptions::new(DATA.into(), disk, net.clone(), clock.clone(), rng);
         options.reserve = 64 * MIB;
         options.copies_floor = GIB / 4;
-        options.throttle = UpkeepThrottle { full_pass: Duration::from_secs(30), ..UpkeepThrottle::default() };
+        options.throttle = UpkeepThrottle {
+            full_pass: Duration::from_secs(30),
+            settle: Duration::from_secs(30),
+            ..UpkeepThrottle::default()
+        };
         options.continues = takes_over;
         options.storage = light.is_none();
         // So that there are chunks of both kinds, and some to compress later.

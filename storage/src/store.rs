@@ -30,7 +30,7 @@ use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::{
     Chunks, Clock, Disk, Fetched, LocalFile, LocalKey, Meta, MetaView, Net, Rng, ServiceId, Space,
 };
-use hfcache_base::{ChunkId, Error, InodeId, Kind, Result};
+use hfcache_base::{ChunkId, Error, InodeId, Kind, NodeId, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -338,6 +338,11 @@ impl Store {
         };
         // Copies without checksums are only fetched again.
         let _failed = self.space_status.pool.run(save).await;
+    }
+
+    /// The nodes from which this one reads much more slowly than from the others.
+    pub fn slow_holders(&self) -> Vec<NodeId> {
+        self.fetcher.slow_holders()
     }
 
     pub fn redundancy(&self) -> Redundancy {

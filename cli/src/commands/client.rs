@@ -9,10 +9,27 @@ use hfcache_node::admin::AdminRequest;
 use hfcache_node::admin::client::{REPLY_TIMEOUT, RequestError, ask, parse};
 use hfcache_node::data::DataDir;
 use hfcache_node::data::registry::{self, RegisteredNode};
+use hfcache_node::handlers::diagnose::status::IsLeader;
 use indicatif::ProgressBar;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// A node that runs answers the simplest request much sooner, also if it is busy.
+const FROZEN_AFTER: Duration = Duration::from_secs(15);
+
+/// Fails if a node accepts requests but answers none. Using its mount would then hang, beyond the reach of signals.
+pub fn require_awake(data: &DataDir) -> Result<(), RequestError> {
+    let began = Instant::now();
+    if ask(data, IsLeader {}, FROZEN_AFTER, |_| ()).is_ok() || began.elapsed() < FROZEN_AFTER {
+        return Ok(());
+    }
+    Err(RequestError::Unreachable(format!(
+        "the node has not answered for {} seconds; its process may be stopped or hang. Restart it",
+        FROZEN_AFTER.as_secs()
+    )))
+}
 
 /// Options of all commands that ask a running node.
 #[derive(Clone, Debug, Args)]

@@ -2,9 +2,9 @@
 
 use super::cells::CellIndex;
 use super::manifest::{BundlePart, MANIFEST_MAX};
-use super::part::part_size;
+use super::part::{part_number, part_size};
 use super::stream::BUFFER;
-use super::{Bundle, MANIFEST, SIGNATURE, SIGNATURE_MAX};
+use super::{Bundle, COPY, COPY_SIGNATURE, MANIFEST, SIGNATURE, SIGNATURE_MAX, seal};
 use crate::rules::imported::Author;
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
@@ -44,20 +44,25 @@ impl<R: Read> BundleArchive<R> {
     /// Reads up to the first part. A compressed part has its index at the end, so it is copied to `spool`.
     pub fn open(&mut self, spool: File) -> Result<(Bundle, ArchivedParts<'_, R>)> {
         let mut parts = ArchivedParts { entries: self.0.entries()?, current: None, spool };
-        let mut manifest = None;
-        let mut signature = None;
+        let mut manifest: Option<Vec<u8>> = None;
+        let mut signatures = Vec::new();
+        let mut uses_copy = false;
         parts.advance()?;
         while let Some(member) = parts.current.as_mut().filter(|member| !member.name.starts_with("part-")) {
             match member.name.as_str() {
                 MANIFEST => manifest = Some(member.read_all(MANIFEST_MAX)?),
-                SIGNATURE => signature = Some(member.read_all(SIGNATURE_MAX)?),
+                COPY if !manifest.as_deref().is_some_and(seal::is_sound) => {
+                    (manifest, uses_copy) = (Some(member.read_all(MANIFEST_MAX)?), true);
+                }
+                SIGNATURE | COPY_SIGNATURE if signatures.len() < 2 => {
+                    signatures.push(String::from_utf8_lossy(&member.read_all(SIGNATURE_MAX)?).into_owned());
+                }
                 _ => {}
             }
             parts.advance()?;
         }
         let manifest = manifest.ok_or_else(|| invalid(format!("it does not begin with {MANIFEST}")))?;
-        let signature = signature.map(|text| String::from_utf8_lossy(&text).into_owned());
-        Ok((Bundle { dir: PathBuf::new(), manifest, signature, author: Author::Anybody }, parts))
+        Ok((Bundle { dir: PathBuf::new(), manifest, signatures, uses_copy, author: Author::Anybody }, parts))
     }
 }
 
@@ -96,11 +101,16 @@ impl<R: Read> ArchivedParts<'_, R> {
         size: u64,
         mut take: impl FnMut(&[u8]) -> Result<()>,
     ) -> Result<()> {
-        while self.current.as_ref().is_some_and(|member| member.name != part.name) {
+        // A missing part must not cost the later ones.
+        while self.current.as_ref().is_some_and(|member| part_number(&member.name) < part_number(&part.name))
+        {
             self.advance()?;
         }
         let incomplete = || invalid(format!("{} is missing, incomplete or out of order", part.name));
-        let member = self.current.as_mut().filter(|member| member.content.size() == part.size);
+        let member = self
+            .current
+            .as_mut()
+            .filter(|member| member.name == part.name && member.content.size() == part.size);
         let member = member.ok_or_else(incomplete)?;
         if is_compressed && member.index.is_none() {
             self.spool.set_len(0)?;
@@ -116,11 +126,12 @@ impl<R: Read> ArchivedParts<'_, R> {
         }
         let gap = offset.checked_sub(member.position).ok_or_else(incomplete)?;
         copy(&mut member.content.by_ref().take(gap), &mut sink())?;
-        member.position = offset + size;
+        member.position = offset;
         let mut buffer = vec![0; size.min(BUFFER as u64) as usize];
         for done in (0..size).step_by(BUFFER) {
             let data = &mut buffer[..(size - done).min(BUFFER as u64) as usize];
             member.content.read_exact(data).map_err(|_| incomplete())?;
+            member.position += data.len() as u64;
             take(data)?;
         }
         Ok(())

@@ -3,12 +3,12 @@
 //! longer needs. So the last backup stays usable, whenever a run ends.
 
 use super::create::{BundlePlan, Lost, create_file, put_draft, remove};
-use super::manifest::{BundlePart, BundledRecords, Manifest};
-use super::part::{PartEntry, parse_entry_name, part_number, plan as plan_parts};
+use super::manifest::{MANIFEST_MAX, Manifest};
+use super::old_parts::OldParts;
+use super::part::{PartEntry, part_number, plan as plan_parts};
 use super::scan::Scan;
 use super::signature::BundleSigner;
-use super::verify::check_size;
-use super::{Bundle, BundleProgress, MANIFEST, SIGNATURE, draft_of};
+use super::{Bundle, BundleProgress, COPY, COPY_SIGNATURE, MANIFEST, SIGNATURE, draft_of, free_space};
 use crate::cache::directory::found::{FoundCache, FoundRepo};
 use crate::cache::directory::place::Place;
 use crate::cache::directory::sync::{create_dirs, sync_dir};
@@ -20,13 +20,14 @@ use crate::layout::repo_id::RepoId;
 use crate::managed::backup::Replaceable;
 use crate::rules::imported::{Author, Restriction};
 use hfcache_base::error::Context;
-use hfcache_base::meta::FileKind;
+use hfcache_base::meta::{FileKind, Timestamp};
 use hfcache_base::{Error, Kind, Result};
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::time::SystemTime;
 
 const LOCK: &str = "backup.lock";
 /// Without a limit, a part ends with the file that makes it this large, so that a removal frees whole parts.
@@ -38,6 +39,8 @@ const QUESTION_MAX: usize = 10_000;
 
 /// What only a node knows about its cache.
 pub trait BackupNode {
+    /// Each recovery of the cluster raises it.
+    fn generation(&self) -> Option<u64>;
     /// `None` for a public repository.
     fn restriction(&self, repo: &RepoId) -> Result<Option<Restriction>>;
     /// The user and group for which each of these blobs counts.
@@ -67,6 +70,8 @@ pub struct BackedUp {
     pub written: u64,
     /// What it could not save, and why.
     pub failed: Vec<String>,
+    /// The damaged parts that it has removed.
+    pub replaced: Vec<String>,
 }
 
 /// A repository as it is now.
@@ -82,18 +87,21 @@ fn changed() -> Error {
 }
 
 impl CacheBackup<'_> {
-    /// `begin` gets the number of bytes that are about to be written.
+    /// `begin` gets the number of bytes that are about to be checked or written.
     pub fn run(&self, dir: &Path, begin: &dyn Fn(u64), progress: BundleProgress<'_>) -> Result<BackedUp> {
         let _lock = lock(dir)?;
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let began = Timestamp(now.as_nanos() as i64);
         let saved = self.last(dir)?;
+        let old = OldParts::check(dir, saved.as_ref().map_or(&[], |saved| &saved.parts), begin, progress);
         let saved_blobs = saved.as_ref().map(Manifest::blob_names).unwrap_or_default();
         let mut last = saved.clone();
         let mut unreadable = Lost::new();
         let mut written = 0;
         let mut attempts = 1;
-        let (manifest, failed) = loop {
+        let (mut manifest, failed) = loop {
             let (scan, mut failed) = self.scan(last.as_ref(), &unreadable)?;
-            let plan = self.plan(dir, scan, last.as_ref())?;
+            let plan = self.plan(&old, scan, last.as_ref(), &mut failed)?;
             begin(plan.bytes());
             written += plan.bytes();
             let (manifest, lost) = plan.write_parts(dir, progress)?;
@@ -111,20 +119,9 @@ impl CacheBackup<'_> {
             unreadable.extend(lost);
             last = if is_step_back { saved.clone() } else { Some(manifest) };
         };
-        let json = manifest.to_json()?;
-        // The draft of the signature counts as soon as that of the manifest is gone.
-        remove(&draft_of(&dir.join(SIGNATURE)))?;
-        sync_dir(dir)?;
-        put_draft(dir, MANIFEST, &json, true)?;
-        sync_dir(dir)?;
-        match self.signer {
-            Some(signer) => put_draft(dir, SIGNATURE, signer.sign(&json)?.as_bytes(), true)?,
-            None => remove(&dir.join(SIGNATURE))?,
-        }
-        sync_dir(dir)?;
-        fs::rename(draft_of(&dir.join(MANIFEST)), dir.join(MANIFEST))?;
-        sync_dir(dir)?;
-        settle_signature(dir)?;
+        old.number(&mut manifest);
+        (manifest.generation, manifest.began) = (self.node.and_then(BackupNode::generation), Some(began));
+        self.publish(dir, &manifest)?;
         let needed: HashSet<&str> = manifest.parts.iter().map(|part| part.name.as_str()).collect();
         for name in Place::new(dir)?.names()? {
             if part_number(name.trim_end_matches(".incomplete")).is_some() && !needed.contains(name.as_str())
@@ -132,18 +129,28 @@ impl CacheBackup<'_> {
                 remove(&dir.join(name))?;
             }
         }
-        Ok(BackedUp { manifest, written, failed })
+        let replaced = old.damaged.iter().filter(|name| !needed.contains(name.as_str())).cloned().collect();
+        Ok(BackedUp { manifest, written, failed, replaced })
     }
 
     /// The manifest of the last run.
     fn last(&self, dir: &Path) -> Result<Option<Manifest>> {
-        if !dir.join(MANIFEST).try_exists()? {
+        if !dir.join(MANIFEST).try_exists()? && !dir.join(COPY).try_exists()? {
             return Ok(None);
         }
-        let manifest = Bundle::open(dir)?.manifest()?;
+        let manifest = Bundle::open(dir)?
+            .manifest()
+            .doing(|| format!("continue {}; choose an empty directory", dir.display()))?;
+        let is_recovered = manifest
+            .generation
+            .zip(self.node.and_then(BackupNode::generation))
+            .is_some_and(|(then, now)| then != now);
         let what = match &manifest.backup_of {
             Some(source) if *source != self.source => {
                 format!("the backup of {source}, and this is {}", self.source)
+            }
+            Some(_) if is_recovered => {
+                "a backup from before the cluster was recovered, and may have the only copy of what that has lost. Import and keep it".to_owned()
             }
             Some(_) if manifest.is_compressed() != self.compress => {
                 format!(
@@ -207,6 +214,7 @@ impl CacheBackup<'_> {
                 }
             }
         }
+        failed.extend(scan.fit_manifest(MANIFEST_MAX));
         Ok((scan, failed))
     }
 
@@ -260,12 +268,28 @@ impl CacheBackup<'_> {
     }
 
     /// Keeps the parts that are still worth their space, and puts all other content into new ones.
-    fn plan(&self, dir: &Path, scan: Scan, last: Option<&Manifest>) -> Result<BundlePlan> {
-        let kept = last.map(|last| self.kept_parts(dir, &scan, last)).transpose()?.unwrap_or_default();
+    fn plan(
+        &self,
+        old: &OldParts<'_>,
+        scan: Scan,
+        last: Option<&Manifest>,
+        failed: &mut Vec<String>,
+    ) -> Result<BundlePlan> {
+        let kept = last.map(|last| old.kept(&scan, last, failed)).transpose()?.unwrap_or_default();
         let numbers = last.iter().flat_map(|last| &last.parts).filter_map(|part| part_number(&part.name));
         let first = numbers.max().map_or(0, |number| number + 1);
+        let manifests = 2 * scan.listed_size();
         let mut plan = BundlePlan::continuing(scan, self.source.clone(), kept, first, self.part_max)?;
         last.iter().for_each(|last| plan.take_checksums(last));
+        // Nobody knows yet how much compressed parts will take.
+        let free = if self.compress { u64::MAX } else { free_space(old.dir)?.saturating_sub(manifests) };
+        let left_out = plan.fit_into(free);
+        if left_out > 0 {
+            failed.push(format!(
+                "{left_out} of the files from the Hub: {} has no space for them",
+                old.dir.display()
+            ));
+        }
         if self.compress {
             plan.compress();
         }
@@ -275,83 +299,31 @@ impl CacheBackup<'_> {
         Ok(plan)
     }
 
-    /// The parts of the last run that stay, with the entries marked that no file has any more.
-    fn kept_parts(&self, dir: &Path, scan: &Scan, last: &Manifest) -> Result<Vec<BundlePart>> {
-        let mut wanted: HashMap<&str, u64> = scan
-            .repositories
-            .iter()
-            .flat_map(|repo| repo.present())
-            .map(|file| (file.etag(), file.size))
-            .collect();
-        let blobs = last.blobs()?;
-        wanted.retain(|etag, size| blobs.get(etag).is_some_and(|blob| blob.size == *size));
-        let etag = |entry: &PartEntry| parse_entry_name(&entry.name).map_or("", |(etag, _)| etag).to_owned();
-        let mut parts = last.parts.clone();
-        // A divided blob goes with each of its parts, which can leave the next one unused.
-        loop {
-            for entry in parts.iter_mut().flat_map(|part| &mut part.entries) {
-                entry.unused |= !wanted.contains_key(etag(entry).as_str());
-            }
-            let is_spent = |part: &mut BundlePart| {
-                let used = || part.entries.iter().filter(|entry| !entry.unused);
-                let all: u64 = part.entries.iter().map(|entry| entry.size).sum();
-                let is_wasteful =
-                    used().next().is_none() || used().map(|entry| entry.size).sum::<u64>() * 2 < all;
-                // Otherwise, this part has the only copy of something.
-                let can_go = used().all(|entry| scan.sources.contains_key(&etag(entry)));
-                is_wasteful && can_go || check_size(dir, part).is_err_and(|e| e.kind() == Kind::Corrupt)
-            };
-            let spent = Vec::from_iter(parts.extract_if(.., is_spent));
-            if spent.is_empty() {
-                return Ok(parts);
-            }
-            for entry in spent.iter().flat_map(|part| &part.entries).filter(|entry| !entry.unused) {
-                wanted.remove(etag(entry).as_str());
-            }
+    /// Replaces the manifest, and then its copy.
+    fn publish(&self, dir: &Path, manifest: &Manifest) -> Result<()> {
+        let json = manifest.to_json()?;
+        let signature = self.signer.map(|signer| signer.sign(&json)).transpose()?;
+        // The draft of the signature counts as soon as that of the manifest is gone.
+        remove(&draft_of(&dir.join(SIGNATURE)))?;
+        sync_dir(dir)?;
+        put_draft(dir, MANIFEST, &json, true)?;
+        sync_dir(dir)?;
+        match &signature {
+            Some(signature) => put_draft(dir, SIGNATURE, signature.as_bytes(), true)?,
+            None => [COPY_SIGNATURE, SIGNATURE].iter().try_for_each(|name| remove(&dir.join(name)))?,
         }
-    }
-}
-
-impl Scan {
-    /// Adds all commits of a repository. Of the `replaceable` ones, it only takes the lists.
-    fn add_all(&mut self, repo: &FoundRepo, replaceable: &BTreeSet<String>, records: Records) {
-        for commit in &repo.commits {
-            let mut commit = commit.clone();
-            if replaceable.contains(&commit.commit) {
-                self.left_out.insert((repo.id.clone(), commit.commit.clone()));
-                commit.files.clear();
-            }
-            if (commit.tree.is_some() || !commit.files.is_empty())
-                && let Err(error) = self.add(repo, &commit, true)
-            {
-                self.failed.push(format!("{}@{}: {error}", repo.id, commit.commit));
-            }
+        sync_dir(dir)?;
+        fs::rename(draft_of(&dir.join(MANIFEST)), dir.join(MANIFEST))?;
+        sync_dir(dir)?;
+        settle_signature(dir)?;
+        let spares = [(COPY, json.as_slice())]
+            .into_iter()
+            .chain(signature.iter().map(|text| (COPY_SIGNATURE, text.as_bytes())));
+        for (name, content) in spares {
+            put_draft(dir, name, content, true)?;
+            fs::rename(draft_of(&dir.join(name)), dir.join(name))?;
         }
-        self.records.push(BundledRecords::new(&repo.id, records));
-    }
-
-    fn keep_path(&mut self, id: &RepoId, path: KeptPath) {
-        match self.records.iter_mut().find(|repo| repo.is_of(id)) {
-            Some(repo) => repo.records.kept_path = Some(path),
-            None => self
-                .records
-                .push(BundledRecords::new(id, Records { kept_path: Some(path), ..Records::default() })),
-        }
-    }
-
-    /// A file that the cache has lost or damaged since the last run stays in the backup.
-    fn keep_lost_files(&mut self, last: &Manifest) {
-        let old: HashMap<_, _> =
-            last.repositories.iter().map(|old| ((old.id().ok(), &old.commit), old)).collect();
-        for new in &mut self.repositories {
-            let Ok(id) = new.id() else { continue };
-            let is_left_out = self.left_out.contains(&(id.clone(), new.commit.clone()));
-            let Some(old) = old.get(&(Some(id), &new.commit)).filter(|_| !is_left_out) else { continue };
-            let saved: HashSet<(&str, u64)> = old.present().map(|file| (file.etag(), file.size)).collect();
-            for file in &mut new.files {
-                file.missing &= !saved.contains(&(file.etag(), file.size));
-            }
-        }
+        Ok(sync_dir(dir)?)
     }
 }
 

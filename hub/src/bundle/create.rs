@@ -137,6 +137,22 @@ impl BundlePlan {
             .extend(files.filter_map(|file| Some((file.etag().to_owned(), file.sha256.clone()?))));
     }
 
+    /// Leaves out new content from the Hub that does not fit into so many bytes. Returns how many blobs that is.
+    pub(super) fn fit_into(&mut self, mut free: u64) -> usize {
+        let Scan { order, sources, indispensable, .. } = &mut self.scan;
+        let before = order.len();
+        order.sort_by_key(|etag| !indispensable.contains(etag));
+        order.retain(|etag| {
+            let size = sources.get(etag).map_or(0, |source| source.size) + 2 * BLOCK + END;
+            let is_taken = size <= free || indispensable.contains(etag);
+            free = free.saturating_sub(if is_taken { size } else { 0 });
+            is_taken
+        });
+        let left_out = before - order.len();
+        self.parts = plan_parts(self.scan.blobs(), self.part_max);
+        left_out
+    }
+
     /// Distributes the blobs in another way.
     pub(super) fn group(&mut self, group: impl FnOnce(Vec<(&str, u64)>) -> Vec<Vec<PartEntry>>) {
         self.parts = group(self.scan.blobs().collect());
@@ -215,7 +231,7 @@ impl BundlePlan {
             };
             left -= part_size(entries);
             let size = fs::metadata(&path)?.len();
-            parts.push(BundlePart { name, size, sha256, entries: entries.clone() });
+            parts.push(BundlePart { name, size, sha256, entries: entries.clone(), checked: None });
         }
         sync_dir(dir)?;
         let is_lost: HashSet<&str> = lost.keys().map(|(_, etag)| etag.as_str()).collect();

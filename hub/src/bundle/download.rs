@@ -138,6 +138,7 @@ impl Downloader {
         let source = CommitSource::Upstream { url: self.upstream.url() };
         let aliases = vec![remote.asked.id.clone()];
         let addition = Addition {
+            continues: false,
             commits: vec![commit],
             refs: Vec::new(),
             keeps_refs: false,

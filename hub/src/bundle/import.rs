@@ -1,21 +1,21 @@
 //! Adds the content of a bundle to a cache. Each blob gets its name after its content was checked, files of a
 //! commit appear when all blobs are there, and branches move last.
+//!
+//! A bundle can be made again, so its import stops at the first error. A backup may be the last copy: all of it
+//! that is sound comes back, a few repositories at a time, and the rest is named.
 
 use super::archive::ArchivedParts;
-use super::cells::CellIndex;
-use super::checksums::BlobChecksum;
-use super::manifest::{BlobInfo, BundlePart, BundledRepo, Manifest, Piece};
-use super::part::{BLOCK, PartEntry, check_header, entry_name, part_size};
-use super::stream::BUFFER;
-use super::verify::check_size;
+use super::content::{Contents, Job, Sink, Source, read_range};
+use super::manifest::{BundledRepo, Manifest};
+use super::part::BLOCK;
+use super::sessions::{OPEN_MAX, Sessions};
 use super::{Bundle, BundleProgress, explain_full, require_space};
 use crate::cache::add::{Addition, ImportOutcome, NewCommit, Unpublished};
 use crate::cache::branches::NotMovedReason;
-use crate::cache::directory::import_session::{ImportSession, origin};
+use crate::cache::directory::import_session::origin;
 use crate::cache::directory::parallel::each_on;
-use crate::cache::directory::place::Place;
 use crate::cache::directory::sync::create_dirs;
-use crate::cache::directory::{PlainCache, PlainRepo, wait};
+use crate::cache::directory::{PlainCache, wait};
 use crate::cache::records::Claims;
 use crate::layout::origin::CommitSource;
 use crate::layout::repo_id::RepoId;
@@ -23,12 +23,10 @@ use crate::rules::imported::{Author, Restriction};
 use crate::rules::readers::Readers;
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
+use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::fs::File;
-use std::io::{ErrorKind, Read, Write};
-use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::io::Read;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// Blobs up to this size are written by many threads, because creating a file takes longer than writing it.
@@ -36,8 +34,8 @@ const SMALL: u64 = 4 << 20;
 const SMALL_THREADS: usize = 16;
 /// One reads while the other writes. More would make a hard disk seek.
 const LARGE_THREADS: usize = 2;
-/// What a file takes on most disks is a multiple of this.
-const DISK_BLOCK: u64 = 4 << 10;
+/// How many damaged files of a repository to name.
+const NAMES_MAX: usize = 5;
 
 /// What happens to a branch or tag.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -54,39 +52,55 @@ pub struct RefChange {
     pub reason: Option<NotMovedReason>,
 }
 
-/// Where the content of a blob comes from.
-enum Source {
-    Bundle,
-    /// Another repository in the cache has it, at this path.
-    Cache(String),
+/// Which repositories to import, by their names in the bundle.
+#[derive(Default)]
+pub struct ImportScope {
+    /// `None` is all.
+    pub named: Option<BTreeSet<RepoId>>,
+    /// Somebody has removed commits of these since the backup. They only get the files that their commits lack.
+    pub removed: BTreeSet<RepoId>,
 }
 
-struct Job<'a> {
-    etag: &'a str,
-    info: BlobInfo<'a>,
-    source: Source,
-    repo: RepoId,
+/// What an import adds to one repository.
+#[derive(Default)]
+struct Planned<'a> {
+    commits: Vec<&'a BundledRepo>,
+    jobs: Vec<Job<'a>>,
 }
 
-type Intakes = BTreeMap<RepoId, ImportSession>;
-/// Receives content, piece by piece.
-type Sink<'s> = &'s mut dyn FnMut(&[u8]) -> Result<()>;
+/// What has not come back from a backup.
+#[derive(Default)]
+struct Losses {
+    failed: BTreeMap<RepoId, String>,
+    /// The names of the blobs.
+    damaged: BTreeMap<RepoId, BTreeSet<String>>,
+}
 
 /// An import that has not started yet.
 pub struct BundleImport<'a> {
-    dir: &'a Path,
-    cache: &'a PlainCache,
-    manifest: &'a Manifest,
-    repos: Vec<(PlainRepo, &'a BundledRepo)>,
-    jobs: Vec<Job<'a>>,
+    contents: Contents<'a>,
+    sessions: Sessions<'a>,
+    /// By their names in the cache.
+    repos: BTreeMap<RepoId, Planned<'a>>,
     refs: Vec<RefChange>,
     update_refs: bool,
-    /// By the name that the repository has in the cache.
-    claims: BTreeMap<RepoId, Claims>,
+    withheld: BTreeSet<RepoId>,
+    losses: Mutex<Losses>,
     unpublished: Vec<(RepoId, Unpublished)>,
     notes: Vec<String>,
-    /// For compressed parts, by their numbers.
-    indexes: HashMap<usize, CellIndex>,
+}
+
+impl ImportScope {
+    pub fn has(&self, id: &RepoId) -> bool {
+        self.named.as_ref().is_none_or(|named| named.contains(id))
+    }
+}
+
+impl Losses {
+    fn has(&self, job: &Job<'_>) -> bool {
+        self.failed.contains_key(&job.repo)
+            || self.damaged.get(&job.repo).is_some_and(|blobs| blobs.contains(job.etag))
+    }
 }
 
 /// The blobs that all users of a cache may read, with their paths in it. Knowing the hash of another one must
@@ -102,11 +116,12 @@ pub(super) fn public_blobs(cache: &PlainCache) -> Result<HashMap<String, String>
     Ok(found)
 }
 
-fn new_commit(bundled: &BundledRepo) -> NewCommit {
+fn new_commit(bundled: &BundledRepo, damaged: &BTreeSet<String>) -> NewCommit {
+    let files = bundled.present().filter(|file| !damaged.contains(file.etag()));
     NewCommit {
         commit: bundled.commit.clone(),
         tree: bundled.tree(),
-        files: bundled.present().map(|file| (file.path.clone(), file.etag().to_owned())).collect(),
+        files: files.map(|file| (file.path.clone(), file.etag().to_owned())).collect(),
         absent: bundled.absent.clone(),
         unchecked: bundled.unchecked.unwrap_or(0),
         is_from_hub: false,
@@ -114,7 +129,12 @@ fn new_commit(bundled: &BundledRepo) -> NewCommit {
 }
 
 /// What a bundle says about readers and users, as far as its author may.
-fn claims(bundle: &Bundle, cache: &PlainCache, manifest: &Manifest) -> Result<BTreeMap<RepoId, Claims>> {
+fn claims(
+    bundle: &Bundle,
+    cache: &PlainCache,
+    manifest: &Manifest,
+    selection: &ImportScope,
+) -> Result<BTreeMap<RepoId, Claims>> {
     let author = bundle.author;
     // Going on would lose its payers and origins for good.
     if manifest.backup_of.is_some() && author != Author::Root && rustix::process::geteuid().is_root() {
@@ -124,6 +144,9 @@ fn claims(bundle: &Bundle, cache: &PlainCache, manifest: &Manifest) -> Result<BT
     }
     let mut all = BTreeMap::new();
     for bundled in &manifest.records {
+        if !selection.has(&bundled.id()?) {
+            continue;
+        }
         let mut records = bundled.records.clone();
         records.limit_to(author);
         let restriction = records
@@ -148,20 +171,91 @@ impl<'a> BundleImport<'a> {
         manifest: &'a Manifest,
         update_refs: bool,
     ) -> Result<Self> {
+        Self::plan_some(bundle, cache, manifest, update_refs, &ImportScope::default())
+    }
+
+    pub fn plan_some(
+        bundle: &'a Bundle,
+        cache: &'a PlainCache,
+        manifest: &'a Manifest,
+        update_refs: bool,
+        selection: &ImportScope,
+    ) -> Result<Self> {
+        let mut import = Self {
+            contents: Contents { dir: &bundle.dir, cache, manifest, indexes: HashMap::new() },
+            sessions: Sessions::new(cache, claims(bundle, cache, manifest, selection)?),
+            repos: BTreeMap::new(),
+            refs: Vec::new(),
+            update_refs,
+            withheld: BTreeSet::new(),
+            losses: Mutex::default(),
+            unpublished: Vec::new(),
+            notes: Vec::new(),
+        };
+        let mut by_name: BTreeMap<RepoId, Vec<&BundledRepo>> = BTreeMap::new();
+        for bundled in &manifest.repositories {
+            by_name.entry(bundled.id()?).or_default().push(bundled);
+        }
+        for name in manifest.repos()?.into_iter().filter(|name| selection.has(name)) {
+            let commits = by_name.remove(&name).unwrap_or_default();
+            let id = cache.find(&name)?.id;
+            let is_repair = selection.removed.contains(&name) || selection.removed.contains(&id);
+            let planned = import.plan_commits(&id, commits, is_repair);
+            import.tolerate(&id, planned)?;
+        }
+        import.plan_blobs()?;
+        Ok(import)
+    }
+
+    fn plan_commits(
+        &mut self,
+        id: &RepoId,
+        mut commits: Vec<&'a BundledRepo>,
+        is_repair: bool,
+    ) -> Result<()> {
+        let repo = self.contents.cache.repo(id.clone());
+        if is_repair {
+            let here = if repo.exists()? { BTreeSet::from_iter(repo.commits()?) } else { BTreeSet::new() };
+            if commits.extract_if(.., |bundled| !here.contains(&bundled.commit)).count() > 0 {
+                self.withheld.insert(id.clone());
+            }
+            if commits.is_empty() {
+                return Ok(());
+            }
+        }
+        for bundled in &commits {
+            futures::executor::block_on(repo.repo.writer().admit(&new_commit(bundled, &BTreeSet::new())))?;
+        }
+        let old: BTreeMap<String, String> = repo.refs()?.into_iter().collect();
+        for bundled in commits.iter().filter(|_| !is_repair) {
+            for name in bundled.refs.iter().filter(|name| old.get(*name) != Some(&bundled.commit)) {
+                let old = old.get(name).cloned();
+                let kept = old.is_some() && !self.update_refs;
+                let (repository, name, new) = (id.to_string(), name.clone(), bundled.commit.clone());
+                self.refs.push(RefChange { repository, name, old, new, kept, reason: None });
+            }
+        }
+        // A repository without commits may still have a rule.
+        if !commits.is_empty()
+            || self.sessions.claims.get(id).is_some_and(|claims| claims.restriction.is_some())
+        {
+            self.repos.entry(id.clone()).or_default().commits.extend(commits);
+        }
+        Ok(())
+    }
+
+    fn plan_blobs(&mut self) -> Result<()> {
+        let Contents { cache, manifest, .. } = self.contents;
         let blobs = manifest.blobs()?;
-        let mut repos = Vec::new();
-        let mut jobs = Vec::new();
-        let mut refs = Vec::new();
-        let mut seen = HashSet::new();
         let mut absent = Vec::new();
         let mut elsewhere = None;
-        for bundled in &manifest.repositories {
-            let repo = cache.find(&bundled.id()?)?;
-            futures::executor::block_on(repo.repo.writer().admit(&new_commit(bundled)))?;
-            for file in bundled.present() {
+        for (id, Planned { commits, jobs }) in &mut self.repos {
+            let repo = cache.repo(id.clone());
+            let mut seen = HashSet::new();
+            for file in commits.iter().copied().flat_map(BundledRepo::present) {
                 let etag = file.etag();
                 let Some(info) = blobs.get(etag) else { continue };
-                if !seen.insert(repo.blob(etag)) || repo.has_blob(etag, info.size) {
+                if !seen.insert(etag) || repo.has_blob(etag, info.size) {
                     continue;
                 }
                 let source = if info.pieces.is_empty() {
@@ -169,63 +263,72 @@ impl<'a> BundleImport<'a> {
                         elsewhere = Some(public_blobs(cache)?);
                     }
                     let Some(path) = elsewhere.as_ref().and_then(|all| all.get(etag)) else {
-                        absent.push(format!("{} of {}", file.path, bundled.name));
+                        absent.push(format!("{} of {}", file.path, id.name));
                         continue;
                     };
                     Source::Cache(path.clone())
                 } else {
                     Source::Bundle
                 };
-                jobs.push(Job { etag, info: info.clone(), source, repo: repo.id.clone() });
+                jobs.push(Job { etag, info: info.clone(), source, repo: id.clone() });
             }
-            let old: BTreeMap<String, String> = repo.refs()?.into_iter().collect();
-            for name in bundled.refs.iter().filter(|name| old.get(*name) != Some(&bundled.commit)) {
-                let repository = repo.id.to_string();
-                let name = name.clone();
-                let new = bundled.commit.clone();
-                let old = old.get(&name).cloned();
-                let kept = old.is_some() && !update_refs;
-                refs.push(RefChange { repository, name, old, new, kept, reason: None });
-            }
-            repos.push((repo, bundled));
         }
-        if let Some(first) = absent.first() {
-            let what = format!(
-                "{} files are neither in the bundle nor in the cache, such as {first}; first import the bundle that this one \
-                 continues. Files of other restricted repositories do not count",
-                absent.len()
-            );
-            return Err(Error::new(Kind::NotFound, what));
-        }
-        let claims = claims(bundle, cache, manifest)?;
-        let (unpublished, notes, indexes) = Default::default();
-        Ok(Self {
-            dir: &bundle.dir,
-            cache,
-            manifest,
-            repos,
-            jobs,
-            refs,
-            update_refs,
-            claims,
-            unpublished,
-            notes,
-            indexes,
-        })
+        let Some(first) = absent.first() else { return Ok(()) };
+        let what = format!(
+            "{} files are neither in the bundle nor in the cache, such as {first}; first import the bundle that this one \
+             continues. Files of other restricted repositories do not count",
+            absent.len()
+        );
+        Err(Error::new(Kind::NotFound, what))
+    }
+
+    /// The sizes of the blobs that are added.
+    fn sizes(&self) -> Vec<u64> {
+        let losses = self.losses.lock();
+        let jobs = self.repos.values().flat_map(|planned| &planned.jobs);
+        jobs.filter(|job| !losses.has(job)).map(|job| job.info.size).collect()
     }
 
     /// The number of blobs to add.
     pub fn files(&self) -> usize {
-        self.jobs.len()
+        self.sizes().len()
     }
 
     /// Their size.
     pub fn bytes(&self) -> u64 {
-        self.jobs.iter().map(|job| job.info.size).sum()
+        self.sizes().iter().sum()
     }
 
     pub fn refs(&self) -> &[RefChange] {
         &self.refs
+    }
+
+    /// The repositories whose removed commits stay removed.
+    pub const fn withheld(&self) -> &BTreeSet<RepoId> {
+        &self.withheld
+    }
+
+    /// The repositories of a backup that are missing or incomplete, each with the reason.
+    pub fn failed(&self) -> BTreeMap<RepoId, String> {
+        let losses = self.losses.lock();
+        let mut failed = losses.failed.clone();
+        for (id, blobs) in &losses.damaged {
+            let files = self
+                .repos
+                .get(id)
+                .into_iter()
+                .flat_map(|planned| &planned.commits)
+                .flat_map(|bundled| bundled.present());
+            let paths = BTreeSet::from_iter(
+                files.filter(|file| blobs.contains(file.etag())).map(|file| file.path.as_str()),
+            );
+            let named = Vec::from_iter(paths.iter().copied().take(NAMES_MAX)).join(", ");
+            let more = paths.len().checked_sub(NAMES_MAX + 1).map(|more| format!(" and {} more", more + 1));
+            failed.entry(id.clone()).or_insert_with(|| {
+                format!("the backup has no sound copy of {named}{}", more.unwrap_or_default())
+            });
+        }
+        failed
     }
 
     /// What [`BundleImport::run`] has left out.
@@ -240,21 +343,19 @@ impl<'a> BundleImport<'a> {
 
     /// Continues where an interrupted import has stopped. Returns when everything is durable.
     pub fn run(&mut self, source: CommitSource, progress: BundleProgress<'_>) -> Result<()> {
-        let parts: BTreeSet<usize> = self.jobs.iter().flat_map(|job| job.parts()).collect();
-        for number in parts {
-            let Some(part) = self.manifest.parts.get(number) else { continue };
-            check_size(self.dir, part)?;
-            if self.manifest.is_compressed() {
-                let file =
-                    Place::new(self.dir)?.join(&part.name).open().doing(|| format!("open {}", part.name))?;
-                let index = CellIndex::read(&file, part_size(&part.entries));
-                let advice = || format!("read {}; copy it again and repeat the import", part.name);
-                self.indexes.insert(number, index.doing(advice)?);
-            }
+        let jobs = self.repos.values().flat_map(|planned| &planned.jobs);
+        for number in BTreeSet::from_iter(jobs.flat_map(Job::parts)) {
+            // What is left of a part in a backup may still be sound.
+            self.contents
+                .open_part(number)
+                .or_else(|error| if self.is_backup() { Ok(()) } else { Err(error) })?;
         }
-        let sessions = self.begin()?;
-        self.store_blobs(&sessions, progress)?;
-        self.finish(&sessions, &source)
+        let ids = Vec::from_iter(self.repos.keys().cloned());
+        for some in ids.chunks(if self.is_backup() { OPEN_MAX } else { usize::MAX }) {
+            self.store_blobs(some, progress)?;
+            self.finish(some, &source)?;
+        }
+        Ok(())
     }
 
     /// Like [`BundleImport::run`], but one blob after the other, as they arrive.
@@ -264,199 +365,164 @@ impl<'a> BundleImport<'a> {
         source: &CommitSource,
         progress: BundleProgress<'_>,
     ) -> Result<()> {
-        let sessions = self.begin()?;
-        let mut jobs = self.reserve(&sessions, progress)?;
+        let ids = Vec::from_iter(self.repos.keys().cloned());
+        let mut jobs = self.reserve(&ids, progress)?;
         jobs.sort_by_key(|job| job.info.pieces.first().map(|piece| (piece.part, piece.offset)));
-        let is_compressed = self.manifest.is_compressed();
+        let is_compressed = self.contents.manifest.is_compressed();
         for same in jobs.chunk_by(|a, b| a.etag == b.etag) {
-            let Some((first, others)) = same.split_first() else { continue };
-            self.store(&sessions[&first.repo], first, progress, |take| {
-                self.read(first, take, |part, piece, take| {
-                    parts.read_range(part, is_compressed, piece.offset, BLOCK + piece.size, take)
-                })
-            })?;
             // A blob of several repositories arrives only once.
-            for job in others {
-                let file = sessions[&first.repo].open_blob(job.etag)?;
-                self.store(&sessions[&job.repo], job, progress, |take| {
-                    read_range(&file, job.etag, 0, job.info.size, take)
+            let mut first: Option<&RepoId> = None;
+            for job in same {
+                self.store(job, progress, |take| match first {
+                    Some(first) => read_range(
+                        &self.sessions.of(first)?.open_blob(job.etag)?,
+                        job.etag,
+                        0,
+                        job.info.size,
+                        take,
+                    ),
+                    None => self.contents.read(job, take, |part, piece, take| {
+                        parts.read_range(part, is_compressed, piece.offset, BLOCK + piece.size, take)
+                    }),
                 })?;
+                first = first.or(Some(&job.repo).filter(|_| !self.losses.lock().has(job)));
             }
         }
-        self.finish(&sessions, source)
+        self.finish(&ids, source)
     }
 
-    fn begin(&self) -> Result<Intakes> {
-        let root = self.cache.path();
-        create_dirs(root).doing(|| format!("create {}", root.display()))?;
-        let mut ids = BTreeSet::from_iter(self.repos.iter().map(|(repo, _)| &repo.id));
-        // A repository without commits may still have a rule.
-        ids.extend(self.claims.iter().filter(|(_, claims)| claims.restriction.is_some()).map(|(id, _)| id));
-        let begin = |id: &RepoId| {
-            let restriction = self.claims.get(id).and_then(|claims| claims.restriction.as_ref());
-            Ok((
-                id.clone(),
-                ImportSession::begin(&self.cache.repo(id.clone()), restriction).doing(|| id.to_string())?,
-            ))
+    const fn is_backup(&self) -> bool {
+        self.contents.manifest.backup_of.is_some()
+    }
+
+    /// With a backup, an error only ends the import of its repository, unless all would wait for the same cause.
+    fn tolerate(&self, id: &RepoId, result: Result<()>) -> Result<()> {
+        match result {
+            Err(error) if self.is_backup() && !error.kind().is_transient() => {
+                self.losses.lock().failed.entry(id.clone()).or_insert_with(|| error.to_string());
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    fn has_failed(&self, id: &RepoId) -> bool {
+        self.losses.lock().failed.contains_key(id)
+    }
+
+    fn finish(&mut self, ids: &[RepoId], source: &CommitSource) -> Result<()> {
+        for id in ids {
+            if !self.has_failed(id) {
+                let finished = self.finish_repo(id, source);
+                self.tolerate(id, finished)?;
+            }
+            if self.has_failed(id) {
+                let name = id.to_string();
+                self.refs.retain(|change| change.repository != name);
+            }
+        }
+        self.sessions.close_all();
+        Ok(())
+    }
+
+    fn finish_repo(&mut self, id: &RepoId, source: &CommitSource) -> Result<()> {
+        let name = id.to_string();
+        let damaged = self.losses.lock().damaged.get(id).cloned().unwrap_or_default();
+        let mut commits = Vec::new();
+        let mut aliases = BTreeSet::new();
+        for bundled in &self.repos[id].commits {
+            let new = new_commit(bundled, &damaged);
+            // Without a list, nobody could tell that files are missing.
+            if new.tree.is_none() && new.files.len() < bundled.present().count() {
+                self.refs.retain(|change| change.repository != name || change.new != new.commit);
+                if new.files.is_empty() {
+                    continue;
+                }
+            }
+            commits.push(new);
+            aliases.extend(bundled.alias_ids()?.into_iter().chain([bundled.id()?]));
+        }
+        let changes =
+            Vec::from_iter(self.refs.iter_mut().filter(|change| change.repository == name && !change.kept));
+        let addition = Addition {
+            commits,
+            refs: changes.iter().map(|change| (change.name.clone(), change.new.clone())).collect(),
+            keeps_refs: !self.update_refs,
+            aliases: aliases.into_iter().collect(),
+            origin: origin(source.clone()),
+            claims: self.sessions.claims.get(id).cloned().unwrap_or_default(),
+            continues: false,
         };
-        ids.into_iter().map(begin).collect()
-    }
-
-    fn finish(&mut self, sessions: &Intakes, source: &CommitSource) -> Result<()> {
-        for (id, session) in sessions {
-            let name = id.to_string();
-            let commits =
-                self.repos.iter().filter(|(repo, _)| repo.id == *id).map(|(_, bundled)| new_commit(bundled));
-            let changes: Vec<&mut RefChange> =
-                self.refs.iter_mut().filter(|change| change.repository == name && !change.kept).collect();
-            let refs = changes.iter().map(|change| (change.name.clone(), change.new.clone())).collect();
-            let mut aliases = Vec::new();
-            for (_, bundled) in self.repos.iter().filter(|(repo, _)| repo.id == *id) {
-                aliases.extend(bundled.alias_ids()?.into_iter().chain([bundled.id()?]));
-            }
-            let claims = self.claims.get(id).cloned().unwrap_or_default();
-            let addition = Addition {
-                commits: commits.collect(),
-                refs,
-                keeps_refs: !self.update_refs,
-                aliases,
-                origin: origin(source.clone()),
-                claims,
-            };
-            let outcome = session.finish(&addition).doing(|| name.clone())?;
-            self.notes.extend(session.notes(&outcome).iter().map(|note| format!("{id}: {note}")));
-            let ImportOutcome { stayed, unpublished, .. } = outcome;
-            self.unpublished.extend(unpublished.into_iter().map(|file| (id.clone(), file)));
-            for change in changes {
-                change.reason = stayed.get(&change.name).copied();
-                change.kept = change.reason.is_some();
-            }
+        let session = self.sessions.of(id)?;
+        let outcome = session.finish(&addition).doing(|| name.clone())?;
+        self.notes.extend(session.notes(&outcome).iter().map(|note| format!("{id}: {note}")));
+        let ImportOutcome { stayed, unpublished, .. } = outcome;
+        self.unpublished.extend(unpublished.into_iter().map(|file| (id.clone(), file)));
+        for change in changes {
+            change.reason = stayed.get(&change.name).copied();
+            change.kept = change.reason.is_some();
         }
         Ok(())
     }
 
     /// Makes space for the blobs that no earlier attempt has stored, and returns those.
-    fn reserve(&self, sessions: &Intakes, progress: BundleProgress<'_>) -> Result<Vec<&Job<'a>>> {
-        let (stored, jobs): (Vec<_>, Vec<_>) =
-            self.jobs.iter().partition(|job| sessions[&job.repo].has_blob(job.etag, job.info.size));
-        for (id, session) in sessions {
-            let bytes = jobs.iter().filter(|job| job.repo == *id).map(|job| job.info.size).sum();
-            session.reserve(bytes).doing(|| id.to_string())?;
+    fn reserve(&self, ids: &[RepoId], progress: BundleProgress<'_>) -> Result<Vec<&Job<'a>>> {
+        let root = self.contents.cache.path();
+        create_dirs(root).doing(|| format!("create {}", root.display()))?;
+        let mut all = Vec::new();
+        for id in ids {
+            let reserved = self.sessions.of(id).and_then(|session| {
+                let (stored, jobs): (Vec<&Job<'a>>, Vec<_>) =
+                    self.repos[id].jobs.iter().partition(|job| session.has_blob(job.etag, job.info.size));
+                session.reserve(jobs.iter().map(|job| job.info.size).sum()).doing(|| id.to_string())?;
+                progress(stored.iter().map(|job| job.info.size).sum());
+                require_space(root, jobs.iter().map(|job| job.on_disk()).sum())?;
+                all.extend(jobs);
+                Ok(())
+            });
+            self.tolerate(id, reserved)?;
         }
-        progress(stored.iter().map(|job| job.info.size).sum());
-        require_space(self.cache.path(), jobs.iter().map(|job| job.on_disk()).sum())?;
-        Ok(jobs)
+        if !self.is_backup() {
+            require_space(root, all.iter().map(|job| job.on_disk()).sum())?;
+        }
+        Ok(all)
     }
 
-    fn store_blobs(&self, sessions: &Intakes, progress: BundleProgress<'_>) -> Result<()> {
-        let root = self.cache.path();
-        let jobs = self.reserve(sessions, progress)?;
+    fn store_blobs(&self, ids: &[RepoId], progress: BundleProgress<'_>) -> Result<()> {
+        let jobs = self.reserve(ids, progress)?;
         let left = AtomicU64::new(jobs.iter().map(|job| job.on_disk()).sum());
         let (small, large): (Vec<_>, Vec<_>) = jobs.into_iter().partition(|job| job.info.size <= SMALL);
+        let contents = &self.contents;
         for (threads, jobs) in [(SMALL_THREADS, small), (LARGE_THREADS, large)] {
             let stored = until_error(threads, &jobs, |job| {
-                self.store(&sessions[&job.repo], job, progress, |take| {
-                    self.read(job, take, |part, piece, take| self.read_piece(part, piece, take))
+                self.store(job, progress, |take| {
+                    contents.read(job, take, |part, piece, take| contents.read_piece(part, piece, take))
                 })?;
                 left.fetch_sub(job.on_disk(), Ordering::Relaxed);
                 Ok(())
             });
-            stored.map_err(|e| explain_full(e, root, left.load(Ordering::Relaxed)))?;
+            stored.map_err(|e| explain_full(e, contents.cache.path(), left.load(Ordering::Relaxed)))?;
         }
         Ok(())
     }
 
     fn store(
         &self,
-        session: &ImportSession,
         job: &Job<'_>,
         progress: BundleProgress<'_>,
         read: impl FnOnce(Sink<'_>) -> Result<()>,
     ) -> Result<()> {
-        let stored = session.store(job.etag, |file| {
-            let mut checksum = BlobChecksum::new(job.etag, job.info.size);
-            read(&mut |data| {
-                checksum.update(data);
-                file.write_all(data).doing(|| format!("write blob {} of {}", job.etag, job.repo))?;
-                progress(data.len() as u64);
-                Ok(())
-            })?;
-            let sha256 = checksum.finish(job.etag)?;
-            if job.info.sha256.is_some_and(|expected| expected != sha256) {
-                return Err(Error::new(
-                    Kind::Corrupt,
-                    format!("the content of blob {} is damaged", job.etag),
-                ));
-            }
-            Ok(())
-        });
-        stored.map_err(|e| if e.kind() == Kind::Corrupt { e.context(self.advice(job)) } else { e })
-    }
-
-    /// What to do if the content of a blob is wrong.
-    fn advice(&self, job: &Job<'_>) -> String {
-        if let Source::Cache(path) = &job.source {
-            return format!(
-                "{} reads as damaged; run `hfcache verify --remove`, which repairs or removes it, and repeat the import",
-                self.cache.path().join(path).display()
-            );
+        if self.has_failed(&job.repo) {
+            return Ok(());
         }
-        let parts = job.parts().filter_map(|number| self.manifest.parts.get(number));
-        let parts: Vec<&str> = parts.map(|part| part.name.as_str()).collect();
-        format!(
-            "{} is damaged; copy it again and repeat the import (`hfcache bundle verify` finds all damage)",
-            parts.join(" or ")
-        )
-    }
-
-    /// Reads a blob from where it is.
-    fn read(
-        &self,
-        job: &Job<'_>,
-        take: Sink<'_>,
-        mut read_piece: impl FnMut(&BundlePart, &Piece, Sink<'_>) -> Result<()>,
-    ) -> Result<()> {
-        if let Source::Cache(path) = &job.source {
-            let name = self.cache.path().join(path).display().to_string();
-            let file = Place::new(self.cache.path())?.join(path).open().doing(|| format!("open {name}"))?;
-            return read_range(&file, &name, 0, job.info.size, take);
+        let stored = self
+            .sessions
+            .of(&job.repo)
+            .and_then(|session| self.contents.store(&session, job, progress, read));
+        if matches!(stored, Ok(false)) {
+            self.losses.lock().damaged.entry(job.repo.clone()).or_default().insert(job.etag.to_owned());
         }
-        let pieces = &job.info.pieces;
-        for (number, piece) in pieces.iter().enumerate() {
-            let Some(part) = self.manifest.parts.get(piece.part) else { continue };
-            let name = entry_name(job.etag, (pieces.len() > 1).then_some(number));
-            let mut expected = Some(PartEntry { name, size: piece.size, unused: false });
-            let mut entry = |data: &[u8]| match expected.take() {
-                Some(entry) => {
-                    let (header, content) = data.split_at(BLOCK as usize);
-                    check_header(header, &entry)?;
-                    take(content)
-                }
-                None => take(data),
-            };
-            read_piece(part, piece, &mut entry)?;
-        }
-        Ok(())
-    }
-
-    /// Reads a piece with its header from the directory of the bundle.
-    fn read_piece(&self, part: &BundlePart, piece: &Piece, take: Sink<'_>) -> Result<()> {
-        let file = Place::new(self.dir)?.join(&part.name).open().doing(|| format!("open {}", part.name))?;
-        match self.indexes.get(&piece.part) {
-            Some(index) => index.read_range(&file, piece.offset, BLOCK + piece.size, take),
-            None => read_range(&file, &part.name, piece.offset, BLOCK + piece.size, take),
-        }
-    }
-}
-
-impl Job<'_> {
-    fn on_disk(&self) -> u64 {
-        self.info.size.next_multiple_of(DISK_BLOCK)
-    }
-
-    /// The numbers of the parts that it reads.
-    fn parts(&self) -> impl Iterator<Item = usize> {
-        self.info.pieces.iter().map(|piece| piece.part)
+        self.tolerate(&job.repo, stored.map(drop))
     }
 }
 
@@ -471,27 +537,4 @@ fn until_error<T: Sync>(threads: usize, items: &[T], work: impl Fn(&T) -> Result
         }
     });
     done.into_iter().collect()
-}
-
-/// Reads a range of a file in pieces. The first one has at least a block.
-fn read_range(
-    file: &File,
-    name: &str,
-    mut offset: u64,
-    mut size: u64,
-    mut take: impl FnMut(&[u8]) -> Result<()>,
-) -> Result<()> {
-    let mut buffer = vec![0; size.min(BUFFER as u64) as usize];
-    while size > 0 {
-        let now = (buffer.len() as u64).min(size);
-        let data = &mut buffer[..now as usize];
-        file.read_exact_at(data, offset).map_err(|e| match e.kind() {
-            ErrorKind::UnexpectedEof => Error::new(Kind::Corrupt, format!("{name} is too short")),
-            _ => Error::io(e).context(format!("read {name}")),
-        })?;
-        take(data)?;
-        offset += now;
-        size -= now;
-    }
-    Ok(())
 }

@@ -3,10 +3,12 @@
 
 use super::cells::index_size;
 use super::part::{BLOCK, PartEntry, entry_name, parse_entry_name, part_name, part_number, part_size};
+use super::seal;
 use crate::cache::records::{KeptPath, Records};
 use crate::layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
 use crate::layout::tree::{RepoFile, Tree, directories_above};
 use crate::rules::imported::describe;
+use hfcache_base::meta::Timestamp;
 use hfcache_base::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -37,6 +39,12 @@ pub struct Manifest {
     /// If it is a backup: the cluster or directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_of: Option<String>,
+    /// If it is the backup of a cluster: the generation of that, which each recovery raises.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) generation: Option<u64>,
+    /// If it is a backup: when its last run began.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) began: Option<Timestamp>,
     pub repositories: Vec<BundledRepo>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub records: Vec<BundledRecords>,
@@ -105,6 +113,9 @@ pub struct BundlePart {
     pub sha256: String,
     /// In the order of the tar file.
     pub entries: Vec<PartEntry>,
+    /// In a backup: the number of the run that has last written or read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) checked: Option<u64>,
 }
 
 /// Content of a blob in a part.
@@ -258,7 +269,33 @@ impl Manifest {
             (true, true) => GUARDED_COMPRESSED,
         };
         let tool = format!("hfcache {}", env!("CARGO_PKG_VERSION"));
-        Self { format_version, created, tool, backup_of, repositories, records, parts }
+        Self {
+            format_version,
+            created,
+            tool,
+            backup_of,
+            generation: None,
+            began: None,
+            repositories,
+            records,
+            parts,
+        }
+    }
+
+    /// What was removed from the cache after this time may still be in a backup.
+    pub fn scanned_after(&self) -> Timestamp {
+        // Backups of 0.3.0 only tell when their run has ended.
+        let ended = || self.created.parse::<jiff::Timestamp>().map_or(0, jiff::Timestamp::as_second);
+        self.began.unwrap_or_else(|| Timestamp((ended() - 86_400).saturating_mul(1_000_000_000)))
+    }
+
+    /// The repositories of which it has anything.
+    pub fn repos(&self) -> Result<BTreeSet<RepoId>> {
+        self.repositories
+            .iter()
+            .map(BundledRepo::id)
+            .chain(self.records.iter().map(BundledRecords::id))
+            .collect()
     }
 
     pub const fn is_compressed(&self) -> bool {
@@ -270,6 +307,9 @@ impl Manifest {
         #[derive(Deserialize)]
         struct Version {
             format_version: u32,
+        }
+        if seal::is_broken(json) {
+            return Err(wrong("it is damaged, and has no sound copy"));
         }
         let json = json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json);
         let version: Version = serde_json::from_slice(json).map_err(wrong)?;
@@ -297,7 +337,11 @@ impl Manifest {
         let json =
             if self.backup_of.is_some() { serde_json::to_vec(self) } else { serde_json::to_vec_pretty(self) };
         let mut json = json.map_err(|e| Error::new(Kind::Internal, "encode the manifest").with_source(e))?;
-        json.push(b'\n');
+        if self.backup_of.is_some() {
+            json = seal::seal(&json);
+        } else {
+            json.push(b'\n');
+        }
         if json.len() as u64 > MANIFEST_MAX {
             let what = match self.backup_of {
                 Some(_) => "too many files for a backup; remove old commits with `hfcache prune`",

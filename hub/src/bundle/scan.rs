@@ -53,6 +53,10 @@ pub(super) struct Scan {
     unreadable: HashMap<(RepoId, String), String>,
     /// The commits of which a backup only has the lists.
     pub(super) left_out: HashSet<(RepoId, String)>,
+    /// The blobs that a backup saves first: no Hub has them, or an earlier run has saved them.
+    pub(super) indispensable: HashSet<String>,
+    /// By the blobs of the cards, so that a backup does not read all of them in each run.
+    licenses: HashMap<String, Option<String>>,
 }
 
 fn not_found(what: String) -> Error {
@@ -201,11 +205,23 @@ impl Scan {
         unreadable: HashMap<(RepoId, String), String>,
     ) -> Self {
         let mut proven = HashSet::new();
+        let mut licenses = HashMap::new();
         for repo in last.iter().flat_map(|last| &last.repositories) {
             let Ok(id) = repo.id() else { continue };
             proven.extend(repo.present().map(|file| (id.clone(), file.etag().to_owned(), file.size)));
+            let card = repo.present().find(|file| file.path == card::README && repo.license.is_some());
+            licenses.extend(card.map(|card| (card.etag().to_owned(), repo.license.clone())));
         }
-        Self { shared: shared(repos, &proven), proven, unreadable, is_backup: true, ..Self::default() }
+        let indispensable = proven.iter().map(|(_, etag, _)| etag.clone()).collect();
+        Self {
+            shared: shared(repos, &proven),
+            proven,
+            unreadable,
+            indispensable,
+            licenses,
+            is_backup: true,
+            ..Self::default()
+        }
     }
 
     /// Fails unless a file may be packed. Whoever can write to a repository could give any file the name of a
@@ -260,9 +276,7 @@ impl Scan {
                 Err(_) => {}
             }
         }
-        // A backup would read all cards in each run.
-        let card = held.get("README.md").filter(|_| !self.is_backup);
-        let card = card.map(read_start).transpose()?.unwrap_or_default();
+        let license = held.get(card::README).map(|card| self.license(card)).transpose()?.flatten();
         let about = found.tree.as_ref().map(|tree| tree.about.clone()).unwrap_or_default();
         let complete_list = found.tree.is_some() || found.is_whole && held.len() == found.files.len();
         let listed = match &found.tree {
@@ -294,7 +308,7 @@ impl Scan {
             name: repo.id.name.clone(),
             commit: found.commit.clone(),
             refs,
-            license: license(&card),
+            license,
             gated: about["info"]
                 .get("gated")
                 .or(about.get("gated"))
@@ -309,6 +323,19 @@ impl Scan {
         bundled.check()?;
         self.repositories.push(bundled);
         Ok(())
+    }
+
+    fn license(&mut self, card: &Content) -> Result<Option<String>> {
+        if let Some(known) = card.etag.as_ref().and_then(|etag| self.licenses.get(etag)) {
+            return Ok(known.clone());
+        }
+        let found = match read_start(card) {
+            // It is reported when its content is saved.
+            Err(_) if self.is_backup => None,
+            text => license(&text?),
+        };
+        self.licenses.extend(card.etag.clone().map(|etag| (etag, found.clone())));
+        Ok(found)
     }
 
     fn file(

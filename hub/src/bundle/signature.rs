@@ -80,13 +80,19 @@ impl BundleSigner {
 
 impl Bundle {
     pub const fn is_signed(&self) -> bool {
-        self.signature.is_some()
+        !self.signatures.is_empty()
     }
 
     /// Checks that the manifest is signed by one of these keys, and returns that.
     pub fn check_signature(&self, keys: &[BundleKey]) -> Result<BundleKey> {
+        let checked = self.signatures.iter().map(|signature| self.check_one(signature, keys));
+        checked
+            .reduce(|first, spare| first.or_else(|error| spare.map_err(|_| error)))
+            .unwrap_or_else(|| Err(Error::new(Kind::Unauthorized, "the bundle is not signed")))
+    }
+
+    fn check_one(&self, signature: &str, keys: &[BundleKey]) -> Result<BundleKey> {
         let refused = |what: &str| Err(Error::new(Kind::Unauthorized, what.to_owned()));
-        let Some(signature) = &self.signature else { return refused("the bundle is not signed") };
         let Ok(signature) = SignatureBox::from_string(signature) else {
             return refused("the signature is damaged");
         };
@@ -118,11 +124,12 @@ mod tests {
         assert!("RWx".parse::<BundleKey>().is_err() && BundleSigner::new("x").is_err());
         let signature = BundleSigner::new(&secret).unwrap().sign(b"{}").unwrap();
         let check = |manifest: &str, signature: Option<&str>, keys: &[BundleKey]| {
-            let signature = signature.map(str::to_owned);
+            let signatures = Vec::from_iter(signature.map(str::to_owned));
             let bundle = Bundle {
                 dir: PathBuf::new(),
                 manifest: manifest.into(),
-                signature,
+                signatures,
+                uses_copy: false,
                 author: crate::Author::Anybody,
             };
             bundle.check_signature(keys).map_err(|e| e.to_string())

@@ -4,7 +4,7 @@ use super::checksums::BlobChecksums;
 use super::manifest::{BundlePart, Manifest};
 use super::part::{BLOCK, END, PartEntry, check_header, parse_entry_name, part_size};
 use super::stream::read_part;
-use super::{Bundle, BundleProgress};
+use super::{Bundle, BundleProgress, MANIFEST};
 use hfcache_base::{Error, Kind, Result};
 use std::io::ErrorKind;
 use std::path::Path;
@@ -58,6 +58,12 @@ pub(super) fn check_size(dir: &Path, part: &BundlePart) -> Result<()> {
 pub fn verify(bundle: &Bundle, manifest: &Manifest, progress: BundleProgress<'_>) -> Result<Vec<Error>> {
     let blobs = manifest.blobs()?;
     let mut damage = Vec::new();
+    if bundle.uses_copy {
+        damage.push(Error::new(
+            Kind::Corrupt,
+            format!("{MANIFEST} is damaged or missing, but its copy is sound"),
+        ));
+    }
     let mut checksums = BlobChecksums::default();
     for part in &manifest.parts {
         let checked = check_size(&bundle.dir, part).and_then(|()| {

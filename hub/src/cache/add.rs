@@ -36,6 +36,9 @@ pub(crate) struct Addition {
     pub(crate) origin: Origin,
     #[serde(default)]
     pub(crate) claims: Claims,
+    /// Whether more commits follow, whose blobs are stored already.
+    #[serde(default)]
+    pub(crate) continues: bool,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -102,6 +105,39 @@ impl NewCommit {
 impl Addition {
     pub(crate) fn blobs(&self) -> BTreeSet<&str> {
         self.commits.iter().flat_map(|new| &new.files).map(|(_, etag)| etag.as_str()).collect()
+    }
+
+    /// Divides it into additions of about so many bytes of JSON, or of one commit. Those with branches come last.
+    pub(crate) fn in_steps(&self, size_max: usize) -> Vec<Self> {
+        let mut commits = Vec::from_iter(&self.commits);
+        let named = BTreeSet::from_iter(self.refs.iter().map(|(_, commit)| commit));
+        commits.sort_by_key(|new| named.contains(&new.commit));
+        let mut size = 0;
+        let is_last = |new: &&NewCommit| {
+            let listed = new.tree.iter().flat_map(|tree| &tree.files).map(|file| &file.path);
+            let paths = listed.chain(new.files.iter().map(|(path, _)| path)).chain(&new.absent);
+            size = if size >= size_max { 0 } else { size }
+                + 1_000
+                + paths.map(|path| path.len() + 200).sum::<usize>();
+            size >= size_max
+        };
+        let step = |commits: &[&NewCommit]| {
+            let names = BTreeSet::from_iter(commits.iter().map(|new| &new.commit));
+            let mut claims = self.claims.clone();
+            claims.records.origins.retain(|commit, _| names.contains(commit));
+            Self {
+                commits: commits.iter().copied().cloned().collect(),
+                refs: self.refs.iter().filter(|(_, commit)| names.contains(commit)).cloned().collect(),
+                keeps_refs: self.keeps_refs,
+                aliases: self.aliases.clone(),
+                origin: self.origin.clone(),
+                claims,
+                continues: true,
+            }
+        };
+        let mut steps = Vec::from_iter(commits.split_inclusive(is_last).map(step));
+        steps.last_mut().into_iter().for_each(|last| last.continues = false);
+        steps
     }
 
     /// The blobs that count for somebody other than the importer. Unless a backup names their payers, that is

@@ -86,6 +86,7 @@ fn tree(files: Files<'_>) -> Tree {
 fn addition(commit: NewCommit, source: CommitSource) -> Addition {
     let refs = vec![("main".into(), commit.commit.clone())];
     Addition {
+        continues: false,
         claims: Default::default(),
         commits: vec![commit],
         refs,
@@ -258,4 +259,19 @@ async fn wrong_and_dangling_links_are_found(repo: Repo) {
         assert!(repo.inspector().take_away(file).await.unwrap());
     }
     assert_eq!(held(&repo, OLD).await, "README.md b/same");
+}
+
+#[test]
+fn a_long_history_is_added_in_steps_that_end_with_its_branches() {
+    let commit = |number: u32| NewCommit { commit: format!("{number:040}"), ..NewCommit::default() };
+    let all = Addition {
+        commits: (0..10).map(commit).collect(),
+        refs: vec![("main".into(), commit(3).commit)],
+        ..addition(commit(0), CommitSource::Upload)
+    };
+    let steps = all.in_steps(4_000);
+    steps.iter().for_each(|step| step.check().unwrap());
+    let shape =
+        Vec::from_iter(steps.iter().map(|step| (step.commits.len(), step.refs.len(), step.continues)));
+    assert_eq!(shape, [(4, 0, true), (4, 0, true), (2, 1, false)]);
 }

@@ -199,7 +199,11 @@ impl ManagedWriter {
                 self.store.forget_use(id, &new.commit).await?;
             }
         }
-        theirs.remove_all(&staged(id.directory())).await?;
+        if addition.continues {
+            theirs.remove(&staged(id.path(ADDITION))).await?;
+        } else {
+            theirs.remove_all(&staged(id.directory())).await?;
+        }
         if let Err(error) = self.store.trash().purge_removed(staged_inodes, owner).await {
             tracing::debug!(repo = %id, %error, "take the inbox out of the trash");
         }

@@ -4,17 +4,23 @@
 use super::ManagedWriter;
 use crate::gateway::GatewayClient;
 use crate::layout::paths::REFS;
-use crate::layout::record::{CommitRecord, Offer};
+use crate::layout::record::{CommitRecord, HubAnswer, Offer};
 use crate::layout::repo_id::RepoId;
 use crate::rules::readers::Readers;
 use futures::future::BoxFuture;
 use hfcache_base::Result;
+use hfcache_base::meta::Timestamp;
 use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Most answers that one run renews. Each takes two requests.
-const RENEWED_MAX: usize = 10;
+/// Most answers that one run renews. Each takes up to four requests.
+const RENEWED_MAX: usize = 5;
+/// Most commits without an answer that it asks about. It saves the others.
+const FIRST_ASKED_MAX: usize = 50;
+/// A smaller commit without an answer stays in the backup once it is there.
+const WORTH_ASKING: u64 = 100 << 20;
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most commits of one repository to name. A backup saves the others.
 const COMMITS_MAX: usize = 50_000;
@@ -27,20 +33,50 @@ pub struct Replaceable {
     pub is_all: bool,
 }
 
+/// An import for which the Hub has given the list of a public commit is an answer, like a download.
+fn last_answer(record: &CommitRecord) -> Option<HubAnswer> {
+    let is_confirmed = record.has_hub_list()
+        && !record.is_download()
+        && record.list.as_ref().is_some_and(|list| !list.is_restricted);
+    let imported = record.origin.as_ref().filter(|_| is_confirmed);
+    record.last_answer().or(imported.map(|origin| HubAnswer { offer: Offer::Site, time: origin.timestamp() }))
+}
+
 impl ManagedWriter {
-    /// Asks about the commits that have no answer yet, and about a few with the oldest ones. It stops when the
+    /// From now on, the cache remembers removals.
+    pub async fn begin_backup(&self) -> Result<()> {
+        self.store.backup_notes().begin().await
+    }
+
+    pub async fn end_backup(&self) -> Result<()> {
+        self.store.backup_notes().note_backup().await
+    }
+
+    /// The repositories of which a person has removed commits since then.
+    pub async fn removed_after(&self, time: Timestamp) -> Result<BTreeSet<RepoId>> {
+        self.store.backup_notes().removed_after(time).await
+    }
+
+    /// Asks about the largest commits that have no answer yet, and about a few with the oldest ones. It stops when the
     /// Hub does not answer.
     pub fn renew_answers<'a>(&'a self, gateways: &'a GatewayClient) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
+            let last_backup = self.store.backup_notes().last_backup().await?;
             let mut due = Vec::new();
             for (id, _) in self.store.repos(None).await? {
                 for (commit, record) in self.candidates(&id).await?.0 {
-                    due.push((record.last_answer().map(|answer| answer.time), id.clone(), commit));
+                    let size = record.list.as_ref().map_or(u64::MAX, |list| list.bytes);
+                    let asked = last_answer(&record).map(|answer| answer.time);
+                    if asked.is_some() || size >= WORTH_ASKING || record.time() >= last_backup {
+                        due.push((asked, Reverse(size), id.clone(), commit));
+                    }
                 }
             }
             due.sort_unstable();
-            due.truncate(due.partition_point(|(asked, ..)| asked.is_none()) + RENEWED_MAX);
-            for (_, id, commit) in due {
+            let (new, known) = due.split_at(due.partition_point(|(asked, ..)| asked.is_none()));
+            let due =
+                [&new[..new.len().min(FIRST_ASKED_MAX)], &known[..known.len().min(RENEWED_MAX)]].concat();
+            for (_, _, id, commit) in due {
                 let asked =
                     self.store.files.clock().within(UPSTREAM_TIMEOUT, gateways.offer(&id, &commit)).await;
                 let Some(Ok(offer)) = asked else { break };
@@ -54,8 +90,7 @@ impl ManagedWriter {
     pub fn replaceable<'a>(&'a self, id: &'a RepoId) -> BoxFuture<'a, Result<Replaceable>> {
         Box::pin(async move {
             let (mut records, all) = self.candidates(id).await?;
-            records
-                .retain(|_, record| record.last_answer().is_some_and(|answer| answer.offer == Offer::Site));
+            records.retain(|_, record| last_answer(record).is_some_and(|answer| answer.offer == Offer::Site));
             let has_tags = self.store.find(&id.ref_path(&format!("{REFS}/tags"))).await?.is_some();
             let is_all = all > 0 && records.len() == all && !has_tags;
             Ok(Replaceable { commits: records.into_keys().take(COMMITS_MAX).collect(), is_all })
@@ -73,9 +108,7 @@ impl ManagedWriter {
         let all = records.len();
         let pins = repo.pins().await?;
         records.retain(|commit, record| {
-            // A client of a shared directory leaves no origin.
-            (record.is_public_download() || record.origin.is_none() && !record.is_upload())
-                && !pins.keep(commit)
+            !record.is_upload() && record.private_owner().is_none() && !pins.keep(commit)
         });
         Ok((records, all))
     }

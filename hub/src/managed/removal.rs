@@ -2,7 +2,7 @@
 //! skips the trash.
 
 use super::{ManagedWriter, rights};
-use crate::cache::cluster::removal::{MARKED_MAX, RemovalClaim, RemovalRequest};
+use crate::cache::cluster::removal::{MARKED_MAX, RemovalClaim, RemovalRequest, unless_full};
 use crate::cache::history::{PruneRule, Pruned};
 use crate::gateway::GatewayClient;
 use crate::layout::branch::{BY_NAME, MAIN};
@@ -107,6 +107,9 @@ impl ManagedWriter {
                 return claim.give_up().await.map(|()| Removed { kept, is_in_trash: false });
             }
             if !is_eviction {
+                if claim.commits.is_empty() {
+                    unless_full(id, self.store.backup_notes().note_removal(id).await)?;
+                }
                 self.store.evicted().forget(id, Some(commits)).await?;
             }
             let is_replaceable =

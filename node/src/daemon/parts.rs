@@ -9,6 +9,7 @@ use super::{first_start, outage};
 use crate::admin::{Requester, server, users};
 use crate::backups::Backups;
 use crate::data::config::{Config, SmallFiles};
+use crate::data::superseded::StateSummary;
 use crate::data::{DataDir, disks, json_file, registry, shard_dirs};
 use crate::handlers::Requests;
 use crate::mount::NodeMount;
@@ -17,6 +18,7 @@ use crate::mount::paths::MountPaths;
 use crate::running::activity::Activity;
 use crate::running::clocks::ClusterClock;
 use crate::running::data_disk::DataDisk;
+use crate::running::joins::Joins;
 use crate::running::light_traffic::LightTraffic;
 use crate::running::metadata::Metadata;
 use crate::running::stop::Stop;
@@ -34,6 +36,7 @@ use crate::workers::lost::MendLost;
 use crate::workers::old_members::RemoveOldMembers;
 use crate::workers::private_files::RemovePrivateFiles;
 use crate::workers::search::SearchMembers;
+use crate::workers::small_files::WatchSmallFiles;
 use crate::workers::trim::TrimTrash;
 use crate::workers::upkeep::{Caretaker, KeepUp};
 use crate::workers::warm::KeepWarm;
@@ -186,6 +189,8 @@ impl Parts {
                 json_file::read(&data.last_majority(), "").ok().flatten().unwrap_or(0),
             )),
             kept: Mutex::default(),
+            joins: Joins::load(data),
+            recovery: StateSummary::of_recovery(data),
             repo_sizes: Mutex::default(),
             workers: Arc::default(),
             hub: OnceLock::new(),
@@ -197,6 +202,7 @@ impl Parts {
         });
         self.work(&node, RenewGuard(node.clone()));
         self.work(&node, WatchDisks(node.clone()));
+        self.work(&node, WatchSmallFiles::new(data.clone()));
         self.work(&node, SaveScrub { node: node.clone(), saved: store.scrubbed() });
         self.work(&node, WatchActivity(node.clone()));
         self.work(&node, SearchMembers { node: node.clone(), network: network.clone() });

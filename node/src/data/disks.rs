@@ -4,6 +4,7 @@
 //! - A disk of another cluster. Its shards would be deleted as garbage.
 //! - A directory with files of others, who would be locked out.
 
+use super::config::Config;
 use super::contents::{MARKER, check_new_disk, is_disk};
 use super::{DataDir, json_file, private};
 use anyhow::{Result, bail};
@@ -120,12 +121,22 @@ pub fn examine(
 
 /// Where the disks were mounted at the last start, or when they were added.
 pub fn recorded_mounts(data: &DataDir) -> Result<Mounts> {
-    Ok(json_file::read(&data.disk_mounts(), "delete it and start again")?.unwrap_or_default())
+    let file = data.disk_mounts();
+    // The record only tells an empty mount point from a new disk. That needs none if all disks have their marker.
+    let are_all_here = || {
+        let dirs = Config::load_unchecked(data).map(|config| config.disk_roots(data));
+        dirs.is_ok_and(|dirs| {
+            dirs.iter().all(|dir| dir.starts_with(data.path()) || is_marked_as_own(data, dir))
+        })
+    };
+    let mounts = json_file::read(&file, "mount all disks, delete it and start again")
+        .or_else(|error| if are_all_here() { json_file::read_or_discard(&file) } else { Err(error) });
+    Ok(mounts?.unwrap_or_default())
 }
 
 /// Records where the disks are mounted. Returns those that no longer are.
 fn unmounted(data: &DataDir, dirs: &[PathBuf]) -> Result<Mounts> {
-    record_mounts(data, &data.disk_mounts(), dirs)
+    record_mounts(data, &data.disk_mounts(), &recorded_mounts(data)?, dirs)
 }
 
 /// Keeps copies off the disk below a mount point: one that a directory in `dirs` had before, or that
@@ -135,7 +146,9 @@ pub fn check_for_copies(data: DataDir, dirs: Vec<PathBuf>) -> CheckMount {
     Box::new(move |copies| {
         let mut unmounted = unmounted.lock();
         // If the data directory is full or broken, the last answer still holds.
-        match record_mounts(&data, &data.path().join("copy-mounts.json"), &dirs) {
+        let file = data.path().join("copy-mounts.json");
+        let before = json_file::read_or_discard(&file).map(Option::unwrap_or_default);
+        match before.and_then(|before| record_mounts(&data, &file, &before, &dirs)) {
             Ok(now) => *unmounted = now,
             Err(e) => tracing::debug!(error = format!("{e:#}"), "record mounts"),
         }
@@ -161,14 +174,13 @@ fn listed_points(table: &str) -> impl Iterator<Item = PathBuf> {
     lines.filter_map(|line| line.split_whitespace().nth(1)).filter(|point| *point != "/").map(PathBuf::from)
 }
 
-fn record_mounts(data: &DataDir, file: &Path, dirs: &[PathBuf]) -> Result<Mounts> {
+fn record_mounts(data: &DataDir, file: &Path, before: &Mounts, dirs: &[PathBuf]) -> Result<Mounts> {
     // Directories in the data directory cannot go missing on their own.
     let dirs: Vec<PathBuf> = dirs.iter().filter(|dir| !dir.starts_with(data.path())).cloned().collect();
-    let before: Mounts = json_file::read(file, "delete it and start again")?.unwrap_or_default();
     let mut now = found(&dirs, &mountinfo::mounts()?);
-    let missing = missing(&before, &dirs, &now);
+    let missing = missing(before, &dirs, &now);
     now.extend(missing.clone());
-    if now != before {
+    if now != *before {
         data.write_atomic(file, &serde_json::to_vec(&now)?, 0o600)?;
     }
     Ok(missing)

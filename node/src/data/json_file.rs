@@ -15,3 +15,16 @@ pub fn read<T: DeserializeOwned>(path: &Path, advice: &str) -> Result<Option<T>>
         Err(e) => Err(e).with_context(|| format!("read {shown}")),
     }
 }
+
+/// Like [`read`], for what the node can find out again. A damaged file is removed.
+pub fn read_or_discard<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+    match read(path, "it is made again") {
+        Err(e) if e.is::<serde_json::Error>() => {
+            tracing::warn!("{e:#}");
+            // Only the owner of the data directory can do that.
+            let _stays = std::fs::remove_file(path);
+            Ok(None)
+        }
+        read => read,
+    }
+}

@@ -54,7 +54,8 @@ impl FirstMembers {
     /// Empty on the first node of a cluster.
     pub fn load(data: &DataDir) -> Result<Self> {
         let advice = "copy `last-members.json` from the data directory of a storage node in its place";
-        Ok(json_file::read(&data.members(), advice)?.unwrap_or_default())
+        let newest = |error| json_file::read(&last_members(data), "").ok().flatten().map(Some).ok_or(error);
+        Ok(json_file::read(&data.members(), advice).or_else(newest)?.unwrap_or_default())
     }
 
     /// The newest members that a replica knows without its metadata.

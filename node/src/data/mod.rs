@@ -129,6 +129,16 @@ impl DataDir {
         self.0.join("scrub.json")
     }
 
+    /// The lasting tokens with which this node has admitted others.
+    pub fn used_tokens(&self) -> PathBuf {
+        self.0.join("used-tokens.json")
+    }
+
+    /// The state from which the last recovery has continued.
+    pub fn recovery(&self) -> PathBuf {
+        self.0.join("recovery.json")
+    }
+
     /// Exists if this node has met a newer generation of its cluster.
     pub fn superseded(&self) -> PathBuf {
         self.0.join("superseded.json")
@@ -152,15 +162,24 @@ impl DataDir {
 
     /// Like [`DataDir::forget_state`], but keeps the files, in case no other node has better ones.
     pub fn set_state_aside(&self) -> Result<()> {
+        self.move_state(&self.0.join("raft.damaged"))
+    }
+
+    /// Like [`DataDir::set_state_aside`], for the sound state of an earlier generation. Returns where it is.
+    pub fn keep_old_state(&self, generation: u64) -> Result<PathBuf> {
+        let kept = self.0.join(format!("raft.before-generation-{generation}"));
+        self.move_state(&kept).map(|()| kept)
+    }
+
+    fn move_state(&self, aside: &Path) -> Result<()> {
         if self.ran_file().exists() {
             self.remove(&self.ran_file())?;
         }
-        let aside = self.0.join("raft.damaged");
         let rename = || {
             if aside.exists() {
-                std::fs::remove_dir_all(&aside)?;
+                std::fs::remove_dir_all(aside)?;
             }
-            std::fs::rename(self.raft(), &aside)
+            std::fs::rename(self.raft(), aside)
         };
         if self.raft().exists() {
             rename().with_context(|| format!("create {}", aside.display()))

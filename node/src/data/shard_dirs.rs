@@ -12,7 +12,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 fn read(data: &DataDir) -> Result<Option<BTreeSet<PathBuf>>> {
-    let dirs: Option<Vec<PathBuf>> = json_file::read(&data.used_disks(), "delete it and start again")?;
+    let dirs: Option<Vec<PathBuf>> = json_file::read_or_discard(&data.used_disks())?;
     Ok(dirs.map(|dirs| dirs.iter().map(|dir| data.path().join(dir).components().collect()).collect()))
 }
 

@@ -3,6 +3,7 @@
 use super::{DataDir, json_file};
 use anyhow::{Context, Result, bail};
 use hfcache_base::NodeId;
+use hfcache_base::meta::Timestamp;
 use hfcache_net::{Identity, NewerMember};
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +11,33 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Superseded {
     pub generation: u64,
-    by: NodeId,
+    pub by: NodeId,
+}
+
+/// How far a copy of the metadata has come. A node keeps that of the last recovery, for those that rejoin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StateSummary {
+    pub generation: u64,
+    /// Of its last entry in the log.
+    pub index: u64,
+    pub time: Timestamp,
+    pub inodes: u64,
+    pub bytes: u64,
+}
+
+impl StateSummary {
+    pub fn of_recovery(data: &DataDir) -> Option<Self> {
+        json_file::read(&data.recovery(), "").ok().flatten()
+    }
+
+    pub fn save(&self, data: &DataDir) -> Result<()> {
+        data.write_atomic(&data.recovery(), &serde_json::to_vec(self)?, 0o644)
+    }
+
+    /// Whether it has later changes of files. The last entries of any log are about sessions and leaders.
+    pub const fn is_ahead_of(&self, other: &Self) -> bool {
+        self.index > other.index && (self.inodes != other.inodes || self.bytes != other.bytes)
+    }
 }
 
 impl Superseded {
@@ -30,7 +57,8 @@ impl Superseded {
         } else {
             format!(
                 "To bring this node back, run:\n  hfcache node rejoin --data {dir}\n\
-                 It keeps the stored data of this node but replaces its metadata: changes that only this node has are lost."
+                 It keeps the stored data of this node but replaces its metadata: changes that only this node has are lost. \
+                 If it has newer files, the command says so and asks first."
             )
         };
         format!(

@@ -6,7 +6,9 @@ mod tests;
 use super::report::{
     LeaderStatus, MountStatus, NodeStatus, RedundancyStatus, Role, State, Status, StoredTotals,
 };
-use super::{copies, dates, disks, domains, gateways, margins, mounts, planned, quorum, versions, writes};
+use super::{
+    copies, dates, disks, domains, gateways, margins, mounts, planned, quorum, slow, versions, writes,
+};
 use crate::running::clocks;
 use crate::running::member_names::argument;
 use crate::running::node_info::{LeaveProgress, NodeInfo, ShardStatus, repair_seconds_left};
@@ -183,6 +185,8 @@ pub fn assess(input: HealthInput) -> Status {
             .chain(nodes.iter().filter_map(disks::note))
             .chain(nodes.iter().flat_map(disks::without_copies))
             .chain(nodes.iter().flat_map(dates::notes))
+            .chain(dates::tokens(&nodes))
+            .chain(slow::notes(&nodes, &nodes))
             .chain(nodes.iter().filter_map(gateways::note))
             .chain(nodes.iter().filter_map(|node| planned::note(&input.map, node)))
             .collect(),

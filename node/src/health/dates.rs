@@ -1,14 +1,60 @@
-//! Reports wrong clocks and certificates that expire soon. Neither makes the cluster unhealthy.
+//! Reports wrong clocks, old backups, and certificates and tokens that expire soon. None of that makes the cluster unhealthy.
 
 use super::report::NodeStatus;
 use crate::hub::expiry;
 use crate::running::clocks::are_apart;
-use crate::units::rough;
+use crate::running::joins::NOTICE;
+use crate::units::{later, rough, utc};
 use hfcache_base::limits::CLOCK_JUMP_DELAY;
+use hfcache_base::meta::Timestamp;
+use std::collections::BTreeSet;
 use std::iter::chain;
 
 /// With larger differences, file times look wrong.
 pub const CLOCK_OFFSET_MAX: f64 = 2.0;
+
+/// In seconds: how long a refused join is reported, and from when on a backup is.
+const REFUSAL_AGE_MAX: u64 = 86_400;
+const BACKUP_AGE_MAX: u64 = 3 * 86_400;
+
+fn seconds_since(then: Timestamp, now: Timestamp) -> u64 {
+    (now.0.saturating_sub(then.0).max(0) / 1_000_000_000).unsigned_abs()
+}
+
+/// Each once, although several nodes may have seen the same token.
+pub fn tokens(nodes: &[NodeStatus]) -> BTreeSet<String> {
+    let mut notes = BTreeSet::new();
+    for (node, info) in nodes.iter().filter_map(|node| Some((node, node.facts.as_ref()?))) {
+        let now = info.cluster_time.unwrap_or(info.wall);
+        if let Some(token) = info.token_in_use.as_ref().filter(|token| token.expires < later(now, NOTICE)) {
+            notes.insert(format!(
+                "machines join with the token {0}, which {1} at {2}. Give them a new one, and run: hfcache token revoke {0}",
+                token.id,
+                if token.expires > now { "expires" } else { "expired" },
+                utc(token.expires)
+            ));
+        }
+        if let Some(refused) =
+            info.refused_join.as_ref().filter(|refused| seconds_since(refused.time, now) < REFUSAL_AGE_MAX)
+        {
+            notes.insert(format!(
+                "{} refused a machine that tried to join at {}, because {}. `hfcache token create` makes a new one",
+                node.name,
+                utc(refused.time),
+                refused.reason
+            ));
+        }
+    }
+    notes
+}
+
+pub fn old_backup(last: Option<Timestamp>, now: Timestamp) -> Option<String> {
+    let age = Some(seconds_since(last?, now)).filter(|age| *age > BACKUP_AGE_MAX)?;
+    Some(format!(
+        "the last complete backup of the cache was made {} ago. Run `hfcache bundle create --backup` to see what is wrong",
+        rough(age)
+    ))
+}
 
 pub fn notes(node: &NodeStatus) -> impl Iterator<Item = String> {
     chain(clock(node), certificate(node))

@@ -18,13 +18,13 @@ pub fn problem(node: &NodeStatus, has_space: bool) -> Option<String> {
         }
         () if node.shards_full() && missing > 0 => {
             let missing = count(missing, "shard", "shards");
-            format!("so {missing} cannot be stored there. Delete files, or add disks or nodes")
+            format!("so {missing} cannot be stored there. Delete files, or give it another disk")
         }
         () if info.staging_full && node.storage => {
             "so programs there cannot write. Delete files, or free space on the disk of its data directory".to_owned()
         }
         () if node.shards_full() && has_space => {
-            "so new data goes to other nodes. Delete files, or add disks or nodes".to_owned()
+            "so new data goes to other nodes. Delete files, or give it another disk".to_owned()
         }
         () if node.shards_full() => "so it takes no new data".to_owned(),
         () => return None,

@@ -13,8 +13,10 @@ pub mod own;
 pub mod planned;
 pub mod quorum;
 pub mod report;
+pub mod room;
 #[cfg(test)]
 mod simulated;
+pub mod slow;
 pub mod spare;
 mod text;
 pub mod versions;
@@ -60,6 +62,7 @@ pub async fn collect(node: &Arc<RunningNode>) -> Result<Status> {
         }
         status.problems.extend(quorum::moved(&status, node.config.listen));
         status.notes.extend(node.eviction_problem().map(|problem| format!("{problem}; see `hfcache space`")));
+        status.notes.extend(dates::old_backup(node.last_cache_backup(), node.clock.wall()));
         let view = node.meta.read_stale();
         let running = view.sessions()?.iter().filter(|session| session.node.is_light()).count() as u64;
         let off = (view.light_members()?.len() as u64).saturating_sub(running);

@@ -1,14 +1,20 @@
 //! What a light member finds out about itself. Its serving replica only knows how the cluster is.
 
 use super::report::{LightStatus, NodeStatus, Role, State, Status};
-use super::{INFO_TIMEOUT, dates, disks, mounts};
+use super::{INFO_TIMEOUT, dates, disks, mounts, slow};
 use crate::running::RunningNode;
 use crate::running::clocks::ahead;
 use crate::running::node_info::{NodeInfo, ask_all};
 use crate::units::list;
+use futures::future::join_all;
+use hfcache_base::limits::SESSION_LEASE;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{NodeId, Scheme};
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
 
 /// What calls from this node to all storage nodes show.
 pub struct Routes {
@@ -34,6 +40,33 @@ impl Routes {
     }
 }
 
+/// Whether nothing comes back from any storage node, not even the news that its program does not run.
+async fn is_cut_off(node: &RunningNode) -> bool {
+    let map = node.meta.map();
+    let others =
+        Vec::from_iter(map.nodes.values().filter(|other| other.storage && other.id != node.net.me()));
+    let refuses = async |addr: SocketAddr| {
+        let socket = UdpSocket::bind((if addr.is_ipv4() { "0.0.0.0" } else { "::" }, 0)).await?;
+        socket.connect(addr).await?;
+        socket.send(&[0]).await?;
+        socket.ready(Interest::ERROR).await?;
+        socket.take_error()
+    };
+    let is_there = async |addr| {
+        let answer = node.clock.within(INFO_TIMEOUT, refuses(addr)).await;
+        matches!(answer, Some(Ok(Some(e)) | Err(e)) if e.kind() == ErrorKind::ConnectionRefused)
+    };
+    // A storage node may be the last one that works.
+    if node.config.storage || others.is_empty() {
+        return false;
+    }
+    let (routes, machines) = tokio::join!(
+        Routes::test(node),
+        join_all(Vec::from_iter(others.iter().map(|other| is_there(other.addr))))
+    );
+    routes.silent.len() == others.len() && !machines.contains(&true)
+}
+
 /// Why jobs fail on this node although they work on others. Asks no other node for its opinion.
 pub async fn fault(node: &RunningNode, info: &NodeInfo) -> Option<String> {
     if let Some(reason) = &info.data_disk_fault {
@@ -41,7 +74,10 @@ pub async fn fault(node: &RunningNode, info: &NodeInfo) -> Option<String> {
     }
     // Without a majority, nobody ends the sessions of nodes that are down.
     if !info.leased {
-        return None;
+        let is_cut_off = info.seconds_without_lease.is_some_and(|seconds| seconds >= SESSION_LEASE.as_secs())
+            && is_cut_off(node).await;
+        return is_cut_off
+            .then(|| "no machine of a storage node answers this one; check its network".to_owned());
     }
     let mut silent = Routes::test(node).await.silent;
     let map = node.meta.map();
@@ -93,6 +129,7 @@ pub fn add_to(status: &mut Status, node: &RunningNode, home: NodeId, info: NodeI
     status.checking &= problems.is_empty();
     status.problems.splice(..0, problems);
     status.notes.extend(disks::without_copies(&own).chain(dates::notes(&own)));
+    status.notes.extend(slow::notes(&status.nodes, std::slice::from_ref(&own)));
     // The serving replica has named a difference among the replicas already.
     if mounts::note(&status.nodes).is_none() {
         status.notes.extend(mounts::note(status.nodes.iter().chain([&own])));

@@ -1,6 +1,7 @@
 //! Whether new data can be written, and what to do if not.
 
 use super::report::NodeStatus;
+use super::room;
 use crate::running::quotas::{CacheQuota, used_up};
 use crate::units::{escape, list};
 use hfcache_base::limits::CHUNK_TARGET;
@@ -25,7 +26,8 @@ pub fn problems(nodes: &[NodeStatus], me: NodeId, has_space: bool, quotas: &[Cac
     let mut problems = Vec::new();
     let cannot_stage = |n: &&NodeStatus| n.facts.as_ref().is_some_and(|f| f.staging_full);
     let (members, others): (Vec<_>, Vec<_>) = nodes.iter().filter(cannot_stage).partition(|n| n.storage);
-    let make_room = format!("{EVICT}, delete files, or add disks or nodes");
+    let capacities = Vec::from_iter(nodes.iter().filter(|n| n.storage).map(|n| n.capacity));
+    let make_room = format!("{EVICT}, delete files, or {}", room::advice(&capacities));
     if !has_space && !nodes.iter().any(NodeStatus::shards_full) {
         problems.push("writes fail: no node has a usable disk".into());
     } else if !has_space || nodes.iter().any(NodeStatus::stops_growth) {

@@ -42,6 +42,8 @@ impl RunningNode {
             tracing::debug!(error = %e, "read the quotas");
         }
         gauge!("hfcache_eviction_blocked").set(gauge_if(self.eviction_problem().is_some()));
+        let backup = self.last_cache_backup().unwrap_or_default();
+        gauge!("hfcache_cache_backup_timestamp_seconds").set((backup.0 / 1_000_000_000) as f64);
         let map = self.meta.map();
         let wall = self.clock.wall();
         let planned = self.meta.read_stale().maintenance().unwrap_or_default();
@@ -99,6 +101,12 @@ impl RunningNode {
         }
         if let Some(expires) = info.certificate_expires {
             gauge!("hfcache_certificate_expiry_timestamp_seconds").set((expires.0 / 1_000_000_000) as f64);
+        }
+        // A gauge that has been set never goes away.
+        if self.joins.has_seen_tokens() {
+            let expires =
+                info.token_in_use.as_ref().map_or(0.0, |token| (token.expires.0 / 1_000_000_000) as f64);
+            gauge!("hfcache_token_expiry_timestamp_seconds").set(expires);
         }
         if let Some(shards) = &info.shards {
             gauge!("hfcache_stored_shards").set(shards.held as f64);

@@ -6,6 +6,7 @@ pub mod clocks;
 pub mod data_disk;
 pub mod file_use;
 mod gauges;
+pub mod joins;
 pub mod light_traffic;
 pub mod member_names;
 pub mod metadata;
@@ -20,6 +21,7 @@ pub mod twins;
 use crate::backups::Backups;
 use crate::data::DataDir;
 use crate::data::config::Config;
+use crate::data::superseded::StateSummary;
 use crate::hub::{Endpoint, Names};
 use crate::mount::NodeMount;
 use crate::mount::paths::{MountPaths, look_up};
@@ -83,6 +85,8 @@ pub struct RunningNode {
     /// The value of `disks` in `hfcache.toml` that this node uses now.
     pub disks: tokio::sync::Mutex<Vec<PathBuf>>,
     pub leaving: Leaving,
+    pub joins: joins::Joins,
+    pub recovery: Option<StateSummary>,
     /// Space on the disks of this node.
     pub space: Mutex<SpaceStatus>,
     pub activity: Activity,
@@ -125,7 +129,7 @@ impl RunningNode {
                 let before = std::mem::replace(&mut *self.space.lock(), space_status);
                 match (before.shards_full, space_status.shards_full) {
                     (false, true) => tracing::warn!(
-                        "the disks are full. Free space with `hfcache evict`, delete files, or add disks or nodes"
+                        "the disks are full. Free space with `hfcache evict`, or delete files. `hfcache status` says how to add space"
                     ),
                     (true, false) => tracing::info!("the disks have free space again"),
                     _ => {}
@@ -147,6 +151,11 @@ impl RunningNode {
             Some(root) => Ok(*root),
             None => Ok(look_up(self.meta.read_stale().as_ref(), &self.paths.subdir)?.ino),
         }
+    }
+
+    /// When `bundle create --backup` has last saved all of the cache.
+    pub fn last_cache_backup(&self) -> Option<Timestamp> {
+        hfcache_hub::last_backup(self.meta.read_stale().as_ref(), self.shown_root().ok()?)
     }
 
     pub fn backups(&self) -> Result<Arc<Backups>> {
@@ -312,6 +321,12 @@ impl RunningNode {
             unusable_disks: self.store.unusable_disks(),
             hub: hub.map(|hub| hub.url.clone()).unwrap_or_default(),
             certificate_expires: hub.and_then(|hub| hub.tls.iter().filter_map(|tls| tls.expires()).min()),
+            token_in_use: self
+                .joins
+                .next_to_expire(|| self.meta.read_stale().tokens().unwrap_or_default(), self.clock.wall()),
+            refused_join: self.joins.refused.lock().clone(),
+            recovery: self.recovery,
+            slow_holders: self.store.slow_holders(),
             gateway: hub.is_some_and(|hub| hub.is_gateway),
             upstream_fault: hub.and_then(|hub| hub.gateway.as_ref()?.last_fault()),
             unusable_copy_dirs: self.store.copy_store().broken(),

@@ -3,8 +3,10 @@
 
 use super::activity::{Flow, TrafficStatus};
 use super::call::{StatusRequest, ask_for};
+use super::joins::{RefusedJoin, TokenInUse};
 use super::orders::KeptStatus;
 use super::repair_speed::RepairStatus;
+use crate::data::superseded::StateSummary;
 use crate::units::{count, list, rough};
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::Net;
@@ -69,6 +71,14 @@ pub struct NodeInfo {
     pub hub: String,
     /// When the certificate of the Hub endpoint expires; `None` if it has none.
     pub certificate_expires: Option<Timestamp>,
+    /// Among the lasting tokens with which it has admitted nodes, the one that ends first.
+    pub token_in_use: Option<TokenInUse>,
+    /// The last time that it has turned a machine away whose token has run out.
+    pub refused_join: Option<RefusedJoin>,
+    /// The state from which the last recovery has continued, if it knows that.
+    pub recovery: Option<StateSummary>,
+    /// The nodes from which it reads much more slowly than from the others.
+    pub slow_holders: Vec<NodeId>,
     /// Whether it downloads from an upstream Hub.
     pub gateway: bool,
     /// For a gateway: the last fault on the way to its upstream Hub, unless that has worked since.

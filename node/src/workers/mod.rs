@@ -11,6 +11,7 @@ pub mod lost;
 pub mod old_members;
 pub mod private_files;
 pub mod search;
+pub mod small_files;
 pub mod trim;
 pub mod upkeep;
 pub mod warm;

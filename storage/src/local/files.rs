@@ -131,6 +131,8 @@ pub struct ShardFiles {
     /// They keep their numbers, also when they are removed.
     disks: RwLock<Vec<Arc<ShardDisk>>>,
     reserve: u64,
+    /// Whether shards leave room for the staging files on their disk, because other nodes have much more space.
+    spares_staging: AtomicBool,
     nonce: AtomicU64,
     /// Shards for which no disk had space.
     failed_writes: AtomicU64,
@@ -163,8 +165,16 @@ impl ShardFiles {
             disks.push(ShardDisk::new(root, unusable));
         }
         disks.extend(unusable.into_iter().map(|(root, reason)| ShardDisk::new(root, Some(reason))));
-        let (nonce, failed_writes) = Default::default();
-        Ok(Self { disk, disks: RwLock::new(disks), reserve, nonce, failed_writes, copy_store })
+        let (spares_staging, nonce, failed_writes) = Default::default();
+        Ok(Self {
+            disk,
+            disks: RwLock::new(disks),
+            reserve,
+            spares_staging,
+            nonce,
+            failed_writes,
+            copy_store,
+        })
     }
 
     /// Starts to use another disk, or one that was unusable, drained or removed. Returns its number.
@@ -283,6 +293,19 @@ impl ShardFiles {
         self.dir(at, key).join(key.file_name())
     }
 
+    /// Compares the bytes of shards that still fit here with the data that fits on the other nodes alone. A small
+    /// disk is full long before the cluster is, and programs on its node must still be able to write then.
+    pub fn compare_space(&self, here: u64, elsewhere: u64) {
+        let is_small = elsewhere / 2 >= here.saturating_add(2 * self.reserve);
+        self.spares_staging.store(is_small, Ordering::Relaxed);
+    }
+
+    /// What shards leave free besides the reserve: that of the staging files, and as much for these files.
+    fn staging_room(&self, root: &Path) -> u64 {
+        let has_staging = || self.copy_store.upgrade().is_some_and(|copy_store| copy_store.is_below(root));
+        if self.spares_staging.load(Ordering::Relaxed) && has_staging() { 2 * self.reserve } else { 0 }
+    }
+
     /// How many bytes shards can still fill. Local copies give way to them, but writers also need staging
     /// files, which leave another reserve free.
     pub fn free(&self) -> u64 {
@@ -290,9 +313,9 @@ impl ShardFiles {
             let root = &disk.root;
             let free = self.disk.space(root).unwrap_or_default().free.saturating_sub(self.reserve);
             match self.copy_store.upgrade().filter(|copy_store| copy_store.is_below(root)) {
-                Some(copy_store) => {
-                    free.saturating_add(copy_store.evictable(root)).saturating_sub(self.reserve)
-                }
+                Some(copy_store) => free
+                    .saturating_add(copy_store.evictable(root))
+                    .saturating_sub(self.reserve.max(self.staging_room(root))),
                 None => free,
             }
         };
@@ -365,7 +388,7 @@ impl ShardFiles {
     fn has_space(&self, at: usize, need: u64) -> bool {
         let root = &self.at(at).root;
         let free = || self.disk.space(root).map_or(0, |s| s.free);
-        let want = need.saturating_add(self.reserve);
+        let want = need.saturating_add(self.reserve + self.staging_room(root));
         let now = free();
         now >= want
             || self.copy_store.upgrade().is_some_and(|copy_store| copy_store.evict(root, want - now))

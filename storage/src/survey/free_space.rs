@@ -53,6 +53,7 @@ impl FreeSpace {
             let began = clock.now();
             let used = self.used_now();
             self.ask(if self.has_changed() { CHANGED_AGE_MAX } else { self.every }).await;
+            self.compare_own_space();
             let last = self.used.lock()[1];
             *self.used.lock() = [last, used];
             self.table.asked.send_replace(Some(began));
@@ -73,6 +74,14 @@ impl FreeSpace {
     pub async fn refresh(&self) {
         let age_max = if self.has_changed() { CHANGED_AGE_MAX } else { Duration::MAX };
         self.table.refresh(self.holders.clock.as_ref(), age_max.min(self.every * 2)).await;
+    }
+
+    fn compare_own_space(&self) {
+        let Some(local) = &self.holders.local else { return };
+        let mut all = self.table.free();
+        let Some((_, own)) = all.iter_mut().find(|(node, _)| *node == self.holders.me()) else { return };
+        let here = std::mem::take(own);
+        local.files.compare_space(here, fitting(all.into_iter().map(|(_, free)| free).collect()));
     }
 
     fn used_now(&self) -> u64 {

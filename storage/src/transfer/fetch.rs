@@ -4,11 +4,12 @@
 //! Each shard is a *source* of cells. The sources of needed data cells start at once. A source with a problem
 //! opens others, so that each needed row gets `k` cells from whichever shards arrive first. Each source tries
 //! one node after another: this node, the shard's assigned node, then all others, with those that are
-//! probably down last.
+//! probably down last. A source on a node that is known to be slow only starts if the others are not enough.
 
 use super::arrivals::{Arrivals, RequestStart};
 use super::holders::{Holders, Purpose};
 use super::pass_on::CellId;
+use super::speeds::Speeds;
 use crate::format::codec::{self, CellParts, Reconstructor};
 use crate::format::compressed;
 use crate::format::condition::wanted;
@@ -39,6 +40,7 @@ pub struct Fetcher {
     pool: Arc<IoPool>,
     permits: Semaphore,
     arrivals: Mutex<Arrivals>,
+    speeds: Mutex<Speeds>,
     turn: AtomicUsize,
     /// Reads for which cells had to be reconstructed from other shards.
     pub reconstructed: AtomicU64,
@@ -72,6 +74,8 @@ struct Source {
     got: BTreeMap<u32, Arrived>,
     /// Failed or slow, so not to be relied on.
     troubled: bool,
+    /// Not started, because its node is slow.
+    is_passed_over: bool,
     hedges: u32,
 }
 
@@ -122,6 +126,26 @@ impl Read {
         })
     }
 
+    fn pass_over(&mut self, is_slow: impl Fn(NodeId) -> bool, holders: &Holders) {
+        for source in
+            self.sources.iter_mut().filter(|source| source.nodes.front().copied().is_some_and(&is_slow))
+        {
+            (source.is_passed_over, source.troubled, source.target) = (true, true, 0..0);
+        }
+        self.open_others(holders);
+    }
+
+    /// Starts the sources that were passed over. Returns whether there were any.
+    fn resume(&mut self, holders: &Holders) -> bool {
+        let mut has_any = false;
+        for source in self.sources.iter_mut().filter(|source| source.is_passed_over) {
+            (source.is_passed_over, source.troubled, source.target) = (false, false, source.need.clone());
+            has_any = true;
+        }
+        self.open_others(holders);
+        has_any
+    }
+
     /// Opens sources until every row of a troubled source can be reconstructed without it.
     fn open_others(&mut self, holders: &Holders) {
         let missing: Vec<Range<u32>> =
@@ -165,6 +189,7 @@ impl Fetcher {
             pool,
             permits: Semaphore::new(Tuning::get().in_flight),
             arrivals: Mutex::default(),
+            speeds: Mutex::default(),
             turn: AtomicUsize::new(0),
             reconstructed: AtomicU64::new(0),
             hedged: AtomicU64::new(0),
@@ -206,6 +231,15 @@ impl Fetcher {
         let cells = self.get_cells(read, cells).await?;
         counter!("hfcache_fetch_bytes_total").increment(chunk.len.into());
         Ok(cells.into_iter().map(|cell| vec![cell.data]).collect())
+    }
+
+    /// The holders from which reads are much slower than from the others, again and again.
+    pub fn slow_holders(&self) -> Vec<NodeId> {
+        self.speeds.lock().reported(self.holders.clock.now())
+    }
+
+    fn is_slow(&self, node: NodeId) -> bool {
+        self.speeds.lock().is_avoided(node, self.holders.clock.now())
     }
 
     async fn admit(&self, cells: &Range<u32>) -> Result<SemaphorePermit<'_>> {
@@ -298,6 +332,7 @@ impl Fetcher {
                     in_flight: Vec::new(),
                     got: BTreeMap::new(),
                     troubled: false,
+                    is_passed_over: false,
                     hedges: 0,
                 }
             })
@@ -334,7 +369,7 @@ impl Fetcher {
         });
         let mut seen = std::collections::BTreeSet::from([me]);
         order.retain(|n| seen.insert(*n));
-        order.sort_by_key(|n| !self.holders.alive(*n));
+        order.sort_by_key(|n| (!self.holders.alive(*n), chunk.scheme.data == 1 && self.is_slow(*n)));
         match is_likely_here {
             Some(true) => order.insert(0, me),
             Some(false) => order.push(me),
@@ -346,8 +381,12 @@ impl Fetcher {
     async fn run(&self, read: &mut Read) -> Result<()> {
         let chunk = read.chunk;
         let mut in_flight = FuturesUnordered::new();
+        if read.k() > 1 {
+            read.pass_over(|node| self.is_slow(node), &self.holders);
+        }
         loop {
             if read.done() {
+                self.note_overtaken(read);
                 return Ok(());
             }
             let now = self.holders.clock.now();
@@ -369,6 +408,9 @@ impl Fetcher {
                 continue;
             }
             if in_flight.is_empty() {
+                if read.resume(&self.holders) {
+                    continue;
+                }
                 return Err(give_up(read));
             }
             tokio::select! {
@@ -381,6 +423,22 @@ impl Fetcher {
                         self.launch(&mut read.sources[at], at, node, now, &mut in_flight, chunk);
                     }
                 }
+            }
+        }
+    }
+
+    /// Remembers the holders that are alive, and for which a read has waited in vain.
+    fn note_overtaken(&self, read: &Read) {
+        let now = self.holders.clock.now();
+        for (node, start) in
+            read.sources.iter().filter(|source| source.hedges > 0).flat_map(|source| &source.in_flight)
+        {
+            if now.since(start.since) >= HEDGE_AFTER
+                && *node != self.holders.me()
+                && self.holders.alive(*node)
+                && !self.holders.received.is_sharing(now)
+            {
+                self.speeds.lock().overtake(*node, now);
             }
         }
     }
@@ -411,6 +469,7 @@ impl Fetcher {
             let (_, request_start) = source.in_flight.swap_remove(flight);
             if result.is_ok() && node != self.holders.me() {
                 self.arrivals.lock().land(request_start, self.holders.clock.now());
+                self.speeds.lock().land(node, request_start.since, self.holders.clock.now());
             }
         }
         match result {
@@ -452,13 +511,19 @@ impl Fetcher {
         let mut arrivals = self.arrivals.lock();
         arrivals.note(self.holders.net.received(), now);
         let copies = read.k() == 1;
+        let is_sharing = self.holders.received.is_sharing(now);
         let mut more = Vec::new();
         let mut has_failure = false;
         for (at, source) in read.sources.iter_mut().enumerate() {
             let starts = source.in_flight.iter().map(|(_, request_start)| *request_start);
             let Some(newest) = starts.max_by_key(|request_start| request_start.since) else { continue };
             let waited = now.since(newest.since);
-            if waited < arrivals.usual(now) * 2 {
+            // Readers of the same file wait for each other, and in the queue of its holders.
+            let is_slow = !is_sharing
+                && source.in_flight.iter().all(|(node, start)| {
+                    *node != self.holders.me() && self.speeds.lock().judge(*node, start.since, now)
+                });
+            if waited < arrivals.usual(now) * 2 && !is_slow {
                 continue;
             }
             let dead = source.in_flight.iter().all(|(node, _)| !self.holders.alive(*node));
@@ -468,7 +533,7 @@ impl Fetcher {
             // sends it.
             let cell = CellId::of_shard(source.key, source.target.start);
             let is_passed_on = || cell.is_some_and(|cell| self.holders.received.comes_from_reader(cell));
-            let is_late = || waited >= due && arrivals.is_late(newest, now) && !is_passed_on();
+            let is_late = || waited >= due && (is_slow || arrivals.is_late(newest, now)) && !is_passed_on();
             if source.lacks().is_none() || !(dead && waited >= TICK || is_late()) {
                 continue;
             }
@@ -485,7 +550,8 @@ impl Fetcher {
             }
         }
         if has_failure {
-            read.open_others(&self.holders);
+            // Another holder may be worse than the slow one.
+            read.resume(&self.holders);
         }
         more
     }

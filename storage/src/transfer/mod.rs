@@ -7,3 +7,4 @@ pub(crate) mod holders;
 pub(crate) mod pass_on;
 pub(crate) mod put;
 pub(crate) mod service;
+pub(crate) mod speeds;

@@ -1,25 +1,25 @@
 //! Encodes chunks again whose scheme does not fit the cluster any more. After nodes were lost for good, there
 //! can be more shards than nodes: then some have no assigned node, or one node holds so many that its loss
-//! would destroy the chunk.
+//! would destroy the chunk. After nodes were added, more data shards take less space.
 //!
 //! The bytes become a new chunk, stored like that of any writer. Only then does the namespace replace the old
 //! one everywhere. So a crash leaves either one or the other, and readers never notice.
 
 use super::Upkeep;
 use super::throttle::CHUNKS_KIB;
-use crate::format::condition::{Condition, RedundancyCheck};
+use crate::format::condition::{Condition, RedundancyCheck, members, wanted};
 use crate::survey::chunk_counts::ChunkCounts;
 use crate::transfer::fetch::Fetcher;
 use crate::transfer::holders::{Holders, Purpose};
 use crate::transfer::put::ChunkWriter;
 use futures::stream::{self, StreamExt};
-use hfcache_base::limits::{READDIR_PAGE, RECODE_EXTENTS_MAX};
+use hfcache_base::limits::{CALL_TIMEOUT, CHUNK_TARGET, READDIR_PAGE, RECODE_EXTENTS_MAX};
 use hfcache_base::meta::{ChunkRef, Op};
-use hfcache_base::seam::Meta;
-use hfcache_base::{ChunkId, ClusterMap, Epoch, Error, InodeId, Kind, NodeId, Result};
+use hfcache_base::seam::{Meta, MonotonicTime};
+use hfcache_base::{ChunkId, ClusterMap, Epoch, Error, InodeId, Kind, NodeId, Result, Scheme};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
@@ -30,6 +30,36 @@ const RETRY_MAX: Duration = Duration::from_secs(600);
 /// Chunks per search for the files that use them.
 pub(super) const BATCH: usize = 4_096;
 const CONCURRENCY: usize = 8;
+/// What each node must have free before chunks are encoded again only to save space.
+const FREE_MIN: u64 = 4 * CHUNK_TARGET as u64;
+
+/// Why chunks are encoded again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reason {
+    Safety,
+    Space,
+}
+
+/// What was done for the present cluster.
+#[derive(Default)]
+struct Checked {
+    /// For safety.
+    epoch: Option<Epoch>,
+    /// The number of storage nodes, and since when it is that.
+    members: (usize, MonotonicTime),
+    is_compact: bool,
+}
+
+impl Reason {
+    fn applies(self, map: &ClusterMap, check: &RedundancyCheck<'_>, chunk: ChunkRef) -> bool {
+        match self {
+            Self::Safety => matches!(check.condition(chunk, None), Condition::Fragile | Condition::Outdated),
+            Self::Space => {
+                chunk.scheme.data < Scheme::choose(map.assigned_nodes(chunk.id).len(), chunk.len).data
+            }
+        }
+    }
+}
 
 /// Where a chunk is used: inodes and the ends of their extents, in order.
 pub(super) type Uses = BTreeMap<ChunkId, (ChunkRef, Vec<(InodeId, u64)>)>;
@@ -45,7 +75,7 @@ pub struct Recoder {
 impl Recoder {
     /// Runs forever.
     pub async fn run(&self) {
-        let mut checked = None;
+        let mut checked = Checked::default();
         let mut pause = INTERVAL;
         loop {
             self.holders.clock.sleep(pause).await;
@@ -60,33 +90,64 @@ impl Recoder {
         }
     }
 
-    /// Looks for outdated chunks once after each change of the cluster map. Returns whether nothing is left
-    /// to do.
-    async fn check(&self, checked: &mut Option<Epoch>) -> Result<bool> {
+    /// Looks for outdated chunks once after each change of the cluster map, and for wasteful ones once after a
+    /// start or a change of the members. Returns whether nothing is left to do.
+    async fn check(&self, checked: &mut Checked) -> Result<bool> {
         let meta = self.holders.namespace.get()?;
         let map = meta.map();
         // Also if the map is the same, so that `status` has little left to count.
         self.chunk_counts.update(meta.as_ref()).await?;
-        if *checked == Some(map.epoch) {
-            return Ok(true);
+        let now = self.holders.clock.now();
+        if checked.members.0 != members(&map) {
+            *checked = Checked { members: (members(&map), now), is_compact: false, ..*checked };
         }
-        let redundancy_check = RedundancyCheck::new(&map);
-        let is_outdated = |chunk: &ChunkRef| {
-            matches!(redundancy_check.condition(*chunk, None), Condition::Fragile | Condition::Outdated)
-        };
+        if checked.epoch != Some(map.epoch) {
+            if !self.sweep(&meta, &map, Reason::Safety).await? {
+                return Ok(false);
+            }
+            checked.epoch = Some(map.epoch);
+        }
+        let settle = self.upkeep.throttle.settle;
+        if !checked.is_compact && now.since(checked.members.1) >= settle {
+            // The next attempt waits, but not that for safety.
+            checked.is_compact =
+                self.have_all_room(&map).await && self.sweep(&meta, &map, Reason::Space).await?;
+            checked.members.1 = self.holders.clock.now();
+        }
+        Ok(true)
+    }
+
+    /// Whether a new chunk would get the scheme for all members.
+    async fn have_all_room(&self, map: &ClusterMap) -> bool {
+        for node in map.storage_nodes() {
+            if !self.holders.free(node.id, CALL_TIMEOUT).await.is_ok_and(|free| free >= FREE_MIN) {
+                return false;
+            }
+        }
+        map.storage_nodes().count() == members(map)
+    }
+
+    /// Returns whether all chunks of this node to which the reason applies were replaced.
+    async fn sweep(&self, meta: &Arc<dyn Meta>, map: &ClusterMap, reason: Reason) -> Result<bool> {
+        let redundancy_check = RedundancyCheck::new(map);
+        let is_outdated = |chunk: &ChunkRef| reason.applies(map, &redundancy_check, *chunk);
+        let may_be_outdated = |sample: &ChunkRef| is_outdated(&ChunkRef { len: CHUNK_TARGET, ..*sample });
         let mut found = 0;
         let mut done = 0;
         let mut batch = Uses::new();
-        let mut runs = self.chunk_counts.runs_with(is_outdated).into_iter().peekable();
+        let mut runs = self.chunk_counts.runs_with(may_be_outdated).into_iter().peekable();
         while let Some(ids) = runs.next() {
             let page =
                 meta.read_stale().chunks(ChunkId(ids.start().saturating_sub(1)), ids.clone().count())?;
             let outdated = page.into_iter().filter(|chunk| ids.contains(&chunk.id.0) && is_outdated(chunk));
-            let mine = outdated.filter(|chunk| self.is_mine(&map, chunk.id));
+            let mine = outdated.filter(|chunk| self.is_mine(map, chunk.id));
             batch.extend(mine.map(|chunk| (chunk.id, (chunk, Vec::new()))));
             if batch.len() >= BATCH || runs.peek().is_none() && !batch.is_empty() {
+                if reason == Reason::Space && done < found && !self.have_all_room(map).await {
+                    return Ok(false);
+                }
                 found += batch.len();
-                done += self.recode_all(&meta, std::mem::take(&mut batch)).await?;
+                done += self.recode_all(meta, std::mem::take(&mut batch), reason, map.epoch).await?;
             }
             tokio::task::yield_now().await;
         }
@@ -94,9 +155,6 @@ impl Recoder {
             tracing::info!(
                 "encoded {done} of {found} chunks again, because the number of storage nodes has changed"
             );
-        }
-        if found == done {
-            *checked = Some(map.epoch);
         }
         Ok(found == done)
     }
@@ -108,22 +166,36 @@ impl Recoder {
     }
 
     /// Returns how many could be replaced.
-    async fn recode_all(&self, meta: &Arc<dyn Meta>, mut chunks: Uses) -> Result<usize> {
+    async fn recode_all(
+        &self,
+        meta: &Arc<dyn Meta>,
+        mut chunks: Uses,
+        reason: Reason,
+        epoch: Epoch,
+    ) -> Result<usize> {
         find_uses(meta.as_ref(), &mut chunks).await?;
         let memory = Semaphore::new(CHUNKS_KIB);
         let done = AtomicUsize::new(0);
+        // Saving space stops at the first sign of trouble, because all further attempts would be in vain.
+        let has_failed = &AtomicBool::new(false);
         stream::iter(chunks.into_values())
             .for_each_concurrent(CONCURRENCY, |(chunk, uses)| {
                 let memory = &memory;
                 let done = &done;
                 async move {
                     let _room = memory.acquire_many((chunk.len >> 10).max(1)).await;
+                    if reason == Reason::Space
+                        && (has_failed.load(Ordering::Relaxed) || meta.map().epoch != epoch)
+                    {
+                        return;
+                    }
                     let began = self.holders.clock.now();
-                    match self.recode(meta.as_ref(), chunk, uses).await {
+                    match self.recode(meta.as_ref(), chunk, uses, reason).await {
                         Ok(()) => drop(done.fetch_add(1, Ordering::Relaxed)),
                         // Its files were changed or deleted.
                         Err(e) if matches!(e.kind(), Kind::Changed | Kind::Stale) => {}
                         Err(e) => {
+                            has_failed.store(true, Ordering::Relaxed);
                             tracing::warn!(chunk = %chunk.id, error = %e, "cannot encode a chunk again")
                         }
                     }
@@ -137,13 +209,25 @@ impl Recoder {
         Ok(done.into_inner())
     }
 
-    async fn recode(&self, meta: &dyn Meta, old: ChunkRef, uses: Vec<(InodeId, u64)>) -> Result<()> {
+    async fn recode(
+        &self,
+        meta: &dyn Meta,
+        old: ChunkRef,
+        uses: Vec<(InodeId, u64)>,
+        reason: Reason,
+    ) -> Result<()> {
         if uses.is_empty() || uses.len() > RECODE_EXTENTS_MAX {
             return Err(Error::from(Kind::Changed));
         }
         let data = self.fetcher.get(old, 0..old.len, Purpose::Repair).await?.data;
         let id = meta.chunk_id().await?;
-        let new = self.chunk_writer.put(id, vec![data]).await?;
+        let new = self.chunk_writer.put(id, vec![data]).await.inspect_err(|_| self.upkeep.forget(id))?;
+        let is_gain =
+            new.scheme.data > old.scheme.data && new.scheme.parity >= wanted(&meta.map(), old).parity;
+        if reason == Reason::Space && !is_gain {
+            self.upkeep.forget(id);
+            return Err(Error::new(Kind::Unavailable, "too few storage nodes are up and have space"));
+        }
         self.replace(meta, old, new, uses).await
     }
 

@@ -26,6 +26,8 @@ pub struct UpkeepThrottle {
     pub free_space: Duration,
     /// How often to test each disk.
     pub probe: Duration,
+    /// How long the number of storage nodes must stay the same before old data gets their better ratio.
+    pub settle: Duration,
     /// Pause after each batch while users read, in percent of the time the batch took.
     pub tranquility: u32,
 }
@@ -42,6 +44,7 @@ impl Default for UpkeepThrottle {
             concurrency: 8,
             free_space: Duration::from_secs(3),
             probe: Duration::from_secs(3),
+            settle: Duration::from_secs(600),
             tranquility: 100,
         }
     }

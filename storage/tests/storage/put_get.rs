@@ -3,7 +3,7 @@
 use crate::harness::{Cluster, bytes};
 use hfcache_base::limits::{CELL, PARTITIONS};
 use hfcache_base::seam::{Chunks, ServiceId};
-use hfcache_base::{Kind, Scheme};
+use hfcache_base::{Kind, NodeId, Scheme};
 use hfcache_sim::net::Fault;
 use hfcache_tests::skip;
 use std::time::Duration;
@@ -323,4 +323,24 @@ async fn a_node_counts_for_parity_until_it_is_declared_dead() {
     assert_eq!(cluster.store(1, 20_000).await.unwrap_err().kind(), Kind::Unavailable);
     cluster.end_session(2);
     assert_eq!(cluster.put(1, 20_000).await.scheme.parity, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_holder_is_passed_over_until_it_is_needed() {
+    let mut cluster = Cluster::new(3).await;
+    cluster.start(4, false).await;
+    let mut chunks = Vec::new();
+    for _ in 0..6 {
+        chunks.push(cluster.put(1, 2 * MIB).await);
+    }
+    cluster.wires.script.inject(3, Fault::Slow(Duration::from_secs(2)));
+    let calls = || cluster.wires.script.calls(ServiceId::Shards, NodeId(3));
+    let before = calls();
+    for chunk in chunks.iter().cycle().take(30) {
+        cluster.check(4, *chunk).await;
+    }
+    // Upkeep may ask it something, too.
+    assert!(calls() - before < 12, "{} calls", calls() - before);
+    cluster.wires.script.inject(2, Fault::Dead);
+    cluster.check(4, chunks[0]).await;
 }

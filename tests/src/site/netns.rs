@@ -114,15 +114,17 @@ impl Network {
 
     /// Limits what each node can send and receive.
     pub fn limit(&self, mbit: u32) {
-        for node in 0..self.nodes {
-            for (namespace, device) in
-                [(self.namespace(node), "eth0".into()), (self.switch(), format!("n{node}"))]
-            {
-                let queue = format!(
-                    "-n {namespace} qdisc replace dev {device} root tbf rate {mbit}mbit burst 128kb latency 100ms"
-                );
-                run("tc", &queue);
-            }
+        (0..self.nodes).for_each(|node| self.limit_one(node, mbit));
+    }
+
+    pub fn limit_one(&self, node: usize, mbit: u32) {
+        for (namespace, device) in
+            [(self.namespace(node), "eth0".into()), (self.switch(), format!("n{node}"))]
+        {
+            let queue = format!(
+                "-n {namespace} qdisc replace dev {device} root tbf rate {mbit}mbit burst 128kb latency 100ms"
+            );
+            run("tc", &queue);
         }
     }
 

@@ -3,6 +3,7 @@
 mod advice;
 mod compute_node;
 mod damage;
+mod day_after;
 mod fence;
 mod frozen_leader;
 mod full_disk;

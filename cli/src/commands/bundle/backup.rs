@@ -10,7 +10,10 @@ use hfcache_hub::{KeptPath, PlainCache, RepoId, Restriction};
 use hfcache_node::handlers::cache::backup::{AskForBackup, BackupAnswer, BackupQuestion};
 use std::collections::BTreeSet;
 
-pub struct NodeOfBackup(Client);
+pub struct NodeOfBackup {
+    client: Client,
+    generation: Option<u64>,
+}
 
 /// A name that no other cache has, and the node if the cache is that of a cluster. That renews some
 /// of the Hub's answers first.
@@ -25,18 +28,32 @@ pub fn identify(cache: &PlainCache) -> Result<(String, Option<NodeOfBackup>)> {
             path.display()
         )
     })?;
-    let cluster = node.client.ask(AskForBackup { question: BackupQuestion::Cluster })?.cluster;
+    let BackupAnswer { cluster, generation, .. } =
+        node.client.ask(AskForBackup { question: BackupQuestion::Cluster })?;
     node.client.ask(AskForBackup { question: BackupQuestion::RenewAnswers })?;
-    Ok((format!("cluster {cluster}"), Some(NodeOfBackup(node.client))))
+    Ok((format!("cluster {cluster}"), Some(NodeOfBackup { client: node.client, generation })))
 }
 
 impl NodeOfBackup {
+    /// Lets `status` and the metrics know.
+    pub fn note_success(&self) {
+        if let Err(error) = self.ask(BackupQuestion::Done) {
+            note(&format!("the backup is complete, but the cluster could not record that: {error}"));
+        }
+    }
+
     fn ask(&self, question: BackupQuestion) -> Result<BackupAnswer, Error> {
-        self.0.ask(AskForBackup { question }).map_err(|e| Error::new(Kind::Unavailable, format!("{e:#}")))
+        self.client
+            .ask(AskForBackup { question })
+            .map_err(|e| Error::new(Kind::Unavailable, format!("{e:#}")))
     }
 }
 
 impl BackupNode for NodeOfBackup {
+    fn generation(&self) -> Option<u64> {
+        self.generation
+    }
+
     fn restriction(&self, repo: &RepoId) -> Result<Option<Restriction>, Error> {
         Ok(self.ask(BackupQuestion::Readers { repo: repo.clone() })?.restriction)
     }
@@ -50,7 +67,7 @@ impl BackupNode for NodeOfBackup {
     }
 
     fn imported_folders(&self) -> Result<BTreeSet<RepoId>, Error> {
-        Ok(self.ask(BackupQuestion::ImportedFolders)?.folders)
+        Ok(self.ask(BackupQuestion::ImportedFolders)?.repos)
     }
 
     fn kept_path(&self, repo: &RepoId) -> Result<Option<KeptPath>, Error> {

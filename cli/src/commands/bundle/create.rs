@@ -190,7 +190,13 @@ impl CreateBundle {
         let bar = self.output.bar(0, "saving")?;
         let done = backup.run(dir, &|n| bar.inc_length(n), &|n| bar.inc(n));
         bar.finish_and_clear();
-        let BackedUp { manifest, written, failed } = done?;
+        let BackedUp { manifest, written, failed, replaced } = done?;
+        replaced.iter().for_each(|part| {
+            note(&format!("{part} was damaged or missing, and is replaced; check the disk of the backup"))
+        });
+        if let Some(node) = node.filter(|_| failed.is_empty()) {
+            node.note_success();
+        }
         failed.iter().for_each(|what| note(&format!("could not save {what}")));
         let created = Created { summary: Summary::new(&manifest, signer.is_some()), failed };
         self.output.show(&created, || {

@@ -7,26 +7,32 @@ use crate::commands::cache::stored::is_in_cluster;
 use crate::commands::cache::{describe_not_moved, for_import, managed};
 use crate::commands::client::NodeChoice;
 use crate::commands::prelude::*;
-use hfcache_hub::bundle::{Bundle, BundleArchive, BundleImport, RefChange};
-use hfcache_hub::{HUB, PlainCache, RepoAt};
+use hfcache_hub::bundle::{Bundle, BundleArchive, BundleImport, ImportScope, Manifest, RefChange};
+use hfcache_hub::{HUB, PlainCache, RepoAt, RepoId};
+use hfcache_node::handlers::cache::backup::{AskForBackup, BackupQuestion};
 use hfcache_node::handlers::cache::changes::Action;
 use hfcache_node::handlers::diagnose::status::GetNodeInfo;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal, copy, sink, stdin};
 
 #[derive(Debug, Args)]
 #[command(
     after_help = "Each file is checked before it appears in the cache, and branches change last. If the command is \
-    interrupted, repeat it to continue. Private and gated repositories stay closed. Root's import of a backup also restores \
-    payers, origins and pins.\n\n\
+    interrupted, repeat it to continue. Private and gated repositories stay closed.\n\n\
+    Of a backup, all that is sound comes back, with payers, origins and pins. The rest is named, and the exit status is 1. What \
+    somebody has removed since the backup only comes back if you name its repository.\n\n\
     EXAMPLES:\n  \
     hfcache bundle import /media/usb/models --key hfcache-bundle.pub\n  \
     hfcache bundle import /media/usb/models --unsigned --dry-run\n  \
+    hfcache bundle import /mnt/backup/hfcache bob/thesis --unsigned\n  \
     tar -c --sort=name models | ssh login hfcache bundle import -"
 )]
 pub struct ImportBundle {
     /// Directory of the bundle, or - for a sorted tar archive of it on standard input
     bundle: PathBuf,
+    /// Only these repositories: org/name, datasets/org/name
+    #[arg(value_name = "REPO")]
+    repos: Vec<RepoAt>,
     /// Cache to import into [default: that of the running node]
     #[arg(long, value_name = "DIR")]
     cache: Option<PathBuf>,
@@ -54,6 +60,10 @@ struct Imported<'a> {
     files: u64,
     bytes: u64,
     refs: &'a [RefChange],
+    /// The repositories of a backup that are missing or incomplete, with the reasons.
+    failed: BTreeMap<String, String>,
+    /// Those whose commits stay removed.
+    removed: Vec<String>,
 }
 
 /// `main of org/model: 0123abcd → 4567cdef`.
@@ -85,7 +95,15 @@ impl Imported<'_> {
     fn describe(&self) -> String {
         let mut lines = Vec::new();
         if self.files == 0 && self.refs.iter().all(|change| change.kept) {
-            lines.push("Everything in the bundle is in the cache.".to_owned());
+            let is_all = self.failed.is_empty() && self.removed.is_empty();
+            lines.push(
+                if is_all {
+                    "Everything in the bundle is in the cache."
+                } else {
+                    "Nothing else is missing in the cache."
+                }
+                .to_owned(),
+            );
         } else {
             let verb = if self.dry_run { "Would import" } else { "Imported" };
             let files = count(self.files, "new file", "new files");
@@ -114,6 +132,31 @@ impl ImportBundle {
         Ok((cache, node))
     }
 
+    fn select(&self, manifest: &Manifest, node: Option<&ManagedCache>) -> Result<ImportScope> {
+        if self.repos.is_empty() {
+            let is_restore = manifest.backup_of.is_some() && rustix::process::geteuid().is_root();
+            let question = BackupQuestion::RemovedAfter { time: manifest.scanned_after() };
+            let answer = node.filter(|_| is_restore).map(|node| node.client.ask(AskForBackup { question }));
+            return Ok(ImportScope { named: None, removed: answer.transpose()?.unwrap_or_default().repos });
+        }
+        let all = manifest.repos()?;
+        let find = |at: &RepoAt| {
+            if at.revision.is_some() {
+                bail!("{at}: only whole repositories can be imported; leave out @REVISION");
+            }
+            let is_spelled =
+                |id: &&RepoId| id.kind == at.id.kind && id.name.eq_ignore_ascii_case(&at.id.name);
+            let found = all.get(&at.id).or_else(|| all.iter().find(is_spelled));
+            found.cloned().with_context(|| {
+                format!("the bundle has no {at}; `hfcache bundle inspect` lists what it has")
+            })
+        };
+        Ok(ImportScope {
+            named: Some(self.repos.iter().map(find).collect::<Result<_>>()?),
+            ..ImportScope::default()
+        })
+    }
+
     pub fn run(self) -> Result<u8> {
         let is_piped = self.bundle == Path::new("-");
         let mut archive = BundleArchive::new(stdin());
@@ -128,13 +171,20 @@ impl ImportBundle {
         let key = (!self.unsigned).then(|| self.trust.require(&bundle)).transpose()?;
         let manifest = bundle.manifest()?;
         let (cache, node) = self.target()?;
-        for (node, repo) in
-            node.iter().flat_map(|node| manifest.repositories.iter().map(move |repo| (node, repo)))
-        {
-            node.ask(&repo.id()?, Action::Check)?;
+        if bundle.uses_copy {
+            note("the manifest is damaged or missing, so this uses its copy");
+        }
+        let selection = self.select(&manifest, node.as_ref())?;
+        if let Some(node) = &node {
+            let names =
+                manifest.repositories.iter().map(|repo| repo.id()).collect::<Result<BTreeSet<_>, _>>()?;
+            for name in names.iter().filter(|name| selection.has(name)) {
+                node.ask(name, Action::Check)?;
+            }
         }
         let cache = for_import(cache, node.as_ref());
-        let mut import = BundleImport::plan(&bundle, &cache, &manifest, self.update_refs)?;
+        let mut import = BundleImport::plan_some(&bundle, &cache, &manifest, self.update_refs, &selection)?;
+        let mut failed = BTreeMap::new();
         if !self.dry_run {
             let bar = self.output.bar(import.bytes(), "importing")?;
             let source = bundle.source(key.as_ref());
@@ -145,8 +195,13 @@ impl ImportBundle {
             bar.finish_and_clear();
             done?;
             for records in manifest.records.iter().filter(|_| manifest.backup_of.is_some()) {
-                if let Some((node, path)) = node.as_ref().zip(records.kept_path()) {
-                    node.ask(&records.id()?, Action::RestorePath(path.clone()))?;
+                let id = records.id()?;
+                if let Some((node, path)) = node.as_ref().zip(records.kept_path())
+                    && selection.has(&id)
+                    && !selection.removed.contains(&id)
+                    && let Err(error) = node.ask(&id, Action::RestorePath(path.clone()))
+                {
+                    failed.insert(id, format!("restore its path: {error:#}"));
                 }
             }
             if is_piped {
@@ -154,12 +209,15 @@ impl ImportBundle {
                 copy(&mut stdin(), &mut sink())?;
             }
         }
+        failed.extend(import.failed());
         let imported = Imported {
             dry_run: self.dry_run,
             cache: cache.path().to_owned(),
             files: import.files() as u64,
             bytes: import.bytes(),
             refs: import.refs(),
+            failed: failed.into_iter().map(|(id, reason)| (id.to_string(), reason)).collect(),
+            removed: import.withheld().iter().map(RepoId::to_string).collect(),
         };
         self.output.show(&imported, || imported.describe())?;
         import.notes().iter().for_each(|text| note(text));
@@ -172,6 +230,12 @@ impl ImportBundle {
                 file.path
             ));
         }
-        Ok(import.unpublished().iter().any(|(_, file)| file.differs).into())
+        for name in &imported.removed {
+            note(&format!(
+                "{name}: what was removed since the backup stays removed; name the repository to bring it back"
+            ));
+        }
+        imported.failed.iter().for_each(|(name, reason)| note(&format!("{name} is not complete: {reason}")));
+        Ok((import.unpublished().iter().any(|(_, file)| file.differs) || !imported.failed.is_empty()).into())
     }
 }

@@ -138,6 +138,11 @@ impl VerifyBundle {
         let verified = Verified { bytes, signature, damage };
         self.output.show(&verified, || match verified.damage.as_slice() {
             [] => format!("No damage in {}. {}", units::bytes(bytes), signature.describe()),
+            damage if manifest.backup_of.is_some() => format!(
+                "The backup is damaged:\n  {}\nWhile the cache has these files, delete the damaged parts, and the next run writes them \
+                 again. Otherwise keep them: an import takes all that is sound.",
+                damage.join("\n  ")
+            ),
             damage => format!("The bundle is damaged:\n  {}", damage.join("\n  ")),
         })?;
         Ok(u8::from(!verified.damage.is_empty()))

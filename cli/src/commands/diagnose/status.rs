@@ -1,6 +1,7 @@
 //! `hfcache status`: cluster health, and the metrics of this node.
 
 use super::nhc;
+use crate::commands::client::require_awake;
 use crate::commands::prelude::*;
 use hfcache_base::Result;
 use hfcache_node::admin::client::RequestError;
@@ -70,7 +71,8 @@ impl StatusCommand {
     fn status(&self) -> Result<Value, RequestError> {
         let start = Instant::now();
         loop {
-            let reply = self.client.ask_json(GetStatus {}, |_| ());
+            let awake = self.client.data_dir().map_or(Ok(()), |data| require_awake(&data));
+            let reply = awake.and_then(|()| self.client.ask_json(GetStatus {}, |_| ()));
             let healthy = reply.as_ref().is_ok_and(|status| status["healthy"] == true);
             if healthy || self.wait.is_none_or(|wait| start.elapsed() >= wait) {
                 return reply;

@@ -5,6 +5,7 @@ mod jit;
 pub mod managed;
 mod trust;
 
+use super::client::require_awake;
 use super::prelude::*;
 use crate::client::user_dirs;
 use anyhow::anyhow;
@@ -13,6 +14,7 @@ use files::Variables;
 use hfcache_base::seam::views::outside_view;
 use hfcache_fuse::kernel::mountinfo;
 use hfcache_hub::{HUB, HUB_NAMES, PlainCache};
+use hfcache_node::data::DataDir;
 use hfcache_node::data::config::{Config, absolute};
 use hfcache_node::data::registry::{self, RegisteredNode};
 use hfcache_node::handlers::diagnose::status::HasMajority;
@@ -150,13 +152,14 @@ impl Env {
 
     /// For a mount that works.
     fn variables(&self, mount: &Path) -> Result<Vec<Variable>> {
+        let node = node_at(mount);
+        node.iter().try_for_each(|node| require_awake(&DataDir::new(&node.data)))?;
         if !is_managed(mount)? {
             if self.group.is_some() {
                 bail!("--group needs a managed cache; in this one, all users share prepared datasets");
             }
             return self.with_jit(mount, fixed(mount));
         }
-        let node = node_at(mount);
         let ask = |data| Client { data: Some(data), json: false }.ask(HasMajority {});
         let is_cut_off = || node.as_ref().is_some_and(|node| matches!(ask(node.data.clone()), Ok(false)));
         if !is_cut_off() {

@@ -3,7 +3,7 @@
 //! `hfcache node rejoin` brings them back: with their shards, but without their metadata, which may contain
 //! changes that the survivor never received. See docs/adr/0009-recovery-from-a-lost-majority.md.
 
-use super::rejoin::sound_metadata;
+use super::rejoin::{info_of, sound_metadata, summary};
 use crate::commands::prelude::*;
 use crate::commands::terminal::confirm;
 use hfcache_base::NodeId;
@@ -15,7 +15,6 @@ use hfcache_node::data::config::Config;
 use hfcache_node::data::service::start_line;
 use hfcache_node::data::superseded::{record_superseded, refuse_superseded};
 use hfcache_node::data::{DataDir, Lock, private, registry, shard_dirs};
-use hfcache_node::running::node_info;
 use hfcache_node::system::RealClock;
 use hfcache_node::units::{list, rough, utc};
 use hfcache_raft::consensus::Survivor;
@@ -24,13 +23,6 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-/// How long to try to reach another member.
-const ANSWER: Duration = Duration::from_secs(5);
-/// Timeout of one attempt.
-const ATTEMPT: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
 #[command(
@@ -137,7 +129,11 @@ fn report(plan: &RecoveryPlan) -> String {
     }
     if plan.light_members > 0 {
         let members = count(plan.light_members, "light member", "light members");
-        let _ = write!(text, "\n{members} must join again, with a new token and an empty data directory.");
+        let _ = write!(text, "\n{members} must join again, with an empty data directory.");
+    }
+    text += "\nWhat was removed, closed or revoked after that time is back, so repeat such changes.";
+    if !plan.valid_tokens.is_empty() {
+        let _ = write!(text, " These tokens are valid: {}.", list(&plan.valid_tokens));
     }
     text
 }
@@ -156,7 +152,7 @@ fn next_steps(plan: &RecoveryPlan, data: &DataDir) -> String {
         let _ = writeln!(text, "If {id} still has its disks, run there:\n  hfcache node rejoin --data DIR");
         let _ = writeln!(text, "If it is gone for good, run here:\n  hfcache node remove {id}");
     }
-    text.trim_end().to_owned()
+    text + "If you make backups of the cache, import the last one, and give the nightly command a new directory."
 }
 
 /// The consequences of a recovery.
@@ -177,6 +173,9 @@ pub struct RecoveryPlan {
     /// How many light members the recovery removes.
     #[serde(default)]
     pub light_members: u64,
+    /// The IDs of the tokens that admit nodes afterwards, although somebody may have revoked them since.
+    #[serde(default)]
+    pub valid_tokens: Vec<String>,
     /// Files that cannot be read from the reachable nodes.
     pub losses: Losses,
     /// The backup that replaces damaged metadata.
@@ -323,6 +322,8 @@ impl Recovery {
         }
         let view = || -> Box<dyn hfcache_base::seam::MetaView> { Box::new(self.survivor.view()) };
         let time = self.survivor.view().time()?;
+        let tokens = view().tokens()?.into_iter();
+        let valid = tokens.filter(|token| !token.revoked && token.uses > 0 && token.expires > clock.wall());
         let named = |ids: &mut dyn Iterator<Item = NodeId>| {
             ids.map(|id| (id, map.nodes.get(&id).map_or_else(String::new, |n| n.name.clone()))).collect()
         };
@@ -337,6 +338,7 @@ impl Recovery {
             ),
             survivors: named(&mut heard.keys().copied()),
             light_members: view().light_members()?.len() as u64,
+            valid_tokens: valid.map(|token| token.id).collect(),
             losses: losses(network, &map, &view, NodeId(0), false, &[], &|_| ()).await?,
             backup: self.unpacked.as_ref().map(|unpacked| unpacked.backup.clone()),
         })
@@ -346,6 +348,7 @@ impl Recovery {
     async fn carry_out(self) -> Result<()> {
         let node = self.identity.node();
         let generation = self.identity.generation() + 1;
+        summary(&self.survivor, generation)?.save(&self.data)?;
         // This first: if the next step fails, this node is a voter without a majority, which is harmless.
         self.identity.in_generation(generation).save(&self.data.identity())?;
         self.survivor.recover(node).await.context("make this node the only voter")?;
@@ -361,13 +364,6 @@ impl Recovery {
 
 /// The log index that a member has applied; `None` if it is unreachable.
 async fn applied_by(network: &Network, node: NodeId) -> Option<u64> {
-    let start = Instant::now();
-    loop {
-        match node_info::ask(network, node, ATTEMPT).await {
-            // A node that has rejoined is of no help until it has the metadata.
-            Ok(info) => return Some(info.applied).filter(|applied| *applied > 0),
-            Err(_) if start.elapsed() < ANSWER => tokio::time::sleep(PAUSE).await,
-            Err(_) => return None,
-        }
-    }
+    // A node that has rejoined is of no help until it has the metadata.
+    Some(info_of(network, node).await?.applied).filter(|applied| *applied > 0)
 }

@@ -1,6 +1,7 @@
 //! Answers questions from the metadata of the cluster, without walking paths or opening files. Its index leads
 //! from names in any letter case, and from hashes, back to directories. See ADR 0027.
 
+pub(crate) mod backups;
 mod by_name;
 pub(crate) mod catalogue;
 pub(crate) mod evicted;

@@ -276,7 +276,7 @@ pub(crate) async fn file_sizes(repo: &Repo, commit: &str) -> Result<FileSizes> {
 }
 
 /// Removing is how people get space again, so it goes on without what cannot be stored.
-fn unless_full(id: &RepoId, stored: Result<()>) -> Result<()> {
+pub(crate) fn unless_full(id: &RepoId, stored: Result<()>) -> Result<()> {
     match stored {
         Err(error) if !error.kind().is_transient() => {
             tracing::debug!(repo = %id, %error, "note a removal");
@@ -352,6 +352,7 @@ impl RemovalClaim<'_> {
                 }
             }
         } else {
+            unless_full(id, store.backup_notes().note_removal(id).await)?;
             store.evicted().forget(id, Some(&self.commits)).await?;
             if named.is_some() {
                 // Otherwise an older commit would take its place.

@@ -246,6 +246,7 @@ impl PlainImport {
         let origin = origin(CommitSource::Import { path: self.from.dir.display().to_string() });
         let claims = Claims::new(self.from.restriction.clone(), self.from.records.clone());
         let outcome = session.finish(&Addition {
+            continues: false,
             commits,
             refs,
             keeps_refs: !options.update_refs,

@@ -16,6 +16,9 @@ use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+/// A long history goes to the node in steps of about this size, because it only reads a limited description.
+const STEP_MAX: usize = 16 << 20;
+
 /// Asks the node of a managed cache.
 pub trait ImportSink: Send + Sync {
     /// The cache into which this user puts content for a repository. Fails if they may not change that.
@@ -158,8 +161,16 @@ impl ImportSession {
                 wait(async { repo.writer().add(&repo.lock(RepoLock::Commit).await?, addition).await })?;
             return Ok(ImportOutcome { stayed, unpaid, ..ImportOutcome::default() });
         };
-        wait(repo.io.put(&repo.id.path(ADDITION), &serde_json::to_vec(addition)?))?;
-        sink.deliver(&repo.id)
+        addition.check().map_err(Error::other)?;
+        let mut all = ImportOutcome::default();
+        for step in addition.in_steps(STEP_MAX) {
+            wait(repo.io.put(&repo.id.path(ADDITION), &serde_json::to_vec(&step)?))?;
+            let ImportOutcome { stayed, unpublished, unpaid } = sink.deliver(&repo.id)?;
+            all.stayed.extend(stayed);
+            all.unpublished.extend(unpublished);
+            all.unpaid += unpaid;
+        }
+        Ok(all)
     }
 
     /// In a shared directory, a blob counts for its owner. Returns how many do not fit into a quota.

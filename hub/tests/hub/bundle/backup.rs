@@ -1,7 +1,7 @@
 //! Backups that are brought up to date, interrupted, and made of caches that change or are damaged.
 
 use super::*;
-use hfcache_hub::bundle::{BackedUp, CacheBackup};
+use hfcache_hub::bundle::{BackedUp, BundleKey, CacheBackup};
 use std::os::unix::fs::{PermissionsExt, chown};
 
 fn backup<'a>(cache: &'a PlainCache, signer: Option<&'a BundleSigner>) -> CacheBackup<'a> {
@@ -187,4 +187,124 @@ fn the_name_of_a_blob_does_not_give_its_content() {
     );
     let packed = BundlePlan::new(&Chosen::in_cache(&cache, &[]).unwrap(), &BTreeSet::new(), None, false);
     assert!(packed.err().unwrap().to_string().contains("damaged"));
+}
+
+/// Returns the repositories that the import names as failed.
+fn restore(dir: &Path, cache: &PlainCache, key: &BundleKey) -> BTreeSet<String> {
+    let bundle = Bundle::open(dir).unwrap();
+    bundle.check_signature(std::slice::from_ref(key)).unwrap();
+    let manifest = bundle.manifest().unwrap();
+    let mut import = BundleImport::plan(&bundle, cache, &manifest, false).unwrap();
+    import.run(bundle.source(None), &|_| ()).unwrap();
+    import.failed().into_keys().map(|id| id.name).collect()
+}
+
+/// Seeded numbers.
+struct Dice(u64);
+
+impl Dice {
+    fn below(&mut self, end: usize) -> usize {
+        self.0 += 1;
+        let sum = digest(&SHA256, &self.0.to_le_bytes());
+        u32::from_le_bytes(sum.as_ref()[..4].try_into().unwrap()) as usize % end
+    }
+
+    /// Flips a bit of a file, cuts it or deletes it.
+    fn damage(&mut self, path: &Path) {
+        let mut content = fs::read(path).unwrap();
+        let at = self.below(content.len());
+        match self.below(3) {
+            0 => content[at] ^= 1 << self.below(8),
+            1 => content.truncate(at),
+            _ => return fs::remove_file(path).unwrap(),
+        }
+        fs::write(path, content).unwrap();
+    }
+}
+
+#[test]
+fn exactly_what_is_damaged_does_not_come_back_and_the_next_run_repairs_it() {
+    let (secret, key) = generate_key().unwrap();
+    let signer = BundleSigner::new(&secret).unwrap();
+    for seed in 0..12 {
+        let mut dice = Dice(seed << 32);
+        let dir = Dir::new();
+        let (cache, to) = (dir.cache("hub"), dir.at("backup"));
+        let compress = seed % 4 == 2;
+        let run = || CacheBackup { compress, ..backup(&cache, Some(&signer)) }.run(&to, &|_| (), &|_| ());
+        // The weights of each repository. Some share them, and there are more than an import keeps open.
+        let mut weights: BTreeMap<String, Vec<u8>> = BTreeMap::new();
+        for night in 0..4 {
+            for _ in 0..5 {
+                let name = format!("lab/run-{}", dice.below(20));
+                if weights.remove(&name).is_some() {
+                    remove(&cache, &name, OLD);
+                } else {
+                    let content = noise(dice.below(16) as u64, 70_000);
+                    put(&repo(&cache, &name), OLD, &[("weights", content.clone())]);
+                    weights.insert(name, content);
+                }
+            }
+            // A run that ends before it has replaced its manifest.
+            if night > 0 && dice.below(2) == 0 {
+                fs::create_dir(to.join("manifest.json.incomplete")).unwrap();
+                assert!(run().is_err());
+                fs::remove_dir(to.join("manifest.json.incomplete")).unwrap();
+            }
+            assert_eq!(run().unwrap().failed, [""; 0], "seed {seed}");
+        }
+        let before = parts(&to);
+        for part in before.keys() {
+            if dice.below(2) == 0 {
+                dice.damage(part);
+            }
+        }
+        let name = ["manifest.json", "manifest.json.minisig", "manifest.json.copy"][dice.below(3)];
+        dice.damage(&to.join(name));
+
+        let new = dir.cache("new");
+        let named = restore(&to, &new, &key);
+        let after = parts(&to);
+        let has = |part: &[u8], content: &[u8]| {
+            part.chunks(512).enumerate().any(|(at, _)| part[at * 512..].starts_with(content))
+        };
+        for (name, content) in &weights {
+            let is_back = fs::read(repo(&new, name).dir().join("snapshots").join(OLD).join("weights"))
+                .is_ok_and(|found| found == *content);
+            assert_ne!(is_back, named.contains(name), "seed {seed}: {name}");
+            if !compress {
+                // An earlier run may have left an unused copy.
+                let newest = before.iter().rfind(|(_, (.., part))| has(part, content)).unwrap().0;
+                assert_eq!(
+                    is_back,
+                    after.get(newest).is_some_and(|(.., part)| has(part, content)),
+                    "seed {seed}: {name}"
+                );
+            }
+        }
+        assert!(after != before || named.is_empty(), "seed {seed}");
+
+        assert_eq!(run().unwrap().failed, [""; 0], "seed {seed}");
+        assert_eq!(restored(&to), content(&cache), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_damaged_part_stays_while_it_has_the_last_copy_of_a_file() {
+    let dir = Dir::new();
+    let (cache, to) = (dir.cache("hub"), dir.at("backup"));
+    let [rotten, lost] = [noise(1, MIB), noise(2, MIB)];
+    put(&repo(&cache, "acme/a"), OLD, &[("weights", rotten)]);
+    put(&repo(&cache, "acme/b"), OLD, &[("weights", lost.clone())]);
+    let right = content(&cache);
+    save(&cache, &to);
+    let (part, (.., mut bytes)) = parts(&to).pop_first().unwrap();
+    let at = bytes.chunks(512).position(|block| block.starts_with(&noise(1, 512))).unwrap();
+    bytes[at * 512] ^= 1;
+    fs::write(part, bytes).unwrap();
+    fs::remove_file(repo(&cache, "acme/b").blob(&hex(digest(&SHA256, &lost)))).unwrap();
+    let failed = save(&cache, &to).failed;
+    assert!(failed.iter().any(|what| what.contains("part-0001.tar")), "{failed:?}");
+    import(&to, &dir.cache("new")).unwrap();
+    assert_eq!(content(&dir.cache("new")), right);
 }

@@ -1,6 +1,7 @@
 //! Tells `bundle create --backup` what the mount does not show.
 
 use crate::handlers::prelude::*;
+use hfcache_base::meta::Timestamp;
 use hfcache_hub::{KeptPath, Replaceable, RepoId, Restriction};
 use std::collections::BTreeSet;
 
@@ -21,6 +22,12 @@ pub enum BackupQuestion {
         repo: RepoId,
     },
     ImportedFolders,
+    /// The run has saved everything.
+    Done,
+    /// For a restore.
+    RemovedAfter {
+        time: Timestamp,
+    },
     KeptPath {
         repo: RepoId,
     },
@@ -45,7 +52,8 @@ pub struct BackupAnswer {
     pub payers: Vec<(u32, u32)>,
     pub can_download: bool,
     pub replaceable: Replaceable,
-    pub folders: BTreeSet<RepoId>,
+    pub repos: BTreeSet<RepoId>,
+    pub generation: Option<u64>,
     pub kept_path: Option<KeptPath>,
 }
 
@@ -62,18 +70,27 @@ impl BackupQuestion {
     async fn answer(self, node: &RunningNode) -> Result<BackupAnswer> {
         let mut answer = BackupAnswer::default();
         match self {
-            Self::Cluster => answer.cluster = node.identity.cluster().to_string(),
+            Self::Cluster => {
+                answer.cluster = node.identity.cluster().to_string();
+                answer.generation = Some(node.identity.generation());
+            }
+            Self::Done => node.managed_writer()?.end_backup().await?,
+            Self::RemovedAfter { time } => answer.repos = node.managed_writer()?.removed_after(time).await?,
             Self::Readers { repo } => answer.restriction = node.managed_writer()?.restriction(&repo).await?,
             Self::Payers { repo, blobs } => {
                 answer.payers = node.managed_writer()?.payers(&repo, &blobs).await?
             }
             Self::RenewAnswers => {
+                // A node that may not write, or a full cache, must not keep a backup from being made.
+                if let Err(error) = node.managed_writer()?.begin_backup().await {
+                    tracing::debug!(%error, "begin to record removals");
+                }
                 if let Some(gateways) = node.gateways().await {
                     node.managed_writer()?.renew_answers(gateways).await?;
                 }
             }
             Self::Replaceable { repo } => answer.replaceable = replaceable(node, &repo).await?,
-            Self::ImportedFolders => answer.folders = node.managed_writer()?.imported_folders().await?,
+            Self::ImportedFolders => answer.repos = node.managed_writer()?.imported_folders().await?,
             Self::KeptPath { repo } => answer.kept_path = node.managed_writer()?.kept_path(&repo).await?,
             Self::CanDownload { repo, commit } => {
                 answer.can_download = replaceable(node, &repo).await?.commits.contains(&commit);

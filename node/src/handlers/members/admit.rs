@@ -1,6 +1,7 @@
 //! Admits joining nodes. The state machine checks the token.
 
 use crate::running::RunningNode;
+use crate::running::joins::RefusedJoin;
 use crate::units::utc;
 use async_trait::async_trait;
 use hfcache_base::meta::{Op, Reply, Timestamp, Token, TokenUse};
@@ -29,7 +30,12 @@ impl JoinHandler for RunningNode {
             Ok(other) => return Err(Error::new(Kind::Internal, format!("admit node: {other:?}"))),
             Err(e) if e.kind() == Kind::Unauthorized => {
                 let tokens = self.meta.read_stale().tokens().unwrap_or_default();
-                return Err(Error::new(e.kind(), why_refused(&tokens, &ask.token, self.clock.wall())));
+                let time = self.clock.wall();
+                let reason = why_refused(&tokens, &ask.token, time);
+                if presented(&tokens, &ask.token).is_some_and(|token| !token.revoked) {
+                    *self.joins.refused.lock() = Some(RefusedJoin { time, reason: reason.clone() });
+                }
+                return Err(Error::new(e.kind(), reason));
             }
             Err(e) if e.kind() == Kind::NotPermitted => {
                 let reason = "the token is for nodes that store nothing: join with --light or --no-storage";
@@ -37,6 +43,9 @@ impl JoinHandler for RunningNode {
             }
             Err(e) => return Err(e.context("admit node")),
         };
+        if let Some(token) = presented(&self.meta.read_stale().tokens().unwrap_or_default(), &ask.token) {
+            self.joins.note_use(&self.data, token, self.clock.wall());
+        }
         let map = self.meta.map();
         let mut members = map.members();
         members.retain(|member| !ask.is_light || map.trusts(member.id));
@@ -55,9 +64,13 @@ impl RunningNode {
     }
 }
 
+fn presented<'a>(tokens: &'a [Token], used: &TokenUse) -> Option<&'a Token> {
+    tokens.iter().find(|t| t.id == used.id && t.secret_hash == used.secret_hash)
+}
+
 /// Explains a refusal. Without the right secret, reveals nothing about the token.
 fn why_refused(tokens: &[Token], used: &TokenUse, now: Timestamp) -> String {
-    match tokens.iter().find(|t| t.id == used.id && t.secret_hash == used.secret_hash) {
+    match presented(tokens, used) {
         Some(t) if t.revoked => "the token was revoked".into(),
         Some(t) if t.uses == 0 => "the token has no uses left".into(),
         Some(t) if t.expires <= now => format!("the token expired at {}", utc(t.expires)),

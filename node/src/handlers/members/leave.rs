@@ -1,6 +1,7 @@
 //! Announces that this node leaves, waits until others have taken over its data, then removes it.
 
 use crate::handlers::prelude::*;
+use crate::health::room;
 use crate::mount::point;
 use crate::running::call::{StatusRequest, ask_for};
 use crate::running::node_info::{LeaveProgress, ask_all, repair_seconds_left};
@@ -202,13 +203,25 @@ pub async fn consider(node: &Arc<RunningNode>, leaving: NodeId, progress: &Progr
     let mut info = ask_all(node.net.as_ref(), others, INFO_TIMEOUT).await;
     info.insert(me, Ok(node.info()));
     let held = info.remove(&leaving).and_then(Result::ok).and_then(|info| info.shards).unwrap_or_default();
-    let mut plan =
-        plan(&map, leaving, node.store.schemes(node.meta.as_ref()).await?.widest, held.held, held.bytes);
+    let widest = node.store.schemes(node.meta.as_ref()).await?.widest;
+    let mut plan = plan(&map, leaving, widest, held.held, held.bytes);
     // Keeps the client from timing out.
     let tell = |_| progress.try_send(());
     let losses = if plan.storage { node.losses(leaving, true, &[], &tell).await? } else { Losses::default() };
     let reachable = info.values().filter(|info| info.is_ok()).count();
     plan.refusal = refusal(node.meta.status().voters.contains(&leaving), reachable, &losses);
+    if plan.storage && plan.refusal.is_none() && losses.unheard.is_empty() {
+        let answered = |id: &NodeId| info.get(id)?.as_ref().ok().filter(|info| info.capacity > 0);
+        let staying = Vec::from_iter(
+            map.storage_nodes().filter_map(|n| Some((n.name.as_str(), answered(&n.id)?.capacity))),
+        );
+        let all_held = held.bytes
+            + info.values().flatten().filter_map(|info| Some(info.shards.as_ref()?.bytes)).sum::<u64>();
+        let data = node.meta.read_stale().totals()?.stored();
+        let is_recoded = usize::from(widest) > staying.len();
+        plan.refusal = room::shortage(&staying, data, all_held, is_recoded)
+            .filter(|_| staying.len() as u64 == plan.remaining);
+    }
     plan.down = losses.unheard;
     Ok(plan)
 }

@@ -63,7 +63,10 @@ impl Model {
         let opens = was_closed && !seen.is_closed;
         let is_private_news =
             |commit: &Commit| commit.is_arriving && commit.source == Source::PrivateDownload;
-        let may_suspend = FIRST_PRIVATE.applies_if(repo.commits.values().any(is_private_news))
+        // The readers change first, and the commit may then find no room.
+        let may_lack_room = self.capacity.is_some() && lately().any(HubRepo::is_private);
+        let may_suspend = FIRST_PRIVATE
+            .applies_if(repo.commits.values().any(is_private_news) || may_lack_room)
             && (repo.is_old
                 || self.upstream.ever(name).any(|hub| !hub.is_private() && !hub.commits.is_empty()));
         let is_restored = RESTORED_READERS.applies_if(repo.is_restored);

@@ -319,3 +319,46 @@ fn repositories_leave_a_cluster_and_enter_another_one() {
     checks.finish();
     site.spend_day(1);
 }
+
+#[test]
+fn a_restore_brings_back_what_was_asked_for() {
+    let weights = [("model.bin", Pattern::new(1, 2 << 20))];
+    let Some(site) = Site::new("restore", 1, |repos| Hub::put(repos, "acme/public", &weights)) else {
+        return;
+    };
+    site.start("--managed --upstream $HUB");
+    let root = site.login("root", 0);
+    root.outside(Pins::Hub2).ok("hf download acme/public --cache-dir old");
+    root.ok("hfcache import old; for n in $(seq 70); do mkdir -p tree/lab/m$n; echo $n >tree/lab/m$n/config.json; done
+             printf -- '---\\nlicense: mit\\n---\\n' >tree/lab/m1/README.md; hfcache import tree; hfcache bundle create --backup -o backup");
+    let listed = root.ok("hfcache bundle inspect backup");
+    assert!(!listed.contains("acme/public") && listed.contains("license   mit"), "{listed}");
+    root.sees("hfcache status --metrics", "hfcache_cache_backup_timestamp_seconds");
+    root.sees(
+        "touch -d '4 days ago' /hf/hub/.evicted/.last-backup; hfcache status",
+        "backup of the cache was made 4 days ago",
+    );
+
+    // Only a removal by hand leaves no note.
+    let count = || root.ok("ls -d /hf/hub/models--lab--* | wc -l");
+    root.ok("hfcache rm lab/m1 lab/m2 --yes; rm -rf /hf/hub/models--lab--*");
+    root.sees(
+        "ulimit -Sn 64; hfcache bundle import backup --unsigned",
+        "lab/m1: what was removed since the backup stays removed",
+    );
+    assert_eq!(count(), "68");
+    root.refused("hfcache bundle import backup lab/other --unsigned", "has no lab/other");
+    root.ok("hfcache bundle import backup lab/m2 --unsigned; test ! -e /hf/hub/models--lab--m1");
+    assert_eq!(count(), "69");
+
+    // With long paths, few commits need several steps.
+    root.ok("mkdir -p long/models--lab--long; cd long/models--lab--long; mkdir blobs refs; echo 1 >one; B=$(sha256sum <one | cut -c -64); mv one blobs/$B
+             D=$(printf %0200d/ $(seq 15)); U=$(printf '../%.0s' $(seq 17))
+             for n in $(seq 12); do C=$(printf %040d $n); mkdir -p snapshots/$C/$D
+               /usr/bin/python3 -c 'import os, sys; [os.symlink(sys.argv[1], sys.argv[2] + str(n)) for n in range(500)]' ${U}blobs/$B snapshots/$C/$D
+             done; printf $C >refs/main; cd; hfcache bundle create --backup --cache long -o history; hfcache bundle import history --unsigned");
+    assert_eq!(
+        root.ok("cd /hf/hub/models--lab--long; find snapshots -type l | wc -l; ls refs"),
+        "6000\nmain"
+    );
+}

@@ -189,7 +189,8 @@ fn the_rule_of_who_may_read_outlasts_the_content(site: &Site) {
         (&curator, r#"repos DELETE delete '{"organization": "acme", "name": "ruled"}'"#),
     ] {
         user.ok(removal);
-        root.ok("test ! -e $S");
+        // The path of an evicted snapshot goes on working.
+        root.ok(if removal == "evict ruled" { "test -z \"$(ls $H/$R/snapshots)\"" } else { "test ! -e $S" });
         assert!(!root.ok("hfcache ls --quiet").contains("acme/ruled"));
         bob.refused("hfcache pull ACME/ruled", "only some users");
         alice.ok("hfcache pull acme/ruled");

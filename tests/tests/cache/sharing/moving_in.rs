@@ -78,7 +78,8 @@ fn a_backup_keeps_the_path_of_an_evicted_folder(site: &Site) {
     eventually("the path is gone", Duration::from_secs(30), || {
         root.run("test ! -e /srv/models/org/copied").status.success()
     });
-    root.ok("hfcache bundle import backup --unsigned");
+    root.ok("hfcache bundle import backup --unsigned; test ! -e /srv/models/org/copied");
+    root.ok("hfcache bundle import backup org/copied --unsigned");
     has_weights(site, "/srv/models/org/copied", files("copied", 1)[1].1);
 }
 

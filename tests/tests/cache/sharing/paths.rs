@@ -242,7 +242,7 @@ fn lost_is_absent() {
 }
 
 #[test]
-#[ignore = "release benchmarks: compares two ways to load one model"]
+#[ignore = "measures two ways to load one model"]
 fn loading_an_evicted_model_by_path_and_by_name() {
     let names = Vec::from_iter((1..=8).map(|n| format!("model-{n:05}-of-00008.safetensors")));
     let files =

@@ -126,8 +126,9 @@ fn an_import_keeps_closed_what_the_hub_does(site: &Site) {
     root.sees(import, "Imported 3 repositories");
     root.sees(
         "mkdir own; echo {} >own/config.json; hfcache import own --as alice/other --dry-run",
-        "this hides the Hub",
+        "`main` is left to the Hub",
     );
+    root.sees("hfcache import own --as alice/other --user alice --dry-run", "this hides the Hub");
 }
 
 fn an_import_keeps_the_readers_of_closed_folders(site: &Site) {

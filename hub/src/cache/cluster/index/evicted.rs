@@ -122,10 +122,15 @@ impl Evicted {
         store.files.fsync_names(dir.ino).await
     }
 
-    async fn dir(&self, id: &RepoId) -> Result<Attr> {
+    pub(crate) async fn make_top(&self) -> Result<()> {
         if self.0.find(EVICTED).await?.is_none() {
             self.0.make(&self.0.dir("").await?, EVICTED, NewNode::Directory, 0o700).await?;
         }
+        Ok(())
+    }
+
+    async fn dir(&self, id: &RepoId) -> Result<Attr> {
+        self.make_top().await?;
         self.0.dir(&dir_of(id)).await
     }
 
@@ -189,6 +194,6 @@ impl Evicted {
                 self.forget(&id, None).await?;
             }
         }
-        Ok(())
+        self.0.backup_notes().expire(AGE_MAX).await
     }
 }

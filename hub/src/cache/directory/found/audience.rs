@@ -20,7 +20,7 @@ fn importer() -> User {
 }
 
 impl FoundCommit {
-    pub(super) fn is_download(&self) -> bool {
+    pub(crate) fn is_download(&self) -> bool {
         self.tree.as_ref().is_none_or(|tree| !tree.is_local() && folder_commit(&tree.files) != self.commit)
     }
 
