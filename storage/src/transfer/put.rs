@@ -17,7 +17,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use hfcache_base::limits::{BULK_FROM, CHUNK_MAX, COPY_MAX};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::placement::mix;
-use hfcache_base::seam::MonotonicTime;
+use hfcache_base::seam::{Health, MonotonicTime};
 use hfcache_base::{ChunkId, ClusterMap, Error, Feature, Kind, NodeId, Result, Scheme};
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
@@ -146,6 +146,16 @@ impl ChunkWriter {
                     let reason =
                         format!("the data would lack parity, because this node cannot reach {nodes}");
                     return Err(Error::new(Kind::Unavailable, reason));
+                }
+                // A node that has only lost a connection may have the space.
+                let is_avoided = |node: &NodeId| {
+                    !self.holders.alive(*node) && self.holders.net.health(*node) == Health::Up
+                };
+                if let Some(node) = nodes().filter(|node| !learned.full.contains(node)).find(is_avoided) {
+                    return Err(Error::new(
+                        Kind::Unavailable,
+                        format!("too few nodes have space without {node}"),
+                    ));
                 }
                 let full = learned.full.len();
                 let live = live.len();

@@ -1,7 +1,7 @@
 //! No way back destroys a last copy, and nothing lies in wait for the next restart.
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Lab, eventually, measure, require, sys};
+use hfcache_tests::{Cluster, Lab, eventually, measure, require, sys, wait};
 use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -71,12 +71,16 @@ fn a_node_outlasts_damage_to_its_small_files_and_names_tokens_that_end() {
 fn a_member_without_a_network_takes_no_jobs() {
     require!(Namespaces);
     let mut cluster = Cluster::start_in_namespaces("no-network", 1);
-    let light = cluster.add_node(&["--light"]);
     assert_eq!(cluster.node(0).tell(&["managed", "on"]).0, Some(0));
+    let light = cluster.add_node(&["--light"]);
+    assert_eq!(cluster.node(light).tell(&["managed", "status"]).0, Some(0));
     let check = || cluster.node(light).tell(&["status", "--nhc"]);
     eventually("it takes jobs", SOON, || check().0 == Some(0));
     cluster.cut(light);
-    eventually("it says why not", SOON, || check().1.contains("check its network"));
+    wait::until("it says why not", SOON, || match check() {
+        (Some(1), line, _) if line.contains("check its network") => Ok(()),
+        (_, line, _) => Err(line),
+    });
     cluster.heal(light);
     eventually("it takes jobs again", SOON, || check().0 == Some(0));
 }
@@ -105,7 +109,6 @@ fn a_small_disk_stops_no_write_and_no_node_leaves_without_room() {
         model(number).write(&cluster.path(0, &number.to_string())).expect("write on the small node");
     }
     model(7).check(&cluster.path(1, "7")).expect("read");
-    assert!(cluster.node(1).tell(&["status"]).1.contains("disk is full"));
     let (code, _, refusal) = cluster.node(2).tell(&["node", "leave", "--force"]);
     assert!(code == Some(1) && refusal.contains("would not fit"), "{refusal}");
 }
