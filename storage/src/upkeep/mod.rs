@@ -250,8 +250,9 @@ impl Upkeep {
     /// Runs until [`Upkeep::stop`].
     pub async fn run(&self) {
         let mut round = Round { retry: self.throttle.retry_min, ..Round::default() };
+        let mut untold = BTreeMap::new();
         while !self.stopped() {
-            self.forgotten().await;
+            self.forgotten(&mut untold).await;
             if let Some(local) = &self.holders.local {
                 tokio::select! {
                     biased;
@@ -308,25 +309,32 @@ impl Upkeep {
         }
     }
 
-    async fn forgotten(&self) {
-        let chunks: Vec<ChunkId> =
-            std::mem::take(&mut self.work_queue.lock().forgotten).into_iter().collect();
-        if chunks.is_empty() {
+    /// Tells all storage nodes which chunks are garbage. `untold` is what each has not heard yet: a node to which a
+    /// write has failed is the likeliest to have a shard of it, and to miss the first message.
+    async fn forgotten(&self, untold: &mut BTreeMap<NodeId, Vec<ChunkId>>) {
+        let chunks = std::mem::take(&mut self.work_queue.lock().forgotten);
+        if chunks.is_empty() && untold.is_empty() {
             return;
         }
         let Ok(map) = self.holders.map() else { return };
-        let nodes = map.nodes.values().filter(|n| n.storage).map(|n| n.id);
-        // Nodes that are down keep them until the session of this one has ended.
-        stream::iter(nodes.filter(|n| self.holders.seen_up(*n)))
-            .for_each_concurrent(8, |node| {
-                let chunks = &chunks;
-                async move {
-                    if let Err(e) = self.holders.drop_chunks(node, chunks, CALL_TIMEOUT).await {
-                        tracing::debug!(%node, "cannot drop unused chunks: {e}");
-                    }
+        untold.retain(|node, _| map.nodes.contains_key(node));
+        for node in map.nodes.values().filter(|node| node.storage) {
+            let list = untold.entry(node.id).or_default();
+            // Beyond that, a node keeps them until the session of this one has ended.
+            if list.len() < REMEMBER_MAX {
+                list.extend(&chunks);
+            }
+        }
+        let due = untold.iter_mut().filter(|(node, list)| !list.is_empty() && self.holders.seen_up(**node));
+        stream::iter(Vec::from_iter(due))
+            .for_each_concurrent(8, |(node, list)| async move {
+                match self.holders.drop_chunks(*node, list, CALL_TIMEOUT).await {
+                    Ok(()) => list.clear(),
+                    Err(e) => tracing::debug!(%node, "cannot drop unused chunks: {e}"),
                 }
             })
             .await;
+        untold.retain(|_, list| !list.is_empty());
     }
 
     async fn step(&self, repairer: &Repairer, round: &mut Round) -> Result<()> {

@@ -222,9 +222,10 @@ impl Recoder {
         let data = self.fetcher.get(old, 0..old.len, Purpose::Repair).await?.data;
         let id = meta.chunk_id().await?;
         let new = self.chunk_writer.put(id, vec![data]).await.inspect_err(|_| self.upkeep.forget(id))?;
-        let is_gain =
-            new.scheme.data > old.scheme.data && new.scheme.parity >= wanted(&meta.map(), old).parity;
-        if reason == Reason::Space && !is_gain {
+        let map = meta.map();
+        let is_worse = reason.applies(&map, &RedundancyCheck::new(&map), new)
+            || new.scheme.parity < wanted(&map, old).parity;
+        if reason == Reason::Space && is_worse {
             self.upkeep.forget(id);
             return Err(Error::new(Kind::Unavailable, "too few storage nodes are up and have space"));
         }

@@ -148,6 +148,23 @@ fn the_manual_brings_everything_back(old: &Node<'_>, new: &Node<'_>) {
     );
 }
 
+fn damage_opens_nothing_and_costs_nothing_else(old: &Node<'_>, new: &Node<'_>) {
+    shell(old, "root").ok("for time in 0.1 0.3 0.6; do timeout -s KILL $time hfcache bundle create --backup -o $B/rotten || true; done
+         hfcache bundle create --backup -o $B/rotten; sed -i 's/\"readers\"/\"readfrs\"/g' $B/rotten/manifest.json
+         BLOB=$(ls -S $H/models--alice--closed/blobs | head -n 1); PART=$(grep -l $BLOB $B/rotten/part-*)
+         printf rotten | dd of=$PART bs=1 seek=$(($(grep -abo $BLOB $PART | cut -d : -f 1) + 9000)) conv=notrunc status=none");
+    let root = shell(new, "root");
+    root.ok(&format!("{FORGET} alice--closed"));
+    let imported = root.json("hfcache bundle import $B/rotten --unsigned --json || test $? = 1");
+    assert_eq!(
+        imported["failed"],
+        serde_json::json!({ "alice/closed": "the backup has no sound copy of model.bin" })
+    );
+    assert_closed(new, "a damaged backup");
+    root.ok("hfcache bundle import $B/hfcache --unsigned");
+    assert_eq!(readers(new, "alice--closed"), "alice");
+}
+
 fn a_small_quota_does_not_stop_it(old: &Node<'_>, new: &Node<'_>) {
     let root = shell(new, "root");
     root.ok(&format!("{FORGET}; hfcache quota set --default --bytes 1MiB"));
@@ -308,6 +325,9 @@ fn repositories_leave_a_cluster_and_enter_another_one() {
     let mut checks = Checks::default();
     checks.run("a_backup_is_no_use", || a_backup_is_no_use(&old));
     the_manual_brings_everything_back(&old, &new);
+    checks.run("damage_opens_nothing_and_costs_nothing_else", || {
+        damage_opens_nothing_and_costs_nothing_else(&old, &new)
+    });
     checks.run("a_small_quota_does_not_stop_it", || a_small_quota_does_not_stop_it(&old, &new));
     copy_out(&old);
     checks.run("no_way_opens_a_repository", || no_way_opens_a_repository(&new));
