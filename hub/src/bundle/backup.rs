@@ -138,9 +138,13 @@ impl CacheBackup<'_> {
         if !dir.join(MANIFEST).try_exists()? && !dir.join(COPY).try_exists()? {
             return Ok(None);
         }
-        let manifest = Bundle::open(dir)?
-            .manifest()
-            .doing(|| format!("continue {}; choose an empty directory", dir.display()))?;
+        let explain = |e: Error| {
+            Error::new(
+                e.kind(),
+                format!("cannot continue the backup in {}: {e}. Choose an empty directory", dir.display()),
+            )
+        };
+        let manifest = Bundle::open(dir)?.manifest().map_err(explain)?;
         let is_recovered = manifest
             .generation
             .zip(self.node.and_then(BackupNode::generation))

@@ -16,7 +16,7 @@ use crate::cache::directory::import_session::origin;
 use crate::cache::directory::parallel::each_on;
 use crate::cache::directory::sync::create_dirs;
 use crate::cache::directory::{PlainCache, wait};
-use crate::cache::records::Claims;
+use crate::cache::records::{Claims, Records};
 use crate::layout::origin::CommitSource;
 use crate::layout::repo_id::RepoId;
 use crate::rules::imported::{Author, Restriction};
@@ -59,6 +59,9 @@ pub struct ImportScope {
     pub named: Option<BTreeSet<RepoId>>,
     /// Somebody has removed commits of these since the backup. They only get the files that their commits lack.
     pub removed: BTreeSet<RepoId>,
+    /// Whether the same holds for all repositories that have branches here. In a cluster that has lost no changes,
+    /// what they lack of the backup was ended on purpose.
+    pub is_repair: bool,
 }
 
 /// What an import adds to one repository.
@@ -66,6 +69,8 @@ pub struct ImportScope {
 struct Planned<'a> {
     commits: Vec<&'a BundledRepo>,
     jobs: Vec<Job<'a>>,
+    /// It only gets files, and no names.
+    is_repair: bool,
 }
 
 /// What has not come back from a backup.
@@ -133,7 +138,7 @@ fn claims(
     bundle: &Bundle,
     cache: &PlainCache,
     manifest: &Manifest,
-    selection: &ImportScope,
+    scope: &ImportScope,
 ) -> Result<BTreeMap<RepoId, Claims>> {
     let author = bundle.author;
     // Going on would lose its payers and origins for good.
@@ -144,7 +149,7 @@ fn claims(
     }
     let mut all = BTreeMap::new();
     for bundled in &manifest.records {
-        if !selection.has(&bundled.id()?) {
+        if !scope.has(&bundled.id()?) {
             continue;
         }
         let mut records = bundled.records.clone();
@@ -179,11 +184,11 @@ impl<'a> BundleImport<'a> {
         cache: &'a PlainCache,
         manifest: &'a Manifest,
         update_refs: bool,
-        selection: &ImportScope,
+        scope: &ImportScope,
     ) -> Result<Self> {
         let mut import = Self {
             contents: Contents { dir: &bundle.dir, cache, manifest, indexes: HashMap::new() },
-            sessions: Sessions::new(cache, claims(bundle, cache, manifest, selection)?),
+            sessions: Sessions::new(cache, claims(bundle, cache, manifest, scope)?),
             repos: BTreeMap::new(),
             refs: Vec::new(),
             update_refs,
@@ -196,10 +201,12 @@ impl<'a> BundleImport<'a> {
         for bundled in &manifest.repositories {
             by_name.entry(bundled.id()?).or_default().push(bundled);
         }
-        for name in manifest.repos()?.into_iter().filter(|name| selection.has(name)) {
+        for name in manifest.repos()?.into_iter().filter(|name| scope.has(name)) {
             let commits = by_name.remove(&name).unwrap_or_default();
             let id = cache.find(&name)?.id;
-            let is_repair = selection.removed.contains(&name) || selection.removed.contains(&id);
+            let is_repair = scope.removed.contains(&name)
+                || scope.removed.contains(&id)
+                || scope.is_repair && cache.repo(id.clone()).refs().is_ok_and(|refs| !refs.is_empty());
             let planned = import.plan_commits(&id, commits, is_repair);
             import.tolerate(&id, planned)?;
         }
@@ -222,6 +229,9 @@ impl<'a> BundleImport<'a> {
             if commits.is_empty() {
                 return Ok(());
             }
+            if let Some(Claims { records, .. }) = self.sessions.claims.get_mut(id) {
+                *records = Records { payers: records.payers.take(), ..Records::default() };
+            }
         }
         for bundled in &commits {
             futures::executor::block_on(repo.repo.writer().admit(&new_commit(bundled, &BTreeSet::new())))?;
@@ -239,7 +249,9 @@ impl<'a> BundleImport<'a> {
         if !commits.is_empty()
             || self.sessions.claims.get(id).is_some_and(|claims| claims.restriction.is_some())
         {
-            self.repos.entry(id.clone()).or_default().commits.extend(commits);
+            let planned = self.repos.entry(id.clone()).or_default();
+            planned.commits.extend(commits);
+            planned.is_repair = is_repair;
         }
         Ok(())
     }
@@ -249,7 +261,7 @@ impl<'a> BundleImport<'a> {
         let blobs = manifest.blobs()?;
         let mut absent = Vec::new();
         let mut elsewhere = None;
-        for (id, Planned { commits, jobs }) in &mut self.repos {
+        for (id, Planned { commits, jobs, .. }) in &mut self.repos {
             let repo = cache.repo(id.clone());
             let mut seen = HashSet::new();
             for file in commits.iter().copied().flat_map(BundledRepo::present) {
@@ -341,14 +353,18 @@ impl<'a> BundleImport<'a> {
         &self.notes
     }
 
+    /// Returns what is wrong with the parts that it needs, as far as that shows without reading them.
+    pub fn open_parts(&mut self) -> Vec<Error> {
+        let jobs = self.repos.values().flat_map(|planned| &planned.jobs);
+        let numbers = BTreeSet::from_iter(jobs.flat_map(Job::parts));
+        numbers.into_iter().filter_map(|number| self.contents.open_part(number).err()).collect()
+    }
+
     /// Continues where an interrupted import has stopped. Returns when everything is durable.
     pub fn run(&mut self, source: CommitSource, progress: BundleProgress<'_>) -> Result<()> {
-        let jobs = self.repos.values().flat_map(|planned| &planned.jobs);
-        for number in BTreeSet::from_iter(jobs.flat_map(Job::parts)) {
-            // What is left of a part in a backup may still be sound.
-            self.contents
-                .open_part(number)
-                .or_else(|error| if self.is_backup() { Ok(()) } else { Err(error) })?;
+        // What is left of a part in a backup may still be sound.
+        if let Some(error) = self.open_parts().into_iter().next().filter(|_| !self.is_backup()) {
+            return Err(error);
         }
         let ids = Vec::from_iter(self.repos.keys().cloned());
         for some in ids.chunks(if self.is_backup() { OPEN_MAX } else { usize::MAX }) {
@@ -399,7 +415,8 @@ impl<'a> BundleImport<'a> {
     fn tolerate(&self, id: &RepoId, result: Result<()>) -> Result<()> {
         match result {
             Err(error) if self.is_backup() && !error.kind().is_transient() => {
-                self.losses.lock().failed.entry(id.clone()).or_insert_with(|| error.to_string());
+                let reason = error.to_string().trim_start_matches(&format!("{id}: ")).to_owned();
+                self.losses.lock().failed.entry(id.clone()).or_insert(reason);
                 Ok(())
             }
             result => result,
@@ -440,7 +457,9 @@ impl<'a> BundleImport<'a> {
                 }
             }
             commits.push(new);
-            aliases.extend(bundled.alias_ids()?.into_iter().chain([bundled.id()?]));
+            if !self.repos[id].is_repair {
+                aliases.extend(bundled.alias_ids()?.into_iter().chain([bundled.id()?]));
+            }
         }
         let changes =
             Vec::from_iter(self.refs.iter_mut().filter(|change| change.repository == name && !change.kept));

@@ -289,6 +289,11 @@ impl Manifest {
         self.began.unwrap_or_else(|| Timestamp((ended() - 86_400).saturating_mul(1_000_000_000)))
     }
 
+    /// Whether it is a backup of this source, and no recovery has happened since.
+    pub fn is_backup_of(&self, source: &str, generation: Option<u64>) -> bool {
+        self.backup_of.as_deref() == Some(source) && self.generation == generation
+    }
+
     /// The repositories of which it has anything.
     pub fn repos(&self) -> Result<BTreeSet<RepoId>> {
         self.repositories

@@ -1,10 +1,10 @@
 //! Checks all parts of a bundle without importing it.
 
 use super::checksums::BlobChecksums;
-use super::manifest::{BundlePart, Manifest};
+use super::manifest::{BundlePart, MANIFEST_MAX, Manifest};
 use super::part::{BLOCK, END, PartEntry, check_header, parse_entry_name, part_size};
 use super::stream::read_part;
-use super::{Bundle, BundleProgress, MANIFEST};
+use super::{Bundle, BundleProgress, COPY, MANIFEST, read_file, seal};
 use hfcache_base::{Error, Kind, Result};
 use std::io::ErrorKind;
 use std::path::Path;
@@ -63,6 +63,10 @@ pub fn verify(bundle: &Bundle, manifest: &Manifest, progress: BundleProgress<'_>
             Kind::Corrupt,
             format!("{MANIFEST} is damaged or missing, but its copy is sound"),
         ));
+    }
+    let copy = bundle.dir.join(COPY);
+    if copy.exists() && !read_file(&copy, MANIFEST_MAX).is_ok_and(|(json, _)| seal::is_sound(&json)) {
+        damage.push(Error::new(Kind::Corrupt, format!("{COPY} is damaged")));
     }
     let mut checksums = BlobChecksums::default();
     for part in &manifest.parts {

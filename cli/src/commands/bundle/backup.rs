@@ -15,6 +15,12 @@ pub struct NodeOfBackup {
     generation: Option<u64>,
 }
 
+/// The name of a cluster in its backups, and its generation.
+pub fn cluster_of(client: &Client) -> Result<(String, Option<u64>)> {
+    let answer = client.ask(AskForBackup { question: BackupQuestion::Cluster })?;
+    Ok((format!("cluster {}", answer.cluster), answer.generation))
+}
+
 /// A name that no other cache has, and the node if the cache is that of a cluster. That renews some
 /// of the Hub's answers first.
 pub fn identify(cache: &PlainCache) -> Result<(String, Option<NodeOfBackup>)> {
@@ -28,10 +34,9 @@ pub fn identify(cache: &PlainCache) -> Result<(String, Option<NodeOfBackup>)> {
             path.display()
         )
     })?;
-    let BackupAnswer { cluster, generation, .. } =
-        node.client.ask(AskForBackup { question: BackupQuestion::Cluster })?;
+    let (source, generation) = cluster_of(&node.client)?;
     node.client.ask(AskForBackup { question: BackupQuestion::RenewAnswers })?;
-    Ok((format!("cluster {cluster}"), Some(NodeOfBackup { client: node.client, generation })))
+    Ok((source, Some(NodeOfBackup { client: node.client, generation })))
 }
 
 impl NodeOfBackup {

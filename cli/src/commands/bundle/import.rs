@@ -1,6 +1,7 @@
 //! `hfcache bundle import`.
 
 use super::Output;
+use super::backup::cluster_of;
 use super::inspect::{InspectedRepo, Summary};
 use crate::commands::cache::managed::changes::ManagedCache;
 use crate::commands::cache::stored::is_in_cluster;
@@ -132,13 +133,8 @@ impl ImportBundle {
         Ok((cache, node))
     }
 
-    fn select(&self, manifest: &Manifest, node: Option<&ManagedCache>) -> Result<ImportScope> {
-        if self.repos.is_empty() {
-            let is_restore = manifest.backup_of.is_some() && rustix::process::geteuid().is_root();
-            let question = BackupQuestion::RemovedAfter { time: manifest.scanned_after() };
-            let answer = node.filter(|_| is_restore).map(|node| node.client.ask(AskForBackup { question }));
-            return Ok(ImportScope { named: None, removed: answer.transpose()?.unwrap_or_default().repos });
-        }
+    /// By their names in the bundle; `None` if no names were given.
+    fn named(&self, manifest: &Manifest, cache: &PlainCache) -> Result<Option<BTreeSet<RepoId>>> {
         let all = manifest.repos()?;
         let find = |at: &RepoAt| {
             if at.revision.is_some() {
@@ -146,15 +142,54 @@ impl ImportBundle {
             }
             let is_spelled =
                 |id: &&RepoId| id.kind == at.id.kind && id.name.eq_ignore_ascii_case(&at.id.name);
-            let found = all.get(&at.id).or_else(|| all.iter().find(is_spelled));
+            let is_renamed = |id: &&RepoId| cache.find(id).is_ok_and(|repo| repo.id == at.id);
+            let found = all
+                .get(&at.id)
+                .or_else(|| all.iter().find(is_spelled))
+                .or_else(|| all.iter().find(is_renamed));
             found.cloned().with_context(|| {
                 format!("the bundle has no {at}; `hfcache bundle inspect` lists what it has")
             })
         };
-        Ok(ImportScope {
-            named: Some(self.repos.iter().map(find).collect::<Result<_>>()?),
-            ..ImportScope::default()
-        })
+        let named = self.repos.iter().map(find).collect::<Result<BTreeSet<_>>>()?;
+        Ok(Some(named).filter(|named| !named.is_empty()))
+    }
+
+    /// Fails unless the user may import all of it.
+    fn scope(
+        &self,
+        manifest: &Manifest,
+        cache: &PlainCache,
+        node: Option<&ManagedCache>,
+    ) -> Result<ImportScope> {
+        let mut scope = ImportScope { named: self.named(manifest, cache)?, ..ImportScope::default() };
+        let Some(node) = node else { return Ok(scope) };
+        if manifest.backup_of.is_none() || !rustix::process::geteuid().is_root() {
+            let names =
+                manifest.repositories.iter().map(|repo| repo.id()).collect::<Result<BTreeSet<_>, _>>()?;
+            for name in names.iter().filter(|name| scope.has(name)) {
+                node.ask(name, Action::Check)?;
+            }
+            return Ok(scope);
+        }
+        let question = BackupQuestion::RemovedAfter { time: manifest.scanned_after() };
+        let removed = node.client.ask(AskForBackup { question })?.repos;
+        let Some(named) = &scope.named else {
+            let (source, generation) = cluster_of(&node.client)?;
+            scope.is_repair = !self.update_refs && manifest.is_backup_of(&source, generation);
+            return Ok(ImportScope { removed, ..scope });
+        };
+        let closed = BTreeSet::from_iter(
+            manifest.records.iter().filter(|repo| repo.readers().is_some()).filter_map(|repo| repo.id().ok()),
+        );
+        for id in named.intersection(&removed).filter(|id| !closed.contains(id)) {
+            if !cache.find(id)?.exists()? {
+                note(&format!(
+                    "{id} was public at the time of the backup, so everybody can read it again; `hfcache share repo {id} --public --remove` closes it"
+                ));
+            }
+        }
+        Ok(scope)
     }
 
     pub fn run(self) -> Result<u8> {
@@ -174,17 +209,16 @@ impl ImportBundle {
         if bundle.uses_copy {
             note("the manifest is damaged or missing, so this uses its copy");
         }
-        let selection = self.select(&manifest, node.as_ref())?;
-        if let Some(node) = &node {
-            let names =
-                manifest.repositories.iter().map(|repo| repo.id()).collect::<Result<BTreeSet<_>, _>>()?;
-            for name in names.iter().filter(|name| selection.has(name)) {
-                node.ask(name, Action::Check)?;
-            }
-        }
         let cache = for_import(cache, node.as_ref());
-        let mut import = BundleImport::plan_some(&bundle, &cache, &manifest, self.update_refs, &selection)?;
+        let scope = self.scope(&manifest, &cache, node.as_ref())?;
+        let mut import = BundleImport::plan_some(&bundle, &cache, &manifest, self.update_refs, &scope)?;
         let mut failed = BTreeMap::new();
+        if self.dry_run && !is_piped && manifest.backup_of.is_some() {
+            import
+                .open_parts()
+                .iter()
+                .for_each(|error| note(&format!("not all of that may come back: {error}")));
+        }
         if !self.dry_run {
             let bar = self.output.bar(import.bytes(), "importing")?;
             let source = bundle.source(key.as_ref());
@@ -197,8 +231,8 @@ impl ImportBundle {
             for records in manifest.records.iter().filter(|_| manifest.backup_of.is_some()) {
                 let id = records.id()?;
                 if let Some((node, path)) = node.as_ref().zip(records.kept_path())
-                    && selection.has(&id)
-                    && !selection.removed.contains(&id)
+                    && scope.has(&id)
+                    && !scope.removed.contains(&id)
                     && let Err(error) = node.ask(&id, Action::RestorePath(path.clone()))
                 {
                     failed.insert(id, format!("restore its path: {error:#}"));

@@ -152,7 +152,7 @@ fn next_steps(plan: &RecoveryPlan, data: &DataDir) -> String {
         let _ = writeln!(text, "If {id} still has its disks, run there:\n  hfcache node rejoin --data DIR");
         let _ = writeln!(text, "If it is gone for good, run here:\n  hfcache node remove {id}");
     }
-    text + "If you make backups of the cache, import the last one, and give the nightly command a new directory."
+    text + "If you make backups of the cache, import the last one with --update-refs, and give the nightly command a new directory."
 }
 
 /// The consequences of a recovery.

@@ -140,7 +140,8 @@ fn may_replace(own: &StateSummary, recovery: Option<&StateSummary>, yes: bool) -
         Some(recovery) if !own.is_ahead_of(recovery) => return Ok(true),
         Some(recovery) => eprintln!(
             "This node is {} ahead of the recovered cluster. It has {}.\nThe recovery had {}.\n\
-             If it rejoins, the data of its newer files is deleted. To keep them, undo the recovery, as `hfcache node run` explains.",
+             If it rejoins, the data of its newer files is deleted. To keep them, undo the recovery: stop the recovered nodes for good, delete \
+             superseded.json in this data directory, and start the old nodes.",
             count(own.index - recovery.index, "change", "changes"),
             describe(own),
             describe(recovery)

@@ -371,6 +371,14 @@ fn a_restore_brings_back_what_was_asked_for() {
     root.ok("hfcache bundle import backup lab/m2 --unsigned; test ! -e /hf/hub/models--lab--m1");
     assert_eq!(count(), "69");
 
+    // Neither a new name nor an ended pin is undone, or stops the others.
+    root.ok("hfcache pin lab/m3; hfcache bundle create --backup -o backup; hfcache unpin lab/m3; rm -rf /hf/hub/models--lab--m5");
+    root.job(Pins::Hub2).ok(
+        "python -c 'import huggingface_hub as h; h.move_repo(\"lab/m4\", \"lab/moved\", token=\"hf_any\")'",
+    );
+    root.ok("hfcache bundle import backup --unsigned; hfcache bundle import backup lab/moved --unsigned; ls /hf/hub/models--lab--m5/refs/main");
+    assert_eq!(root.ok("find /hf/hub/models--lab--m3 -path '*/.pins/*'"), "");
+
     // With long paths, few commits need several steps.
     root.ok("mkdir -p long/models--lab--long; cd long/models--lab--long; mkdir blobs refs; echo 1 >one; B=$(sha256sum <one | cut -c -64); mv one blobs/$B
              D=$(printf %0200d/ $(seq 15)); U=$(printf '../%.0s' $(seq 17))
