@@ -1,5 +1,6 @@
 """Measurements that several axes have."""
 
+import os
 import time
 
 from .content import MIB, directory
@@ -29,7 +30,7 @@ def download_into_full_cache(site):
     store.cli("quota", "set", "--bytes", site.used() + 2 * MIB, store.hub)
     time.sleep(7)
     site.job("download into a full cache", 1, load, store.view, new)
-    require(not (store.hub / directory(old)).exists(), "the oldest model was not evicted")
+    require(directory(old) not in os.listdir(store.hub), "the oldest model was not evicted")
     site.fill(None)
     store.cli("managed", "set", "--evict-above", 89, "--evict-to", 88)
     store.cli("rm", new, "--yes", "--force")
