@@ -38,7 +38,7 @@ pub use plan::Action;
 pub use report::{Outcome, Report};
 
 use crate::steps::{Approval, CURATORS, Door, File, Files, HEADS, Name, Node, Policy, TAGS, Who};
-use limits::UNPAID_PIN;
+use limits::{LOST_WHILE_OPEN, UNPAID_PIN};
 use links::Link;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -240,6 +240,8 @@ struct Job {
     commit: Option<String>,
     content: (File, u8),
     since: Duration,
+    /// Whether its file may have been set aside as lost.
+    is_lost: bool,
 }
 
 impl Readers {
@@ -447,7 +449,9 @@ impl Model {
 
     /// Whether a job has had a file of this commit open for long enough to be noticed.
     fn is_open(&self, name: Name, id: &str) -> bool {
-        let is_noticed = |job: &&Job| job.door != Door::Endpoint && job.since <= self.began;
+        let is_noticed = |job: &&Job| {
+            job.door != Door::Endpoint && job.since <= self.began && !LOST_WHILE_OPEN.applies_if(job.is_lost)
+        };
         self.jobs.values().filter(is_noticed).any(|job| job.name == name && job.commit.as_deref() == Some(id))
     }
 

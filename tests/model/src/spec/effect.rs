@@ -206,6 +206,11 @@ impl Model {
         ) {
             self.repos[name as usize].touched = Some(self.now);
         }
+        if let Op::Lose(_) = op {
+            for job in self.jobs.values_mut() {
+                job.is_lost |= action.files.get(&job.content.0) == Some(&job.content.1);
+            }
+        }
         if *op == Op::Close
             && let Some(Job { commit: Some(id), door, .. }) = self.jobs.get(who).cloned()
             && door != Door::Endpoint
@@ -407,7 +412,15 @@ impl Model {
                 let content = (*file, version.copied().unwrap_or_default());
                 self.jobs.insert(
                     *who,
-                    Job { node: action.node, name, door: *door, commit, content, since: self.now },
+                    Job {
+                        node: action.node,
+                        name,
+                        door: *door,
+                        commit,
+                        content,
+                        since: self.now,
+                        is_lost: false,
+                    },
                 );
             }
             _ if op.is_upstream() => self.upstream.change(action, self.now),

@@ -2,7 +2,7 @@
 
 use super::limits::{ALIAS_AS_ON_HUB, OLD_LINK, RECHECKED, UPLOAD_HIDES};
 use super::upstream::HubRepo;
-use super::{Action, Model, Source};
+use super::{Action, Model, Source, may_change};
 use crate::steps::{Door, Name, Op};
 
 /// Why a name leads to another.
@@ -20,7 +20,10 @@ impl Model {
     /// The states in which the name of an action has each of the meanings that it may have.
     pub(super) fn relinked(&self, action: &Action) -> Vec<Self> {
         let is_asked = action.op.asks_hub();
-        let mut states = if is_asked { self.relinked_from(action.name, &[]) } else { vec![self.clone()] };
+        // A gateway stores the commit of a guest.
+        let is_guest = matches!(action.op, Op::Import(_)) && !may_change(action.who, self.target(action));
+        let mut states =
+            if is_asked || is_guest { self.relinked_from(action.name, &[]) } else { vec![self.clone()] };
         if is_asked && self.is_outdated(action) {
             states.retain(|state| state.follow(action.name) != self.follow(action.name));
         }
