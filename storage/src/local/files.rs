@@ -293,7 +293,7 @@ impl ShardFiles {
         self.dir(at, key).join(key.file_name())
     }
 
-    /// Compares the bytes of shards that still fit here with the data that fits on the other nodes alone. A small
+    /// Compares the bytes of shards that still fit here with the data that fits elsewhere once they are used. A small
     /// disk is full long before the cluster is, and programs on its node must still be able to write then.
     pub fn compare_space(&self, here: u64, elsewhere: u64) {
         let is_small = elsewhere / 2 >= here.saturating_add(2 * self.reserve);

@@ -78,10 +78,10 @@ impl FreeSpace {
 
     fn compare_own_space(&self) {
         let Some(local) = &self.holders.local else { return };
-        let mut all = self.table.free();
-        let Some((_, own)) = all.iter_mut().find(|(node, _)| *node == self.holders.me()) else { return };
-        let here = std::mem::take(own);
-        local.files.compare_space(here, fitting(all.into_iter().map(|(_, free)| free).collect()));
+        let all = self.table.free();
+        let Some(&(_, here)) = all.iter().find(|(node, _)| *node == self.holders.me()) else { return };
+        let left = all.into_iter().map(|(_, free)| free.saturating_sub(here));
+        local.files.compare_space(here, fitting(left.collect()));
     }
 
     fn used_now(&self) -> u64 {

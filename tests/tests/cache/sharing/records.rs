@@ -142,9 +142,10 @@ fn a_backup_asks_little_and_a_record_outlives_its_eviction() {
     hub.get("/_limit?requests=1000&seconds=600");
     let before = described();
     assert!(saved().is_empty());
-    assert_eq!(described() - before, 10);
-    // Two runs reach all of them.
+    assert_eq!(described() - before, 5);
+    // Three runs reach all of them.
     hub.get("/_hide?repo=acme/model3&tokens=hf_other");
+    saved();
     saved();
     assert_eq!(saved(), ["acme/model3"]);
     hub.get("/_down?kind=status503");
