@@ -121,8 +121,14 @@ release_cluster_for_longer() {
 
 daily_clients() {
   build_tests
-  python_clients libraries0 libraries1 libraries2 polars olah
-  run_tests --level daily-clients
+  python_clients libraries0 libraries1 libraries2 polars olah jupyter
+  # A mirror may answer under the name of the Hub.
+  if curl -sI --max-time 20 https://huggingface.co/api/models/openai-community/gpt2 | grep -qi '^x-powered-by: huggingface'; then
+    run_tests --level daily-clients
+  else
+    echo "huggingface.co is out of reach, so the stand-in for it is not compared with it."
+    run_tests --level daily-clients --skip the_real_hub_answers
+  fi
 }
 
 daily_clients_in_the_demo() {

@@ -149,6 +149,8 @@ features! {
         SmallParts,
         /// Gateways pass on files that are not stored, and record who has received them.
         Streams,
+        /// Gateways pass on logins with a browser, and the renewal of their tokens.
+        Logins,
     }
 }
 

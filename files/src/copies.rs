@@ -87,8 +87,13 @@ impl Files {
         }
     }
 
+    /// Whether the kernel reads local copies by itself. That ends when it refuses one.
+    pub fn shares_copies(&self) -> bool {
+        self.cache.front().is_some_and(FrontCache::can_share)
+    }
+
     pub(crate) fn next_open(&self, file: &OpenFile) -> NextOpen {
-        if self.cache.front().is_some_and(FrontCache::can_share) { file.next_open() } else { NextOpen::Same }
+        if self.shares_copies() { file.next_open() } else { NextOpen::Same }
     }
 
     /// The kernel has changed attributes through a twin, and does not know that this concerns another inode.

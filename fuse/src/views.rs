@@ -45,7 +45,7 @@ use crate::export::ExportOptions;
 use crate::request::{Answer, Call, FileSystem, Reply, Request};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind};
-use hfcache_base::seam::views::{BY_NAME, CALLER, Published, view_owner};
+use hfcache_base::seam::views::{BY_NAME, CALLER, ENDPOINT, Published, view_owner};
 use hfcache_base::seam::{Clock, Meta, MetaView};
 use hfcache_base::{HandoverLog, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Files, FrontCache};
@@ -72,6 +72,8 @@ pub struct ViewsOptions {
     pub is_offline: fn(u32) -> bool,
     /// Whether a thread of this machine belongs to `cp` or the like. It may block.
     pub is_copying: fn(u32) -> bool,
+    /// See [`ENDPOINT`]; `None` if it is off.
+    pub endpoint: Option<String>,
     pub files: Arc<Files>,
     pub meta: Arc<dyn Meta>,
     pub clock: Arc<dyn Clock>,
@@ -192,6 +194,9 @@ impl UserViews {
             Call::Copy { to, .. } if is_in_view(to.ino) => return Err(Kind::NotSupported.into()),
             Call::Getxattr { name, .. } if request.ino == InodeId::ROOT && name == CALLER.as_bytes() => {
                 return Ok(Reply::Value(request.caller.uid.to_string().into()));
+            }
+            Call::Getxattr { name, .. } if request.ino == InodeId::ROOT && name == ENDPOINT.as_bytes() => {
+                return Ok(Reply::Value(self.options.endpoint.clone().unwrap_or_default().into()));
             }
             _ => {}
         }

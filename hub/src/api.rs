@@ -47,9 +47,11 @@ use crate::http::connection::{Connection, RequestContext};
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
 use crate::http::pages::{self, Pages};
-use crate::http::response::{ApiResult, BoxError, HubBody, json_response, refused, text, value, warn};
+use crate::http::response::{
+    ApiResult, BoxError, HubBody, TOTAL_COUNT, json_response, refused, text, value, warn,
+};
 use crate::http::route::{Query, Route};
-use crate::http::{audit, limits, signed_url};
+use crate::http::{audit, limits, refusal, signed_url};
 use crate::layout::card::{self, CardFault};
 use crate::space::CacheSpace;
 use crate::threads::parse_in_place;
@@ -112,6 +114,8 @@ pub struct HubOptions {
     pub timeout: Duration,
     /// Python clients refuse to load larger files over plain HTTP.
     pub plain_max: u64,
+    /// Whom users should ask. May be empty.
+    pub contact: String,
     pub clock: Arc<dyn Clock>,
     /// For addresses that are not part of the Hub.
     pub pages: Option<Arc<dyn Pages>>,
@@ -127,6 +131,7 @@ impl HubOptions {
             recheck: Duration::from_secs(600),
             timeout: DOWNLOAD_TIMEOUT,
             plain_max: 50_000_000_000,
+            contact: String::new(),
             clock,
             pages: None,
         }
@@ -223,15 +228,29 @@ impl Hub {
         notices::SentNotices::take(&mut head);
         let context = RequestContext { user, head: &head };
         let mut answered = self.answer_within_budget(context, body).await;
+        let mut warning = None;
         if let Err(error) = &mut answered {
             if let Some(advice) = Box::pin(self.gate_advice(&head, error)).await {
                 error.message = advice;
                 error.is_shown = true;
             }
             audit::refused(context, error);
+            let is_refusal = error.cause.is_some_and(Cause::needs_contact);
+            if is_refusal || error.is_shown {
+                refusal::add_contact(&mut error.message, &self.options.contact);
+            }
+            // Clients show the errors of changes as they are.
+            if is_refusal && upload::Route::find(&head.method, head.uri.path()).is_none() {
+                refusal::set_code(error, &head);
+                error.is_shown = false;
+                warning = Some(error.message.clone());
+            }
         }
         let may_pass = answered.as_ref().is_err_and(ApiError::is_transient);
         let mut response = answered.unwrap_or_else(|error| refused(error, user.is_some()));
+        if let Some(message) = warning {
+            warn(&mut response, &refusal::topic(&message, self.options.clock.wall()), &message);
+        }
         if may_pass {
             response.headers_mut().insert(TIMEOUT_HEADER, self.options.timeout.as_secs().into());
         }
@@ -300,6 +319,17 @@ impl Hub {
                     sent => sent,
                 };
             }
+            Route::Raw { repo, revision, path } => {
+                let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;
+                return Box::pin(self.files.raw(&repo, &commit, &path, context)).await;
+            }
+            Route::LogIn(step) => {
+                let passed = Box::pin(self.upstream.log_in(context, step, sent)).await?;
+                return passed
+                    .map(Ok)
+                    .or_else(|| unsupported::explain(head))
+                    .ok_or_else(ApiError::no_page)?;
+            }
             Route::OllamaManifest { repo, tag } => {
                 let (repo, commit) = self.revisions.revision(context, repo, DEFAULT_BRANCH).await?;
                 return self.ollama.manifest(&repo, &commit, &tag, context).await;
@@ -328,6 +358,7 @@ impl Hub {
                 return self.descriptions.tree(context, &repo, &commit, &path, &query).await;
             }
             Route::PathsInfo { repo, revision } => {
+                Box::pin(self.mount_clients.before_paths_info(context, &repo, &revision, &query)).await?;
                 let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;
                 self.descriptions.paths_info(context, &repo, &commit, &query).await?
             }
@@ -345,7 +376,11 @@ impl Hub {
                     Some(page) => return Ok(page),
                     None => {
                         let here = history::commits(&repo, commit, &query).await?;
-                        return passed::only_here(&repo, "commits", &here).await;
+                        let mut response = passed::only_here(&repo, "commits", &here).await?;
+                        response
+                            .headers_mut()
+                            .insert(TOTAL_COUNT, here.as_array().map_or(0, Vec::len).into());
+                        return Ok(response);
                     }
                 }
             }

@@ -40,7 +40,7 @@ pub(crate) mod upstream;
 pub(crate) mod visibility;
 
 use crate::cache::cluster::node_cache::ClusterCache;
-use crate::http::credentials::{Token, TokenHash, UpstreamCredentials};
+use crate::http::credentials::{LoginStep, Token, TokenHash, UpstreamCredentials};
 use crate::layout::record::Offer;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{Tree, parse_tree};
@@ -352,6 +352,23 @@ impl GatewayClient {
         }
         passed.extend(key.map(|key| (key, (self.clock.now(), answer.clone()))));
         Ok(answer)
+    }
+
+    /// The upstream Hub's status and answer to a step of a login. `None` if the gateways are too old for that.
+    pub(crate) async fn log_in(
+        &self,
+        requester: Requester,
+        step: LoginStep,
+        form: Token,
+    ) -> Result<Option<(u16, Value)>, DownloadError> {
+        if !self.has(Feature::Logins) {
+            return Ok(None);
+        }
+        let (Reply::Answered, json) = self.router.ask(requester, "", &Request::LogIn { step, form }).await?
+        else {
+            return Err(unexpected());
+        };
+        Ok(Some(serde_json::from_slice(&json).map_err(|_| unexpected())?))
     }
 
     /// Limits a question that a client can do without.

@@ -13,6 +13,7 @@ pub(crate) mod json;
 pub(crate) mod limits;
 pub(crate) mod mounted;
 pub(crate) mod pages;
+pub(crate) mod refusal;
 pub(crate) mod response;
 pub(crate) mod route;
 pub(crate) mod signed_url;

@@ -79,6 +79,7 @@ pub use gateway::upstream::faults::UpstreamFault;
 pub use gateway::upstream::transport::{Transport, TransportError, TransportFailure, http_client};
 pub use gateway::visibility::HubRevisions;
 pub use hfcache_base::access::User;
+pub use http::connection::ClientProcess;
 pub use http::hub_names::{HUB_NAMES, INTERCEPT_ADDRESS};
 pub use http::json::parse_json;
 pub use http::mounted::mounted_url;

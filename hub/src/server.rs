@@ -12,7 +12,7 @@ pub(crate) mod tls;
 
 use crate::api::Hub;
 use crate::budget::ClientId;
-use crate::http::connection::Connection;
+use crate::http::connection::{ClientProcess, Connection};
 use crate::http::mounted::Mounted;
 use crate::slots::Slots;
 use crate::threads::compute;
@@ -133,6 +133,7 @@ async fn accept_tcp(
             is_encrypted: clients.tls.is_some(),
             has_token,
             is_intercepted,
+            process: uid.map(|_| ClientProcess::Connected { client, server }),
         };
         let lookups = lookups.clone();
         clients.serve(stream, uid, connection, async move {
@@ -164,10 +165,11 @@ async fn accept_unix(
         let (stream, _) = clients.accept(|| listener.accept()).await;
         let Ok(user) = peer::of_unix(&stream) else { continue };
         let uid = Some(user.uid);
+        let pid = stream.peer_cred().ok().and_then(|peer| u32::try_from(peer.pid()?).ok());
         clients.serve(
             stream,
             uid,
-            Connection::default(),
+            Connection { process: pid.map(ClientProcess::Id), ..Connection::default() },
             ready(Peer { user: identify(user), ..Peer::default() }),
         );
     }

@@ -113,6 +113,7 @@ fn serve(
         gateways: Some(Arc::clone(&gateways)),
         recheck: config.recheck()?,
         timeout: config.timeout()?,
+        contact: config.contact.clone(),
         pages: Some(pages),
         space: Some(space),
         ..HubOptions::new(clock)

@@ -35,12 +35,19 @@ without Xet. Tests control it with GET requests:
   /_api?route=tree&kind=K&times=N&skip=M    after M requests, spoils N to that route: K is `status502` and the like, or `object`
   /_tls?dir=DIR&port=N                      also listens there, with the files `certificate` and `key` in DIR
   /_page?entries=N                          entries on each page of a tree, of commits and of discussions
+  /_spend?token=T                           that account has used up its allowance for large files; "" is the one without a token
+  /_renew?refresh=R&token=T                 POST /oauth/token gives this token for that refresh token, once
+  /_fail_cdn                                the host of LFS files fails at its next request, and another one takes over
+  /_unknown?repo=NAME                       its trees get an entry of an unknown type
+  /_tunnel?port=N                           as a proxy, it connects every tunnel to this port, and counts "TUNNELS"; without one, it
+                                            refuses them. With status=N, it answers with that instead
+  /_silence                                 the tunnels that are open pass nothing on any more
 
-Where the behaviour of the real Hub is described (hub-docs is the repository of its manual):
+hub_answers.json has the refusals and faults with their sources, also for the Hub in memory of tests/model. The other behaviour of the real
+Hub is described here (hub-docs is the repository of its manual):
 
   gated repositories    /revision and /tree answer everybody, and only /resolve and /auth-check refuse (huggingface.js issue 945,
                         `auth_check` in huggingface_hub). Hashes are masked by asterisks (huggingface_hub pull request 4595)
-  private repositories  401 RepoNotFound without a valid token, else 404 (`hf_raise_for_status` in huggingface_hub)
   rate limits           429 with `RateLimit: "resolvers";r=0;t=SECONDS`, in fixed windows (hub-docs, rate-limits.md)
   LFS files             302 to a signed address on another host (`get_hf_file_metadata` in huggingface_hub)
   signed ranges         a Range sent to /resolve becomes part of the signature, and other ranges get 403 (xet-core issue 897)
@@ -56,6 +63,7 @@ import json
 import os
 import re
 import select
+import socket
 import ssl
 import threading
 import time
@@ -66,6 +74,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 LFS_FROM = 64 * 1024  # larger files are LFS files, identified by SHA-256; smaller ones by their git SHA-1
 PIECE = 1 << 20
 PAGE = 1000
+with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), "hub_answers.json")) as table:
+    CASES = json.load(table)
 
 
 def git_sha1(data):
@@ -191,6 +201,8 @@ class Hub(BaseHTTPRequestHandler):
     stall_after = 0
     limit, windows, moved, faults, page, signed_for = None, {}, {}, {}, PAGE, 3600
     down, down_after_cut, paces = None, None, {}
+    spent, renewals, with_unknown, failed_cdn, next_cdn = set(), {}, set(), None, None
+    tunnel_port, tunnel_status, silences = None, None, 0
 
     def log_message(self, *_):
         pass
@@ -210,6 +222,22 @@ class Hub(BaseHTTPRequestHandler):
     def do_POST(self):
         body = self.rfile.read(int(self.headers.get("Content-Length") or 0))
         self.route(body)
+
+    def do_CONNECT(self):
+        self.close_connection = True
+        if not self.tunnel_port:
+            return self.answer(self.tunnel_status, {}) if self.tunnel_status else self.case("proxy_denial")
+        self.count("TUNNELS")
+        silences, client = self.silences, self.connection
+        with socket.create_connection(("127.0.0.1", self.tunnel_port)) as server:
+            client.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+            while True:
+                for end in select.select([client, server], [], [])[0]:
+                    data = end.recv(65536)
+                    if not data:
+                        return
+                    if silences == self.silences:
+                        (server if end is client else client).sendall(data)
 
     def route(self, body=b""):
         url = urllib.parse.urlsplit(self.path)
@@ -231,7 +259,16 @@ class Hub(BaseHTTPRequestHandler):
             return self.json(200, {})
         if parts[:2] == ["api", "organizations"]:
             return self.json(200, {"name": parts[2], "trustedKernelPublisher": True})
+        if parts == ["api", "whoami-v2"]:
+            return self.json(200, {"type": "user"}) if self.token() in self.people else self.case("invalid_token")
+        if parts == ["oauth", "token"]:
+            token = self.renewals.pop(urllib.parse.parse_qs(body.decode()).get("refresh_token", [""])[0], None)
+            renewed = {"access_token": token, "refresh_token": "next", "expires_in": 30 * 86400, "token_type": "bearer"}
+            return self.json(200, renewed) if token else self.case("refused_renewal")
         if parts[0] == "cdn":
+            if self.failed_cdn == "http://" + self.headers["Host"]:
+                Hub.cdn = self.next_cdn
+                return self.case("failed_content_server")
             if self.headers.get("Authorization"):
                 self.count("TOKENS")
             if float(query["Expires"][0]) < time.time():
@@ -271,7 +308,7 @@ class Hub(BaseHTTPRequestHandler):
         if used < requests:
             return False
         self.count("LIMITED")
-        self.answer(429, {"RateLimit": '"%s";r=0;t=%d' % (bucket, end - time.monotonic() + 1)})
+        self.case("rate_limit", headers={"RateLimit": '"%s";r=0;t=%d' % (bucket, end - time.monotonic() + 1)})
         return True
 
     def control(self, what, query):
@@ -311,9 +348,20 @@ class Hub(BaseHTTPRequestHandler):
                 self.troubles[query["file"]] = [query["kind"], int(query["times"])]
             elif what == "cdn":
                 Hub.signed_for = int(query.get("seconds", 3600))
-                server = ThreadingHTTPServer(("127.0.0.2", 0), Hub)
-                threading.Thread(target=server.serve_forever, daemon=True).start()
-                Hub.cdn = query.get("url", "http://%s:%d" % server.server_address)
+                Hub.cdn = query.get("url", start_cdn())
+            elif what == "fail_cdn":
+                Hub.failed_cdn, Hub.next_cdn = self.cdn, start_cdn()
+            elif what == "spend":
+                self.spent.add(query.get("token", ""))
+                self.people.update(self.spent - {""})
+            elif what == "renew":
+                self.renewals[query["refresh"]] = query["token"]
+            elif what == "unknown":
+                self.with_unknown.add(query["repo"])
+            elif what == "tunnel":
+                Hub.tunnel_port, Hub.tunnel_status = int(query.get("port", 0)), int(query.get("status", 0))
+            elif what == "silence":
+                Hub.silences += 1
             elif what == "tls":
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
                 context.load_cert_chain(query["dir"] + "/certificate", query["dir"] + "/key")
@@ -333,13 +381,13 @@ class Hub(BaseHTTPRequestHandler):
             self.count("TOKEN " + token)
         if repo is None:
             self.stall()
-            self.refuse(401, "RepoNotFound", "Repository not found")
+            self.case("no_repo" if token in self.people else "unknown_user")
         elif repo.private and token not in repo.tokens:
-            self.refuse(404 if token in self.people else 401, "RepoNotFound", "Repository not found")
+            self.case("no_repo" if token in self.people else "unknown_user")
         elif repo.tokens and token not in repo.tokens and is_content:
-            self.refuse(403 if token in self.people else 401, "GatedRepo", "Access to this repository is restricted")
+            self.case("gated" if token in self.people else "gated_for_unknown_user")
         elif repo.at(revision) is None:
-            self.refuse(404, "RevisionNotFound", "Revision not found")
+            self.case("no_revision")
         else:
             return repo, repo.at(revision)
         return None, None
@@ -363,10 +411,12 @@ class Hub(BaseHTTPRequestHandler):
             recursive = query.get("recursive", ["false"])[0].lower() in ("true", "1")
             entries = commit.tree(under, recursive)
             if under and not entries:
-                return self.refuse(404, "EntryNotFound", "no such folder", commit.id)
+                return self.case("no_entry", commit.id)
             for entry in entries:
                 if "lfs" in entry and repo.tokens and self.token() not in repo.tokens:
                     entry["lfs"]["oid"] = "*" * 64
+            if name in self.with_unknown and not under:
+                entries.append(CASES["unknown_entry"]["entry"])
             first = int(query.get("cursor", ["0"])[0])
             headers = {}
             if first + self.page < len(entries):
@@ -411,7 +461,9 @@ class Hub(BaseHTTPRequestHandler):
             return
         file = commit.files.get(path)
         if file is None:
-            return self.refuse(404, "EntryNotFound", "Entry not found", commit.id)
+            return self.case("no_entry", commit.id)
+        if file["lfs"] and not cdn and self.token() in self.spent:
+            return self.case("spent_allowance")
         etag = '"%s"' % (file["sha256"] if file["lfs"] else file["oid"])
         headers = {"X-Repo-Commit": commit.id, "ETag": etag, "Accept-Ranges": "bytes"}
         if file["lfs"]:
@@ -494,8 +546,11 @@ class Hub(BaseHTTPRequestHandler):
         with self.lock:
             self.counts[what] += by
 
-    def refuse(self, status, code, message, commit=None):
-        headers = {"X-Error-Message": message}
+    def case(self, name, commit=None, headers=None):
+        self.refuse(CASES[name]["status"], CASES[name].get("code"), CASES[name]["message"], commit, headers)
+
+    def refuse(self, status, code, message, commit=None, headers=None):
+        headers = {"X-Error-Message": message, **(headers or {})}
         if code:
             headers["X-Error-Code"] = code
         if commit:
@@ -514,6 +569,12 @@ class Hub(BaseHTTPRequestHandler):
         self.end_headers()
         if body and self.command != "HEAD":
             self.wfile.write(body)
+
+
+def start_cdn():
+    server = ThreadingHTTPServer(("127.0.0.2", 0), Hub)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    return "http://%s:%d" % server.server_address
 
 
 def main():

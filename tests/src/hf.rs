@@ -58,6 +58,8 @@ pub enum Pins {
     Olah,
     /// Writes models for llama.cpp.
     Gguf,
+    /// JupyterHub and a kernel, besides [`Self::Torch`].
+    Jupyter,
 }
 
 impl Pins {
@@ -81,6 +83,7 @@ impl Pins {
             Self::Triton => "triton.txt",
             Self::Olah => "olah.txt",
             Self::Gguf => "gguf.txt",
+            Self::Jupyter => "jupyter.txt",
         }
     }
 
@@ -94,6 +97,22 @@ impl Pins {
             output.unwrap_or_else(|| panic!("install {}: not finished within {INSTALL:?}", self.file()));
         Path::new(successful_output(&output).trim_end()).join("bin").join(name)
     }
+}
+
+/// Installs the packages that a folder of `tests/hf` pins for npm, and returns their `node_modules`.
+pub fn node_modules(folder: &str) -> PathBuf {
+    let dir = binary::target_dirs().0.join("hfcache-tests").join(folder.replace('/', "-"));
+    std::fs::create_dir_all(&dir).expect("create a directory");
+    let guard = File::create(dir.join("lock")).expect("create a lock");
+    guard.lock().expect("wait for another installation");
+    for name in ["package.json", "package-lock.json"] {
+        std::fs::copy(sources().join(folder).join(name), dir.join(name)).expect("copy the pins");
+    }
+    let mut install = Command::new("npm");
+    // The scripts would download libraries for GPUs.
+    install.args(["install", "--ignore-scripts", "--no-audit"]).current_dir(&dir);
+    successful_output(&install.output().expect("start npm"));
+    dir.join("node_modules")
 }
 
 /// Checks that the manual's table of tools has a row that a test has just seen to be true.

@@ -17,6 +17,9 @@ pub const SHARED_BY_USER: [&str; 3] = ["datasets", ASSETS, "jit"];
 /// An attribute of the top of a mount that is not stored: the number by which the mount knows whoever asks. In a
 /// user namespace, they have another one.
 pub const CALLER: &str = "user.hfcache.caller";
+/// Another such attribute: `HF_ENDPOINT` for programs whose cache is the mount. A container may see nothing else of
+/// the node.
+pub const ENDPOINT: &str = "user.hfcache.endpoint";
 /// In the directory of a user: what they have written beside models, see [`private_name`].
 pub const PRIVATE: &str = ".snapshots";
 

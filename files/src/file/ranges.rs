@@ -3,6 +3,7 @@
 use super::{OpenFile, State};
 use crate::committed::Committed;
 use crate::dirty::Dirty;
+use crate::env::trash::Growth;
 use hfcache_base::meta::{Attr, Op, Reply, SetAttr, SetTime};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::ops::Range;
@@ -77,12 +78,20 @@ impl OpenFile {
     }
 
     /// Extends the file or turns a range into zeros. Reserves no space: bytes are placed when they are
-    /// written.
+    /// written. But it refuses a range that would exceed a quota now, so that programs fail early.
     pub(crate) async fn allocate(self: &Arc<Self>, range: Range<u64>, how: Allocate) -> Result<()> {
         if self.state.lock().is_append() {
             self.save().await?;
         }
         self.refresh().await?;
+        if !how.zero {
+            let checked = self.check_headroom(&mut self.state.lock(), range.clone());
+            if let Err(bytes) = checked
+                && !self.env.make_space(Growth::Bytes(self.ino, bytes)).await
+            {
+                return Err(Kind::Quota.into());
+            }
+        }
         if !how.keep_size && range.end > self.state.lock().size() {
             self.set_attr(SetAttr { size: Some(range.end), ..SetAttr::default() }).await?;
         }

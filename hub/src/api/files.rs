@@ -15,13 +15,15 @@ use crate::gateway::retry::Retried;
 use crate::gateway::{Arrival, FileRequest};
 use crate::http::audit;
 use crate::http::connection::RequestContext;
-use crate::http::content::Part;
+use crate::http::content::{self, Part};
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
 use crate::http::response::{ApiResult, HubBody, LINKED_ETAG, LINKED_SIZE, REPO_COMMIT, text, value, warn};
-use crate::layout::etag::Naming;
+use crate::layout::etag::{Naming, git_oid};
 use crate::layout::repo_id::{RepoId, RepoKind};
+use crate::layout::tree::{RepoFile, lfs_pointer};
 use crate::space::CacheSpace;
+use bytes::Bytes;
 use hfcache_base::Feature;
 use hfcache_base::access::is_private;
 use hfcache_base::meta::Attr;
@@ -71,6 +73,37 @@ impl FileSender {
     ) -> ApiResult {
         self.record_asker(context, repo, commit).await;
         self.send(repo, commit, path, self.locate(repo, commit, path, context).await?, context).await
+    }
+
+    /// As on the Hub, a large file is only its pointer.
+    pub(super) async fn raw(
+        &self,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+        context: RequestContext<'_>,
+    ) -> ApiResult {
+        let file = match repo.tree(commit).await?.and_then(|tree| tree.file(path).cloned()) {
+            Some(listed) => Some(listed),
+            None => match self.locate(repo, commit, path, context).await? {
+                Located::Here(blob) => {
+                    blob.etag.map(|etag| RepoFile::of_blob(path.into(), etag, blob.attr.size))
+                }
+                Located::Upstream(relay) => Some(relay.wanted.file.listed()),
+            },
+        };
+        let Some(RepoFile { sha256: Some(sha256), size, .. }) = file else {
+            return self.file(repo, commit, path, context).await;
+        };
+        let pointer = Bytes::from(lfs_pointer(&sha256, size));
+        let len = pointer.len() as u64;
+        let part = content::part(text(context.head, RANGE), len);
+        let (mut response, range) = describe_file(commit, &git_oid(&pointer), len, part, context.head);
+        if let Some(range) = range {
+            *response.body_mut() =
+                HubBody::Left(pointer.slice(range.start as usize..range.end as usize).into());
+        }
+        Ok(response)
     }
 
     /// Puts the snapshot into the view of this user. Whoever is unknown, or root, may be working for anybody.

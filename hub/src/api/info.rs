@@ -7,6 +7,7 @@ use super::unlisted::{is_passed, stored_answer};
 use super::upstream::UpstreamHub;
 use super::wanted::Wishes;
 use crate::cache::cluster::ExistingRepo;
+use crate::cache::cluster::index::catalogue::add_task;
 use crate::cache::cluster::store::Store;
 use crate::gateway::message::UpstreamQuery;
 use crate::gateway::upstream::repos::too_many_files;
@@ -16,7 +17,7 @@ use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
 use crate::http::response::{ApiResult, HubBody, json_response, value, warn};
 use crate::http::route::Query;
-use crate::layout::repo_id::RepoId;
+use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::{RepoEntry, Tree, entries_at, tree};
 use hfcache_base::access::is_private;
 use hfcache_base::meta::Attr;
@@ -95,6 +96,17 @@ impl Descriptions {
         }
         if let (Some(info), Some(Value::Object(about))) = (info.as_object_mut(), about) {
             info.extend(about);
+        }
+        // `pipeline` of transformers needs both. The Hub has decided for what it has described.
+        let is_from_hub =
+            tree.as_ref().is_some_and(|tree| !tree.is_local() && tree.about["info"].is_object());
+        if repo.id.kind == RepoKind::Model
+            && !is_from_hub
+            && (info["pipeline_tag"].is_null() || info["library_name"].is_null())
+            && let Some(Err(error)) =
+                self.store.files.unless_outage(add_task(&repo, &commit, &mut info)).await
+        {
+            tracing::debug!(repo = %repo.id, %error, "find the task of a model");
         }
         if let Some(tree) = &tree {
             info["siblings"] = siblings(tree);

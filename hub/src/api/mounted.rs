@@ -15,12 +15,14 @@ use crate::gateway::message::WantedFile;
 use crate::gateway::retry::Retry;
 use crate::http::connection::RequestContext;
 use crate::http::error::{ApiError, NO_ENTRY};
+use crate::http::mounted::Mounted;
 use crate::http::response::{ApiResult, HubBody, text, warn};
+use crate::http::route::Query;
 use crate::layout::paths::split_last;
-use crate::layout::repo_id::{RepoId, is_commit};
+use crate::layout::repo_id::{RepoId, is_commit, split_path};
 use futures::FutureExt;
 use hfcache_base::Result;
-use hyper::header::ACCEPT_ENCODING;
+use hyper::header::{ACCEPT_ENCODING, USER_AGENT};
 use hyper::{Method, Response};
 use std::sync::Arc;
 
@@ -72,6 +74,33 @@ impl MountClients {
             biased;
             answered = answered => answered,
             Some(redirect) = awaited.redirect().boxed() => Ok(redirect),
+        }
+    }
+
+    /// `@huggingface/hub` asks about a file in this way before it looks for it in its cache. If it had to download
+    /// the file then, it would fail to replace the published link.
+    pub(super) async fn before_paths_info(
+        &self,
+        context: RequestContext<'_>,
+        id: &RepoId,
+        revision: &str,
+        query: &Query,
+    ) -> Result<(), ApiError> {
+        let RequestContext { user, head } = context;
+        let is_other = text(head, USER_AGENT)
+            .is_some_and(|agent| agent.contains("hf_hub/") || agent.contains("hf-hub/"));
+        let is_download = Mounted::of(head).is_some() && !is_other && query.is_set("expand");
+        let paths = Vec::from_iter(query.all("paths").take(2));
+        let ([path], true) = (paths.as_slice(), is_download) else { return Ok(()) };
+        if split_path(path).is_none() {
+            return Ok(());
+        }
+        let mut head = head.clone();
+        head.method = Method::HEAD;
+        head.headers.remove(ACCEPT_ENCODING);
+        match self.head(RequestContext { user, head: &head }, id.clone(), revision, path).await {
+            Err(error) if error.code != Some(NO_ENTRY) => Err(error),
+            _ => Ok(()),
         }
     }
 
@@ -152,7 +181,7 @@ impl MountClients {
         }
         // Other errors would make clients wait for half a minute, and then take the file for optional.
         let told: ApiError = match error.cause {
-            Cause::CacheFull => missing.because(&error.message).caused_by(Cause::CacheFull),
+            cause if cause.needs_contact() => missing.because(&error.message).caused_by(cause),
             cause if cause.is_hidden() => error.into(),
             _ => missing.because(&error.message),
         };

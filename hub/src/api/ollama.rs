@@ -11,14 +11,14 @@ use crate::gateway::message::UpstreamQuery;
 use crate::gateway::upstream::queries::{OLLAMA_SETTING_MAX, OLLAMA_SETTINGS};
 use crate::http::connection::RequestContext;
 use crate::http::error::ApiError;
-use crate::http::response::{ApiResult, HubBody, json_response, value};
+use crate::http::response::{ApiResult, HubBody, json_response, text, value};
 use crate::layout::etag::hex;
 use crate::layout::gguf::chat_template;
 use crate::layout::paths::split_last;
 use crate::layout::repo_id::{RepoId, is_hex};
 use crate::layout::tree::{RepoFile, Tree};
 use crate::threads::compute;
-use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION, USER_AGENT};
 use hyper::{Method, Response, StatusCode};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
@@ -108,11 +108,17 @@ fn layer(kind: &str, sha256: &str, size: u64) -> Value {
     json!({ "mediaType": format!("application/vnd.{kind}"), "digest": format!("sha256:{sha256}"), "size": size })
 }
 
+/// Since 0.30, Ollama uses the template inside a model if the image has none.
+fn reads_jinja(agent: &str) -> bool {
+    let mut numbers = agent.strip_prefix("ollama/").unwrap_or_default().split('.').map(str::parse::<u32>);
+    matches!((numbers.next(), numbers.next()), (Some(Ok(major)), Some(Ok(minor))) if (major, minor) >= (0, 30))
+}
+
 fn unknown_format(repo: &RepoId, model: &RepoFile) -> ApiError {
     let path = &model.path;
     let message = format!(
-        "this cluster cannot make the chat template of {path}, and Ollama would send it bare text. Let Ollama choose \
-         one: run `hf download {repo} {path}`, write `FROM` and the path of that file into a Modelfile, and run \
+        "this cluster cannot make the chat template of {path}, and Ollama would send it bare text. Use Ollama 0.30 \
+         or later, or run `hf download {repo} {path}`, write `FROM` and the path of that file into a Modelfile, and run \
          `ollama create NAME`"
     );
     ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, message)
@@ -185,6 +191,7 @@ impl Ollama {
             self.settings_of_upstream(repo, tag, context).await
         };
         if !made.contains_key("template")
+            && !reads_jinja(text(context.head, USER_AGENT).unwrap_or_default())
             && let Some(jinja) = self.chat_template(repo, commit, model, context).await?
         {
             let format = ChatFormat::of(&jinja).ok_or_else(|| unknown_format(&repo.id, model))?;
@@ -308,6 +315,13 @@ impl Ollama {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_version_tells_whether_a_template_is_needed() {
+        let agents =
+            ["ollama/0.30.0 (amd64 linux) Go/go1.26.0", "ollama/1.2.0-rc1", "ollama/0.24.0", "curl/8.1", ""];
+        assert_eq!(agents.map(reads_jinja), [true, true, false, false, false]);
+    }
 
     #[test]
     fn a_tag_chooses_the_quantization() {

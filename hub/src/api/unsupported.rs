@@ -26,7 +26,7 @@ fn advice(path: &[&str]) -> Option<&'static str> {
             "has no buckets; keep the files in a repository: hf upload --repo-type dataset NAME DIR"
         }
         ["oauth", ..] | ["login"] | ["settings", "tokens", ..] => {
-            "has no login in a browser; set HF_TOKEN, or run `hf auth login --token TOKEN`"
+            "only passes a login with a browser on through a gateway; set HF_TOKEN, or run `hf auth login --token TOKEN`"
         }
         ["api", "jobs" | "scheduled-jobs", ..] => {
             "runs no jobs; submit yours to the scheduler of this cluster"

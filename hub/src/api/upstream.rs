@@ -8,9 +8,11 @@ use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::message::UpstreamQuery;
 use crate::gateway::{GatewayClient, Lookup};
 use crate::http::connection::{RequestContext, endpoint};
+use crate::http::credentials::{LoginStep, Token};
 use crate::http::error::ApiError;
-use crate::http::response::{HubBody, json_response, value};
+use crate::http::response::{HubBody, TOTAL_COUNT, json_response, value};
 use crate::layout::tree::Tree;
+use crate::upload::body::{BodyLimit, Sent};
 use futures::FutureExt;
 use hfcache_base::access::is_private;
 use hyper::header::LINK;
@@ -21,6 +23,7 @@ use std::time::Duration;
 
 /// Longest query that is passed on.
 const QUERY_MAX: usize = 1_024;
+const LOGIN_FORM: BodyLimit = BodyLimit::streamed(16 << 10, 128 << 10);
 
 pub(super) struct UpstreamHub {
     pub(super) client: Option<Arc<GatewayClient>>,
@@ -99,6 +102,21 @@ impl UpstreamHub {
         gateways.pass_on(&asker, query, self.recheck).await.ok()
     }
 
+    /// Passes on a step of `hf auth login`, or the renewal of its token. `None` if no gateway can.
+    pub(super) async fn log_in(
+        &self,
+        context: RequestContext<'_>,
+        step: LoginStep,
+        sent: &mut Sent<'_>,
+    ) -> Result<Option<Response<HubBody>>, ApiError> {
+        let form = Token::of_any_form(&String::from_utf8_lossy(&sent.read_all(&LOGIN_FORM).await?));
+        let Some(gateways) = self.gateways().await else { return Ok(None) };
+        let answered = gateways.log_in(asker(context).requester, step, form).await?;
+        Ok(answered.map(|(status, answer)| {
+            json_response(StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY), &answer)
+        }))
+    }
+
     /// `kernels` only runs the code of publishers that the Hub trusts. Without the Hub, it trusts none.
     pub(super) async fn organization(&self, context: RequestContext<'_>, name: String) -> Value {
         let unknown = json!({ "name": name, "fullname": name });
@@ -121,6 +139,7 @@ pub(super) fn query_to_pass_on(context: RequestContext<'_>) -> Result<&str, ApiE
 /// The response for a page that a gateway has passed on.
 pub(super) fn passed_page(context: RequestContext<'_>, answer: &Value) -> Response<HubBody> {
     let mut response = json_response(StatusCode::OK, &answer["page"]);
+    response.headers_mut().extend(answer["total"].as_u64().map(|total| (TOTAL_COUNT, total.into())));
     if let Some(next) = answer["next"].as_str() {
         let url = format!("{}{}?{next}", endpoint(context.head), context.head.uri.path());
         if !url.contains(['<', '>']) {

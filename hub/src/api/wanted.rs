@@ -44,7 +44,7 @@ impl Wishes {
     pub(super) fn record_request(&self, context: RequestContext<'_>, repo: &RepoId, revision: &str) {
         let mut wanted = Wanted { revision: revision.to_owned(), path: None, all: false, refs: false };
         match Route::find(&context.head.method, context.head.uri.path()) {
-            Some(Route::File { path, .. } | Route::Pull { path, .. }) => {
+            Some(Route::File { path, .. } | Route::Raw { path, .. } | Route::Pull { path, .. }) => {
                 wanted.path = Some(path);
                 // It begins with the same files as Python's, but goes on with ONNX.
                 wanted.all = is_sent_by(context, &["transformers.js/"]);

@@ -44,7 +44,11 @@ pub(super) async fn checked(
 pub(super) async fn refused(repo: &Repo, file: &WantedFile, error: &DownloadError) {
     // These say nothing about the file, or depend on who asks.
     let cause = error.cause;
-    if cause.is_transient() || cause.is_wrong_set_up() || cause.is_hidden() || cause == Cause::CommitRemoved {
+    if cause.is_transient()
+        || cause.is_wrong_set_up()
+        || cause.is_hidden()
+        || matches!(cause, Cause::CommitRemoved | Cause::AllowanceSpent)
+    {
         return;
     }
     // A small file that is damaged or has no space will come later, and jobs would miss it.

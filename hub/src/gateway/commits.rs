@@ -202,7 +202,11 @@ impl Commits {
         }
         // A Hub may still describe a repository whose content it has blocked.
         if let Some(file) = present.iter().max_by_key(|file| file.size) {
-            upstream.probe(id, &described.commit, &file.path).await?;
+            match upstream.probe(id, &described.commit, &file.path).await {
+                // It has the file, and gives it to any other account.
+                Err(error) if error.cause == Cause::AllowanceSpent => {}
+                probed => probed?,
+            }
         }
         Ok(described.commit)
     }

@@ -26,6 +26,8 @@ impl Cause {
             (StatusCode::UNAUTHORIZED, _) => Self::UnknownToken,
             (StatusCode::SERVICE_UNAVAILABLE, _) => Self::GatewayDown,
             (StatusCode::TOO_MANY_REQUESTS, _) => Self::Busy,
+            (StatusCode::PAYMENT_REQUIRED, _) => Self::AllowanceSpent,
+            (StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS, _) => Self::SiteRule,
             (_, Some(GATED)) => Self::Gated,
             (_, Some(NO_REPO)) => Self::NoRepo,
             (_, Some(NO_REVISION)) => Self::NoRevision,
@@ -33,7 +35,6 @@ impl Cause {
             (StatusCode::FORBIDDEN, _) => Self::Forbidden,
             (StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED, None) => Self::NoRoute,
             (StatusCode::BAD_GATEWAY, _) => Self::WrongResponse,
-            (StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS, _) => Self::SiteRule,
             (StatusCode::INSUFFICIENT_STORAGE, _) => Self::CacheFull,
             (StatusCode::CONFLICT, _) => Self::CommitRemoved,
             _ => Self::Other,
@@ -62,7 +63,10 @@ impl Cause {
             // This is the only status after which all clients try again.
             Self::Busy | Self::RateLimited => (StatusCode::TOO_MANY_REQUESTS, None),
             // After a status from 500, clients would ask again and again.
-            Self::RefusedCertificate | Self::RefusedByProxy => (StatusCode::FAILED_DEPENDENCY, None),
+            Self::RefusedCertificate | Self::RefusedByProxy | Self::DeniedByProxy => {
+                (StatusCode::FAILED_DEPENDENCY, None)
+            }
+            Self::AllowanceSpent => (StatusCode::PAYMENT_REQUIRED, None),
             Self::UnknownToken => (StatusCode::UNAUTHORIZED, None),
             Self::Forbidden => (StatusCode::FORBIDDEN, None),
             Self::Gated => (StatusCode::FORBIDDEN, Some(GATED)),

@@ -1,7 +1,7 @@
 //! Calls between nodes about files that the cluster does not have yet.
 
 use super::error::{Cause, DownloadError};
-use crate::http::credentials::{Token, UpstreamCredentials};
+use crate::http::credentials::{LoginStep, Token, UpstreamCredentials};
 use crate::http::error::ApiError;
 use crate::layout::repo_id::{RepoId, is_commit, is_hex, split_path};
 use crate::layout::tree::RepoFile;
@@ -55,6 +55,9 @@ pub(crate) enum Request {
     /// Like `ResolveFor`, for the requester, and also for public repositories. Unless it `needs_list`, a commit
     /// with very many files is stored without its list.
     ResolveWith { repo: String, revision: String, token: Option<Token>, needs_list: bool },
+    /// Send a form to the Hub. The body of the reply has its status and answer, as a JSON array. The form is as secret as
+    /// a token.
+    LogIn { step: LoginStep, form: Token },
 }
 
 impl Request {
@@ -314,6 +317,7 @@ mod tests {
                 expand: true,
             }),
             pass_on(UpstreamQuery::OllamaSettings { repo: "a".into(), tag: "b".into() }),
+            Request::LogIn { step: LoginStep::Token, form: Token::of_any_form("hf_a") },
         ];
         golden.writes("requester", &Requester { uid: Some(7), is_background: true });
         assert!(!format!("{requests:?}").contains("hf_a"), "tokens are never logged");

@@ -50,6 +50,11 @@ fn licenses(about: &Value) -> Vec<&str> {
     if found.is_empty() { vec![UNKNOWN] } else { found }
 }
 
+/// The Hub calls "Apache 2.0" `apache-2.0`.
+fn license_id(name: &str) -> String {
+    Vec::from_iter(name.split_whitespace()).join("-").to_lowercase()
+}
+
 impl DownloadRules {
     /// Fails if a pattern is invalid.
     pub fn check(&self) -> Result<()> {
@@ -62,10 +67,14 @@ impl Rules {
         Ok(Self {
             allow: globs(&rules.allow)?,
             deny: globs(&rules.deny)?,
-            licenses: rules.licenses.iter().map(|license| license.to_lowercase()).collect(),
+            licenses: rules.licenses.iter().map(|license| license_id(license)).collect(),
             deny_files: globs(&rules.deny_files)?,
             contact: rules.contact.clone(),
         })
+    }
+
+    pub(crate) fn contact(&self) -> &str {
+        &self.contact
     }
 
     pub(crate) const fn has_licenses(&self) -> bool {
@@ -85,8 +94,7 @@ impl Rules {
             [Some(repo), now.as_ref()].into_iter().flatten().map(RepoId::to_string).collect();
         let is_allowed = self.allow.is_empty() || names.iter().all(|name| self.allow.is_match(name));
         let license = licenses(about).into_iter().find(|license| {
-            !self.licenses.is_empty()
-                && !self.licenses.iter().any(|allowed| allowed == &license.to_lowercase())
+            !self.licenses.is_empty() && !self.licenses.iter().any(|allowed| *allowed == license_id(license))
         });
         let reason = if !is_allowed || names.iter().any(|name| self.deny.is_match(name)) {
             format!("{repo} may not be downloaded to this cluster")
@@ -155,7 +163,7 @@ mod tests {
     #[test]
     fn every_license_must_be_allowed() {
         let model = RepoId::new(RepoKind::Model, "acme/tiny").unwrap();
-        let some = rules(|rules| rules.licenses = list(&["mit", "Apache-2.0"]));
+        let some = rules(|rules| rules.licenses = list(&["mit", "Apache 2.0"]));
         let may = |tags: Value| some.check(&model, &json!({ "tags": tags }), None).is_ok();
         assert!(may(json!(["x", "license:mit"])) && may(json!(["license:apache-2.0", "license:mit"])));
         assert!(!may(json!(["license:mit", "license:other"])) && !may(json!([])));

@@ -21,6 +21,7 @@ use crate::accounts::AccountNames;
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::http::credentials::{Token, TokenHash};
+use crate::http::refusal::add_contact;
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::tree_file;
 use crate::slots::{Slots, Uid};
@@ -290,6 +291,11 @@ impl GatewayService {
                 let json = Box::pin(self.pass_on(&with(token), what, &query)).await?;
                 Ok(Answer { body: json.into(), ..answer(&Reply::Answered) })
             }
+            Request::LogIn { step, form } => {
+                let upstream = &with(None);
+                let json = self.in_time(upstream, what, Box::pin(upstream.log_in(step, &form))).await?;
+                Ok(Answer { body: json.to_string().into(), ..answer(&Reply::Answered) })
+            }
             Request::FetchWith { token, file, damages, offset, max } => {
                 self.fetch(with(Some(token)), requester, file, damages, offset, max).await
             }
@@ -318,7 +324,10 @@ impl Service for GatewayService {
         let request = wire::decode(&head)?;
         let Some(upstream) = &self.upstream else { return Ok(answer(&Reply::Hello { gateway: false })) };
         let requester: Option<Requester> = if body.is_empty() { None } else { Some(wire::decode(&body)?) };
-        Ok(self.answer(upstream, requester, request).await.unwrap_or_else(|error| {
+        Ok(self.answer(upstream, requester, request).await.unwrap_or_else(|mut error| {
+            if error.cause.needs_contact() {
+                add_contact(&mut error.message, self.rules.contact());
+            }
             let (reply, body) = refusal(error);
             Answer { body, ..answer(&reply) }
         }))

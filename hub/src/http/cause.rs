@@ -16,7 +16,12 @@ pub(crate) enum Cause {
 
     // An administrator has to mend these.
     RefusedCertificate,
+    /// It wants a name and password.
     RefusedByProxy,
+    /// It does not allow a host.
+    DeniedByProxy,
+    /// Every account that could ask has downloaded as much as the upstream Hub allows.
+    AllowanceSpent,
 
     // The upstream Hub refuses whoever asks with this token.
     /// It does not know who asks.
@@ -49,12 +54,20 @@ impl Cause {
     }
 
     pub(crate) const fn is_wrong_set_up(self) -> bool {
-        matches!(self, Self::RefusedCertificate | Self::RefusedByProxy)
+        matches!(self, Self::RefusedCertificate | Self::RefusedByProxy | Self::DeniedByProxy)
+    }
+
+    /// Whether asking again is of no use, and somebody at the site may be able to help.
+    pub(crate) const fn needs_contact(self) -> bool {
+        self.is_wrong_set_up()
+            || matches!(self, Self::AllowanceSpent | Self::Forbidden | Self::SiteRule | Self::CacheFull)
     }
 
     /// Whether it says nothing about what the upstream Hub has.
     pub(crate) const fn is_no_answer(self) -> bool {
-        self.is_transient() || self.is_wrong_set_up() || matches!(self, Self::WrongResponse)
+        self.is_transient()
+            || self.is_wrong_set_up()
+            || matches!(self, Self::WrongResponse | Self::AllowanceSpent)
     }
 
     /// Whether this gateway cannot download anything, so that another one should try.
@@ -83,6 +96,9 @@ impl Cause {
             Self::UpstreamDown => Some("if this lasts, check hub.upstream, hub.proxy and the firewall"),
             Self::RefusedCertificate => Some("check hub.upstream, or set hub.ca to a certificate to trust"),
             Self::RefusedByProxy => Some("put the name and password into hub.proxy"),
+            Self::DeniedByProxy => {
+                Some("let the proxy allow all hosts of the Hub, also those of large files")
+            }
             _ => None,
         }
     }

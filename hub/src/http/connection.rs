@@ -7,7 +7,7 @@ use crate::layout::repo_id::RepoId;
 use hfcache_base::access::User;
 use hyper::header::{AUTHORIZATION, HOST};
 use hyper::http::request::Parts;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// The server adds it to the extensions of each request.
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,6 +19,19 @@ pub(crate) struct Connection {
     pub(crate) has_token: bool,
     /// The client takes this node for the real Hub.
     pub(crate) is_intercepted: bool,
+    /// `None` for other machines.
+    pub(crate) process: Option<ClientProcess>,
+}
+
+/// How to find the process of this machine that sends a request.
+#[derive(Clone, Copy, Debug)]
+pub enum ClientProcess {
+    Id(u32),
+    /// It holds the client's end of this connection.
+    Connected {
+        client: SocketAddr,
+        server: SocketAddr,
+    },
 }
 
 impl Connection {

@@ -44,3 +44,18 @@ pub(crate) struct UpstreamCredentials {
     pub(crate) uid: u32,
     pub(crate) token: Token,
 }
+
+/// A request of the login with a browser (RFC 8628).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum LoginStep {
+    /// Gets the code that the user enters.
+    Device,
+    /// Gets a token, or renews it.
+    Token,
+}
+
+impl LoginStep {
+    pub(crate) const fn path(self) -> [&'static str; 2] {
+        ["oauth", if matches!(self, Self::Device) { "device" } else { "token" }]
+    }
+}

@@ -13,6 +13,8 @@ use serde_json::{Value, json};
 pub(crate) const REPO_COMMIT: HeaderName = HeaderName::from_static("x-repo-commit");
 pub(crate) const LINKED_ETAG: HeaderName = HeaderName::from_static("x-linked-etag");
 pub(crate) const LINKED_SIZE: HeaderName = HeaderName::from_static("x-linked-size");
+/// The length of a list that comes in pages.
+pub(crate) const TOTAL_COUNT: HeaderName = HeaderName::from_static("x-total-count");
 const WARNING: HeaderName = HeaderName::from_static("x-hf-warning");
 pub(crate) const ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
 pub(crate) const ERROR_MESSAGE: HeaderName = HeaderName::from_static("x-error-message");

@@ -1,5 +1,6 @@
 //! What a request asks for, by its method, path and query. Pure.
 
+use crate::http::credentials::LoginStep;
 use crate::http::error::ApiError;
 use crate::http::json::parse_json;
 use crate::http::signed_url::{Purpose, TransferToken};
@@ -16,6 +17,12 @@ const FIELDS: [&str; 3] = ["paths", "expand", "content"];
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
     File {
+        repo: RepoId,
+        revision: String,
+        path: String,
+    },
+    /// A file as git stores it.
+    Raw {
         repo: RepoId,
         revision: String,
         path: String,
@@ -83,6 +90,7 @@ pub(crate) enum Route {
     List(RepoKind),
     Organization(String),
     WhoAmI,
+    LogIn(LoginStep),
     Harnesses,
     Telemetry,
     ValidateYaml,
@@ -105,6 +113,8 @@ impl Route {
         let reads = method == Method::GET || method == Method::HEAD;
         match parts.as_slice() {
             ["api", "validate-yaml"] if method == Method::POST => Some(Self::ValidateYaml),
+            ["oauth", "device"] if method == Method::POST => Some(Self::LogIn(LoginStep::Device)),
+            ["oauth", "token"] if method == Method::POST => Some(Self::LogIn(LoginStep::Token)),
             ["api", kind, rest @ ..] if method == Method::POST => {
                 let route = of_repo(RepoKind::from_plural(kind)?, rest, Self::of_api)?;
                 matches!(route, Self::PathsInfo { .. } | Self::Pull { .. } | Self::Reserve { .. })
@@ -143,18 +153,25 @@ impl Route {
                 (!matches!(route, Self::PathsInfo { .. } | Self::Pull { .. } | Self::Reserve { .. }))
                     .then_some(route)
             }
-            ["datasets", rest @ ..] => of_repo(RepoKind::Dataset, rest, Self::of_file),
-            ["kernels", rest @ ..] => of_repo(RepoKind::Kernel, rest, Self::of_file),
-            ["spaces", rest @ ..] => of_repo(RepoKind::Space, rest, Self::of_file),
-            rest => of_repo(RepoKind::Model, rest, Self::of_file),
+            ["datasets", rest @ ..] => Self::of_file(RepoKind::Dataset, rest),
+            ["kernels", rest @ ..] => Self::of_file(RepoKind::Kernel, rest),
+            ["spaces", rest @ ..] => Self::of_file(RepoKind::Space, rest),
+            rest => Self::of_file(RepoKind::Model, rest),
         }
     }
 
-    fn of_file(repo: RepoId, rest: &[&str]) -> Option<Self> {
-        let ["resolve", revision, path @ ..] = rest else { return None };
-        let path = path.join("/");
-        split_path(&path)?;
-        Some(Self::File { repo, revision: (*revision).to_owned(), path })
+    fn of_file(kind: RepoKind, parts: &[&str]) -> Option<Self> {
+        let after = |verb| {
+            of_repo(kind, parts, |repo, rest| {
+                let [revision, path @ ..] = rest.strip_prefix(&[verb])? else { return None };
+                let path = path.join("/");
+                split_path(&path)?;
+                Some((repo, (*revision).to_owned(), path))
+            })
+        };
+        // A repository can be called `raw`.
+        let file = after("resolve").map(|(repo, revision, path)| Self::File { repo, revision, path });
+        file.or_else(|| after("raw").map(|(repo, revision, path)| Self::Raw { repo, revision, path }))
     }
 
     fn of_api(repo: RepoId, rest: &[&str]) -> Option<Self> {
@@ -197,10 +214,13 @@ impl RequestScope {
         // The server would remove such a prefix, and find another route.
         match Route::find(method, path).filter(|_| !path.starts_with("/-/")) {
             None | Some(Route::List(_) | Route::Organization(_)) => Self::Anything,
-            Some(Route::WhoAmI | Route::Harnesses | Route::Telemetry | Route::ValidateYaml) => Self::Nothing,
+            Some(
+                Route::WhoAmI | Route::LogIn(_) | Route::Harnesses | Route::Telemetry | Route::ValidateYaml,
+            ) => Self::Nothing,
             Some(Route::LargePart { pass, .. }) => Self::Repo(pass.repo),
             Some(
                 Route::File { repo, .. }
+                | Route::Raw { repo, .. }
                 | Route::Reserve { repo, .. }
                 | Route::Pull { repo, .. }
                 | Route::Info { repo, .. }
@@ -323,6 +343,9 @@ mod tests {
         };
         assert_eq!(get("/gpt2/resolve/main/config.json"), file(model("gpt2"), "main", "config.json"));
         assert_eq!(get("/a/b/resolve/refs%2Fpr%2F1/x/y%20z+"), file(model("a/b"), "refs/pr/1", "x/y z+"));
+        assert_eq!(get("/a/raw/resolve/main/x"), file(model("a/raw"), "main", "x"));
+        let raw = Route::Raw { repo: model("a/b"), revision: "main".into(), path: "x".into() };
+        assert_eq!(get("/a/b/raw/main/x"), Some(raw));
         let rows = RepoId::new(RepoKind::Dataset, "a/rows").unwrap();
         assert_eq!(get("/datasets/a/rows/resolve/main/0.parquet"), file(rows, "main", "0.parquet"));
         for path in ["/a/b/resolve/main/../x", "/a/b/resolve/main/%2e%2e/x", "/a/b/resolve/main/x%2F..%2Fy"] {

@@ -60,6 +60,25 @@ pub(crate) fn task(info: &Value) -> Option<&str> {
     info["pipeline_tag"].as_str().or(info["cardData"]["task_categories"][0].as_str())
 }
 
+/// What the Hub infers for a model of `transformers` whose card names no task, from its class.
+pub(crate) fn task_of_class(class: &str) -> Option<&'static str> {
+    const TASKS: [(&str, &str); 12] = [
+        ("ForSequenceClassification", "text-classification"),
+        ("ForTokenClassification", "token-classification"),
+        ("ForQuestionAnswering", "question-answering"),
+        ("ForMaskedLM", "fill-mask"),
+        ("ForCausalLM", "text-generation"),
+        ("LMHeadModel", "text-generation"),
+        ("ForImageClassification", "image-classification"),
+        ("ForObjectDetection", "object-detection"),
+        ("ForSemanticSegmentation", "image-segmentation"),
+        ("ForAudioClassification", "audio-classification"),
+        ("ForCTC", "automatic-speech-recognition"),
+        ("WhisperForConditionalGeneration", "automatic-speech-recognition"),
+    ];
+    TASKS.iter().find(|(end, _)| class.ends_with(end)).map(|(_, task)| *task)
+}
+
 /// What a client is told before it uploads a card.
 pub(crate) enum CardFault {
     Error(String),

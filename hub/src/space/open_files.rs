@@ -11,6 +11,7 @@ use crate::layout::repo_id::RepoId;
 use hfcache_base::meta::Attr;
 use hfcache_base::{InodeId, Result};
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Weak;
 
 impl CacheSpace {
     /// The repository that has this directory now.
@@ -125,6 +126,10 @@ impl CacheSpace {
         let mut open = self.host.mapped_files().await?;
         open.extend(self.files.open_files());
         open.retain(|file| !self.uses.lock().ignored.contains_key(file));
+        let deleter = self.uses.lock().deleters.get(&repo.dir().ino).and_then(Weak::upgrade);
+        if let Some(deleter) = deleter {
+            open = &open - &self.host.files_only_of(*deleter).await?;
+        }
         let blobs = repo.blobs_with_inodes(&open).await?;
         let users = repo.commits_with(&marked, &blobs).await?;
         Ok(users.into_values().flatten().next().map(|at| marked.swap_remove(at)))

@@ -5,6 +5,7 @@ use super::CacheSpace;
 use super::inventory::ancestors;
 use crate::cache::cluster::entries::if_found;
 use crate::cache::policy::CachePolicy;
+use crate::http::connection::ClientProcess;
 use crate::layout::managed::{ManagedSettings, PROTECTION_MIN};
 use crate::layout::paths::{BLOBS, FOLDERS, MANAGED, SNAPSHOTS};
 use crate::layout::repo_id::{RepoId, is_commit};
@@ -33,6 +34,8 @@ pub(super) struct Uses {
     files: BTreeSet<InodeId>,
     /// Files that are open for an upload, as long as that lasts.
     pub(super) ignored: BTreeMap<InodeId, Weak<()>>,
+    /// The process that is deleting the repository in a directory, as long as that lasts.
+    pub(super) deleters: BTreeMap<InodeId, Weak<ClientProcess>>,
     /// The files that were mapped at the last look.
     pub(super) mapped: BTreeSet<InodeId>,
     /// The directories of repositories whose files may still be open or mapped, and when one last was.
@@ -64,6 +67,7 @@ impl Uses {
             files: BTreeSet::new(),
             repos: BTreeMap::new(),
             ignored: BTreeMap::new(),
+            deleters: BTreeMap::new(),
             mapped: BTreeSet::new(),
             watched: BTreeMap::new(),
             last_open: now,
@@ -144,6 +148,15 @@ impl CacheSpace {
     /// An upload that copies from an earlier commit must not keep that from being pruned.
     pub(crate) fn ignore_file(&self, file: InodeId, upload: &Arc<()>) {
         self.uses.lock().ignored.insert(file, Arc::downgrade(upload));
+    }
+
+    /// What a program has open does not keep it from deleting a repository itself, while the result is kept.
+    pub(crate) fn excuse(&self, dir: InodeId, process: ClientProcess) -> Arc<ClientProcess> {
+        let process = Arc::new(process);
+        let mut uses = self.uses.lock();
+        uses.deleters.retain(|_, other| other.strong_count() > 0);
+        uses.deleters.insert(dir, Arc::downgrade(&process));
+        process
     }
 
     /// Counts the files that programs have mapped as open. Returns whether there are any.

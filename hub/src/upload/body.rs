@@ -10,7 +10,9 @@ use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::StatusCode;
 use hyper::body::Body;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -55,6 +57,27 @@ pub(crate) struct Sent<'a> {
 
 pub(crate) fn invalid(reason: impl Into<String>) -> ApiError {
     ApiError::new(StatusCode::BAD_REQUEST, reason)
+}
+
+/// The fields of a request that its type does not name.
+#[derive(Default, Deserialize)]
+pub(crate) struct OtherFields(Map<String, Value>);
+
+impl OtherFields {
+    /// Fails if one is set that the Hub would obey, because dropping it would give another result. Each comes with
+    /// the way that works here.
+    pub(crate) fn refuse(&self, unsupported: &[(&str, &str)]) -> Result<(), ApiError> {
+        let is_set = |value: &Value| match value {
+            Value::Null | Value::Bool(false) => false,
+            Value::Array(all) => !all.is_empty(),
+            Value::String(text) => !text.is_empty(),
+            _ => true,
+        };
+        match unsupported.iter().find(|(name, _)| self.0.get(*name).is_some_and(is_set)) {
+            Some((name, advice)) => Err(invalid(format!("hfcache does not support `{name}`; {advice}"))),
+            None => Ok(()),
+        }
+    }
 }
 
 impl<'a> Sent<'a> {

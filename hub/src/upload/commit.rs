@@ -3,7 +3,9 @@
 use super::Push;
 use super::attributes::{self, ATTRIBUTES, IGNORE_MAX, ignored, is_ignored};
 use super::body::{BodyLimit, Sent, invalid};
-use super::operations::{ApplyError, Header, Line, Lines, Operation, apply, commit_id, not_uploaded};
+use super::operations::{
+    ApplyError, Header, LfsFile, Line, Lines, Operation, SmallFile, apply, commit_id, not_uploaded,
+};
 use crate::rules::names::is_ref;
 
 use crate::cache::cluster::ExistingRepo;
@@ -265,6 +267,12 @@ impl Push<'_> {
                     Line::Header(found) => {
                         header = Some(found);
                         continue;
+                    }
+                    Line::File(SmallFile { old_path: Some(old), .. })
+                    | Line::LfsFile(LfsFile { old_path: Some(old), .. }) => {
+                        return Err(invalid(format!(
+                            "hfcache does not support `oldPath`; delete {old} in the commit"
+                        )));
                     }
                     Line::File(file) => {
                         let is_base64 = file.encoding.is_none_or(|encoding| encoding == "base64");

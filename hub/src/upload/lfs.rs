@@ -4,6 +4,7 @@ use super::Push;
 use super::body::{BodyLimit, Sent, invalid};
 use super::route::Part;
 use crate::cache::cluster::ExistingRepo;
+use crate::http::connection::endpoint;
 use crate::http::error::ApiError;
 use crate::http::route::PATHS_MAX;
 use crate::http::signed_url::{Purpose, TransferToken, today, token_of};
@@ -61,6 +62,13 @@ impl Push<'_> {
         let by_xet = batch.transfers.iter().any(|transfer| transfer == "xet");
         let access = pass.xet_access(self.head).map(|(name, text)| (name.to_string(), text));
         let access: BTreeMap<String, String> = access.into();
+        // The JavaScript client renews the address there if it is about to expire.
+        let renewal = format!(
+            "{}/api/{}/{}/xet-write-token/main",
+            endpoint(self.head),
+            repo.id.kind.plural(),
+            repo.id.name
+        );
         let answer = |object: &Object| {
             let Object { oid, size } = object;
             let mut answer = json!({ "oid": oid, "size": size });
@@ -69,7 +77,7 @@ impl Push<'_> {
             } else if blobs.contains_key(oid) {
                 return answer;
             } else if by_xet {
-                answer["actions"] = json!({ "upload": { "href": url, "header": access } });
+                answer["actions"] = json!({ "upload": { "href": renewal, "header": access } });
             } else {
                 answer["actions"] = json!({
                     "upload": { "href": format!("{url}/lfs/{oid}") },

@@ -42,14 +42,20 @@ pub(crate) struct Header {
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct SmallFile {
+    /// The file is renamed.
+    pub(crate) old_path: Option<String>,
     pub(crate) path: String,
     pub(crate) content: String,
     pub(crate) encoding: Option<String>,
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct LfsFile {
+    /// The file is renamed.
+    pub(crate) old_path: Option<String>,
     pub(crate) path: String,
     pub(crate) oid: String,
     /// Absent for a copy.

@@ -3,7 +3,7 @@
 //! means the tag; the branch is then in `refs/refs/heads`.
 
 use super::Push;
-use super::body::invalid;
+use super::body::{OtherFields, invalid};
 use crate::cache::io::Locked;
 use crate::cache::pulls::{PullRequest, TITLE_MAX, pull_ref};
 use crate::http::describe::{HEADS, TAGS};
@@ -21,6 +21,10 @@ use serde_json::{Value, json};
 #[serde(rename_all = "camelCase")]
 pub(crate) struct NewBranch {
     starting_point: Option<String>,
+    /// The Hub would then move a branch of that name.
+    overwrite: Option<bool>,
+    #[serde(flatten)]
+    others: OtherFields,
 }
 
 #[derive(Deserialize)]
@@ -84,7 +88,16 @@ impl Push<'_> {
         wanted: &NewBranch,
     ) -> Result<Value, ApiError> {
         let start = wanted.starting_point.as_deref().unwrap_or("main");
-        self.create_ref(id, name, start, false).await
+        wanted.others.refuse(&[("emptyBranch", "create the branch, and delete its files in a commit")])?;
+        match self.create_ref(id, name, start, false).await {
+            Err(taken) if taken.status == StatusCode::CONFLICT && wanted.overwrite == Some(true) => {
+                Err(invalid(format!(
+                    "{}, and hfcache does not support `overwrite`; delete it first",
+                    taken.message
+                )))
+            }
+            created => created,
+        }
     }
 
     pub(super) async fn create_tag(

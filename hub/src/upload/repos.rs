@@ -13,7 +13,7 @@ use crate::cache::cluster::store::Store;
 use crate::cache::io::{CacheIo, Locked, random_suffix};
 use crate::cache::pins::require_no_pods;
 use crate::cache::policy::RemovalMode;
-use crate::http::connection::repo_url;
+use crate::http::connection::{Connection, repo_url};
 use crate::http::error::ApiError;
 use crate::http::response::{ApiResult, json_response, warn};
 use crate::layout::etag::git_oid;
@@ -23,7 +23,7 @@ use crate::layout::tree::RepoFile;
 use crate::layout::tree::Tree;
 use crate::managed::rights;
 use crate::rules::keep::KeepRules;
-use crate::rules::readers::{Readers, ReadersChange};
+use crate::rules::readers::{Readers, ReadersChange, Wish};
 use crate::threads::task_failed;
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::{Kind, Result};
@@ -120,6 +120,7 @@ impl Push<'_> {
     }
 
     pub(super) async fn create_repo(&self, wanted: &NamedRepo) -> ApiResult {
+        let wish = wanted.settings.wish()?;
         let mut repo = self.named(wanted).await?;
         let stored = self.store.as_root().stored_name(&repo).await?;
         if stored.name.eq_ignore_ascii_case(&repo.name) {
@@ -139,12 +140,14 @@ impl Push<'_> {
         // In a shared directory, a client may be downloading.
         let has_entries = dir.as_ref().is_some_and(|dir| dir.size > 0);
         let is_taken = has_entries && (self.policy.users_write() || !self.is_vacant(&repo).await?);
-        if is_taken || !self.create(lock, &repo, dir, &wanted.settings).await? {
+        if is_taken || !self.create(lock, &repo, dir, wish).await? {
             return self.exists(&repo);
         }
         self.note(&repo, "created", None);
-        let mut response =
-            json_response(StatusCode::OK, &json!({ "url": repo_url(self.head, &repo), "name": repo.name }));
+        // It has the form of the Hub's, but means nothing here.
+        let id = &git_oid(repo.directory().as_bytes())[..24];
+        let answer = json!({ "url": repo_url(self.head, &repo), "name": repo.name, "id": id });
+        let mut response = json_response(StatusCode::OK, &answer);
         if is_on_hub.is_none() {
             let warning =
                 format!("The Hub does not answer. If it has {repo}, this upload hides that in the cluster.");
@@ -180,13 +183,13 @@ impl Push<'_> {
         lock: Locked,
         id: &RepoId,
         empty: Option<Attr>,
-        settings: &Settings,
+        wish: Wish,
     ) -> Result<bool, ApiError> {
         let left = match &empty {
             Some(dir) => self.store.permissions().readers(dir).await?,
             None => Readers::Everybody,
         };
-        let readers = self.readers_after(id, &left, ReadersChange::Create(settings.wish()?)).await?;
+        let readers = self.readers_after(id, &left, ReadersChange::Create(wish)).await?;
         let readers = (readers != left).then_some(readers);
         if empty.is_some() {
             self.writable(id).await?;
@@ -223,8 +226,13 @@ impl Push<'_> {
         let store = self.store.clone();
         let id = repo.id.clone();
         let how = self.policy.removal();
+        let process = Connection::of(self.head).process;
+        let excuse = self.space.zip(process).map(|(space, process)| space.excuse(repo.dir().ino, process));
         // Also if the client goes away, so that no commit is left in part.
-        let deleted = tokio::spawn(async move { delete(&store, &lock, &id, how).await });
+        let deleted = tokio::spawn(async move {
+            let _excuse = excuse;
+            delete(&store, &lock, &id, how).await
+        });
         deleted.await.map_err(task_failed)??;
         self.note(&repo.id, "deleted", None);
         Ok(json!({}))
@@ -310,7 +318,7 @@ async fn delete(store: &Store, lock: &Locked, id: &RepoId, how: RemovalMode) -> 
     if !claim.kept.is_empty() {
         claim.give_up().await?;
         let message = format!(
-            "a program has files of {id} open; wait until it has ended, or run `hfcache rm {id} --force`"
+            "another program has files of {id} open; wait until it has ended, or run `hfcache rm {id} --force`"
         );
         return Err(ApiError::new(StatusCode::CONFLICT, message));
     }

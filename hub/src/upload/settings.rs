@@ -1,7 +1,7 @@
 //! Who may read a repository: everybody, its owners, or those whom its owners accept.
 
 use super::Push;
-use super::body::invalid;
+use super::body::{OtherFields, invalid};
 use crate::accounts;
 use crate::cache::cluster::ExistingRepo;
 use crate::cache::io::Locked;
@@ -26,7 +26,24 @@ pub(crate) struct Settings {
     private: Option<bool>,
     #[serde(default)]
     gated: Value,
+    #[serde(flatten)]
+    others: OtherFields,
 }
+
+const NO_SPACES: &str = "it only stores the files of a Space";
+/// In requests that create a repository or change its settings.
+const UNSUPPORTED: [(&str, &str); 10] = [
+    ("files", "create the repository without them, and upload them afterwards"),
+    ("license", "upload a README.md that names it"),
+    ("resourceGroupId", "make the repository private, and let others in with `hfcache share repo`"),
+    ("gatedNotificationsEmail", "it sends no mail, so look at the pending access requests"),
+    ("hardware", NO_SPACES),
+    ("storageTier", NO_SPACES),
+    ("sleepTimeSeconds", NO_SPACES),
+    ("secrets", NO_SPACES),
+    ("variables", NO_SPACES),
+    ("volumes", NO_SPACES),
+];
 
 #[derive(Deserialize)]
 pub(crate) struct AccessDecision {
@@ -39,6 +56,7 @@ pub(crate) struct AccessDecision {
 
 impl Settings {
     pub(super) fn wish(&self) -> Result<Wish, ApiError> {
+        self.others.refuse(&UNSUPPORTED)?;
         let private = match self.visibility.as_deref() {
             None => self.private,
             Some("private") => Some(true),

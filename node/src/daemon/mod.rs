@@ -22,7 +22,8 @@ pub mod watchdog;
 pub mod web;
 
 use crate::data::config::Config;
-use crate::data::{DataDir, private, registry, superseded};
+use crate::data::registry::{RegisteredNode, Registration};
+use crate::data::{DataDir, private, superseded};
 use crate::intercept::certificate;
 use crate::mount::guard::{self, FoundMount};
 use crate::mount::point;
@@ -35,7 +36,9 @@ use hfcache_base::limits::Tuning;
 use hfcache_base::seam::Clock;
 use hfcache_fuse::kernel::mount_method;
 use hfcache_net::Identity;
+use parking_lot::Mutex;
 use parts::Parts;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
@@ -70,7 +73,7 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
     process::raise_open_files();
     let authority = certificate::prepare(data, &config.hub, RealClock.wall())?;
     // Before waiting for anything, because people run `hfcache status` when a node does not start.
-    let registered = registry::register(&registry::RegisteredNode {
+    let registration = Registration::new(RegisteredNode {
         pid: std::process::id(),
         data: data.path().into(),
         mount: config.mount.point.clone(),
@@ -81,6 +84,7 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
         intercepts: config.hub.intercept,
         authority,
     });
+    let registration = Arc::new(Mutex::new(registration));
     config.tuning.tuning(config.light)?.choose();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(Tuning::get().threads)
@@ -89,10 +93,10 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
         .build()
         .context("start runtime")?;
     data.record_failure(None);
-    let result = runtime.block_on(live(data, config, identity, found));
+    let result = runtime.block_on(live(data, config, identity, found, registration.clone()));
     // A task that hangs on a disk must not keep the process alive.
     runtime.shutdown_timeout(RUNTIME_TIMEOUT);
-    drop(registered);
+    registration.lock().withdraw();
     drop(lock);
     match result? {
         AfterStop::Exit => Ok(0),
@@ -112,13 +116,14 @@ async fn live(
     config: Config,
     identity: Identity,
     found: Option<FoundMount>,
+    registration: Arc<Mutex<Registration>>,
 ) -> Result<AfterStop> {
     let stop = Stop::default();
     listen_for_signals(&stop)?;
     let mut parts = Parts::default();
     watchdog::start(Handle::current(), parts.tree.clone(), config.mount.point.clone());
     let started = tokio::select! {
-        started = parts.start(data, config, identity, found, &stop) => started,
+        started = parts.start(data, config, identity, found, registration, &stop) => started,
         _ = stop.wait() => Ok(()),
     };
     let end = match started {

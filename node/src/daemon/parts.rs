@@ -6,11 +6,12 @@ mod watch;
 use super::directory::LightMembers;
 use super::notify::{self, UnlessOldCopy};
 use super::{first_start, outage};
-use crate::admin::{Requester, server, users};
+use crate::admin::{Requester, server};
 use crate::backups::Backups;
 use crate::data::config::{Config, SmallFiles};
+use crate::data::registry::Registration;
 use crate::data::superseded::StateSummary;
-use crate::data::{DataDir, disks, json_file, registry, shard_dirs};
+use crate::data::{DataDir, disks, json_file, shard_dirs};
 use crate::handlers::Requests;
 use crate::mount::NodeMount;
 use crate::mount::guard::FoundMount;
@@ -24,7 +25,7 @@ use crate::running::metadata::Metadata;
 use crate::running::stop::Stop;
 use crate::running::{Leaving, RunningNode};
 use crate::running::{orders, twins};
-use crate::socket::bind_for_all;
+use crate::startup;
 use crate::system::{RealClock, RealRng};
 use crate::workers::announce::{AnnounceCapacity, AnnounceDomain, RetireKey, announce};
 use crate::workers::backups::WriteBackups;
@@ -32,6 +33,7 @@ use crate::workers::drain::DrainDisks;
 use crate::workers::eviction::{Evict, FindMappings, RenewReservations, RenewUses};
 use crate::workers::guard::RenewGuard;
 use crate::workers::light::ReportToReplica;
+use crate::workers::listed::StayListed;
 use crate::workers::lost::MendLost;
 use crate::workers::old_members::RemoveOldMembers;
 use crate::workers::private_files::RemovePrivateFiles;
@@ -42,10 +44,8 @@ use crate::workers::upkeep::{Caretaker, KeepUp};
 use crate::workers::warm::KeepWarm;
 use crate::workers::watch::{RecordMajority, SaveScrub, WatchActivity, WatchClock, WatchDisks};
 use crate::workers::{self, Worker};
-use crate::{hub, startup};
 use anyhow::{Context, Result};
 use hfcache_base::HandoverLog;
-use hfcache_base::access::User;
 use hfcache_base::placement::mix;
 use hfcache_base::seam::{Clock, Disk, Net, Rng, ServiceId};
 use hfcache_files::Files;
@@ -95,9 +95,12 @@ impl Parts {
         config: Config,
         identity: Identity,
         found: Option<FoundMount>,
+        registration: Arc<Mutex<Registration>>,
         stop: &Stop,
     ) -> Result<()> {
         let mut startup = self.start_common(data, config, identity, found, stop).await?;
+        let ids = startup.node.config.mount.ids()?;
+        self.work(&startup.node, StayListed::new(startup.node.clone(), ids, registration));
         self.answer_requests(&startup.node)?;
         match startup.node.metadata.clone() {
             Metadata::Replica(replica) => self.start_replica(&mut startup, &replica).await?,
@@ -212,7 +215,6 @@ impl Parts {
     /// Answers other nodes and commands, so that they can tell what this node is waiting for.
     fn answer_requests(&mut self, node: &Arc<RunningNode>) -> Result<()> {
         node.net.serve(ServiceId::Status, Arc::new(UnlessOldCopy(node.clone())));
-        self.serve_users(node)?;
         let requests = Requests { node: node.clone(), caller: Requester::Owner };
         let socket = server::bind(node.data.path())?;
         let requests = Arc::new(requests);
@@ -337,32 +339,6 @@ impl Parts {
     /// What to tell if the node ends because its metadata is damaged, whichever part failed over that first.
     pub(super) fn damage(&self, data: &DataDir) -> Option<String> {
         Some(format!("{};\n{}", self.metadata.as_ref()?.replica()?.damage()?, data.way_back()))
-    }
-
-    /// Answers other users of this machine, if the node is registered where they can see it.
-    fn serve_users(&mut self, node: &Arc<RunningNode>) -> Result<()> {
-        let Some(path) = registry::socket(node.data.path()) else { return Ok(()) };
-        let ids = node.config.mount.ids()?;
-        let node = node.clone();
-        let handler = move |user| {
-            let anonymous = || User { uid: ids.anon.uid, gids: vec![ids.anon.gid] };
-            let user = hub::in_cluster(&ids, &user).unwrap_or_else(anonymous);
-            Requests { node: node.clone(), caller: Requester::User(user) }
-        };
-        match bind_for_all(&path) {
-            Ok(listener) => drop(self.tasks.spawn(async move {
-                if let Err(e) = users::serve(listener, handler).await {
-                    warn!(error = format!("{e:#}"), "serve users");
-                }
-            })),
-            Err(e) => {
-                warn!(
-                    error = format!("bind {}: {e}", path.display()),
-                    "only root can ask this node for its status"
-                );
-            }
-        }
-        Ok(())
     }
 
     /// Stops everything that has started, in reverse order. With `replaced`, the next process continues with

@@ -1,14 +1,15 @@
 //! The running nodes of this machine, so that `--data` is optional if there is only one. Each node has a file
-//! in `/run/hfcache` (root) or `$XDG_RUNTIME_DIR/hfcache`. Stale files do no harm, because the lock of the
-//! data directory decides.
+//! in `/run/hfcache` (root) or `$XDG_RUNTIME_DIR/hfcache`. It keeps that file locked, which programs
+//! see whatever their namespaces. So the files of nodes that were killed do no harm.
 
 use super::{DEFAULT_DIR, DataDir};
 use anyhow::{Result, bail};
 use rustix::io::Errno;
-use rustix::process::{Pid, test_kill_process};
+use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use serde::{Deserialize, Serialize};
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt;
+use std::fs::{File, Permissions, TryLockError};
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,63 +35,121 @@ pub struct RegisteredNode {
     pub authority: Option<String>,
 }
 
-/// The file of this process; removed when dropped, with its socket.
-#[derive(Debug)]
-pub struct Registration(Option<PathBuf>);
+/// Next to the file of a node is the socket that all users of the machine can open.
+const SOCKET: &str = "sock";
+const OF_ROOT: &str = "/run/hfcache";
+const DIRECTORY_MODE: u32 = 0o755;
+const FILE_MODE: u32 = 0o644;
 
-impl Drop for Registration {
-    fn drop(&mut self) {
-        if let Some(path) = &self.0 {
-            let _ = std::fs::remove_file(path);
-            let _ = std::fs::remove_file(path.with_extension(SOCKET));
+/// The entry of this process; removed when dropped, with its socket.
+#[derive(Debug)]
+pub struct Registration {
+    entry: RegisteredNode,
+    directories: Vec<PathBuf>,
+    /// The file is locked.
+    listed: Option<(PathBuf, File)>,
+}
+
+impl Registration {
+    /// Adds this node. If that fails, commands just need `--data`.
+    pub fn new(entry: RegisteredNode) -> Self {
+        Self::in_first_of(directories(), entry)
+    }
+
+    fn in_first_of(directories: Vec<PathBuf>, entry: RegisteredNode) -> Self {
+        for (file, old) in directories.iter().flat_map(|dir| entries(dir)) {
+            // Anybody can lock the file that an earlier run of this node has left.
+            if old.data == entry.data || !is_running(&file) {
+                remove(&file);
+            }
+        }
+        let mut registration = Self { entry, directories, listed: None };
+        registration.renew();
+        registration
+    }
+
+    /// Writes the entry again if somebody has removed or changed it. Returns the path for its socket.
+    pub fn renew(&mut self) -> Option<PathBuf> {
+        let content = serde_json::to_vec(&self.entry).ok()?;
+        if !self.listed.as_ref().is_some_and(|(path, file)| is_intact(path, file, &content)) {
+            self.withdraw();
+            self.listed = self.directories.iter().find_map(|dir| {
+                write(dir, self.entry.pid, &content)
+                    .inspect_err(|e| tracing::debug!(error = %e, dir = %dir.display(), "register node"))
+                    .ok()
+            });
+        }
+        self.listed.as_ref().map(|(path, _)| path.with_extension(SOCKET))
+    }
+
+    pub fn withdraw(&mut self) {
+        let Some((path, file)) = self.listed.take() else { return };
+        drop(file);
+        // Another node may have taken the name.
+        if !is_locked(&path) {
+            remove(&path);
         }
     }
 }
 
-/// Next to the file of a node is the socket that all users of the machine can open.
-const SOCKET: &str = "sock";
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.withdraw();
+    }
+}
+
+fn remove(file: &Path) {
+    let _ = std::fs::remove_file(file.with_extension(SOCKET));
+    let _ = std::fs::remove_file(file);
+}
+
+fn is_intact(path: &Path, file: &File, content: &[u8]) -> bool {
+    let has_mode = |path: &Path, mode| path.metadata().is_ok_and(|about| about.mode() & mode == mode);
+    path.metadata().is_ok_and(|named| file.metadata().is_ok_and(|own| own.ino() == named.ino()))
+        && has_mode(path, FILE_MODE)
+        && path.parent().is_some_and(|dir| has_mode(dir, DIRECTORY_MODE))
+        && std::fs::read(path).is_ok_and(|found| found == content)
+}
+
+fn write(dir: &Path, pid: u32, content: &[u8]) -> std::io::Result<(PathBuf, File)> {
+    // All users may see the running nodes, whatever the umask.
+    std::fs::create_dir_all(dir)?;
+    std::fs::set_permissions(dir, Permissions::from_mode(DIRECTORY_MODE))?;
+    let mut path = dir.join(format!("{pid}.json"));
+    let mut others = 0;
+    // Nodes in different namespaces can have the same process ID.
+    let mut file = loop {
+        match File::options().write(true).create_new(true).mode(0o600).open(&path) {
+            Err(e) if e.kind() == ErrorKind::AlreadyExists => others += 1,
+            created => break created?,
+        }
+        path = dir.join(format!("{pid}-{others}.json"));
+    };
+    let filled = file.lock().and_then(|()| file.write_all(content));
+    filled
+        .and_then(|()| file.set_permissions(Permissions::from_mode(FILE_MODE)))
+        .inspect_err(|_| remove(&path))?;
+    Ok((path, file))
+}
 
 /// Where the running node of a data directory listens for all users.
 pub fn socket(data: &Path) -> Option<PathBuf> {
     let mut all = directories().into_iter().flat_map(|dir| entries(&dir).collect::<Vec<_>>());
-    let (file, _) = all.find(|(_, entry)| entry.data == data && alive(entry))?;
+    let (file, _) = all.find(|(file, entry)| entry.data == data && is_running(file))?;
     Some(file.with_extension(SOCKET))
 }
 
 fn directories() -> Vec<PathBuf> {
-    let mut all = vec![PathBuf::from("/run/hfcache")];
+    let mut all = vec![PathBuf::from(OF_ROOT)];
     if let Some(dir) = std::env::var_os("XDG_RUNTIME_DIR").filter(|d| !d.is_empty()) {
         all.push(PathBuf::from(dir).join("hfcache"));
     }
     all
 }
 
-/// Adds this node. If that fails, commands just need `--data`.
-pub fn register(entry: &RegisteredNode) -> Registration {
-    for dir in directories() {
-        match write(&dir, entry) {
-            Ok(path) => return Registration(Some(path)),
-            Err(e) => tracing::debug!(error = %e, dir = %dir.display(), "register node"),
-        }
-    }
-    Registration(None)
-}
-
-fn write(dir: &Path, entry: &RegisteredNode) -> std::io::Result<PathBuf> {
-    // All users may see the running nodes, whatever the umask.
-    std::fs::create_dir_all(dir)?;
-    std::fs::set_permissions(dir, Permissions::from_mode(0o755))?;
-    // Clean up after nodes that were killed, including an earlier run of this one.
-    for (file, _) in entries(dir).filter(|(_, old)| old.data == entry.data || !exists(old.pid)) {
-        let _ = std::fs::remove_file(file.with_extension(SOCKET));
-        let _ = std::fs::remove_file(file);
-    }
-    let path = dir.join(format!("{}.json", std::process::id()));
-    let temporary = path.with_added_extension("tmp");
-    std::fs::write(&temporary, serde_json::to_vec(entry)?)?;
-    std::fs::set_permissions(&temporary, Permissions::from_mode(0o644))?;
-    std::fs::rename(&temporary, &path)?;
-    Ok(path)
+/// Whether this process can see the list at all. A container has a `/run` of its own.
+pub fn is_visible() -> bool {
+    directories().iter().any(|dir| dir.is_dir())
 }
 
 /// The running nodes that this user can see.
@@ -100,8 +159,8 @@ pub fn running() -> Vec<RegisteredNode> {
 
 fn running_in(directories: &[PathBuf]) -> Vec<RegisteredNode> {
     let mut found: Vec<RegisteredNode> = Vec::new();
-    for (_, entry) in directories.iter().flat_map(|dir| entries(dir)) {
-        if !found.contains(&entry) && alive(&entry) {
+    for (file, entry) in directories.iter().flat_map(|dir| entries(dir)) {
+        if !found.contains(&entry) && is_running(&file) {
             found.push(entry);
         }
     }
@@ -118,20 +177,21 @@ fn entries(dir: &Path) -> impl Iterator<Item = (PathBuf, RegisteredNode)> + use<
     })
 }
 
-/// Asks the lock of the data directory, because a node that was killed and restarted has left an old file
-/// behind. If this user cannot access the lock, checks that the process exists.
-fn alive(entry: &RegisteredNode) -> bool {
-    let data = DataDir::new(&entry.data);
-    match data.in_use() {
-        Some(_) => data.holder() == Some(entry.pid),
-        None => exists(entry.pid),
-    }
+/// Releases before 0.4.0 take no lock.
+fn is_running(file: &Path) -> bool {
+    is_locked(file) || is_listening(&file.with_extension(SOCKET))
 }
 
-/// Whether there is a process with this ID. `/proc` may hide those of other users.
-fn exists(pid: u32) -> bool {
-    let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return false };
-    !matches!(test_kill_process(pid), Err(Errno::SRCH))
+fn is_locked(file: &Path) -> bool {
+    File::open(file).is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+/// Does not wait for a node that accepts no more connections.
+fn is_listening(path: &Path) -> bool {
+    let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+    let connected = socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)
+        .and_then(|socket| connect(socket, &SocketAddrUnix::new(path)?));
+    matches!(connected, Ok(()) | Err(Errno::AGAIN))
 }
 
 /// The given data directory, or else that of the only running node, or else the one that the systemd unit
@@ -175,16 +235,13 @@ pub fn only(option: &str, choose: impl Fn(&RegisteredNode) -> PathBuf) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::os::unix::net::UnixListener;
     use tempfile::TempDir;
 
-    #[test]
-    fn only_nodes_that_hold_their_directory_are_running() {
-        let dir = TempDir::new().unwrap();
-        let registry = TempDir::new().unwrap();
-        let pid = std::process::id();
-        let entry = RegisteredNode {
-            pid,
-            data: dir.path().into(),
+    fn entry(data: &str) -> RegisteredNode {
+        RegisteredNode {
+            pid: 1,
+            data: data.into(),
             mount: "/mnt".into(),
             name: "a".into(),
             hub: None,
@@ -192,19 +249,49 @@ mod tests {
             bundle_keys: Vec::new(),
             intercepts: false,
             authority: None,
-        };
-        write(registry.path(), &entry).unwrap();
-        // An earlier run of the same node, which was killed.
-        let killed = serde_json::to_vec(&RegisteredNode { pid: 1, ..entry.clone() }).unwrap();
-        std::fs::write(registry.path().join("1.json"), &killed).unwrap();
+        }
+    }
+
+    #[test]
+    fn only_nodes_that_lock_their_entry_or_listen_are_running() {
+        let registry = TempDir::new().unwrap();
+        let places = vec![registry.path().to_path_buf()];
+        for (name, data) in [("7.json", "/killed"), ("8.json", "/older")] {
+            std::fs::write(registry.path().join(name), serde_json::to_vec(&entry(data)).unwrap()).unwrap();
+        }
         std::fs::write(registry.path().join("torn.json"), "{\"da").unwrap();
-        let places = [registry.path().to_path_buf()];
-        assert_eq!(running_in(&places), vec![]);
-        let lock = DataDir::new(dir.path()).lock().unwrap();
-        assert_eq!(running_in(&places), vec![entry.clone()]);
-        drop(lock);
-        assert_eq!(running_in(&places), vec![]);
-        write(registry.path(), &entry).unwrap();
-        assert!(!registry.path().join("1.json").exists(), "a new run deletes the entry of the last one");
+        assert_eq!(running_in(&places), []);
+        let _older = UnixListener::bind(registry.path().join("8.sock")).unwrap();
+        let both = ["/a", "/b"].map(|data| Registration::in_first_of(places.clone(), entry(data)));
+        assert_eq!(
+            running_in(&places),
+            ["/a", "/b", "/older"].map(entry),
+            "although all have one process ID"
+        );
+        assert!(!registry.path().join("7.json").exists(), "a new run deletes the entries of killed nodes");
+        drop(both);
+        assert_eq!(running_in(&places), [entry("/older")]);
+    }
+
+    #[test]
+    fn an_entry_comes_back_whatever_is_done_to_it() {
+        let top = TempDir::new().unwrap();
+        let places = vec![top.path().join("hfcache")];
+        let mut registration = Registration::in_first_of(places.clone(), entry("/a"));
+        let harms: [fn(&Path) -> std::io::Result<()>; 4] = [
+            |file| std::fs::remove_file(file),
+            |file| std::fs::write(file, "{"),
+            |file| std::fs::set_permissions(file, Permissions::from_mode(0o600)),
+            |file| std::fs::remove_dir_all(file.parent().unwrap()),
+        ];
+        let file = places[0].join("1.json");
+        for harm in harms {
+            harm(&file).unwrap();
+            assert_eq!(registration.renew(), Some(file.with_extension(SOCKET)));
+            assert_eq!(
+                (running_in(&places), file.metadata().unwrap().mode() & 0o777),
+                (vec![entry("/a")], FILE_MODE)
+            );
+        }
     }
 }

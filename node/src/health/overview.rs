@@ -7,9 +7,11 @@ use crate::running::activity::{
     Busy, PlaceStatus, ROWS_MAX, STEP, TrafficStatus, TrafficSum, UserStatus, busiest,
 };
 use crate::units::utc;
+use hfcache_base::meta::Quota;
 use hfcache_base::meta::{Subject, Usage};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
+use hfcache_hub::HUB;
 use hfcache_hub::{Download, StoredRepo, User, missing_repos, stored_repos};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -34,6 +36,9 @@ pub struct Overview {
     pub history_step_seconds: u64,
     /// Number of repositories in the cache; `None` if they cannot be listed, because there is no quorum.
     pub repositories: Option<u64>,
+    /// Bytes that the quota of the cache still allows, if that is less than the free space.
+    #[serde(default)]
+    pub quota_left: Option<u64>,
     /// Repositories, and other directories that are in use, the busiest first.
     pub places: Vec<PlaceOverview>,
     pub users: Vec<UserStatus>,
@@ -83,6 +88,12 @@ pub enum Viewer<'a> {
     Operator,
     /// Sees repositories that they may read, and their own traffic. `None` is anybody.
     User(Option<&'a User>),
+}
+
+async fn quota_left(node: &RunningNode) -> Result<Option<u64>> {
+    let Some(root) = node.root.get() else { return Ok(None) };
+    let quotas = node.meta.read_known(|view| view.quotas_on(view.lookup(*root, HUB.as_bytes())?.ino)).await?;
+    Ok(Quota::tightest_of_trees(&quotas).and_then(Quota::bytes_left))
 }
 
 /// The part of an overview that is the same for everybody.
@@ -171,6 +182,12 @@ impl Collected {
             size: *size,
         });
         Ok(Overview {
+            quota_left: node
+                .look(quota_left(node))
+                .await
+                .ok()
+                .flatten()
+                .filter(|left| *left < self.status.totals.free),
             downloads: downloads.collect(),
             status: self.status.clone(),
             traffic: self.sum.busy,

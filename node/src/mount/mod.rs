@@ -65,6 +65,11 @@ impl NodeMount {
         self.0.mounted.lock().as_ref().map(|mounted| mounted.files.uncached())
     }
 
+    /// Whether the kernel reads local copies by itself; `None` while nothing is mounted.
+    pub fn has_passthrough(&self) -> Option<bool> {
+        self.0.mounted.lock().as_ref().map(|mounted| mounted.files.shares_copies())
+    }
+
     pub fn is_mounted(&self) -> bool {
         self.0.mounted.lock().is_some()
     }

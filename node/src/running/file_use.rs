@@ -7,6 +7,7 @@ use hfcache_base::seam::LocalKey;
 use hfcache_base::seam::MetaView;
 use hfcache_base::seam::Net;
 use hfcache_base::{InodeId, NodeId, Result, blocking};
+use hfcache_hub::{ClientProcess, socket_in};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashSet};
@@ -80,6 +81,12 @@ impl RunningNode {
         blocking::run(move || Ok(mapped_in(&mount))).await
     }
 
+    /// The files of the mount that a process has open or mapped, and no other one of this machine.
+    pub async fn files_only_of(&self, process: ClientProcess) -> Result<BTreeSet<InodeId>> {
+        let mount = self.paths.mount.clone();
+        blocking::run(move || Ok(only_of(&mount, process))).await
+    }
+
     pub async fn file_use(&self, ino: InodeId) -> Result<FileUse> {
         let (opens, unsaved) = self.mount.files().map(|files| files.in_use(ino)).unwrap_or_default();
         let content = self.meta.read_known(|view| view.content(ino)).await;
@@ -134,9 +141,32 @@ fn programs(mount: &Path, ino: InodeId) -> Vec<Program> {
         .collect()
 }
 
+fn only_of(mount: &Path, process: ClientProcess) -> BTreeSet<InodeId> {
+    let Some((major, minor, _)) = identity(mount) else { return BTreeSet::new() };
+    let socket = match process {
+        ClientProcess::Id(_) => None,
+        ClientProcess::Connected { client, server } => ["tcp", "tcp6"].iter().find_map(|table| {
+            let table = std::fs::read_to_string(Path::new("/proc/self/net").join(table)).ok()?;
+            Some(PathBuf::from(format!("socket:[{}]", socket_in(&table, client, server)?.1)))
+        }),
+    };
+    let [mut own, mut others] = [BTreeSet::new(), BTreeSet::new()];
+    for (pid, dir) in processes() {
+        let is_it = matches!(process, ClientProcess::Id(id) if id == pid)
+            || socket.is_some() && descriptors(&dir).any(|fd| fd.read_link().ok() == socket);
+        let files = descriptors(&dir).filter_map(|fd| identity(&fd)).chain(mappings(&dir));
+        let files = files.filter(|file| (file.0, file.1) == (major, minor)).map(|file| InodeId(file.2));
+        if is_it { &mut own } else { &mut others }.extend(files);
+    }
+    &own - &others
+}
+
+fn descriptors(process: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    read_dir(process.join("fd")).into_iter().flatten().flatten().map(|fd| fd.path())
+}
+
 fn has_open(process: &Path, wanted: Identity) -> bool {
-    let mut open = read_dir(process.join("fd")).into_iter().flatten().flatten();
-    open.any(|fd| identity(&fd.path()) == Some(wanted))
+    descriptors(process).any(|fd| identity(&fd) == Some(wanted))
 }
 
 fn mappings(process: &Path) -> Vec<Identity> {

@@ -330,6 +330,7 @@ impl RunningNode {
             gateway: hub.is_some_and(|hub| hub.is_gateway),
             upstream_fault: hub.and_then(|hub| hub.gateway.as_ref()?.last_fault()),
             unusable_copy_dirs: self.store.copy_store().broken(),
+            passthrough: self.mount.has_passthrough(),
             kept: self.kept.lock().clone(),
             shards,
             scrub: self.store.scrubbed(),

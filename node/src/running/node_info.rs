@@ -65,6 +65,8 @@ pub struct NodeInfo {
     pub unusable_disks: BTreeMap<PathBuf, String>,
     /// Directories for local copies that cannot be used, and why.
     pub unusable_copy_dirs: BTreeMap<PathBuf, String>,
+    /// Whether the kernel reads its local copies by itself; `None` while it has not mounted.
+    pub passthrough: Option<bool>,
     /// Its standing orders.
     pub kept: Vec<KeptStatus>,
     /// The URL of its Hub endpoint, or why there is none.

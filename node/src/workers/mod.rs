@@ -7,6 +7,7 @@ pub mod drain;
 pub mod eviction;
 pub mod guard;
 pub mod light;
+pub mod listed;
 pub mod lost;
 pub mod old_members;
 pub mod private_files;

@@ -207,6 +207,7 @@ impl Swarm {
                 100,
                 vec![(2, token().prop_map(Op::Token).boxed()), (1, token().prop_map(Op::SiteToken).boxed())],
             ),
+            (80, vec![(1, just(Op::Spend))]),
             (80, vec![(1, spender.prop_map(Op::Limit).boxed())]),
             (20, vec![(8, (0..2_usize, delay()).prop_map(|(a, b)| Op::Kill(a, b)).boxed())]),
             (250, vec![(2, weighted(0.85, 1..4_u64).prop_map(Op::Quota).boxed())]),

@@ -1,4 +1,4 @@
-//! The upstream Hub, in memory. It answers as huggingface.co does.
+//! The upstream Hub, in memory. It answers as huggingface.co does, see `tests/hf/hub_answers.json`.
 
 use crate::spec::Action;
 use crate::spec::upstream::{Conditions, HubRepos, change};
@@ -14,6 +14,7 @@ use percent_encoding::percent_decode_str;
 use reqwest::ResponseBuilderExt;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -38,14 +39,20 @@ pub struct MockHub {
 
 type Answer = (Builder, Bytes);
 
-fn refusal(status: u16, message: &str) -> Answer {
-    let head = Response::builder().status(status).header("x-error-message", message);
-    (head, json!({ "error": message }).to_string().into())
-}
+/// The table that the Hub of the tests with real clients has, too.
+static CASES: LazyLock<Value> =
+    LazyLock::new(|| serde_json::from_str(include_str!("../../hf/hub_answers.json")).unwrap_or_default());
 
-fn error(status: u16, code: &str) -> Answer {
-    let (head, body) = refusal(status, code);
-    (head.header("x-error-code", code), body)
+fn refusal(name: &str) -> Answer {
+    let case = &CASES[name];
+    // A case that is missing has no valid status, which fails the request.
+    let mut head = Response::builder().status(case["status"].to_string().as_str());
+    for (header, field) in [("x-error-message", "message"), ("x-error-code", "code")] {
+        if let Some(text) = case[field].as_str() {
+            head = head.header(header, text);
+        }
+    }
+    (head, json!({ "error": case["message"] }).to_string().into())
 }
 
 fn data(json: &Value) -> Answer {
@@ -100,12 +107,12 @@ impl MockHub {
         };
         let conditions = self.conditions.lock();
         let Some(spender) = spender.filter(|spender| conditions.token(*spender) != Token::Invalid) else {
-            return Err(refusal(401, "Invalid credentials in Authorization header").into());
+            return Err(refusal("invalid_token").into());
         };
         let Some(left) = conditions.limit(spender, self.started.elapsed()) else {
             return Ok((spender, conditions.token(spender)));
         };
-        let (head, body) = refusal(429, "You have exceeded our rate limit");
+        let (head, body) = refusal("rate_limit");
         Err((head.header("ratelimit", format!("\"api\";r=0;t={}", left.as_secs() + 1)), body).into())
     }
 
@@ -119,11 +126,7 @@ impl MockHub {
         let who = if let Spender::User(who) = spender { Some(who) } else { None };
         let is_known = spender != Spender::Address;
         if path == "/api/whoami-v2" {
-            return if is_known {
-                data(&json!({ "type": "user" }))
-            } else {
-                refusal(401, "Invalid username or password.")
-            };
+            return if is_known { data(&json!({ "type": "user" })) } else { refusal("unknown_user") };
         }
         let parts =
             Vec::from_iter(path.split('/').skip(1).map(|part| percent_decode_str(part).decode_utf8_lossy()));
@@ -140,22 +143,19 @@ impl MockHub {
                 && !is_hidden
         });
         let Some((name, repo)) = found else {
-            return error(if is_known { 404 } else { 401 }, "RepoNotFound");
+            return refusal(if is_known { "no_repo" } else { "unknown_user" });
         };
         // Everybody may see what a gated repository has.
         if matches!(rest, ["auth-check"] | ["resolve", ..]) && matches!(repo.access, Access::Gated(..)) {
             if token == Token::Narrow {
-                return refusal(
-                    403,
-                    "Please enable access to public gated repositories in your fine-grained token settings",
-                );
+                return refusal("narrow_token");
             }
             if !repo.admits(who) {
-                return error(if is_known { 403 } else { 401 }, "GatedRepo");
+                return refusal(if is_known { "gated" } else { "gated_for_unknown_user" });
             }
         }
         let Some((commit, files)) = repo.meaning(rest.get(1).copied().unwrap_or("main")) else {
-            return error(404, "RevisionNotFound");
+            return refusal("no_revision");
         };
         match rest {
             [] | ["revision", _] => data(&json!({
@@ -171,11 +171,17 @@ impl MockHub {
                 let main = json!({ "name": "main", "ref": "refs/heads/main", "targetCommit": commit });
                 data(&json!({ "branches": [main], "tags": [], "converts": [] }))
             }
-            ["tree", _] => data(&files.iter().map(|(file, version)| describe(*file, *version)).collect()),
+            ["tree", _] => {
+                let entries = files.iter().map(|(file, version)| describe(*file, *version));
+                data(&entries.chain([CASES["unknown_entry"]["entry"].clone()]).collect())
+            }
             ["resolve", _, path @ ..] => {
                 let (head, body) = match files.iter().find(|(file, _)| file.path() == path.join("/")) {
+                    Some((file, _)) if file.is_large() && self.conditions.lock().is_spent(spender) => {
+                        refusal("spent_allowance")
+                    }
                     Some((file, version)) => self.content(method, *file, *version, text(RANGE)),
-                    None => error(404, "EntryNotFound"),
+                    None => refusal("no_entry"),
                 };
                 (head.header("x-repo-commit", commit), body)
             }

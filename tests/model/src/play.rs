@@ -114,6 +114,10 @@ fn together(steps: &[Step]) -> usize {
         |one: &Step, other: &Step| matches!((&one.3, &other.3), (Op::Prune(_), Op::Purge(_) | Op::Squash(_)));
     let meets_loss =
         |one: &Step, other: &Step| matches!(one.3, Op::Lose(_)) && !matches!(other.3, Op::Load(..));
+    // A user has one inbox. The command takes a lock for it, which the simulated one lacks.
+    let imports = |step: &Step| matches!(step.3, Op::Import(_) | Op::MoveIn(..));
+    let is_alike =
+        |one: &Step, other: &Step| one.3.kind() == other.3.kind() || imports(one) && imports(other);
     match steps {
         [Step(.., Op::Overlap(_)), one, other, ..]
             if is_work(one)
@@ -122,7 +126,7 @@ fn together(steps: &[Step]) -> usize {
                 && !meets_loss(one, other)
                 && !meets_loss(other, one)
                 && is_work(other)
-                && !(one.0 == other.0 && (is_lasting(one) || one.3.kind() == other.3.kind())) =>
+                && !(one.0 == other.0 && (is_lasting(one) || is_alike(one, other))) =>
         {
             3
         }

@@ -92,6 +92,8 @@ pub enum Op {
     SiteToken(Token),
     /// A rate limit is used up for a minute.
     Limit(Spender),
+    /// The account of the site may download no more large files.
+    Spend,
 
     // The administrator. Sizes are numbers of large files.
     Quota(Option<u64>),
@@ -126,7 +128,7 @@ impl Op {
 
     pub const fn is_setting(&self) -> bool {
         matches!(self, Self::Quota(_) | Self::Capacity(_) | Self::Policy(_) | Self::Isolate)
-            || matches!(self, Self::Token(_) | Self::SiteToken(_) | Self::Limit(_) | Self::Slow)
+            || matches!(self, Self::Token(_) | Self::SiteToken(_) | Self::Limit(_) | Self::Spend | Self::Slow)
     }
 
     pub const fn asks_hub(&self) -> bool {
@@ -156,7 +158,7 @@ impl Op {
             Self::Publish(_) | Self::Allow(_) | Self::Forget(_) | Self::Damage | Self::Break | Self::Stall
         ) || matches!(
             self,
-            Self::Rename(_) | Self::Slow | Self::Token(_) | Self::SiteToken(_) | Self::Limit(_)
+            Self::Rename(_) | Self::Slow | Self::Token(_) | Self::SiteToken(_) | Self::Limit(_) | Self::Spend
         )
     }
 

@@ -47,27 +47,34 @@ pub struct Debian {
 
 impl Debian {
     pub fn get() -> Self {
-        let tests = binary::target_dirs().0.join("hfcache-tests");
-        let base = tests.join(format!("debian-{RELEASE}"));
-        let root = base.join("root");
-        let key = base.join("key");
-        fs::create_dir_all(&base).expect("create a directory for Debian");
-        let guard = File::create(base.join("lock")).expect("create the lock of Debian");
-        guard.lock().expect("wait for Debian");
-        // Created again when the packages change.
-        let complete = base.join("complete");
-        if fs::read_to_string(&complete).ok().as_deref() != Some(PACKAGES) {
-            let _ = fs::remove_dir_all(&root);
-            let mut install = Command::new("debootstrap");
-            install.args(["--variant=minbase", &format!("--include={PACKAGES}"), RELEASE]).arg(&root);
-            must(install, "install Debian");
+        let key = |root: &Path| root.with_file_name("key");
+        let root = install(RELEASE, PACKAGES, |root| {
             let mut set_up = Command::new("sh");
-            set_up.args(["-euc", SET_UP, "set-up", UNNEEDED]).arg(&root).arg(&key);
+            set_up.args(["-euc", SET_UP, "set-up", UNNEEDED]).arg(root).arg(key(root));
             must(set_up, "set up Debian");
-            fs::write(complete, PACKAGES).expect("mark Debian as complete");
-        }
-        Self { root, key }
+        });
+        Self { key: key(&root), root }
     }
+}
+
+/// The root directory of a release with these packages, which is created once.
+pub fn install(release: &str, packages: &str, set_up: impl FnOnce(&Path)) -> PathBuf {
+    let base = binary::target_dirs().0.join("hfcache-tests").join(format!("debian-{release}"));
+    let root = base.join("root");
+    fs::create_dir_all(&base).expect("create a directory for Debian");
+    let guard = File::create(base.join("lock")).expect("create the lock of Debian");
+    guard.lock().expect("wait for Debian");
+    // Created again when the packages change.
+    let complete = base.join("complete");
+    if fs::read_to_string(&complete).ok().as_deref() != Some(packages) {
+        let _ = fs::remove_dir_all(&root);
+        let mut install = Command::new("debootstrap");
+        install.args(["--variant=minbase", &format!("--include={packages}"), release]).arg(&root);
+        must(install, "install Debian");
+        set_up(&root);
+        fs::write(complete, packages).expect("mark Debian as complete");
+    }
+    root
 }
 
 const SET_UP: &str = r#"

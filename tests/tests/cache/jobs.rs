@@ -1,7 +1,8 @@
 //! What `hfcache env` prints for environment modules, Slurm and containers, in the real programs.
 
 use hfcache_tests::netns::Network;
-use hfcache_tests::{Checks, Lab, Machine, record_skip, require};
+use hfcache_tests::{Checks, Lab, Machine, binary, debian, eventually, record_skip, require};
+use std::time::Duration;
 
 /// An ordinary user whose name is in every Debian, because Slurm asks for it.
 const USER: &str = "setpriv --reuid=games --regid=games --init-groups";
@@ -55,12 +56,12 @@ fn containers_see_the_mount(one: &Machine) {
 
 /// Runs a job as an ordinary user. Returns its output.
 fn job(one: &Machine, script: &str) -> String {
-    one.ok(&format!("cd /; export SLURM_CONF={SLURM_CONF}; {USER} srun --quiet sh -c '{script}'"))
+    one.ok(&format!("cd /; export SLURM_CONF={SLURM_CONF}; {USER} srun --quiet sh -c '{script}' || {{ tail -n 20 /var/log/slurmd; exit 1; }}"))
 }
 
 fn wait_until_slurm_says(one: &Machine, state: &str) {
     one.ok(&format!(
-        "export SLURM_CONF={SLURM_CONF}; for i in $(seq 100); do \
+        "export SLURM_CONF={SLURM_CONF}; for i in $(seq 200); do \
          if sinfo --noheader -o %T | grep -q {state}; then exit 0; fi; sleep 0.1; done; \
          sinfo -R; tail -n 20 /var/log/slurm*; exit 1"
     ));
@@ -68,12 +69,16 @@ fn wait_until_slurm_says(one: &Machine, state: &str) {
 
 /// The variables then depend on the user.
 fn in_a_managed_cache(one: &Machine) {
-    one.ok("hfcache managed on; hfcache env --slurm >/run/slurm/hfcache.sh");
+    one.ok("hfcache managed on");
     let show = "echo $HF_ENDPOINT $HF_DATASETS_CACHE ${TRANSFORMERS_CACHE:-none} ${no_proxy%,*}";
     let wanted = "http://127.0.0.1:8610/-/mounted /hf/datasets/uid-5 none example.org,127.0.0.1";
     let before = "export TRANSFORMERS_CACHE=/old no_proxy=example.org";
     let srun = format!("cd /; {before} SLURM_CONF={SLURM_CONF}; {USER} srun --quiet sh -c '{show}'");
     assert_eq!(one.ok(&srun), wanted);
+    let own = one.ok(&format!(
+        "cd /; HF_HUB_CACHE=/own SLURM_CONF={SLURM_CONF} {USER} srun --quiet printenv HF_HUB_CACHE"
+    ));
+    assert_eq!(own, "/own", "a job keeps the cache that it has chosen");
     let apptainer = format!("{before}; eval \"$(hfcache env --apptainer)\"; {show} $APPTAINER_BIND");
     assert_eq!(one.ok(&format!("{USER} sh -c '{apptainer}'")), format!("{wanted} /hf"));
     if has(one, LMOD, "lmod") {
@@ -87,13 +92,15 @@ fn in_a_managed_cache(one: &Machine) {
     wait_until_slurm_says(one, "idle");
 }
 
-/// `wrapper` is the beginning of the command line of the daemons.
-fn start_slurm(one: &Machine, wrapper: &str) {
+/// Slurm looks at what is mounted there, but needs no more.
+const BARE_CGROUPS: &str = "mount -t tmpfs cgroup /sys/fs/cgroup; mkdir /sys/fs/cgroup/systemd; \
+                            mount -t cgroup -o none,name=systemd cgroup /sys/fs/cgroup/systemd";
+
+/// `wrapper` is the beginning of the command line of the daemons. `prepare` is a script that runs before them.
+fn start_slurm(one: &Machine, wrapper: &str, prepare: &str) {
     one.ok(&format!("mkdir -p /run/slurm/controller /run/slurm/node; cat >{SLURM_CONF} <<'END'\n{SLURM}END"));
     one.ok("hfcache env --slurm >/run/slurm/hfcache.sh; chmod +x /run/slurm/hfcache.sh");
-    // It looks at what is mounted there, but needs no more.
-    one.ok("mount -t tmpfs cgroup /sys/fs/cgroup; mkdir /sys/fs/cgroup/systemd; \
-            mount -t cgroup -o none,name=systemd cgroup /sys/fs/cgroup/systemd");
+    one.ok(prepare);
     for daemon in ["slurmctld", "slurmd"] {
         one.ok(&format!(
             "export SLURM_CONF={SLURM_CONF}; setsid {wrapper} {daemon} -D >/var/log/{daemon} 2>&1 </dev/null &"
@@ -107,10 +114,12 @@ fn jobs_have_the_variables(one: &Machine) {
     if !has(one, "slurmctld", "slurmctld slurmd slurm-client") {
         return;
     }
-    start_slurm(one, "");
+    start_slurm(one, "", BARE_CGROUPS);
     assert_eq!(job(one, "echo $HF_HUB_CACHE $HF_HUB_DISABLE_XET"), "/hf/hub 1");
     wait_until_slurm_says(one, "idle");
     in_a_managed_cache(one);
+    programs_find_their_node_in_any_namespace(one);
+    containers_of_pyxis_start(one);
     one.ok("systemctl stop hfcache; (sleep 1; systemctl start hfcache) >/dev/null 2>&1 &");
     assert_eq!(job(one, "ls -d $HF_HUB_CACHE"), "/hf/hub/.uid-5", "the prolog waits for the mount");
     wait_until_slurm_says(one, "idle");
@@ -121,6 +130,59 @@ fn jobs_have_the_variables(one: &Machine) {
     let script = "touch /run/job/runs; until [ -e /run/job/stopped ]; do sleep 0.1; done; echo done";
     assert_eq!(job(one, script), "done", "the job is not affected");
     wait_until_slurm_says(one, "drain");
+    let next_step = "export HFCACHE_VARIABLES=HF_HUB_CACHE HF_HUB_CACHE=/hf/hub; \
+                     SLURM_SCRIPT_CONTEXT=prolog_task /run/slurm/hfcache.sh";
+    assert_eq!(
+        one.ok(next_step),
+        "unset HFCACHE_VARIABLES\nunset HF_HUB_CACHE",
+        "a task runs as it would without the cache"
+    );
+}
+
+fn programs_find_their_node_in_any_namespace(one: &Machine) {
+    let endpoint = |namespaces: &str, prepare: &str| {
+        let show = "eval \"$(hfcache env)\"; echo ${HF_ENDPOINT:-offline=$HF_HUB_OFFLINE}";
+        one.ok(&format!("unshare {namespaces} sh -euc '{prepare} exec {USER} sh -c \"$0\"' '{show}'"))
+    };
+    let wanted = "http://127.0.0.1:8610/-/mounted";
+    assert_eq!(endpoint("--pid --fork --mount-proc --propagation unchanged", ""), wanted);
+    let hide = "mount -t tmpfs empty /run;";
+    assert_eq!(endpoint("--mount --propagation unchanged", hide), wanted);
+    assert_eq!(endpoint("--mount --propagation unchanged --net", hide), "offline=1");
+
+    one.ok("rm -r /run/hfcache");
+    let is_found = || one.sh(&format!("{USER} hfcache status")).status.success();
+    eventually("the node is listed again", Duration::from_secs(30), is_found);
+}
+
+/// Starts a task as Enroot (src/runtime.sh), Pyxis (pyxis_slurmstepd.c) and Slurm (slurmstepd/task.c) do: the hooks
+/// add mounts and variables, and TaskProlog runs inside. `$1` is what the image sets.
+const AS_WITH_PYXIS: &str = r#"
+export ENROOT_ROOTFS=$(mktemp -d -p /run) ENROOT_MOUNTS=/run/enroot.fstab ENROOT_ENVIRON=/run/enroot.env
+cd $ENROOT_ROOTFS; chmod 755 .; mkdir usr; for dir in bin lib lib64; do ln -s usr/$dir $dir; done; mount --rbind /usr usr
+: >$ENROOT_MOUNTS; echo "$1" >$ENROOT_ENVIRON; chmod 666 $ENROOT_MOUNTS $ENROOT_ENVIRON
+ln -sf /run/slurm/hfcache.sh /run/60-hfcache.sh
+apply() { while read -r verb rest; do $verb "$rest"; done </run/task.out; }
+export SLURM_SCRIPT_CONTEXT=prolog_task
+as_user='setpriv --reuid=games --regid=games --init-groups'
+# The batch script has had its prolog on the machine.
+$as_user /run/slurm/hfcache.sh >/run/task.out; apply
+$as_user /run/60-hfcache.sh
+while read -r from to _ options; do
+  mkdir -p .${to%/*}; case $options in x-create=dir*) mkdir .$to ;; *) touch .$to ;; esac; mount --rbind $from .$to
+done <$ENROOT_MOUNTS
+sed 's/^/export /' $ENROOT_ENVIRON >/run/task.out; unset ENROOT_MOUNTS; apply
+chroot --userspec=5:60 . /run/slurm/hfcache.sh >/run/task.out; apply
+chroot --userspec=5:60 . sh -c 'ls -d ${HF_HUB_CACHE:-/usr}'"#;
+
+fn containers_of_pyxis_start(one: &Machine) {
+    one.ok(&format!("cat >/run/pyxis <<'END'\n{AS_WITH_PYXIS}\nEND"));
+    let cache =
+        |image: &str| one.ok(&format!("unshare --mount --propagation unchanged sh -eu /run/pyxis {image}"));
+    assert_eq!(cache("LANG=C"), "/hf/hub/.uid-5");
+    assert_eq!(cache("HF_HOME=/opt/models"), "/usr", "an image keeps its own cache");
+    let page = std::fs::read_to_string(binary::workspace().join("docs/slurm.md")).expect("read the manual");
+    assert!(!page.contains("\nTaskProlog="), "without the hook, that ends every task in a container");
 }
 
 #[test]
@@ -169,7 +231,41 @@ fn jobs_load_in_apptainer() {
         "hfcache node init --managed --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache",
     );
     one.ok(CONTAINER_JOB);
-    start_slurm(&one, UNCHROOTED);
+    start_slurm(&one, UNCHROOTED, BARE_CGROUPS);
+    load_in_apptainer(&one, &apptainer);
+}
+
+#[test]
+#[ignore = "release platforms: installs Debian unstable"]
+fn jobs_load_under_the_newest_slurm() {
+    require!(Debian);
+    let packages = "slurmctld,slurmd,slurm-client,apptainer,podman,procps,iproute2";
+    let newest = debian::install("sid", packages, |_| ());
+    let lab = Lab::new("newest-slurm");
+    let mut network = Network::new("n");
+    let one = Machine::new(&lab, &mut network, "node1");
+    one.ok(
+        "hfcache node init --managed --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache",
+    );
+    one.ok(&format!("cd {}; mount --bind etc /etc; mount --bind usr /usr", newest.display()));
+    println!("{}", one.ok("slurmd -V; apptainer --version; podman --version"));
+    one.ok(CONTAINER_JOB);
+    one.ok("mkdir -p /var/lib/apptainer/mnt/session");
+    // Podman wants to see cgroup v2. Slurm only uses that on machines without a hierarchy of version 1.
+    one.ok("mount -t cgroup2 cgroup /sys/fs/cgroup; mount -o remount,bind,ro /sys/fs/cgroup");
+    start_slurm(&one, UNCHROOTED, "echo CgroupPlugin=disabled >/run/slurm/cgroup.conf");
+    load_in_apptainer(&one, "apptainer");
+
+    let podman = "HOME=/var/games podman --log-level error --storage-driver vfs run --rm --cgroups disabled \
+                  --network host -v /usr:/usr -v /var/load:/load";
+    one.ok("chown -R games /var/image");
+    let unchanged = format!("{podman} --rootfs /var/image sh -c \"printenv HF_HUB_CACHE || echo none\"");
+    assert_eq!(job(&one, &unchanged), "none");
+    let with_cache = format!("{podman} --env-host -v /hf:/hf --rootfs /var/image sh /load");
+    assert_eq!(job(&one, &with_cache), "/hf/hub/.uid-5\npublished\npublished");
+}
+
+fn load_in_apptainer(one: &Machine, apptainer: &str) {
     let exec =
         format!("HOME=/var/games {apptainer} -s exec --userns --no-home --bind /usr,/programs,/var/load");
     let one_line = "eval \"$(/programs/hfcache env --apptainer)\"";
@@ -178,11 +274,12 @@ fn jobs_load_in_apptainer() {
         let inside = format!(
             "{exec} {option} --bind /hf /var/image sh -c \"/programs/hfcache env --mount /hf | cat - /var/load | sh\""
         );
-        for script in [outside, inside] {
-            assert_eq!(job(&one, &script), "/hf/hub/.uid-5\npublished\npublished", "{script}");
+        let unchanged = format!("APPTAINER_BIND=/var/games {exec} {option} /var/image sh /var/load");
+        for script in [unchanged, outside, inside] {
+            assert_eq!(job(one, &script), "/hf/hub/.uid-5\npublished\npublished", "{script}");
         }
     }
     let only_the_model =
         "--containall --bind /hf/hub/.by-name/org/model:/home /var/image cat /home/config.json";
-    assert_eq!(job(&one, &format!("{exec} {only_the_model}")), "published");
+    assert_eq!(job(one, &format!("{exec} {only_the_model}")), "published");
 }

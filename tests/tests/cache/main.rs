@@ -15,6 +15,7 @@ mod light_crowd;
 mod managed;
 mod managed_crowd;
 mod managed_upkeep;
+mod notebooks;
 mod outage;
 mod outage_light;
 mod real_model;

@@ -1,7 +1,9 @@
 //! The Hub endpoint and gateways.
 
 mod air_gap;
+mod answers;
 mod catalogue;
+mod deletion;
 mod endpoint;
 mod fairness;
 mod gateway;

@@ -137,7 +137,7 @@ fn users_and_administrators_can_do_what_their_pages_say() {
     // In a place that every user can read.
     let python = Pins::Hub2.program("python");
     let environment = python.ancestors().nth(2).expect("the directory of the environment").display();
-    world.cover("/media /usr/share/modules/modulefiles /etc/slurm");
+    world.cover("/media /usr/share/modules/modulefiles /etc/slurm /etc/jupyter /etc/ipython");
     one.ok(&format!(
         "mkdir /run/python; mount --bind {environment} /run/python; \
          printf '#!/bin/sh\nexec /run/python/bin/python \"$@\"\n' >/programs/python; chmod +x /programs/python"

@@ -12,6 +12,7 @@ use hfcache_node::handlers::cache::changes::{Action, CacheChanged};
 use hfcache_node::units::quote;
 use indicatif::ProgressBar;
 use std::collections::BTreeSet;
+use std::panic::resume_unwind;
 use std::time::Duration;
 
 #[derive(Debug, Args)]
@@ -124,11 +125,9 @@ pub fn remove(
     let mut done = Vec::new();
     let mut in_trash = Vec::new();
     let mut failed = false;
-    for removal in removals {
-        bar.set_message(format!("removing {}", removal.id));
-        let Removal { id, preview, scanned } = removal;
-        let commits = &preview.commits;
-        let removed = match &node {
+    let remove_one = |Removal { id, preview: RemovalPreview { commits, .. }, .. }: &Removal| {
+        bar.set_message(format!("removing {id}"));
+        match &node {
             _ if dry_run => Ok(CacheChanged::default()),
             Some(node) => {
                 let evict = matches!(remover, Remover::Evict { .. });
@@ -137,8 +136,24 @@ pub fn remove(
             None => {
                 cache.repo(id.clone()).remove(commits).map(|()| CacheChanged::default()).map_err(Into::into)
             }
-        };
-        let mut commits = commits.clone();
+        }
+    };
+    // Each waits for nodes that have one of its files open. A user may send a node only four requests at a time.
+    let width = match (&node, remover) {
+        (Some(_), Remover::Command) if rustix::process::geteuid().is_root() => 16,
+        (Some(_), Remover::Command) => 3,
+        _ => 1,
+    };
+    let outcomes = removals.chunks(width).flat_map(|some| {
+        std::thread::scope(|scope| {
+            let running = Vec::from_iter(some.iter().map(|removal| scope.spawn(|| remove_one(removal))));
+            Vec::from_iter(
+                running.into_iter().map(|one| one.join().unwrap_or_else(|panic| resume_unwind(panic))),
+            )
+        })
+    });
+    for (Removal { id, preview, scanned }, removed) in removals.iter().zip(outcomes) {
+        let mut commits = preview.commits.clone();
         match &removed {
             Ok(changed) => {
                 in_trash.extend(changed.is_in_trash.then(|| cache.repo(id.clone())));

@@ -4,7 +4,7 @@ use hfcache_node::units::quote;
 use std::fmt::Write;
 use std::path::Path;
 
-/// How a file gets the variables.
+/// How a modulefile gets the variables.
 pub(super) enum Variables<'a> {
     Fixed(&'a [(&'static str, String)]),
     /// They depend on the user, so the file asks this program.
@@ -50,47 +50,27 @@ pub(super) fn word(text: &str) -> String {
     )
 }
 
-/// A script for Prolog, TaskProlog and Epilog in `slurm.conf`. Slurm runs them without `PATH`.
-pub(super) fn slurm(program: &Path, mount: &Path, variables: &Variables<'_>) -> String {
-    let program = quote(program);
-    let hub = quote(&mount.join("hub"));
-    // Slurm takes the rest of the line as it is.
-    let exports = match variables {
-        Variables::Fixed(all) => {
-            let lines: String = all.iter().map(|(name, value)| format!("export {name}={value}\n")).collect();
-            format!("cat <<'END'\n{lines}END")
-        }
-        Variables::Asked(_) => {
-            format!("timeout -s KILL 60 {program} env --mount {} --shell slurm", quote(mount))
-        }
-    };
-    format!(
-        "\
-#!/bin/sh
-# From `hfcache env --slurm`: one script for Prolog, TaskProlog and Epilog in slurm.conf.
-PATH=/usr/sbin:/usr/bin:/sbin:/bin
-case $SLURM_SCRIPT_CONTEXT in
-prolog_slurmd)
-  # After a reboot, the cache may need a moment. The job starts in any case: a failed prolog would drain the node.
-  timeout -s KILL 60 sh -c 'until [ -d \"$1\" ]; do sleep 1; done' sh {hub}
-  ;;
-prolog_task)
-  # Slurm adds these variables to the environment of the job.
-  {exports}
-  ;;
-epilog_slurmd)
-  # Without a running node of the cache, later jobs here would fail. A failed epilog drains the machine and affects no job.
-  timeout -s KILL 30 {program} status >/dev/null 2>&1
-  [ $? != 3 ] || exit 1
-  ;;
-esac
-exit 0"
-    )
+/// A script for Prolog, TaskProlog and Epilog in `slurm.conf`, and for the hooks of Enroot.
+pub(super) fn slurm(program: &Path, mount: &Path) -> String {
+    fill(include_str!("slurm.sh"), &quote(program), &quote(mount))
+}
+
+/// Code for the configuration of Jupyter, or for a startup file of IPython.
+pub(super) fn python(program: &Path, mount: &Path) -> String {
+    // Python reads a string of JSON.
+    let [program, mount] = [program, mount].map(|path| serde_json::json!(path.to_string_lossy()).to_string());
+    // The file to which it is added may lack its last newline.
+    format!("\n{}", fill(include_str!("startup.py"), &program, &mount))
+}
+
+fn fill(template: &str, program: &str, mount: &str) -> String {
+    template.trim_end().replace("\"@PROGRAM@\"", program).replace("\"@MOUNT@\"", mount)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::env::unasked::MARK;
 
     #[test]
     fn values_are_quoted() {
@@ -98,8 +78,9 @@ mod tests {
         let variables = Variables::Fixed(&variables);
         let text = module("/hf".as_ref(), &variables, &[]);
         assert!(text.contains(r#"setenv V "/a \"\$b\" \[c\]""#), "{text}");
-        let text = slurm("/opt/hf cache".as_ref(), "/hf".as_ref(), &variables);
-        assert!(text.contains("'/opt/hf cache' status") && text.contains("sh /hf/hub"), "{text}");
-        assert!(text.contains("\nexport V=/a \"$b\" [c]\n"), "{text}");
+        let text = slurm("/opt/hf cache".as_ref(), "/hf".as_ref());
+        assert!(text.contains("\nprogram='/opt/hf cache' mount=/hf\n") && text.contains(MARK), "{text}");
+        let text = python("/opt/\"hf\"".as_ref(), "/hf".as_ref());
+        assert!(text.contains(r#"["/opt/\"hf\"", "env", "--mount", "/hf","#), "{text}");
     }
 }

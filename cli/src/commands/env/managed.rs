@@ -4,15 +4,18 @@ use super::{Variable, set};
 use crate::client::user_dirs;
 use crate::commands::prelude::*;
 use hfcache_base::InodeId;
-use hfcache_base::seam::views::view_name;
+use hfcache_base::seam::views::{ENDPOINT, view_name};
 use hfcache_hub::{HUB, mounted_url};
 use hfcache_node::data::DataDir;
 use hfcache_node::data::registry::RegisteredNode;
 use hfcache_node::handlers::space::share::DERIVED;
-use rustix::fs::{Access, StatVfsMountFlags, access, statvfs};
+use reqwest::Url;
+use rustix::fs::{Access, StatVfsMountFlags, access, getxattr, statvfs};
 use rustix::io::Errno;
 use std::fs::Metadata;
+use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
 
 /// Older or more specific variables, which would lead clients to another cache or Hub.
 const OTHER_CACHES: [&str; 9] = [
@@ -28,6 +31,7 @@ const OTHER_CACHES: [&str; 9] = [
 ];
 /// Seconds for which clients wait for a file: a week.
 const CLIENT_TIMEOUT_SECONDS: &str = "604800";
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `node` is `None` if this user cannot see it. `group` shares prepared datasets and assets.
 pub(super) fn variables(
@@ -51,7 +55,7 @@ pub(super) fn variables(
         };
         all.push((variable, dir.as_deref().map(text)));
     }
-    match node.and_then(endpoint) {
+    match node.map_or_else(|| endpoint_of(mount), endpoint) {
         Some(url) => all.extend(endpoint_variables(url)),
         None => {
             eprintln!(
@@ -95,4 +99,16 @@ pub(super) fn endpoint(node: &RegisteredNode) -> Option<String> {
         (Some(Ok(secret)), Some(url)) => Some(mounted_url(url, Some(&secret))),
         _ => node.mounted.clone(),
     }
+}
+
+/// Asks the mount, because this process cannot see the node. A container may have a network of its own, too.
+fn endpoint_of(mount: &Path) -> Option<String> {
+    let mut value = [0; 1_024];
+    let len = getxattr(mount, ENDPOINT, &mut value).ok()?;
+    let url = std::str::from_utf8(&value[..len]).ok()?;
+    let addresses = Url::parse(url).ok()?.socket_addrs(|| None).ok()?;
+    addresses
+        .iter()
+        .any(|address| TcpStream::connect_timeout(address, CONNECT_TIMEOUT).is_ok())
+        .then(|| url.into())
 }

@@ -4,6 +4,7 @@ pub mod files;
 mod jit;
 pub mod managed;
 mod trust;
+mod unasked;
 
 use super::client::require_awake;
 use super::prelude::*;
@@ -12,8 +13,8 @@ use anyhow::anyhow;
 use clap::ValueEnum;
 use files::Variables;
 use hfcache_base::seam::views::outside_view;
-use hfcache_fuse::kernel::mountinfo;
-use hfcache_hub::{HUB, HUB_NAMES, PlainCache};
+use hfcache_fuse::kernel::{mount_point, mountinfo};
+use hfcache_hub::{HUB, HUB_NAMES, PlainCache, RepoId};
 use hfcache_node::data::DataDir;
 use hfcache_node::data::config::{Config, absolute};
 use hfcache_node::data::registry::{self, RegisteredNode};
@@ -21,6 +22,9 @@ use hfcache_node::handlers::diagnose::status::HasMajority;
 use hfcache_node::handlers::space::share::{DERIVED, JIT};
 use hfcache_node::intercept::system::TrustStore;
 use reqwest::Url;
+use std::ffi::OsString;
+use std::fs::DirEntry;
+use unasked::Inherited;
 
 /// The syntax for setting variables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -36,7 +40,7 @@ enum Shell {
     /// For the file from --module
     #[value(hide = true)]
     Tcl,
-    /// For the file from --slurm
+    /// For the files from --slurm and --python
     #[value(hide = true)]
     Slurm,
 }
@@ -63,7 +67,8 @@ fn set(name: &'static str, value: impl Into<String>) -> Variable {
     eval \"$(hfcache env --apptainer)\" || exit 1    before `apptainer run`\n  \
     hfcache env --mount /hf --shell fish | source\n  \
     hfcache env --module >/usr/share/modules/modulefiles/hfcache\n  \
-    hfcache env --slurm >/etc/slurm/hfcache.sh"
+    hfcache env --slurm >/etc/slurm/hfcache.sh\n  \
+    hfcache env --python >>/etc/jupyter/jupyter_config.py"
 )]
 pub struct Env {
     /// Data directory of the node [default: that of the running node]
@@ -80,7 +85,7 @@ pub struct Env {
     #[arg(long, value_name = "GROUP", num_args = 0..=1, conflicts_with = "endpoint")]
     jit: Option<Option<String>>,
     /// In a managed cache, share prepared datasets and assets with this group
-    #[arg(long, value_name = "GROUP", conflicts_with_all = ["endpoint", "module", "slurm"])]
+    #[arg(long, value_name = "GROUP", conflicts_with_all = ["endpoint", "module", "slurm", "python"])]
     group: Option<String>,
     /// Print HF_ENDPOINT instead: clients then get cached files from the node over HTTP, and keep copies
     #[arg(long)]
@@ -91,9 +96,12 @@ pub struct Env {
     /// Print a modulefile for Lmod or Environment Modules instead
     #[arg(long, conflicts_with_all = ["endpoint", "jit", "apptainer", "json", "shell"])]
     module: bool,
-    /// Print a script for Prolog, TaskProlog and Epilog of Slurm instead
+    /// Print a script for Prolog, TaskProlog and Epilog of Slurm, and for Enroot, instead
     #[arg(long, conflicts_with_all = ["endpoint", "jit", "apptainer", "json", "shell", "module"])]
     slurm: bool,
+    /// Print Python code that sets the variables instead, for the configuration of Jupyter or IPython
+    #[arg(long, conflicts_with_all = ["endpoint", "jit", "apptainer", "json", "shell", "module", "slurm"])]
+    python: bool,
     /// Shell syntax
     #[arg(long, value_enum, default_value_t = Shell::Bash)]
     shell: Shell,
@@ -108,16 +116,15 @@ impl Env {
         if self.endpoint {
             return self.print_endpoint();
         }
-        if self.module || self.slurm {
+        if self.module || self.slurm || self.python {
             return self.print_file();
+        }
+        if self.shell == Shell::Slurm {
+            return self.print_unasked();
         }
         let found = self.find_mount();
         let failure = match &found {
-            Ok(mount) if mountinfo::top(mount)?.is_some() => None,
-            Ok(mount) => Some(anyhow!(
-                "nothing is mounted at {}; run `hfcache status` to find out why",
-                mount.display()
-            )),
+            Ok(mount) => require_mounted(mount).err(),
             Err(_) if self.json => return found.map(|_| 1),
             Err(e) => Some(anyhow!("{e:#}")),
         };
@@ -137,6 +144,30 @@ impl Env {
             all.push((files::APPTAINER, paths.fold(before, |before, path| Some(bound(path, before)))));
         }
         self.print(all, failure)
+    }
+
+    /// If the cache does not work, the program runs as it would without it.
+    fn print_unasked(&self) -> Result<u8> {
+        let mount = self.find_mount()?;
+        let text =
+            |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
+        let inherited =
+            Inherited { variables: std::env::vars_os().filter_map(text).collect(), mount: &mount };
+        let usual = (!inherited.has_own_cache(|cache| has_models(cache, &mount)))
+            .then(|| require_mounted(&mount).and_then(|()| self.variables(&mount)))
+            .transpose();
+        let all = match &usual {
+            Ok(Some(usual)) => {
+                let mut usual = usual.clone();
+                if let Some(node) = self.intercepting_node() {
+                    add_intercept_variables(&mut usual, &node);
+                }
+                inherited.complete(usual, &self.for_containers(&mount))
+            }
+            _ => inherited.take_back(),
+        };
+        all.iter().try_for_each(|(name, value)| print(line(self.shell, name, value.as_deref())))?;
+        usual.map(|_| 0)
     }
 
     /// The node, if it answers for huggingface.co.
@@ -185,15 +216,14 @@ impl Env {
     fn print_file(&self) -> Result<u8> {
         let mount = self.find_mount()?;
         let program = std::env::current_exe().context("find this program")?;
+        if !self.module {
+            let file = if self.slurm { files::slurm } else { files::python };
+            return print(file(&program, &mount)).map(|()| 0);
+        }
         let fixed = shared_variables(&mount);
         let depends_on_user = is_managed(&mount)? || self.intercepting_node().is_some();
         let variables = if depends_on_user { Variables::Asked(&program) } else { Variables::Fixed(&fixed) };
-        print(if self.module {
-            files::module(&mount, &variables, &self.for_containers(&mount))
-        } else {
-            files::slurm(&program, &mount, &variables)
-        })
-        .map(|()| 0)
+        print(files::module(&mount, &variables, &self.for_containers(&mount))).map(|()| 0)
     }
 
     /// Prints the variables and returns the error, if there is one.
@@ -215,13 +245,9 @@ impl Env {
             print_json(&map)?;
         } else {
             for (name, value) in &variables {
-                print(
-                    value
-                        .as_ref()
-                        .map_or_else(|| unset(self.shell, name), |value| export(self.shell, name, value)),
-                )?;
+                print(line(self.shell, name, value.as_deref()))?;
             }
-            if failure.is_some() && !matches!(self.shell, Shell::Tcl | Shell::Slurm) {
+            if failure.is_some() && self.shell != Shell::Tcl {
                 // `eval` does not see our exit status.
                 print("false;")?;
             }
@@ -260,7 +286,29 @@ impl Env {
         if self.data.is_some() {
             return Ok(Config::load(&registry::resolve(self.data.as_deref())?)?.mount.point);
         }
+        if !registry::is_visible() {
+            let mut mounts = mountinfo::mounts().unwrap_or_default();
+            mounts.retain(|mount| mount.kind == mount_point::TYPE && mount.point.join(HUB).is_dir());
+            mounts.dedup_by(|one, other| one.point == other.point);
+            if let [only] = mounts.as_slice() {
+                return Ok(only.point.clone());
+            }
+        }
         Ok(registry::only("--mount", |node| node.mount.clone())?.mount)
+    }
+}
+
+/// Whether a directory is a cache with repositories of its own, and no link into the mount.
+fn has_models(cache: &Path, mount: &Path) -> bool {
+    let is_repo = |entry: DirEntry| RepoId::from_directory(entry.file_name().as_encoded_bytes()).is_some();
+    !cache.read_link().is_ok_and(|target| target.starts_with(mount))
+        && std::fs::read_dir(cache).into_iter().flatten().flatten().any(is_repo)
+}
+
+fn require_mounted(mount: &Path) -> Result<()> {
+    match mountinfo::top(mount)? {
+        Some(_) => Ok(()),
+        None => bail!("nothing is mounted at {}; run `hfcache status` to find out why", mount.display()),
     }
 }
 
@@ -355,6 +403,10 @@ fn exempt_from_proxy(own: &[String], variable: impl Fn(&str) -> Option<String>) 
     // It only means all hosts if it stands alone.
     let value = if hosts.contains(&"*") { "*".to_owned() } else { hosts.join(",") };
     NO_PROXY.map(|name| set(name, value.clone())).into()
+}
+
+fn line(shell: Shell, name: &str, value: Option<&str>) -> String {
+    value.map_or_else(|| unset(shell, name), |value| export(shell, name, value))
 }
 
 fn unset(shell: Shell, name: &str) -> String {

@@ -135,6 +135,14 @@ impl SetKeys {
         if !self.dry_run && !changed.is_empty() {
             config.save(&data)?;
         }
+        let is_rule = |key: &String| {
+            ["hub.allow", "hub.deny", "hub.licenses", "hub.deny_files"].contains(&key.as_str())
+        };
+        if config.hub.upstream.is_empty() && changed.iter().any(is_rule) {
+            note(
+                "rules only have an effect on a gateway, and this node is none; set them where hub.upstream is set",
+            );
+        }
         if self.client.json {
             return print_json(&serde_json::json!({ "changed": changed }));
         }

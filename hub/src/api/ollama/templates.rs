@@ -1,4 +1,4 @@
-//! Chat templates for Ollama, for when the upstream Hub cannot be asked. A GGUF file has its template in
+//! Chat templates for Ollama before 0.30, for when the upstream Hub cannot be asked. A GGUF file has its template in
 //! Jinja, and Ollama needs one in the language of Go. So the common formats are told by their marks. Pure.
 
 use serde_json::json;

@@ -138,9 +138,10 @@ impl<'a> Removals<'a> {
         let dir = if has_jobs { self.store.find(&id.directory()).await?.map(|dir| dir.ino) } else { None };
         self.mark(dir, request.commits).await?;
         let mut states = self.states(request).await?;
+        // A node records a use up to a second after a file was opened. Whoever removes by name can wait that long.
+        let is_named = matches!(rules, KeepRules::Remove { .. });
         let may_be_open = |state: &CommitState| {
-            !state.is_unread
-                && state.idle.is_some_and(|idle| idle < protection)
+            (is_named || !state.is_unread && state.idle.is_some_and(|idle| idle < protection))
                 && keep_reason(state, rules).is_none()
                 && keep_reason(&CommitState { is_open: true, ..*state }, rules).is_some()
         };

@@ -1,6 +1,7 @@
 //! Tries the way to the upstream Hub, for `hfcache doctor`: its API, the token of the site, and one byte of a
 //! large file, which comes from another host.
 
+use super::faults::Subject;
 use super::{Upstream, UpstreamOptions};
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::message::WantedFile;
@@ -82,7 +83,13 @@ impl Upstream {
         if is_reached {
             checks.extend(self.try_token().await);
             let fetched = async { self.first_byte(sample, &described?.commit).await };
+            let began = self.clock.now();
             checks.push(UpstreamCheck::of("large files", self.briefly(fetched).await));
+            checks.extend(self.faults.since(&Subject::Allowance, began).map(|fault| {
+                let (found, advice) = fault.split_once("; ").unwrap_or((&fault, ""));
+                let (name, outcome) = ("allowance".into(), CheckOutcome::Fails);
+                UpstreamCheck { name, outcome, found: found.into(), advice: advice.into() }
+            }));
         }
         checks
     }

@@ -92,9 +92,7 @@ impl Upstream {
                 }
             };
             let error = match self.get_content(address.clone(), Some(range)).await {
-                Err(error) if address != url && !matches!(error.cause, Cause::Busy | Cause::RateLimited) => {
-                    error
-                }
+                Err(error) if address != url && error.cause != Cause::RateLimited => error,
                 answered => return answered,
             };
             // Also if that server has failed, because the Hub may name another one.

@@ -7,13 +7,14 @@ use super::transport::{TransportError, TransportFailure};
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::retry::{Retried, Retry};
 use crate::http::credentials::Token;
-use crate::http::error::ApiError;
+use crate::http::error::{ApiError, NO_REPO};
+use crate::http::response::{ERROR_CODE, ERROR_MESSAGE};
 use crate::threads::compute;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hyper::StatusCode;
-use hyper::header::{ACCEPT_ENCODING, AUTHORIZATION, CONTENT_TYPE, HeaderValue};
+use hyper::header::{ACCEPT_ENCODING, AUTHORIZATION, CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE};
 use reqwest::{Method, Request, Response, Url};
 use serde_json::Value;
 use std::time::Duration;
@@ -24,6 +25,8 @@ const JSON_MAX: usize = 64 << 20;
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 const DISABLED: &str = "Access to this resource is disabled.";
+/// What the Hub says about a repository that it does not show to an unknown user.
+const UNKNOWN_USER: &str = "Invalid username or password.";
 
 /// In whose name a request is sent.
 #[derive(Clone, Copy)]
@@ -75,6 +78,20 @@ pub(super) fn is_web_page(response: &Response) -> bool {
     header(response, CONTENT_TYPE.as_str()).is_some_and(|kind| kind.starts_with("text/html"))
 }
 
+/// The Hub refuses a request without a token in the same way, and without a code, if the repository is private or
+/// does not exist. Its clients only understand that at an `https` address, so this adds the code.
+fn name_missing_repo(response: &mut Response) {
+    let said = header(response, ERROR_MESSAGE.as_str());
+    let wants_login = header(response, WWW_AUTHENTICATE.as_str()).is_some_and(|how| how.starts_with("Basic"))
+        || said.is_some_and(|said| said.contains("hub.token"));
+    if response.status() == StatusCode::UNAUTHORIZED && code(response).is_none() && !wants_login {
+        if said.is_none_or(|said| said == UNKNOWN_USER) {
+            response.headers_mut().insert(ERROR_MESSAGE, HeaderValue::from_static("Repository not found"));
+        }
+        response.headers_mut().insert(ERROR_CODE, HeaderValue::from_static(NO_REPO));
+    }
+}
+
 fn copy(request: &Request) -> Request {
     // Only a body that is a stream cannot be copied.
     request.try_clone().unwrap_or_else(|| Request::new(request.method().clone(), request.url().clone()))
@@ -120,6 +137,7 @@ impl Upstream {
         let mut unknown = Vec::new();
         let mut invalid = Vec::new();
         let mut best: Option<(Cause, Response)> = None;
+        let mut spent = None;
         for sender in self.senders() {
             let is_final = best.as_ref().is_some_and(|(cause, _)| cause.is_final());
             if self.is_passed_over(sender) {
@@ -135,6 +153,14 @@ impl Upstream {
                 response => response?,
             };
             let cause = Cause::of_upstream(response.status(), code(&response));
+            if cause == Cause::AllowanceSpent {
+                if matches!(sender, Sender::Site(_)) || sender.token().is_none() && self.site_token.is_none()
+                {
+                    self.faults.record(Subject::Allowance, &self.spent_allowance(sender));
+                }
+                spent.get_or_insert(response);
+                continue;
+            }
             if !cause.is_refusal() {
                 if response.status() < StatusCode::BAD_REQUEST {
                     self.accepted(sender, &unknown);
@@ -154,6 +180,10 @@ impl Upstream {
                     response,
                 ));
             }
+        }
+        // That sender may have the file, so the refusals of the others say nothing.
+        if let Some(spent) = spent {
+            return Ok(spent);
         }
         let (_, mut refusal) = best.ok_or_else(|| DownloadError::new(Cause::Other, "nobody may ask"))?;
         refusal.extensions_mut().insert(InvalidTokens(invalid));
@@ -179,6 +209,15 @@ impl Upstream {
         DownloadError::new(Cause::UnknownToken, message)
     }
 
+    fn spent_allowance(&self, sender: Sender<'_>) -> DownloadError {
+        let whose = if sender.token().is_some() { "the account of hub.upstream_token" } else { "this site" };
+        let message = format!(
+            "{whose} has used up its download allowance at {}; set hub.upstream_token to a token of another account",
+            self.host()
+        );
+        DownloadError::new(Cause::AllowanceSpent, message)
+    }
+
     async fn send_as(
         &self,
         sender: Sender<'_>,
@@ -194,7 +233,10 @@ impl Upstream {
         request
             .headers_mut()
             .extend(bearer.or_else(|| self.login.clone()).map(|value| (AUTHORIZATION, value)));
-        let response = self.exchange(request, traffic).await?;
+        let mut response = self.exchange(request, traffic).await?;
+        if sender.token().is_none() && self.login.is_none() {
+            name_missing_repo(&mut response);
+        }
         if response.status() == StatusCode::TOO_MANY_REQUESTS
             && let Some(pause) = asked_pause(response.headers())
         {
@@ -213,7 +255,11 @@ impl Upstream {
 
     /// A mirror may fetch a file before it answers, and give up if its client leaves. But a silent connection
     /// may also be broken. So the request stays open, and is sent again at intervals that double.
-    async fn exchange(&self, mut request: Request, traffic: Traffic) -> Result<Response, DownloadError> {
+    pub(super) async fn exchange(
+        &self,
+        mut request: Request,
+        traffic: Traffic,
+    ) -> Result<Response, DownloadError> {
         request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         let host = request.url().host_str().unwrap_or_default();
         let mut attempts = FuturesUnordered::new();
@@ -284,6 +330,9 @@ impl Upstream {
                 (Cause::RefusedCertificate, format!("the certificate of {host} is refused, because {why}"))
             }
             TransportFailure::ProxyLogin => (Cause::RefusedByProxy, proxy_login(host)),
+            TransportFailure::ProxyDenial(status) => {
+                (Cause::DeniedByProxy, format!("the proxy refuses connections to {host} ({status})"))
+            }
         };
         let error = DownloadError::new(cause, message);
         self.faults.record(Subject::Host(asked.to_owned()), &error);
@@ -308,6 +357,9 @@ impl Upstream {
         let mut message = match Cause::of_upstream(status, code(response)) {
             Cause::Busy => format!("{host} is overloaded ({status})"),
             Cause::RefusedByProxy => proxy_login(host),
+            Cause::AllowanceSpent => format!(
+                "the download allowance at {host} is used up; log in with an account that has some left. It says: {said}"
+            ),
             // Clients recognize this by its text.
             _ if said == DISABLED => said.to_owned(),
             _ => format!("{host} says: {said}"),

@@ -26,6 +26,8 @@ pub(super) enum Subject {
     Host(String),
     /// The token of the site.
     Token,
+    /// The bytes that the site may download. Small files may still arrive, so only time ends this fault.
+    Allowance,
 }
 
 pub(super) struct Faults {
@@ -58,6 +60,11 @@ impl Faults {
         if self.last.lock().remove(subject).is_some() {
             tracing::info!(?subject, "the upstream Hub works again");
         }
+    }
+
+    /// The message of a fault that was recorded at this time or later.
+    pub(super) fn since(&self, subject: &Subject, time: MonotonicTime) -> Option<String> {
+        self.last.lock().get(subject).filter(|(at, _)| *at >= time).map(|(_, fault)| fault.message.clone())
     }
 
     pub(super) fn last(&self) -> Option<UpstreamFault> {

@@ -2,14 +2,16 @@
 
 use super::Upstream;
 use super::exchange::header;
+use super::memory::Traffic;
 use super::repos::next_page;
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::message::{RepoList, UpstreamQuery};
-use crate::http::response::value;
+use crate::http::credentials::{LoginStep, Token};
+use crate::http::response::{TOTAL_COUNT, value};
 use crate::layout::etag::hex;
 use crate::layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
 use crate::layout::tree::RepoEntry;
-use hyper::header::CONTENT_TYPE;
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
 use reqwest::{Method, Request, Url};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
@@ -17,6 +19,15 @@ use serde_json::{Value, json};
 /// The layers of an image for Ollama that are text, and their largest size.
 pub(crate) const OLLAMA_SETTINGS: [&str; 3] = ["template", "system", "params"];
 pub(crate) const OLLAMA_SETTING_MAX: usize = 1 << 20;
+
+const LOGIN_ANSWER_MAX: usize = 64 << 10;
+
+fn form_request(url: Url, form: String) -> Request {
+    let mut request = Request::new(Method::POST, url);
+    request.headers_mut().insert(CONTENT_TYPE, value("application/x-www-form-urlencoded"));
+    *request.body_mut() = Some(form.into());
+    request
+}
 
 fn valid<T>(name: Option<T>) -> Result<T, DownloadError> {
     name.ok_or_else(|| DownloadError::new(Cause::NoRoute, "the question has an invalid name"))
@@ -72,6 +83,20 @@ impl Upstream {
         self.json(self.ask_once(&Request::new(Method::GET, url)).await?).await
     }
 
+    /// No token of the site goes along, and no redirect is followed.
+    pub(crate) async fn log_in(&self, step: LoginStep, form: &Token) -> Result<Value, DownloadError> {
+        let mut request = form_request(self.address(step.path()), form.secret().to_owned());
+        request.headers_mut().extend(self.login.clone().map(|login| (AUTHORIZATION, login)));
+        let _slot = self.describing.acquire(self.uid).await;
+        let mut response = self.exchange(request, Traffic::Files).await?;
+        let body = self.body(&mut response, LOGIN_ANSWER_MAX).await?;
+        match serde_json::from_slice::<Value>(&body) {
+            Ok(answer) => Ok(json!([response.status().as_u16(), answer])),
+            Err(_) if response.status().is_success() => Err(self.wrong("an invalid response")),
+            Err(_) => Err(self.error(&response)),
+        }
+    }
+
     async fn shared_page(&self, repo: &RepoId, list: &RepoList, query: &str) -> Result<Value, DownloadError> {
         let mut url = match list {
             RepoList::Commits(name) => self.api(repo, &["commits", commit(name)?]),
@@ -90,8 +115,9 @@ impl Upstream {
         let _slot = self.describing.acquire(self.uid).await;
         let response = self.ask(url).await?;
         let next = header(&response, "link").and_then(|link| next_page(link, url));
+        let total = header(&response, TOTAL_COUNT.as_str()).and_then(|count| count.parse::<u64>().ok());
         let page = without_xet(self.json(response).await?);
-        Ok(json!({ "page": page, "next": next.as_ref().and_then(Url::query) }))
+        Ok(json!({ "page": page, "total": total, "next": next.as_ref().and_then(Url::query) }))
     }
 
     async fn paths(&self, url: Url, paths: &[String], expand: bool) -> Result<Value, DownloadError> {
@@ -99,9 +125,7 @@ impl Upstream {
             .extend_pairs(paths.iter().map(|path| ("paths", path)))
             .append_pair("expand", &expand.to_string())
             .finish();
-        let mut request = Request::new(Method::POST, url);
-        request.headers_mut().insert(CONTENT_TYPE, value("application/x-www-form-urlencoded"));
-        *request.body_mut() = Some(form.into());
+        let request = form_request(url, form);
         let _slot = self.describing.acquire(self.uid).await;
         Ok(without_xet(self.json(self.ask_once(&request).await?).await?))
     }

@@ -184,7 +184,10 @@ impl Upstream {
                 page => page?,
             };
             let entries = page.as_array().ok_or_else(|| self.invalid_list())?;
-            for entry in entries.iter().filter(|entry| entry["type"] != "directory") {
+            // Besides directories, the Hub has entries of the type `unknown`, which its clients skip.
+            for entry in
+                entries.iter().filter(|entry| entry["type"].as_str().is_none_or(|kind| kind == "file"))
+            {
                 let file = file_of(entry, &entry["path"], &entry["oid"], &entry["lfs"]["oid"]);
                 let file = file.ok_or_else(|| self.invalid_list())?;
                 bytes += file.path.len() + ENTRY_BYTES + file.sha256.as_ref().map_or(0, |_| LFS_BYTES);

@@ -6,10 +6,17 @@ use crate::http::cryptography;
 use async_trait::async_trait;
 use hfcache_base::{Error, Kind, Result};
 use reqwest::redirect::Policy;
-use reqwest::{Client, ClientBuilder, Proxy, Request, Response};
+use reqwest::{Client, ClientBuilder, Method, Proxy, Request, Response, StatusCode, Url};
 use std::time::Duration;
 
 const CONNECT_MAX: Duration = Duration::from_secs(8);
+/// All requests to the API share one connection. If that goes silent, it must be closed before a request is sent again.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+const PING_TIMEOUT: Duration = Duration::from_secs(8);
+/// How a request fails if the proxy opens no tunnel, whatever its status.
+const NO_TUNNEL: &str = "tunnel error: unsuccessful";
+/// Where the proxy for HTTPS is named unless it is configured, in the order of the HTTP client.
+const PROXY_VARIABLES: [&str; 4] = ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"];
 
 /// Why a request has got no response, or only a part of it.
 #[derive(Debug)]
@@ -26,6 +33,7 @@ pub enum TransportFailure {
     /// With the reason why it is refused.
     Certificate(&'static str),
     ProxyLogin,
+    ProxyDenial(StatusCode),
 }
 
 impl From<TransportFailure> for TransportError {
@@ -91,6 +99,8 @@ pub(super) struct Internet {
     api: Client,
     /// Uses HTTP/1.1, so that each range has a connection, and the window of one does not limit all.
     content: Client,
+    /// Sends every request to the proxy, if there is one.
+    to_proxy: Option<Client>,
 }
 
 impl Internet {
@@ -109,20 +119,58 @@ impl Internet {
             }
             client.build().map_err(|e| invalid("set up HTTP client", e))
         };
+        let pinging = http_client()
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .http2_keep_alive_timeout(PING_TIMEOUT)
+            .http2_keep_alive_while_idle(true);
+        let named = proxy
+            .map(str::to_owned)
+            .or_else(|| PROXY_VARIABLES.iter().find_map(|name| std::env::var(name).ok()));
+        let to_proxy = named.and_then(|proxy| Proxy::all(proxy).ok()).map(|proxy| {
+            build(
+                http_client().http1_only().redirect(Policy::none()).timeout(CONNECT_MAX).proxy(proxy),
+                &["http/1.1"],
+            )
+        });
         Ok(Self {
-            api: build(http_client(), &["h2", "http/1.1"])?,
+            to_proxy: to_proxy.transpose()?,
+            api: build(pinging, &["h2", "http/1.1"])?,
             content: build(http_client().http1_only().redirect(Policy::none()), &["http/1.1"])?,
         })
+    }
+
+    async fn execute(&self, client: &Client, request: Request) -> Result<Response, TransportError> {
+        let error = match client.execute(request).await {
+            Ok(response) => return Ok(response),
+            Err(error) => error,
+        };
+        let url = error.url().cloned();
+        let mut error = TransportError::from(error);
+        if matches!(&error.failure, TransportFailure::Broken(why) if why == NO_TUNNEL)
+            && let Some(url) = url
+            && let Some(status) = self.denial(&url).await
+        {
+            error.failure = TransportFailure::ProxyDenial(status);
+        }
+        Err(error)
+    }
+
+    /// Asks the proxy for a tunnel again, to tell a rule of the site from a fault that passes.
+    async fn denial(&self, url: &Url) -> Option<StatusCode> {
+        let target = format!("http://{}:{}", url.host_str()?, url.port_or_known_default()?);
+        let status = self.to_proxy.as_ref()?.request(Method::CONNECT, target).send().await.ok()?.status();
+        let passes = [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS].contains(&status);
+        (status.is_client_error() && !passes || status.is_redirection()).then_some(status)
     }
 }
 
 #[async_trait]
 impl Transport for Internet {
     async fn ask(&self, request: Request) -> Result<Response, TransportError> {
-        Ok(self.api.execute(request).await?)
+        self.execute(&self.api, request).await
     }
 
     async fn download(&self, request: Request) -> Result<Response, TransportError> {
-        Ok(self.content.execute(request).await?)
+        self.execute(&self.content, request).await
     }
 }

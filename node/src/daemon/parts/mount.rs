@@ -115,6 +115,7 @@ impl Parts {
             job_of: crate::mount::jobs::job_of,
             is_offline: crate::mount::jobs::is_offline,
             is_copying: crate::mount::jobs::is_copying,
+            endpoint: config.hub.mounted_url(),
             files: files.clone(),
             meta: meta.clone(),
             clock: clock.clone(),

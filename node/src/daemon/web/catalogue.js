@@ -268,7 +268,7 @@ function showMissing(wanted) {
   document.title = `${wanted} · hfcache`;
   byId("missing-name").replaceChildren(name({ name: wanted }));
   byId("pull").textContent = `hfcache pull ${forShell(wanted)}`;
-  byId("bundle").textContent = `hfcache bundle create ${forShell(wanted)} --output DIR`;
+  byId("bundle").textContent = `hfcache bundle create ${forShell(wanted)} --download --output DIR`;
 }
 
 function showRepository(repo) {

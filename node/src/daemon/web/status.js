@@ -61,13 +61,14 @@ function showHealth({ status }) {
   byId("problems").replaceChildren(...lines.map((text) => create("li", "", ...sentence(text))));
 }
 
-function showFigures({ status, traffic, repositories }) {
+function showFigures({ status, traffic, repositories, quota_left: left }) {
   const { totals, redundancy } = status;
   byId("stored").textContent = bytes(totals.bytes);
   const used = totals.capacity > 0 ? 1 - totals.free / totals.capacity : 0;
   fill(byId("stored-bar"), [[used, used > 0.9 ? "full" : ""]]);
   const compressed = totals.saved > 0 ? [`compressed to ${bytes(totals.bytes - totals.saved)}`] : [];
-  byId("stored-note").textContent = [...compressed, `${bytes(totals.free)} free`, ...(repositories ? [plural(repositories, "repository", "repositories")] : [])].join(", ");
+  const free = typeof left === "number" ? `${bytes(left)} left of the quota` : `${bytes(totals.free)} free`;
+  byId("stored-note").textContent = [...compressed, free, ...(repositories ? [plural(repositories, "repository", "repositories")] : [])].join(", ");
 
   // A serving replica with an older program only tells the parity.
   const off = redundancy.may_be_off ?? redundancy.tolerates;

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use hfcache_base::seam::Health;
 use hfcache_base::{Error, Feature, InodeId, Kind, Result};
 use hfcache_hub::{
-    CacheSpace, ClusterCache, DOWNLOAD_TIMEOUT, GatewayClient, RepoId, SpaceHost, SpaceOptions,
+    CacheSpace, ClientProcess, ClusterCache, DOWNLOAD_TIMEOUT, GatewayClient, RepoId, SpaceHost, SpaceOptions,
 };
 use hfcache_hub::{Offer, Replacement};
 use std::collections::BTreeMap;
@@ -76,6 +76,10 @@ impl SpaceHost for NodeSpaceHost {
 
     async fn mapped_files(&self) -> Result<BTreeSet<InodeId>> {
         self.node()?.mapped_files().await
+    }
+
+    async fn files_only_of(&self, process: ClientProcess) -> Result<BTreeSet<InodeId>> {
+        self.node()?.files_only_of(process).await
     }
 
     async fn ordered(&self) -> Result<BTreeSet<InodeId>> {

@@ -121,6 +121,7 @@ fn mount(running: &Running, files: &Arc<Files>, cache: &ClusterCache) -> Result<
         job_of: hfcache_fuse::views::Job::Process,
         is_offline: |_| false,
         is_copying: |_| false,
+        endpoint: None,
         files: files.clone(),
         meta: running.meta.clone(),
         clock: files.clock().clone(),

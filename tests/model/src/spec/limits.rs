@@ -97,5 +97,5 @@ limits! {
     // The trash.
     NEW_READERS "limits.md" "A restore can be refused if the readers of the repository have changed since the removal."
     MOVED_TRASH "limits.md" "Commits that were removed before a move cannot be restored under the new name."
-    LEFT_OUT "bundles.md" "public downloads that are not pinned"
+    LEFT_OUT "bundles.md" "public downloads and imports that are not pinned"
 }

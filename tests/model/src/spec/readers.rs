@@ -132,7 +132,10 @@ impl Model {
                 // A licence that somebody has accepted gives them nothing private.
                 let is_stale = STALE_READER.applies_if(admitted.contains(&who))
                     && upstream.ever(name).any(|hub| hub.admits(Some(who)) && hub.is_private() >= is_private);
+                // The Hub may have let them in just before somebody has brought this commit for all readers.
+                let was_just_brought = !commit.is_download() && commit.arrived >= *began;
                 if who == Who::Root
+                    || was_just_brought && upstream.lately(name, *began).any(|hub| hub.admits(Some(who)))
                     || upstream.lately(name, *began).any(|hub| offers(hub, who))
                     || commit.is_arriving && (is_stale || upstream.ever(name).any(|hub| offers(hub, who)))
                 {

@@ -24,6 +24,7 @@ pub struct Conditions {
     /// When the limit ends that a token had as it expired.
     last_limits: BTreeMap<Spender, Duration>,
     slow_until: Option<Duration>,
+    has_site_spent: bool,
     pub damages_until: Option<Duration>,
     /// How often the Hub was told to damage a transfer.
     damages: u32,
@@ -37,6 +38,10 @@ impl Conditions {
     /// How long a limit still lasts.
     pub fn limit(&self, spender: Spender, now: Duration) -> Option<Duration> {
         self.limits.get(&spender)?.checked_sub(now)
+    }
+
+    pub fn is_spent(&self, spender: Spender) -> bool {
+        self.has_site_spent && spender == Spender::Site
     }
 
     pub fn is_slow(&self, now: Duration) -> bool {
@@ -56,6 +61,7 @@ impl Conditions {
             // A better one would be a new one, and need a restart.
             Op::SiteToken(token) => self.set_token(Spender::Site, self.token(Spender::Site).max(*token)),
             Op::Limit(spender) => self.limits.extend([(*spender, now + LIMIT_LASTS)]),
+            Op::Spend => self.has_site_spent = true,
             Op::Slow => self.slow_until = Some(now + SLOWNESS_LASTS),
             Op::Damage => {
                 self.damages_until = Some(now + DAMAGE_LASTS);
@@ -199,7 +205,9 @@ impl Upstream {
     pub(super) fn serves(&self, who: Who, now: Duration) -> bool {
         for spender in [Spender::User(who), Spender::Site] {
             if self.conditions.token(spender) != Token::Invalid {
-                return !self.is_limited(spender, now);
+                let needs_address = self.conditions.is_spent(spender);
+                return !(self.is_limited(spender, now)
+                    || needs_address && self.is_limited(Spender::Address, now));
             }
             if self.conditions.last_limits.get(&spender).is_some_and(|end| now <= *end + MEMORY) {
                 return false;

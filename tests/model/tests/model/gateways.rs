@@ -35,6 +35,12 @@ fn each_user_spends_their_own_rate_limit() {
 }
 
 #[test]
+fn a_spent_allowance_of_the_site_stops_nobody() {
+    let expires = Step(Alice, Replica, OrgM, Token(Token::Invalid));
+    loads(&[publish(0), hub(Spend), expires, load(Alice)], &[true]);
+}
+
+#[test]
 fn a_narrow_or_invalid_token_of_the_site_stops_nobody() {
     for token in [Token::Narrow, Token::Invalid] {
         loads(

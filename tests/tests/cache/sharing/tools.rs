@@ -1,13 +1,10 @@
 //! Rows of the table of tools in docs/tools.md. Each tool runs with the one line, and starts with an empty
 //! cache.
 
-use hfcache_tests::binary;
 use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
 use serde_json::Value;
-use std::fs;
-use std::path::PathBuf;
 use std::process::Command;
 
 const ONE_LINE: &str = "eval \"$(hfcache env)\"";
@@ -147,21 +144,10 @@ fn the_crate_with_its_defaults() {
     bob.ok(&format!("test ! -e {blob}.sync.part"));
 }
 
-fn install_node_modules() -> PathBuf {
-    let dir = binary::target_dirs().0.join("hfcache-tests/js");
-    fs::create_dir_all(&dir).expect("create a directory");
-    for name in ["package.json", "package-lock.json"] {
-        fs::copy(hf::sources().join("js").join(name), dir.join(name)).expect("copy the pins");
-    }
-    // The scripts would download libraries for GPUs.
-    run(Command::new("npm").args(["install", "--ignore-scripts", "--no-audit"]).current_dir(&dir));
-    dir.join("node_modules")
-}
-
 #[test]
 #[ignore = "daily clients: installs 500 MB with npm"]
 fn transformers_js_with_its_host_set() {
-    let modules = install_node_modules();
+    let modules = hf::node_modules("js");
     let Some(site) = Site::new("js", 2, |repos| {
         run(Command::new("node")
             .arg(hf::sources().join("js/user.mjs"))
@@ -190,5 +176,34 @@ fn transformers_js_with_its_host_set() {
     assert_eq!(bob.ok("node app/user.mjs host"), "https://huggingface.co/", "it ignores the one line");
     hf::check_tool(
         "| `transformers.js`, after `env.remoteHost = process.env.HF_ENDPOINT` | loads | loads | loads | | in `node_modules` |",
+    );
+}
+
+#[test]
+#[ignore = "daily clients: needs npm"]
+fn the_javascript_client_works_with_its_defaults() {
+    let modules = hf::node_modules("js/light");
+    let [weights, other] = [7, 8].map(|seed| Pattern::new(seed, 3 << 20));
+    let publish = |repos: &_| {
+        Hub::put(repos, "acme/js", &[("model.bin", weights)]);
+        Hub::put(repos, "acme/whole", &[("config.json", Pattern::new(9, 50)), ("sub/model.bin", other)]);
+    };
+    let Some(site) = Site::new("hub-js", 2, publish) else {
+        return;
+    };
+    site.start("--managed --upstream $HUB");
+    let [alice, bob] = ["alice", "bob"].map(|user| site.login(user, 1).after(ONE_LINE));
+    for user in [&alice, &bob] {
+        user.ok(&format!("ln -s {} .; cp $TESTS/js/light/user.mjs .", modules.display()));
+        assert_eq!(user.ok("node user.mjs download acme/js model.bin"), weights.sha256());
+    }
+    assert_eq!(site.hub.count("BYTES acme/js/model.bin"), 3 << 20);
+    assert_eq!(bob.ok("node user.mjs snapshot acme/whole sub/model.bin"), other.sha256());
+    let uploaded = alice.ok("node user.mjs upload alice/js");
+    assert_eq!(bob.ok("node user.mjs download alice/js model.safetensors"), uploaded);
+    site.hub.get("/_down?kind=drop");
+    assert_eq!(bob.ok("node user.mjs download acme/js model.bin"), weights.sha256());
+    hf::check_tool(
+        "| `@huggingface/hub`, with `hubUrl: process.env.HF_ENDPOINT` | loads | loads | loads | | none |",
     );
 }

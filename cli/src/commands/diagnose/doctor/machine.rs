@@ -1,6 +1,6 @@
 //! Checks kernel, FUSE, processor, limits and memory.
 
-use super::{Finding, Level};
+use super::{Finding, Level, PASSTHROUGH};
 use hfcache_fuse::kernel::fusermount::user_allow_other;
 use hfcache_fuse::kernel::{Features, MountMethod, MountOptions, mount_method, probe};
 use hfcache_node::units::bytes;
@@ -63,12 +63,12 @@ fn features(offered: Features, is_root: bool) -> [Finding; 5] {
     [
         if offered.passthrough && !is_root {
             Finding::warn(
-                "passthrough",
+                PASSTHROUGH,
                 "this kernel can read local copies by itself, but only for root",
                 format!("run hfcache as root; otherwise, {slower}"),
             )
         } else {
-            feature("passthrough", offered.passthrough, "read local copies by itself", "6.9", slower)
+            feature(PASSTHROUGH, offered.passthrough, "read local copies by itself", "6.9", slower)
         },
         feature(
             "name cache",

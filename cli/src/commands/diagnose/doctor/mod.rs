@@ -12,6 +12,8 @@ use crate::commands::prelude::*;
 use hfcache_node::data::config::Config;
 use hfcache_node::data::{DEFAULT_DIR, DataDir};
 
+const PASSTHROUGH: &str = "passthrough";
+
 #[derive(Debug, Args)]
 #[command(after_help = "Exit status: 1 if any check fails; warnings do not count.\n\n\
     EXAMPLES:\n  \
@@ -141,7 +143,14 @@ fn examine(data: Option<&DataDir>) -> Vec<Finding> {
     found.push(node::endpoint(&config.hub));
     found.extend(intercept::examine(data, &config.hub));
     found.extend(upstream::examine(data, &config.hub));
-    found.extend(node::examine(data, &config));
+    for finding in node::examine(data, &config) {
+        // What the kernel offers is only good news if the node uses it. Otherwise that is the cause.
+        match found.iter_mut().find(|kernel| kernel.check == PASSTHROUGH && finding.check == PASSTHROUGH) {
+            Some(kernel) if kernel.level == Level::Ok => *kernel = finding,
+            Some(_) => {}
+            None => found.push(finding),
+        }
+    }
     found
 }
 

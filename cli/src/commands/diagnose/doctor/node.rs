@@ -1,6 +1,6 @@
 //! Checks ports and mount and, if the node is running, the other nodes and their clocks.
 
-use super::{Finding, Level, mtu, private};
+use super::{Finding, Level, PASSTHROUGH, mtu, private};
 use hfcache_base::seam::Clock;
 use hfcache_node::address::{self, DEFAULT_PORT};
 use hfcache_node::admin::client;
@@ -107,6 +107,13 @@ fn evaluate(status: &Status) -> Vec<Finding> {
     if let Some(own) = own.or(light.map(|light| &light.facts)) {
         let fix = "see `dmesg`, and mount or replace the disk";
         found.extend(own.data_disk_fault.iter().map(|reason| Finding::fail("data", reason, fix)));
+        found.extend((own.passthrough == Some(false)).then(|| {
+            Finding::warn(
+                PASSTHROUGH,
+                "the node does not use it, so models are read through the node and take twice the page cache",
+                "keep local copies on ext4, XFS or tmpfs instead of overlayfs (copies.dirs), and restart the node",
+            )
+        }));
         let without_copies =
             own.unusable_copy_dirs.iter().map(|(dir, reason)| format!("{}: {reason}", dir.display()));
         found.extend(without_copies.map(|reason| Finding::warn("copies", reason, fix)));

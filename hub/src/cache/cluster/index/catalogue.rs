@@ -7,10 +7,11 @@ use crate::cache::cluster::stored::StoredRepo;
 use crate::cache::io::CacheIo;
 use crate::cache::scan::CachedRepo;
 use crate::cache::summary::RepoSummary;
-use crate::layout::card::README;
+use crate::layout::card::{self, README};
 use crate::layout::record::word;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::RepoFile;
+use crate::threads::parse_in_place;
 use futures::future::{BoxFuture, join_all};
 
 use hfcache_base::access::User;
@@ -113,6 +114,22 @@ async fn text(held: &ExistingRepo, commit: Option<&str>, path: &str) -> Result<O
 /// `null` if the file is missing or damaged.
 async fn configuration(held: &ExistingRepo, commit: Option<&str>, path: &str) -> Result<Value> {
     Ok(text(held, commit, path).await?.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default())
+}
+
+/// Adds the task and the library to the description of a model that lacks them, from its card and configuration.
+pub(crate) async fn add_task(held: &ExistingRepo, commit: &str, info: &mut Value) -> Result<()> {
+    let readme = text(held, Some(commit), README).await?.unwrap_or_default();
+    let card = parse_in_place(readme, |readme| card::info(&readme));
+    let config = configuration(held, Some(commit), "config.json").await?;
+    let class = config["architectures"][0].as_str();
+    let task = card["pipeline_tag"].as_str().or_else(|| card::task_of_class(class?));
+    let library = card["library_name"].as_str().or(class.map(|_| "transformers"));
+    for (name, found) in [("pipeline_tag", task), ("library_name", library)] {
+        if let Some(found) = found.filter(|_| info.get(name).is_none_or(Value::is_null)) {
+            info[name] = found.into();
+        }
+    }
+    Ok(())
 }
 
 /// Sorted.
