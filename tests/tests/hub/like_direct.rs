@@ -143,6 +143,9 @@ fn ollama_gets_a_template_or_a_way_out(site: &Site) {
         &format!("curl -s --fail-with-body {ENDPOINT}/v2/acme/odd/manifests/latest"),
         "ollama create",
     );
+    let current = "-A 'ollama/0.32.0 (amd64 linux) Go/go1.26.0'";
+    let manifest = bob.ok(&format!("curl -sf {current} {ENDPOINT}/v2/acme/odd/manifests/latest"));
+    assert!(manifest.contains("image.model") && !manifest.contains("image.template"), "{manifest}");
 }
 
 fn a_gateway_says_what_it_cannot_reach(site: &Site) {

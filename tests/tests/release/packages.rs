@@ -3,7 +3,7 @@
 use hfcache_tests::ansible::{find, release};
 use hfcache_tests::binary::workspace;
 use hfcache_tests::netns::Network;
-use hfcache_tests::{Lab, Machine, Page, debian, node, require, wait};
+use hfcache_tests::{Lab, Machine, Page, debian, eventually, node, require, wait};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -185,6 +185,28 @@ fn systemd_watches_nodes() {
         if now != before && second.sh("ls /hf/hub").status.success() { Ok(()) } else { Err(now) }
     });
     shows("healthy");
+}
+
+/// The address of InfiniBand or of a bond can come long after `network-online.target`.
+#[test]
+#[ignore = "release platforms: boots a host with its own Debian"]
+fn the_service_outlasts_a_late_address() {
+    require!(Debian);
+    let lab = Lab::with_timeout("late-address", debian::TIMEOUT);
+    let mut network = Network::new("l");
+    let world = World { packages: release(&lab).0, page: Page::read("docs/packages.md") };
+    let host = world.host(&lab, &mut network, "first", &DEB);
+    world.run(&host, DEB.install);
+    world.run(&host, "hfcache node init");
+    let address = format!("{}/24 dev eth0", host.address());
+    host.ok(&format!("echo data >/hf/hub/file; systemctl stop hfcache; ip address del {address}"));
+    host.ok("systemctl start --no-block hfcache");
+    wait::until("there were more starts than systemd allows by default", TIMEOUT, || {
+        let restarts = host.ok("systemctl show hfcache -P NRestarts");
+        if restarts.parse::<u32>().is_ok_and(|restarts| restarts > 6) { Ok(()) } else { Err(restarts) }
+    });
+    host.ok(&format!("ip address add {address}"));
+    eventually("the cache is back", TIMEOUT, || host.sh("cat /hf/hub/file").stdout == b"data\n");
 }
 
 /// Runs a script among the packages, with `root` in `$ROOT`, and returns its output. It must succeed.

@@ -297,3 +297,27 @@ fn an_admin_meets_no_surprise() {
     }
     checks.finish();
 }
+
+/// The root of a machine without a disk is often an overlay, on which the kernel refuses passthrough.
+#[test]
+fn doctor_knows_when_passthrough_is_off() {
+    require!(Namespaces);
+    let lab = Lab::new("overlay");
+    let mut network = Network::new("o");
+    let one = Machine::new(&lab, &mut network, "node1");
+    one.ok("cd /var; mkdir -p lower upper work lib; \
+            mount -t overlay overlay -o lowerdir=lower,upperdir=upper,workdir=work lib");
+    one.ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
+    one.ok("head -c 9M /dev/urandom >/hf/weights; chmod 444 /hf/weights; hfcache warm /hf/weights");
+    wait::until("doctor warns, and only that", SOON, || {
+        let report = one.ok("cat /hf/weights >/dev/null; hfcache doctor --json || true");
+        let report: Value = serde_json::from_str(&report).expect("JSON");
+        let checks = report["checks"].as_array().expect("a list").iter();
+        let found: Vec<_> = checks.filter(|check| check["check"] == "passthrough").collect();
+        if matches!(found[..], [only] if only["level"] == "warn") {
+            Ok(())
+        } else {
+            Err(format!("{found:?}"))
+        }
+    });
+}

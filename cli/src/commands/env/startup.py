@@ -6,10 +6,10 @@ def _use_hfcache() -> None:
     command = ["@PROGRAM@", "env", "--mount", "@MOUNT@", "--shell", "slurm"]
     try:
         # If the cache does not work, this only removes the variables that were set for a parent.
-        lines = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, timeout=60, check=False).stdout
+        run = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, timeout=60, check=False)
     except (OSError, subprocess.SubprocessError):
         return
-    for line in lines.splitlines():
+    for line in run.stdout.splitlines():
         verb, _, rest = line.partition(b" ")
         name, _, value = rest.partition(b"=")
         if verb == b"export":

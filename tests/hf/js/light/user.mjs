@@ -16,6 +16,7 @@ async function upload() {
   const weights = randomBytes(20 << 20);
   const small = { path: "config.json", content: new Blob(["{}"]) };
   await assert.rejects(hub.createRepo({ ...common, files: [small] }), /does not support `files`/);
+  await assert.rejects(hub.createRepo({ ...common, license: "mit" }), /does not support `license`/);
   assert.ok((await hub.createRepo(common)).id);
   await hub.uploadFiles({ ...common, files: [small, { path: "model.safetensors", content: new Blob([weights]) }] });
   const pointer = await hub.downloadFile({ ...common, path: "model.safetensors", raw: true });
