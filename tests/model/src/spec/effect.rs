@@ -2,7 +2,7 @@
 
 use super::limits::{
     CHANGED_MEANWHILE, COPY_IS_USE, CRASHED_DELETE, CRASHED_MOVE, CRASHED_REMOVAL, FAILED_CREATE, LEFT_OUT,
-    MOVED_TRASH, RESTART, XET_PARTS,
+    MOVED_TRASH, RESTART, UNPAID_REPAIR, XET_PARTS,
 };
 use super::upstream::HubRepo;
 use super::{
@@ -209,6 +209,15 @@ impl Model {
         if let Op::Lose(_) = op {
             for job in self.jobs.values_mut() {
                 job.is_lost |= action.files.get(&job.content.0) == Some(&job.content.1);
+            }
+            let is_over =
+                |who: &Who| self.quotas.get(who).is_some_and(|quota| self.paid.get(who) > Some(quota));
+            for ((_, file, version), payers) in &mut self.bringers {
+                if action.files.get(file) == Some(version)
+                    && UNPAID_REPAIR.applies_if(payers.iter().flatten().any(is_over))
+                {
+                    payers.insert(None);
+                }
             }
         }
         if *op == Op::Close

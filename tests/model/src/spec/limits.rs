@@ -61,6 +61,7 @@ limits! {
     PATH_WITHOUT_TOKEN "limits.md" "A path carries no token, so what the Hub only gives to a user has to be loaded by name or pulled again."
     BY_NAME_BEHIND "limits.md" "A path in `.by-name` stays with an evicted commit until the new `main` has the files that the old one had."
     LOST_WHILE_OPEN "limits.md" "A program that has it open does not keep its commit from being removed or evicted."
+    UNPAID_REPAIR "limits.md" "If its payer is over their quota by then, the replacement counts for nobody."
     LOST_MEANWHILE "limits.md" "Until a lost file is replaced, whatever needs it can fail."
     GUEST_IMPORT "limits.md" "Without the right to change a repository, users can only import what the Hub confirms to be public."
 

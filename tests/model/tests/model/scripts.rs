@@ -29,6 +29,18 @@ fn eviction_spares_a_file_that_no_gateway_may_download() {
 }
 
 #[test]
+fn a_repaired_file_keeps_its_payer_in_a_tight_quota() {
+    holds(&[
+        Step(Alice, Replica, AliceM, Create(None)),
+        Step(Alice, Light, AliceM, Commit(Main, vec![(Weights, Some(0))], Lfs)),
+        Step(Alice, Light, AliceM, Quota(Some(2))),
+        Step(Root, Replica, AliceM, Lose(Named(Main))),
+        Step(Root, Replica, AliceM, Lose(Named(Main))),
+        Step(Root, Replica, OrgM, Wait(30)),
+    ]);
+}
+
+#[test]
 fn a_tag_that_did_not_fit_leaves_the_start_of_its_name_free() {
     let log = holds(&[
         Step(Bob, Replica, LabM, Create(Some(true))),

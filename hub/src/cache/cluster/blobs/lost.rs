@@ -11,7 +11,7 @@ use crate::layout::etag::{Naming, is_etag};
 use crate::layout::paths::{BLOBS, DAMAGED, LOST, LOST_LOCK, TREES};
 use crate::layout::repo_id::{RepoId, is_commit};
 use hfcache_base::access::User;
-use hfcache_base::meta::{Attr, FileKind, Timestamp};
+use hfcache_base::meta::{Attr, FileKind, Payer, Timestamp};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet};
@@ -265,6 +265,10 @@ impl LostFiles {
             store.folders().relink(id, name, new.ino).await?;
         }
         let payer = if_found(store.files.payer(lost.ino).await)?.flatten();
+        if payer.is_some_and(|payer| payer.uid != 0) {
+            // It would count until it is freed, and so leave no room in the quota for its replacement.
+            let _released = store.files.set_payer(lost.ino, Payer { uid: 0, gid: 0 }).await;
+        }
         store.discard(&lost_path(id, name)).await?;
         if let Some((new, payer)) = new.zip(payer)
             && store.files.payer(new.ino).await?.is_none_or(|present| present.uid == 0)
