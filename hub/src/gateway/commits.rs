@@ -239,14 +239,14 @@ impl Commits {
         };
         let named = named_in(&known, &described.about);
         // What is here stays where it is. A link has come while the Hub was asked, usually by the same redirect.
-        let is_new = match self.store.find(&known.directory()).await? {
-            Some(found) if found.kind != FileKind::Symlink => false,
-            Some(_) if named == known => {
-                return Err(DownloadError::busy(format!("{known} was changed meanwhile; try again")));
-            }
-            _ => true,
-        };
-        let id = if is_new { self.store.stored_name(&named).await? } else { known.clone() };
+        let found = self.store.find(&known.directory()).await?;
+        let is_link = found.as_ref().is_some_and(|found| found.kind == FileKind::Symlink);
+        let is_new = found.is_none() || is_link;
+        let place = if is_new { self.place_for(&named, revision).await? } else { None };
+        if is_link && (named == known || place.is_none()) {
+            return Err(DownloadError::busy(format!("{known} was changed meanwhile; try again")));
+        }
+        let id = place.unwrap_or_else(|| known.clone());
         let uploaded = if id == known { None } else { self.uploaded(&id, revision).await? };
         let task = self.store.for_one_task();
         let stored = match uploaded {
@@ -266,6 +266,14 @@ impl Commits {
             redirects::add(&self.store, &known, &id).await?;
         }
         stored
+    }
+
+    /// Where the repository belongs that the Hub calls `named`. `None` if that name leads to another one here, which
+    /// must not get its commits.
+    async fn place_for(&self, named: &RepoId, revision: &str) -> Result<Option<RepoId>, DownloadError> {
+        let stored = self.store.stored_name(named).await?;
+        let is_same = stored.name.eq_ignore_ascii_case(&named.name);
+        Ok((is_same || self.uploaded(&stored, revision).await?.is_some()).then_some(stored))
     }
 
     async fn store_described(

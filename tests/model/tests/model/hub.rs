@@ -105,6 +105,14 @@ fn a_name_that_the_hub_uses_again_means_the_new_model() {
 }
 
 #[test]
+fn a_renamed_model_does_not_follow_an_alias_with_its_new_name() {
+    let other = Step(Root, Replica, OrgN, Publish(vec![(Weights, Some(3))]));
+    let alias = [other, through(Root, OrgN, Door::Pull), Step(Root, Replica, OrgN, Alias(LabM))];
+    let renamed = [publish(0), hub(Rename(LabM)), load(Bob), hub(Wait(16)), load(Alice)];
+    loads(&[&alias[..], &renamed].concat(), &[true, true, true]);
+}
+
+#[test]
 fn a_pull_gets_the_new_commit() {
     let pull = through(Alice, OrgM, Door::Pull);
     let log = holds(&[publish(0), pull.clone(), publish(1), pull, through(Bob, OrgM, Door::Mount)]);
