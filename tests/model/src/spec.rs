@@ -120,6 +120,8 @@ pub struct Model {
     /// When the current step began and ended.
     pub began: Duration,
     pub now: Duration,
+    /// When a node last came back from a crash.
+    restarted: Duration,
 }
 
 /// One without commits does not exist, but can have readers.

@@ -127,7 +127,7 @@ impl Model {
 
     /// A crash ends the programs on its node, and those that wait for it.
     pub fn crash(&mut self, node: Node, now: Duration) {
-        self.now = now;
+        (self.now, self.restarted) = (now, now);
         self.sending.values_mut().for_each(|(_, may_end)| *may_end = RESTART.applies());
         self.sending.retain(|_, (action, _)| action.node != node);
         for job in self.jobs.values_mut() {

@@ -42,9 +42,8 @@ impl Model {
             && matches!(action.op, Op::Load(..))
             && meanwhile == Meanwhile::Nothing
         {
-            require(self.now < self.began + AT_ONCE, Fairness, "nobody waits without a gateway", || {
-                why.clone()
-            })?;
+            let asked = self.began.max(self.restarted);
+            require(self.now < asked + AT_ONCE, Fairness, "nobody waits without a gateway", || why.clone())?;
         }
         match meanwhile {
             Meanwhile::Crash => v.may_fail |= RESTART.applies() || NO_MAJORITY.applies(),
