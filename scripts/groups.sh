@@ -12,7 +12,8 @@ GROUP_NAMES=(lints cluster clients simulation upgrades platforms)
 LIMIT=90m
 # For the workload `shared`. Those of `trees` take a fraction of the time.
 SIM_SEEDS=${HFCACHE_SIM_SEEDS:-240}
-# Commits with cluster versions 11, 9, 8 and 7, and with data format 2.
+# Commits with cluster versions 12, 11, 9, 8 and 7, and with data format 2.
+VERSION_12=8b9dbeae
 VERSION_11=41977857
 VERSION_9=c8566619
 VERSION_8=63bd2d5
@@ -194,8 +195,9 @@ release_simulation_by_fuzzing() {
 }
 
 daily_upgrades() {
-  local version_11 older
+  local version_12 version_11 older
   HFCACHE_PREVIOUS=$(program_at "$(release)")
+  version_12=$(program_at $VERSION_12)
   version_11=$(program_at $VERSION_11)
   HFCACHE_VERSION_9=$(program_at $VERSION_9)
   HFCACHE_VERSION_8=$(program_at $VERSION_8)
@@ -206,7 +208,7 @@ daily_upgrades() {
   run_tests --level daily-upgrades
   # Its nodes record no uses.
   HFCACHE_PREVIOUS=$HFCACHE_VERSION_9 run_tests --include-ignored nodes_of_both_releases shows_its_version
-  for older in "$version_11" "$HFCACHE_VERSION_9" "$HFCACHE_VERSION_8"; do
+  for older in "$version_12" "$version_11" "$HFCACHE_VERSION_9" "$HFCACHE_VERSION_8"; do
     HFCACHE_PREVIOUS=$older run_tests --include-ignored "${UPGRADES[@]}"
   done
 }

@@ -33,6 +33,9 @@ GET /catalogue.js
 GET /catalogue.json
 GET /space
 GET /space.js
+GET /usage
+GET /usage.js
+GET /verdict.json
 GET /metrics
 GET /api/organizations/org/overview
 GET /api/whoami-v2
@@ -56,6 +59,7 @@ POST /api/{type}s/org/model/reserve-space/main 11
 POST /api/{type}s/org/model/pull/main/model.gguf
 HEAD /{prefix}org/model/resolve/main/model.gguf
 GET /{prefix}org/model/resolve/main/model.gguf
+GET /{prefix}org/model/raw/main/model.gguf
 GET /-/mounted/api/{type}s/org/model
 HEAD /-/mounted/{prefix}org/model/resolve/main/model.gguf
 GET /api/{type}s/org/new/auth-check/write
@@ -174,9 +178,9 @@ fn routes(cluster: &Cluster) {
         put_repository(&node.path("hub"), kind, &WEIGHTS.bytes());
     }
     let mut present = send_all(REQUESTS, as_this_user);
-    // Only a managed cache has a report of its space.
+    // Only a managed cache has reports of its space and its use.
     node.json(&["managed", "on"]);
-    present.extend(send_all("GET /space.json", as_this_user));
+    present.extend(send_all("GET /space.json\nGET /usage.json", as_this_user));
     let can_change_user = Need::Root.is_met();
     if can_change_user {
         present.extend(send_all(GATE_REQUESTS, as_uploader));

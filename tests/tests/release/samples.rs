@@ -2,6 +2,8 @@
 //! cluster, its bundles and backups, and the facts that it must show afterwards. `tests/released/samples` has
 //! those of each release, so that CI need not build the older programs.
 
+mod oversight;
+
 use crate::released::{COMMIT, UPLOADER, curl_as_uploader, put_repository};
 use crate::tidy::table;
 use hfcache_base::{Feature, wire};
@@ -36,10 +38,17 @@ struct Scenario {
     check: fn(&mut Cluster, &Value),
 }
 
-const SCENARIOS: [Scenario; 3] = [
+const SCENARIOS: [Scenario; 4] = [
     Scenario { name: "files", since: 8, init: &[], store: store_files, check: check_files },
     Scenario { name: "managed", since: 11, init: &["--managed"], store: store_upload, check: check_upload },
     Scenario { name: "recovered", since: 12, init: &[], store: store_recovered, check: check_recovered },
+    Scenario {
+        name: "oversight",
+        since: 13,
+        init: &["--managed"],
+        store: oversight::store,
+        check: oversight::check,
+    },
 ];
 
 #[test]
@@ -56,7 +65,7 @@ fn the_samples_of_all_releases_open_whole() {
     checks.finish();
 }
 
-/// With `HFCACHE_SAMPLES_OF=COMMIT`, the new samples are kept as those of that release.
+/// With `HFCACHE_SAMPLES_OF=COMMIT`, the samples which that release lacks are made and kept.
 #[test]
 #[ignore = "daily upgrades: needs the released program"]
 fn what_the_release_has_stored_opens_whole() {
@@ -72,6 +81,9 @@ fn what_the_release_has_stored_opens_whole() {
             Ok(commit) => scenario.path_of(&commit),
             Err(_) => scratch.path().join("sample.tar.xz"),
         };
+        if archive.starts_with(workspace()) && archive.exists() {
+            continue;
+        }
         version = scenario.make(&release, &archive);
         scenario.open(&archive);
     }
