@@ -158,6 +158,10 @@ features! {
         /// Gateways pass on what the upstream Hub's scanners have found.
         Verdicts,
     }
+    14 => {
+        /// A node that removes commits asks the others what is open, so they need not watch for its mark.
+        AskedRemovals,
+    }
 }
 
 impl Feature {

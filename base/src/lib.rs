@@ -17,6 +17,7 @@ mod layout;
 pub mod limits;
 pub mod map;
 pub mod meta;
+pub mod pending;
 pub mod placement;
 pub mod records;
 pub mod retry;

@@ -14,6 +14,7 @@ use crate::traffic::TrafficCounters;
 use futures::future::BoxFuture;
 use hfcache_base::limits::{CELL, CHUNK_TARGET, Tuning, WRITER_CHUNKS_IN_FLIGHT};
 use hfcache_base::meta::{Attr, Op, Reply, SetAttr};
+use hfcache_base::pending::PendingWork;
 use hfcache_base::seam::{Chunks, Clock, Meta, MetaView, MonotonicTime};
 use hfcache_base::{ChunkId, Error, HandoverLog, InodeId, Kind, Result};
 use outage::Outage;
@@ -55,6 +56,7 @@ pub(crate) struct Env {
     pub(crate) handover: Arc<HandoverLog>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) runtime: Runtime,
+    pub(crate) pending: PendingWork,
     pub(crate) read_only: bool,
     /// Files may be saved before they are closed or synced.
     pub(crate) saves_early: bool,
@@ -135,6 +137,7 @@ impl Env {
             handover,
             clock,
             runtime,
+            pending: PendingWork::default(),
             read_only,
             saves_early,
             session: Session::default(),

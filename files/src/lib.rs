@@ -62,6 +62,7 @@ pub use outage::only_read_by_last_process;
 pub use traffic::{Traffic, TrafficReport};
 
 use attrs::atime;
+use hfcache_base::pending::PendingWork;
 use hfcache_base::seam::{Chunks, Clock, Meta};
 use hfcache_base::{Error, HandoverLog, InodeId, Result};
 use open::{table, unlinked};
@@ -181,6 +182,11 @@ impl Files {
     /// Where the background tasks run.
     pub fn runtime(&self) -> &Runtime {
         &self.env.runtime
+    }
+
+    /// The background work of this node that ends by itself.
+    pub fn pending(&self) -> &PendingWork {
+        &self.env.pending
     }
 
     pub fn meta(&self) -> &Arc<dyn Meta> {

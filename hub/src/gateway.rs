@@ -49,6 +49,7 @@ use bytes::Bytes;
 use error::{Cause, DownloadError};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
+use hfcache_base::pending::PendingWork;
 use hfcache_base::seam::{Clock, Meta, MonotonicTime, Net};
 use hfcache_base::{Error, Feature, Kind, Result, wire};
 use message::{Reply, Request, Requester, UpstreamQuery, WantedFile};
@@ -94,6 +95,7 @@ type FetchKey = (Requester, Vec<u8>);
 pub struct GatewayClient {
     router: Router,
     pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) pending: PendingWork,
     /// What was found out about revisions a moment ago.
     answers: Mutex<HashMap<ResolveKey, Resolved>>,
     /// The upstream Hub's answers to other questions.
@@ -156,6 +158,7 @@ impl GatewayClient {
         Self {
             router: Router::new(net, meta, Arc::clone(&clock), cache.requests.clone()),
             clock,
+            pending: cache.requests.files.pending().clone(),
             answers: Mutex::default(),
             passed: Mutex::default(),
             failure: Mutex::default(),

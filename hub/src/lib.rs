@@ -51,6 +51,7 @@ pub use cache::branches::NotMovedReason;
 pub use cache::cluster::blobs::lost::LostFiles;
 pub use cache::cluster::index::backups::last_backup;
 pub use cache::cluster::index::catalogue::{CatalogueEntry, CatalogueReader};
+pub use cache::cluster::memory::programs::{ClientProcess, Programs};
 pub use cache::cluster::node_cache::ClusterCache;
 pub use cache::cluster::published::PublishedCache;
 pub use cache::cluster::stored::{
@@ -80,7 +81,6 @@ pub use gateway::upstream::faults::UpstreamFault;
 pub use gateway::upstream::transport::{Transport, TransportError, TransportFailure, http_client};
 pub use gateway::visibility::HubRevisions;
 pub use hfcache_base::access::User;
-pub use http::connection::ClientProcess;
 pub use http::hub_names::{HUB_NAMES, INTERCEPT_ADDRESS};
 pub use http::json::parse_json;
 pub use http::mounted::{locked_url, mounted_url};

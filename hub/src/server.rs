@@ -12,7 +12,8 @@ pub(crate) mod tls;
 
 use crate::api::Hub;
 use crate::budget::ClientId;
-use crate::http::connection::{ClientProcess, Connection};
+use crate::cache::cluster::memory::programs::ClientProcess;
+use crate::http::connection::Connection;
 use crate::http::mounted::Mounted;
 use crate::slots::Slots;
 use crate::threads::compute;

@@ -20,6 +20,7 @@ mod forecast;
 pub(crate) mod inventory;
 pub(crate) mod ledger;
 pub(crate) mod needs;
+mod objections;
 mod open_files;
 pub(crate) mod plan;
 mod records;
@@ -32,7 +33,6 @@ pub(crate) use upstream::ask_upstream;
 
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
-use crate::http::connection::ClientProcess;
 use crate::layout::record::Offer;
 use crate::layout::repo_id::RepoId;
 use crate::rules::keep::Replacement;
@@ -55,12 +55,6 @@ pub trait SpaceHost: Send + Sync {
     fn is_storage_away(&self) -> bool;
     /// Calls [`CacheSpace::protect`] on a node that may, or with `is_open` [`CacheSpace::keep_open`].
     async fn record_use_elsewhere(&self, repo: &RepoId, commit: &str, is_open: bool) -> Result<()>;
-    /// The files that programs on this machine have mapped, whether they are still open or not.
-    async fn mapped_files(&self) -> Result<BTreeSet<InodeId>>;
-    /// The files that this process has open or mapped, and no other one on this machine.
-    async fn files_only_of(&self, _process: ClientProcess) -> Result<BTreeSet<InodeId>> {
-        Ok(BTreeSet::new())
-    }
     /// The directories that standing orders name.
     async fn ordered(&self) -> Result<BTreeSet<InodeId>>;
     /// The directories of repositories that are open on nodes whose release records no uses.

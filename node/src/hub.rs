@@ -15,6 +15,8 @@ use hfcache_hub::{
     AccountNames, CacheSpace, ClusterCache, EndpointThreads, GatewayClient, GatewayService, Hub, HubOptions,
     INTERCEPT_ADDRESS, Pages, TcpAccess, Tls, User,
 };
+use std::net::TcpListener;
+use std::os::unix::net::UnixListener;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -68,16 +70,59 @@ pub struct Endpoint {
     pub hub: Option<Arc<Hub>>,
 }
 
+/// The sockets of the endpoint. They are bound before the mount appears, so that a job which has waited for the
+/// mount is not refused. The endpoint itself starts afterwards, because its certificates may be in the mount.
+pub struct Listeners {
+    /// Or why there is none.
+    tcp: Result<TcpListener, String>,
+    intercept: Option<TcpListener>,
+    /// Each with whether it refuses all changes.
+    unix: Vec<(UnixListener, bool)>,
+}
+
+impl Listeners {
+    /// An address in use is only an error if it is not the default one, because several nodes of a machine have
+    /// the same default.
+    pub fn bind(config: &HubConfig, data: &DataDir) -> Result<Self> {
+        let mut listeners = Self { tcp: Err("off".into()), intercept: None, unix: Vec::new() };
+        let Some(address) = config.address()? else { return Ok(listeners) };
+        for (socket, is_read_only) in
+            [(data.path().join(&config.socket), false), (data.path().join(READERS_SOCKET), true)]
+        {
+            match bind_for_all(&socket).and_then(|listener| listener.into_std()) {
+                Ok(listener) => listeners.unix.push((listener, is_read_only)),
+                Err(e) => {
+                    warn!(error = %e, socket = %socket.display(), "the Hub endpoint has no Unix socket")
+                }
+            }
+        }
+        if config.intercept {
+            let listener = listen_tcp(INTERCEPT_ADDRESS, false).context("listen for hub.intercept")?;
+            listeners.intercept = Some(listener.into_std()?);
+        }
+        listeners.tcp = match listen_tcp(address, false) {
+            Ok(listener) => Ok(listener.into_std()?),
+            Err(e) if config.listen == DEFAULT_LISTEN => {
+                warn!(error = %e, %address, "the Hub endpoint is not available; choose another address with hub.listen");
+                Err(format!("not available: {address}: {e}"))
+            }
+            Err(e) => return Err(e).with_context(|| format!("listen on hub.listen = {address}")),
+        };
+        Ok(listeners)
+    }
+}
+
 /// Starts to serve the cache, on threads of its own. They end with `tasks`.
 pub async fn start(
     config: &HubConfig,
+    listeners: Listeners,
     ids: Ids,
     data: &DataDir,
     cluster: Cluster,
     tasks: &mut JoinSet<()>,
 ) -> Result<Endpoint> {
     let threads = EndpointThreads::start()?;
-    let endpoint = serve(config, ids, data, cluster, &threads)?;
+    let endpoint = serve(config, listeners, ids, data, cluster, &threads)?;
     tasks.spawn(async move {
         let _threads = threads;
         std::future::pending().await
@@ -85,10 +130,9 @@ pub async fn start(
     Ok(endpoint)
 }
 
-/// An address in use is only an error if it is not the default one, because several nodes of a machine have
-/// the same default.
 fn serve(
     config: &HubConfig,
+    listeners: Listeners,
     ids: Ids,
     data: &DataDir,
     cluster: Cluster,
@@ -134,17 +178,10 @@ fn serve(
         return Ok(endpoint("off".into(), Vec::new()));
     };
     let tls = config.tls()?.map(Arc::new);
-    for (socket, is_read_only) in
-        [(data.path().join(&config.socket), false), (data.path().join(READERS_SOCKET), true)]
-    {
-        match bind_for_all(&socket) {
-            Ok(listener) => {
-                let ids = Arc::clone(&ids);
-                let identify = Arc::new(move |user| in_cluster(&ids, &user));
-                tokio::spawn(hfcache_hub::serve_unix(Arc::clone(&hub), listener, is_read_only, identify));
-            }
-            Err(e) => warn!(error = %e, socket = %socket.display(), "the Hub endpoint has no Unix socket"),
-        }
+    for (listener, is_read_only) in listeners.unix {
+        let ids = Arc::clone(&ids);
+        let identify = Arc::new(move |user| in_cluster(&ids, &user));
+        tokio::spawn(hfcache_hub::serve_unix(Arc::clone(&hub), listener.try_into()?, is_read_only, identify));
     }
     let identify = Arc::new(move |uid| in_cluster(&ids, &User { uid, gids: ACCOUNTS.groups(uid) }));
     let serve_tcp = |listener, tls: Option<Arc<Tls>>, is_intercepted| {
@@ -157,20 +194,15 @@ fn serve(
         tokio::spawn(hfcache_hub::serve_tcp(Arc::clone(&hub), listener, access, identify.clone()));
     };
     let mut certificates = Vec::new();
-    if config.intercept {
+    if let Some(listener) = listeners.intercept {
         let tls = Arc::new(certificate::load(data, config)?);
-        let listener = listen_tcp(INTERCEPT_ADDRESS, false).context("listen for hub.intercept")?;
         info!(address = %INTERCEPT_ADDRESS, "answering for huggingface.co and hf.co");
         certificates.push(Arc::clone(&tls));
-        serve_tcp(listener, Some(tls), true);
+        serve_tcp(listener.try_into()?, Some(tls), true);
     }
-    let listener = match listen_tcp(address, false) {
-        Ok(listener) => listener,
-        Err(e) if config.listen == DEFAULT_LISTEN => {
-            warn!(error = %e, %address, "the Hub endpoint is not available; choose another address with hub.listen");
-            return Ok(endpoint(format!("not available: {address}: {e}"), certificates));
-        }
-        Err(e) => return Err(e).with_context(|| format!("listen on hub.listen = {address}")),
+    let listener = match listeners.tcp {
+        Ok(listener) => listener.try_into()?,
+        Err(reason) => return Ok(endpoint(reason, certificates)),
     };
     info!(url, "serving the Hub endpoint");
     if config.is_exposed() {

@@ -8,6 +8,7 @@ pub mod index;
 pub mod meta;
 pub mod net;
 pub mod rng;
+pub mod roll_call;
 mod trash;
 pub mod views;
 

@@ -193,6 +193,9 @@ enum NodeCommand {
     RotateKey(rotate_key::RotateKeyCommand),
     /// Bring a node back whose metadata is damaged, or whose cluster was recovered without it
     Rejoin(node::rejoin::Rejoin),
+    /// Wait until the node has finished its background work; for tests
+    #[command(hide = true)]
+    Settle(node::settle::SettleCommand),
 }
 
 /// Exit status if the node on this machine cannot be reached. 2 means wrong usage.
@@ -223,6 +226,7 @@ impl Cli {
             Command::Node(NodeCommand::Allow(c)) => c.run(),
             Command::Node(NodeCommand::RotateKey(c)) => c.run(),
             Command::Node(NodeCommand::Rejoin(c)) => c.run(),
+            Command::Node(NodeCommand::Settle(c)) => c.run(),
             Command::Node(NodeCommand::Status(c)) | Command::Status(c) => c.run(),
             Command::Token(c) => c.run(),
             Command::Ls(c) => c.run(),

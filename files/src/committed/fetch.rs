@@ -156,7 +156,7 @@ impl Committed {
         let (send, receive) = watch::channel(None);
         pending_fetches.insert(cell.file.start, PendingFetch(receive.clone()));
         drop(pending_fetches);
-        env.runtime.spawn(Arc::clone(self).run_fetch(Arc::clone(env), cell, reason, send));
+        env.runtime.spawn(env.pending.track(Arc::clone(self).run_fetch(Arc::clone(env), cell, reason, send)));
         PendingFetch(receive)
     }
 

@@ -96,7 +96,7 @@ impl Committed {
         let mut ranges = IntervalSet::default();
         skipped.into_iter().for_each(|range| ranges.insert(range));
         if env.gaps.lock().record((self.attr.ino, self.version()), &ranges, REST_ROUNDS) {
-            env.runtime.spawn(fill_all_gaps(Arc::downgrade(env)));
+            env.runtime.spawn(env.pending.track(fill_all_gaps(Arc::downgrade(env))));
         }
     }
 }

@@ -53,7 +53,9 @@ pub fn copy_next_shards(cache: &ClusterCache) -> impl Future<Output = ()> + use<
                 continue;
             }
             let next = Arc::clone(&next);
+            let work = next.store.files.pending().begin();
             tasks.spawn(async move {
+                let _work = work;
                 let result = match load {
                     Load::NearlyRead(ino) => next.begin_after(ino).await,
                     Load::MostlyRead(ino) | Load::OpenedCopy(ino) => next.copy_after(ino).await,

@@ -165,8 +165,9 @@ impl Group {
         tasks.insert(task, running.clone());
         let interest = self.interest.clone();
         let repo = self.repo.clone();
+        let pending = self.store.files.pending().begin();
         tokio::spawn(async move {
-            let _held = (slot, alive);
+            let _held = (slot, alive, pending);
             if let Err(error) = interest.run(work).await {
                 tracing::debug!(%repo, reason = error.message, "stopped reading ahead");
             }

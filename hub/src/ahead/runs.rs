@@ -113,7 +113,11 @@ impl Run {
         loop {
             let at = tokio::select! {
                 Some(stored) = running.next() => {
-                    stored?;
+                    let stored: Result<(), DownloadError> = stored;
+                    // The job asks for this file itself, and then gets the error.
+                    if let Err(error) = stored && !error.cause.is_transient() {
+                        return Err(error);
+                    }
                     continue;
                 }
                 Some(at) = self.due(next), if running.len() < AHEAD => at,
@@ -124,9 +128,9 @@ impl Run {
             if file.size <= SMALL_MAX {
                 let wanted =
                     FileRequest { file: WantedFile::new(repo, &first.file.commit, file), ..first.clone() };
-                running.push(async move {
+                running.push(gateways.pending.track(async move {
                     gateways.store(&wanted, &mut Retry::new(&gateways.clock, Retried::Request)).await
-                });
+                }));
             }
         }
     }

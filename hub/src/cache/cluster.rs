@@ -12,7 +12,7 @@ mod folders;
 mod hashes;
 pub(crate) mod index;
 mod manage;
-mod memory;
+pub(crate) mod memory;
 pub(crate) mod node_cache;
 pub(crate) mod node_files;
 pub(crate) mod published;

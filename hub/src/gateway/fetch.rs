@@ -73,7 +73,9 @@ impl Fetch {
             store: store.clone(),
             marked: Default::default(),
         };
+        let pending = store.files.pending().begin();
         tokio::spawn(async move {
+            let _pending = pending;
             let in_turn = async {
                 let store = store.for_one_task();
                 let mut work = pin!(while_listed(

@@ -63,8 +63,10 @@ impl Updates {
             let (report, stage) = watch::channel(Stage::Checking);
             let all = Arc::clone(&self.0);
             let key = key.clone();
+            let pending = update.gateways.pending.begin();
             tokio::spawn(async move {
                 let updated = update.run(&report).await;
+                drop(pending);
                 report.send_replace(Stage::Over);
                 if let Err(error) = updated {
                     let Update { repo, branch, .. } = &update;

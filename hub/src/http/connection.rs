@@ -1,5 +1,6 @@
 //! Who sends a request, over which connection.
 
+use crate::cache::cluster::memory::programs::ClientProcess;
 use crate::http::credentials::{Token, UpstreamCredentials};
 use crate::http::mounted::Mounted;
 use crate::http::response::text;
@@ -21,17 +22,6 @@ pub(crate) struct Connection {
     pub(crate) is_intercepted: bool,
     /// `None` for other machines.
     pub(crate) process: Option<ClientProcess>,
-}
-
-/// How to find the process of this machine that sends a request.
-#[derive(Clone, Copy, Debug)]
-pub enum ClientProcess {
-    Id(u32),
-    /// It holds the client's end of a connection: the socket with this inode.
-    Socket {
-        owner: u32,
-        inode: u64,
-    },
 }
 
 impl Connection {

@@ -12,7 +12,7 @@ use crate::layout::record::{CommitRecord, HubAnswer, Offer};
 use futures::future::join_all;
 use std::sync::Arc;
 
-use crate::cache::cluster::entries::if_found;
+use crate::cache::cluster::entries::{ancestors, if_found};
 use crate::layout::etag::is_etag;
 use crate::layout::managed::ManagedSettings;
 
@@ -139,19 +139,6 @@ pub(super) struct ScanContext<'a> {
     /// What compression saves on all files.
     saving: Saving,
     are_uses_current: bool,
-}
-
-/// A directory and all above it. Empty if it is gone.
-pub(super) fn ancestors(view: &dyn MetaView, mut dir: InodeId) -> Result<Vec<InodeId>> {
-    let mut found = Vec::new();
-    while let Some(parent) = if_found(view.parent(dir))? {
-        found.push(dir);
-        if parent == dir {
-            break;
-        }
-        dir = parent;
-    }
-    Ok(found)
 }
 
 impl CacheSpace {

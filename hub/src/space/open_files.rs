@@ -5,13 +5,11 @@ use super::CacheSpace;
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::{ExistingRepo, INDEXED_FILES_MAX};
 use crate::cache::io::CacheIndex;
-use crate::layout::managed::ManagedSettings;
 use crate::layout::paths::{SNAPSHOTS, TREES};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::meta::Attr;
 use hfcache_base::{InodeId, Result};
 use std::collections::{BTreeSet, HashMap};
-use std::sync::Weak;
 
 impl CacheSpace {
     /// The repository that has this directory now.
@@ -94,54 +92,6 @@ impl CacheSpace {
 
     fn is_held(&self, blob: &Attr) -> bool {
         self.files.in_use(blob.ino).0 > 0 || self.uses.lock().mapped.contains(&blob.ino)
-    }
-
-    /// Stops the removal of commits whose files are open or mapped on this node.
-    pub(super) async fn object_to_removals(&self, settings: &ManagedSettings) -> Result<()> {
-        let now = self.clock.now();
-        // The node looks for mappings more often than this.
-        self.uses.lock().watched.retain(|_, used| now.since(*used) < settings.protection() / 2);
-        let dirs: Vec<InodeId> = self.uses.lock().watched.keys().copied().collect();
-        for dir in dirs {
-            if self.store.removals().is_marked(dir).await?
-                && let Some(repo) = self.repo_in(dir).await?
-                && let Some(commit) = self.open_and_marked(&repo).await?
-            {
-                self.keep_open(&repo.id, &commit).await?;
-            }
-        }
-        Ok(())
-    }
-
-    async fn open_and_marked(&self, repo: &ExistingRepo) -> Result<Option<String>> {
-        let mut marked = Vec::new();
-        for commit in self.store.removals().marked(repo).await? {
-            if self.store.removals().is_being_removed(&repo.id, &commit).await? {
-                marked.push(commit);
-            }
-        }
-        if marked.is_empty() {
-            return Ok(None);
-        }
-        let mut open = self.host.mapped_files().await?;
-        open.extend(self.files.open_files());
-        open.retain(|file| !self.uses.lock().ignored.contains_key(file));
-        let deleter = self.uses.lock().deleters.get(&repo.dir().ino).and_then(Weak::upgrade);
-        if let Some(deleter) = deleter {
-            open = &open - &self.host.files_only_of(*deleter).await?;
-        }
-        let blobs = repo.blobs_with_inodes(&open).await?;
-        let users = repo.commits_with(&marked, &blobs).await?;
-        Ok(users.into_values().flatten().next().map(|at| marked.swap_remove(at)))
-    }
-
-    /// Stops the removal of a commit, because a program has one of its files open.
-    pub async fn keep_open(&self, id: &RepoId, commit: &str) -> Result<()> {
-        if self.host.may_change() {
-            self.store.removals().object(id, commit).await
-        } else {
-            self.record_use_elsewhere(id, commit, true).await
-        }
     }
 }
 

@@ -2,25 +2,21 @@
 //! [`crate::cache::cluster::removal`] explains how a use and a removal see each other.
 
 use super::CacheSpace;
-use super::inventory::ancestors;
-use crate::cache::cluster::entries::if_found;
+use crate::cache::cluster::removal::open::{BATCH, repo_of};
 use crate::cache::policy::CachePolicy;
-use crate::http::connection::ClientProcess;
 use crate::layout::managed::{ManagedSettings, PROTECTION_MIN};
-use crate::layout::paths::{BLOBS, FOLDERS, MANAGED, SNAPSHOTS};
+use crate::layout::paths::MANAGED;
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::threads::run_on;
 use futures::future::BoxFuture;
 use hfcache_base::seam::{MetaView, MonotonicTime};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 const EVICTION_POLL: Duration = Duration::from_millis(100);
 const SETTINGS_AGE_MAX: Duration = Duration::from_secs(1);
-/// Files to look up in one view.
-const BATCH: usize = 256;
 /// After looking up the commits of files, wait so many times as long as that took.
 const RESTS: u32 = 20;
 
@@ -32,10 +28,6 @@ pub(super) struct Uses {
     pub(super) known: BTreeMap<(RepoId, String), MonotonicTime>,
     /// Files whose repository is not known yet.
     files: BTreeSet<InodeId>,
-    /// Files that are open for an upload, as long as that lasts.
-    pub(super) ignored: BTreeMap<InodeId, Weak<()>>,
-    /// The process that is deleting the repository in a directory, as long as that lasts.
-    pub(super) deleters: BTreeMap<InodeId, Weak<ClientProcess>>,
     /// The files that were mapped at the last look.
     pub(super) mapped: BTreeSet<InodeId>,
     /// The directories of repositories whose files may still be open or mapped, and when one last was.
@@ -66,8 +58,6 @@ impl Uses {
             known: BTreeMap::new(),
             files: BTreeSet::new(),
             repos: BTreeMap::new(),
-            ignored: BTreeMap::new(),
-            deleters: BTreeMap::new(),
             mapped: BTreeSet::new(),
             watched: BTreeMap::new(),
             last_open: now,
@@ -75,15 +65,6 @@ impl Uses {
             interruption: (now, Duration::MAX),
         }
     }
-}
-
-/// The directory of the repository whose content a file is. Reading branches or lists is no use of a model.
-fn repo_of(view: &dyn MetaView, hub: InodeId, file: InodeId) -> Result<Option<InodeId>> {
-    let Some(dir) = if_found(view.directory_of(file))? else { return Ok(None) };
-    let above = ancestors(view, dir)?;
-    let Some(&[part, repo, _]) = above.windows(3).find(|dirs| dirs[2] == hub) else { return Ok(None) };
-    let is_part = |name: &str| view.lookup(repo, name.as_bytes()).is_ok_and(|found| found.ino == part);
-    Ok([BLOBS, FOLDERS, SNAPSHOTS].into_iter().any(is_part).then_some(repo))
 }
 
 impl CacheSpace {
@@ -145,23 +126,9 @@ impl CacheSpace {
         uses.known.insert((id.clone(), commit.to_owned()), self.clock.now());
     }
 
-    /// An upload that copies from an earlier commit must not keep that from being pruned.
-    pub(crate) fn ignore_file(&self, file: InodeId, upload: &Arc<()>) {
-        self.uses.lock().ignored.insert(file, Arc::downgrade(upload));
-    }
-
-    /// What a program has open does not keep it from deleting a repository itself, while the result is kept.
-    pub(crate) fn excuse(&self, dir: InodeId, process: ClientProcess) -> Arc<ClientProcess> {
-        let process = Arc::new(process);
-        let mut uses = self.uses.lock();
-        uses.deleters.retain(|_, other| other.strong_count() > 0);
-        uses.deleters.insert(dir, Arc::downgrade(&process));
-        process
-    }
-
     /// Counts the files that programs have mapped as open. Returns whether there are any.
     pub async fn record_mappings(&self) -> Result<bool> {
-        let mapped = self.host.mapped_files().await?;
+        let mapped = self.store.files.memory.open.programs.mapped_files().await?;
         let mut uses = self.uses.lock();
         uses.files.extend(&mapped);
         uses.mapped = mapped;
@@ -221,9 +188,7 @@ impl CacheSpace {
             if !self.record_connection() {
                 return Ok(());
             }
-            let mut used = Vec::from_iter(self.files.take_used_files());
-            self.uses.lock().ignored.retain(|_, upload| upload.strong_count() > 0);
-            used.retain(|file| !self.uses.lock().ignored.contains_key(file));
+            let used = self.store.files.memory.open.without_ignored(self.files.take_used_files());
             self.uses.lock().files.extend(used);
             {
                 let uses = self.uses.lock();

@@ -8,6 +8,7 @@ use super::operations::commit_id;
 use super::settings::Settings;
 use crate::cache::add::Addition;
 use crate::cache::cluster::ExistingRepo;
+use crate::cache::cluster::memory::programs::ClientProcess;
 use crate::cache::cluster::removal::RemovalRequest;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::{CacheIo, Locked, random_suffix};
@@ -228,12 +229,8 @@ impl Push<'_> {
         let id = repo.id.clone();
         let how = self.policy.removal();
         let process = Connection::of(self.head).process;
-        let excuse = self.space.zip(process).map(|(space, process)| space.excuse(repo.dir().ino, process));
         // Also if the client goes away, so that no commit is left in part.
-        let deleted = tokio::spawn(async move {
-            let _excuse = excuse;
-            delete(&store, &lock, &id, how).await
-        });
+        let deleted = tokio::spawn(async move { delete(&store, &lock, &id, how, process).await });
         deleted.await.map_err(task_failed)??;
         self.note(&repo.id, "deleted", None);
         Ok(json!({}))
@@ -298,7 +295,13 @@ impl Push<'_> {
 
 /// As on the Hub, an upload goes with its settings. Anything else can come back through a gateway, and keeps
 /// its readers for that.
-async fn delete(store: &Store, lock: &Locked, id: &RepoId, how: RemovalMode) -> Result<(), ApiError> {
+async fn delete(
+    store: &Store,
+    lock: &Locked,
+    id: &RepoId,
+    how: RemovalMode,
+    asker: Option<ClientProcess>,
+) -> Result<(), ApiError> {
     let repo = store.repo(id);
     let commits = repo.commits().await?;
     let mut is_upload = !commits.is_empty();
@@ -314,6 +317,7 @@ async fn delete(store: &Store, lock: &Locked, id: &RepoId, how: RemovalMode) -> 
     // The caller has checked the pins.
     let request = RemovalRequest {
         pins: &|_| false,
+        asker,
         ..RemovalRequest::new(id, &commits, KeepRules::Remove { spares_open: true })
     };
     let claim = store.removals().claim(lock, &request).await?;

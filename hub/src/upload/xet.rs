@@ -123,7 +123,7 @@ impl Push<'_> {
         let files = parse(&sent.read_all(&SHARD).await?);
         let files = files.ok_or_else(|| invalid("the shard is damaged or of an unknown version"))?;
         let store = self.paying(repo).await;
-        let mut xorbs = Xorbs::new(&store, self.space, repo, self.unfinished(repo, day).await?);
+        let mut xorbs = Xorbs::new(&store, repo, self.unfinished(repo, day).await?);
         let mut joined = join_all(&store, repo, &mut xorbs, &files).await;
         if let (Err(error), Some(space)) = (&joined, self.space)
             && error.is_full()

@@ -12,7 +12,6 @@ use crate::http::error::ApiError;
 use crate::layout::etag::hex;
 use crate::layout::paths::UNFINISHED;
 use crate::layout::repo_id::RepoId;
-use crate::space::CacheSpace;
 use crate::xet::shard::{FilePart, ShardFile};
 use crate::xet::xorb::{Chunks, Hash, text};
 use futures::future::try_join_all;
@@ -72,8 +71,7 @@ struct Xorb {
 /// The xorbs that one shard refers to.
 pub(super) struct Xorbs<'a> {
     store: &'a Store,
-    space: Option<&'a Arc<CacheSpace>>,
-    /// See [`CacheSpace::ignore_file`].
+    /// While it lives, the files that this upload has open are no use of their commits.
     upload: Arc<()>,
     repo: &'a RepoId,
     dir: Attr,
@@ -93,13 +91,8 @@ fn gone() -> ApiError {
 }
 
 impl<'a> Xorbs<'a> {
-    pub(super) fn new(
-        store: &'a Store,
-        space: Option<&'a Arc<CacheSpace>>,
-        repo: &'a RepoId,
-        dir: Attr,
-    ) -> Self {
-        Self { store, space, upload: Arc::new(()), repo, dir, open: HashMap::new(), used: HashMap::new() }
+    pub(super) fn new(store: &'a Store, repo: &'a RepoId, dir: Attr) -> Self {
+        Self { store, upload: Arc::new(()), repo, dir, open: HashMap::new(), used: HashMap::new() }
     }
 
     /// Opens a xorb or an index. Returns the table of chunks at its end, and the length before that.
@@ -190,9 +183,7 @@ impl<'a> Xorbs<'a> {
         let end = start.saturating_add(bytes.end.min(entry.bytes.end) - bytes.start);
         let blob = self.store.readable(self.store.repo(self.repo).blob(&entry.blob).await?).await?;
         let blob = blob.filter(|blob| end <= blob.size).ok_or_else(gone)?;
-        if let Some(space) = self.space {
-            space.ignore_file(blob.ino, &self.upload);
-        }
+        self.store.files.memory.open.ignore(blob.ino, &self.upload);
         Ok((self.store.open(&blob).await?, start..end))
     }
 

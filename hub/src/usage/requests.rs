@@ -84,10 +84,10 @@ impl LoadWatch {
         match (process, Arc::clone(&self.lookups).try_acquire_owned()) {
             (Some(process), Ok(place)) => {
                 let loaders = Arc::clone(&self.loaders);
-                tokio::spawn(async move {
+                tokio::spawn(self.store.files.pending().track(async move {
                     finish(loaders.of_client(process).await.unwrap_or_default().job);
                     drop(place);
-                });
+                }));
             }
             (None, _) => finish(client.map(|address| unknown_job(&address.to_string(), self.record.now()))),
             _ => finish(None),

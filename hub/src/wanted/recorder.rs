@@ -45,7 +45,7 @@ impl Recorder {
         }
         let mut queues = self.queues.lock();
         let queue = queues.entry(uid).or_insert_with(|| {
-            tokio::spawn(Arc::clone(self).drain(uid));
+            tokio::spawn(self.store.files.pending().track(Arc::clone(self).drain(uid)));
             Queue::new()
         });
         if queue.len() < QUEUED_MAX {

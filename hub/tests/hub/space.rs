@@ -94,10 +94,6 @@ impl SpaceHost for Host {
         Err(Kind::NotSupported.into())
     }
 
-    async fn mapped_files(&self) -> Result<BTreeSet<InodeId>> {
-        Ok(BTreeSet::new())
-    }
-
     async fn ordered(&self) -> Result<BTreeSet<InodeId>> {
         Ok(BTreeSet::new())
     }

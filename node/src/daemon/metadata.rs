@@ -36,7 +36,7 @@ impl Metadata {
             let FirstMembers { epoch, members, .. } = FirstMembers::load(data)?;
             let seeds = Vec::from_iter(members.iter().map(|member| member.id));
             net.set_members(epoch, members);
-            twins::refuse(net.as_ref(), seeds.clone(), config.listen, data).await?;
+            twins::refuse(net.as_ref(), clock.as_ref(), seeds.clone(), config.listen, data).await?;
             return Ok(Self::Light(Light::start(LightOptions {
                 handover,
                 ..LightOptions::new(data.path().into(), Arc::new(RealDisk), net, clock, rng, seeds)

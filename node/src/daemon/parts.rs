@@ -163,7 +163,8 @@ impl Parts {
         let map = metadata.meta().map();
         if !metadata.is_light() && map.nodes.get(&me).is_some_and(|node| node.addr != config.listen) {
             net.set_members(map.epoch, map.members());
-            twins::refuse(net.as_ref(), map.nodes.keys().copied(), config.listen, data).await?;
+            twins::refuse(net.as_ref(), clock.as_ref(), map.nodes.keys().copied(), config.listen, data)
+                .await?;
         }
 
         let mut options = store_options(data, &config, &identity, net.clone(), clock.clone(), rng)?;
@@ -201,7 +202,7 @@ impl Parts {
             joins: Joins::load(data),
             recovery: StateSummary::of_recovery(data),
             repo_sizes: Mutex::default(),
-            workers: Arc::default(),
+            workers: Default::default(),
             hub: SetOnce::new(),
             cache: OnceLock::new(),
             cache_space: OnceLock::new(),

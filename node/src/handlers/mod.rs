@@ -18,7 +18,7 @@ use crate::admin::{AdminRequest, Progress, Requester};
 use crate::running::RunningNode;
 use async_trait::async_trait;
 use cache::{changes, convert, copies, downloads, managed, pods, stored, usage, warm};
-use diagnose::{fsck, mtu, private, scrub, status, upstream, why};
+use diagnose::{fsck, mtu, private, scrub, settle, status, upstream, why};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hfcache_base::{Error, Kind, Result};
@@ -152,6 +152,7 @@ impl Handler for Requests {
             entry::<rate::Get>(),
             entry::<rate::List>(),
             entry::<share::List>(),
+            entry::<settle::Settle>(),
             entry::<status::GetStatus>(),
             entry::<status::GetMetrics>(),
             entry::<status::GetNodeInfo>(),

@@ -36,6 +36,8 @@ pub struct StatusRequest {
     pub usage: Option<UsageSheet>,
     /// Send the rows for this report that are not stored yet.
     pub recent_usage: Option<UsageQuery>,
+    /// Send the files of the repository with this directory that are open or mapped.
+    pub open_files_in: Option<InodeId>,
     /// Send the directories of the repositories with open files.
     pub open_repos: bool,
     /// Record the use of this commit for the caller, which may not write. Send whether it is still there.

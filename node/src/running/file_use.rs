@@ -3,17 +3,19 @@
 use super::RunningNode;
 use super::call::{StatusRequest, ask_for};
 use crate::mount::programs::{descriptors, processes};
-use futures::future::join_all;
-use hfcache_base::seam::LocalKey;
-use hfcache_base::seam::MetaView;
-use hfcache_base::seam::Net;
-use hfcache_base::{InodeId, NodeId, Result, blocking};
-use hfcache_hub::ClientProcess;
+use async_trait::async_trait;
+use futures::future::{join_all, try_join_all};
+use hfcache_base::meta::Session;
+use hfcache_base::seam::roll_call::{SILENCE_MAX, answer_of};
+use hfcache_base::seam::{Clock, LocalKey, Meta, MetaView, Net};
+use hfcache_base::{Error, InodeId, NodeId, Result, blocking};
+use hfcache_hub::{ClientProcess, Programs};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Timeout for the reply of another node.
@@ -64,11 +66,67 @@ pub async fn open_repos(node: &RunningNode) -> Result<BTreeSet<InodeId>> {
     Ok(answers.into_iter().flatten().flatten().chain(own).collect())
 }
 
+/// The programs of this machine, and the way to those of the others.
+pub struct NodePrograms {
+    mount: PathBuf,
+    net: Arc<dyn Net>,
+    meta: Arc<dyn Meta>,
+    clock: Arc<dyn Clock>,
+}
+
+impl NodePrograms {
+    pub fn of(node: &RunningNode) -> Self {
+        let RunningNode { paths, net, meta, clock, .. } = node;
+        Self { mount: paths.mount.clone(), net: net.clone(), meta: meta.clone(), clock: clock.clone() }
+    }
+
+    async fn open_on(&self, session: &Session, repo: InodeId) -> Result<BTreeSet<InodeId>> {
+        // An older node ignores the first field, and names whole repositories.
+        let request =
+            StatusRequest { open_files_in: Some(repo), open_repos: true, ..StatusRequest::default() };
+        let ask = |node| ask_for(self.net.as_ref(), node, &request, SILENCE_MAX);
+        let answer = answer_of(session, self.meta.as_ref(), self.clock.as_ref(), ask).await;
+        answer.map(Option::unwrap_or_default).map_err(|error| {
+            let node = session.node;
+            let reason = format!(
+                "node {node} runs, but does not say which files it has open; try again, or use `hfcache rm --force`"
+            );
+            Error::new(error.kind(), reason)
+        })
+    }
+}
+
+#[async_trait]
+impl Programs for NodePrograms {
+    async fn mapped_files(&self) -> Result<BTreeSet<InodeId>> {
+        let mount = self.mount.clone();
+        blocking::run(move || Ok(mapped_in(&mount))).await
+    }
+
+    async fn files_only_of(&self, process: ClientProcess) -> Result<BTreeSet<InodeId>> {
+        let mount = self.mount.clone();
+        blocking::run(move || Ok(only_of(&mount, process))).await
+    }
+
+    async fn open_elsewhere(&self, repo: InodeId) -> Result<BTreeSet<InodeId>> {
+        let mut sessions = self.meta.read_known(|view| view.sessions()).await?;
+        sessions.retain(|session| session.node != self.net.me());
+        let answers = try_join_all(sessions.iter().map(|session| self.open_on(session, repo))).await?;
+        Ok(answers.into_iter().flatten().collect())
+    }
+}
+
 impl RunningNode {
+    /// A node that starts may continue the open files of its last process, so it cannot tell before it has mounted.
+    pub(super) async fn open_files_in(&self, repo: InodeId) -> Result<BTreeSet<InodeId>> {
+        self.hub.wait().await;
+        self.cache()?.open_files_in(repo).await
+    }
+
     /// The directories of the repositories with open files.
     pub(super) async fn open_places(&self) -> Result<HashSet<InodeId>> {
         let mut open = self.mount.files().map(|files| files.open_files()).unwrap_or_default();
-        open.extend(self.mapped_files().await?);
+        open.extend(NodePrograms::of(self).mapped_files().await?);
         let repos = |view: &dyn MetaView| {
             let mut places = self.places(view);
             Ok(open.iter().filter_map(|file| places.repo_of(view.directory_of(*file).ok()?)).collect())
@@ -95,18 +153,6 @@ impl RunningNode {
             Ok(found)
         };
         self.meta.read_known(find).await
-    }
-
-    /// The files of the mount that programs of this machine have mapped.
-    pub async fn mapped_files(&self) -> Result<BTreeSet<InodeId>> {
-        let mount = self.paths.mount.clone();
-        blocking::run(move || Ok(mapped_in(&mount))).await
-    }
-
-    /// The files of the mount that a process has open or mapped, and no other one of this machine.
-    pub async fn files_only_of(&self, process: ClientProcess) -> Result<BTreeSet<InodeId>> {
-        let mount = self.paths.mount.clone();
-        blocking::run(move || Ok(only_of(&mount, process))).await
     }
 
     pub async fn file_use(&self, ino: InodeId) -> Result<FileUse> {

@@ -18,6 +18,7 @@ pub mod repair_speed;
 pub mod stop;
 pub mod twins;
 pub mod usage;
+pub mod workers;
 
 use crate::backups::Backups;
 use crate::data::DataDir;
@@ -45,7 +46,7 @@ use hfcache_net::Identity;
 use hfcache_storage::{CompressOrder, Losses, SpaceStatus, Store, losses};
 use light_traffic::{Contact, LightTraffic};
 use metadata::Metadata;
-use node_info::{LeaveProgress, NodeInfo, ShardStatus, WorkerStates, ask_traffic};
+use node_info::{LeaveProgress, NodeInfo, ShardStatus, ask_traffic};
 use orders::KeptStatus;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -102,7 +103,7 @@ pub struct RunningNode {
     pub kept: Mutex<Vec<KeptStatus>>,
     /// The sizes of repositories as a light member has last learned them, and when.
     pub repo_sizes: Mutex<HashMap<InodeId, (MonotonicTime, u64)>>,
-    pub workers: WorkerStates,
+    pub workers: workers::Workers,
     /// Unset until it has started.
     pub hub: SetOnce<Endpoint>,
     /// Unset until it mounts.
@@ -366,7 +367,7 @@ impl RunningNode {
             scrub: self.store.scrubbed(),
             traffic: self.activity.now(),
             counters: metrics::counters(),
-            workers: self.workers.lock().values().cloned().collect(),
+            workers: self.workers.statuses(),
         }
     }
 
@@ -419,6 +420,9 @@ impl Service for RunningNode {
             }
             StatusRequest { recent_usage: Some(query), .. } => {
                 serde_json::to_vec(&self.recent_usage(from, &query).await?)
+            }
+            StatusRequest { open_files_in: Some(repo), .. } => {
+                serde_json::to_vec(&self.open_files_in(repo).await?)
             }
             StatusRequest { open_repos: true, .. } => serde_json::to_vec(&self.open_places().await?),
             StatusRequest { lease: Some((repo, commit)), is_open, .. } if self.may_change_cache() => {

@@ -13,11 +13,9 @@ use hfcache_base::seam::Net;
 use hfcache_base::{Epoch, NodeId, Result, SessionId};
 use hfcache_hub::UpstreamFault;
 use hfcache_storage::{ScrubProgress, SpaceStatus, Store};
-use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -113,8 +111,6 @@ pub enum WorkerState {
     Waiting,
     Done,
 }
-
-pub type WorkerStates = Arc<Mutex<BTreeMap<&'static str, WorkerStatus>>>;
 
 impl NodeInfo {
     /// Version and commit.

@@ -69,6 +69,10 @@ impl FindMappings {
 impl Worker for FindMappings {
     const NAME: &str = "find-mappings";
 
+    fn hurry(&mut self) {
+        self.last = None;
+    }
+
     async fn step(&mut self) -> Result<Next> {
         let space = self.node.cache_space()?;
         let now = self.node.clock.now();

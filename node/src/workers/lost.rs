@@ -67,6 +67,11 @@ impl MendLost {
 impl Worker for MendLost {
     const NAME: &str = "mend-lost";
 
+    fn hurry(&mut self) {
+        let now = self.node.clock.now();
+        (self.next_search, self.next_mend, self.next_download) = (now, now, now);
+    }
+
     async fn step(&mut self) -> Result<Next> {
         let node = Arc::clone(&self.node);
         let lost = LostFiles::new(node.cache()?);

@@ -19,15 +19,17 @@ pub mod usage;
 pub mod warm;
 pub mod watch;
 
-use crate::running::node_info::{WorkerState, WorkerStates, WorkerStatus};
+use crate::running::node_info::WorkerState;
+use crate::running::workers::Workers;
 use hfcache_base::seam::Clock;
 use hfcache_base::{Kind, Result};
 use std::sync::Arc;
 use std::time::Duration;
 
 pub enum Next {
+    /// Not sooner than this.
     After(Duration),
-    /// At most this much later, together with other periodic work.
+    /// At most this much later: together with other periodic work, or when the node is told to catch up.
     Every(Duration),
     Done,
 }
@@ -47,39 +49,101 @@ pub trait Worker: Send + 'static {
 
     /// Dropped at any point when the node stops.
     fn step(&mut self) -> impl Future<Output = Result<Next>> + Send;
+
+    /// Makes the next step do everything that the worker would otherwise put off.
+    fn hurry(&mut self) {}
 }
 
 /// Runs a worker until it is done.
-pub async fn run<W: Worker>(mut worker: W, clock: Arc<dyn Clock>, states: WorkerStates) {
-    let show =
-        |state, error| states.lock().insert(W::NAME, WorkerStatus { name: W::NAME.into(), state, error });
+pub async fn run<W: Worker>(mut worker: W, clock: Arc<dyn Clock>, workers: Workers) {
+    let mut rounds = workers.rounds();
     let mut next = Next::After(worker.delay());
     let mut failure = None;
+    let mut finished = 0;
     loop {
-        show(WorkerState::Waiting, failure.clone());
         match next {
             Next::After(pause) if pause.is_zero() => {}
-            Next::After(pause) => clock.sleep(pause).await,
-            Next::Every(period) => clock.tick(period).await,
+            Next::After(pause) => {
+                // No round waits for a worker that pauses on purpose.
+                workers.show(W::NAME, WorkerState::Waiting, failure.clone(), u64::MAX);
+                clock.sleep(pause).await;
+            }
+            Next::Every(period) => {
+                workers.show(W::NAME, WorkerState::Waiting, failure.clone(), finished);
+                tokio::select! {
+                    biased;
+                    _ = rounds.changed() => {}
+                    () = clock.tick(period) => {}
+                }
+            }
             Next::Done => break,
         }
-        show(WorkerState::Working, failure.clone());
+        workers.show(W::NAME, WorkerState::Working, failure.clone(), finished);
+        let round = *rounds.borrow_and_update();
+        if round > finished {
+            worker.hurry();
+        }
         match worker.step().await {
             Ok(then) => {
-                next = then;
+                (next, finished) = (then, round);
                 failure = None;
             }
             Err(e) => {
                 let error = e.to_string();
-                if e.kind().is_transient() || e.kind() == Kind::Busy || failure.as_ref() == Some(&error) {
+                let may_pass = e.kind().is_transient() || e.kind() == Kind::Busy;
+                if may_pass || failure.as_ref() == Some(&error) {
                     tracing::debug!(worker = W::NAME, error, "background work has failed");
                 } else {
                     tracing::warn!(worker = W::NAME, error, "background work has failed");
                 }
-                next = Next::After(worker.retry_after());
+                if !may_pass {
+                    finished = round;
+                }
                 failure = Some(error);
+                workers.show(W::NAME, WorkerState::Waiting, failure.clone(), finished);
+                tokio::select! {
+                    biased;
+                    _ = rounds.changed() => {}
+                    () = clock.sleep(worker.retry_after()) => {}
+                }
+                next = Next::After(Duration::ZERO);
             }
         }
     }
-    show(WorkerState::Done, None);
+    workers.show(W::NAME, WorkerState::Done, None, u64::MAX);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hfcache_sim::clock::SimClock;
+    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
+    const HOUR: Duration = Duration::from_secs(3_600);
+
+    /// Each step takes a second, and the third one fails with this error.
+    struct Counter(Arc<AtomicU32>, Kind);
+
+    impl Worker for Counter {
+        const NAME: &str = "counter";
+
+        async fn step(&mut self) -> Result<Next> {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            if self.0.fetch_add(1, Relaxed) == 2 { Err(self.1.into()) } else { Ok(Next::Every(HOUR)) }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn catching_up_waits_for_a_whole_step_that_succeeds() {
+        for (error, outcome) in [(Kind::Unavailable, (true, 4)), (Kind::Io, (false, 3))] {
+            let (steps, workers) = (Arc::new(AtomicU32::new(0)), Workers::default());
+            tokio::spawn(run(Counter(steps.clone(), error), SimClock::exact(), workers.clone()));
+            tokio::task::yield_now().await;
+            workers.catch_up().await.unwrap();
+            assert_eq!(steps.load(Relaxed), 2, "the first step had begun too early");
+            assert_eq!((workers.catch_up().await.is_ok(), steps.load(Relaxed)), outcome);
+            tokio::time::sleep(HOUR * 3 / 2).await;
+            assert_eq!(steps.load(Relaxed), 5, "it also runs by itself");
+        }
+    }
 }

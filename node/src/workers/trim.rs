@@ -263,7 +263,7 @@ fn file_bytes(shard_bytes: u64, nodes: usize) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::running::node_info::WorkerStates;
+    use crate::running::workers::Workers;
     use crate::workers::run;
     use hfcache_base::meta::Op;
     use hfcache_files::{Caller, OpenMode, WriteFlags};
@@ -328,7 +328,7 @@ mod tests {
         files.fsync(&opened.handle).await.unwrap();
         files.unlink(Caller::default(), InodeId::ROOT, b"old").await.unwrap();
         let worker = TrimTrash::new(machine.id, consensus.clone(), store, clock.clone(), Vec::new());
-        let states = WorkerStates::default();
+        let states = Workers::default();
         tokio::spawn(run(worker, clock.clone(), states.clone()));
 
         let entries_with = async |machines: usize, free: u64| {
@@ -340,7 +340,7 @@ mod tests {
         assert_eq!(entries_with(1, USABLE_MIN).await, 1, "the others take the writes");
         assert_eq!(entries_with(1, 0).await, 1, "another program has filled this disk");
         assert_eq!(entries_with(3, USABLE_MIN).await, 0);
-        assert_eq!(states.lock()["trim-trash"].error, None);
+        assert_eq!(states.statuses()[0].error, None);
     }
 
     #[test]

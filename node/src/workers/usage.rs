@@ -21,27 +21,33 @@ pub struct RecordUsage {
     saved: MonotonicTime,
     /// The number of the newest rows in the data directory.
     spooled: u64,
+    is_hurried: bool,
 }
 
 impl RecordUsage {
     pub fn new(node: Arc<RunningNode>) -> Self {
         let now = node.clock.now();
-        Self { node, collected: now, saved: now, spooled: 0 }
+        Self { node, collected: now, saved: now, spooled: 0, is_hurried: false }
     }
 }
 
 impl Worker for RecordUsage {
     const NAME: &str = "record-usage";
 
+    fn hurry(&mut self) {
+        self.is_hurried = true;
+    }
+
     async fn step(&mut self) -> Result<Next> {
         let (node, now) = (&self.node, self.node.clock.now());
         let record = &node.load_watch()?.record;
         // A part that fails does not hold up the others.
         let mut outcome = node.clock.within(STEP_TIMEOUT, record.sort()).await.unwrap_or(Ok(()));
-        let is_due = now.since(self.saved) >= UsageRecord::SAVE_INTERVAL;
+        let is_hurried = std::mem::take(&mut self.is_hurried);
+        let is_due = is_hurried || now.since(self.saved) >= UsageRecord::SAVE_INTERVAL;
         if is_due || now.since(self.collected) >= SPOOL_INTERVAL {
             self.collected = now;
-            match record.collect(false) {
+            match record.collect(is_hurried) {
                 Ok(newest) if newest == self.spooled => {}
                 Ok(newest) => outcome = outcome.and(node.spool_usage().await.map(|()| self.spooled = newest)),
                 Err(error) => outcome = Err(error),

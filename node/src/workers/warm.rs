@@ -35,6 +35,10 @@ pub struct KeepWarm {
 impl Worker for KeepWarm {
     const NAME: &str = "keep-warm";
 
+    fn hurry(&mut self) {
+        self.walked.clear();
+    }
+
     async fn step(&mut self) -> Result<Next> {
         let own = |view: &dyn MetaView| {
             let own = Order::all(view)?.into_iter().filter(|order| order.is_for(&self.node.config.name));

@@ -13,6 +13,7 @@ mod client;
 mod commands;
 mod mount;
 mod node;
+mod open_files;
 
 use crate::listing::{Found, Mounted, list};
 use crate::mock_hub::{MockHub, SLOWNESS};

@@ -15,4 +15,5 @@ pub mod rejoin;
 pub mod remove;
 pub mod rotate_key;
 pub mod run;
+pub mod settle;
 pub mod token;

@@ -6,7 +6,8 @@ use hfcache_base::access::{READ, SEARCH, User, depends_on_acl, may};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::Attr;
-use hfcache_base::{Kind, Result};
+use hfcache_base::seam::MetaView;
+use hfcache_base::{InodeId, Kind, Result};
 
 /// `None` if there is no such file or directory.
 pub(crate) fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
@@ -40,4 +41,17 @@ pub(super) async fn list(files: &NodeFiles, user: Option<&User>, dir: &Attr) -> 
         cookie = last.cookie;
         found.extend(page.into_iter().filter_map(|row| Some((row.name, row.entry?.attr))));
     }
+}
+
+/// A directory and all above it. Empty if it is gone.
+pub(crate) fn ancestors(view: &dyn MetaView, mut dir: InodeId) -> Result<Vec<InodeId>> {
+    let mut found = Vec::new();
+    while let Some(parent) = if_found(view.parent(dir))? {
+        found.push(dir);
+        if parent == dir {
+            break;
+        }
+        dir = parent;
+    }
+    Ok(found)
 }

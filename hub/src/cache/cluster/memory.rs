@@ -1,5 +1,7 @@
 //! What a node remembers about versions of files, because it takes long to find out.
 
+pub(crate) mod programs;
+
 use crate::layout::etag::Naming;
 use crate::layout::managed::{ManagedSettings, SiteRules};
 use crate::layout::paths::TREE_MAX;
@@ -14,6 +16,7 @@ use hfcache_base::meta::{Attr, Timestamp};
 use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{InodeId, Kind, Result};
 use parking_lot::Mutex;
+use programs::OpenFiles;
 use std::any::Any;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -64,6 +67,7 @@ pub(crate) struct Memory {
     pub(super) rules: LastRules,
     pub(super) withdrawn: LastWithdrawn,
     pub(crate) downloaded: DownloadedBytes,
+    pub(crate) open: OpenFiles,
 }
 
 #[derive(Default)]

@@ -1,6 +1,8 @@
 //! The one object through which all parts of a node reach the cache, so that its limits and its memory of
 //! lists and hashes hold for the node as a whole.
 
+use super::memory::Memory;
+use super::memory::programs::{OpenFiles, Programs};
 use super::node_files::{Limits, NodeFiles};
 use super::store::Store;
 use crate::layout::repo_id::RepoId;
@@ -48,9 +50,18 @@ pub(crate) trait FileSource: Send + Sync {
 }
 
 impl ClusterCache {
-    /// For the cache in the directory `hub` of `root`. A node calls this once.
+    /// Like [`ClusterCache::with_programs`], for a node that is alone and has no mount.
     pub fn new(files: &Files, root: InodeId) -> Self {
-        let memory = Arc::default();
+        Self::with_memory(files, root, Memory::default())
+    }
+
+    /// For the cache in the directory `hub` of `root`. A node calls this once.
+    pub fn with_programs(files: &Files, root: InodeId, programs: Box<dyn Programs>) -> Self {
+        Self::with_memory(files, root, Memory { open: OpenFiles::new(programs), ..Memory::default() })
+    }
+
+    fn with_memory(files: &Files, root: InodeId, memory: Memory) -> Self {
+        let memory = Arc::new(memory);
         let store = |limits| Store::new(NodeFiles::new(files, limits, Arc::clone(&memory)), root);
         Self {
             requests: store(REQUESTS),

@@ -13,6 +13,7 @@ use hfcache_base::meta::{
     Attr, Lock, LockKind, NewNode, Op, Payer, Quota, RenameMode, SetAttr, Share, Subject, TrashId, Trashed,
     Usage, XattrMode,
 };
+use hfcache_base::pending::PendingWork;
 use hfcache_base::seam::{Clock, MetaView};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{Caller, Data, Entry, Files, Handle, OpenMode, Position, Row, StoredBytes, WriteFlags};
@@ -70,6 +71,10 @@ impl NodeFiles {
     /// The files without limits, for work that runs on the node's own threads.
     pub(crate) const fn unlimited(&self) -> &Arc<Files> {
         &self.files
+    }
+
+    pub(crate) fn pending(&self) -> &PendingWork {
+        self.files.pending()
     }
 
     pub(crate) fn clock(&self) -> &Arc<dyn Clock> {

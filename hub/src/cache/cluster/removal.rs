@@ -1,12 +1,15 @@
 //! The one way in which commits leave the cache of a cluster: lock, mark, look again, remove.
 //!
 //! A job records its use and then reads the mark. A removal writes the mark and then reads the use. So at
-//! least one of them sees the other. A removal that may take recently used commits also waits a moment: a
-//! node on which one of their files is open objects by taking the mark away.
+//! least one of them sees the other. A removal that may take recently used commits also asks all nodes which
+//! of their files are open.
+
+pub(crate) mod open;
 
 use super::ExistingRepo;
 use super::entries::if_found;
 use super::index::evicted::{EvictedRecord, NamedCommit};
+use super::memory::programs::ClientProcess;
 use super::store::Store;
 use crate::cache::history::{PruneRule, Pruned};
 use crate::cache::io::{CacheIo, Locked};
@@ -18,7 +21,7 @@ use crate::rules::keep::{CommitState, KeepReason, KeepRules, Replacement, keep_r
 use crate::rules::readers::Readers;
 use hfcache_base::meta::{Attr, Timestamp};
 use hfcache_base::seam::views::FileSizes;
-use hfcache_base::{InodeId, Kind, Result};
+use hfcache_base::{Backoff, InodeId, Kind, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,8 +32,9 @@ const ANY: &str = "*";
 /// Most commits that a mark names.
 pub(crate) const MARKED_MAX: usize = 100;
 const TRIES_MAX: u32 = 5;
-/// Nodes look for marks once a second.
-const OBJECTION_WAIT: Duration = Duration::from_millis(2_500);
+/// The kernel tells a node a moment later that a file was closed, and the node itself opens files briefly. So a
+/// removal only gives up if a file stays open for this long.
+const CLOSING_TIME: Duration = Duration::from_secs(2);
 /// On the origin of a removed commit: its [`RemovalNote`].
 pub(crate) const NOTE: &[u8] = b"trusted.hfcache.removal";
 /// On the directory of a repository: when its last removal began.
@@ -55,6 +59,8 @@ pub(crate) struct RemovalRequest<'a> {
     pub(crate) pins: &'a (dyn Fn(&Pin) -> bool + Sync),
     /// What the upstream Hub has said, if it was asked.
     pub(crate) replacements: BTreeMap<String, Replacement>,
+    /// The program that asks for the removal. What only it has open does not count.
+    pub(crate) asker: Option<ClientProcess>,
 }
 
 /// Commits that no job begins to use until the claim ends. If it is dropped, its mark ends with the lock.
@@ -72,7 +78,7 @@ pub(crate) struct RemovalClaim<'a> {
 
 impl<'a> RemovalRequest<'a> {
     pub(crate) fn new(id: &'a RepoId, commits: &'a BTreeSet<String>, rules: KeepRules) -> Self {
-        Self { id, commits, rules, pins: &|_| true, replacements: BTreeMap::new() }
+        Self { id, commits, rules, pins: &|_| true, replacements: BTreeMap::new(), asker: None }
     }
 }
 
@@ -138,32 +144,39 @@ impl<'a> Removals<'a> {
         let dir = if has_jobs { self.store.find(&id.directory()).await?.map(|dir| dir.ino) } else { None };
         self.mark(dir, request.commits).await?;
         let mut states = self.states(request).await?;
-        // A node records a use up to a second after a file was opened. Whoever removes by name can wait that long.
+        // A node records a use up to a second after a file was opened, so a removal by name always asks.
         let is_named = matches!(rules, KeepRules::Remove { .. });
         let may_be_open = |state: &CommitState| {
             (is_named || !state.is_unread && state.idle.is_some_and(|idle| idle < protection))
                 && keep_reason(state, rules).is_none()
                 && keep_reason(&CommitState { is_open: true, ..*state }, rules).is_some()
         };
-        let doubtful: BTreeSet<String> =
+        let doubtful: Vec<String> =
             states.iter().filter(|(_, state)| may_be_open(state)).map(|(commit, _)| commit.clone()).collect();
-        if let Some(ino) = dir
-            && !doubtful.is_empty()
-        {
-            self.store.files.clock().sleep(OBJECTION_WAIT).await;
-            let is_open = self.store.attribute::<String>(ino, MARK).await?.is_none();
-            if is_open {
-                self.mark(dir, &(request.commits - &doubtful)).await?;
-            }
+        if dir.is_some() && !doubtful.is_empty() {
+            let open = self.open_among(request, &doubtful).await?;
+            // Jobs of the open commits need not wait. Besides, a node of an older release may have taken the mark away.
+            self.mark(dir, &(request.commits - &open)).await?;
             states = self.states(request).await?;
             for (commit, state) in &mut states {
-                state.is_open = is_open && doubtful.contains(commit);
+                state.is_open = open.contains(commit);
             }
         }
         let kept = kept(&states, rules);
         let commits = states.into_keys().filter(|commit| !kept.contains_key(commit)).collect();
         let is_eviction = matches!(rules, KeepRules::Evict { .. });
         Ok(RemovalClaim { store: self.store, lock, id, dir, is_eviction, commits, kept })
+    }
+
+    async fn open_among(self, request: &RemovalRequest<'_>, commits: &[String]) -> Result<BTreeSet<String>> {
+        let Some(repo) = self.store.existing(request.id).await? else { return Ok(BTreeSet::new()) };
+        let mut backoff = Backoff::new(self.store.files.clock().as_ref(), CLOSING_TIME);
+        loop {
+            let open = repo.open_commits(commits, request.asker).await?;
+            if open.is_empty() || !backoff.wait().await {
+                return Ok(open);
+            }
+        }
     }
 
     async fn mark(self, dir: Option<InodeId>, commits: &BTreeSet<String>) -> Result<()> {
@@ -198,7 +211,7 @@ impl<'a> Removals<'a> {
                 || self.store.is_locked(EVICTION_LOCK).await))
     }
 
-    /// Tells a removal that waits that a file of this commit is open.
+    /// Tells the removal of an older release that a file of this commit is open.
     pub(crate) async fn object(self, id: &RepoId, commit: &str) -> Result<()> {
         if self.is_being_removed(id, commit).await?
             && let Some(dir) = self.store.find(&id.directory()).await?

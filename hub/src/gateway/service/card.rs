@@ -20,11 +20,11 @@ impl GatewayService {
         let Some(me) = self.me.upgrade().filter(|_| id.kind == RepoKind::Model) else { return };
         // It counts for the share of no user.
         let upstream = Arc::new(upstream.for_user(None, upstream.user_token.clone()));
-        tokio::spawn(async move {
+        tokio::spawn(self.store.files.pending().track(async move {
             if let Err(error) = me.start_card(upstream, &id, &commit).await {
                 tracing::debug!(repo = %id, error = error.message, "fetch a model card");
             }
-        });
+        }));
     }
 
     fn is_first_attempt(&self, snapshot: InodeId) -> bool {

@@ -11,6 +11,7 @@ use crate::hub;
 use crate::mount::guard::{self, FoundMount, Guard};
 use crate::mount::loaders::MachineLoaders;
 use crate::running::RunningNode;
+use crate::running::file_use::NodePrograms;
 use crate::system::RealRng;
 use crate::workers::usage::RecordUsage;
 use anyhow::{Context, Result};
@@ -40,6 +41,7 @@ impl Parts {
         let RunningNode { config, data, meta, net, clock, .. } = node.as_ref();
         node.root.get_or_init(|| root);
         let ids = config.mount.ids()?.limited_to(meta.map().rights_of(net.me()).users);
+        let listeners = hub::Listeners::bind(&config.hub, data)?;
         let files =
             self.mount(node, ExportOptions { root, ids: ids.clone() }, handover, found, is_starting).await?;
         let net = net.clone();
@@ -61,7 +63,7 @@ impl Parts {
         if let Err(e) = data.create_root_secret(&RealRng::default()) {
             warn!(error = format!("{e:#}"), "the Hub endpoint cannot identify root");
         }
-        let endpoint = hub::start(&config.hub, ids, data, cluster, &mut self.tasks).await?;
+        let endpoint = hub::start(&config.hub, listeners, ids, data, cluster, &mut self.tasks).await?;
         let _only_once = node.hub.set(endpoint);
         info!(mount = %config.mount.point.display(), listen = %config.listen, "ready");
         systemd::notify(&format!("READY=1\nSTATUS=mounted at {}", config.mount.point.display()));
@@ -93,7 +95,9 @@ impl Parts {
         let files = Files::new(options, meta.clone(), store.clone())?;
         files.serve_in_outages(outage::is_managed(node, export.root), is_starting);
         files.cache_immutable(export.root, hfcache_hub::is_immutable)?;
-        let cache = node.cache.get_or_init(|| ClusterCache::new(&files, export.root));
+        let cache = node.cache.get_or_init(|| {
+            ClusterCache::with_programs(&files, export.root, Box::new(NodePrograms::of(node)))
+        });
         first_start::set_up_managed(cache, data).await?;
         let mut options = crate::mount::default_options(&config.mount.point, runtime.clone());
         options.allow_other = config.mount.allow_other;

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use hfcache_base::seam::Health;
 use hfcache_base::{Error, Feature, InodeId, Kind, Result};
 use hfcache_hub::{
-    CacheSpace, ClientProcess, ClusterCache, DOWNLOAD_TIMEOUT, GatewayClient, RepoId, SpaceHost, SpaceOptions,
+    CacheSpace, ClusterCache, DOWNLOAD_TIMEOUT, GatewayClient, RepoId, SpaceHost, SpaceOptions,
 };
 use hfcache_hub::{Offer, Replacement};
 use std::collections::BTreeMap;
@@ -68,14 +68,6 @@ impl SpaceHost for NodeSpaceHost {
             }
         }
         Err(Error::new(Kind::Busy, "no node records the use of models for this one"))
-    }
-
-    async fn mapped_files(&self) -> Result<BTreeSet<InodeId>> {
-        self.node()?.mapped_files().await
-    }
-
-    async fn files_only_of(&self, process: ClientProcess) -> Result<BTreeSet<InodeId>> {
-        self.node()?.files_only_of(process).await
     }
 
     async fn ordered(&self) -> Result<BTreeSet<InodeId>> {

@@ -2,6 +2,7 @@
 
 use super::client::{Client, TIMEOUT};
 use super::mount::{Mount, Processes};
+use super::open_files::{OtherNodes, TellOpenFiles};
 use crate::mock_hub::{MockHub, SITE_TOKEN};
 use crate::site::repo_path;
 use crate::spec::{LockedLoad, RECHECK, Report};
@@ -85,10 +86,6 @@ impl SpaceHost for Host {
         Err(Kind::NotSupported.into())
     }
 
-    async fn mapped_files(&self) -> hfcache_base::Result<BTreeSet<InodeId>> {
-        Ok(BTreeSet::new())
-    }
-
     async fn ordered(&self) -> hfcache_base::Result<BTreeSet<InodeId>> {
         Ok(BTreeSet::new())
     }
@@ -159,7 +156,9 @@ impl Parts {
         let clock: Arc<dyn Clock> =
             Arc::new(SimClock { machine: machine.clock.clone(), power: power.clone() });
         files.cache_immutable(InodeId::ROOT, hfcache_hub::is_immutable)?;
-        let cache = ClusterCache::new(&files, InodeId::ROOT);
+        let others = OtherNodes { net: net.clone(), meta: meta.clone(), clock: clock.clone() };
+        let cache = ClusterCache::with_programs(&files, InodeId::ROOT, Box::new(others));
+        net.serve(ServiceId::Status, Arc::new(TellOpenFiles(cache.clone())));
         let writer = Arc::new(ManagedWriter::new(&cache, Arc::new(Accounts)));
         let gateways = Arc::new(GatewayClient::new(net.clone(), meta.clone(), clock.clone(), &cache));
         let host = Arc::new(Host { writer: writer.clone(), gateways: gateways.clone() });
