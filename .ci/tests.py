@@ -1,15 +1,17 @@
 #!/usr/bin/env python3
 """Runs the tests of the workspace, several test programs at a time.
 
-`cargo test` runs one program after the other, although cluster tests mostly wait: for leases, elections, disks. This
-takes about half the time. Each module of an integration test runs in a process of its own, the longest first. Tests that
-measure how long something takes run alone, at the end. levels.txt says which modules belong to which level.
+`cargo test` builds all programs first, and then runs one after the other, although cluster tests mostly wait: for leases,
+elections, disks. This runs the tests of a crate as soon as they are built. Each module of an integration test runs in a
+process of its own, the longest first. Tests that need the machine for themselves run at the end. levels.txt says which
+modules belong to which level.
 
 Each test runs once. Skips are listed at the end, and fail if CI is set. It is also a failure if a name, a level or a
 line of levels.txt matches no test.
 
     .ci/tests.py --level quick
     .ci/tests.py posix::locks raft/raft::consensus
+    .ci/tests.py --level full --part 2/3
     .ci/tests.py --level full --level daily-cluster --record
 """
 
@@ -24,6 +26,7 @@ import sys
 import tempfile
 import threading
 import time
+import zlib
 
 AT_ONCE = 4
 # Modules and tests that need the machine for themselves.
@@ -31,6 +34,8 @@ ALONE = ["stall", "light_crowd", "conformance"]
 LEVELS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "levels.txt")
 # Their integration tests have the level `full` unless they are listed. All other tests are `quick`.
 SLOW_CRATES = ["tests", "jepsen"]
+# Their integration tests start other programs of the workspace, so they wait for the end of the build.
+LATE_CRATES = ["tests", "jepsen", "cli"]
 # A module without a recorded time may be long, so it starts early.
 UNKNOWN_SECONDS = 60
 
@@ -40,23 +45,22 @@ Job = collections.namedtuple("Job", "label tests")
 Result = collections.namedtuple("Result", "job wall cpu passed output")
 
 
-def build():
-    """Builds everything. Returns the test programs, and the paths of the other programs by name."""
+def build(others):
+    """Builds everything. Yields each test program when it is ready, and puts the paths of other programs into `others`."""
     command = ["cargo", "test", "--workspace", "--locked", "--no-run", "--message-format=json-render-diagnostics"]
-    built = subprocess.run(command, stdout=subprocess.PIPE, check=True)
-    programs, others = [], {}
-    for line in built.stdout.splitlines():
-        message = json.loads(line)
-        if not message.get("executable"):
-            continue
-        if not message["profile"]["test"]:
-            others[message["target"]["name"]] = message["executable"]
-        else:
-            folder = os.path.dirname(message["manifest_path"])
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as cargo:
+        for line in cargo.stdout:
+            message = json.loads(line)
+            if not message.get("executable"):
+                continue
             name = message["target"]["name"]
-            kind = message["target"]["kind"][0]
-            programs.append((name, kind, message["executable"], folder))
-    return programs, others
+            if message["profile"]["test"]:
+                folder = os.path.dirname(message["manifest_path"])
+                yield name, message["target"]["kind"][0], message["executable"], folder
+            else:
+                others[name] = message["executable"]
+    if cargo.returncode:
+        sys.exit("the build has failed")
 
 
 def read_levels():
@@ -121,27 +125,56 @@ def find_tests(programs, lines):
 def select(tests, chosen):
     """The tests that the command line asks for."""
     levels = chosen.level or ([] if chosen.names else ["full"])
-    for level in levels:
-        if not any(test.level == level for test in tests):
-            sys.exit(f"no test has the level {level}")
     if levels:
         tests = [test for test in tests if test.level in levels or (test.level == "quick" and "full" in levels)]
     elif not chosen.include_ignored:
         tests = [test for test in tests if not test.is_ignored]
     tests = [test for test in tests if not any(name in test.full_name for name in chosen.skip)]
-    for name in chosen.names:
-        if not any(name in test.full_name for test in tests):
-            sys.exit(f"no test matches {name}")
     return [test for test in tests if not chosen.names or any(name in test.full_name for name in chosen.names)]
 
 
-def jobs(tests, lines):
-    """What to run. Long ones first, so that they don't run on after all others."""
+def check_choice(all_tests, lines, chosen):
+    """Exits if a line of levels.txt, a level or a name matches no test."""
+    stale = lines.keys() - {test.label for test in all_tests}
+    if stale:
+        sys.exit(f"{LEVELS} names tests that do not exist: {', '.join(sorted(stale))}")
+    for level in chosen.level or []:
+        if not any(test.level == level for test in all_tests):
+            sys.exit(f"no test has the level {level}")
+    selected = select(all_tests, chosen)
+    for name in chosen.names:
+        if not any(name in test.full_name for test in selected):
+            sys.exit(f"no test matches {name}")
+    if not selected:
+        sys.exit("there are no tests to run")
+
+
+def seconds(label, lines):
+    return int(lines[label].wall) if label in lines and lines[label].wall != "-" else UNKNOWN_SECONDS
+
+
+def parse_part(text):
+    number, _, count = text.partition("/")
+    if not (number.isdigit() and count.isdigit() and 1 <= int(number) <= int(count)):
+        raise argparse.ArgumentTypeError("expected a part such as 2/3")
+    return int(number), int(count)
+
+
+def is_in_part(label, lines, part):
+    """The listed modules of a level are dealt out by their times, so that the parts take about equally long."""
+    number, count = part
+    if label not in lines:
+        return zlib.crc32(label.encode()) % count == number - 1
+    peers = [other for other in lines if lines[other].level == lines[label].level]
+    peers.sort(key=lambda other: (seconds(other, lines), other))
+    return peers.index(label) % count == number - 1
+
+
+def jobs(tests, lines, part):
     by_label = {}
     for test in tests:
         by_label.setdefault(test.label, []).append(test)
-    seconds = {label: int(line.wall) for label, line in lines.items() if line.wall != "-"}
-    return sorted(map(Job._make, by_label.items()), key=lambda job: -seconds.get(job.label, UNKNOWN_SECONDS))
+    return [Job(label, some) for label, some in by_label.items() if is_in_part(label, lines, part)]
 
 
 def panics(output):
@@ -194,7 +227,7 @@ def run(job, hfcache, scratch, results, lock):
         command += ["--include-ignored", "--nocapture", "--test-threads=1"]
     start = time.monotonic()
     # Cluster tests with the same temporary directory take turns.
-    variables = {**os.environ, "CARGO_MANIFEST_DIR": folder, "HFCACHE_BIN": hfcache, "TMPDIR": scratch}
+    variables = {**os.environ, "CARGO_MANIFEST_DIR": folder, "HFCACHE_BIN": hfcache or "", "TMPDIR": scratch}
     with tempfile.TemporaryFile() as log:
         process = subprocess.Popen(command, cwd=folder, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         cpu = wait(process)
@@ -224,38 +257,63 @@ def main():
     options.add_argument("--include-ignored", action="store_true", help="let names match ignored tests, too")
     options.add_argument("--hfcache", type=os.path.abspath, metavar="PATH", help="test this binary")
     options.add_argument("--record", action="store_true", help="write the times into levels.txt")
+    options.add_argument("--part", type=parse_part, default=(1, 1), metavar="N/M", help="only this part of the tests")
     chosen = options.parse_intermixed_args()
     _, lines = read_levels()
-    programs, others = build()
-    hfcache = chosen.hfcache or others["hfcache"]
-    all_tests = list(find_tests(programs, lines))
-    stale = lines.keys() - {test.label for test in all_tests}
-    if stale:
-        sys.exit(f"{LEVELS} names tests that do not exist: {', '.join(sorted(stale))}")
-    all_jobs = jobs(select(all_tests, chosen), lines)
-    if not all_jobs:
-        sys.exit("there are no tests to run")
-    alone = [job for job in all_jobs if any(module in job.label.split("::") for module in ALONE)]
-    shared = [job for job in all_jobs if job not in alone]
-    results, lock = [], threading.Lock()
+    all_tests, all_jobs, ready, late, alone, others = [], [], [], [], [], {}
+    results, lock = [], threading.Condition()
+    is_built = threading.Event()
+
+    def hfcache():
+        return chosen.hfcache or others.get("hfcache")
 
     def work():
         with tempfile.TemporaryDirectory(prefix="hfcache-ci-", ignore_cleanup_errors=True) as scratch:
             os.chmod(scratch, 0o755)
             while True:
                 with lock:
-                    if not shared:
+                    lock.wait_for(lambda: ready or is_built.is_set())
+                    if not ready:
                         return
-                    job = shared.pop(0)
-                run(job, hfcache, scratch, results, lock)
+                    # Long ones first, so that they don't run on after all others.
+                    job = max(ready, key=lambda job: seconds(job.label, lines))
+                    ready.remove(job)
+                run(job, hfcache(), scratch, results, lock)
 
+    # While the compiler uses all cores, one test at a time is enough.
     workers = [threading.Thread(target=work) for _ in range(AT_ONCE)]
-    for worker in workers:
+    workers[0].start()
+    try:
+        for program in build(others):
+            _, kind, _, folder = program
+            tests = list(find_tests([program], lines))
+            all_tests += tests
+            with lock:
+                for job in jobs(select(tests, chosen), lines, chosen.part):
+                    all_jobs.append(job)
+                    if any(module in job.label.split("::") for module in ALONE):
+                        alone.append(job)
+                    elif kind == "test" and os.path.basename(folder) in LATE_CRATES:
+                        late.append(job)
+                    else:
+                        ready.append(job)
+                lock.notify_all()
+        check_choice(all_tests, lines, chosen)
+    except BaseException:
+        ready.clear()
+        late.clear()
+        raise
+    finally:
+        with lock:
+            ready += late
+            is_built.set()
+            lock.notify_all()
+    for worker in workers[1:]:
         worker.start()
     for worker in workers:
         worker.join()
     for job in alone:
-        run(job, hfcache, tempfile.gettempdir(), results, lock)
+        run(job, hfcache(), tempfile.gettempdir(), results, lock)
 
     print_times(results)
     if chosen.record:

@@ -6,11 +6,13 @@ set -euo pipefail
 caller=$PWD
 . "$(dirname "$0")/setup.sh"
 
+echo "The first run takes about 11 minutes on two cores, and later ones take one minute."
+echo "It downloads missing Debian packages, 50 MB of Rust crates, and Python clients that take 6 GB below $TARGET."
 need_basics
-step "build hfcache and install its clients; the first time takes some minutes"
+step "build hfcache and install its clients"
 scripts/venv.sh tests/hf/pins/torch.txt >/dev/null &
 installing=$!
-[[ -n ${HFCACHE_BIN:-} ]] || cargo build --locked
+[[ -n ${HFCACHE_BIN:-} ]] || build_debug
 wait "$installing"
 clients=$(scripts/venv.sh tests/hf/pins/torch.txt)/bin
 hfcache=${HFCACHE_BIN:-$(program debug)}

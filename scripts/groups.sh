@@ -12,6 +12,8 @@ GROUP_NAMES=(lints cluster clients simulation upgrades platforms)
 LIMIT=90m
 # For the workload `shared`. Those of `trees` take a fraction of the time.
 SIM_SEEDS=${HFCACHE_SIM_SEEDS:-240}
+# CI uses fixed seeds, and these runs use new ones. Tests print the seed.
+export HFCACHE_SEED=${HFCACHE_SEED:-$(date +%s)}
 # Commits with cluster versions 12, 11, 9, 8 and 7, and with data format 2.
 VERSION_12=8b9dbeae
 VERSION_11=41977857

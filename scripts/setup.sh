@@ -50,6 +50,10 @@ need_test_packages() {
     procps prometheus rpm slurm-client slurmctld slurmd strace tcsh wget zsh "$@"
 }
 
+# Builds the program for the demo and the tests. Naming a test gives all dependencies the features that they have in
+# `cargo test --workspace`, so that nothing is compiled twice.
+build_debug() { cargo build --workspace --locked --bin hfcache --test cli; }
+
 # Prints where cargo puts the program in a profile: debug or release.
 program() { echo "$TARGET/$(rustc --print host-tuple)/$1/hfcache"; }
 

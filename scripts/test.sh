@@ -2,7 +2,7 @@
 # Lints and tests. Installs what is missing. Tests that need root are skipped for other users, which is a failure
 # if CI is set. docs/dev/testing.md describes the levels and the groups.
 #
-#     scripts/test.sh                       format, clippy, the tests of each crate, a few simulations and one real cluster
+#     scripts/test.sh                       the tests of each crate, a few simulations and one real cluster; then the lints for Rust
 #     scripts/test.sh --full [OPTION...]    what CI runs for each change: also the other lints, real clients, faults and
 #                                           the data of earlier releases. The options are those of .ci/tests.py
 #     scripts/test.sh --daily [GROUP...]    the slower tests, with the optimised program
@@ -11,14 +11,20 @@ set -euo pipefail
 . "$(dirname "$0")/setup.sh"
 
 quick() {
+  local status=0
+  echo "On two cores, this takes about 20 minutes after scripts/demo.sh, 10 more without it, and 5 once everything is built."
+  echo "It downloads missing Debian packages and 50 MB of Rust crates. Results appear while it builds, and the lints come last."
   need_basics git iproute2 minisign
-  scripts/lint.sh --quick
-  step "tests"
-  .ci/tests.py --level quick
+  step "build and test"
+  .ci/tests.py --level quick || status=$?
+  scripts/lint.sh --quick || status=$?
+  ((status == 0)) || fail "A test or a lint has failed, see above."
 }
 
 full() {
   local installing linting binary linked status=0
+  echo "On a new machine with two cores, this takes about 35 minutes."
+  echo "It downloads missing Debian packages, Rust crates, Python clients and the tools of the lints."
   step "build"
   need_basics git libssl-dev
   rustc --version
@@ -38,7 +44,11 @@ full() {
 
   step "tests"
   # Cluster tests often wait, so the lints get the processor time that they leave.
-  chrt --idle 0 scripts/lint.sh >"$TARGET/lint.log" 2>&1 &
+  if [[ $* == *--part* ]]; then
+    echo "A part of the tests comes without the lints. scripts/lint.sh runs them."
+  else
+    chrt --idle 0 scripts/lint.sh
+  fi >"$TARGET/lint.log" 2>&1 &
   linting=$!
   .ci/tests.py --level full "$@" | tee "$TARGET/tests.log" || status=$?
 

@@ -13,8 +13,17 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  changes:
+  tests:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [1, 2, 3]
     uses: ./.github/workflows/check.yml
     with:
-      command: .ci/run
+      command: .ci/run --part ${{ matrix.part }}/3
       cache: changes
+  lints:
+    uses: ./.github/workflows/check.yml
+    with:
+      command: scripts/lint.sh
+      cache: lints

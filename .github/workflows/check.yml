@@ -40,6 +40,11 @@ jobs:
           persist-credentials: false
       - name: Let root use the runner's checkout
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      # Ubuntu forbids them by default. This is a setting of the host's kernel, which a privileged container may change.
+      - name: Allow ordinary users to create user namespaces
+        run: |
+          setting=/proc/sys/kernel/apparmor_restrict_unprivileged_userns
+          if [ -e "$setting" ]; then echo 0 >"$setting"; fi
       - uses: actions/setup-node@v7
         with:
           node-version: 20
@@ -57,7 +62,7 @@ jobs:
         if: failure()
         uses: actions/upload-artifact@v7
         with:
-          name: logs-${{ inputs.cache }}
+          name: logs-${{ inputs.cache }}-${{ job.check_run_id }}
           path: target/hfcache-tests/failed
           if-no-files-found: ignore
           overwrite: true

@@ -27,6 +27,11 @@ struct Run {
 
 /// Gives the runner a test program with this body, and this `levels.txt`.
 fn run(body: &str, levels: &str, arguments: &str, in_ci: bool) -> Run {
+    run_after_build("", body, levels, arguments, in_ci)
+}
+
+/// Like [`run`]. The stand-in for cargo ends with the script `last`.
+fn run_after_build(last: &str, body: &str, levels: &str, arguments: &str, in_ci: bool) -> Run {
     // A program cannot start while the fork of another thread still has it open for writing.
     static TURN: Mutex<()> = Mutex::new(());
     let _turn = TURN.lock();
@@ -39,7 +44,7 @@ fn run(body: &str, levels: &str, arguments: &str, in_ci: bool) -> Run {
             "profile": {"test": test}, "target": {"name": name, "kind": ["test"]},
         })
     };
-    let cargo = format!("echo '{}'\necho '{}'", built("flaky", true), built("hfcache", false));
+    let cargo = format!("echo '{}'\necho '{}'\n{last}", built("flaky", true), built("hfcache", false));
     for (name, script) in [("cargo", cargo), ("flaky", format!("{START}\n{body}"))] {
         fs::write(dir.join(name), format!("#!/bin/sh\n{script}\n")).expect("write a program");
         fs::set_permissions(dir.join(name), fs::Permissions::from_mode(0o755)).expect("chmod");
@@ -102,4 +107,26 @@ fn one_line_moves_a_module_or_a_test_to_another_level() {
         assert!(run.passed && run.processes.join(" ") == tests, "{run:?}");
         assert_eq!(run.levels.lines().filter(|line| !line.contains('-')).count(), run.processes.len());
     }
+}
+
+#[test]
+fn the_parts_have_each_test_once() {
+    let levels = "full 9 9 bin/flaky::topic\nfull 1 1 bin/flaky::topic::b\n";
+    let parts = [1, 2].map(|part| run(PASS, levels, &format!("--level full --part {part}/2"), false));
+    assert!(parts.iter().all(|part| part.passed && !part.processes.is_empty()), "{parts:?}");
+    let mut all: Vec<String> = parts.into_iter().flat_map(|part| part.processes).collect();
+    all.sort();
+    assert_eq!(all, ["other::c", "topic::a", "topic::b"]);
+}
+
+#[test]
+fn a_failed_build_is_a_failure() {
+    let run = run_after_build("exit 1", PASS, "", "topic", false);
+    assert!(!run.passed && run.said.contains("the build has failed"), "{run:?}");
+}
+
+#[test]
+fn a_test_runs_before_the_build_has_ended() {
+    let run = run_after_build("until [ -e \"${0%/*}/runs\" ]; do sleep 0.01; done", PASS, "", "topic", false);
+    assert!(run.passed, "{run:?}");
 }
