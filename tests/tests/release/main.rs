@@ -8,6 +8,7 @@ mod manual;
 mod migration;
 mod packages;
 mod promises;
+mod readme;
 mod released;
 mod samples;
 mod scripts;
