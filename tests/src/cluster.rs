@@ -287,16 +287,14 @@ impl Cluster {
 
     /// Waits for a leader and returns its index.
     pub fn leader(&self) -> usize {
-        wait::until("a leader is known", HEALTHY, || {
-            self.try_leader().ok_or_else(|| "no node knows one".into())
-        })
+        wait::until("a leader is known", || self.try_leader().ok_or_else(|| "no node knows one".into()))
     }
 
     /// Waits until every running node reports that all members are up and redundancy is full.
     pub fn wait_healthy(&self) {
         let members = self.all().filter(|n| !n.is_light()).count();
         for node in self.all().filter(|n| n.pid().is_some()) {
-            wait::until(&format!("{} sees a healthy cluster of {members}", node.name()), HEALTHY, || {
+            wait::until(&format!("{} sees a healthy cluster of {members}", node.name()), || {
                 let (status, code) = node.status().ok_or("no status")?;
                 let seen = status["nodes"].as_array().map_or(0, Vec::len);
                 let is_ready = !node.is_light() || status["mount"]["ready"] == true;
@@ -309,10 +307,18 @@ impl Cluster {
         }
     }
 
+    /// Returns when all running nodes have finished their background work. They need a majority for that.
+    pub fn settle(&self) {
+        let running = || self.all().filter(|node| node.pid().is_some() && !node.has_older_program());
+        wait::settle(|| {
+            running().map(|node| node.call_ok(&["node", "settle", "--data", &node.data_arg()])).collect()
+        });
+    }
+
     /// Waits until a running node reports that the cluster is degraded, with exit status 1.
     pub fn wait_degraded(&self, node: usize) {
         let node = &self.nodes[node];
-        wait::until(&format!("{} sees a degraded cluster", node.name()), HEALTHY, || {
+        wait::until(&format!("{} sees a degraded cluster", node.name()), || {
             let (status, code) = node.status().ok_or("no status")?;
             let degraded = code == 1 && status["healthy"] == false;
             if degraded { Ok(()) } else { Err(format!("exit status {code}: {status}")) }
@@ -348,7 +354,7 @@ impl Cluster {
         self.wait_healthy();
         // As in the manual, the upgrade ends when the cluster version has risen.
         for node in self.all().filter(|node| node.pid().is_some()) {
-            wait::until(&format!("{} has the new cluster version", node.name()), HEALTHY, || {
+            wait::until(&format!("{} has the new cluster version", node.name()), || {
                 let (status, _) = node.status().ok_or("no status")?;
                 let has_risen = status["cluster_version"] == hfcache_base::wire::VERSION;
                 if has_risen { Ok(()) } else { Err(status.to_string()) }

@@ -16,9 +16,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(90);
 const SMALL_FILES: u64 = 100;
 /// Large enough to be erasure-coded.
 const MODEL_SIZE: u64 = 3 << 19;
@@ -70,7 +68,7 @@ fn spend(day: u64, lab: &Lab, replica: Host<'_>, mut light: Node) {
     }
     for (host, job) in hosts.iter().zip(&jobs) {
         job.check(host);
-        eventually("the gateway is known", SOON, || host.json(&["managed", "status"])["gateway"] == true);
+        eventually("the gateway is known", || host.json(&["managed", "status"])["gateway"] == true);
     }
 
     for (here, job) in jobs.iter().enumerate() {
@@ -132,7 +130,7 @@ impl Job {
 
         let endpoint = host.endpoint();
         let listens = || host.curl().arg(&endpoint).output();
-        eventually("the endpoint listens", SOON, || listens().is_ok_and(|curl| curl.status.success()));
+        eventually("the endpoint listens", || listens().is_ok_and(|curl| curl.status.success()));
         upload::model(|| host.curl(), &endpoint, &self.repo("uploaded"), &self.uploaded().bytes());
     }
 
@@ -147,7 +145,7 @@ impl Job {
     fn download_and_evict(&self, host: &Host<'_>) {
         let repo = self.repo("downloaded");
         host.run(&["pull", &repo]);
-        eventually("the download is evicted", SOON, || {
+        eventually("the download is evicted", || {
             host.run(&["evict", "--unused-for", "1s", "--yes"]);
             host.weights_of(&repo).is_none()
         });

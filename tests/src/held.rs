@@ -5,12 +5,9 @@ use crate::agent::Agent;
 use crate::cluster::Cluster;
 use crate::wait::{eventually, until};
 use std::fs;
-use std::time::Duration;
 
 /// Size of each file.
 const LEN: usize = 8_192;
-/// A lock may be refused for a moment, until its node has a quorum again.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One process per node, each with its own file.
 #[derive(Debug)]
@@ -35,10 +32,8 @@ impl Held {
     fn hold(&self, cluster: &Cluster, node: usize) -> Agent {
         let mut keeper = Agent::start(&self.program);
         let path = cluster.path(node, &name(node));
-        eventually("a file can be opened", LOCK_TIMEOUT, || {
-            keeper.ask(&format!("open f {} w", path.display())) == "ok"
-        });
-        eventually("its lock is free", LOCK_TIMEOUT, || keeper.ask("flock f ex nb") == "ok");
+        eventually("a file can be opened", || keeper.ask(&format!("open f {} w", path.display())) == "ok");
+        eventually("its lock is free", || keeper.ask("flock f ex nb") == "ok");
         keeper.ok(&format!("map f {LEN}"));
         assert!(keeper.ask("mapped f 0").starts_with("byte "));
         keeper
@@ -65,22 +60,20 @@ impl Held {
             // 45 is a dash, which the file was filled with.
             (format!("mapped f {}", LEN - 1), "byte 45"),
         ] {
-            until(&format!("node {} still has its file: {command}", node + 1), LOCK_TIMEOUT, || {
+            until(&format!("node {} still has its file: {command}", node + 1), || {
                 let answer = keeper.ask(&command);
                 if answer == good { Ok(()) } else { Err(answer) }
             });
         }
         let path = cluster.path(other, &name(node));
         let mut rival = Agent::start(&self.program);
-        eventually("the file can be opened elsewhere", LOCK_TIMEOUT, || {
+        eventually("the file can be opened elsewhere", || {
             rival.ask(&format!("open f {} w", path.display())) == "ok"
         });
-        eventually("the lock is granted or refused", LOCK_TIMEOUT, || {
-            match rival.ask("flock f ex nb").as_str() {
-                "busy" => true,
-                "ok" => panic!("node {} lost its lock", node + 1),
-                _ => false,
-            }
+        eventually("the lock is granted or refused", || match rival.ask("flock f ex nb").as_str() {
+            "busy" => true,
+            "ok" => panic!("node {} lost its lock", node + 1),
+            _ => false,
         });
         assert_eq!(rival.ask("read f 0 8"), format!("bytes {text}"), "node {} on {}", node + 1, other + 1);
     }

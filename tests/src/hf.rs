@@ -318,7 +318,7 @@ pub fn start_together(start: &Path, children: &[Child]) {
 }
 
 pub fn wait_ready(start: &Path, children: &[Child]) {
-    eventually("all clients are ready", Duration::from_secs(120), || {
+    eventually("all clients are ready", || {
         children.iter().all(|c| {
             let mut ready = start.as_os_str().to_owned();
             ready.push(format!(".{}", c.id()));

@@ -12,6 +12,8 @@ pub enum Need {
     Root,
     /// Network namespaces, and the machines that are made of them.
     Namespaces,
+    /// User namespaces that ordinary users create, as containers without root do.
+    UserNamespaces,
     /// Machines that boot their own Debian.
     Debian,
     /// A program on the `PATH`.
@@ -31,6 +33,12 @@ impl Need {
         match self {
             Self::Root => (!sys::is_root()).then(|| "this needs root".into()),
             Self::Namespaces => netns::missing(),
+            Self::UserNamespaces => {
+                let mut unshare = std::process::Command::new("setpriv");
+                unshare.args(["--reuid=61001", "--regid=61001", "--clear-groups", "unshare", "-Ur", "true"]);
+                let works = unshare.output().is_ok_and(|output| output.status.success());
+                (!works).then(|| "this needs root, and user namespaces for ordinary users".into())
+            }
             Self::Debian => debian::missing(),
             Self::Program(name) => {
                 let path = std::env::var_os("PATH").unwrap_or_default();

@@ -416,7 +416,7 @@ impl Node {
     pub fn lose(&mut self) {
         self.kill();
         std::fs::remove_dir_all(&self.data).expect("delete the data");
-        wait::eventually("the mount is gone", DOWN, || mounts::at(&self.mount()).is_none());
+        wait::eventually("the mount is gone", || mounts::at(&self.mount()).is_none());
     }
 
     /// The value of a metric. 0 if it has none yet.
@@ -430,7 +430,7 @@ impl Node {
     /// begins in it.
     pub fn copy_of(&self, path: &Path) -> (File, u64) {
         let content = std::fs::read(path).expect("read a file");
-        wait::until("the copy is written", Duration::from_secs(10), || {
+        wait::until("the copy is written", || {
             let copies = std::fs::read_dir(self.data.join("hot")).expect("list the local copies");
             let found = copies.flatten().find_map(|copy| {
                 let all = std::fs::read(copy.path()).ok()?;

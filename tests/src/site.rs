@@ -14,7 +14,6 @@ use netns::Network;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Output};
-use std::time::Duration;
 
 /// Alice and Carol are in `lab`, and Carol is in `librarians`, too. The machine gets a copy of all of
 /// `/etc`, because a mount on a single file disappears when the host replaces that file.
@@ -81,7 +80,7 @@ impl Site {
     /// Waits until the cluster is healthy, and all nodes know whether it has a gateway.
     pub fn wait_ready(&self, has_gateway: bool) {
         for node in 0..self.machines.len() {
-            wait::until("the cluster is ready", Duration::from_secs(120), || {
+            wait::until("the cluster is ready", || {
                 let root = self.login("root", node);
                 let status = String::from_utf8_lossy(&root.run("hfcache status --json").stdout).into_owned();
                 let status: Value = serde_json::from_str(&status).unwrap_or_default();
@@ -91,6 +90,11 @@ impl Site {
                 if is_ready { Ok(()) } else { Err(status.to_string()) }
             });
         }
+    }
+
+    /// Returns when the nodes of all machines have finished their background work.
+    pub fn settle(&self) {
+        wait::settle(|| self.machines.iter().map(|machine| machine.ok("hfcache node settle")).collect());
     }
 
     /// Spends [an ordinary day](day) on a machine.

@@ -6,8 +6,12 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Interval between checks.
-const POLL: Duration = Duration::from_millis(20);
+/// The only time limit of waits and commands. It tells a hang from a busy machine, and checks no promise.
+pub const HANGS_AFTER: Duration = Duration::from_secs(300);
+/// The interval between checks grows with the time of waiting.
+const POLL_MIN: Duration = Duration::from_millis(20);
+const POLL_MAX: Duration = Duration::from_millis(500);
+const ROUNDS_MAX: usize = 50;
 /// How much the time of a cluster may differ from that of this machine.
 const SKEW: Duration = Duration::from_millis(100);
 
@@ -19,26 +23,48 @@ pub fn moment() -> String {
     String::from_utf8(date.stdout).expect("text").trim().to_owned()
 }
 
-/// Waits until `condition` is true; panics after `limit`.
-#[track_caller]
-pub fn eventually(what: &str, limit: Duration, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < limit, "{what}: timed out after {limit:?}");
-        thread::sleep(POLL);
-    }
+/// Waits until a time that the product has been given is over. Waiting for longer must do no harm.
+pub fn let_pass(time: Duration) {
+    thread::sleep(time + SKEW);
 }
 
-/// Waits until `probe` succeeds; panics with its last error after `limit`.
+/// Lets the nodes finish their background work. `round` runs `hfcache node settle` on each of them, and returns what
+/// that prints. Work on one node can cause more on others, so this repeats until the log stays as it is.
+pub(crate) fn settle(mut round: impl FnMut() -> Vec<String>) {
+    let mut before = round();
+    for _ in 0..ROUNDS_MAX {
+        let now = round();
+        if now == std::mem::replace(&mut before, now.clone()) {
+            return;
+        }
+    }
+    panic!("the cluster still changes after {ROUNDS_MAX} rounds of its background work");
+}
+
+/// Waits until `condition` is true. This is for other programs and for recovery from faults. For the background work
+/// of healthy nodes, use `settle` of the cluster or the site, and look once.
 #[track_caller]
-pub fn until<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Result<T, String>) -> T {
+pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+    until(what, || if condition() { Ok(()) } else { Err("it is still false".into()) });
+}
+
+/// Like [`eventually`], for a probe that returns a value, or says what is missing.
+#[track_caller]
+pub fn until<T>(what: &str, probe: impl FnMut() -> Result<T, String>) -> T {
+    poll(what, HANGS_AFTER, probe)
+}
+
+/// Like [`until`], for benchmarks, which may wait for longer.
+#[track_caller]
+pub fn poll<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Result<T, String>) -> T {
     let start = Instant::now();
     loop {
         match probe() {
             Ok(value) => return value,
             Err(error) => assert!(start.elapsed() < limit, "{what}: timed out after {limit:?}: {error}"),
         }
-        thread::sleep(POLL);
+        // Many probes start a program, which would take the processor from the nodes.
+        thread::sleep((start.elapsed() / 4).clamp(POLL_MIN, POLL_MAX));
     }
 }
 
@@ -97,6 +123,6 @@ mod tests {
     #[test]
     #[should_panic(expected = "pigs fly: timed out after 0ns: they walk")]
     fn a_probe_says_why() {
-        until::<()>("pigs fly", Duration::ZERO, || Err("they walk".into()));
+        poll::<()>("pigs fly", Duration::ZERO, || Err("they walk".into()));
     }
 }

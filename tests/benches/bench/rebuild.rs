@@ -8,7 +8,7 @@
 
 use crate::report;
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Lab, eventually};
+use hfcache_tests::{Cluster, Lab, eventually, wait};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -96,13 +96,14 @@ fn lose(cluster: &mut Cluster, node: usize) -> f64 {
 fn rebuild(cluster: &Cluster, node: usize) -> f64 {
     let data = cluster.node(0).data_arg();
     let id = format!("n{}", node + 1);
-    eventually("the node is removed", Duration::from_secs(60), || {
+    eventually("the node is removed", || {
         cluster.node(0).call(&["node", "remove", &id, "--yes", "--data", &data]).status.success()
     });
     let began = Instant::now();
-    eventually("the data is rebuilt", VERY_LONG, || {
+    wait::poll("the data is rebuilt", VERY_LONG, || {
         thread::sleep(STATUS_INTERVAL);
-        cluster.status(0)["redundancy"]["full"] == true
+        let redundancy = &cluster.status(0)["redundancy"];
+        if redundancy["full"] == true { Ok(()) } else { Err(redundancy.to_string()) }
     });
     began.elapsed().as_secs_f64()
 }

@@ -4,7 +4,7 @@
 //! One node gets files of 100 to 8,192 random bytes in directories of 1,000, first few and then more.
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Lab, eventually};
+use hfcache_tests::{Cluster, Lab, wait};
 use std::fs;
 use std::process::Command;
 use std::sync::Arc;
@@ -50,7 +50,10 @@ fn restart(cluster: &mut Cluster) -> Figures {
         read_sample(cluster, 0);
     });
     sleep(STARTED);
-    eventually("the node is quiet", VERY_LONG, || cluster.cpu_during(Duration::from_secs(3))[0] < QUIET);
+    wait::poll("the node is quiet", VERY_LONG, || {
+        let busy = cluster.cpu_during(Duration::from_secs(3))[0];
+        if busy < QUIET { Ok(()) } else { Err(format!("it uses {busy} ms of each second")) }
+    });
     vec![
         ("stop, s", stop),
         ("start until a file is read, s", start),

@@ -27,6 +27,9 @@ struct Options {
     /// Try seeds from this one on [default: a random one]
     #[arg(long, conflicts_with = "seed")]
     from: Option<u64>,
+    /// Play exactly so many histories, however long they take
+    #[arg(long, conflicts_with_all = ["seed", "seconds"])]
+    count: Option<u64>,
     /// Begin no history after this time
     #[arg(long, default_value_t = 60)]
     seconds: u64,
@@ -124,9 +127,10 @@ fn main() -> Result<()> {
         .seed
         .or(options.from)
         .unwrap_or(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64);
+    let count = if options.seed.is_some() { Some(1) } else { options.count };
     let search = Search {
-        seeds: first..options.seed.map_or(u64::MAX, |seed| seed + 1),
-        time: Duration::from_secs(options.seconds),
+        seeds: first..first.saturating_add(count.unwrap_or(u64::MAX)),
+        time: if count.is_some() { Duration::MAX } else { Duration::from_secs(options.seconds) },
         shrink_time: Duration::from_secs(options.shrink),
         length: options.length,
         jobs: options.jobs.unwrap_or(std::thread::available_parallelism()?.get()),

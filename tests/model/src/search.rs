@@ -87,11 +87,11 @@ pub fn describe(history: &[Step], played: &Played) -> String {
 impl Search {
     /// Prints each failure when it has shrunk.
     pub fn run(&self, stage: Stage) -> Result<Findings> {
-        let end = Instant::now() + self.time;
+        let began = Instant::now();
         let seeds = Mutex::new(self.seeds.clone());
         let findings = Mutex::new(Findings::default());
         let work = || {
-            while Instant::now() < end && (self.keeps_going || findings.lock().kinds.is_empty()) {
+            while began.elapsed() < self.time && (self.keeps_going || findings.lock().kinds.is_empty()) {
                 let Some(seed) = seeds.lock().next() else { break };
                 self.try_seed(seed, stage, &findings)?;
             }

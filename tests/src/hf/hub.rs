@@ -5,7 +5,6 @@ use crate::{netns, wait};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
-use std::time::Duration;
 
 /// Files of a repository, by path.
 pub type Files<'a> = [(&'a str, Pattern)];
@@ -45,7 +44,7 @@ impl Hub {
             namespace: namespace.map(str::to_owned),
         };
         // It first hashes all files, which can take half a minute for each GiB.
-        hub.address = wait::until("the Hub is ready", Duration::from_secs(300), || {
+        hub.address = wait::until("the Hub is ready", || {
             let text = std::fs::read_to_string(&ready).map_err(|e| e.to_string())?;
             text.strip_suffix('\n').map(str::to_owned).ok_or_else(|| "half written".into())
         });

@@ -7,7 +7,6 @@ use crate::site::certificates::{Authority, Certificate};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::time::Duration;
 
 #[derive(Debug)]
 pub struct TlsFront {
@@ -48,7 +47,7 @@ impl TlsFront {
             log: dir.join("access.log"),
             nginx: nginx.expect("start nginx"),
         };
-        eventually("nginx listens", Duration::from_secs(30), || TcpStream::connect(cdn).is_ok());
+        eventually("nginx listens", || TcpStream::connect(cdn).is_ok());
         hub.get(&format!("/_cdn?url=https://{cdn}"));
         front
     }

@@ -83,9 +83,7 @@ mod tests {
             .stderr(std::process::Stdio::null())
             .spawn()
             .unwrap();
-        crate::eventually("the process shows up", std::time::Duration::from_secs(20), || {
-            processes_of(&root) == [child.id()]
-        });
+        crate::eventually("the process shows up", || processes_of(&root) == [child.id()]);
         clear(&root);
         assert!(!child.wait().unwrap().success());
         assert!(!root.exists());

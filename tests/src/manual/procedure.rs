@@ -139,7 +139,7 @@ fn run(machine: &Machine, alice: bool, script: &str) -> String {
     let session = format!(
         "set -eu; export HOME={home}; cd; if [ -e .session ]; then . ./.session; fi; {script}\nexport -p >{home}/.session"
     );
-    wait::until(&what, TIMEOUT, || {
+    wait::until(&what, || {
         // Like commands typed at a terminal, so that the program asks questions. At the end of its input,
         // `script` would wait for two seconds.
         let quoted = session.replace('\'', r"'\''");
@@ -162,7 +162,7 @@ fn run(machine: &Machine, alice: bool, script: &str) -> String {
 
 #[track_caller]
 fn shows(machine: &Machine, lines: &[String]) {
-    wait::until(&format!("the status of {} is as documented", machine.name()), TIMEOUT, || {
+    wait::until(&format!("the status of {} is as documented", machine.name()), || {
         let output = machine.sh("hfcache status");
         let out = String::from_utf8_lossy(&output.stdout);
         let err = String::from_utf8_lossy(&output.stderr);

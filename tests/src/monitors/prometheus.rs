@@ -7,9 +7,6 @@ use std::fs;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
-
-const START: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub struct Prometheus {
@@ -42,7 +39,7 @@ impl Prometheus {
             Err(e) if e.kind() == ErrorKind::NotFound => return None,
             started => started.expect("start Prometheus"),
         };
-        wait::eventually("Prometheus starts", START, || TcpStream::connect(address).is_ok());
+        wait::eventually("Prometheus starts", || TcpStream::connect(address).is_ok());
         Some(Self { process, address })
     }
 

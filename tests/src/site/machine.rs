@@ -13,7 +13,6 @@ use std::time::Duration;
 
 /// Time limit for a command, including those that wait until a cluster is healthy.
 const COMMAND: Duration = Duration::from_secs(180);
-const BOOT: Duration = Duration::from_secs(60);
 
 /// Dropping it is like a power cut.
 #[derive(Debug)]
@@ -85,7 +84,7 @@ impl Machine {
         let log = std::fs::File::create(self.dir.join("log")).expect("create the log of a machine");
         command.stdin(Stdio::null()).stdout(log.try_clone().expect("share the log")).stderr(log);
         let mut child = command.spawn().expect("start a machine");
-        let init = wait::until(&format!("{} is up", self.name), BOOT, || {
+        let init = wait::until(&format!("{} is up", self.name), || {
             if let Some(end) = child.try_wait().expect("check the machine") {
                 panic!("{} exited with {end}\n{}", self.name, node::tail(&self.dir.join("log")));
             }
@@ -99,7 +98,7 @@ impl Machine {
         });
         self.power = Some((child, init));
         if self.system.is_some() {
-            wait::until(&format!("{} has booted", self.name), BOOT, || {
+            wait::until(&format!("{} has booted", self.name), || {
                 let state = self.sh("systemctl is-system-running || true").stdout;
                 let state = String::from_utf8_lossy(&state).trim().to_owned();
                 if ["running", "degraded"].contains(&state.as_str()) { Ok(()) } else { Err(state) }

@@ -212,7 +212,6 @@ pub fn sweep() {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     fn reaches(network: &Network, from: usize, to: &str) -> bool {
         let mut command = command_in(&network.namespace(from), Path::new("python3"));
@@ -229,12 +228,10 @@ mod tests {
         network.add();
         let cable = network.add();
         let other = cable.to_string();
-        crate::eventually("the bridge forwards", Duration::from_secs(60), || reaches(&network, 0, &other));
+        crate::eventually("the bridge forwards", || reaches(&network, 0, &other));
         network.cut(cable);
         assert!(!reaches(&network, 0, &other));
         network.heal(cable);
-        crate::eventually("the bridge forwards again", Duration::from_secs(60), || {
-            reaches(&network, 0, &other)
-        });
+        crate::eventually("the bridge forwards again", || reaches(&network, 0, &other));
     }
 }

@@ -178,9 +178,7 @@ fn a_node_can_do_no_more_than_its_token_allows() {
     // What it may do can be reduced later, and it notices.
     let id = format!("n{}", cluster.status(3)["node"]);
     cluster.node(0).json(&["node", "allow", &id, "read"]);
-    eventually("it cannot write any more", Duration::from_secs(30), || {
-        error(3, "open/late") == Some(libc::EROFS)
-    });
+    eventually("it cannot write any more", || error(3, "open/late") == Some(libc::EROFS));
 }
 
 #[test]
@@ -210,7 +208,7 @@ fn keys_are_replaced_one_by_one_also_while_a_node_is_away() {
     cluster.wait_healthy();
     for (node, before) in before.iter().enumerate() {
         assert_ne!(keys(&cluster, node), *before);
-        eventually("all have the new gossip key", Duration::from_secs(30), || {
+        eventually("all have the new gossip key", || {
             let now = fs::read(cluster.node(node).data().join("identity/gossip.key"));
             now.is_ok_and(|now| now != gossip)
         });
@@ -232,7 +230,7 @@ fn members_know_each_other_after_an_absence_and_removed_ones_stay_out() {
     cluster.node_mut(1).stop();
     cluster.add_node(&[]);
     cluster.add_node(&[]);
-    eventually("the new nodes vote", Duration::from_secs(60), || {
+    eventually("the new nodes vote", || {
         let status = cluster.status(0);
         let nodes = status["nodes"].as_array().expect("nodes");
         nodes.iter().filter(|n| n["role"] == "voter" || n["role"] == "leader").count() == 3
@@ -267,13 +265,13 @@ fn members_know_each_other_after_an_absence_and_removed_ones_stay_out() {
     removed.spawn();
     for node in 1..=3 {
         let by = format!("node=n{node} ");
-        eventually(&format!("n{node} refuses it"), Duration::from_secs(60), || {
+        eventually(&format!("n{node} refuses it"), || {
             let log = removed.log_text().split_off(before);
             log.lines().any(|line| line.contains(&by) && line.contains("not a member of this cluster"))
         });
     }
     assert!(!mounts::is_fuse(&removed.mount()), "it must not mount anything");
-    eventually("it reports what happened", Duration::from_secs(60), || {
+    eventually("it reports what happened", || {
         let status = removed.call(&["status", "--data", &removed.data_arg()]);
         let output = String::from_utf8_lossy(&status.stdout).into_owned();
         output.contains("it left or was removed") && !output.contains("hfcache recover")

@@ -11,8 +11,6 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(30);
-
 const ALICE: u32 = 1_001;
 const BOB: u32 = 1_002;
 const ACL: &str = "system.posix_acl_access";
@@ -141,7 +139,7 @@ fn without_the_trash_small_files_and_links_come_back(w: &World) {
     w.json(&["meta", "backup"]);
     let before = moment();
     w.remove("hub/small");
-    eventually("the data is deleted", SOON, || w.chunks() == chunks);
+    eventually("the data is deleted", || w.chunks() == chunks);
     let (code, done) = w.restore("hub/small", &before, &[]);
     assert_eq!((code, &done["files"], &done["lost"]), (Some(1), &json!(3), &json!(1)), "{done}");
     assert_eq!(done["failures"][0]["path"], w.text("hub/small/large"));
@@ -233,7 +231,7 @@ fn a_damaged_backup_is_skipped(w: &World) {
 fn directories_are_restored_to_a_point_in_time() {
     let mut cluster = Cluster::start("meta", 2);
     cluster.configure(1, &[("backup", "\"1s\"")]);
-    eventually("a backup is saved without being asked for", SOON, || {
+    eventually("a backup is saved without being asked for", || {
         cluster.node(1).json(&["meta", "list"])["backups"] != json!([])
     });
     let mut w = World { cluster };
@@ -266,7 +264,7 @@ fn three_nodes_save_backups_and_only_of_changes() {
     };
     write(&cluster.path(0, "file"), b"content");
     // The alert for old backups depends on this time.
-    eventually("a backup counts as new while nothing changes", SOON, || {
+    eventually("a backup counts as new while nothing changes", || {
         let before = newest(&cluster, 0);
         thread::sleep(Duration::from_millis(1_100));
         before.zip(newest(&cluster, 0)).is_some_and(|(old, new)| old.0 == new.0 && old.1 < new.1)
@@ -275,13 +273,13 @@ fn three_nodes_save_backups_and_only_of_changes() {
         let path = cluster.path(3, "file");
         cluster.node(3).tell(&["meta", "restore", path.to_str().expect("a UTF-8 path"), "--at", &moment()])
     };
-    eventually("the fourth node names the others", SOON, || {
+    eventually("the fourth node names the others", || {
         let (_, _, err) = restore(&cluster);
         ["(n1)", "(n2)", "(n3)"].iter().all(|node| err.contains(node))
     });
     let before = newest(&cluster, 3);
     cluster.configure(1, &[("backup", "\"off\"")]);
-    eventually("the fourth node steps in", SOON, || newest(&cluster, 3) != before);
+    eventually("the fourth node steps in", || newest(&cluster, 3) != before);
     assert_eq!(restore(&cluster).0, Some(0));
 }
 

@@ -144,7 +144,7 @@ fn expired_token(cluster: &mut Cluster) {
     let outside = outsider(cluster);
     let token = cluster.node(1).token(&["--ttl", "1s"]);
     let data = cluster.node(1).data_arg();
-    eventually("the token expires", Duration::from_secs(30), || {
+    eventually("the token expires", || {
         cluster.node(1).call_ok(&["token", "list", "--data", &data]).contains("expired")
     });
     refused(&outside.join(&token, &[]), &["expired"]);
@@ -356,7 +356,7 @@ fn halved(cluster: &Cluster, file: &Path, any_of: &[&str]) {
     let log = fs::File::create(&output).expect("create a log");
     let mut command = node.command(&["node", "run", "--data", &node.data_arg()]);
     let mut child = command.stderr(log).spawn().expect("start the node");
-    let ended = until("the node is healthy or refuses the file", Duration::from_secs(60), || {
+    let ended = until("the node is healthy or refuses the file", || {
         if let Some(status) = child.try_wait().expect("check the node") {
             return Ok(Some(status));
         }

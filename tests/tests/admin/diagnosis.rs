@@ -6,9 +6,7 @@ use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 use std::path::Path;
-use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
 const BLOB: &str = "hub/models--org--name/blobs/weights";
 const LINK: &str = "hub/models--org--name/snapshots/main/model";
 
@@ -66,7 +64,7 @@ fn the_reason_is_named() {
     drop(open);
 
     cluster.node_mut(2).stop();
-    eventually("the missing node is named", SOON, || why(&cluster, 0).1["state"] == "slow");
+    eventually("the missing node is named", || why(&cluster, 0).1["state"] == "slow");
     let (_, text, _) = cluster.node(0).tell(&["why", cluster.path(0, "hub").to_str().expect("a UTF-8 path")]);
     assert!(text.contains("cannot be reached") && text.contains("(unreachable)"), "{text}");
     let (code, found) = ask(&cluster, 0, &["fsck"]);
@@ -77,7 +75,7 @@ fn the_reason_is_named() {
     );
 
     cluster.node_mut(0).kill();
-    eventually("the missing majority is named", SOON, || {
+    eventually("the missing majority is named", || {
         let (code, report) = why(&cluster, 1);
         code == Some(1) && report["why"].as_str().expect("text").contains("majority")
     });
@@ -88,13 +86,13 @@ fn the_reason_is_named() {
     }
     (0..3).for_each(|node| cluster.node_mut(node).spawn());
     (0..3).for_each(|node| cluster.node_mut(node).wait_up());
-    eventually("the loss is noticed", SOON, || why(&cluster, 1).1["state"] == "unavailable");
+    eventually("the loss is noticed", || why(&cluster, 1).1["state"] == "unavailable");
     let (code, report) = why(&cluster, 1);
     assert!(
         code == Some(1) && report["why"].as_str().expect("text").starts_with("Data is lost: 1 of 1"),
         "{report}"
     );
-    eventually("status does not promise to rebuild it", SOON, || {
+    eventually("status does not promise to rebuild it", || {
         let problems = cluster.status(1)["problems"].to_string();
         problems.contains("2 missing shards cannot be rebuilt") && !problems.contains("rebuilding")
     });

@@ -62,7 +62,7 @@ fn runs_on(node: &mut Node, disk: &Path) {
     fs::remove_dir_all(node.data().join("hot")).expect("delete the local copies");
     node.start();
     CONTENT.check(&node.path("file")).expect("read");
-    eventually("only one disk is left", TIMEOUT, || {
+    eventually("only one disk is left", || {
         let listed = node.call_ok(&["disk", "ls", "--data", &node.data_arg()]);
         listed.lines().count() == 2 && listed.contains(text(disk))
     });
@@ -191,7 +191,7 @@ fn a_pod_deletes_only_its_own_files_and_checks_disks_before_it_takes_over() {
     let mark = node.data().join("discarded");
     plant(&mark);
     let mut pod = agent(node, &authority, &[&disk]).stderr(Stdio::null()).spawn().expect("start the pod");
-    eventually("the node is deleted", TIMEOUT, || !mark.exists());
+    eventually("the node is deleted", || !mark.exists());
     pod.kill().expect("stop the pod");
     pod.wait().expect("wait for it");
     kept.insert(0, disk.join("hfcache-disk.json"));

@@ -9,9 +9,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(90);
 const MIB: u64 = 1 << 20;
 
 fn text(path: &Path) -> &str {
@@ -41,7 +39,7 @@ fn write(cluster: &Cluster, count: u64, len: u64) -> Vec<(String, Pattern)> {
 
 /// Waits until `status` names a problem, and returns all that it says.
 fn problem(cluster: &Cluster, node: usize, what: &str) -> Value {
-    wait::until(&format!("status says: {what}"), SOON, || {
+    wait::until(&format!("status says: {what}"), || {
         let status = cluster.status(node);
         let is_named = status["healthy"] == false && status["problems"].to_string().contains(what);
         if is_named { Ok(status) } else { Err(status["problems"].to_string()) }
@@ -53,7 +51,7 @@ fn problem(cluster: &Cluster, node: usize, what: &str) -> Value {
 fn all_agree(cluster: &Cluster, is_full: bool) -> Value {
     let node = cluster.node(0);
     let hub = cluster.path(0, "hub");
-    wait::until("status, fsck and why agree", SOON, || {
+    wait::until("status, fsck and why agree", || {
         let status = cluster.status(0);
         let fsck = node.json(&["fsck"]);
         let reason = node.json(&["why", text(&hub)]);
@@ -74,9 +72,7 @@ fn metric(cluster: &Cluster, node: usize, name: &str) -> f64 {
 /// A cache that takes no new data can still be read, so Slurm must not drain the machines.
 fn jobs_may_start(cluster: &Cluster) {
     for node in 0..cluster.len() {
-        eventually("the health check passes", SOON, || {
-            cluster.node(node).tell(&["status", "--nhc"]).0 == Some(0)
-        });
+        eventually("the health check passes", || cluster.node(node).tell(&["status", "--nhc"]).0 == Some(0));
     }
 }
 
@@ -96,7 +92,7 @@ fn a_disk_that_dies_is_noticed_and_rebuilt_while_nobody_uses_it() {
 
     sys::shut_down(&one).expect("shut down a file system");
     problem(&cluster, 0, &format!("cannot use {}", one.display()));
-    eventually("its shards are rebuilt", SOON, || shards(&two).len() == files.len());
+    eventually("its shards are rebuilt", || shards(&two).len() == files.len());
     all_agree(&cluster, true);
 
     // Without a disk, there is no place to rebuild them.
@@ -107,7 +103,7 @@ fn a_disk_that_dies_is_noticed_and_rebuilt_while_nobody_uses_it() {
 
     for disk in [&two, &one] {
         // A probe may just have a file open.
-        wait::until("the disk is unmounted", SOON, || run("umount", &[text(disk)]));
+        wait::until("the disk is unmounted", || run("umount", &[text(disk)]));
         // The same image would give the dead file system again, if a namespace of another test still has it.
         let copy = disk.with_extension("copy");
         run("cp", &[text(&disk.with_extension("ext4")), text(&copy)]).expect("copy the image");
@@ -140,8 +136,8 @@ fn a_replaced_node_leaves_no_surplus() {
     // Under another name, the old member stays until the chunks have got the parity for four nodes.
     assert!(cluster.node(2).join(&token, &["--name", "new"]).status.success());
     cluster.node_mut(2).start();
-    eventually("parity is added", SOON, || cluster.status(0)["redundancy"]["below_parity"] == 0);
-    wait::until("the old member is removed", SOON, || {
+    eventually("parity is added", || cluster.status(0)["redundancy"]["below_parity"] == 0);
+    wait::until("the old member is removed", || {
         let (code, _, err) = cluster.node(0).tell(&["node", "remove", "n3", "--yes"]);
         if code == Some(0) { Ok(()) } else { Err(err) }
     });
@@ -193,7 +189,7 @@ fn status_says_that_writes_fail_on_full_disks() {
     refused(0, 8 * MIB);
     let problems = says(0, "writes fail: the disks are too full");
     assert!(!problems.contains("other nodes"), "{problems}");
-    eventually("a node with space knows it, too", SOON, || metric(&cluster, 0, FAIL) == 1.0);
+    eventually("a node with space knows it, too", || metric(&cluster, 0, FAIL) == 1.0);
     jobs_may_start(&cluster);
     free(1);
     free(2);
@@ -207,7 +203,7 @@ fn status_says_that_writes_fail_on_full_disks() {
     free(1);
     cluster.wait_healthy();
     Pattern::new(2, 8 * MIB).write(&cluster.path(1, "hub/later")).expect("write");
-    eventually("the metric is back", SOON, || metric(&cluster, 0, FAIL) == 0.0);
+    eventually("the metric is back", || metric(&cluster, 0, FAIL) == 0.0);
 }
 
 #[test]

@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 use std::thread;
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
 /// When the data of a silent node is rebuilt.
 const DOWN_OUT: Duration = Duration::from_secs(3);
 
@@ -39,7 +38,7 @@ fn a_planned_absence_is_no_problem() {
     assert_eq!((&plan["unavailable_files"], &plan["voters_left"]), (&json!(0), &json!(2)), "{plan}");
     assert!(cluster.status(0)["nodes"][2]["maintenance_until"].is_null(), "a dry run changes nothing");
     let end = ["node", "maintenance", "n3", "--end"];
-    eventually("all nodes are known to support this", SOON, || cluster.node(0).tell(&end).0 == Some(0));
+    eventually("all nodes are known to support this", || cluster.node(0).tell(&end).0 == Some(0));
     let margins =
         |status: Value| ["may_be_off", "may_be_lost"].map(|figure| status["redundancy"][figure].clone());
     assert_eq!(margins(cluster.status(0)), [1, 1]);
@@ -48,7 +47,7 @@ fn a_planned_absence_is_no_problem() {
     let second = cluster.node(0).json(&["node", "maintenance", "n2", "--for", "1h", "--dry-run"]);
     assert!(second["voters_left"] == 1 && second["unavailable_files"].as_u64() > Some(0), "{second}");
     cluster.node_mut(2).stop();
-    eventually("the absence is noticed", SOON, || cluster.status(0)["nodes"][2]["facts"].is_null());
+    eventually("the absence is noticed", || cluster.status(0)["nodes"][2]["facts"].is_null());
     thread::sleep(DOWN_OUT * 2);
     let status = cluster.status(0);
     assert_eq!((&status["healthy"], &status["problems"]), (&json!(true), &json!([])), "{status}");
@@ -57,7 +56,7 @@ fn a_planned_absence_is_no_problem() {
     write_and_check(&cluster, 12, 1);
 
     cluster.node(1).json(&end);
-    eventually("its data is rebuilt", SOON, || cluster.status(0)["redundancy"]["down_nodes"] == 0);
+    eventually("its data is rebuilt", || cluster.status(0)["redundancy"]["down_nodes"] == 0);
     assert_eq!(cluster.status(0)["healthy"], false);
     cluster.node_mut(2).start();
     cluster.wait_healthy();
@@ -72,7 +71,7 @@ fn each_file_is_in_both_racks() {
     for (node, rack) in ["\"a\"", "\"a\"", "\"b\""].into_iter().enumerate() {
         cluster.configure(node, &[("domain", rack)]);
     }
-    eventually("the only node in one rack has a copy of each file", SOON, || held(&cluster) == 12);
+    eventually("the only node in one rack has a copy of each file", || held(&cluster) == 12);
     cluster.wait_healthy();
     write_and_check(&cluster, 24, 2);
     assert_eq!(held(&cluster), 24);
@@ -90,14 +89,14 @@ fn a_drained_node_has_no_data_and_keeps_its_mount() {
     let (code, text, err) = cluster.node(0).tell(&["node", "drain", "n3", "--dry-run"]);
     assert!(code == Some(0) && text.contains("Draining would move"), "{text}{err}");
     cluster.node(0).json(&["node", "drain", "n3"]);
-    eventually("the node is empty", SOON, || held(&cluster) == 0);
+    eventually("the node is empty", || held(&cluster) == 0);
     cluster.wait_healthy();
     assert_eq!(cluster.status(1)["nodes"][2]["state"], "drained");
     write_and_check(&cluster, 12, 2);
     assert_eq!(held(&cluster), 0, "it gets no new data");
 
     assert_eq!(cluster.node(1).json(&["node", "undrain", "n3"])["changed"], true);
-    eventually("it has data again", SOON, || held(&cluster) != 0);
+    eventually("it has data again", || held(&cluster) != 0);
     cluster.wait_healthy();
     assert_eq!(cluster.node(1).json(&["node", "undrain", "n3"])["changed"], false);
 

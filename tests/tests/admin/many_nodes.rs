@@ -18,9 +18,7 @@ fn all_see(cluster: &Cluster, name: &str, pattern: Pattern) {
         for node in 0..NODES {
             scope.spawn(move || {
                 let path = cluster.path(node, name);
-                wait::eventually(&format!("node {node} to see {name}"), Duration::from_secs(60), || {
-                    path.exists()
-                });
+                wait::eventually(&format!("node {node} to see {name}"), || path.exists());
                 pattern.check(&path).unwrap_or_else(|error| panic!("node {node} reads {name}: {error}"));
             });
         }

@@ -12,9 +12,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Write};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-const SOON: Duration = Duration::from_secs(30);
 const MODEL: Pattern = Pattern::new(1, 9 << 20);
 
 fn get(cluster: &Cluster, node: usize, path: &str) -> Reply {
@@ -61,7 +60,7 @@ fn traffic(cluster: &Cluster) {
     MODEL.write(&blobs.join("model")).expect("write a file");
     let read = cluster.path(1, "hub/models--acme--tiny/blobs/model");
     assert!(fs::read(&read).expect("read a file") == MODEL.bytes());
-    eventually("all nodes count the traffic", SOON, || {
+    eventually("all nodes count the traffic", || {
         let tiny = place(&cluster.node(2).json(&["top"]), "acme/tiny");
         // The kernel also reads ahead.
         let total = &tiny["total"];
@@ -121,7 +120,7 @@ fn permissions(cluster: &Cluster) {
     let elsewhere = cluster.path(0, "datasets/secret");
     fs::create_dir_all(&elsewhere).expect("create a directory");
     fs::write(elsewhere.join("file"), "content").expect("write a file");
-    eventually("the operator sees all names", SOON, || {
+    eventually("the operator sees all names", || {
         let overview = cluster.node(1).json(&["top"]);
         let names = names(&overview);
         names.contains(&"datasets/acme/secret") && names.iter().any(|name| name.ends_with("/datasets/secret"))
@@ -133,11 +132,9 @@ fn permissions(cluster: &Cluster) {
 
 fn missing(cluster: &Cluster) {
     assert_eq!(get(cluster, 1, "/acme/gone/resolve/main/config.json").status, 404);
-    eventually("the missing repository is listed", SOON, || {
-        page(cluster, 2)["missing"][0]["name"] == "acme/gone"
-    });
+    eventually("the missing repository is listed", || page(cluster, 2)["missing"][0]["name"] == "acme/gone");
     fs::create_dir_all(cluster.path(0, "hub/models--acme--gone")).expect("create the repository");
-    eventually("it is not missing any more", SOON, || page(cluster, 2)["missing"] == json!([]));
+    eventually("it is not missing any more", || page(cluster, 2)["missing"] == json!([]));
 }
 
 fn pages(cluster: &Cluster) {
@@ -271,14 +268,14 @@ fn prometheus_understands(cluster: &Cluster, prometheus: Option<&Prometheus>) {
         query.replace("$instance", "127.*")
     };
     // Prometheus may have missed what was read so far, and a rate needs a sample from before a read.
-    eventually("Prometheus has asked all nodes", SOON, || {
+    eventually("Prometheus has asked all nodes", || {
         list(&prometheus.ask("query", "query", "hfcache_read_bytes_total"), "result").len() == 3
     });
     fs::read(cluster.path(2, "hub/models--acme--tiny/blobs/model")).expect("read a file");
     let dashboard = dashboard();
     for query in list(&dashboard, "panels").iter().flat_map(|panel| list(panel, "targets")) {
         let query = fill(text(query, "expr"));
-        eventually(&format!("there is data for {query}"), SOON, || {
+        eventually(&format!("there is data for {query}"), || {
             let found = prometheus.ask("query", "query", &query);
             let values = list(&found, "result").iter().map(|series| &series["value"][1]);
             values.filter(|value| *value != "NaN").count() > 0
@@ -320,8 +317,7 @@ fn catalogue(cluster: &Cluster) {
     node.json(&["share", "set", hidden.to_str().expect("a path"), "--group", "3000"]);
 
     let text = || browser.run("return document.body.innerText").as_str().expect("a text").to_owned();
-    let shows =
-        |words: &str| eventually(&format!("the page shows {words:?}"), SOON, || text().contains(words));
+    let shows = |words: &str| eventually(&format!("the page shows {words:?}"), || text().contains(words));
     browser.open(&format!("http://{}/catalogue", node.hub()));
     shows("acme/tiny");
     browser.run("const box = document.getElementById('search'); box.value = 'MODEL'; box.dispatchEvent(new Event('input'))");
@@ -363,7 +359,7 @@ fn browser(cluster: &mut Cluster) {
         text.as_str().expect("a text").to_owned()
     };
     let shows = |id: &str, words: &str| {
-        eventually(&format!("the page shows {words:?} in {id}"), SOON, || shown(id).contains(words));
+        eventually(&format!("the page shows {words:?} in {id}"), || shown(id).contains(words));
     };
     // Elements that reach beyond the screen.
     let fits = || {
@@ -422,14 +418,14 @@ fn failures(cluster: &mut Cluster) {
     let (code, line) = nhc(cluster);
     assert!(code == Some(0) && line.starts_with("OK: hfcache is mounted at /"), "{line}");
     cluster.node_mut(2).kill();
-    eventually("the page shows the failure", SOON, || {
+    eventually("the page shows the failure", || {
         let status = &page(cluster, 0)["status"];
         status["healthy"] == false && status["nodes"][2]["state"] != "up"
     });
     // Jobs can use the mount as long as there is a quorum.
     assert_eq!(nhc(cluster).0, Some(0));
     cluster.node_mut(1).kill();
-    eventually("jobs cannot use the mount", SOON, || {
+    eventually("jobs cannot use the mount", || {
         let (code, line) = nhc(cluster);
         code == Some(1) && line.starts_with("ERROR: hfcache: no quorum for ")
     });
@@ -443,5 +439,5 @@ fn failures(cluster: &mut Cluster) {
     let problems = page(cluster, 0)["status"]["problems"].to_string();
     assert!(problems.contains("voters unreachable"), "{problems}");
     cluster.start_all();
-    eventually("jobs can use the mount again", SOON, || nhc(cluster).0 == Some(0));
+    eventually("jobs can use the mount again", || nhc(cluster).0 == Some(0));
 }

@@ -2,7 +2,6 @@
 
 use hfcache_tests::netns::Network;
 use hfcache_tests::{Checks, Lab, Machine, eventually, require};
-use std::time::Duration;
 
 const ALICE: &str = "setpriv --reuid=1001 --regid=1001 --clear-groups";
 const BOB: &str = "setpriv --reuid=1002 --regid=1002 --groups=1002,3000";
@@ -117,9 +116,7 @@ fn ordinary_users_get_answers_about_what_is_theirs() {
     let mut network = Network::new("u");
     let one = Machine::new(&lab, &mut network, "node1");
     one.ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
-    eventually("the new node has checked its disk", Duration::from_secs(60), || {
-        one.sh("hfcache status").status.success()
-    });
+    eventually("the new node has checked its disk", || one.sh("hfcache status").status.success());
     let mut checks = Checks::default();
     // Each check continues where the last one ended.
     let all: [Check; 7] = [

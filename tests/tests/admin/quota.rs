@@ -8,12 +8,9 @@ use std::fs::{self, File, OpenOptions};
 use std::io::Write as _;
 use std::os::unix::fs::{FileExt, MetadataExt, chown, symlink};
 use std::path::Path;
-use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
 const USER: u32 = 4_711;
-/// Time until a node that has just joined has a lease.
-const LEASE: Duration = Duration::from_secs(30);
 
 struct World {
     cluster: Cluster,
@@ -69,7 +66,7 @@ fn bytes_are_exact_on_both_nodes(w: &World, two: &Two) {
     // The write itself fails, on either node. Overwriting existing data still works.
     for dir in [&two.a, &two.b] {
         // (Until a node has its first lease, the close fails instead.)
-        eventually("the write itself fails", LEASE, || {
+        eventually("the write itself fails", || {
             let file = OpenOptions::new().write(true).open(dir.join("f")).expect("open");
             let told = file.write_at(b"x", MIB).map_err(|e| e.raw_os_error());
             if told.is_ok() {

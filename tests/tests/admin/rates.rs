@@ -91,7 +91,7 @@ fn reads_and_writes_wait(world: &World) {
     assert_eq!(fs::read(b.join("mine")).expect("read").len(), 24 * MIB, "slow, but complete");
     // Other users are not affected while this one has to wait for most of a minute.
     let mut slow = spawn(USER, USER, &a, "dd if=/dev/zero of=slow bs=1M count=400 status=none");
-    eventually("the slow writer has started", Duration::from_secs(30), || a.join("slow").exists());
+    eventually("the slow writer has started", || a.join("slow").exists());
     for i in 0..5 {
         takes(OTHER, OTHER, &a, &format!("echo {i} >other; cat other >/dev/null"));
     }
@@ -132,10 +132,10 @@ fn who_waits_can_be_killed(world: &World) {
         let files = fs::read_dir(fds).into_iter().flatten().flatten();
         files.filter_map(|f| fs::read_link(f.path()).ok()).any(|target| target.ends_with("kill/f"))
     };
-    eventually("the reader has the file open", Duration::from_secs(20), opened);
+    eventually("the reader has the file open", opened);
     reader.kill().expect("kill");
     // It must not wait until its requests have been served, which takes a minute each.
-    eventually("the reader exits", Duration::from_secs(30), || reader.try_wait().expect("wait").is_some());
+    eventually("the reader exits", || reader.try_wait().expect("wait").is_some());
     world.cluster.node(0).json(&["rate", "clear", "--uid", "4711"]);
 }
 

@@ -10,9 +10,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-/// The leader considers a node gone after 10 s of silence.
-const GONE: Duration = Duration::from_secs(60);
-
 /// One file for each way of storing data: inline, copied, erasure-coded.
 fn files(seed: u64) -> Vec<(String, Pattern)> {
     let sizes = [700, 90_000, 3_000_000, 17 << 20];
@@ -43,7 +40,7 @@ fn replace(cluster: &mut Cluster, index: usize, by: usize) {
 
 /// Removes a member as soon as the cluster agrees that it is gone.
 fn remove(cluster: &Cluster, on: usize, member: &str) -> String {
-    wait::until(&format!("{member} is removed"), GONE, || {
+    wait::until(&format!("{member} is removed"), || {
         match cluster.node(on).tell(&["node", "remove", member, "--yes"]) {
             (Some(0), out, _) => Ok(out),
             (_, _, err) => Err(err),
@@ -91,7 +88,7 @@ fn a_dead_node_is_replaced_and_removed() {
     let status = cluster.status(2);
     assert_eq!((&status["healthy"], status["nodes"].as_array().map(Vec::len)), (&false.into(), Some(4)));
     assert!(status["problems"].to_string().contains("hfcache node remove n1"), "{status}");
-    let plan = wait::until("the cluster agrees that n1 is gone", GONE, || {
+    let plan = wait::until("the cluster agrees that n1 is gone", || {
         match cluster.node(1).tell(&["node", "remove", "n1", "--dry-run", "--json"]) {
             (Some(0), out, _) => Ok(serde_json::from_str::<serde_json::Value>(&out).expect("JSON")),
             (_, _, err) => Err(err),
@@ -125,7 +122,7 @@ fn die_while_leaving(cluster: &mut Cluster, index: usize) {
     let data = cluster.node(index).data_arg();
     let mut leave = cluster.node(index).command(&["node", "leave", "--force", "--data", &data]);
     let mut leave = leave.stderr(Stdio::null()).stdout(Stdio::null()).spawn().expect("start a command");
-    eventually("the cluster knows that the node is leaving", GONE, || {
+    eventually("the cluster knows that the node is leaving", || {
         cluster.node(index).log_text().contains("announced that this node is leaving")
     });
     cluster.node_mut(index).kill();

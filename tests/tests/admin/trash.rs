@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-const SOON: Duration = Duration::from_secs(30);
 const NODES: usize = 3;
 
 type Check = hfcache_tests::Check<World>;
@@ -154,7 +153,7 @@ fn off_frees_at_once(w: &World) {
     fs::remove_file(w.path(1, "gone")).expect("remove");
     let (code, out, _) = w.call(2, &["trash", "ls"]);
     assert!(code == Some(0) && out.contains("0 entries") && out.contains("is off"), "{out}");
-    eventually("its chunks are free", SOON, || w.totals()["chunks"] == before["chunks"]);
+    eventually("its chunks are free", || w.totals()["chunks"] == before["chunks"]);
 }
 
 /// The node decides about a new directory by itself, and records it a moment later.
@@ -264,7 +263,7 @@ fn open_files_stay_open_and_save_again(w: &World) {
         file.read_to_string(&mut text).expect("read the removed file");
         assert_eq!(text, "0123456789");
         w.json(restorer, &["trash", "restore", &w.text(restorer, &name)]);
-        eventually("the open file has a name again", SOON, || file.metadata().expect("fstat").nlink() == 1);
+        eventually("the open file has a name again", || file.metadata().expect("fstat").nlink() == 1);
         file.write_all(b"more").expect("write");
         drop(file);
         for node in 0..NODES {
@@ -293,7 +292,7 @@ fn emptied_by_hand(w: &World) {
     assert_eq!((w.trashed(2, "e1").len(), w.trashed(2, "e2").len()), (0, 1));
     w.json(2, &["trash", "empty", "--yes"]);
     assert_eq!(w.json(0, &["trash", "ls"])["entries"], 0);
-    eventually("its chunks are free", SOON, || w.totals()["chunks"] == before["chunks"]);
+    eventually("its chunks are free", || w.totals()["chunks"] == before["chunks"]);
 }
 
 fn old_ones_go_by_themselves(w: &World) {
@@ -302,15 +301,15 @@ fn old_ones_go_by_themselves(w: &World) {
     Pattern::new(7, 4 << 20).write(&w.path(2, "old")).expect("write");
     fs::remove_file(w.path(1, "old")).expect("remove");
     assert_eq!(w.trashed(0, "old").len(), 1);
-    eventually("it is deleted for good", SOON, || w.trashed(0, "old").is_empty());
-    eventually("its chunks are free", SOON, || w.totals() == before);
+    eventually("it is deleted for good", || w.trashed(0, "old").is_empty());
+    eventually("its chunks are free", || w.totals() == before);
     // Turning the trash off empties it.
     w.keep("1h");
     write(&w.path(0, "last"), &[1; 100_000]);
     fs::remove_file(w.path(0, "last")).expect("remove");
     assert_eq!(w.trashed(1, "last").len(), 1);
     w.keep("off");
-    eventually("the trash is empty", SOON, || w.json(2, &["trash", "ls"])["entries"] == 0);
+    eventually("the trash is empty", || w.json(2, &["trash", "ls"])["entries"] == 0);
     for wrong in
         [&["trash", "retention", "long"][..], &["trash", "retention", "4000d"], &["trash", "restore"]]
     {

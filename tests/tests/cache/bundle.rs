@@ -62,7 +62,7 @@ fn kill_when(args: &[&str], dir: &Path, ending: &str) {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
         entries.into_iter().any(|entry| entry.file_name().to_string_lossy().ends_with(ending))
     };
-    eventually("the command has started to write", LIMIT, exists);
+    eventually("the command has started to write", exists);
     child.kill().expect("kill the command");
     assert!(!child.wait().expect("wait for the command").success(), "it was faster");
 }

@@ -7,9 +7,7 @@ use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
 const READER: usize = 1;
 const FETCHED: &str = "hfcache_fetch_bytes_total";
 const MIB: u64 = 1 << 20;
@@ -99,7 +97,7 @@ fn nothing_is_fetched_again_unless_it_is_damaged() {
     assert_eq!(node.metric(damaged) as u64, 2);
     damage(node);
     node.json(&["scrub", "start"]);
-    eventually("the scrub finds the damage", SOON, || node.metric(damaged) as u64 == 4);
+    eventually("the scrub finds the damage", || node.metric(damaged) as u64 == 4);
     assert_eq!(job(&cluster), MIB + sample(7).len, "after the scrub");
 
     // New content must not come from the old copy, whether the node has seen the change or not.
@@ -126,7 +124,7 @@ fn the_neighbours_of_small_files_arrive_ahead() {
     for number in [41, 3, 77] {
         read(&place(&data, number), sample(number));
     }
-    eventually("all are there", SOON, || node.metric("hfcache_hot_bytes") as u64 >= size);
+    eventually("all are there", || node.metric("hfcache_hot_bytes") as u64 >= size);
     assert_eq!(fetched_by(node, || epoch(&data, 100)), 0);
 }
 
@@ -162,7 +160,7 @@ fn administrators_choose_the_disks_and_a_dead_one_only_costs_speed() {
     assert_eq!(used(&node.data().join("hot")), 0);
 
     sys::shut_down(&disks[0]).expect("let the disk fail");
-    eventually("the node reports the disk", SOON, || {
+    eventually("the node reports the disk", || {
         job();
         cluster.status(0)["notes"].to_string().contains("no local copies in")
     });
@@ -215,20 +213,18 @@ fn warm_takes_directories_and_standing_orders() {
     checks.run("standing", || {
         cluster.node(0).json(&["warm", text(&kept), "--nodes", "all", "--keep"]);
         let new = cluster.add_node(&["--no-storage"]);
-        eventually("all nodes have it", SOON, || shares(cluster.node(0)) == [100; 3]);
+        eventually("all nodes have it", || shares(cluster.node(0)) == [100; 3]);
         has_all(cluster.node(new), "kept");
 
         let node = cluster.node(new);
         let later = Pattern::new(5, 3 * MIB);
         let before = node.metric("hfcache_hot_bytes") as u64;
         later.write(&kept.join("later.bin")).expect("write a file");
-        eventually("a later file arrives", SOON, || {
-            node.metric("hfcache_hot_bytes") as u64 >= before + later.len
-        });
+        eventually("a later file arrives", || node.metric("hfcache_hot_bytes") as u64 >= before + later.len);
         assert_eq!(fetched_by(node, || read(&node.path("kept/later.bin"), later)), 0);
 
         cluster.make_cold(new);
-        eventually("lost copies come back", SOON, || shares(cluster.node(0)) == [100; 3]);
+        eventually("lost copies come back", || shares(cluster.node(0)) == [100; 3]);
         has_all(cluster.node(new), "kept");
         cluster.node(0).json(&["warm", text(&kept), "--forget"]);
         assert_eq!(cluster.node(new).json(&["warm", "--list"]), json!([]));

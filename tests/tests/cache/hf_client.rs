@@ -241,7 +241,7 @@ fn a_killed_download_is_finished_elsewhere(world: &World) {
     let killed = a.start_fetch(&[KILLED]);
     let big = format!("BYTES {KILLED}/model.safetensors");
     let vocab = format!("GET {KILLED}/vocab.txt");
-    eventually("the download is half done", Duration::from_secs(60), || {
+    eventually("the download is half done", || {
         world.hub.count(&big) > 2 << 20 && world.hub.count(&vocab) == 1
     });
     // The second client starts during the first one's download, so it waits for its locks.

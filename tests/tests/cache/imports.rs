@@ -5,7 +5,6 @@ use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
 use hfcache_tests::{Check, Checks, eventually};
-use std::time::Duration;
 
 const FILES: &hf::Files<'_> = &[
     ("config.json", Pattern::new(1, 700)),
@@ -112,7 +111,7 @@ fn three_commands_cross_the_air_gap(site: &Site) {
         bob.refused(&format!("python $TESTS/fetch.py {request}"), "hfcache wanted");
     }
     let wanted = || root.ok("hfcache wanted --export wanted.txt >/dev/null; xargs <wanted.txt");
-    eventually("all are recorded", Duration::from_secs(30), || {
+    eventually("all are recorded", || {
         wanted() == "acme/typo hf.co/acme/adapter/tree/main kernels/acme/fast old"
     });
 

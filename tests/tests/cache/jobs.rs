@@ -2,7 +2,6 @@
 
 use hfcache_tests::netns::Network;
 use hfcache_tests::{Checks, Lab, Machine, binary, debian, eventually, record_skip, require};
-use std::time::Duration;
 
 /// An ordinary user whose name is in every Debian, because Slurm asks for it.
 const USER: &str = "setpriv --reuid=games --regid=games --init-groups";
@@ -152,7 +151,7 @@ fn programs_find_their_node_in_any_namespace(one: &Machine) {
 
     one.ok("rm -r /run/hfcache");
     let is_found = || one.sh(&format!("{USER} hfcache status")).status.success();
-    eventually("the node is listed again", Duration::from_secs(30), is_found);
+    eventually("the node is listed again", is_found);
 }
 
 /// Starts a task as Enroot (src/runtime.sh), Pyxis (pyxis_slurmstepd.c) and Slurm (slurmstepd/task.c) do: the hooks
@@ -222,7 +221,7 @@ END"#;
 #[test]
 #[ignore = "release clients: installs Apptainer"]
 fn jobs_load_in_apptainer() {
-    require!(Namespaces);
+    require!(Namespaces, UserNamespaces);
     let apptainer = std::env::var("HFCACHE_APPTAINER").expect("HFCACHE_APPTAINER names the program");
     let lab = Lab::new("apptainer");
     let mut network = Network::new("a");

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-pub const SOON: Duration = Duration::from_secs(60);
 const NAMES: [&str; 2] = ["gpu1", "gpu2"];
 pub const MODEL: [(&str, Pattern); 3] = [
     ("config.json", Pattern::new(1, 70)),
@@ -21,7 +20,7 @@ pub const MODEL: [(&str, Pattern); 3] = [
 
 #[track_caller]
 pub fn counts(cluster: &Cluster, running: u64, off: u64) {
-    wait::until(&format!("{running} light members run and {off} are off"), SOON, || {
+    wait::until(&format!("{running} light members run and {off} are off"), || {
         let status = cluster.status(0);
         let is_so = status["light_members"] == json!({ "running": running, "off": off });
         (is_so && status["healthy"] == true).then_some(()).ok_or_else(|| status.to_string())
@@ -39,7 +38,7 @@ pub fn epoch(cluster: &Cluster) -> u64 {
 
 /// The leader changes the map when it notices that a new node runs, a moment after that has mounted.
 fn settled_epoch(cluster: &Cluster) -> u64 {
-    wait::until("the map has settled", SOON, || {
+    wait::until("the map has settled", || {
         let before = epoch(cluster);
         thread::sleep(Duration::from_secs(2));
         (epoch(cluster) == before).then_some(before).ok_or_else(|| "it changes".into())
@@ -188,7 +187,7 @@ fn jobs_load_models_on_light_members() {
         assert!(cluster.node(b).metric("hfcache_hot_bytes") >= MODEL[2].1.len as f64);
     });
     checks.run("top sums them up", || {
-        wait::until("the homes know the copies", SOON, || {
+        wait::until("the homes know the copies", || {
             let top = cluster.node(0).json(&["top"]);
             let has_copies = top["places"][0]["hot_nodes"].as_u64().is_some_and(|nodes| nodes >= 2);
             has_copies.then_some(()).ok_or_else(|| top.to_string())

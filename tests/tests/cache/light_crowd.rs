@@ -1,6 +1,6 @@
 //! Hundreds of light members on this machine, which they need for themselves.
 
-use crate::light::{MODEL, SOON, counts, epoch};
+use crate::light::{MODEL, counts, epoch};
 use hfcache_tests::conformance::setting;
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::two::{read, write};
@@ -93,5 +93,5 @@ fn many_light_members_read_a_model_and_then_cost_little() {
     // Each has cached this directory.
     write(&cluster.path(0, "models/one/new"), b"new");
     all.iter().for_each(|member| assert_eq!(read(&cluster.path(*member, "models/one/new")), b"new"));
-    eventually("the cluster is healthy", SOON, || cluster.status(0)["healthy"] == true);
+    eventually("the cluster is healthy", || cluster.status(0)["healthy"] == true);
 }

@@ -6,13 +6,11 @@ use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::Site;
 use hfcache_tests::{Check, Checks, eventually};
 use std::path::Path;
-use std::time::Duration;
 
 const WEIGHTS: Pattern = Pattern::new(1, (3 << 20) + 5);
 const CONFIG: Pattern = Pattern::new(2, 700);
 const CARD: Pattern = Pattern::new(3, 90);
 const GENERATIONS: [Pins; 3] = [Pins::Hub0, Pins::Hub1, Pins::Hub2];
-const SOON: Duration = Duration::from_secs(60);
 
 /// Each seed gives other weights. Some files are empty, and some the same as others.
 fn model(seed: u64) -> [(&'static str, Pattern); 6] {
@@ -202,10 +200,10 @@ fn a_branch_always_loads(site: &Site) {
     files[0].1 = Pattern::new(4, 91);
     site.hub.commit("acme/moving", &files);
     let info = "curl -sf http://127.0.0.1:8610/api/models/acme/moving";
-    eventually("the new commit is seen", SOON, || job.json(info)["sha"] != old.as_str());
+    eventually("the new commit is seen", || job.json(info)["sha"] != old.as_str());
     let offline = job.after("export HF_HUB_OFFLINE=1").json("python $TESTS/fetch.py acme/moving");
     assert_eq!(offline["files"].as_object().map(|files| files.len()), Some(files.len()), "{offline}");
-    eventually("the branch moves", SOON, || {
+    eventually("the branch moves", || {
         job.run("python $TESTS/fetch.py acme/moving").status.success() && main_of(site, "moving") != old
     });
     job.after("export HF_HUB_OFFLINE=1").fetches("acme/moving", &files);
@@ -225,7 +223,7 @@ fn a_pin_holds_a_branch_and_a_dry_run_changes_nothing(site: &Site) {
     for repo in ["acme/dry", "acme/held"] {
         site.hub.commit(repo, &[("model.bin", WEIGHTS)]);
     }
-    eventually("the dry run finds the new weights", SOON, || {
+    eventually("the dry run finds the new weights", || {
         job.ok("hfcache pull acme/dry --dry-run").contains("3.0 MiB")
     });
     assert_eq!(root.ok(listing), before);
@@ -233,7 +231,7 @@ fn a_pin_holds_a_branch_and_a_dry_run_changes_nothing(site: &Site) {
     job.fetches("acme/held", &files_of("held"));
     root.ok("hfcache unpin acme/held");
     let old = main_of(site, "held");
-    eventually("the branch moves", SOON, || {
+    eventually("the branch moves", || {
         job.run("hfcache pull acme/held").status.success() && main_of(site, "held") != old
     });
     job.fetches("acme/held --file model.bin", &[("model.bin", WEIGHTS)]);

@@ -5,7 +5,7 @@ use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::Site;
 use serde_json::Value;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// For each connection. A gateway uses only one for a file of this size.
 const PACE: u64 = 40_000;
@@ -31,7 +31,7 @@ fn twelve_jobs_cause_one_download() {
     let exists =
         "python -c 'import huggingface_hub as hub; assert hub.file_exists(\"acme/slow\", \"model.bin\")'";
     let asking = site.login("bob", 1).job(Pins::Hub2).start(exists);
-    eventually("top shows the progress", Duration::from_secs(80), || {
+    eventually("top shows the progress", || {
         let downloads = &site.login("alice", 2).json("hfcache top --json")["downloads"];
         downloads[0]["path"] == "model.bin"
             && downloads[0]["done"].as_u64().is_some_and(|done| (1..SIZE).contains(&done))

@@ -7,8 +7,6 @@ use hfcache_tests::site::Site;
 use hfcache_tests::{Checks, eventually};
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(90);
-
 fn model(seed: u64) -> [(&'static str, Pattern); 3] {
     [
         ("config.json", Pattern::new(seed, 700)),
@@ -101,7 +99,7 @@ fn without_a_gateway_jobs_fail_at_once_and_say_what_to_do() {
             "{output}"
         );
     }
-    eventually("the request is recorded", SOON, || root.ok("hfcache wanted").contains("acme/m0"));
+    eventually("the request is recorded", || root.ok("hfcache wanted").contains("acme/m0"));
 
     // An old client has left no list of files, and has not downloaded all.
     let laptop = root.outside(Pins::Hub0).after("export HF_HUB_CACHE=/var/laptop");
@@ -117,16 +115,16 @@ fn without_a_gateway_jobs_fail_at_once_and_say_what_to_do() {
         );
         job.fetches("acme/m2", &model(2));
     }
-    eventually("the request is recorded", SOON, || root.ok("hfcache wanted").contains("acme/m1"));
+    eventually("the request is recorded", || root.ok("hfcache wanted").contains("acme/m1"));
 
     // Nothing could be downloaded again, so nothing goes until the administrator allows it.
     root.ok(
         "hfcache pin acme/m2; hfcache managed set --unused-for 1s; hfcache quota set /hf/hub --bytes 21MiB",
     );
-    eventually("the node gives up", SOON, || site.log(0).contains("nothing can be evicted"));
+    eventually("the node gives up", || site.log(0).contains("nothing can be evicted"));
     assert_eq!(cached(&site), "acme/m1 acme/m2");
     root.ok("hfcache managed set --evict imports");
-    eventually("an import is evicted", SOON, || cached(&site) == "acme/m2");
+    eventually("an import is evicted", || cached(&site) == "acme/m2");
 }
 
 #[test]
@@ -157,10 +155,10 @@ fn the_least_recently_used_download_makes_room() {
 
     alice.fetches("acme/m6", &model(6));
     let left = "acme/m0 acme/m1 acme/m3 acme/m4 acme/m6 alice/thesis";
-    eventually("two models are evicted", SOON, || cached(&site) == left);
+    eventually("two models are evicted", || cached(&site) == left);
     // The node logs an eviction once it has emptied the trash of it.
     let is_logged = |repo| site.log(0).lines().any(|line| line.contains("evicted") && line.contains(repo));
-    eventually("both are logged", SOON, || ["acme/m2", "acme/m5"].into_iter().all(is_logged));
+    eventually("both are logged", || ["acme/m2", "acme/m5"].into_iter().all(is_logged));
     assert_eq!(root.ok("hfcache trash ls --json | grep -c blobs || true"), "0", "the space is free");
     alice.fetches("acme/m2", &model(2));
     alice.ok("hfcache verify");

@@ -4,7 +4,6 @@ use hfcache_tests::hf::{self, Pins};
 use hfcache_tests::site::{Login, Site};
 use hfcache_tests::{binary, eventually};
 use std::process::Command;
-use std::time::Duration;
 
 const MODEL: &str = "sentence-transformers/all-MiniLM-L6-v2";
 const SHOW: &str = "'import os; print(os.environ.get(\"HF_HUB_CACHE\"))'";
@@ -61,9 +60,7 @@ fn notebooks_load_from_the_cache() {
         "PATH=$PATH:{}/.bin setsid python $TESTS/jupyter_user.py serve >jupyterhub.log 2>&1 </dev/null &",
         modules.display()
     ));
-    eventually("JupyterHub runs", Duration::from_secs(120), || {
-        root.run("curl -sf 127.0.0.1:8000/hub/api").status.success()
-    });
+    eventually("JupyterHub runs", || root.run("curl -sf 127.0.0.1:8000/hub/api").status.success());
     for user in ["alice", "bob"] {
         knows_cats(&root, &format!("hub {user}"));
         has_no_copy(&site.login(user, 1));

@@ -4,9 +4,7 @@ use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Checks, Cluster, Node, eventually, http, require};
 use std::fs::{self, File};
-use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(90);
 const WARM: [(&str, Pattern); 3] = [
     ("config.json", Pattern::new(1, 70)),
     ("tokenizer.json", Pattern::new(2, 300_000)),
@@ -25,7 +23,7 @@ fn restart_with(cluster: &mut Cluster, node: usize, setting: &str) {
 pub fn restart_in_outage(node: &mut Node) {
     node.stop();
     node.spawn();
-    eventually("the node is ready", SOON, || node.is_ready() && node.path("hub").exists());
+    eventually("the node is ready", || node.is_ready() && node.path("hub").exists());
 }
 
 #[test]
@@ -64,7 +62,7 @@ fn models_load_without_a_majority() {
         fetch(cluster.node(squashing), "acme/warm", &WARM);
     });
     checks.run("only for the configured time", || {
-        eventually("the node refuses", SOON, || fs::read(cluster.path(strict, branch)).is_err());
+        eventually("the node refuses", || fs::read(cluster.path(strict, branch)).is_err());
     });
     restart_in_outage(cluster.node_mut(reader));
     let node = cluster.node(reader);
@@ -93,9 +91,7 @@ fn models_load_without_a_majority() {
     let open = File::open(node.path(branch)).expect("open a file");
     cluster.start_all();
     checks.run("the cluster is back", || {
-        eventually("the node writes again", SOON, || {
-            fs::write(cluster.path(reader, "notes.txt"), "new").is_ok()
-        });
+        eventually("the node writes again", || fs::write(cluster.path(reader, "notes.txt"), "new").is_ok());
         assert_eq!(fs::read(cluster.path(strict, "notes.txt")).expect("read a file"), b"new");
         assert_eq!(std::io::read_to_string(&open).expect("read the open file").len(), 40);
     });

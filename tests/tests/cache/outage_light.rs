@@ -9,7 +9,6 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::{Duration, Instant};
 
-const SOON: Duration = Duration::from_secs(90);
 const SIZE: usize = 2 << 20;
 const LOOKUPS: &str = r#"hfcache_request_seconds_count{call="lookup"}"#;
 /// Longer than a starting node waits for a majority, and then for a replica.
@@ -62,7 +61,7 @@ fn a_light_member_stays_in_service() {
     });
     checks.run("a running member", || {
         let node = cluster.node(light);
-        eventually("the health check notices", SOON, || !node.tell(&["status", "--nhc"]).1.starts_with("OK"));
+        eventually("the health check notices", || !node.tell(&["status", "--nhc"]).1.starts_with("OK"));
         serves(node);
     });
 
@@ -74,12 +73,12 @@ fn a_light_member_stays_in_service() {
     cluster.node_mut(2).spawn();
     checks.run("it boots before the replica", || {
         let node = cluster.node(light);
-        eventually("it is ready", SOON, || node.is_ready() && node.path("hub").exists());
+        eventually("it is ready", || node.is_ready() && node.path("hub").exists());
         serves(node);
     });
     checks.run("it has only had a majority for a moment", || {
         let branch = cluster.path(newcomer, "hub/models--acme--warm/refs/main");
-        eventually("it reads the branch", SOON, || fs::read(&branch).is_ok_and(|commit| commit.len() == 40));
+        eventually("it reads the branch", || fs::read(&branch).is_ok_and(|commit| commit.len() == 40));
     });
     cluster.node(light).json(&["config", "set", "mount.squash=root"]);
     restart_in_outage(cluster.node_mut(light));
@@ -109,7 +108,7 @@ fn published_content_is_cached_until_it_changes() {
     let is_gone = |name: &str| [&here, &in_view].iter().all(|dir| dir.join(name).symlink_metadata().is_err());
 
     let lookups = || cluster.node(light).metric(LOOKUPS);
-    eventually("only the name of the cache is looked up again", SOON, || {
+    eventually("only the name of the cache is looked up again", || {
         assert_eq!(names.map(load), [[true; 2]; 4]);
         // Other names have expired by then.
         std::thread::sleep(Duration::from_secs(1));
@@ -118,23 +117,21 @@ fn published_content_is_cached_until_it_changes() {
         before > 0.0 && lookups() - before <= 1.0
     });
     fs::remove_file(there.join("removed")).expect("remove");
-    eventually("a removal shows", SOON, || is_gone("removed"));
+    eventually("a removal shows", || is_gone("removed"));
     // Root can only change a blob while that has another name.
     let blob = there.join("private").canonicalize().expect("find the blob");
     let aside = blob.with_extension("x");
     fs::rename(&blob, &aside).expect("rename");
     fs::set_permissions(&aside, Permissions::from_mode(0o400)).expect("chmod");
     fs::rename(&aside, &blob).expect("rename");
-    eventually("a mode shows", SOON, || {
-        here.join("private").metadata().is_ok_and(|it| it.mode() & 0o44 == 0)
-    });
+    eventually("a mode shows", || here.join("private").metadata().is_ok_and(|it| it.mode() & 0o44 == 0));
     fs::rename(here.join("renamed"), here.join("other")).expect("rename");
     std::thread::sleep(Duration::from_secs(2));
     fs::remove_file(there.join("other")).expect("remove");
-    eventually("both names are gone", SOON, || is_gone("renamed") && is_gone("other"));
+    eventually("both names are gone", || is_gone("renamed") && is_gone("other"));
 
     cluster.node_mut(light).kill();
     fs::remove_file(there.join("missed")).expect("remove");
     cluster.node_mut(light).spawn();
-    eventually("the next process tells the kernel", SOON, || here.exists() && is_gone("missed"));
+    eventually("the next process tells the kernel", || here.exists() && is_gone("missed"));
 }

@@ -9,7 +9,6 @@ use std::fs::{self, File};
 use std::net::TcpListener;
 use std::os::unix::fs::{FileExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 /// The kernel reads the large ones from their local copies, if it can. The node checks the small one whenever
@@ -136,7 +135,7 @@ fn a_partial_copy_is_checked_without_growing() {
     let mut right = [0; 16];
     content.fill(AT, &mut right);
     assert_eq!(read_at(&large, AT), Some(right));
-    let copy = wait::until("the slice is in a copy", Duration::from_secs(10), || {
+    let copy = wait::until("the slice is in a copy", || {
         let copies = fs::read_dir(cluster.node(1).data().join("hot")).expect("list the local copies");
         let mut paths = copies.flatten().map(|copy| copy.path());
         paths.find(|copy| read_at(copy, AT) == Some(right)).ok_or("no copy has it".into())

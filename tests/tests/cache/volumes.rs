@@ -10,9 +10,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::Arc;
-use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
 const WEIGHTS: Pattern = Pattern::new(1, (2 << 20) + 5);
 const MODEL: [(&str, Pattern); 4] = [
     ("model.bin", WEIGHTS),
@@ -80,7 +78,7 @@ impl Plugin {
         command.args(["--ip", &node.addr().ip().to_string(), "--metrics-port", "8612"]);
         command.arg("--kubelet").arg(kubelet).arg("--rules").arg(kubelet.join("rules"));
         let plugin = Self { process: command.spawn().expect("start the plugin"), kubelet: kubelet.into() };
-        eventually("the plugin answers", SOON, || plugin.try_call("csi.v1.Identity/Probe", &[]).is_some());
+        eventually("the plugin answers", || plugin.try_call("csi.v1.Identity/Probe", &[]).is_some());
         plugin
     }
 
@@ -239,7 +237,7 @@ fn files_are_chosen(cluster: &Cluster, plugin: &Plugin, hub: &Hub) {
     let old = head();
     hub.commit("acme/formats", &[("config.json", Pattern::new(9, 100))]);
     cluster.node(0).json(&["folder", &head()]);
-    eventually("the pin is gone", SOON, || cluster.node(0).tell(&["rm", &old, "--yes"]).0 == Some(0));
+    eventually("the pin is gone", || cluster.node(0).tell(&["rm", &old, "--yes"]).0 == Some(0));
     let folders = fs::read_dir(cluster.path(0, "hub/models--acme--formats/folders")).expect("list");
     assert_eq!(folders.count(), 1, "all folders of a commit go with it");
 }
@@ -319,12 +317,10 @@ fn pods_get_their_volumes() {
     plugin.refuses("team/c", model, MULTI_NODE_READER_ONLY, UNAVAILABLE, "not ready");
     plugin.unpublish("team/a", model);
     cluster.node_mut(1).start();
-    eventually("the volume works again", SOON, || WEIGHTS.check(&b.join("model.bin")).is_ok());
+    eventually("the volume works again", || WEIGHTS.check(&b.join("model.bin")).is_ok());
 
     cluster.node(0).pause();
     plugin.unpublish("team/b", model);
     cluster.node(0).resume();
-    eventually("the pins are gone", SOON, || {
-        cluster.node(0).tell(&["rm", "acme/model", "--yes"]).0 == Some(0)
-    });
+    eventually("the pins are gone", || cluster.node(0).tell(&["rm", "acme/model", "--yes"]).0 == Some(0));
 }

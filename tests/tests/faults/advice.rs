@@ -1,7 +1,7 @@
 //! Advice is tested like code: each test causes a fault, runs the line that the program prints, and reads the
 //! data afterwards.
 
-use crate::worst_day::{MODEL, SOON, is_whole, with_model};
+use crate::worst_day::{MODEL, is_whole, with_model};
 use hfcache_tests::{Cluster, Node, binary, day, eventually, require, sys, wait};
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,7 +15,7 @@ fn line_in(text: &str, command: &str) -> Option<String> {
 }
 
 fn from_status(node: &Node, command: &str) -> String {
-    wait::until(&format!("status advises {command}"), SOON, || {
+    wait::until(&format!("status advises {command}"), || {
         let text = node.tell(&["status"]).1;
         line_in(&text, command).ok_or(text)
     })
@@ -65,7 +65,7 @@ fn advice_about_members() {
         cluster.node_mut(node).lose();
         cluster.forget(node);
         // The command refuses a node that was heard a moment ago.
-        eventually("it may be removed", SOON, || {
+        eventually("it may be removed", || {
             cluster.node(0).tell(&["node", "remove", id, "--dry-run"]).0 == Some(0)
         });
         follow(&cluster, 0, "hfcache node remove", " --yes");
@@ -78,7 +78,7 @@ fn advice_about_members() {
 fn advice_about_a_lost_majority() {
     let mut cluster = with_model("advice-majority");
     (1..3).for_each(|node| cluster.node_mut(node).kill());
-    eventually("the quorum is lost", SOON, || cluster.status(0)["quorum"] == false);
+    eventually("the quorum is lost", || cluster.status(0)["quorum"] == false);
     let line = from_status(cluster.node(0), "hfcache recover");
     cluster.node_mut(0).stop();
     run(cluster.node(0), &(line + " --yes"));

@@ -8,14 +8,13 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
 const MODEL: Pattern = Pattern::new(1, 5 << 20);
 
 /// Waits until `status` and `doctor` both contain this.
 #[track_caller]
 fn says(node: &Node, text: &str) {
     for command in ["status", "doctor"] {
-        wait::until(&format!("{command} says {text:?}"), SOON, || {
+        wait::until(&format!("{command} says {text:?}"), || {
             let (_, out, err) = node.tell(&[command]);
             let is_said = out.lines().any(|line| !line.starts_with("ok") && line.contains(text));
             if is_said { Ok(()) } else { Err(out + &err) }
@@ -51,11 +50,11 @@ fn a_member_with_wrong_routes_says_so_and_confirms_nothing_without_parity() {
     let member = cluster.node(light);
     misroute(2, true);
     says(member, &format!("({}) is unreachable", cluster.node(2).addr()));
-    eventually("one node can be spared", SOON, || takes_jobs(member));
+    eventually("one node can be spared", || takes_jobs(member));
     misroute(1, true);
-    eventually("jobs are kept away", SOON, || member.tell(&["status", "--nhc"]).1.contains("cannot reach"));
+    eventually("jobs are kept away", || member.tell(&["status", "--nhc"]).1.contains("cannot reach"));
     assert_eq!(cluster.status(light)["healthy"], false);
-    eventually("the replicas are healthy", SOON, || cluster.status(0)["healthy"] == true);
+    eventually("the replicas are healthy", || cluster.status(0)["healthy"] == true);
 
     // Not in a thread: each program that the test starts would close the file, and wait until it is saved.
     let source = member.data().with_file_name("checkpoint");
@@ -92,7 +91,7 @@ fn the_disk_for_copies_only_helps_and_a_dead_data_disk_keeps_jobs_away() {
     };
     let copies = |cluster: &Cluster| cluster.node(light).metric("hfcache_hot_bytes") as u64 / MODEL.len;
     read(&cluster, "a");
-    eventually("it has a copy", SOON, || copies(&cluster) == 1);
+    eventually("it has a copy", || copies(&cluster) == 1);
 
     run("fsfreeze", "-f", &nvme);
     let frozen = Frozen(&nvme);
@@ -100,7 +99,7 @@ fn the_disk_for_copies_only_helps_and_a_dead_data_disk_keeps_jobs_away() {
     says(cluster.node(light), "does not respond");
     assert!(takes_jobs(cluster.node(light)));
     drop(frozen);
-    eventually("the old copy has stayed, and the others follow", SOON, || copies(&cluster) == 3);
+    eventually("the old copy has stayed, and the others follow", || copies(&cluster) == 3);
 
     cluster.node_mut(light).stop();
     sys::umount_lazy(&nvme).expect("unmount the disk");
@@ -110,7 +109,7 @@ fn the_disk_for_copies_only_helps_and_a_dead_data_disk_keeps_jobs_away() {
     assert_eq!(fs::read_dir(&nvme).expect("list").count(), 0, "it has written below the mount point");
 
     sys::shut_down(&system).expect("let the disk fail");
-    eventually("status says so", SOON, || {
+    eventually("status says so", || {
         cluster.node(light).tell(&["status"]).1.contains("the disk of its data directory does not work")
     });
     assert!(cluster.node(light).tell(&["doctor"]).1.contains("FAIL  data"));
@@ -123,9 +122,9 @@ fn a_copy_of_a_member_is_refused_and_the_member_is_listed() {
     let mut cluster = Cluster::start("cloned-member", 1);
     let light = cluster.add_node(&["--light", "--name", "gpu1"]);
     let listed = |cluster: &Cluster| cluster.node(0).json(&["node", "ls"])[1].clone();
-    eventually("it has reported", SOON, || listed(&cluster)["version"].is_string());
+    eventually("it has reported", || listed(&cluster)["version"].is_string());
     cluster.node_mut(light).stop();
-    eventually("it is off", SOON, || listed(&cluster)["running"] == false);
+    eventually("it is off", || listed(&cluster)["running"] == false);
     let member = listed(&cluster);
     assert!(
         member["name"] == "gpu1" && member["light"] == true && member["last_contact"].is_string(),
@@ -159,10 +158,8 @@ fn a_member_with_a_wrong_clock_says_so_and_goes_by_the_cluster_time() {
     let mut cluster = Cluster::start("member-clock", 1);
     let light = cluster.add_node(&["--light"]);
     cluster.node(light).shift_clock(3 * 86_400);
-    eventually("status names it", SOON, || {
-        cluster.status(light)["notes"].to_string().contains("its clock is")
-    });
-    eventually("doctor names it", SOON, || cluster.node(light).tell(&["doctor"]).1.contains("FAIL  clock"));
+    eventually("status names it", || cluster.status(light)["notes"].to_string().contains("its clock is"));
+    eventually("doctor names it", || cluster.node(light).tell(&["doctor"]).1.contains("FAIL  clock"));
     MODEL.write(&cluster.path(light, "file")).expect("write");
     let modified = fs::metadata(cluster.path(0, "file")).and_then(|file| file.modified()).expect("a time");
     assert!(modified < std::time::SystemTime::now() + Duration::from_secs(60));

@@ -154,7 +154,7 @@ fn a_full_disk_gives_enospc_and_loses_nothing() {
         }
     }
     let again = Pattern::new(77, 30 << 20);
-    eventually("there is space again", Duration::from_secs(180), || {
+    eventually("there is space again", || {
         let path = cluster.path(0, "again");
         let _ = fs::remove_file(&path);
         match again.write(&path) {
@@ -247,7 +247,7 @@ fn memory_stays_bounded_while_a_large_file_passes() {
 fn scrub(cluster: &Cluster) -> u64 {
     cluster.node(0).json(&["scrub", "start"]);
     let mut found = 0;
-    eventually("the scrub ends on all nodes", Duration::from_secs(300), || {
+    eventually("the scrub ends on all nodes", || {
         let nodes = cluster.node(2).json(&["scrub", "status"]);
         let all = nodes.as_array().expect("a list").iter().map(|node| &node["scrub"]);
         found = all.clone().map(|scrub| scrub["damaged"].as_u64().unwrap_or(0)).sum();

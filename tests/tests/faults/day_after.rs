@@ -4,9 +4,7 @@ use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Cluster, Lab, eventually, measure, require, sys, wait};
 use std::fs;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-const SOON: Duration = Duration::from_secs(60);
+use std::time::Instant;
 
 #[test]
 fn a_node_with_newer_files_asks_before_it_rejoins() {
@@ -51,8 +49,8 @@ fn a_node_outlasts_damage_to_its_small_files_and_names_tokens_that_end() {
     let image = cluster.node(0).token(&["--uses", "100", "--ttl", "2592020s"]);
     let short = cluster.node(0).token(&["--ttl", "1s"]);
     assert!(cluster.new_node(None).join(&image, &["--light"]).status.success());
-    eventually("its end is near", SOON, || says(&cluster, "machines join with the token"));
-    eventually("a metric has that end", SOON, || {
+    eventually("its end is near", || says(&cluster, "machines join with the token"));
+    eventually("a metric has that end", || {
         let metrics = cluster.node(0).tell(&["status", "--metrics"]).1;
         let end =
             metrics.lines().find_map(|line| line.strip_prefix("hfcache_token_expiry_timestamp_seconds "));
@@ -81,14 +79,14 @@ fn a_member_without_a_network_takes_no_jobs() {
     let light = cluster.add_node(&["--light"]);
     assert_eq!(cluster.node(light).tell(&["managed", "status"]).0, Some(0));
     let check = || cluster.node(light).tell(&["status", "--nhc"]);
-    eventually("it takes jobs", SOON, || check().0 == Some(0));
+    eventually("it takes jobs", || check().0 == Some(0));
     cluster.cut(light);
-    wait::until("it says why not", SOON, || match check() {
+    wait::until("it says why not", || match check() {
         (Some(1), line, _) if line.contains("check its network") => Ok(()),
         (_, line, _) => Err(line),
     });
     cluster.heal(light);
-    eventually("it takes jobs again", SOON, || check().0 == Some(0));
+    eventually("it takes jobs again", || check().0 == Some(0));
 }
 
 /// Nodes whose data directories are on disks of so many MiB.

@@ -8,8 +8,6 @@ use std::time::Duration;
 
 /// Time limit for any call on the disconnected node, whatever it waits for.
 const BOUNDED: Duration = Duration::from_secs(100);
-/// Time until the disconnected node's locks are free, even on a busy machine.
-const FREED: Duration = Duration::from_secs(90);
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8 names")
@@ -57,7 +55,7 @@ fn a_node_that_was_away_for_too_long_is_fenced() {
 
     // The other nodes get its lock, and write.
     theirs.ok(&format!("open locked {} w", text(&there("locked"))));
-    eventually("its lock is free", FREED, || theirs.ask("flock locked ex nb") == "ok");
+    eventually("its lock is free", || theirs.ask("flock locked ex nb") == "ok");
     theirs.ok("write locked 0 theirs");
     theirs.ok("sync locked");
     theirs.ok(&format!("open dirty {} w", text(&there("dirty"))));
@@ -91,10 +89,10 @@ fn a_node_that_was_away_for_too_long_is_fenced() {
     let mut again = agent();
     // At first, it refuses changes by programs that may not know yet that they have lost their locks.
     let open = format!("open locked {} w", text(&here("locked")));
-    eventually("the node accepts changes", FREED, || again.ask(&open) == "ok");
+    eventually("the node accepts changes", || again.ask(&open) == "ok");
     assert_eq!(again.ask("flock locked ex nb"), "busy", "the other node holds the lock");
     drop(theirs);
-    eventually("the lock is free", FREED, || again.ask("flock locked ex nb") == "ok");
+    eventually("the lock is free", || again.ask("flock locked ex nb") == "ok");
     again.ok("write locked 0 again!");
     again.ok("sync locked");
     assert_eq!(fs::read_to_string(there("locked")).expect("read"), "again!");

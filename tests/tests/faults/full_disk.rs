@@ -12,7 +12,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const DISK: u64 = 256 << 20;
-const SOON: Duration = Duration::from_secs(30);
 
 /// Another program fills a disk until only `left` bytes are free.
 fn fill(disk: &Path, name: &str, left: u64) {
@@ -85,7 +84,7 @@ fn change(cluster: &Cluster, paths: &[PathBuf], times: usize) {
 /// Every node responds, has a quorum and reports the full disks.
 fn all_know(cluster: &Cluster) {
     for node in 0..cluster.len() {
-        eventually("the full disks are reported", SOON, || {
+        eventually("the full disks are reported", || {
             let status = cluster.status(node);
             assert_eq!((&status["quorum"], &status["healthy"]), (&true.into(), &false.into()), "{status}");
             let problems = status["problems"].as_array().expect("a list");
@@ -140,10 +139,10 @@ fn fill_up(name: &str, mount: fn(&Path, u64) -> io::Result<()>, files: u64, limi
     for disk in &disks {
         fill(disk, "others", 16 << 20);
     }
-    eventually("hot copies are deleted, whoever fills the disk", SOON, || copy_blocks(&cluster) == 0);
+    eventually("hot copies are deleted, whoever fills the disk", || copy_blocks(&cluster) == 0);
     let error = Pattern::new(2, 8 << 20).write(&cluster.path(1, "large")).expect_err("it does not fit");
     assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
-    eventually("df shows full disks", SOON, || (0..3).all(|node| left(&cluster, node) == 0));
+    eventually("df shows full disks", || (0..3).all(|node| left(&cluster, node) == 0));
     let start = Instant::now();
     let (made, refused) = small_files(&cluster, files, limit);
     println!("created {made} small files, {refused} refused, in {:?}", start.elapsed());
@@ -179,7 +178,7 @@ fn fill_up(name: &str, mount: fn(&Path, u64) -> io::Result<()>, files: u64, limi
     for node in 0..3 {
         cluster.node_mut(node).wait_up();
     }
-    eventually("all nodes respond", SOON, || (0..3).all(|node| cluster.status(node)["quorum"] == true));
+    eventually("all nodes respond", || (0..3).all(|node| cluster.status(node)["quorum"] == true));
     before.check(&cluster.path(2, "before")).expect("older files are intact");
     for name in names.iter().skip(names.len() / 2) {
         fs::remove_file(name).expect("delete after a start with a full disk");
@@ -198,14 +197,14 @@ fn fill_up(name: &str, mount: fn(&Path, u64) -> io::Result<()>, files: u64, limi
             fs::remove_file(disk.join(name)).expect("delete");
         }
     }
-    eventually("small files fit again", SOON, || fs::write(cluster.path(0, "new"), "new").is_ok());
+    eventually("small files fit again", || fs::write(cluster.path(0, "new"), "new").is_ok());
     let large = Pattern::new(3, 4 << 20);
-    eventually("large files fit again", SOON, || {
+    eventually("large files fit again", || {
         let path = cluster.path(1, "later");
         let _failed_before = fs::remove_file(&path);
         large.write(&path).is_ok()
     });
     large.check(&cluster.path(2, "later")).expect("read");
-    eventually("df shows free space", SOON, || (0..3).all(|node| left(&cluster, node) > roomy / 2));
+    eventually("df shows free space", || (0..3).all(|node| left(&cluster, node) > roomy / 2));
     cluster.wait_healthy();
 }

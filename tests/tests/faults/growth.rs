@@ -8,7 +8,6 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(120);
 const FILE: usize = 4_000;
 
 /// A counter of the daemon's input and output.
@@ -31,7 +30,7 @@ fn create(cluster: &Cluster, numbers: Range<usize>) {
 fn wait_until_quiet(node: &Node) {
     let written =
         || fs::metadata(node.data().join("raft/log.redb")).and_then(|log| log.modified()).expect("stat");
-    eventually("the log is quiet", TIMEOUT, || {
+    eventually("the log is quiet", || {
         let before = written();
         std::thread::sleep(Duration::from_secs(4));
         written() == before
@@ -53,7 +52,7 @@ fn read_by_restarts(node: &mut Node) -> [u64; 2] {
 fn failure(node: &mut Node) -> String {
     let before = node.log_text().len();
     node.spawn();
-    eventually("the node ends", TIMEOUT, || node.proc("status").contains("State:\tZ"));
+    eventually("the node ends", || node.proc("status").contains("State:\tZ"));
     assert!(!node.wait_end().success());
     node.log_text().split_off(before)
 }
@@ -152,10 +151,10 @@ fn a_voter_with_an_old_data_directory_is_not_counted_until_it_has_caught_up() {
     for node in [1, 2] {
         cluster.node_mut(node).spawn();
     }
-    eventually("it says what it waits for", TIMEOUT, || {
+    eventually("it says what it waits for", || {
         cluster.node(1).log_text().contains("waiting for the cluster: this node runs from an old copy")
     });
-    let status = until("a status", TIMEOUT, || cluster.node(2).status().ok_or("none".into())).0;
+    let status = until("a status", || cluster.node(2).status().ok_or("none".into())).0;
     let nodes = status["nodes"].as_array().expect("a list");
     let listed =
         nodes.iter().find(|node| node["addr"] == cluster.node(1).addr().to_string()).expect("a member");

@@ -7,9 +7,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(90);
 /// On a busy machine, the node may record its changes before the fault comes.
 const ATTEMPTS: usize = 8;
 /// It has no vote, so the cluster works without it.
@@ -93,7 +91,7 @@ impl Program {
 }
 
 fn wait_writable(cluster: &Cluster) {
-    eventually("the node accepts changes", TIMEOUT, || fs::write(cluster.path(VICTIM, "probe"), "").is_ok());
+    eventually("the node accepts changes", || fs::write(cluster.path(VICTIM, "probe"), "").is_ok());
 }
 
 /// Looks at the file on the other node. If the victim does not answer, this waits until its session has
@@ -188,10 +186,10 @@ fn programs_are_told_what_the_log_has_refused() {
             return false;
         }
         fails("fsync", reader.sync_all());
-        eventually("the node has started again", TIMEOUT, || {
+        eventually("the node has started again", || {
             cluster.node(VICTIM).log_text().contains("continuing with open files")
         });
-        eventually("its mount works", TIMEOUT, || fs::read(cluster.path(VICTIM, "d/out")).is_ok());
+        eventually("its mount works", || fs::read(cluster.path(VICTIM, "d/out")).is_ok());
         fails("fsync in the next process", reader.sync_all());
         fails("fsync of the directory", dir.sync_all());
         true

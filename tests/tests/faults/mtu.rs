@@ -6,9 +6,6 @@ use hfcache_tests::{Cluster, Lab, binary, day, eventually, require};
 use serde_json::Value;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
-
-const SOON: Duration = Duration::from_secs(60);
 
 struct World {
     cluster: Cluster,
@@ -70,7 +67,7 @@ impl World {
     fn doctor_names(&self, node: usize, other: usize) {
         let other = self.cluster.node(other).addr().to_string();
         let names = |text: &String| text.contains(&other) && text.contains("the MTU of this machine is 9000");
-        eventually("doctor names the MTU", SOON, || self.warnings(node).iter().any(names));
+        eventually("doctor names the MTU", || self.warnings(node).iter().any(names));
     }
 
     /// Bytes that a node has sent over TCP.
@@ -91,11 +88,11 @@ fn a_path_that_is_wrong_from_the_start_carries_files_until_it_is_mended() {
     w.doctor_names(1, 0);
     w.set_mtu(9_000);
     let before = w.sent_over_tcp(0);
-    eventually("TCP is used again", SOON, || {
+    eventually("TCP is used again", || {
         w.transfer(0, 1);
         w.sent_over_tcp(0) > before
     });
-    eventually("doctor is content", SOON, || w.warnings(0).is_empty());
+    eventually("doctor is content", || w.warnings(0).is_empty());
 }
 
 #[test]

@@ -154,7 +154,7 @@ fn nodes_join_while_files_are_written() {
             .check(&cluster.path(0, &format!("from{node}")))
             .expect("read that on an old node");
     }
-    eventually("all five vote", Duration::from_secs(60), || {
+    eventually("all five vote", || {
         let status = cluster.status(0);
         let nodes = status["nodes"].as_array().expect("nodes");
         nodes.iter().filter(|n| matches!(n["role"].as_str(), Some("voter" | "leader"))).count() == 5

@@ -199,7 +199,7 @@ fn files_stay_open_after_the_session_has_ended() {
     let locked = File::options().read(true).write(true).open(cluster.path(1, "lock")).expect("open");
     locked.try_lock().expect("flock");
     cluster.node_mut(1).kill();
-    eventually("the lock is free, because the session has ended", Duration::from_secs(30), || {
+    eventually("the lock is free, because the session has ended", || {
         File::open(cluster.path(0, "lock")).expect("open").try_lock().is_ok()
     });
     let dir = cluster.path(1, "made under the lock");
@@ -214,9 +214,7 @@ fn files_stay_open_after_the_session_has_ended() {
     let error = locked.write_all_at(b"mine", 0).expect_err("another program may have the lock now");
     assert_eq!(error.raw_os_error(), Some(libc::EBADF));
     drop(locked);
-    eventually("changes are accepted again", Duration::from_secs(10), || {
-        fs::write(cluster.path(1, "lock"), "works").is_ok()
-    });
+    eventually("changes are accepted again", || fs::write(cluster.path(1, "lock"), "works").is_ok());
     cluster.wait_healthy();
 }
 
@@ -428,7 +426,7 @@ fn rolling_upgrade(older: Option<PathBuf>, raises_version: bool) {
         renew(&mut cluster, node, End::Replaced);
         // Nodes keep checking new data while programs write.
         let works = |status: Value| status["healthy"] == true || status["checking"] == true;
-        eventually("the cluster works", Duration::from_secs(120), || works(cluster.status(0)));
+        eventually("the cluster works", || works(cluster.status(0)));
         for held in 0..5 {
             let there = File::open(cluster.path((held + 1) % 5, &format!("lock{held}"))).expect("open");
             assert!(there.try_lock().is_err(), "after the upgrade of node {node}, lock {held} was free");
@@ -436,7 +434,7 @@ fn rolling_upgrade(older: Option<PathBuf>, raises_version: bool) {
     }
     if raises_version {
         let raised = |node: usize| cluster.node(node).log_text().contains("members were upgraded");
-        eventually("the cluster uses the new formats", Duration::from_secs(30), || (0..5).any(raised));
+        eventually("the cluster uses the new formats", || (0..5).any(raised));
         thread::sleep(Duration::from_secs(2));
     }
     stop.store(true, Ordering::Relaxed);

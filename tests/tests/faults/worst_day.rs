@@ -7,7 +7,6 @@ use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-pub const SOON: Duration = Duration::from_secs(90);
 /// Large enough to need two of three nodes.
 pub const MODEL: Pattern = Pattern::new(1, 5 << 20);
 
@@ -126,7 +125,7 @@ fn nodes_find_each_other_after_all_addresses_have_changed() {
         cluster.node_mut(node).move_to(SocketAddr::new(fresh_loopback(), port));
     }
     cluster.node_mut(0).spawn();
-    eventually("status names the new address", SOON, || {
+    eventually("status names the new address", || {
         let text = cluster.node(0).tell(&["status"]).1;
         text.contains("this node has moved from") && text.contains("hfcache config set 'peers=")
     });
@@ -172,10 +171,10 @@ fn a_jump_of_all_clocks_changes_nothing() {
     MODEL.write(&cluster.path(0, "deleted")).expect("write");
     fs::remove_file(cluster.path(0, "deleted")).expect("delete");
     let trash = |cluster: &Cluster| cluster.status(0)["totals"]["trash"].clone();
-    eventually("it is in the trash", SOON, || trash(&cluster) == 1);
+    eventually("it is in the trash", || trash(&cluster) == 1);
     for (round, jump) in [YEAR, -YEAR].into_iter().enumerate() {
         (0..3).for_each(|node| cluster.node(node).shift_clock(jump));
-        eventually("status shows the jump", SOON, || {
+        eventually("status shows the jump", || {
             cluster.status(1)["notes"].to_string().contains("the cluster time")
         });
         // The next leader must not take the jump for a pause, either.
@@ -206,12 +205,12 @@ fn the_last_old_node_names_the_tokens_and_members_that_only_know_it() {
     let new = cluster.add_node(&[]);
     let warnings =
         |cluster: &Cluster| cluster.node(0).json(&["node", "leave", "--dry-run"])["warnings"].to_string();
-    eventually("it names the member", SOON, || warnings(&cluster).contains("gpu1"));
+    eventually("it names the member", || warnings(&cluster).contains("gpu1"));
     assert!(warnings(&cluster).contains(token["id"].as_str().expect("an id")));
 
     // The advice works.
     cluster.node_mut(light).start();
-    eventually("it no longer does", SOON, || !warnings(&cluster).contains("gpu1"));
+    eventually("it no longer does", || !warnings(&cluster).contains("gpu1"));
     cluster.node_mut(light).stop();
     MODEL.write(&cluster.path(new, "model")).expect("write");
     cluster.wait_healthy();
@@ -222,9 +221,7 @@ fn the_last_old_node_names_the_tokens_and_members_that_only_know_it() {
 
     // The other member has been off all the time.
     cluster.node_mut(missed).spawn();
-    eventually("it names the way back", SOON, || {
-        cluster.node(missed).log_text().contains("hfcache node join")
-    });
+    eventually("it names the way back", || cluster.node(missed).log_text().contains("hfcache node join"));
     cluster.node_mut(missed).stop();
     let joined = cluster.node(missed).join(&cluster.node(new).token(&[]), &["--light"]);
     assert!(joined.status.success(), "{joined:?}");

@@ -6,9 +6,7 @@ use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
 use serde_json::json;
 use std::path::Path;
-use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
 const FILES: &hf::Files<'_> = &[
     ("config.json", Pattern::new(1, 70)),
     ("model.safetensors", Pattern::new(2, 70_000)),
@@ -41,7 +39,7 @@ fn export(site: &Site) -> String {
 
 /// Carries a bundle, as soon as the list has all of these words.
 fn cross(site: &Site, words: &[&str], options: &str) {
-    eventually("the requests are recorded", SOON, || {
+    eventually("the requests are recorded", || {
         let list = export(site);
         words.iter().all(|word| list.contains(word))
     });
@@ -112,7 +110,7 @@ fn a_trip_shows_one_row_for_a_job_and_leaves_no_trash() {
         alice
             .job(Pins::Hub2)
             .refused(&format!("python $TESTS/fetch.py acme/model --file {file}"), "hfcache wanted");
-        eventually("the request is recorded", SOON, || root.ok("hfcache wanted --json").contains(file));
+        eventually("the request is recorded", || root.ok("hfcache wanted --json").contains(file));
     }
     let table = root.ok("hfcache wanted | tr -s ' '");
     let [head, row] = table.lines().collect::<Vec<_>>()[..] else { panic!("{table}") };
@@ -191,13 +189,13 @@ fn a_crowd_loses_no_request_and_a_flood_only_its_own() {
         for mut rank in ranks {
             assert!(rank.wait().expect("run curl").success());
         }
-        eventually("all revisions are recorded", SOON, || count("@step") == 150);
+        eventually("all revisions are recorded", || count("@step") == 150);
     }
     for path in ["flood[1-1010]/resolve/main/config.json", "model/resolve/main/config.json"] {
         assert!(ask("bob", 0, path).wait().expect("run curl").success());
     }
     let last = "test -e /hf/hub/.wanted/models--acme--model/61002.json";
-    eventually("the last request is recorded", 4 * SOON, || root.run(last).status.success());
+    eventually("the last request is recorded", || root.run(last).status.success());
     // The list is full after 997 of the flood. It then keeps the newest 950, and 13 more follow.
     assert_eq!([count("flood"), count("@step")], [963, 150]);
 

@@ -6,7 +6,6 @@ use hfcache_tests::site::{Login, Site};
 use hfcache_tests::{Check, Checks, Lab, eventually};
 use serde_json::Value;
 use std::process::Command;
-use std::time::Duration;
 
 const MODELS: [&str; 11] = [
     "gated",
@@ -22,7 +21,6 @@ const MODELS: [&str; 11] = [
     "passing",
 ];
 const CONTACT: &str = "help@example.org";
-const SOON: Duration = Duration::from_secs(60);
 const SIZE: u64 = 9 << 20;
 
 fn model(name: &str) -> [(&'static str, Pattern); 2] {
@@ -122,7 +120,7 @@ fn a_spent_allowance_stops_neither_downloads_nor_eviction(site: &Site) {
     root.sees("hfcache status --wait 30s", "allowance");
     root.refused("hfcache doctor", "allowance");
     site.hub.get("/_spend");
-    eventually("it is evicted", SOON, || {
+    eventually("it is evicted", || {
         root.run("hfcache evict --unused-for 1s --yes");
         !root.ok("hfcache ls --quiet").contains("acme/old")
     });

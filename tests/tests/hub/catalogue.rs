@@ -7,7 +7,6 @@ use std::fs::{self, File, FileTimes};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-const SOON: Duration = Duration::from_secs(60);
 /// The files of the Hub with their content, and whether a job has fetched them.
 const FILES: [(&str, &str, &str, bool); 16] = [
     (
@@ -70,7 +69,7 @@ impl World {
 
     fn shows(&self, all: &[&str]) {
         for words in all {
-            eventually(&format!("the page shows {words:?}"), SOON, || self.text().contains(words));
+            eventually(&format!("the page shows {words:?}"), || self.text().contains(words));
         }
     }
 
@@ -112,13 +111,13 @@ fn people_find_what_jobs_have_fetched() {
     cluster.add_node(&["--upstream", &hub.endpoint()]);
     cluster.wait_healthy();
     let get = |path: &str| http::ask(cluster.node(0).hub(), "GET", path, "", b"");
-    eventually("the endpoint listens", SOON, || std::net::TcpStream::connect(cluster.node(0).hub()).is_ok());
-    eventually("a gateway is found", SOON, || get("/api/models/acme/seen").status == 200);
+    eventually("the endpoint listens", || std::net::TcpStream::connect(cluster.node(0).hub()).is_ok());
+    eventually("a gateway is found", || get("/api/models/acme/seen").status == 200);
     for (repo, path, ..) in FILES.iter().filter(|(.., is_fetched)| *is_fetched) {
         assert_eq!(get(&format!("/acme/{repo}/resolve/main/{path}")).status, 200);
     }
     for repo in ["chat", "gguf"] {
-        eventually("the card follows", SOON, || {
+        eventually("the card follows", || {
             String::from_utf8_lossy(&get(&format!("/catalogue.json?name=acme/{repo}")).body)
                 .contains("license: ")
         });
@@ -163,7 +162,7 @@ fn filters(world: &World) {
         ("sort", "licence", "gguf chat lora seen"),
     ] {
         world.open("/catalogue", &["4 repositories"]);
-        eventually("all are read", SOON, || !world.text().contains("still reading"));
+        eventually("all are read", || !world.text().contains("still reading"));
         world.choose(id, value);
         assert_eq!(world.listed(), wanted, "{id}: {value}");
     }

@@ -195,31 +195,32 @@ fn encryption(cluster: &mut Cluster) {
     let old = fs::read(&used.certificate).expect("read the certificate");
     fs::copy(&renewed.certificate, &used.certificate).expect("renew the certificate");
     let warning = "the old one stays in use";
-    eventually("the node refuses the certificate without its key", Duration::from_secs(30), || {
+    eventually("the node refuses the certificate without its key", || {
         let now = served();
         assert_eq!(now.as_bytes(), old.trim_ascii());
         node.log_text().contains(warning)
     });
     fs::copy(&renewed.key, &used.key).expect("renew the key");
-    eventually("the new certificate is used", Duration::from_secs(30), || is_served(&renewed.certificate));
+    eventually("the new certificate is used", || is_served(&renewed.certificate));
     fetch(Pins::Newest, "renewed");
 }
 
 /// The endpoint starts after the mount, because its files may be there. Here, one of them is a named pipe.
 #[test]
 fn a_node_is_not_ready_before_its_endpoint() {
-    let soon = Duration::from_secs(60);
     let mut cluster = Cluster::start_managed("late-endpoint", 1, "http://127.0.0.1:1");
     let node = cluster.node_mut(0);
-    eventually("the gateway is known", soon, || node.json(&["managed", "status"])["gateway"] == true);
+    eventually("the gateway is known", || node.json(&["managed", "status"])["gateway"] == true);
     let authorities = node.path("ca.pem");
     assert!(Command::new("mkfifo").arg(&authorities).status().expect("run mkfifo").success());
     node.stop();
     node.set(&format!("hub.ca={}", authorities.display()));
     node.spawn();
-    eventually("the node has mounted", soon, || authorities.exists());
+    eventually("the node has mounted", || authorities.exists());
     let pipe = fs::File::options().write(true).open(&authorities).expect("open the pipe");
 
+    let hub = node.hub();
+    std::net::TcpStream::connect(hub).expect("a client that has waited for the mount is not refused");
     let (status, code) = node.status().expect("a status");
     assert_eq!((&status["mount"]["ready"], code), (&json!(false), 1), "{status}");
     std::thread::scope(|scope| {

@@ -5,9 +5,7 @@ use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::Site;
 use std::process::Child;
-use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(120);
 const MEMORY_MAX_MIB: u64 = 1_024;
 const CACHED: [(&str, Pattern); 2] =
     [("config.json", Pattern::new(1, 700)), ("model.bin", Pattern::new(2, 16 << 20))];
@@ -17,7 +15,7 @@ const SMALL: [(&str, Pattern); 2] =
 fn start_alice(site: &Site, options: &str) -> Child {
     let alice = site.login("alice", 0);
     let load = alice.start(&format!("python3 $TESTS/heavy_user.py 8610 {options}"));
-    eventually("Alice holds her connections", TIMEOUT, || alice.run("test -e ready").status.success());
+    eventually("Alice holds her connections", || alice.run("test -e ready").status.success());
     load
 }
 
@@ -78,7 +76,7 @@ fn models_load_while_another_user_overloads_the_node() {
 
     site.hub.get("/_pace?bytes=2000");
     let load = start_alice(&site, "--all");
-    eventually("her downloads run", TIMEOUT, || {
+    eventually("her downloads run", || {
         site.hub.counts().to_string().matches("START acme/slow").count() >= 32
     });
     let loaded = cached();

@@ -48,9 +48,7 @@ impl World {
         // Nodes ask each other only after all have said which version they have.
         let info = format!("/api/models/{}", repos[0]);
         for node in 0..3 {
-            eventually("a gateway is found", Duration::from_secs(30), || {
-                world.ask(node, &info, "").status == 200
-            });
+            eventually("a gateway is found", || world.ask(node, &info, "").status == 200);
         }
         world
     }
@@ -193,7 +191,7 @@ fn a_damaged_download_reaches_nobody(world: &World) {
     // Who sends damaged files again and again is not asked for ever.
     world.hub.get("/_trouble?file=acme/damaged/config.json&kind=corrupt&times=9");
     let config = || world.ask(0, "/acme/damaged/resolve/main/config.json", "").status;
-    eventually("the file is refused", Duration::from_secs(30), || config() == 502);
+    eventually("the file is refused", || config() == 502);
     assert_eq!(world.hub.count("START acme/damaged/config.json"), 2);
     let blobs =
         fs::read_dir(world.cluster.path(0, "hub/models--acme--damaged/blobs")).expect("list the blobs");
@@ -237,7 +235,7 @@ fn a_branch_moves_when_it_is_checked_again(world: &World) {
     let branch = world.cluster.path(0, "hub/models--acme--moving/refs/main");
     let branch = fs::File::options().write(true).open(branch).expect("open the branch");
     branch.set_modified(std::time::SystemTime::now() - Duration::from_secs(3_600)).expect("set its time");
-    eventually("the branch moves", Duration::from_secs(30), || commit(world.ask(2, path, "")) != old);
+    eventually("the branch moves", || commit(world.ask(2, path, "")) != old);
     assert_eq!(sha256(&world.ask(2, path, "").body), new.sha256());
 }
 
@@ -357,9 +355,7 @@ fn rules(world: &mut World) {
     let commit = world.hub.get("/api/models/acme/one/revision/main");
     let commit: serde_json::Value = serde_json::from_str(&commit).expect("JSON");
     let file = |name: &str| format!("/acme/one/resolve/{}/{name}", commit["sha"].as_str().expect("a commit"));
-    eventually("the gateways are back", Duration::from_secs(60), || {
-        world.ask(2, &file("x.txt"), "").status == 200
-    });
+    eventually("the gateways are back", || world.ask(2, &file("x.txt"), "").status == 200);
     for path in [file("x.pkl").as_str(), "/api/models/evil/model"] {
         let refused = world.ask(2, path, "");
         assert_eq!(refused.status, 451, "{path}: {:?}", refused.headers);
@@ -390,7 +386,7 @@ fn without_the_other_hub(world: World) {
         assert_eq!(gated(ALICE, "hf_alice"), "403 GatedRepo");
     }
     let wanted = cluster.path(0, "hub/.wanted/models--acme--never");
-    eventually("the request is recorded", Duration::from_secs(10), || wanted.is_dir());
+    eventually("the request is recorded", || wanted.is_dir());
 }
 
 #[test]
@@ -419,13 +415,11 @@ fn another_gateway_takes_over() {
     let client =
         std::thread::spawn(move || http::ask(address, "GET", "/acme/slow/resolve/main/huge.bin", "", b""));
     let half = HUGE.len / 2;
-    eventually("half of the file has arrived", Duration::from_secs(60), || {
-        world.sent("acme/slow/huge.bin") > half
-    });
+    eventually("half of the file has arrived", || world.sent("acme/slow/huge.bin") > half);
     // A download does not wait for its saves, so on a busy machine these are behind.
     world.hub.get("/_stall?on=1");
     let draft = format!("hub/models--acme--slow/blobs/{}.gateway.incomplete", HUGE.sha256());
-    eventually("the complete chunks are saved", Duration::from_secs(60), || {
+    eventually("the complete chunks are saved", || {
         let saved = std::fs::metadata(world.cluster.node(2).path(&draft)).map_or(0, |file| file.len());
         world.sent("acme/slow/huge.bin") < saved + (46 << 20)
     });

@@ -8,7 +8,6 @@ use hfcache_tests::site::{Login, Site};
 use hfcache_tests::{Check, Checks, eventually, require};
 use serde_json::json;
 use std::path::Path;
-use std::time::Duration;
 
 const WEIGHTS: Pattern = Pattern::new(2, 200_000);
 const FILES: [(&str, Pattern); 2] = [("config.json", Pattern::new(1, 70)), ("model.bin", WEIGHTS)];
@@ -34,7 +33,7 @@ fn site(name: &str, size: usize, publish: impl FnOnce(&Path)) -> Option<Site> {
 /// Restarts a node with new settings. Returns the commands that hfcache has printed, except `doctor`.
 fn configure(root: &Login<'_>, settings: &str) -> String {
     let output = root.ok(&format!("hfcache config set {settings}; systemctl restart hfcache"));
-    eventually("the endpoint runs", Duration::from_secs(120), || {
+    eventually("the endpoint runs", || {
         root.run("curl -s http://127.0.0.1:8610/api/whoami-v2").status.success()
     });
     let steps = output.lines().filter(|line| line.starts_with("  ") && !line.contains("doctor"));
@@ -169,9 +168,7 @@ fn a_gateway_never_asks_itself(site: &Site) {
     configure(&root, "hub.proxy=");
     alice.refused(&missing, "DNS has no other address");
     gets(&alice, CURL, &url("one"));
-    eventually("the request is recorded", Duration::from_secs(60), || {
-        root.ok("hfcache wanted").contains("acme/four")
-    });
+    eventually("the request is recorded", || root.ok("hfcache wanted").contains("acme/four"));
 }
 
 const CHECKS: &[Check<Site>] = &[

@@ -5,9 +5,7 @@ use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::Site;
 use hfcache_tests::{Check, Checks, eventually};
 use std::path::Path;
-use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
 const ENDPOINT: &str = "http://127.0.0.1:8610";
 /// As on a minimal installation.
 const NO_AUTHORITIES: &str = "export SSL_CERT_FILE=/dev/null SSL_CERT_DIR=/nonexistent";
@@ -58,9 +56,7 @@ fn a_part_of_a_large_dataset_loads_without_the_hub(site: &Site) {
     site.wait_ready(true);
     site.login("bob", 0).job(Pins::Data).sees(load, "hello");
     site.hub.get("/_down");
-    eventually("the Hub is asked again", SOON, || {
-        root.run("hfcache pull acme/last --dry-run").status.success()
-    });
+    eventually("the Hub is asked again", || root.run("hfcache pull acme/last --dry-run").status.success());
 }
 
 fn small_files_arrive_ahead_of_a_job_that_takes_all(site: &Site) {
@@ -72,7 +68,7 @@ fn small_files_arrive_ahead_of_a_job_that_takes_all(site: &Site) {
     fetch("100, 180, 2");
     assert_eq!([101, 179, 180].map(requests), [0; 3], "it takes every other file");
     fetch("40");
-    eventually("the next files arrive", SOON, || requests(71) == 1);
+    eventually("the next files arrive", || requests(71) == 1);
     fetch("40, 50");
     assert_eq!([39, 40, 49, 82].map(requests), [1, 1, 1, 0]);
 }
@@ -154,14 +150,12 @@ fn a_gateway_says_what_it_cannot_reach(site: &Site) {
     gateway.sees("hfcache doctor || true", "large files arrive from");
     site.hub.get("/_down?kind=page");
     other.ok(&format!("! curl -sf {ENDPOINT}/api/models/acme/never"));
-    eventually("status names the fault", SOON, || other.ok("hfcache status --wait 30s").contains("web page"));
+    eventually("status names the fault", || other.ok("hfcache status --wait 30s").contains("web page"));
     gateway.refused("hfcache doctor", "hub.proxy");
     assert!(failing().ends_with(" 1"), "{}", failing());
     site.hub.get("/_down");
-    eventually("the Hub is asked again", SOON, || other.run("hfcache pull acme/later").status.success());
-    eventually("the fault is forgotten", SOON, || {
-        !other.ok("hfcache status --wait 30s").contains("web page")
-    });
+    eventually("the Hub is asked again", || other.run("hfcache pull acme/later").status.success());
+    eventually("the fault is forgotten", || !other.ok("hfcache status --wait 30s").contains("web page"));
     assert!(failing().ends_with(" 0"), "{}", failing());
 }
 
@@ -194,7 +188,7 @@ fn a_self_signed_mirror_is_trusted_or_refused_at_once(site: &Site) {
     }
     root.refused("hfcache doctor", "certificate");
     restart(&format!("hub.ca={dir}/certificate"));
-    eventually("the refusal is forgotten", SOON, || {
+    eventually("the refusal is forgotten", || {
         bob.run("hfcache pull acme/mirrored --dry-run").status.success()
     });
     bob.fetches("acme/mirrored", &model(4));
@@ -274,7 +268,7 @@ fn bundles_bring_the_tags_that_a_job_lists() {
     // The first bundle brings the list, and the second the files of the tag.
     for round in 1..=2 {
         bob.refused(&job, "acme/arm");
-        eventually("the request is listed", SOON, || root.ok("hfcache wanted").contains("acme/arm"));
+        eventually("the request is listed", || root.ok("hfcache wanted").contains("acme/arm"));
         root.ok(&format!("hfcache wanted --export list{round}"));
         root.outside(Pins::Hub2)
             .ok(&format!("HF_HUB_CACHE=outside hfcache bundle create --from list{round} -o bundle{round}"));
@@ -283,9 +277,7 @@ fn bundles_bring_the_tags_that_a_job_lists() {
     bob.fetches("acme/arm --revision v2.1", &model(2));
 
     bob.ok("! hfcache pull acme/typo acme/right");
-    eventually("both are listed", SOON, || {
-        root.ok("hfcache wanted --quiet | xargs") == "acme/right acme/typo"
-    });
+    eventually("both are listed", || root.ok("hfcache wanted --quiet | xargs") == "acme/right acme/typo");
     assert_eq!(root.ok("hfcache wanted --clear acme/typo >/dev/null; hfcache wanted --quiet"), "acme/right");
 }
 
@@ -304,7 +296,7 @@ fn ollama_pulls_a_model_with_its_template() {
     site.start("--managed --upstream $HUB");
     let bob = site.login("bob", 1).after(&format!("PATH={programs}:$PATH; export OLLAMA_NO_CLOUD=1"));
     let mut server = bob.start("exec ollama serve >log 2>&1");
-    eventually("Ollama answers", SOON, || bob.run("ollama list").status.success());
+    eventually("Ollama answers", || bob.run("ollama list").status.success());
     let name = "127.0.0.1:8610/acme/chat:Q4_K_M";
     bob.ok(&format!("ollama pull --insecure {name}"));
     let chat = serde_json::json!({

@@ -5,7 +5,6 @@ use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
 use hfcache_tests::wait;
 use std::process::Child;
-use std::time::Duration;
 
 const SHARDS: &hf::Files<'_> =
     &[("m-1-of-2.bin", Pattern::new(1, 30 << 20)), ("m-2-of-2.bin", Pattern::new(2, 2 << 20))];
@@ -21,7 +20,7 @@ fn site(name: &str, nodes: usize) -> Option<Site> {
 
 #[track_caller]
 fn comes(user: &Login<'_>, command: &str, words: &str) {
-    wait::until(words, Duration::from_secs(90), || {
+    wait::until(words, || {
         let output = user.ok(&format!("{command} 2>&1 || true"));
         if output.contains(words) { Ok(()) } else { Err(output) }
     });

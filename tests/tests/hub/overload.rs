@@ -63,7 +63,7 @@ struct World {
 
 impl World {
     fn sessions(cluster: &Cluster) -> Vec<Value> {
-        wait::until("each node tells its session", Duration::from_secs(30), || {
+        wait::until("each node tells its session", || {
             let status = cluster.status(0);
             let nodes = status["nodes"].as_array().expect("a list of nodes");
             let sessions = Vec::from_iter(nodes.iter().map(|node| node["facts"]["session"].clone()));
@@ -94,7 +94,7 @@ impl World {
     }
 
     fn becomes_idle(&self) {
-        wait::until("the nodes are idle", TIMEOUT, || {
+        wait::until("the nodes are idle", || {
             let endpoints = || [0, 1].map(|node| endpoint_time(self.cluster.node(node)));
             let before = endpoints();
             let used = self.cluster.cpu_during(Duration::from_secs(1));
@@ -117,9 +117,7 @@ fn a_hundred_clients_of_a_bad_upstream_do_no_harm() {
         http::ask(cluster.node(node).hub(), "GET", path, "", b"")
     };
     for node in 0..2 {
-        eventually("a gateway is found", TIMEOUT, || {
-            ask(&cluster, node, "/api/models/acme/model").status == 200
-        });
+        eventually("a gateway is found", || ask(&cluster, node, "/api/models/acme/model").status == 200);
     }
     let world = World { sessions: World::sessions(&cluster), cluster, written: AtomicU64::new(0) };
 
@@ -131,7 +129,7 @@ fn a_hundred_clients_of_a_bad_upstream_do_no_harm() {
     world.mounts_work();
     assert!(hub.count("STALLED") >= FILES as u64);
     drop((clients, others));
-    eventually("the gateway gives up", TIMEOUT, || hub.count("STALLED") == 0);
+    eventually("the gateway gives up", || hub.count("STALLED") == 0);
     world.becomes_idle();
     assert_eq!(hub.count("STALLED"), 0);
 
@@ -142,7 +140,7 @@ fn a_hundred_clients_of_a_bad_upstream_do_no_harm() {
     clients.iter_mut().for_each(|client| client.read_exact(&mut [0; 2_000]).expect("bytes arrive"));
     world.mounts_work();
     drop(clients);
-    eventually("the downloads end", TIMEOUT, || {
+    eventually("the downloads end", || {
         let before = hub.counts();
         std::thread::sleep(Duration::from_secs(1));
         hub.counts() == before
@@ -159,7 +157,7 @@ fn a_hundred_clients_of_a_bad_upstream_do_no_harm() {
     world.mounts_work();
     drop(clients);
     let refused = || status(&mut client(world.cluster.node(1).hub(), &path(FILES))) == "503";
-    eventually("what is missing is refused", TIMEOUT, refused);
+    eventually("what is missing is refused", refused);
     world.becomes_idle();
     assert!(ask(&world.cluster, 0, &path(0)).body == content(0).bytes());
     assert_eq!(World::sessions(&world.cluster), world.sessions);
@@ -177,9 +175,7 @@ fn clients_cannot_take_all_file_descriptors() {
     run.args(["node", "run", "--data", &node.data_arg()]).stdin(Stdio::null());
     let mut daemon =
         run.stderr(fs::File::create(node.log()).expect("create the log")).spawn().expect("start");
-    eventually("the node is up", TIMEOUT, || {
-        mounts::is_fuse(&node.mount()) && TcpStream::connect(node.hub()).is_ok()
-    });
+    eventually("the node is up", || mounts::is_fuse(&node.mount()) && TcpStream::connect(node.hub()).is_ok());
 
     let mut clients = Vec::from_iter((0..LIMIT).map(|_| client(node.hub(), "/api/models")));
     assert_eq!(status(&mut clients[0]), "200");

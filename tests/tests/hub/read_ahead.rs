@@ -96,9 +96,7 @@ impl World {
     }
 
     fn has_stalled(&self, connections: u64) {
-        eventually(&format!("{connections} connections wait"), SOON, || {
-            self.hub.count("STALLED") == connections
-        });
+        eventually(&format!("{connections} connections wait"), || self.hub.count("STALLED") == connections);
     }
 }
 
@@ -117,7 +115,7 @@ fn the_copy_grows_before_the_file_has_its_name(world: &World) {
     world.hub.get(&format!("/_trouble?{file}&kind=whole"));
     world.hub.get(&format!("/_cut?{file}&after={}&then=status503", 17 * MIB));
     let job = world.job("growing", 1);
-    eventually("the first chunk is copied", SOON, || world.fetched_since(before) >= 16);
+    eventually("the first chunk is copied", || world.fetched_since(before) >= 16);
     assert!(!world.blob("growing", 1).exists());
     world.hub.get("/_down");
     gets(job, "growing", 1);
@@ -131,7 +129,7 @@ fn one_shard_brings_the_others_of_its_format(world: &World) {
     assert_eq!(world.counts("START", "set"), [1, 0, 1, 1, 1]);
     world.hub.get("/_stall?on=0");
     gets(job, "set", 3);
-    eventually("all are stored", SOON, || (1..=5).all(|number| world.blob("set", number).exists()));
+    eventually("all are stored", || (1..=5).all(|number| world.blob("set", number).exists()));
     assert_eq!(world.counts("START", "set"), [1; 5]);
     assert!(!world.hub.counts().to_string().contains(".bin"));
 }
@@ -141,7 +139,7 @@ fn gated_shards_come_with_the_token_of_their_user(world: &World) {
     assert!(!hf::end(world.curl("gated", 1, "hf_other")).status.success());
     assert_eq!(world.counts("RESOLVE", "gated"), [0; 5]);
     assert!(hf::end(world.curl("gated", 1, "hf_good")).status.success());
-    eventually("all are stored", SOON, || (1..=5).all(|number| world.blob("gated", number).exists()));
+    eventually("all are stored", || (1..=5).all(|number| world.blob("gated", number).exists()));
 }
 
 fn the_node_stays_two_shards_ahead_of_a_loader(world: &World) {
@@ -150,7 +148,7 @@ fn the_node_stays_two_shards_ahead_of_a_loader(world: &World) {
     for number in 1..=5 {
         std::fs::read(world.blob("cached", number)).expect("read a shard");
         let copied = 2 * (number + 2).min(5);
-        eventually("the next two are copied", SOON, || world.fetched_since(before) >= copied);
+        eventually("the next two are copied", || world.fetched_since(before) >= copied);
         assert_eq!(world.fetched_since(before), copied);
     }
 }
@@ -184,7 +182,7 @@ fn read_ahead_keeps_to_rules_and_windows_and_ends_with_its_client() {
         world.cluster.node(0).json(&["config", "set", &format!("tuning.in_flight_mib={window}")]);
         world.cluster.configure(0, &[]);
         let job = world.job("wide", 1);
-        wait::until(&format!("{connections} connections fill the window"), SOON, || {
+        wait::until(&format!("{connections} connections fill the window"), || {
             if world.hub.count("STALLED") >= connections {
                 Ok(())
             } else {
@@ -194,9 +192,7 @@ fn read_ahead_keeps_to_rules_and_windows_and_ends_with_its_client() {
         // Read-ahead may have begun while the window was still empty.
         assert!(world.hub.count("STALLED") <= window / 8 + 6);
         kill(job);
-        eventually("the downloads end", SOON, || {
-            world.node().json(&["top"])["downloads"] == serde_json::json!([])
-        });
+        eventually("the downloads end", || world.node().json(&["top"])["downloads"] == serde_json::json!([]));
         world.has_stalled(0);
     }
     assert_eq!(world.counts("START", "wide")[4], 0);
@@ -204,9 +200,7 @@ fn read_ahead_keeps_to_rules_and_windows_and_ends_with_its_client() {
 
     world.cluster.configure(0, &[("deny_files", "[\"*00005-of-*\"]")]);
     gets(world.job("denied", 1), "denied", 1);
-    eventually("the allowed ones are stored", SOON, || {
-        (1..=4).all(|number| world.blob("denied", number).exists())
-    });
+    eventually("the allowed ones are stored", || (1..=4).all(|number| world.blob("denied", number).exists()));
 
     let hub = world.cluster.node(0).path("hub").display().to_string();
     world.cluster.node(0).json(&["quota", "set", &hub, "--bytes", "100MiB"]);

@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 /// Asks a node and returns the status and the answer.
 fn ask(cluster: &Cluster, node: usize, method: &str, path: &str, body: &str) -> (u16, Value) {
@@ -316,7 +315,7 @@ fn an_interrupted_upload_is_repeated(world: &World) {
         let names = days.flat_map(|day| fs::read_dir(day.path()).into_iter().flatten().flatten());
         names.filter(|name| name.file_name().len() == 64).count()
     };
-    hfcache_tests::eventually("a part was sent", Duration::from_secs(60), || sent() > 0);
+    hfcache_tests::eventually("a part was sent", || sent() > 0);
     first.kill().expect("kill the client");
     first.wait().expect("wait for the client");
     let refs = ask(&world.cluster, 1, "GET", "/api/models/acme/interrupted", "").1;

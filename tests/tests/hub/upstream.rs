@@ -6,9 +6,7 @@ use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
 use hfcache_tests::{Check, Checks, eventually};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
 const ENDPOINT: &str = "http://127.0.0.1:8610";
 const MODELS: [&str; 8] = ["gated", "private", "rough", "invalid", "Mixed-Case", "new", "ranges", "branches"];
 /// More than a gateway downloads at a time.
@@ -48,7 +46,7 @@ fn only_those_with_access_get_it(site: &Site, name: &str, control: &str) {
 
     allow("hf_bob");
     bob.fetches(&repo, &model(name));
-    eventually("alice loses her access", SOON, || !alice.run(&fetch).status.success());
+    eventually("alice loses her access", || !alice.run(&fetch).status.success());
     alice.refused(&read, "Permission denied");
     assert_eq!(site.hub.count(&format!("BYTES {repo}/model.bin")), 3 << 20);
 }
@@ -68,7 +66,7 @@ fn passing_trouble_is_waited_out(site: &Site) {
     bob.refused("hfcache pull acme/invalid", "invalid list of files");
     bob.ok("test ! -e /hf/hub/models--acme--invalid/trees");
     site.hub.get("/_page?entries=1000");
-    eventually("the list is asked for again", SOON, || bob.run("hfcache pull acme/invalid").status.success());
+    eventually("the list is asked for again", || bob.run("hfcache pull acme/invalid").status.success());
     bob.job(Pins::Hub2).fetches("acme/invalid", &model("invalid"));
 }
 
@@ -121,7 +119,7 @@ fn branches_and_kernels_are_those_of_the_hub(site: &Site) {
     };
     let old = main();
     site.hub.commit("acme/branches", &[("c.json", Pattern::new(1, 5))]);
-    eventually("the new commit is listed", SOON, || main() != old);
+    eventually("the new commit is listed", || main() != old);
 
     let kernel = bob.job(Pins::Hub2).fetches("acme/fast --type kernel", &model("new")[..1]);
     assert!(kernel.starts_with("/hf/hub/.uid-61002/kernels--acme--fast/"));
@@ -164,7 +162,7 @@ fn a_branch_moves_with_the_last_of_many_files(site: &Site) {
     site.hub
         .commit("acme/shards", &names.map(|name| (name, Pattern::new(500 + name.as_bytes()[0] as u64, 9))));
     let newest = || bob.json(&format!("curl -sf {ENDPOINT}/api/models/acme/shards"))["sha"].clone();
-    eventually("the new commit is known", SOON, || newest() != old);
+    eventually("the new commit is known", || newest() != old);
     for name in ["5", "3", "1", "2", "4"] {
         assert_eq!(main(), old, "before file {name}");
         bob.ok(&format!("hfcache pull acme/shards --include {name}"));
@@ -259,7 +257,7 @@ fn a_mirror_can_be_the_upstream() {
         "exec >olah.log 2>&1 olah-cli --host 127.0.0.1 --port 8090 --mirror-netloc {mirror} --mirror-lfs-netloc {mirror} \
          --hf-scheme http --hf-netloc ${{HUB#http://}} --hf-lfs-netloc ${{HUB#http://}}"
     ));
-    eventually("olah answers", SOON, || {
+    eventually("olah answers", || {
         root.run(&format!("curl -sf {mirror}/api/models/acme/new")).status.success()
     });
     site.start(&format!("--managed --upstream http://{mirror}"));

@@ -83,7 +83,7 @@ impl World {
 
 /// The output and the log of a program that must succeed.
 fn succeeds(mut program: Child) -> (String, String) {
-    eventually("the program ends", SOON, || program.try_wait().expect("look at it").is_some());
+    eventually("the program ends", || program.try_wait().expect("look at it").is_some());
     let output = program.wait_with_output().expect("read its output");
     (hf::successful_output(&output), String::from_utf8_lossy(&output.stderr).into_owned())
 }
@@ -133,7 +133,7 @@ fn outlast(world: &World, name: &str, kind: &str, outage: Duration) {
     world.hub.get(&format!("/_cut?file=acme/{name}/{WEIGHTS}&after=1000000&times=1&then={kind}"));
     let before = world.hub.count("DOWN");
     let job = hf::start(world.job(name));
-    eventually("the outage begins", SOON, || world.hub.count("DOWN") > before);
+    eventually("the outage begins", || world.hub.count("DOWN") > before);
     let late = hf::start(world.job(kind));
     let pull = hf::start(world.pull(&[&format!("acme/{name}")]));
     world.loads("cached", &model("cached"));
@@ -169,7 +169,7 @@ fn jobs_outlast_outages_of_the_hub_until_their_deadline() {
     let log = fails(world.job("never"));
     assert!(log.contains("after 2 s without progress, because 127.0.0.1 cannot be reached"), "{log}");
     assert!(!log.contains("RepositoryNotFound"), "{log}");
-    eventually("the miss is recorded", SOON, || world.is_wanted("never"));
+    eventually("the miss is recorded", || world.is_wanted("never"));
     assert!(fails(world.pull(&["acme/never"])).contains("waiting, because 127.0.0.1 cannot be reached"));
 }
 
@@ -222,7 +222,7 @@ fn jobs_outlast_gateways_and_the_majority() {
     world.cluster.node_mut(0).stop();
     world.cluster.configure(2, &[]);
     let job = hf::start(world.job("new"));
-    eventually("the job waits", SOON, || world.is_wanted("new"));
+    eventually("the job waits", || world.is_wanted("new"));
     let status = world.node().json(&["managed", "status"]);
     assert_eq!(status["gateways_away"].as_array().map(Vec::len), Some(1), "{status}");
     world.loads("cached", &model("cached"));
@@ -254,7 +254,7 @@ fn a_download_outlasts_the_majority_and_its_gateway() {
     for (name, victims) in [("large1", &[1, 2][..]), ("large2", &[0])] {
         world.hub.get("/_pace?bytes=200000");
         let job = hf::start(world.job(name));
-        eventually("the download has begun", SOON, || world.count("BYTES", name) > 0);
+        eventually("the download has begun", || world.count("BYTES", name) > 0);
         victims.iter().for_each(|node| world.cluster.node_mut(*node).kill());
         world.hub.get("/_pace?bytes=0");
         sleep(Duration::from_secs(70));
@@ -272,7 +272,7 @@ fn a_restarted_gateway_does_not_wait_for_its_own_old_locks() {
     for (name, end) in ["planned", "crash"].into_iter().zip(ends) {
         world.hub.get("/_pace?bytes=1000");
         let job = hf::start(world.job(name));
-        eventually("the download has begun", SOON, || world.count("BYTES", name) > 0);
+        eventually("the download has begun", || world.count("BYTES", name) > 0);
         end(world.cluster.node_mut(0));
         world.hub.get("/_pace?bytes=0");
         world.cluster.node_mut(0).start();
@@ -299,7 +299,7 @@ fn a_small_model_passes_the_downloads_of_another_user(world: &World) {
     };
     let queued = |count: u64| {
         let downloads = || world.node().json(&["top"])["downloads"].as_array().map(Vec::len);
-        eventually("the downloads are queued", SOON, || downloads() == Some(count as usize));
+        eventually("the downloads are queued", || downloads() == Some(count as usize));
     };
     let first = hog(format!("[1-{}]", MANY - 1));
     queued(MANY - 1);
@@ -319,7 +319,7 @@ fn publish(world: &World, name: &str, added: &str) -> Pattern {
     world.hub.commit(&format!("acme/{name}"), &[(WEIGHTS, weights), (added, Pattern::new(7, 70_000))]);
     let path = format!("/api/models/acme/{name}");
     let newest: serde_json::Value = serde_json::from_str(&world.hub.get(&path)).expect("JSON");
-    eventually("the new commit is known", SOON, || {
+    eventually("the new commit is known", || {
         let known = http::ask(world.node().hub(), "GET", &path, "", b"").body;
         String::from_utf8_lossy(&known).contains(newest["sha"].as_str().expect("a commit"))
     });

@@ -275,7 +275,7 @@ fn a_light_member_decides_by_itself_also_under_a_quota() {
     fs::create_dir(&dir).expect("mkdir");
     let mut count = 0;
     // Until it has reserved a part of the quota, the log creates the files, and gives them low numbers.
-    wait::until("the light member creates files by itself", Duration::from_secs(120), || {
+    wait::until("the light member creates files by itself", || {
         for n in count..count + 12 {
             pattern(n).write(&dir.join(format!("f{n}"))).expect("write");
         }

@@ -4,7 +4,6 @@ use hfcache_tests::hf::{self, Pins};
 use hfcache_tests::{Cluster, eventually};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 const ROUNDS: usize = 30;
 /// What the reader prints when it finds all values of a round.
@@ -27,7 +26,7 @@ fn a_reader_of_lmdb_stays_alive_while_another_node_adds() {
     let mut told = BufReader::new(reader.stdout.take().expect("piped"));
     for round in 1..=ROUNDS {
         add(round);
-        eventually("the reader finds what was added", Duration::from_secs(30), || {
+        eventually("the reader finds what was added", || {
             writeln!(ask, "{round}").expect("the reader is running");
             let mut line = String::new();
             told.read_line(&mut line).expect("read the reader's output");

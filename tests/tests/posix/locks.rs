@@ -47,7 +47,7 @@ fn two(three: &Three, name: &str) -> (Agent, Agent) {
 
 /// Waits for a lock that was released by closing the file.
 fn soon(agent: &mut Agent, ask: &str) {
-    eventually(ask, Duration::from_secs(10), || match agent.ask(ask).as_str() {
+    eventually(ask, || match agent.ask(ask).as_str() {
         "busy" => false,
         output => {
             assert_eq!(output, "ok", "{ask}");
@@ -328,9 +328,7 @@ fn waiter_process_killed(three: &Three, name: &str) {
         a.ok("close f");
         let mut third = agent();
         third.ok(&format!("open f {} rw", three.path(2, name).display()));
-        eventually("a dead waiter holds no lock", Duration::from_secs(20), || {
-            third.ask(&format!("{take} nb")) == "ok"
-        });
+        eventually("a dead waiter holds no lock", || third.ask(&format!("{take} nb")) == "ok");
     }
 }
 

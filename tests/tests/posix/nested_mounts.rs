@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::Duration;
 
 /// How long to watch processes while names change, in seconds.
 const A_WHILE: &str = "3";
@@ -172,7 +171,7 @@ fn open_files_have_their_names(place: &Place) {
         assert_eq!(fs::read_link(&link).expect("readlink"), path, "round {round}");
     }
     fs::remove_file(place.there.join("cont/open")).expect("unlink on the other node");
-    eventually("it is shown as deleted", Duration::from_secs(10), || {
+    eventually("it is shown as deleted", || {
         let _ = fs::metadata(&path);
         fs::read_link(&link).expect("readlink").display().to_string().ends_with(" (deleted)")
     });

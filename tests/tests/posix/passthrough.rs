@@ -56,7 +56,7 @@ fn open_passed(cluster: &Cluster, node: usize, name: &str, content: &Pattern) ->
     // From now on, this node has a copy.
     content.check(&path).expect("read");
     let mut opened = None;
-    eventually("the kernel reads the file", Duration::from_secs(20), || {
+    eventually("the kernel reads the file", || {
         drop(opened.take());
         thread::sleep(Duration::from_millis(100));
         let file = File::open(&path).expect("open");
@@ -231,7 +231,7 @@ fn a_blob_can_be_opened_while_a_handle_that_has_lost_its_lock_stays_open() {
     for ends_session in [true, false] {
         cluster.node_mut(1).kill();
         if ends_session {
-            eventually("the session has ended", Duration::from_secs(60), || {
+            eventually("the session has ended", || {
                 File::open(cluster.path(0, BLOB)).expect("open").try_lock().is_ok()
             });
         }
@@ -243,7 +243,5 @@ fn a_blob_can_be_opened_while_a_handle_that_has_lost_its_lock_stays_open() {
         assert_eq!(passed.sync_all().expect_err("it has lost its lock").raw_os_error(), Some(libc::EBADF));
     }
     drop(passed);
-    eventually("the copy is taken back", Duration::from_secs(60), || {
-        File::options().write(true).open(cluster.path(1, BLOB)).is_ok()
-    });
+    eventually("the copy is taken back", || File::options().write(true).open(cluster.path(1, BLOB)).is_ok());
 }

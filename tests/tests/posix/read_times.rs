@@ -17,8 +17,6 @@ const CHECKS: &[Check] = &[
     ("what_is_set_stays", what_is_set_stays),
 ];
 
-/// Time until other nodes know about a read.
-const TOLD: Duration = Duration::from_secs(20);
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
 #[test]
@@ -35,7 +33,7 @@ fn others(path: &Path) -> [(i64, i64); 2] {
 #[track_caller]
 fn told(a: &Path, b: &Path) -> (i64, i64) {
     let here = atime(a);
-    eventually("both nodes show the same access time", TOLD, || atime(b) == here);
+    eventually("both nodes show the same access time", || atime(b) == here);
     assert_eq!(atime(a), here);
     here
 }

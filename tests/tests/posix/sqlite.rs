@@ -101,5 +101,5 @@ fn a_killed_writer_is_rolled_back_elsewhere(three: &Three) {
     for node in [1, 2, 0] {
         assert_eq!(three.read(node, db), whole, "on node {node}");
     }
-    eventually("no journal is left", Duration::from_secs(5), || !journal_of(&three.0[2].join(db)).exists());
+    eventually("no journal is left", || !journal_of(&three.0[2].join(db)).exists());
 }

@@ -1,10 +1,6 @@
 //! A log that stays open is visible on other nodes while it grows. If its node dies, only the end is lost.
 
 use hfcache_tests::{Agent, Cluster, eventually};
-use std::time::Duration;
-
-/// Written data is saved within five seconds, but machines may be busy.
-const SOON: Duration = Duration::from_secs(60);
 
 #[test]
 fn a_log_that_stays_open_is_seen_and_survives_its_node() {
@@ -22,7 +18,7 @@ fn a_log_that_stays_open_is_seen_and_survives_its_node() {
         text += &line;
         for log in ["a", "w"] {
             let there = cluster.path(1, log);
-            eventually("the line is visible on another node", SOON, || {
+            eventually("the line is visible on another node", || {
                 std::fs::read_to_string(&there).expect("read the log") == text
             });
         }

@@ -574,7 +574,7 @@ fn privileges_go(two: &Two) {
     let dir = two.b.clone();
     chmod(&two.a, 0o777);
     let other = std::thread::spawn(move || as_user(BOB, &dir, script));
-    hfcache_tests::eventually("it is open", Duration::from_secs(20), || two.a.join("opened").exists());
+    hfcache_tests::eventually("it is open", || two.a.join("opened").exists());
     chmod(&a, 0o4777);
     set(&a, name, &cap);
     fs::remove_file(two.a.join("opened")).expect("let the script continue");

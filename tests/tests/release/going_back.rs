@@ -5,9 +5,6 @@ use hfcache_tests::{Cluster, binary, day, eventually};
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::Duration;
-
-const SOON: Duration = Duration::from_secs(60);
 
 #[test]
 #[ignore = "daily upgrades: needs the released program"]
@@ -39,7 +36,7 @@ fn a_held_upgrade_is_taken_back() {
     (1..3).for_each(|node| cluster.node_mut(node).switch_to(None));
     let is_recorded = |node| cluster.node(node).log_text().contains("members were upgraded");
     if is_older {
-        eventually("the leader knows of upgraded members", SOON, || (0..3).any(is_recorded));
+        eventually("the leader knows of upgraded members", || (0..3).any(is_recorded));
     }
     write(&cluster, 1);
     cluster.wait_healthy();
@@ -57,7 +54,7 @@ fn a_held_upgrade_is_taken_back() {
     let line = advice.split('`').find(|part| part.starts_with("hfcache node hold")).expect("a line");
     cluster.node(1).json(&Vec::from_iter(line.split(' ').skip(1)));
     if is_older {
-        eventually("the cluster version rises", SOON, || has_risen(&cluster));
+        eventually("the cluster version rises", || has_risen(&cluster));
     }
     day::in_cluster(&mut cluster, 0);
 }
@@ -102,14 +99,14 @@ fn weights_of_the_release_are_compressed_under_running_readers() {
     assert!(status == Some(1) && output.contains("upgrade it there first"), "{output}");
     (1..3).for_each(|node| cluster.node_mut(node).switch_to(None));
     let has_risen = |node| cluster.status(node)["cluster_version"] == hfcache_base::wire::VERSION;
-    eventually("the cluster version rises", SOON, || (0..3).all(has_risen));
+    eventually("the cluster version rises", || (0..3).all(has_risen));
     cluster.wait_healthy();
 
     let most = weights.len() * 105 / 100;
     fs::write(cluster.path(0, "new"), &weights).expect("write");
     assert!(shard_bytes(&cluster) <= plain + most);
     cluster.node(2).json(&["compress", "start"]);
-    eventually("all nodes finish", SOON, || {
+    eventually("all nodes finish", || {
         cluster
             .node(0)
             .tell(&["compress", "status"])
@@ -119,7 +116,7 @@ fn weights_of_the_release_are_compressed_under_running_readers() {
             .count()
             == 3
     });
-    eventually("the plain shards are gone", SOON, || shard_bytes(&cluster) <= 2 * most);
+    eventually("the plain shards are gone", || shard_bytes(&cluster) <= 2 * most);
     assert!(reader.wait().expect("end the reader").success());
 
     cluster.node_mut(0).stop();

@@ -11,10 +11,8 @@ use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 const PAGE: &str = "dev/migration.md";
-const SOON: Duration = Duration::from_secs(60);
 const DATA: &str = "--data /var/lib/hfcache";
 
 /// Every kind of file and setting. The large and unusual files are added by [`fill`].
@@ -113,7 +111,7 @@ fn a_cluster_with_data_format_2_is_migrated() {
     one.ok(&format!("hfcache node init {DATA} --mount /hf --no-run; systemctl start hfcache"));
     let token = one.ok("hfcache token create");
     two.ok(&format!("hfcache node join {token} {DATA} --mount /hf --no-run; systemctl start hfcache"));
-    eventually("the old cluster is healthy", SOON, || one.sh("hfcache status").status.success());
+    eventually("the old cluster is healthy", || one.sh("hfcache status").status.success());
     fill(one);
     let tree = describe(&two.path("/hf/"));
     let limits = settings(one);
@@ -145,7 +143,7 @@ fn a_cluster_with_data_format_2_is_migrated() {
     assert_eq!(fs::metadata(two.path("/hf/hub/model/large")).expect("stat").atime(), 1_700_000_000);
     assert_eq!(describe(&two.path("/hf/")), tree);
     // Files that were replaced count for their owners a little longer.
-    wait::until("the settings and the usage are the same", SOON, || {
+    wait::until("the settings and the usage are the same", || {
         let now = settings(one);
         if now == limits { Ok(()) } else { Err(format!("{now:#?} instead of {limits:#?}")) }
     });

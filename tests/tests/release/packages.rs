@@ -133,7 +133,7 @@ fn hosts_can_boot_from_an_image() {
         second.ok("until grep -q ' /hf fuse' /proc/mounts; do sleep 0.1; done");
         assert_eq!(second.ok("cat /hf/hub/file"), "data");
     }
-    wait::until("it counts once, as a light member", TIMEOUT, || {
+    wait::until("it counts once, as a light member", || {
         let status: Value = serde_json::from_str(&first.ok("hfcache status --json")).expect("JSON");
         let is_so = status["nodes"][1].is_null() && status["light_members"]["running"] == 1;
         is_so.then_some(()).ok_or_else(|| status.to_string())
@@ -161,7 +161,7 @@ fn systemd_watches_nodes() {
         "echo {token} | hfcache node join - --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache"
     ));
     let shows = |words: &str| {
-        wait::until(&format!("systemd shows {words:?}"), TIMEOUT, || {
+        wait::until(&format!("systemd shows {words:?}"), || {
             let status = second.ok("systemctl show hfcache -P StatusText");
             if status.contains(words) { Ok(()) } else { Err(status) }
         });
@@ -180,7 +180,7 @@ fn systemd_watches_nodes() {
     assert!(second.ok("journalctl --unit=hfcache -p warning --output=cat").contains("lost contact"));
 
     second.ok("kill -STOP $(systemctl show hfcache -P MainPID)");
-    wait::until("systemd restarts the node", TIMEOUT, || {
+    wait::until("systemd restarts the node", || {
         let now = second.ok(run);
         if now != before && second.sh("ls /hf/hub").status.success() { Ok(()) } else { Err(now) }
     });
@@ -201,12 +201,12 @@ fn the_service_outlasts_a_late_address() {
     let address = format!("{}/24 dev eth0", host.address());
     host.ok(&format!("echo data >/hf/hub/file; systemctl stop hfcache; ip address del {address}"));
     host.ok("systemctl start --no-block hfcache");
-    wait::until("there were more starts than systemd allows by default", TIMEOUT, || {
+    wait::until("there were more starts than systemd allows by default", || {
         let restarts = host.ok("systemctl show hfcache -P NRestarts");
         if restarts.parse::<u32>().is_ok_and(|restarts| restarts > 6) { Ok(()) } else { Err(restarts) }
     });
     host.ok(&format!("ip address add {address}"));
-    eventually("the cache is back", TIMEOUT, || host.sh("cat /hf/hub/file").stdout == b"data\n");
+    eventually("the cache is back", || host.sh("cat /hf/hub/file").stdout == b"data\n");
 }
 
 /// Runs a script among the packages, with `root` in `$ROOT`, and returns its output. It must succeed.

@@ -19,7 +19,6 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
 const NODES: usize = 3;
 /// The directory of a sample for what is not in the cluster.
 const OUTSIDE: &str = "outside";
@@ -274,7 +273,7 @@ fn facts_of_upload(node: &Node) -> Value {
 
 /// A managed cache with a user's upload in compressed chunks, a compressed bundle of it, and a backup.
 fn store_upload(cluster: &mut Cluster) -> Value {
-    eventually("data is compressed", SOON, || Feature::Compression.is_in(version_of(cluster)));
+    eventually("data is compressed", || Feature::Compression.is_in(version_of(cluster)));
     let (old, repo, weights) = (cluster.node(0), uploaded_repo(), weights(3));
     old.json(&["quota", "set", "--default", "--bytes", "1GiB"]);
     old.json(&["managed", "set", "--evict-above", "80", "--evict-to", "78"]);
@@ -334,7 +333,7 @@ fn check_recovered(cluster: &mut Cluster, facts: &Value) {
 
     cluster.node(0).json(&["node", "hold", "--release"]);
     let mut attempt = 0;
-    eventually("a node creates files without the log", SOON, || {
+    eventually("a node creates files without the log", || {
         attempt += 1;
         let dir = cluster.path(0, &format!("attempt-{attempt}"));
         fs::create_dir(&dir).expect("mkdir");

@@ -9,9 +9,7 @@ use hfcache_tests::{Checks, Lab, Machine, help, released, require, wait};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(120);
 /// A file whose name shows its quantisation.
 const WEIGHTS: &str = "model-Q4_K_M.gguf";
 
@@ -173,7 +171,7 @@ impl World {
         let seen = self.seen.entry(command.into()).or_default();
         let mut missing = filled.to_vec();
         // A node may have been seen a moment ago.
-        wait::until(&format!("{command} {arguments}"), SOON, || {
+        wait::until(&format!("{command} {arguments}"), || {
             let output = machine.sh(&format!("cd /var; hfcache {command} {arguments} --json"));
             let printed = String::from_utf8_lossy(&output.stderr).into_owned();
             assert_ne!(output.status.code(), Some(2), "{command} {arguments}: {printed}");
@@ -365,7 +363,7 @@ fn commands_print_the_documented_fields() {
     world.run(&two, &[("node join", &format!("{token} {usual}"))]);
     two.ok("systemctl start hfcache");
     let healthy = |machine: &Machine| {
-        wait::until("the cluster is healthy", SOON, || {
+        wait::until("the cluster is healthy", || {
             let status = machine.sh("hfcache status");
             if status.status.success() {
                 Ok(())

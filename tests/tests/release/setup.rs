@@ -9,7 +9,6 @@ use std::time::Duration;
 
 /// Time until a node reports that it can't reach its cluster, even on a busy machine.
 const SOON: Duration = Duration::from_secs(60);
-const HEALTHY: Duration = Duration::from_secs(120);
 /// Two users without a common group.
 const ALICE: &str = "setpriv --reuid=1001 --regid=1001 --clear-groups";
 const BOB: &str = "setpriv --reuid=1002 --regid=1002 --clear-groups";
@@ -43,7 +42,7 @@ fn status(machine: &Machine) -> Value {
 }
 
 fn wait_healthy(machine: &Machine, nodes: usize) {
-    wait::until("the cluster is healthy", HEALTHY, || {
+    wait::until("the cluster is healthy", || {
         let status = status(machine);
         let members = status["nodes"].as_array().map_or(0, Vec::len);
         if status["healthy"] == true && members == nodes { Ok(()) } else { Err(status.to_string()) }
@@ -176,7 +175,7 @@ fn a_node_that_waits_for_a_quorum_says_for_whom(world: &mut World) {
     let printed = two.fails("hfcache env");
     assert!(printed.contains("nothing is mounted at /hf") && printed.contains("hfcache status"), "{printed}");
     one.ok("systemctl start hfcache");
-    eventually("the node reports that it is ready", SOON, || {
+    eventually("the node reports that it is ready", || {
         let mut printed = [0; 1024];
         let len = socket.recv(&mut printed).expect("a message from the node");
         printed[..len].starts_with(b"READY=1\nSTATUS=")
@@ -309,7 +308,7 @@ fn doctor_knows_when_passthrough_is_off() {
             mount -t overlay overlay -o lowerdir=lower,upperdir=upper,workdir=work lib");
     one.ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
     one.ok("head -c 9M /dev/urandom >/hf/weights; chmod 444 /hf/weights; hfcache warm /hf/weights");
-    wait::until("doctor warns, and only that", SOON, || {
+    wait::until("doctor warns, and only that", || {
         let report = one.ok("cat /hf/weights >/dev/null; hfcache doctor --json || true");
         let report: Value = serde_json::from_str(&report).expect("JSON");
         let checks = report["checks"].as_array().expect("a list").iter();

@@ -7,10 +7,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 const NUMBER: &str = env!("CARGO_PKG_VERSION");
-const SOON: Duration = Duration::from_secs(60);
 
 fn version_of(program: &Path) -> String {
     let output = Command::new(program).arg("--version").output().expect("run hfcache");
@@ -31,7 +29,7 @@ fn each_node_shows_its_version_during_an_upgrade() {
     let light = cluster.add_node(&["--light", "--name", "late"]);
     upgrade(&mut cluster, 0);
     let shown = |cluster: &Cluster| cluster.node(0).tell(&["status"]).1;
-    eventually("the versions differ", SOON, || shown(&cluster).contains(&format!("1 node runs {old}")));
+    eventually("the versions differ", || shown(&cluster).contains(&format!("1 node runs {old}")));
 
     let status = cluster.status(0);
     let commit = status["commit"].as_str().expect("a commit");
@@ -58,10 +56,10 @@ fn each_node_shows_its_version_during_an_upgrade() {
     upgrade(&mut cluster, 1);
     if status["cluster_version"] != wire::VERSION {
         let note = "1 light member runs an older version: late";
-        eventually("the light member is named", SOON, || shown(&cluster).contains(note));
+        eventually("the light member is named", || shown(&cluster).contains(note));
     }
     upgrade(&mut cluster, light);
-    eventually("the upgrade is complete", SOON, || {
+    eventually("the upgrade is complete", || {
         let text = shown(&cluster);
         text.contains(&format!("; cluster version {}", wire::VERSION)) && !text.contains(" runs ")
     });

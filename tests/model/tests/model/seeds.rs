@@ -9,15 +9,10 @@ fn search(arguments: &[&str]) -> (String, bool) {
     (String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(), output.status.success())
 }
 
-/// The seeds depend on the commit, so that a failure can be repeated.
+/// The daily run tries new ones.
 #[test]
-fn new_seeds_show_no_violation() {
-    let commit = Command::new("git").args(["rev-parse", "HEAD"]).output().map(|git| git.stdout);
-    let commit = String::from_utf8_lossy(&commit.unwrap_or_default()).into_owned();
-    // Without a repository, any seeds will do.
-    let first = commit.get(..8).and_then(|start| u32::from_str_radix(start, 16).ok());
-    let first = first.unwrap_or_else(std::process::id).to_string();
-    let (text, is_good) = search(&["--from", &first, "--seconds", "60", "--at-least", "200"]);
+fn fixed_seeds_show_no_violation() {
+    let (text, is_good) = search(&["--from", "1", "--count", "7", "--at-least", "200"]);
     assert!(is_good, "{text}");
     println!("{text}");
 }

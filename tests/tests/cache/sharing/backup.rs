@@ -5,9 +5,7 @@ use hfcache_tests::hf::{Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
 use hfcache_tests::{Checks, Procedure, eventually, wait};
-use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(60);
 const TOOLS: &str = r#"
 umask 022; H=/hf/hub; E=http://127.0.0.1:8610; B=/mnt/backup
 api() { python -c "
@@ -61,7 +59,7 @@ fn shell<'a>(node: &Node<'a>, user: &'static str) -> Login<'a> {
 fn wait_for_gateway(node: &Node<'_>) {
     let has_gateway =
         || shell(node, "root").run("hfcache managed status | grep 'gateway *yes'").status.success();
-    eventually("the node is a gateway", SOON, has_gateway);
+    eventually("the node is a gateway", has_gateway);
 }
 
 /// The users who find content in a directory of the cache.
@@ -95,7 +93,7 @@ fn usage(node: &Node<'_>) -> [u64; 4] {
 /// Removed files count for a moment longer.
 #[track_caller]
 fn assert_usage(node: &Node<'_>, wanted: [u64; 4], way: &str) {
-    wait::until(&format!("the usage after {way} is {wanted:?}"), SOON, || {
+    wait::until(&format!("the usage after {way} is {wanted:?}"), || {
         Some(usage(node)).filter(|found| *found != wanted).map_or(Ok(()), |found| Err(format!("{found:?}")))
     });
 }
@@ -111,7 +109,7 @@ fn a_backup_is_no_use(old: &Node<'_>) {
     // When this use is recorded, earlier ones are, too.
     root.ok("cat $H/models--acme--plain/snapshots/*/model.bin >/dev/null");
     let used = || root.ok("cd $H; find models--*/.origins -type f -mtime -1 | cut -d / -f 1 | uniq");
-    eventually("the use is recorded", SOON, || !used().is_empty());
+    eventually("the use is recorded", || !used().is_empty());
     assert_eq!(used(), "models--acme--plain");
     let copied = || {
         let all = root.json("hfcache ls --copies --json");
@@ -120,7 +118,7 @@ fn a_backup_is_no_use(old: &Node<'_>) {
             all.as_array().expect("a list").iter().filter(has_copy).map(|repo| repo["repo"].to_string()),
         )
     };
-    eventually("the reader has left a copy", SOON, || !copied().is_empty());
+    eventually("the reader has left a copy", || !copied().is_empty());
     assert_eq!(copied(), ["\"acme/plain\""]);
     assert_eq!(root.ok("find $B/hfcache -perm /077"), "");
     shell(old, "alice").refused("hfcache bundle create --backup -o mine", "only root");

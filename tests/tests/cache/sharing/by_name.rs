@@ -4,7 +4,6 @@ use hfcache_tests::hf::{self, Hub};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::Site;
 use hfcache_tests::{Check, Checks, eventually};
-use std::time::Duration;
 
 const FILES: [(&str, Pattern); 3] = [
     ("config.json", Pattern::new(1, 70)),
@@ -61,16 +60,14 @@ fn a_job_keeps_its_commit_and_the_next_gets_the_new_one(site: &Site) {
     let job = bob.start(&format!("{} -c '{SLOW_LOADER}' $HOME {file}", hf::system_python()));
     bob.ok("timeout 60 sh -c 'until [ -e $HOME/begun ]; do sleep 0.1; done'");
     site.hub.commit("acme/moving", &[("config.json", Pattern::new(4, 99))]);
-    eventually("a new job sees it", Duration::from_secs(90), || {
+    eventually("a new job sees it", || {
         pull(site, "moving");
         bob.ok(&format!("wc -c <{file}")) == "99"
     });
     bob.ok("touch $HOME/moved");
     assert_eq!(hf::successful_output(&job.wait_with_output().expect("wait for the job")).trim(), "70\n70");
     site.login("root", 0).ok("hfcache rm acme/moving --yes");
-    eventually("it goes with its repository", Duration::from_secs(30), || {
-        !bob.run(&format!("test -e {file}")).status.success()
-    });
+    eventually("it goes with its repository", || !bob.run(&format!("test -e {file}")).status.success());
 }
 
 fn a_closed_repository_stays_closed(site: &Site) {
@@ -89,9 +86,9 @@ fn reading_counts_as_use(site: &Site) {
     pull(site, "used");
     let root = site.login("root", 0);
     let is_unused = || root.ok("hfcache evict --unused-for 3s --dry-run --quiet").contains("acme/used");
-    eventually("nobody uses it", Duration::from_secs(90), is_unused);
+    eventually("nobody uses it", is_unused);
     let mut job = site.login("bob", 1).start(&format!("exec sleep 100 <{TOP}/acme/used/model.bin"));
-    eventually("it is in use", Duration::from_secs(90), || !is_unused());
+    eventually("it is in use", || !is_unused());
     job.kill().and_then(|()| job.wait()).expect("end the job");
 }
 

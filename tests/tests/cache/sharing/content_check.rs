@@ -5,14 +5,12 @@ use hfcache_tests::hf::{self, Hub};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
 use hfcache_tests::{Check, Checks, eventually};
-use std::time::Duration;
 
 /// The models `acme/NAME`. Each has weights of its own.
 const MODELS: [&str; 12] = [
     "ruled", "queued", "hashed", "first", "second", "late", "legacy", "gone", "unsure", "shared", "back",
     "unpinned",
 ];
-const SOON: Duration = Duration::from_secs(60);
 
 /// Shell functions that make caches as `huggingface_hub` 0.x does, without lists of files.
 const TOOLS: &str = r#"
@@ -259,7 +257,7 @@ fn a_download_under_way_stays_restricted(site: &Site) {
     alice.ok("hfcache pull acme/queued --include config.json");
     let hold = "timeout 90 sh -c 'touch held; while test -e held; do sleep 0.1; done'";
     let holder = root.start(&format!("flock {lock} {hold}"));
-    eventually("the lock is held", SOON, || root.run("test -e held").status.success());
+    eventually("the lock is held", || root.run("test -e held").status.success());
     let pull = alice.start("hfcache pull acme/queued");
     let output =
         alice.ok("curl -sS -X POST --oauth2-bearer $HF_TOKEN $E/api/models/acme/queued/pull/main/model.bin");
@@ -272,7 +270,7 @@ fn a_download_under_way_stays_restricted(site: &Site) {
     alice.ok("hfcache pull acme/queued --include config.json");
     site.hub.get("/_stall?on=1");
     let pull = alice.start("hfcache pull acme/queued");
-    eventually("the download has begun", SOON, || site.hub.count("STALLED") > 0);
+    eventually("the download has begun", || site.hub.count("STALLED") > 0);
     root.ok("rm -r $R");
     site.hub.get("/_stall?on=0");
     stays_restricted(pull);
@@ -289,7 +287,7 @@ fn what_cannot_be_fetched_again_goes_to_the_trash(site: &Site) {
     site.hub.get("/_hide?repo=acme/gone&tokens=nobody");
     comes_back("gone", "hfcache rm acme/gone --yes");
     let age = "touch -d '90 days ago' $H/models--acme--gone/blobs/* $H/models--acme--gone/.origins/*";
-    eventually("eviction spares it", SOON, || {
+    eventually("eviction spares it", || {
         root.ok(&format!("{age}; hfcache evict --unused-for 80d --dry-run"))
             .contains("cannot be downloaded again")
     });

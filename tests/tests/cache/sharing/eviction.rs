@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const MIB: u64 = 1 << 20;
-const SOON: Duration = Duration::from_secs(120);
 
 /// Each model has one file of so many MiB.
 fn publish(lab: &Lab, models: &[(&str, u64)]) -> PathBuf {
@@ -23,7 +22,7 @@ fn publish(lab: &Lab, models: &[(&str, u64)]) -> PathBuf {
 }
 
 fn load(cluster: &Cluster, node: usize, name: &str) {
-    eventually("the endpoint listens", SOON, || TcpStream::connect(cluster.node(node).hub()).is_ok());
+    eventually("the endpoint listens", || TcpStream::connect(cluster.node(node).hub()).is_ok());
     let path = format!("/-/mounted/acme/{name}/resolve/main/model.bin");
     assert_eq!(http::ask(cluster.node(node).hub(), "HEAD", &path, "", b"").status, 200, "{name}");
 }
@@ -71,7 +70,8 @@ fn no_command_removes_what_a_job_on_another_node_has_open() {
         let origin = origin.metadata().expect("stat an origin");
         (origin.mtime(), origin.mtime_nsec()) == (origin.ctime(), origin.ctime_nsec())
     };
-    eventually("the uses are recorded", SOON, || ["open", "mapped", "closed"].into_iter().all(is_used));
+    cluster.settle();
+    assert!(["open", "mapped", "closed"].into_iter().all(is_used));
     let cache = cluster.path(0, "hub").display().to_string();
     let run = |args: &[&str]| cluster.node(0).call(&[args, &["--yes", "--cache", &cache]].concat());
 
@@ -147,17 +147,17 @@ fn nothing_is_evicted_because_a_storage_node_is_away() {
     load(&cluster, 0, "idle");
     let mount = cluster.node(0).mount();
     let percent = || 100 * 20 * MIB / sys::space(&mount).expect("statfs").total;
-    eventually("all disks are measured", SOON, || percent() < 7);
+    eventually("all disks are measured", || percent() < 7);
     cluster.node(0).json(&["managed", "set", "--unused-for", "1s", "--evict-above", "8", "--evict-to", "1"]);
-    eventually("it may go", SOON, || cluster.node(0).json(&["space"])["next"][0]["repo"] == "acme/idle");
+    eventually("it may go", || cluster.node(0).json(&["space"])["next"][0]["repo"] == "acme/idle");
 
     cluster.node_mut(2).stop();
-    eventually("the disks of the others are above the level", SOON, || percent() > 8);
+    eventually("the disks of the others are above the level", || percent() > 8);
     // Longer than any other dip of the size is tolerated.
     std::thread::sleep(Duration::from_secs(40));
     assert!(snapshot(&cluster, 0, "idle").is_some());
     cluster.node(0).json(&["managed", "set", "--evict-above", "4"]);
-    eventually("eviction still works", SOON, || snapshot(&cluster, 0, "idle").is_none());
+    eventually("eviction still works", || snapshot(&cluster, 0, "idle").is_none());
 }
 
 #[test]
@@ -185,9 +185,9 @@ fn disks_count_stored_bytes_and_quotas_the_full_size() {
     cluster.add_node_at(Some(data.join("node")), &options);
     cluster.wait_healthy();
     let size = || sys::space(&cluster.node(0).mount()).expect("statfs").total;
-    eventually("the disk is measured", SOON, || size() > 64 * MIB);
+    eventually("the disk is measured", || size() > 64 * MIB);
     fs::write(disk.join("filler"), vec![0; (size() - 64 * MIB) as usize]).expect("fill the disk");
-    eventually("the disk is small", SOON, || size() < 65 * MIB);
+    eventually("the disk is small", || size() < 65 * MIB);
     let node = cluster.node(0);
     node.json(&["managed", "set", "--unused-for", "1s", "--evict-above", "99"]);
     let kept = || {
@@ -214,7 +214,7 @@ fn disks_count_stored_bytes_and_quotas_the_full_size() {
     load(&cluster, 0, "noise");
     assert_eq!(kept(), "cd", "about 14 MiB were missing, and each model frees 10");
     set_quota(&cluster, 70 * MIB);
-    eventually("the quota counts 74 MiB", SOON, || kept() == "d");
+    eventually("the quota counts 74 MiB", || kept() == "d");
 }
 
 #[test]
@@ -238,7 +238,7 @@ fn a_repository_of_many_files_makes_way() {
         std::os::unix::fs::symlink(target, folder.join(file.to_string())).expect("link a blob");
     }
     node.json(&["managed", "set", "--unused-for", "1s", "--evict-above", "99"]);
-    eventually("it may go", SOON, || node.json(&["space"])["next"][0]["repo"] == "acme/many");
+    eventually("it may go", || node.json(&["space"])["next"][0]["repo"] == "acme/many");
     let size = node.json(&["space"])["repos"][0]["bytes"].as_u64().expect("a size");
     load(&cluster, 0, "kept");
     set_quota(&cluster, size + 9 * MIB);
@@ -249,9 +249,7 @@ fn a_repository_of_many_files_makes_way() {
     measure::record(lab.name(), "wait for room", began.elapsed().as_secs_f64(), "s");
     measure::record(lab.name(), "CPU time", node.cpu_seconds() - cpu, "s");
     assert!(!blobs.exists() && snapshot(&cluster, 0, "kept").is_some());
-    eventually("its space is free", 5 * SOON, || {
-        cluster.status(0)["totals"]["bytes"].as_u64() < Some(11 * MIB)
-    });
+    eventually("its space is free", || cluster.status(0)["totals"]["bytes"].as_u64() < Some(11 * MIB));
 }
 
 #[test]
@@ -279,7 +277,7 @@ fn eviction_spares_what_is_open_on_nodes_of_both_releases() {
         });
         load(&cluster, 2, "idle");
         let next = || cluster.node(upgraded).json(&["space"])["next"][0]["repo"].clone();
-        eventually("the idle model may go", SOON, || next() == "acme/idle");
+        eventually("the idle model may go", || next() == "acme/idle");
         load(&cluster, 1, "new");
         for name in ["open0", "open1", "idle", "new"] {
             assert_eq!(snapshot(&cluster, 2, name).is_some(), name != "idle", "{name}");

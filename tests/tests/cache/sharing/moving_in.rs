@@ -5,7 +5,6 @@ use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::Site;
 use hfcache_tests::{Check, Checks, Procedure, eventually};
 use std::path::Path;
-use std::time::Duration;
 
 const SHARDS: u64 = 6;
 
@@ -58,7 +57,7 @@ fn folders_neither_hide_nor_move_the_hub(site: &Site) {
 
 fn an_imported_path_keeps_its_content_through_an_eviction(site: &Site) {
     let root = site.login("root", 0);
-    eventually("it is evicted", Duration::from_secs(120), || {
+    eventually("it is evicted", || {
         !root
             .ok("hfcache evict --unused-for 1s --yes >/dev/null 2>&1 || true; hfcache ls --quiet")
             .contains("org/model")
@@ -66,7 +65,7 @@ fn an_imported_path_keeps_its_content_through_an_eviction(site: &Site) {
     site.login("bob", 0).job(Pins::Hub2).fetches("org/model", &files("model", 2));
     has_weights(site, "/srv/models/org/model", files("model", 1)[1].1);
     root.ok("hfcache rm org/model@by-name --yes --force");
-    eventually("it follows main", Duration::from_secs(30), || {
+    eventually("it follows main", || {
         root.ok("sha256sum /srv/models/org/model/model.safetensors || true")
             .starts_with(&files("model", 2)[1].1.sha256())
     });
@@ -75,9 +74,7 @@ fn an_imported_path_keeps_its_content_through_an_eviction(site: &Site) {
 fn a_backup_keeps_the_path_of_an_evicted_folder(site: &Site) {
     let root = site.login("root", 0);
     root.ok("hfcache bundle create --backup -o backup; hfcache rm org/copied --yes --force");
-    eventually("the path is gone", Duration::from_secs(30), || {
-        root.run("test ! -e /srv/models/org/copied").status.success()
-    });
+    eventually("the path is gone", || root.run("test ! -e /srv/models/org/copied").status.success());
     root.ok("hfcache bundle import backup --unsigned; test ! -e /srv/models/org/copied");
     root.ok("hfcache bundle import backup org/copied --unsigned");
     has_weights(site, "/srv/models/org/copied", files("copied", 1)[1].1);

@@ -5,12 +5,10 @@ use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
 use hfcache_tests::{Check, Checks, eventually};
 use serde_json::{Value, json};
-use std::time::Duration;
 
 const REFS: [&str; 5] = ["refs/heads/dev", "refs/tags/v1", "refs/pr/1", "refs/pr/2", "refs/convert/parquet"];
 const MODELS: [&str; 9] = ["refs", "held", "moved", "crowd", "public", "gated", "lab", "asked", "probed"];
 const FILE: &str = "model.bin";
-const SOON: Duration = Duration::from_secs(60);
 
 fn files(seed: usize) -> [(&'static str, Pattern); 1] {
     [(FILE, Pattern::new(seed as u64, 100))]
@@ -59,7 +57,7 @@ fn listing_the_branches_updates_the_mount(site: &Site) {
     let mounted = || site.login("bob", 0).ok("cat /hf/hub/models--acme--moved/refs/main");
     let old = mounted();
     site.hub.commit("acme/moved", &files(11));
-    eventually("the ref has the commit that is listed", SOON, || {
+    eventually("the ref has the commit that is listed", || {
         let listed = &api(site, "moved/refs")["branches"][0]["targetCommit"];
         *listed != old && *listed == mounted()
     });

@@ -3,11 +3,9 @@
 use hfcache_tests::hf::Pins;
 use hfcache_tests::site::{Login, Site};
 use hfcache_tests::{Check, Checks, eventually};
-use std::time::Duration;
 
 const PUSH: &str = "python $TESTS/checkpoints.py";
 const OWN_QUOTA: &str = "hfcache quota get --uid $(id -u) --json";
-const SOON: Duration = Duration::from_secs(60);
 
 /// A number of bytes that a command prints, in whole MiB.
 fn mebibytes(user: &Login<'_>, command: &str, pointer: &str) -> u64 {
@@ -63,7 +61,7 @@ fn deleting_makes_room(site: &Site) {
     bob.ok("hfcache trash restore newest; rm newest; : >third; hfcache trash empty --yes");
     assert_eq!(bob.json("hfcache trash ls --json")["entries"], 0);
     alice.ok("hfcache trash restore notes");
-    eventually("only the last checkpoint is stored", SOON, || {
+    eventually("only the last checkpoint is stored", || {
         mebibytes(&site.login("root", 0), "hfcache status --json || true", "/totals/bytes") == 2
     });
 }
@@ -105,7 +103,7 @@ fn pruning_keeps_what_is_needed(site: &Site) {
         "hfcache unpin lab/run; sha256sum /hf/hub/models--lab--run/snapshots/{}/model.bin",
         commit(3)
     ));
-    eventually("the use is recorded", SOON, || {
+    eventually("the use is recorded", || {
         carol.json("hfcache prune lab/run --keep 1 --dry-run --json")["kept"][commit(3)] == "in use"
     });
     carol.ok(&format!("{PUSH} lab/run 1 prune"));
@@ -117,7 +115,7 @@ fn pruning_keeps_what_is_needed(site: &Site) {
 fn an_import_counts_once(site: &Site) {
     let bob = site.login("bob", 0).job(Pins::Hub2);
     bob.ok("hfcache trash empty --yes; mkdir big; head -c 3M /dev/urandom >big/model.bin; hfcache import big --as bob/big");
-    eventually("only the import counts", SOON, || mebibytes(&bob, OWN_QUOTA, "/bytes/used") == 3);
+    eventually("only the import counts", || mebibytes(&bob, OWN_QUOTA, "/bytes/used") == 3);
 }
 
 const CHECKS: &[Check<Site>] = &[

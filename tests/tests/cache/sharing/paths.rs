@@ -5,9 +5,8 @@ use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
 use hfcache_tests::{Check, Checks, eventually, measure};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-const SOON: Duration = Duration::from_secs(120);
 const EVICTED: [&str; 11] =
     ["view", "folder", "named", "copied", "awaited", "walked", "slow", "gone", "removed", "renamed", "gated"];
 
@@ -47,7 +46,7 @@ fn downloads(site: &Site, name: &str) -> u64 {
 
 fn evict_all(site: &Site) {
     let root = site.login("root", 0);
-    eventually("all is evicted", SOON, || {
+    eventually("all is evicted", || {
         root.ok("hfcache evict --unused-for 1s --yes >/dev/null 2>&1 || true; hfcache ls --quiet").is_empty()
     });
 }
@@ -73,10 +72,10 @@ fn a_waiting_program_does_not_undo_a_removal(site: &Site) {
     let root = with_paths(site, "root", "awaited");
     site.hub.get("/_stall?on=1");
     root.ok("(cat $N/model.safetensors >/dev/null || touch failed) >/dev/null 2>&1 &");
-    eventually("it is being downloaded", SOON, || downloads(site, "awaited") == 2);
+    eventually("it is being downloaded", || downloads(site, "awaited") == 2);
     root.ok("hfcache rm acme/awaited --yes --force");
     site.hub.get("/_stall?on=0");
-    eventually("the program fails", SOON, || root.run("test -e failed").status.success());
+    eventually("the program fails", || root.run("test -e failed").status.success());
     root.ok("test ! -e $S");
 }
 
@@ -120,14 +119,14 @@ fn what_nobody_can_fetch_fails_and_is_named(site: &Site) {
     let bob = with_paths(site, "bob", "gone");
     bob.refused("cat $N/model.safetensors", "model.safetensors");
     bob.refused("hfcache why $N/model.safetensors", "was evicted. Your last attempt");
-    eventually("it is wanted", SOON, || site.login("root", 0).ok("hfcache wanted").contains("acme/gone"));
+    eventually("it is wanted", || site.login("root", 0).ok("hfcache wanted").contains("acme/gone"));
 }
 
 fn what_a_person_removes_stays_removed(site: &Site) {
     site.login("bob", 0).refused("hfcache rm acme/removed --yes", "is not in the cache");
     site.login("root", 0).ok("hfcache rm acme/removed --yes");
     let bob = with_paths(site, "bob", "removed");
-    eventually("its paths are gone", SOON, || bob.run("test ! -e $R; test ! -e $N").status.success());
+    eventually("its paths are gone", || bob.run("test ! -e $R; test ! -e $N").status.success());
     bob.refused("cat $S/config.json", "No such file");
     assert_eq!(downloads(site, "removed"), 1);
 }
@@ -223,22 +222,16 @@ fn lost_is_absent() {
         root.ok(&format!("cat {path}/model.safetensors 2>&1 | sha256sum | cut -c -64")) == content.sha256()
     };
     // Nobody asks for it.
-    eventually("the gateway fetches it again", SOON, || {
-        site.hub.count("GET acme/model/model.safetensors") == 2
-    });
-    eventually("its folder has it again", SOON, || is_read(&folder, LARGE[0].1));
-    eventually("the upload counts as missing", SOON, || {
-        root.ok("hfcache ls").matches("damaged").count() == 2
-    });
+    eventually("the gateway fetches it again", || site.hub.count("GET acme/model/model.safetensors") == 2);
+    eventually("its folder has it again", || is_read(&folder, LARGE[0].1));
+    eventually("the upload counts as missing", || root.ok("hfcache ls").matches("damaged").count() == 2);
     root.refused("hfcache why /hf/hub/models--lab--base/snapshots/*/model.safetensors", "has lost its data");
     assert_eq!(root.ok("find $N/lab/base/ -type f -size 3M -printf %f"), "model.safetensors");
 
     root.sees("hfcache import $OWN --as lab/base", "1 new file");
     assert!(is_read("$N/lab/base", OWN));
-    eventually("the other repository has it, too", SOON, || is_read(&copy, OWN));
-    eventually("nothing is left of the loss", SOON, || {
-        root.run("hfcache fsck; hfcache verify").status.success()
-    });
+    eventually("the other repository has it, too", || is_read(&copy, OWN));
+    eventually("nothing is left of the loss", || root.run("hfcache fsck; hfcache verify").status.success());
 }
 
 #[test]

@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(120);
 const ALICE: u32 = 2001;
 const BOB: u32 = 2002;
 const CAROL: u32 = 2003;
@@ -34,7 +33,7 @@ fn start_cluster(lab: &Arc<Lab>, hub: &Hub, program: Option<std::path::PathBuf>)
     let mut cluster = Cluster::empty(lab, "", None);
     cluster.add_with(program);
     cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
-    eventually("the endpoint listens", SOON, || TcpStream::connect(cluster.node(0).hub()).is_ok());
+    eventually("the endpoint listens", || TcpStream::connect(cluster.node(0).hub()).is_ok());
     cluster
 }
 
@@ -154,7 +153,7 @@ fn a_backup_asks_little_and_a_record_outlives_its_eviction() {
 
     let repo = cluster.path(0, "hub/models--acme--model0");
     let evicted = cluster.path(0, "hub/.evicted/models--acme--model0").join(main_of(&repo));
-    eventually("it is evicted", SOON, || {
+    eventually("it is evicted", || {
         node.call(&["evict", "--unused-for", "1s", "--yes", "--data", &node.data_arg()]);
         !node.call_ok(&["ls", "--quiet", "--data", &node.data_arg()]).contains("acme/model0")
     });
@@ -237,10 +236,10 @@ fn an_upgrade_under_load_keeps_readers_pins_and_payers() {
     }
     let gated = cluster.path(1, "hub/models--acme--gated");
     let origin = gated.join(format!(".origins/{}.json", main_of(&gated)));
-    eventually("the records are made", SOON, || !record(&origin).is_null());
+    eventually("the records are made", || !record(&origin).is_null());
     assert_eq!(record(&origin)["audience"], serde_json::json!({ "users": [ALICE, BOB] }));
     let mended = || cluster.node(2).json(&["verify", "--ignore-missing"])["mended"].clone();
-    eventually("the index is complete and right", SOON, || mended() == 0);
+    eventually("the index is complete and right", || mended() == 0);
     assert_eq!(state(&cluster), before);
     day::in_cluster(&mut cluster, 0);
 }

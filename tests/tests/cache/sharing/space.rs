@@ -8,8 +8,6 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(90);
-
 /// Maps a file and closes it. Python's own `mmap` would keep a descriptor. Ends with its input.
 const MAP: &str = "
 import ctypes, os, sys
@@ -50,7 +48,7 @@ fn room_comes_first() {
     let job = alice.start(
         "until test -e end; do head -c 1 $HF_HUB_CACHE/*--busy/snapshots/*/*; sleep 1; done >/dev/null",
     );
-    eventually("the idle model may go", SOON, || report()["next"][0]["repo"] == "acme/idle");
+    eventually("the idle model may go", || report()["next"][0]["repo"] == "acme/idle");
     let mut checks = Checks::default();
 
     checks.run("what cannot fit is refused before its first byte", || {
@@ -97,10 +95,10 @@ fn room_comes_first() {
     checks.run("status and a metric say what holds the space", || {
         root.ok("hfcache pin acme/next acme/new; hfcache managed set --evict-above 50 --evict-to 40");
         let status = || root.ok("hfcache status || true");
-        eventually("status names the pins", SOON, || status().contains("26.0 MiB pinned"));
+        eventually("status names the pins", || status().contains("26.0 MiB pinned"));
         root.sees("curl -sSf http://127.0.0.1:8610/metrics", "hfcache_eviction_blocked 1");
         root.ok("hfcache unpin acme/next acme/new");
-        eventually("it is over", SOON, || !has("new") && !status().contains("evicted"));
+        eventually("it is over", || !has("new") && !status().contains("evicted"));
     });
     alice.ok("touch end");
     assert!(hf::end(job).status.success(), "the job has lost its model");
@@ -145,7 +143,7 @@ fn uses_of_all_members_count_and_none_is_asked() {
     std::thread::sleep(Duration::from_secs(3));
     ask(0, "idle");
     let next = || first.json(&["space"])["next"].clone();
-    eventually("the idle model may go", SOON, || {
+    eventually("the idle model may go", || {
         ask(reader, "asked");
         next().to_string().contains("acme/idle")
     });
@@ -171,7 +169,7 @@ fn an_upload_that_is_refused_late_says_why_and_leaves_nothing() {
     let refused = |source: &str, reason: &str| {
         alice.refused(&format!("export HF_HUB_DISABLE_XET=0; {}", push(source)), reason);
         let parts = || root.json("hfcache space --json")["reasons"]["unfinished"].as_u64();
-        eventually("its parts are gone", SOON, || parts().unwrap_or(0) == 0);
+        eventually("its parts are gone", || parts().unwrap_or(0) == 0);
     };
     root.ok("hfcache quota set /hf/hub --bytes 16MiB");
     refused(random, "HF_HUB_DISABLE_XET=1 avoids that");

@@ -5,7 +5,6 @@ use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
 use hfcache_tests::{Check, Checks, Cluster, binary, eventually, require};
 use std::process::{Child, Command};
-use std::time::Duration;
 
 const FILES: [(&str, Pattern); 3] = [
     ("config.json", Pattern::new(1, 70)),
@@ -23,7 +22,6 @@ const CLIENTS: [(&str, Pins); 5] = [
     ("1", Pins::Hub1),
     ("2", Pins::Hub2),
 ];
-const SOON: Duration = Duration::from_secs(60);
 const DENIED: &str = "Permission denied";
 
 fn pull(site: &Site, args: &str) {
@@ -130,7 +128,7 @@ fn a_visitor_leaves_the_working_directory_alone(site: &Site) {
             "cd {dir}; touch ~/in{round}; until test -e ~/visited{round}; do sleep 0.1; done
              test $(readlink /proc/self/cwd) = {dir}; cat a"
         ));
-        eventually("the job runs", SOON, || alice.run(&format!("test -e in{round}")).status.success());
+        eventually("the job runs", || alice.run(&format!("test -e in{round}")).status.success());
         let visits = ["bob", "carol"].map(|user| site.login(user, 1)).map(|visitor| {
             [format!("ls {dir}"), format!("cat {dir}/a")].map(|visit| visitor.run(&visit).status.success())
         });
@@ -167,7 +165,7 @@ fn they_go_with_their_commit(site: &Site) {
     bob.ok("test ! -e $R");
     pull(site, "gone");
     bob.ok("test -e $S/model.bin; test ! -e $S/dir");
-    eventually("the files are removed", SOON, || bob.run(stored).stdout.is_empty());
+    eventually("the files are removed", || bob.run(stored).stdout.is_empty());
     kept.ok("test -e $S/kept");
     bob.refused(&format!("hfcache trash restore {path}"), "choose another place with --to");
     bob.sees(
@@ -224,7 +222,7 @@ fn a_job_outlives_the_process_of_its_node(site: &Site) {
          cat model.bin >&3; echo mine >&4; test $(cat <&5) = ${S##*/}; test $(cat mine) = mine
          test $(stat -c %s $B.incomplete) = 2200000; mv -f $B.incomplete $B",
     );
-    eventually("the job runs", SOON, || site.login("bob", 1).run("test -e ready").status.success());
+    eventually("the job runs", || site.login("bob", 1).run("test -e ready").status.success());
     site.machine(1).ok("systemctl restart hfcache; touch /var/home/bob/restarted");
     finish(running);
 }
@@ -302,7 +300,7 @@ fn users_write_as_in_a_cache_of_their_own() {
 /// As with Enroot, rootless Podman or `apptainer --fakeroot`. The machines of a site have no user namespaces.
 #[test]
 fn the_one_line_works_with_mapped_users() {
-    require!(Namespaces);
+    require!(UserNamespaces);
     let cluster = Cluster::start_managed("mapped", 1, "http://127.0.0.1:9");
     let mount = cluster.node(0).mount().display().to_string();
     let job = format!(

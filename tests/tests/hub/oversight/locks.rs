@@ -1,6 +1,6 @@
 //! A program that is not changed gets the commits of a lock file.
 
-use super::{FUNCTIONS, SOON, job, move_main, site};
+use super::{FUNCTIONS, job, move_main, site};
 use hfcache_tests::eventually;
 use hfcache_tests::hf::{self, Pins};
 use hfcache_tests::site::Site;
@@ -74,9 +74,7 @@ fn a_name_means_its_locked_commit_in_every_way() {
     site.login("carol", 0).refused("hfcache rm acme/good --yes", "pin");
     assert_eq!(locked.ok("offline acme/good model.safetensors"), "old");
     assert_eq!(locked.ok(EVERY_WAY), "old\nold\nold");
-    eventually("the pin ends", SOON, || {
-        site.login("carol", 0).run("hfcache rm acme/good --yes").status.success()
-    });
+    eventually("the pin ends", || site.login("carol", 0).run("hfcache rm acme/good --yes").status.success());
     assert_eq!(locked.ok(EVERY_WAY), "old\nold\nold", "a gateway fetches the locked commit");
 }
 
@@ -141,9 +139,9 @@ fn a_pin_from_a_backup_holds_until_its_end() {
     let pins = |repo: &str| root.ok(&format!("find /hf/hub/models--acme--{repo}/ -name 'all@*' -printf %f"));
     let lasting = pins("good");
     root.ok("hfcache bundle create --backup -o backup");
-    eventually("the short pin ends", SOON, || pins("evil").is_empty());
+    eventually("the short pin ends", || pins("evil").is_empty());
     alice.ok("hfcache unpin acme/good");
     root.ok("hfcache rm acme/good acme/evil --yes --force; hfcache bundle import --unsigned backup acme/good acme/evil");
-    eventually("it ends again", SOON, || pins("evil").is_empty());
+    eventually("it ends again", || pins("evil").is_empty());
     assert!(!lasting.is_empty() && pins("good") == lasting, "{lasting}");
 }

@@ -9,9 +9,7 @@ mod withdrawals;
 use hfcache_tests::hf::Pins;
 use hfcache_tests::site::{Login, Site};
 use std::path::Path;
-use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(90);
 /// Shell functions. `load REPO FILE [REVISION]` prints the first line of a file that it loads by name.
 const FUNCTIONS: &str = r#"
 load() { python -c '

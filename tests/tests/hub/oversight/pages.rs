@@ -1,6 +1,6 @@
 //! The report and the warnings in a real browser.
 
-use super::{SOON, publish};
+use super::publish;
 use hfcache_tests::hf::{self, Hub};
 use hfcache_tests::{Browser, Cluster, Lab, eventually, http, skip};
 use serde_json::json;
@@ -23,7 +23,7 @@ fn pages_show_the_report_and_warn_of_code() {
     cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
     cluster.wait_healthy();
     let node = cluster.node(0);
-    eventually("a gateway is found", SOON, || node.tell(&["pull", "acme/evil"]).0 == Some(0));
+    eventually("a gateway is found", || node.tell(&["pull", "acme/evil"]).0 == Some(0));
     let mut load = Command::new("cat");
     load.arg(cluster.path(0, "hub/.by-name/acme/evil/pytorch_model.bin")).env("HFCACHE_JOB", JOB);
     assert!(load.output().expect("run cat").status.success());
@@ -31,7 +31,7 @@ fn pages_show_the_report_and_warn_of_code() {
     let shows = |path: &str, all: &[&str]| {
         browser.open(&format!("http://{}{path}", node.hub()));
         for words in all {
-            eventually(&format!("{path} shows {words:?}"), SOON, || {
+            eventually(&format!("{path} shows {words:?}"), || {
                 browser
                     .run("return document.body.innerText")
                     .as_str()

@@ -1,13 +1,13 @@
 //! The record has each load with its user, job, name and commit, and outlives the model and the node.
 
-use super::{SOON, job, move_main, site};
+use super::{job, move_main, site};
 use hfcache_tests::site::Login;
 use hfcache_tests::{eventually, wait};
 use serde_json::{Value, json};
 
 /// Job, user, name and commit of each row.
 fn rows(login: &Login<'_>) -> Vec<String> {
-    let report = wait::until("all nodes answer", SOON, || {
+    let report = wait::until("all nodes answer", || {
         let report = login.json("hfcache usage --by job --json");
         if report["silent_nodes"] == json!([]) { Ok(report) } else { Err(report.to_string()) }
     });
@@ -65,7 +65,8 @@ fn every_load_is_recorded_and_lasts() {
     assert!(evil["downloaded_bytes"].as_u64() >= evil["loaded_bytes"].as_u64().max(Some(2 << 20)), "{evil}");
     refuse_card(0);
     root.ok("hfcache pull acme/evil");
-    eventually("the record has the licence", SOON, || report()["rows"][0]["licenses"] == json!(["other"]));
+    site.settle();
+    assert_eq!(report()["rows"][0]["licenses"], json!(["other"]));
     root.sees("hfcache usage acme/good", "alice");
     root.sees("hfcache usage --until 2020-01-01", "no such loads");
 
@@ -73,7 +74,7 @@ fn every_load_is_recorded_and_lasts() {
     root.ok("hfcache rm acme/good acme/evil --yes --force");
     site.configure("hub.recheck=1h", true);
     assert_eq!(rows(&root), all, "after a removal and a restart of all nodes");
-    eventually("the rows are stored in the cluster", SOON, || {
+    eventually("the rows are stored in the cluster", || {
         let is_spooled =
             |machine| site.login("root", machine).run("test -e /var/lib/hfcache/usage.json").status.success();
         !is_spooled(0) && !is_spooled(1)
@@ -88,6 +89,7 @@ fn every_load_is_recorded_and_lasts() {
     assert_eq!(root.ok("ls /hf/hub/.evicted/.usage"), "");
     bob.ok("load acme/good config.json");
     root.refused("hfcache usage", "keeps no record");
-    root.ok("sleep 3; hfcache managed set --keep-usage 90d");
+    site.settle();
+    root.ok("hfcache managed set --keep-usage 90d");
     assert_eq!(rows(&root), [""; 0]);
 }

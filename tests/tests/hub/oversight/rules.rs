@@ -1,6 +1,6 @@
 //! The rules of the cluster hold at every door, without a restart.
 
-use super::{SOON, job, site};
+use super::{job, site};
 use hfcache_tests::eventually;
 
 #[test]
@@ -44,5 +44,5 @@ fn rules_hold_for_downloads_uploads_imports_and_bundles() {
     root.ok("hfcache managed set --deny-files none");
     site.configure(r#"'hub.deny=["copycat/*"]'"#, true);
     alice.refused("load copycat/evil config.json", "may not be downloaded");
-    eventually("it loads again", SOON, || alice.run("load acme/evil pytorch_model.bin").status.success());
+    eventually("it loads again", || alice.run("load acme/evil pytorch_model.bin").status.success());
 }

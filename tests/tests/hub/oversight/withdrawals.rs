@@ -1,6 +1,6 @@
 //! One command closes a model, and its weights under every name and at every door.
 
-use super::{SOON, job, site, weights};
+use super::{job, site, weights};
 use hfcache_tests::{eventually, hf};
 use serde_json::json;
 
@@ -22,7 +22,7 @@ fn nobody_opens_a_withdrawn_model_until_that_is_undone() {
     root.ok("hfcache bundle create acme/evil -o evil.bundle");
     let holder =
         bob.start(&format!("exec 3<{path}; touch open; until [ -e done ]; do sleep 0.2; done; head -1 <&3"));
-    eventually("a program has it open", SOON, || bob.run("test -e open").status.success());
+    eventually("a program has it open", || bob.run("test -e open").status.success());
 
     bob.refused("hfcache withdraw acme/evil --reason mine", "only root and curators");
     carol.sees("hfcache withdraw acme/evil --reason 'it steals tokens' --dry-run", "Nothing was changed");
