@@ -8,6 +8,7 @@ pub mod access;
 pub mod acl;
 pub mod blocking;
 pub mod buffer;
+pub mod crc;
 pub mod error;
 mod feature;
 pub mod handover;

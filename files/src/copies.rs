@@ -27,12 +27,13 @@ pub struct StoredBytes {
 }
 
 impl Files {
-    /// Whether a read of this range needs nothing from the shard holders.
+    /// Whether a read of this range needs nothing from the shard holders, unless it finds damage.
     pub fn is_local(&self, handle: &Handle, range: Range<u64>) -> bool {
         let committed = handle.file.committed();
         let range = range.start..range.end.min(committed.size()).max(range.start);
         !committed.has_extents(&range)
             || committed.local(&self.env).is_some_and(|local| local.missing(range).is_empty())
+            || self.env.chunks.has_copy(committed.key())
     }
 
     /// Waits until a range is in the local copy. [`Kind::NoSpace`] if there is no space for it.

@@ -1,14 +1,19 @@
 //! Bytes written here but not committed yet: where they are stored, and which are already on the shard
 //! holders.
 
+mod checksums;
 mod log;
+mod staging;
 
 pub(crate) use log::{DirtyRecord, Recovered, WriteInfo, of_last_process, spent_tokens};
+pub(crate) use staging::StagingFile;
 
+use bytes::Bytes;
+use checksums::Checksums;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::{CHUNK_TARGET, COMMIT_PIECES_MAX};
 use hfcache_base::meta::{ChunkRef, Piece, Timestamp};
-use hfcache_base::seam::{Chunks, LocalFile};
+use hfcache_base::seam::Chunks;
 use hfcache_base::{ChunkId, HandoverLog, InodeId, Result};
 use log::DirtyLog;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
@@ -27,14 +32,16 @@ const RANGES_MAX: usize = COMMIT_PIECES_MAX / 2;
 pub(crate) enum Stage {
     /// See [`hfcache_base::seam::Meta::inline_max`].
     Memory(Vec<u8>),
-    File(Arc<dyn LocalFile>),
+    File(Arc<StagingFile>),
 }
 
 impl Stage {
-    pub(crate) fn read(&self, range: &Range<u64>) -> Result<Vec<u8>> {
+    pub(crate) fn read(&self, range: &Range<u64>) -> Result<Bytes> {
         match self {
-            Self::Memory(bytes) => Ok(bytes[range.start as usize..range.end as usize].to_vec()),
-            Self::File(file) => file.read_range(range),
+            Self::Memory(bytes) => {
+                Ok(Bytes::copy_from_slice(&bytes[range.start as usize..range.end as usize]))
+            }
+            Self::File(file) => file.read(range),
         }
     }
 }
@@ -168,32 +175,36 @@ impl Dirty {
         small: usize,
         how: WriteInfo,
     ) -> Result<Vec<ChunkId>> {
-        let end = offset + bytes.len() as u64;
-        if self.is_clean() {
-            // It may have a stage with saved bytes.
-            self.handover.staged(&self.stage);
-        }
-        if let Stage::Memory(memory) = &mut self.stage {
-            if end <= small as u64 {
-                if memory.len() < end as usize {
-                    memory.resize(end as usize, 0);
+        let range = offset..offset + bytes.len() as u64;
+        let file = match &mut self.stage {
+            Stage::Memory(memory) if range.end <= small as u64 => {
+                if memory.len() < range.end as usize {
+                    memory.resize(range.end as usize, 0);
                 }
-                memory[offset as usize..end as usize].copy_from_slice(bytes);
-                self.handover.wrote(&(offset..end), Some(bytes), how);
-                return Ok(self.wrote(offset..end));
+                memory[offset as usize..range.end as usize].copy_from_slice(bytes);
+                self.record_write(&range, how);
+                return Ok(self.wrote(range));
             }
-            let file = chunks.stage()?;
-            for r in self.data.iter() {
-                file.write_at(&memory[r.start as usize..r.end as usize], r.start)?;
+            Stage::Memory(memory) => {
+                let file = Arc::new(StagingFile::new(chunks.stage()?, Checksums::default()));
+                for r in self.data.iter() {
+                    file.write(&memory[r.start as usize..r.end as usize], r.start)?;
+                }
+                self.stage = Stage::File(Arc::clone(&file));
+                self.record_move(how.time);
+                file
             }
-            self.stage = Stage::File(file);
-            self.handover.staged(&self.stage);
+            Stage::File(file) => Arc::clone(file),
+        };
+        if let runs @ [first, ..] = &file.split_around(&range)?[..] {
+            self.record_overwrite(&range, first.start..runs[runs.len() - 1].end(), how.time);
         }
-        if let Stage::File(file) = &self.stage {
-            file.write_at(bytes, offset)?;
+        if let Err(e) = file.write(bytes, offset) {
+            self.record_again(&range, how.time);
+            return Err(e);
         }
-        self.handover.wrote(&(offset..end), None, how);
-        Ok(self.wrote(offset..end))
+        self.record_write(&range, how);
+        Ok(self.wrote(range))
     }
 
     fn wrote(&mut self, range: Range<u64>) -> Vec<ChunkId> {
@@ -208,10 +219,7 @@ impl Dirty {
 
     /// Zeroes a range. Returns chunks that are no longer needed.
     pub(crate) fn punch(&mut self, range: &Range<u64>, time: Timestamp) -> Vec<ChunkId> {
-        if self.is_clean() {
-            self.handover.staged(&self.stage);
-        }
-        self.handover.punched(range, time);
+        self.record_punch(range, time);
         self.punch_range(range)
     }
 

@@ -13,7 +13,7 @@ use crate::seeded_rng::SeededRng;
 use crate::world::{Machine, Running, World};
 use hfcache_base::meta::{Lock, LockKind, NewNode, RenameMode, XattrMode};
 use hfcache_base::{InodeId, Kind, Result};
-use hfcache_files::{Caller, Data, Handle, OpenMode, Opened, WriteFlags};
+use hfcache_files::{Caller, Handle, OpenMode, Opened, WriteFlags};
 use hfcache_jepsen::counter::Increment;
 use hfcache_jepsen::history::{Ask, Operation, Outcome};
 use parking_lot::Mutex;
@@ -87,14 +87,7 @@ async fn read_all(node: &Running, handle: &Handle) -> Result<Vec<u8>> {
         if data.size() == 0 {
             return Ok(bytes);
         }
-        match data {
-            Data::Bytes(parts) => parts.iter().for_each(|part| bytes.extend_from_slice(part)),
-            Data::Local { file, offset, len } => {
-                let start = bytes.len();
-                bytes.resize(start + len, 0);
-                file.read_at(&mut bytes[start..], offset)?;
-            }
-        }
+        data.0.iter().for_each(|part| bytes.extend_from_slice(part));
     }
 }
 

@@ -468,7 +468,11 @@ impl Store {
 #[async_trait]
 impl Chunks for Store {
     async fn put(&self, id: ChunkId, data: Vec<Bytes>) -> Result<ChunkRef> {
-        self.chunk_writer.put(id, data).await.map_err(|e| e.context(format!("store chunk {id}")))
+        self.put_checked(id, data, &[]).await
+    }
+
+    async fn put_checked(&self, id: ChunkId, data: Vec<Bytes>, checksums: &[u32]) -> Result<ChunkRef> {
+        self.chunk_writer.put(id, data, checksums).await.map_err(|e| e.context(format!("store chunk {id}")))
     }
 
     async fn get(&self, chunk: ChunkRef, range: Range<u32>) -> Result<Fetched> {

@@ -8,6 +8,7 @@ use crate::{ChunkId, Error, InodeId, Kind, Result, blocking};
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -39,7 +40,7 @@ impl LocalKey {
 pub trait LocalFile: Any + Send + Sync {
     /// The parts of the range that are not present, in order.
     fn missing(&self, range: Range<u64>) -> Vec<Range<u64>>;
-    /// Whether missing bytes of this range may be on the disk, from an earlier process.
+    /// Whether missing bytes of this range may be on the disk, from an earlier process or from a writer.
     fn is_unchecked(&self, _range: &Range<u64>) -> bool {
         false
     }
@@ -83,6 +84,9 @@ pub trait LocalFile: Any + Send + Sync {
     fn zero(&self, range: Range<u64>) -> Result<()>;
     /// Truncates, or extends with present zeros.
     fn set_len(&self, len: u64) -> Result<()>;
+    /// Gives a staging file the CRC-32C of each MiB that a writer has written to, by offset. From now on, these
+    /// bytes are missing until they pass [`LocalFile::check`].
+    fn expect_checksums(&self, _checksums: BTreeMap<u64, u32>) {}
     /// For [`Chunks::staged`].
     fn name(&self) -> Option<String> {
         None
@@ -110,6 +114,10 @@ pub trait Chunks: Send + Sync + 'static {
     /// several pieces. Fails with [`crate::Kind::NoSpace`] if the holders are full;
     /// [`crate::Kind::Unavailable`] if too few respond.
     async fn put(&self, id: ChunkId, data: Vec<Bytes>) -> Result<ChunkRef>;
+    /// Like [`Chunks::put`], and takes over the CRC-32C of each cell. `checksums` may be empty.
+    async fn put_checked(&self, id: ChunkId, data: Vec<Bytes>, _checksums: &[u32]) -> Result<ChunkRef> {
+        self.put(id, data).await
+    }
     /// Reads verified bytes of a chunk. Cell-aligned ranges are cheapest. Fails with [`crate::Kind::Corrupt`]
     /// if too few shards are intact; [`crate::Kind::Unavailable`] if too few holders respond.
     async fn get(&self, chunk: ChunkRef, range: Range<u32>) -> Result<Fetched>;
@@ -154,8 +162,8 @@ pub trait Chunks: Send + Sync + 'static {
     }
     /// Removes all local files that the last process has left and nobody has asked for.
     fn remove_left(&self) {}
-    /// The bytes of this staging file are committed: turn it into the local copy of this content.
-    /// A file that is a copy already gets this key instead of its own.
+    /// The bytes of this staging file are committed: turn it into the local copy of this content. Call
+    /// [`LocalFile::expect_checksums`] first. A file that is a copy already gets this key instead of its own.
     fn publish(&self, staged: Arc<dyn LocalFile>, key: LocalKey);
     /// Disk space of the whole cluster for `statfs`, net of redundancy. May be some minutes old.
     fn space(&self) -> Space;

@@ -33,6 +33,8 @@ pub enum Bug {
     UnsyncedShard,
     /// Checksums of shards are ignored
     DamagedShard,
+    /// Checksums of staging files are ignored
+    DamagedStagingFile,
     /// A node that is cut off answers from its old copy of the namespace
     StaleRead,
     /// Locks are granted although somebody else holds them

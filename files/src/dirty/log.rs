@@ -1,9 +1,11 @@
 //! Handover records of dirty bytes, so that the next process of this node can continue with them. They are
 //! removed when everything is saved.
 
-use super::{AppendCommit, Dirty, Stage};
+use super::checksums::{self, Checksums, split_at_multiples};
+use super::{AppendCommit, Dirty, Stage, StagingFile};
 use hfcache_base::handover::{Changes, RequestRecord, Topic};
-use hfcache_base::limits::{FILE_SIZE_MAX, LATE_BYTES_MAX};
+use hfcache_base::interval::IntervalSet;
+use hfcache_base::limits::{FILE_SIZE_MAX, GIB, LATE_BYTES_MAX};
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::{Chunks, MetaView};
 use hfcache_base::{ChunkId, Error, HandoverLog, InodeId, Kind, Result, versioned};
@@ -19,7 +21,8 @@ pub(crate) enum DirtyRecord {
     Wrote {
         start: u64,
         end: u64,
-        /// If they are only in memory.
+        /// The bytes, if they are only in memory. After [`DirtyRecord::Staged`] it has their checksums
+        /// instead, which programs up to 0.4 ignore and do not write.
         bytes: Option<ByteBuf>,
         append: bool,
         time: Timestamp,
@@ -67,40 +70,10 @@ impl DirtyLog {
         changes.put(Topic::Dirty, &key, record);
     }
 
-    fn put(&mut self, record: &DirtyRecord) {
-        let mut changes = Changes::default();
-        self.add(&mut changes, record);
-        self.handover.change(&changes);
-    }
-
-    /// Bytes were written. `only_here`: those that are only in memory.
-    pub(super) fn wrote(&mut self, range: &Range<u64>, only_here: Option<&[u8]>, how: WriteInfo) {
-        let mut changes = Changes::default();
-        let Range { start, end } = range.clone();
-        let bytes = only_here.map(|bytes| ByteBuf::from(bytes.to_vec()));
-        let WriteInfo { append, time, request } = how;
-        self.add(&mut changes, &DirtyRecord::Wrote { start, end, bytes, append, time });
-        if append && request != 0 {
-            // Repeated, they would be appended once more.
-            changes.put(Topic::Request, &request.to_be_bytes(), &RequestRecord::Done);
-        }
-        self.handover.change(&changes);
-    }
-
-    pub(super) fn punched(&mut self, range: &Range<u64>, time: Timestamp) {
-        self.put(&DirtyRecord::Punched { start: range.start, end: range.end, time });
-    }
-
-    pub(super) fn staged(&mut self, stage: &Stage) {
-        if let Stage::File(file) = stage
-            && let Some(name) = file.name()
-        {
-            self.put(&DirtyRecord::Staged(name));
-        }
-    }
-
     pub(super) fn appending(&mut self, token: ChunkId, end: u64) {
-        self.put(&DirtyRecord::Appending { token, end });
+        let mut changes = Changes::default();
+        self.add(&mut changes, &DirtyRecord::Appending { token, end });
+        self.handover.change(&changes);
     }
 
     pub(super) fn clear(&mut self) {
@@ -119,23 +92,97 @@ impl Dirty {
         }
         let mut changes = Changes::default();
         changes.remove(Topic::Dirty, &self.handover.ino.0.to_be_bytes());
-        let append = self.append.is_some();
-        if let Stage::File(file) = &self.stage
-            && let Some(name) = file.name()
-        {
-            self.handover.add(&mut changes, &DirtyRecord::Staged(name));
-        }
-        for Range { start, end } in self.data.iter() {
-            let bytes = match &self.stage {
-                Stage::Memory(bytes) => Some(ByteBuf::from(bytes[start as usize..end as usize].to_vec())),
-                Stage::File(_) => None,
-            };
-            self.handover.add(&mut changes, &DirtyRecord::Wrote { start, end, bytes, append, time });
-        }
+        self.add_stage(&mut changes);
+        self.add_dirty(&mut changes, &(0..u64::MAX), time);
         for Range { start, end } in self.holes.iter() {
             self.handover.add(&mut changes, &DirtyRecord::Punched { start, end, time });
         }
         self.handover.handover.change(&changes);
+    }
+
+    /// Call this when the stage has the bytes, before they count as dirty.
+    pub(super) fn record_write(&mut self, range: &Range<u64>, how: WriteInfo) {
+        let WriteInfo { append, time, request } = how;
+        let mut changes = self.begin_change();
+        self.add_written(&mut changes, range.clone(), append, time);
+        if append && request != 0 {
+            // Repeated, they would be appended once more.
+            changes.put(Topic::Request, &request.to_be_bytes(), &RequestRecord::Done);
+        }
+        self.handover.handover.change(&changes);
+    }
+
+    /// Call this before the range counts as a hole.
+    pub(super) fn record_punch(&mut self, range: &Range<u64>, time: Timestamp) {
+        let mut changes = self.begin_change();
+        self.handover.add(&mut changes, &DirtyRecord::Punched { start: range.start, end: range.end, time });
+        self.handover.handover.change(&changes);
+    }
+
+    /// The dirty bytes have moved from memory to a staging file.
+    pub(super) fn record_move(&mut self, time: Timestamp) {
+        if !self.is_clean() {
+            let mut changes = Changes::default();
+            self.add_stage(&mut changes);
+            self.add_dirty(&mut changes, &(0..u64::MAX), time);
+            self.handover.handover.change(&changes);
+        }
+    }
+
+    /// A range of the staging file is about to be overwritten, and the runs in `split` were split for that. If
+    /// the process ends meanwhile, the range may have old and new bytes. So it is recorded without checksums.
+    pub(super) fn record_overwrite(&mut self, range: &Range<u64>, split: Range<u64>, time: Timestamp) {
+        let mut changes = Changes::default();
+        self.add_dirty(&mut changes, &(split.start..range.start), time);
+        self.add_dirty(&mut changes, &(range.end..split.end), time);
+        let append = self.append.is_some();
+        for Range { start, end } in self.data.within(range) {
+            self.handover.add(&mut changes, &DirtyRecord::Wrote { start, end, bytes: None, append, time });
+        }
+        self.handover.handover.change(&changes);
+    }
+
+    /// Records the dirty bytes of a range with their checksums, after an overwrite has failed.
+    pub(super) fn record_again(&mut self, range: &Range<u64>, time: Timestamp) {
+        let mut changes = Changes::default();
+        self.add_dirty(&mut changes, range, time);
+        self.handover.handover.change(&changes);
+    }
+
+    fn begin_change(&mut self) -> Changes {
+        let mut changes = Changes::default();
+        if self.is_clean() {
+            self.add_stage(&mut changes);
+        }
+        changes
+    }
+
+    fn add_stage(&mut self, changes: &mut Changes) {
+        if let Stage::File(file) = &self.stage
+            && let Some(name) = file.name()
+        {
+            self.handover.add(changes, &DirtyRecord::Staged(name));
+        }
+    }
+
+    fn add_dirty(&mut self, changes: &mut Changes, range: &Range<u64>, time: Timestamp) {
+        if !range.is_empty() {
+            for part in self.data.within(range) {
+                self.add_written(changes, part, self.append.is_some(), time);
+            }
+        }
+    }
+
+    fn add_written(&mut self, changes: &mut Changes, range: Range<u64>, append: bool, time: Timestamp) {
+        // In parts, because the size of a record is limited.
+        for Range { start, end } in split_at_multiples(range, GIB) {
+            let bytes = match &self.stage {
+                Stage::Memory(bytes) => bytes[start as usize..end as usize].to_vec(),
+                Stage::File(file) => checksums::encode(&file.runs(&(start..end))),
+            };
+            let bytes = Some(ByteBuf::from(bytes));
+            self.handover.add(changes, &DirtyRecord::Wrote { start, end, bytes, append, time });
+        }
     }
 }
 
@@ -181,6 +228,49 @@ fn malformed() -> Error {
     Error::new(Kind::Corrupt, "malformed notes")
 }
 
+/// The checksums that the records of a file give, one after the other.
+#[derive(Default)]
+struct RecordedChecksums {
+    checksums: Checksums,
+    /// Bytes that an older program has written, or that were being overwritten.
+    unknown: IntervalSet,
+}
+
+impl RecordedChecksums {
+    /// Bytes of the range that none of the runs has were damaged.
+    fn known(&mut self, range: Range<u64>, encoded: &[u8]) -> Result<()> {
+        self.checksums.remove(&range);
+        self.unknown.remove(range);
+        for run in checksums::decode(encoded).ok_or_else(malformed)? {
+            self.checksums.insert(run);
+            self.unknown.remove(run.range());
+        }
+        Ok(())
+    }
+
+    fn unknown(&mut self, range: Range<u64>) {
+        self.checksums.remove(&range);
+        self.unknown.insert(range);
+    }
+
+    fn open(mut self, chunks: &dyn Chunks, name: &str, dirty: &IntervalSet) -> Result<StagingFile> {
+        let mut present = dirty.clone();
+        for run in self.checksums.overlapping(&(0..u64::MAX)) {
+            if dirty.within(&run.range()).is_empty() {
+                // Changes of such a run were not recorded.
+                self.checksums.remove(&run.range());
+            } else {
+                present.insert(run.range());
+            }
+        }
+        let file = StagingFile::new(chunks.staged(name, &present)?, self.checksums);
+        for range in self.unknown.iter().flat_map(|range| dirty.within(&range)) {
+            file.adopt(range)?;
+        }
+        Ok(file)
+    }
+}
+
 fn restore(
     handover: &Arc<HandoverLog>,
     ino: InodeId,
@@ -194,6 +284,7 @@ fn restore(
     dirty.eager = false;
     let mut memory = Vec::new();
     let mut staged = None;
+    let mut recorded = RecordedChecksums::default();
     let mut last = Timestamp(0);
     let mut appending = None;
     let mut needs_file = false;
@@ -207,6 +298,7 @@ fn restore(
             DirtyRecord::Wrote { start, end, bytes, append, time } => {
                 match bytes {
                     Some(bytes) if staged.is_none() => {
+                        recorded.unknown(start..end);
                         if bytes.len() as u64 != end - start || end > LATE_BYTES_MAX as u64 {
                             return Err(malformed());
                         }
@@ -215,7 +307,11 @@ fn restore(
                         }
                         memory[start as usize..end as usize].copy_from_slice(&bytes);
                     }
-                    _ => needs_file = true,
+                    Some(bytes) => recorded.known(start..end, &bytes)?,
+                    None => {
+                        recorded.unknown(start..end);
+                        needs_file = true;
+                    }
                 }
                 if append {
                     dirty.append.get_or_insert(AppendCommit::None);
@@ -237,7 +333,7 @@ fn restore(
         dirty.data.remove(0..end);
     }
     dirty.stage = match staged {
-        Some(name) => Stage::File(chunks.staged(&name, &dirty.data)?),
+        Some(name) => Stage::File(Arc::new(recorded.open(chunks, &name, &dirty.data)?)),
         None if needs_file => return Err(malformed()),
         None => Stage::Memory(memory),
     };

@@ -74,7 +74,7 @@ impl OpenFile {
             (inline, state.committed.version(), state.mtime)
         };
         let (pieces, ids, chunks, run) = match inline {
-            Some((bytes, run)) => (vec![Piece::Inline(bytes)], Vec::new(), HashSet::new(), run),
+            Some((bytes, run)) => (vec![Piece::Inline(bytes.into())], Vec::new(), HashSet::new(), run),
             None => front(self.put_rest(u64::MAX).await?)?,
         };
         let token = self.env.within(CHUNK_TIMEOUT, self.env.meta.chunk_id()).await?;

@@ -3,11 +3,10 @@
 
 use super::OpenFile;
 use crate::committed::Committed;
-use crate::dirty::Stage;
+use crate::dirty::{Stage, StagingFile};
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::MIB;
 use hfcache_base::meta::{Content, Extent};
-use hfcache_base::seam::LocalFile;
 use hfcache_base::{ChunkId, blocking};
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -51,10 +50,6 @@ fn covers(data: &IntervalSet, committed: &Committed) -> bool {
     data.gaps(&(0..committed.size())).iter().all(|gap| gap.start >= inline && !committed.has_extents(gap))
 }
 
-fn fill_holes(data: &IntervalSet, stage: &dyn LocalFile, size: u64) -> bool {
-    stage.set_len(size).is_ok() && data.gaps(&(0..size)).into_iter().all(|gap| stage.zero(gap).is_ok())
-}
-
 impl OpenFile {
     /// Call this before the last handle is closed. If the stage has the whole file it becomes the local copy,
     /// otherwise its part is copied into one.
@@ -65,24 +60,23 @@ impl OpenFile {
         let mut state = self.state.lock();
         let Some(dirty) = state.dirty.take_if(|u| u.is_idle()) else { return };
         let Stage::File(stage) = dirty.stage else { return };
-        let whole = covers(&dirty.kept, &state.committed)
-            && fill_holes(&dirty.kept, stage.as_ref(), state.committed.size());
-        if whole {
-            let Committed { attr, content, .. } = state.committed.as_ref();
-            let with_local = Committed::with_local(attr.clone(), content.clone(), Arc::clone(&stage));
-            state.committed = Arc::new(with_local);
+        if !covers(&dirty.kept, &state.committed) {
+            if dirty.kept.bytes() <= CARRY_MAX {
+                self.carry(stage, Arc::clone(&state.committed), dirty.kept);
+            }
+            return;
         }
-        let committed = Arc::clone(&state.committed);
+        // Without a copy, the bytes are fetched when they are needed.
+        let Ok(copy) = stage.seal(&dirty.kept, state.committed.size()) else { return };
+        let Committed { attr, content, .. } = state.committed.as_ref();
+        state.committed = Arc::new(Committed::with_local(attr.clone(), content.clone(), Arc::clone(&copy)));
+        let key = state.committed.key();
         drop(state);
-        if whole {
-            self.env.chunks.publish(stage, committed.key());
-        } else if dirty.kept.bytes() <= CARRY_MAX {
-            self.carry(stage, committed, dirty.kept);
-        }
+        self.env.chunks.publish(copy, key);
     }
 
     /// Copies part of a file into its local copy; the rest is fetched on demand.
-    fn carry(&self, stage: Arc<dyn LocalFile>, committed: Arc<Committed>, data: IntervalSet) {
+    fn carry(&self, stage: Arc<StagingFile>, committed: Arc<Committed>, data: IntervalSet) {
         let env = Arc::clone(&self.env);
         let copy = move || {
             let Some(local) = committed.local(&env) else { return Ok(()) };
@@ -90,7 +84,7 @@ impl OpenFile {
                 let mut at = run.start;
                 while at < run.end {
                     let part = at..run.end.min(at + MIB);
-                    local.fill_at(&stage.read_range(&part)?, part.start)?;
+                    local.fill_at(&stage.read(&part)?, part.start)?;
                     at = part.end;
                 }
             }

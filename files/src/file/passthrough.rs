@@ -201,9 +201,9 @@ impl OpenFile {
         copy.is_some_and(|copy| copy.was_whole() || committed.missing_bytes(&self.env) <= tolerated)
     }
 
-    /// Call this before [`OpenFile::used`]. The kernel checks nothing, so a copy of an earlier process is
-    /// checked as a whole, and damaged parts are fetched again. So are small gaps, which would keep the
-    /// kernel from reading the rest.
+    /// Call this before [`OpenFile::used`]. The kernel checks nothing, so a copy from an earlier process or
+    /// from a writer is checked as a whole, and damaged parts are fetched again. So are small gaps, which
+    /// would keep the kernel from reading the rest.
     pub(crate) async fn prepare_copy(&self) {
         if !self.is_constant() || !self.is_nearly_copied(self.committed().writing_bytes()) {
             return;

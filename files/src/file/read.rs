@@ -2,42 +2,25 @@
 
 use super::OpenFile;
 use crate::committed::{Committed, Unstored, neighbours, zeros};
-use crate::dirty::{Dirty, Stage};
+use crate::dirty::{Dirty, Stage, StagingFile};
 use crate::env::{CHUNK_TIMEOUT, Env};
 use bytes::Bytes;
 use hfcache_base::limits::SMALL_COPY_MAX;
-use hfcache_base::seam::LocalFile;
 use hfcache_base::{Backoff, Error, Kind, Result};
 use std::ops::Range;
 use std::sync::Arc;
 use tracing::instrument;
 
-/// The result of a read.
-pub enum Data {
-    /// In memory, in order.
-    Bytes(Vec<Bytes>),
-    /// In a staging file, to be read by the caller. The range is present.
-    Local { file: Arc<dyn LocalFile>, offset: u64, len: usize },
-}
+/// The result of a read: bytes in pieces, in order.
+pub struct Data(pub Vec<Bytes>);
 
 impl Data {
-    fn local(file: &Arc<dyn LocalFile>, range: &Range<u64>) -> Self {
-        Self::Local { file: Arc::clone(file), offset: range.start, len: (range.end - range.start) as usize }
-    }
-
     pub fn size(&self) -> u64 {
-        match self {
-            Self::Bytes(parts) => parts.iter().map(|part| part.len() as u64).sum(),
-            Self::Local { len, .. } => *len as u64,
-        }
+        self.0.iter().map(|part| part.len() as u64).sum()
     }
 
-    /// Copies the bytes into memory.
-    pub fn into_vec(self) -> Result<Vec<u8>> {
-        match self {
-            Self::Bytes(parts) => Ok(parts.concat()),
-            Self::Local { file, offset, len } => file.read_range(&(offset..offset + len as u64)),
-        }
+    pub fn to_vec(&self) -> Vec<u8> {
+        self.0.concat()
     }
 }
 
@@ -45,6 +28,8 @@ impl Data {
 enum Part {
     /// Written here.
     Stage(Stage, Range<u64>),
+    /// Written here and committed, so that it can be fetched if this fails.
+    Kept(Arc<StagingFile>, Range<u64>),
     /// Punched here.
     Zero(u64),
     Committed(Range<u64>),
@@ -94,14 +79,15 @@ impl Plan {
 
     /// The bytes, if all of them are on this node.
     fn read(&self, env: &Env, unstored: &[Unstored]) -> Option<Result<Data>> {
-        if let [Part::Stage(Stage::File(file), range)] = self.parts.as_slice() {
-            return Some(Ok(Data::local(file, range)));
-        }
         let none = Unstored::new();
         let mut out: Vec<Bytes> = Vec::new();
         for (i, part) in self.parts.iter().enumerate() {
             let read = match part {
-                Part::Stage(stage, range) => stage.read(range).map(|bytes| out.push(bytes.into())),
+                Part::Stage(stage, range) => stage.read(range).map(|bytes| out.push(bytes)),
+                Part::Kept(file, range) => {
+                    out.push(file.read(range).ok()?);
+                    Ok(())
+                }
                 Part::Zero(len) => {
                     zeros(*len, &mut out);
                     Ok(())
@@ -114,7 +100,7 @@ impl Plan {
                 return Some(Err(e));
             }
         }
-        Some(Ok(Data::Bytes(out)))
+        Some(Ok(Data(out)))
     }
 
     /// Fetches what is missing, then reads.
@@ -122,12 +108,12 @@ impl Plan {
         let fetches = self.parts.iter().map(|part| async move {
             match part {
                 Part::Committed(range) => self.committed.ensure(env, range).await,
-                Part::Stage(..) | Part::Zero(_) => Ok(Unstored::new()),
+                Part::Stage(..) | Part::Kept(..) | Part::Zero(_) => Ok(Unstored::new()),
             }
         });
         let unstored = futures::future::try_join_all(fetches).await;
         let unstored = unstored.map_err(|kind| Error::new(kind, "fetch chunk"))?;
-        let evicted = || Err(Error::new(Kind::Canceled, "fetched bytes were evicted"));
+        let evicted = || Err(Error::new(Kind::Canceled, "bytes on this node were evicted or damaged"));
         self.read(env, &unstored).unwrap_or_else(evicted)
     }
 }
@@ -169,12 +155,16 @@ fn appended(dirty: &Dirty, size: u64, all: Range<u64>) -> Vec<Part> {
 fn below(dirty: &Dirty, range: Range<u64>) -> Vec<Part> {
     let mut parts = Vec::new();
     let mut at = range.start;
-    for kept in dirty.kept.within(&range) {
-        if at < kept.start {
-            parts.push(Part::Committed(at..kept.start));
+    if let Stage::File(file) = &dirty.stage
+        && !file.has_failed()
+    {
+        for kept in dirty.kept.within(&range) {
+            if at < kept.start {
+                parts.push(Part::Committed(at..kept.start));
+            }
+            at = kept.end;
+            parts.push(Part::Kept(Arc::clone(file), kept));
         }
-        at = kept.end;
-        parts.push(staged(dirty, kept));
     }
     if at < range.end {
         parts.push(Part::Committed(at..range.end));
@@ -208,11 +198,11 @@ impl OpenFile {
             }
             match now {
                 Some(Ok(data)) => return Ok(data),
-                Some(Err(e)) => tracing::warn!(ino = %self.ino, error = %e, "read staging file"),
                 None if with_neighbours && offset == 0 && plan.committed.size() <= SMALL_COPY_MAX => {
                     neighbours::missed(&self.env, self.ino)
                 }
-                None => {}
+                // The next attempt reports an error.
+                Some(Err(_)) | None => {}
             }
         }
         self.read_slowly(offset, size).await
@@ -271,7 +261,7 @@ impl OpenFile {
     /// The committed bytes of a range, and the content they belong to.
     pub(super) async fn read_committed(&self, range: Range<u64>) -> Result<(Arc<Committed>, Vec<u8>)> {
         let plan = Plan::committed(self, range);
-        let bytes = plan.fetch_and_read(&self.env).await?.into_vec()?;
+        let bytes = plan.fetch_and_read(&self.env).await?.to_vec();
         Ok((plan.committed, bytes))
     }
 }

@@ -6,7 +6,7 @@ use crate::dirty::{AppendCommit, Dirty, Stage, WriteInfo};
 use crate::env::trash::{Growth, ROUNDS_MAX};
 use crate::env::{CHUNK_TIMEOUT, log_dirty, puts_per_file};
 use bytes::Bytes;
-use hfcache_base::limits::{FILE_SIZE_MAX, MIB};
+use hfcache_base::limits::FILE_SIZE_MAX;
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::{Backoff, Error, Kind, Result, blocking};
 use std::ops::Range;
@@ -56,12 +56,13 @@ impl PutJob {
         Some(Self { id, stage: dirty.stage.clone(), ranges })
     }
 
-    fn read(&self, range: &Range<u64>) -> Result<Bytes> {
-        match &self.stage {
-            // A piece may have hundreds of small ranges, and reused buffers are large.
-            Stage::File(file) if range.end - range.start >= MIB => file.read_bytes(range),
-            stage => stage.read(range).map(Bytes::from),
+    /// The bytes, and the checksums of their cells if these are known.
+    fn read(&self) -> Result<(Vec<Bytes>, Vec<u32>)> {
+        if let (Stage::File(file), [range]) = (&self.stage, self.ranges.as_slice()) {
+            return file.read_chunk(range).map(|(bytes, checksums)| (vec![bytes], checksums));
         }
+        let parts = self.ranges.iter().map(|range| self.stage.read(range));
+        Ok((parts.collect::<Result<_>>()?, Vec::new()))
     }
 
     /// For bytes that belong to no piece.
@@ -222,8 +223,8 @@ impl OpenFile {
         let env = &self.env;
         let _mine = self.slots.acquire().await;
         let _all = env.puts.acquire().await;
-        let read = move || -> Result<Vec<Bytes>> { job.ranges.iter().map(|r| job.read(r)).collect() };
-        let data = blocking::run_in(&env.runtime, read).await.map_err(|e| e.context("read staging file"))?;
+        let read = blocking::run_in(&env.runtime, move || job.read()).await;
+        let (data, checksums) = read.map_err(|e| e.context("read staging file"))?;
         let mut backoff = Backoff::new(env.clock.as_ref(), CHUNK_TIMEOUT);
         let mut id = None;
         loop {
@@ -232,7 +233,7 @@ impl OpenFile {
                     Some(id) => id,
                     None => *id.insert(env.meta.chunk_id().await?),
                 };
-                env.chunks.put(id, data.clone()).await
+                env.chunks.put_checked(id, data.clone(), &checksums).await
             };
             match env.within(backoff.left(), attempt).await {
                 Err(e) if backoff.again(&e).await => {}

@@ -4,7 +4,7 @@ use futures::FutureExt;
 use hfcache_base::limits::{CHUNK_TARGET, INLINE_MAX, MIB};
 use hfcache_base::meta::{Lock, LockKind, Op, RenameMode, SetAttr, SetTime, Timestamp};
 use hfcache_base::seam::{Meta, MetaView as _};
-use hfcache_files::{Data, OpenMode, Traffic, WriteFlags};
+use hfcache_files::{OpenMode, Traffic, WriteFlags};
 use hfcache_sim::mini::{Node, ROOT, USER, World, noise, until};
 use std::sync::atomic::Ordering;
 
@@ -408,7 +408,7 @@ async fn one_fetch_per_cell_and_reading_ahead() {
     // Now in the local copy: served on the calling thread.
     let handle = b.handle(h);
     let now = b.files.read(&handle, 5 << 20, 1 << 20).now_or_never().expect("nothing to wait for");
-    assert!(matches!(now.expect("read"), Data::Bytes(parts) if parts.concat() == data[5 << 20..6 << 20]));
+    assert!(now.expect("read").to_vec() == data[5 << 20..6 << 20]);
     assert_eq!(b.chunks.gets.load(Ordering::SeqCst) as u64, data.len() as u64 / MIB);
 }
 
@@ -526,7 +526,7 @@ async fn a_reader_without_a_page_cache_does_not_vouch_for_the_pages_of_the_mount
     let opened = b.files.uncached().open(USER, ino, OpenMode::default()).await.expect("open");
     let reader = opened.handle;
     assert!(!opened.keep_cache);
-    assert_eq!(b.files.read(&reader, 0, 100).await.expect("read").into_vec().expect("read"), b"new");
+    assert_eq!(b.files.read(&reader, 0, 100).await.expect("read").to_vec(), b"new");
     b.files.close(&reader, false).await.expect("close");
     assert!(!b.open(ino, libc::O_RDONLY).await.expect("open").keep_cache, "old pages are dropped");
     assert!(b.open(ino, libc::O_RDONLY).await.expect("open").keep_cache);

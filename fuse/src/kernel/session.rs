@@ -25,10 +25,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::watch;
-use tracing::{Instrument, debug, debug_span, error, warn};
+use tracing::{Instrument, debug_span, error, warn};
 
-/// Most buffers kept for reading local files.
-const SCRATCH_KEPT: usize = 8;
 /// A message that is kept is copied up to this size, so that it does not keep a whole buffer.
 const COPIED_MAX: usize = 8 << 10;
 /// How often a failed request is logged. Some programs repeat theirs as fast as they can.
@@ -43,7 +41,6 @@ pub(super) struct Session {
     gate: Option<Arc<dyn Gate>>,
     runtime: Runtime,
     pub(super) queues: Vec<Arc<Device>>,
-    scratch: Mutex<Vec<Vec<u8>>>,
     /// The kernel would not repeat requests to another process.
     keeps_requests: bool,
     threads: AtomicUsize,
@@ -83,7 +80,6 @@ impl Session {
             gate,
             runtime,
             queues,
-            scratch: Mutex::default(),
             keeps_requests: !Features::from(negotiated).repeats_requests,
             threads: AtomicUsize::new(0),
             workers: Mutex::default(),
@@ -192,17 +188,6 @@ impl Session {
         // Only the queue that the interrupted request was read from accepts this.
         if !self.inflight.interrupt(unique) && self.queues.iter().any(|queue| queue.interrupt_later(unique)) {
             std::thread::yield_now();
-        }
-    }
-
-    fn scratch(&self) -> Vec<u8> {
-        self.scratch.lock().pop().unwrap_or_default()
-    }
-
-    fn keep_scratch(&self, buf: Vec<u8>) {
-        let mut kept = self.scratch.lock();
-        if kept.len() < SCRATCH_KEPT {
-            kept.push(buf);
         }
     }
 }
@@ -338,27 +323,9 @@ impl Channel {
         }
     }
 
-    fn data(&self, unique: u64, data: Data) {
-        match data {
-            Data::Bytes(parts) => {
-                let parts: Vec<&[u8]> = parts.iter().map(AsRef::as_ref).collect();
-                self.answer(unique, &parts);
-            }
-            Data::Local { file, offset, len } => {
-                let mut buf = self.session.scratch();
-                if buf.len() < len {
-                    buf.resize(len, 0);
-                }
-                match read_full(&mut buf[..len], |part, done| file.read_at(part, offset + done)) {
-                    Ok(got) => self.answer(unique, &[&buf[..got]]),
-                    Err(e) => {
-                        warn!(error = %e, "read a local file");
-                        self.error(unique, e.errno());
-                    }
-                }
-                self.session.keep_scratch(buf);
-            }
-        }
+    fn data(&self, unique: u64, data: &Data) {
+        let parts: Vec<&[u8]> = data.0.iter().map(AsRef::as_ref).collect();
+        self.answer(unique, &parts);
     }
 }
 
@@ -393,7 +360,7 @@ impl Answer {
         match result.map(|reply| encode(reply, self.layout)) {
             Ok(Encoded::Small(out)) => channel.answer(unique, &[out.as_slice()]),
             Ok(Encoded::Bytes(bytes)) => channel.answer(unique, &[&bytes]),
-            Ok(Encoded::Data(data)) => channel.data(unique, data),
+            Ok(Encoded::Data(data)) => channel.data(unique, &data),
             Ok(Encoded::Errno(errno)) => channel.error(unique, errno),
             Err(e) => {
                 if e.errno() == libc::EIO {
@@ -440,19 +407,4 @@ impl AsRef<[u8]> for Buffer {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
-}
-
-/// Reads until the buffer is full or the file ends.
-fn read_full(buf: &mut [u8], mut read: impl FnMut(&mut [u8], u64) -> Result<usize>) -> Result<usize> {
-    let mut done = 0;
-    while done < buf.len() {
-        match read(&mut buf[done..], done as u64)? {
-            0 => break,
-            got => done += got.min(buf.len() - done),
-        }
-    }
-    if done < buf.len() {
-        debug!(wanted = buf.len(), got = done, "local file is shorter than expected");
-    }
-    Ok(done)
 }

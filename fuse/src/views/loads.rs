@@ -40,9 +40,7 @@ impl OwnRefs {
         Some(Ok(match call {
             Call::Read { handle, offset, size } => {
                 let rest = commit(handle)?.get(*offset as usize..).unwrap_or_default();
-                Reply::Data(Data::Bytes(vec![Bytes::copy_from_slice(
-                    &rest[..rest.len().min(*size as usize)],
-                )]))
+                Reply::Data(Data(vec![Bytes::copy_from_slice(&rest[..rest.len().min(*size as usize)])]))
             }
             Call::Seek { handle, offset, data } => match commit(handle)?.len() as u64 {
                 len if *offset >= len => return Some(Err(Kind::NoDevice)),

@@ -168,9 +168,7 @@ impl Item {
             Call::Read { .. } if self.is_dropped() => return Err(Kind::NoData),
             Call::Read { offset, size, .. } => {
                 let rest = &self.data[self.size.min(*offset) as usize..];
-                Reply::Data(Data::Bytes(vec![Bytes::copy_from_slice(
-                    &rest[..rest.len().min(*size as usize)],
-                )]))
+                Reply::Data(Data(vec![Bytes::copy_from_slice(&rest[..rest.len().min(*size as usize)])]))
             }
             Call::Seek { offset, .. } if *offset >= self.size => return Err(Kind::NoDevice),
             Call::Seek { offset, data, .. } => Reply::Offset(if *data { *offset } else { self.size }),

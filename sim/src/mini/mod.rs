@@ -14,7 +14,7 @@ use hfcache_base::meta::{Attr, Lock, LockKind, NewNode, RenameMode, SetAttr, Tim
 use hfcache_base::seam::{Clock, LocalFile, MonotonicTime, Rng};
 use hfcache_base::{HandoverLog, InodeId, Result};
 use hfcache_files::{
-    Allocate, Caller, Data, Entry, Files, FilesOptions, FrontCache, Handle, OpenMode, Row, WriteFlags,
+    Allocate, Caller, Entry, Files, FilesOptions, FrontCache, Handle, OpenMode, Row, WriteFlags,
 };
 use meta::{Cluster, NodeMeta};
 use parking_lot::Mutex;
@@ -200,18 +200,6 @@ fn open_mode(flags: i32) -> OpenMode {
     }
 }
 
-pub fn bytes_of(data: Data) -> Vec<u8> {
-    match data {
-        Data::Bytes(parts) => parts.concat(),
-        Data::Local { file, offset, len } => {
-            assert!(file.missing(offset..offset + len as u64).is_empty(), "a local answer is present");
-            let mut buf = vec![0; len];
-            assert_eq!(file.read_at(&mut buf, offset).expect("read local file"), len);
-            buf
-        }
-    }
-}
-
 pub const ROOT: InodeId = InodeId::ROOT;
 
 pub fn flock(owner: u64, exclusive: bool) -> Lock {
@@ -272,7 +260,7 @@ impl Node {
     pub async fn read(&self, ino: InodeId, handle: u64, offset: u64, size: u32) -> Answer<Vec<u8>> {
         let handle = self.handle(handle);
         assert_eq!(handle.ino(), ino);
-        errno(self.files.read(&handle, offset, size).await).map(bytes_of)
+        errno(self.files.read(&handle, offset, size).await).map(|data| data.to_vec())
     }
 
     pub async fn write_with(&self, handle: u64, offset: u64, data: &[u8], flags: WriteFlags) -> Answer<u32> {

@@ -45,7 +45,7 @@ impl Synced {
         }
         let ino = node.files.lookup(*dir, FILE).await?.attr.ino;
         let handle = node.files.open(Caller::default(), ino, OpenMode::default()).await?.handle;
-        let found = node.files.read(&handle, 0, SIZE_MAX).await.and_then(|data| data.into_vec());
+        let found = node.files.read(&handle, 0, SIZE_MAX).await.map(|data| data.to_vec());
         close(node, &handle).await?;
         let right = found?.into_iter().zip(bytes(0..*size)).take_while(|(a, b)| a == b).count();
         Ok((right < *size)

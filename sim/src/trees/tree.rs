@@ -35,7 +35,7 @@ impl Tree {
         let mut facts = facts_of(name, found.as_ref());
         if let Some(attr) = found {
             let handle = node.files.open(Caller::default(), attr.ino, OpenMode::default()).await?.handle;
-            let bytes = node.files.read(&handle, 0, SIZE_MAX).await.and_then(|data| data.into_vec());
+            let bytes = node.files.read(&handle, 0, SIZE_MAX).await.map(|data| data.to_vec());
             close(node, &handle).await?;
             facts.push((Fact::Content(attr.uid), crc32c::crc32c(&bytes?)));
         }

@@ -1,14 +1,9 @@
 //! Stored checksums depend on the content that the bytes belong to, so that those of another copy never pass.
 
-use hfcache_base::limits::MIB;
+use hfcache_base::crc;
 use hfcache_base::placement::mix;
 use hfcache_base::seam::LocalKey;
 use std::ops::Range;
-use std::sync::LazyLock;
-
-/// What each bit of a seed adds to the CRC of one MiB. Computing that takes as long as the CRC itself.
-static SEED_BITS: LazyLock<[u32; 32]> =
-    LazyLock::new(|| std::array::from_fn(|bit| crc32c::crc32c_combine(1 << bit, 0, MIB as usize)));
 
 fn seed(key: LocalKey, offset: u64) -> u32 {
     mix(key.print ^ mix(key.ino.0 ^ mix(offset))) as u32
@@ -20,16 +15,13 @@ pub(super) fn checksum(key: LocalKey, offset: u64, bytes: &[u8]) -> u32 {
 
 /// XOR with this turns the plain CRC of a block into its [`checksum`] and back, because CRCs are linear.
 pub(super) fn mask(key: LocalKey, block: &Range<u64>) -> u32 {
-    let seed = seed(key, block.start);
-    match block.end - block.start {
-        MIB => (0..32).filter(|bit| seed >> bit & 1 == 1).fold(0, |mask, bit| mask ^ SEED_BITS[bit]),
-        len => crc32c::crc32c_combine(seed, 0, len as usize),
-    }
+    crc::combine(seed(key, block.start), 0, block.end - block.start)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use hfcache_base::limits::MIB;
 
     #[test]
     fn the_mask_gives_the_stored_checksum() {

@@ -10,6 +10,7 @@ use hfcache_base::Result;
 use hfcache_base::limits::{GIB, MIB};
 use hfcache_base::seam::{LocalFile, LocalKey, MonotonicTime};
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -146,9 +147,10 @@ impl CopyStore {
         let mut step = |staged: &SparseFile, key: LocalKey| -> Result<bool> {
             let len = staged.sparse.len();
             let copy = self.large(key, staged.sparse.len())?;
-            for at in copy.missing(0..len).into_iter().flat_map(|gap| gap.step_by(BLOCK as usize)) {
+            let starts = |gap: Range<u64>| (gap.start - gap.start % BLOCK..gap.end).step_by(BLOCK as usize);
+            for at in copy.missing(0..len).into_iter().flat_map(starts) {
                 let Some(left) = budget.checked_sub(BLOCK) else { return Ok(false) };
-                copy.fill_at(&staged.read_bytes(&(at..len.min(at + BLOCK)))?, at)?;
+                copy.fill_fetched(&staged.read_block(at)?, at, false)?;
                 budget = left;
             }
             Ok(true)

@@ -405,7 +405,9 @@ impl CopyStore {
                 self.keep(key, file, true);
             }
         } else if len <= SMALL_COPY_MAX {
-            let _no_space = (len > 0).then(|| self.pack(key, &file.read_range(&(0..len))?));
+            if len > 0 {
+                let _damaged_or_no_space = file.read_block(0).and_then(|block| self.pack(key, &block.data));
+            }
         } else if primary.dir.size == 0 {
             let mut moving = self.moving.lock();
             if moving.len() < MOVING_MAX && self.cache_dirs.len() > 1 {

@@ -1,7 +1,8 @@
 //! A sparse local file: a staging file, or the copy of a large file. See docs/formats/copies.md.
 //!
 //! Nothing is synced. Instead, each block of a copy has a checksum, and counts as missing after a start until
-//! it was checked.
+//! it was checked. A staging file gets the checksums of its writer before it becomes a copy, and is checked
+//! in the same way.
 
 use super::CopyStore;
 use super::cache_dir::{CacheDir, is_overdue, number_of};
@@ -270,18 +271,14 @@ impl SparseFile {
         Ok(())
     }
 
-    /// Records the checksums of the whole blocks in bytes that were just written. `crc` is that of all of
-    /// them.
+    /// Records the checksums of the whole blocks in bytes that were just written to a copy. `crc` is that of
+    /// all of them.
     fn add_checksums(&self, data: &[u8], offset: u64, crc: Option<u32>) {
+        if !self.sparse.is_copy() {
+            return;
+        }
         let range = offset..offset + data.len() as u64;
-        let whole: Vec<_> = {
-            let blocks = self.sparse.blocks.lock();
-            // The last block of a staging file may still grow.
-            blocks
-                .within(range.clone())
-                .filter(|block| blocks.is_copy || block.end - block.start == BLOCK)
-                .collect()
-        };
+        let whole: Vec<_> = self.sparse.blocks.lock().within(range.clone()).collect();
         for block in whole {
             let checksum =
                 crc.filter(|_| block == range).unwrap_or_else(|| crc32c::crc32c(part(data, offset, &block)));
@@ -404,6 +401,17 @@ impl SparseFile {
         Ok(checksum)
     }
 
+    /// Reads a block of a staging file, to copy it elsewhere. Fails unless it has its writer's checksum.
+    pub(super) fn read_block(&self, start: u64) -> Result<Fetched> {
+        let block = self.sparse.blocks.lock().block(start);
+        let data = self.read_bytes(&block)?;
+        let crc = crc32c::crc32c(&data);
+        if self.sparse.blocks.lock().checksums.get(&start).is_some_and(|expected| *expected != crc) {
+            return Err(Error::new(Kind::Corrupt, "the staging file is damaged"));
+        }
+        Ok(Fetched { data, from_disk: 0, crc: Some(crc) })
+    }
+
     /// Compares the blocks of a range with their checksums; with `again` also those that are present.
     pub(super) fn verify(&self, range: &Range<u64>, again: bool) {
         let (key, due): (_, Vec<_>) = {
@@ -413,7 +421,6 @@ impl SparseFile {
                 blocks.summed(range).filter(|(block, _)| again || !blocks.present.contains(block)).collect(),
             )
         };
-        let Some(key) = key else { return };
         let mut buffer = Vec::new();
         for (block, checksum) in due {
             // Many programs may open it at once.
@@ -426,7 +433,7 @@ impl SparseFile {
                 Ok(found) if found == checksum => self.sparse.blocks.lock().present.insert(block),
                 Err(e) if is_overdue(&e) => return,
                 _ => {
-                    super::count_damage(key);
+                    key.into_iter().for_each(super::count_damage);
                     self.lose(&block, false);
                 }
             }
@@ -510,6 +517,14 @@ impl LocalFile for SparseFile {
         self.verify(range, false);
     }
 
+    fn expect_checksums(&self, checksums: BTreeMap<u64, u32>) {
+        let mut blocks = self.sparse.blocks.lock();
+        for start in checksums.keys() {
+            blocks.present.remove(*start..start + BLOCK);
+        }
+        blocks.checksums = checksums;
+    }
+
     fn was_whole(&self) -> bool {
         self.sparse.blocks.lock().was_whole
     }
@@ -551,9 +566,6 @@ impl LocalFile for SparseFile {
         // In a copy, these are holes that its content has always had. A staging file may grow.
         let is_copy = self.sparse.is_copy();
         let _writing = self.sparse.writing.lock(if is_copy { range.clone() } else { 0..u64::MAX });
-        if !is_copy {
-            self.sparse.forget_checksums(&range);
-        }
         let end = self.file.len()?;
         if range.end > end {
             self.file.set_len(range.end)?;
@@ -576,7 +588,6 @@ impl LocalFile for SparseFile {
 
     fn set_len(&self, len: u64) -> Result<()> {
         let _writing = self.sparse.writing.lock(0..u64::MAX);
-        self.sparse.forget_checksums(&(len..u64::MAX));
         let mut blocks = self.sparse.blocks.lock();
         // Keep the lock, so that nobody reads between the two steps.
         self.file.set_len(len)?;

@@ -105,18 +105,19 @@ pub(crate) fn total_len<'a>(parts: impl IntoIterator<Item = &'a Bytes>) -> usize
     parts.into_iter().map(Bytes::len).sum()
 }
 
-pub(crate) fn checksum(parts: &[Bytes]) -> u32 {
-    parts.iter().fold(0, |crc, part| crc32c::crc32c_append(crc, part))
+/// The checksum of a cell, which is only computed if it is not `known`.
+pub(crate) fn checksum(parts: &[Bytes], known: Option<u32>) -> u32 {
+    known.unwrap_or_else(|| parts.iter().fold(0, |crc, part| crc32c::crc32c_append(crc, part)))
 }
 
 /// Encodes a chunk into `k + m` shards. Data cells share memory with `data`. [`Kind::Invalid`] for an empty
 /// chunk, one larger than [`CHUNK_MAX`], or an invalid scheme.
 pub fn encode(scheme: Scheme, data: &[Bytes]) -> Result<Vec<Shard>> {
-    encode_cells(scheme, cut(data))
+    encode_cells(scheme, cut(data), &[])
 }
 
-/// Like [`encode`], for cells of any lengths.
-pub(crate) fn encode_cells(scheme: Scheme, cells: Vec<CellParts>) -> Result<Vec<Shard>> {
+/// Like [`encode`], for cells of any lengths. `known` has their checksums, or is empty.
+pub(crate) fn encode_cells(scheme: Scheme, cells: Vec<CellParts>, known: &[u32]) -> Result<Vec<Shard>> {
     let len = total_len(cells.iter().flatten());
     if len == 0 || len > CHUNK_MAX as usize || scheme.data == 0 {
         return Err(Error::new(Kind::Invalid, format!("chunk of {len} bytes as {scheme}")));
@@ -124,7 +125,7 @@ pub(crate) fn encode_cells(scheme: Scheme, cells: Vec<CellParts>) -> Result<Vec<
     let k = usize::from(scheme.data);
     let mut shards = vec![Shard::default(); k];
     for (cell, parts) in cells.into_iter().enumerate() {
-        let crc = checksum(&parts);
+        let crc = checksum(&parts, known.get(cell).copied());
         shards[cell % k].cells.push(Cell { parts, crc });
     }
     if k == 1 {

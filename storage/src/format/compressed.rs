@@ -40,35 +40,38 @@ fn too_short() -> Error {
     Error::new(Kind::Corrupt, "a compressed cell is too short")
 }
 
-/// `None` if the cell does not shrink.
-pub fn compress(parts: &[Bytes], is_last: bool) -> Option<Bytes> {
+/// `None` if the cell does not shrink. `known` is its checksum.
+pub fn compress(parts: &[Bytes], known: Option<u32>, is_last: bool) -> Option<Bytes> {
     let plain = join(parts);
     let mut cell = Buffer::take(stored_len(plain.len(), false));
     let payload = hfcache_compress::compress(&plain, &mut cell[PREFIX..])?;
     cell.truncate(stored_len(payload, is_last));
-    cell[..PREFIX].copy_from_slice(&prefix(payload, crc32c::crc32c(&plain)));
+    cell[..PREFIX].copy_from_slice(&prefix(payload, checksum(parts, known)));
     cell[PREFIX + payload..].fill(0);
     Some(cell.into_bytes())
 }
 
 /// The cells of a chunk, given what [`compress`] has made of each. `None` if the chunk is better left plain.
-pub(crate) fn assemble(plain: &[CellParts], shrunk: Vec<Option<Bytes>>) -> Option<Vec<CellParts>> {
+pub(crate) fn assemble(
+    plain: &[CellParts],
+    known: &[u32],
+    shrunk: Vec<Option<Bytes>>,
+) -> Option<Vec<CellParts>> {
     let raw_len = |at: usize| stored_len(total_len(&plain[at]), at + 1 == plain.len());
     let lens = shrunk.iter().enumerate().map(|(at, cell)| cell.as_ref().map_or(raw_len(at), Bytes::len));
     if !hfcache_compress::is_worthwhile(lens.sum(), total_len(plain.iter().flatten())) {
         return None;
     }
-    let cells = shrunk.into_iter().enumerate();
-    Some(
-        cells
-            .map(|(at, cell)| cell.map_or_else(|| raw(&plain[at], raw_len(at)), |cell| vec![cell]))
-            .collect(),
-    )
+    let cells = shrunk.into_iter().enumerate().map(|(at, cell)| match cell {
+        Some(cell) => vec![cell],
+        None => raw(&plain[at], known.get(at).copied(), raw_len(at)),
+    });
+    Some(cells.collect())
 }
 
-fn raw(plain: &[Bytes], stored_len: usize) -> CellParts {
+fn raw(plain: &[Bytes], known: Option<u32>, stored_len: usize) -> CellParts {
     let payload = total_len(plain);
-    let mut parts = vec![Bytes::copy_from_slice(&prefix(payload, checksum(plain)))];
+    let mut parts = vec![Bytes::copy_from_slice(&prefix(payload, checksum(plain, known)))];
     parts.extend_from_slice(plain);
     parts.push(Bytes::from_static(&ZEROS[..stored_len - PREFIX - payload]));
     parts

@@ -73,16 +73,20 @@ struct Sending {
 impl ChunkWriter {
     /// Stores a chunk. [`Kind::NoSpace`] if too few nodes have space for the redundancy expected from the
     /// live nodes; [`Kind::Unavailable`] if no node is reachable; [`Kind::Invalid`] for an invalid length.
+    /// Here and below, `known` has the checksums of the cells, or is empty.
     #[instrument(level = "debug", skip_all, fields(chunk = %id))]
-    pub async fn put(&self, id: ChunkId, data: Vec<Bytes>) -> Result<ChunkRef> {
+    pub async fn put(&self, id: ChunkId, data: Vec<Bytes>, known: &[u32]) -> Result<ChunkRef> {
         let began = self.holders.clock.now();
         let len = codec::total_len(&data);
         if len == 0 || len > CHUNK_MAX as usize {
             return Err(Error::new(Kind::Invalid, format!("chunk of {len} bytes")));
         }
         let plain = codec::cut(&data);
-        let shrunk = if self.may_compress(id)? { self.compress(&plain).await? } else { None };
-        let chunk = self.put_cells(id, len as u32, shrunk.unwrap_or(plain)).await?;
+        let shrunk = if self.may_compress(id)? { self.compress(&plain, known).await? } else { None };
+        let chunk = match shrunk {
+            Some(cells) => self.put_cells(id, len as u32, cells, &[]).await?,
+            None => self.put_cells(id, len as u32, plain, known).await?,
+        };
         histogram!("hfcache_put_seconds").record(self.holders.clock.now().since(began));
         Ok(chunk)
     }
@@ -98,7 +102,7 @@ impl ChunkWriter {
     }
 
     /// `None` if the chunk is better left plain.
-    pub async fn compress(&self, plain: &[CellParts]) -> Result<Option<Vec<CellParts>>> {
+    pub async fn compress(&self, plain: &[CellParts], known: &[u32]) -> Result<Option<Vec<CellParts>>> {
         let len = codec::total_len(plain.iter().flatten());
         if len < compressed::CHUNK_MIN as usize {
             return Ok(None);
@@ -106,17 +110,26 @@ impl ChunkWriter {
         let count = plain.len();
         let jobs = (0..count).step_by(CELLS_PER_JOB).map(|first| {
             let cells = plain[first..count.min(first + CELLS_PER_JOB)].to_vec();
-            let job = move || {
+            let known = known.to_vec();
+            let job = move || -> Result<Vec<_>> {
                 let cells = cells.iter().zip(first..);
-                Ok(Vec::from_iter(cells.map(|(cell, at)| compressed::compress(cell, at + 1 == count))))
+                Ok(cells
+                    .map(|(cell, at)| compressed::compress(cell, known.get(at).copied(), at + 1 == count))
+                    .collect())
             };
             async move { if len < BULK_FROM { job() } else { self.pool.run(job).await } }
         });
-        Ok(compressed::assemble(plain, try_join_all(jobs).await?.concat()))
+        Ok(compressed::assemble(plain, known, try_join_all(jobs).await?.concat()))
     }
 
     /// Stores the cells of a chunk of `len` plain bytes. They are compressed if they have fewer.
-    pub async fn put_cells(&self, id: ChunkId, len: u32, cells: Vec<CellParts>) -> Result<ChunkRef> {
+    pub async fn put_cells(
+        &self,
+        id: ChunkId,
+        len: u32,
+        cells: Vec<CellParts>,
+        known: &[u32],
+    ) -> Result<ChunkRef> {
         let stored = codec::total_len(cells.iter().flatten()) as u32;
         let compressed = (stored < len).then_some(stored);
         let mut learned = Learned::default();
@@ -169,10 +182,13 @@ impl ChunkWriter {
             let shards = match encoded.take() {
                 Some((with, shards)) if with == scheme => shards,
                 // Copies only need a checksum, which is cheaper than switching threads.
-                _ if scheme.data == 1 && stored <= COPY_MAX => codec::encode_cells(scheme, cells.clone())?,
+                _ if scheme.data == 1 && stored <= COPY_MAX => {
+                    codec::encode_cells(scheme, cells.clone(), known)?
+                }
                 _ => {
                     let cells = cells.clone();
-                    self.pool.run(move || codec::encode_cells(scheme, cells)).await?
+                    let known = known.to_vec();
+                    self.pool.run(move || codec::encode_cells(scheme, cells, &known)).await?
                 }
             };
             let chunk = ChunkRef { id, len, scheme, compressed };

@@ -221,7 +221,7 @@ impl Recoder {
         }
         let data = self.fetcher.get(old, 0..old.len, Purpose::Repair).await?.data;
         let id = meta.chunk_id().await?;
-        let new = self.chunk_writer.put(id, vec![data]).await.inspect_err(|_| self.upkeep.forget(id))?;
+        let new = self.chunk_writer.put(id, vec![data], &[]).await.inspect_err(|_| self.upkeep.forget(id))?;
         let map = meta.map();
         let is_worse = reason.applies(&map, &RedundancyCheck::new(&map), new)
             || new.scheme.parity < wanted(&map, old).parity;

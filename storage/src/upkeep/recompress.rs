@@ -144,10 +144,10 @@ async fn recompress(
     let read = |chunk: ChunkRef| recoder.fetcher.get(chunk, 0..chunk.len, Purpose::Repair);
     let plain = read(old).await?.data;
     let cells = codec::cut(std::slice::from_ref(&plain));
-    let Some(cells) = recoder.chunk_writer.compress(&cells).await? else { return Ok(0) };
+    let Some(cells) = recoder.chunk_writer.compress(&cells, &[]).await? else { return Ok(0) };
     let id = meta.chunk_id().await?;
     let store = async {
-        let new = recoder.chunk_writer.put_cells(id, old.len, cells).await?;
+        let new = recoder.chunk_writer.put_cells(id, old.len, cells, &[]).await?;
         let due = Scheme::choose(meta.map().storage_nodes().count(), old.len);
         if new.scheme.data < due.data.min(old.scheme.data)
             || new.scheme.parity < wanted(&meta.map(), old).parity

@@ -151,7 +151,7 @@ impl Repairer {
         let cells = self.fetcher.get_stored(chunk).await?;
         // No parity after the missing shard is needed.
         let scheme = Scheme { parity: (key.index.0 + 1).saturating_sub(key.data), ..chunk.scheme };
-        let made = self.pool.run(move || codec::encode_cells(scheme, cells)).await?;
+        let made = self.pool.run(move || codec::encode_cells(scheme, cells, &[])).await?;
         let shard = made
             .into_iter()
             .nth(usize::from(key.index.0))

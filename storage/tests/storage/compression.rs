@@ -30,7 +30,7 @@ fn mixture() -> Vec<u8> {
 
 /// The compressed size in per cent, after checking the way back.
 fn percent(plain: &[u8]) -> usize {
-    let Some(cell) = compressed::compress(&[Bytes::copy_from_slice(plain)], true) else { return 100 };
+    let Some(cell) = compressed::compress(&[Bytes::copy_from_slice(plain)], None, true) else { return 100 };
     assert!(compressed::decompress(&cell, plain.len()).unwrap().0 == plain);
     (100 * cell.len()).div_ceil(plain.len())
 }
@@ -69,13 +69,13 @@ fn floats_shrink_at_any_alignment_and_noise_is_left_alone() {
     assert!(percent(&text(MIB)) < 30);
     assert_eq!(percent(&1f32.to_le_bytes().repeat(MIB / 4)), 1);
     assert_eq!(percent(&[bytes(1, MIB / 2), vec![0; MIB / 2]].concat()), 51);
-    assert!(compressed::compress(&[bytes(1, MIB).into()], true).is_none());
+    assert!(compressed::compress(&[bytes(1, MIB).into()], None, true).is_none());
 }
 
 #[test]
 fn a_damaged_cell_never_gives_wrong_bytes() {
     for plain in [Float::Bf16.weights(1, 5_001), text(5_001)] {
-        let cell = compressed::compress(&[plain.clone().into()], true).unwrap();
+        let cell = compressed::compress(&[plain.clone().into()], None, true).unwrap();
         for at in 0..cell.len() {
             let mut damaged = cell.to_vec();
             damaged[at] ^= 1 << (at % 8);

@@ -201,7 +201,7 @@ pub fn cell(bytes: &[u8]) {
     });
     assert!(first == second);
     let plain = Bytes::from(first.unwrap_or_else(|_| rest.repeat(len / rest.len().max(1))));
-    if let Some(cell) = compressed::compress(std::slice::from_ref(&plain), len % 2 == 1) {
+    if let Some(cell) = compressed::compress(std::slice::from_ref(&plain), None, len % 2 == 1) {
         assert!(compressed::decompress(&cell, plain.len()).is_ok_and(|(read, _)| read == plain));
     }
 }

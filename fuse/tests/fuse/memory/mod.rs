@@ -394,13 +394,12 @@ impl Memory {
                 let start = usize::try_from(offset).unwrap().min(len);
                 let end = (start + size as usize).min(len);
                 if let Some(file) = self.local.get() {
-                    let file = Arc::clone(file);
-                    return Ok(Reply::Data(Data::Local { file, offset, len: end - start }));
+                    return Ok(Reply::Data(Data(vec![file.read_bytes(&(start as u64..end as u64))?])));
                 }
                 // In two parts, to test both kinds of replies.
                 let middle = start + (end - start) / 2;
                 let part = |range: std::ops::Range<usize>| Bytes::copy_from_slice(&node.data[range]);
-                Ok(Reply::Data(Data::Bytes(vec![part(start..middle), part(middle..end)])))
+                Ok(Reply::Data(Data(vec![part(start..middle), part(middle..end)])))
             }
             Call::Write { offset, data, flags, .. } => {
                 self.written.lock().push(flags.kill_set_id);

@@ -1,12 +1,11 @@
 //! Reads and writes open files.
 
 use super::node_files::{NodeFiles, OpenHandle};
-use crate::threads::compute;
 use bytes::Bytes;
 use hfcache_base::access::{NOBODY, User};
 use hfcache_base::meta::Attr;
 use hfcache_base::{Error, InodeId, Kind, Result};
-use hfcache_files::{Caller, Data};
+use hfcache_files::Caller;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -65,11 +64,7 @@ impl Content {
 
     /// Empty at the end of the file.
     pub(crate) async fn read(&self, offset: u64, size: u64) -> Result<Vec<Bytes>> {
-        match self.files.read(&self.handle, offset, size as u32).await? {
-            Data::Bytes(parts) => Ok(parts),
-            // This may read from a disk.
-            local => Ok(vec![compute(|| local.into_vec()).await??.into()]),
-        }
+        Ok(self.files.read(&self.handle, offset, size as u32).await?.0)
     }
 
     /// Fails if the file ends before that.

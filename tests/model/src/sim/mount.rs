@@ -177,7 +177,7 @@ impl Mount {
             .await;
         let bytes =
             read.and_then(
-                |reply| if let Reply::Data(data) = reply { data.into_vec() } else { Err(unexpected()) },
+                |reply| if let Reply::Data(data) = reply { Ok(data.to_vec()) } else { Err(unexpected()) },
             );
         self.close(open).await.and(bytes)
     }
