@@ -43,6 +43,8 @@ struct File {
     /// The pages written since the last sync, as they were then, and the length then.
     unsynced: BTreeMap<u64, Option<Page>>,
     synced_len: u64,
+    /// Local copies are in the same directory. But their length is set, also if they were staging files.
+    is_staging: bool,
     /// The run of the node that has locked it.
     locked: Option<u64>,
 }
@@ -105,6 +107,13 @@ impl File {
         self.len = len;
     }
 
+    /// Returns whether there was data at this offset.
+    fn flip_bit(&mut self, at: u64, rng: &SeededRng) -> bool {
+        let Some(page) = self.pages.get_mut(&(at / PAGE)) else { return false };
+        Arc::make_mut(page)[(at % PAGE) as usize] ^= 1 << rng.below(8);
+        true
+    }
+
     fn sync(&mut self) {
         self.unsynced.clear();
         self.synced_len = self.len;
@@ -162,6 +171,8 @@ struct DiskState {
     used: u64,
     size: u64,
     failing: bool,
+    /// Set while it damages staging files.
+    staging_damage: Option<SeededRng>,
     /// Calls of this run of the node have failed.
     faulty: bool,
     /// The power fails after this many more changes.
@@ -220,6 +231,19 @@ impl DiskState {
         Ok(done)
     }
 
+    /// So many bytes were just written or read. Damage after a read may come too late for the chunk, but
+    /// not for the local copy.
+    fn maybe_damage(&mut self, id: FileId, offset: u64, len: usize) {
+        if let Some(rng) = &self.staging_damage
+            && let Some(file) = self.files.get_mut(&id)
+            && file.is_staging
+            && len > 0
+            && rng.happens(300)
+        {
+            file.flip_bit(offset + rng.below(len) as u64, rng);
+        }
+    }
+
     /// Forgets files without names. Only after a restart, because they may be open.
     fn collect(&mut self) {
         let id = |name: &Name| if let Name::File(id) = name { Some(*id) } else { None };
@@ -248,6 +272,7 @@ impl Default for SimDisk {
             used: 0,
             size: SIZE,
             failing: false,
+            staging_damage: None,
             faulty: false,
             changes_left: None,
             run: 0,
@@ -286,11 +311,17 @@ impl SimDisk {
         self.state.lock().failing = failing;
     }
 
+    /// Bits flip in staging files while they are used, or no longer.
+    pub fn set_staging_damage(&self, rng: Option<SeededRng>) {
+        self.state.lock().staging_damage = rng;
+    }
+
     /// Ends all faults, also those to come.
     pub fn repair(&self) {
         let mut state = self.state.lock();
         state.size = SIZE;
         state.failing = false;
+        state.staging_damage = None;
         state.changes_left = None;
     }
 
@@ -323,11 +354,7 @@ impl SimDisk {
         let mut flipped = 0;
         for id in found.into_iter().filter(|_| rng.happens(300)) {
             let Some(file) = state.files.get_mut(&id).filter(|file| file.len > 0) else { continue };
-            let at = rng.within(0..file.len);
-            if let Some(page) = file.pages.get_mut(&(at / PAGE)) {
-                Arc::make_mut(page)[(at % PAGE) as usize] ^= 1 << rng.below(8);
-                flipped += 1;
-            }
+            flipped += usize::from(file.flip_bit(rng.within(0..file.len), rng));
         }
         flipped
     }
@@ -363,7 +390,9 @@ impl SimDisk {
                     state.check_directory(path)?;
                     state.next += 1;
                     let id = state.next;
-                    state.files.insert(id, File::default());
+                    let is_local = path.parent().is_some_and(|dir| dir.ends_with("hot"));
+                    let is_staging = is_local && path.extension().is_none();
+                    state.files.insert(id, File { is_staging, ..File::default() });
                     state.set_names(&[(path, Some(Name::File(id)))]);
                     id
                 }
@@ -458,7 +487,11 @@ struct SimFile {
 
 impl DiskFile for SimFile {
     fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<usize> {
-        self.disk.act(false, |state| Ok(state.file(self.id)?.read(buf, offset)))
+        self.disk.act(false, |state| {
+            let len = state.file(self.id)?.read(buf, offset);
+            state.maybe_damage(self.id, offset, len);
+            Ok(len)
+        })
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> Result<()> {
@@ -471,7 +504,9 @@ impl DiskFile for SimFile {
                 let pages = offset / PAGE..end.div_ceil(PAGE);
                 pages.filter(|at| !file.pages.contains_key(at)).count() as u64 * PAGE
             };
-            state.change(self.id, grows, |file| file.write(data, offset))
+            state.change(self.id, grows, |file| file.write(data, offset))?;
+            state.maybe_damage(self.id, offset, data.len());
+            Ok(())
         })
     }
 
@@ -492,7 +527,12 @@ impl DiskFile for SimFile {
     }
 
     fn set_len(&self, len: u64) -> Result<()> {
-        self.disk.act(true, |state| state.change(self.id, 0, |file| file.set_len(len)))
+        self.disk.act(true, |state| {
+            state.change(self.id, 0, |file| {
+                file.is_staging = false;
+                file.set_len(len);
+            })
+        })
     }
 
     fn extend(&self, by: u64) -> Result<()> {

@@ -28,6 +28,9 @@ pub async fn inject(world: &Arc<World>, rng: &SeededRng, time: Duration, pause: 
         if rng.happens(400) {
             start_maintenance(world);
         }
+        if rng.happens(200) {
+            world.machines.iter().for_each(|machine| damage_staging_files(machine, rng));
+        }
         match rng.below(15) {
             0 | 1 => isolate(world, rng, &machine),
             2 => {
@@ -198,6 +201,18 @@ fn others_have_all(world: &World, machine: &Machine) -> bool {
 pub fn damage(machine: &Machine, rng: &SeededRng) {
     let damaged = machine.disk().rot(&Path::new(DATA).join("shards"), rng);
     tracing::info!(node = %machine.id, damaged, "bits flip in its shards");
+}
+
+/// All disks may do this at once, because it harms no stored data. Writers must get an error.
+fn damage_staging_files(machine: &Machine, rng: &SeededRng) {
+    note(machine, "bits flip in its staging files");
+    let disk = machine.disk();
+    let time = rng.millis(100..10_000);
+    disk.set_staging_damage(Some(SeededRng::new(rng.within(0..1 << 40), "staging files")));
+    tokio::spawn(async move {
+        tokio::time::sleep(time).await;
+        disk.set_staging_damage(None);
+    });
 }
 
 /// Stops the program for a while, but not its clock, like SIGSTOP or a pause of its virtual machine.

@@ -1,5 +1,6 @@
 //! Uploads to the endpoint on an in-memory cluster: what takes effect, and what is refused.
 
+mod damage;
 mod full_disks;
 mod senders;
 mod upkeep;

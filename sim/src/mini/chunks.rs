@@ -1,17 +1,25 @@
 //! An in-memory chunk store.
 
+use crate::SimDisk;
+use crate::clock::SimClock;
 use async_trait::async_trait;
 use bytes::Bytes;
 use hfcache_base::interval::IntervalSet;
+use hfcache_base::limits::CELL;
 use hfcache_base::meta::ChunkRef;
-use hfcache_base::seam::{Chunks, Fetched, LocalFile, LocalKey, Space};
+use hfcache_base::seam::{Chunks, Disk, Fetched, LocalFile, LocalKey, Space};
 use hfcache_base::{ChunkId, Error, Kind, Result, Scheme};
+use hfcache_storage::{CopyDir, CopyStore, CopyStoreOptions};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+
+/// See [`MemChunks::use_disk`].
+const LOCAL_FILES: &str = "/hot";
 
 /// All chunks of the cluster.
 #[derive(Default)]
@@ -23,6 +31,8 @@ pub struct Store {
 pub struct MemChunks {
     store: Arc<Store>,
     pub copies: Mutex<HashMap<LocalKey, Arc<MemFile>>>,
+    /// In place of `copies`.
+    copy_store: OnceLock<Arc<CopyStore>>,
     /// How many of the next puts fail, and how.
     pub put_fails: Mutex<(usize, Option<Kind>)>,
     /// How many of the next gets fail, and how.
@@ -47,6 +57,7 @@ impl MemChunks {
         Self {
             store: Arc::clone(store),
             copies: Mutex::default(),
+            copy_store: OnceLock::new(),
             put_fails: Mutex::new((0, None)),
             get_fails: Mutex::new((0, None)),
             stage_fails: Mutex::new((0, None)),
@@ -63,6 +74,29 @@ impl MemChunks {
             cells: Mutex::default(),
         }
     }
+
+    /// From now on, staging files and local copies are the real ones, on this disk. It continues with those that
+    /// are there.
+    pub fn use_disk(&self, disk: &SimDisk) -> Arc<CopyStore> {
+        let options = CopyStoreOptions {
+            primary: CopyDir { path: LOCAL_FILES.into(), size: u64::MAX, keep_free: 0 },
+            others: Vec::new(),
+            check_mount: Box::new(|_| Ok(())),
+            reserve: 0,
+            salt: 1,
+            scrub: None,
+            continues: true,
+        };
+        let disk: Arc<dyn Disk> = Arc::new(disk.clone());
+        let open = || CopyStore::open(&disk, SimClock::exact(), options).expect("open the local files");
+        Arc::clone(self.copy_store.get_or_init(open))
+    }
+}
+
+/// The newest staging file or large copy on a disk of [`MemChunks::use_disk`].
+pub fn newest_local_file(disk: &SimDisk) -> PathBuf {
+    let all = disk.list(Path::new(LOCAL_FILES)).expect("list the local files");
+    all.into_iter().filter(|path| path.extension().is_none()).max().expect("a local file")
 }
 
 fn fault(fails: &Mutex<(usize, Option<Kind>)>) -> Result<()> {
@@ -91,6 +125,14 @@ impl Chunks for MemChunks {
         let len = data.len() as u32;
         self.store.chunks.lock().insert(id, data);
         Ok(ChunkRef { id, len, scheme: Scheme { data: 2, parity: 1 }, compressed: None })
+    }
+
+    async fn put_checked(&self, id: ChunkId, data: Vec<Bytes>, checksums: &[u32]) -> Result<ChunkRef> {
+        if !checksums.is_empty() {
+            let right: Vec<u32> = data[0].chunks(CELL as usize).map(crc32c::crc32c).collect();
+            assert_eq!((data.len(), checksums), (1, &right[..]));
+        }
+        self.put(id, data).await
     }
 
     async fn get(&self, chunk: ChunkRef, range: Range<u32>) -> Result<Fetched> {
@@ -122,6 +164,9 @@ impl Chunks for MemChunks {
         if self.no_local.load(Ordering::SeqCst) {
             return Err(Kind::NoSpace.into());
         }
+        if let Some(copy_store) = self.copy_store.get() {
+            return copy_store.local(key, len);
+        }
         let mut copies = self.copies.lock();
         let file = copies.entry(key).or_insert_with(|| Arc::new(MemFile::new(len)));
         assert_eq!(file.0.lock().bytes.len() as u64, len, "one content has one length");
@@ -130,11 +175,25 @@ impl Chunks for MemChunks {
 
     fn stage(&self) -> Result<Arc<dyn LocalFile>> {
         fault(&self.stage_fails)?;
-        Ok(Arc::new(MemFile::new(0)))
+        match self.copy_store.get() {
+            Some(copy_store) => Ok(copy_store.stage()?),
+            None => Ok(Arc::new(MemFile::new(0))),
+        }
+    }
+
+    fn staged(&self, name: &str, present: &IntervalSet) -> Result<Arc<dyn LocalFile>> {
+        Ok(self.copy_store.get().ok_or(Kind::NotFound)?.staged(name, present)?)
+    }
+
+    fn has_copy(&self, key: LocalKey) -> bool {
+        self.copy_store.get().is_some_and(|copy_store| copy_store.has(key))
     }
 
     fn publish(&self, staged: Arc<dyn LocalFile>, key: LocalKey) {
         self.published.fetch_add(1, Ordering::SeqCst);
+        if let Some(copy_store) = self.copy_store.get() {
+            return copy_store.publish(staged, key);
+        }
         {
             let mut copies = self.copies.lock();
             let is_it = |copy: &Arc<MemFile>| std::ptr::addr_eq(Arc::as_ptr(copy), Arc::as_ptr(&staged));

@@ -9,6 +9,7 @@ use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::{InodeId, Kind};
 use hfcache_sim::SimDisk;
 use hfcache_sim::clock::SimClock;
+use hfcache_sim::mini::chunks::newest_local_file;
 use hfcache_storage::{CopyDir, CopyStore, CopyStoreOptions, EvictionInfo, EvictionPriority, ScrubOrder};
 use std::path::Path;
 use std::sync::Arc;
@@ -165,22 +166,32 @@ fn threads_fill_a_copy_that_keeps_its_checksums_under_a_new_key() {
 }
 
 #[test]
-fn the_checksums_of_a_staging_file_follow_its_changes() {
-    let dir = temp_dir();
-    let (copy_store, _) = open(&dir, 0);
-    let staged = copy_store.stage().unwrap();
-    staged.write_at(&bytes(1, 4 * MIB as usize), 0).unwrap();
-    staged.write_at(b"other", MIB + 5).unwrap();
-    staged.zero(2 * MIB + 5..2 * MIB + 50).unwrap();
-    staged.set_len(4 * MIB - 50).unwrap();
-    staged.set_len(4 * MIB).unwrap();
-    copy_store.publish(staged, key(1, 1));
-    copy_store.save_checksums();
-    drop(copy_store);
-    let (copy_store, _) = open(&dir, 0);
-    let copy = copy_store.local(key(1, 1), 4 * MIB).unwrap();
-    copy.check(&(0..4 * MIB));
-    assert_eq!(copy.missing(0..4 * MIB), []);
+fn a_copy_keeps_the_checksums_of_its_writer() {
+    // It stays where it is, moves to another disk, or goes into a pack. Damage costs the last block.
+    for (len, size, lost) in [(LARGE, u64::MAX, 7), (LARGE, 0, 7), (SMALL, u64::MAX, SMALL)] {
+        for is_damaged in [false, true] {
+            let disk = SimDisk::default();
+            let start = || {
+                let other = CopyDir { path: "/other".into(), size: u64::MAX - size, keep_free: 0 };
+                on(&disk, CopyStoreOptions { others: vec![other], ..options("/hot", size) }).0
+            };
+            let copy_store = start();
+            let content = bytes(1, len as usize);
+            let staged = copy_store.stage().unwrap();
+            staged.write_at(&content, 0).unwrap();
+            if is_damaged {
+                disk.open(&newest_local_file(&disk), false).unwrap().write_at(b"damage", len - 6).unwrap();
+            }
+            let blocks = content.chunks(MIB as usize).zip(0..);
+            staged.expect_checksums(blocks.map(|(block, at)| (at * MIB, crc32c::crc32c(block))).collect());
+            copy_store.publish(staged, key(1, 1));
+            copy_store.maintain();
+            let expected = if is_damaged { lost } else { 0 };
+            assert_eq!(lacks(&copy_store, 1, len), expected);
+            drop(copy_store);
+            assert_eq!(lacks(&start(), 1, len), expected, "after a restart");
+        }
+    }
 }
 
 #[test]

@@ -2,8 +2,9 @@
 
 use hfcache_tests::SeededRng;
 use hfcache_tests::conformance::seed;
+use hfcache_tests::hf::Hub;
 use hfcache_tests::pattern::{Pattern, STEP, sha256_file};
-use hfcache_tests::{Cluster, Lab, eventually, measure, mounts, require, sys};
+use hfcache_tests::{Cluster, Lab, eventually, http, measure, mounts, require, sys, wait};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
@@ -106,6 +107,75 @@ fn a_scrub_finds_what_nobody_reads(cluster: &Cluster) {
     let found = scrub(cluster);
     assert!(found > 0 && found == unread.len() as u64, "{found} of {}", unread.len());
     cluster.wait_healthy();
+}
+
+/// Overwrites a few bytes of the staging file that begins like this content.
+fn damage_staging_file(data: &Path, content: &[u8]) {
+    let file = wait::until("the bytes are staged", Duration::from_secs(60), || {
+        for entry in fs::read_dir(data.join("hot")).expect("list the local files") {
+            let path = entry.expect("list the local files").path();
+            let Ok(file) = File::options().read(true).write(true).open(&path) else { continue };
+            let mut start = [0; 100];
+            if path.extension().is_none()
+                && file.read_exact_at(&mut start, 0).is_ok()
+                && start == content[..100]
+            {
+                return Ok(file);
+            }
+        }
+        Err("no staging file has them".to_owned())
+    });
+    file.write_all_at(b"damaged", 10).expect("damage the staging file");
+}
+
+#[test]
+fn a_damaged_staging_file_reaches_no_reader() {
+    let lab = Arc::new(Lab::new("staging"));
+    let repos = lab.dir("repos");
+    let weights = Pattern::new(9, 3 << 20);
+    Hub::put(&repos, "acme/tiny", &[("model.bin", weights)]);
+    let hub = Hub::start(&repos);
+    let mut cluster = Cluster::empty(&lab, "", None);
+    cluster.add_node(&["--upstream", &hub.endpoint()]);
+    // A background save could come before the damage.
+    cluster.configure(0, &[("write_back", r#""off""#)]);
+    cluster.wait_healthy();
+    let node = cluster.node(0);
+    let mut stored = Vec::new();
+    for (seed, (len, is_stored)) in
+        (0..).zip([(300_000, false), (300_000, true), (3 << 20, false), (3 << 20, true)])
+    {
+        let pattern = Pattern::new(seed, len);
+        let content = pattern.bytes();
+        let path = node.path(&format!("f{seed}"));
+        let mut file = File::create_new(&path).expect("create");
+        file.write_all(&content).expect("write");
+        if is_stored {
+            file.sync_all().expect("sync");
+            stored.push((pattern, path));
+        }
+        damage_staging_file(node.data(), &content);
+        let expected = if is_stored { Ok(()) } else { Err(Some(libc::EIO)) };
+        assert_eq!(file.sync_all().map_err(|e| e.raw_os_error()), expected, "{len} bytes");
+    }
+
+    hub.get("/_stall?on=1&after=500000");
+    let address = node.hub();
+    let download = move || http::ask(address, "GET", "/acme/tiny/resolve/main/model.bin", "", b"").body;
+    let content = weights.bytes();
+    let first = thread::spawn(download);
+    damage_staging_file(node.data(), &content);
+    hub.get("/_stall?on=0");
+    assert!(first.join().expect("the download ends").len() < content.len(), "a damaged download is complete");
+    eventually("the file is downloaded again", Duration::from_secs(60), || download() == content);
+    let blob = node.path(&format!("hub/models--acme--tiny/blobs/{}", weights.sha256()));
+    stored.push((weights, blob));
+
+    // Without the kernel's pages, readers get the local copies.
+    cluster.configure(0, &[]);
+    for (pattern, path) in stored {
+        pattern.check(&path).expect("the right bytes");
+    }
 }
 
 #[test]
