@@ -5,7 +5,7 @@ use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Cluster, Lab, eventually, require, sys, wait};
 use serde_json::Value;
 use std::fs::{self, File};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -169,12 +169,6 @@ fn status_says_that_writes_fail_on_full_disks() {
         let file = File::create(disks[node].join("others")).expect("create a file");
         sys::fallocate(&file, 0, 0, len as i64).expect("fill a disk");
     };
-    let refused = |node, len| {
-        let path = cluster.path(node, "hub/new");
-        let written = Pattern::new(1, len).write(&path);
-        fs::remove_file(path).expect("delete");
-        assert_eq!(written.expect_err("it does not fit").kind(), ErrorKind::StorageFull);
-    };
     let says = |node, what: &str| {
         // A busy node may answer with what it has measured before.
         let status = problem(&cluster, node, what);
@@ -186,7 +180,9 @@ fn status_says_that_writes_fail_on_full_disks() {
 
     fill(1, 50 * MIB);
     fill(2, 50 * MIB);
-    refused(0, 8 * MIB);
+    let written = Pattern::new(1, 8 * MIB).write(&cluster.path(0, "hub/new"));
+    fs::remove_file(cluster.path(0, "hub/new")).expect("delete");
+    assert_eq!(written.expect_err("it does not fit").kind(), ErrorKind::StorageFull);
     let problems = says(0, "writes fail: the disks are too full");
     assert!(!problems.contains("other nodes"), "{problems}");
     eventually("a node with space knows it, too", || metric(&cluster, 0, FAIL) == 1.0);
@@ -197,7 +193,14 @@ fn status_says_that_writes_fail_on_full_disks() {
 
     // Last, because the file that does not fit gives its space back, at a time that is not known.
     fill(1, 168 * MIB);
-    refused(1, 160 * MIB);
+    // A file with a name may still fit: its writer saves what it has and begins a new staging file, and the
+    // shards may go to the other nodes.
+    let mut unlinked = File::create_new(cluster.path(1, "hub/new")).expect("create");
+    fs::remove_file(cluster.path(1, "hub/new")).expect("delete");
+    let part = Pattern::new(1, MIB).bytes();
+    let written = (0..160).try_for_each(|_| unlinked.write_all(&part));
+    drop(unlinked);
+    assert_eq!(written.expect_err("it does not fit").kind(), ErrorKind::StorageFull);
     says(0, "writes fail on ");
     assert_eq!(metric(&cluster, 1, FAIL), 1.0);
     free(1);
