@@ -68,7 +68,7 @@ on_kernel() {
   # The guest only has BusyBox.
   local without="gnu_cp_keeps_holes gnu_ls_asks_for_labels"
   # These take minutes under emulation, and test the cluster rather than the kernel.
-  without+=" ten_thousand_names many_locks contended_polls polls_write_no_log holder_node_killed leader_killed"
+  without+=" listing_during_changes many_locks polls_write_no_log holder_node_killed"
   # Its FUSE lacks ZERO_RANGE and O_TMPFILE.
   [[ $1 != 5.10 ]] || without+=" zero_range nameless"
   posix=$(test_program posix --test posix "${@:3}")

@@ -22,7 +22,8 @@ def main(repo, company):
     assert (about.pipeline_tag, about.library_name) == ("text-classification", "transformers"), about
     with open(hf_hub_download(repo, "model.safetensors"), "rb") as file:
         weights = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
-        other = subprocess.Popen(["sleep", "60"], stdin=file) if company == "beside" else None
+        quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+        other = subprocess.Popen(["sleep", "infinity"], stdin=file, **quiet) if company == "beside" else None
     try:
         api.delete_repo(repo)
         assert not api.repo_exists(repo)

@@ -30,7 +30,8 @@ without Xet. Tests control it with GET requests:
                                             host is a proxy for this one
   /_hide?repo=NAME&tokens=T,U               like _gate, for a private repository. With unmarked=1, its description does not say so
   /_limit?requests=N&seconds=S              allows N requests for files, and N to the API, in each window. "RESOLVE NAME/PATH" counts
-                                            those that were allowed, and "LIMITED" the others
+                                            those that were allowed, and "LIMITED" the others. A window ends S seconds after its
+                                            first refusal, so that a slow client meets the limit, too
   /_move?old=NAME&new=NAME                  redirects an old name
   /_api?route=tree&kind=K&times=N&skip=M    after M requests, spoils N to that route: K is `status502` and the like, or `object`
   /_tls?dir=DIR&port=N                      also listens there, with the files `certificate` and `key` in DIR
@@ -303,8 +304,10 @@ class Hub(BaseHTTPRequestHandler):
         requests, seconds = self.limit
         with self.lock:
             end, used = self.windows.get(bucket, (0, 0))
-            if end <= time.monotonic():
-                end, used = time.monotonic() + seconds, 0
+            if used > requests and end <= time.monotonic():
+                used = 0
+            if used == requests:
+                end = time.monotonic() + seconds
             self.windows[bucket] = end, used + 1
         if used < requests:
             return False

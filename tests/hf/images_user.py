@@ -72,7 +72,7 @@ def epoch(root, paths, workers, wrong):
     for at in range(sent):
         asked[at % workers].put(batches[at])
     for _ in batches:
-        for path, length, why in done.get(timeout=120):
+        for path, length, why in done.get(timeout=300):
             seen.add(path)
             size += length
             if why:

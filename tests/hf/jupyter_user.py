@@ -17,7 +17,7 @@ from jupyter_client.manager import start_new_kernel
 
 ADDRESS = "127.0.0.1:8000"
 TOKEN = "token-of-the-test"
-PATIENCE = 150
+PATIENCE = 300
 
 
 def serve():

@@ -14,7 +14,7 @@ import time
 
 def main():
     path, what = sys.argv[1:3]
-    db = sqlite3.connect(path, timeout=120, isolation_level=None)
+    db = sqlite3.connect(path, timeout=300, isolation_level=None)
     db.execute("PRAGMA synchronous=FULL")
     if what == "make":
         assert db.execute("PRAGMA journal_mode=DELETE").fetchone() == ("delete",)

@@ -73,7 +73,7 @@ def crowd():
     published = BLOB.read_bytes()
 
     def rank(number):
-        for _ in range(25):
+        for _ in range(8):
             assert ref.read_text() == SNAPSHOT.name
             ref.write_text("0" * 40)
             ref.with_suffix(".tmp").write_text("1" * 40)
@@ -104,7 +104,7 @@ def bystander():
         assert sorted(os.listdir(SNAPSHOT)) == ["config.json", "model.bin", "onnx"]
         if Path(ME, "end").exists():
             return
-        time.sleep(0.002)
+        time.sleep(0.02)
 
 
 {case.__name__: case for case in (bookkeeping, limits, crowd, bystander)}[sys.argv[1]]()

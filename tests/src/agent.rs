@@ -2,6 +2,7 @@
 //! protocol is line-based: one command in, one reply out.
 
 use crate::sys::{self, Map, MapKind, RangeLock};
+use crate::wait::HANGS_AFTER;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
@@ -11,9 +12,6 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::thread;
 use std::time::Duration;
-
-/// How long to wait for a call that should not block.
-const ANSWER: Duration = Duration::from_secs(60);
 
 /// The test's side of the process. Dropping it kills the process.
 #[derive(Debug)]
@@ -61,7 +59,8 @@ impl Agent {
     /// The reply to an earlier command.
     #[track_caller]
     pub fn answer(&self) -> String {
-        self.answer_within(ANSWER).unwrap_or_else(|| panic!("the agent did not reply within {ANSWER:?}"))
+        self.answer_within(HANGS_AFTER)
+            .unwrap_or_else(|| panic!("the agent did not reply within {HANGS_AFTER:?}"))
     }
 
     #[track_caller]
@@ -79,21 +78,23 @@ impl Agent {
 
     /// Sends SIGKILL and waits for the exit, so that the kernel has released everything the process held.
     pub fn kill(mut self) {
-        self.end();
+        assert!(self.end(), "the agent can't be killed");
     }
 
-    fn end(&mut self) {
+    /// Returns whether the process has ended.
+    fn end(&mut self) -> bool {
         let _ = self.child.kill();
         let pid = self.child.id();
         // A process blocked in a dead mount can't even be killed; the test must not hang with it.
         let start = std::time::Instant::now();
         while matches!(self.child.try_wait(), Ok(None)) {
-            if start.elapsed() > ANSWER {
+            if start.elapsed() > HANGS_AFTER {
                 eprintln!("test agent {pid} can't be killed");
-                return;
+                return false;
             }
             thread::sleep(Duration::from_millis(5));
         }
+        true
     }
 }
 

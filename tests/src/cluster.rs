@@ -14,8 +14,6 @@ use std::time::{Duration, Instant};
 
 /// All nodes use this port, on different addresses.
 pub(crate) const PORT: u16 = 7_946;
-/// Time until all members are up and redundancy is full again after any single change.
-pub const HEALTHY: Duration = Duration::from_secs(120);
 
 /// The index of the first replica that serves a cluster of light members.
 pub const BEHIND: usize = 1_000;

@@ -9,6 +9,7 @@ use crate::cluster::PORT;
 use crate::hf::Hub;
 use crate::netns::{self, Network};
 use crate::pattern::Pattern;
+use crate::wait::let_pass;
 use crate::{Cluster, Lab, Machine, Node, eventually, upload};
 use serde_json::Value;
 use std::fs;
@@ -16,6 +17,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 const SMALL_FILES: u64 = 100;
 /// Large enough to be erasure-coded.
@@ -145,6 +147,8 @@ impl Job {
     fn download_and_evict(&self, host: &Host<'_>) {
         let repo = self.repo("downloaded");
         host.run(&["pull", &repo]);
+        let_pass(Duration::from_secs(1));
+        // Nodes of older releases cannot be told to settle, and report the end of a use a moment later.
         eventually("the download is evicted", || {
             host.run(&["evict", "--unused-for", "1s", "--yes"]);
             host.weights_of(&repo).is_none()

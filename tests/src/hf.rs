@@ -11,23 +11,32 @@ pub use tls_front::TlsFront;
 
 use crate::{Node, binary, eventually, node, sys, wait};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// Creating an environment downloads packages.
-const INSTALL: Duration = Duration::from_secs(420);
-/// Time limit for a client.
-const CLIENT: Duration = Duration::from_secs(180);
+/// Creating an environment downloads up to several gigabytes.
+const INSTALL: Duration = wait::HANGS_AFTER.saturating_mul(3);
+
+/// The directories of the environments that this process has asked for.
+static ENVIRONMENTS: Mutex<BTreeMap<Pins, PathBuf>> = Mutex::new(BTreeMap::new());
 
 pub fn sources() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("hf")
 }
 
-/// A Python environment, pinned by a file in `tests/hf/pins`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// For `PYTHONPATH`. It only makes programs start faster.
+pub(crate) fn quick_start() -> PathBuf {
+    sources().join("quick_start")
+}
+
+/// A Python environment, pinned by a file in `tests/hf/pins`. Tests in CI only use [`Self::Hub2`], [`Self::Hub0`]
+/// and [`Self::Ansible`], because each one has to be installed first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Pins {
     /// `huggingface_hub` 2.x.
     Hub2,
@@ -90,12 +99,17 @@ impl Pins {
     /// A program of the environment (`python`, `hf`). The environment is created in the target directory if
     /// there is none for these pins yet.
     pub fn program(self, name: &str) -> PathBuf {
+        let mut known = ENVIRONMENTS.lock().unwrap_or_else(PoisonError::into_inner);
+        known.entry(self).or_insert_with(|| self.install()).join("bin").join(name)
+    }
+
+    fn install(self) -> PathBuf {
         let mut create = Command::new(binary::workspace().join("scripts/venv.sh"));
         create.arg(sources().join("pins").join(self.file())).env("CARGO_TARGET_DIR", binary::target_dirs().0);
         let output = node::run(create, INSTALL);
         let output =
             output.unwrap_or_else(|| panic!("install {}: not finished within {INSTALL:?}", self.file()));
-        Path::new(successful_output(&output).trim_end()).join("bin").join(name)
+        successful_output(&output).trim_end().into()
     }
 }
 
@@ -158,6 +172,7 @@ pub fn job(node: &Node, home: &Path, pins: Pins, name: &str, args: &[&str]) -> C
         .arg(node.mount());
     command.arg(pins.program("python")).arg(sources().join(name)).args(args).current_dir(home);
     command.env_clear().env("HOME", home).env("USER", "alice").env("PATH", "/usr/bin:/bin");
+    command.env("PYTHONPATH", quick_start());
     command
 }
 
@@ -230,6 +245,7 @@ impl Client {
             .env("HF_ENDPOINT", &self.endpoint)
             .env("HF_HUB_CACHE", &self.cache)
             .env("HF_HOME", &self.home)
+            .env("PYTHONPATH", quick_start())
             .env("HF_HUB_DISABLE_TELEMETRY", "1")
             .env("HF_HUB_DISABLE_PROGRESS_BARS", "1")
             .env("HF_HUB_DISABLE_UPDATE_CHECK", "1")
@@ -284,10 +300,10 @@ pub fn start(mut command: Command) -> Child {
 /// Waits for a program to exit.
 pub fn end(child: Child) -> Output {
     let pid = child.id();
-    let output = wait::try_within(CLIENT, move || child.wait_with_output());
+    let output = wait::try_within(wait::HANGS_AFTER, move || child.wait_with_output());
     let Some(output) = output else {
         let _ = sys::kill(pid, libc::SIGKILL);
-        panic!("a client did not finish within {CLIENT:?}");
+        panic!("a client did not finish within {:?}", wait::HANGS_AFTER);
     };
     output.expect("wait for a client")
 }

@@ -1,9 +1,9 @@
 //! Plain HTTP requests, to see what a server really sends.
 
+use crate::wait::HANGS_AFTER;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
 
 #[derive(Debug)]
 pub struct Reply {
@@ -73,7 +73,7 @@ pub fn send(
     body: &[u8],
 ) -> TcpStream {
     let mut stream = TcpStream::connect(address).expect("connect to the endpoint");
-    stream.set_read_timeout(Some(Duration::from_secs(120))).expect("set a timeout");
+    stream.set_read_timeout(Some(HANGS_AFTER)).expect("set a timeout");
     let length = if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
     write!(stream, "{method} {path} HTTP/1.1\r\nHost: {host}\r\n{length}{headers}\r\n")
         .and_then(|()| stream.write_all(body))

@@ -4,7 +4,17 @@
 use serde_json::{Value, json};
 use std::fs::File;
 use std::io::Write;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
+
+/// Records the seconds since `start`.
+pub fn record_time(test: &str, what: &str, start: Instant) {
+    record(test, what, start.elapsed().as_secs_f64(), "s");
+}
+
+/// Records how many of something there were per second since `start`.
+pub fn record_rate(test: &str, what: &str, count: u64, start: Instant) {
+    record(test, what, count as f64 / start.elapsed().as_secs_f64(), "per s");
+}
 
 pub fn record(test: &str, what: &str, value: f64, unit: &str) {
     println!("  measured {test}: {what} = {value:.3} {unit}");

@@ -1,6 +1,7 @@
 //! A real node: its files, its process and its mount.
 
 use crate::lab::Lab;
+use crate::wait::HANGS_AFTER;
 use crate::{binary, mounts, netns, sys, wait};
 use serde_json::Value;
 use std::fs::File;
@@ -10,12 +11,6 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
-/// Time until a started node is ready.
-const UP: Duration = Duration::from_secs(60);
-/// Time limit for a command.
-const COMMAND: Duration = Duration::from_secs(60);
-/// Time from SIGTERM to exit.
-const DOWN: Duration = Duration::from_secs(60);
 /// For `config set`.
 pub const COPIES_ON_ANY_DISK: &str = "copies.keep_free=0";
 
@@ -213,8 +208,8 @@ impl Node {
     pub fn call(&self, args: &[&str]) -> Output {
         let command = self.command(args);
         let what = format!("hfcache {}", args.join(" "));
-        run(command, COMMAND)
-            .unwrap_or_else(|| panic!("{}: {what}: not finished within {COMMAND:?}", self.name))
+        run(command, HANGS_AFTER)
+            .unwrap_or_else(|| panic!("{}: {what}: not finished within {HANGS_AFTER:?}", self.name))
     }
 
     /// Runs an `hfcache` command that must succeed. Returns its output without the last newline.
@@ -374,14 +369,19 @@ impl Node {
                 // Not even root may look into another user's mount.
                 let mut look = self.program(Path::new("ls"));
                 look.arg(self.mount());
-                let seen = run(look, UP).is_some_and(|o| o.status.success());
+                let seen = run(look, HANGS_AFTER).is_some_and(|o| o.status.success());
                 // An earlier run's dead mount may have vanished just before `ls`, which then saw the
                 // directory below.
                 if seen && mounts::is_fuse(&self.mount()) {
                     return;
                 }
             }
-            assert!(start.elapsed() < UP, "{} is not up after {UP:?}\n{}", self.name, tail(&self.log()));
+            assert!(
+                start.elapsed() < HANGS_AFTER,
+                "{} is not up after {HANGS_AFTER:?}\n{}",
+                self.name,
+                tail(&self.log())
+            );
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -402,7 +402,7 @@ impl Node {
             let _ = child.kill();
             let start = Instant::now();
             while matches!(child.try_wait(), Ok(None)) {
-                if start.elapsed() > DOWN {
+                if start.elapsed() > HANGS_AFTER {
                     eprintln!("{} (process {}) can't be killed", self.name, child.id());
                     return;
                 }
@@ -486,10 +486,10 @@ impl Node {
             if let Some(status) = child.try_wait().expect("check the process") {
                 return status;
             }
-            if start.elapsed() > DOWN {
+            if start.elapsed() > HANGS_AFTER {
                 let _ = child.kill();
                 let _ = child.wait();
-                panic!("{} did not exit within {DOWN:?}\n{}", self.name, tail(&self.log()));
+                panic!("{} did not exit within {HANGS_AFTER:?}\n{}", self.name, tail(&self.log()));
             }
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -512,7 +512,7 @@ impl Node {
 
     /// The output and exit status of `status --json`; `None` if there is no valid output.
     pub fn status(&self) -> Option<(Value, i32)> {
-        let output = run(self.command(&["status", "--data", &self.data_arg(), "--json"]), COMMAND)?;
+        let output = run(self.command(&["status", "--data", &self.data_arg(), "--json"]), HANGS_AFTER)?;
         let status = serde_json::from_slice(&output.stdout).ok()?;
         Some((status, output.status.code()?))
     }

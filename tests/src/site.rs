@@ -14,6 +14,10 @@ use netns::Network;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Output};
+use std::time::Duration;
+
+/// The shortest time for which a use protects a model. For as long after its start, a node evicts nothing by itself.
+pub const PROTECTION: Duration = Duration::from_secs(10);
 
 /// Alice and Carol are in `lab`, and Carol is in `librarians`, too. The machine gets a copy of all of
 /// `/etc`, because a mount on a single file disappears when the host replaces that file.
@@ -58,9 +62,14 @@ impl Site {
 
     /// Creates the cluster with these options of `node init`, in which `$HUB` is the address of the Hub.
     pub fn start(&self, options: &str) {
+        self.start_with(options, "");
+    }
+
+    /// Like [`Site::start`], with these arguments of `config set` on all nodes.
+    pub fn start_with(&self, options: &str, settings: &str) {
         let (first, others) = self.machines.split_first().expect("a site has machines");
         let hub = self.hub.endpoint();
-        let start = format!("hfcache config set {COPIES_ON_ANY_DISK}; systemctl start hfcache");
+        let start = format!("hfcache config set {COPIES_ON_ANY_DISK} {settings}; systemctl start hfcache");
         first.ok(&format!("HUB={hub}; hfcache node init {PLACES} {options}; {start}"));
         for machine in others {
             let token = first.ok("hfcache token create");
@@ -92,9 +101,10 @@ impl Site {
         }
     }
 
-    /// Returns when the nodes of all machines have finished their background work.
+    /// Returns when all running nodes have finished their background work.
     pub fn settle(&self) {
-        wait::settle(|| self.machines.iter().map(|machine| machine.ok("hfcache node settle")).collect());
+        let script = "if systemctl is-active hfcache; then hfcache node settle; fi";
+        wait::settle(|| self.machines.iter().map(|machine| machine.ok(script)).collect());
     }
 
     /// Spends [an ordinary day](day) on a machine.
@@ -142,7 +152,9 @@ impl Login<'_> {
     pub fn using(&self, pins: Pins) -> Self {
         let python = pins.program("python");
         let bin = python.parent().expect("a file has a directory").display();
-        self.after(&format!("PATH={bin}:$PATH; hf() {{ python -m huggingface_hub.cli.hf \"$@\"; }}"))
+        let quick = format!("export PYTHONPATH={}", hf::quick_start().display());
+        self.after(&quick)
+            .after(&format!("PATH={bin}:$PATH; hf() {{ python -m huggingface_hub.cli.hf \"$@\"; }}"))
     }
 
     /// With a Python environment and the one line of the manual.

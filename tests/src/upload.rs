@@ -1,6 +1,7 @@
 //! Uploads with `curl`, which starts faster than the Python client and can run as any user in any namespace.
 
 use crate::pattern::hex;
+use crate::wait::HANGS_AFTER;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use std::io::Write;
@@ -8,7 +9,7 @@ use std::process::{Command, Stdio};
 
 /// Adds the options that all requests need to a command that runs `curl`.
 pub fn curl(mut command: Command) -> Command {
-    command.args(["-q", "-sS", "--noproxy", "*", "--max-time", "60"]);
+    command.args(["-q", "-sS", "--noproxy", "*", "--max-time", &HANGS_AFTER.as_secs().to_string()]);
     command
 }
 

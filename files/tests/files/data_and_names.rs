@@ -1,5 +1,6 @@
 //! Data and names of files, on one node and between two.
 
+use crate::paused_node;
 use futures::FutureExt;
 use hfcache_base::limits::{CHUNK_TARGET, INLINE_MAX, MIB};
 use hfcache_base::meta::{Lock, LockKind, Op, RenameMode, SetAttr, SetTime, Timestamp};
@@ -336,10 +337,10 @@ async fn a_file_without_a_name_lives_while_it_is_open() {
 }
 
 /// When two nodes replace a file at the same time, one of them may ask to keep a file that it never had open.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_file_that_is_not_open_is_not_kept_for_ever() {
     let world = World::empty();
-    let a = world.node_with(false, 1_000);
+    let a = paused_node(&world, |_| ());
     let ino = a.put(ROOT, "f", b"old").await;
     let removal = Op::Unlink { parent: ROOT, name: b"f".to_vec(), hold: true };
     a.meta.commit(removal).await.expect("unlink");
@@ -581,7 +582,9 @@ async fn the_access_times_of_many_files_are_few_commits() {
         b.get(ROOT, &n.to_string()).await.expect("read");
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
     }
-    let most = start.elapsed().as_millis() as usize / 100 + 1;
+    until("some are written", || b.meta.commits.load(Ordering::SeqCst) > 0).await;
     let commits = b.meta.commits.load(Ordering::SeqCst);
-    assert!((1..=most).contains(&commits), "{commits} commits instead of {most}");
+    // A busy machine only allows more.
+    let most = start.elapsed().as_millis() as usize / 100 + 1;
+    assert!(commits <= most, "{commits} commits instead of {most}");
 }

@@ -1,5 +1,6 @@
 //! Faults in the layers below: errors are reported, and nothing hangs for ever.
 
+use crate::paused_node;
 use hfcache_base::handover::{OLD_FILES, Topic};
 use hfcache_base::limits::CHUNK_TARGET;
 use hfcache_base::seam::Disk;
@@ -32,10 +33,10 @@ async fn a_node_that_dies_under_a_read_or_a_write_is_not_noticed() {
     assert!(b.get(ROOT, "f").await == Ok(data));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_cannot_be_put_is_an_error_and_stays_for_a_retry() {
     let world = World::empty();
-    let a = world.node_with(false, 200);
+    let a = paused_node(&world, |_| ());
     let b = world.node();
     *a.chunks.put_fails.lock() = (usize::MAX, Some(Kind::Unavailable));
     let data = noise(2, 300_000);
@@ -51,7 +52,7 @@ async fn what_cannot_be_put_is_an_error_and_stays_for_a_retry() {
     a.close(ino, h).await.expect("close");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_full_cluster_is_told_to_the_writer() {
     let world = World::empty();
     let a = world.node();
@@ -122,11 +123,11 @@ async fn a_refused_commit_is_an_error_and_stays_for_a_retry() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn bytes_that_cannot_be_had_are_an_error_in_the_end() {
     let world = World::empty();
     let a = world.node();
-    let b = world.node_with(false, 200);
+    let b = paused_node(&world, |_| ());
     a.put(ROOT, "f", &noise(6, 100_000)).await;
     *b.chunks.get_fails.lock() = (usize::MAX, Some(Kind::Unavailable));
     assert_eq!(b.get(ROOT, "f").await, Err(libc::EIO));
@@ -136,13 +137,13 @@ async fn bytes_that_cannot_be_had_are_an_error_in_the_end() {
     assert!(b.get(ROOT, "f").await.is_ok(), "failures are not cached");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_writer_that_is_too_fast_waits_for_the_holders() {
     let world = World::empty();
     let a = world.node();
     let b = world.node();
     a.chunks.put_delay_ms.store(30, Ordering::SeqCst);
-    let data = noise(7, 12 * CHUNK_TARGET as usize);
+    let data = noise(7, 1_000_003).repeat(12 * CHUNK_TARGET as usize / 1_000_003 + 1);
     let (ino, h) = fresh(&a, &data).await;
     let put = a.chunks.puts.load(Ordering::SeqCst);
     assert!(put >= 12 - 3 - 3, "{put} windows were put while the writer continued");
@@ -151,20 +152,20 @@ async fn a_writer_that_is_too_fast_waits_for_the_holders() {
     assert!(b.get(ROOT, "f").await == Ok(data));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_fenced_node_refuses_and_recovers() {
     let world = World::empty();
-    let a = world.node_with(false, 50);
+    let a = paused_node(&world, |_| ());
     let ino = a.put(ROOT, "f", &noise(8, 100_000)).await;
     let h = a.open(ino, libc::O_RDWR).await.expect("open").handle;
     a.meta.fenced.store(true, Ordering::SeqCst);
     let mut refused = false;
-    for _ in 0..2000 {
+    for _ in 0..100 {
         refused = a.read(ino, h, 0, 10).await == Err(libc::EIO);
         if refused {
             break;
         }
-        tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
     assert!(refused, "even hot copies may be stale");
     assert_eq!(a.write(ino, h, 0, b"x").await, Err(libc::EIO));
@@ -172,12 +173,12 @@ async fn a_fenced_node_refuses_and_recovers() {
     assert_eq!(a.lock(ino, flock(1, true), false).await, Err(libc::EIO));
     a.meta.fenced.store(false, Ordering::SeqCst);
     let mut back = false;
-    for _ in 0..2000 {
+    for _ in 0..100 {
         back = a.write(ino, h, 0, b"back").await == Ok(4);
         if back {
             break;
         }
-        tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
     assert!(back);
     a.close(ino, h).await.expect("close");
@@ -202,10 +203,10 @@ async fn a_reader_waits_until_its_node_is_connected_again() {
     assert_eq!(read.await, Ok(noise(15, 100_000)[50_000..50_010].to_vec()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn shutdown_saves_and_says_what_it_could_not() {
     let world = World::empty();
-    let a = world.node_with(false, 200);
+    let a = paused_node(&world, |_| ());
     let b = world.node();
     let data = noise(9, 100_000);
     let (ino, _) = fresh(&a, &data).await;
@@ -379,13 +380,13 @@ async fn no_write_is_accepted_that_the_next_process_would_miss() {
     assert_eq!(write().await, Ok(()));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_read_waits_for_slow_holders_but_not_for_dead_ones() {
     let world = World::empty();
     let data = noise(1, 300_000);
     world.node().put(ROOT, "f", &data).await;
     for is_overloaded in [false, true] {
-        let reader = world.node_with(false, 25);
+        let reader = paused_node(&world, |_| ());
         reader.chunks.is_overloaded.store(is_overloaded, Ordering::SeqCst);
         // With the pauses between them, these take 40 s on the node's clock.
         *reader.chunks.get_fails.lock() = (85, Some(Kind::TimedOut));

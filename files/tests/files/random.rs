@@ -4,6 +4,7 @@ use hfcache_base::InodeId;
 use hfcache_base::seam::Rng as _;
 use hfcache_sim::mini::{Node, ROOT, World, noise};
 use hfcache_sim::seeded_rng::SeededRng;
+use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 
 const FILE_MAX: u64 = 3 << 20;
@@ -121,9 +122,19 @@ async fn check(node: &Node, ino: InodeId, handle: u64, model: &[u8], rng: &Seede
 
 #[tokio::test(flavor = "multi_thread")]
 async fn random_work_matches_a_vector_of_bytes() {
+    run_all(1..=12).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "daily simulation: tries more seeds"]
+async fn random_work_matches_a_vector_of_bytes_with_more_seeds() {
+    run_all(13..=40).await;
+}
+
+async fn run_all(seeds: RangeInclusive<u64>) {
     let seeds = match std::env::var("SEED") {
         Ok(seed) => vec![seed.parse().expect("SEED is a number")],
-        Err(_) => (1..=40).collect::<Vec<u64>>(),
+        Err(_) => seeds.collect::<Vec<u64>>(),
     };
     for seed in seeds {
         println!("seed {seed}");

@@ -1,25 +1,29 @@
 //! Files that stay open are saved in the background, at little cost to writers and later readers.
 
+use crate::paused_node;
 use hfcache_base::limits::CHUNK_TARGET;
 use hfcache_base::meta::{SetAttr, SetTime, Timestamp};
 use hfcache_base::seam::Meta;
 use hfcache_base::{InodeId, Kind};
-use hfcache_sim::mini::{Answer, Node, ROOT, World, noise, until};
+use hfcache_sim::mini::{Answer, Node, ROOT, World, noise};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
 const RW: i32 = libc::O_RDWR | libc::O_CREAT;
-/// How many milliseconds five seconds take.
-const FAST: u32 = 50;
+const WRITE_BACK: Duration = Duration::from_secs(5);
 
+fn saving_node(world: &World) -> Node {
+    paused_node(world, |options| options.write_back = Some(WRITE_BACK))
+}
+
+/// What was just written must be seen in the promised time.
 async fn seen(node: &Node, name: &str, want: &[u8]) {
-    for _ in 0..2_000 {
-        if node.get(ROOT, name).await.is_ok_and(|bytes| bytes == want) {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(5)).await;
+    let start = Instant::now();
+    while !node.get(ROOT, name).await.is_ok_and(|bytes| bytes == want) {
+        assert!(start.elapsed() <= WRITE_BACK, "{name} is not seen with {} bytes", want.len());
+        sleep(WRITE_BACK / 10).await;
     }
-    panic!("{name} is not seen with {} bytes", want.len());
 }
 
 /// Writes at the end of a file of `size` bytes, which was opened with O_APPEND or without.
@@ -34,10 +38,10 @@ fn extents(node: &Node, ino: InodeId) -> usize {
     node.meta.read_stale().content(ino).expect("content").1.extents.len()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_is_written_is_seen_elsewhere_while_the_file_stays_open() {
     let world = World::empty();
-    let a = world.node_that_writes_back(FAST);
+    let a = saving_node(&world);
     let b = world.node();
     for append in [0, libc::O_APPEND] {
         let name = format!("log{append}");
@@ -51,7 +55,7 @@ async fn what_is_written_is_seen_elsewhere_while_the_file_stays_open() {
             seen(&b, &name, &all).await;
         }
         let asked = a.meta.commits.load(Ordering::SeqCst);
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        sleep(3 * WRITE_BACK).await;
         assert_eq!(a.meta.commits.load(Ordering::SeqCst), asked, "saved data is not saved again");
         let fetched = a.chunks.gets.load(Ordering::SeqCst);
         assert!(a.get(ROOT, &name).await.as_ref() == Ok(&all), "and on this node");
@@ -61,38 +65,37 @@ async fn what_is_written_is_seen_elsewhere_while_the_file_stays_open() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn without_it_only_closing_saves() {
     let world = World::empty();
-    let a = world.node_with(false, FAST);
+    let a = paused_node(&world, |_| ());
     let b = world.node();
     let (attr, h) = a.create(ROOT, "f", RW).await.expect("create");
     a.write(attr.ino, h, 0, b"later").await.expect("write");
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    sleep(3 * WRITE_BACK).await;
     assert_eq!(b.get(ROOT, "f").await, Ok(Vec::new()));
     a.close(attr.ino, h).await.expect("close");
     assert_eq!(b.get(ROOT, "f").await, Ok(b"later".to_vec()));
 }
 
 /// A log written for hours: thousands of saves, few chunks, and no fetches on the writer's node.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_log_that_grows_for_long_ends_in_few_chunks() {
     let world = World::empty();
-    let a = world.node_that_writes_back(FAST);
+    let a = saving_node(&world);
     let b = world.node();
     for append in [0, libc::O_APPEND] {
         let name = format!("log{append}");
         let (attr, h) = a.create(ROOT, &name, RW | append).await.expect("create");
         let mut all = Vec::new();
-        let mut most = 0;
         for line in 0..400 {
             let bytes = noise(line, 1_000);
             add(&a, (attr.ino, h), append, all.len(), &bytes).await.expect("write");
             all.extend(bytes);
             a.fsync(attr.ino, h).await.expect("fsync");
-            most = most.max(extents(&a, attr.ino));
         }
-        until("the small chunks are merged", || extents(&a, attr.ino) < 20).await;
+        sleep(3 * WRITE_BACK).await;
+        assert!(extents(&a, attr.ino) < 20, "the small chunks are merged");
         assert!(b.get(ROOT, &name).await == Ok(all.clone()));
         assert!(a.read(attr.ino, h, 0, 1 << 20).await == Ok(all));
         a.close(attr.ino, h).await.expect("close");
@@ -101,16 +104,16 @@ async fn a_log_that_grows_for_long_ends_in_few_chunks() {
 }
 
 /// A large file saved in the background: the writer continues, and its node keeps the whole file for readers.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_large_file_is_saved_on_the_way_and_stays_here() {
     let world = World::empty();
-    let a = world.node_that_writes_back(200);
+    let a = saving_node(&world);
     let b = world.node();
     let (attr, h) = a.create(ROOT, "f", RW).await.expect("create");
-    let all = noise(1, 5 * CHUNK_TARGET as usize + 12_345);
+    let all = noise(1, 2 * CHUNK_TARGET as usize + 12_345);
     for (i, part) in all.chunks(1 << 20).enumerate() {
         a.write(attr.ino, h, (i as u64) << 20, part).await.expect("write");
-        tokio::time::sleep(Duration::from_millis(2)).await;
+        sleep(Duration::from_millis(400)).await;
     }
     assert!(b.lookup(ROOT, "f").await.expect("lookup").attr.size > 0, "some of it was saved");
     seen(&b, "f", &all).await;
@@ -119,10 +122,10 @@ async fn a_large_file_is_saved_on_the_way_and_stays_here() {
     assert_eq!(a.chunks.gets.load(Ordering::SeqCst), 0);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_another_node_changes_is_seen_where_the_file_stays_open_for_writing() {
     let world = World::empty();
-    let a = world.node_that_writes_back(FAST);
+    let a = saving_node(&world);
     let b = world.node();
     let mut all = noise(1, 100_000);
     let (attr, h) = a.create(ROOT, "f", RW).await.expect("create");
@@ -145,10 +148,10 @@ async fn what_another_node_changes_is_seen_where_the_file_stays_open_for_writing
     assert!(b.get(ROOT, "f").await == Ok(all));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn no_room_is_told_to_the_writer_and_tried_again() {
     let world = World::empty();
-    let a = world.node_that_writes_back(FAST);
+    let a = saving_node(&world);
     let b = world.node();
     let data = noise(1, 10_000);
     *a.chunks.put_fails.lock() = (usize::MAX, Some(Kind::NoSpace));
@@ -160,7 +163,7 @@ async fn no_room_is_told_to_the_writer_and_tried_again() {
         if notifications.is_err() {
             break;
         }
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        sleep(Duration::from_millis(250)).await;
     }
     assert_eq!(notifications, Err(libc::ENOSPC));
     *a.chunks.put_fails.lock() = (0, None);
@@ -168,24 +171,24 @@ async fn no_room_is_told_to_the_writer_and_tried_again() {
     a.close(attr.ino, h).await.expect("all is saved by now");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_file_that_is_removed_meanwhile_is_nobodys_error() {
     let world = World::empty();
-    let a = world.node_that_writes_back(FAST);
+    let a = saving_node(&world);
     let b = world.node();
     let (attr, h) = a.create(ROOT, "f", RW).await.expect("create");
     a.write(attr.ino, h, 0, b"before").await.expect("write");
     b.unlink(ROOT, "f").await.expect("unlink");
     a.write(attr.ino, h, 6, b" and after").await.expect("write");
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    sleep(3 * WRITE_BACK).await;
     assert_eq!(a.read(attr.ino, h, 0, 100).await, Ok(b"before and after".to_vec()));
     a.close(attr.ino, h).await.expect("close");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn attributes_take_dirty_bytes_with_them() {
     let world = World::empty();
-    let a = world.node_that_writes_back(1);
+    let a = saving_node(&world);
     let b = world.node();
     let day = Timestamp(1_600_000_000_000_000_000);
     let set = SetAttr { mode: Some(0o600), mtime: Some(SetTime::To(day)), ..SetAttr::default() };

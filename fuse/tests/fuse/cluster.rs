@@ -6,13 +6,13 @@ use hfcache_fuse::Server;
 use hfcache_fuse::kernel::{Mount, MountOptions};
 use hfcache_sim::mini::{Node, World, noise};
 use hfcache_sim::seeded_rng::SeededRng;
-use hfcache_tests::skip;
+use hfcache_tests::{eventually, skip};
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead, BufReader, Read, Seek, SeekFrom, Write};
+use std::ops::RangeInclusive;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 struct Mounted {
     points: [PathBuf; 2],
@@ -149,8 +149,18 @@ async fn open_files_outlive_their_names() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn random_work_through_the_kernel_matches_a_vector_of_bytes() {
-    with_mounts("random", |a, b| {
-        for seed in 1..=12u64 {
+    work_at_random("random", 1..=3).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "daily simulation: tries more seeds"]
+async fn random_work_through_the_kernel_matches_a_vector_of_bytes_with_more_seeds() {
+    work_at_random("more-seeds", 4..=12).await;
+}
+
+async fn work_at_random(name: &'static str, seeds: RangeInclusive<u64>) {
+    with_mounts(name, move |a, b| {
+        for seed in seeds {
             let rng = SeededRng::new(seed, "work");
             let mut model: Vec<u8> = Vec::new();
             let points = [a, b];
@@ -186,8 +196,14 @@ async fn random_work_through_the_kernel_matches_a_vector_of_bytes() {
                         let mut all = Vec::new();
                         file.seek(SeekFrom::Start(0)).expect(&what);
                         file.read_to_end(&mut all).expect(&what);
-                        let at = all.iter().zip(&model).position(|(x, y)| x != y);
-                        assert!(all == model, "{what}: {} for {}, differs at {at:?}", all.len(), model.len());
+                        let at = || all.iter().zip(&model).position(|(x, y)| x != y);
+                        assert!(
+                            all == model,
+                            "{what}: {} for {}, differs at {:?}",
+                            all.len(),
+                            model.len(),
+                            at()
+                        );
                     }
                 }
                 assert_eq!(file.metadata().expect(&what).len(), model.len() as u64, "{what}");
@@ -231,11 +247,7 @@ async fn a_mapping_shows_what_another_node_adds_behind_the_old_end() {
             file.sync_all().expect("sync");
             size += more as u64;
             // The old last page is invalidated in the background.
-            let start = Instant::now();
-            while seen(size - 1) != char::from(letter).to_string() {
-                assert!(start.elapsed() < Duration::from_secs(10), "the last of {size} bytes stays old");
-                std::thread::sleep(Duration::from_millis(1));
-            }
+            eventually("the last byte is new", || seen(size - 1) == char::from(letter).to_string());
             assert_eq!(fs::metadata(a.join("f")).expect("stat").len(), size);
             assert_eq!(fs::read(a.join("f")).expect("read").len() as u64, size);
         }

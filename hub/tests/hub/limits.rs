@@ -93,7 +93,7 @@ async fn requests_beyond_the_limits_are_refused_with_the_limit() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn slow_uploads_hold_up_nobody_else_and_time_out() {
     let (_node, hub) = endpoint().await;
     let mut uploads = JoinSet::new();
@@ -108,7 +108,6 @@ async fn slow_uploads_hold_up_nobody_else_and_time_out() {
     let body = commit("one", "a", "");
     let committed = timeout(TIMEOUT, post(&hub, BOB, "/api/models/bob/tiny/commit/main", &body)).await;
     assert_eq!(committed.expect("Bob need not wait").status(), 200);
-    tokio::time::pause();
     let ended = timeout(10 * TIMEOUT, uploads.join_all()).await.expect("a byte a minute is too slow");
     assert!(ended.iter().all(|status| [408, 429].contains(&status.as_u16())), "{ended:?}");
 }

@@ -15,7 +15,8 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+/// Only tells a hang from a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 async fn until(what: &str, condition: impl Fn() -> bool) {
     let wait = async {

@@ -68,28 +68,27 @@ async fn a_call_that_is_given_up_is_dropped_at_the_other_side() {
     let nodes = cluster(2, true).await;
     let served = echo(&nodes[1]);
     // Small calls use QUIC, large ones the bulk transport.
-    for (at, body) in [0, 1 << 20].into_iter().enumerate() {
+    for body in [0, 1 << 20] {
         let mut call = shards(b"h");
         call.body = vec![pattern(body)];
-        let e = {
-            let hang = nodes[0].call(NodeId(2), call.clone(), Duration::from_millis(300));
-            hang.await.unwrap_err()
-        };
-        assert_eq!(e.kind(), Kind::TimedOut);
+        let running = || served.running.load(Ordering::SeqCst);
+        let dropped = || served.dropped.load(Ordering::SeqCst);
+        let before = dropped();
+        // On a busy machine, a call may reach its deadline before it has arrived.
         until("the handler is dropped by deadline", || async {
-            served.dropped.load(Ordering::SeqCst) == 2 * at + 1
+            let hang = nodes[0].call(NodeId(2), call.clone(), Duration::from_millis(300));
+            assert_eq!(hang.await.unwrap_err().kind(), Kind::TimedOut);
+            dropped() > before
         })
         .await;
+        until("no handler is left", || async { running() == 0 }).await;
         let net = nodes[0].clone();
-        let hang = tokio::spawn(async move { net.call(NodeId(2), call, LONG).await });
-        until("the handler runs", || async { served.running.load(Ordering::SeqCst) == 1 }).await;
+        // Its deadline must not end it first.
+        let hang = tokio::spawn(async move { net.call(NodeId(2), call, 2 * LONG).await });
+        until("the handler runs", || async { running() > 0 }).await;
         hang.abort();
-        until("the handler is dropped by cancelling", || async {
-            served.dropped.load(Ordering::SeqCst) == 2 * at + 2
-        })
-        .await;
+        until("the handler is dropped by cancelling", || async { running() == 0 }).await;
     }
-    assert_eq!(served.running.load(Ordering::SeqCst), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

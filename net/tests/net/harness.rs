@@ -18,8 +18,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Far longer than anything should take.
-pub const LONG: Duration = Duration::from_secs(20);
+/// Only tells a hang from a busy machine.
+pub const LONG: Duration = Duration::from_secs(300);
 
 pub fn config() -> NetConfig {
     NetConfig { listen: "127.0.0.1:0".parse().unwrap(), advertise: None, run: 1, bulk: true }

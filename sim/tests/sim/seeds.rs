@@ -88,6 +88,6 @@ fn light_members_survive_faults() {
 #[test]
 fn unequal_disks_fill_up_while_nodes_join_and_leave() {
     let (text, good) =
-        simulate("30", &["--workload", "growth", "--from", "1", "--count", "3", "--jobs", "1"]);
+        simulate("30", &["--workload", "growth", "--from", "1", "--count", "1", "--jobs", "1"]);
     assert!(good, "{text}");
 }

@@ -91,7 +91,7 @@ fn a_damaged_cell_never_gives_wrong_bytes() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn weights_are_stored_sent_and_counted_compressed() {
     let mut cluster = Cluster::new(3).await;
     cluster.start(4, false).await;
@@ -113,7 +113,7 @@ async fn weights_are_stored_sent_and_counted_compressed() {
     assert_eq!(cluster.put(4, 2 * MIB).await.compressed, None, "noise");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn any_shard_may_be_lost_and_is_rebuilt_as_it_was() {
     let mut cluster = Cluster::new(3).await;
     cluster.start(4, false).await;
@@ -136,7 +136,7 @@ async fn any_shard_may_be_lost_and_is_rebuilt_as_it_was() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn damage_is_mended_after_a_read_or_a_scrub() {
     let mut cluster = Cluster::new(3).await;
     cluster.start(4, false).await;
@@ -158,7 +158,7 @@ async fn damage_is_mended_after_a_read_or_a_scrub() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn parity_that_is_added_later_replaces_both_data_shards() {
     let mut cluster = Cluster::new(3).await;
     let data = mixture();
@@ -182,7 +182,7 @@ async fn compress_all(cluster: &Cluster) -> Vec<CompressProgress> {
     order(CompressOrder::Status)
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn old_data_is_compressed_on_request_once_all_members_can_read_that() {
     let mut cluster = Cluster::new(0).await;
     cluster.version = Feature::Compression.version() - 1;
@@ -216,7 +216,7 @@ async fn old_data_is_compressed_on_request_once_all_members_can_read_that() {
         .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn compressing_later_never_costs_redundancy() {
     let mut cluster = Cluster::new(1).await;
     let store = cluster.open(2, |options| options.compression = false).await;

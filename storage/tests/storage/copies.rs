@@ -251,7 +251,7 @@ fn a_full_disk_is_no_space() {
     assert!(!fill(&copy_store, 1, 64 * MIB));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn through_the_store_and_over_a_restart() {
     let mut cluster = Cluster::new(1).await;
     let store = cluster.stores[&1].clone();

@@ -36,11 +36,17 @@ async fn delete(count: usize, delay: Duration) -> Duration {
 /// With a single thread, all are freed before the first one is removed.
 #[tokio::test(start_paused = true)]
 async fn no_shard_of_a_large_deletion_has_to_wait_for_the_grace_period() {
+    delete(3_000, Duration::from_secs(5)).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "daily simulation: deletes 70,000 shards"]
+async fn no_shard_of_a_huge_deletion_has_to_wait_for_the_grace_period() {
     delete(70_000, Duration::from_secs(5)).await;
 }
 
 /// In a full cache, it needs that space for the shards that it has missed.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_returns_removes_what_was_deleted_meanwhile() {
     let mut cluster = Cluster::new(3).await;
     let deleted = cluster.put(1, 2 << 20).await;

@@ -325,7 +325,7 @@ impl Cluster {
     }
 
     pub async fn until(&self, what: &str, done: impl Fn(&Self) -> bool) {
-        for _ in 0..3_000 {
+        for _ in 0..30_000 {
             if done(self) {
                 return;
             }

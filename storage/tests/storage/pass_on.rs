@@ -27,12 +27,12 @@ async fn read(cluster: &Cluster, node: u64, chunk: ChunkRef, data: &[u8]) -> Arc
     file
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_third_reader_gets_the_cells_from_the_others_if_they_can_send_them() {
     pass_on(&bytes(1, LEN)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn cells_of_compressed_chunks_are_passed_on_too() {
     pass_on(&Float::Bf16.weights(1, LEN)).await;
 }
@@ -71,7 +71,7 @@ async fn pass_on(data: &[u8]) {
     read(&cluster, 9, chunk, data).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn readers_without_a_disk_pass_cells_on_from_memory() {
     let mut cluster = Cluster::new(3).await;
     let data = bytes(4, 4 << 20);
@@ -94,7 +94,7 @@ async fn readers_without_a_disk_pass_cells_on_from_memory() {
     assert_eq!(calls(8), calls(4));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn one_call_names_the_sources_of_a_whole_chunk() {
     let mut cluster = Cluster::new(3).await;
     for node in 4..=9 {
@@ -120,7 +120,7 @@ async fn one_call_names_the_sources_of_a_whole_chunk() {
     assert!(load(9).await > 8, "damaged cells come from the holders");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_reader_keeps_its_place_at_holders_that_are_slow() {
     let mut cluster = Cluster::new(3).await;
     cluster.start(4, false).await;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 const MIB: usize = 1 << 20;
 
+/// With real threads, which a paused clock does not allow.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_range_on_every_node() {
     for nodes in [1, 2, 3, 5] {
@@ -35,7 +36,7 @@ async fn every_range_on_every_node() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn reads_survive_any_one_node() {
     let cluster = Cluster::new(3).await;
     let big = cluster.put(1, 7 * MIB + 5).await;
@@ -46,7 +47,6 @@ async fn reads_survive_any_one_node() {
             cluster.wires.script.inject(node, fault);
             for at in (1..=3).filter(|at| *at != node) {
                 for chunk in [big, small] {
-                    // Only detects hangs; not a measurement.
                     tokio::time::timeout(Duration::from_secs(30), cluster.check(at, chunk)).await.unwrap();
                 }
                 // One of several files in a chunk. Each holder gets its turn.
@@ -62,7 +62,7 @@ async fn reads_survive_any_one_node() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn too_few_shards_is_an_error_that_names_the_chunk() {
     let mut cluster = Cluster::new(3).await;
     let chunk = cluster.put(1, 3 * MIB).await;
@@ -73,7 +73,7 @@ async fn too_few_shards_is_an_error_that_names_the_chunk() {
     assert!(error.to_string().contains(&format!("chunk {}", chunk.id)), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn writes_survive_any_one_node() {
     for fault in [Fault::Dead, Fault::Mute, Fault::MuteAfter(1)] {
         let cluster = Cluster::new(3).await;
@@ -118,7 +118,7 @@ async fn a_node_without_disks_reads_and_writes() {
     assert_eq!(cluster.stores[&4].space().free, 1 << 30);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn full_disks() {
     use std::sync::atomic::Ordering::Relaxed;
     let mut cluster = Cluster::new(3).await;
@@ -166,7 +166,7 @@ impl Drop for SmallDisk {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_disk_that_really_fills_up() {
     let outer = crate::harness::temp_dir();
     let Some(_disk) = SmallDisk::mount(outer.path(), 24 * MIB) else {
@@ -199,7 +199,7 @@ async fn a_disk_that_really_fills_up() {
     cluster.put(1, 2 * MIB).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn one_cell_is_read_without_its_neighbours() {
     let cluster = Cluster::new(3).await;
     let chunk = cluster.put(1, 8 * MIB).await;
@@ -286,7 +286,7 @@ async fn speed() {
     println!("longest get while a cable is cut {longest:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_missing_partition_directory_is_created_when_it_is_needed() {
     let cluster = Cluster::new(1).await;
     let partitions = cluster.dir(1).join("shards");
@@ -316,7 +316,7 @@ async fn a_failed_call_costs_the_next_chunk_no_parity() {
     assert_eq!(cluster.put(1, 20_000).await.scheme.parity, 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_counts_for_parity_until_it_is_declared_dead() {
     let mut cluster = Cluster::new(2).await;
     cluster.kill(2).await;
@@ -325,12 +325,12 @@ async fn a_node_counts_for_parity_until_it_is_declared_dead() {
     assert_eq!(cluster.put(1, 20_000).await.scheme.parity, 0);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_slow_holder_is_passed_over_until_it_is_needed() {
     pass_over_a_slow_holder(&[]).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn earlier_readers_that_send_nothing_do_not_hide_a_slow_holder() {
     pass_over_a_slow_holder(&[5, 6]).await;
 }

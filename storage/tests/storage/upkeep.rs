@@ -33,7 +33,7 @@ fn in_place(cluster: &Cluster, chunk: ChunkRef) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_shard_that_was_handed_over_goes_home() {
     let mut cluster = Cluster::new(4).await;
     cluster.kill(2).await;
@@ -57,7 +57,7 @@ async fn a_shard_that_was_handed_over_goes_home() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn the_last_intact_copy_is_not_deleted_as_surplus() {
     let mut cluster = Cluster::new(2).await;
     cluster.kill(2).await;
@@ -126,7 +126,7 @@ async fn nodes_come_and_go_and_everything_stays_readable() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_empty_disk_is_filled_again() {
     let mut cluster = Cluster::new(3).await;
     let mut chunks = Vec::new();
@@ -148,7 +148,7 @@ async fn an_empty_disk_is_filled_again() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn damage_anywhere_in_a_shard_file_is_found_and_mended() {
     let cluster = Cluster::new(3).await;
     let mut damages = 0;
@@ -189,7 +189,7 @@ async fn damage_anywhere_in_a_shard_file_is_found_and_mended() {
 }
 
 /// Also where nobody reads: in parity, and in chunks that are never used.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_scrub_finds_all_damage() {
     let cluster = Cluster::new(3).await;
     let mut damaged = Vec::new();
@@ -226,7 +226,7 @@ async fn a_scrub_finds_all_damage() {
     assert!(!store.scrubbed().unwrap().paused);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn remote_damage_is_found_by_the_holder() {
     let cluster = Cluster::new(3).await;
     let chunk = cluster.put(1, 2 * MIB).await;
@@ -242,7 +242,7 @@ async fn remote_damage_is_found_by_the_holder() {
     assert!(cluster.stores[&reader].redundancy().reconstructed > 0);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn strange_files_are_left_alone_and_temporary_ones_go() {
     let mut cluster = Cluster::new(1).await;
     let chunk = cluster.put(1, 3_000).await;
@@ -273,7 +273,7 @@ async fn strange_files_are_left_alone_and_temporary_ones_go() {
     assert_eq!(cluster.stores[&1].redundancy().shards, 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn garbage_goes_only_when_nobody_may_still_want_it() {
     let mut cluster = Cluster::new(3).await;
     cluster.start(4, false).await;
@@ -304,7 +304,7 @@ async fn garbage_goes_only_when_nobody_may_still_want_it() {
 }
 
 /// It counts as missing, although nobody needs it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_damaged_shard_of_a_deleted_file_goes_at_once() {
     let mut cluster = Cluster::new(1).await;
     let chunk = cluster.put(1, 3_000).await;
@@ -317,7 +317,7 @@ async fn a_damaged_shard_of_a_deleted_file_goes_at_once() {
     cluster.until("the damaged shard is gone", |c| c.files(1, 1).is_empty()).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_damaged_shard_is_only_missing_once_a_file_has_its_chunk() {
     let cluster = Cluster::new(3).await;
     let chunk = cluster.store(1, 2 * MIB).await.unwrap();
@@ -331,7 +331,7 @@ async fn a_damaged_shard_is_only_missing_once_a_file_has_its_chunk() {
     cluster.settle().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_disk_that_cannot_delete_does_not_stop_repairs() {
     let cluster = Cluster::new(3).await;
     // On every node, and first in the order of a pass.
@@ -349,7 +349,7 @@ async fn a_disk_that_cannot_delete_does_not_stop_repairs() {
     assert_eq!(cluster.files(2, 1).len(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn more_copies_are_made_when_the_cluster_can_afford_them() {
     let mut cluster = Cluster::new(1).await;
     let mut chunk = cluster.put(1, 3 * MIB).await;
@@ -363,7 +363,7 @@ async fn more_copies_are_made_when_the_cluster_can_afford_them() {
     cluster.check(2, chunk).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn more_parity_is_made_when_the_cluster_can_afford_it() {
     let mut cluster = Cluster::new(3).await;
     let mut chunk = cluster.put(1, 5 * MIB + 7).await;
@@ -381,7 +381,7 @@ async fn more_parity_is_made_when_the_cluster_can_afford_it() {
     cluster.check(assigned_nodes[2], chunk).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn parity_follows_the_size_of_the_cluster() {
     let mut cluster = Cluster::new(4).await;
     let mut chunks = Vec::new();
@@ -407,7 +407,7 @@ async fn parity_follows_the_size_of_the_cluster() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_surplus_shard_stays_while_its_home_is_away() {
     let mut cluster = Cluster::new(4).await;
     cluster.kill(2).await;
@@ -430,7 +430,7 @@ async fn a_surplus_shard_stays_while_its_home_is_away() {
     assert!(files(&cluster) >= before);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn chunks_that_lost_two_copies_are_rebuilt_before_those_that_lost_one() {
     let mut cluster = Cluster::new(8).await;
     let mut chunks = Vec::new();
@@ -453,8 +453,9 @@ async fn chunks_that_lost_two_copies_are_rebuilt_before_those_that_lost_one() {
     // One at a time, so that they end in the order in which they begin.
     let store = cluster.open(1, |options| options.throttle.concurrency = 1).await;
     cluster.attach(1, store, true);
-    let is_done = |cluster: &Cluster| chunks.iter().all(|id| copies_on(cluster, &[1], *id) == 1);
-    cluster.until("node 1 has its copies", is_done).await;
+    for id in &chunks {
+        cluster.until("node 1 has its copy", |cluster| copies_on(cluster, &[1], *id) == 1).await;
+    }
 
     let named = cluster.disks[&1].named.lock().clone();
     chunks.sort_by_cached_key(|id| {

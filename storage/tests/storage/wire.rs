@@ -16,7 +16,7 @@ fn call(request: &Request, body: Vec<u8>) -> Call {
     call
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn nonsense_is_refused() {
     let cluster = Cluster::new(2).await;
     let net = cluster.net(1);
@@ -80,7 +80,7 @@ async fn nonsense_is_refused() {
     assert!(ask(call(&Request::Drop(vec![ChunkId(1); 5_000]), Vec::new())).await.is_err());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn no_node_can_replace_data_by_other_data() {
     let cluster = Cluster::new(2).await;
     let chunk = cluster.store(1, 20_000).await.unwrap();
@@ -128,7 +128,7 @@ async fn a_starting_node_stores_no_shard_before_it_knows_the_writer() {
     assert_eq!((other.await.unwrap(), writer.await.unwrap()), (Err(Kind::Unauthorized), Ok(())));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn questions_have_answers() {
     let cluster = Cluster::new(2).await;
     let net = cluster.net(1);
@@ -163,7 +163,7 @@ async fn questions_have_answers() {
 }
 
 /// A holder slows down its own repairs for readers, and sends later readers to them.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_repairs_does_not_count_as_a_reader() {
     let mut cluster = Cluster::new(2).await;
     let chunk = cluster.put(1, 500_000).await;

@@ -1,13 +1,10 @@
 //! Helpers for checks that do something on one node and look at it on another.
 
+use crate::wait::HANGS_AFTER;
 use crate::{Checks, Cluster, within};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-
-/// Time limit for a check. If it takes longer, a call hangs.
-const TIMEOUT: Duration = Duration::from_secs(150);
 
 /// A name and a function.
 pub type Check = (&'static str, fn(&Two));
@@ -32,7 +29,7 @@ fn run(a: &Path, b: &Path, all: &[Check]) {
         let two = Two { a: a.join(name), b: b.join(name) };
         checks.run(name, || {
             fs::create_dir(&two.a).expect("create the check's directory");
-            within(TIMEOUT, name, move || body(&two));
+            within(HANGS_AFTER, name, move || body(&two));
         });
     }
     checks.finish();

@@ -2,6 +2,7 @@
 
 use super::Role;
 use super::op::{Op, SLOTS};
+use crate::wait::HANGS_AFTER;
 use crate::{sys, within, xattr};
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -9,10 +10,6 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, Per
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
-use std::time::Duration;
-
-/// An operation that takes longer hangs.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What an operation returned: text to compare, or an errno.
 pub(super) type Answer = Result<String, i32>;
@@ -48,9 +45,9 @@ impl Actor {
         let ask = self.ask.as_ref().expect("running");
         let told = self.told.as_ref().expect("running");
         ask.send(op.clone()).expect("the user's thread is running");
-        match told.recv_timeout(TIMEOUT) {
+        match told.recv_timeout(HANGS_AFTER) {
             Ok(answers) => answers,
-            Err(error) => panic!("{op:?}: no result within {TIMEOUT:?}: {error}"),
+            Err(error) => panic!("{op:?}: no result within {HANGS_AFTER:?}: {error}"),
         }
     }
 }
@@ -60,7 +57,7 @@ impl Drop for Actor {
         self.ask = None;
         self.told = None;
         if let Some(thread) = self.thread.take() {
-            within(TIMEOUT, "stop a user's thread", move || thread.join().is_ok());
+            within(HANGS_AFTER, "stop a user's thread", move || thread.join().is_ok());
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A small Hub to download from, in its own process.
 
 use crate::pattern::Pattern;
-use crate::{netns, wait};
+use crate::{netns, upload, wait};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
@@ -28,7 +28,7 @@ impl Hub {
     /// Like [`Hub::start`], where only programs in a network namespace can reach it.
     pub fn start_in(repos: &Path, namespace: Option<&str>) -> Self {
         let ready = repos.with_extension("port");
-        let child = netns::command_in_any(namespace, "python3")
+        let child = netns::command_in_any(namespace, super::system_python())
             .arg(super::sources().join("hub.py"))
             .arg("--repos")
             .arg(repos)
@@ -86,9 +86,8 @@ impl Hub {
 
     /// The body of a plain GET request.
     pub fn get(&self, path: &str) -> String {
-        let mut curl = netns::command_in_any(self.namespace.as_deref(), "curl");
-        curl.args(["-sS", "--fail", "--globoff", "--noproxy", "*", "--max-time", "30"])
-            .arg(self.endpoint() + path);
+        let mut curl = upload::curl(netns::command_in_any(self.namespace.as_deref(), "curl"));
+        curl.args(["--fail", "--globoff"]).arg(self.endpoint() + path);
         super::successful_output(&curl.output().expect("run curl"))
     }
 }

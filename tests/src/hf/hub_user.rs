@@ -1,6 +1,6 @@
 //! Builds the program in `tests/hf/rust`, which uses the crate `hf-hub`.
 
-use crate::{binary, node};
+use crate::{binary, node, wait};
 use serde_json::Value;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 /// The first build downloads and compiles about 300 crates.
-const BUILD: Duration = Duration::from_secs(900);
+const BUILD: Duration = wait::HANGS_AFTER.saturating_mul(3);
 
 static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 

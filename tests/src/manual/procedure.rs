@@ -13,12 +13,10 @@
 //! `TOKEN` is the last join token that was printed.
 
 use crate::machine::Machine;
+use crate::wait::HANGS_AFTER;
 use crate::{binary, wait};
 use std::process::Stdio;
-use std::time::Duration;
 
-/// Time until a status is as described. A disk may have to be rebuilt first.
-const TIMEOUT: Duration = Duration::from_secs(180);
 /// What the program says if the operator was too fast.
 const TOO_EARLY: &str = "try again";
 /// The users on the pages, apart from root.
@@ -148,7 +146,7 @@ fn run(machine: &Machine, alice: bool, script: &str) -> String {
              {user} env SHELL=/bin/sh script --quiet --return --command '{quoted}' /dev/null <&3"
         ));
         command.stdin(Stdio::null());
-        let output = crate::node::run(command, TIMEOUT).expect("the commands finish");
+        let output = crate::node::run(command, HANGS_AFTER).expect("the commands finish");
         let printed = String::from_utf8_lossy(&output.stdout).into_owned();
         if output.status.success() {
             Ok(printed)

@@ -6,6 +6,7 @@ use crate::hf::Pins;
 use crate::lab::Lab;
 use crate::machine::Machine;
 use crate::netns::{self, Network};
+use crate::wait::HANGS_AFTER;
 use crate::{binary, node};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -14,14 +15,10 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 /// Keeps the role from removing a real installation on this machine.
 pub const HIDE_INSTALLATION: &str = "for dir in bin share/man share/bash-completion; do
     [ ! -d /usr/local/$dir ] || mount -t tmpfs hidden /usr/local/$dir; done";
-
-/// Time limit for a playbook.
-const PLAY: Duration = Duration::from_secs(300);
 
 /// What a playbook has done on each host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -143,7 +140,7 @@ fn configure(command: &mut Command, home: &Path) {
 }
 
 fn play(command: Command, what: &str) -> (String, BTreeMap<String, Done>) {
-    let output = node::run(command, PLAY).unwrap_or_else(|| panic!("{what}: takes too long"));
+    let output = node::run(command, HANGS_AFTER).unwrap_or_else(|| panic!("{what}: takes too long"));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let printed = text(&output.stdout) + &text(&output.stderr);
     let done = recap(&printed);
@@ -175,7 +172,7 @@ pub fn release(lab: &Lab) -> (PathBuf, PathBuf) {
     let mut build = Command::new(binary::workspace().join("deploy/packages/build.sh"));
     // Strong compression takes most of the time.
     build.arg(binary::hfcache()).arg(&packages).env("DPKG_DEB_COMPRESSOR_LEVEL", "0");
-    let built = node::run(build, PLAY).expect("packages are built in time");
+    let built = node::run(build, HANGS_AFTER).expect("packages are built in time");
     assert!(built.status.success(), "build packages: {}", String::from_utf8_lossy(&built.stderr));
     let archive = find(&packages, ".tar.gz");
     let unpacked = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(lab.root()).status();

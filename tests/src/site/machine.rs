@@ -5,14 +5,11 @@
 use crate::debian::{self, Debian};
 use crate::lab::Lab;
 use crate::netns::{self, Network};
+use crate::wait::HANGS_AFTER;
 use crate::{binary, mounts, node, sys, wait};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::Duration;
-
-/// Time limit for a command, including those that wait until a cluster is healthy.
-const COMMAND: Duration = Duration::from_secs(180);
 
 /// Dropping it is like a power cut.
 #[derive(Debug)]
@@ -161,8 +158,8 @@ impl Machine {
     /// Runs a script and waits for it.
     #[track_caller]
     pub fn sh(&self, script: &str) -> Output {
-        let output = node::run(self.command(script), COMMAND);
-        output.unwrap_or_else(|| panic!("{}: not finished within {COMMAND:?}: {script}", self.name))
+        let output = node::run(self.command(script), HANGS_AFTER);
+        output.unwrap_or_else(|| panic!("{}: not finished within {HANGS_AFTER:?}: {script}", self.name))
     }
 
     /// Runs a script that must succeed. Returns its output without the last newline.

@@ -2,6 +2,7 @@
 
 use hfcache_tests::node::run;
 use hfcache_tests::pattern::Pattern;
+use hfcache_tests::wait::HANGS_AFTER;
 use hfcache_tests::{Cluster, Lab, binary, eventually, mounts, require};
 use std::fs::{self, Permissions};
 use std::io::Write;
@@ -9,7 +10,6 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
 
 /// Joins without starting the node, in a directory of the lab.
 fn join(cluster: &mut Cluster, dir: &str, token: &[&str], input: &str) -> Output {
@@ -84,7 +84,7 @@ fn a_join_token_stays_hidden_and_admits_as_many_nodes_as_it_was_made_for() {
 fn as_user(user: &str, program: &[&str]) -> String {
     let mut command = Command::new("setpriv");
     command.args([&format!("--reuid={user}"), "--regid=1002", "--clear-groups"]).args(program);
-    words(&run(command, Duration::from_secs(60)).expect("the program finishes"))
+    words(&run(command, HANGS_AFTER).expect("the program finishes"))
 }
 
 /// Both the `--disk` and the data directory exist already and are open to everybody, like a freshly mounted
@@ -208,6 +208,10 @@ fn keys_are_replaced_one_by_one_also_while_a_node_is_away() {
     cluster.wait_healthy();
     for (node, before) in before.iter().enumerate() {
         assert_ne!(keys(&cluster, node), *before);
+        // Without `settle`, to show that the worker `retire-key` runs by itself.
+        eventually("the old key is retired", || {
+            cluster.node(node).log_text().contains("not accepted any more")
+        });
         eventually("all have the new gossip key", || {
             let now = fs::read(cluster.node(node).data().join("identity/gossip.key"));
             now.is_ok_and(|now| now != gossip)

@@ -2,13 +2,12 @@
 
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::two::{names, read, write};
-use hfcache_tests::wait::moment;
+use hfcache_tests::wait::{let_pass, moment};
 use hfcache_tests::{Checks, Cluster, Need, day, eventually, require, xattr};
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown, symlink};
 use std::path::PathBuf;
-use std::thread;
 use std::time::Duration;
 
 const ALICE: u32 = 1_001;
@@ -207,7 +206,7 @@ fn a_damaged_backup_is_skipped(w: &World) {
     write(&w.path("hub/good"), b"good");
     w.json(&["meta", "backup"]);
     // Their names have seconds.
-    thread::sleep(Duration::from_millis(1_100));
+    let_pass(Duration::from_secs(1));
     write(&w.path("hub/later"), b"later");
     let newest = w.json(&["meta", "backup"])["path"].as_str().expect("a path").to_owned();
     let before = moment();
@@ -266,7 +265,7 @@ fn three_nodes_save_backups_and_only_of_changes() {
     // The alert for old backups depends on this time.
     eventually("a backup counts as new while nothing changes", || {
         let before = newest(&cluster, 0);
-        thread::sleep(Duration::from_millis(1_100));
+        let_pass(Duration::from_secs(1));
         before.zip(newest(&cluster, 0)).is_some_and(|(old, new)| old.0 == new.0 && old.1 < new.1)
     });
     let restore = |cluster: &Cluster| {

@@ -1,8 +1,8 @@
 //! Wrong input from users and strangers: it is refused with a clear message, and nothing breaks.
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::wait::until;
-use hfcache_tests::{Checks, Cluster, Lab, Node, eventually, mounts, sys, within};
+use hfcache_tests::wait::{HANGS_AFTER, let_pass, until};
+use hfcache_tests::{Checks, Cluster, Lab, Node, mounts, sys, within};
 use std::fs;
 use std::io::Write;
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -26,7 +26,7 @@ fn refused(output: &Output, any_of: &[&str]) {
     assert!(any_of.iter().any(|w| lower.contains(w)), "none of {any_of:?} in: {printed}");
 }
 
-/// `node run` must fail quickly, and print one of these words.
+/// `node run` must fail, and print one of these words.
 #[track_caller]
 fn run_refused(node: &Node, any_of: &[&str]) {
     refused(&node.call(&["node", "run", "--data", &node.data_arg()]), any_of);
@@ -143,10 +143,8 @@ fn wrong_tokens(cluster: &mut Cluster) {
 fn expired_token(cluster: &mut Cluster) {
     let outside = outsider(cluster);
     let token = cluster.node(1).token(&["--ttl", "1s"]);
-    let data = cluster.node(1).data_arg();
-    eventually("the token expires", || {
-        cluster.node(1).call_ok(&["token", "list", "--data", &data]).contains("expired")
-    });
+    let_pass(Duration::from_secs(1));
+    assert!(cluster.node(1).tell(&["token", "list"]).1.contains("expired"));
     refused(&outside.join(&token, &[]), &["expired"]);
 }
 
@@ -251,7 +249,7 @@ fn stale_mount(cluster: &mut Cluster) {
     let dead = mount.clone();
     // Otherwise, it would keep the mount alive.
     cluster.node(1).kill_guard();
-    let stat = within(Duration::from_secs(20), "stat of a dead mount", move || fs::metadata(dead));
+    let stat = within(HANGS_AFTER, "stat of a dead mount", move || fs::metadata(dead));
     let error = stat.expect_err("nobody can answer").raw_os_error();
     assert!(matches!(error, Some(libc::ENOTCONN | libc::ECONNABORTED)), "{error:?}");
     cluster.node_mut(1).start();

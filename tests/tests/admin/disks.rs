@@ -2,6 +2,7 @@
 
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::certificates::Authority;
+use hfcache_tests::wait::HANGS_AFTER;
 use hfcache_tests::{Cluster, Lab, Node, eventually, node, require};
 use serde_json::json;
 use std::fs::{self, File, Permissions};
@@ -10,9 +11,7 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const CONTENT: Pattern = Pattern::new(1, (1 << 20) + 9);
 
 fn text(path: &Path) -> &str {
@@ -48,7 +47,7 @@ fn as_of_earlier_release(node: &Node) {
 
 #[track_caller]
 fn refused(command: Command, words: &str) {
-    let output = node::run(command, TIMEOUT).expect("it ends");
+    let output = node::run(command, HANGS_AFTER).expect("it ends");
     let printed = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && printed.contains(words), "no {words:?} in: {printed}");
 }
@@ -62,6 +61,7 @@ fn runs_on(node: &mut Node, disk: &Path) {
     fs::remove_dir_all(node.data().join("hot")).expect("delete the local copies");
     node.start();
     CONTENT.check(&node.path("file")).expect("read");
+    // Without `settle`, to show that the worker `drain-disks` runs by itself.
     eventually("only one disk is left", || {
         let listed = node.call_ok(&["disk", "ls", "--data", &node.data_arg()]);
         listed.lines().count() == 2 && listed.contains(text(disk))

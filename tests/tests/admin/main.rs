@@ -16,3 +16,4 @@ mod rates;
 mod remove;
 mod trash;
 mod users;
+mod workers;

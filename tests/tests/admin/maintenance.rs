@@ -1,9 +1,9 @@
 //! Nodes that are away as planned, nodes without data that stay members, and nodes that may fail together.
 
 use hfcache_tests::pattern::Pattern;
+use hfcache_tests::wait::let_pass;
 use hfcache_tests::{Cluster, eventually};
 use serde_json::{Value, json};
-use std::thread;
 use std::time::Duration;
 
 /// When the data of a silent node is rebuilt.
@@ -48,7 +48,7 @@ fn a_planned_absence_is_no_problem() {
     assert!(second["voters_left"] == 1 && second["unavailable_files"].as_u64() > Some(0), "{second}");
     cluster.node_mut(2).stop();
     eventually("the absence is noticed", || cluster.status(0)["nodes"][2]["facts"].is_null());
-    thread::sleep(DOWN_OUT * 2);
+    let_pass(DOWN_OUT * 2);
     let status = cluster.status(0);
     assert_eq!((&status["healthy"], &status["problems"]), (&json!(true), &json!([])), "{status}");
     assert_eq!(status["redundancy"]["down_nodes"], 1, "its data was rebuilt");
@@ -71,6 +71,7 @@ fn each_file_is_in_both_racks() {
     for (node, rack) in ["\"a\"", "\"a\"", "\"b\""].into_iter().enumerate() {
         cluster.configure(node, &[("domain", rack)]);
     }
+    // Without `settle`, to show that the worker `announce-domain` runs by itself.
     eventually("the only node in one rack has a copy of each file", || held(&cluster) == 12);
     cluster.wait_healthy();
     write_and_check(&cluster, 24, 2);

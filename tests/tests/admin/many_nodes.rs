@@ -12,7 +12,7 @@ const NODES: usize = 24;
 const QUIET: Duration = Duration::from_secs(20);
 const MEASURED: Duration = Duration::from_secs(20);
 
-/// Every node reads this file within a minute.
+/// Every node reads this file.
 fn all_see(cluster: &Cluster, name: &str, pattern: Pattern) {
     thread::scope(|scope| {
         for node in 0..NODES {
@@ -37,7 +37,7 @@ fn many_nodes_work_together_after_a_quiet_time_and_without_their_leader() {
     pattern.write(&cluster.path(NODES - 1, "first")).expect("write");
     all_see(&cluster, "first", pattern);
 
-    thread::sleep(QUIET);
+    wait::let_pass(QUIET);
     let used = cluster.cpu_during(MEASURED);
     let mean = |nodes: &[f64]| nodes.iter().sum::<f64>() / nodes.len() as f64;
     let (storage, others) = used.split_at(STORAGE);

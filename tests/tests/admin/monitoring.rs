@@ -397,7 +397,7 @@ fn browser(cluster: &mut Cluster) {
     cluster.node_mut(2).kill();
     shows("headline", "Needs attention");
     shows("problems", "respond");
-    measure::record("monitoring", "until the page shows a failure", start.elapsed().as_secs_f64(), "s");
+    measure::record_time("monitoring", "until the page shows a failure", start);
     fits();
     assert_eq!(browser.run("return window.isTheSame"), true, "the page was not loaded again");
     assert_eq!(browser.console(), Vec::<String>::new());

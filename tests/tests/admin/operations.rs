@@ -28,8 +28,7 @@ impl World {
             world.bring_in(new);
         }
         // Accidents happen to clusters that work: before, the first node may be the only voter.
-        world.machines[0]
-            .ok("timeout 90 sh -c 'until hfcache status | grep -q ^HEALTHY; do sleep 0.2; done'");
+        world.machines[0].ok("hfcache status --wait 5m");
         world.write(sizes);
         Some(world)
     }
@@ -105,7 +104,7 @@ fn a_disk_is_dead() {
     world.follow("Replace a disk");
     world.machines[three].ok("test -z \"$(find /disk2/shards -type f)\"; hfcache disk add /disk2");
     world.machines[three]
-        .ok("hfcache disk drain /disk2; systemctl restart hfcache; hfcache status --wait 60s");
+        .ok("hfcache disk drain /disk2; systemctl restart hfcache; hfcache status --wait 5m");
     world.write(&[3_000_000; 8]);
     world.machines[three]
         .ok("test -z \"$(find /disk2/shards -type f)\"; hfcache disk ls | grep '/disk2 .*drained'");
@@ -120,7 +119,7 @@ fn a_disk_is_dead() {
     world.write(&[3_000_000]);
     world.check(three);
     world.machines[three].ok("mount -t tmpfs -o mode=700 disk /disk2; hfcache disk add /disk2");
-    world.machines[three].ok("hfcache status --wait 60s; hfcache config check");
+    world.machines[three].ok("hfcache status --wait 5m; hfcache config check");
     world.machines[1].destroy();
     world.check(three);
     world.spend_day(three);

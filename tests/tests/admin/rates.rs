@@ -3,6 +3,7 @@
 
 use hfcache_tests::node::run;
 use hfcache_tests::two::write;
+use hfcache_tests::wait::HANGS_AFTER;
 use hfcache_tests::{Checks, Cluster, eventually, require};
 use serde_json::Value;
 use std::fs;
@@ -46,9 +47,9 @@ type Check = hfcache_tests::Check<World>;
 #[track_caller]
 fn takes(uid: u32, gid: u32, dir: &Path, script: &str) -> Duration {
     let start = Instant::now();
-    let output = run(shell(uid, gid, dir, script), Duration::from_secs(120)).expect("the script finishes");
+    let output = run(shell(uid, gid, dir, script), HANGS_AFTER).expect("the script finishes");
     assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
-    start.elapsed()
+    start.elapsed() // tidy-allow: only lower bounds are asserted
 }
 
 fn spawn(uid: u32, gid: u32, dir: &Path, script: &str) -> Child {
@@ -89,13 +90,13 @@ fn reads_and_writes_wait(world: &World) {
     assert!(takes(USER, USER, &b, "cat f >/dev/null") >= least);
     assert!(takes(USER, USER, &a, "dd if=/dev/zero of=mine bs=256k count=96 status=none") >= least);
     assert_eq!(fs::read(b.join("mine")).expect("read").len(), 24 * MIB, "slow, but complete");
-    // Other users are not affected while this one has to wait for most of a minute.
-    let mut slow = spawn(USER, USER, &a, "dd if=/dev/zero of=slow bs=1M count=400 status=none");
+    // Other users are not affected while this one has to wait for more than an hour.
+    let mut slow = spawn(USER, USER, &a, "dd if=/dev/zero of=slow bs=1M count=40000 status=none");
     eventually("the slow writer has started", || a.join("slow").exists());
     for i in 0..5 {
         takes(OTHER, OTHER, &a, &format!("echo {i} >other; cat other >/dev/null"));
     }
-    assert_eq!(slow.try_wait().expect("check the writer"), None, "400 MiB take longer at 8 MiB/s");
+    assert_eq!(slow.try_wait().expect("check the writer"), None, "the others have not waited for it");
     slow.kill().expect("kill");
     slow.wait().expect("wait for the writer");
     world.cluster.node(0).json(&["rate", "clear", "--uid", "4711"]);
@@ -113,29 +114,36 @@ fn groups_share_one_limit(world: &World) {
     for child in &mut all {
         assert!(child.wait().expect("wait").success());
     }
-    assert!(
-        start.elapsed() >= Duration::from_millis(2 * 2 * 40 * 1000 / 50 - 1_500),
-        "{:?}",
-        start.elapsed()
-    );
+    let took = start.elapsed(); // tidy-allow: a lower bound
+    assert!(took >= Duration::from_millis(2 * 2 * 40 * 1000 / 50 - 1_500), "{took:?}");
     world.cluster.node(0).json(&["rate", "clear", "--gid", "5000"]);
 }
 
+/// Starts a program that reads one block of a file, and returns when it waits for that.
+fn waiting_reader(dir: &Path, name: &str) -> Child {
+    let reader = spawn(USER, USER, dir, &format!("exec dd if={name} of=/dev/null bs=128k count=1"));
+    let process = PathBuf::from(format!("/proc/{}", reader.id()));
+    eventually("the reader waits", || {
+        let is_open = fs::read_link(process.join("fd/0")).is_ok_and(|file| file.ends_with(name));
+        is_open && !fs::read_to_string(process.join("stat")).expect("read its state").contains(") R ")
+    });
+    reader
+}
+
 fn who_waits_can_be_killed(world: &World) {
-    let (a, _) = world.dir("kill");
-    write(&a.join("f"), &vec![1; 4 * MIB]);
-    let b = world.cluster.path(1, "kill");
+    let (a, b) = world.dir("kill");
+    for name in ["free", "first", "second"] {
+        write(&a.join(name), &vec![1; MIB]);
+    }
     world.cluster.node(0).json(&["rate", "set", "--uid", "4711", "--read", "1000"]);
-    let mut reader = spawn(USER, USER, &b, "exec cat f >/dev/null");
-    let opened = || {
-        let fds = format!("/proc/{}/fd", reader.id());
-        let files = fs::read_dir(fds).into_iter().flatten().flatten();
-        files.filter_map(|f| fs::read_link(f.path()).ok()).any(|target| target.ends_with("kill/f"))
-    };
-    eventually("the reader has the file open", opened);
-    reader.kill().expect("kill");
-    // It must not wait until its requests have been served, which takes a minute each.
-    eventually("the reader exits", || reader.try_wait().expect("wait").is_some());
+    takes(USER, USER, &b, "dd if=free of=/dev/null bs=128k count=1");
+    // Each further request waits for a minute. If a kill had to wait for it, the first reader would end first.
+    let [mut first, mut second] = ["first", "second"].map(|name| waiting_reader(&b, name));
+    second.kill().expect("kill");
+    second.wait().expect("wait for the reader");
+    assert_eq!(first.try_wait().expect("check the reader"), None, "the kill has waited for the request");
+    first.kill().expect("kill");
+    first.wait().expect("wait for the reader");
     world.cluster.node(0).json(&["rate", "clear", "--uid", "4711"]);
 }
 

@@ -180,7 +180,7 @@ fn work(dir: &Path, stop: &AtomicBool) -> usize {
         }
         let (name, pattern) = &written[seed as usize * 7 % written.len()];
         pattern.check(&dir.join(name)).unwrap_or_else(|error| panic!("read {name}: {error}"));
-        thread::sleep(Duration::from_millis(500));
+        thread::sleep(Duration::from_millis(500)); // tidy-allow: limits how much is written
     }
     for (name, pattern) in &written {
         pattern.check(&dir.join(name)).unwrap_or_else(|error| panic!("read {name} at the end: {error}"));
@@ -206,7 +206,7 @@ fn all_storage_nodes_are_replaced_under_load() {
             // Redundancy is restored: any node may fail.
             for gone in 0..3 {
                 cluster.node_mut(gone).kill();
-                thread::sleep(Duration::from_secs(5));
+                thread::sleep(Duration::from_secs(5)); // tidy-allow: how long the fault lasts
                 cluster.node_mut(gone).start();
                 cluster.wait_healthy();
             }

@@ -297,10 +297,10 @@ fn emptied_by_hand(w: &World) {
 
 fn old_ones_go_by_themselves(w: &World) {
     let before = w.totals();
-    w.keep("3s");
     Pattern::new(7, 4 << 20).write(&w.path(2, "old")).expect("write");
     fs::remove_file(w.path(1, "old")).expect("remove");
     assert_eq!(w.trashed(0, "old").len(), 1);
+    w.keep("3s");
     eventually("it is deleted for good", || w.trashed(0, "old").is_empty());
     eventually("its chunks are free", || w.totals() == before);
     // Turning the trash off empties it.
@@ -335,6 +335,7 @@ fn what_was_deleted_comes_back_or_goes() {
     checks.finish();
 }
 
+/// Runs without `settle`, to show that the worker `trim-trash` runs by itself.
 #[test]
 fn the_trash_makes_room_before_the_disks_are_full() {
     require!(Root);
@@ -360,7 +361,7 @@ fn the_trash_makes_room_before_the_disks_are_full() {
         let _ = fs::remove_file(&path);
         Pattern::new(i, FILE).write(&path).unwrap_or_else(|e| panic!("file {i}, after {written} bytes: {e}"));
         written += FILE;
-        thread::sleep(Duration::from_millis(400));
+        thread::sleep(Duration::from_millis(400)); // tidy-allow: a faster writer may get ENOSPC
     }
     let listed = cluster.node(0).json(&["trash", "ls"]);
     let left = listed["entries"].as_u64().expect("a number");

@@ -3,6 +3,7 @@
 
 use hfcache_tests::node::{Node, run};
 use hfcache_tests::two::{errno, stat, write};
+use hfcache_tests::wait::HANGS_AFTER;
 use hfcache_tests::xattr::{self, ACCESS, DEFAULT, acl};
 use hfcache_tests::{Checks, Cluster, require};
 use serde_json::Value;
@@ -10,7 +11,6 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 const ALICE: Person = Person { uid: 1001, groups: "1001,3000" };
 const BOB: Person = Person { uid: 1002, groups: "1002" };
@@ -35,7 +35,7 @@ impl Person {
             command = Command::new("sh");
             command.args(["-euc", script]).current_dir(dir);
         }
-        let output = run(command, Duration::from_secs(60)).expect("the script finishes");
+        let output = run(command, HANGS_AFTER).expect("the script finishes");
         let printed = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
         if output.status.success() {
             Ok(printed)

@@ -32,11 +32,11 @@ fn nodes_that_load_the_same_model_help_each_other() {
             scope.spawn(move || {
                 let read = Command::new("cat").arg(&path).stdout(Stdio::null()).status();
                 assert!(read.expect("run cat").success(), "node {node}");
-                println!("  node {node} after {:?}", start.elapsed());
+                println!("  node {node} after {:?}", start.elapsed()); // tidy-allow: a measurement
             });
         }
     });
-    let took = start.elapsed().as_secs_f64();
+    let took = start.elapsed().as_secs_f64(); // tidy-allow: a measurement
     pattern.check(&cluster.path(nodes - 1, "model")).expect("read again");
     let ideal = size as f64 * 8.0 / 1e6 / f64::from(mbit);
     println!("  {took:.1} s; size ÷ link speed is {ideal:.1} s: {:.2} times", took / ideal);

@@ -3,14 +3,13 @@
 
 use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Lab, binary, eventually, node, require, sys};
+use hfcache_tests::{Cluster, Lab, binary, node, require, sys, wait};
 use serde_json::{Value, json};
 use std::fs;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(120);
 const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 
 fn text(path: &Path) -> &str {
@@ -20,7 +19,7 @@ fn text(path: &Path) -> &str {
 fn bundle(args: &[&str]) -> Output {
     let mut command = Command::new(binary::hfcache());
     command.arg("bundle").args(args).stdin(Stdio::null());
-    node::run(command, LIMIT).expect("the command finishes")
+    node::run(command, wait::HANGS_AFTER).expect("the command finishes")
 }
 
 #[track_caller]
@@ -53,18 +52,12 @@ fn put_model(cache: &Path, content: Pattern) {
     fs::write(model.join("refs/main"), COMMIT).expect("write the branch");
 }
 
-/// Kills a command as soon as a file exists.
-fn kill_when(args: &[&str], dir: &Path, ending: &str) {
-    let mut command = Command::new(binary::hfcache());
-    let mut child =
-        command.arg("bundle").args(args).stdout(Stdio::null()).spawn().expect("start the command");
-    let exists = || {
-        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-        entries.into_iter().any(|entry| entry.file_name().to_string_lossy().ends_with(ending))
-    };
-    eventually("the command has started to write", exists);
-    child.kill().expect("kill the command");
-    assert!(!child.wait().expect("wait for the command").success(), "it was faster");
+/// Runs a command under a program that kills it on its way.
+fn kill_with(killer: &[&str], args: &[&str]) {
+    let mut command = Command::new(killer[0]);
+    command.args(&killer[1..]).arg(binary::hfcache()).arg("bundle").args(args);
+    let output = node::run(command, wait::HANGS_AFTER).expect("the command ends");
+    assert!(output.status.signal().is_some(), "{output:?}");
 }
 
 #[test]
@@ -76,7 +69,11 @@ fn killed_commands_are_continued() {
     put_model(&laptop, content);
     let create =
         ["create", "acme/big", "--cache", text(&laptop), "--split", "64MiB", "-o", text(&usb), "--quiet"];
-    kill_when(&create, &usb, "part-0002.tar.incomplete");
+    let second = usb.join("part-0002.tar.incomplete");
+    kill_with(
+        &["strace", "-f", "-P", text(&second), "-e", "inject=write,pwrite64:signal=KILL:when=2"],
+        &create,
+    );
     assert!(fail(&["inspect", text(&usb)]).contains("manifest.json"));
     let first = fs::metadata(usb.join("part-0001.tar")).expect("the first part is complete").modified();
     let created = succeed(&create[..create.len() - 1]);
@@ -86,7 +83,8 @@ fn killed_commands_are_continued() {
 
     let model = cluster.join("models--acme--big");
     let import = ["import", text(&usb), "--unsigned", "--cache", text(&cluster)];
-    kill_when(&import, &model.join("blobs"), ".incomplete");
+    kill_with(&["prlimit", "--core=0", "--fsize=10000000"], &import);
+    assert_eq!(fs::read_dir(model.join("blobs")).expect("list the blobs").count(), 1, "it had begun");
     assert!(!model.join("snapshots").exists() && !model.join("refs").exists());
     succeed(&import);
     let file = model.join("snapshots").join(COMMIT).join("model.safetensors");

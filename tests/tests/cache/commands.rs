@@ -3,15 +3,13 @@
 
 use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, binary, node, require};
+use hfcache_tests::{Cluster, binary, node, require, wait};
 use serde_json::Value;
 use std::fs::{self, File, FileTimes};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
-
-const COMMAND: Duration = Duration::from_secs(120);
 
 fn files(seed: u64) -> Vec<(&'static str, Pattern)> {
     vec![
@@ -54,8 +52,7 @@ impl Clients {
 /// Runs a command on a cache. Returns its exit status and output, and what it said on stderr.
 fn run(mut command: Command, cache: &Path, args: &[&str]) -> (Option<i32>, String, String) {
     command.args(args).arg("--cache").arg(cache).stdin(Stdio::null());
-    let output =
-        node::run(command, COMMAND).unwrap_or_else(|| panic!("{args:?}: not finished within {COMMAND:?}"));
+    let output = node::run(command, wait::HANGS_AFTER).unwrap_or_else(|| panic!("{args:?} hangs"));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code(), text(&output.stdout), text(&output.stderr))
 }

@@ -213,6 +213,7 @@ fn warm_takes_directories_and_standing_orders() {
     checks.run("standing", || {
         cluster.node(0).json(&["warm", text(&kept), "--nodes", "all", "--keep"]);
         let new = cluster.add_node(&["--no-storage"]);
+        // Without `settle`, to see that the worker `keep-warm` runs by itself.
         eventually("all nodes have it", || shares(cluster.node(0)) == [100; 3]);
         has_all(cluster.node(new), "kept");
 
@@ -220,11 +221,13 @@ fn warm_takes_directories_and_standing_orders() {
         let later = Pattern::new(5, 3 * MIB);
         let before = node.metric("hfcache_hot_bytes") as u64;
         later.write(&kept.join("later.bin")).expect("write a file");
-        eventually("a later file arrives", || node.metric("hfcache_hot_bytes") as u64 >= before + later.len);
+        cluster.settle();
+        assert!(node.metric("hfcache_hot_bytes") as u64 >= before + later.len);
         assert_eq!(fetched_by(node, || read(&node.path("kept/later.bin"), later)), 0);
 
         cluster.make_cold(new);
-        eventually("lost copies come back", || shares(cluster.node(0)) == [100; 3]);
+        cluster.settle();
+        assert_eq!(shares(cluster.node(0)), [100; 3], "lost copies come back");
         has_all(cluster.node(new), "kept");
         cluster.node(0).json(&["warm", text(&kept), "--forget"]);
         assert_eq!(cluster.node(new).json(&["warm", "--list"]), json!([]));

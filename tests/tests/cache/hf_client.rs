@@ -3,7 +3,7 @@
 
 use hfcache_tests::hf::{self, Client, Files, Hub, Pins};
 use hfcache_tests::pattern::{self, Pattern};
-use hfcache_tests::{Checks, Cluster, eventually, sys};
+use hfcache_tests::{Checks, Cluster, eventually, sys, wait};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::{Read, Seek};
@@ -246,7 +246,7 @@ fn a_killed_download_is_finished_elsewhere(world: &World) {
     });
     // The second client starts during the first one's download, so it waits for its locks.
     let waits = b.start_fetch(&[KILLED]);
-    std::thread::sleep(Duration::from_millis(1500));
+    wait::let_pass(Duration::from_millis(1500));
     sys::kill(killed.id(), libc::SIGKILL).expect("kill the first client");
     world.hub.get("/_stall?on=0");
     hf::check_snapshot(&hf::json_of(waits), &files);

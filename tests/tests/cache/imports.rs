@@ -4,7 +4,7 @@
 use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
-use hfcache_tests::{Check, Checks, eventually};
+use hfcache_tests::{Check, Checks};
 
 const FILES: &hf::Files<'_> = &[
     ("config.json", Pattern::new(1, 700)),
@@ -111,9 +111,8 @@ fn three_commands_cross_the_air_gap(site: &Site) {
         bob.refused(&format!("python $TESTS/fetch.py {request}"), "hfcache wanted");
     }
     let wanted = || root.ok("hfcache wanted --export wanted.txt >/dev/null; xargs <wanted.txt");
-    eventually("all are recorded", || {
-        wanted() == "acme/typo hf.co/acme/adapter/tree/main kernels/acme/fast old"
-    });
+    site.settle();
+    assert_eq!(wanted(), "acme/typo hf.co/acme/adapter/tree/main kernels/acme/fast old");
 
     let outside = root.after("export HF_ENDPOINT=$HUB");
     let create = "hfcache bundle create --from wanted.txt";

@@ -1,7 +1,7 @@
 //! What `hfcache env` prints for environment modules, Slurm and containers, in the real programs.
 
 use hfcache_tests::netns::Network;
-use hfcache_tests::{Checks, Lab, Machine, binary, debian, eventually, record_skip, require};
+use hfcache_tests::{Checks, Lab, Machine, binary, debian, eventually, record_skip, require, wait};
 
 /// An ordinary user whose name is in every Debian, because Slurm asks for it.
 const USER: &str = "setpriv --reuid=games --regid=games --init-groups";
@@ -59,11 +59,14 @@ fn job(one: &Machine, script: &str) -> String {
 }
 
 fn wait_until_slurm_says(one: &Machine, state: &str) {
-    one.ok(&format!(
-        "export SLURM_CONF={SLURM_CONF}; for i in $(seq 200); do \
-         if sinfo --noheader -o %T | grep -q {state}; then exit 0; fi; sleep 0.1; done; \
-         sinfo -R; tail -n 20 /var/log/slurm*; exit 1"
-    ));
+    wait::until(&format!("the machine is {state}"), || {
+        let said = one.ok(&format!("SLURM_CONF={SLURM_CONF} sinfo --noheader -o '%T %E' 2>&1 || true"));
+        if said.starts_with(state) {
+            Ok(())
+        } else {
+            Err(said + &one.ok("tail -n 20 /var/log/slurm* || true"))
+        }
+    });
 }
 
 /// The variables then depend on the user.
@@ -151,6 +154,7 @@ fn programs_find_their_node_in_any_namespace(one: &Machine) {
 
     one.ok("rm -r /run/hfcache");
     let is_found = || one.sh(&format!("{USER} hfcache status")).status.success();
+    // Without `settle`, to see that the worker `stay-listed` runs by itself.
     eventually("the node is listed again", is_found);
 }
 

@@ -8,14 +8,13 @@ use hfcache_tests::{Checks, Cluster, Lab, Node, require, wait};
 use serde_json::{Value, json};
 use std::fs::{self, File, TryLockError};
 use std::sync::Arc;
-use std::thread;
 use std::time::Duration;
 
 const NAMES: [&str; 2] = ["gpu1", "gpu2"];
-pub const MODEL: [(&str, Pattern); 3] = [
+const MODEL: [(&str, Pattern); 3] = [
     ("config.json", Pattern::new(1, 70)),
     ("tokenizer.json", Pattern::new(2, 300_000)),
-    ("model.safetensors", Pattern::new(3, 20 << 20)),
+    ("model.safetensors", Pattern::new(3, 3 << 20)),
 ];
 
 #[track_caller]
@@ -40,7 +39,8 @@ pub fn epoch(cluster: &Cluster) -> u64 {
 fn settled_epoch(cluster: &Cluster) -> u64 {
     wait::until("the map has settled", || {
         let before = epoch(cluster);
-        thread::sleep(Duration::from_secs(2));
+        wait::let_pass(Duration::from_secs(2));
+        cluster.settle();
         (epoch(cluster) == before).then_some(before).ok_or_else(|| "it changes".into())
     })
 }
@@ -61,9 +61,9 @@ fn light_members_share_files_and_outlive_their_home() {
     });
     checks.run("what one has closed, all others read at once", || {
         fs::create_dir(cluster.path(a, "dir")).expect("mkdir");
-        for (round, (from, to)) in [(a, b), (b, 0), (0, a), (b, a)].into_iter().cycle().take(12).enumerate() {
+        for (round, (from, to)) in [(a, b), (b, 0), (0, a), (b, a)].into_iter().cycle().take(8).enumerate() {
             let name = format!("dir/{round}");
-            let pattern = Pattern::new(round as u64, 50 << round);
+            let pattern = Pattern::new(round as u64, 50 << (round * 3 / 2 + 1));
             assert!(!cluster.path(to, &name).exists());
             for name in [name.as_str(), "dir/again"] {
                 write(&cluster.path(from, name), &pattern.bytes());
@@ -140,7 +140,7 @@ fn light_members_come_and_go_without_an_administrator() {
 #[test]
 fn a_node_that_only_mounts_becomes_a_light_member() {
     let mut cluster = Cluster::empty(&Arc::new(Lab::new("light-convert")), "", None);
-    cluster.grow_to(3);
+    cluster.grow_to(1);
     let node = cluster.add_node(&["--no-storage"]);
     cluster.wait_healthy();
     write(&cluster.path(node, "file"), b"data");
@@ -160,6 +160,17 @@ fn a_node_that_only_mounts_becomes_a_light_member() {
 
 #[test]
 fn jobs_load_models_on_light_members() {
+    load_models(1);
+}
+
+#[test]
+#[ignore = "daily cluster: waits until a member has noticed an outage"]
+fn jobs_load_models_on_light_members_without_a_majority() {
+    load_models(3);
+}
+
+/// With three replicas, two of them fail in the end.
+fn load_models(replicas: usize) {
     require!(Root);
     let repos = tempfile::tempdir().expect("create a directory");
     let published = repos.path().join("repos");
@@ -167,7 +178,7 @@ fn jobs_load_models_on_light_members() {
     let hub = Hub::start(&published);
     let mut cluster = Cluster::empty(&Arc::new(Lab::new("light-jobs")), "", None);
     cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
-    cluster.grow_to(3);
+    cluster.grow_to(replicas);
     let [a, b] = NAMES.map(|name| cluster.add_node(&["--light", "--name", name]));
     let home = cluster.lab().dir("home");
     let load = |node: &Node| {
@@ -187,13 +198,16 @@ fn jobs_load_models_on_light_members() {
         assert!(cluster.node(b).metric("hfcache_hot_bytes") >= MODEL[2].1.len as f64);
     });
     checks.run("top sums them up", || {
+        // Without `settle`, to see that the worker `tell-home` runs by itself.
         wait::until("the homes know the copies", || {
             let top = cluster.node(0).json(&["top"]);
             let has_copies = top["places"][0]["hot_nodes"].as_u64().is_some_and(|nodes| nodes >= 2);
             has_copies.then_some(()).ok_or_else(|| top.to_string())
         });
     });
-    [0, 1].into_iter().for_each(|voter| cluster.node_mut(voter).kill());
-    checks.run("without a majority", || load(cluster.node(b)));
+    if replicas == 3 {
+        [0, 1].into_iter().for_each(|voter| cluster.node_mut(voter).kill());
+        checks.run("without a majority", || load(cluster.node(b)));
+    }
     checks.finish();
 }

@@ -1,6 +1,6 @@
 //! Hundreds of light members on this machine, which they need for themselves.
 
-use crate::light::{MODEL, counts, epoch};
+use crate::light::{counts, epoch};
 use hfcache_tests::conformance::setting;
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::two::{read, write};
@@ -18,13 +18,18 @@ fn median_write(node: &Node, name: &str) -> f64 {
         let began = Instant::now();
         write(&path, round.to_string().as_bytes());
         File::open(&path).and_then(|file| file.sync_all()).expect("fsync");
-        began.elapsed()
+        began.elapsed() // tidy-allow: a measurement
     }));
     times.sort_unstable();
     times[times.len() / 2].as_secs_f64() * 1e3
 }
 
 const ROUNDS: u64 = 3;
+const MODEL: [(&str, Pattern); 3] = [
+    ("config.json", Pattern::new(1, 70)),
+    ("tokenizer.json", Pattern::new(2, 300_000)),
+    ("model.safetensors", Pattern::new(3, 20 << 20)),
+];
 
 /// `HFCACHE_LIGHT_MEMBERS` changes their number.
 #[test]
@@ -61,7 +66,7 @@ fn many_light_members_read_a_model_and_then_cost_little() {
                 });
             }
         });
-        record("all read the model", began.elapsed().as_secs_f64(), "s");
+        record("all read the model", began.elapsed().as_secs_f64(), "s"); // tidy-allow: a measurement
     }
     for blame in ["hfcache_bulk_blocked_total", "hfcache_bulk_stalled_total"] {
         let count: f64 = all.iter().map(|node| cluster.node(*node).metric(blame)).sum();
@@ -74,7 +79,7 @@ fn many_light_members_read_a_model_and_then_cost_little() {
     counts(&cluster, members as u64, 0);
     assert_eq!(epoch(&cluster), before);
 
-    thread::sleep(Duration::from_secs(30));
+    thread::sleep(Duration::from_secs(30)); // tidy-allow: lets the members become idle before a measurement
     let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len() as f64;
     let used = cluster.cpu_during(Duration::from_secs(60));
     record("CPU of an idle replica", mean(&used[..3]), "ms/s");

@@ -7,14 +7,17 @@ use hfcache_tests::site::Site;
 use hfcache_tests::{Check, Checks, eventually};
 use std::path::Path;
 
-const WEIGHTS: Pattern = Pattern::new(1, (3 << 20) + 5);
+const SIZE: u64 = 1 << 20;
+const WEIGHTS: Pattern = Pattern::new(1, SIZE + 5);
 const CONFIG: Pattern = Pattern::new(2, 700);
 const CARD: Pattern = Pattern::new(3, 90);
-const GENERATIONS: [Pins; 3] = [Pins::Hub0, Pins::Hub1, Pins::Hub2];
+/// Clients, each with a model of its own.
+type Generations = [(Pins, &'static str)];
+const OLDEST_AND_NEWEST: &Generations = &[(Pins::Hub0, "g0"), (Pins::Hub2, "g2")];
 
 /// Each seed gives other weights. Some files are empty, and some the same as others.
 fn model(seed: u64) -> [(&'static str, Pattern); 6] {
-    let weights = Pattern::new(100 + seed, 3 << 20);
+    let weights = Pattern::new(100 + seed, SIZE);
     let empty = Pattern::new(0, 0);
     [
         ("README.md", CARD),
@@ -42,12 +45,12 @@ fn sent(site: &Site, name: &str) -> u64 {
         .sum()
 }
 
-fn each_generation_loads_from_the_mount(site: &Site) {
-    for (pins, name) in GENERATIONS.into_iter().zip(MODELS) {
+fn each_generation_loads_from_the_mount(site: &Site, generations: &Generations) {
+    for &(pins, name) in generations {
         let repo = format!("acme/{name}");
         let files = files_of(name);
         let alice = site.login("alice", 1).job(pins);
-        let bob = site.login("bob", 2).job(pins);
+        let bob = site.login("bob", 0).job(pins);
         alice.fetches(&format!("{repo} --file config.json"), &files[1..2]);
         assert_eq!(sent(site, name), 0, "only what is asked for is downloaded");
         let snapshot = alice.fetches(&repo, &files);
@@ -55,23 +58,23 @@ fn each_generation_loads_from_the_mount(site: &Site) {
             .strip_prefix(&format!("/hf/hub/.uid-61001/models--acme--{name}/snapshots/"))
             .expect("the mount");
         let snapshot = snapshot.replace(".uid-61001", ".uid-61002");
-        for revision in ["main", "refs/heads/main", commit, &commit[..8]] {
-            assert_eq!(bob.fetches(&format!("{repo} --revision {revision}"), &files), snapshot);
-        }
+        let each = "import sys, huggingface_hub as hub\n\
+                    for one in sys.argv[2:]: print(hub.snapshot_download(sys.argv[1], revision=one))";
+        let found = bob.ok(&format!("python -c '{each}' {repo} main refs/heads/main {commit} {commit:.8}"));
+        assert_eq!(found, [snapshot.as_str(); 4].join("\n"));
         bob.after("export HF_HUB_OFFLINE=1").fetches(&repo, &files);
         bob.sees(&format!("hf download {repo}"), &snapshot);
         bob.refused(&format!("python $TESTS/fetch.py {repo} --file absent.json"), "EntryNotFound");
-        assert_eq!(sent(site, name), 3 << 20, "{pins:?}");
+        assert_eq!(sent(site, name), SIZE, "{pins:?}");
         assert_eq!((alice.stored_at_home(), bob.stored_at_home()), (String::new(), String::new()));
     }
-    site.login("root", 1).job(Pins::Hub2).fetches("acme/g0", &files_of("g0"));
 }
 
-fn proxies_and_older_variables_do_not_matter(site: &Site) {
+fn proxies_and_older_variables_do_not_matter(site: &Site, generations: &Generations) {
     let before = "export http_proxy=http://127.0.0.1:1 HTTPS_PROXY=http://127.0.0.1:1 no_proxy=example.org \
                   HUGGINGFACE_HUB_CACHE=~/old TRANSFORMERS_CACHE=~/old HF_HOME=~/home";
     let carol = site.login("carol", 1).after(before);
-    for pins in GENERATIONS {
+    for &(pins, _) in generations {
         assert!(carol.job(pins).fetches("acme/proxied", &files_of("proxied")).starts_with("/hf/hub/"));
     }
     carol.job(Pins::Hub2).sees("echo $no_proxy ${TRANSFORMERS_CACHE:-unset}", "example.org,127.0.0.1");
@@ -83,7 +86,9 @@ fn proxies_and_older_variables_do_not_matter(site: &Site) {
 
 fn no_mistake_changes_a_model(site: &Site) {
     let alice = site.login("alice", 1).job(Pins::Hub2);
-    let bob = site.login("bob", 2).job(Pins::Hub2);
+    let bob = site.login("bob", 0).using(Pins::Hub2);
+    // He has many shells, so this runs only once.
+    let bob = bob.after(&bob.ok("hfcache env"));
     alice.ok("mkdir thesis; head -c 200000 /dev/urandom >thesis/model.bin; hf upload alice/thesis thesis");
     alice.ok("hfcache pin alice/thesis");
     let uploaded = alice.json("python $TESTS/fetch.py alice/thesis");
@@ -129,19 +134,18 @@ fn no_mistake_changes_a_model(site: &Site) {
                 assert!(is_denied && !output.ends_with("succeeded"), "{mistake}: {output}");
             }
         }
-        bob.run(&format!("hf cache rm model/{repo} -y; hf download {repo} --force-download"));
         bob.refused(&format!("hfcache rm {repo} --yes"), "only root and curators");
         bob.refused(&format!("hfcache unpin {repo}"), "has pinned");
         bob.refused(&format!("hfcache unpin {repo} --all-users"), "only root");
         bob.refused(&format!("hf upload {repo} mine model.bin"), "only root and curators");
         bob.refused(&format!("hf repos delete {repo} --yes"), "only root and curators");
     }
+    bob.run("hf cache rm model/acme/sealed model/alice/thesis -y; hf download alice/thesis --force-download");
     bob.run("hfcache evict --unused-for 1s --uploads --yes; rm mine");
     assert_eq!(alice.json("python $TESTS/fetch.py alice/thesis"), uploaded);
-    alice.fetches("acme/sealed", &files_of("sealed"));
     bob.fetches("acme/sealed", &files_of("sealed"));
     alice.ok("hfcache verify acme/sealed alice/thesis");
-    assert_eq!(sent(site, "sealed"), 3 << 20);
+    assert_eq!(sent(site, "sealed"), SIZE);
 }
 
 fn names_belong_to_users_groups_and_curators(site: &Site) {
@@ -151,7 +155,7 @@ fn names_belong_to_users_groups_and_curators(site: &Site) {
     alice.ok(&upload("lab/ours"));
     bob.refused(&upload("lab/ours"), "start with bob/");
     carol.refused(&upload("meta-llama/planted"), "only root and curators");
-    site.login("root", 2).sees("hfcache managed set --curators librarians", "group librarians");
+    site.login("root", 0).sees("hfcache managed set --curators librarians", "group librarians");
     carol.ok(&upload("meta-llama/planted"));
     alice.refused(&upload("meta-llama/planted"), "only root and curators");
 
@@ -176,12 +180,12 @@ fn each_commit_says_where_it_came_from(site: &Site) {
 
     // What a user brings is checked, whatever its names say.
     let own = alice.outside(Pins::Hub2).after("export HF_HUB_CACHE=~/own");
-    own.ok("hf download alice/brought; hf download acme/g0");
+    own.ok("python -c 'import huggingface_hub as h; [h.snapshot_download(r) for r in (\"alice/brought\", \"acme/g0\")]'");
     alice.refused("hfcache import own/models--acme--g0 --as acme/unknown", "only root and curators");
     alice.ok("cp -a own damaged; chmod -R u+w damaged; echo x | dd of=$(echo damaged/*brought/snapshots/*)/model.bin conv=notrunc");
     alice.refused("hfcache import damaged alice/brought", "model.bin");
     alice.ok("hfcache import own alice/brought; rm -r own damaged");
-    let bob = site.login("bob", 2).job(Pins::Hub1);
+    let bob = site.login("bob", 0).job(Pins::Hub0);
     bob.fetches("alice/brought", &[("config.json", CONFIG), ("model.bin", WEIGHTS)]);
     let origin = &bob.json("hfcache ls alice/brought --json")[0]["revisions"][0]["origin"];
     assert_eq!((&origin["source"], &origin["uid"]), (&"import".into(), &61001.into()), "{origin}");
@@ -189,13 +193,13 @@ fn each_commit_says_where_it_came_from(site: &Site) {
 }
 
 fn main_of(site: &Site, name: &str) -> String {
-    site.machine(2).ok(&format!("cat /hf/hub/models--acme--{name}/refs/main"))
+    site.machine(0).ok(&format!("cat /hf/hub/models--acme--{name}/refs/main"))
 }
 
 fn a_branch_always_loads(site: &Site) {
-    let job = site.login("bob", 2).job(Pins::Hub1);
+    let job = site.login("bob", 0).job(Pins::Hub0);
     let mut files = files_of("moving");
-    job.fetches("acme/moving", &files);
+    job.ok("hfcache pull acme/moving");
     let old = main_of(site, "moving");
     files[0].1 = Pattern::new(4, 91);
     site.hub.commit("acme/moving", &files);
@@ -203,17 +207,17 @@ fn a_branch_always_loads(site: &Site) {
     eventually("the new commit is seen", || job.json(info)["sha"] != old.as_str());
     let offline = job.after("export HF_HUB_OFFLINE=1").json("python $TESTS/fetch.py acme/moving");
     assert_eq!(offline["files"].as_object().map(|files| files.len()), Some(files.len()), "{offline}");
-    eventually("the branch moves", || {
-        job.run("python $TESTS/fetch.py acme/moving").status.success() && main_of(site, "moving") != old
-    });
+    job.ok("python $TESTS/fetch.py acme/moving");
+    site.settle();
+    assert_ne!(main_of(site, "moving"), old);
     job.after("export HF_HUB_OFFLINE=1").fetches("acme/moving", &files);
-    assert_eq!(sent(site, "moving"), 3 << 20, "unchanged files are linked");
+    assert_eq!(sent(site, "moving"), SIZE, "unchanged files are linked");
 }
 
 fn a_pin_holds_a_branch_and_a_dry_run_changes_nothing(site: &Site) {
     let root = site.login("root", 1);
-    let job = site.login("bob", 2).job(Pins::Hub2);
-    job.sees("hfcache pull acme/dry --dry-run; test ! -e /hf/hub/models--acme--dry", "3.0 MiB");
+    let job = site.login("bob", 0).job(Pins::Hub2);
+    job.sees("hfcache pull acme/dry --dry-run; test ! -e /hf/hub/models--acme--dry", "1.0 MiB");
     job.ok("hfcache pull acme/dry acme/held");
     job.refused("hfcache pin acme/held --hold", "only root and curators");
     root.ok("hfcache pin acme/held --hold");
@@ -224,25 +228,26 @@ fn a_pin_holds_a_branch_and_a_dry_run_changes_nothing(site: &Site) {
         site.hub.commit(repo, &[("model.bin", WEIGHTS)]);
     }
     eventually("the dry run finds the new weights", || {
-        job.ok("hfcache pull acme/dry --dry-run").contains("3.0 MiB")
+        job.ok("hfcache pull acme/dry --dry-run").contains("1.0 MiB")
     });
     assert_eq!(root.ok(listing), before);
     job.ok("hfcache pull acme/held");
     job.fetches("acme/held", &files_of("held"));
     root.ok("hfcache unpin acme/held");
     let old = main_of(site, "held");
-    eventually("the branch moves", || {
-        job.run("hfcache pull acme/held").status.success() && main_of(site, "held") != old
-    });
+    job.ok("hfcache pull acme/held");
+    assert_ne!(main_of(site, "held"), old);
     job.fetches("acme/held --file model.bin", &[("model.bin", WEIGHTS)]);
 }
 
 fn the_same_content_is_stored_once_and_stays_private(site: &Site) {
     let alice = site.login("alice", 1).job(Pins::Hub2);
-    let bob = site.login("bob", 2).job(Pins::Hub2);
-    let chunks =
-        || site.login("root", 2).json("hfcache status --wait 30s --json")["totals"]["chunks"].as_u64();
-    alice.fetches("acme/g2", &files_of("g2"));
+    let bob = site.login("bob", 0).job(Pins::Hub2);
+    let chunks = || {
+        site.settle();
+        site.login("root", 0).json("hfcache status --wait 5m --json")["totals"]["chunks"].as_u64()
+    };
+    alice.ok("hfcache pull acme/g2");
     let before = chunks();
     bob.fetches("acme/twin", &files_of("g2"));
     assert!(chunks() <= before && before > Some(0), "no new data is stored");
@@ -256,7 +261,7 @@ fn the_same_content_is_stored_once_and_stays_private(site: &Site) {
     let hash = files_of("gated")[2].1.sha256();
     assert_eq!(bob.ok(&format!("find /hf -name {hash} -readable 2>/dev/null || true")), "");
     bob.ok(&format!(
-        "R=fake/models--bob--fake; mkdir -p $R/blobs $R/snapshots/{commit}; head -c 3M /dev/zero >$R/blobs/{hash}; \
+        "R=fake/models--bob--fake; mkdir -p $R/blobs $R/snapshots/{commit}; head -c 1M /dev/zero >$R/blobs/{hash}; \
          ln -s ../../blobs/{hash} $R/snapshots/{commit}/model.bin",
         commit = "1".repeat(40)
     ));
@@ -266,29 +271,39 @@ fn the_same_content_is_stored_once_and_stays_private(site: &Site) {
 
 const ROWS: &str =
     "python -c 'import datasets; print(datasets.load_dataset(\"acme/rows\", split=\"train\")[0])'";
+/// Keeps a copy where `datasets` keeps what it has prepared, and tries to let everybody read it.
+const ROWS_BY_COPY: &str = "umask 0; mkdir -p $HF_DATASETS_CACHE/rows; cd $HF_DATASETS_CACHE/rows
+    curl -sSf -o train $HF_ENDPOINT/datasets/acme/rows/resolve/main/train.csv || { echo no acme/rows; exit 1; }
+    chmod a+r train; cat train";
 
-fn prepared_datasets_are_as_private_as_their_source(site: &Site) {
+/// `prepare` is a script for this environment.
+fn prepared_datasets_are_as_private_as_their_source(site: &Site, pins: Pins, prepare: &str) {
     let root = site.login("root", 0);
-    let alice = site.login("alice", 1).job(Pins::Data);
+    let alice = site.login("alice", 1).job(pins);
     root.ok("hfcache pull datasets/acme/rows; hfcache share set /hf/hub/datasets--acme--rows --group lab");
-    alice.sees(ROWS, "restricted");
-    let bob = site.login("bob", 1).job(Pins::Data);
-    bob.refused(ROWS, "acme/rows");
+    alice.sees(prepare, "restricted");
+    let bob = site.login("bob", 1).job(pins);
+    bob.refused(prepare, "acme/rows");
     assert_eq!(bob.ok("grep -rls restricted /hf || true"), "");
     assert_ne!(alice.ok("grep -rls restricted $HF_DATASETS_CACHE"), "");
 
-    let in_lab = |user| site.login(user, 2).using(Pins::Data).after("eval \"$(hfcache env --group lab)\"");
+    let in_lab = |user| site.login(user, 1).using(pins).after("eval \"$(hfcache env --group lab)\"");
     in_lab("carol").refused("true", "share set");
     root.ok("for d in /hf/datasets/gid-62001 /hf/assets/gid-62001; do mkdir $d; hfcache share set $d --group lab; done");
-    in_lab("carol").sees(ROWS, "restricted");
+    in_lab("carol").sees(prepare, "restricted");
     assert_ne!(in_lab("alice").ok("grep -rls restricted $HF_DATASETS_CACHE"), "");
     assert_eq!(bob.ok("grep -rls restricted /hf || true"), "");
 }
 
 const CHECKS: &[Check<Site>] = &[
-    ("each_generation_loads_from_the_mount", each_generation_loads_from_the_mount),
-    ("proxies_and_older_variables_do_not_matter", proxies_and_older_variables_do_not_matter),
+    // First, because it walks through the whole cache.
     ("no_mistake_changes_a_model", no_mistake_changes_a_model),
+    ("each_generation_loads_from_the_mount", |site| {
+        each_generation_loads_from_the_mount(site, OLDEST_AND_NEWEST)
+    }),
+    ("proxies_and_older_variables_do_not_matter", |site| {
+        proxies_and_older_variables_do_not_matter(site, OLDEST_AND_NEWEST)
+    }),
     ("names_belong_to_users_groups_and_curators", names_belong_to_users_groups_and_curators),
     ("each_commit_says_where_it_came_from", each_commit_says_where_it_came_from),
     ("a_branch_always_loads", a_branch_always_loads),
@@ -297,12 +312,13 @@ const CHECKS: &[Check<Site>] = &[
         a_pin_holds_a_branch_and_a_dry_run_changes_nothing,
     ),
     ("the_same_content_is_stored_once_and_stays_private", the_same_content_is_stored_once_and_stays_private),
-    ("prepared_datasets_are_as_private_as_their_source", prepared_datasets_are_as_private_as_their_source),
+    ("prepared_datasets_are_as_private_as_their_source", |site| {
+        prepared_datasets_are_as_private_as_their_source(site, Pins::Hub2, ROWS_BY_COPY)
+    }),
 ];
 
-#[test]
-fn one_line_loads_any_model() {
-    let Some(site) = Site::new("managed", 3, |repos| {
+fn start(name: &str) -> Option<Site> {
+    let site = Site::new(name, 2, |repos| {
         for name in MODELS {
             Hub::put(repos, &format!("acme/{name}"), &files_of(name));
         }
@@ -311,12 +327,24 @@ fn one_line_loads_any_model() {
         let rows = repos.join("datasets/acme/rows");
         std::fs::create_dir_all(&rows).expect("create a dataset");
         std::fs::write(rows.join("train.csv"), "text\nrestricted\n").expect("write rows");
-    }) else {
-        return;
-    };
-    site.start("--managed --upstream $HUB");
-    site.configure("hub.recheck=1s", true);
+    })?;
+    site.start_with("--managed --upstream $HUB", "hub.recheck=1s");
+    Some(site)
+}
+
+#[test]
+fn one_line_loads_any_model() {
+    let Some(site) = start("managed") else { return };
     Checks::run_all(&site, CHECKS);
+}
+
+#[test]
+#[ignore = "daily clients: needs two more Python environments"]
+fn version_1_and_datasets_work_with_the_one_line() {
+    let Some(site) = start("managed-more") else { return };
+    each_generation_loads_from_the_mount(&site, &[(Pins::Hub1, "g1")]);
+    proxies_and_older_variables_do_not_matter(&site, &[(Pins::Hub1, "g1")]);
+    prepared_datasets_are_as_private_as_their_source(&site, Pins::Data, ROWS);
 }
 
 #[test]

@@ -42,7 +42,8 @@ fn twelve_jobs_cause_one_download() {
         assert_eq!(hf::json_of(job)["files"], wanted);
     }
     hf::successful_output(&hf::end(asking));
-    assert!(began.elapsed().as_secs() >= 90, "the download was too fast to prove anything");
+    let took = began.elapsed(); // tidy-allow: a lower bound
+    assert!(took.as_secs() >= 90, "the download was too fast to prove anything");
     let sent = ["config.json", "model.bin"].map(|path| site.hub.count(&format!("BYTES acme/slow/{path}")));
     assert_eq!(sent, [700, SIZE]);
     for (user, node) in [("alice", 0), ("bob", 1), ("carol", 2)] {

@@ -3,14 +3,14 @@
 
 use hfcache_tests::hf::{Hub, Pins};
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::site::Site;
-use hfcache_tests::{Checks, eventually};
+use hfcache_tests::site::{PROTECTION, Site};
+use hfcache_tests::{Checks, eventually, wait, xattr};
 use std::time::Duration;
 
 fn model(seed: u64) -> [(&'static str, Pattern); 3] {
     [
         ("config.json", Pattern::new(seed, 700)),
-        ("model.bin", Pattern::new(seed, 10 << 20)),
+        ("model.bin", Pattern::new(seed, 1 << 20)),
         ("modules.json", Pattern::new(seed, 20)),
     ]
 }
@@ -18,7 +18,7 @@ fn model(seed: u64) -> [(&'static str, Pattern); 3] {
 /// A site of one machine, whose Hub has the models `acme/m0` and so on.
 fn site(name: &str) -> Option<Site> {
     Site::new(name, 1, |repos| {
-        (0..12).for_each(|seed| Hub::put(repos, &format!("acme/m{seed}"), &model(seed)))
+        (0..7).for_each(|seed| Hub::put(repos, &format!("acme/m{seed}"), &model(seed)))
     })
 }
 
@@ -38,7 +38,7 @@ fn a_shared_directory_is_converted_and_back() {
     let changed = direct.fetches("acme/m1", &model(1));
     let mut checks = Checks::default();
     checks.run("a client on the mount may ask the gateway", || {
-        bob.job(Pins::Hub1).after("eval \"$(hfcache env --endpoint)\"").fetches("acme/m2", &model(2));
+        bob.job(Pins::Hub0).after("eval \"$(hfcache env --endpoint)\"").fetches("acme/m2", &model(2));
     });
     checks.run("changed content is not served", || {
         let get = "curl -sf http://127.0.0.1:8610/acme/m1/resolve/main/config.json | sha256sum";
@@ -49,7 +49,9 @@ fn a_shared_directory_is_converted_and_back() {
     });
     checks.run("evict keeps uploads", || {
         let uploader = alice.using(Pins::Hub2).after("eval \"$(hfcache env --endpoint)\"");
-        uploader.ok("echo result >result; hf upload alice/thesis result; sleep 2");
+        uploader.ok("echo result >result; hf upload alice/thesis result");
+        site.settle();
+        wait::let_pass(Duration::from_secs(1));
         let evicted =
             |more: &str| root.ok(&format!("hfcache evict --unused-for 1s --dry-run --quiet {more}"));
         assert!(evicted("").contains("acme/m0") && !evicted("").contains("alice/thesis"));
@@ -67,6 +69,11 @@ fn a_shared_directory_is_converted_and_back() {
     assert_eq!(root.ok(listing), before);
 
     root.ok("hfcache managed on");
+    // Without `settle`, to see that the worker `upkeep` runs by itself.
+    let notes = site.machine(0).path("/hf/hub/.locks/eviction.lock");
+    eventually("the commits get their records", || {
+        xattr::get(&notes, "trusted.hfcache.records-made").is_ok()
+    });
     assert_eq!(root.ok("find /hf/hub ! -user root -o ! -type l -perm /022"), "");
     root.ok(&format!("test ! -e {good}/planted.json"));
     alice.refused(&format!("rm {good}/model.bin"), "Permission denied");
@@ -84,11 +91,21 @@ fn a_shared_directory_is_converted_and_back() {
 
 #[test]
 fn without_a_gateway_jobs_fail_at_once_and_say_what_to_do() {
+    live_without_a_gateway(&[Pins::Hub0, Pins::Hub2]);
+}
+
+#[test]
+#[ignore = "daily clients: another Python environment"]
+fn version_1_fails_at_once_without_a_gateway() {
+    live_without_a_gateway(&[Pins::Hub1]);
+}
+
+fn live_without_a_gateway(clients: &[Pins]) {
     let Some(site) = site("air-gapped") else { return };
     site.start("--managed");
     let root = site.login("root", 0);
     let bob = site.login("bob", 0);
-    for pins in [Pins::Hub0, Pins::Hub1, Pins::Hub2] {
+    for &pins in clients {
         // Each would wait and try again after most other answers.
         let output =
             bob.job(pins).ok("python $TESTS/fetch.py acme/m0 --file config.json 2>&1 && echo loaded || true");
@@ -99,13 +116,14 @@ fn without_a_gateway_jobs_fail_at_once_and_say_what_to_do() {
             "{output}"
         );
     }
-    eventually("the request is recorded", || root.ok("hfcache wanted").contains("acme/m0"));
+    site.settle();
+    root.sees("hfcache wanted", "acme/m0");
 
     // An old client has left no list of files, and has not downloaded all.
     let laptop = root.outside(Pins::Hub0).after("export HF_HUB_CACHE=/var/laptop");
     laptop.ok("hf download acme/m1 config.json model.bin; hf download acme/m2");
     root.ok("hfcache import /var/laptop acme/m1; hfcache import /var/laptop acme/m2 --complete");
-    for pins in [Pins::Hub0, Pins::Hub1, Pins::Hub2] {
+    for &pins in clients {
         let job = bob.job(pins);
         job.fetches("acme/m1 --file model.bin", &model(1)[1..2]);
         job.refused("python $TESTS/fetch.py acme/m1", "does not know which files");
@@ -115,12 +133,14 @@ fn without_a_gateway_jobs_fail_at_once_and_say_what_to_do() {
         );
         job.fetches("acme/m2", &model(2));
     }
-    eventually("the request is recorded", || root.ok("hfcache wanted").contains("acme/m1"));
+    site.settle();
+    root.sees("hfcache wanted", "acme/m1");
 
     // Nothing could be downloaded again, so nothing goes until the administrator allows it.
     root.ok(
-        "hfcache pin acme/m2; hfcache managed set --unused-for 1s; hfcache quota set /hf/hub --bytes 21MiB",
+        "hfcache pin acme/m2; hfcache managed set --unused-for 1s; hfcache quota set /hf/hub --bytes 2150KiB",
     );
+    // Without `settle`, to see that the worker `evict` runs by itself.
     eventually("the node gives up", || site.log(0).contains("nothing can be evicted"));
     assert_eq!(cached(&site), "acme/m1 acme/m2");
     root.ok("hfcache managed set --evict imports");
@@ -133,11 +153,11 @@ fn the_least_recently_used_download_makes_room() {
     site.start("--managed --upstream $HUB");
     let root = site.login("root", 0);
     let alice = site.login("alice", 0).job(Pins::Hub2);
-    root.ok("hfcache quota set /hf/hub --bytes 100MiB; hfcache managed set --evict-above 75 --evict-to 65");
-    alice.ok("head -c 10M /dev/urandom >weights; hf upload alice/thesis weights");
+    root.ok("hfcache quota set /hf/hub --bytes 10MiB; hfcache managed set --evict-above 75 --evict-to 65");
+    alice.ok("head -c 1M /dev/urandom >weights; hf upload alice/thesis weights");
     alice.ok("hfcache pull acme/m0 acme/m1 acme/m2 acme/m3 acme/m4 acme/m5; hfcache pin acme/m0");
-    // The node records these uses a moment later.
-    std::thread::sleep(Duration::from_secs(3));
+    wait::let_pass(PROTECTION);
+    site.settle();
     // Alice's upload is the oldest, and m5 is older than m4.
     for (days, repo) in [
         (9, "alice--thesis"),
@@ -154,11 +174,11 @@ fn the_least_recently_used_download_makes_room() {
         open.flatten().map(|blob| std::fs::File::open(blob.path()).expect("open a blob")).collect();
 
     alice.fetches("acme/m6", &model(6));
-    let left = "acme/m0 acme/m1 acme/m3 acme/m4 acme/m6 alice/thesis";
-    eventually("two models are evicted", || cached(&site) == left);
-    // The node logs an eviction once it has emptied the trash of it.
-    let is_logged = |repo| site.log(0).lines().any(|line| line.contains("evicted") && line.contains(repo));
-    eventually("both are logged", || ["acme/m2", "acme/m5"].into_iter().all(is_logged));
+    site.settle();
+    assert_eq!(cached(&site), "acme/m0 acme/m1 acme/m3 acme/m4 acme/m6 alice/thesis");
+    for repo in ["acme/m2", "acme/m5"] {
+        assert!(site.log(0).lines().any(|line| line.contains("evicted") && line.contains(repo)), "{repo}");
+    }
     assert_eq!(root.ok("hfcache trash ls --json | grep -c blobs || true"), "0", "the space is free");
     alice.fetches("acme/m2", &model(2));
     alice.ok("hfcache verify");

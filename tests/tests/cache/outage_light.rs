@@ -4,7 +4,7 @@
 use super::outage::restart_in_outage;
 use hfcache_tests::hf::Hub;
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Checks, Cluster, Node, eventually, http, require};
+use hfcache_tests::{Checks, Cluster, Node, eventually, http, require, wait};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::{Duration, Instant};
@@ -56,8 +56,8 @@ fn a_light_member_stays_in_service() {
                 }
             }
         });
-        // Not a measure of speed: a write that is awaited only fails after 30 seconds.
-        assert!(began.elapsed() < Duration::from_secs(25), "the requests have waited for a write");
+        let took = began.elapsed(); // tidy-allow: no speed; a write that is awaited only fails after 30 seconds
+        assert!(took < Duration::from_secs(25), "the requests have waited for a write");
     });
     checks.run("a running member", || {
         let node = cluster.node(light);
@@ -69,7 +69,7 @@ fn a_light_member_stays_in_service() {
     cluster.node_mut(2).stop();
     cluster.node_mut(light).spawn();
     cluster.node_mut(newcomer).spawn();
-    std::thread::sleep(BOOT_GAP);
+    wait::let_pass(BOOT_GAP);
     cluster.node_mut(2).spawn();
     checks.run("it boots before the replica", || {
         let node = cluster.node(light);
@@ -86,7 +86,13 @@ fn a_light_member_stays_in_service() {
     checks.finish();
 }
 
-/// The kernel keeps published names for minutes, which is longer than this test waits.
+/// The kernel keeps published names for almost five minutes. After that, any change would show.
+#[track_caller]
+fn before_names_expire(what: &str, condition: impl Fn() -> bool) {
+    let limit = Duration::from_secs(200);
+    wait::poll(what, limit, || if condition() { Ok(()) } else { Err("the kernel has the old state".into()) });
+}
+
 #[test]
 fn published_content_is_cached_until_it_changes() {
     require!(Root);
@@ -111,27 +117,29 @@ fn published_content_is_cached_until_it_changes() {
     eventually("only the name of the cache is looked up again", || {
         assert_eq!(names.map(load), [[true; 2]; 4]);
         // Other names have expired by then.
-        std::thread::sleep(Duration::from_secs(1));
+        wait::let_pass(Duration::from_secs(1));
         let before = lookups();
         fs::read(here.join("removed")).expect("read");
         before > 0.0 && lookups() - before <= 1.0
     });
     fs::remove_file(there.join("removed")).expect("remove");
-    eventually("a removal shows", || is_gone("removed"));
+    before_names_expire("a removal shows", || is_gone("removed"));
     // Root can only change a blob while that has another name.
     let blob = there.join("private").canonicalize().expect("find the blob");
     let aside = blob.with_extension("x");
     fs::rename(&blob, &aside).expect("rename");
     fs::set_permissions(&aside, Permissions::from_mode(0o400)).expect("chmod");
     fs::rename(&aside, &blob).expect("rename");
-    eventually("a mode shows", || here.join("private").metadata().is_ok_and(|it| it.mode() & 0o44 == 0));
+    before_names_expire("a mode shows", || {
+        here.join("private").metadata().is_ok_and(|it| it.mode() & 0o44 == 0)
+    });
     fs::rename(here.join("renamed"), here.join("other")).expect("rename");
-    std::thread::sleep(Duration::from_secs(2));
+    wait::let_pass(Duration::from_secs(2));
     fs::remove_file(there.join("other")).expect("remove");
-    eventually("both names are gone", || is_gone("renamed") && is_gone("other"));
+    before_names_expire("both names are gone", || is_gone("renamed") && is_gone("other"));
 
     cluster.node_mut(light).kill();
     fs::remove_file(there.join("missed")).expect("remove");
     cluster.node_mut(light).spawn();
-    eventually("the next process tells the kernel", || here.exists() && is_gone("missed"));
+    before_names_expire("the next process tells the kernel", || here.exists() && is_gone("missed"));
 }

@@ -3,7 +3,7 @@
 //! start.
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Node, sys, wait};
+use hfcache_tests::{Cluster, Node, sys};
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -135,11 +135,10 @@ fn a_partial_copy_is_checked_without_growing() {
     let mut right = [0; 16];
     content.fill(AT, &mut right);
     assert_eq!(read_at(&large, AT), Some(right));
-    let copy = wait::until("the slice is in a copy", || {
-        let copies = fs::read_dir(cluster.node(1).data().join("hot")).expect("list the local copies");
-        let mut paths = copies.flatten().map(|copy| copy.path());
-        paths.find(|copy| read_at(copy, AT) == Some(right)).ok_or("no copy has it".into())
-    });
+    cluster.settle();
+    let copies = fs::read_dir(cluster.node(1).data().join("hot")).expect("list the local copies");
+    let mut paths = copies.flatten().map(|copy| copy.path());
+    let copy = paths.find(|copy| read_at(copy, AT) == Some(right)).expect("the slice is in a copy");
     // The node closes files late. As long as that reader has this one open, all reads add to the copy.
     cluster.node_mut(1).stop();
     cluster.node_mut(1).start();

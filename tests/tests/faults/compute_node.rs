@@ -10,16 +10,21 @@ use std::time::Duration;
 
 const MODEL: Pattern = Pattern::new(1, 5 << 20);
 
+/// Waits until a command prints this, other than in a check that has passed.
+#[track_caller]
+fn prints(node: &Node, command: &str, text: &str) {
+    wait::until(&format!("{command} says {text:?}"), || {
+        let (_, out, err) = node.tell(&[command]);
+        let is_said = out.lines().any(|line| !line.starts_with("ok") && line.contains(text));
+        if is_said { Ok(()) } else { Err(out + &err) }
+    });
+}
+
 /// Waits until `status` and `doctor` both contain this.
 #[track_caller]
 fn says(node: &Node, text: &str) {
-    for command in ["status", "doctor"] {
-        wait::until(&format!("{command} says {text:?}"), || {
-            let (_, out, err) = node.tell(&[command]);
-            let is_said = out.lines().any(|line| !line.starts_with("ok") && line.contains(text));
-            if is_said { Ok(()) } else { Err(out + &err) }
-        });
-    }
+    prints(node, "status", text);
+    prints(node, "doctor", text);
 }
 
 fn takes_jobs(node: &Node) -> bool {
@@ -61,7 +66,7 @@ fn a_member_with_wrong_routes_says_so_and_confirms_nothing_without_parity() {
     MODEL.write(&source).expect("write");
     let files = [format!("if={}", source.display()), format!("of={}", member.path("checkpoint").display())];
     let mut writer = Command::new("dd").args(files).args(["bs=1M", "conv=fsync"]).spawn().expect("run dd");
-    std::thread::sleep(Duration::from_secs(4));
+    std::thread::sleep(Duration::from_secs(4)); // tidy-allow: shows that the write does not end
     assert_eq!(writer.try_wait().expect("look at dd"), None, "the write was confirmed by one node");
     misroute(1, false);
     assert!(writer.wait().expect("wait for dd").success(), "two nodes are enough");
@@ -87,7 +92,7 @@ fn the_disk_for_copies_only_helps_and_a_dead_data_disk_keeps_jobs_away() {
     }
     let read = |cluster: &Cluster, name| {
         let path = cluster.path(light, name);
-        wait::within(Duration::from_secs(30), "a read", move || MODEL.check(&path)).expect("read");
+        wait::within(wait::HANGS_AFTER, "a read", move || MODEL.check(&path)).expect("read");
     };
     let copies = |cluster: &Cluster| cluster.node(light).metric("hfcache_hot_bytes") as u64 / MODEL.len;
     read(&cluster, "a");
@@ -109,9 +114,7 @@ fn the_disk_for_copies_only_helps_and_a_dead_data_disk_keeps_jobs_away() {
     assert_eq!(fs::read_dir(&nvme).expect("list").count(), 0, "it has written below the mount point");
 
     sys::shut_down(&system).expect("let the disk fail");
-    eventually("status says so", || {
-        cluster.node(light).tell(&["status"]).1.contains("the disk of its data directory does not work")
-    });
+    prints(cluster.node(light), "status", "the disk of its data directory does not work");
     assert!(cluster.node(light).tell(&["doctor"]).1.contains("FAIL  data"));
     assert!(!takes_jobs(cluster.node(light)));
     assert_eq!(cluster.status(light)["healthy"], false);
@@ -122,6 +125,7 @@ fn a_copy_of_a_member_is_refused_and_the_member_is_listed() {
     let mut cluster = Cluster::start("cloned-member", 1);
     let light = cluster.add_node(&["--light", "--name", "gpu1"]);
     let listed = |cluster: &Cluster| cluster.node(0).json(&["node", "ls"])[1].clone();
+    // Without `settle`, to show that the worker `tell-home` runs by itself.
     eventually("it has reported", || listed(&cluster)["version"].is_string());
     cluster.node_mut(light).stop();
     eventually("it is off", || listed(&cluster)["running"] == false);
@@ -158,8 +162,8 @@ fn a_member_with_a_wrong_clock_says_so_and_goes_by_the_cluster_time() {
     let mut cluster = Cluster::start("member-clock", 1);
     let light = cluster.add_node(&["--light"]);
     cluster.node(light).shift_clock(3 * 86_400);
-    eventually("status names it", || cluster.status(light)["notes"].to_string().contains("its clock is"));
-    eventually("doctor names it", || cluster.node(light).tell(&["doctor"]).1.contains("FAIL  clock"));
+    prints(cluster.node(light), "status", "its clock is");
+    prints(cluster.node(light), "doctor", "FAIL  clock");
     MODEL.write(&cluster.path(light, "file")).expect("write");
     let modified = fs::metadata(cluster.path(0, "file")).and_then(|file| file.modified()).expect("a time");
     assert!(modified < std::time::SystemTime::now() + Duration::from_secs(60));

@@ -111,7 +111,7 @@ fn a_scrub_finds_what_nobody_reads(cluster: &Cluster) {
 
 /// Overwrites a few bytes of the staging file that begins like this content.
 fn damage_staging_file(data: &Path, content: &[u8]) {
-    let file = wait::until("the bytes are staged", Duration::from_secs(60), || {
+    let file = wait::until("the bytes are staged", || {
         for entry in fs::read_dir(data.join("hot")).expect("list the local files") {
             let path = entry.expect("list the local files").path();
             let Ok(file) = File::options().read(true).write(true).open(&path) else { continue };
@@ -166,8 +166,9 @@ fn a_damaged_staging_file_reaches_no_reader() {
     let first = thread::spawn(download);
     damage_staging_file(node.data(), &content);
     hub.get("/_stall?on=0");
-    assert!(first.join().expect("the download ends").len() < content.len(), "a damaged download is complete");
-    eventually("the file is downloaded again", Duration::from_secs(60), || download() == content);
+    // It is whole if the client had got the first bytes before they were damaged.
+    assert!(content.starts_with(&first.join().expect("the download ends")), "a client has got wrong bytes");
+    eventually("the file is downloaded again", || download() == content);
     let blob = node.path(&format!("hub/models--acme--tiny/blobs/{}", weights.sha256()));
     stored.push((weights, blob));
 
@@ -231,7 +232,7 @@ fn a_full_disk_gives_enospc_and_loses_nothing() {
             Ok(_) => true,
             Err(error) => {
                 assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
-                thread::sleep(Duration::from_secs(1));
+                thread::sleep(Duration::from_secs(1)); // tidy-allow: a faster writer keeps the disks full
                 false
             }
         }

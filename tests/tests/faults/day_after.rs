@@ -45,17 +45,12 @@ fn a_node_outlasts_damage_to_its_small_files_and_names_tokens_that_end() {
     cluster.wait_healthy();
 
     let says = |cluster: &Cluster, text: &str| cluster.node(0).tell(&["status"]).1.contains(text);
-    // It has a month left as soon as it has been used.
-    let image = cluster.node(0).token(&["--uses", "100", "--ttl", "2592020s"]);
+    // A token is watched if it has more than 30 days left at its first use, and is reported once it has less.
+    let image = cluster.node(0).token(&["--uses", "100", "--ttl", "2592040s"]);
     let short = cluster.node(0).token(&["--ttl", "1s"]);
     assert!(cluster.new_node(None).join(&image, &["--light"]).status.success());
     eventually("its end is near", || says(&cluster, "machines join with the token"));
-    eventually("a metric has that end", || {
-        let metrics = cluster.node(0).tell(&["status", "--metrics"]).1;
-        let end =
-            metrics.lines().find_map(|line| line.strip_prefix("hfcache_token_expiry_timestamp_seconds "));
-        end.is_some_and(|end| end != "0")
-    });
+    assert_ne!(cluster.node(0).metric("hfcache_token_expiry_timestamp_seconds"), 0.0);
     assert!(!cluster.new_named_node("late", None).join(&short, &["--light"]).status.success());
     assert!(says(&cluster, "because the token expired"));
     assert_eq!(cluster.node(0).tell(&["token", "revoke", &image]).0, Some(0));
@@ -131,7 +126,7 @@ fn loading_with_a_slow_storage_node_and_without_it() {
         let began = Instant::now();
         std::io::copy(&mut fs::File::open(cluster.path(light, "model")).expect("open"), &mut std::io::sink())
             .expect("read");
-        began.elapsed().as_secs_f64()
+        began.elapsed().as_secs_f64() // tidy-allow: a measurement
     };
     cluster.network().limit(1_000);
     cluster.network().limit_one(slow, 10);

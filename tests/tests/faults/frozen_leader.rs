@@ -1,8 +1,8 @@
 //! A leader freezes for longer than a session lasts: all other nodes keep their open files, mappings and
 //! locks.
 
+use hfcache_tests::wait::let_pass;
 use hfcache_tests::{Cluster, Held};
-use std::thread;
 use std::time::Duration;
 
 fn freeze(name: &str, outage: Duration) {
@@ -11,14 +11,14 @@ fn freeze(name: &str, outage: Duration) {
     let leader = cluster.leader();
     let others = [((leader + 1) % 3, (leader + 2) % 3), ((leader + 2) % 3, (leader + 1) % 3)];
     cluster.node(leader).pause();
-    thread::sleep(outage);
+    let_pass(outage);
     for (node, other) in others {
         held.check(&cluster, node, other);
     }
     cluster.node(leader).resume();
     // The damage used to happen when the old leader came back and acted on what it had decided while frozen.
-    thread::sleep(Duration::from_secs(3));
     cluster.wait_healthy();
+    cluster.settle();
     for (node, other) in others {
         held.check(&cluster, node, other);
     }

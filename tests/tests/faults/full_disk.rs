@@ -1,7 +1,7 @@
 //! Full disks: no node crashes, deleting works, and everything recovers when there is space again.
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Lab, eventually, require, sys, xattr};
+use hfcache_tests::{Cluster, Lab, eventually, require, sys, wait, xattr};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
 
 const DISK: u64 = 256 << 20;
+/// The attributes of so many files would take half of a disk.
+const FILES_MAX: u64 = 2_000;
 
 /// Another program fills a disk until only `left` bytes are free.
 fn fill(disk: &Path, name: &str, left: u64) {
@@ -28,24 +29,21 @@ fn fill(disk: &Path, name: &str, left: u64) {
     file.sync_all().expect("sync");
 }
 
-/// Creates small files with large attributes on all nodes at once, and continues after errors. Returns how
-/// many were created and how many were refused.
-fn small_files(cluster: &Cluster, files: u64, limit: Duration) -> (u64, u64) {
+/// Creates small files with large attributes on all nodes at once, until so many were refused. Returns how
+/// many were created.
+fn small_files(cluster: &Cluster, refusals: u64) -> u64 {
     let next = AtomicU64::new(0);
     let made = AtomicU64::new(0);
     let refused = AtomicU64::new(0);
-    let start = Instant::now();
     thread::scope(|scope| {
         for lane in 0..12 {
             let next = &next;
             let made = &made;
             let refused = &refused;
             scope.spawn(move || {
-                while start.elapsed() < limit {
+                while refused.load(Ordering::Relaxed) < refusals {
                     let n = next.fetch_add(1, Ordering::Relaxed);
-                    if n >= files {
-                        break;
-                    }
+                    assert!(made.load(Ordering::Relaxed) < FILES_MAX, "more files were created than fit");
                     let path = cluster.path(lane % 3, &format!("small/{n}"));
                     let write = || {
                         fs::write(&path, [n as u8; 4_000])?;
@@ -62,7 +60,7 @@ fn small_files(cluster: &Cluster, files: u64, limit: Duration) -> (u64, u64) {
             });
         }
     });
-    (made.into_inner(), refused.into_inner())
+    made.into_inner()
 }
 
 /// Changes that need no space, on all nodes at once: their log must not use up what is left.
@@ -84,12 +82,14 @@ fn change(cluster: &Cluster, paths: &[PathBuf], times: usize) {
 /// Every node responds, has a quorum and reports the full disks.
 fn all_know(cluster: &Cluster) {
     for node in 0..cluster.len() {
-        eventually("the full disks are reported", || {
+        // A busy node can be without its lease for a moment.
+        wait::until("the full disks are reported", || {
             let status = cluster.status(node);
-            assert_eq!((&status["quorum"], &status["healthy"]), (&true.into(), &false.into()), "{status}");
             let problems = status["problems"].as_array().expect("a list");
             let is_named = |p: &&serde_json::Value| p.as_str().is_some_and(|p| p.contains("disk is full"));
-            problems.iter().filter(is_named).count() == cluster.len()
+            let are_named = problems.iter().filter(is_named).count() == cluster.len();
+            let is_known = are_named && status["quorum"] == true && status["healthy"] == false;
+            if is_known { Ok(()) } else { Err(status.to_string()) }
         });
     }
 }
@@ -107,16 +107,16 @@ fn left(cluster: &Cluster, node: usize) -> u64 {
 
 #[test]
 fn small_files_on_full_disks_take_no_node_down() {
-    fill_up("full-disk", sys::mount_tmpfs, 2_000, Duration::from_secs(20));
+    fill_up("full-disk", sys::mount_tmpfs, 100);
 }
 
 #[test]
 #[ignore = "daily cluster: takes two minutes"]
 fn thousands_of_small_files_on_a_full_ext4() {
-    fill_up("full-ext4", sys::mount_ext4, 200_000, Duration::from_secs(60));
+    fill_up("full-ext4", sys::mount_ext4, 20_000);
 }
 
-fn fill_up(name: &str, mount: fn(&Path, u64) -> io::Result<()>, files: u64, limit: Duration) {
+fn fill_up(name: &str, mount: fn(&Path, u64) -> io::Result<()>, refusals: u64) {
     require!(Root);
     let lab = Arc::new(Lab::new(name));
     let mut cluster = Cluster::empty(&lab, "", None);
@@ -140,13 +140,13 @@ fn fill_up(name: &str, mount: fn(&Path, u64) -> io::Result<()>, files: u64, limi
         fill(disk, "others", 16 << 20);
     }
     eventually("hot copies are deleted, whoever fills the disk", || copy_blocks(&cluster) == 0);
+    // Without `settle` or `status`, to show that the worker `disk-space` runs by itself.
+    eventually("the log has a warning", || cluster.node(0).log_text().contains("the disks are full"));
     let error = Pattern::new(2, 8 << 20).write(&cluster.path(1, "large")).expect_err("it does not fit");
     assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
     eventually("df shows full disks", || (0..3).all(|node| left(&cluster, node) == 0));
-    let start = Instant::now();
-    let (made, refused) = small_files(&cluster, files, limit);
-    println!("created {made} small files, {refused} refused, in {:?}", start.elapsed());
-    assert!(refused > 0, "all {made} small files fit");
+    let made = small_files(&cluster, refusals);
+    println!("created {made} small files");
     all_know(&cluster);
 
     // Then fill the rest, to the last byte.
@@ -158,7 +158,7 @@ fn fill_up(name: &str, mount: fn(&Path, u64) -> io::Result<()>, files: u64, limi
     let names: Vec<PathBuf> =
         fs::read_dir(cluster.path(1, "small")).expect("list").map(|e| e.expect("list").path()).collect();
     assert!(names.len() as u64 >= made, "{} of {made} small files are there", names.len());
-    change(&cluster, &names, files as usize / 10);
+    change(&cluster, &names, refusals as usize);
     all_know(&cluster);
     for name in names.iter().take(names.len() / 2) {
         fs::remove_file(name).expect("delete while full");

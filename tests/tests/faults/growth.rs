@@ -1,5 +1,6 @@
 //! Many files, members that are off, and nodes that start from an old copy of their disk.
 
+use hfcache_tests::wait::let_pass;
 use hfcache_tests::wait::until;
 use hfcache_tests::{Cluster, Node, binary, day, eventually, xattr};
 use std::fs::{self, File};
@@ -32,7 +33,7 @@ fn wait_until_quiet(node: &Node) {
         || fs::metadata(node.data().join("raft/log.redb")).and_then(|log| log.modified()).expect("stat");
     eventually("the log is quiet", || {
         let before = written();
-        std::thread::sleep(Duration::from_secs(4));
+        let_pass(Duration::from_secs(4));
         written() == before
     });
 }
@@ -112,7 +113,8 @@ fn a_member_that_is_off_gets_no_snapshot_until_it_returns() {
             });
         }
     });
-    std::thread::sleep(Duration::from_secs(3));
+    // The leader would have tried to send one by then.
+    let_pass(Duration::from_secs(3));
     assert!(!cluster.node(0).log_text().contains("snapshot"), "{}", cluster.node(0).log_text());
 
     cluster.node_mut(1).start();
@@ -140,7 +142,7 @@ fn a_voter_with_an_old_data_directory_is_not_counted_until_it_has_caught_up() {
     cluster.node_mut(1).start();
     cluster.wait_healthy();
     // Voters tell each other every second how far they are.
-    std::thread::sleep(Duration::from_secs(5));
+    let_pass(Duration::from_secs(5));
     cluster.node_mut(2).stop();
     fs::write(cluster.path(0, "file"), "acknowledged").expect("write");
     File::open(cluster.path(0, "")).and_then(|dir| dir.sync_all()).expect("sync");

@@ -1,18 +1,20 @@
-//! The Raft leader is killed during a thousand creates.
+//! The Raft leader is killed while other nodes create files.
 
 use hfcache_tests::pattern::Longest;
-use hfcache_tests::{Cluster, measure};
+use hfcache_tests::{Cluster, eventually, measure};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-const FILES: usize = 1_000;
+const FILES: usize = 200;
 const WRITERS: usize = 4;
 /// The leader is killed after this many acknowledged creates.
-const KILL_AT: usize = 300;
+const KILL_AT: usize = 50;
+/// Files from this number on are only created after the kill, however late that comes.
+const AFTER_KILL: usize = 150;
 
 /// Creates a file with its own name as content. The application must not see any error.
 fn create(path: &Path, id: &str) {
@@ -40,15 +42,20 @@ fn every_acknowledged_create_is_there_once() {
     fs::create_dir(cluster.path(leader, "d")).expect("create the directory");
     let dirs: Vec<PathBuf> = (0..WRITERS).map(|w| cluster.path(others[w % 2], "d")).collect();
     let acknowledged = AtomicUsize::new(0);
+    let is_killed = AtomicBool::new(false);
     let worst = thread::scope(|scope| {
         let writers: Vec<_> = dirs
             .iter()
             .enumerate()
             .map(|(w, dir)| {
                 let acknowledged = &acknowledged;
+                let is_killed = &is_killed;
                 scope.spawn(move || {
                     let mut longest = Longest::default();
                     for i in (w..FILES).step_by(WRITERS) {
+                        if i >= AFTER_KILL {
+                            eventually("the leader is killed", || is_killed.load(Ordering::Relaxed));
+                        }
                         let id = format!("id-{i:04}");
                         longest.time(|| create(&dir.join(&id), &id));
                         // Create, rename, remove: a retry must not do any of it twice.
@@ -64,12 +71,12 @@ fn every_acknowledged_create_is_there_once() {
                 })
             })
             .collect();
-        while acknowledged.load(Ordering::Relaxed) < KILL_AT && !writers.iter().all(|w| w.is_finished()) {
-            thread::yield_now();
-        }
+        eventually("the first files are created", || {
+            acknowledged.load(Ordering::Relaxed) >= KILL_AT || writers.iter().any(|w| w.is_finished())
+        });
         cluster.node_mut(leader).kill();
         let at = acknowledged.load(Ordering::Relaxed);
-        assert!(at < FILES, "the leader was killed too late");
+        is_killed.store(true, Ordering::Relaxed);
         println!("  leader killed after {at} creates");
         writers.into_iter().map(|w| w.join().expect("no error reaches the application")).max()
     });

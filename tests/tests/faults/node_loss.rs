@@ -1,6 +1,7 @@
 //! The scenario of `hfcache demo`, and what it promises: three nodes share a cache, one dies, work continues.
 
 use hfcache_tests::pattern::Pattern;
+use hfcache_tests::wait::HANGS_AFTER;
 use hfcache_tests::{Cluster, Lab, eventually, measure, require};
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// A repository in the cache layout of `huggingface_hub`, written in the same way.
 struct Repo {
@@ -21,7 +22,8 @@ impl Repo {
         let sizes = [
             ("config.json", 650),
             ("tokenizer.json", 2_200_000),
-            ("model.safetensors", 70 << 20),
+            // More than one chunk.
+            ("model.safetensors", 18 << 20),
             ("README.md", 5_000),
         ];
         Self {
@@ -83,12 +85,7 @@ fn three_nodes_share_a_cache_and_one_may_die() {
     let start = Instant::now();
     cluster.node_mut(1).start();
     cluster.wait_healthy();
-    measure::record(
-        "node-loss",
-        "a killed node was back and healthy after",
-        start.elapsed().as_secs_f64(),
-        "s",
-    );
+    measure::record_time("node-loss", "a killed node was back and healthy after", start);
     for (repo, name) in [(&first, "models--acme--first"), (&second, "models--acme--second")] {
         repo.check(&hub(&cluster, 1), name);
     }
@@ -254,7 +251,7 @@ fn a_node_runs_as_an_ordinary_user() {
     let mut script = node.program(Path::new("sh"));
     let body = "set -e; cd \"$0\"; mkdir d; echo hello >d/f; ln -s f d/l; cat d/l; mv d/f d/g; stat -c %u:%s d/g; rm -r d; ls";
     script.args(["-c", body]).arg(&mount);
-    let output = hfcache_tests::node::run(script, Duration::from_secs(60)).expect("the script finishes");
+    let output = hfcache_tests::node::run(script, HANGS_AFTER).expect("the script finishes");
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!(
         printed,

@@ -5,6 +5,7 @@ use hfcache_tests::conformance::fsx::{Fsx, Mode};
 use hfcache_tests::conformance::{seed, setting};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::sys::{self, Map, MapKind, RangeLock};
+use hfcache_tests::wait::HANGS_AFTER;
 use hfcache_tests::{Cluster, Lab, Need, binary, day, eventually, require};
 use serde_json::Value;
 use std::fs::{self, File};
@@ -176,7 +177,7 @@ fn a_process_is_replaced_while_it_is_starting() {
         node.make_way();
         node.spawn();
         while times(node.log()) == before {
-            thread::sleep(Duration::from_millis(1));
+            thread::sleep(Duration::from_millis(1)); // tidy-allow: `eventually` would miss the stage
         }
         node.make_way();
         node.start();
@@ -203,8 +204,9 @@ fn files_stay_open_after_the_session_has_ended() {
         File::open(cluster.path(0, "lock")).expect("open").try_lock().is_ok()
     });
     let dir = cluster.path(1, "made under the lock");
-    let waiting = thread::spawn(move || fs::create_dir(dir));
-    thread::sleep(RUNS);
+    let waiting = thread::Builder::new().name("waiting".into()).spawn(move || fs::create_dir(dir));
+    let waiting = waiting.expect("start a thread");
+    eventually("the program waits for the node", || has_thread(std::process::id(), "waiting", &["S", "D"]));
     cluster.node_mut(1).start();
     let changed = waiting.join().expect("make a directory");
     changed.expect_err("the program does not know yet that it has lost the lock");
@@ -271,13 +273,13 @@ fn under_kills(name: &str, kills: u64) {
     let checking = thread::spawn(move || {
         let mut round = 0;
         while !over.load(Ordering::Relaxed) {
-            fsx.run(Mode::Buffered, &at, 300, seed + round, Duration::from_secs(120))?;
+            fsx.run(Mode::Buffered, &at, 300, seed + round, HANGS_AFTER)?;
             round += 1;
         }
         Ok::<_, String>(round)
     });
     for _ in 0..kills {
-        thread::sleep(RUNS);
+        thread::sleep(RUNS); // tidy-allow: lets the programs work between two faults
         renew(&mut cluster, 1, End::Killed);
     }
     stop.store(true, Ordering::Relaxed);
@@ -325,7 +327,7 @@ fn read_again(file: File, pattern: Pattern, stop: Arc<AtomicBool>) -> thread::Jo
 fn wait_for_lock(path: &Path) -> thread::JoinHandle<std::io::Result<()>> {
     let file = File::open(path).expect("open");
     let waiting = thread::spawn(move || file.lock());
-    thread::sleep(RUNS);
+    thread::sleep(RUNS); // tidy-allow: shows that the lock is not granted
     assert!(!waiting.is_finished(), "the lock is free");
     waiting
 }
@@ -435,7 +437,7 @@ fn rolling_upgrade(older: Option<PathBuf>, raises_version: bool) {
     if raises_version {
         let raised = |node: usize| cluster.node(node).log_text().contains("members were upgraded");
         eventually("the cluster uses the new formats", || (0..5).any(raised));
-        thread::sleep(Duration::from_secs(2));
+        thread::sleep(Duration::from_secs(2)); // tidy-allow: lets the programs work with the new formats
     }
     stop.store(true, Ordering::Relaxed);
     for (node, (reading, appending)) in programs.into_iter().enumerate() {
@@ -452,12 +454,12 @@ fn rolling_upgrade(older: Option<PathBuf>, raises_version: bool) {
     cluster.stop_all();
 }
 
-/// Whether a thread waits in the kernel and cannot be interrupted.
-fn waits(process: u32, thread: &str) -> bool {
+/// Whether a thread is in one of these states: `S` waits in the kernel, and `D` cannot be interrupted there.
+fn has_thread(process: u32, thread: &str, states: &[&str]) -> bool {
     let threads = fs::read_dir(format!("/proc/{process}/task")).expect("list threads");
     let state =
         threads.flatten().map(|entry| fs::read_to_string(entry.path().join("stat")).unwrap_or_default());
-    state.into_iter().any(|stat| stat.contains(&format!("({thread}) D")))
+    state.into_iter().any(|stat| states.iter().any(|state| stat.contains(&format!("({thread}) {state}"))))
 }
 
 /// To report a changed name to the kernel, a node waits for the lock of the directory. A program may hold
@@ -492,7 +494,7 @@ fn a_process_is_replaced_while_a_program_waits_for_it_in_a_changed_directory() {
         let other = |dir: &Path, name: &str| dir.join(name).with_extension("other");
         // `mkdir` also waits without the lock, so names keep changing for a while.
         let change = |name: &String| {
-            thread::sleep(Duration::from_millis(100));
+            thread::sleep(Duration::from_millis(100)); // tidy-allow: spreads the changes over time
             // The kernel keeps a name only for a moment. Looking at it again needs no lock.
             assert!(there.join(name).exists());
             fs::rename(here.join(name), other(&here, name)).expect("rename on the other node");
@@ -500,13 +502,13 @@ fn a_process_is_replaced_while_a_program_waits_for_it_in_a_changed_directory() {
         thread::scope(|scope| {
             let changing = scope.spawn(|| names.iter().for_each(change));
             while !changing.is_finished() {
-                if waits(guard, "relay") {
+                if has_thread(guard, "relay", &["D"]) {
                     renew(&mut cluster, 1, end);
                     open.read_exact_at(&mut [0], 0).expect("read an open file");
                     ends.next();
                     break;
                 }
-                thread::sleep(Duration::from_millis(1));
+                thread::sleep(Duration::from_millis(1)); // tidy-allow: `eventually` would miss the moment
             }
         });
         assert!(slow.wait().expect("wait for mkdir").success(), "{end:?}");

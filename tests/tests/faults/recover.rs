@@ -26,7 +26,7 @@ fn the_second_of_two_nodes_goes_on_without_the_first() {
     let mut cluster = Cluster::start("recover-two", 2);
     let all = files(&[700, 90_000, 3_000_000, 17 << 20]);
     write(&cluster, 0, &all);
-    let (_, output, _) = cluster.node(0).tell(&["status", "--wait", "30s"]);
+    let (_, output, _) = cluster.node(0).tell(&["status", "--wait", "5m"]);
     assert!(
         output.starts_with("HEALTHY") && output.contains("`hfcache recover` on another node"),
         "{output}"

@@ -1,9 +1,10 @@
 //! Whatever the fault is: where a job fails or stalls, `status` is not HEALTHY, and names the cause.
 
 use hfcache_tests::pattern::Pattern;
+use hfcache_tests::wait::let_pass;
 use hfcache_tests::{Cluster, require};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The longest pause that docs/limits.md allows, with some time for the job itself.
 const PAUSE: Duration = Duration::from_secs(15);
@@ -62,12 +63,9 @@ fn healthy_means_that_jobs_work() {
         fault.set(&cluster, true);
         let nodes = (0..=LIGHT).filter(|node| !fault.freezes(*node));
         let mut jobs = Vec::from_iter(nodes.map(|node| (node, start_job(&cluster, node, round))));
-        let began = Instant::now();
+        let_pass(PAUSE);
         let mut suffering = Vec::new();
         for (node, job) in &mut jobs {
-            while job.try_wait().expect("look at a job").is_none() && began.elapsed() < PAUSE {
-                std::thread::sleep(Duration::from_millis(100));
-            }
             if !job.try_wait().expect("look at a job").is_some_and(|end| end.success()) {
                 let (code, out, err) = cluster.node(*node).tell(&["status"]);
                 let said = out + &err;

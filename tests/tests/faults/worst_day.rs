@@ -115,6 +115,7 @@ fn light_members_are_told_to_join_again_after_a_recovery() {
     day::in_cluster(&mut cluster, 0);
 }
 
+/// Waits without `settle`, to show that the worker `search-members` runs by itself.
 #[test]
 fn nodes_find_each_other_after_all_addresses_have_changed() {
     let mut cluster = with_model("new-addresses");

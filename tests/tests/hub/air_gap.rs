@@ -1,6 +1,5 @@
 //! After one bundle, every job works that has failed for a missing model.
 
-use hfcache_tests::eventually;
 use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
@@ -37,13 +36,11 @@ fn export(site: &Site) -> String {
     site.login("root", 0).ok("hfcache wanted --export list >/dev/null; cat list")
 }
 
-/// Carries a bundle, as soon as the list has all of these words.
+/// Carries a bundle whose list must have all of these words.
 fn cross(site: &Site, words: &[&str], options: &str) {
-    eventually("the requests are recorded", || {
-        let list = export(site);
-        words.iter().all(|word| list.contains(word))
-    });
-    println!("{}", export(site));
+    site.settle();
+    let list = export(site);
+    assert!(words.iter().all(|word| list.contains(word)), "{words:?}: {list}");
     site.login("root", 0).ok(&format!(
         "rm -rf disk; HF_ENDPOINT=$HUB hfcache bundle create --from list -o disk {options}; \
          hfcache bundle import disk --unsigned"
@@ -110,7 +107,8 @@ fn a_trip_shows_one_row_for_a_job_and_leaves_no_trash() {
         alice
             .job(Pins::Hub2)
             .refused(&format!("python $TESTS/fetch.py acme/model --file {file}"), "hfcache wanted");
-        eventually("the request is recorded", || root.ok("hfcache wanted --json").contains(file));
+        site.settle();
+        root.sees("hfcache wanted --json", file);
     }
     let table = root.ok("hfcache wanted | tr -s ' '");
     let [head, row] = table.lines().collect::<Vec<_>>()[..] else { panic!("{table}") };
@@ -189,13 +187,13 @@ fn a_crowd_loses_no_request_and_a_flood_only_its_own() {
         for mut rank in ranks {
             assert!(rank.wait().expect("run curl").success());
         }
-        eventually("all revisions are recorded", || count("@step") == 150);
+        site.settle();
+        assert_eq!(count("@step"), 150);
     }
     for path in ["flood[1-1010]/resolve/main/config.json", "model/resolve/main/config.json"] {
         assert!(ask("bob", 0, path).wait().expect("run curl").success());
     }
-    let last = "test -e /hf/hub/.wanted/models--acme--model/61002.json";
-    eventually("the last request is recorded", || root.run(last).status.success());
+    site.settle();
     // The list is full after 997 of the flood. It then keeps the newest 950, and 13 more follow.
     assert_eq!([count("flood"), count("@step")], [963, 150]);
 

@@ -3,9 +3,10 @@
 use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
-use hfcache_tests::{Check, Checks, Lab, eventually};
+use hfcache_tests::{Check, Checks, Lab, eventually, wait};
 use serde_json::Value;
 use std::process::Command;
+use std::time::Duration;
 
 const MODELS: [&str; 11] = [
     "gated",
@@ -21,14 +22,16 @@ const MODELS: [&str; 11] = [
     "passing",
 ];
 const CONTACT: &str = "help@example.org";
-const SIZE: u64 = 9 << 20;
 
 fn model(name: &str) -> [(&'static str, Pattern); 2] {
     let seed = MODELS.iter().position(|other| *other == name).expect("a model") as u64;
     let weights = if name == "pickled" { "model.pkl" } else { "model.bin" };
-    [("config.json", Pattern::new(seed, 70)), (weights, Pattern::new(seed, SIZE))]
+    // That one has several ranges.
+    let size = if name == "server" { 9 << 20 } else { 100_000 };
+    [("config.json", Pattern::new(seed, 70)), (weights, Pattern::new(seed, size))]
 }
 
+/// The first machine is the gateway, and jobs run on the second one.
 fn start(name: &str, settings: &str) -> Option<Site> {
     let publish =
         |repos: &_| MODELS.iter().for_each(|name| Hub::put(repos, &format!("acme/{name}"), &model(name)));
@@ -91,7 +94,7 @@ fn raw_is_the_file_or_its_pointer(site: &Site) {
     let [(_, config), (_, weights)] = model("new");
     let raw = |path: &str| format!("curl -sf $HF_ENDPOINT/acme/new/raw/main/{path}");
     bob(site).sees(&(raw("config.json") + " | sha256sum"), &config.sha256());
-    bob(site).sees(&raw("model.bin"), &format!("oid sha256:{}\nsize {SIZE}", weights.sha256()));
+    bob(site).sees(&raw("model.bin"), &format!("oid sha256:{}\nsize {}", weights.sha256(), weights.len));
     assert_eq!(site.hub.count("BYTES acme/new/model.bin"), 0);
 }
 
@@ -117,13 +120,12 @@ fn a_spent_allowance_stops_neither_downloads_nor_eviction(site: &Site) {
     site.hub.get("/_spend?token=hf_site");
     bob(site).fetches("acme/spent", &model("spent"));
     is_refused(&bob(site), "hf_hub_download(\"acme/only-site\", \"model.bin\")", "allowance");
-    root.sees("hfcache status --wait 30s", "allowance");
+    root.sees("hfcache status --wait 5m", "allowance");
     root.refused("hfcache doctor", "allowance");
     site.hub.get("/_spend");
-    eventually("it is evicted", || {
-        root.run("hfcache evict --unused-for 1s --yes");
-        !root.ok("hfcache ls --quiet").contains("acme/old")
-    });
+    site.settle();
+    wait::let_pass(Duration::from_secs(1));
+    assert!(!root.ok("hfcache evict --unused-for 1s --yes >&2; hfcache ls --quiet").contains("acme/old"));
 }
 
 fn a_proxy_that_refuses_fails_the_job_at_once(site: &Site) {
@@ -136,33 +138,43 @@ fn a_proxy_that_refuses_fails_the_job_at_once(site: &Site) {
         "proxy refuses connections to files.invalid",
     );
     site.hub.get("/_tunnel?status=503");
-    assert_eq!(
-        bob.run("timeout 6 python $TESTS/fetch.py acme/passing").status.code(),
-        Some(124),
-        "that may pass"
-    );
+    let mut job = bob.start("exec python $TESTS/fetch.py acme/passing 2>log");
+    eventually("the job waits, because that may pass", || {
+        assert!(job.try_wait().expect("look at the job").is_none(), "{}", bob.ok("cat log"));
+        bob.run("grep 'waiting up to' log").status.success()
+    });
+    job.kill().and_then(|()| job.wait()).expect("end the job");
 }
 
 const CHECKS: &[Check<Site>] = &[
-    ("a_missing_repository_is_not_found", a_missing_repository_is_not_found),
     ("an_expired_login_is_renewed", an_expired_login_is_renewed),
     ("an_entry_of_an_unknown_type_is_skipped", an_entry_of_an_unknown_type_is_skipped),
     ("raw_is_the_file_or_its_pointer", raw_is_the_file_or_its_pointer),
-    ("a_rule_is_no_fault_of_the_network", a_rule_is_no_fault_of_the_network),
     ("a_failed_content_server_is_left", a_failed_content_server_is_left),
-    (
-        "a_spent_allowance_stops_neither_downloads_nor_eviction",
-        a_spent_allowance_stops_neither_downloads_nor_eviction,
-    ),
     ("a_proxy_that_refuses_fails_the_job_at_once", a_proxy_that_refuses_fails_the_job_at_once),
 ];
 
 #[test]
 fn the_gateway_understands_the_answers_of_the_hub() {
+    let Some(site) = start("answers", "hub.upstream_token=hf_site") else { return };
+    Checks::run_all(&site, CHECKS);
+}
+
+#[test]
+fn clients_understand_the_refusals_of_the_gateway() {
     let rules = "hub.upstream_token=hf_site 'hub.deny=[\"acme/denied\"]' 'hub.deny_files=[\"*.pkl\"]'";
-    if let Some(site) = start("answers", rules) {
-        Checks::run_all(&site, CHECKS);
-    }
+    let Some(site) = start("refusals", rules) else { return };
+    Checks::run_all(
+        &site,
+        &[
+            ("a_missing_repository_is_not_found", a_missing_repository_is_not_found),
+            ("a_rule_is_no_fault_of_the_network", a_rule_is_no_fault_of_the_network),
+            (
+                "a_spent_allowance_stops_neither_downloads_nor_eviction",
+                a_spent_allowance_stops_neither_downloads_nor_eviction,
+            ),
+        ],
+    );
 }
 
 /// Makes the Hub speak HTTP/2, as the real one does.
@@ -204,7 +216,7 @@ fn answers_as_in_the_table(hub: &str) {
         curl.args([
             "-sS",
             "--max-time",
-            "30",
+            &wait::HANGS_AFTER.as_secs().to_string(),
             "--output",
             "/dev/null",
             "--noproxy",

@@ -116,11 +116,10 @@ fn people_find_what_jobs_have_fetched() {
     for (repo, path, ..) in FILES.iter().filter(|(.., is_fetched)| *is_fetched) {
         assert_eq!(get(&format!("/acme/{repo}/resolve/main/{path}")).status, 200);
     }
+    cluster.settle();
     for repo in ["chat", "gguf"] {
-        eventually("the card follows", || {
-            String::from_utf8_lossy(&get(&format!("/catalogue.json?name=acme/{repo}")).body)
-                .contains("license: ")
-        });
+        let about = get(&format!("/catalogue.json?name=acme/{repo}")).body;
+        assert!(String::from_utf8_lossy(&about).contains("license: "), "the card of {repo} follows");
     }
     assert_eq!(hub.count("START acme/seen/README.md"), 0);
     Checks::run_all(&World { browser, cluster }, CHECKS);

@@ -5,10 +5,9 @@ use hfcache_tests::certificates::Authority;
 use hfcache_tests::hf::{self, Client, Hub, Pins};
 use hfcache_tests::http::{self, Reply};
 use hfcache_tests::node::run;
-use hfcache_tests::pattern::{Pattern, hex};
-use hfcache_tests::{Check, Checks, Cluster, eventually, require};
+use hfcache_tests::pattern::Pattern;
+use hfcache_tests::{Check, Checks, Cluster, eventually, require, wait};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -20,25 +19,26 @@ const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 /// The git id of `{}`.
 const CONFIG: &str = "9e26dfeeb6e641a33dae4961196235bdb965b21b";
 const LARGE: Pattern = Pattern::new(1, (20 << 20) + 77);
+const SMALL: Pattern = Pattern::new(2, 2 << 20);
 
 fn ask(cluster: &Cluster, node: usize, method: &str, path: &str, more: &str) -> Reply {
     http::ask(cluster.node(node).hub(), method, path, more, b"")
 }
 
 /// Stores a model in the cache, like a client.
-fn put_model(hub: &Path, name: &str) -> String {
+fn put_model(hub: &Path, name: &str, content: Pattern) -> String {
     let model = hub.join(format!("models--acme--{name}"));
     let snapshot = model.join("snapshots").join(COMMIT);
     for dir in [&model.join("refs"), &model.join("blobs"), &model.join("trees"), &snapshot] {
         fs::create_dir_all(dir).expect("create a directory of the cache");
     }
-    let sha256 = LARGE.sha256();
-    LARGE.write(&model.join("blobs").join(&sha256)).expect("write a blob");
+    let sha256 = content.sha256();
+    content.write(&model.join("blobs").join(&sha256)).expect("write a blob");
     fs::write(model.join("blobs").join(CONFIG), "{}").expect("write a blob");
     symlink(format!("../../blobs/{sha256}"), snapshot.join("model.safetensors")).expect("link a blob");
     symlink(format!("../../blobs/{CONFIG}"), snapshot.join("config.json")).expect("link a blob");
     let weights =
-        json!({ "size": LARGE.len, "blob_id": COMMIT, "lfs_sha256": sha256, "lfs_size": LARGE.len });
+        json!({ "size": content.len, "blob_id": COMMIT, "lfs_sha256": sha256, "lfs_size": content.len });
     let files = json!({ "config.json": { "size": 2, "blob_id": CONFIG }, "model.safetensors": weights });
     let tree = json!({ "format_version": 1, "files": files }).to_string();
     fs::write(model.join(format!("trees/{COMMIT}.json")), tree).expect("write the list of files");
@@ -59,7 +59,8 @@ fn every_node_serves_the_cache() {
 }
 
 fn files(cluster: &Cluster) {
-    let sha256 = put_model(&cluster.path(0, "hub"), "tiny");
+    let sha256 = put_model(&cluster.path(0, "hub"), "tiny", LARGE);
+    let bytes = LARGE.bytes();
     let path = "/acme/tiny/resolve/main/model.safetensors";
     for node in [1, 2, 0] {
         let head = ask(cluster, node, "HEAD", path, "");
@@ -80,10 +81,10 @@ fn files(cluster: &Cluster) {
         let wanted = wanted.map(|(name, value)| (name.to_owned(), value.to_owned()));
         assert_eq!((head.status, headers), (200, BTreeMap::from(wanted)), "node {node}");
         assert!(head.body.is_empty());
-        assert_eq!(hex(&Sha256::digest(ask(cluster, node, "GET", path, "").body)), sha256, "node {node}");
+        assert!(ask(cluster, node, "GET", path, "").body == bytes, "node {node}");
         let part = ask(cluster, node, "GET", path, "Range: bytes=1048570-20971526\r\n");
         assert_eq!((part.status, part.body.len()), (206, 19_922_957));
-        assert!(part.body == LARGE.bytes()[1_048_570..20_971_527], "node {node}");
+        assert!(part.body == bytes[1_048_570..20_971_527], "node {node}");
     }
     let info = ask(cluster, 2, "GET", "/api/models/acme/tiny", "");
     let info: Value = serde_json::from_slice(&info.body).expect("JSON");
@@ -167,27 +168,26 @@ fn encryption(cluster: &mut Cluster) {
     assert!(
         node.tell(&["status", "--metrics"]).1.contains("\nhfcache_certificate_expiry_timestamp_seconds ")
     );
+    put_model(&cluster.path(0, "hub"), "small", SMALL);
     let fetch = |pins: Pins, name: &str| {
         let home = cluster.lab().dir(name);
         let client = Client::at(pins, &url, &home.join("hub"), &home);
         let variables = authority.variables().into_iter();
         let client = variables.fold(client, |client, (name, value)| client.with_env(name, value));
-        let seen = client.fetch(&["acme/tiny", "--revision", COMMIT]);
-        assert_eq!(seen["files"]["model.safetensors"], LARGE.sha256(), "{pins:?}");
+        let seen = client.fetch(&["acme/small"]);
+        assert_eq!(seen["files"]["model.safetensors"], SMALL.sha256(), "{pins:?}");
     };
-    fetch(Pins::Newest, "newest");
+    fetch(Pins::Hub2, "hub2");
     fetch(Pins::Hub0, "hub0");
     let mut pull = node.command(&["pull", &format!("acme/tiny@{COMMIT}"), "--endpoint", &url]);
     pull.env("SSL_CERT_FILE", authority.file());
-    hf::successful_output(&run(pull, Duration::from_secs(30)).expect("the command finishes"));
+    hf::successful_output(&run(pull, wait::HANGS_AFTER).expect("the command finishes"));
 
     let served = || {
         let mut ask = Command::new(hf::system_python());
         let script = "import ssl, sys; print(ssl.get_server_certificate((sys.argv[1], int(sys.argv[2]))))";
         ask.args(["-c", script, &address.ip().to_string(), &address.port().to_string()]);
-        hf::successful_output(&run(ask, Duration::from_secs(30)).expect("the script finishes"))
-            .trim()
-            .to_owned()
+        hf::successful_output(&run(ask, wait::HANGS_AFTER).expect("the script finishes")).trim().to_owned()
     };
     let is_served = |certificate: &Path| served() == fs::read_to_string(certificate).expect("read it").trim();
     assert!(is_served(&used.certificate));
@@ -202,13 +202,15 @@ fn encryption(cluster: &mut Cluster) {
     });
     fs::copy(&renewed.key, &used.key).expect("renew the key");
     eventually("the new certificate is used", || is_served(&renewed.certificate));
-    fetch(Pins::Newest, "renewed");
+    fetch(Pins::Hub2, "renewed");
 }
 
 /// The endpoint starts after the mount, because its files may be there. Here, one of them is a named pipe.
 #[test]
 fn a_node_is_not_ready_before_its_endpoint() {
-    let mut cluster = Cluster::start_managed("late-endpoint", 1, "http://127.0.0.1:1");
+    let repos = tempfile::tempdir().expect("create a directory");
+    let upstream = Hub::start(&repos.path().join("repos"));
+    let mut cluster = Cluster::start_managed("late-endpoint", 1, &upstream.endpoint());
     let node = cluster.node_mut(0);
     eventually("the gateway is known", || node.json(&["managed", "status"])["gateway"] == true);
     let authorities = node.path("ca.pem");
@@ -225,7 +227,7 @@ fn a_node_is_not_ready_before_its_endpoint() {
     assert_eq!((&status["mount"]["ready"], code), (&json!(false), 1), "{status}");
     std::thread::scope(|scope| {
         let early = scope.spawn(|| node.json(&["managed", "status"]));
-        std::thread::sleep(Duration::from_secs(1));
+        wait::let_pass(Duration::from_secs(1));
         drop(pipe);
         assert_eq!(early.join().expect("the command ends")["gateway"], true, "it waits for the endpoint");
     });
@@ -244,7 +246,7 @@ print(s.makefile().readline().split()[1])";
 /// A repository of a group is served to its members only, whom the Unix socket can tell from others.
 fn users(cluster: &mut Cluster) {
     require!(Root);
-    put_model(&cluster.path(0, "hub"), "gated");
+    put_model(&cluster.path(0, "hub"), "gated", SMALL);
     let gated = cluster.path(0, "hub/models--acme--gated");
     let (code, _, printed) =
         cluster.node(0).tell(&["share", "set", gated.to_str().expect("a UTF-8 path"), "--group", "3000"]);
@@ -261,7 +263,7 @@ fn users(cluster: &mut Cluster) {
         let mut command = Command::new("setpriv");
         command.args(["--reuid=1003", "--regid=1003", &format!("--groups={groups}"), hf::system_python()]);
         command.args(["-c", BY_SOCKET]).arg(&socket).arg(path);
-        let output = run(command, Duration::from_secs(30)).expect("the script finishes");
+        let output = run(command, wait::HANGS_AFTER).expect("the script finishes");
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     };
     assert_eq!((by_socket("1003,3000").as_str(), by_socket("1003").as_str()), ("200", "403"));

@@ -39,12 +39,13 @@ fn one_user_takes_neither_all_connections_nor_much_memory() {
     };
     site.start("--managed --upstream $HUB");
     let load = start_alice(&site, "");
-    // Alice's own idle connections make room for her, too. They would only time out after two minutes.
+    // Alice's own idle connections make room for her, too.
     for user in ["bob", "alice"] {
-        let download =
-            "curl -sS --max-time 60 http://127.0.0.1:8610/acme/cached/resolve/main/model.bin | sha256sum";
+        let download = "curl -sS http://127.0.0.1:8610/acme/cached/resolve/main/model.bin | sha256sum";
         site.login(user, 0).sees(download, &SMALL[1].1.sha256());
     }
+    let held = site.machine(0).ok("ss -Htn state established sport = :8610 | wc -l");
+    assert!(held.parse::<u32>().expect("a number") > 100, "they have waited until her connections timed out");
     stop_alice(&site, load);
 }
 
@@ -64,7 +65,7 @@ fn models_load_while_another_user_overloads_the_node() {
     let time = |repo: &str, files: &hf::Files<'_>| {
         let began = std::time::Instant::now();
         bob.fetches(repo, files);
-        began.elapsed()
+        began.elapsed() // tidy-allow: a measurement
     };
     let cached = || {
         let mut times = [(); 9].map(|()| time("acme/cached", &CACHED));

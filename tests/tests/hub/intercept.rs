@@ -5,7 +5,7 @@ use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::certificates::Authority;
 use hfcache_tests::site::{Login, Site};
-use hfcache_tests::{Check, Checks, eventually, require};
+use hfcache_tests::{Check, Checks, require};
 use serde_json::json;
 use std::path::Path;
 
@@ -14,6 +14,8 @@ const FILES: [(&str, Pattern); 2] = [("config.json", Pattern::new(1, 70)), ("mod
 const NAMES: &str = "DNS:huggingface.co,DNS:hf.co";
 const STORE: &str = "/etc/ssl/certs/ca-certificates.crt";
 const ONE_LINE: &str = "eval \"$(hfcache env)\"";
+/// With these, updates of the trust store are quick.
+const FEW_AUTHORITIES: &str = "sed -i '20,$d' /etc/ca-certificates.conf; update-ca-certificates --fresh";
 const CURL: &str = "curl -sS --fail-with-body";
 
 fn site(name: &str, size: usize, publish: impl FnOnce(&Path)) -> Option<Site> {
@@ -33,9 +35,6 @@ fn site(name: &str, size: usize, publish: impl FnOnce(&Path)) -> Option<Site> {
 /// Restarts a node with new settings. Returns the commands that hfcache has printed, except `doctor`.
 fn configure(root: &Login<'_>, settings: &str) -> String {
     let output = root.ok(&format!("hfcache config set {settings}; systemctl restart hfcache"));
-    eventually("the endpoint runs", || {
-        root.run("curl -s http://127.0.0.1:8610/api/whoami-v2").status.success()
-    });
     let steps = output.lines().filter(|line| line.starts_with("  ") && !line.contains("doctor"));
     Vec::from_iter(steps).join("\n")
 }
@@ -168,7 +167,8 @@ fn a_gateway_never_asks_itself(site: &Site) {
     configure(&root, "hub.proxy=");
     alice.refused(&missing, "DNS has no other address");
     gets(&alice, CURL, &url("one"));
-    eventually("the request is recorded", || root.ok("hfcache wanted").contains("acme/four"));
+    site.settle();
+    root.sees("hfcache wanted", "acme/four");
 }
 
 const CHECKS: &[Check<Site>] = &[
@@ -184,8 +184,7 @@ const CHECKS: &[Check<Site>] = &[
 fn it_is_turned_on_and_off() {
     let Some(site) = site("intercept", 1, |_| ()) else { return };
     let root = site.login("root", 0);
-    // With few authorities, updates are quick.
-    root.ok("sed -i '20,$d' /etc/ca-certificates.conf; update-ca-certificates --fresh");
+    root.ok(FEW_AUTHORITIES);
     let before = system_state(&root);
     site.start("--managed --upstream $HUB");
     is_off(&root);
@@ -219,6 +218,7 @@ fn it_is_turned_on_and_off() {
 fn a_site_has_its_own_certificate_and_a_token() {
     let Some(site) = site("intercept-site", 1, |_| ()) else { return };
     let [root, alice] = ["root", "alice"].map(|user| site.login(user, 0));
+    root.ok(FEW_AUTHORITIES);
     site.start("--upstream $HUB");
     let authority = Authority::new(&site.dir("authority"));
     let settings = |names| {

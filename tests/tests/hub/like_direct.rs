@@ -9,7 +9,7 @@ use std::path::Path;
 const ENDPOINT: &str = "http://127.0.0.1:8610";
 /// As on a minimal installation.
 const NO_AUTHORITIES: &str = "export SSL_CERT_FILE=/dev/null SSL_CERT_DIR=/nonexistent";
-const ROWS: Pattern = Pattern::new(7, 12 << 20);
+const ROWS: Pattern = Pattern::new(7, 6 << 20);
 
 fn model(seed: u64) -> [(&'static str, Pattern); 2] {
     [("config.json", Pattern::new(seed, 70)), ("model.safetensors", Pattern::new(seed, 200_000))]
@@ -24,7 +24,7 @@ fn one_file_of_many_costs_a_few_calls(site: &Site) {
     let calls =
         || ["revision", "tree", "paths-info"].map(|route| site.hub.count(&format!("API {route} acme/many")));
     site.hub.get("/_page?entries=2");
-    for name in ["17", "3"] {
+    for name in ["11", "3"] {
         assert_eq!(
             bob.ok(&format!(
                 "wc -c <$({})",
@@ -36,17 +36,25 @@ fn one_file_of_many_costs_a_few_calls(site: &Site) {
     assert!(calls().iter().sum::<u64>() <= 6, "{:?}", calls());
     bob.refused(&python("hf_hub_download(\"acme/many\", \"none\")"), "EntryNotFound");
     // Whoever wants all files still gets them.
-    assert_eq!(bob.ok(&format!("ls $({}) | wc -l", python("print(snapshot_download(\"acme/many\"))"))), "60");
+    assert_eq!(bob.ok(&format!("ls $({}) | wc -l", python("print(snapshot_download(\"acme/many\"))"))), "14");
     site.hub.get("/_page?entries=1000");
 }
 
-fn a_part_of_a_large_dataset_loads_without_the_hub(site: &Site) {
-    let load = r#"timeout 60 python -c 'import datasets; print(datasets.load_dataset("acme/corpus", "en")["train"][0])'"#;
+const WITH_DATASETS: &str =
+    r#"python -c 'import datasets; print(datasets.load_dataset("acme/corpus", "en")["train"][0])'"#;
+/// Finds and reads the files as `datasets` does.
+const WITH_THE_CLIENT: &str = r#"python -c '
+from huggingface_hub import HfFileSystem, dataset_info, hf_hub_download
+commit = dataset_info("acme/corpus").sha
+for path in HfFileSystem().glob(f"datasets/acme/corpus@{commit}/en/*.csv"):
+    print(open(hf_hub_download("acme/corpus", path.split("/", 3)[3], repo_type="dataset", revision=commit)).read())'"#;
+
+fn a_part_of_a_large_dataset_loads_without_the_hub(site: &Site, pins: Pins, load: &str) {
     let root = site.login("root", 0);
     let repo = "/hf/hub/datasets--acme--corpus";
     // With so many pages, the gateway stores no list.
     site.hub.get("/_page?entries=2");
-    site.login("alice", 1).job(Pins::Data).sees(load, "hello");
+    site.login("alice", 1).job(pins).sees(load, "hello");
     root.ok(&format!("test ! -e {repo}/trees"));
     site.hub.get("/_page?entries=1000");
 
@@ -54,13 +62,13 @@ fn a_part_of_a_large_dataset_loads_without_the_hub(site: &Site) {
     // No answer is left in memory.
     root.ok("systemctl restart hfcache; ls /hf/hub");
     site.wait_ready(true);
-    site.login("bob", 0).job(Pins::Data).sees(load, "hello");
+    site.login("bob", 0).job(pins).sees(load, "hello");
     site.hub.get("/_down");
     eventually("the Hub is asked again", || root.run("hfcache pull acme/last --dry-run").status.success());
 }
 
 fn small_files_arrive_ahead_of_a_job_that_takes_all(site: &Site) {
-    let bob = site.login("bob", 1).job(Pins::Hub2);
+    let bob = site.login("bob", 0).job(Pins::Hub2);
     let fetch = |range: &str| {
         bob.ok(&python(&format!("[hf_hub_download(\"acme/run\", f\"{{n:03}}\") for n in range({range})]")))
     };
@@ -77,9 +85,12 @@ fn ranges_are_right_after_a_damaged_download(site: &Site) {
     let url = format!("{ENDPOINT}/acme/rows/resolve/main/train.bin");
     let [alice, bob] = ["alice", "bob"].map(|user| site.login(user, 1));
     site.hub.get("/_trouble?file=acme/rows/train.bin&kind=corrupt&times=1");
-    site.hub.get("/_pace?bytes=4000000");
-    alice.ok(&format!("! curl -sf -o rows {url}; test -s rows"));
-    site.hub.get("/_pace?bytes=0");
+    // The damage comes after the stall, so she has begun by then.
+    site.hub.get("/_stall?on=1&after=100000");
+    let first = alice.start(&format!("curl -Nsf -o rows {url}"));
+    eventually("she has some bytes", || alice.run("test -s rows").status.success());
+    site.hub.get("/_stall?on=0");
+    assert!(!hf::end(first).status.success());
     bob.ok("hfcache pull acme/rows");
     assert_eq!(
         bob.run(&format!("curl -sf -r 5000000-5000018 {url}")).stdout,
@@ -150,12 +161,12 @@ fn a_gateway_says_what_it_cannot_reach(site: &Site) {
     gateway.sees("hfcache doctor || true", "large files arrive from");
     site.hub.get("/_down?kind=page");
     other.ok(&format!("! curl -sf {ENDPOINT}/api/models/acme/never"));
-    eventually("status names the fault", || other.ok("hfcache status --wait 30s").contains("web page"));
+    eventually("status names the fault", || other.ok("hfcache status --wait 5m").contains("web page"));
     gateway.refused("hfcache doctor", "hub.proxy");
     assert!(failing().ends_with(" 1"), "{}", failing());
     site.hub.get("/_down");
     eventually("the Hub is asked again", || other.run("hfcache pull acme/later").status.success());
-    eventually("the fault is forgotten", || !other.ok("hfcache status --wait 30s").contains("web page"));
+    eventually("the fault is forgotten", || !other.ok("hfcache status --wait 5m").contains("web page"));
     assert!(failing().ends_with(" 0"), "{}", failing());
 }
 
@@ -183,9 +194,8 @@ fn a_self_signed_mirror_is_trusted_or_refused_at_once(site: &Site) {
     };
     let bob = site.login("bob", 1).job(Pins::Hub2);
     restart("hub.upstream=https://127.0.0.1:9443");
-    for words in ["on the gateway node1", "hub.ca"] {
-        bob.refused("timeout 30 python $TESTS/fetch.py acme/mirrored", words);
-    }
+    let refusal = bob.ok("! python $TESTS/fetch.py acme/mirrored 2>&1");
+    assert!(refusal.contains("on the gateway node1") && refusal.contains("hub.ca"), "{refusal}");
     root.refused("hfcache doctor", "certificate");
     restart(&format!("hub.ca={dir}/certificate"));
     eventually("the refusal is forgotten", || {
@@ -197,12 +207,13 @@ fn a_self_signed_mirror_is_trusted_or_refused_at_once(site: &Site) {
 const CHECKS: &[Check<Site>] = &[
     ("what_others_have_read_changes_no_load", what_others_have_read_changes_no_load),
     ("one_file_of_many_costs_a_few_calls", one_file_of_many_costs_a_few_calls),
-    ("small_files_arrive_ahead_of_a_job_that_takes_all", small_files_arrive_ahead_of_a_job_that_takes_all),
     ("ranges_are_right_after_a_damaged_download", ranges_are_right_after_a_damaged_download),
     ("what_only_one_user_sees_is_private", what_only_one_user_sees_is_private),
     ("a_list_goes_on_after_a_wrong_name", a_list_goes_on_after_a_wrong_name),
     ("a_gateway_says_what_it_cannot_reach", a_gateway_says_what_it_cannot_reach),
-    ("a_part_of_a_large_dataset_loads_without_the_hub", a_part_of_a_large_dataset_loads_without_the_hub),
+    ("a_part_of_a_large_dataset_loads_without_the_hub", |site| {
+        a_part_of_a_large_dataset_loads_without_the_hub(site, Pins::Hub2, WITH_THE_CLIENT)
+    }),
     ("ollama_gets_a_template_or_a_way_out", ollama_gets_a_template_or_a_way_out),
     ("plain_http_needs_no_authorities", plain_http_needs_no_authorities),
     (
@@ -216,17 +227,13 @@ fn put_gguf(repos: &Path, repo: &str, bytes: &[u8]) {
     std::fs::write(repos.join(repo).join("model-Q4_K_M.gguf"), bytes).expect("write the model");
 }
 
-#[test]
-fn users_get_what_the_hub_would_give_them() {
-    let Some(site) = Site::new("like-direct", 2, |repos| {
+fn start(name: &str) -> Option<Site> {
+    let site = Site::new(name, 2, |repos| {
         for (seed, name) in (1..).zip(["part", "second", "later", "mirrored", "unmarked", "last"]) {
             Hub::put(repos, &format!("acme/{name}"), &model(seed));
         }
-        for number in 1..=60 {
+        for number in 1..=14 {
             Hub::put(repos, "acme/many", &[(&number.to_string(), Pattern::new(100 + number, 9))]);
-        }
-        for number in 0..200 {
-            Hub::put(repos, "acme/run", &[(&format!("{number:03}"), Pattern::new(200 + number, 9))]);
         }
         for number in 0..12 {
             Hub::put(
@@ -243,11 +250,35 @@ fn users_get_what_the_hub_would_give_them() {
         for (repo, template) in [("acme/chat", CHAT_ML), ("acme/odd", "{{ messages | join('~') }}")] {
             put_gguf(repos, repo, &[gguf(template), vec![0; 100_000]].concat());
         }
+    })?;
+    site.start("--managed --upstream $HUB");
+    Some(site)
+}
+
+#[test]
+fn users_get_what_the_hub_would_give_them() {
+    let Some(site) = start("like-direct") else { return };
+    Checks::run_all(&site, CHECKS);
+}
+
+#[test]
+#[ignore = "daily clients: another Python environment"]
+fn datasets_loads_a_part_without_the_hub() {
+    let Some(site) = start("large-dataset") else { return };
+    a_part_of_a_large_dataset_loads_without_the_hub(&site, Pins::Data, WITH_DATASETS);
+}
+
+#[test]
+fn small_files_are_read_ahead() {
+    let Some(site) = Site::new("runs", 1, |repos| {
+        for number in 0..200 {
+            Hub::put(repos, "acme/run", &[(&format!("{number:03}"), Pattern::new(200 + number, 9))]);
+        }
     }) else {
         return;
     };
     site.start("--managed --upstream $HUB");
-    Checks::run_all(&site, CHECKS);
+    small_files_arrive_ahead_of_a_job_that_takes_all(&site);
 }
 
 #[test]
@@ -268,7 +299,8 @@ fn bundles_bring_the_tags_that_a_job_lists() {
     // The first bundle brings the list, and the second the files of the tag.
     for round in 1..=2 {
         bob.refused(&job, "acme/arm");
-        eventually("the request is listed", || root.ok("hfcache wanted").contains("acme/arm"));
+        site.settle();
+        root.sees("hfcache wanted", "acme/arm");
         root.ok(&format!("hfcache wanted --export list{round}"));
         root.outside(Pins::Hub2)
             .ok(&format!("HF_HUB_CACHE=outside hfcache bundle create --from list{round} -o bundle{round}"));
@@ -277,7 +309,8 @@ fn bundles_bring_the_tags_that_a_job_lists() {
     bob.fetches("acme/arm --revision v2.1", &model(2));
 
     bob.ok("! hfcache pull acme/typo acme/right");
-    eventually("both are listed", || root.ok("hfcache wanted --quiet | xargs") == "acme/right acme/typo");
+    site.settle();
+    assert_eq!(root.ok("hfcache wanted --quiet | xargs"), "acme/right acme/typo");
     assert_eq!(root.ok("hfcache wanted --clear acme/typo >/dev/null; hfcache wanted --quiet"), "acme/right");
 }
 

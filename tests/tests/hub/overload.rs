@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const CLIENTS: usize = 100;
 /// More than a node has connections for shards to another one.
 const FILES: usize = 12;
@@ -32,9 +31,7 @@ fn path(file: usize) -> String {
 
 /// A client that has sent its request. It leaves when it is dropped.
 fn client(address: SocketAddr, path: &str) -> TcpStream {
-    let stream = http::send(address, "localhost", "GET", path, "", &[]);
-    stream.set_read_timeout(Some(TIMEOUT)).expect("set a timeout");
-    stream
+    http::send(address, "localhost", "GET", path, "", &[])
 }
 
 fn status(client: &mut TcpStream) -> String {
@@ -84,8 +81,8 @@ impl World {
         for (writer, reader) in [(0, 1), (1, 0), (0, 1)] {
             let number = self.written.fetch_add(1, Ordering::Relaxed);
             let [to, from] = [writer, reader].map(|node| self.cluster.path(node, &format!("file{number}")));
-            within(TIMEOUT, "use the mounts", move || {
-                let content = Pattern::new(100 + number, 4 << 20);
+            within(wait::HANGS_AFTER, "use the mounts", move || {
+                let content = Pattern::new(100 + number, 2 << 20);
                 content.write(&to).expect("write");
                 content.check(&from).expect("read");
             });
@@ -126,8 +123,8 @@ fn a_hundred_clients_of_a_bad_upstream_do_no_harm() {
     let clients = world.clients();
     let unknown = |n: usize| client(world.cluster.node(n % 2).hub(), &format!("/api/models/acme/unknown{n}"));
     let others = Vec::from_iter((0..10).map(unknown));
+    eventually("all downloads wait", || hub.count("STALLED") >= FILES as u64);
     world.mounts_work();
-    assert!(hub.count("STALLED") >= FILES as u64);
     drop((clients, others));
     eventually("the gateway gives up", || hub.count("STALLED") == 0);
     world.becomes_idle();
@@ -142,7 +139,7 @@ fn a_hundred_clients_of_a_bad_upstream_do_no_harm() {
     drop(clients);
     eventually("the downloads end", || {
         let before = hub.counts();
-        std::thread::sleep(Duration::from_secs(1));
+        wait::let_pass(Duration::from_secs(1));
         hub.counts() == before
     });
     world.becomes_idle();

@@ -5,9 +5,7 @@ use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Check, Checks, Cluster, Lab, eventually, node, require, wait};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(90);
 const MIB: u64 = 1 << 20;
 
 fn shard(number: u64) -> String {
@@ -73,7 +71,9 @@ impl World {
     fn pull(&self, model: &str, include: &str) {
         let endpoint = format!("http://{}", self.node().hub());
         let args = ["pull", "--endpoint", &endpoint, &format!("acme/{model}"), "--include", include];
-        hf::successful_output(&node::run(self.node().command(&args), SOON).expect("the pull ends"));
+        hf::successful_output(
+            &node::run(self.node().command(&args), wait::HANGS_AFTER).expect("the pull ends"),
+        );
     }
 
     fn counts(&self, what: &str, model: &str) -> [u64; 5] {
@@ -129,7 +129,8 @@ fn one_shard_brings_the_others_of_its_format(world: &World) {
     assert_eq!(world.counts("START", "set"), [1, 0, 1, 1, 1]);
     world.hub.get("/_stall?on=0");
     gets(job, "set", 3);
-    eventually("all are stored", || (1..=5).all(|number| world.blob("set", number).exists()));
+    world.cluster.settle();
+    assert!((1..=5).all(|number| world.blob("set", number).exists()));
     assert_eq!(world.counts("START", "set"), [1; 5]);
     assert!(!world.hub.counts().to_string().contains(".bin"));
 }
@@ -139,7 +140,8 @@ fn gated_shards_come_with_the_token_of_their_user(world: &World) {
     assert!(!hf::end(world.curl("gated", 1, "hf_other")).status.success());
     assert_eq!(world.counts("RESOLVE", "gated"), [0; 5]);
     assert!(hf::end(world.curl("gated", 1, "hf_good")).status.success());
-    eventually("all are stored", || (1..=5).all(|number| world.blob("gated", number).exists()));
+    world.cluster.settle();
+    assert!((1..=5).all(|number| world.blob("gated", number).exists()));
 }
 
 fn the_node_stays_two_shards_ahead_of_a_loader(world: &World) {
@@ -200,7 +202,8 @@ fn read_ahead_keeps_to_rules_and_windows_and_ends_with_its_client() {
 
     world.cluster.configure(0, &[("deny_files", "[\"*00005-of-*\"]")]);
     gets(world.job("denied", 1), "denied", 1);
-    eventually("the allowed ones are stored", || (1..=4).all(|number| world.blob("denied", number).exists()));
+    world.cluster.settle();
+    assert!((1..=4).all(|number| world.blob("denied", number).exists()));
 
     let hub = world.cluster.node(0).path("hub").display().to_string();
     world.cluster.node(0).json(&["quota", "set", &hub, "--bytes", "100MiB"]);

@@ -37,7 +37,7 @@ fn commits(cluster: &Cluster) {
     std::thread::scope(|scope| {
         for node in 0..3 {
             scope.spawn(move || {
-                for number in 0..5 {
+                for number in 0..2 {
                     let path = format!("from-{node}/{number}");
                     let commit = lines(&[
                         json!({ "key": "header", "value": { "summary": path } }),
@@ -52,10 +52,10 @@ fn commits(cluster: &Cluster) {
     });
     for node in 0..3 {
         let (_, info) = ask(cluster, node, "GET", "/api/models/acme/tiny", "");
-        assert_eq!(info["siblings"].as_array().map(Vec::len), Some(16), "node {node}: {info}");
+        assert_eq!(info["siblings"].as_array().map(Vec::len), Some(7), "node {node}: {info}");
         let head = info["sha"].as_str().expect("a commit");
         let snapshot = cluster.path(node, &format!("hub/models--acme--tiny/snapshots/{head}"));
-        assert_eq!(fs::read_to_string(snapshot.join("from-2/4")).expect("read a file in the mount"), "hello");
+        assert_eq!(fs::read_to_string(snapshot.join("from-2/1")).expect("read a file in the mount"), "hello");
         let unknown = lines(&[
             json!({ "key": "header", "value": { "summary": "unknown content" } }),
             json!({ "key": "lfsFile", "value": { "path": "x", "oid": "5".repeat(64), "size": 5 } }),

@@ -13,14 +13,18 @@ const MODELS: [&str; 8] = ["gated", "private", "rough", "invalid", "Mixed-Case",
 const MANY: u64 = 80;
 /// More than `ls` looks at.
 const WIDE: u64 = 1_024;
-const LARGE: u64 = 40 << 20;
+/// A gateway asks for it in three ranges.
+const LARGE: u64 = 9 << 20;
+/// More ranges than a gateway asks for at once.
+const SLOW: u64 = 40 << 20;
+const SIZE: u64 = 1_100_000;
 
 fn model(name: &str) -> [(&'static str, Pattern); 3] {
     let seed = MODELS.iter().position(|other| *other == name).expect("a model") as u64;
     [
         ("a.json", Pattern::new(seed, 70)),
         ("b.json", Pattern::new(seed, 80)),
-        ("model.bin", Pattern::new(seed, 3 << 20)),
+        ("model.bin", Pattern::new(seed, SIZE)),
     ]
 }
 
@@ -46,9 +50,11 @@ fn only_those_with_access_get_it(site: &Site, name: &str, control: &str) {
 
     allow("hf_bob");
     bob.fetches(&repo, &model(name));
-    eventually("alice loses her access", || !alice.run(&fetch).status.success());
+    let ask = format!("curl -fI --oauth2-bearer hf_alice $HF_ENDPOINT/{repo}/resolve/main/model.bin");
+    eventually("alice loses her access", || !alice.run(&ask).status.success());
+    alice.refused(&fetch, name);
     alice.refused(&read, "Permission denied");
-    assert_eq!(site.hub.count(&format!("BYTES {repo}/model.bin")), 3 << 20);
+    assert_eq!(site.hub.count(&format!("BYTES {repo}/model.bin")), SIZE);
 }
 
 fn passing_trouble_is_waited_out(site: &Site) {
@@ -66,36 +72,43 @@ fn passing_trouble_is_waited_out(site: &Site) {
     bob.refused("hfcache pull acme/invalid", "invalid list of files");
     bob.ok("test ! -e /hf/hub/models--acme--invalid/trees");
     site.hub.get("/_page?entries=1000");
+}
+
+/// A gateway remembers it for a minute.
+fn an_invalid_list_is_asked_for_again(site: &Site) {
+    let bob = site.login("bob", 1);
     eventually("the list is asked for again", || bob.run("hfcache pull acme/invalid").status.success());
     bob.job(Pins::Hub2).fetches("acme/invalid", &model("invalid"));
 }
+
+/// Downloads whole repositories, and prints the hashes of their weights.
+const HASH_WEIGHTS: &str = r#"
+import hashlib, sys, huggingface_hub
+for name in sys.argv[1:]:
+    print(hashlib.sha256(open(huggingface_hub.snapshot_download(name) + "/model.bin", "rb").read()).hexdigest())"#;
 
 fn all_names_lead_to_one_copy(site: &Site) {
     site.hub.get("/_move?old=old&new=acme/new");
     let root = site.login("root", 1);
     for pins in [Pins::Hub0, Pins::Hub2] {
         let bob = site.login("bob", 1).job(pins);
-        for (name, of) in [
-            ("acme/mixed-case", "Mixed-Case"),
-            ("ACME/Mixed-Case", "Mixed-Case"),
-            ("old", "new"),
-            ("acme/new", "new"),
-        ] {
-            bob.fetches(name, &model(of));
-            bob.after("export HF_HUB_OFFLINE=1").fetches(name, &model(of));
+        let names = ["acme/mixed-case", "ACME/Mixed-Case", "old", "acme/new"].join(" ");
+        let wanted = ["Mixed-Case", "Mixed-Case", "new", "new"].map(|of| model(of)[2].1.sha256()).join("\n");
+        for bob in [bob.clone(), bob.after("export HF_HUB_OFFLINE=1")] {
+            assert_eq!(bob.ok(&format!("python -c '{HASH_WEIGHTS}' {names}")), wanted, "{pins:?}");
         }
     }
     site.login("bob", 1).refused("hfcache alias short acme/new", "Permission denied");
     root.sees("hfcache alias short ACME/NEW", "short -> acme/new");
     root.refused("hfcache alias acme/new acme/mixed-case", "exists already");
-    site.login("bob", 1).job(Pins::Hub1).fetches("short", &model("new"));
+    site.login("bob", 1).job(Pins::Hub2).fetches("short", &model("new"));
     assert_eq!(
         root.ok("hfcache ls --quiet | grep -i 'case\\|new\\|old\\|short' | xargs"),
         "acme/Mixed-Case acme/new"
     );
     assert_eq!(
         ["Mixed-Case", "new"].map(|name| site.hub.count(&format!("BYTES acme/{name}/model.bin"))),
-        [3 << 20; 2]
+        [SIZE; 2]
     );
     root.ok("hfcache alias short --remove; test ! -L /hf/hub/models--short; hfcache verify old");
 }
@@ -138,19 +151,21 @@ fn downloads_wait_for_their_turn(site: &Site) {
 fn a_file_costs_one_request_and_limits_mean_waiting(site: &Site) {
     let bob = site.login("bob", 1);
     site.hub.get("/_cdn");
-    site.hub.get("/_limit?requests=2&seconds=8");
+    site.hub.get("/_limit?requests=2&seconds=2");
     bob.ok("hfcache pull acme/large; hfcache verify acme/large");
     let resolved = ["1", "2", "3"].map(|name| site.hub.count(&format!("RESOLVE acme/large/{name}")));
     assert_eq!((resolved, site.hub.count("TOKENS")), ([1; 3], 0));
     assert!((1..=4).contains(&site.hub.count("LIMITED")), "{}", site.hub.counts());
+}
 
-    // The address expires during this download.
+fn an_address_expires_during_a_download(site: &Site) {
+    let bob = site.login("bob", 1);
     for control in ["limit?requests=1000&seconds=1", "cdn?seconds=1", "pace?bytes=2000000"] {
         site.hub.get(&format!("/_{control}"));
     }
     bob.ok("hfcache pull acme/slow; hfcache verify acme/slow");
     assert!(site.hub.count("RESOLVE acme/slow/1") > 1);
-    assert_eq!(site.hub.count("BYTES acme/slow/1"), LARGE);
+    assert_eq!(site.hub.count("BYTES acme/slow/1"), SLOW);
 }
 
 fn a_branch_moves_with_the_last_of_many_files(site: &Site) {
@@ -196,41 +211,53 @@ fn ls_takes_large_repositories_from_the_counters(site: &Site) {
 
 const CHECKS: &[Check<Site>] = &[
     ("gated", |site| only_those_with_access_get_it(site, "gated", "gate")),
-    ("private", |site| only_those_with_access_get_it(site, "private", "hide")),
     ("passing_trouble_is_waited_out", passing_trouble_is_waited_out),
     ("all_names_lead_to_one_copy", all_names_lead_to_one_copy),
     ("a_small_range_downloads_nothing_else", a_small_range_downloads_nothing_else),
     ("branches_and_kernels_are_those_of_the_hub", branches_and_kernels_are_those_of_the_hub),
     ("a_branch_moves_with_the_last_of_many_files", a_branch_moves_with_the_last_of_many_files),
-    ("ls_takes_large_repositories_from_the_counters", ls_takes_large_repositories_from_the_counters),
-    ("downloads_wait_for_their_turn", downloads_wait_for_their_turn),
     ("a_file_costs_one_request_and_limits_mean_waiting", a_file_costs_one_request_and_limits_mean_waiting),
 ];
 
-#[test]
-fn the_gateway_works_with_a_hub_like_the_real_one() {
-    let Some(site) = Site::new("upstream", 2, |repos| {
-        let numbered = |repo: &str, seed: u64, files: u64, size: u64| {
+/// `numbered` has repositories whose files are named by numbers: the name, the number of files, and their size.
+fn start(name: &str, numbered: &[(&str, u64, u64)]) -> Option<Site> {
+    let site = Site::new(name, 2, |repos| {
+        for (seed, &(repo, files, size)) in (10_000..).step_by(10_000).zip(numbered) {
             for number in 1..=files {
-                let file: &hf::Files<'_> = &[(&number.to_string(), Pattern::new(seed + number, size))];
-                Hub::put(repos, repo, file);
+                Hub::put(repos, repo, &[(&number.to_string(), Pattern::new(seed + number, size))]);
             }
-        };
+        }
         for name in MODELS {
             Hub::put(repos, &format!("acme/{name}"), &model(name));
         }
         Hub::put(repos, "kernels/acme/fast", &model("new")[..1]);
-        numbered("acme/many", 100, MANY, 1_000);
-        numbered("acme/shards", 400, 5, 9);
-        numbered("acme/wide", 1_000, WIDE, 2_048);
-        numbered("acme/large", 200, 3, LARGE);
-        numbered("acme/slow", 300, 1, LARGE);
-    }) else {
-        return;
-    };
-    site.start("--managed --upstream $HUB");
-    site.configure("hub.recheck=1s", true);
+    })?;
+    site.start_with("--managed --upstream $HUB", "hub.recheck=1s");
+    Some(site)
+}
+
+#[test]
+fn the_gateway_works_with_a_hub_like_the_real_one() {
+    let Some(site) = start("upstream", &[("acme/shards", 5, 9), ("acme/large", 3, LARGE)]) else { return };
     Checks::run_all(&site, CHECKS);
+}
+
+#[test]
+#[ignore = "daily cluster: downloads more than a thousand files, and waits for a minute"]
+fn the_gateway_works_with_many_files_and_slow_downloads() {
+    let numbered = [("acme/many", MANY, 1_000), ("acme/wide", WIDE, 2_048), ("acme/slow", 1, SLOW)];
+    let Some(site) = start("upstream-slow", &numbered) else { return };
+    Checks::run_all(
+        &site,
+        &[
+            ("private", |site| only_those_with_access_get_it(site, "private", "hide")),
+            ("passing_trouble_is_waited_out", passing_trouble_is_waited_out),
+            ("ls_takes_large_repositories_from_the_counters", ls_takes_large_repositories_from_the_counters),
+            ("downloads_wait_for_their_turn", downloads_wait_for_their_turn),
+            ("an_invalid_list_is_asked_for_again", an_invalid_list_is_asked_for_again),
+            ("an_address_expires_during_a_download", an_address_expires_during_a_download),
+        ],
+    );
 }
 
 #[test]

@@ -3,14 +3,12 @@
 
 use hfcache_tests::hf::{self, Hub, Pins, TlsFront};
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Check, Checks, Cluster, Lab, eventually, http, node, require};
+use hfcache_tests::{Check, Checks, Cluster, Lab, eventually, http, node, require, wait};
 use std::collections::BTreeSet;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::thread::sleep;
 use std::time::Duration;
 
-const SOON: Duration = Duration::from_secs(90);
 const WEIGHTS: &str = "model.safetensors";
 /// Three ranges.
 const LARGE: u64 = 9 << 20;
@@ -82,9 +80,8 @@ impl World {
 }
 
 /// The output and the log of a program that must succeed.
-fn succeeds(mut program: Child) -> (String, String) {
-    eventually("the program ends", || program.try_wait().expect("look at it").is_some());
-    let output = program.wait_with_output().expect("read its output");
+fn succeeds(program: Child) -> (String, String) {
+    let output = hf::end(program);
     (hf::successful_output(&output), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
@@ -98,7 +95,7 @@ fn gets(job: Child, files: &hf::Files<'_>) -> String {
 }
 
 fn fails(command: Command) -> String {
-    let output = node::run(command, SOON).expect("the program ends");
+    let output = node::run(command, wait::HANGS_AFTER).expect("the program ends");
     assert!(!output.status.success());
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
@@ -139,7 +136,7 @@ fn outlast(world: &World, name: &str, kind: &str, outage: Duration) {
     world.loads("cached", &model("cached"));
     let unknown = http::ask(world.node().hub(), "GET", "/api/models/acme/unknown", "", b"");
     assert!([429, 503].contains(&unknown.status), "{unknown:?}");
-    sleep(outage);
+    wait::let_pass(outage);
     world.hub.get("/_down");
     gets(job, &model(name));
     gets(late, &model(kind));
@@ -148,9 +145,12 @@ fn outlast(world: &World, name: &str, kind: &str, outage: Duration) {
     assert_eq!(world.count("BYTES", name), LARGE, "the download continues where it was");
 }
 
-fn outages(name: &str, length: Duration) -> World {
-    let kinds = [("large1", "status503"), ("large2", "drop"), ("large3", "page")];
-    let models = [&["cached", "never"][..], &kinds.map(|kind| kind.0), &kinds.map(|kind| kind.1)].concat();
+/// A model, and how the Hub fails during its download.
+const OUTAGES: [(&str, &str); 3] = [("large1", "status503"), ("large2", "drop"), ("large3", "page")];
+
+fn outages(name: &str, kinds: &[(&str, &str)], length: Duration) -> World {
+    let mut models = vec!["cached", "never"];
+    models.extend(kinds.iter().flat_map(|&(name, kind)| [name, kind]));
     let mut world = World::start(name, 1, &models);
     world.set(0, &["hub.recheck=1s"]);
     world.loads("cached", &model("cached"));
@@ -163,13 +163,14 @@ fn outages(name: &str, length: Duration) -> World {
 #[test]
 fn jobs_outlast_outages_of_the_hub_until_their_deadline() {
     require!(Root);
-    let mut world = outages("hub-outages", Duration::ZERO);
+    let mut world = outages("hub-outages", &OUTAGES[..1], Duration::ZERO);
     world.set(0, &["hub.timeout=2s"]);
     world.hub.get("/_down?kind=drop");
     let log = fails(world.job("never"));
     assert!(log.contains("after 2 s without progress, because 127.0.0.1 cannot be reached"), "{log}");
     assert!(!log.contains("RepositoryNotFound"), "{log}");
-    eventually("the miss is recorded", || world.is_wanted("never"));
+    world.cluster.settle();
+    assert!(world.is_wanted("never"));
     assert!(fails(world.pull(&["acme/never"])).contains("waiting, because 127.0.0.1 cannot be reached"));
 }
 
@@ -208,7 +209,7 @@ fn pull_always_asks_the_hub_about_a_branch() {
 #[ignore = "daily cluster: waits for three minutes"]
 fn jobs_outlast_outages_of_45_seconds() {
     require!(Root);
-    outages("long-outages", Duration::from_secs(45));
+    outages("long-outages", &OUTAGES, Duration::from_secs(45));
 }
 
 #[test]
@@ -240,7 +241,8 @@ fn jobs_outlast_gateways_and_the_majority() {
     world.set(1, &[&format!("hub.upstream={}", cut_off.endpoint())]);
     world.cluster.configure(2, &[]);
     let names = others.map(|name| format!("acme/{name}"));
-    succeeds(hf::start(world.pull(&names.each_ref().map(String::as_str))));
+    let args = [&names.each_ref().map(String::as_str)[..], &["--include", "config.json"]].concat();
+    succeeds(hf::start(world.pull(&args)));
     assert!(cut_off.count("DOWN") > 0);
 }
 
@@ -257,7 +259,7 @@ fn a_download_outlasts_the_majority_and_its_gateway() {
         eventually("the download has begun", || world.count("BYTES", name) > 0);
         victims.iter().for_each(|node| world.cluster.node_mut(*node).kill());
         world.hub.get("/_pace?bytes=0");
-        sleep(Duration::from_secs(70));
+        wait::let_pass(Duration::from_secs(70));
         world.cluster.start_all();
         gets(job, &model(name));
     }
@@ -312,34 +314,43 @@ fn a_small_model_passes_the_downloads_of_another_user(world: &World) {
     }
 }
 
+fn new_weights(name: &str) -> Pattern {
+    model(&format!("new {name}"))[1].1
+}
+
 /// Publishes a commit with new weights and another file, after a job has loaded all of the old one.
-fn publish(world: &World, name: &str, added: &str) -> Pattern {
+fn publish(world: &World, name: &str, added: &str) {
     world.loads(name, &model(name));
-    let weights = model(&format!("new {name}"))[1].1;
-    world.hub.commit(&format!("acme/{name}"), &[(WEIGHTS, weights), (added, Pattern::new(7, 70_000))]);
+    world
+        .hub
+        .commit(&format!("acme/{name}"), &[(WEIGHTS, new_weights(name)), (added, Pattern::new(7, 70_000))]);
+}
+
+/// Waits until the node has forgotten the Hub's last answer, and knows the new commit. Returns its weights.
+fn learn_of_commit(world: &World, name: &str) -> Pattern {
     let path = format!("/api/models/acme/{name}");
     let newest: serde_json::Value = serde_json::from_str(&world.hub.get(&path)).expect("JSON");
     eventually("the new commit is known", || {
         let known = http::ask(world.node().hub(), "GET", &path, "", b"").body;
         String::from_utf8_lossy(&known).contains(newest["sha"].as_str().expect("a commit"))
     });
-    weights
+    new_weights(name)
 }
 
 fn a_branch_does_not_wait_for_what_cannot_come(world: &World) {
-    let weights = publish(world, "denied", "training_args.bin");
+    let weights = learn_of_commit(world, "denied");
     succeeds(hf::start(world.pull(&["acme/denied", "--exclude", "*.bin"])));
     let mut offline = world.job("denied");
     offline.env("HF_HUB_OFFLINE", "1");
     gets(hf::start(offline), &[(WEIGHTS, weights)]);
 
     world.hub.get("/_trouble?file=acme/refused/extra.onnx&kind=status403&times=1000");
-    let weights = publish(world, "refused", "extra.onnx");
+    let weights = learn_of_commit(world, "refused");
     world.loads("refused", &[(WEIGHTS, weights)]);
 }
 
 fn a_branch_that_is_behind_says_why(world: &World) {
-    let weights = publish(world, "stuck", "extra.bin");
+    let weights = learn_of_commit(world, "stuck");
     let spoil =
         |times| world.hub.get(&format!("/_trouble?file=acme/stuck/{WEIGHTS}&kind=status403&times={times}"));
     let ls = |more: &[&str]| {
@@ -374,5 +385,9 @@ fn nobody_waits_in_vain() {
     require!(Root);
     let mut world = World::start("in-vain", 1, &["denied", "refused", "stuck", "many", "small"]);
     world.cluster.configure(0, &[("recheck", "\"1s\""), ("deny_files", "[\"*.bin\"]")]);
+    for (name, added) in [("denied", "training_args.bin"), ("refused", "extra.onnx"), ("stuck", "extra.bin")]
+    {
+        publish(&world, name, added);
+    }
     Checks::run_all(&world, CHECKS);
 }

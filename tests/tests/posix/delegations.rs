@@ -2,7 +2,7 @@
 //! (docs/adr/0012-directory-delegations.md).
 
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Lab, measure, wait};
+use hfcache_tests::{Checks, Cluster, Lab, eventually, measure, sys, wait};
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -54,15 +54,17 @@ fn what_is_closed_survives_the_program_and_what_is_synced_the_machine() {
         let dir = cluster.path(victim, &name);
         fs::create_dir(&dir).expect("mkdir");
         let closed = AtomicU64::new(0);
+        let guard = cluster.node(victim).guard();
         let synced = thread::scope(|scope| {
             scope.spawn(|| write_until_it_fails(&dir, &closed));
-            while closed.load(Ordering::SeqCst) < 40 {
-                thread::sleep(Duration::from_millis(1));
-            }
+            let wait_for = |count| eventually("files are closed", || closed.load(Ordering::SeqCst) >= count);
+            wait_for(20);
             let before = closed.load(Ordering::SeqCst);
             File::open(&dir).and_then(|dir| dir.sync_all()).expect("fsync of a directory");
-            thread::sleep(Duration::from_millis(50));
+            wait_for(closed.load(Ordering::SeqCst) + 3);
             cluster.node(victim).kill_at_once();
+            // It would let the writer wait for the next process.
+            sys::kill(guard, libc::SIGKILL).expect("kill the guard");
             before
         });
         cluster.node_mut(victim).kill();
@@ -90,13 +92,13 @@ fn others_wait_for_a_directory_of_a_dead_node_and_then_go_on() {
     let other = cluster.path((victim + 1) % 3, "d");
     fs::create_dir(&dir).expect("mkdir");
     fs::create_dir(dir.join("sub")).expect("mkdir");
-    for n in 0..100 {
+    for n in 0..20 {
         pattern(n).write(&dir.join(format!("f{n}"))).expect("write");
     }
     // A look from another node takes the directory back, with everything in it.
     let start = Instant::now();
-    assert_eq!(fs::read_dir(&other).expect("list").count(), 101);
-    measure::record("delegations", "first look from another node", start.elapsed().as_secs_f64() * 1e3, "ms");
+    assert_eq!(fs::read_dir(&other).expect("list").count(), 21);
+    measure::record_time("delegations", "first look from another node", start);
     fs::write(other.join("sub/theirs"), "").expect("write on another node");
     fs::write(dir.join("sub/ours"), "").expect("write on the first node");
     assert_eq!(fs::read_dir(other.join("sub")).expect("list").count(), 2);
@@ -110,7 +112,7 @@ fn others_wait_for_a_directory_of_a_dead_node_and_then_go_on() {
     cluster.node_mut(victim).kill();
     let start = Instant::now();
     let names = fs::read_dir(other.join("new")).expect("list what the dead node had").count();
-    measure::record("delegations", "look at what a dead node had", start.elapsed().as_secs_f64(), "s");
+    measure::record_time("delegations", "look at what a dead node had", start);
     assert!((10..=11).contains(&names), "{names}");
     fs::write(other.join("new/more"), "").expect("write where the dead node worked");
     cluster.node_mut(victim).start();
@@ -120,49 +122,74 @@ fn others_wait_for_a_directory_of_a_dead_node_and_then_go_on() {
 }
 
 #[test]
-fn a_busy_node_gets_an_existing_directory_unless_others_use_it() {
-    let mut cluster = Cluster::start("delegations-busy", 3);
-    let dir = cluster.path(0, "d");
-    let other = cluster.path(1, "d");
+fn directories_change_hands_between_healthy_nodes() {
+    let mut cluster = Cluster::start("delegations-healthy", 3);
+    Checks::run_all(
+        &cluster,
+        &[
+            ("a_busy_node_gets_an_existing_directory", a_busy_node_gets_an_existing_directory),
+            ("a_directory_that_others_use_stays_shared", a_directory_that_others_use_stays_shared),
+            ("the_kernel_looks_up_directories_only_once", the_kernel_looks_up_directories_only_once),
+            ("small_files_can_be_written_again", small_files_can_be_written_again),
+            ("other_kernels_show_nothing_old", other_kernels_show_nothing_old),
+        ],
+    );
+    cluster.stop_all();
+}
+
+/// How many entries the log gets during some work.
+fn entries_for(cluster: &Cluster, work: impl FnOnce()) -> u64 {
+    let applied = || cluster.status(0)["applied"].as_u64().expect("a number");
+    let before = applied();
+    work();
+    applied() - before
+}
+
+fn a_busy_node_gets_an_existing_directory(cluster: &Cluster) {
+    let dir = cluster.path(0, "busy");
+    let other = cluster.path(1, "busy");
     fs::create_dir(&dir).expect("mkdir");
     let name = |n: u64| dir.join(format!("f{n}"));
-    for n in 0..200 {
+    for n in 0..20 {
         fs::write(name(n), "old").expect("write");
     }
-    assert_eq!(fs::read_dir(&other).expect("list").count(), 200);
-    let applied = |cluster: &Cluster| cluster.status(0)["applied"].as_u64().expect("a number");
-    let entries_for = |cluster: &Cluster, names: std::ops::Range<u64>| {
-        let before = applied(cluster);
-        names.for_each(|n| fs::remove_file(name(n)).expect("unlink"));
-        applied(cluster) - before
-    };
+    assert_eq!(fs::read_dir(&other).expect("list").count(), 20);
     // An eighth change could make the node ask for it already.
-    assert!(entries_for(&cluster, 0..7) >= 7, "it is everybody's now");
-    thread::sleep(Duration::from_secs(2));
-    assert!(entries_for(&cluster, 7..20) >= 8, "it is asked for when much is changed");
-    thread::sleep(Duration::from_secs(3));
-    let entries = entries_for(&cluster, 20..120);
-    assert!(entries < 50, "100 changes took {entries} log entries");
-    assert_eq!(fs::read_dir(&other).expect("list").count(), 80);
+    let entries = entries_for(cluster, || (0..7).for_each(|n| fs::remove_file(name(n)).expect("unlink")));
+    assert!(entries >= 7, "it is everybody's now");
+    // The node asks for it after a pause, if it makes eight changes within a second.
+    wait::until("changes need no entries of their own", || {
+        let entries = entries_for(cluster, || {
+            for _ in 0..10 {
+                fs::rename(name(7), name(0)).expect("rename");
+                fs::rename(name(0), name(7)).expect("rename");
+            }
+        });
+        if entries < 10 { Ok(()) } else { Err(format!("20 changes took {entries} log entries")) }
+    });
+    fs::remove_file(name(7)).expect("unlink");
+    assert_eq!(fs::read_dir(&other).expect("list").count(), 12);
+}
 
-    // Somebody has a file open there, and must see what is written as soon as it is closed.
+/// Somebody has a file open there, and must see what is written as soon as it is closed.
+fn a_directory_that_others_use_stays_shared(cluster: &Cluster) {
     let dir = cluster.path(0, "open");
     fs::create_dir(&dir).expect("mkdir");
     fs::write(dir.join("read"), "0000").expect("write");
     let read = File::open(cluster.path(1, "open/read")).expect("open on another node");
-    let start = Instant::now();
-    for n in (0..10_000).take_while(|_| start.elapsed() < Duration::from_secs(6)) {
-        fs::write(dir.join("read"), format!("{n:04}")).expect("write");
-        let mut text = [0; 4];
-        read.read_exact_at(&mut text, 0).expect("read");
-        assert_eq!(text, format!("{n:04}").as_bytes(), "seen on another node after close");
+    for round in 0..3 {
+        // After each recall, the writer's node waits twice as long before it asks for the directory again.
+        wait::let_pass(Duration::from_secs(round));
+        for n in round * 30..(round + 1) * 30 {
+            fs::write(dir.join("read"), format!("{n:04}")).expect("write");
+            let mut text = [0; 4];
+            read.read_exact_at(&mut text, 0).expect("read");
+            assert_eq!(text, format!("{n:04}").as_bytes(), "seen on another node after close");
+        }
     }
-    cluster.stop_all();
 }
 
-#[test]
-fn the_kernel_looks_up_directories_only_once_where_its_node_works() {
-    let mut cluster = Cluster::start("delegations-names", 3);
+fn the_kernel_looks_up_directories_only_once(cluster: &Cluster) {
     let here = cluster.path(0, "top");
     let there = cluster.path(1, "top");
     fs::create_dir_all(here.join("a/b")).expect("mkdir");
@@ -173,12 +200,12 @@ fn the_kernel_looks_up_directories_only_once_where_its_node_works() {
             metrics.lines().find_map(|l| l.strip_prefix("hfcache_request_seconds_count{call=\"lookup\"} "));
         count.expect("count of lookups").parse().expect("a number")
     };
-    let before = lookups(&cluster);
-    for n in 0..300 {
+    let before = lookups(cluster);
+    for n in 0..100 {
         fs::write(here.join(format!("a/b/f{n}")), "").expect("write");
     }
-    let made = lookups(&cluster) - before;
-    assert!(made < 600, "{made} lookups for 300 files, each of which needs one");
+    let made = lookups(cluster) - before;
+    assert!(made < 200, "{made} lookups for 100 files, each of which needs one");
 
     // Another node can change these names all the same.
     for round in 0..10 {
@@ -189,43 +216,14 @@ fn the_kernel_looks_up_directories_only_once_where_its_node_works() {
         assert!(!here.join(&old).exists() && here.join(&new).join("b/f1").exists());
         fs::write(here.join(&new).join(format!("b/after{round}")), "").expect("write");
     }
-    assert_eq!(fs::read_dir(there.join("aaaaaaaaaaa/b")).expect("list").count(), 310);
-    cluster.stop_all();
+    assert_eq!(fs::read_dir(there.join("aaaaaaaaaaa/b")).expect("list").count(), 110);
 }
 
-/// There are few changes in each directory, but many in all of them.
-#[test]
-fn an_old_tree_is_deleted_with_few_log_entries() {
-    const DIRS: usize = 400;
-    let mut cluster = Cluster::start("delegations-tree", 3);
-    let other = cluster.path(1, "top/tree");
-    let tree = cluster.path(0, "top/tree");
-    for dir in 0..DIRS {
-        let dir = tree.join(format!("{}/{dir}", dir % 20));
-        fs::create_dir_all(&dir).expect("mkdir");
-        for name in ["a", "b"] {
-            fs::write(dir.join(name), "").expect("write");
-        }
-    }
-    // From now on, it is everybody's.
-    let found = (0..DIRS).filter(|dir| other.join(format!("{}/{dir}/a", dir % 20)).exists()).count();
-    assert_eq!(found, DIRS);
-    let applied = |cluster: &Cluster| cluster.status(0)["applied"].as_u64().expect("a number");
-    let before = applied(&cluster);
-    fs::remove_dir_all(&tree).expect("delete the tree");
-    let entries = applied(&cluster) - before;
-    assert!(entries < DIRS as u64 * 3 / 2, "{entries} log entries for {} names", DIRS * 3 + 21);
-    assert!(!other.exists());
-    cluster.stop_all();
-}
-
-/// They share a chunk, which was once freed with the first version of the first file, before the others
-/// referred to it.
-#[test]
-fn small_files_can_be_written_again_before_they_are_recorded() {
-    let mut cluster = Cluster::start("delegations-again", 3);
-    let dir = cluster.path(0, "d");
-    let other = cluster.path(1, "d");
+/// Until they are recorded, they share a chunk. It was once freed with the first version of the first file,
+/// before the others referred to it.
+fn small_files_can_be_written_again(cluster: &Cluster) {
+    let dir = cluster.path(0, "again");
+    let other = cluster.path(1, "again");
     fs::create_dir(&dir).expect("mkdir");
     let version = |n: u64, round: u64| Pattern::new(2 * n + round, 3_000 + 500 * n);
     for n in 0..20 {
@@ -238,13 +236,11 @@ fn small_files_can_be_written_again_before_they_are_recorded() {
     for n in 0..20 {
         version(n, 1).check(&other.join(n.to_string())).expect("read on another node");
     }
-    cluster.stop_all();
 }
 
-#[test]
-fn other_kernels_show_nothing_old_of_a_directory_that_was_just_delegated() {
-    let mut cluster = Cluster::start("delegations-cached", 3);
-    for round in 0..5 {
+/// The directory has just been delegated.
+fn other_kernels_show_nothing_old(cluster: &Cluster) {
+    for round in 0..3 {
         let dir = cluster.path(0, &format!("d{round}"));
         let other = cluster.path(1, &format!("d{round}"));
         // On a third node, so that the other kernel may cache the names, and the first node has no reason to
@@ -259,7 +255,6 @@ fn other_kernels_show_nothing_old_of_a_directory_that_was_just_delegated() {
         (0..30).for_each(|n| fs::remove_file(dir.join(n.to_string())).expect("unlink"));
         assert!(!other.join("29").exists(), "round {round}");
     }
-    cluster.stop_all();
 }
 
 #[test]

@@ -10,8 +10,6 @@ use hfcache_tests::require;
 
 /// Default seed of the first run. It is fixed, so that every change is tested with the same operations.
 const FIRST: u64 = 1;
-/// Number of runs, each with its own seed.
-const RUNS: u64 = 40;
 /// Operations per run: enough for files to interact, and few enough to understand.
 const STEPS: usize = 80;
 
@@ -43,6 +41,17 @@ fn evaluate(world: &World, seed: u64) {
 
 #[test]
 fn nodes_and_ext4_answer_the_same() {
+    compare(12);
+}
+
+#[test]
+#[ignore = "daily cluster: tries more seeds"]
+fn nodes_and_ext4_answer_the_same_in_a_hundred_runs() {
+    compare(100);
+}
+
+/// Each run has its own seed.
+fn compare(runs: u64) {
     require!(Root);
     let places = Places::new("differential", None);
     let mount = places.mount("d");
@@ -64,7 +73,7 @@ fn nodes_and_ext4_answer_the_same() {
         }
     }
     let first = setting("HFCACHE_SEED", FIRST);
-    let runs = setting("HFCACHE_DIFFERENTIAL_RUNS", RUNS);
+    let runs = setting("HFCACHE_DIFFERENTIAL_RUNS", runs);
     println!("{runs} runs of {STEPS} operations from HFCACHE_SEED={first}");
     for seed in first..first + runs {
         evaluate(&world, seed);

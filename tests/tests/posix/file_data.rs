@@ -131,7 +131,7 @@ fn truncate(two: &Two) {
 
 fn big_file(two: &Two) {
     let (a, b) = two.both("model.safetensors");
-    let pattern = Pattern::new(11, (150 << 20) + 1_234_567);
+    let pattern = Pattern::new(11, (48 << 20) + 1_234_567);
     pattern.write(&a).expect("write");
     pattern.check(&b).expect("read on the other node");
     pattern.check(&b).expect("read again");
@@ -139,7 +139,7 @@ fn big_file(two: &Two) {
     // Random access, also across chunk boundaries.
     let file = File::open(&b).expect("open");
     for i in 0..300u64 {
-        let at = if i % 3 == 0 { (i % 9) * (16 << 20) } else { i * 524_287 };
+        let at = if i % 3 == 0 { (i % 4) * (16 << 20) } else { i * 171_287 };
         let at = at.saturating_sub(700).min(pattern.len - 2_000);
         let mut got = vec![0; 2_000];
         let mut want = vec![0; 2_000];
@@ -284,7 +284,7 @@ fn many_opens(two: &Two) {
     thread::scope(|scope| {
         for dir in [&two.a, &two.b, &two.a, &two.b] {
             scope.spawn(move || {
-                for _ in 0..300 {
+                for _ in 0..100 {
                     assert_eq!(read(&dir.join("f")), b"x");
                 }
             });

@@ -4,6 +4,7 @@
 use hfcache_tests::conformance::exerciser::{self, Plan};
 use hfcache_tests::conformance::fsx::{Fsx, Mode};
 use hfcache_tests::conformance::{seed, setting};
+use hfcache_tests::wait::HANGS_AFTER;
 use hfcache_tests::{Cluster, Lab, measure};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,18 +18,18 @@ fn operations() -> u64 {
 
 /// Even a busy machine with an unoptimised binary does 20 operations per second.
 fn timeout() -> Duration {
-    Duration::from_secs(120 + operations() / 20)
+    HANGS_AFTER + Duration::from_secs(operations() / 20)
 }
 
 /// Runs `body` with a new cluster of three nodes and a seed.
 fn on_cluster(name: &str, body: impl FnOnce(&Cluster, &Lab, u64) -> Result<(), String>) {
-    let lab = Arc::new(Lab::with_timeout(name, timeout() + Duration::from_secs(120)));
+    let lab = Arc::new(Lab::with_timeout(name, timeout() + HANGS_AFTER));
     let mut cluster = Cluster::start_in(&lab, "", 3);
     let seed = seed();
     println!("  {name}: {} operations from HFCACHE_SEED={seed}", operations());
     let start = Instant::now();
     let result = body(&cluster, &lab, seed);
-    measure::record(name, "operations", operations() as f64 / start.elapsed().as_secs_f64(), "per s");
+    measure::record_rate(name, "operations", operations(), start);
     if let Err(error) = result {
         panic!("{name}: {error}");
     }

@@ -20,15 +20,11 @@ fn count() -> u64 {
     setting("HFCACHE_LARGE_DIR", 5_000)
 }
 
-fn rate(what: &str, of: u64, since: Instant) {
-    measure::record("large-dir", what, of as f64 / since.elapsed().as_secs_f64(), "per s");
-}
-
 /// Every name is listed once, with its own inode and cookie.
 fn listed(dir: &Path, what: &str) -> Vec<Row> {
     let start = Instant::now();
     let rows: Vec<Row> = Listing::of(dir).collect();
-    rate(what, rows.len() as u64, start);
+    measure::record_rate("large-dir", what, rows.len() as u64, start);
     let names: HashSet<&OsString> = rows.iter().map(|row| &row.name).collect();
     let inodes: HashSet<u64> = rows.iter().map(|row| row.ino).collect();
     let cookies: HashSet<u64> = rows.iter().map(|row| row.next).collect();
@@ -41,7 +37,7 @@ fn listed(dir: &Path, what: &str) -> Vec<Row> {
 #[test]
 fn a_large_directory_is_listed_with_stable_cookies_on_every_node() {
     let names = count();
-    let lab = Arc::new(Lab::with_timeout("large-dir", Duration::from_secs(300 + names / 100)));
+    let lab = Arc::new(Lab::with_timeout("large-dir", Duration::from_secs(1_200 + names / 100)));
     let mut cluster = Cluster::start_in(&lab, "", 1);
     let made = cluster.path(0, "large");
     fs::create_dir(&made).expect("mkdir");
@@ -56,12 +52,12 @@ fn a_large_directory_is_listed_with_stable_cookies_on_every_node() {
             });
         }
     });
-    rate("names made", names, start);
+    measure::record_rate("large-dir", "names made", names, start);
 
     let start = Instant::now();
     let other = cluster.add_node(&[]);
     cluster.wait_healthy();
-    measure::record("large-dir", "a node joins and is healthy after", start.elapsed().as_secs_f64(), "s");
+    measure::record_time("large-dir", "a node joins and is healthy after", start);
     let there = cluster.path(other, "large");
     let before = listed(&made, "listed, first node");
     let rows = listed(&there, "listed, new node");

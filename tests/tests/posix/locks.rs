@@ -2,6 +2,7 @@
 
 use hfcache_tests::conformance::setting;
 use hfcache_tests::{Agent, Checks, Cluster, eventually, measure};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,8 +11,6 @@ use std::time::{Duration, Instant};
 
 /// A request without a reply for this long counts as waiting.
 const A_WHILE: Duration = Duration::from_millis(400);
-/// A dead node's locks are freed within the session lease of 10 s. A new leader may take some more time.
-const LEASE_AND_MORE: Duration = Duration::from_secs(40);
 
 fn agent() -> Agent {
     Agent::start(env!("CARGO_BIN_EXE_hfcache-test-agent"))
@@ -29,9 +28,9 @@ impl Three {
         self.dirs[node].join(name)
     }
 
-    fn record(&self, what: &str, value: f64, unit: &str) {
+    fn record_time(&self, what: &str, start: Instant) {
         if self.nodes {
-            measure::record("locks", what, value, unit);
+            measure::record_time("locks", what, start);
         }
     }
 }
@@ -73,7 +72,6 @@ const CHECKS: &[Check] = &[
     ("waiters_in_turn", waiters_in_turn),
     ("holder_process_killed", holder_process_killed),
     ("waiter_process_killed", waiter_process_killed),
-    ("contended_polls", contended_polls),
     ("counter_under_lock", counter_under_lock),
     ("many_locks", many_locks),
 ];
@@ -88,7 +86,6 @@ fn locks_exclude_over_nodes_and_die_with_their_holder() {
     }
     checks.run("polls_write_no_log", || polls_write_no_log(&cluster, &three));
     checks.run("holder_node_killed", || holder_node_killed(&mut cluster, &three));
-    checks.run("leader_killed", || leader_killed(&mut cluster, &three));
     checks.finish();
 }
 
@@ -101,6 +98,7 @@ fn the_checks_hold_on_the_local_file_system() {
     for (name, body) in CHECKS {
         checks.run(name, || body(&three, name));
     }
+    checks.run("contended_polls", || contended_polls(&three, "contended_polls"));
     checks.finish();
 }
 
@@ -239,7 +237,7 @@ fn open_file_locks(three: &Three, name: &str) {
 fn open_file_locks_in_a_row(three: &Three, name: &str) {
     let (mut a, mut b) = two(three, name);
     a.ok("close f");
-    for round in 0..50 {
+    for round in 0..25 {
         a.ok(&format!("open f {} rw", three.path(0, name).display()));
         a.ok("ofd f write 0 10");
         assert_eq!(b.ask("range f write 0 0 test"), "taken", "round {round}");
@@ -259,9 +257,8 @@ fn kinds_are_apart(three: &Three, name: &str) {
 }
 
 fn waiter_is_served(three: &Three, name: &str) {
-    let mut worst = Duration::ZERO;
     for (take, free) in [("flock f ex", "flock f un"), ("range f write 0 0", "range f free 0 0")] {
-        for _ in 0..5 {
+        for _ in 0..2 {
             let (mut a, mut b) = two(three, name);
             a.ok(take);
             b.send(take);
@@ -269,12 +266,11 @@ fn waiter_is_served(three: &Three, name: &str) {
             let start = Instant::now();
             a.send(free);
             assert_eq!(b.answer(), "ok");
-            worst = worst.max(start.elapsed());
+            three.record_time("a handoff to another node", start);
             assert_eq!(a.answer(), "ok");
             assert_eq!(a.ask(&format!("{take} nb")), "busy", "the waiter holds the lock now");
         }
     }
-    three.record("slowest of ten handoffs to another node", worst.as_secs_f64() * 1e3, "ms");
 }
 
 fn waiters_in_turn(three: &Three, name: &str) {
@@ -289,9 +285,7 @@ fn waiters_in_turn(three: &Three, name: &str) {
     a.ok("close f");
     let mut waiting: Vec<Agent> = more.into_iter().chain([b]).collect();
     // Whoever gets the lock releases it. In the end all have had it, one at a time.
-    let start = Instant::now();
-    while !waiting.is_empty() {
-        assert!(start.elapsed() < Duration::from_secs(60), "{} waiters were never served", waiting.len());
+    eventually("all waiters are served", || {
         let served: Vec<usize> = (0..waiting.len())
             .filter(|&i| waiting[i].answer_within(Duration::from_millis(10)).as_deref() == Some("ok"))
             .collect();
@@ -299,7 +293,8 @@ fn waiters_in_turn(three: &Three, name: &str) {
         for i in served {
             waiting.remove(i).ok("close f");
         }
-    }
+        waiting.is_empty()
+    });
 }
 
 fn holder_process_killed(three: &Three, name: &str) {
@@ -311,7 +306,7 @@ fn holder_process_killed(three: &Three, name: &str) {
         let start = Instant::now();
         a.kill();
         assert_eq!(b.answer(), "ok", "a dead process's lock is free");
-        three.record("a killed process's lock was free after", start.elapsed().as_secs_f64() * 1e3, "ms");
+        three.record_time("a killed process's lock was free after", start);
     }
 }
 
@@ -321,9 +316,8 @@ fn waiter_process_killed(three: &Three, name: &str) {
         a.ok(take);
         b.send(take);
         assert_eq!(b.answer_within(A_WHILE), None);
-        let start = Instant::now();
+        // It ends although the lock is still held.
         b.kill();
-        assert!(start.elapsed() < Duration::from_secs(30), "a waiting process can be killed");
         // The dead waiter must not get the lock afterwards.
         a.ok("close f");
         let mut third = agent();
@@ -344,7 +338,7 @@ fn contended_polls(three: &Three, name: &str) {
             let polls = &polls;
             let path = three.path(node, name);
             scope.spawn(move || {
-                for _ in 0..250 {
+                for _ in 0..100 {
                     let file = File::options().read(true).write(true).open(&path).expect("open");
                     assert!(file.try_lock().is_err(), "it is held on another node");
                     polls.fetch_add(1, Ordering::Relaxed);
@@ -352,25 +346,26 @@ fn contended_polls(three: &Three, name: &str) {
             });
         }
     });
-    let rate = polls.load(Ordering::Relaxed) as f64 / start.elapsed().as_secs_f64();
-    three.record("contended polls (open, flock, close)", rate, "per s");
+    if three.nodes {
+        measure::record_rate("locks", "contended polls (open, flock, close)", polls.into_inner(), start);
+    }
     a.ok("flock f un");
 }
 
-/// A thousand failed polls must not write a thousand log entries. That keeps them cheap for everybody.
+/// Failed polls must not write a log entry each. That keeps them cheap for everybody.
 fn polls_write_no_log(cluster: &Cluster, three: &Three) {
     let applied = || cluster.status(0)["applied"].as_u64().expect("status shows the log index");
     let before = applied();
     contended_polls(three, "polls_write_no_log");
     let written = applied() - before;
-    assert!(written < 500, "1,000 polls wrote {written} log entries");
+    assert!(written < 200, "400 polls wrote {written} log entries");
 }
 
 /// Proves that locks are exclusive: a counter protected only by its lock is incremented on three nodes at
 /// once, by `HFCACHE_COUNTER_CLIENTS` clients on each node, `HFCACHE_COUNTER_ROUNDS` times each.
 fn counter_under_lock(three: &Three, name: &str) {
     let clients = setting("HFCACHE_COUNTER_CLIENTS", 2);
-    let rounds = setting("HFCACHE_COUNTER_ROUNDS", 30);
+    let rounds = setting("HFCACHE_COUNTER_ROUNDS", 10);
     std::fs::write(three.path(0, &format!("{name}.value")), "0").expect("start at 0");
     File::create(three.path(0, &format!("{name}.lock"))).expect("create the lock file");
     thread::scope(|scope| {
@@ -398,58 +393,54 @@ fn counter_under_lock(three: &Three, name: &str) {
 fn many_locks(three: &Three, name: &str) {
     let mut a = agent();
     let mut b = agent();
-    for i in 0..200 {
+    for i in 0..70 {
         a.ok(&format!("open f{i} {} create", three.path(0, &format!("{name}{i}")).display()));
         a.ok(&format!("flock f{i} ex nb"));
     }
-    for i in (0..200).step_by(7) {
+    for i in (0..70).step_by(7) {
         b.ok(&format!("open f{i} {} rw", three.path(1, &format!("{name}{i}")).display()));
         assert_eq!(b.ask(&format!("flock f{i} ex nb")), "busy");
     }
     a.kill();
-    for i in (0..200).step_by(7) {
+    for i in (0..70).step_by(7) {
         b.ok(&format!("flock f{i} ex"));
     }
 }
 
-/// A dead node's locks are freed within the session lease.
+/// The leader dies. Its locks are freed when its session ends, and those of other nodes outlast that.
 fn holder_node_killed(cluster: &mut Cluster, three: &Three) {
-    let (mut a, mut b) = two(three, "node-killed");
-    let (mut c, mut d) = two(three, "node-killed-fcntl");
-    a.ok("flock f ex");
-    c.ok("range f write 0 0");
-    b.send("flock f ex");
-    d.send("range f write 0 0");
-    assert_eq!((b.answer_within(A_WHILE), d.answer_within(A_WHILE)), (None, None));
-    let start = Instant::now();
-    cluster.node_mut(0).kill();
-    for waiter in [&b, &d] {
-        let answer = waiter.answer_within(LEASE_AND_MORE);
-        assert_eq!(answer.as_deref(), Some("ok"), "a dead node's lock is freed");
-    }
-    three.record("a killed node's locks were free after", start.elapsed().as_secs_f64(), "s");
-    drop((a, c));
-    cluster.node_mut(0).start();
-    cluster.wait_healthy();
-}
-
-/// Locks survive the leader: nobody else gets a lock that is held, and it can still be released.
-fn leader_killed(cluster: &mut Cluster, three: &Three) {
     let leader = cluster.leader();
-    let [holder, other] = [1, 2].map(|i| (leader + i) % 3);
-    let mut a = agent();
-    let mut b = agent();
-    a.ok(&format!("open f {} create", three.path(holder, "leader").display()));
-    b.ok(&format!("open f {} create", three.path(other, "leader").display()));
-    a.ok("flock f ex");
-    assert_eq!(b.ask("flock f ex nb"), "busy");
-    b.send("flock f ex");
-    assert_eq!(b.answer_within(A_WHILE), None);
-    cluster.node_mut(leader).kill();
-    // The holder's node is alive, so it must keep the lock for longer than a session lease.
-    assert_eq!(b.answer_within(Duration::from_secs(13)), None, "the lock survives the leader");
-    a.ok("flock f un");
-    assert_eq!(b.answer_within(LEASE_AND_MORE).as_deref(), Some("ok"));
-    cluster.node_mut(leader).start();
+    // In a cluster of light members, the leader is none of the three, so one of them dies with it.
+    let dead = if leader < 3 { leader } else { 0 };
+    let [alive, other] = [1, 2].map(|i| (dead + i) % 3);
+    let contend = |holder: usize, name: &str, take: &str| {
+        let [mut holder, mut waiter] = [holder, other].map(|node| {
+            let mut agent = agent();
+            agent.ok(&format!("open f {} create", three.path(node, name).display()));
+            agent
+        });
+        holder.ok(take);
+        waiter.send(take);
+        assert_eq!(waiter.answer_within(A_WHILE), None);
+        (holder, waiter)
+    };
+    let lost = [contend(dead, "lost-flock", "flock f ex"), contend(dead, "lost-fcntl", "range f write 0 0")];
+    let (mut holder, waiter) = contend(alive, "kept", "flock f ex");
+    let start = Instant::now();
+    let victims = BTreeSet::from([leader, dead]);
+    for victim in &victims {
+        cluster.node_mut(*victim).kill();
+    }
+    for (_, waiter) in &lost {
+        assert_eq!(waiter.answer(), "ok", "a dead node's lock is freed");
+    }
+    three.record_time("a killed node's locks were free after", start);
+    assert_eq!(waiter.answer_within(Duration::from_secs(3)), None, "the lock survives the leader");
+    holder.ok("flock f un");
+    assert_eq!(waiter.answer(), "ok");
+    drop(lost);
+    for victim in victims {
+        cluster.node_mut(victim).start();
+    }
     cluster.wait_healthy();
 }

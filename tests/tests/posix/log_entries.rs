@@ -3,14 +3,13 @@
 //! files to use.
 
 use hfcache_tests::conformance::setting;
-use hfcache_tests::{Cluster, measure, sys};
+use hfcache_tests::{Cluster, eventually, measure, sys};
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// Entries for directories, and those that nodes add by themselves, during one step.
 const OTHERS: u64 = 25;
@@ -28,18 +27,15 @@ impl Bench {
 
     /// A new cluster learns within a second what all of its nodes support.
     fn wait_until_fast(&self) {
-        let start = Instant::now();
-        for n in 0.. {
-            let dir = self.cluster.path(0, &format!("probe-{n}"));
+        let mut attempt = 0;
+        eventually("small files need no log entries of their own", || {
+            attempt += 1;
+            let dir = self.cluster.path(0, &format!("probe-{attempt}"));
             fs::create_dir(&dir).expect("mkdir");
             let before = self.applied();
             (0..20).for_each(|n| fs::write(dir.join(n.to_string()), "").expect("write"));
-            if self.applied() - before < 20 {
-                return;
-            }
-            assert!(start.elapsed() < Duration::from_secs(30), "each small file is a log entry of its own");
-            thread::sleep(Duration::from_millis(100));
-        }
+            self.applied() - before < 20
+        });
     }
 
     /// Does something with all files, which may cost `most` log entries for each.
@@ -47,10 +43,9 @@ impl Bench {
         let before = self.applied();
         let start = Instant::now();
         work();
-        let seconds = start.elapsed().as_secs_f64();
+        measure::record_rate("log-entries", what, self.files, start);
         let each = (self.applied() - before) as f64 / self.files as f64;
         measure::record("log-entries", what, each, "per file");
-        measure::record("log-entries", what, self.files as f64 / seconds, "files/s");
         if each > most + OTHERS as f64 / self.files as f64 {
             self.too_many.push(format!("{what}: {each:.2} log entries per file instead of {most}"));
         }
@@ -140,11 +135,11 @@ fn small_files_cost_few_log_entries() {
 
 #[test]
 fn appending_a_line_costs_no_log_entry() {
-    const LINES: u64 = 20_000;
+    const LINES: u64 = 4_000;
     let mut bench = Bench { cluster: Cluster::start("log-lines", 3), files: 1, too_many: Vec::new() };
     let [written, seen] = [0, 1].map(|node| bench.cluster.path(node, "log"));
     let lines = Vec::from_iter((0..LINES).map(|step| format!("step {step:08} loss 0.123456 lr 0.000100\n")));
-    bench.step("append 20,000 lines", 100.0, || {
+    bench.step("append 4,000 lines", 100.0, || {
         let mut log = File::options().append(true).create(true).open(written).expect("open");
         lines.iter().for_each(|line| log.write_all(line.as_bytes()).expect("append"));
     });

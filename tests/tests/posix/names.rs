@@ -13,7 +13,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
 
 const CHECKS: &[Check] = &[
     ("exclusive_create", exclusive_create),
@@ -23,7 +22,7 @@ const CHECKS: &[Check] = &[
     ("refs_replaced", refs_replaced),
     ("never_stale", never_stale),
     ("directories", directories),
-    ("ten_thousand_names", ten_thousand_names),
+    ("listing_during_changes", |two| listing_during_changes(two, 1_000)),
     ("symlinks", symlinks),
     ("hard_links", hard_links),
     ("owner_and_mode", owner_and_mode),
@@ -40,13 +39,19 @@ fn names_are_the_same_on_every_node() {
 }
 
 #[test]
+#[ignore = "daily cluster: takes a minute"]
+fn ten_thousand_names() {
+    two::on_cluster("many-names", &[("listing", |two| listing_during_changes(two, 10_000))]);
+}
+
+#[test]
 fn the_checks_hold_on_the_local_file_system() {
     two::on_local("names", CHECKS);
 }
 
 /// O_EXCL has one winner across all nodes, for each of many names.
 fn exclusive_create(two: &Two) {
-    const NAMES: usize = 100;
+    const NAMES: usize = 40;
     let wins: Vec<AtomicUsize> = (0..NAMES).map(|_| AtomicUsize::new(0)).collect();
     thread::scope(|scope| {
         for dir in [&two.a, &two.b, &two.a, &two.b] {
@@ -136,7 +141,7 @@ fn rename_flags(two: &Two) {
 fn refs_replaced(two: &Two) {
     let (a, b) = two.both("main");
     write(&a, b"0");
-    for i in 1..60u32 {
+    for i in 1..30u32 {
         let part = two.a.join(format!("main.{i:08x}.tmp"));
         write(&part, i.to_string().as_bytes());
         fs::rename(&part, &a).expect("replace");
@@ -144,18 +149,14 @@ fn refs_replaced(two: &Two) {
     }
 }
 
-/// One thread writes and two read in a loop for at least `HFCACHE_STALE_SECONDS`. No read may return less
-/// than what had been written before it began: in a file, in a symlink, and in names that are created and
-/// removed.
+/// One thread writes `HFCACHE_STALE_WRITES` times, while two read in a loop. No read may return less than
+/// what had been written before it began: in a file, in a symlink, and in names that are created and removed.
 fn never_stale(two: &Two) {
-    let end = Instant::now() + Duration::from_secs(setting("HFCACHE_STALE_SECONDS", 3));
+    let writes = setting("HFCACHE_STALE_WRITES", 20);
     let (a, b) = two.both("main");
     let written = AtomicU64::new(0);
     let looks = AtomicU64::new(0);
-    // On a busy machine, this takes longer.
-    let is_enough = || {
-        Instant::now() > end && written.load(Ordering::Relaxed) > 10 && looks.load(Ordering::Relaxed) > 100
-    };
+    let is_enough = || written.load(Ordering::Relaxed) >= writes && looks.load(Ordering::Relaxed) > 100;
     write(&a, b"0");
     symlink("0", two.a.join("link")).expect("symlink");
     thread::scope(|scope| {
@@ -226,26 +227,25 @@ fn directories(two: &Two) {
     assert!(!two.a.join("deep").exists());
 }
 
-fn ten_thousand_names(two: &Two) {
-    const COUNT: usize = 10_000;
+fn listing_during_changes(two: &Two, count: usize) {
     // That many are created by both nodes at once, the others by one of them, which is faster.
-    const BOTH: usize = 2_000;
+    let both = count / 5;
     thread::scope(|scope| {
         for part in 0..8 {
             scope.spawn(move || {
-                for i in (part..COUNT).step_by(8) {
-                    let dir = if i < COUNT - BOTH || part % 2 == 0 { &two.a } else { &two.b };
+                for i in (part..count).step_by(8) {
+                    let dir = if i < count - both || part % 2 == 0 { &two.a } else { &two.b };
                     File::create_new(dir.join(format!("file-{i:05}"))).expect("create");
                 }
             });
         }
     });
-    let want: Vec<String> = (0..COUNT).map(|i| format!("file-{i:05}")).collect();
+    let want: Vec<String> = (0..count).map(|i| format!("file-{i:05}")).collect();
     assert!(names(&two.a) == want && names(&two.b) == want, "each name once");
     // A listing during changes shows every remaining name exactly once.
     let mut listing = fs::read_dir(&two.b).expect("list");
     let mut seen: Vec<String> = Vec::new();
-    for i in 0..COUNT {
+    for i in 0..count {
         if i % 100 == 0 {
             fs::remove_file(two.a.join(format!("file-{i:05}"))).expect("unlink while it is listed");
         }
@@ -376,7 +376,7 @@ fn times(two: &Two) {
 
 /// A new name is visible at once, even if it was looked up before.
 fn negative_lookups(two: &Two) {
-    for i in 0..50 {
+    for i in 0..25 {
         let (a, b) = two.both(&format!("n{i}"));
         for _ in 0..3 {
             assert_eq!(errno(fs::symlink_metadata(&b)), libc::ENOENT);

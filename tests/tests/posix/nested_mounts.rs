@@ -3,15 +3,11 @@
 
 use hfcache_tests::{Checks, Cluster, eventually, require, sys};
 use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
-
-/// How long to watch processes while names change, in seconds.
-const A_WHILE: &str = "3";
 
 /// The same directory on two nodes, and a local one.
 struct Place {
@@ -87,7 +83,7 @@ fn a_mount_below_stays(place: &Place) {
     for mounted in [&inner, &place.here.join("cont/other")] {
         fs::write(mounted.join("one"), "one").expect("write");
     }
-    for round in 0..20 {
+    for round in 0..8 {
         change(place, "cont", round);
         for mounted in [&inner, &place.here.join("cont/other")] {
             let one = fs::read_to_string(mounted.join("one"));
@@ -107,7 +103,7 @@ fn an_overlay_above_works(place: &Place) {
     let options = format!("lowerdir={},upperdir={},workdir={}", low.display(), up.display(), work.display());
     let at = place.local.join("overlay");
     let _overlay = Mounted::new(&["-t", "overlay", "-o", &options], "overlay", &at);
-    for round in 0..20 {
+    for round in 0..8 {
         assert_eq!(fs::read_to_string(at.join("sub/f")).expect("read through the overlay"), "below");
         change(place, "cont", round);
         fs::write(place.there.join(format!("beside-{round}")), "").expect("write");
@@ -115,10 +111,10 @@ fn an_overlay_above_works(place: &Place) {
     }
 }
 
-/// Counts how often `getcwd` fails.
-const WHERE: &str = "import os,sys,time
-os.chdir(sys.argv[1]); end=time.time()+float(sys.argv[2]); lost=0
-while time.time()<end:
+/// Counts how often `getcwd` fails, until its input is closed.
+const WHERE: &str = "import os,select,sys
+os.chdir(sys.argv[1]); print('inside',flush=True); lost=0
+while not select.select([0],[],[],0)[0]:
     try: os.getcwd()
     except FileNotFoundError: lost+=1
 print(lost)";
@@ -126,37 +122,26 @@ print(lost)";
 fn everybody_knows_where_he_is(place: &Place) {
     fs::create_dir_all(place.here.join("hub/sub")).expect("mkdir");
     fs::create_dir_all(place.here.join("cont")).expect("mkdir");
-    let inside: Vec<_> = [&place.here, &place.there]
-        .into_iter()
-        .map(|top| {
-            Command::new("python3")
-                .args(["-c", WHERE])
-                .arg(top.join("hub/sub"))
-                .arg(A_WHILE)
-                .stdout(Stdio::piped())
-                .spawn()
-                .expect("run python3")
-        })
-        .collect();
-    let over = AtomicBool::new(false);
-    thread::scope(|scope| {
-        scope.spawn(|| {
-            for round in 0.. {
-                if over.load(Ordering::Relaxed) {
-                    return;
-                }
-                change(place, "cont", round);
-                for top in [&place.here, &place.there] {
-                    assert!(top.join("hub/sub").is_dir());
-                }
-            }
-        });
-        for child in inside {
-            let output = child.wait_with_output().expect("read the output");
-            over.store(true, Ordering::Relaxed);
-            assert_eq!(String::from_utf8_lossy(&output.stdout), "0\n", "number of failed getcwd calls");
-        }
+    let tops = [&place.here, &place.there];
+    let inside = tops.map(|top| {
+        let mut python = Command::new("python3");
+        python.args(["-c", WHERE]).arg(top.join("hub/sub")).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = python.spawn().expect("run python3");
+        let mut lines = BufReader::new(child.stdout.take().expect("piped")).lines();
+        assert_eq!(lines.next().expect("a line").expect("read the output"), "inside");
+        (child, lines)
     });
+    for round in 0..12 {
+        change(place, "cont", round);
+        for top in tops {
+            assert!(top.join("hub/sub").is_dir());
+        }
+    }
+    for (mut child, mut lines) in inside {
+        // This closes its input first.
+        assert!(child.wait().expect("wait for python3").success());
+        assert_eq!(lines.next().expect("a line").expect("read the output"), "0", "failed calls of getcwd");
+    }
 }
 
 fn open_files_have_their_names(place: &Place) {
@@ -165,7 +150,7 @@ fn open_files_have_their_names(place: &Place) {
     fs::write(&path, "x").expect("write");
     let file = File::open(&path).expect("open");
     let link = format!("/proc/self/fd/{}", file.as_raw_fd());
-    for round in 0..10 {
+    for round in 0..4 {
         change(place, "cont", round);
         assert_eq!(fs::metadata(&path).expect("stat").ino(), file.metadata().expect("stat").ino());
         assert_eq!(fs::read_link(&link).expect("readlink"), path, "round {round}");

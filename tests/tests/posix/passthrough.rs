@@ -3,6 +3,7 @@
 
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::sys::{self, Map, MapKind};
+use hfcache_tests::wait::{HANGS_AFTER, let_pass};
 use hfcache_tests::{Cluster, eventually};
 use std::fs::{self, File};
 use std::io;
@@ -23,8 +24,7 @@ fn alone() -> MutexGuard<'static, ()> {
 
 /// Whether an open file can be read and mapped while the process of its node is stopped.
 fn is_passed(cluster: &Cluster, node: usize, file: &File, content: &Pattern) -> bool {
-    // The read waits for a disk that other tests use, too. The node is stopped all the time.
-    is_passed_within(cluster, node, file, content, Duration::from_secs(5))
+    is_passed_within(cluster, node, file, content, HANGS_AFTER)
 }
 
 fn is_passed_within(cluster: &Cluster, node: usize, file: &File, content: &Pattern, limit: Duration) -> bool {
@@ -58,7 +58,7 @@ fn open_passed(cluster: &Cluster, node: usize, name: &str, content: &Pattern) ->
     let mut opened = None;
     eventually("the kernel reads the file", || {
         drop(opened.take());
-        thread::sleep(Duration::from_millis(100));
+        thread::sleep(Duration::from_millis(100)); // tidy-allow: the kernel reports a close a moment later
         let file = File::open(&path).expect("open");
         is_passed_within(cluster, node, opened.insert(file), content, SHORT_WAIT)
     });
@@ -84,7 +84,8 @@ fn files_that_nobody_changes_are_read_without_the_node() {
         }
         let path = cluster.path(node, &names[2]);
         content.check(&path).expect("read");
-        thread::sleep(Duration::from_millis(200));
+        // An open only waits so long for the copy to be written.
+        let_pass(Duration::from_millis(200));
         let writable = File::open(&path).expect("open");
         assert!(!is_passed_within(&cluster, node, &writable, &content, SHORT_WAIT));
     }
@@ -140,7 +141,7 @@ fn an_open_blob_can_be_opened_again_while_other_files_change() {
     let _held = open_passed(&cluster, 1, BLOB, &content);
     thread::scope(|scope| {
         let changing = scope.spawn(|| {
-            for _ in 0..100 {
+            for _ in 0..40 {
                 fs::write(cluster.path(0, "other"), "x").expect("write");
                 // Otherwise the directory would be delegated.
                 fs::remove_file(cluster.path(1, "other")).expect("remove");

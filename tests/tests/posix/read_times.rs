@@ -6,7 +6,6 @@ use hfcache_tests::{eventually, sys};
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, symlink};
 use std::path::Path;
-use std::thread;
 use std::time::{Duration, SystemTime};
 
 const CHECKS: &[Check] = &[
@@ -40,7 +39,7 @@ fn told(a: &Path, b: &Path) -> (i64, i64) {
 
 fn once_after_a_change(two: &Two) {
     let (a, b) = two.both("f");
-    for round in 0..3u8 {
+    for round in 0..2u8 {
         write(&a, &vec![round; 100_000]);
         let before = atime(&b);
         let changed = others(&b);
@@ -124,7 +123,11 @@ fn what_is_set_stays(two: &Two) {
     sys::set_times(&a, Some((1_000_000_000, 123_456_789)), Some((1_000_000_001, 7))).expect("set times");
     let set = (1_000_000_000, 123_456_789);
     assert_eq!((atime(&a), atime(&b)), (set, set));
-    // Longer than it takes until reads are recorded.
-    thread::sleep(Duration::from_secs(5));
+    // When a later read is recorded, so is the first one.
+    let (later_a, later_b) = two.both("later");
+    write(&later_a, b"bytes");
+    let unread = atime(&later_b);
+    read(&later_b);
+    assert!(told(&later_b, &later_a) > unread);
     assert_eq!((atime(&a), atime(&b)), (set, set));
 }

@@ -1,4 +1,5 @@
 //! A log that stays open is visible on other nodes while it grows. If its node dies, only the end is lost.
+//! The tests of the crate `files` check on a paused clock that this takes five seconds at most.
 
 use hfcache_tests::{Agent, Cluster, eventually};
 

@@ -2,13 +2,13 @@
 
 use hfcache_tests::node::run;
 use hfcache_tests::two::{self, Check, Two, errno, read, stat, write};
+use hfcache_tests::wait::HANGS_AFTER;
 use hfcache_tests::xattr::{self, ACCESS, DEFAULT, acl, has, has_not, lists, sets as set};
 use hfcache_tests::{Need, require};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown, symlink};
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 const CHECKS: &[Check] = &[
     ("attributes", attributes),
@@ -56,7 +56,7 @@ fn as_user(uid: u32, dir: &Path, script: &str) -> Option<Result<String, String>>
     let groups = if uid == CAROL { format!("{uid},{READERS}") } else { uid.to_string() };
     command.arg(format!("--reuid={uid}")).arg(format!("--regid={uid}")).arg(format!("--groups={groups}"));
     command.args(["sh", "-euc", script]).current_dir(dir);
-    let output = run(command, Duration::from_secs(60)).expect("the script finishes");
+    let output = run(command, HANGS_AFTER).expect("the script finishes");
     let printed = String::from_utf8_lossy(&output.stdout).trim_end().to_owned();
     let reason = String::from_utf8_lossy(&output.stderr).into_owned();
     Some(if output.status.success() { Ok(printed) } else { Err(reason) })

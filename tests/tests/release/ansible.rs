@@ -3,14 +3,14 @@
 use hfcache_tests::ansible::{Admin, play_here, release};
 use hfcache_tests::netns::Network;
 use hfcache_tests::two::{names, read, write};
-use hfcache_tests::{Cluster, Lab, Machine, Page, binary, day, debian, measure, require};
+use hfcache_tests::{Cluster, Lab, Machine, Page, binary, day, debian, eventually, measure, require};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// Writes and reads in the cache until `/run/stop` exists. Prints the time of each error.
 const LOAD: &str = r#"
@@ -46,7 +46,7 @@ impl World {
     }
 
     fn status(&self, host: usize) -> serde_json::Value {
-        let output = self.hosts[host].ok("hfcache status --wait 3m --json");
+        let output = self.hosts[host].ok("hfcache status --wait 5m --json");
         serde_json::from_str(&output).expect("JSON")
     }
 
@@ -173,7 +173,7 @@ fn asks_which_network_to_use(world: &World) {
 fn installs_once(world: &World) {
     let start = Instant::now();
     assert!(world.play("site.yml") > 0);
-    measure::record("ansible", "install on three hosts", start.elapsed().as_secs_f64(), "s");
+    measure::record_time("ansible", "install on three hosts", start);
     world.has_nodes(&["node1", "node2", "node3"]);
     world.hosts[0]
         .ok("cd /usr/local/share; test -s man/man1/hfcache.1 -a -s bash-completion/completions/hfcache");
@@ -267,10 +267,9 @@ fn replaces_a_host(world: &mut World) {
 fn forgets_a_lost_host(world: &mut World) {
     world.hosts[2].power_off();
     // The other nodes have to agree that it is gone.
-    let start = Instant::now();
-    while world.admin.play(&world.page.command("--limit node3")).1["node3"].failed > 0 {
-        assert!(start.elapsed() < Duration::from_secs(120), "node3 is not removed");
-    }
+    eventually("node3 is removed", || {
+        world.admin.play(&world.page.command("--limit node3")).1["node3"].failed == 0
+    });
     world.has_nodes(&["node1", "node2"]);
     world.hosts[2].destroy();
     world.hosts[2].power_on();

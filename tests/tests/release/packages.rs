@@ -9,8 +9,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-const TIMEOUT: Duration = Duration::from_secs(120);
-
 /// How a package is installed and removed.
 struct Kind {
     end: &'static str,
@@ -172,7 +170,7 @@ fn systemd_watches_nodes() {
     first.ok("systemctl stop hfcache");
     shows("no quorum");
     // Long enough for the watchdog, and for the session to end.
-    second.ok("sleep 25");
+    wait::let_pass(Duration::from_secs(25));
     shows("first");
     first.ok("systemctl start hfcache");
     shows("healthy");
@@ -213,7 +211,7 @@ fn the_service_outlasts_a_late_address() {
 fn shell(packages: &Path, root: &Path, script: &str) -> String {
     let mut command = Command::new("sh");
     command.args(["-euc", script]).current_dir(packages).env("ROOT", root);
-    let output = node::run(command, TIMEOUT).expect("a command ends in time");
+    let output = node::run(command, wait::HANGS_AFTER).expect("a command ends in time");
     assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }

@@ -192,11 +192,12 @@ fn routes(cluster: &Cluster) {
 /// Sends the requests for each kind of repository. Returns each method and path with its status.
 fn send_all(requests: &str, ask: impl Fn(&str, &str, &[u8]) -> (u16, Vec<u8>)) -> BTreeSet<String> {
     let mut present = BTreeSet::new();
+    let sha256 = WEIGHTS.sha256();
     for (kind, prefix) in KINDS {
         for request in requests.trim().replace("{type}", kind).replace("{prefix}", prefix).lines() {
             let mut parts = request.splitn(3, ' ');
             let [method, path, body] = std::array::from_fn(|_| parts.next().unwrap_or_default());
-            let asked = path.replace("{sha256}", &WEIGHTS.sha256());
+            let asked = path.replace("{sha256}", &sha256);
             let (status, reply) = ask(method, &asked, body.replace("{newline}", "\n").as_bytes());
             assert_ne!(status, 404, "{request}: {}", String::from_utf8_lossy(&reply));
             present.insert(format!("{method} {path} {status}"));

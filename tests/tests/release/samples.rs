@@ -17,7 +17,6 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::time::Duration;
 
 const NODES: usize = 3;
 /// The directory of a sample for what is not in the cluster.
@@ -50,18 +49,52 @@ const SCENARIOS: [Scenario; 4] = [
     },
 ];
 
+/// Only the samples of the latest release are followed by an ordinary day.
 #[test]
 fn the_samples_of_all_releases_open_whole() {
     require!(Namespaces);
     let mut checks = Checks::default();
-    // The first row is the coming release.
-    for release in table("docs/upgrading.md", "Releases").iter().skip(1) {
-        let (commit, version) = (&release[1], release[2].parse::<u8>().expect("a cluster version"));
-        for scenario in SCENARIOS.iter().filter(|scenario| scenario.since <= version) {
-            checks.run(&format!("{commit}-{}", scenario.name), || scenario.open(&scenario.path_of(commit)));
-        }
+    for sample in samples() {
+        checks.run(&sample.name, || {
+            let mut cluster = sample.scenario.open(&sample.archive);
+            if sample.is_latest {
+                day::in_cluster(&mut cluster, 1);
+            }
+        });
     }
     checks.finish();
+}
+
+#[test]
+#[ignore = "daily cluster: takes minutes"]
+fn an_ordinary_day_follows_the_samples_of_earlier_releases() {
+    require!(Namespaces);
+    let mut checks = Checks::default();
+    for sample in samples().iter().filter(|sample| !sample.is_latest) {
+        checks.run(&sample.name, || day::in_cluster(&mut sample.scenario.open(&sample.archive), 1));
+    }
+    checks.finish();
+}
+
+struct Sample {
+    name: String,
+    scenario: &'static Scenario,
+    archive: PathBuf,
+    /// Whether the latest release has written it.
+    is_latest: bool,
+}
+
+fn samples() -> Vec<Sample> {
+    let mut samples = Vec::new();
+    // The first row is the coming release.
+    for (age, release) in table("docs/upgrading.md", "Releases").iter().skip(1).enumerate() {
+        let (commit, version) = (&release[1], release[2].parse::<u8>().expect("a cluster version"));
+        for scenario in SCENARIOS.iter().filter(|scenario| scenario.since <= version) {
+            let name = format!("{commit}-{}", scenario.name);
+            samples.push(Sample { name, scenario, archive: scenario.path_of(commit), is_latest: age == 0 });
+        }
+    }
+    samples
 }
 
 /// With `HFCACHE_SAMPLES_OF=COMMIT`, the samples which that release lacks are made and kept.
@@ -84,7 +117,7 @@ fn what_the_release_has_stored_opens_whole() {
             continue;
         }
         version = scenario.make(&release, &archive);
-        scenario.open(&archive);
+        day::in_cluster(&mut scenario.open(&archive), 1);
     }
 }
 
@@ -120,7 +153,8 @@ impl Scenario {
         version
     }
 
-    fn open(&self, archive: &Path) {
+    /// Starts the cluster of a sample, and checks it.
+    fn open(&self, archive: &Path) -> Cluster {
         let mut cluster = self.empty_cluster();
         let is_unpacked = tar_in(&cluster, "--extract", archive).status().expect("run tar").success();
         assert!(is_unpacked, "cannot unpack {}; docs/dev/testing.md says how to make it", archive.display());
@@ -129,7 +163,7 @@ impl Scenario {
         }
         let facts = fs::read(outside(&cluster, "facts.json")).expect("read the facts");
         (self.check)(&mut cluster, &serde_json::from_slice(&facts).expect("the facts are JSON"));
-        day::in_cluster(&mut cluster, 1);
+        cluster
     }
 }
 
@@ -267,7 +301,7 @@ fn facts_of_upload(node: &Node) -> Value {
         "log": node.json(&["log", &uploaded_repo()]),
         "quota": node.json(&["quota", "get", "--uid", &UPLOADER.to_string()])["bytes"],
         "settings": node.json(&["managed", "status"])["settings"],
-        "saved": node.json(&["status", "--wait", "30s"])["totals"]["saved"],
+        "saved": node.json(&["status", "--wait", "5m"])["totals"]["saved"],
     })
 }
 
@@ -337,7 +371,7 @@ fn check_recovered(cluster: &mut Cluster, facts: &Value) {
         attempt += 1;
         let dir = cluster.path(0, &format!("attempt-{attempt}"));
         fs::create_dir(&dir).expect("mkdir");
-        std::thread::sleep(Duration::from_millis(200));
+        cluster.settle();
         fs::write(dir.join("file"), "small").expect("write");
         // The log counts from 1, and sessions number their files far above that.
         fs::metadata(dir.join("file")).expect("stat").ino() >= 1 << 40

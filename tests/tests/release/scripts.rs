@@ -26,7 +26,8 @@ printf $commit >refs/main
 hfcache trash retention 1d
 address=http://127.0.0.1:8610/org/other/resolve/main/config.json
 python3 -c 'import sys, urllib.request; urllib.request.urlopen(sys.argv[1])' $address 2>/dev/null || true
-until hfcache wanted | grep org/other; do sleep 0.1; done";
+hfcache node settle
+hfcache wanted | grep org/other";
 
 /// Creates a cache whose repository has a licence and code but lacks a file, and a damaged copy of it.
 const FLAWED_CACHE: &str = r#"
@@ -287,6 +288,7 @@ fn flaws(world: &mut World, machine: &Machine) {
 fn activity(world: &mut World, machine: &Machine) {
     machine
         .ok("mkdir /var/folder /hf/data; head -c 2M /dev/urandom | tee /hf/data/file >/var/folder/weights");
+    // Without `settle`, to show that the worker `activity` runs by itself.
     world.run_until(machine, "top", "", &["/places/0", "/users/0", "/missing/0", "/history/0"]);
     machine.ok("hfcache import /var/folder --as org/large; hfcache warm org/large");
     world.run_until(machine, "ls", "org/large --copies", &["/0/copies/0"]);

@@ -5,10 +5,7 @@ use hfcache_tests::netns::Network;
 use hfcache_tests::{Checks, Lab, Machine, eventually, record_skip, require, skip, wait};
 use serde_json::Value;
 use std::os::unix::net::UnixDatagram;
-use std::time::Duration;
 
-/// Time until a node reports that it can't reach its cluster, even on a busy machine.
-const SOON: Duration = Duration::from_secs(60);
 /// Two users without a common group.
 const ALICE: &str = "setpriv --reuid=1001 --regid=1001 --clear-groups";
 const BOB: &str = "setpriv --reuid=1002 --regid=1002 --clear-groups";
@@ -159,7 +156,7 @@ fn a_node_that_waits_for_a_quorum_says_for_whom(world: &mut World) {
     two.ok("systemctl stop hfcache");
     let systemd = two.var().join("notify");
     let socket = UnixDatagram::bind(&systemd).expect("listen as systemd");
-    socket.set_read_timeout(Some(SOON)).expect("set a timeout");
+    socket.set_read_timeout(Some(wait::HANGS_AFTER)).expect("set a timeout");
     two.ok("NOTIFY_SOCKET=/var/notify setsid hfcache node run --data /var/lib/hfcache </dev/null \
          >>/var/log/hfcache.log 2>&1 & echo $! >/run/hfcache.pid");
     let missing = format!("1 of 1 voters unreachable: node1 ({}:7946)", one.address());

@@ -14,7 +14,7 @@ const LINES_MAX: usize = 650;
 /// Folders should have about 20 files at most.
 const FOLDER_MAX: usize = 22;
 const TEST_PROGRAMS_MAX: usize = 30;
-/// Lines with this mark may contain a banned word.
+/// Lines with this mark and a reason may contain a banned word or call.
 const EXCEPTION: &str = "tidy-allow:";
 /// The names of our own crates start with this; the binary's is just `hfcache`.
 const OURS: &str = "hfcache";
@@ -523,6 +523,42 @@ fn nothing_is_left_for_later_and_words_are_ours() {
         }
     }
     fail_with(wrong);
+}
+
+/// Whether a line sleeps or measures time without giving a reason.
+fn uses_real_time(line: &str) -> bool {
+    // Split, so that this file does not match.
+    let calls = [concat!("thread::", "sleep"), concat!("sleep", "("), concat!(".elapsed", "()")];
+    let has_reason = line.split_once(EXCEPTION).is_some_and(|(_, reason)| !reason.trim().is_empty());
+    !has_reason && calls.iter().any(|call| line.contains(call))
+}
+
+#[test]
+fn cluster_tests_do_not_depend_on_real_time() {
+    let mut wrong = Vec::new();
+    for path in files(&["rs"]) {
+        let name = short(&path);
+        if !name.starts_with("tests/tests/") {
+            continue;
+        }
+        for (i, _) in text(&path).lines().enumerate().filter(|(_, line)| uses_real_time(line)) {
+            wrong.push(format!(
+                "{name}:{}: see \"Time\" in docs/dev/testing.md, or add `// {EXCEPTION} REASON`",
+                i + 1
+            ));
+        }
+    }
+    fail_with(wrong);
+}
+
+#[test]
+fn real_time_would_be_found() {
+    for line in
+        [concat!("std::thread::", "sleep", "(pause);"), concat!("assert!(start.elapsed", "() < limit);")]
+    {
+        assert!(uses_real_time(line) && uses_real_time(&format!("{line} // {EXCEPTION}")));
+        assert!(!uses_real_time(&format!("{line} // {EXCEPTION} a lower bound")));
+    }
 }
 
 #[test]

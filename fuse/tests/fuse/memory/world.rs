@@ -5,7 +5,8 @@ use hfcache_fuse::kernel::{Mount, MountOptions};
 use hfcache_fuse::request::FileSystem;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
+
+pub use hfcache_tests::eventually;
 
 /// An empty directory in `/tmp`, removed on drop.
 pub struct TempDir(pub PathBuf);
@@ -63,17 +64,6 @@ impl World {
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.0.join(name)
     }
-}
-
-/// Waits until a condition holds, for at most 20 seconds.
-pub fn eventually(what: &str, mut so: impl FnMut() -> bool) {
-    for _ in 0..20_000 {
-        if so() {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    panic!("never: {what}");
 }
 
 pub fn unmounted(path: &Path) -> bool {

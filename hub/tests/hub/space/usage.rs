@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::time::sleep;
 
-const NODES: u64 = 1_000;
 const RANKS: u32 = 4;
 const FILES: u64 = 3;
 const MINUTES: u64 = 3;
@@ -30,9 +29,18 @@ impl Loaders for OneJob {
     }
 }
 
-/// Each node has its own memory of loads, and sends it to one replica, as light members do.
+#[tokio::test(start_paused = true)]
+async fn a_job_on_two_hundred_nodes_is_one_row_and_few_writes() -> Result<()> {
+    run_job(200).await
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_job_on_a_thousand_nodes_is_one_row_and_few_writes() -> Result<()> {
+    run_job(1_000).await
+}
+
+/// Each node has its own memory of loads, and sends it to one replica, as light members do.
+async fn run_job(nodes: u64) -> Result<()> {
     let node = Box::pin(found(1, (1, 0), Fault::None)).await;
     node.put("hub/models--m/refs/main", COMMIT.as_bytes()).await?;
     let mut blobs = Vec::new();
@@ -47,7 +55,7 @@ async fn a_job_on_a_thousand_nodes_is_one_row_and_few_writes() -> Result<()> {
     let before = meta.status().applied;
     let member = async |number: u64| {
         let watch = LoadWatch::new(&cache, "node", Arc::new(OneJob));
-        sleep(UsageRecord::SAVE_INTERVAL * number as u32 / NODES as u32).await;
+        sleep(UsageRecord::SAVE_INTERVAL * number as u32 / nodes as u32).await;
         // In the last minute, the job only computes.
         for minute in 0..=MINUTES {
             for (thread, blob) in (0..RANKS).flat_map(|rank| blobs.iter().map(move |blob| (rank, *blob))) {
@@ -66,12 +74,12 @@ async fn a_job_on_a_thousand_nodes_is_one_row_and_few_writes() -> Result<()> {
         }
         Ok::<_, hfcache_base::Error>(())
     };
-    try_join_all((0..NODES).map(|number| Box::pin(member(number)))).await?;
+    try_join_all((0..nodes).map(|number| Box::pin(member(number)))).await?;
 
     let (messages, writes) = (messages.into_inner(), meta.status().applied - before);
     println!("{messages} messages, {writes} writes to the metadata");
-    assert_eq!(messages, NODES * MINUTES);
-    assert!(writes <= NODES * MINUTES, "{writes} writes");
+    assert_eq!(messages, nodes * MINUTES);
+    assert!(writes <= nodes * MINUTES, "{writes} writes");
     let query = UsageQuery { by: UsageGrouping::Job, limit: 10, ..UsageQuery::default() };
     let rows = replica.report(query, Vec::new()).await?.rows;
     assert_eq!(

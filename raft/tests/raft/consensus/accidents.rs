@@ -20,7 +20,7 @@ pub fn unlink(name: &str) -> Op {
     Op::Unlink { parent: InodeId::ROOT, name: name.as_bytes().to_vec(), hold: false }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_comes_back_ends_no_session_of_the_others() {
     let cluster = Cluster::founded(3).await;
     cluster.wait_leased().await;
@@ -43,7 +43,7 @@ async fn a_leader_that_comes_back_ends_no_session_of_the_others() {
     assert_eq!(after, before);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_late_request_of_a_dead_process_does_not_end_the_session_of_the_next() {
     let mut cluster = Cluster::founded(2).await;
     cluster.kill(NodeId(2)).await;
@@ -62,7 +62,7 @@ async fn a_late_request_of_a_dead_process_does_not_end_the_session_of_the_next()
     assert_eq!(next.status().session, Some(session));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_machine_that_was_suspended_keeps_its_session() {
     let cluster = Cluster::founded(1).await;
     cluster.wait_leased().await;
@@ -76,7 +76,7 @@ async fn a_machine_that_was_suspended_keeps_its_session() {
     cluster.node(1).commit(create("awake")).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_lock_that_is_released_during_a_long_interruption_is_free_afterwards() {
     let cluster = Cluster::founded(3).await;
     cluster.wait_leased().await;
@@ -104,7 +104,7 @@ async fn a_lock_that_is_released_during_a_long_interruption_is_free_afterwards()
     next.locks().lock(attr.ino, flock(2), false).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_deleted_file_is_kept_while_a_node_that_may_have_it_open_is_cut_off() {
     let cluster = Cluster::founded(2).await;
     let leader = cluster.node(1);
@@ -117,7 +117,7 @@ async fn a_deleted_file_is_kept_while_a_node_that_may_have_it_open_is_cut_off() 
     assert_eq!(leader.read_stale().sessions().unwrap().len(), 1, "the other node still has its session");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_clock_that_is_a_day_ahead_affects_nobody_else() {
     let mut cluster = Cluster::founded(2).await;
     let token = |n| super::harness::add_node(n);
@@ -155,7 +155,7 @@ async fn with_a_late_command() -> Cluster {
     cluster
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn what_was_reported_as_failed_does_not_happen_later() {
     let cluster = with_a_late_command().await;
     let leader = cluster.node(1).clone();
@@ -170,7 +170,7 @@ async fn what_was_reported_as_failed_does_not_happen_later() {
     lookup(&leader, "f").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn what_failed_does_not_happen_later_though_its_node_does_nothing_more() {
     let cluster = with_a_late_command().await;
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -180,7 +180,7 @@ async fn what_failed_does_not_happen_later_though_its_node_does_nothing_more() {
     lookup(cluster.node(1), "f").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_silent_storage_node_gives_its_place_away_and_gets_it_back() {
     let mut cluster = Cluster::new();
     cluster.down_out = Duration::from_secs(2);
@@ -207,9 +207,8 @@ async fn the_cluster_time_goes_on_after_a_power_cut() {
     // The cluster time would not follow a larger jump at once.
     cluster.clock.machine.set_ahead(3_000);
     let ahead = created(&cluster, "ahead").await;
-    let disk = cluster.disks[&1].restarted(Power::default(), Some(&SeededRng::new(1, "power cut")));
+    cluster.disks[&1].restarted(Power::default(), Some(&SeededRng::new(1, "power cut")));
     cluster.kill_all().await;
-    cluster.disks.insert(1, disk);
     cluster.clock.machine.set_ahead(0);
     assert!(ahead > cluster.clock.wall());
 

@@ -5,7 +5,7 @@ use hfcache_base::seam::{Meta, MetaView};
 use hfcache_base::{InodeId, Kind};
 use hfcache_raft::consensus::{CurrentState, LoadedBackup, check};
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_backup_shows_the_state_as_it_was() {
     let mut cluster = Cluster::founded(1).await;
     cluster.node(1).commit(create("before")).await.unwrap();

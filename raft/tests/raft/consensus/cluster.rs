@@ -1,11 +1,11 @@
-//! Three and more nodes on real files: any node can commit and read everything acknowledged elsewhere, and
+//! Three and more nodes: any node can commit and read everything acknowledged elsewhere, and
 //! nothing acknowledged is lost or applied twice.
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
 
 use super::continues::flock;
 use super::harness::{Cluster, create, lookup};
-use hfcache_base::limits::{RAFT_HEARTBEAT, READ_LEASE, SESSION_LEASE};
+use hfcache_base::limits::{RAFT_ELECTION_MIN, RAFT_HEARTBEAT, READ_LEASE, SESSION_LEASE};
 use hfcache_base::meta::{Op, Reply, XattrMode};
 use hfcache_base::seam::{Meta, MetaView, ServiceId, Unlocked};
 use hfcache_base::{InodeId, Kind, NodeId};
@@ -14,7 +14,8 @@ use hfcache_sim::net::Wires;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 fn names(view: &dyn MetaView) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
@@ -29,7 +30,7 @@ fn names(view: &dyn MetaView) -> BTreeSet<String> {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn any_node_commits_and_all_see_it_at_once() {
     let cluster = Cluster::founded(3).await;
     cluster.wait_leased().await;
@@ -56,7 +57,7 @@ async fn any_node_commits_and_all_see_it_at_once() {
         .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn the_leader_may_die_in_the_middle_of_a_thousand_creates() {
     let mut cluster = Cluster::founded(3).await;
     let leader = cluster.leader().unwrap();
@@ -77,6 +78,8 @@ async fn the_leader_may_die_in_the_middle_of_a_thousand_creates() {
                         other => panic!("{other:?}"),
                     }
                     done.fetch_add(1, Ordering::Relaxed);
+                    // Otherwise all would be done before any time has passed.
+                    tokio::time::sleep(Duration::from_millis(5)).await;
                 }
                 acknowledged
             }));
@@ -87,7 +90,7 @@ async fn the_leader_may_die_in_the_middle_of_a_thousand_creates() {
     cluster.kill(leader).await;
     let before = done.load(Ordering::Relaxed);
     cluster.wait("creates to go on", || done.load(Ordering::Relaxed) > before + 40).await;
-    println!("writes went on {:?} after the leader was killed", killed.elapsed());
+    assert!(killed.elapsed() < Duration::from_secs(3), "writes have stalled for {:?}", killed.elapsed());
     let mut acknowledged = BTreeSet::new();
     for task in tasks {
         acknowledged.extend(task.await.unwrap());
@@ -99,7 +102,7 @@ async fn the_leader_may_die_in_the_middle_of_a_thousand_creates() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn everything_acknowledged_survives_a_restart_of_all() {
     let mut cluster = Cluster::founded(3).await;
     let mut expected = BTreeSet::new();
@@ -127,7 +130,7 @@ async fn everything_acknowledged_survives_a_restart_of_all() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_comes_late_gets_a_snapshot_while_writes_go_on() {
     let mut cluster = Cluster::new();
     cluster.log_keep.entries = 10;
@@ -151,7 +154,7 @@ async fn a_node_that_comes_late_gets_a_snapshot_while_writes_go_on() {
     lookup(cluster.node(1), "by the late one").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn large_entries_do_not_make_the_log_grow_without_end() {
     let mut cluster = Cluster::new();
     cluster.log_keep.bytes = 256 << 10;
@@ -170,7 +173,7 @@ async fn large_entries_do_not_make_the_log_grow_without_end() {
     assert!(len < 3 << 20, "6 MB of entries made a log of {len} bytes");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_write_waits_for_a_silent_lease_holder_and_no_longer() {
     let cluster = Cluster::founded(3).await;
     cluster.wait_leased().await;
@@ -182,7 +185,7 @@ async fn a_write_waits_for_a_silent_lease_holder_and_no_longer() {
         if let Some(leased) = holder.read_local() {
             break leased;
         }
-        tokio::task::yield_now().await;
+        tokio::time::sleep(Duration::from_millis(1)).await;
     };
     cluster.wires.isolate(silent, cluster.nodes.keys().copied());
     cluster.nodes[&leader].commit(create("new")).await.unwrap();
@@ -197,14 +200,14 @@ async fn a_write_waits_for_a_silent_lease_holder_and_no_longer() {
     for n in 0..20 {
         cluster.nodes[&leader].commit(create(&format!("more{n}"))).await.unwrap();
     }
-    println!("20 writes without the silent holder took {:?}", start.elapsed());
+    assert!(start.elapsed() < READ_LEASE, "20 writes took {:?}", start.elapsed());
     let error = holder.read_point(READ_LEASE).await.unwrap_err();
     assert_eq!(error.kind(), Kind::Unavailable);
     cluster.wires.heal();
     lookup(&holder, "more19").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_is_cut_off_fences_itself_before_its_session_ends() {
     let cluster = Cluster::founded(3).await;
     cluster.wait_leased().await;
@@ -232,7 +235,7 @@ async fn a_node_that_is_cut_off_fences_itself_before_its_session_ends() {
             assert!(fenced, "the session ended before its node was fenced");
             break;
         }
-        assert!(start.elapsed() < SESSION_LEASE * 3, "the session never ended");
+        assert!(start.elapsed() < SESSION_LEASE + Duration::from_secs(1), "the session lasts too long");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     assert!(start.elapsed() >= SESSION_LEASE - Duration::from_millis(500));
@@ -247,7 +250,7 @@ async fn a_node_that_is_cut_off_fences_itself_before_its_session_ends() {
     cluster.nodes[&leader].commit(create("still")).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn voters_grow_and_a_removed_one_is_replaced() {
     let mut cluster = Cluster::founded(3).await;
     cluster.join(4).await;
@@ -268,7 +271,7 @@ async fn voters_grow_and_a_removed_one_is_replaced() {
     cluster.nodes[&NodeId(4)].commit(create("by the new voter")).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_without_a_vote_only_hears_of_changes() {
     let mut cluster = Cluster::founded(3).await;
     let quiet = cluster.join(4).await;
@@ -296,7 +299,7 @@ async fn a_node_without_a_vote_only_hears_of_changes() {
     quiet.commit(create("b")).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn an_orderly_end_of_the_leader_is_hardly_noticed() {
     let mut cluster = Cluster::founded(3).await;
     cluster.wait_leased().await;
@@ -306,7 +309,7 @@ async fn an_orderly_end_of_the_leader_is_hardly_noticed() {
     node.shutdown(false).await.unwrap();
     let start = Instant::now();
     other.commit(create("after")).await.unwrap();
-    println!("first write after the leader's clean shutdown took {:?}", start.elapsed());
+    assert!(start.elapsed() < RAFT_ELECTION_MIN, "the first write took {:?}", start.elapsed());
     let sessions = other.read_stale().sessions().unwrap();
     assert!(sessions.iter().all(|s| s.node != leader), "its session still exists");
 }

@@ -16,7 +16,7 @@ async fn compare(cluster: &Cluster) {
     cluster.wait_leased().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_node_whose_state_has_changed_on_disk_is_noticed() {
     let mut cluster = Cluster::founded(3).await;
     cluster.wait_leased().await;

@@ -20,7 +20,7 @@ async fn founded(nodes: u64) -> Cluster {
     cluster
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_new_process_has_the_locks_and_repeats_no_request() {
     let mut cluster = founded(3).await;
     cluster.wait_leased().await;
@@ -79,7 +79,7 @@ async fn a_new_process_has_the_locks_and_repeats_no_request() {
 }
 
 /// The last process was told to return the delegation, or would have been, and nobody says so again.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_new_process_returns_what_was_recalled_before() {
     let mut cluster = founded(2).await;
     let before = cluster.node(2).clone();
@@ -100,7 +100,7 @@ async fn a_new_process_returns_what_was_recalled_before() {
     locked.await.expect("nobody holds this lock").unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_session_that_has_ended_is_not_continued() {
     let mut cluster = founded(2).await;
     let session = cluster.node(2).status().session.unwrap();

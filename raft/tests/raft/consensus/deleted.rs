@@ -33,15 +33,25 @@ async fn create_and_delete(cluster: &Cluster, files: usize) -> Vec<InodeId> {
 
 #[tokio::test(start_paused = true)]
 async fn deleted_files_are_freed_when_they_are_due_though_sessions_are_new_or_silent() {
+    are_freed_when_due(200).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "daily simulation: deletes more files than one command frees"]
+async fn thousands_of_deleted_files_are_freed_when_they_are_due() {
+    are_freed_when_due(5_000).await;
+}
+
+async fn are_freed_when_due(count: usize) {
     let mut cluster = Cluster::founded(3).await;
     cluster.wait_leased().await;
     assert_eq!(cluster.leader(), Some(NodeId(1)));
-    let files = create_and_delete(&cluster, 5_000).await;
+    let files = create_and_delete(&cluster, count).await;
     sleep(ORPHAN_GRACE / 2).await;
     // It has had time to say that it has none of them open.
     cluster.wires.isolate(NodeId(3), (1..=4).map(NodeId));
     sleep(ORPHAN_GRACE / 2 - Duration::from_secs(2)).await;
-    assert_eq!(kept(&cluster, &files), 5_000);
+    assert_eq!(kept(&cluster, &files), count);
     cluster.join(4).await;
     sleep(Duration::from_secs(3)).await;
     assert_eq!(cluster.node(1).read_stale().sessions().unwrap().len(), 4);

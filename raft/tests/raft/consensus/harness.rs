@@ -1,5 +1,5 @@
 //! Several nodes in one process, on the disks, clocks and network of the simulator. Links can be cut and
-//! nodes killed.
+//! nodes killed. Tests run on a paused clock, so a busy machine ends no lease.
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test may fail the test")]
 
@@ -15,8 +15,8 @@ use hfcache_sim::seeded_rng::SeededRng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Where each node has its files.
 pub const DIR: &str = "/raft";
@@ -34,8 +34,6 @@ pub struct Cluster {
     /// New processes continue the session of the last one.
     pub continues: bool,
 }
-
-static NEXT: AtomicU64 = AtomicU64::new(0);
 
 pub fn add_node(n: u64) -> Op {
     Op::AddNode {
@@ -63,12 +61,11 @@ pub fn create(name: &str) -> Op {
 
 impl Cluster {
     pub fn new() -> Self {
-        let n = NEXT.fetch_add(1, Ordering::Relaxed);
         Self {
             disks: BTreeMap::new(),
             wires: Wires::reliable(),
             clock: SimClock::exact(),
-            rng: Arc::new(SeededRng::new(n, "nodes")),
+            rng: Arc::new(SeededRng::new(1, "nodes")),
             nodes: BTreeMap::new(),
             log_keep: LogRetention::default(),
             down_out: hfcache_base::limits::DOWN_OUT,
@@ -175,6 +172,7 @@ impl Cluster {
         self.wires.unplug(node);
         let consensus = self.nodes.remove(&node).unwrap();
         consensus.stop().await;
+        self.restart_disk(node.0);
     }
 
     pub async fn kill_all(&mut self) {
@@ -198,7 +196,7 @@ impl Cluster {
     pub async fn wait(&self, what: &str, done: impl Fn() -> bool) {
         let start = Instant::now();
         while !done() {
-            assert!(start.elapsed() < Duration::from_secs(60), "timed out waiting for {what}");
+            assert!(start.elapsed() < Duration::from_secs(600), "timed out waiting for {what}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }

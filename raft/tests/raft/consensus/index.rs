@@ -81,7 +81,6 @@ async fn an_upgraded_cluster_builds_the_index_and_then_rests() {
     cluster.version += 1;
     for n in 1..=3 {
         cluster.kill(NodeId(n)).await;
-        cluster.restart_disk(n);
         cluster.open(n).await.member.open_session().await.unwrap();
     }
     wait_for_index(&cluster).await;

@@ -135,7 +135,6 @@ async fn a_replica_that_has_crashed_waits_out_the_leases_that_it_has_forgotten()
     cluster.wires.isolate(id, cluster.nodes.keys().copied());
     let state = cluster.read(replica.0, "state.redb");
     cluster.kill(replica).await;
-    cluster.restart_disk(replica.0);
     cluster.write(replica.0, "state.redb", &state);
     cluster.open(replica.0).await;
     cluster.node(1).commit(create("file")).await.unwrap();

@@ -135,6 +135,41 @@ async fn it_gets_an_existing_directory_in_which_it_changes_much() {
     assert_eq!(count(s.replica(), s.dir).await, 20);
 }
 
+/// There are few changes in each directory, but many in all of them.
+#[tokio::test(start_paused = true)]
+async fn it_deletes_an_old_tree_with_few_log_entries() {
+    let s = Setup::new().await;
+    let mkdir = async |parent, name: &str| {
+        make(s.replica(), new(parent, name, NewNode::Directory, USER)).await.unwrap().ino
+    };
+    let rmdir = |parent, name: &str| Op::Rmdir { parent, name: name.into() };
+    let top = mkdir(InodeId::ROOT, "top").await;
+    let tree = mkdir(top, "tree").await;
+    // In the order of `rm -r`.
+    let mut removals = Vec::new();
+    for branch in (0..20).map(|number| number.to_string()) {
+        let parent = mkdir(tree, &branch).await;
+        for leaf in (0..8).map(|number| number.to_string()) {
+            let dir = mkdir(parent, &leaf).await;
+            for number in 0..2 {
+                add_file(s.replica(), dir, number).await.unwrap();
+                removals.push(Op::Unlink { parent: dir, name: number.to_string().into(), hold: false });
+            }
+            removals.push(rmdir(parent, &leaf));
+        }
+        removals.push(rmdir(tree, &branch));
+    }
+    let names = removals.len() as u64;
+    let before = s.replica().status().applied;
+    for removal in removals {
+        s.light.commit(removal).await.unwrap();
+        sleep(Duration::from_millis(1)).await;
+    }
+    assert_eq!(count(s.replica(), tree).await, 0);
+    let entries = s.replica().status().applied - before;
+    assert!(entries < names / 2, "{entries} log entries for {names} names");
+}
+
 #[tokio::test(start_paused = true)]
 async fn it_waits_twice_as_long_for_a_directory_each_time_another_node_needs_it() {
     let s = Setup::new().await;

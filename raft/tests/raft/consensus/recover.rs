@@ -14,6 +14,8 @@ async fn recover(cluster: &mut Cluster, n: u64) {
     let survivor = Survivor::open(cluster.disk(n), Path::new(DIR)).unwrap();
     assert!(!survivor.voters().unwrap().is_empty() && survivor.last() > 0);
     survivor.recover(NodeId(n)).await.unwrap();
+    // The command is a process of its own.
+    cluster.restart_disk(n);
     let node = cluster.open(n).await;
     node.member.open_session().await.unwrap();
     assert_eq!(node.status().voters, [NodeId(n)]);
@@ -26,7 +28,7 @@ async fn next_chunk(cluster: &Cluster, n: u64) -> u64 {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_survivor_goes_on_alone_and_others_join_it() {
     // One of three voters, and the learner in a cluster of two.
     for (nodes, survivor) in [(3, 2), (2, 2)] {
@@ -66,7 +68,7 @@ async fn a_survivor_goes_on_alone_and_others_join_it() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn entries_that_were_only_in_the_log_are_kept() {
     let mut cluster = Cluster::founded(3).await;
     cluster.node(2).commit(create("before")).await.unwrap();
@@ -85,6 +87,7 @@ async fn entries_that_were_only_in_the_log_are_kept() {
     let shown = Survivor::open(cluster.disk(3), Path::new(DIR)).unwrap();
     assert!(shown.view().lookup(InodeId::ROOT, b"late299").is_ok());
     drop(shown);
+    cluster.restart_disk(3);
     recover(&mut cluster, 3).await;
     for name in ["before", "late0", "late299"] {
         lookup(cluster.node(3), name).await.unwrap();

@@ -74,7 +74,6 @@ async fn damage_that_nobody_reads_is_found_and_the_node_stays_down() {
         assert!(node.damage().is_some_and(|damage| damage.contains(name)), "{:?}", node.damage());
         drop(node);
         cluster.kill(NodeId(1)).await;
-        cluster.restart_disk(1);
         let refused = cluster.try_open(1, cluster.clock.clone()).await.err().unwrap();
         assert!(refused.to_string().contains(&format!("{name} is damaged")), "{refused}");
 

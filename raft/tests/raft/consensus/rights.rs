@@ -19,7 +19,7 @@ async fn with_a_limited_node() -> Cluster {
     cluster
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_is_not_trusted_any_more_does_not_vote() {
     let cluster = Cluster::founded(4).await;
     let status = || cluster.node(1).status();
@@ -34,7 +34,7 @@ async fn a_node_that_is_not_trusted_any_more_does_not_vote() {
     lookup(cluster.node(1), "f").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_cannot_use_the_session_of_another_or_speak_for_the_cluster() {
     let cluster = with_a_limited_node().await;
     let leader = cluster.leader().unwrap();

@@ -76,7 +76,6 @@ async fn a_voter_with_an_old_copy_catches_up_and_votes_again() {
         // No majority is left without it, and a restart does not bring the doubt back.
         cluster.kill(NodeId(1)).await;
         cluster.kill(NodeId(2)).await;
-        cluster.restart_disk(2);
         cluster.open(2).await;
         open_session(&cluster, 2).await;
         cluster.node(2).commit(create("in the end")).await.unwrap();
@@ -105,12 +104,10 @@ async fn the_only_voter_stops_until_the_loss_is_accepted() {
 
     // It remembers that without the other node.
     cluster.kill_all().await;
-    cluster.restart_disk(1);
     cluster.open(1).await;
     sleep(Duration::from_secs(20)).await;
     assert!(failure(&cluster, 1).contains("old copy"), "{}", failure(&cluster, 1));
     cluster.kill_all().await;
-    cluster.restart_disk(1);
     Survivor::open(cluster.disk(1), Path::new(DIR)).unwrap().recover(NodeId(1)).await.unwrap();
     cluster.restart_disk(1);
     cluster.open(1).await;
@@ -137,7 +134,6 @@ async fn a_majority_with_old_copies_stops() {
 async fn a_node_that_cannot_ask_the_leader_still_gets_its_entries() {
     let mut cluster = Cluster::founded(2).await;
     cluster.kill(NodeId(2)).await;
-    cluster.restart_disk(2);
     cluster.node(1).commit(create("new address")).await.unwrap();
     cluster.wires.script.hold(ServiceId::Raft, NodeId(1));
     let back = cluster.open(2).await;

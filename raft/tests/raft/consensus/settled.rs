@@ -29,7 +29,7 @@ fn shows(node: &Consensus, name: &str) -> bool {
     node.read_stale().lookup(InodeId::ROOT, name.as_bytes()).is_ok()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_change_is_told_by_no_node_before_all_show_it() {
     let (cluster, [leader, quick, slow], slow_id) = three().await;
     leader.commit(create("old")).await.unwrap();
@@ -73,7 +73,7 @@ async fn a_change_is_told_by_no_node_before_all_show_it() {
     panic!("the nodes never differed");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_lock_that_was_let_go_is_told_by_no_node_before_all_show_it() {
     let (cluster, [leader, quick, slow], slow_id) = three().await;
     leader.commit(create("file")).await.unwrap();

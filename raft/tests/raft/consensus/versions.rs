@@ -44,7 +44,7 @@ fn restore(dump: &str, cluster: &mut Cluster, n: u64) {
 }
 
 /// Written by the last program without a cluster version. The last entries are only in the log.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn data_from_before_cluster_versions_is_read_and_upgraded() {
     let mut cluster = Cluster::new();
     restore(include_str!("../../golden/data-3.txt"), &mut cluster, 1);
@@ -76,7 +76,7 @@ async fn data_from_before_cluster_versions_is_read_and_upgraded() {
     lookup(&node, "file").await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_operation_waits_for_the_last_member_to_be_upgraded() {
     let mut cluster = Cluster::new();
     cluster.version = 3;
@@ -100,6 +100,8 @@ async fn an_operation_waits_for_the_last_member_to_be_upgraded() {
 
     // Now it is too late to go back to the older program, or to join with it.
     cluster.version = 3;
+    // Until then, the new version is only in the log on its disk.
+    tokio::time::sleep(std::time::Duration::from_secs(60)).await;
     cluster.kill(NodeId(3)).await;
     let refused = cluster.try_open(3, cluster.clock.clone()).await.err().unwrap();
     assert!(refused.kind() == Kind::Version && refused.to_string().contains("too old"), "{refused}");

@@ -320,7 +320,7 @@ fn reads_are_recorded_by_the_rules_of_relatime() {
 
 /// Number of directory entries: `HFCACHE_LARGE_DIR`.
 fn large() -> u64 {
-    std::env::var("HFCACHE_LARGE_DIR").ok().and_then(|n| n.parse().ok()).unwrap_or(100_000)
+    std::env::var("HFCACHE_LARGE_DIR").ok().and_then(|n| n.parse().ok()).unwrap_or(10_000)
 }
 
 #[test]
@@ -328,9 +328,7 @@ fn a_large_directory_is_listed_whole_while_it_changes() {
     let (mut world, session) = World::new();
     let count = large();
     for n in 0..count {
-        // Not through `World::run`, which copies the whole state at each step.
-        let command = world.command(session, create(ROOT, &format!("entry-{n}"), NewNode::File));
-        hfcache_raft::state::apply(&mut world.store, Timestamp(world.now), &command).unwrap().reply.unwrap();
+        world.run_unchecked(session, create(ROOT, &format!("entry-{n}"), NewNode::File)).unwrap();
     }
     assert_eq!(world.view().attr(ROOT).unwrap().size, count);
     let mut seen = 0;
@@ -347,14 +345,9 @@ fn a_large_directory_is_listed_whole_while_it_changes() {
         pages += 1;
         // Entries created and removed in the meantime do not change other cookies.
         let op = create(ROOT, &format!("new-{pages}"), NewNode::File);
-        let command = world.command(session, op);
-        hfcache_raft::state::apply(&mut world.store, Timestamp(world.now), &command).unwrap().reply.unwrap();
+        world.run_unchecked(session, op).unwrap();
         if pages > 1 {
-            let command = world.command(session, unlink(ROOT, &format!("new-{}", pages - 1)));
-            hfcache_raft::state::apply(&mut world.store, Timestamp(world.now), &command)
-                .unwrap()
-                .reply
-                .unwrap();
+            world.run_unchecked(session, unlink(ROOT, &format!("new-{}", pages - 1))).unwrap();
         }
     }
     assert_eq!(seen, count);

@@ -15,6 +15,7 @@ use hfcache_raft::kv::{Memory, Read as _, Table};
 use hfcache_raft::state::{StateView, decide};
 use serde_bytes::ByteBuf;
 use std::collections::HashMap;
+use std::ops::RangeInclusive;
 
 /// A session that decides for itself.
 struct Borrower {
@@ -304,7 +305,17 @@ fn tree(
 
 #[test]
 fn the_log_repeats_every_decision_with_the_same_result() {
-    for seed in 1..=60u64 {
+    repeat_decisions(1..=15);
+}
+
+#[test]
+#[ignore = "daily simulation: tries more seeds"]
+fn the_log_repeats_every_decision_with_the_same_result_with_more_seeds() {
+    repeat_decisions(16..=60);
+}
+
+fn repeat_decisions(seeds: RangeInclusive<u64>) {
+    for seed in seeds {
         let (mut w, a) = World::new();
         if seed % 3 == 0 {
             w.run(a, Op::SetTrash { retention: 600 }).unwrap();

@@ -124,14 +124,10 @@ fn an_inode_counts_its_links_only_so_far() {
     let (mut world, session) = World::new();
     let file = world.file(session, ROOT, "f");
     let many = world.dir(session, ROOT, "many");
-    // Applied directly, because the checks of `World` would copy the whole store each time.
     for n in 1..LINK_MAX {
-        let op = Op::Link { ino: file, parent: many, name: n.to_string().into_bytes() };
-        let command = world.command(session, op);
-        hfcache_raft::state::apply(&mut world.store, Timestamp(world.now), &command).unwrap().reply.unwrap();
+        world.run_unchecked(session, link(file, many, &n.to_string())).unwrap();
     }
-    let command = world.command(session, link(file, ROOT, "one more"));
-    let reply = hfcache_raft::state::apply(&mut world.store, Timestamp(world.now), &command).unwrap().reply;
+    let reply = world.run_unchecked(session, link(file, ROOT, "one more"));
     assert_eq!(reply, Err(Kind::TooManyLinks));
 }
 

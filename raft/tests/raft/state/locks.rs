@@ -10,6 +10,7 @@ use hfcache_base::{InodeId, Kind, SessionId};
 use hfcache_raft::kv::Table;
 use hfcache_raft::state::{Queue, Verdict, conflict};
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 fn flock(owner: u64, exclusive: bool) -> Lock {
     Lock { kind: LockKind::Flock, owner, exclusive, start: 0, end: u64::MAX, pid: 3 }
@@ -201,7 +202,17 @@ impl Run {
 
 #[test]
 fn locks_are_what_a_map_of_bytes_says() {
-    for seed in 1..=60u64 {
+    compare_with_bytes(1..=20);
+}
+
+#[test]
+#[ignore = "daily simulation: tries more seeds"]
+fn locks_are_what_a_map_of_bytes_says_with_more_seeds() {
+    compare_with_bytes(21..=60);
+}
+
+fn compare_with_bytes(seeds: RangeInclusive<u64>) {
+    for seed in seeds {
         println!("seed {seed}");
         let (mut world, one) = World::new();
         let sessions = vec![one, world.join(2), world.join(3)];

@@ -13,6 +13,7 @@ use hfcache_base::{ChunkId, InodeId, Kind, SessionId};
 use hfcache_raft::kv::Memory;
 use hfcache_raft::state::apply;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::RangeInclusive;
 use tree::*;
 
 struct Run {
@@ -308,9 +309,19 @@ impl Run {
 
 #[test]
 fn the_namespace_is_a_tree_of_files_made_of_bytes() {
-    for seed in 1..=60u64 {
+    compare_with_the_model(1..=9);
+}
+
+#[test]
+#[ignore = "daily simulation: tries more seeds"]
+fn the_namespace_is_a_tree_of_files_made_of_bytes_with_more_seeds() {
+    compare_with_the_model(10..=60);
+}
+
+fn compare_with_the_model(seeds: RangeInclusive<u64>) {
+    for seed in seeds {
         println!("seed {seed}");
-        let trash = seed > 40;
+        let trash = seed % 3 == 0;
         let (mut world, session) = World::new();
         if trash {
             world.run(session, Op::SetTrash { retention: 600 }).unwrap();

@@ -9,6 +9,7 @@ use hfcache_base::seeded_rng::SeededRng;
 use hfcache_base::{InodeId, Kind, SessionId};
 use hfcache_raft::kv::{Memory, Table, Write as _};
 use hfcache_raft::state::{StateView, apply};
+use std::ops::RangeInclusive;
 
 fn write(world: &mut World, session: SessionId, ino: InodeId, offset: u64, len: u32) -> Result<Reply, Kind> {
     let chunk = world.chunk(session, len);
@@ -241,8 +242,19 @@ fn without_quotas(
 
 #[test]
 fn a_quota_refuses_exactly_what_goes_past_it() {
+    fill_quotas(1..=15);
+}
+
+#[test]
+#[ignore = "daily simulation: tries more seeds"]
+fn a_quota_refuses_exactly_what_goes_past_it_with_more_seeds() {
+    fill_quotas(16..=60);
+}
+
+fn fill_quotas(seeds: RangeInclusive<u64>) {
+    let least = 8 * seeds.clone().count() as u32;
     let mut refused = 0;
-    for seed in 1..=60u64 {
+    for seed in seeds {
         println!("seed {seed}");
         let (mut world, session) = World::new();
         let rng = SeededRng::seeded(seed << 32);
@@ -300,5 +312,5 @@ fn a_quota_refuses_exactly_what_goes_past_it() {
         }
         assert_eq!(twin, world.store);
     }
-    assert!(refused > 500, "{refused} refused");
+    assert!(refused > least, "{refused} refused");
 }

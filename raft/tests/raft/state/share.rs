@@ -243,8 +243,9 @@ fn what_cannot_be_is_refused() {
     world.run(session, share(dir, Some(1))).unwrap();
     assert_eq!(world.view().shares().unwrap(), [(dir, Share { group: Some(1) })]);
     for i in 1..SHARES_MAX {
-        let dir = world.dir(session, ROOT, &format!("d{i}"));
-        world.run(session, share(dir, None)).unwrap();
+        let made = world.run_unchecked(session, create(ROOT, &format!("d{i}"), NewNode::Directory));
+        let Ok(Reply::Entry { attr, .. }) = made else { panic!("{made:?}") };
+        world.run_unchecked(session, share(attr.ino, None)).unwrap();
     }
     let more = world.dir(session, ROOT, "more");
     assert_eq!(world.run(session, share(more, None)), Err(Kind::NoSpace));

@@ -131,6 +131,12 @@ impl World {
         self.outcome(session, op).reply
     }
 
+    /// Like [`World::run`], but without its checks, which copy the whole state. For filling it.
+    pub fn run_unchecked(&mut self, session: SessionId, op: Op) -> Result<Reply, Kind> {
+        let command = self.command(session, op);
+        apply(&mut self.store, Timestamp(self.now), &command).unwrap().reply
+    }
+
     pub fn changes(&mut self, session: SessionId, op: Op) -> Vec<Change> {
         let outcome = self.outcome(session, op);
         outcome.reply.unwrap();

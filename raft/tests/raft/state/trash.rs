@@ -309,8 +309,8 @@ fn entries_are_emptied_by_name_and_a_batch_is_bounded() {
     assert_eq!(world.run(session, Op::EmptyTrash(vec![wrong; TRASH_BATCH_MAX + 1])), Err(Kind::Invalid));
     assert_eq!(world.view().totals().unwrap().bytes, 9);
     for n in 0..TRASH_BATCH_MAX {
-        world.file(session, ROOT, &format!("x{n}"));
-        world.run(session, unlink(ROOT, &format!("x{n}"))).unwrap();
+        world.run_unchecked(session, create(ROOT, &format!("x{n}"), NewNode::File)).unwrap();
+        world.run_unchecked(session, unlink(ROOT, &format!("x{n}"))).unwrap();
     }
     world.run(session, Op::SetTrash { retention: 0 }).unwrap();
     assert_eq!(expire(&mut world), TRASH_BATCH_MAX as u64);

@@ -106,10 +106,9 @@ fn a_backup_is_no_use(old: &Node<'_>) {
     let created = root.json("hfcache bundle create --backup -o $B/hfcache --json");
     let has = |name: &str| created["repositories"].to_string().contains(&format!("\"{name}\""));
     assert!(has("acme/held") && has("org/imported") && !has("acme/plain"), "{created}");
-    // When this use is recorded, earlier ones are, too.
     root.ok("cat $H/models--acme--plain/snapshots/*/model.bin >/dev/null");
     let used = || root.ok("cd $H; find models--*/.origins -type f -mtime -1 | cut -d / -f 1 | uniq");
-    eventually("the use is recorded", || !used().is_empty());
+    old.site.settle();
     assert_eq!(used(), "models--acme--plain");
     let copied = || {
         let all = root.json("hfcache ls --copies --json");
@@ -118,7 +117,6 @@ fn a_backup_is_no_use(old: &Node<'_>) {
             all.as_array().expect("a list").iter().filter(has_copy).map(|repo| repo["repo"].to_string()),
         )
     };
-    eventually("the reader has left a copy", || !copied().is_empty());
     assert_eq!(copied(), ["\"acme/plain\""]);
     assert_eq!(root.ok("find $B/hfcache -perm /077"), "");
     shell(old, "alice").refused("hfcache bundle create --backup -o mine", "only root");
@@ -295,15 +293,13 @@ fn a_shared_directory_is_no_different(old: &Node<'_>, new: &Node<'_>) {
     assert_usage(new, wanted, "a backup of a shared directory");
 }
 
-#[test]
-fn repositories_leave_a_cluster_and_enter_another_one() {
-    let Some(mut site) = Site::new("lost", 2, |repos| {
+/// A cluster is backed up, and restored on another machine. `more` gets the old node and the new one.
+fn move_to_another_cluster(more: impl FnOnce(&mut Checks, &Node<'_>, &Node<'_>)) -> Option<Site> {
+    let site = Site::new("lost", 2, |repos| {
         for (seed, repo) in [(1, "acme/plain"), (2, "acme/held")] {
             Hub::put(repos, repo, &[("model.bin", Pattern::new(seed, 2 << 20))]);
         }
-    }) else {
-        return;
-    };
+    })?;
     let [old, new] = [0, 1].map(|machine| Node { site: &site, machine });
     let disk = site.dir("disk");
     for node in [&old, &new] {
@@ -326,34 +322,64 @@ fn repositories_leave_a_cluster_and_enter_another_one() {
     checks.run("damage_opens_nothing_and_costs_nothing_else", || {
         damage_opens_nothing_and_costs_nothing_else(&old, &new)
     });
-    checks.run("a_small_quota_does_not_stop_it", || a_small_quota_does_not_stop_it(&old, &new));
-    copy_out(&old);
-    checks.run("no_way_opens_a_repository", || no_way_opens_a_repository(&new));
-    checks.run("a_curator_keeps_it_closed", || a_curator_keeps_it_closed(&new));
-    checks.run("more_readers_are_refused", || more_readers_are_refused(&new));
-    checks.run("only_the_files_of_root_name_others", || only_the_files_of_root_name_others(&new));
-    checks.run("a_umask_restricts_nothing", || a_umask_restricts_nothing(&new));
-    checks.run("a_shared_directory_is_no_different", || a_shared_directory_is_no_different(&old, &new));
+    more(&mut checks, &old, &new);
     checks.finish();
-    site.spend_day(1);
+    Some(site)
+}
+
+#[test]
+fn repositories_leave_a_cluster_and_enter_another_one() {
+    move_to_another_cluster(|checks, old, new| {
+        copy_out(old);
+        checks.run("copies and bundles stay closed", || {
+            for (user, way) in
+                [("root", "import $B/copied"), ("alice", "bundle import $B/alice/packed --unsigned")]
+            {
+                shell(new, "root").ok(FORGET);
+                shell(new, user).sees(&format!("hfcache {way}"), "it is restricted");
+                assert_closed(new, way);
+            }
+        });
+    });
+}
+
+#[test]
+#[ignore = "daily cluster: waits a dozen times until removed files stop counting"]
+fn every_way_keeps_readers_and_payers() {
+    let site = move_to_another_cluster(|checks, old, new| {
+        checks.run("a_small_quota_does_not_stop_it", || a_small_quota_does_not_stop_it(old, new));
+        copy_out(old);
+        checks.run("no_way_opens_a_repository", || no_way_opens_a_repository(new));
+        checks.run("a_curator_keeps_it_closed", || a_curator_keeps_it_closed(new));
+        checks.run("more_readers_are_refused", || more_readers_are_refused(new));
+        checks.run("only_the_files_of_root_name_others", || only_the_files_of_root_name_others(new));
+        checks.run("a_umask_restricts_nothing", || a_umask_restricts_nothing(new));
+        checks.run("a_shared_directory_is_no_different", || a_shared_directory_is_no_different(old, new));
+    });
+    if let Some(mut site) = site {
+        site.spend_day(1);
+    }
 }
 
 #[test]
 fn a_restore_brings_back_what_was_asked_for() {
+    restore(5);
+}
+
+/// Saves so many small repositories, and restores some of them.
+fn restore(repos: usize) -> Option<Site> {
     let weights = [("model.bin", Pattern::new(1, 2 << 20))];
-    let Some(site) = Site::new("restore", 1, |repos| Hub::put(repos, "acme/public", &weights)) else {
-        return;
-    };
+    let site = Site::new("restore", 1, |repos| Hub::put(repos, "acme/public", &weights))?;
     site.start("--managed --upstream $HUB");
     let root = site.login("root", 0);
     root.outside(Pins::Hub2).ok("hf download acme/public --cache-dir old");
-    root.ok("hfcache import old; for n in $(seq 70); do mkdir -p tree/lab/m$n; echo $n >tree/lab/m$n/config.json; done
-             printf -- '---\\nlicense: mit\\n---\\n' >tree/lab/m1/README.md; hfcache import tree; hfcache bundle create --backup -o backup");
+    root.ok(&format!("hfcache import old; for n in $(seq {repos}); do mkdir -p tree/lab/m$n; echo $n >tree/lab/m$n/config.json; done
+             printf -- '---\\nlicense: mit\\n---\\n' >tree/lab/m1/README.md; hfcache import tree; hfcache bundle create --backup -o backup"));
     let listed = root.ok("hfcache bundle inspect backup");
     assert!(!listed.contains("acme/public") && listed.contains("license   mit"), "{listed}");
     root.sees("hfcache status --metrics", "hfcache_cache_backup_timestamp_seconds");
     root.sees(
-        "touch -d '4 days ago' /hf/hub/.evicted/.last-backup; hfcache status --wait 30s",
+        "touch -d '4 days ago' /hf/hub/.evicted/.last-backup; hfcache status --wait 5m",
         "backup of the cache was made 4 days ago",
     );
 
@@ -364,10 +390,10 @@ fn a_restore_brings_back_what_was_asked_for() {
         "ulimit -Sn 64; hfcache bundle import backup --unsigned",
         "lab/m1: what was removed since the backup stays removed",
     );
-    assert_eq!(count(), "68");
+    assert_eq!(count(), (repos - 2).to_string());
     root.refused("hfcache bundle import backup lab/other --unsigned", "has no lab/other");
     root.ok("hfcache bundle import backup lab/m2 --unsigned; test ! -e /hf/hub/models--lab--m1");
-    assert_eq!(count(), "69");
+    assert_eq!(count(), (repos - 1).to_string());
 
     // Neither a new name nor an ended pin is undone, or stops the others.
     root.ok("hfcache pin lab/m3; hfcache bundle create --backup -o backup; hfcache unpin lab/m3; rm -rf /hf/hub/models--lab--m5");
@@ -376,7 +402,15 @@ fn a_restore_brings_back_what_was_asked_for() {
     );
     root.ok("hfcache bundle import backup --unsigned; hfcache bundle import backup lab/moved --unsigned; ls /hf/hub/models--lab--m5/refs/main");
     assert_eq!(root.ok("find /hf/hub/models--lab--m3 -path '*/.pins/*'"), "");
+    Some(site)
+}
 
+#[test]
+#[ignore = "daily cluster: restores 70 repositories and 6,000 links"]
+fn a_restore_takes_many_repositories_and_a_long_history() {
+    // More than the restore may have open files.
+    let Some(site) = restore(70) else { return };
+    let root = site.login("root", 0);
     // With long paths, few commits need several steps.
     root.ok("mkdir -p long/models--lab--long; cd long/models--lab--long; mkdir blobs refs; echo 1 >one; B=$(sha256sum <one | cut -c -64); mv one blobs/$B
              D=$(printf %0200d/ $(seq 15)); U=$(printf '../%.0s' $(seq 17))

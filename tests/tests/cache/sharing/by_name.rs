@@ -18,7 +18,7 @@ size = lambda: print(len(open(sys.argv[2], \"rb\").read()))
 size()
 open(sys.argv[1] + \"/begun\", \"w\")
 while not os.path.exists(sys.argv[1] + \"/moved\"):
-    time.sleep(0.1)
+    time.sleep(0.1)  # tidy-allow: a poll
 threading.Thread(target=size).start()";
 
 fn pull(site: &Site, name: &str) {
@@ -58,12 +58,11 @@ fn a_job_keeps_its_commit_and_the_next_gets_the_new_one(site: &Site) {
     let file = format!("{TOP}/acme/moving/config.json");
     let bob = site.login("bob", 1);
     let job = bob.start(&format!("{} -c '{SLOW_LOADER}' $HOME {file}", hf::system_python()));
-    bob.ok("timeout 60 sh -c 'until [ -e $HOME/begun ]; do sleep 0.1; done'");
+    eventually("the job has begun", || bob.run("test -e begun").status.success());
     site.hub.commit("acme/moving", &[("config.json", Pattern::new(4, 99))]);
-    eventually("a new job sees it", || {
-        pull(site, "moving");
-        bob.ok(&format!("wc -c <{file}")) == "99"
-    });
+    pull(site, "moving");
+    // The kernel keeps these names for some seconds.
+    eventually("a new job sees it", || bob.ok(&format!("wc -c <{file}")) == "99");
     bob.ok("touch $HOME/moved");
     assert_eq!(hf::successful_output(&job.wait_with_output().expect("wait for the job")).trim(), "70\n70");
     site.login("root", 0).ok("hfcache rm acme/moving --yes");
@@ -85,11 +84,13 @@ fn a_closed_repository_stays_closed(site: &Site) {
 fn reading_counts_as_use(site: &Site) {
     pull(site, "used");
     let root = site.login("root", 0);
-    let is_unused = || root.ok("hfcache evict --unused-for 3s --dry-run --quiet").contains("acme/used");
-    eventually("nobody uses it", is_unused);
-    let mut job = site.login("bob", 1).start(&format!("exec sleep 100 <{TOP}/acme/used/model.bin"));
-    eventually("it is in use", || !is_unused());
-    job.kill().and_then(|()| job.wait()).expect("end the job");
+    site.settle();
+    root.ok("cd /hf/hub/models--acme--used; touch -c -d '9 days ago' blobs/* .origins/*");
+    let is_unused = || root.ok("hfcache evict --unused-for 8d --dry-run --quiet").contains("acme/used");
+    assert!(is_unused());
+    site.login("bob", 1).ok(&format!("cat {TOP}/acme/used/model.bin >/dev/null"));
+    site.settle();
+    assert!(!is_unused());
 }
 
 fn one_command_and_one_link_move_a_site(site: &Site) {
@@ -128,7 +129,5 @@ fn scripts_load_models_by_path() {
     };
     let Some(site) = Site::new("by-name", 2, publish) else { return };
     site.start("--managed --upstream $HUB");
-    site.configure("hub.recheck=1s", true);
-    site.login("root", 0).ok("hfcache managed set --unused-for 10s");
     Checks::run_all(&site, CHECKS);
 }

@@ -26,10 +26,13 @@ published() {
   C=$(curl -sI $HUB/acme/$1/resolve/main/config.json | grep -i ^x-repo-commit | grep -oE '[0-9a-f]{40}')
   R=models--acme--$1; S=$H/$R/snapshots/$C
 }
-# evict NAME [OPTION]: as soon as the node has recorded its last use
+# evict NAME [OPTION]: repeats if the node records a use late, which it may do although it has settled
 evict() {
-  D=$H/models--acme--$1 O=${2-} timeout 60 sh -ec 'while test -e $D/blobs; do
-    touch -c -d "90 days ago" $D/blobs/* $D/.origins/*; hfcache evict --unused-for 80d --yes $O; sleep 0.2; done'
+  D=$H/models--acme--$1
+  while test -e $D/blobs; do
+    hfcache node settle >/dev/null
+    touch -c -d "90 days ago" $D/blobs/* $D/.origins/*; hfcache evict --unused-for 80d --yes ${2-}
+  done
 }
 # repos METHOD ACTION JSON
 repos() { curl -sSf -X $1 $E/api/repos/$2 -H 'Content-Type: application/json' -d "$3"; }
@@ -231,7 +234,7 @@ fn an_upload_under_way_stays_private(site: &Site) {
           echo '{"key": "header", "value": {"summary": "Add"}}'
           head -c 100000 /dev/zero | file first
           first=$H/models--alice--moving/blobs/$(head -c 100000 /dev/zero | git hash-object --stdin)
-          timeout 60 sh -c "until test -e $first; do sleep 0.1; done"
+          until test -e $first; do sleep 0.1; done
           repos DELETE delete '{"name": "moving"}' >&2
           repos POST create '{"name": "moving"}' >&2
           echo unreleased | file second
@@ -255,7 +258,7 @@ fn a_download_under_way_stays_restricted(site: &Site) {
 
     // Before its first byte, while it waits as for another gateway.
     alice.ok("hfcache pull acme/queued --include config.json");
-    let hold = "timeout 90 sh -c 'touch held; while test -e held; do sleep 0.1; done'";
+    let hold = "sh -c 'touch held; while test -e held; do sleep 0.1; done'";
     let holder = root.start(&format!("flock {lock} {hold}"));
     eventually("the lock is held", || root.run("test -e held").status.success());
     let pull = alice.start("hfcache pull acme/queued");

@@ -2,8 +2,8 @@
 
 use hfcache_tests::hf::{Hub, Pins};
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::site::Site;
-use hfcache_tests::{Check, Checks, Procedure, eventually};
+use hfcache_tests::site::{PROTECTION, Site};
+use hfcache_tests::{Check, Checks, Procedure, eventually, wait};
 use std::path::Path;
 
 const SHARDS: u64 = 6;
@@ -110,7 +110,9 @@ fn a_user_only_imports_what_the_hub_has_published(site: &Site) {
 
 fn a_stream_passes_a_full_cache_without_flushing_it(site: &Site) {
     let root = site.login("root", 0);
-    root.ok("hfcache pull org/own; hfcache quota set /hf/hub --bytes 20MiB; sleep 12");
+    root.ok("hfcache pull org/own; hfcache quota set /hf/hub --bytes 20MiB");
+    site.settle();
+    wait::let_pass(PROTECTION);
     let bob = site.login("bob", 0).job(Pins::Hub2);
     let curl = |path: &str| format!("curl -sSf $HF_ENDPOINT/datasets/org/corpus/resolve/main/{path}");
     for (path, content) in (0..SHARDS).map(shard) {

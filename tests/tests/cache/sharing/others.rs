@@ -109,7 +109,6 @@ const CHECKS: &[Check<Site>] = &[
     ("a_view_lists_what_its_user_can_load", a_view_lists_what_its_user_can_load),
     ("a_held_branch_hides_no_other", a_held_branch_hides_no_other),
     ("listing_the_branches_updates_the_mount", listing_the_branches_updates_the_mount),
-    ("ranks_share_one_request_for_a_page", ranks_share_one_request_for_a_page),
     ("only_the_crate_gets_a_file_by_asking_for_one_byte", only_the_crate_gets_a_file_by_asking_for_one_byte),
     ("an_import_from_a_view_names_the_way_that_works", an_import_from_a_view_names_the_way_that_works),
     (
@@ -131,6 +130,10 @@ fn clients_get_what_the_hub_would_give_them() {
         return;
     };
     site.start("--managed --upstream $HUB");
+    let mut checks = Checks::default();
+    // With the next setting, the page could expire before the last rank asks.
+    checks.run("ranks_share_one_request_for_a_page", || ranks_share_one_request_for_a_page(&site));
     site.configure("hub.recheck=1s", true);
-    Checks::run_all(&site, CHECKS);
+    checks.run_each(&site, CHECKS);
+    checks.finish();
 }

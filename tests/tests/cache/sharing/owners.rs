@@ -2,7 +2,8 @@
 
 use hfcache_tests::hf::Pins;
 use hfcache_tests::site::{Login, Site};
-use hfcache_tests::{Check, Checks, eventually};
+use hfcache_tests::{Check, Checks, eventually, wait};
+use std::time::Duration;
 
 const PUSH: &str = "python $TESTS/checkpoints.py";
 const OWN_QUOTA: &str = "hfcache quota get --uid $(id -u) --json";
@@ -22,7 +23,7 @@ fn titles(user: &Login<'_>, repo: &str) -> Vec<String> {
 }
 
 fn checkpoints_go_on_within_a_limit(site: &Site) {
-    let alice = site.login("alice", 1).job(Pins::Hub2);
+    let alice = site.login("alice", 0).job(Pins::Hub2);
     let with_xet = format!("HF_HUB_DISABLE_XET=0 {PUSH}");
     alice.ok(&format!("{with_xet} alice/run 2 1 2"));
     assert_eq!(mebibytes(&alice, OWN_QUOTA, "/bytes/used"), 4);
@@ -57,7 +58,10 @@ fn deleting_makes_room(site: &Site) {
     bob.ok("echo new >newest");
     bob.ok(&write("first"));
     bob.refused(&write("second"), "Disk quota exceeded");
-    bob.ok(&format!("rm first second; sleep 0.1; rm newest; {}", write("third")));
+    bob.ok("rm first second");
+    // The trash orders its entries by time.
+    wait::let_pass(Duration::from_millis(1));
+    bob.ok(&format!("rm newest; {}", write("third")));
     bob.ok("hfcache trash restore newest; rm newest; : >third; hfcache trash empty --yes");
     assert_eq!(bob.json("hfcache trash ls --json")["entries"], 0);
     alice.ok("hfcache trash restore notes");
@@ -121,14 +125,21 @@ fn an_import_counts_once(site: &Site) {
 const CHECKS: &[Check<Site>] = &[
     ("checkpoints go on within a limit", checkpoints_go_on_within_a_limit),
     ("deleting makes room", deleting_makes_room),
-    ("pruning keeps what is needed", pruning_keeps_what_is_needed),
     ("an import counts once", an_import_counts_once),
 ];
 
 #[test]
 fn users_own_their_space() {
-    let Some(site) = Site::new("owners", 2, |_| ()) else { return };
+    let Some(site) = Site::new("owners", 1, |_| ()) else { return };
     site.start("--managed");
     site.login("root", 0).sees("hfcache quota set --default --bytes 5MiB", "each user");
     Checks::run_all(&site, CHECKS);
+}
+
+#[test]
+fn users_prune_their_checkpoints() {
+    let Some(site) = Site::new("pruning", 2, |_| ()) else { return };
+    site.start("--managed");
+    site.login("root", 0).ok("hfcache quota set --default --bytes 5MiB");
+    pruning_keeps_what_is_needed(&site);
 }

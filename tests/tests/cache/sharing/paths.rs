@@ -107,7 +107,7 @@ fn a_signal_ends_the_wait(site: &Site) {
     let bob = with_paths(site, "bob", "slow");
     site.hub.get("/_stall?on=1");
     for path in ["$S", "$N"] {
-        let script = format!("timeout -k 60 2 cat {path}/model.safetensors || echo ended with $?");
+        let script = format!("timeout -k 200 2 cat {path}/model.safetensors || echo ended with $?");
         assert_eq!(bob.ok(&script), "ended with 124");
     }
     site.hub.get("/_stall?on=0");
@@ -119,7 +119,8 @@ fn what_nobody_can_fetch_fails_and_is_named(site: &Site) {
     let bob = with_paths(site, "bob", "gone");
     bob.refused("cat $N/model.safetensors", "model.safetensors");
     bob.refused("hfcache why $N/model.safetensors", "was evicted. Your last attempt");
-    eventually("it is wanted", || site.login("root", 0).ok("hfcache wanted").contains("acme/gone"));
+    site.settle();
+    site.login("root", 0).sees("hfcache wanted", "acme/gone");
 }
 
 fn what_a_person_removes_stays_removed(site: &Site) {
@@ -206,8 +207,7 @@ fn lost_is_absent() {
     const LARGE: [(&str, Pattern); 1] = [("model.safetensors", Pattern::new(5, 3 << 20))];
     const OWN: Pattern = Pattern::new(6, 3 << 20);
     let Some(site) = Site::new("lost", 1, |repos| Hub::put(repos, "acme/model", &LARGE)) else { return };
-    site.start("--managed --upstream $HUB");
-    site.configure("copies.size=0", true);
+    site.start_with("--managed --upstream $HUB", "copies.size=0");
     OWN.write(&site.dir("own").join("model.safetensors")).expect("write a model");
     let root = site.login("root", 0).after(&format!("OWN={}; N=/hf/hub/.by-name", site.dir("own").display()));
     root.ok("hfcache import $OWN --as lab/base; hfcache import $OWN --as lab/copy; hfcache bundle create --backup -o backup");
@@ -221,7 +221,7 @@ fn lost_is_absent() {
     let is_read = |path: &str, content: Pattern| {
         root.ok(&format!("cat {path}/model.safetensors 2>&1 | sha256sum | cut -c -64")) == content.sha256()
     };
-    // Nobody asks for it.
+    // Nobody asks for it. Without `settle`, to see that the worker `mend-lost` runs by itself.
     eventually("the gateway fetches it again", || site.hub.count("GET acme/model/model.safetensors") == 2);
     eventually("its folder has it again", || is_read(&folder, LARGE[0].1));
     eventually("the upload counts as missing", || root.ok("hfcache ls").matches("damaged").count() == 2);
@@ -256,7 +256,7 @@ fn loading_an_evicted_model_by_path_and_by_name() {
         );
         let began = Instant::now();
         bob.ok(&format!("python -c '{program}' $N"));
-        began.elapsed().as_secs_f64()
+        began.elapsed().as_secs_f64() // tidy-allow: a measurement
     };
     let rounds = [(); 3]
         .map(|()| (load("hf_hub_download(\"acme/model\", name)"), load("os.path.join(sys.argv[1], name)")));

@@ -209,6 +209,11 @@ fn in_a_shared_directory_without_a_gateway() {
         site.login("alice", 0).ok("hfcache share repo alice/thesis --user carol");
         assert_eq!(readers(&site, "alice/thesis", "notes"), "alice bob carol");
     });
-    checks.run("folders", || an_import_keeps_the_readers_of_closed_folders(&site));
     checks.finish();
+}
+
+#[test]
+fn folders_without_a_gateway() {
+    let Some(site) = site("readers-folders", "--managed") else { return };
+    an_import_keeps_the_readers_of_closed_folders(&site);
 }

@@ -1,9 +1,9 @@
 //! What the cache remembers about its commits, with real nodes: in listings, in backups, after an eviction and
 //! after an upgrade.
 
-use hfcache_tests::hf::{self, Hub};
+use hfcache_tests::hf::Hub;
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Lab, binary, day, eventually, require, upload};
+use hfcache_tests::{Cluster, Lab, binary, day, eventually, require, upload, wait, xattr};
 use serde_json::Value;
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
@@ -54,9 +54,8 @@ fn load(endpoint: SocketAddr, uid: u32, token: &str, repo: &str, file: &str) -> 
 
 /// `Null` if there is none.
 fn record(file: &Path) -> Value {
-    let read = "import os, sys; print(os.getxattr(sys.argv[1], 'trusted.hfcache.record').decode())";
-    let output = Command::new(hf::system_python()).args(["-c", read]).arg(file).output().expect("run Python");
-    serde_json::from_slice(&output.stdout).unwrap_or_default()
+    serde_json::from_slice(&xattr::get(file, "trusted.hfcache.record").unwrap_or_default())
+        .unwrap_or_default()
 }
 
 fn main_of(repo: &Path) -> String {
@@ -153,10 +152,10 @@ fn a_backup_asks_little_and_a_record_outlives_its_eviction() {
 
     let repo = cluster.path(0, "hub/models--acme--model0");
     let evicted = cluster.path(0, "hub/.evicted/models--acme--model0").join(main_of(&repo));
-    eventually("it is evicted", || {
-        node.call(&["evict", "--unused-for", "1s", "--yes", "--data", &node.data_arg()]);
-        !node.call_ok(&["ls", "--quiet", "--data", &node.data_arg()]).contains("acme/model0")
-    });
+    cluster.settle();
+    wait::let_pass(Duration::from_secs(1));
+    node.call_ok(&["evict", "--unused-for", "1s", "--yes", "--data", &node.data_arg()]);
+    assert!(!node.call_ok(&["ls", "--quiet", "--data", &node.data_arg()]).contains("acme/model0"));
     let kept = record(&evicted);
     assert_eq!(
         (&kept["files"]["config.json"], &kept["record"]["list"]["files"]),
@@ -226,7 +225,7 @@ fn an_upgrade_under_load_keeps_readers_pins_and_payers() {
                 while !is_done.load(Ordering::Relaxed) {
                     assert_eq!(load(other, CAROL, "", "acme/open", "model.safetensors"), 200);
                     assert_eq!(load(other, BOB, "hf_bob", "acme/gated", "model.safetensors"), 200);
-                    std::thread::sleep(Duration::from_millis(200));
+                    std::thread::sleep(Duration::from_millis(200)); // tidy-allow: limits the load
                 }
             });
             cluster.node_mut(upgraded).switch_to(None);

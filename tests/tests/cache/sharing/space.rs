@@ -2,8 +2,8 @@
 
 use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::site::Site;
-use hfcache_tests::{Checks, Cluster, eventually, http, require};
+use hfcache_tests::site::{PROTECTION, Site};
+use hfcache_tests::{Checks, Cluster, eventually, http, require, wait, xattr};
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -48,7 +48,10 @@ fn room_comes_first() {
     let job = alice.start(
         "until test -e end; do head -c 1 $HF_HUB_CACHE/*--busy/snapshots/*/*; sleep 1; done >/dev/null",
     );
-    eventually("the idle model may go", || report()["next"][0]["repo"] == "acme/idle");
+    site.settle();
+    wait::let_pass(PROTECTION);
+    site.settle();
+    assert_eq!(report()["next"][0]["repo"], "acme/idle");
     let mut checks = Checks::default();
 
     checks.run("what cannot fit is refused before its first byte", || {
@@ -140,14 +143,18 @@ fn uses_of_all_members_count_and_none_is_asked() {
     assert_eq!(output.and_then(Result::ok).as_deref(), Some("mapped"));
     let _open = std::fs::File::open(blob("open", 3)).expect("open a blob");
     // So that without renewals, the protection of all others would end before that of the idle model.
-    std::thread::sleep(Duration::from_secs(3));
+    wait::let_pass(Duration::from_secs(3));
     ask(0, "idle");
-    let next = || first.json(&["space"])["next"].clone();
-    eventually("the idle model may go", || {
-        ask(reader, "asked");
-        next().to_string().contains("acme/idle")
+    // Without `settle`, to see that the workers `keep-warm`, `renew-leases` and `find-mappings` run by themselves.
+    eventually("the order is carried out", || {
+        first.json(&["warm", "--list"])[0]["nodes"][0]["percent"] == 100
     });
-    assert_eq!(next().as_array().map(Vec::len), Some(1), "{}", next());
+    let next = wait::until("the idle model may go", || {
+        ask(reader, "asked");
+        let next = first.json(&["space"])["next"].take();
+        if next.to_string().contains("acme/idle") { Ok(next) } else { Err(next.to_string()) }
+    });
+    assert_eq!(next.as_array().map(Vec::len), Some(1), "{next}");
 
     cluster.node(frozen).pause();
     ask(0, "new");
@@ -159,26 +166,57 @@ fn uses_of_all_members_count_and_none_is_asked() {
 }
 
 #[test]
+fn a_download_that_makes_no_progress_keeps_its_room() {
+    let Some(site) = Site::new("reserved", 1, |repos| Hub::put(repos, "acme/slow", &weights(1, 2))) else {
+        return;
+    };
+    site.start("--managed --upstream $HUB");
+    let root = site.login("root", 0);
+    site.hub.get("/_stall?on=1");
+    let pull = root.start("hfcache pull acme/slow");
+    eventually("the download has begun", || site.hub.count("STALLED") > 0);
+    let ledger = site.machine(0).path("/hf/hub/.locks/eviction.lock");
+    let renewals = || -> Vec<serde_json::Value> {
+        let names = xattr::list(&ledger).expect("list the records");
+        let reservations = names.iter().filter(|name| name.starts_with("trusted.hfcache.claim."));
+        let read = |name: &String| {
+            serde_json::from_slice::<serde_json::Value>(&xattr::get(&ledger, name).ok()?).ok()
+        };
+        reservations.filter_map(read).map(|mut record| record["renewed"].take()).collect()
+    };
+    let first = renewals();
+    assert!(!first.is_empty());
+    // Without `settle`, to see that the worker `renew-reservations` runs by itself.
+    eventually("the reservation is renewed", || renewals().iter().any(|time| !first.contains(time)));
+    assert_eq!(
+        root.json("hfcache space --json")["reasons"]["reserved"].as_u64().map(|bytes| bytes >> 20),
+        Some(2)
+    );
+    site.hub.get("/_stall?on=0");
+    hf::successful_output(&hf::end(pull));
+}
+
+#[test]
 fn an_upload_that_is_refused_late_says_why_and_leaves_nothing() {
     let Some(site) = Site::new("late-refusal", 1, |_| {}) else { return };
     site.start("--managed");
     let root = site.login("root", 0);
     let alice = site.login("alice", 0).job(Pins::Hub2);
     let random = "cat /dev/urandom";
-    let push = |source: &str| format!("{source} | head -c 10M >model.bin; hf upload alice/run model.bin");
+    let push = |source: &str| format!("{source} | head -c 5M >model.bin; hf upload alice/run model.bin");
     let refused = |source: &str, reason: &str| {
         alice.refused(&format!("export HF_HUB_DISABLE_XET=0; {}", push(source)), reason);
         let parts = || root.json("hfcache space --json")["reasons"]["unfinished"].as_u64();
         eventually("its parts are gone", || parts().unwrap_or(0) == 0);
     };
-    root.ok("hfcache quota set /hf/hub --bytes 16MiB");
+    root.ok("hfcache quota set /hf/hub --bytes 8MiB");
     refused(random, "HF_HUB_DISABLE_XET=1 avoids that");
     alice.ok(&push(random));
     // The next checkpoint has the same size, so it might be the same file when it is announced.
     refused(random, "413 the shared cache is full: alice/run needs");
     // This one would fit as it is sent, which is compressed.
     refused("seq -f %01000.0f 20000", "413 the shared cache is full: alice/run needs");
-    root.ok("hfcache quota set /hf/hub --bytes none; hfcache quota set --uid alice --bytes 16MiB");
+    root.ok("hfcache quota set /hf/hub --bytes none; hfcache quota set --uid alice --bytes 8MiB");
     refused(random, "403 Disk quota exceeded");
 }
 
@@ -196,7 +234,7 @@ fn uploads_to_a_full_cache_outlast_an_outage_of_the_upstream() {
         (user, site.login(user, 0).job(Pins::Hub2).start(&push))
     });
     // Longer than one request waits.
-    std::thread::sleep(Duration::from_secs(100));
+    wait::let_pass(Duration::from_secs(100));
     root.ok("ls /hf/hub/*--idle/snapshots/*/model.bin");
     site.hub.get("/_down");
     for (user, push) in pushes {

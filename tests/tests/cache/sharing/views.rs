@@ -165,6 +165,7 @@ fn they_go_with_their_commit(site: &Site) {
     bob.ok("test ! -e $R");
     pull(site, "gone");
     bob.ok("test -e $S/model.bin; test ! -e $S/dir");
+    // Without `settle`, to see that the worker `remove-private-files` runs by itself.
     eventually("the files are removed", || bob.run(stored).stdout.is_empty());
     kept.ok("test -e $S/kept");
     bob.refused(&format!("hfcache trash restore {path}"), "choose another place with --to");
@@ -174,10 +175,10 @@ fn they_go_with_their_commit(site: &Site) {
     );
 }
 
-fn a_view_gives_no_access(site: &Site) {
+fn a_view_gives_no_access(site: &Site, old: Pins) {
     pull(site, "lab");
     site.hub.get("/_gate?repo=acme/gated&tokens=hf_alice");
-    site.login("alice", 1).job(Pins::Hub0_26).after("export HF_TOKEN=hf_alice").fetches("acme/gated", &FILES);
+    site.login("alice", 1).job(old).after("export HF_TOKEN=hf_alice").fetches("acme/gated", &FILES);
     job(site, "bob", 1, "lab").ok("cat $R/refs/main");
     site.login("root", 0).ok("hfcache share set /hf/hub/models--acme--lab --group lab");
     for name in ["lab", "gated"] {
@@ -241,11 +242,11 @@ fn nobody_takes_the_directory_of_another(site: &Site) {
 }
 
 /// As in Docker, where programs run as root with the variables of a user.
-fn root_acts_as_the_owner_of_a_view(site: &Site) {
+fn root_acts_as_the_owner_of_a_view(site: &Site, old: Pins) {
     let settings = site.login("alice", 1).ok("hfcache env");
     let docker =
         site.login("root", 1).after(&format!("{settings}\nS=$HF_HUB_CACHE/models--acme--docker/snapshots"));
-    docker.using(Pins::Hub0_26).fetches("acme/docker", &FILES);
+    docker.using(old).fetches("acme/docker", &FILES);
     docker.using(Pins::Hub2).fetches("acme/docker --force", &FILES);
     docker.ok("cd $S/*; echo x >derived");
     job(site, "alice", 1, "docker").ok("echo y >>$S/derived; rm $S/derived");
@@ -261,47 +262,59 @@ fn root_acts_as_the_owner_of_a_view(site: &Site) {
     ] {
         docker.refused(&format!("cd $S/*; {change}"), DENIED);
     }
-    site.login("bob", 0).job(Pins::Hub2).fetches("acme/docker", &FILES);
     site.login("root", 1).job(Pins::Hub2).fetches("acme/docker --force", &FILES);
 }
 
 const CHECKS: &[Check<Site>] = &[
-    ("the_table_of_tools_is_true", the_table_of_tools_is_true),
     ("bookkeeping_needs_no_space_and_is_bounded", bookkeeping_needs_no_space_and_is_bounded),
     ("users_of_one_machine_write_at_the_same_time", users_of_one_machine_write_at_the_same_time),
     ("files_beside_the_model_are_private", files_beside_the_model_are_private),
     ("a_file_that_is_not_fetched_yet_cannot_be_replaced", a_file_that_is_not_fetched_yet_cannot_be_replaced),
     ("a_visitor_leaves_the_working_directory_alone", a_visitor_leaves_the_working_directory_alone),
     ("they_go_with_their_commit", they_go_with_their_commit),
-    ("a_view_gives_no_access", a_view_gives_no_access),
+    ("a_view_gives_no_access", |site| a_view_gives_no_access(site, Pins::Hub0)),
     ("a_view_follows_the_cache_at_once", a_view_follows_the_cache_at_once),
     ("a_folder_has_plain_files", a_folder_has_plain_files),
     ("nobody_takes_the_directory_of_another", nobody_takes_the_directory_of_another),
-    ("root_acts_as_the_owner_of_a_view", root_acts_as_the_owner_of_a_view),
+    ("root_acts_as_the_owner_of_a_view", |site| root_acts_as_the_owner_of_a_view(site, Pins::Hub0)),
     ("a_job_outlives_the_process_of_its_node", a_job_outlives_the_process_of_its_node),
 ];
 
-#[test]
-fn users_write_as_in_a_cache_of_their_own() {
-    let Some(site) = Site::new("views", 2, |repos| {
+fn start(name: &str) -> Option<Site> {
+    let site = Site::new(name, 2, |repos| {
         for name in MODELS {
             Hub::put(repos, &format!("acme/{name}"), &FILES);
         }
         for (version, _) in CLIENTS {
             Hub::put(repos, &format!("acme/v{version}"), &FILES);
         }
-    }) else {
-        return;
-    };
+    })?;
     site.start("--managed --upstream $HUB");
+    Some(site)
+}
+
+#[test]
+fn users_write_as_in_a_cache_of_their_own() {
+    let Some(site) = start("views") else { return };
     Checks::run_all(&site, CHECKS);
+}
+
+#[test]
+#[ignore = "daily clients: needs three more Python environments"]
+fn all_clients_write_as_in_a_cache_of_their_own() {
+    let Some(site) = start("views-older") else { return };
+    the_table_of_tools_is_true(&site);
+    a_view_gives_no_access(&site, Pins::Hub0_26);
+    root_acts_as_the_owner_of_a_view(&site, Pins::Hub0_26);
 }
 
 /// As with Enroot, rootless Podman or `apptainer --fakeroot`. The machines of a site have no user namespaces.
 #[test]
 fn the_one_line_works_with_mapped_users() {
     require!(UserNamespaces);
-    let cluster = Cluster::start_managed("mapped", 1, "http://127.0.0.1:9");
+    let repos = tempfile::tempdir().expect("create a directory");
+    let hub = Hub::start(&repos.path().join("repos"));
+    let cluster = Cluster::start_managed("mapped", 1, &hub.endpoint());
     let mount = cluster.node(0).mount().display().to_string();
     let job = format!(
         "eval \"$({} env --mount {mount})\"; mkdir -p $HF_HUB_CACHE/.locks/x; echo $HF_HUB_CACHE $HF_DATASETS_CACHE",

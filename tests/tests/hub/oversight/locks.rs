@@ -1,18 +1,23 @@
 //! A program that is not changed gets the commits of a lock file.
 
 use super::{FUNCTIONS, job, move_main, site};
-use hfcache_tests::eventually;
 use hfcache_tests::hf::{self, Pins};
 use hfcache_tests::site::Site;
+use hfcache_tests::{eventually, wait};
 use std::path::Path;
+use std::time::Duration;
 
 const LOCK: &str = "eval \"$(hfcache env --lock models.lock)\"";
-const EVERY_WAY: &str = "load acme/good model.safetensors; offline acme/good model.safetensors
-    head -1 /hf/hub/.by-name/acme/good/model.safetensors";
+/// By name, from the cache alone, and by path.
+const EVERY_WAY: &str = r#"python -c '
+from huggingface_hub import hf_hub_download
+for offline in False, True:
+    print(open(hf_hub_download("acme/good", "model.safetensors", local_files_only=offline)).readline().strip())'
+    head -1 /hf/hub/.by-name/acme/good/model.safetensors"#;
 
 #[test]
 fn a_name_means_its_locked_commit_in_every_way() {
-    let Some(site) = site("locks") else { return };
+    let Some(site) = site("locks", 2) else { return };
     let old = move_main(&site, "old");
     job(&site, "alice", 0).ok("SLURM_JOB_ID=7 load acme/good model.safetensors");
     let new = move_main(&site, "new");
@@ -39,8 +44,8 @@ fn a_name_means_its_locked_commit_in_every_way() {
     );
     let sweep = format!(
         r#"echo acme/good@main {new} >newer.lock; file=/hf/hub/.by-name/acme/good/model.safetensors
-        for lock in models newer; do eval "$(hfcache env --lock $lock.lock)"; (sleep 1; head -1 <$file >$lock) & done
-        env -u HFCACHE_LOCK hfcache env >/dev/null; wait; cat models newer"#
+        for lock in models newer; do eval "$(hfcache env --lock $lock.lock)"; (until [ -e go ]; do sleep 0.1; done; head -1 <$file >$lock) & done
+        env -u HFCACHE_LOCK hfcache env >/dev/null; touch go; wait; cat models newer"#
     );
     assert_eq!(alice.ok(&sweep), "old\nnew", "a fork keeps the lock that it has begun with");
     // A batch system takes the variables to other machines.
@@ -70,11 +75,14 @@ fn a_name_means_its_locked_commit_in_every_way() {
     for command in ["warm", "pin"] {
         alice.refused(&format!("hfcache {command} --lock models.lock"), "`hfcache pull --lock models.lock`");
     }
-    alice.ok("hfcache pull --lock models.lock; hfcache warm --lock models.lock; hfcache pin --lock models.lock --for 8s");
+    alice.ok("hfcache pull --lock models.lock; hfcache warm --lock models.lock; hfcache pin --lock models.lock --for 1h");
     site.login("carol", 0).refused("hfcache rm acme/good --yes", "pin");
     assert_eq!(locked.ok("offline acme/good model.safetensors"), "old");
     assert_eq!(locked.ok(EVERY_WAY), "old\nold\nold");
-    eventually("the pin ends", || site.login("carol", 0).run("hfcache rm acme/good --yes").status.success());
+    alice.ok("hfcache unpin acme/good; hfcache pin --lock models.lock --for 1s");
+    wait::let_pass(Duration::from_secs(1));
+    site.settle();
+    site.login("carol", 0).ok("hfcache rm acme/good --yes");
     assert_eq!(locked.ok(EVERY_WAY), "old\nold\nold", "a gateway fetches the locked commit");
 }
 
@@ -131,17 +139,19 @@ fn a_job_is_repeated_on_a_cluster_without_a_gateway() {
 
 #[test]
 fn a_pin_from_a_backup_holds_until_its_end() {
-    let Some(site) = site("timed-pins") else { return };
-    let (root, alice) = (site.login("root", 0), job(&site, "alice", 1));
+    let Some(site) = site("timed-pins", 1) else { return };
+    let (root, alice) = (site.login("root", 0), job(&site, "alice", 0));
     alice.ok(
-        "hfcache pull acme/good acme/evil; hfcache pin acme/good --for 1h; hfcache pin acme/evil --for 20s",
+        "hfcache pull acme/good acme/evil; hfcache pin acme/good --for 1h; hfcache pin acme/evil --for 8s",
     );
     let pins = |repo: &str| root.ok(&format!("find /hf/hub/models--acme--{repo}/ -name 'all@*' -printf %f"));
     let lasting = pins("good");
     root.ok("hfcache bundle create --backup -o backup");
+    // Without `settle`, to see that the worker `end-pins` runs by itself.
     eventually("the short pin ends", || pins("evil").is_empty());
     alice.ok("hfcache unpin acme/good");
     root.ok("hfcache rm acme/good acme/evil --yes --force; hfcache bundle import --unsigned backup acme/good acme/evil");
-    eventually("it ends again", || pins("evil").is_empty());
+    site.settle();
+    assert_eq!(pins("evil"), "");
     assert!(!lasting.is_empty() && pins("good") == lasting, "{lasting}");
 }

@@ -32,9 +32,9 @@ fn publish(repos: &Path, repo: &str, license: &str, file: &str, text: &str) {
     }
 }
 
-/// Two machines, of which the first is the gateway. Carol is a curator.
-fn site(name: &str) -> Option<Site> {
-    let site = Site::new(name, 2, |repos| {
+/// The first machine is the gateway. Carol is a curator.
+fn site(name: &str, size: usize) -> Option<Site> {
+    let site = Site::new(name, size, |repos| {
         publish(repos, "acme/good", "mit", "model.safetensors", "good");
         publish(repos, "acme/evil", "other", "pytorch_model.bin", "evil");
         publish(repos, "copycat/evil", "mit", "model.safetensors", "evil");

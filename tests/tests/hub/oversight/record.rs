@@ -23,7 +23,7 @@ fn rows(login: &Login<'_>) -> Vec<String> {
 
 #[test]
 fn every_load_is_recorded_and_lasts() {
-    let Some(site) = site("record") else { return };
+    let Some(site) = site("record", 2) else { return };
     let root = site.login("root", 0);
     let old = move_main(&site, "old");
     // Two ranks of one job.
@@ -63,10 +63,14 @@ fn every_load_is_recorded_and_lasts() {
         [&json!(["unknown"]), &json!(["pytorch_model.bin"])]
     );
     assert!(evil["downloaded_bytes"].as_u64() >= evil["loaded_bytes"].as_u64().max(Some(2 << 20)), "{evil}");
+    // Without `settle`, to see that the worker `record-usage` runs by itself.
+    eventually("the rows are on a disk", || {
+        root.run("test -e /var/lib/hfcache/usage.json || ls /hf/hub/.evicted/.usage/*").status.success()
+    });
     refuse_card(0);
     root.ok("hfcache pull acme/evil");
-    site.settle();
-    assert_eq!(report()["rows"][0]["licenses"], json!(["other"]));
+    // The node looks for a missing card after pauses that double.
+    eventually("the card has told the licence", || report()["rows"][0]["licenses"] == json!(["other"]));
     root.sees("hfcache usage acme/good", "alice");
     root.sees("hfcache usage --until 2020-01-01", "no such loads");
 
@@ -74,11 +78,10 @@ fn every_load_is_recorded_and_lasts() {
     root.ok("hfcache rm acme/good acme/evil --yes --force");
     site.configure("hub.recheck=1h", true);
     assert_eq!(rows(&root), all, "after a removal and a restart of all nodes");
-    eventually("the rows are stored in the cluster", || {
-        let is_spooled =
-            |machine| site.login("root", machine).run("test -e /var/lib/hfcache/usage.json").status.success();
-        !is_spooled(0) && !is_spooled(1)
-    });
+    site.settle();
+    for machine in [0, 1] {
+        site.login("root", machine).ok("test ! -e /var/lib/hfcache/usage.json");
+    }
     assert_eq!(rows(&root), all);
     bob.refused("ls /hf/hub/.evicted/.usage", "Permission denied");
 

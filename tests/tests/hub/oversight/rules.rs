@@ -1,11 +1,12 @@
 //! The rules of the cluster hold at every door, without a restart.
 
 use super::{job, site};
-use hfcache_tests::eventually;
+use hfcache_tests::wait;
+use std::time::Duration;
 
 #[test]
 fn rules_hold_for_downloads_uploads_imports_and_bundles() {
-    let Some(site) = site("rules") else { return };
+    let Some(site) = site("rules", 2) else { return };
     let (root, alice) = (site.login("root", 1), job(&site, "alice", 1));
     root.ok("hfcache pull acme/evil acme/good; hfcache bundle create acme/evil -o bundle");
     alice.ok("mkdir m; echo {} >m/config.json; echo weights >m/w.bin");
@@ -31,8 +32,10 @@ fn rules_hold_for_downloads_uploads_imports_and_bundles() {
         ("--allow none --licenses mit", "because of its license"),
         ("--licenses none --deny-files '*.{pkl,bin}'", "because of its type"),
     ] {
-        root.ok(&format!("hfcache managed set {rule}; sleep 3"));
-        alice.refused("load acme/evil pytorch_model.bin", reason);
+        root.ok(&format!("hfcache managed set {rule}"));
+        // For so long, a node remembers the last refusal.
+        wait::let_pass(Duration::from_secs(2));
+        alice.sees("curl -sSI $HF_ENDPOINT/acme/evil/resolve/main/pytorch_model.bin", reason);
         alice.refused("hf upload alice/evil m", reason);
         alice.refused("hfcache import m --as alice/evil", reason);
         root.refused("hfcache bundle import --unsigned bundle", reason);
@@ -44,5 +47,5 @@ fn rules_hold_for_downloads_uploads_imports_and_bundles() {
     root.ok("hfcache managed set --deny-files none");
     site.configure(r#"'hub.deny=["copycat/*"]'"#, true);
     alice.refused("load copycat/evil config.json", "may not be downloaded");
-    eventually("it loads again", || alice.run("load acme/evil pytorch_model.bin").status.success());
+    assert_eq!(alice.ok("load acme/evil pytorch_model.bin"), "evil");
 }

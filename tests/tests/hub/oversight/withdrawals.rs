@@ -9,7 +9,7 @@ const DENIED: &str = "Permission denied";
 
 #[test]
 fn nobody_opens_a_withdrawn_model_until_that_is_undone() {
-    let Some(site) = site("withdrawal") else { return };
+    let Some(site) = site("withdrawal", 2) else { return };
     let (root, carol) = (site.login("root", 0), site.login("carol", 0));
     let (alice, bob) = (job(&site, "alice", 0), job(&site, "bob", 1));
     let path = "/hf/hub/.by-name/acme/evil/pytorch_model.bin";
@@ -42,13 +42,15 @@ fn nobody_opens_a_withdrawn_model_until_that_is_undone() {
     let is_closed = || {
         bob.refused(&format!("cat {path}"), DENIED);
         root.refused(&format!("cat {path}"), DENIED);
-        bob.refused("load acme/evil config.json", REASON);
-        bob.refused("offline acme/evil pytorch_model.bin", "Error");
-        bob.refused("load alice/early w.bin", "Error");
-        bob.refused("load copycat/evil model.safetensors", REASON);
+        for file in ["acme/evil/resolve/main/config.json", "copycat/evil/resolve/main/model.safetensors"] {
+            bob.sees(&format!("curl -sSI $HF_ENDPOINT/{file}"), REASON);
+        }
         bob.refused("cat /hf/hub/.by-name/alice/early/w.bin", DENIED);
     };
     is_closed();
+    bob.refused("load acme/evil config.json", REASON);
+    bob.refused("offline acme/evil pytorch_model.bin", "Error");
+    bob.refused("load alice/early w.bin", "Error");
     bob.sees("curl -sSi http://127.0.0.1:8610/alice/early/resolve/main/w.bin", REASON);
     bob.refused("hfcache pull acme/evil", REASON);
     alice.refused("hfcache bundle create alice/early -o early.bundle", "`hfcache why`");
@@ -81,10 +83,10 @@ fn nobody_opens_a_withdrawn_model_until_that_is_undone() {
 
 #[test]
 fn a_backup_brings_back_no_withdrawn_weights() {
-    let Some(old) = site("withdrawn-backup") else { return };
+    let Some(old) = site("withdrawn-backup", 1) else { return };
     let kept = tempfile::tempdir().expect("create a directory");
     let backups = kept.path().display();
-    job(&old, "alice", 1).ok("echo evil >w.bin; hf upload alice/evil w.bin");
+    job(&old, "alice", 0).ok("echo evil >w.bin; hf upload alice/evil w.bin");
     let root = old.login("root", 0);
     root.ok(&format!(
         "hfcache bundle create --backup -o {backups}/before
@@ -95,12 +97,12 @@ fn a_backup_brings_back_no_withdrawn_weights() {
          hfcache bundle import --unsigned {backups}/before alice/evil"
     ));
     let read = "cat /hf/hub/.by-name/alice/evil/w.bin";
-    old.login("alice", 1).refused(read, DENIED);
+    old.login("alice", 0).refused(read, DENIED);
     drop(old);
 
-    let Some(new) = site("withdrawn-restore") else { return };
+    let Some(new) = site("withdrawn-restore", 1) else { return };
     new.login("root", 0).ok(&format!("hfcache bundle import --unsigned {backups}/after"));
-    let alice = job(&new, "alice", 1);
+    let alice = job(&new, "alice", 0);
     alice.refused(read, DENIED);
     alice.refused("load alice/evil w.bin", REASON);
     alice.refused("load acme/good config.json", "may not be downloaded");
