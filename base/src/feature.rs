@@ -161,6 +161,8 @@ features! {
     14 => {
         /// A node that removes commits asks the others what is open, so they need not watch for its mark.
         AskedRemovals,
+        /// A file can keep its inode and its size while its bytes are absent.
+        AbsentFiles,
     }
 }
 

@@ -65,8 +65,8 @@ pub enum Topic {
     Scratch = 12,
     /// Inodes that the kernel may cache for minutes, with their names.
     Immutable = 13,
-    /// What stands at the path of something evicted, by its inode number.
-    Placeholder = 14,
+    /// The directories of organisations in `.by-name`, by their inode number. Release 0.4.0 has used topic 14.
+    Organisation = 15,
 }
 
 /// A key of [`Topic::Session`]: the records of open files are from an earlier session, which has ended.

@@ -38,6 +38,8 @@ pub const COMMIT_PIECES_MAX: usize = 256;
 pub const CLONE_EXTENTS_MAX: usize = 1_024;
 /// Most inodes whose atime one command updates.
 pub const TOUCH_MAX: usize = 1_024;
+/// Most inodes whose presence one command sets.
+pub const PRESENCE_MAX: usize = 1_024;
 /// Most extents of a chunk that is encoded again.
 pub const RECODE_EXTENTS_MAX: usize = 8_192;
 /// Chunk ids allocated in one batch.

@@ -16,6 +16,7 @@ use crate::env::Env;
 use bytes::Bytes;
 use fetch::{FetchResult, PendingFetch, Reason};
 use hfcache_base::limits::{CELL, SMALL_COPY_MAX};
+use hfcache_base::meta::Presence;
 use hfcache_base::meta::{Attr, ChunkRef, Content, Extent, FileKind, Timestamp};
 use hfcache_base::seam::{LocalFile, LocalKey};
 use hfcache_base::{Error, InodeId, Kind, Result, blocking};
@@ -138,6 +139,11 @@ impl Committed {
         self.attr.size
     }
 
+    /// It has no extents then, and must not be taken for a hole.
+    pub(crate) fn is_dropped(&self) -> bool {
+        self.attr.presence() == Presence::Dropped
+    }
+
     pub(crate) fn key(&self) -> LocalKey {
         LocalKey::of(&self.attr, &self.content)
     }
@@ -202,6 +208,9 @@ impl Committed {
 
     /// Whether the byte at `at` is data, and the next offset where that may change.
     pub(crate) fn kind_at(&self, at: u64) -> (bool, u64) {
+        if self.is_dropped() {
+            return (true, self.size());
+        }
         let inline = self.content.inline.len() as u64;
         let all = &self.content.extents;
         match all.get(all.partition_point(|e| e.end() <= at)) {
@@ -235,6 +244,9 @@ impl Committed {
         unstored: &Unstored,
         out: &mut Vec<Bytes>,
     ) -> Option<()> {
+        if self.is_dropped() {
+            return None;
+        }
         let known = range.start..range.end.min(self.attr.size).max(range.start);
         let extents = self.extents(&known);
         if extents.is_empty() {
@@ -325,6 +337,9 @@ impl Committed {
         env: &Arc<Env>,
         range: &Range<u64>,
     ) -> Result<Unstored, Kind> {
+        if self.is_dropped() {
+            return Err(Kind::NoData);
+        }
         let range = range.start..range.end.min(self.attr.size).max(range.start);
         if range.is_empty() || !self.has_extents(&range) {
             return Ok(Unstored::new());

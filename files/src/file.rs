@@ -21,7 +21,7 @@ mod write;
 
 pub use coverage::Load;
 pub(crate) use end::Growing;
-pub(crate) use follow::Follower;
+pub(crate) use follow::{Follower, holder};
 pub(crate) use passthrough::{CopyRecord, KernelCopy, NextOpen, Use, twin_of};
 pub use passthrough::{is_twin, without_twin};
 pub use ranges::Allocate;

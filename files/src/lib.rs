@@ -37,6 +37,7 @@ mod lost;
 mod names;
 mod open;
 mod outage;
+mod presence;
 mod room;
 mod traffic;
 mod write_back;

@@ -12,6 +12,7 @@ use crate::file::{Load, NextOpen, OpenFile, Use};
 use crate::handle::{Handle, OpenMode};
 use crate::locks::owners::OF_LAST_PROCESS;
 use crate::{Caller, Files, FrontCache};
+use hfcache_base::meta::Presence;
 use hfcache_base::meta::{Attr, FileKind, Lock, LockKind, NewNode, Op, Reply, SetAttr, SetTime};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{Error, InodeId, Kind, Result};
@@ -118,6 +119,10 @@ impl Files {
             FileKind::File => {}
             FileKind::Directory => return Err(Kind::IsDirectory.into()),
             _ => return Err(Kind::Invalid.into()),
+        }
+        // The node itself may still find a lost file in its local copy, or on a disk that has come back.
+        if attr.presence() == Presence::Dropped || self.for_cache && attr.is_absent() {
+            return Err(Kind::NoData.into());
         }
         let unlinked = attr.nlink == 0;
         let known = self.table.file(ino).map(|file| file.committed());

@@ -3,7 +3,6 @@
 
 use bytes::Bytes;
 use hfcache_base::meta::{Lock, NewNode, RenameMode, SetAttr, XattrMode};
-use hfcache_base::seam::views::PLACEHOLDERS;
 use hfcache_base::{InodeId, Result};
 use hfcache_files::{Caller, Data, Entry, FrontCache, Row, StatFs, WriteFlags};
 use std::pin::Pin;
@@ -266,13 +265,26 @@ impl Call {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Interruption {
+    Never,
+    AnySignal,
+    /// SIGINT, or a signal that ends the program.
+    EndOf {
+        thread: u32,
+    },
+}
+
 impl Request {
-    /// Whether a signal may end the request early. Others finish, because they change something or are short.
-    pub fn is_interruptible(&self) -> bool {
+    /// Which signals end the request early. Most requests finish, because they change something or are short.
+    pub fn interruption(&self) -> Interruption {
         match self.call {
-            Call::Read { .. } | Call::Lock { .. } => true,
-            Call::Open { .. } | Call::Readlink | Call::Getattr => PLACEHOLDERS.contains(&self.ino.0),
-            _ => false,
+            Call::Read { .. } | Call::Lock { .. } => Interruption::AnySignal,
+            // It may wait for a download.
+            Call::Open { flags } if flags & (libc::O_ACCMODE | libc::O_TRUNC) as u32 == 0 => {
+                Interruption::EndOf { thread: self.pid }
+            }
+            _ => Interruption::Never,
         }
     }
 

@@ -18,22 +18,20 @@
 //! by_name        the directories and links of `hub/.by-name`, which is a view that belongs to nobody
 //! plain          the repositories in it
 //! jobs           the commit that each job sees there
-//! evicted        paths whose files were evicted or lost, which come back when they are used
-//! placeholders   what stands at these paths meanwhile
+//! absent         files whose bytes come back when they are opened, and what listings leave out
 //! nodes          what the inode numbers of views stand for
 //! notifications  tells the kernel about changes under these numbers, too
 //! ```
 
+mod absent;
 mod by_name;
 mod changes;
-mod evicted;
 mod guards;
 mod jobs;
 mod loads;
 mod lookup;
 mod nodes;
 mod notifications;
-mod placeholders;
 mod plain;
 mod private;
 mod refs;
@@ -56,7 +54,6 @@ use hfcache_files::{Caller, Entry, Files, FrontCache};
 use nodes::{Backing, NOBODY, Node, Nodes};
 use notifications::Notifications;
 use parking_lot::Mutex;
-use placeholders::Placeholders;
 use scratch::Scratch;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -75,8 +72,6 @@ pub struct ViewsOptions {
     pub job_of: fn(u32) -> Job,
     /// Whether a thread of this machine was told not to ask the Hub. It may block.
     pub is_offline: fn(u32) -> bool,
-    /// Whether a thread of this machine belongs to `cp` or the like. It may block.
-    pub is_copying: fn(u32) -> bool,
     /// See [`ENDPOINT`]; `None` if it is off.
     pub endpoint: Option<String>,
     pub files: Arc<Files>,
@@ -92,7 +87,6 @@ pub struct UserViews {
     nodes: Arc<Mutex<Nodes>>,
     scratch: Mutex<Scratch>,
     names: Mutex<by_name::NameNumbers>,
-    placeholders: Mutex<Placeholders>,
     held: Mutex<jobs::HeldCommits>,
     own_refs: Mutex<loads::OwnRefs>,
     notifications: OnceLock<Arc<Notifications>>,
@@ -121,7 +115,7 @@ impl FileSystem for UserViews {
                     Ok(views.without_link_counts(reply).await)
                 })
             }
-            _ => self.inner.serve(request),
+            _ => self.pass_on(request),
         }
     }
 
@@ -144,15 +138,14 @@ impl UserViews {
     pub fn new(options: ViewsOptions, inner: Arc<dyn FileSystem>) -> Result<Arc<Self>> {
         let nodes = Arc::new(Mutex::new(Nodes::new(Arc::clone(&options.handover), options.clock.wall())?));
         let scratch = Mutex::new(Scratch::new(Arc::clone(&options.handover), Arc::clone(&options.clock))?);
-        let placeholders = Mutex::new(Placeholders::new(Arc::clone(&options.handover))?);
+        let names = Mutex::new(by_name::NameNumbers::new(Arc::clone(&options.handover))?);
         Ok(Arc::new_cyclic(|me| Self {
             me: me.clone(),
             inner,
             options,
             nodes,
             scratch,
-            names: Mutex::default(),
-            placeholders,
+            names,
             held: Mutex::default(),
             own_refs: Mutex::default(),
             notifications: OnceLock::new(),
@@ -160,7 +153,7 @@ impl UserViews {
     }
 
     fn ask(&self, caller: Caller, ino: InodeId, call: Call) -> Answer {
-        self.inner.serve(Request { caller, pid: 0, ino, call })
+        self.pass_on(Request { caller, pid: 0, ino, call })
     }
 
     async fn entry(&self, caller: Caller, ino: InodeId, call: Call) -> Result<Entry> {
@@ -173,9 +166,7 @@ impl UserViews {
     /// [`Kind::Stale`] makes the kernel look up the whole path again.
     fn node(&self, id: InodeId) -> Result<Arc<Node>> {
         let known = self.nodes.lock().get(id);
-        let known = known.or_else(|| self.scratch.lock().directory(id).map(Arc::new));
-        let placeholder = || self.placeholders.lock().get(id)?.as_scratch().map(Arc::new);
-        known.or_else(placeholder).ok_or_else(|| Kind::Stale.into())
+        known.or_else(|| self.scratch.lock().directory(id).map(Arc::new)).ok_or_else(|| Kind::Stale.into())
     }
 
     async fn serve_outside(&self, request: Request) -> Result<Reply> {
@@ -218,12 +209,7 @@ impl UserViews {
         self.guard(&request).await?;
         let changed = notifications::changed_by(&request);
         let Request { caller, pid, ino, .. } = request;
-        let completed = evicted::is_completed(&request.call).then(|| request.call.clone());
-        let mut reply = match (self.inner.serve(request).await, completed) {
-            (Ok(reply), Some(Call::Lookup { .. })) => reply,
-            (answer, Some(call)) => Box::pin(self.complete_outside(caller, pid, ino, call, answer)).await?,
-            (answer, None) => answer?,
-        };
+        let mut reply = self.pass_on(request).await?;
         if let Reply::Rows(rows) = &mut reply {
             self.hide_commits(self.opener(caller, pid), ino, rows).await?;
         }
@@ -239,9 +225,6 @@ impl UserViews {
         let Request { caller, pid, ino: id, call } = request;
         if by_name::has_number(id) {
             return Box::pin(self.serve_by_name(caller, id, call)).await;
-        }
-        if placeholders::has_number(id) {
-            return Box::pin(self.serve_placeholder(caller, pid, id, call)).await;
         }
         let node = self.nodes.lock().get(id);
         if let Some(dir) = node.filter(|node| node.owner == NOBODY) {
@@ -259,10 +242,7 @@ impl UserViews {
             Call::Lookup { name } => self.lookup(caller, pid, &*self.node(id)?, name).await.map(Reply::Entry),
             Call::Readdir { handle, cookie, size, plus } => {
                 let page = |cookie| Call::Readdir { handle, cookie, size, plus };
-                let dir = self.node(id)?;
-                let rows = Box::pin(self.list(caller, &dir, cookie, page)).await?;
-                let visit = evicted::Visit::of(caller, pid, &dir);
-                Box::pin(self.with_placeholders(&visit, cookie, rows, false)).await.map(Reply::Rows)
+                Box::pin(self.list(caller, &*self.node(id)?, cookie, page)).await.map(Reply::Rows)
             }
             Call::Make { .. }
             | Call::Create { .. }

@@ -20,7 +20,6 @@ mod mounted;
 mod notices;
 mod ollama;
 mod passed;
-mod paths;
 mod recent;
 mod resolve;
 mod search;
@@ -33,8 +32,7 @@ mod waiting;
 mod wanted;
 
 use crate::accounts::{self, AccountNames};
-use crate::ahead::downloads::Demands;
-use crate::budget::{Budget, Budgets, ClientId};
+use crate::budget::{Budget, ClientId};
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::random_suffix;
@@ -54,6 +52,7 @@ use crate::http::response::{
 use crate::http::route::{Query, Route};
 use crate::http::{audit, limits, refusal, signed_url};
 use crate::layout::card::{self, CardFault};
+use crate::load::FileLoader;
 use crate::space::CacheSpace;
 use crate::threads::parse_in_place;
 use crate::upload::body::{BodyLimit, RequestBody, Sent};
@@ -94,7 +93,7 @@ pub struct Hub {
     /// The cache as root sees it.
     store: Store,
     options: HubOptions,
-    budgets: Budgets,
+    loader: Arc<FileLoader>,
     upstream: Arc<UpstreamHub>,
     revisions: Arc<Revisions>,
     descriptions: Descriptions,
@@ -147,10 +146,17 @@ impl Hub {
     pub fn new(cache: &ClusterCache, options: HubOptions) -> Arc<Self> {
         let store = cache.requests.clone();
         let waits = Arc::new(Waits::new(&options));
-        let wishes = Arc::new(Wishes::new(&store, &options.clock));
+        let HubOptions { gateways, space, accounts, timeout, .. } = &options;
+        let loader = Arc::new(FileLoader::new(
+            store.clone(),
+            gateways.clone(),
+            space.clone(),
+            Arc::clone(accounts),
+            *timeout,
+        ));
+        let wishes = Arc::new(Wishes::new(&loader.wanted, &options.clock));
         let upstream = Arc::new(UpstreamHub {
-            client: options.gateways.clone(),
-            store: store.clone(),
+            loader: Arc::clone(&loader),
             recheck: options.recheck,
             waits: Arc::clone(&waits),
         });
@@ -172,10 +178,9 @@ impl Hub {
         };
         let files = Arc::new(FileSender {
             store: store.clone(),
-            upstream: Arc::clone(&upstream),
             waits: Arc::clone(&waits),
             wishes: Arc::clone(&wishes),
-            demands: Demands::new(),
+            loader: Arc::clone(&loader),
             announced: Recent::new(&options.clock),
             plain_max: options.plain_max,
             space: options.space.clone(),
@@ -186,23 +191,24 @@ impl Hub {
             revisions: Arc::clone(&revisions),
             files: Arc::clone(&files),
             waits,
-            wishes,
         };
         let ollama = Ollama::new(Arc::clone(&files), Arc::clone(&upstream));
-        let budgets = Budgets::default();
-        let hub = Arc::new(Self {
+        Arc::new(Self {
             store,
             options,
-            budgets,
+            loader,
             upstream,
             revisions,
             descriptions,
             files,
             mount_clients,
             ollama,
-        });
-        cache.fetch_from(Arc::<Self>::downgrade(&hub));
-        hub
+        })
+    }
+
+    /// The mount gets its absent files in the same way as the endpoint.
+    pub const fn loader(&self) -> &Arc<FileLoader> {
+        &self.loader
     }
 
     /// Answers with what this user may read or change; `None` is anybody.
@@ -279,7 +285,7 @@ impl Hub {
     async fn answer_within_budget(&self, context: RequestContext<'_>, body: RequestBody) -> ApiResult {
         limits::check_size(context.head)?;
         let client = ClientId::new(context.user.map(|user| user.uid), Connection::of(context.head).client);
-        let budget = self.budgets.of(client);
+        let budget = self.loader.budgets.of(client);
         let mut sent = Sent::new(body, &budget);
         let response = budget.run(Box::pin(self.try_answer(context, &mut sent))).await?;
         count_until_sent(response, &budget).await
@@ -290,7 +296,7 @@ impl Hub {
         if let Some(route) = upload::Route::find(&head.method, head.uri.path()) {
             let HubOptions { accounts, space, .. } = &self.options;
             let push =
-                Push::new(&self.store, accounts, space.as_ref(), self.upstream.client.as_deref(), context)
+                Push::new(&self.store, accounts, space.as_ref(), self.loader.client.as_deref(), context)
                     .await?;
             return push.answer(route, sent).await;
         }

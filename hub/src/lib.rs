@@ -30,6 +30,7 @@ pub mod fuzz;
 mod gateway;
 mod http;
 mod layout;
+mod load;
 mod managed;
 mod rules;
 mod server;
@@ -48,12 +49,10 @@ pub use api::{Hub, HubOptions, TIMEOUT_HEADER};
 pub use budget::ClientId;
 pub use cache::add::{ImportOutcome, Unpublished};
 pub use cache::branches::NotMovedReason;
-pub use cache::cluster::blobs::lost::LostFiles;
 pub use cache::cluster::index::backups::last_backup;
 pub use cache::cluster::index::catalogue::{CatalogueEntry, CatalogueReader};
 pub use cache::cluster::memory::programs::{ClientProcess, Programs};
 pub use cache::cluster::node_cache::ClusterCache;
-pub use cache::cluster::published::PublishedCache;
 pub use cache::cluster::stored::{
     MissingRepo, StoredRepo, hash_stored, is_immutable, is_in_managed_cache, is_pinned, missing_repos,
     repo_above, stored_repos,
@@ -99,6 +98,9 @@ pub use layout::repo_id::{RepoAt, RepoId, RepoKind, is_commit};
 pub use layout::tree::{PublishedFiles, RepoFile};
 pub use layout::weights::{WeightSet, can_run_code};
 pub use layout::withdrawal::Withdrawal;
+pub use load::FileLoader;
+pub use load::lost::LostFiles;
+pub use load::published::PublishedCache;
 pub use managed::ManagedWriter;
 pub use managed::backup::Replaceable;
 pub use managed::convert::{Conversion, Examination};

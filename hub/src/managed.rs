@@ -39,7 +39,6 @@ const SETTINGS_LEN: usize = 1_024;
 /// Changes a managed cache for users.
 #[derive(Clone)]
 pub struct ManagedWriter {
-    cache: ClusterCache,
     store: Store,
     /// For eviction, which must not wait behind requests.
     upkeep: Store,
@@ -48,7 +47,7 @@ pub struct ManagedWriter {
 
 impl ManagedWriter {
     pub fn new(cache: &ClusterCache, accounts: Arc<dyn AccountNames>) -> Self {
-        Self { cache: cache.clone(), store: cache.requests.clone(), upkeep: cache.upkeep.clone(), accounts }
+        Self { store: cache.requests.clone(), upkeep: cache.upkeep.clone(), accounts }
     }
 
     /// `None` if the cache is not managed.

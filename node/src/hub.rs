@@ -8,12 +8,11 @@ use crate::socket::{bind_for_all, listen_tcp};
 use crate::units;
 use anyhow::{Context, Result};
 use hfcache_base::meta::Timestamp;
-use hfcache_base::seam::{Clock, Meta, Net, ServiceId};
+use hfcache_base::seam::{Meta, Net, ServiceId};
 use hfcache_fuse::export::Ids;
-use hfcache_hub::LoadWatch;
 use hfcache_hub::{
-    AccountNames, CacheSpace, ClusterCache, EndpointThreads, GatewayClient, GatewayService, Hub, HubOptions,
-    INTERCEPT_ADDRESS, Pages, TcpAccess, Tls, User,
+    AccountNames, CacheSpace, ClusterCache, EndpointThreads, GatewayClient, GatewayService, Hub,
+    INTERCEPT_ADDRESS, TcpAccess, Tls, User,
 };
 use std::net::TcpListener;
 use std::os::unix::net::UnixListener;
@@ -34,12 +33,9 @@ static ACCOUNTS: LazyLock<Accounts> = LazyLock::new(Accounts::default);
 pub struct Cluster {
     pub cache: ClusterCache,
     pub net: Arc<dyn Net>,
-    pub meta: Arc<dyn Meta>,
-    pub clock: Arc<dyn Clock>,
     pub space: Arc<CacheSpace>,
-    pub watch: Arc<LoadWatch>,
-    /// What people see at the endpoint's address.
-    pub pages: Arc<dyn Pages>,
+    pub gateways: Arc<GatewayClient>,
+    pub hub: Arc<Hub>,
 }
 
 /// If the certificate of an endpoint expires soon, says when: "expires in 3 days".
@@ -66,8 +62,6 @@ pub struct Endpoint {
     /// endpoint.
     pub gateway: Option<Arc<GatewayService>>,
     pub gateways: Option<Arc<GatewayClient>>,
-    /// It also gets the evicted files whose paths programs use.
-    pub hub: Option<Arc<Hub>>,
 }
 
 /// The sockets of the endpoint. They are bound before the mount appears, so that a job which has waited for the
@@ -140,7 +134,7 @@ fn serve(
 ) -> Result<Endpoint> {
     // All sockets and tasks below belong to these threads.
     let _threads = threads.handle().enter();
-    let Cluster { cache, net, meta, clock, space, watch, pages } = cluster;
+    let Cluster { cache, net, space, gateways, hub } = cluster;
     let ids = Arc::new(ids);
     let names: Arc<dyn AccountNames> = Arc::new(Names(Arc::clone(&ids)));
     let upstream = config.upstream()?;
@@ -150,29 +144,15 @@ fn serve(
     let gateway = GatewayService::new(upstream, &cache, Arc::clone(&space), Arc::clone(&names))
         .context("set up hub.upstream")?;
     net.serve(ServiceId::Hub, threads.service(gateway.clone()));
-    let gateways = Arc::new(GatewayClient::new(net, meta, Arc::clone(&clock), &cache));
     let is_gateway = !config.upstream.is_empty();
     tokio::spawn(Arc::clone(&gateways).register(is_gateway));
     tokio::spawn(hfcache_hub::copy_next_shards(&cache));
-    let options = HubOptions {
-        accounts: names,
-        gateways: Some(Arc::clone(&gateways)),
-        recheck: config.recheck()?,
-        timeout: config.timeout()?,
-        contact: config.contact.clone(),
-        pages: Some(pages),
-        space: Some(space),
-        watch: Some(watch),
-        ..HubOptions::new(clock)
-    };
-    let hub = Hub::new(&cache, options);
     let endpoint = |url, tls| Endpoint {
         url,
         tls,
         is_gateway,
         gateway: Some(gateway),
         gateways: Some(Arc::clone(&gateways)),
-        hub: Some(Arc::clone(&hub)),
     };
     let (Some(address), Some(url)) = (config.address()?, config.url()) else {
         return Ok(endpoint("off".into(), Vec::new()));

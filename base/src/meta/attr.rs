@@ -20,6 +20,15 @@ pub enum FileKind {
     BlockDevice,
 }
 
+/// Whether the bytes of a file are in the cluster. On a directory, it is only a mark for the cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Presence {
+    Present = 0,
+    /// Its chunks cannot be read. It keeps them, because a disk may come back.
+    Lost = 1,
+    Dropped = 2,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attr {
     pub ino: InodeId,
@@ -30,6 +39,7 @@ pub struct Attr {
     pub nlink: u32,
     pub uid: u32,
     pub gid: u32,
+    /// The number of a device. Files and directories have their [`Presence`] here.
     pub rdev: u32,
     /// Bytes of a file or symlink target; for a directory, its number of entries.
     pub size: u64,
@@ -47,6 +57,23 @@ pub struct Attr {
 const ATIME_INTERVAL: i64 = 24 * 3_600 * 1_000_000_000;
 
 impl Attr {
+    pub const fn presence(&self) -> Presence {
+        match (self.kind, self.rdev) {
+            (FileKind::File | FileKind::Directory, 1) => Presence::Lost,
+            (FileKind::File | FileKind::Directory, 2) => Presence::Dropped,
+            _ => Presence::Present,
+        }
+    }
+
+    /// Only for files and directories.
+    pub const fn set_presence(&mut self, presence: Presence) {
+        self.rdev = presence as u32;
+    }
+
+    pub const fn is_absent(&self) -> bool {
+        !matches!(self.presence(), Presence::Present)
+    }
+
     /// Whether this file certainly has the bytes that it had with the `earlier` attributes. A write always
     /// sets ctime, but compression and recoding, which only move the bytes, leave it alone.
     pub fn has_content_of(&self, earlier: &Self) -> bool {

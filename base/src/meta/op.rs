@@ -1,5 +1,6 @@
 //! Operations and their replies.
 
+use super::Presence;
 use super::{
     Attr, ChunkRef, FileKind, Limit, Lock, LockReply, Piece, Rate, SetAttr, Share, Subject, Timestamp,
     TrashId, XattrMode,
@@ -380,6 +381,19 @@ pub enum Op {
     /// Has the leader compare a complete index with the tree and the trash, and mend it. A running check
     /// begins again. Returns [`crate::seam::index::IndexStatus::mended`] as [`Reply::Count`].
     CheckIndex,
+    /// Sets the presence of files and directories, and leaves the times of files alone. Skips inodes that are
+    /// gone, empty files, and files whose bytes were dropped. Returns [`Reply::Count`]: how many have changed.
+    SetPresence {
+        /// At most [`crate::limits::PRESENCE_MAX`].
+        inodes: Vec<InodeId>,
+        presence: Presence,
+    },
+    /// Moves the bytes of a file to one that is empty, or absent and of the same size. Afterwards, they count as
+    /// dropped from the first one. Fails with [`crate::Kind::Exists`] if `to` has bytes.
+    MoveContent {
+        from: InodeId,
+        to: InodeId,
+    },
 }
 
 /// Decisions of a session, in order, and directories that it returns after them.
@@ -491,6 +505,8 @@ impl Op {
             Self::SetTimeBack(_) => ("set time back", Feature::TimeGoesBack, All, Other),
             Self::BuildIndex => ("build index", Feature::Index, All, Other),
             Self::CheckIndex => ("check index", Feature::Index, Mount, Other),
+            Self::SetPresence { .. } => ("set presence", Feature::AbsentFiles, Mount, Removes),
+            Self::MoveContent { .. } => ("move content", Feature::AbsentFiles, Mount, Changes),
         };
         OpInfo { name, feature, needs, effect }
     }

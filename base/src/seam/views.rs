@@ -5,10 +5,7 @@ use crate::meta::Attr;
 use crate::seam::MetaView;
 use crate::{InodeId, Kind, Result};
 use async_trait::async_trait;
-use std::collections::BTreeMap;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 /// Has a directory for each user, see [`user_directory`].
 pub const ASSETS: &str = "assets";
@@ -28,12 +25,10 @@ pub const PRIVATE: &str = ".snapshots";
 /// In the directory of the cache: each repository as `ORG/NAME`. Like a view, it is neither stored nor listed.
 pub const BY_NAME: &str = ".by-name";
 
-/// In the directory of the cache: the records of evicted commits. The mount does not list it.
-pub const EVICTED: &str = ".evicted";
-/// The inode numbers of what the mount shows at the paths of evicted files, see [`is_placeholder`].
-pub const PLACEHOLDERS: Range<u64> =
-    InodeId::FIRST_UNSTORED.0 + (1 << 54)..InodeId::FIRST_UNSTORED.0 + (1 << 55);
-
+/// In the directory of the cache: notes that only root may read. The mount does not list it.
+pub const NOTES: &str = ".evicted";
+/// Followed by a name, it is an attribute of a directory that is not stored: one byte with the presence of that entry.
+pub const PRESENCE: &str = "user.hfcache.presence.";
 const VIEW_PREFIX: &str = ".uid-";
 
 /// What the list of a commit has at a path, whether that is in the cache yet or not.
@@ -45,23 +40,6 @@ pub enum Listed {
     File(Vec<u8>),
 }
 
-/// By their paths in a commit.
-pub type FileSizes = BTreeMap<String, u64>;
-
-/// The files that a commit had whenever it was evicted.
-pub struct FormerFiles {
-    pub sizes: Arc<FileSizes>,
-    /// Whether they can be expected to come back for this user. Only then are they mixed with what is here.
-    pub is_offered: bool,
-}
-
-/// A file of a repository that a program waits for.
-#[derive(Clone, Debug)]
-pub enum AbsentFile {
-    Evicted { commit: String, path: String },
-    Lost { etag: String },
-}
-
 /// What views need to know about the cache.
 #[async_trait]
 pub trait Published: Send + Sync + 'static {
@@ -69,19 +47,18 @@ pub trait Published: Send + Sync + 'static {
     async fn listed(&self, repo: &str, commit: &str, path: &str) -> Result<Listed>;
     /// Whether the view of this user has the snapshot of a commit, or without a commit, any snapshot.
     async fn is_shown(&self, repo: &str, commit: Option<&str>, uid: u32) -> Result<bool>;
-    /// The commit that [`BY_NAME`] shows of a repository. It may be evicted.
+    /// The commit that [`BY_NAME`] shows of a repository. It may be absent.
     async fn commit_by_name(&self, repo: &str) -> Result<Option<String>>;
-    async fn has_evicted(&self, repo: &str) -> Result<bool>;
-    /// `None` unless the commit was evicted, and this user may know its files.
-    async fn former_files(&self, repo: &str, commit: &str, uid: u32) -> Result<Option<FormerFiles>>;
-    /// `None` unless a blob was set aside because its data is lost.
-    async fn lost_size(&self, repo: &str, etag: &str) -> Result<Option<u64>>;
-    /// Waits until a file is in the cache again.
-    async fn fetch(&self, user: &User, repo: &str, file: AbsentFile) -> Result<()>;
-    /// Ends the paths of an evicted commit, or of all of a repository.
-    async fn forget(&self, repo: &str, commit: Option<&str>) -> Result<()>;
-    /// The names that lead from the top of the cache to a directory; `None` if it is elsewhere.
-    fn path_in_cache(&self, view: &dyn MetaView, dir: InodeId) -> Option<Vec<String>>;
+    /// Whether anything could bring the bytes of an absent file. If not, it records that this user wants it.
+    async fn can_return(&self, file: &Attr, uid: u32) -> Result<bool>;
+    /// Waits until an absent file has its bytes.
+    async fn fetch(&self, user: &User, thread: u32, file: InodeId) -> Result<()>;
+    /// Those of these entries that listings leave out, so that programs which walk the cache fetch nothing.
+    async fn unlisted(&self, dir: InodeId, entries: Vec<(Vec<u8>, InodeId)>) -> Result<Vec<InodeId>>;
+    /// Empties a directory if it only has such entries. Returns whether it has.
+    async fn remove_unlisted(&self, dir: &Attr) -> Result<bool>;
+    /// Gives a path that release 0.4.0 has evicted its name again. Returns whether a lookup may find it now.
+    async fn revive(&self, user: &User, dir: InodeId, name: &str) -> Result<bool>;
     /// Whether a file is in a managed cache.
     fn is_managed(&self, view: &dyn MetaView, ino: InodeId) -> bool;
     /// Whether it is also a published file, or the list of a commit.
@@ -121,11 +98,6 @@ pub trait LoadControl: Send + Sync + 'static {
     async fn hidden_commits(&self, opener: Opener, dir: InodeId, names: Vec<String>) -> Result<Vec<String>>;
     /// See [`LOCK_OBSTACLE`].
     async fn lock_obstacle(&self, opener: Opener) -> Option<String>;
-}
-
-/// Whether a file in any file system only stands for one that was evicted. `changed` is its ctime in seconds.
-pub fn is_placeholder(ino: u64, changed: i64) -> bool {
-    PLACEHOLDERS.contains(&ino) && changed == 0
 }
 
 pub fn user_directory(uid: u32) -> String {

@@ -9,6 +9,7 @@ use crate::committed::Committed;
 use crate::env::Env;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::meta::{Attr, Content};
+use hfcache_base::seam::MetaView;
 use hfcache_base::seam::{LocalFile, LocalKey};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::sync::Arc;
@@ -16,6 +17,8 @@ use std::sync::Arc;
 pub(crate) struct Follower {
     env: Arc<Env>,
     ino: InodeId,
+    /// The file to which the bytes will move when they are complete.
+    heir: InodeId,
     /// The size that the file will have.
     len: u64,
     copy: Arc<dyn LocalFile>,
@@ -27,14 +30,23 @@ pub(crate) struct Follower {
 }
 
 impl Follower {
-    pub(crate) fn new(env: &Arc<Env>, ino: InodeId, len: u64) -> Result<Self> {
+    pub(crate) fn new(env: &Arc<Env>, ino: InodeId, heir: InodeId, len: u64) -> Result<Self> {
         let key = LocalKey { ino, version: 0, print: env.clock.wall().0.cast_unsigned() };
         let copy = env.chunks.local(key, len)?;
         let all = 0..len;
         if copy.is_unchecked(&all) || copy.missing(all.clone()) != [all] {
             return Err(Error::new(Kind::InUse, "an earlier copy has the same key"));
         }
-        Ok(Self { env: Arc::clone(env), ino, len, copy, content: Content::default(), end: 0, filled: 0 })
+        Ok(Self {
+            env: Arc::clone(env),
+            ino,
+            heir,
+            len,
+            copy,
+            content: Content::default(),
+            end: 0,
+            filled: 0,
+        })
     }
 
     /// Copies what was saved since the last call.
@@ -64,7 +76,8 @@ impl Follower {
 
     /// Reads the newest content. Fails if that has other bytes than the copy.
     async fn refresh(&mut self) -> Result<Attr> {
-        let (attr, content) = self.env.view(|view, _| view.content(self.ino)).await?;
+        let (attr, content) =
+            self.env.view(|view, _| view.content(holder(view, self.ino, self.heir)?.ino)).await?;
         let mut copied = IntervalSet::default();
         // A slow writer's first bytes are in the inode, which has the same ones as long as no chunk covers
         // them.
@@ -79,4 +92,10 @@ impl Follower {
         self.content = content;
         Ok(attr)
     }
+}
+
+/// The heir as soon as it has the bytes, and until then the file that is being written.
+pub(crate) fn holder(view: &dyn MetaView, ino: InodeId, heir: InodeId) -> Result<Attr> {
+    let heir = view.attr(heir)?;
+    if heir.is_absent() { view.attr(ino) } else { Ok(heir) }
 }

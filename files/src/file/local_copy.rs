@@ -4,9 +4,13 @@
 use super::OpenFile;
 use crate::committed::Committed;
 use crate::dirty::{Stage, StagingFile};
+use crate::env::Env;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::MIB;
+use hfcache_base::meta::Attr;
 use hfcache_base::meta::{Content, Extent};
+use hfcache_base::seam::LocalFile;
+use hfcache_base::seam::LocalKey;
 use hfcache_base::{ChunkId, blocking};
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -50,29 +54,46 @@ fn covers(data: &IntervalSet, committed: &Committed) -> bool {
     data.gaps(&(0..committed.size())).iter().all(|gap| gap.start >= inline && !committed.has_extents(gap))
 }
 
+/// A staging file that has all bytes of this content.
+pub(crate) struct WrittenCopy(Arc<dyn LocalFile>, Content);
+
+impl WrittenCopy {
+    /// Makes it the local copy of the file that has this content now.
+    pub(crate) fn publish(self, env: &Env, attr: &Attr, content: &Content) {
+        if self.1 == *content {
+            env.chunks.publish(self.0, LocalKey::of(attr, content));
+        }
+    }
+}
+
 impl OpenFile {
     /// Call this before the last handle is closed. If the stage has the whole file it becomes the local copy,
     /// otherwise its part is copied into one.
     pub(crate) fn make_local_copy(&self) {
-        if self.is_unlinked() {
-            return;
+        if !self.is_unlinked()
+            && let Some(copy) = self.take_copy()
+        {
+            let committed = self.committed();
+            copy.publish(&self.env, &committed.attr, &committed.content);
         }
+    }
+
+    /// Ends the stage. Returns it if it has the whole file.
+    pub(crate) fn take_copy(&self) -> Option<WrittenCopy> {
         let mut state = self.state.lock();
-        let Some(dirty) = state.dirty.take_if(|u| u.is_idle()) else { return };
-        let Stage::File(stage) = dirty.stage else { return };
+        let dirty = state.dirty.take_if(|u| u.is_idle())?;
+        let Stage::File(stage) = dirty.stage else { return None };
         if !covers(&dirty.kept, &state.committed) {
             if dirty.kept.bytes() <= CARRY_MAX {
                 self.carry(stage, Arc::clone(&state.committed), dirty.kept);
             }
-            return;
+            return None;
         }
         // Without a copy, the bytes are fetched when they are needed.
-        let Ok(copy) = stage.seal(&dirty.kept, state.committed.size()) else { return };
+        let copy = stage.seal(&dirty.kept, state.committed.size()).ok()?;
         let Committed { attr, content, .. } = state.committed.as_ref();
         state.committed = Arc::new(Committed::with_local(attr.clone(), content.clone(), Arc::clone(&copy)));
-        let key = state.committed.key();
-        drop(state);
-        self.env.chunks.publish(copy, key);
+        Some(WrittenCopy(copy, state.committed.content.clone()))
     }
 
     /// Copies part of a file into its local copy; the rest is fetched on demand.

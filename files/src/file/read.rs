@@ -244,6 +244,9 @@ impl OpenFile {
             self.stale.mark();
             let changed = self.refresh().await.is_ok() && self.committed().version() != before;
             let again = if changed { !backoff.left().is_zero() } else { backoff.again(&error).await };
+            if !again && error.kind() == Kind::NoData {
+                return Err(error);
+            }
             if !again {
                 tracing::error!(ino = %self.ino, offset, size, error = %error, "read file");
                 return Err(error);

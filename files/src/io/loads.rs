@@ -1,6 +1,7 @@
 //! Lets the Hub cache fill local copies before programs read them.
 
 use crate::Files;
+use crate::file::holder;
 use crate::file::{Follower, Load};
 use hfcache_base::{InodeId, Result};
 use std::sync::Arc;
@@ -30,33 +31,37 @@ impl Files {
     }
 
     /// Fills the local copy of a file while another node writes it from front to back, up to `len` bytes.
-    pub async fn follow(self: &Arc<Self>, ino: InodeId, len: u64) -> Result<()> {
-        let size = self.wait_for_size(ino, 1).await?;
+    /// `heir` is the absent file to which these bytes will move, or else the file itself.
+    pub async fn follow(self: &Arc<Self>, ino: InodeId, heir: InodeId, len: u64) -> Result<()> {
+        let size = self.wait_for_size(ino, heir, 1).await?;
         // The staging file of a writer on this node becomes the copy.
         if self.table.is_open(ino) {
             return Ok(());
         }
-        if size < len {
-            let mut follower = Follower::new(&self.env, ino, len)?;
+        if size < len || ino != heir {
+            let mut follower = Follower::new(&self.env, ino, heir, len)?;
             let overdue = async {
-                self.wait_for_size(ino, len).await?;
+                self.wait_for_size(ino, heir, len).await?;
                 self.env.clock.sleep(PUBLISH_TIMEOUT).await;
                 Result::<()>::Ok(())
             };
             tokio::select! {
                 biased;
-                copied = self.copy_growth(ino, &mut follower) => copied?,
+                copied = self.copy_growth(ino, heir, &mut follower) => copied?,
                 overdue = overdue => overdue?,
+            }
+            while self.env.view(|view, _| view.attr(heir)).await?.is_absent() {
+                self.env.clock.sleep(POLL_PAUSE).await;
             }
             follower.publish().await?;
         }
-        self.fill(ino).await
+        self.fill(heir).await
     }
 
-    async fn copy_growth(&self, ino: InodeId, follower: &mut Follower) -> Result<()> {
+    async fn copy_growth(&self, ino: InodeId, heir: InodeId, follower: &mut Follower) -> Result<()> {
         let mut seen = 0;
         while !follower.is_complete() {
-            let size = self.wait_for_size(ino, seen + 1).await?;
+            let size = self.wait_for_size(ino, heir, seen + 1).await?;
             match follower.advance().await {
                 Ok(()) => seen = size,
                 Err(e) if e.kind().is_transient() => self.env.clock.sleep(RETRY_PAUSE).await,
@@ -67,9 +72,9 @@ impl Files {
     }
 
     /// Returns the committed size of a file as soon as it is at least `wanted`.
-    async fn wait_for_size(&self, ino: InodeId, wanted: u64) -> Result<u64> {
+    async fn wait_for_size(&self, ino: InodeId, heir: InodeId, wanted: u64) -> Result<u64> {
         loop {
-            let pause = match self.env.view(|view, _| view.attr(ino)).await {
+            let pause = match self.env.view(|view, _| holder(view, ino, heir)).await {
                 Ok(attr) if attr.size >= wanted => return Ok(attr.size),
                 Ok(_) => POLL_PAUSE,
                 Err(e) if e.kind().is_transient() => RETRY_PAUSE,

@@ -63,7 +63,7 @@ impl Download {
     fn follow(&self, node: &Node) -> JoinHandle<Result<()>> {
         let files = Arc::clone(&node.files);
         let ino = self.ino;
-        tokio::spawn(async move { files.follow(ino, LEN).await })
+        tokio::spawn(async move { files.follow(ino, ino, LEN).await })
     }
 
     fn fetched(&self) -> u64 {

@@ -112,7 +112,8 @@ fn attr_into(out: &mut SmallReply, attr: &Attr) {
     let times = [attr.atime, attr.mtime, attr.ctime].map(split_time);
     out.u64(without_twin(attr.ino).0);
     out.u64(attr.size);
-    out.u64(attr.allocated.div_ceil(512));
+    // `tar` and `cp` may take a file without blocks for one hole, and not read it.
+    out.u64(if attr.is_absent() { 1 } else { attr.allocated.div_ceil(512) });
     for (seconds, _) in times {
         out.u64(seconds);
     }
@@ -123,7 +124,7 @@ fn attr_into(out: &mut SmallReply, attr: &Attr) {
     out.u32(attr.nlink);
     out.u32(attr.uid);
     out.u32(attr.gid);
-    out.u32(attr.rdev);
+    out.u32(if attr.is_absent() { 0 } else { attr.rdev });
     out.u32(BLKSIZE);
     out.u32(0);
 }

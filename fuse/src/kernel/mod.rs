@@ -9,7 +9,7 @@
 //!     decode   bytes → Request                         encode       Reply → bytes
 //!     notify   invalidates the kernel's caches         relay        lets another process send that
 //!     abi      numbers and layouts                     take_over    continues after another process
-//!     features what this kernel can do
+//!     features what this kernel can do             signals      which ones end the wait for a file
 //! ```
 //!
 //! Every byte from the kernel goes through [`abi::Reader`], which checks bounds. Requests that can't be
@@ -29,6 +29,7 @@ pub mod mountinfo;
 mod notify;
 pub mod relay;
 mod session;
+mod signals;
 mod standby;
 mod take_over;
 mod wake;

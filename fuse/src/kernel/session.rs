@@ -10,6 +10,7 @@ use super::init::{Negotiated, buffer_len};
 use super::standby::Standby;
 use super::take_over::PendingRequest;
 use super::wake::wake;
+use crate::request::Interruption;
 use crate::request::{Call, FileSystem, Gate, Reply, Request};
 use bytes::Bytes;
 use hfcache_base::{Error, Kind, Result};
@@ -261,7 +262,7 @@ impl Channel {
         let began = Instant::now();
         let once = request.call.takes_effect_once().then_some(request.caller.request);
         let answer = Answer { channel: Arc::clone(self), unique, once, layout, name, began, sent: false };
-        let interruptible = request.is_interruptible();
+        let interruption = request.interruption();
         let work = request.call.work();
         let delay = session.gate.as_ref().zip(work).map(|(gate, work)| gate.wait(request.caller, work));
         if let Some(delay) = delay.filter(|delay| !delay.is_zero()) {
@@ -271,13 +272,12 @@ impl Channel {
                 tokio::select! {
                     () = tokio::time::sleep(delay) => {}
                     // The caller has given up.
-                    () = interrupted.notified() => {
-                        if interruptible {
-                            return answer.send(Err(Kind::Interrupted.into()));
-                        }
-                    }
+                    () = interrupted.notified() => match interruption {
+                        Interruption::AnySignal => return answer.send(Err(Kind::Interrupted.into())),
+                        _ => interrupted.notify_one(),
+                    },
                 }
-                answer.send(until_interrupted(fs.serve(request), &interrupted, interruptible).await);
+                answer.send(until_interrupted(fs.serve(request), &interrupted, interruption).await);
             };
             session.runtime.spawn(later.in_current_span());
             return;
@@ -293,7 +293,7 @@ impl Channel {
             Ok((Poll::Ready(result), _)) => answer.send(result),
             Ok((Poll::Pending, rest)) => {
                 let rest = async move {
-                    answer.send(until_interrupted(rest, &interrupted, interruptible).await);
+                    answer.send(until_interrupted(rest, &interrupted, interruption).await);
                 };
                 session.runtime.spawn(rest.in_current_span());
             }
@@ -332,12 +332,19 @@ impl Channel {
 async fn until_interrupted(
     work: crate::request::Answer,
     interrupted: &tokio::sync::Notify,
-    interruptible: bool,
+    interruption: Interruption,
 ) -> Result<Reply> {
+    let signal = async {
+        match interruption {
+            Interruption::Never => std::future::pending().await,
+            Interruption::AnySignal => interrupted.notified().await,
+            Interruption::EndOf { thread } => super::signals::ending(thread, interrupted).await,
+        }
+    };
     tokio::select! {
         biased;
         result = work => result,
-        () = interrupted.notified(), if interruptible => Err(Kind::Interrupted.into()),
+        () = signal => Err(Kind::Interrupted.into()),
     }
 }
 

@@ -6,14 +6,20 @@
 use super::UserViews;
 use super::rules::MAIN;
 use crate::request::{Call, Opened, Reply};
+use hfcache_base::handover::HandoverLog;
+use hfcache_base::handover::Topic;
 use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::MetaView;
-use hfcache_base::seam::views::EVICTED;
+use hfcache_base::seam::views::NOTES;
+use hfcache_base::versioned;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
+use serde::Deserialize;
+use serde::Serialize;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
 
@@ -43,21 +49,53 @@ enum Named {
 }
 
 /// What the inode numbers of directories and links stand for.
-#[derive(Default)]
-pub(super) struct NameNumbers(HashMap<InodeId, Named>);
+pub(super) struct NameNumbers {
+    known: HashMap<InodeId, Named>,
+    /// It has the directories, which may be a program's working directory, or be mounted in a container.
+    handover: Arc<HandoverLog>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct DirectoryRecord {
+    id: InodeId,
+    beginning: Vec<u8>,
+}
+
+versioned!(14: DirectoryRecord);
 
 impl NameNumbers {
+    pub(super) fn new(handover: Arc<HandoverLog>) -> Result<Self> {
+        let records = handover.all::<DirectoryRecord>(Topic::Organisation)?.into_iter();
+        let known = records.map(|(_, record)| (record.id, Named::Directory(record.beginning))).collect();
+        Ok(Self { known, handover })
+    }
+
     fn number(&mut self, named: &Named) -> InodeId {
-        if self.0.len() >= KNOWN_MAX {
-            self.0.clear();
+        if self.known.len() >= KNOWN_MAX {
+            self.known.retain(|_, named| matches!(named, Named::Directory(_)));
+            if self.known.len() >= KNOWN_MAX / 2 {
+                self.known.clear();
+                self.handover.remove(Topic::Organisation, &[]);
+            }
         }
         let mut offset = hash(named);
         loop {
             let id = InodeId(FIRST + offset % NUMBERS);
-            if self.0.entry(id).or_insert_with(|| named.clone()) == named {
-                return id;
+            match self.known.get(&id) {
+                Some(known) if known == named => return id,
+                Some(_) => offset = offset.wrapping_add(1),
+                None => {
+                    self.known.insert(id, named.clone());
+                    if let Named::Directory(beginning) = named.clone() {
+                        self.handover.put(
+                            Topic::Organisation,
+                            &id.0.to_be_bytes(),
+                            &DirectoryRecord { id, beginning },
+                        );
+                    }
+                    return id;
+                }
             }
-            offset = offset.wrapping_add(1);
         }
     }
 }
@@ -95,7 +133,7 @@ fn link(beginning: &[u8], name: &[u8]) -> Named {
 
 impl UserViews {
     pub(super) async fn serve_by_name(&self, caller: Caller, id: InodeId, call: Call) -> Result<Reply> {
-        let named = self.names.lock().0.get(&id).cloned().ok_or(Kind::Stale)?;
+        let named = self.names.lock().known.get(&id).cloned().ok_or(Kind::Stale)?;
         match (call, &named) {
             (Call::Lookup { name }, Named::Directory(beginning)) => {
                 self.find_by_name(caller, beginning, &name).await.map(Reply::Entry)
@@ -175,7 +213,7 @@ impl UserViews {
         }
     }
 
-    /// The directory with this name, if a repository is in it, or was until its eviction.
+    /// The directory with this name, if a repository is in it.
     async fn find_directory(
         &self,
         caller: Caller,
@@ -188,14 +226,16 @@ impl UserViews {
         let prefix = if is_kind { kind } else { [beginning, &kind].concat() };
         let named = Named::Directory(prefix.clone());
         // A light member may have nobody to ask.
-        if self.options.files.is_in_outage() && self.names.lock().0.values().any(|known| *known == named) {
+        if self.options.files.is_in_outage() && self.names.lock().known.values().any(|known| *known == named)
+        {
             return Ok(Some(named));
         }
         let is_in_it = |repo: &[u8]| child(beginning, repo).is_some_and(|(_, of_repo)| of_repo == named);
         let mut is_found = self.search_hub(hub, &prefix, FIRST_PAGE, is_in_it).await?;
+        // Release 0.4.0 only keeps a record of an evicted repository.
         if !is_found
             && !self.options.files.is_in_outage()
-            && let Some(evicted) = self.find(caller, hub, EVICTED.as_bytes()).await?
+            && let Some(evicted) = self.find(caller, hub, NOTES.as_bytes()).await?
         {
             is_found = self.search_hub(evicted.attr.ino, &prefix, FIRST_PAGE, is_in_it).await?;
         }
@@ -213,16 +253,13 @@ impl UserViews {
             found = self.find_directory(caller, hub, beginning, name).await?;
         }
         let repo = [beginning, name].concat();
-        if found.is_none()
-            && (self.find(caller, hub, &repo).await?.is_some()
-                || self.options.published.has_evicted(&String::from_utf8_lossy(&repo)).await?)
-        {
+        if found.is_none() && self.find(caller, hub, &repo).await?.is_some() {
             found = Some(link(beginning, name));
         }
         self.named_entry(caller, &found.ok_or(Kind::NotFound)?).await
     }
 
-    /// Only lists what leads to a repository that the caller may read and whose commit is here.
+    /// Only lists what leads to a repository that the caller may read, whether its files are here or absent.
     pub(super) async fn list_by_name(
         &self,
         caller: Caller,
@@ -272,7 +309,7 @@ impl UserViews {
         }
         let repo = String::from_utf8_lossy(repo);
         let Some(commit) = self.options.published.commit_by_name(&repo).await? else { return Ok(false) };
-        Ok(self.stored(caller, &[&repo, "snapshots", &commit]).await?.is_some())
+        self.has_snapshot(caller, &repo, &commit).await
     }
 }
 

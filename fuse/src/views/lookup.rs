@@ -2,7 +2,6 @@
 //! and its names are never cached, so that others can use the same path. Others only find added directories,
 //! and cannot open them.
 
-use super::evicted::Visit;
 use super::nodes::{Backing, NOBODY, Node, Numbered};
 use super::{UserViews, rules};
 use crate::request::{Call, Reply};
@@ -63,8 +62,6 @@ impl UserViews {
         if let Some(entry) = self.published(caller, dir, &name).await? {
             return self.as_published(caller, dir, &name, entry).await;
         }
-        let visit = Visit::of(caller, pid, dir);
-        let mut may_have_placeholder = true;
         if let Backing::Published(snapshots) = dir.backing
             && rules::has_snapshots(&dir.path)
             && let Some(hidden) = self.find(caller, snapshots, &name).await?
@@ -76,15 +73,9 @@ impl UserViews {
                     .as_published(caller, dir, &name, Entry { name_ttl: Duration::ZERO, ..hidden })
                     .await;
             }
-            may_have_placeholder = self.replaces_hidden(&visit, &name).await?;
         }
         self.add_locked_ref(caller, pid, dir, &name).await?;
-        match self.added_for(caller, dir, &name).await {
-            Err(e) if e.kind() == Kind::NotFound && may_have_placeholder => {
-                Box::pin(self.placeholder(&visit, &name)).await
-            }
-            added => added,
-        }
+        self.added_for(caller, dir, &name).await
     }
 
     async fn as_published(&self, caller: Caller, dir: &Node, name: &[u8], entry: Entry) -> Result<Entry> {

@@ -4,7 +4,6 @@
 
 use super::UserViews;
 use super::by_name::TOP;
-use super::evicted::Visit;
 use super::nodes::{Backing, NOBODY, Node};
 use super::rules::MAIN;
 use crate::request::{Call, Reply};
@@ -40,8 +39,8 @@ impl UserViews {
             Call::Lookup { name } if dir.path.is_empty() && !name.windows(2).any(|pair| pair == b"--") => {
                 self.find_by_name(caller, TOP, &name).await.map(Reply::Entry)
             }
-            Call::Lookup { name } => match self.plain_entry(caller, pid, dir, ino, &name).await {
-                Err(e) if e.kind() == Kind::NotFound => self.unpublished(caller, pid, dir, &name).await,
+            Call::Lookup { name } => match self.plain_entry(caller, dir, ino, &name).await {
+                Err(e) if e.kind() == Kind::NotFound => self.own_file(caller, dir, &name).await,
                 found => found,
             }
             .map(Reply::Entry),
@@ -55,10 +54,7 @@ impl UserViews {
             }
             Call::Readdir { handle, cookie, size, .. } => {
                 let page = Call::Readdir { handle, cookie, size, plus: false };
-                let rows = self.plain_rows(caller, pid, dir, ino, page).await?;
-                self.with_placeholders(&Visit::of(caller, pid, dir), cookie, rows, false)
-                    .await
-                    .map(Reply::Rows)
+                self.plain_rows(caller, dir, ino, page).await.map(Reply::Rows)
             }
             Call::Getattr => {
                 let mut entry = self.entry(caller, ino, call).await?;
@@ -86,28 +82,18 @@ impl UserViews {
         }
     }
 
-    /// A file of the caller beside a saved dataset, or else a placeholder.
-    async fn unpublished(&self, caller: Caller, pid: u32, dir: &Node, name: &[u8]) -> Result<Entry> {
+    /// A file of the caller beside a saved dataset.
+    async fn own_file(&self, caller: Caller, dir: &Node, name: &[u8]) -> Result<Entry> {
         if self.is_saved_dataset(caller, dir).await? {
-            match self.private_entry(caller, &Node { owner: caller.uid, ..dir.clone() }, name).await {
-                Ok(own) if own.attr.kind == FileKind::File => {
-                    return Ok(Entry { name_ttl: Duration::ZERO, ..own });
-                }
-                Err(e) if e.kind() != Kind::NotFound => return Err(e),
-                _ => {}
+            let own = self.private_entry(caller, &Node { owner: caller.uid, ..dir.clone() }, name).await?;
+            if own.attr.kind == FileKind::File {
+                return Ok(Entry { name_ttl: Duration::ZERO, ..own });
             }
         }
-        self.placeholder(&Visit::of(caller, pid, dir), name).await
+        Err(Kind::NotFound.into())
     }
 
-    async fn plain_entry(
-        &self,
-        caller: Caller,
-        pid: u32,
-        dir: &Node,
-        ino: InodeId,
-        name: &[u8],
-    ) -> Result<Entry> {
+    async fn plain_entry(&self, caller: Caller, dir: &Node, ino: InodeId, name: &[u8]) -> Result<Entry> {
         if matches!(name, b"." | b"..") {
             return Err(Kind::NotFound.into());
         }
@@ -117,7 +103,7 @@ impl UserViews {
                 self.numbered(caller, dir.published_child(name, entry.attr.ino), entry).await
             }
             FileKind::Symlink if is_in_snapshot(dir) => {
-                let blob = self.content(caller, pid, dir, ino, entry.attr.ino).await?;
+                let blob = self.blob(caller, dir, ino, entry.attr.ino).await?;
                 let of_link = entry.name_ttl;
                 Ok(blob.map_or(entry, |blob| Entry { name_ttl: blob.name_ttl.min(of_link), ..blob }))
             }
@@ -125,38 +111,16 @@ impl UserViews {
         }
     }
 
-    async fn plain_rows(
-        &self,
-        caller: Caller,
-        pid: u32,
-        dir: &Node,
-        ino: InodeId,
-        page: Call,
-    ) -> Result<Vec<Row>> {
+    async fn plain_rows(&self, caller: Caller, dir: &Node, ino: InodeId, page: Call) -> Result<Vec<Row>> {
         let Reply::Rows(mut rows) = self.ask(caller, ino, page).await? else {
             return Err(Kind::Internal.into());
         };
         for row in rows.iter_mut().filter(|row| row.kind == FileKind::Symlink && is_in_snapshot(dir)) {
-            if let Some(blob) = self.content(caller, pid, dir, ino, row.ino).await? {
+            if let Some(blob) = self.blob(caller, dir, ino, row.ino).await? {
                 (row.ino, row.kind) = (blob.attr.ino, blob.attr.kind);
             }
         }
         Ok(rows)
-    }
-
-    /// What is shown in place of a link.
-    async fn content(
-        &self,
-        caller: Caller,
-        pid: u32,
-        dir: &Node,
-        ino: InodeId,
-        link: InodeId,
-    ) -> Result<Option<Entry>> {
-        match self.blob(caller, dir, ino, link).await? {
-            None => self.lost_file(&Visit::of(caller, pid, dir), link).await,
-            blob => Ok(blob),
-        }
     }
 
     /// The blob to which a link in `dir` leads. Any other link is left to the kernel, which checks the
@@ -183,6 +147,17 @@ impl UserViews {
         Ok(self.find(caller, blobs.attr.ino, etag).await?.filter(|blob| blob.attr.kind == FileKind::File))
     }
 
+    pub(super) async fn has_snapshot(&self, caller: Caller, repo: &str, commit: &str) -> Result<bool> {
+        let mut dir = self.hub(caller).await?.ino;
+        for name in [repo, SNAPSHOTS, commit] {
+            match self.find(caller, dir, name.as_bytes()).await? {
+                Some(next) if next.attr.kind == FileKind::Directory => dir = next.attr.ino,
+                _ => return Ok(false),
+            }
+        }
+        Ok(true)
+    }
+
     /// The link to the snapshot that a repository has here, to the one with which this job has begun, or to that
     /// of its lock file.
     pub(super) async fn main_link(&self, caller: Caller, pid: u32, repo: &str) -> Result<Entry> {
@@ -192,7 +167,7 @@ impl UserViews {
         let now = self.options.clock.now();
         let held = self.held.lock().get(caller.uid, job, repo, now);
         let usual = match held {
-            Some(commit) if self.has_path_to(caller, repo, &commit).await? => Some(commit),
+            Some(commit) if self.has_snapshot(caller, repo, &commit).await? => Some(commit),
             _ => self.options.published.commit_by_name(repo).await?,
         };
         let locked = self.options.loads.locked_path(self.opener(caller, pid), repo, usual.as_deref()).await?;

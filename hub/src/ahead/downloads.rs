@@ -182,7 +182,7 @@ impl Group {
         let draft = format!("{blob}{RESUMABLE}");
         loop {
             for path in [&blob, &draft] {
-                if let Some(found) = self.store.find(path).await? {
+                if let Some(found) = self.store.find(path).await?.filter(|found| !found.is_absent()) {
                     return Ok(found.ino);
                 }
             }
@@ -192,7 +192,8 @@ impl Group {
 
     async fn copy(self: Arc<Self>, file: WantedFile) -> Result<(), DownloadError> {
         let ino = self.begun(&file).await?;
-        Ok(self.store.files.follow(ino, file.size).await?)
+        let blob = self.store.find(&self.repo.blob_path(file.etag())).await?;
+        Ok(self.store.files.follow(ino, blob.map_or(ino, |blob| blob.ino), file.size).await?)
     }
 
     /// The shards after the first one that was asked for, and then those before it.

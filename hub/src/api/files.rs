@@ -2,17 +2,14 @@
 
 use super::asker;
 use super::recent::Recent;
-use super::upstream::UpstreamHub;
 use super::waiting::Waits;
 use super::wanted::Wishes;
-use crate::ahead::downloads::Demands;
 use crate::cache::cluster::content::Content;
 use crate::cache::cluster::store::Store;
 use crate::cache::cluster::{Blob, ExistingRepo};
-use crate::gateway::message::WantedFile;
+use crate::gateway::Arrival;
 use crate::gateway::relay::{Relay, Storing, Transfer};
 use crate::gateway::retry::Retried;
-use crate::gateway::{Arrival, FileRequest};
 use crate::http::audit;
 use crate::http::connection::RequestContext;
 use crate::http::content::{self, Part};
@@ -22,11 +19,13 @@ use crate::http::response::{ApiResult, HubBody, LINKED_ETAG, LINKED_SIZE, REPO_C
 use crate::layout::etag::{Naming, git_oid};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::{RepoFile, lfs_pointer};
+use crate::load::FileLoader;
+use crate::load::LoadError;
+use crate::load::Located;
 use crate::space::CacheSpace;
 use crate::usage::watch::LoadWatch;
 use bytes::Bytes;
 use hfcache_base::Feature;
-use hfcache_base::access::is_private;
 use hfcache_base::meta::Attr;
 use hyper::header::{
     ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH, RANGE,
@@ -45,18 +44,11 @@ const HEAD_WAIT: Duration = Duration::from_secs(2);
 const SAVED_TRIES: usize = 100;
 const SAVED_PAUSE: Duration = Duration::from_millis(50);
 
-/// Where a file is.
-pub(super) enum Located {
-    Here(Blob),
-    Upstream(Relay),
-}
-
 pub(super) struct FileSender {
     pub(super) store: Store,
-    pub(super) upstream: Arc<UpstreamHub>,
     pub(super) waits: Arc<Waits>,
     pub(super) wishes: Arc<Wishes>,
-    pub(super) demands: Demands,
+    pub(super) loader: Arc<FileLoader>,
     /// Who has asked about a blob that was missing, as clients do before a download.
     pub(super) announced: Recent,
     /// Python clients refuse to load larger files over plain HTTP.
@@ -189,7 +181,7 @@ impl FileSender {
             let demand = if is_picking || storing == Storing::Never {
                 None
             } else {
-                Some(self.demands.add(&relay).await?)
+                Some(self.loader.demands.add(&relay).await?)
             };
             let transfer = Transfer { range, is_picking, storing, retried: Retried::Job(self.waits.timeout) };
             *response.body_mut() = HubBody::Right(relay.send(transfer, demand).await?);
@@ -301,76 +293,53 @@ impl FileSender {
         path: &str,
         context: RequestContext<'_>,
     ) -> Result<Located, ApiError> {
-        let Some(exit) = self.store.exit().await? else {
-            return self.find(repo, commit, path, context).await;
-        };
-        exit.require_open(&repo.id, &Value::Null)?;
-        let located = Box::pin(self.find(repo, commit, path, context)).await?;
-        let etag = match &located {
-            Located::Upstream(relay) => relay.wanted.file.etag().to_owned(),
-            Located::Here(Blob { etag: Some(etag), .. }) => etag.clone(),
-            Located::Here(blob) => self.store.files.etag_of(&blob.attr).await?,
-        };
-        exit.require_open_blob(path, &etag)?;
-        Ok(located)
+        let located = self.loader.locate(repo, commit, path, &asker(context)).await;
+        located.map_err(|error| self.refusal(context, &repo.id, commit, path, error))
     }
 
-    async fn find(
+    /// What to tell a client that does not get a file. Records what an administrator could import.
+    pub(super) fn refusal(
         &self,
-        repo: &ExistingRepo,
+        context: RequestContext<'_>,
+        id: &RepoId,
         commit: &str,
         path: &str,
-        context: RequestContext<'_>,
-    ) -> Result<Located, ApiError> {
-        if let Some(blob) = repo.file(commit, path).await? {
-            return Ok(Located::Here(blob));
-        }
-        let absent = || ApiError::no_entry(&repo.id, path).in_commit(commit);
-        if repo.tree(commit).await?.is_none() && repo.is_absent(commit, path).await? {
-            return Err(absent());
-        }
-        let (file, is_local) = if self.upstream.is_unlisted(repo, commit).await? {
-            (self.upstream.unlisted_file(context, repo, commit, path).await?, false)
-        } else {
-            let Ok(tree) = self.upstream.complete_tree(context, repo, commit).await? else {
-                self.wishes.record_wanted(context.user, &repo.id, commit, Some(path));
+        error: LoadError,
+    ) -> ApiError {
+        let record = || self.wishes.record_wanted(context.user, id, commit, Some(path));
+        match error {
+            LoadError::NoSuchFile => ApiError::no_entry(id, path).in_commit(commit),
+            LoadError::Unknown => {
+                record();
                 // Programs ask for many optional files, and get the same answer as without a network. But this
                 // library then builds another model than the one that was published.
                 let guesses = text(context.head, USER_AGENT)
                     .is_some_and(|agent| agent.contains("sentence-transformers"));
-                return Err(ApiError::unknown_file(&repo.id, path, !guesses));
-            };
-            (tree.file(path).cloned(), tree.is_local())
-        };
-        let file = &file.ok_or_else(absent)?;
-        let cluster = self.store.repo(&repo.id);
-        // A node that may not change the cache leaves this to a gateway.
-        if let Some(Ok(true)) =
-            self.store.files.unless_outage(cluster.writer().link_if_here(commit, file)).await
-            && let Some(blob) = repo.file(commit, path).await?
-        {
-            cluster.branches().advance(commit).await?;
-            return Ok(Located::Here(blob));
-        }
-        match self.upstream.gateways().await {
-            Some(gateways) if !is_local => {
-                let asker = asker(context);
-                let token = gateways.token_for(&asker, is_private(repo.dir()));
-                let wanted = FileRequest {
-                    requester: asker.requester,
-                    file: WantedFile::new(&repo.id, commit, file),
-                    token,
-                };
-                Ok(Located::Upstream(Relay {
-                    gateways: Arc::clone(gateways),
-                    store: self.store.clone(),
-                    wanted,
-                }))
+                ApiError::unknown_file(id, path, !guesses)
             }
-            _ => {
-                self.wishes.record_wanted(context.user, &repo.id, commit, Some(path));
-                Err(ApiError::not_held(&repo.id, path, file.sha256.is_some()).recorded())
+            LoadError::NoSource { is_large } => {
+                record();
+                ApiError::not_held(id, path, is_large).recorded()
             }
+            LoadError::NotStored { is_large, error } => {
+                // Its code keeps programs from going on with defaults instead of a small file.
+                let missing = ApiError::not_held(id, path, is_large);
+                match error.cause {
+                    cause if cause.is_transient() || cause.is_wrong_set_up() => {
+                        record();
+                        ApiError { code: missing.code, ..error.into() }
+                    }
+                    // Other errors would make clients wait for half a minute, and then take the file for optional.
+                    cause if cause.needs_contact() => {
+                        missing.because(&error.message).caused_by(cause).shown()
+                    }
+                    cause if cause.is_hidden() => ApiError::from(error).shown(),
+                    _ => missing.because(&error.message).shown(),
+                }
+            }
+            LoadError::Unanswered(error) => error.into(),
+            LoadError::Forbidden(reason) => reason.into(),
+            LoadError::Cluster(error) => error.into(),
         }
     }
 }

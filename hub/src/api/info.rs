@@ -1,9 +1,10 @@
 //! Answers questions about repositories, commits and their lists of files.
 
+use super::asker;
 use super::history::last_commits;
 use super::mounted::warn_if_behind;
 use super::resolve::Revisions;
-use super::unlisted::{is_passed, stored_answer};
+use super::unlisted::is_passed;
 use super::upstream::UpstreamHub;
 use super::wanted::Wishes;
 use crate::cache::cluster::ExistingRepo;
@@ -53,7 +54,7 @@ impl Descriptions {
             tree.files.iter().map(|file| file.sibling(query.is_set("blobs"))).collect::<Value>()
         };
         if query.is_set("dry_run")
-            && self.upstream.client.as_ref().is_some_and(|gateways| gateways.has(Feature::Previews))
+            && self.upstream.loader.client.as_ref().is_some_and(|gateways| gateways.has(Feature::Previews))
         {
             let (commit, tree) = self.revisions.preview(context, &id, revision).await?;
             return Ok(json_response(
@@ -71,9 +72,9 @@ impl Descriptions {
         self.wishes.record_listing(context, &repo.id);
         let mut info = repository(&repo.id, &repo.snapshot_dir(&commit).await?);
         info["private"] = is_private(repo.dir()).into();
-        let is_unlisted = self.upstream.is_unlisted(&repo, &commit).await?;
+        let is_unlisted = self.upstream.loader.is_unlisted(&repo, &commit).await?;
         let tree = if !is_unlisted {
-            self.upstream.complete_tree(context, &repo, &commit).await?.ok()
+            self.upstream.loader.complete_tree(&asker(context), &repo, &commit).await?.ok()
         } else if query.is_set("blobs") {
             Some(
                 self.upstream
@@ -88,10 +89,10 @@ impl Descriptions {
         // Without the upstream Hub, the files that are here still load.
         if tree.is_none() && is_unlisted {
             let query = UpstreamQuery::Description { repo: repo.id.directory(), commit: commit.clone() };
-            about = if self.upstream.is_reachable().await {
+            about = if self.upstream.loader.is_hub_reachable().await {
                 Some(self.upstream.ask_about_commit(context, &repo, &query).await?)
             } else {
-                stored_answer(&repo, &query).await.and_then(Result::ok)
+                self.upstream.loader.stored_answer(&repo, &query).await.filter(|answer| !answer.is_null())
             };
         }
         if let (Some(info), Some(Value::Object(about))) = (info.as_object_mut(), about) {
@@ -151,7 +152,7 @@ impl Descriptions {
         commit: &str,
         is_whole: bool,
     ) -> Result<Arc<Tree>, ApiError> {
-        self.upstream.complete_tree(context, repo, commit).await?.map_err(|_| {
+        self.upstream.loader.complete_tree(&asker(context), repo, commit).await?.map_err(|_| {
             self.wishes.record_wanted(context.user, &repo.id, commit, None);
             ApiError::unlisted(&repo.id, is_whole)
         })
@@ -169,7 +170,7 @@ impl Descriptions {
         // The whole list is worth storing. Whoever asks for a part gets that from the upstream Hub.
         let is_whole = under.is_empty() && query.is_set("recursive");
         if is_passed(context)
-            || self.upstream.is_unlisted(repo, commit).await?
+            || self.upstream.loader.is_unlisted(repo, commit).await?
                 && (!is_whole || self.upstream.long_tree(context, repo, commit).await?.is_none())
         {
             return self.upstream.unlisted_tree(context, repo, commit, under).await;
@@ -190,7 +191,7 @@ impl Descriptions {
     ) -> Result<Value, ApiError> {
         let paths = Vec::from_iter(query.all("paths").take(PASSED_PATHS_MAX + 1).map(str::to_owned));
         let mut described = if paths.len() <= PASSED_PATHS_MAX
-            && self.upstream.is_unlisted(repo, commit).await?
+            && self.upstream.loader.is_unlisted(repo, commit).await?
         {
             let expand = query.is_set("expand");
             let asked =

@@ -3,15 +3,13 @@
 //! everything that they would write is there, too.
 
 use super::asker;
-use super::files::{FileSender, Located};
+use super::files::FileSender;
 use super::notices::Awaited;
 use super::resolve::Revisions;
 use super::waiting::Waits;
-use super::wanted::Wishes;
 use crate::cache::cluster::ExistingRepo;
 use crate::cache::cluster::store::Store;
-use crate::gateway::error::{Cause, DownloadError};
-use crate::gateway::message::WantedFile;
+use crate::gateway::error::Cause;
 use crate::gateway::retry::Retry;
 use crate::http::connection::RequestContext;
 use crate::http::error::{ApiError, NO_ENTRY};
@@ -20,6 +18,8 @@ use crate::http::response::{ApiResult, HubBody, text, warn};
 use crate::http::route::Query;
 use crate::layout::paths::split_last;
 use crate::layout::repo_id::{RepoId, is_commit, split_path};
+use crate::load::LoadError;
+use crate::load::Located;
 use futures::FutureExt;
 use hfcache_base::Result;
 use hyper::header::{ACCEPT_ENCODING, USER_AGENT};
@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 /// How often a branch may move while one request waits.
 const MOVES_MAX: usize = 3;
-/// Most marks of absent files in a directory. Everybody can cause them.
+/// Most marks of nonexistent files in a directory. Everybody can cause them.
 const MARKS_MAX: u64 = 200;
 
 pub(super) struct MountClients {
@@ -36,22 +36,9 @@ pub(super) struct MountClients {
     pub(super) revisions: Arc<Revisions>,
     pub(super) files: Arc<FileSender>,
     pub(super) waits: Arc<Waits>,
-    pub(super) wishes: Arc<Wishes>,
 }
 
-/// Added to the extensions of the request for a file whose path a program uses.
-#[derive(Clone)]
-pub(super) struct ByPath;
-
 impl MountClients {
-    /// Whether a person has ended the paths of a commit.
-    pub(super) async fn is_removed(&self, name: &RepoId, commit: &str) -> Result<bool> {
-        let id = self.store.stored_name(name).await?;
-        Ok(self.store.repo(&id).commit(commit).await?.is_none()
-            && self.store.evicted().read(&id, commit).await?.is_none()
-            && self.store.evicted().read(name, commit).await?.is_none())
-    }
-
     /// Answers HEAD when the file is in the cache.
     pub(super) async fn head(
         &self,
@@ -116,84 +103,50 @@ impl MountClients {
         // if the file exists.
         let is_read_only = context.head.method == Method::HEAD
             && text(context.head, ACCEPT_ENCODING).is_some_and(|codings| codings.contains("gzip"));
+        let (loader, asker) = (&self.files.loader, &asker(context));
         let mut moves = 0;
         loop {
-            if context.head.extensions.get::<ByPath>().is_some() && self.is_removed(id, revision).await? {
-                return Err(ApiError::no_revision(id, revision));
-            }
             let (repo, commit) = self.revisions.try_revision(context, id, revision).await?;
             self.files.record_asker(context, &repo, &commit).await;
-            match self.files.locate(&repo, &commit, path, context).await {
-                Ok(Located::Upstream(relay)) if !is_read_only && moves <= MOVES_MAX => {
-                    let demand = self.files.demands.add(&relay).await?;
-                    self.files.demands.runs.begin(&relay).await?;
-                    self.files.demands.runs.note(relay.wanted.requester.uid, &repo.id, &commit, path);
-                    let copying = demand.copy(&relay.wanted.file);
-                    match relay.gateways.store(&relay.wanted, retry).await {
-                        Ok(()) => copying.catch_up(&self.waits.clock).await,
-                        // The cache or the upstream Hub has lost the commit, so the revision is looked up again.
-                        Err(error) if error.cause == Cause::CommitRemoved => {}
-                        Err(error)
-                            if error.cause == Cause::NoRevision && commit != revision && moves == 0 => {}
-                        Err(error) => return Err(self.not_stored(context, &repo, &relay.wanted.file, error)),
-                    }
-                    moves += 1;
-                }
-                Ok(Located::Upstream(_)) if !is_read_only => {
-                    return Err(ApiError::not_held(&repo.id, path, false).shown());
-                }
+            let located = if is_read_only {
+                loader.locate(&repo, &commit, path, asker).await
+            } else {
+                loader.get(&repo, &commit, path, asker, retry).await.map(Located::Here)
+            };
+            // If the cache or the upstream Hub has lost the commit, the revision is looked up again.
+            let has_moved = |cause| {
+                cause == Cause::CommitRemoved
+                    || cause == Cause::NoRevision && commit != revision && moves == 0
+            };
+            match located {
                 Ok(located) => {
-                    if !is_read_only && moves == 0 {
-                        self.files.demands.renew(&repo.id, &commit, path);
-                        self.files.demands.runs.note(asker(context).requester.uid, &repo.id, &commit, path);
-                    }
                     let mut response = self.files.send(&repo, &commit, path, located, context).await?;
                     warn_if_behind(&repo, revision, &mut response).await;
                     return Ok(response);
                 }
-                Err(error) if error.code == Some(NO_ENTRY) => {
-                    let marked = self.store.files.unless_outage(self.mark_absent(&repo, &commit, path));
+                Err(LoadError::NotStored { error, .. }) if has_moved(error.cause) && moves < MOVES_MAX => {
+                    moves += 1
+                }
+                Err(LoadError::NoSuchFile) => {
+                    let marked = self.store.files.unless_outage(self.mark_nonexistent(&repo, &commit, path));
                     // Nodes that may not change the cache do without.
                     if let Some(Err(error)) = marked.await {
-                        tracing::debug!(%error, "mark a file as absent");
+                        tracing::debug!(%error, "mark a file as nonexistent");
                     }
                     // With the commit, clients would try to write the mark themselves, and print an error.
-                    return Err(ApiError { commit: None, ..error });
+                    return Err(ApiError::no_entry(&repo.id, path));
                 }
-                Err(error) => return Err(error),
+                Err(error) => return Err(self.files.refusal(context, &repo.id, &commit, path, error)),
             }
         }
     }
 
-    /// What to tell a job about a file that has not arrived.
-    fn not_stored(
-        &self,
-        context: RequestContext<'_>,
-        repo: &ExistingRepo,
-        file: &WantedFile,
-        error: DownloadError,
-    ) -> ApiError {
-        // Its code keeps programs from going on with defaults instead of a small file.
-        let missing = ApiError::not_held(&repo.id, &file.path, file.sha256.is_some());
-        if error.cause.is_transient() || error.cause.is_wrong_set_up() {
-            self.wishes.record_wanted(context.user, &repo.id, &file.commit, Some(&file.path));
-            return ApiError { code: missing.code, ..error.into() };
-        }
-        // Other errors would make clients wait for half a minute, and then take the file for optional.
-        let told: ApiError = match error.cause {
-            cause if cause.needs_contact() => missing.because(&error.message).caused_by(cause),
-            cause if cause.is_hidden() => error.into(),
-            _ => missing.because(&error.message),
-        };
-        told.shown()
-    }
-
     /// Spares later jobs the question, and tells those without a network.
-    async fn mark_absent(&self, repo: &ExistingRepo, commit: &str, path: &str) -> Result<()> {
+    async fn mark_nonexistent(&self, repo: &ExistingRepo, commit: &str, path: &str) -> Result<()> {
         let Some(tree) = repo.tree(commit).await? else {
             return Ok(());
         };
-        let mark = format!("{}/{path}", repo.id.absent_path(commit));
+        let mark = format!("{}/{path}", repo.id.no_exist_path(commit));
         let is_dir =
             |dir: &str| dir.is_empty() || tree.files.iter().any(|file| split_last(&file.path).0 == dir);
         // The size of a directory is the number of its entries.

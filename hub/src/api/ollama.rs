@@ -4,7 +4,7 @@
 mod templates;
 
 use super::DEFAULT_QUANTIZATION;
-use super::files::{FileSender, Located};
+use super::files::FileSender;
 use super::upstream::UpstreamHub;
 use crate::cache::cluster::ExistingRepo;
 use crate::gateway::message::UpstreamQuery;
@@ -17,6 +17,7 @@ use crate::layout::gguf::chat_template;
 use crate::layout::paths::split_last;
 use crate::layout::repo_id::{RepoId, is_hex};
 use crate::layout::tree::{RepoFile, Tree};
+use crate::load::Located;
 use crate::threads::compute;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION, USER_AGENT};
 use hyper::{Method, Response, StatusCode};

@@ -184,7 +184,9 @@ impl Revisions {
         // These clients have caches of their own, and can get what the newer commit still lacks, unless the
         // upstream Hub is away, or has closed or deleted the repository since.
         match repo.branches().pending(revision).await? {
-            Some((_, newer)) if is_confirmed && self.upstream.is_reachable().await => Ok((repo, newer)),
+            Some((_, newer)) if is_confirmed && self.upstream.loader.is_hub_reachable().await => {
+                Ok((repo, newer))
+            }
             _ => Ok((repo, commit)),
         }
     }

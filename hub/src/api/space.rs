@@ -21,7 +21,7 @@ impl Hub {
             let message = format!("send a 0 or 1 for each of the {} files", tree.files.len());
             return Err(ApiError::new(StatusCode::BAD_REQUEST, message));
         }
-        if !self.upstream.is_reachable().await {
+        if !self.upstream.loader.is_hub_reachable().await {
             return Ok(());
         }
         let files: Vec<&RepoFile> = tree

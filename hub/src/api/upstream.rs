@@ -3,15 +3,15 @@
 use super::asker;
 use super::waiting::Waits;
 use crate::cache::cluster::ExistingRepo;
-use crate::cache::cluster::store::Store;
-use crate::gateway::error::{Cause, DownloadError};
+use crate::gateway::GatewayClient;
+use crate::gateway::error::Cause;
 use crate::gateway::message::UpstreamQuery;
-use crate::gateway::{GatewayClient, Lookup};
 use crate::http::connection::{RequestContext, endpoint};
 use crate::http::credentials::{LoginStep, Token};
 use crate::http::error::ApiError;
 use crate::http::response::{HubBody, TOTAL_COUNT, json_response, value};
 use crate::layout::tree::Tree;
+use crate::load::FileLoader;
 use crate::upload::body::{BodyLimit, Sent};
 use futures::FutureExt;
 use hfcache_base::access::is_private;
@@ -26,8 +26,7 @@ const QUERY_MAX: usize = 1_024;
 const LOGIN_FORM: BodyLimit = BodyLimit::streamed(16 << 10, 128 << 10);
 
 pub(super) struct UpstreamHub {
-    pub(super) client: Option<Arc<GatewayClient>>,
-    pub(super) store: Store,
+    pub(super) loader: Arc<FileLoader>,
     /// How long its answers are valid.
     pub(super) recheck: Duration,
     pub(super) waits: Arc<Waits>,
@@ -36,34 +35,7 @@ pub(super) struct UpstreamHub {
 impl UpstreamHub {
     /// `None` if the cluster has no gateway, so that waiting is of no use.
     pub(super) async fn gateways(&self) -> Option<&Arc<GatewayClient>> {
-        let gateways = self.client.as_ref()?;
-        gateways.exist().await.then_some(gateways)
-    }
-
-    /// Whether a download could start now, as far as this node knows.
-    pub(super) async fn is_reachable(&self) -> bool {
-        let Some(gateways) = &self.client else { return false };
-        !self.store.files.is_in_outage() && gateways.upstream_failure().is_none() && gateways.any().await
-    }
-
-    /// The complete list of files. Older clients do not store it, but a gateway can. Without a list, the inner
-    /// error says why no gateway has got it.
-    pub(super) async fn complete_tree(
-        &self,
-        context: RequestContext<'_>,
-        repo: &ExistingRepo,
-        commit: &str,
-    ) -> Result<Result<Arc<Tree>, Option<DownloadError>>, ApiError> {
-        if let Some(tree) = repo.tree(commit).await? {
-            return Ok(Ok(tree));
-        }
-        let Some(gateways) = self.gateways().await else { return Ok(Err(None)) };
-        // While the upstream Hub is away, the files that are here must load without it.
-        let lookup = Lookup { is_optional: gateways.upstream_failure().is_some(), needs_list: true };
-        match gateways.resolve(&asker(context), &repo.id, commit, lookup).await {
-            Ok(_) => Ok(repo.tree(commit).await?.ok_or(None)),
-            Err(error) => Ok(Err(Some(error))),
-        }
+        self.loader.gateways().await
     }
 
     /// The files of a commit that a gateway has stored without its list. It waits while that arrives. `None`
@@ -83,7 +55,7 @@ impl UpstreamHub {
         repo: &ExistingRepo,
         commit: &str,
     ) -> Result<Option<Arc<Tree>>, ApiError> {
-        match self.complete_tree(context, repo, commit).await? {
+        match self.loader.complete_tree(&asker(context), repo, commit).await? {
             Err(Some(error)) if error.cause != Cause::TooManyFiles => Err(error.into()),
             tree => Ok(tree.ok()),
         }

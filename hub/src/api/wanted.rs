@@ -2,7 +2,6 @@
 
 use super::recent::Recent;
 use super::{DEFAULT_BRANCH, DEFAULT_QUANTIZATION};
-use crate::cache::cluster::store::Store;
 use crate::http::connection::RequestContext;
 use crate::http::response::text;
 use crate::http::route::Route;
@@ -36,8 +35,8 @@ pub(super) struct Wishes {
 }
 
 impl Wishes {
-    pub(super) fn new(store: &Store, clock: &Arc<dyn Clock>) -> Self {
-        Self { recorder: Recorder::new(store.clone(), Arc::clone(clock)), listings: Recent::new(clock) }
+    pub(super) fn new(recorder: &Arc<Recorder>, clock: &Arc<dyn Clock>) -> Self {
+        Self { recorder: Arc::clone(recorder), listings: Recent::new(clock) }
     }
 
     /// Records a request for a revision that is missing.

@@ -332,10 +332,13 @@ impl RepoWriter<'_> {
         }
         let links = files.iter().filter(|(path, _)| !content_check.has_unchecked(path));
         self.repo.io.all(links.map(|(path, etag)| self.link(commit, path, etag).boxed()).collect()).await?;
+        if !files.is_empty() {
+            self.mark_stored(commit).await?;
+        }
         let linked: BTreeSet<&String> = files.iter().map(|(path, _)| path).collect();
         let absent = absent.iter().filter(|path| !content_check.has(path) && !linked.contains(path));
         let marks: Vec<String> =
-            absent.map(|path| format!("{}/{path}", self.repo.id.absent_path(commit))).collect();
+            absent.map(|path| format!("{}/{path}", self.repo.id.no_exist_path(commit))).collect();
         self.repo.io.all(marks.iter().map(|mark| self.repo.io.mark(mark)).collect()).await?;
         let others =
             [self.repo.id.blob_path(""), self.repo.id.tree_path(commit), self.repo.id.origin_path(commit)];
@@ -373,8 +376,8 @@ impl RepoWriter<'_> {
         }
         self.repo.io.put(&self.repo.id.tree_path(commit), &json).await?;
         // Clients believe these marks before they look for a file.
-        for path in self.repo.absent(commit).await?.iter().filter(|path| tree.file(path).is_some()) {
-            self.repo.io.remove(&format!("{}/{path}", self.repo.id.absent_path(commit))).await?;
+        for path in self.repo.nonexistent(commit).await?.iter().filter(|path| tree.file(path).is_some()) {
+            self.repo.io.remove(&format!("{}/{path}", self.repo.id.no_exist_path(commit))).await?;
         }
         Ok(())
     }
@@ -408,7 +411,15 @@ impl RepoWriter<'_> {
                 format!("{path} of {} was removed meanwhile; try again", self.repo.id),
             ));
         }
-        self.link(commit, path, etag).await
+        self.link(commit, path, etag).await?;
+        self.mark_stored(commit).await
+    }
+
+    pub(crate) async fn mark_stored(self, commit: &str) -> Result<()> {
+        match self.repo.io.index() {
+            Some(index) => index.mark_stored(&self.repo.id, commit).await,
+            None => Ok(()),
+        }
     }
 
     /// Links a file if its content is here, or empty: clients download neither. Returns whether it is linked.

@@ -9,6 +9,7 @@ use crate::layout::paths::{FILES_MAX, RepoLock, TREE_MAX, UPSTREAM};
 use crate::layout::repo_id::{RepoKind, is_commit, split_path};
 use crate::layout::tree::{RepoFile, directories_above};
 use hfcache_base::Result;
+use hfcache_base::meta::Presence;
 use hfcache_base::meta::{FileKind, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -122,6 +123,7 @@ impl Branches<'_> {
             if !self.lacking(name, old, commit).await?.is_empty() {
                 return Ok(Some(NotMovedReason::Incomplete));
             }
+            self.carry_absent(name, old, commit).await?;
         }
         if old.as_deref() != Some(commit) {
             self.set_ref(name, commit).await?;
@@ -134,11 +136,34 @@ impl Branches<'_> {
     /// The files that keep a branch from moving between two commits. None if nobody knows the files of the
     /// new one.
     pub(crate) async fn lacking(self, name: &str, old: &str, new: &str) -> Result<Vec<RepoFile>> {
+        self.successors(name, old, new, self.repo.cached_files(old).await?).await
+    }
+
+    /// A branch does not wait for files that were evicted. Its paths go on working, because the files that take
+    /// their place are absent, too.
+    async fn carry_absent(self, name: &str, old: &str, new: &str) -> Result<()> {
+        let Some(index) = self.repo.io.index() else { return Ok(()) };
+        let entries = self.repo.snapshot(old).await?;
+        if entries.iter().all(|entry| entry.presence == Presence::Present) {
+            return Ok(());
+        }
+        let files =
+            self.successors(name, old, new, entries.into_iter().map(|entry| entry.path).collect()).await?;
+        index.add_absent(&self.repo.id, new, &files.iter().collect::<Vec<_>>()).await
+    }
+
+    /// The files of the new commit that take the place of these of the old one, and are not here.
+    async fn successors(
+        self,
+        name: &str,
+        old: &str,
+        new: &str,
+        mut used: BTreeSet<String>,
+    ) -> Result<Vec<RepoFile>> {
         let Some(tree) = self.repo.tree(new).await? else { return Ok(Vec::new()) };
         let before = self.repo.tree(old).await?;
         let held = self.repo.cached_files(new).await?;
         let refused = self.blocker(name, old, Some(new)).await?.unwrap_or_default().refused;
-        let mut used = self.repo.cached_files(old).await?;
         // Unless somebody has wanted the whole model, its card is only here for the catalogue.
         if self.repo.id.kind == RepoKind::Model
             && before.as_ref().is_some_and(|all| used.len() < all.files.len())

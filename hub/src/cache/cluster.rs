@@ -1,6 +1,7 @@
 //! The cache of a cluster, through the files of a node and never through its mount. Everything is done with
 //! the permissions of a user.
 
+pub(crate) mod absence;
 pub(crate) mod admission;
 mod askers;
 pub(crate) mod blobs;
@@ -15,7 +16,6 @@ mod manage;
 pub(crate) mod memory;
 pub(crate) mod node_cache;
 pub(crate) mod node_files;
-pub(crate) mod published;
 mod quota;
 pub(crate) mod readers;
 pub(crate) mod removal;
@@ -77,14 +77,14 @@ impl Deref for ExistingRepo {
 }
 
 impl Store {
-    /// The repositories of one or every kind that this user may read, sorted by name.
+    /// The repositories of one or every kind that this user may read, sorted by name. Leaves out absent ones.
     pub(crate) async fn repos(&self, kind: Option<RepoKind>) -> Result<Vec<(RepoId, Attr)>> {
         let mut repos = self.repo_dirs(kind).await?;
-        repos.retain(|(_, dir)| !is_only_rule(dir));
+        repos.retain(|(_, dir)| !is_only_rule(dir) && !dir.is_absent());
         Ok(repos)
     }
 
-    /// Like [`Self::repos`], with the directories that only say who may read a repository.
+    /// Like [`Self::repos`], with absent ones, and with the directories that only say who may read one.
     pub(crate) async fn repo_dirs(&self, kind: Option<RepoKind>) -> Result<Vec<(RepoId, Attr)>> {
         let Some(hub) = self.find("").await? else { return Ok(Vec::new()) };
         self.require(&hub, READ | SEARCH).await?;
@@ -148,7 +148,7 @@ impl ExistingRepo {
         Ok(self.store.find(&self.id.snapshot_path(commit)).await?.unwrap_or_else(|| self.dir.clone()))
     }
 
-    /// Names and attributes of the files in `blobs`.
+    /// Names and attributes of the files in `blobs`, including absent ones.
     pub(crate) async fn blob_attrs(&self) -> Result<HashMap<String, Attr>> {
         let Some(blobs) = self.store.find(&self.id.path(BLOBS)).await? else { return Ok(HashMap::new()) };
         let entries = self.store.entries(&blobs).await?.into_iter();
@@ -157,9 +157,21 @@ impl ExistingRepo {
 
     /// The attributes of those of these blobs that are here.
     pub(crate) async fn blobs_among(&self, etags: &[&str]) -> Result<HashMap<String, Attr>> {
+        let mut blobs = self.named_blobs(etags).await?;
+        blobs.retain(|_, blob| !blob.is_absent());
+        Ok(blobs)
+    }
+
+    /// Like [`Self::blobs_among`], including absent ones.
+    pub(crate) async fn named_blobs(&self, etags: &[&str]) -> Result<HashMap<String, Attr>> {
         let mut found = HashMap::new();
         let Some(blobs) = self.store.find(&self.id.path(BLOBS)).await? else { return Ok(found) };
-        let etags = Vec::from_iter(etags.iter().copied().filter(|etag| is_etag(etag)));
+        let etags: Vec<&str> = etags.iter().copied().filter(|etag| is_etag(etag)).collect();
+        // The size of a directory is the number of its entries. Listing it costs much less for each of them.
+        if etags.len() > INDEXED_FILES_MAX && blobs.size < 4 * etags.len() as u64 {
+            let mut all = self.blob_attrs().await?;
+            return Ok(etags.into_iter().filter_map(|etag| all.remove_entry(etag)).collect());
+        }
         for some in etags.chunks(CONCURRENCY) {
             let attrs = try_join_all(some.iter().map(|etag| self.store.find_in(&blobs, etag))).await?;
             found.extend(some.iter().zip(attrs).filter_map(|(etag, attr)| Some(((*etag).to_owned(), attr?))));
@@ -180,7 +192,7 @@ impl ExistingRepo {
             names = self.store.files.view(find).await?.map(|names| names.concat());
         }
         let mut blobs = match names {
-            Some(names) => self.blobs_among(&Vec::from_iter(names.iter().map(String::as_str))).await?,
+            Some(names) => self.named_blobs(&Vec::from_iter(names.iter().map(String::as_str))).await?,
             None => self.blob_attrs().await?,
         };
         blobs.retain(|_, blob| files.contains(&blob.ino));

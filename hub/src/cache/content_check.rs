@@ -5,6 +5,7 @@
 use super::repo::Repo;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
+use hfcache_base::meta::Presence;
 use hfcache_base::{Error, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,9 +31,13 @@ impl Repo {
             absent: BTreeSet::new(),
         };
         if content_check.list.is_none() {
-            let entries = self.snapshot(commit).await?.into_iter().filter(|entry| entry.content.is_some());
+            let entries = self
+                .snapshot(commit)
+                .await?
+                .into_iter()
+                .filter(|entry| entry.content.is_some() || entry.presence != Presence::Present);
             content_check.held = entries.map(|entry| (entry.path, entry.etag)).collect();
-            content_check.absent = self.absent(commit).await?.into_iter().collect();
+            content_check.absent = self.nonexistent(commit).await?.into_iter().collect();
         }
         Ok(content_check)
     }

@@ -7,6 +7,7 @@ use super::repo::{Repo, SnapshotEntry};
 use crate::layout::paths::{BLOBS, DAMAGED, split_last};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::Result;
+use hfcache_base::meta::Presence;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -145,14 +146,23 @@ impl Inspector<'_> {
                 .flat_map(|tree| &tree.files)
                 .map(|file| (file.path.as_str(), file.etag()))
                 .collect();
-            for SnapshotEntry { path, etag, content } in self.repo.snapshot(&commit).await? {
+            for SnapshotEntry { path, etag, content, presence } in self.repo.snapshot(&commit).await? {
                 let wanted = expected.remove(path.as_str());
                 let name = (commit.clone(), path.clone());
                 if content.is_some() && wanted.is_none() && tree.is_some() {
                     found.extra.push(defective(&path, Defect::Extra));
                 }
                 match (content, etag, wanted) {
-                    (None, ..) => found.defective.push(defective(&path, Defect::Dangling)),
+                    (None, ..) => {
+                        let defect = match presence {
+                            Presence::Present => Defect::Dangling,
+                            Presence::Lost => {
+                                Defect::Unreadable("its data is lost; see `hfcache why`".into())
+                            }
+                            Presence::Dropped => Defect::Missing,
+                        };
+                        found.defective.push(defective(&path, defect));
+                    }
 
                     (_, Some(etag), Some(wanted)) if etag != wanted => {
                         found.defective.push(defective(&path, Defect::Mismatch));

@@ -3,9 +3,11 @@
 use crate::layout::paths::FILES_MAX;
 use crate::layout::record::{Audience, CommitRecord};
 use crate::layout::repo_id::RepoId;
+use crate::layout::tree::RepoFile;
 use crate::layout::tree::Tree;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
+use hfcache_base::meta::Presence;
 use hfcache_base::meta::{FileKind, Timestamp, XattrMode};
 use hfcache_base::{Error, Kind, Result};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -36,6 +38,8 @@ pub(crate) type Locked = Box<dyn Send + Sync>;
 pub(crate) trait CacheIo: Send + Sync {
     /// Does not follow a link at the end.
     async fn stat(&self, path: &str) -> Result<Option<Stat>>;
+    /// Whether a file or directory is absent. All other calls take an absent file for one that does not exist.
+    async fn presence(&self, path: &str) -> Result<Presence>;
     /// The regular file to which a path leads, and where it is.
     async fn file_behind(&self, path: &str) -> Result<Option<(PathBuf, Stat)>>;
     /// Sorted; empty if there is no such directory. Leaves out names that are not UTF-8.
@@ -113,6 +117,12 @@ pub(crate) trait CacheIndex: Send + Sync {
     /// Leaves out the blobs about which the index cannot answer.
     async fn blob_users(&self, id: &RepoId, etags: &[String]) -> Result<HashMap<String, BlobUsers>>;
 
+    /// The blobs to which the links below a directory lead.
+    async fn linked_blobs(&self, dir: &str) -> Result<BTreeSet<String>>;
+    /// Gives a commit files whose bytes are not here.
+    async fn add_absent(&self, id: &RepoId, commit: &str, files: &[&RepoFile]) -> Result<()>;
+    /// Lets listings show a commit again that has got a file back.
+    async fn mark_stored(&self, id: &RepoId, commit: &str) -> Result<()>;
     /// Waits until the index has the links that any node has made.
     async fn catch_up(&self) -> Result<()>;
 

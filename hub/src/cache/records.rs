@@ -6,7 +6,6 @@ use crate::layout::origin::{CommitSource, Origin};
 use crate::rules::imported::{Author, Restriction};
 use crate::rules::readers::Readers;
 use hfcache_base::meta::Payer;
-use hfcache_base::seam::views::FileSizes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -113,3 +112,6 @@ impl Records {
         self.origins.get(commit).filter(|origin| self.payers.is_some() || bringer(origin).is_some())
     }
 }
+
+/// By their paths in a commit.
+pub type FileSizes = BTreeMap<String, u64>;

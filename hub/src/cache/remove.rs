@@ -5,10 +5,8 @@ use super::pins::require_no_pods;
 use super::policy::RemovalMode;
 use super::repo::Repo;
 use super::scan::CachedFile;
-use crate::layout::etag::is_etag;
-use crate::layout::paths::{
-    FOLDERS, INCOMPLETE, REMOVED, RepoLock, UNFINISHED, commit_of_folder, split_last,
-};
+use crate::layout::paths::blob_of_link;
+use crate::layout::paths::{FOLDERS, INCOMPLETE, REMOVED, RepoLock, UNFINISHED, commit_of_folder};
 use futures::FutureExt;
 use hfcache_base::Result;
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,7 +81,7 @@ impl RepoRemover<'_> {
         let records = commits.iter().flat_map(|commit| {
             // The origin goes last, so that the trash keeps its note of the removal the longest.
             [
-                self.repo.id.absent_path(commit),
+                self.repo.id.no_exist_path(commit),
                 self.repo.id.answers_path(commit),
                 self.repo.id.tree_path(commit),
                 self.repo.id.origin_path(commit),
@@ -178,11 +176,14 @@ impl RepoRemover<'_> {
     }
 
     /// The blobs to which the links below a directory lead.
-    async fn linked_blobs(self, dir: &str) -> Result<BTreeSet<String>> {
+    pub(crate) async fn linked_blobs(self, dir: &str) -> Result<BTreeSet<String>> {
+        if let Some(index) = self.repo.io.index() {
+            return index.linked_blobs(dir).await;
+        }
         let mut found = BTreeSet::new();
         for name in self.repo.io.names_below(dir).await? {
             let target = self.repo.io.read_link(&format!("{dir}/{name}")).await?.unwrap_or_default();
-            found.extend(Some(split_last(&target).1).filter(|etag| is_etag(etag)).map(str::to_owned));
+            found.extend(blob_of_link(&target));
         }
         Ok(found)
     }

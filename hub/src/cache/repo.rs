@@ -10,6 +10,7 @@ use crate::layout::repo_id::{RepoId, is_commit, split_path};
 use crate::layout::tree::{RepoFile, Tree};
 use crate::rules::names::{Meaning, commit_of_entry, find_commit, is_ref, parse_ref};
 use hfcache_base::meta::FileKind;
+use hfcache_base::meta::Presence;
 use hfcache_base::{Error, Kind, Result};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -27,8 +28,9 @@ pub(crate) struct SnapshotEntry {
     pub(crate) path: String,
     /// The name of its blob; `None` if it is no link to one.
     pub(crate) etag: Option<String>,
-    /// `None` for a link that leads nowhere.
+    /// `None` for an absent file, and for a link that leads nowhere.
     pub(crate) content: Option<EntryContent>,
+    pub(crate) presence: Presence,
 }
 
 pub(crate) struct EntryContent {
@@ -111,11 +113,22 @@ impl Repo {
         Ok(find_commit(revision, self.commits().await?.iter().map(String::as_str)).map(str::to_owned))
     }
 
-    /// All commits of which something is in the cache.
+    /// All commits that the cache knows.
     pub(crate) async fn commits(&self) -> Result<BTreeSet<String>> {
         let mut entries = self.io.names(&self.id.path(SNAPSHOTS)).await?;
         entries.extend(self.io.names(&self.id.path(TREES)).await?);
         Ok(entries.iter().filter_map(|name| commit_of_entry(name).map(str::to_owned)).collect())
+    }
+
+    /// Like [`Self::commits`], without those that are absent.
+    pub(crate) async fn stored_commits(&self) -> Result<BTreeSet<String>> {
+        let mut stored = BTreeSet::new();
+        for commit in self.commits().await? {
+            if self.io.presence(&self.id.snapshot_path(&commit)).await? == Presence::Present {
+                stored.insert(commit);
+            }
+        }
+        Ok(stored)
     }
 
     /// Any commit except these.
@@ -163,7 +176,12 @@ impl Repo {
                 break;
             }
         }
-        Ok(SnapshotEntry { path, etag: etag.map(str::to_owned), content })
+        let presence = match (&content, etag) {
+            (Some(_), _) => Presence::Present,
+            (None, Some(etag)) => self.io.presence(&self.id.blob_path(etag)).await?,
+            (None, None) => self.io.presence(&self.id.file_path(commit, &path)).await?,
+        };
+        Ok(SnapshotEntry { path, etag: etag.map(str::to_owned), content, presence })
     }
 
     pub(crate) async fn has_file(&self, commit: &str, path: &str) -> Result<bool> {
@@ -197,12 +215,12 @@ impl Repo {
 
     /// Files that a client knows not to exist in a commit. Without these marks, clients without a network
     /// cannot know.
-    pub(crate) async fn absent(&self, commit: &str) -> Result<Vec<String>> {
-        self.io.names_below(&self.id.absent_path(commit)).await
+    pub(crate) async fn nonexistent(&self, commit: &str) -> Result<Vec<String>> {
+        self.io.names_below(&self.id.no_exist_path(commit)).await
     }
 
-    pub(crate) async fn is_absent(&self, commit: &str, path: &str) -> Result<bool> {
-        let mark = self.io.stat(&format!("{}/{path}", self.id.absent_path(commit))).await?;
+    pub(crate) async fn is_nonexistent(&self, commit: &str, path: &str) -> Result<bool> {
+        let mark = self.io.stat(&format!("{}/{path}", self.id.no_exist_path(commit))).await?;
         Ok(mark.is_some_and(|mark| mark.kind == FileKind::File))
     }
 

@@ -10,6 +10,7 @@ use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::Tree;
 use crate::layout::weights::WeightSet;
 use hfcache_base::Result;
+use hfcache_base::meta::Presence;
 use hfcache_base::meta::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -74,7 +75,7 @@ impl CachedFile {
     }
 
     /// `None` for a link that leads nowhere.
-    pub(crate) fn of(SnapshotEntry { path, etag, content }: SnapshotEntry) -> Option<Self> {
+    pub(crate) fn of(SnapshotEntry { path, etag, content, .. }: SnapshotEntry) -> Option<Self> {
         let (content, stat) = content.map(|content| (content.resolved, content.stat))?;
         Some(Self { path, size: stat.size, etag, content, inode: stat.inode, accessed: stat.accessed })
     }
@@ -185,7 +186,7 @@ impl Repo {
 impl Scanner<'_> {
     pub(crate) async fn scan(self) -> Result<CachedRepo> {
         let refs = self.repo.refs().await?;
-        self.scan_some(self.repo.commits().await?, &refs).await
+        self.scan_some(self.repo.stored_commits().await?, &refs).await
     }
 
     /// Only looks at these commits. `refs` must include their branches and tags.
@@ -217,7 +218,7 @@ impl Scanner<'_> {
     ) -> Result<CachedRevision> {
         let entries = self.repo.snapshot(&commit).await?;
         let tree = self.repo.tree(&commit).await?;
-        let names = entries.len();
+        let names = entries.iter().filter(|entry| entry.presence != Presence::Dropped).count();
         let files: Vec<CachedFile> = entries.into_iter().filter_map(CachedFile::of).collect();
         let held: BTreeSet<&str> = files.iter().map(|file| file.path.as_str()).collect();
         let missing =

@@ -351,6 +351,7 @@ impl Commits {
         if !is_commit(revision) {
             repo.branches().follow_upstream(&lock, revision, commit).await?;
         }
+        store.absence().settle(id).await?;
         if wish == Listing::Complete && !repo.records().of(commit).await?.has_hub_list() {
             return Err(too_many_files(id));
         }

@@ -18,6 +18,7 @@ use crate::threads::compute;
 use bytes::Bytes;
 use futures::future::try_join;
 use hfcache_base::limits::CHUNK_TARGET;
+use hfcache_base::meta::Presence;
 use hfcache_base::seam::Clock;
 use hfcache_base::{Error, Result};
 use std::sync::Arc;
@@ -122,6 +123,8 @@ async fn store_file(
         if repo.blob(etag).await?.is_none()
             && !store.blobs().copy_duplicate(&store.as_user(None), &repo.id, etag).await?
         {
+            // Otherwise no inventory would find what an interrupted download leaves.
+            store.absence().mark(&repo.id.directory(), Presence::Present).await?;
             let mut draft = store.resume(&repo.id, etag).await?;
             let is_right = download_and_check(store, &mut draft, source, report).await?;
             // If this fails, the marks stay, and those users start again.

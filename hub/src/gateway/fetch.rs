@@ -14,6 +14,7 @@ use crate::space::CacheSpace;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use hfcache_base::Kind;
 use hfcache_base::{InodeId, Result};
 use serde::{Deserialize, Serialize};
 use std::pin::pin;
@@ -104,6 +105,9 @@ impl Fetch {
                     tracing::warn!(repo, path, error = error.message, "download file")
                 }
             }
+            if end.is_err() {
+                let _may_fail = store.absence().settle(&source.repo).await;
+            }
             over(&end);
             report.send_modify(|progress| progress.end = Some(end));
         });
@@ -175,7 +179,12 @@ impl Fetch {
             (Some(Err(FetchError::Damaged)), _) => (Reply::Damaged, Bytes::new()),
             (Some(Err(FetchError::Refused(error))), _) => return Err(error),
             (None, Some(content)) if has_bytes(&now) && self.mark(uid, content.ino()).await => {
-                let mut parts = content.read(offset, (readable(&now) - offset).min(u64::from(max))).await?;
+                let mut parts =
+                    match content.read(offset, (readable(&now) - offset).min(u64::from(max))).await {
+                        // The bytes have just moved to their blob.
+                        Err(error) if error.kind() == Kind::NoData => Vec::new(),
+                        parts => parts?,
+                    };
                 let body = if parts.len() == 1 { parts.remove(0) } else { parts.concat().into() };
                 (Reply::Arrived { done: now.done, damages }, body)
             }

@@ -30,12 +30,10 @@ pub(super) async fn is_redirect(store: &Store, name: &RepoId) -> Result<bool> {
     Ok(false)
 }
 
-/// Lets an old name lead to a repository, with the paths that it has had.
+/// Lets an old name lead to a repository.
 pub(super) async fn add(store: &Store, old: &RepoId, id: &RepoId) -> Result<()> {
-    store.evicted().copy(old, id).await?;
     if store.repo(id).add_alias(old).await? {
         note(store, old).await?;
-        store.evicted().forget(old, None).await?;
     }
     Ok(())
 }

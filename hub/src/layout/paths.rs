@@ -12,6 +12,7 @@
 //!
 //! docs/formats/cache.md describes what hfcache adds.
 
+use super::etag::is_etag;
 use super::repo_id::RepoId;
 use crate::layout::etag::git_oid;
 
@@ -27,12 +28,12 @@ pub(crate) const SHARED_BLOBS: &str = "blobs";
 pub(crate) const WANTED: &str = ".wanted";
 /// The attribute of a link whose name the Hub has redirected. A link without it may be a person's alias.
 pub(crate) const REDIRECT: &[u8] = b"trusted.hfcache.redirect";
-pub(crate) use hfcache_base::seam::views::EVICTED;
-/// These three are in [`EVICTED`], which only root may enter and which the mount does not list.
+pub(crate) use hfcache_base::seam::views::NOTES;
+/// These three are in [`NOTES`], which only root may enter and which the mount does not list.
 pub(crate) const USAGE: &str = ".usage";
 pub(crate) const WITHDRAWN: &str = ".withdrawn";
 pub(crate) const PIN_ENDS: &str = ".pin-ends";
-/// Has a file for each repository with lost files, named by the inode number of its directory.
+/// Has a file for each lost file, named by its inode number.
 pub(crate) const LOST: &str = ".lost";
 pub(crate) const LOST_LOCK: &str = ".locks/lost.lock";
 /// The settings of a managed cache.
@@ -49,7 +50,7 @@ pub(crate) const REFS: &str = "refs";
 pub(crate) const SNAPSHOTS: &str = "snapshots";
 pub(crate) const BLOBS: &str = "blobs";
 pub(crate) const TREES: &str = "trees";
-pub(crate) const ABSENT: &str = ".no_exist";
+pub(crate) const NO_EXIST: &str = ".no_exist";
 /// Commits as plain files, which are hard links to blobs.
 pub(crate) const FOLDERS: &str = "folders";
 /// What the Hub has said about commits without a list.
@@ -75,6 +76,8 @@ pub(crate) const ADDITION: &str = "addition.json";
 pub(crate) const INCOMPLETE: &str = ".incomplete";
 /// Ends the name of a blob that a gateway downloads, or can continue.
 pub(crate) const RESUMABLE: &str = ".gateway.incomplete";
+/// In the trash, it ends the name of the file that has the bytes of an evicted blob.
+pub(crate) const EVICTED: &str = ".evicted";
 /// Ends the name of a blob that is being imported.
 pub(crate) const IMPORTING: &str = ".import.incomplete";
 
@@ -152,8 +155,8 @@ impl RepoId {
         self.path(&format!("{TREES}/{commit}.json"))
     }
 
-    pub(crate) fn absent_path(&self, commit: &str) -> String {
-        self.path(&format!("{ABSENT}/{commit}"))
+    pub(crate) fn no_exist_path(&self, commit: &str) -> String {
+        self.path(&format!("{NO_EXIST}/{commit}"))
     }
 
     pub(crate) fn answers_path(&self, commit: &str) -> String {
@@ -182,6 +185,11 @@ impl RepoId {
 /// What the link at this path of a snapshot contains.
 pub(crate) fn link_target(path: &str, etag: &str) -> String {
     format!("{}{BLOBS}/{etag}", "../".repeat(path.split('/').count() + 1))
+}
+
+/// The blob that a link in a snapshot leads to.
+pub(crate) fn blob_of_link(target: &str) -> Option<String> {
+    Some(split_last(target).1).filter(|etag| is_etag(etag)).map(str::to_owned)
 }
 
 /// The directory of a path, which is empty at the top, and its last name.

@@ -4,7 +4,6 @@
 use super::guests::Importer;
 use super::{ManagedWriter, rights};
 use crate::cache::add::{Addition, ImportOutcome, NotMoved, Unpublished};
-use crate::cache::cluster::blobs::lost::LostFiles;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
 use crate::cache::repo::Repo;
@@ -132,9 +131,7 @@ impl ManagedWriter {
         // Like a download, what a guest brings counts for nobody.
         let payer = payer.filter(|_| importer == Importer::Owner);
         let task = Self { store: self.store.for_one_task().paid_by(payer), ..self.clone() };
-        let outcome = task.take_import(user, importer, sent, id, now, gateways).await?;
-        LostFiles::new(&self.cache).mend(id).await?;
-        Ok(outcome)
+        task.take_import(user, importer, sent, id, now, gateways).await
     }
 
     async fn take_import(

@@ -9,10 +9,10 @@ use crate::cache::io::CacheIo;
 use crate::cache::repo::Repo;
 use crate::layout::etag::{Naming, is_etag};
 use crate::layout::origin::{CommitSource, Origin};
-use crate::layout::paths::{EVICTED, USAGE};
 use crate::layout::paths::{
     INBOXES, LOCKS, MANAGED, PINS, SHARED_BLOBS, SNAPSHOTS, UPSTREAM, follow, split_last,
 };
+use crate::layout::paths::{NOTES, USAGE};
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::tree_file;
@@ -81,7 +81,7 @@ impl ManagedWriter {
             return Err(Error::new(Kind::NotPermitted, reason));
         }
         self.store.remove_all(INBOXES).await?;
-        if let Some(record) = self.store.find(&format!("{EVICTED}/{USAGE}")).await? {
+        if let Some(record) = self.store.find(&format!("{NOTES}/{USAGE}")).await? {
             self.store.files.set_share(record.ino, Some(Share { group: Some(0) })).await?;
             self.store
                 .files
@@ -285,8 +285,8 @@ impl Conversion<'_> {
                 {
                     repo.writer().put_tree(&commit, &tree).await?;
                 }
-                for path in repo.absent(&commit).await?.iter().filter(|path| tree.file(path).is_some()) {
-                    self.store.remove(&format!("{}/{path}", id.absent_path(&commit))).await?;
+                for path in repo.nonexistent(&commit).await?.iter().filter(|path| tree.file(path).is_some()) {
+                    self.store.remove(&format!("{}/{path}", id.no_exist_path(&commit))).await?;
                 }
             }
         }

@@ -72,7 +72,7 @@ impl ManagedWriter {
             return Ok(Value::Null);
         };
         let new = theirs.readable(theirs.stat(&format!("{staged}/{BLOBS}/{etag}")).await?).await?;
-        match self.store.find(&id.blob_path(etag)).await?.or(new) {
+        match self.store.readable(self.store.repo(id).blob(etag).await?).await?.or(new) {
             Some(card) => self.store.info_in(&card).await,
             None => Ok(Value::Null),
         }

@@ -5,13 +5,13 @@ use super::ManagedWriter;
 use crate::cache::io::CacheIo;
 use crate::cache::repo::Repo;
 use crate::layout::origin::unix_seconds;
-use crate::layout::paths::{EVICTED, PIN_ENDS};
+use crate::layout::paths::{NOTES, PIN_ENDS};
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::RepoId;
 use hfcache_base::{Feature, Result};
 
 fn path_of(name: &str) -> String {
-    format!("{EVICTED}/{PIN_ENDS}/{name}")
+    format!("{NOTES}/{PIN_ENDS}/{name}")
 }
 
 impl ManagedWriter {
@@ -33,7 +33,7 @@ impl ManagedWriter {
     }
 
     async fn note_end(&self, id: &RepoId, until: u64) -> Result<()> {
-        self.store.evicted().make_top().await?;
+        self.store.make_notes().await?;
         self.store.mark(&path_of(&format!("{until}@{}", id.directory()))).await?;
         self.store.sync(&[path_of("")]).await
     }

@@ -110,7 +110,7 @@ impl ManagedWriter {
                 if claim.commits.is_empty() {
                     unless_full(id, self.store.backup_notes().note_removal(id).await)?;
                 }
-                self.store.evicted().forget(id, Some(commits)).await?;
+                self.store.former().forget(id, Some(commits)).await?;
             }
             let is_replaceable =
                 |commit| request.replacements.get(commit) == Some(&Replacement::Downloadable);
@@ -174,17 +174,19 @@ impl ManagedWriter {
             let repo = self.store.repo(id);
             let visible = self.require_visible(user, id).await;
             let (evicted, named) = match self.authorize(user, id).await {
-                Ok(()) => (self.store.evicted().commits(id).await?, self.store.evicted().named(id).await?),
+                Ok(()) => (
+                    self.store.former().commits(id).await?,
+                    self.store.former().commit_by_name(id, None).await?,
+                ),
                 Err(_) => Default::default(),
             };
             let mut commits = BTreeSet::new();
             for revision in revisions.into_iter().flatten() {
-                let was_evicted =
-                    || find_commit(revision, evicted.iter().map(String::as_str)).map(str::to_owned);
-                let was_named =
-                    || named.clone().filter(|named| revision == if named.is_kept { BY_NAME } else { MAIN });
-                let found = repo.commit(revision).await?.or_else(was_evicted);
-                let Some(commit) = found.or_else(|| was_named().map(|named| named.commit)) else {
+                let former = match revision.as_str() {
+                    MAIN | BY_NAME => named.as_deref(),
+                    _ => find_commit(revision, evicted.iter().map(String::as_str)),
+                };
+                let Some(commit) = repo.commit(revision).await?.or(former.map(str::to_owned)) else {
                     let reason =
                         format!("{id}@{revision} is not in the cache; `hfcache ls {id}` lists its revisions");
                     return visible.and(Err(Error::new(Kind::NotFound, reason)));
@@ -266,11 +268,14 @@ impl ManagedWriter {
         let repo = self.store.repo(request.id);
         let kept = self.store.removals().would_keep(request).await?;
         let mut found = BTreeMap::new();
+        let absent = self.store.absence().commits(request.id).await?;
         let mut has_failed = false;
         for commit in request.commits.iter().filter(|commit| is_commit(commit)) {
             let record = repo.records().of(commit).await?;
             let may_be_upstream = record.is_download() || is_eviction && !record.is_upload();
             let replacement = match gateways {
+                // It has no bytes that could be lost.
+                _ if absent.contains(commit) && record.is_download() => Replacement::Downloadable,
                 Some(gateways) if may_be_upstream && gateways.exist().await => {
                     if has_failed || kept.contains_key(commit) {
                         Replacement::Unanswered
@@ -290,6 +295,9 @@ impl ManagedWriter {
     }
 
     async fn carry_out(&self, id: &RepoId, claim: RemovalClaim<'_>, skips_trash: bool) -> Result<()> {
+        if claim.is_eviction && self.store.files.has_absence() {
+            return claim.evict(!skips_trash).await;
+        }
         if !skips_trash {
             return claim.carry_out().await;
         }

@@ -147,10 +147,10 @@ impl ManagedWriter {
         })
     }
 
-    /// What the Hub has at `main`, and at the commits that were evicted.
+    /// What the Hub has at `main`, and at the commits that were evicted without their lists.
     async fn published_files(&self, gateways: &GatewayClient, id: &RepoId) -> Result<Vec<RepoFile>> {
         let mut files = Vec::new();
-        let evicted = self.store.evicted().commits(id).await?.into_iter().take(ASKED_MAX);
+        let evicted = self.store.former().commits(id).await?.into_iter().take(ASKED_MAX);
         let revisions = Vec::from_iter([MAIN.to_owned()].into_iter().chain(evicted));
         for listed in
             futures::future::join_all(revisions.iter().map(|revision| gateways.files(id, revision))).await

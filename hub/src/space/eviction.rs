@@ -326,6 +326,7 @@ impl CacheSpace {
         // The trash would keep its data.
         self.store.files.set_attr(found.ino, SetAttr { size: Some(0), ..SetAttr::default() }).await?;
         tracing::info!(repo = %id, bytes = found.allocated, "removed an unfinished file");
+        self.store.absence().settle(id).await?;
         Ok(file.stored)
     }
 }

@@ -5,11 +5,15 @@ use super::CacheSpace;
 use super::compression::Saving;
 use super::ledger::{Ledger, Purpose};
 use super::plan::{CommitInventory, Inventory, Leftover, RepoInventory, SpaceReason};
+use crate::cache::cluster::index::repo_view::CommitFiles;
 use crate::cache::cluster::index::repo_view::{RepoView, answer_in};
 use crate::cache::io::CacheIo;
+use crate::layout::paths::SNAPSHOTS;
 use crate::layout::pins::Pins;
 use crate::layout::record::{CommitRecord, HubAnswer, Offer};
 use futures::future::join_all;
+use hfcache_base::meta::Presence;
+use hfcache_base::meta::Timestamp;
 use std::sync::Arc;
 
 use crate::cache::cluster::entries::{ancestors, if_found};
@@ -49,6 +53,8 @@ pub(super) type RepoScans = BTreeMap<InodeId, Arc<RepoScan>>;
 pub(super) struct RepoScan {
     made: MonotonicTime,
     usage: Usage,
+    /// The ctime of its directory, which every eviction changes.
+    changed: Timestamp,
     /// For each commit, the file that records its use.
     use_files: Vec<Attr>,
     has_pins: bool,
@@ -59,7 +65,10 @@ pub(super) struct RepoScan {
 impl RepoScan {
     /// With the latest uses and answers; `None` if anything else has changed.
     fn updated(&self, view: &dyn MetaView, id: &RepoId, dir: InodeId) -> Result<Option<RepoInventory>> {
-        if self.inventory.id != *id || if_found(view.usage(Subject::Tree(dir)))? != Some(self.usage) {
+        if self.inventory.id != *id
+            || if_found(view.usage(Subject::Tree(dir)))? != Some(self.usage)
+            || view.attr(dir)?.ctime != self.changed
+        {
             return Ok(None);
         }
         let mut inventory = self.inventory.clone();
@@ -80,28 +89,40 @@ impl RepoScan {
 /// What one view shows of a repository.
 struct Survey {
     usage: Usage,
-    commits: Vec<(String, Option<Attr>, Option<CommitRecord>)>,
+    changed: Timestamp,
+    commits: Vec<(String, CommitFiles, Option<CommitRecord>)>,
+    has_absent_commits: bool,
     /// `None` if there are many.
     blobs: Option<HashMap<String, Attr>>,
     /// The bytes of unfinished uploads and damaged files.
     unfinished: u64,
     blob_bytes: u64,
+    /// The bytes of files that root has put into snapshots.
+    added: u64,
     has_pins: bool,
 }
 
 impl Survey {
-    fn of(repo: &RepoView<'_>) -> Result<Self> {
+    fn of(repo: &RepoView<'_>, with_absent: bool) -> Result<Self> {
         let mut commits = Vec::new();
+        let mut has_absent_commits = false;
         for (commit, files) in repo.commits()? {
-            commits.push((commit, files.use_file().cloned(), repo.record(&files)?));
+            has_absent_commits |= files.is_absent();
+            if with_absent || !files.is_absent() {
+                let record = repo.record(&files)?;
+                commits.push((commit, files, record));
+            }
         }
         let are_few = repo.part(BLOBS)?.is_none_or(|blobs| blobs.size < BLOBS_MAX as u64);
         let blobs =
             if are_few { Some(HashMap::from_iter(repo.some_entries(BLOBS, BLOBS_MAX)?)) } else { None };
         Ok(Self {
             usage: repo.view.usage(Subject::Tree(repo.dir))?,
+            changed: repo.view.attr(repo.dir)?.ctime,
             commits,
+            has_absent_commits,
             blobs,
+            added: repo.usage(SNAPSHOTS)?.bytes,
             unfinished: repo.usage(UNFINISHED)?.bytes + repo.usage(DAMAGED)?.bytes,
             blob_bytes: repo.usage(BLOBS)?.bytes,
             has_pins: repo.part(PINS)?.is_some(),
@@ -256,7 +277,7 @@ impl CacheSpace {
         let (mut inventory, has_pins) = match known {
             Some(known) => known,
             None => {
-                let scan = Box::pin(self.scan(id, dir, all)).await?;
+                let scan = Box::pin(self.scan(id, dir, all, false)).await?;
                 (scan.inventory.clone(), scan.has_pins)
             }
         };
@@ -265,32 +286,51 @@ impl CacheSpace {
         Ok(inventory)
     }
 
-    async fn scan(&self, id: &RepoId, dir: InodeId, all: &ScanContext<'_>) -> Result<Arc<RepoScan>> {
-        let survey = self.store.files.view(move |view| Survey::of(&RepoView::open(view, dir)?)).await?;
-        let Survey { usage, unfinished, has_pins, .. } = survey;
+    async fn scan(
+        &self,
+        id: &RepoId,
+        dir: InodeId,
+        all: &ScanContext<'_>,
+        with_absent: bool,
+    ) -> Result<Arc<RepoScan>> {
+        let survey =
+            self.store.files.view(move |view| Survey::of(&RepoView::open(view, dir)?, with_absent)).await?;
+        let Survey { usage, changed, unfinished, has_pins, added, has_absent_commits, .. } = survey;
         let existing = || async { self.store.existing(id).await?.ok_or(Error::from(Kind::NotFound)) };
         let (mut use_files, mut commits) = (Vec::new(), Vec::new());
-        let mut is_one_download = survey.commits.len() == 1;
-        for (commit, use_file, record) in survey.commits {
+        let mut is_one_download = survey.commits.len() == 1 && !has_absent_commits;
+        let mut shares: BTreeMap<Vec<usize>, u64> = BTreeMap::new();
+        for (commit, files, record) in survey.commits {
             let record = match record {
                 Some(record) => record,
                 None => Box::pin(self.store.repo(id).records().of(&commit)).await?,
             };
             is_one_download &= record.is_download();
-            use_files.extend(use_file);
+            use_files.extend(files.use_file().cloned());
+            // Eviction only takes the list of a commit that has no paths.
+            if files.snapshot.as_ref().is_none_or(|snapshot| snapshot.size == 0) {
+                shares.insert(vec![commits.len()], files.list_bytes());
+            }
             commits.push(commit_inventory(commit, record));
         }
-        let blobs = match survey.blobs {
+        let lists: u64 = shares.values().sum();
+        let mut blobs = match survey.blobs {
             Some(blobs) => blobs,
             None => Box::pin(async { existing().await?.blob_attrs().await }).await?,
         };
+        blobs.retain(|name, blob| blob.presence() != Presence::Dropped || !is_etag(name));
         // The usual case needs no list of files.
         let mut users = HashMap::new();
         if !is_one_download {
             let names = Vec::from_iter(commits.iter().map(|commit| commit.commit.clone()));
             users = Box::pin(async { existing().await?.commits_with(&names, &blobs).await }).await?;
         }
-        let mut shares: BTreeMap<Vec<usize>, u64> = BTreeMap::new();
+        // A crash can leave bytes that only absent commits have.
+        let is_unused =
+            |(name, blob): (&String, &Attr)| blob.allocated > 0 && is_etag(name) && !users.contains_key(name);
+        if has_absent_commits && !with_absent && blobs.iter().any(is_unused) {
+            return Box::pin(self.scan(id, dir, all, true)).await;
+        }
         for (name, blob) in &blobs {
             let users = if is_one_download && is_etag(name) {
                 vec![0]
@@ -305,8 +345,7 @@ impl CacheSpace {
         }
 
         *shares.entry(Vec::new()).or_default() += unfinished;
-        let counted = unfinished + survey.blob_bytes;
-        *shares.entry(Vec::from_iter(0..commits.len())).or_default() += usage.bytes.saturating_sub(counted);
+        let names = usage.bytes.saturating_sub(unfinished + survey.blob_bytes + added + lists);
         let mut saving = Saving::default();
         if all.saving.saved > 0 {
             let mut files = Vec::from_iter(blobs.values());
@@ -316,8 +355,9 @@ impl CacheSpace {
         let leftovers = self.leftovers(id, &blobs, saving, all.ledger).await;
         // An unfinished file can be given up or completed without a change of the counters.
         let is_settled = blobs.keys().all(|name| is_etag(name));
-        let inventory = RepoInventory { id: id.clone(), commits, shares, leftovers, saving };
-        let scan = Arc::new(RepoScan { made: self.clock.now(), usage, use_files, has_pins, inventory });
+        let inventory = RepoInventory { id: id.clone(), commits, shares, names, added, leftovers, saving };
+        let scan =
+            Arc::new(RepoScan { made: self.clock.now(), usage, changed, use_files, has_pins, inventory });
         if is_settled && self.meta.map().has(Feature::LastUses) {
             self.scans.lock().insert(dir, Arc::clone(&scan));
         }

@@ -125,6 +125,10 @@ pub(super) struct RepoInventory {
     pub(super) commits: Vec<CommitInventory>,
     /// Bytes by the commits that need them, as indexes. Unfinished files belong to none.
     pub(super) shares: BTreeMap<Vec<usize>, u64>,
+    /// The bytes of lists and records, which outlast an eviction.
+    pub(super) names: u64,
+    /// So do those of files that root has put into snapshots.
+    pub(super) added: u64,
     pub(super) leftovers: Vec<Leftover>,
     pub(super) saving: Saving,
 }
@@ -137,12 +141,15 @@ impl RepoInventory {
 
     /// Each share with its reason and its owner.
     pub(super) fn parts(&self) -> impl Iterator<Item = (SpaceReason, Option<u32>, u64)> {
-        self.shares.iter().map(|(users, bytes)| {
-            match users.iter().map(|at| &self.commits[*at]).min_by_key(|commit| commit.reason) {
-                Some(commit) => (commit.reason, commit.owner, *bytes),
-                None => (SpaceReason::Unfinished, None, *bytes),
-            }
-        })
+        let part = |commit: Option<&CommitInventory>, bytes: u64| match commit {
+            Some(commit) => (commit.reason, commit.owner, bytes),
+            None => (SpaceReason::Unfinished, None, bytes),
+        };
+        let shares = self.shares.iter().map(move |(users, bytes)| {
+            part(users.iter().map(|at| &self.commits[*at]).min_by_key(|commit| commit.reason), *bytes)
+        });
+        let names = part(self.commits.iter().min_by_key(|commit| commit.reason), self.names);
+        shares.chain([names, (SpaceReason::Kept, None, self.added)])
     }
 }
 

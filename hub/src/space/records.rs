@@ -1,6 +1,8 @@
 //! Gives each commit its record, after an upgrade or after root has written into the cache.
 
 use super::CacheSpace;
+use crate::cache::cluster::absence;
+use crate::cache::cluster::entries::if_found;
 use futures::future::{BoxFuture, join_all};
 use hfcache_base::Result;
 use std::sync::Arc;
@@ -8,7 +10,7 @@ use std::sync::Arc;
 const CONCURRENT_REPOS: usize = 16;
 
 impl CacheSpace {
-    /// Also ends old records of evicted commits. Jobs go on meanwhile, and it can be interrupted.
+    /// Also ends the names of commits that were evicted long ago. Jobs go on meanwhile, and it can be interrupted.
     pub fn make_records<'a>(self: &'a Arc<Self>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let began = self.clock.now();
@@ -31,7 +33,10 @@ impl CacheSpace {
                 let seconds = self.clock.now().since(began).as_secs_f32();
                 tracing::info!(commits = made, seconds, "made the records of commits");
             }
-            self.store.evicted().expire().await
+            for (id, _) in self.store.repo_dirs(None).await? {
+                if_found(self.store.absence().expire(&id).await)?;
+            }
+            self.store.backup_notes().expire(absence::AGE_MAX).await
         })
     }
 }

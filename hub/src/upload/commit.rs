@@ -93,12 +93,16 @@ impl Push<'_> {
             sent => ignored(sent)?,
         };
         let large = attributes::large_files(&text_of(&repo, &tree, ATTRIBUTES).await?)?;
+        let listed: Vec<&str> =
+            asked.files.iter().filter_map(|file| Some(tree.file(&file.path)?.etag())).collect();
+        let stored = repo.blobs_among(&listed).await?;
         let answer = |file: &Candidate| {
             let is_large = file.size > 0 && is_ignored(&large, &file.path);
             let mode = if file.is_regular() && !is_large { "regular" } else { "lfs" };
             let should_ignore = is_ignored(&ignored, &file.path);
             let mut answer = json!({ "path": file.path, "uploadMode": mode, "shouldIgnore": should_ignore });
-            if let Some(held) = tree.file(&file.path) {
+            // Clients do not send a file that has this hash.
+            if let Some(held) = tree.file(&file.path).filter(|held| stored.contains_key(held.etag())) {
                 answer["oid"] = held.etag().into();
             }
             answer
@@ -151,8 +155,18 @@ impl Push<'_> {
         let least = without(tree.files.iter().map(|file| file.size).collect());
         // A long history has many blobs, so they are only listed if that can make a difference.
         if least > UNLISTED_MAX || self.admit(&repo.id, least).await.is_err() {
-            self.admit(&repo.id, without(repo.blob_attrs().await?.values().map(|blob| blob.size).collect()))
-                .await?;
+            self.admit(
+                &repo.id,
+                without(
+                    repo.blob_attrs()
+                        .await?
+                        .values()
+                        .filter(|blob| !blob.is_absent())
+                        .map(|blob| blob.size)
+                        .collect(),
+                ),
+            )
+            .await?;
         }
         let most = files.iter().map(|file| file.size).fold(0, u64::saturating_add);
         match self.paying(&repo.id).await.billing().require_quota(&repo.id, Usage::of_bytes(most)).await {
@@ -220,7 +234,10 @@ impl Push<'_> {
         }
         let commit = match parent {
             // There is nothing to commit, or this request was repeated.
-            Some(parent) if files == before && pull_request.is_none() => parent,
+            Some(parent) if files == before && pull_request.is_none() => {
+                self.store.absence().mark_stored(&repo.id, &parent).await?;
+                parent
+            }
             parent => {
                 let message = format!("{summary}\n\n{description}");
                 let commit = commit_id(parent.as_deref(), &files, &message);

@@ -328,7 +328,7 @@ async fn delete(
         );
         return Err(ApiError::new(StatusCode::CONFLICT, message));
     }
-    store.evicted().forget(id, None).await?;
+    store.former().forget(id, None).await?;
     claim.carry_out().await?;
     if is_upload {
         store.remove_dir(&id.directory()).await?;

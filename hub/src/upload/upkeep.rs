@@ -122,7 +122,7 @@ async fn remove_dangling_links(store: &Store, names: &ListedNames) -> Result<()>
         let target = names.stored_name(store, &target).await?;
         let is_gone =
             store.find(&target.directory()).await?.is_none_or(|dir| dir.kind != FileKind::Directory)
-                && !store.evicted().has(&target).await?;
+                && !store.former().has(&target).await?;
         let changed = match (is_gone, store.attribute::<Timestamp>(link.ino, DANGLING).await?) {
             (true, None) => store.put_attribute(link.ino, DANGLING, &store.now()).await,
             (true, Some(since)) if store.age(since) > LINK_DAYS * DAY => store.discard(&path).await.map(drop),

@@ -4,7 +4,7 @@
 use super::sheet::{DAY, UsageSheet};
 use crate::cache::cluster::store::Store;
 use crate::cache::io::{CacheIo, random_suffix};
-use crate::layout::paths::{EVICTED, INCOMPLETE, USAGE};
+use crate::layout::paths::{INCOMPLETE, NOTES, USAGE};
 use crate::threads::compute;
 use hfcache_base::{Error, Kind, Result, wire};
 use jiff::tz::TimeZone;
@@ -34,7 +34,7 @@ fn day_of(name: &str) -> Option<u64> {
 }
 
 fn path_of(name: &str) -> String {
-    format!("{EVICTED}/{USAGE}/{name}")
+    format!("{NOTES}/{USAGE}/{name}")
 }
 
 /// What the files of one day have.
@@ -58,7 +58,7 @@ impl Archive {
         let encode = move || {
             Vec::from_iter(sheet.parts(ROWS_MAX).map(|part| (part.rows[0].day(), wire::encode(&part))))
         };
-        self.0.evicted().make_top().await?;
+        self.0.make_notes().await?;
         for (day, bytes) in compute(encode).await? {
             let name = format!("{}.{}{}{suffix}", date_of(day), random_suffix()?, random_suffix()?);
             self.0.put(&path_of(&name), &bytes).await?;

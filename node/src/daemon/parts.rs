@@ -207,6 +207,7 @@ impl Parts {
             cache: OnceLock::new(),
             cache_space: OnceLock::new(),
             load_watch: OnceLock::new(),
+            loader: OnceLock::new(),
             root: OnceLock::new(),
             light_traffic: LightTraffic::default(),
             contacts: Mutex::default(),

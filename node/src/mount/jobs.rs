@@ -13,19 +13,16 @@ pub fn is_offline(thread: u32) -> bool {
     says_offline(&std::fs::read(format!("/proc/{thread}/environ")).unwrap_or_default())
 }
 
-/// Whether a thread is one of the programs that refuse to copy a file whose inode changes between `stat` and `open`.
-pub fn is_copying(thread: u32) -> bool {
-    let name = std::fs::read_to_string(format!("/proc/{thread}/comm")).unwrap_or_default();
-    ["cp", "install", "mv"].contains(&name.trim_end())
+/// As Hugging Face's libraries read a variable.
+pub(super) fn is_true(value: &str) -> bool {
+    ["1", "on", "yes", "true"].contains(&value.to_ascii_lowercase().as_str())
 }
 
 fn says_offline(environment: &[u8]) -> bool {
-    String::from_utf8_lossy(environment).split('\0').filter_map(|entry| entry.split_once('=')).any(
-        |(name, value)| {
-            ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"].contains(&name)
-                && ["1", "on", "yes", "true"].contains(&value.to_ascii_lowercase().as_str())
-        },
-    )
+    String::from_utf8_lossy(environment)
+        .split('\0')
+        .filter_map(|entry| entry.split_once('='))
+        .any(|(name, value)| ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"].contains(&name) && is_true(value))
 }
 
 pub(super) fn slurm_job(cgroups: &str) -> Option<u64> {

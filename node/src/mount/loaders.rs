@@ -35,7 +35,7 @@ fn remember<K: Eq + Hash, V>(map: &mut HashMap<K, V>, key: K, value: V) {
     map.insert(key, value);
 }
 
-fn variable(environment: &[u8], name: &str) -> Option<String> {
+pub(super) fn variable(environment: &[u8], name: &str) -> Option<String> {
     let mut entries = environment.split(|byte| *byte == 0);
     let value = entries.find_map(|entry| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
     (!value.is_empty()).then(|| String::from_utf8_lossy(value).into_owned())
@@ -71,7 +71,7 @@ fn is_overwritten(environment: &[u8]) -> bool {
 }
 
 /// If it is overwritten, this is that of a parent, which is usually the same. The flag tells that.
-fn environment_of(mut pid: u32) -> Option<(Vec<u8>, bool)> {
+pub(super) fn environment_of(mut pid: u32) -> Option<(Vec<u8>, bool)> {
     for depth in 0..DEPTH_MAX {
         let environment = std::fs::read(format!("/proc/{pid}/environ")).ok()?;
         let is_lost = is_overwritten(&environment);

@@ -8,6 +8,7 @@ pub mod paths;
 pub mod point;
 pub(crate) mod programs;
 pub mod shell_mark;
+pub(crate) mod token;
 
 use crate::data::config::MountConfig;
 use crate::units::count;

@@ -108,6 +108,10 @@ impl Programs for NodePrograms {
         blocking::run(move || Ok(only_of(&mount, process))).await
     }
 
+    async fn token_of(&self, thread: u32) -> Option<String> {
+        blocking::run(move || Ok(crate::mount::token::token_of(thread))).await.ok()?
+    }
+
     async fn open_elsewhere(&self, repo: InodeId) -> Result<BTreeSet<InodeId>> {
         let mut sessions = self.meta.read_known(|view| view.sessions()).await?;
         sessions.retain(|session| session.node != self.net.me());

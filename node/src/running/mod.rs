@@ -40,6 +40,7 @@ use hfcache_base::seam::{Answer, Clock, Meta, MetaView, MonotonicTime, Net, Serv
 use hfcache_base::{
     Allowed, ClusterMap, Error, InodeId, Kind, LightMember, Member, Node, NodeId, NodeState, Result,
 };
+use hfcache_hub::FileLoader;
 use hfcache_hub::LoadWatch;
 use hfcache_hub::{CacheSpace, ClusterCache, GatewayClient, HUB, ManagedWriter, eviction_problem};
 use hfcache_net::Identity;
@@ -110,6 +111,7 @@ pub struct RunningNode {
     pub cache: OnceLock<ClusterCache>,
     pub cache_space: OnceLock<Arc<CacheSpace>>,
     pub load_watch: OnceLock<Arc<LoadWatch>>,
+    pub loader: OnceLock<Arc<FileLoader>>,
     /// The directory that it has mounted.
     pub root: OnceLock<InodeId>,
     pub light_traffic: LightTraffic,
@@ -231,6 +233,10 @@ impl RunningNode {
 
     pub fn cache_space(&self) -> Result<&Arc<CacheSpace>> {
         self.cache_space.get().ok_or_else(|| Error::new(Kind::Unavailable, "the node has not mounted"))
+    }
+
+    pub fn loader(&self) -> Result<&Arc<FileLoader>> {
+        self.loader.get().ok_or_else(|| Error::new(Kind::Unavailable, "the node has not mounted"))
     }
 
     pub fn load_watch(&self) -> Result<&Arc<LoadWatch>> {

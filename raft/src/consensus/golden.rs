@@ -14,6 +14,7 @@ use crate::locks::LocalLockRecord;
 use crate::member::OwnSessionRecord;
 use hfcache_base::golden::Golden;
 use hfcache_base::handover::RequestRecord;
+use hfcache_base::meta::Presence;
 use hfcache_base::meta::{
     ChunkRef, Command, Extent, FileKind, Journal, JournalEntry, Limit, Lock, LockHolder, LockKind, NewNode,
     Op, Piece, Rate, RenameMode, Reply, SetAttr, SetTime, Share, Subject, Timestamp, Token, TokenUse,
@@ -213,6 +214,8 @@ fn operations() -> Vec<Op> {
         Op::SetTimeBack(Timestamp(1 << 60)),
         Op::BuildIndex,
         Op::CheckIndex,
+        Op::SetPresence { inodes: vec![ino], presence: Presence::Dropped },
+        Op::MoveContent { from: ino, to: InodeId(3) },
     ]
 }
 

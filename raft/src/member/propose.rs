@@ -404,6 +404,7 @@ fn weight(op: &Op) -> usize {
         Op::Recode { extents, .. } => extents.len() * 18,
         Op::Journal(journal) => journal.decisions.iter().map(|decision| decision.len()).sum(),
         Op::Touch(reads) => reads.len() * 18,
+        Op::SetPresence { inodes, .. } => inodes.len() * 9,
         Op::CloseSessions(sessions) => sessions.len() * 9,
         Op::Refuse(sequences) => sequences.len() * 9,
         Op::ReturnDelegation { held, .. } => held.len() * 40,

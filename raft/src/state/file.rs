@@ -2,6 +2,7 @@
 
 mod attrs;
 mod chunks;
+mod presence;
 
 pub(crate) use attrs::has_attr;
 
@@ -50,8 +51,13 @@ impl Executor<'_> {
         }
     }
 
+    fn present_file(&self, ino: InodeId) -> Step<Inode> {
+        let inode = self.file(ino)?;
+        if inode.attr.is_absent() { Err(Kind::NoData.into()) } else { Ok(inode) }
+    }
+
     pub fn commit(&mut self, ino: InodeId, ask: &Commit<'_>) -> Step {
-        let mut inode = self.file(ino)?;
+        let mut inode = self.present_file(ino)?;
         let inline_max = self.given.map_or(INLINE_MAX, |given| given.inline_max);
         let end = check_pieces(ask.pieces, ask.size, inline_max)?;
         let fresh = self.check_chunks(ask.pieces)?;
@@ -81,7 +87,7 @@ impl Executor<'_> {
     }
 
     pub fn append(&mut self, ino: InodeId, token: ChunkId, ask: &Commit<'_>) -> Step {
-        let mut inode = self.file(ino)?;
+        let mut inode = self.present_file(ino)?;
         let start = inode.attr.size;
         let len = ask.size;
         if len == 0 || check_pieces(ask.pieces, len, INLINE_MAX)? != len {
@@ -176,8 +182,8 @@ impl Executor<'_> {
 
     /// Makes a range of `to` reference the chunks and inline bytes of a range of `from`.
     pub fn clone_range(&mut self, from: (InodeId, u64), to: (InodeId, u64), len: u64) -> Step {
-        let source = self.file(from.0)?;
-        let mut target = self.file(to.0)?;
+        let source = self.present_file(from.0)?;
+        let mut target = self.present_file(to.0)?;
         let len = len.min(source.attr.size.saturating_sub(from.1));
         if len == 0 {
             return Ok(Reply::Count(0));

@@ -341,6 +341,8 @@ impl Executor<'_> {
             Op::MakeLight(id) => self.make_light(*id),
             Op::BuildIndex => self.build_index(),
             Op::CheckIndex => self.check_index(),
+            Op::SetPresence { inodes, presence } => self.set_presence(inodes, *presence),
+            Op::MoveContent { from, to } => self.move_content(*from, *to),
         }
     }
 }

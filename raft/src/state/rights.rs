@@ -110,6 +110,8 @@ impl Executor<'_> {
                 self.may(users, *from, READ)?;
                 self.may(users, *to, WRITE)
             }
+            Op::SetPresence { inodes, .. } => inodes.iter().try_for_each(|ino| self.owns(users, *ino)),
+            Op::MoveContent { from, to } => [from, to].into_iter().try_for_each(|ino| self.owns(users, *ino)),
             // The kernel removes capabilities for everybody who writes to a file.
             Op::RemoveXattr { ino, name } if name == XATTR_CAPABILITY => self.may(users, *ino, WRITE),
             Op::SetXattr { ino, name, .. } | Op::RemoveXattr { ino, name } => match XattrSpace::of(name)? {

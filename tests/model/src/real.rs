@@ -16,7 +16,6 @@ use crate::steps::{Door, File, HEADS, Name, Node, Op, Step, VERSIONS, Via, Who, 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use async_trait::async_trait;
 use futures::stream;
-use hfcache_base::seam::views::PLACEHOLDERS;
 use hfcache_hub::is_commit;
 use http_body_util::StreamBody;
 use hyper::body::{Frame, Incoming};
@@ -26,7 +25,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Read};
-use std::os::unix::fs::{DirEntryExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -175,10 +174,7 @@ impl Mounted for RealSite {
             };
             Ok((entry.file_name().to_string_lossy().into_owned(), found))
         };
-        entries
-            .filter(|entry| !entry.as_ref().is_ok_and(|entry| PLACEHOLDERS.contains(&entry.ino())))
-            .map(describe)
-            .collect()
+        entries.map(describe).collect()
     }
 
     async fn text(&self, path: &str) -> Result<String> {

@@ -2,7 +2,6 @@
 
 use super::Revisions;
 use crate::api::DEFAULT_BRANCH;
-use crate::api::mounted::ByPath;
 use crate::http::connection::RequestContext;
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
@@ -65,12 +64,10 @@ impl Revisions {
         ))
     }
 
-    /// For the record of use. `hfcache pull` loads nothing, and whoever uses a path opens the file later.
+    /// For the record of use. `hfcache pull` loads nothing.
     pub(super) fn note(&self, context: RequestContext<'_>, resolution: &Resolution<'_>) {
         let head = context.head;
-        let Some(watch) = self.watch.as_ref().filter(|_| head.extensions.get::<ByPath>().is_none()) else {
-            return;
-        };
+        let Some(watch) = &self.watch else { return };
         let is_load = match Route::find(&head.method, head.uri.path()) {
             Some(Route::Pull { .. } | Route::Reserve { .. }) => return,
             Some(Route::File { .. } | Route::Raw { .. } | Route::OllamaBlob { .. }) => true,

@@ -8,7 +8,6 @@ use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::weights::{Format, WeightSet};
 use crate::slots::Uid;
 use hfcache_base::{InodeId, Result};
-use std::collections::BTreeSet;
 
 /// On the directory `trees`, followed by the ID of a user, or by [`EVERYBODY`]. Without any such attribute,
 /// all views have all snapshots.
@@ -48,7 +47,7 @@ impl SnapshotAskers<'_> {
             .collect())
     }
 
-    /// Whether a commit is a download that has weights, but none of them here with all their shards.
+    /// Whether a commit is a download that has weights, but none of them in its snapshot with all their shards.
     async fn lacks_weights(self, id: &RepoId, commit: &str) -> Result<bool> {
         let Some(repo) = self.store.existing(id).await? else { return Ok(false) };
         if !repo.records().of(commit).await?.is_download() {
@@ -56,7 +55,7 @@ impl SnapshotAskers<'_> {
         }
         let tree = repo.tree(commit).await?.unwrap_or_default();
         let weights = Vec::from_iter(tree.files.iter().filter(|file| Format::of(&file.path).is_some()));
-        let blobs = repo.blobs_among(&Vec::from_iter(weights.iter().map(|file| file.etag()))).await?;
+        let blobs = repo.named_blobs(&Vec::from_iter(weights.iter().map(|file| file.etag()))).await?;
         let sets = WeightSet::all(
             weights.iter().map(|file| (file.path.as_str(), file.size, blobs.contains_key(file.etag()))),
         );
@@ -89,18 +88,8 @@ impl SnapshotAskers<'_> {
         recorded
     }
 
-    /// The users whose views have the snapshot of a commit; `None` is everybody.
-    pub(super) async fn only_for(self, id: &RepoId, commit: &str) -> Result<Option<BTreeSet<u32>>> {
-        let Some(dir) = self.askers_dir(id).await? else { return Ok(None) };
-        let askers = self.askers(dir).await?;
-        if askers.is_empty() || askers.contains(&attribute(None)) || !self.lacks_weights(id, commit).await? {
-            return Ok(None);
-        }
-        Ok(Some(askers.iter().filter_map(|name| name[ASKER.len()..].parse().ok()).collect()))
-    }
-
     /// Whether the view of a user has the snapshot of a commit, or without a commit, any snapshot.
-    pub(super) async fn is_shown(self, id: &RepoId, commit: Option<&str>, uid: u32) -> Result<bool> {
+    pub(crate) async fn is_shown(self, id: &RepoId, commit: Option<&str>, uid: u32) -> Result<bool> {
         let Some(dir) = self.askers_dir(id).await? else { return Ok(true) };
         let askers = self.askers(dir).await?;
         if askers.is_empty() || [Some(uid), None].into_iter().any(|uid| askers.contains(&attribute(uid))) {

@@ -1,8 +1,7 @@
 //! Stores blobs. In a managed cache, equal content is stored once, whichever repositories contain it: each
 //! has a file with permissions of its own, and all of them refer to the same data.
 
-pub(crate) mod lost;
-
+use super::content::Content;
 use super::draft::Draft;
 use super::entries::if_found;
 use super::index::repo_of_blobs;
@@ -12,6 +11,8 @@ use crate::layout::repo_id::RepoId;
 use futures::future::try_join_all;
 use hfcache_base::access::{READ, SEARCH};
 use hfcache_base::meta::Attr;
+use hfcache_base::meta::Payer;
+use hfcache_base::meta::Presence;
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
 use hfcache_files::Caller;
@@ -44,12 +45,30 @@ impl BlobStore<'_> {
         self.publish_blob(draft, repo, etag).await
     }
 
+    /// An absent blob keeps its inode, because programs and folders refer to that.
     pub(crate) async fn publish_blob(self, draft: Draft, repo: &RepoId, etag: &str) -> Result<()> {
+        let (store, files) = (self.store, &self.store.files);
         draft.save().await?;
-        let content = draft.content();
-        self.store.billing().charge(repo, content.ino(), draft.len()).await?;
-        self.store.files.record_hash(&self.store.files.attr(content.ino()).await?.attr, etag).await;
-        draft.rename(self.store.dir(&repo.path(BLOBS)).await?.ino, etag).await
+        let blobs = store.dir(&repo.path(BLOBS)).await?;
+        let (ino, len) = (draft.content().ino(), draft.len());
+        let Some(absent) =
+            store.find_in(&blobs, etag).await?.filter(|old| old.is_absent() && old.size == len)
+        else {
+            store.billing().charge(repo, ino, len).await?;
+            files.record_hash(&files.attr(ino).await?.attr, etag).await;
+            return draft.rename(blobs.ino, etag).await;
+        };
+        // A lost one still counts for its payer.
+        if absent.presence() == Presence::Dropped {
+            store.billing().charge(repo, ino, len).await?;
+            if store.payer.is_some() || files.payer(absent.ino).await?.is_some() {
+                files.set_payer(absent.ino, store.payer.unwrap_or(Payer { uid: 0, gid: 0 })).await?;
+            }
+        }
+        store.absence().mark(&repo.directory(), Presence::Present).await?;
+        draft.fill(&absent).await?;
+        files.record_hash(&files.attr(absent.ino).await?.attr, etag).await;
+        Ok(())
     }
 
     /// Stores blobs, whose hashes the caller has checked, unless the repository has them.
@@ -73,12 +92,12 @@ impl BlobStore<'_> {
 
     /// Like [`Self::copy_duplicate`], for whoever has or had the content: they learn nothing from a repository
     /// that they may not read, and must not get bytes that are lost.
-    async fn copy_sound_duplicate(self, repo: &RepoId, etag: &str) -> Result<bool> {
+    pub(crate) async fn copy_sound_duplicate(self, repo: &RepoId, etag: &str) -> Result<bool> {
         self.copy_from(&self.store.as_root(), repo, etag, true).await
     }
 
     /// Whether a file can be read from the disks of the cluster, whatever copies this node has.
-    async fn has_all_shards(self, file: &Attr) -> bool {
+    pub(crate) async fn has_all_shards(self, file: &Attr) -> bool {
         let files = &self.store.files;
         let Ok(open) = files.open(Caller::default(), file.ino).await else { return false };
         for offset in (0..file.size).step_by(CHECKED_PIECE as usize) {
@@ -90,24 +109,36 @@ impl BlobStore<'_> {
     }
 
     async fn copy_from(self, reader: &Store, repo: &RepoId, etag: &str, must_be_sound: bool) -> Result<bool> {
-        if !self.store.policy().await?.deduplicates() {
+        let Some((content, size)) = reader.blobs().find_duplicate(etag, must_be_sound).await? else {
             return Ok(false);
+        };
+        let copy = self.store.copy(&content, size, repo, etag).await?;
+        self.publish_blob(copy, repo, etag).await.map(|()| true)
+    }
+
+    /// Opens a stored blob with this name in any repository that the user may read. Also returns its size.
+    pub(crate) async fn find_duplicate(
+        self,
+        etag: &str,
+        must_be_sound: bool,
+    ) -> Result<Option<(Content, u64)>> {
+        if !self.store.policy().await?.deduplicates() {
+            return Ok(None);
         }
         let mut after = InodeId(0);
         loop {
-            let (repos, last) = reader.blobs().repos_with(etag, after).await?;
+            let (repos, last) = self.repos_with(etag, after).await?;
             for id in repos {
                 // Others may be removed meanwhile, or be restricted further down.
-                let Ok(Some(duplicate)) = reader.blobs().duplicate_in(&id, etag).await else { continue };
-                let Ok(content) = reader.open(&duplicate).await else { continue };
+                let Ok(Some(duplicate)) = self.duplicate_in(&id, etag).await else { continue };
+                let Ok(content) = self.store.open(&duplicate).await else { continue };
                 if self.store.files.has_hash(&duplicate, etag).await.is_ok_and(|is_right| is_right)
                     && (!must_be_sound || self.has_all_shards(&duplicate).await)
                 {
-                    let copy = self.store.copy(&content, duplicate.size, repo, etag).await?;
-                    return self.publish_blob(copy, repo, etag).await.map(|()| true);
+                    return Ok(Some((content, duplicate.size)));
                 }
             }
-            let Some(last) = last else { return Ok(false) };
+            let Some(last) = last else { return Ok(None) };
             after = last;
         }
     }
@@ -150,6 +181,6 @@ impl BlobStore<'_> {
             self.store.require(&dir, want).await?;
             at = dir;
         }
-        self.store.find_in(&at, etag).await
+        Ok(self.store.find_in(&at, etag).await?.filter(|blob| !blob.is_absent()))
     }
 }

@@ -57,6 +57,11 @@ impl Content {
         self.files.save_chunks(&self.handle).await
     }
 
+    /// Moves all bytes to an absent or empty file. This one is absent afterwards.
+    pub(crate) async fn move_to(&self, file: InodeId) -> Result<()> {
+        self.files.move_content(&self.handle, file).await
+    }
+
     /// Whether this node has a copy of the first bytes.
     pub(crate) fn is_local(&self, len: u64) -> bool {
         self.files.is_local(&self.handle, 0..len)

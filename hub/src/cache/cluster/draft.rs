@@ -7,6 +7,8 @@ use crate::cache::io::random_suffix;
 use crate::layout::paths::{BLOBS, INCOMPLETE, RESUMABLE};
 use crate::layout::repo_id::RepoId;
 use bytes::Bytes;
+use hfcache_base::meta::Presence;
+use hfcache_base::meta::SetAttr;
 use hfcache_base::meta::{Attr, RenameMode};
 use hfcache_base::{InodeId, Kind, Result};
 use std::ops::Range;
@@ -44,7 +46,12 @@ impl Store {
     /// download.
     pub(crate) async fn resume(&self, repo: &RepoId, etag: &str) -> Result<Draft> {
         let dir = self.dir(&repo.path(BLOBS)).await?;
-        self.open_draft(&dir, etag, format!("{etag}{RESUMABLE}"), true).await
+        let temporary = format!("{etag}{RESUMABLE}");
+        // A crash has left it after its bytes had moved on.
+        if self.find_in(&dir, &temporary).await?.is_some_and(|old| old.is_absent()) {
+            self.discard(&repo.blob_path(&temporary)).await?;
+        }
+        self.open_draft(&dir, etag, temporary, true).await
     }
 
     /// Starts a blob as a copy of a file. Both refer to the same data, but later changes of that file do not
@@ -140,12 +147,36 @@ impl Draft {
         self.rename(dir, &name).await
     }
 
+    /// Gives its bytes to an absent file, unless somebody else has been faster.
+    pub(crate) async fn fill(self, absent: &Attr) -> Result<()> {
+        match self.content.move_to(absent.ino).await {
+            Err(error) if error.kind() != Kind::Exists => return Err(error),
+            _ => self.remove_now().await,
+        }
+        Ok(())
+    }
+
+    /// Makes an empty draft an absent file of this size. Does nothing if the name exists.
+    pub(crate) async fn publish_absent(self, size: u64, dir: InodeId, name: &str) -> Result<()> {
+        let (files, ino) = (&self.store.files, self.content.ino());
+        files.set_attr(ino, SetAttr { size: Some(size), ..SetAttr::default() }).await?;
+        files.set_presence(vec![ino], Presence::Dropped).await?;
+        match self.rename_as(dir, name, RenameMode::NoReplace).await {
+            Err(error) if error.kind() == Kind::Exists => Ok(()),
+            renamed => renamed,
+        }
+    }
+
     /// Gives a file that was saved its name.
-    pub(super) async fn rename(mut self, dir: InodeId, name: &str) -> Result<()> {
+    pub(super) async fn rename(self, dir: InodeId, name: &str) -> Result<()> {
+        self.rename_as(dir, name, RenameMode::Replace).await
+    }
+
+    async fn rename_as(mut self, dir: InodeId, name: &str, mode: RenameMode) -> Result<()> {
         let Some(temporary) = &self.temporary else { return Ok(()) };
         let from = (self.dir, temporary.as_bytes());
         let to = (dir, name.as_bytes());
-        self.store.files.rename(self.store.caller(), from, to, RenameMode::Replace).await?;
+        self.store.files.rename(self.store.caller(), from, to, mode).await?;
         self.temporary = None;
         Ok(())
     }

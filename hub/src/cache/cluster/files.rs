@@ -8,6 +8,7 @@ use crate::cache::io::{CacheIndex, CacheIo, Locked, Stat};
 use crate::cache::policy::CachePolicy;
 use crate::cache::repo::Repo;
 use crate::layout::managed::is_managed;
+use crate::layout::paths::NOTES;
 use crate::layout::paths::{
     BLOBS, LINKS_MAX, MANAGED, RECORD_MAX, REFS, SHARED_BLOBS, TREE_MAX, follow, split_last,
 };
@@ -19,6 +20,7 @@ use async_trait::async_trait;
 use futures::future::{BoxFuture, try_join_all};
 use hfcache_base::access::{READ, WRITE};
 use hfcache_base::acl::ACCESS;
+use hfcache_base::meta::Presence;
 use hfcache_base::meta::{Attr, FileKind, NewNode, RenameMode, SetAttr, SetTime, Timestamp};
 use hfcache_base::{Kind, Result};
 use std::path::PathBuf;
@@ -31,6 +33,11 @@ const RELEASE_WAIT: Duration = Duration::from_secs(1);
 /// Only a few larger lists of files are read at a time, because each needs several times its size in memory.
 const TREE_LARGE: u64 = 1 << 20;
 static LARGE_TREES: LazyLock<Slots> = LazyLock::new(|| Slots::new(8));
+
+/// The mark on a directory does not hide what is in it.
+fn is_stored(attr: &Attr) -> bool {
+    attr.kind == FileKind::Directory || !attr.is_absent()
+}
 
 fn stat(attr: &Attr) -> Stat {
     let Attr { kind, size, uid, gid, mode, atime, mtime, ctime, .. } = *attr;
@@ -64,6 +71,15 @@ impl Store {
         let policy = CachePolicy::read(&root).await?;
         policy.settings().into_iter().for_each(|settings| self.files.memory.settings.put(&file, settings));
         Ok(policy)
+    }
+
+    /// Creates the directory in which only root keeps notes.
+    pub(crate) async fn make_notes(&self) -> Result<()> {
+        let root = self.as_root();
+        if root.find(NOTES).await?.is_none() {
+            root.make(&root.dir("").await?, NOTES, NewNode::Directory, 0o700).await?;
+        }
+        Ok(())
     }
 
     /// For a commit that was used elsewhere before: lets the access times of its files say when.
@@ -110,7 +126,7 @@ impl Store {
     }
 
     async fn regular(&self, path: &str) -> Result<Option<Attr>> {
-        Ok(self.find(path).await?.filter(|attr| attr.kind == FileKind::File))
+        Ok(self.find(path).await?.filter(|attr| attr.kind == FileKind::File && is_stored(attr)))
     }
 
     /// Opens a file for writing. Creates it if it does not exist.
@@ -134,7 +150,11 @@ impl CacheIo for Store {
     }
 
     async fn stat(&self, path: &str) -> Result<Option<Stat>> {
-        Ok(self.find(path).await?.as_ref().map(stat))
+        Ok(self.find(path).await?.filter(is_stored).as_ref().map(stat))
+    }
+
+    async fn presence(&self, path: &str) -> Result<Presence> {
+        Ok(self.find(path).await?.map_or(Presence::Present, |found| found.presence()))
     }
 
     /// Links must stay in their repository, or lead to the shared blobs.
@@ -143,7 +163,7 @@ impl CacheIo for Store {
         let own = top(path);
         let mut path = path.to_owned();
         for _ in 0..=LINKS_MAX {
-            let Some(attr) = self.find(&path).await? else { break };
+            let Some(attr) = self.find(&path).await?.filter(is_stored) else { break };
             if attr.kind != FileKind::Symlink {
                 return Ok((attr.kind == FileKind::File).then(|| (path.into(), stat(&attr))));
             }
@@ -159,7 +179,7 @@ impl CacheIo for Store {
         let Some(dir) = self.find(dir).await?.filter(|dir| dir.kind == FileKind::Directory) else {
             return Ok(Vec::new());
         };
-        let entries = self.entries(&dir).await?.into_iter();
+        let entries = self.entries(&dir).await?.into_iter().filter(|(_, attr)| is_stored(attr));
         let mut found: Vec<_> =
             entries.filter_map(|(name, attr)| Some((String::from_utf8(name).ok()?, attr.kind))).collect();
         found.sort_by(|a, b| a.0.cmp(&b.0));

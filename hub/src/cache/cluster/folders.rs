@@ -5,10 +5,11 @@
 use super::store::Store;
 use crate::cache::io::CacheIo;
 use crate::cache::repo::{Repo, require_path};
-use crate::layout::paths::{FOLDERS, RepoLock, commit_of_folder, folder_name, split_last};
+use crate::layout::paths::{RepoLock, folder_name, split_last};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::RepoFile;
 use futures::FutureExt;
+use hfcache_base::meta::Presence;
 use hfcache_base::{Error, InodeId, Kind, Result};
 
 /// Makes the folders of commits.
@@ -45,7 +46,7 @@ impl Folders<'_> {
         if self.store.find(&folder).await?.is_some()
             && self.unlinked(&repo, commit, &folder, &files).await?.is_empty()
         {
-            return Ok(());
+            return self.store.absence().mark(&folder, Presence::Present).await;
         }
         let _lock = repo.lock(RepoLock::Commit).await?;
         let is_new = self.store.find(&folder).await?.is_none();
@@ -88,21 +89,6 @@ impl Folders<'_> {
             }
         }
         Ok(found)
-    }
-
-    /// Gives all folders a blob in place of another file with that content.
-    pub(super) async fn relink(self, id: &RepoId, etag: &str, blob: InodeId) -> Result<()> {
-        let repo = self.store.repo(id);
-        for name in repo.io.names(&id.path(FOLDERS)).await? {
-            let tree = repo.tree(commit_of_folder(&name)).await?.unwrap_or_default();
-            for file in tree.with_blob(etag) {
-                let path = format!("{}/{}", id.folder_path(&name), file.path);
-                if self.store.find(&path).await?.is_some_and(|old| old.ino != blob) {
-                    self.hard_link(&path, blob).await?;
-                }
-            }
-        }
-        Ok(())
     }
 
     async fn hard_link(self, path: &str, blob: InodeId) -> Result<()> {

@@ -2,22 +2,24 @@
 //! from names in any letter case, and from hashes, back to directories. See ADR 0027.
 
 pub(crate) mod backups;
-mod by_name;
 pub(crate) mod catalogue;
-pub(crate) mod evicted;
 pub(crate) mod repo_view;
 pub(crate) mod summaries;
 
 use super::entries::if_found;
 use super::store::Store;
 use crate::cache::io::{BlobUsers, CacheIndex, Stat};
+use crate::layout::paths::blob_of_link;
 use crate::layout::paths::{BLOBS, REFS, SNAPSHOTS, TREES};
 use crate::layout::record::{Audience, CommitRecord, HubAnswer, Offer};
 use crate::layout::repo_id::RepoId;
+use crate::layout::tree::RepoFile;
 use crate::rules::names::commit_of_entry;
 use crate::rules::readers::Readers;
 use async_trait::async_trait;
 use hfcache_base::access::SEARCH;
+use hfcache_base::limits::READDIR_PAGE;
+use hfcache_base::meta::Attr;
 use hfcache_base::meta::{FileKind, XattrMode};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
@@ -136,6 +138,44 @@ impl CacheIndex for Store {
             found.extend(users);
         }
         Ok(found)
+    }
+
+    async fn linked_blobs(&self, dir: &str) -> Result<BTreeSet<String>> {
+        let mut found = BTreeSet::new();
+        let mut todo: Vec<Attr> =
+            self.find(dir).await?.into_iter().filter(|top| top.kind == FileKind::Directory).collect();
+        while let Some(dir) = todo.pop() {
+            let (dirs, others): (Vec<Attr>, Vec<Attr>) = self
+                .entries(&dir)
+                .await?
+                .into_iter()
+                .map(|(_, attr)| attr)
+                .partition(|attr| attr.kind == FileKind::Directory);
+            todo.extend(dirs);
+            let links: Vec<InodeId> =
+                others.iter().filter(|attr| attr.kind == FileKind::Symlink).map(|link| link.ino).collect();
+            for some in links.chunks(READDIR_PAGE).map(<[_]>::to_vec) {
+                let read = move |view: &dyn MetaView| {
+                    some.iter().map(|link| if_found(view.readlink(*link))).collect()
+                };
+                let targets: Vec<Option<Vec<u8>>> = self.files.view(read).await?;
+                found.extend(
+                    targets
+                        .iter()
+                        .flatten()
+                        .filter_map(|target| blob_of_link(&String::from_utf8_lossy(target))),
+                );
+            }
+        }
+        Ok(found)
+    }
+
+    async fn add_absent(&self, id: &RepoId, commit: &str, files: &[&RepoFile]) -> Result<()> {
+        self.absence().add(id, commit, files).await
+    }
+
+    async fn mark_stored(&self, id: &RepoId, commit: &str) -> Result<()> {
+        self.absence().mark_stored(id, commit).await
     }
 
     async fn catch_up(&self) -> Result<()> {

@@ -17,8 +17,7 @@ use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{InodeId, Kind, Result};
 use parking_lot::Mutex;
 use programs::OpenFiles;
-use std::any::Any;
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -26,7 +25,6 @@ use tokio::time::Instant;
 /// Most hashes to remember.
 const HASHES_MAX: usize = 50_000;
 const ASKERS_MAX: usize = 10_000;
-const PARSED_MAX: usize = 8;
 const DOWNLOADS_MAX: usize = 10_000;
 
 /// Size and time also show changes that are not saved yet.
@@ -63,7 +61,6 @@ pub(crate) struct Memory {
     pub(super) hashes: Hashes,
     pub(super) askers: Askers,
     pub(super) settings: LastSettings,
-    pub(super) evicted: ParsedFiles,
     pub(super) rules: LastRules,
     pub(super) withdrawn: LastWithdrawn,
     pub(crate) downloaded: DownloadedBytes,
@@ -125,24 +122,6 @@ impl DownloadedBytes {
 
     pub(crate) fn take(&self) -> BTreeMap<(RepoId, String, Uid), u64> {
         std::mem::take(&mut self.0.lock())
-    }
-}
-
-/// What the last few large files of one kind were parsed to.
-#[derive(Default)]
-pub(crate) struct ParsedFiles(Mutex<VecDeque<(Version, Parsed)>>);
-
-type Parsed = Arc<dyn Any + Send + Sync>;
-
-impl ParsedFiles {
-    pub(super) fn get(&self, file: &Attr) -> Option<Parsed> {
-        self.0.lock().iter().find(|(of, _)| *of == version(file)).map(|(_, parsed)| Arc::clone(parsed))
-    }
-
-    pub(super) fn put(&self, file: &Attr, parsed: Parsed) {
-        let mut all = self.0.lock();
-        all.truncate(PARSED_MAX - 1);
-        all.push_front((version(file), parsed));
     }
 }
 

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hfcache_base::limits::OPERATION_TIMEOUT;
+use hfcache_base::meta::Presence;
 use hfcache_base::meta::{
     Attr, Lock, LockKind, NewNode, Op, Payer, Quota, RenameMode, SetAttr, Share, Subject, TrashId, Trashed,
     Usage, XattrMode,
@@ -469,8 +470,21 @@ impl NodeFiles {
         self.limited(&self.changes, async move |files| files.save_chunks(&file.handle).await).await
     }
 
-    pub(crate) async fn follow(&self, ino: InodeId, len: u64) -> Result<()> {
-        self.call(async move |files| files.follow(ino, len).await).await
+    pub(crate) async fn follow(&self, ino: InodeId, heir: InodeId, len: u64) -> Result<()> {
+        self.call(async move |files| files.follow(ino, heir, len).await).await
+    }
+
+    pub(crate) fn has_absence(&self) -> bool {
+        self.files.has_absence()
+    }
+
+    pub(crate) async fn set_presence(&self, inodes: Vec<InodeId>, presence: Presence) -> Result<()> {
+        self.limited(&self.changes, async move |files| files.set_presence(&inodes, presence).await).await
+    }
+
+    pub(crate) async fn move_content(&self, from: &Arc<OpenHandle>, to: InodeId) -> Result<()> {
+        let from = Arc::clone(from);
+        self.limited(&self.changes, async move |files| files.move_content(&from.handle, to).await).await
     }
 
     pub(crate) async fn fill(&self, ino: InodeId) -> Result<()> {

@@ -8,7 +8,6 @@ pub(crate) mod open;
 
 use super::ExistingRepo;
 use super::entries::if_found;
-use super::index::evicted::{EvictedRecord, NamedCommit};
 use super::memory::programs::ClientProcess;
 use super::store::Store;
 use crate::cache::history::{PruneRule, Pruned};
@@ -20,7 +19,6 @@ use crate::layout::repo_id::{RepoId, is_commit};
 use crate::rules::keep::{CommitState, KeepReason, KeepRules, Replacement, keep_reason};
 use crate::rules::readers::Readers;
 use hfcache_base::meta::{Attr, Timestamp};
-use hfcache_base::seam::views::FileSizes;
 use hfcache_base::{Backoff, InodeId, Kind, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,7 +68,7 @@ pub(crate) struct RemovalClaim<'a> {
     lock: &'a Locked,
     id: &'a RepoId,
     dir: Option<InodeId>,
-    is_eviction: bool,
+    pub(crate) is_eviction: bool,
     pub(crate) commits: BTreeSet<String>,
     /// The commits that were asked for, but must stay.
     pub(crate) kept: BTreeMap<String, KeepReason>,
@@ -234,7 +232,7 @@ impl<'a> Removals<'a> {
         let Some(dir) = self.store.find(&id.directory()).await? else { return Ok(()) };
         if !self.is_marked(dir.ino).await?
             && (repo.tree(commit).await?.is_some() || repo.is_unlisted_download(commit).await?)
-            && repo.blob(etag).await?.is_some()
+            && self.store.find(&id.blob_path(etag)).await?.is_some()
         {
             return Ok(());
         }
@@ -243,7 +241,7 @@ impl<'a> Removals<'a> {
             repo.remover()
                 .remove(&lock, &BTreeSet::from([commit.to_owned()]), self.store.policy().await?.removal())
                 .await?;
-        } else if repo.blob(etag).await?.is_none() {
+        } else if self.store.find(&id.blob_path(etag)).await?.is_none() {
             self.store.remove(&id.file_path(commit, path)).await?;
         }
         Ok(())
@@ -278,17 +276,6 @@ fn kept(states: &BTreeMap<String, CommitState>, rules: KeepRules) -> BTreeMap<St
     states.iter().filter_map(|(commit, state)| Some((commit.clone(), keep_reason(state, rules)?))).collect()
 }
 
-/// The files in the snapshot of a commit.
-pub(crate) async fn file_sizes(repo: &Repo, commit: &str) -> Result<FileSizes> {
-    // A list that cannot be read must not keep its commit from going.
-    if let Ok(Some(tree)) = repo.tree(commit).await {
-        let paths = repo.io.names_below(&repo.id.snapshot_path(commit)).await?.into_iter();
-        return Ok(paths.filter_map(|path| tree.file(&path).map(|file| (path, file.size))).collect());
-    }
-    let entries = repo.snapshot(commit).await?.into_iter();
-    Ok(entries.filter_map(|entry| Some((entry.path, entry.content?.stat.size))).collect())
-}
-
 /// Removing is how people get space again, so it goes on without what cannot be stored.
 pub(crate) fn unless_full(id: &RepoId, stored: Result<()>) -> Result<()> {
     match stored {
@@ -303,34 +290,53 @@ pub(crate) fn unless_full(id: &RepoId, stored: Result<()>) -> Result<()> {
 impl RemovalClaim<'_> {
     /// Removes the commits with their branches and pins. If this is interrupted, it can be repeated.
     pub(crate) async fn carry_out(self) -> Result<()> {
-        let removed = async {
-            let policy = self.store.policy().await?;
-            let repo = self.store.repo(self.id);
-            let mut unstored = Vec::new();
-            let mut named = None;
-            if policy.checks_restores() && !self.commits.is_empty() {
-                named = self
-                    .store
-                    .commit_by_name(self.id)
-                    .await?
-                    .filter(|named| self.commits.contains(&named.commit));
-                unstored = self.remember(&repo, named.as_ref()).await?;
-            }
-            let mut tries = 1;
-            loop {
-                match repo.remover().remove(self.lock, &self.commits, policy.removal()).await {
-                    // Downloads that were running have added files meanwhile.
-                    Err(e) if e.kind() == Kind::NotEmpty && tries < TRIES_MAX => tries += 1,
-                    removed => break removed?,
-                }
-            }
-            for (commit, record) in unstored {
-                unless_full(self.id, self.keep_paths(commit, record, named.as_ref()).await)?;
-            }
-            Ok(())
-        };
-        let removed = removed.await;
+        let removed = self.remove(&self.commits).await;
         removed.and(self.give_up().await)
+    }
+
+    /// Drops the bytes of the commits. Those without any file go altogether, because no path leads into them.
+    pub(crate) async fn evict(self, to_trash: bool) -> Result<()> {
+        let Self { store, id, .. } = self;
+        let evicted = async {
+            let (mut named, mut others) = (BTreeSet::new(), BTreeSet::new());
+            for commit in &self.commits {
+                // The size of a directory is the number of its entries.
+                let has_files = store.find(&id.snapshot_path(commit)).await?.is_some_and(|dir| dir.size > 0);
+                if has_files { &mut named } else { &mut others }.insert(commit.clone());
+            }
+            if !others.is_empty() {
+                self.remove(&others).await?;
+            }
+            store.absence().evict(self.lock, id, &named, to_trash).await
+        };
+        let evicted = evicted.await;
+        evicted.and(self.give_up().await)
+    }
+
+    async fn remove(&self, commits: &BTreeSet<String>) -> Result<()> {
+        let Self { store, id, .. } = *self;
+        let policy = store.policy().await?;
+        let repo = store.repo(id);
+        if policy.checks_restores() && !commits.is_empty() {
+            self.remember(&repo, commits).await?;
+        }
+        // What absent commits share with these must not stay behind.
+        let mut shared = BTreeSet::new();
+        if !store.absence().commits(id).await?.is_subset(commits) {
+            shared = store.absence().published_blobs(id, commits).await?;
+        }
+        let mut tries = 1;
+        loop {
+            match repo.remover().remove(self.lock, commits, policy.removal()).await {
+                // Downloads that were running have added files meanwhile.
+                Err(e) if e.kind() == Kind::NotEmpty && tries < TRIES_MAX => tries += 1,
+                removed => break removed?,
+            }
+        }
+        if !shared.is_empty() {
+            store.absence().drop_unused(id, shared, &BTreeSet::new(), true).await?;
+        }
+        store.absence().settle(id).await
     }
 
     /// Lets jobs use the commits again.
@@ -339,72 +345,28 @@ impl RemovalClaim<'_> {
         if_found(self.store.files.remove_xattr(dir, MARK).await).map(drop)
     }
 
-    /// Stores what is needed to bring the commits back: from the trash, or after an eviction from the Hub.
-    /// Returns the records for which there is no space yet. `named` is the one that `.by-name` shows.
-    async fn remember(
-        &self,
-        repo: &Repo,
-        named: Option<&NamedCommit>,
-    ) -> Result<Vec<(&String, EvictedRecord)>> {
+    /// Stores what is needed to bring the commits back from the trash, and not from a backup.
+    async fn remember(&self, repo: &Repo, commits: &BTreeSet<String>) -> Result<()> {
         let Self { store, id, .. } = *self;
-        let mut unstored = Vec::new();
-        let Some(dir) = store.find(&id.directory()).await? else { return Ok(unstored) };
-        let readers = store.permissions().readers(&dir).await?;
-        let mut refs = repo.refs().await?;
-        refs.retain(|(_, commit)| self.commits.contains(commit));
+        let Some(dir) = store.find(&id.directory()).await? else { return Ok(()) };
         if self.is_eviction {
-            for commit in &self.commits {
-                let record = EvictedRecord {
-                    record: repo.records().of(commit).await?,
-                    readers: readers.clone(),
-                    askers: store.snapshot_askers().only_for(id, commit).await?,
-                    files: file_sizes(repo, commit).await?.into(),
-                };
-                match self.keep_paths(commit, record.clone(), named).await {
-                    Err(error) if !error.kind().is_transient() => unstored.push((commit, record)),
-                    kept => kept?,
-                }
+            for commit in commits {
+                unless_full(id, store.former().keep(id, commit).await)?;
             }
         } else {
             unless_full(id, store.backup_notes().note_removal(id).await)?;
-            store.evicted().forget(id, Some(&self.commits)).await?;
-            if named.is_some() {
-                // Otherwise an older commit would take its place.
-                store.evicted().set_named(id, None).await?;
-            }
+            store.former().forget(id, Some(commits)).await?;
         }
-        if store.files.has_trash().await? {
-            self.write_notes(repo, &dir, &readers, &refs).await?;
-        }
-        Ok(unstored)
+        if store.files.has_trash().await? { self.write_notes(repo, &dir, commits).await } else { Ok(()) }
     }
 
-    async fn keep_paths(
-        &self,
-        commit: &str,
-        record: EvictedRecord,
-        named: Option<&NamedCommit>,
-    ) -> Result<()> {
-        let evicted = self.store.evicted();
-        evicted.keep(self.id, commit, record).await?;
-        match named.filter(|named| named.commit == commit) {
-            Some(named) => evicted.set_named(self.id, Some(named)).await,
-            None => Ok(()),
-        }
-    }
-
-    async fn write_notes(
-        &self,
-        repo: &Repo,
-        dir: &Attr,
-        readers: &Readers,
-        refs: &[(String, String)],
-    ) -> Result<()> {
+    async fn write_notes(&self, repo: &Repo, dir: &Attr, commits: &BTreeSet<String>) -> Result<()> {
         let Self { store, id, .. } = *self;
+        let (readers, refs) = (store.permissions().readers(dir).await?, repo.refs().await?);
         // The mark has just set this time, by the clock of the trash.
         let mut began = dir.ctime;
         let mut origins: Vec<(&String, Attr)> = Vec::new();
-        for commit in &self.commits {
+        for commit in commits {
             let Some(origin) = store.find(&id.origin_path(commit)).await? else { continue };
             match store.attribute::<RemovalNote>(origin.ino, NOTE).await? {
                 // This continues an interrupted removal, which knew the commit as it was.

@@ -3,7 +3,7 @@
 use super::hashing::open;
 use super::parallel::each;
 use super::place::read_acl;
-use super::stored::{stored_entries, stored_metadata};
+use super::stored::{presence, stored_metadata};
 use crate::cache::io::{CacheIo, Locked, Stat, random_suffix};
 use crate::layout::paths::{TREE_MAX, split_last};
 use crate::layout::repo_id::split_path;
@@ -11,6 +11,7 @@ use crate::layout::tree::{Tree, parse_tree};
 use async_trait::async_trait;
 use futures::executor::block_on;
 use futures::future::BoxFuture;
+use hfcache_base::meta::Presence;
 use hfcache_base::meta::{FileKind, Timestamp};
 use hfcache_base::{Error, Kind, Result};
 use parking_lot::Mutex;
@@ -149,6 +150,10 @@ impl CacheIo for Directory {
         Ok(if_found(stored_metadata(&self.root.join(path)))?.as_ref().map(stat))
     }
 
+    async fn presence(&self, path: &str) -> Result<Presence> {
+        Ok(presence(&self.root.join(path)))
+    }
+
     async fn file_behind(&self, path: &str) -> Result<Option<(PathBuf, Stat)>> {
         let find = || {
             let about = stored_metadata(&self.root.join(path))?;
@@ -164,7 +169,8 @@ impl CacheIo for Directory {
 
     async fn list(&self, dir: &str) -> Result<Vec<(String, FileKind)>> {
         let mut found = Vec::new();
-        for entry in if_found(stored_entries(&self.root.join(dir)))?.into_iter().flatten() {
+        for entry in if_found(fs::read_dir(self.root.join(dir)))?.into_iter().flatten() {
+            let entry = entry?;
             found.extend(entry.file_name().into_string().ok().zip(if_found(entry.file_type())?.map(kind)));
         }
         found.sort_by(|a, b| a.0.cmp(&b.0));
@@ -184,7 +190,7 @@ impl CacheIo for Directory {
 
     async fn read_link(&self, path: &str) -> Result<Option<String>> {
         let path = self.root.join(path);
-        match if_found(stored_metadata(&path).and_then(|_| fs::read_link(&path))) {
+        match if_found(fs::read_link(&path)) {
             Err(e) if e.kind() == ErrorKind::InvalidInput => Ok(None),
             target => Ok(target?.map(|target| target.to_string_lossy().into_owned())),
         }

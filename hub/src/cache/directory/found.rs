@@ -16,7 +16,7 @@ use super::readers::closed_among_neighbours;
 use super::{PlainCache, invalid, wait};
 use crate::cache::records::Records;
 use crate::layout::etag::is_etag;
-use crate::layout::paths::{ABSENT, BLOBS, PINS, REFS, SHARED_BLOBS, SNAPSHOTS, TREES, UNFINISHED};
+use crate::layout::paths::{BLOBS, NO_EXIST, PINS, REFS, SHARED_BLOBS, SNAPSHOTS, TREES, UNFINISHED};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
 use crate::rules::imported::Restriction;
@@ -240,7 +240,7 @@ impl FoundRepo {
 fn has_layout_of_cache(repo: &FoundRepo) -> bool {
     let has = |names: &[&str]| names.iter().any(|name| repo.dir.join(name).is_dir());
     match repo.dir.file_name().and_then(|name| RepoId::from_directory(name.as_encoded_bytes())) {
-        Some(_) => has(&[SNAPSHOTS, REFS, BLOBS, TREES, ABSENT, PINS, UNFINISHED]),
+        Some(_) => has(&[SNAPSHOTS, REFS, BLOBS, TREES, NO_EXIST, PINS, UNFINISHED]),
         None => has(&[SNAPSHOTS]) && has(&[REFS, BLOBS]),
     }
 }

@@ -8,7 +8,6 @@
 
 use super::hashing::open;
 use super::invalid;
-use super::stored::stored_entries;
 use crate::layout::paths::{FILES_MAX, TREE_MAX};
 use crate::layout::tree::{Tree, parse_tree};
 use crate::rules::imported::Author;
@@ -278,7 +277,8 @@ impl Place {
             }
             _ => return Ok(found),
         };
-        for entry in stored_entries(&dir.handle())? {
+        for entry in std::fs::read_dir(dir.handle())? {
+            let entry = entry?;
             let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
             found.extend(entry.file_name().into_string().ok().map(|name| (name, is_dir)));
         }

@@ -1,20 +1,29 @@
-//! Tells what is stored from what the mount shows in place of evicted and lost files.
+//! Tells what is stored from what is absent in a cache that may be in the mount.
 
-use hfcache_base::seam::views::{PLACEHOLDERS, is_placeholder};
-use std::fs::{self, DirEntry, Metadata};
+use hfcache_base::meta::Presence;
+use hfcache_base::seam::views::PRESENCE;
+use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirEntryExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Like [`fs::symlink_metadata`]. A placeholder counts as missing, so that no command downloads it by looking.
-pub(super) fn stored_metadata(path: &Path) -> io::Result<Metadata> {
-    let about = fs::symlink_metadata(path)?;
-    if is_placeholder(about.ino(), about.ctime()) { Err(ErrorKind::NotFound.into()) } else { Ok(about) }
+/// Asks the directory, because the mount may not show the file itself.
+pub(super) fn presence(path: &Path) -> Presence {
+    let Some((dir, name)) = path.parent().zip(path.file_name()) else { return Presence::Present };
+    let mut value = [0];
+    match rustix::fs::getxattr(dir, format!("{PRESENCE}{}", name.display()), &mut value).map(|_| value[0]) {
+        Ok(value) if value == Presence::Lost as u8 => Presence::Lost,
+        Ok(value) if value == Presence::Dropped as u8 => Presence::Dropped,
+        _ => Presence::Present,
+    }
 }
 
-/// The entries of a directory, without placeholders.
-pub(super) fn stored_entries(dir: &Path) -> io::Result<Vec<DirEntry>> {
-    let mut entries = fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()?;
-    entries.retain(|entry| !PLACEHOLDERS.contains(&entry.ino()) || stored_metadata(&entry.path()).is_ok());
-    Ok(entries)
+/// Like [`fs::symlink_metadata`]. An absent file counts as missing, so that no command downloads it by reading.
+pub(super) fn stored_metadata(path: &Path) -> io::Result<Metadata> {
+    let about = fs::symlink_metadata(path)?;
+    // The mount shows absent files with one block.
+    if about.is_file() && about.blocks() == 1 && presence(path) != Presence::Present {
+        return Err(ErrorKind::NotFound.into());
+    }
+    Ok(about)
 }

@@ -159,11 +159,15 @@ impl GatewayService {
             branches.extend((commit == file.commit && name != "main").then_some(name));
         }
         for branch in branches.iter().rev() {
-            // A job that has named the commit itself must not bring a branch into the cache.
-            if repo.read_ref(branch).await?.is_none() {
-                continue;
-            }
-            let commit = match self.resolve(upstream, id, branch, Listing::IfShort).await {
+            let resolved = async {
+                if repo.read_ref(branch).await?.is_some() {
+                    return self.resolve(upstream, id, branch, Listing::IfShort).await;
+                }
+                // A job that has named the commit itself must not bring a branch into the cache.
+                self.resolve(upstream, id, &upstream.describe(id, branch).await?.commit, Listing::IfShort)
+                    .await
+            };
+            let commit = match resolved.await {
                 Err(error) if !error.cause.is_transient() => continue,
                 commit => commit?,
             };

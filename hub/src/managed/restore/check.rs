@@ -5,7 +5,7 @@ use crate::cache::cluster::store::Store;
 use crate::cache::content_check::ContentCheck;
 use crate::layout::etag::is_etag;
 use crate::layout::paths::{
-    ABSENT, BLOBS, FOLDERS, RECORD_MAX, REFS, SNAPSHOTS, TREE_MAX, TREES, commit_of_folder, follow,
+    BLOBS, FOLDERS, NO_EXIST, RECORD_MAX, REFS, SNAPSHOTS, TREE_MAX, TREES, commit_of_folder, follow,
     split_last,
 };
 use crate::layout::repo_id::{RepoId, is_commit};
@@ -41,7 +41,7 @@ impl RestoreCheck {
     pub(super) fn stage(path: &str) -> u8 {
         match path.split('/').nth(1) {
             Some(SNAPSHOTS | FOLDERS) => 1,
-            Some(ABSENT) => 2,
+            Some(NO_EXIST) => 2,
             Some(REFS) => 3,
             _ => 0,
         }
@@ -97,7 +97,7 @@ impl RestoreCheck {
                     None => Ok(()),
                 }
             }
-            [ABSENT, commit, file] => self.content_check(&id, commit).await?.admit_mark(file),
+            [NO_EXIST, commit, file] => self.content_check(&id, commit).await?.admit_mark(file),
             _ => Ok(()),
         }
     }
@@ -114,7 +114,7 @@ impl RestoreCheck {
                 let shared = self.store.find(&target).await?.ok_or_else(|| error("it leads nowhere"))?;
                 self.require_hash(&shared, etag).await
             }
-            [SNAPSHOTS | FOLDERS | TREES | ABSENT, ..] | [_] => Err(error("the cache has no such links")),
+            [SNAPSHOTS | FOLDERS | TREES | NO_EXIST, ..] | [_] => Err(error("the cache has no such links")),
             _ => Ok(()),
         }
     }

@@ -7,7 +7,7 @@ use crate::cache::cluster::store::Store;
 use crate::cache::cluster::trash::TrashEntry;
 use crate::layout::origin::Origin;
 use crate::layout::paths::{
-    ABSENT, ANSWERS, FOLDERS, ORIGINS, PINS, RECORD_MAX, SNAPSHOTS, TREES, commit_of_folder, split_last,
+    ANSWERS, FOLDERS, NO_EXIST, ORIGINS, PINS, RECORD_MAX, SNAPSHOTS, TREES, commit_of_folder, split_last,
 };
 use crate::layout::repo_id::RepoId;
 use crate::rules::names::commit_of_entry;
@@ -38,7 +38,7 @@ pub(super) fn commit_of(path: &str) -> Option<&str> {
     let mut names = path.split('/');
     let (dir, name) = names.next().zip(names.next())?;
     match dir {
-        SNAPSHOTS | TREES | ORIGINS | ABSENT | ANSWERS => commit_of_entry(name),
+        SNAPSHOTS | TREES | ORIGINS | NO_EXIST | ANSWERS => commit_of_entry(name),
         FOLDERS => commit_of_entry(commit_of_folder(name.trim_start_matches('.').split('.').next()?)),
         PINS => commit_of_entry(name.split('@').next()?),
         _ => None,

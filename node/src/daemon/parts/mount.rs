@@ -23,6 +23,9 @@ use hfcache_fuse::kernel::{Mount, MountOptions};
 use hfcache_fuse::request::FileSystem;
 use hfcache_fuse::views::{UserViews, ViewsOptions};
 use hfcache_fuse::{Server, Twins};
+use hfcache_hub::GatewayClient;
+use hfcache_hub::Hub;
+use hfcache_hub::HubOptions;
 use hfcache_hub::LoadWatch;
 use hfcache_hub::{CacheSpace, ClusterCache, PublishedCache};
 use std::sync::Arc;
@@ -38,28 +41,20 @@ impl Parts {
         found: Option<FoundMount>,
         is_starting: bool,
     ) -> Result<Arc<Files>> {
-        let RunningNode { config, data, meta, net, clock, .. } = node.as_ref();
+        let RunningNode { config, data, meta, net, .. } = node.as_ref();
         node.root.get_or_init(|| root);
         let ids = config.mount.ids()?.limited_to(meta.map().rights_of(net.me()).users);
         let listeners = hub::Listeners::bind(&config.hub, data)?;
-        let files =
+        let (files, cluster) =
             self.mount(node, ExportOptions { root, ids: ids.clone() }, handover, found, is_starting).await?;
-        let net = net.clone();
-        let meta = meta.clone();
-        let clock = clock.clone();
-        let pages = Web::new(node.clone());
-        let cache = node.cache()?.clone();
-        let space = NodeSpaceHost::open(node, &cache);
-        let account = Arc::downgrade(&space);
+        let account = Arc::downgrade(&cluster.space);
         files.wait_for_room_with(Box::new(move || {
             let space = account.upgrade();
             Box::pin(async move {
                 OptionFuture::from(space.as_deref().map(CacheSpace::wait_for_room)).await == Some(true)
             })
         }));
-        let watch = Arc::clone(node.load_watch()?);
         self.work(node, RecordUsage::new(node.clone()));
-        let cluster = hub::Cluster { cache, net, meta, clock, space, watch, pages };
         if let Err(e) = data.create_root_secret(&RealRng::default()) {
             warn!(error = format!("{e:#}"), "the Hub endpoint cannot identify root");
         }
@@ -72,13 +67,13 @@ impl Parts {
 
     async fn mount(
         &mut self,
-        node: &RunningNode,
+        node: &Arc<RunningNode>,
         export: ExportOptions,
         handover: Arc<HandoverLog>,
         found: Option<FoundMount>,
         is_starting: bool,
-    ) -> Result<Arc<Files>> {
-        let RunningNode { config, data, meta, clock, stop, store, .. } = node;
+    ) -> Result<(Arc<Files>, hub::Cluster)> {
+        let RunningNode { config, data, meta, clock, stop, store, .. } = node.as_ref();
         let runtime = tokio::runtime::Handle::current();
         let may_change = meta.map().rights_of(node.net.me()).allowed > Allowed::Read;
         let read_only = config.mount.read_only || !may_change;
@@ -115,12 +110,14 @@ impl Parts {
         let server = Server::new(files.clone(), runtime, open);
         let serving: Arc<dyn FileSystem> =
             if export.is_plain() { server } else { Export::new(export.clone(), server, meta.clone()) };
-        let published = Box::new(PublishedCache::new(cache));
         let loaders = Arc::new(MachineLoaders::new(&config.name, clock.clone()));
         let loads = Arc::clone(node.load_watch.get_or_init(|| LoadWatch::new(cache, &config.name, loaders)));
         if let Err(error) = node.resume_usage() {
             warn!(%error, "read the last rows of the record of use");
         }
+        let cluster = connect(node, cache, &export)?;
+        let published =
+            Box::new(PublishedCache::new(node.loader.get_or_init(|| Arc::clone(cluster.hub.loader()))));
         let accounts = Accounts::default();
         let views = ViewsOptions {
             export,
@@ -129,7 +126,6 @@ impl Parts {
             groups: Arc::new(move |uid| accounts.groups(uid)),
             job_of: crate::mount::jobs::job_of,
             is_offline: crate::mount::jobs::is_offline,
-            is_copying: crate::mount::jobs::is_copying,
             endpoint: config.hub.mounted_url(),
             files: files.clone(),
             meta: meta.clone(),
@@ -162,8 +158,33 @@ impl Parts {
                 stop.broken(format!("{} was unmounted externally", point.display()));
             }
         });
-        Ok(files)
+        Ok((files, cluster))
     }
+}
+
+/// Makes the parts through which the mount and the endpoint get files.
+fn connect(node: &Arc<RunningNode>, cache: &ClusterCache, export: &ExportOptions) -> Result<hub::Cluster> {
+    let RunningNode { config, meta, net, clock, .. } = node.as_ref();
+    let space = NodeSpaceHost::open(node, cache);
+    let gateways = Arc::new(GatewayClient::new(net.clone(), meta.clone(), clock.clone(), cache));
+    let options = HubOptions {
+        accounts: Arc::new(hub::Names(Arc::new(export.ids.clone()))),
+        gateways: Some(Arc::clone(&gateways)),
+        recheck: config.hub.recheck()?,
+        timeout: config.hub.timeout()?,
+        contact: config.hub.contact.clone(),
+        pages: Some(Web::new(node.clone())),
+        space: Some(Arc::clone(&space)),
+        watch: Some(Arc::clone(node.load_watch()?)),
+        ..HubOptions::new(clock.clone())
+    };
+    Ok(hub::Cluster {
+        hub: Hub::new(cache, options),
+        cache: cache.clone(),
+        net: net.clone(),
+        space,
+        gateways,
+    })
 }
 
 /// Continues with the mount of the last process if possible, and mounts anew otherwise. Blocks.

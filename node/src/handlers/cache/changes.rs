@@ -217,10 +217,12 @@ impl ChangeRepo {
             Action::Pin(what) => {
                 managed_writer.pin(user, repo, what.clone(), None).await?;
                 tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, ?what, "pinned");
+                get_pinned(node, user, repo, &what).await?;
             }
             Action::PinUntil(what, until) => {
                 managed_writer.pin(user, repo, what.clone(), Some(until)).await?;
                 tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, ?what, until, "pinned");
+                get_pinned(node, user, repo, &what).await?;
             }
             Action::Unpin { commit, all_users } => {
                 outcome.was_pinned = managed_writer.unpin(user, repo, commit.as_deref(), all_users).await?;
@@ -229,4 +231,13 @@ impl ChangeRepo {
         }
         Ok(outcome)
     }
+}
+
+async fn get_pinned(node: &RunningNode, user: &User, repo: &RepoId, what: &Pinned) -> Result<()> {
+    Box::pin(node.loader()?.get_pinned(user, repo, what)).await.map_err(|error| {
+        let reason = format!(
+            "it is pinned, but some of its files are absent: {error}. `hfcache pull {repo}` tries again"
+        );
+        Error::new(error.kind(), reason)
+    })
 }

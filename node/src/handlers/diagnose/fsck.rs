@@ -42,8 +42,8 @@ impl AdminRequest for Fsck {
         }
         if findings.unheard.is_empty()
             && node.may_change_cache()
-            && let Ok(cache) = node.cache()
-            && let Err(error) = progress.during(LostFiles::new(cache).set(&files)).await
+            && let Ok(loader) = node.loader()
+            && let Err(error) = progress.during(LostFiles::new(loader).set(&files)).await
         {
             tracing::warn!(%error, "let lost files count as missing");
         }

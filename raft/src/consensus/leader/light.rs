@@ -110,7 +110,10 @@ fn changed_by(state: &dyn Read, op: &Op, inodes: &mut BTreeSet<InodeId>) {
         | Op::ReturnDelegation { ino, .. } => inodes.extend([ino]),
         Op::Touch(reads) => inodes.extend(reads.iter().map(|(ino, _)| ino)),
         Op::Recode { extents, .. } => inodes.extend(extents.iter().map(|(ino, _)| ino)),
-        Op::DelegateDirectories(dirs) | Op::RecallDirectories(dirs) => inodes.extend(dirs),
+        Op::MoveContent { from, to } => inodes.extend([from, to]),
+        Op::DelegateDirectories(all) | Op::RecallDirectories(all) | Op::SetPresence { inodes: all, .. } => {
+            inodes.extend(all)
+        }
         Op::Journal(journal) => {
             inodes.extend(&journal.returned);
             let decisions =

@@ -6,6 +6,7 @@ use crate::state::executor::{Executor, Step};
 use crate::state::record::Inode;
 use crate::state::share::share_of;
 use hfcache_base::limits::{FILE_SIZE_MAX, TOUCH_MAX};
+use hfcache_base::meta::Presence;
 use hfcache_base::meta::{Attr, Change, FileKind, Reply, SET_GID, SetAttr, SetTime, Timestamp};
 use hfcache_base::{InodeId, Kind, Result};
 
@@ -23,6 +24,7 @@ impl Executor<'_> {
         let mut inode = self.inode(ino)?.ok_or(Kind::Stale)?;
         if let Some(size) = set.size {
             match inode.attr.kind {
+                FileKind::File if size > 0 && inode.attr.is_absent() => return Err(Kind::NoData.into()),
                 FileKind::File if size <= FILE_SIZE_MAX => {}
                 FileKind::File => return Err(Kind::TooLarge.into()),
                 FileKind::Directory => return Err(Kind::IsDirectory.into()),
@@ -51,6 +53,7 @@ impl Executor<'_> {
             self.clear(&mut inode, size..u64::MAX, &mut delta)?;
             self.count_refs(delta)?;
             inode.attr.size = size;
+            inode.attr.set_presence(Presence::Present);
             inode.attr.mtime = now;
             inode.attr.data_version = self.next_version(inode.attr.data_version);
         }

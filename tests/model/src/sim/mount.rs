@@ -8,7 +8,6 @@ use bytes::Bytes;
 use hfcache_base::access::{READ, SEARCH, User, WRITE, depends_on_acl, may};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind, NewNode};
-use hfcache_base::seam::views::PLACEHOLDERS;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{Caller, Row, WriteFlags};
 use hfcache_fuse::request::{Call, FileSystem, Reply, Request};
@@ -249,8 +248,7 @@ impl Mounted for Mount {
             return Err(unexpected().into());
         };
         let mut entries = Vec::new();
-        let is_stored =
-            |row: &Row| row.name != b"." && row.name != b".." && !PLACEHOLDERS.contains(&row.ino.0);
+        let is_stored = |row: &Row| row.name != b"." && row.name != b"..";
         for row in rows.into_iter().filter(is_stored) {
             let found = match row.kind {
                 FileKind::Directory => Found::Directory,

@@ -111,17 +111,22 @@ impl SpaceHost for Host {
     }
 }
 
-fn mount(running: &Running, files: &Arc<Files>, cache: &ClusterCache) -> Result<(Mount, Arc<LoadWatch>)> {
+fn mount(
+    running: &Running,
+    files: &Arc<Files>,
+    cache: &ClusterCache,
+    options: HubOptions,
+) -> Result<(Mount, Arc<LoadWatch>, Arc<Hub>)> {
     let processes = Arc::new(Processes::default());
     let watch = LoadWatch::new(cache, "node", processes.clone());
+    let hub = Hub::new(cache, HubOptions { watch: Some(watch.clone()), ..options });
     let options = ViewsOptions {
         export: ExportOptions { root: InodeId::ROOT, ids: Ids::default() },
-        published: Box::new(PublishedCache::new(cache)),
+        published: Box::new(PublishedCache::new(hub.loader())),
         loads: watch.clone(),
         groups: Arc::new(|uid| Accounts.groups(uid)),
         job_of: hfcache_fuse::views::Job::Process,
         is_offline: |_| false,
-        is_copying: |_| false,
         endpoint: None,
         files: files.clone(),
         meta: running.meta.clone(),
@@ -129,7 +134,7 @@ fn mount(running: &Running, files: &Arc<Files>, cache: &ClusterCache) -> Result<
         handover: HandoverLog::unread(),
     };
     let views = UserViews::new(options, Server::new(files.clone(), Handle::current(), Vec::new()))?;
-    Ok((Mount::new(views, processes), watch))
+    Ok((Mount::new(views, processes), watch, hub))
 }
 
 impl Observer {
@@ -144,9 +149,8 @@ impl Observer {
         };
         let files = Files::new(options, running.meta.clone(), running.store.clone())?;
         let cache = ClusterCache::new(&files, InodeId::ROOT);
-        let hub =
-            Hub::new(&cache, HubOptions { accounts: Arc::new(Accounts), ..HubOptions::new(clock.clone()) });
-        Ok(Self { hub, mount: mount(running, &files, &cache)?.0 })
+        let options = || HubOptions { accounts: Arc::new(Accounts), ..HubOptions::new(clock.clone()) };
+        Ok(Self { hub: Hub::new(&cache, options()), mount: mount(running, &files, &cache, options())?.0 })
     }
 }
 
@@ -182,9 +186,7 @@ impl Parts {
             ..UpstreamOptions::default()
         });
         net.serve(ServiceId::Hub, GatewayService::new(upstream, &cache, space.clone(), Arc::new(Accounts))?);
-        let (mount, watch) = mount(&running, &files, &cache)?;
         let options = HubOptions {
-            watch: Some(watch.clone()),
             accounts: Arc::new(Accounts),
             gateways: Some(gateways.clone()),
             space: Some(space.clone()),
@@ -192,9 +194,10 @@ impl Parts {
             timeout: TIMEOUT,
             ..HubOptions::new(clock.clone())
         };
+        let (mount, watch, hub) = mount(&running, &files, &cache, options)?;
         let parts = Arc::new(Self {
-            hub: Hub::new(&cache, options),
-            lost: LostFiles::new(&cache),
+            lost: LostFiles::new(hub.loader()),
+            hub,
             mount,
             watch,
             observer: Observer::new(&running, &clock)?,

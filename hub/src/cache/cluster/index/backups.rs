@@ -3,7 +3,7 @@
 
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
-use crate::layout::paths::{EVICTED, HUB};
+use crate::layout::paths::{HUB, NOTES};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::MetaView;
@@ -11,7 +11,7 @@ use hfcache_base::{InodeId, Result};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Both are in [`EVICTED`], which the mount does not list. The times of the files count.
+/// Both are in [`NOTES`], which the mount does not list. The times of the files count.
 const LAST_BACKUP: &str = ".last-backup";
 const REMOVED: &str = ".removed";
 
@@ -26,28 +26,28 @@ impl Store {
 /// When the cache in `root` was last backed up without an error.
 pub fn last_backup(view: &dyn MetaView, root: InodeId) -> Option<Timestamp> {
     let hub = view.lookup(root, HUB.as_bytes()).ok()?;
-    let notes = view.lookup(hub.ino, EVICTED.as_bytes()).ok()?;
+    let notes = view.lookup(hub.ino, NOTES.as_bytes()).ok()?;
     Some(view.lookup(notes.ino, LAST_BACKUP.as_bytes()).ok()?.mtime)
 }
 
 fn removed_dir() -> String {
-    format!("{EVICTED}/{REMOVED}")
+    format!("{NOTES}/{REMOVED}")
 }
 
 impl BackupNotes {
     /// From now on, removals are recorded.
     pub(crate) async fn begin(&self) -> Result<()> {
-        self.0.evicted().make_top().await?;
+        self.0.make_notes().await?;
         self.0.dir(&removed_dir()).await.map(drop)
     }
 
     pub(crate) async fn note_backup(&self) -> Result<()> {
         self.begin().await?;
-        self.renew(&format!("{EVICTED}/{LAST_BACKUP}")).await
+        self.renew(&format!("{NOTES}/{LAST_BACKUP}")).await
     }
 
     pub(crate) async fn last_backup(&self) -> Result<Option<Timestamp>> {
-        Ok(self.0.find(&format!("{EVICTED}/{LAST_BACKUP}")).await?.map(|file| file.mtime))
+        Ok(self.0.find(&format!("{NOTES}/{LAST_BACKUP}")).await?.map(|file| file.mtime))
     }
 
     pub(crate) async fn note_removal(&self, id: &RepoId) -> Result<()> {

@@ -33,6 +33,16 @@ pub(crate) struct CommitFiles {
 }
 
 impl CommitFiles {
+    /// Only known for the result of [`RepoView::commits`].
+    pub(crate) fn is_absent(&self) -> bool {
+        self.snapshot.as_ref().is_some_and(Attr::is_absent)
+    }
+
+    /// The bytes that eviction frees if no file of the commit has a name.
+    pub(crate) fn list_bytes(&self) -> u64 {
+        self.list.as_ref().map_or(0, |list| list.allocated)
+    }
+
     /// The one whose modification time is the last use.
     pub(crate) fn use_file(&self) -> Option<&Attr> {
         self.origin.as_ref().or(self.list.as_ref()).or(self.snapshot.as_ref())
@@ -157,7 +167,7 @@ impl<'a> RepoView<'a> {
         // Only a commit without both needs the snapshot for its record.
         let is_bare = matches!((&origin, &list), (Ok(None), Ok(None)));
         let snapshot = if is_bare { self.find(SNAPSHOTS, commit)? } else { None };
-        Ok(CommitFiles { origin: origin?, list: list?, snapshot })
+        Ok(CommitFiles { origin: origin?, list: list?.filter(|list| !list.is_absent()), snapshot })
     }
 
     /// All commits of which something is in the cache.
@@ -169,7 +179,7 @@ impl<'a> RepoView<'a> {
         }
         for (name, attr) in self.some_entries(TREES, usize::MAX)? {
             let Some(commit) = commit_of_entry(&name) else { continue };
-            commits.entry(commit.to_owned()).or_default().list = Some(attr);
+            commits.entry(commit.to_owned()).or_default().list = Some(attr).filter(|list| !list.is_absent());
         }
         for (name, attr) in self.some_entries(ORIGINS, usize::MAX)? {
             if let Some(files) = name.strip_suffix(".json").and_then(|commit| commits.get_mut(commit)) {

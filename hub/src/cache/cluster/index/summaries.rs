@@ -70,7 +70,7 @@ impl Store {
         } else {
             if glance.has_pins {
                 let pins = repo.pins().await?;
-                let commits = repo.commits().await?;
+                let commits = repo.stored_commits().await?;
                 summary.pinned = commits.iter().filter(|commit| pins.keep(commit)).count() as u64;
             }
             if glance.has_unfinished_files {
@@ -111,7 +111,8 @@ impl Glance {
 
     fn of(repo: &RepoView<'_>, kind: RepoKind, records_use: bool) -> Result<Self> {
         let mut glance = Self::default();
-        let commits = repo.commits()?;
+        let mut commits = repo.commits()?;
+        commits.retain(|_, files| !files.is_absent());
         let main = glance.add_refs(repo, &commits)?;
         let blobs = glance.add_blobs(repo)?;
         glance.has_pins = repo.part(PINS)?.is_some_and(|pins| pins.size > 0);
@@ -135,7 +136,7 @@ impl Glance {
         let facts = record.list.clone().unwrap_or_default();
         glance.add_snapshot(repo, files.snapshot.as_ref(), record.list.as_ref(), &blobs, kind)?;
         if let Some(etag) = &facts.unread_card {
-            glance.has_unread_card = repo.find(BLOBS, etag)?.is_some();
+            glance.has_unread_card = repo.find(BLOBS, etag)?.is_some_and(|card| !card.is_absent());
         }
         (glance.summary.task, glance.summary.license) = (facts.task.clone(), facts.license.clone());
         glance.shown = Some((commit.clone(), facts));
@@ -172,7 +173,7 @@ impl Glance {
         let mut blobs = BTreeMap::from_iter(repo.some_entries(BLOBS, SAMPLE)?);
         let is_sample = blobs.len() >= SAMPLE;
         self.has_unfinished_files = !is_sample && !blobs.keys().all(|name| is_etag(name));
-        blobs.retain(|name, _| is_etag(name));
+        blobs.retain(|name, blob| is_etag(name) && !blob.is_absent());
         self.is_unusual |= blobs.values().any(|blob| blob.kind != FileKind::File);
         let summary = &mut self.summary;
         // Imports and shared directories only have access times.
@@ -202,7 +203,8 @@ impl Glance {
             if link.kind == FileKind::Symlink {
                 let target = String::from_utf8_lossy(&repo.view.readlink(link.ino)?).into_owned();
                 let etag = split_last(&target).1;
-                self.is_unusual |= !blobs.contains_key(etag) && repo.find(BLOBS, etag)?.is_none();
+                self.is_unusual |=
+                    !blobs.contains_key(etag) && repo.find(BLOBS, etag)?.is_none_or(|blob| blob.is_absent());
             }
         }
         let unlisted = ListFacts::default();

@@ -31,6 +31,11 @@ pub trait Programs: Send + Sync {
         Ok(BTreeSet::new())
     }
 
+    /// The token for the Hub that the clients of this thread's program would use.
+    async fn token_of(&self, _thread: u32) -> Option<String> {
+        None
+    }
+
     /// The answers of all other nodes to [`crate::ClusterCache::open_files_in`]. Fails if a node that runs gives none.
     async fn open_elsewhere(&self, _repo: InodeId) -> Result<BTreeSet<InodeId>> {
         Ok(BTreeSet::new())

@@ -6,7 +6,7 @@ use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::index::repo_view::entries;
 use crate::cache::cluster::memory::{Version, version};
 use crate::cache::io::{CacheIo, random_suffix};
-use crate::layout::paths::{EVICTED, HUB, INCOMPLETE, WITHDRAWN};
+use crate::layout::paths::{HUB, INCOMPLETE, NOTES, WITHDRAWN};
 use crate::layout::record::RECORD;
 use crate::layout::repo_id::RepoId;
 use crate::layout::withdrawal::{Withdrawal, Withdrawn, key_of};
@@ -29,7 +29,7 @@ type Stored = Option<(Version, Option<Vec<Vec<u8>>>)>;
 
 fn read_stored(view: &dyn MetaView, root: InodeId, known: Option<Version>) -> Result<Stored> {
     let below = |dir: InodeId, name: &str| view.lookup(dir, name.as_bytes());
-    let dir = below(root, HUB).and_then(|hub| below(below(hub.ino, EVICTED)?.ino, WITHDRAWN));
+    let dir = below(root, HUB).and_then(|hub| below(below(hub.ino, NOTES)?.ino, WITHDRAWN));
     let Some(dir) = if_found(dir)? else { return Ok(None) };
     if known == Some(version(&dir)) {
         return Ok(Some((version(&dir), None)));
@@ -43,7 +43,7 @@ fn read_stored(view: &dyn MetaView, root: InodeId, known: Option<Version>) -> Re
 }
 
 fn path_of(name: &str) -> String {
-    format!("{EVICTED}/{WITHDRAWN}/{name}")
+    format!("{NOTES}/{WITHDRAWN}/{name}")
 }
 
 fn part_path(id: &RepoId, number: usize) -> String {
@@ -148,7 +148,7 @@ impl Withdrawals {
     }
 
     async fn dir(&self) -> Result<Attr> {
-        self.0.evicted().make_top().await?;
+        self.0.make_notes().await?;
         self.0.dir(&path_of("")).await
     }
 

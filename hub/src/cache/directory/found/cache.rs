@@ -6,7 +6,7 @@ use crate::cache::directory::hashing::hash;
 use crate::cache::directory::place::Place;
 use crate::layout::etag::{Naming, is_etag};
 use crate::layout::origin::Origin;
-use crate::layout::paths::{ABSENT, BLOBS, ORIGINS, REFS, SNAPSHOTS, TREES};
+use crate::layout::paths::{BLOBS, NO_EXIST, ORIGINS, REFS, SNAPSHOTS, TREES};
 use crate::rules::names::{commit_of_entry, is_ref, parse_ref};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Error, ErrorKind, Result};
@@ -74,7 +74,7 @@ impl Reader<'_> {
         let origin = self.dir.join(ORIGINS).join(format!("{commit}.json")).read(TEXT_MAX);
         let mut found = FoundCommit {
             commit: commit.to_owned(),
-            absent: self.dir.join(ABSENT).join(commit).names_below()?,
+            absent: self.dir.join(NO_EXIST).join(commit).names_below()?,
             unchecked: origin.ok().and_then(|json| Origin::parse(&json)).map_or(0, |origin| origin.unchecked),
             ..FoundCommit::default()
         };

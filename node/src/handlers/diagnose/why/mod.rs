@@ -145,6 +145,15 @@ impl AdminRequest for Why {
                 |view: &dyn MetaView| require(view, user, &node.paths.look_up_for(view, &names, user)?, READ);
             node.meta.read_known(may_read).await.map_err(|_| self.forbidden())?;
         }
+        if attr.is_absent() {
+            let user = self.user.clone().unwrap_or(User::SUPERUSER);
+            let absence = PublishedCache::new(node.loader()?).explain_absence(&attr, &user).await?;
+            let reason = format!("{} {absence}", describe(&node.paths, &asked.join(&b'/')));
+            return Err(Error::new(
+                Kind::NotFound,
+                self.refusal(node, &asked, &names).await?.unwrap_or(reason),
+            ));
+        }
         let parts = node.meta.read_known(|view| parts(view, &attr)).await?;
         let mut map = node.map_with_light_members(true).await?;
         map.nodes.retain(|id, _| !id.is_light() || *id == node.net.me());
@@ -233,15 +242,6 @@ impl Why {
         let shown = describe(&node.paths, &path);
         if let Some(reason) = self.refusal(node, names, names).await? {
             return Ok(Error::new(Kind::NotFound, reason));
-        }
-        if let Some([hub, below @ ..]) = names.strip_prefix(node.paths.subdir.as_slice())
-            && hub == HUB.as_bytes()
-        {
-            let below = Vec::from_iter(below.iter().map(|name| String::from_utf8_lossy(name).into_owned()));
-            let user = self.user.clone().unwrap_or(User::SUPERUSER);
-            if let Some(reason) = PublishedCache::new(node.cache()?).explain_absence(&below, &user).await? {
-                return Ok(Error::new(Kind::NotFound, format!("{shown} {reason}")));
-            }
         }
         let mut deleted = None;
         if self.user.is_none() {

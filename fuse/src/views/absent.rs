@@ -1,0 +1,139 @@
+//! Lets programs use files whose bytes are absent (docs/adr/0030-names-outlive-bytes.md). All requests to the inner
+//! file system pass through here.
+//!
+//! Opening such a file waits until it is back. Nobody waits in a lookup, during which the kernel locks the directory.
+
+use super::UserViews;
+use crate::request::{Answer, Call, Reply, Request};
+use hfcache_base::access::User;
+use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::seam::views::PRESENCE;
+use hfcache_base::{InodeId, Kind, Result};
+use hfcache_files::Caller;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How often a file may be evicted again before the program that has waited for it gets an error.
+const FETCHES_MAX: usize = 3;
+
+impl UserViews {
+    pub(super) fn pass_on(&self, request: Request) -> Answer {
+        let is_concerned = match &request.call {
+            Call::Getxattr { name, .. } => name.starts_with(PRESENCE.as_bytes()),
+            Call::Open { .. } | Call::Read { .. } | Call::Copy { .. } => true,
+            Call::Lookup { .. } | Call::Getattr | Call::Readdir { .. } | Call::Rmdir { .. } => true,
+            _ => false,
+        };
+        match self.me.upgrade() {
+            Some(views) if is_concerned => Box::pin(views.serve_absent(request)),
+            _ => self.inner.serve(request),
+        }
+    }
+
+    async fn serve_absent(self: Arc<Self>, request: Request) -> Result<Reply> {
+        let Request { caller, pid, ino, call } = request;
+        let ask = || self.inner.serve(Request { caller, pid, ino, call: call.clone() });
+        let published = &self.options.published;
+        match &call {
+            Call::Lookup { name } => {
+                let mut answer = ask().await;
+                if answer.as_ref().is_err_and(|e| e.kind() == Kind::NotFound)
+                    && let Ok(name) = str::from_utf8(name)
+                    && published
+                        .revive(&self.in_cluster(caller, vec![caller.gid]), ino, name)
+                        .await
+                        .unwrap_or(false)
+                {
+                    answer = ask().await;
+                }
+                self.unless_hopeless(caller, answer?).await
+            }
+            Call::Getattr => self.unless_hopeless(caller, ask().await?).await,
+            Call::Readdir { .. } => Box::pin(self.listed_rows(caller, pid, ino, call)).await,
+            Call::Getxattr { name, .. } => {
+                let name = name[PRESENCE.len()..].to_vec();
+                match self.inner.serve(Request { caller, pid, ino, call: Call::Lookup { name } }).await? {
+                    Reply::Entry(entry) => Ok(Reply::Value(vec![entry.attr.presence() as u8])),
+                    _ => Err(Kind::Internal.into()),
+                }
+            }
+            Call::Rmdir { name } => match ask().await {
+                Err(e) if e.kind() == Kind::NotEmpty && self.opener(caller, pid).uid == 0 => {
+                    let dir = self.find(caller, ino, name).await?.ok_or(Kind::NotFound)?;
+                    if published.remove_unlisted(&dir.attr).await? { ask().await } else { Err(e) }
+                }
+                answer => answer,
+            },
+            _ => {
+                for _ in 0..FETCHES_MAX {
+                    match ask().await {
+                        Err(e) if e.kind() == Kind::NoData => Box::pin(self.fetch(caller, pid, ino)).await?,
+                        answer => return answer,
+                    }
+                }
+                Err(Kind::Io.into())
+            }
+        }
+    }
+
+    async fn fetch(&self, caller: Caller, thread: u32, file: InodeId) -> Result<()> {
+        let user = self.in_cluster(caller, self.with_groups(caller).await.gids);
+        self.options.published.fetch(&user, thread, file).await
+    }
+
+    fn in_cluster(&self, caller: Caller, groups: Vec<u32>) -> User {
+        let ids = &self.options.export.ids;
+        let gids = groups.into_iter().map(|gid| ids.identity(caller.uid, gid).gid).collect();
+        User { uid: ids.identity(caller.uid, caller.gid).uid, gids }
+    }
+
+    /// Clients report a download as done if they find its path. So a file that nothing can bring is not found.
+    async fn unless_hopeless(&self, caller: Caller, mut reply: Reply) -> Result<Reply> {
+        if let Reply::Entry(entry) | Reply::Attr(entry) = &mut reply
+            && is_absent_file(&entry.attr)
+        {
+            let is_open = self.options.files.in_use(entry.attr.ino).0 > 0;
+            let can_return = self.options.published.can_return(&entry.attr, self.opener(caller, 0).uid);
+            if !is_open && !can_return.await.unwrap_or(true) {
+                return Err(Kind::NotFound.into());
+            }
+            // A gateway may come or go, and an inode keeps no trace of that.
+            entry.attr_ttl = Duration::ZERO;
+        }
+        Ok(reply)
+    }
+
+    /// A page of a listing. Only the last one is empty.
+    async fn listed_rows(&self, caller: Caller, pid: u32, dir: InodeId, mut call: Call) -> Result<Reply> {
+        loop {
+            let request = Request { caller, pid, ino: dir, call: call.clone() };
+            let Reply::Rows(mut rows) = self.inner.serve(request).await? else {
+                return Err(Kind::Internal.into());
+            };
+            let (Some(last), Call::Readdir { cookie, .. }) = (rows.last(), &mut call) else {
+                return Ok(Reply::Rows(rows));
+            };
+            *cookie = last.cookie;
+            let named = rows.iter().filter(|row| !matches!(&row.name[..], b"." | b".."));
+            let entries = named.map(|row| (row.name.clone(), row.ino)).collect();
+            let unlisted = match self.options.published.unlisted(dir, entries).await {
+                // A light member may have nobody to ask.
+                Err(_) if self.options.files.is_in_outage() => Vec::new(),
+                unlisted => unlisted?,
+            };
+            rows.retain(|row| !unlisted.contains(&row.ino));
+            for row in &mut rows {
+                // Only a lookup decides whether such a file is found.
+                row.entry.take_if(|entry| is_absent_file(&entry.attr));
+            }
+            if !rows.is_empty() {
+                return Ok(Reply::Rows(rows));
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+fn is_absent_file(attr: &Attr) -> bool {
+    attr.kind == FileKind::File && attr.is_absent()
+}

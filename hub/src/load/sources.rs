@@ -1,0 +1,71 @@
+//! Finds the bytes of an absent file without a gateway: in another repository, or in the local copy of this node.
+
+use super::FileLoader;
+use crate::cache::cluster::ExistingRepo;
+use crate::cache::cluster::content::{Content, PIECE};
+use crate::cache::cluster::entries::if_found;
+use crate::cache::cluster::store::Store;
+use crate::layout::etag::Naming;
+use crate::layout::paths::BLOBS;
+use crate::layout::repo_id::RepoId;
+use crate::layout::tree::RepoFile;
+use hfcache_base::meta::{Attr, Presence};
+use hfcache_base::{Error, Kind, Result};
+
+impl FileLoader {
+    /// Returns whether the file was absent, and is back.
+    pub(super) async fn recover(&self, repo: &ExistingRepo, commit: &str, path: &str) -> Result<bool> {
+        let id = &repo.id;
+        let Some(etag) = repo.entry(commit, path.to_owned()).await?.etag else { return Ok(false) };
+        let Some(blob) = self.store.find(&id.blob_path(&etag)).await?.filter(Attr::is_absent) else {
+            return Ok(false);
+        };
+        if blob.presence() == Presence::Lost {
+            return Ok(self.store.blobs().copy_sound_duplicate(id, &etag).await?
+                || copy_local(&self.store, id, &etag, &blob).await?);
+        }
+        if repo.store.blobs().find_duplicate(&etag, false).await?.is_none() {
+            return Ok(false);
+        }
+        // It enters the cache again, so the same rules and limits apply as for a download.
+        let entrance = self.store.entrance().await?;
+        let about = repo.tree(commit).await?.map(|tree| tree.about["info"].clone()).unwrap_or_default();
+        if entrance.check_repo(id, &about).and_then(|()| entrance.check_file(path)).is_err() {
+            return Ok(false);
+        }
+        let uid = repo.store.user.as_ref().map(|user| user.uid);
+        let store = self.store.billing().for_download(id, commit, blob.size, uid, &self.accounts).await?;
+        let _room = match &self.space {
+            Some(space) => {
+                let file = RepoFile::of_blob(path.to_owned(), etag.clone(), blob.size);
+                Some(
+                    space
+                        .reserve_file(id, commit, &file, false)
+                        .await
+                        .map_err(|_| Error::from(Kind::NoSpace))?,
+                )
+            }
+            None => None,
+        };
+        store.blobs().copy_duplicate(&repo.store, id, &etag).await
+    }
+}
+
+/// Stores a lost blob again from the local copy on this node, if that has all of it.
+async fn copy_local(store: &Store, id: &RepoId, etag: &str, lost: &Attr) -> Result<bool> {
+    let Some(content) = if_found(Content::open(&store.files, lost.ino).await)? else { return Ok(false) };
+    if !content.is_local(lost.size) {
+        return Ok(false);
+    }
+    let mut draft = store.draft(&store.dir(&id.path(BLOBS)).await?, etag).await?;
+    while draft.len() < lost.size {
+        let Ok(piece) = content.read_exact(draft.len(), PIECE.min(lost.size - draft.len())).await else {
+            return Ok(false);
+        };
+        draft.append(&piece).await?;
+    }
+    if draft.content().hash(lost.size, Naming::of(etag)).await? != etag {
+        return Ok(false);
+    }
+    store.blobs().publish_blob(draft, id, etag).await.map(|()| true)
+}
