@@ -8,7 +8,7 @@ use crate::socket::{bind_for_all, listen_tcp};
 use crate::units;
 use anyhow::{Context, Result};
 use hfcache_base::meta::Timestamp;
-use hfcache_base::seam::{Meta, Net, ServiceId};
+use hfcache_base::seam::{Net, ServiceId};
 use hfcache_fuse::export::Ids;
 use hfcache_hub::{
     AccountNames, CacheSpace, ClusterCache, EndpointThreads, GatewayClient, GatewayService, Hub,

@@ -23,6 +23,7 @@ use crate::layout::pins::{Pin, Pinned, Pins};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::RepoFile;
 use files::Directory;
+use hfcache_base::meta::Presence;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::views::outside_view;
 use import_session::{ImportGuard, ImportSink};
@@ -138,13 +139,27 @@ impl PlainRepo {
         &self.dir
     }
 
-    /// Whether it has a directory, or a link to one. The placeholder of an evicted one does not count.
+    /// Whether it has a directory, or a link to one.
     pub fn exists(&self) -> Result<bool> {
-        let about = files::if_found(stored::stored_metadata(&self.dir.join(".")));
+        let about = files::if_found(self.dir.join(".").symlink_metadata());
         match about {
             Err(e) if e.kind() == ErrorKind::PermissionDenied => Ok(self.dir.try_exists()?),
             about => Ok(about?.is_some()),
         }
+    }
+
+    /// Whether the cache only has the names of a commit, or with `None` of the whole repository.
+    pub fn is_absent(&self, commit: Option<&str>) -> bool {
+        let path = commit.map_or_else(|| self.id.directory(), |commit| self.id.snapshot_path(commit));
+        stored::presence(&self.cache.path().join(path)) != Presence::Present
+    }
+
+    /// The files of a commit that are absent, each with its place. Opening it brings the file back.
+    pub fn absent_files(&self, commit: &str) -> Result<Vec<(String, PathBuf)>> {
+        let absent =
+            wait(self.repo.snapshot(commit))?.into_iter().filter(|entry| entry.presence != Presence::Present);
+        let place = |path: &str| self.cache.path().join(self.id.file_path(commit, path));
+        Ok(absent.map(|entry| (entry.path.clone(), place(&entry.path))).collect())
     }
 
     /// Whether its directory is empty, and only says who may read it.

@@ -128,7 +128,7 @@ impl Inspector<'_> {
                 }
             }
         }
-        for commit in self.repo.commits().await? {
+        for commit in self.repo.stored_commits().await? {
             if only.is_some_and(|only| only != commit) {
                 continue;
             }

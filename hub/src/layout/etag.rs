@@ -16,7 +16,7 @@ pub(crate) fn hex(digest: impl AsRef<[u8]>) -> String {
 }
 
 /// Whether this can be the name of a blob.
-pub(crate) fn is_etag(text: &str) -> bool {
+pub fn is_etag(text: &str) -> bool {
     is_hex(text, 40) || is_hex(text, 64)
 }
 

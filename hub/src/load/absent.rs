@@ -130,6 +130,12 @@ impl FileLoader {
         if absent().await?.is_some() { Err(Kind::Stale.into()) } else { Ok(()) }
     }
 
+    /// Waits until these files have their bytes.
+    pub async fn get_inodes(&self, user: &User, files: Vec<InodeId>) -> Result<()> {
+        let get = |file| self.get_inode(self.job(user, 0), file);
+        stream::iter(files).map(get).buffer_unordered(CONCURRENT_FILES).try_collect().await
+    }
+
     /// Brings back the files that a pin keeps. For a whole repository, these are the files of its path in `.by-name`.
     pub async fn get_pinned(&self, user: &User, id: &RepoId, what: &Pinned) -> Result<()> {
         let Some(repo) = self.store.as_user(Some(user)).existing(id).await? else { return Ok(()) };

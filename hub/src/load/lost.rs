@@ -13,7 +13,6 @@ use crate::layout::paths::{BLOBS, LOST, LOST_LOCK, TREES};
 use hfcache_base::access::User;
 use hfcache_base::meta::Presence;
 use hfcache_base::meta::{Attr, FileKind, Timestamp};
-use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::Entry;
 use std::collections::BTreeSet;

@@ -83,7 +83,7 @@ impl ManagedWriter {
         Box::pin(async move {
             let entrance = Entrance::new(Arc::new(Rules::new(rules)?), Arc::default());
             let mut found = Vec::new();
-            for (id, _) in self.store.repos(None).await? {
+            for (id, _) in self.store.repos(None).await?.into_iter().filter(|(_, dir)| !dir.is_absent()) {
                 let reason = self.violation(&entrance, &id, !rules.deny_files.is_empty()).await?;
                 found.extend(reason.map(|reason| (id, reason)));
             }
@@ -99,7 +99,7 @@ impl ManagedWriter {
         else {
             return Ok(None);
         };
-        for commit in repo.commits().await? {
+        for commit in repo.stored_commits().await? {
             if entrance.has_licenses() {
                 let mut about =
                     repo.tree(&commit).await?.map(|tree| tree.about["info"].clone()).unwrap_or_default();

@@ -3,6 +3,7 @@
 //! and asks an [`EntryRestore`] about them.
 
 mod check;
+mod refill;
 mod trashed;
 pub(crate) mod undo;
 

@@ -4,10 +4,11 @@ use super::RunningNode;
 use super::call::{FilePart, StatusRequest, ask_for};
 use futures::{StreamExt, stream};
 use hfcache_base::limits::{MIB, READDIR_PAGE, SMALL_COPY_MAX};
-use hfcache_base::meta::FileKind;
+use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::{Meta, Net};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result};
 use hfcache_files::{Caller, Files, OpenMode, turn_of};
+use hfcache_hub::is_etag;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,11 +67,12 @@ pub fn add(all: &mut Vec<Part>, ino: InodeId, size: u64) {
     }
 }
 
-/// Calls `visit` with each file at or below an inode, and its size. Does not follow links.
-pub async fn walk(meta: &dyn Meta, top: InodeId, mut visit: impl FnMut(InodeId, u64)) -> Result<()> {
+/// Calls `visit` with each file at or below an inode. Does not follow links, and passes over the absent directories
+/// and blobs that listings leave out.
+pub async fn walk(meta: &dyn Meta, top: InodeId, mut visit: impl FnMut(&Attr)) -> Result<()> {
     let attr = meta.read_known(|view| view.attr(top)).await?;
     if attr.kind != FileKind::Directory {
-        (attr.kind == FileKind::File).then(|| visit(top, attr.size));
+        (attr.kind == FileKind::File).then(|| visit(&attr));
         return Ok(());
     }
     let mut todo = vec![(top, 0)];
@@ -80,8 +82,10 @@ pub async fn walk(meta: &dyn Meta, top: InodeId, mut visit: impl FnMut(InodeId, 
             meta.read_known(|view| Ok(view.readdir(dir, cookie, READDIR_PAGE).unwrap_or_default())).await?;
         for row in &rows {
             match row.attr.kind {
-                FileKind::Directory => todo.push((row.attr.ino, 0)),
-                FileKind::File => visit(row.attr.ino, row.attr.size),
+                FileKind::Directory if !row.attr.is_absent() => todo.push((row.attr.ino, 0)),
+                FileKind::File if !row.attr.is_absent() || !str::from_utf8(&row.name).is_ok_and(is_etag) => {
+                    visit(&row.attr)
+                }
                 _ => {}
             }
         }

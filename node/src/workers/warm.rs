@@ -4,7 +4,7 @@ use super::{Next, Worker};
 use crate::running::RunningNode;
 use crate::running::orders::{KeptStatus, Order};
 use crate::running::read_ahead::{add, walk, warm};
-use hfcache_base::meta::{Subject, Usage};
+use hfcache_base::meta::{Attr, Subject, Usage};
 use hfcache_base::seam::{Chunks, LocalKey, MetaView, MonotonicTime};
 use hfcache_base::{InodeId, Result};
 use std::collections::BTreeMap;
@@ -88,7 +88,7 @@ impl KeepWarm {
         let mut missing = Vec::new();
         let mut bytes = 0;
         let mut of = 0;
-        let look = |ino, size| {
+        let look = |&Attr { ino, size, .. }: &Attr| {
             let content = meta.read_stale().content(ino);
             of += size;
             if content.is_ok_and(|(attr, content)| {

@@ -2,7 +2,7 @@
 
 use super::readers::{self, ReaderNames};
 use super::summary::summarize;
-use super::{CacheOptions, ago, copies, node_with_cache, now, readable, require_commit, scan, select};
+use super::{CacheOptions, ago, copies, node_with_cache, now, readable, require_commit, scan, select_stored};
 use crate::commands::prelude::*;
 use clap::ValueEnum;
 use hfcache_base::meta::Timestamp;
@@ -144,7 +144,7 @@ impl LsCommand {
             .map(|()| 0);
         }
         let mut repos = Vec::new();
-        for repo in if detailed { select(&cache, &self.repos)? } else { readable(&cache)? } {
+        for repo in if detailed { select_stored(&cache, &self.repos)? } else { readable(&cache)? } {
             match self.named_commits(&cache, &repo)? {
                 Some(commits) => repos.push(scan_some(&cache, &repo, commits)?),
                 None => repos.extend(scan(&[repo])),

@@ -190,6 +190,19 @@ fn select(cache: &PlainCache, wanted: &[RepoAt]) -> Result<Vec<PlainRepo>> {
     Ok(found)
 }
 
+/// Like [`select`], for commands that show or read content. Scripts ask them whether something is stored.
+fn select_stored(cache: &PlainCache, wanted: &[RepoAt]) -> Result<Vec<PlainRepo>> {
+    let found = select(cache, wanted)?;
+    for at in wanted {
+        let repo = cache.find(&at.id).with_context(|| format!("look up {}", at.id))?;
+        let commit = at.revision.as_ref().map(|revision| require_commit(&repo, at, revision)).transpose()?;
+        if repo.is_absent(commit.as_deref()) {
+            bail!("{at} is not in the cache, because it was evicted; `hfcache pull {at}` gets it again");
+        }
+    }
+    Ok(found)
+}
+
 /// Up to three repositories that this user can read, and whose names contain this one or are much like it.
 fn near_names(cache: &PlainCache, typed: &hfcache_hub::RepoId) -> Vec<String> {
     let typed = typed.to_string().to_lowercase();

@@ -1,6 +1,6 @@
 //! `hfcache verify`.
 
-use super::{CacheOptions, node_of, require_commit, select, short, stored};
+use super::{CacheOptions, node_of, require_commit, select_stored, short, stored};
 use crate::commands::prelude::*;
 use crate::commands::terminal::{progress_bar, spinner};
 use hfcache_hub::{Defect, DefectiveFile, PlainCache, RepoAt, RepoId, Verification, Verified};
@@ -123,7 +123,7 @@ impl VerifyCommand {
         let mut verification = Verification::with_node(move |path, is_sha256| {
             stored::ask(data.as_deref(), path, is_sha256).map_err(|e| std::io::Error::other(format!("{e:#}")))
         });
-        for repo in select(cache, &self.repos)? {
+        for repo in select_stored(cache, &self.repos)? {
             let named: Vec<&RepoAt> = self.repos.iter().filter(|at| at.id == repo.id).collect();
             let mut only = Vec::new();
             for at in &named {

@@ -14,6 +14,7 @@ use hfcache_node::mount::paths::resolve;
 use hfcache_node::units::list;
 use indicatif::ProgressBar;
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::str::FromStr;
 
 /// More files of a commit do not fit into a request.
@@ -26,7 +27,7 @@ const FILES_MAX: usize = 100_000;
     With --keep, the command returns at once, and leaves a standing order: these nodes fetch everything in the directory or \
     repository, also later files, and evict none of it for other copies. New and replaced nodes whose names match catch up by \
     themselves.\n\n\
-    The repositories must be in the cluster; `hfcache pull` downloads them. Links in directories are not followed.\n\n\
+    The cluster must know the repositories; `hfcache pull` downloads new ones. Evicted files come back. Links in directories are not followed.\n\n\
     EXAMPLES:\n  \
     hfcache warm org/model                           on this node\n  \
     hfcache warm org/model@v1.0 --nodes node1,node2 --include '*.safetensors'\n  \
@@ -139,6 +140,14 @@ impl WarmCommand {
                     let all = repo.files(&commit).with_context(|| format!("list the files of {at}"))?;
                     let wanted = all.into_iter().filter(|file| is_wanted(&file.path));
                     files.extend(wanted.map(|file| (InodeId(file.inode.1), file.size)));
+                    for (path, place) in
+                        repo.absent_files(&commit)?.into_iter().filter(|(path, _)| is_wanted(path))
+                    {
+                        let about = place.metadata().with_context(|| {
+                            format!("{path} of {at} was evicted, and no gateway can get it; import it again")
+                        })?;
+                        files.insert(InodeId(about.ino()), about.len());
+                    }
                     if files.len() > FILES_MAX {
                         bail!(
                             "{at} has too many files to name them; warm its directory: {}",

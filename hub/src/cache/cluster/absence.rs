@@ -129,7 +129,7 @@ impl Absence<'_> {
     }
 
     /// The blobs that the lists of these commits name, or without a list, their links.
-    pub(super) async fn published_blobs(
+    pub(crate) async fn published_blobs(
         self,
         id: &RepoId,
         commits: &BTreeSet<String>,
@@ -204,14 +204,16 @@ impl Absence<'_> {
             let additions: Vec<_> = some.iter().map(|file| add(file)).collect();
             try_join_all(additions).await?;
         }
-        if repo
-            .snapshot(commit)
-            .await?
-            .iter()
-            .all(|entry| entry.content.as_ref().is_none_or(|of| of.stat.size == 0))
-        {
-            self.mark(&id.snapshot_path(commit), Presence::Dropped).await?;
-        }
+        self.settle_commit(id, commit).await
+    }
+
+    /// Marks a commit as absent if it has absent files and no other bytes, and as present otherwise.
+    pub(crate) async fn settle_commit(self, id: &RepoId, commit: &str) -> Result<()> {
+        let entries = self.store.repo(id).snapshot(commit).await?;
+        let is_absent = entries.iter().any(|entry| entry.presence == Presence::Dropped)
+            && entries.iter().all(|entry| entry.content.as_ref().is_none_or(|of| of.stat.size == 0));
+        self.mark(&id.snapshot_path(commit), if is_absent { Presence::Dropped } else { Presence::Present })
+            .await?;
         self.settle(id).await
     }
 

@@ -307,6 +307,10 @@ impl RemovalClaim<'_> {
             if !others.is_empty() {
                 self.remove(&others).await?;
             }
+            if let Some(dir) = store.find(&id.directory()).await?.filter(|_| !named.is_empty()) {
+                // From now on, a restore of the repository undoes this, and no earlier removal.
+                unless_full(id, store.put_attribute(dir.ino, LAST_REMOVAL, &dir.ctime).await)?;
+            }
             store.absence().evict(self.lock, id, &named, to_trash).await
         };
         let evicted = evicted.await;

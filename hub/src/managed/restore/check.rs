@@ -5,8 +5,8 @@ use crate::cache::cluster::store::Store;
 use crate::cache::content_check::ContentCheck;
 use crate::layout::etag::is_etag;
 use crate::layout::paths::{
-    BLOBS, FOLDERS, NO_EXIST, RECORD_MAX, REFS, SNAPSHOTS, TREE_MAX, TREES, commit_of_folder, follow,
-    split_last,
+    BLOBS, EVICTED, FOLDERS, NO_EXIST, RECORD_MAX, REFS, SNAPSHOTS, TREE_MAX, TREES, commit_of_folder,
+    follow, split_last,
 };
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::parse_tree;
@@ -83,6 +83,7 @@ impl RestoreCheck {
         }
         match names[1..] {
             [BLOBS, etag] if is_etag(etag) => self.require_hash(entry, etag).await,
+            [BLOBS, name] if name.ends_with(EVICTED) => Err(error("no absent file needs these bytes")),
             [TREES, name] => {
                 let Some(commit) = commit_of_entry(name) else { return Ok(()) };
                 let json = self.store.open(entry).await?.read_all(TREE_MAX).await?;
@@ -120,7 +121,7 @@ impl RestoreCheck {
     }
 
     async fn require_hash(&self, file: &Attr, etag: &str) -> Result<()> {
-        if self.store.files.has_hash(file, etag).await? {
+        if file.is_absent() || self.store.files.has_hash(file, etag).await? {
             Ok(())
         } else {
             Err(error("its content is damaged"))

@@ -4,6 +4,7 @@
 //! can still stay away. Its links, branches and origin are read beforehand, and written anew if they are lost.
 
 use super::check::RestoreCheck;
+use super::refill::Refill;
 use super::trashed::{
     Removal, commit_of, emptied_meanwhile, find_removal, former_readers, is_in, is_private_download,
 };
@@ -23,8 +24,8 @@ use hfcache_base::meta::{FileKind, Timestamp};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet};
 
-const NO_SPACE: &str = "the cache has no space for it; make room, and repeat the command";
-const LOST: &str = "it was deleted from the trash while this command ran";
+pub(super) const NO_SPACE: &str = "the cache has no space for it; make room, and repeat the command";
+pub(super) const LOST: &str = "it was deleted from the trash while this command ran";
 
 /// What has come back, or would.
 #[derive(Debug, Default)]
@@ -63,7 +64,7 @@ impl ManagedWriter {
     /// See [`Self::restore`]. The paths of failures start at the directory of the repository.
     pub(super) async fn undo(
         &self,
-        check: RestoreCheck,
+        mut check: RestoreCheck,
         user: &User,
         id: &RepoId,
         commit: Option<&str>,
@@ -76,15 +77,29 @@ impl ManagedWriter {
         }
         let lock = if dry_run { None } else { Some(store.repo(id).lock_to_remove().await?) };
         let entries = store.trash().trashed(id).await?;
-        let Some(removal) = find_removal(store, id, &entries, commit).await? else { return Ok(None) };
+        let removal = find_removal(store, id, &entries, commit).await?;
+        let dir = store.find(&id.directory()).await?;
+        let last: Option<Timestamp> = match &dir {
+            Some(dir) => store.attribute(dir.ino, LAST_REMOVAL).await?,
+            None => None,
+        };
+        let is_old =
+            |removal: &Removal| commit.is_none() && last.is_some_and(|last| last > *removal.times.end());
+        if removal.as_ref().is_none_or(is_old) {
+            let mut commits = store.repo(id).commits().await?;
+            commits.retain(|other| commit.is_none_or(|commit| commit == other));
+            let done = Refill { store, id, check: &mut check, dry_run }.run(&entries, &commits).await?;
+            if done.files > 0 || !done.failed.is_empty() {
+                return Ok(Some(done));
+            }
+        }
+        let Some(removal) = removal else { return Ok(None) };
         if !may_change && !is_private_download(store, &removal).await? {
             return Ok(None);
         }
         let readers = former_readers(store, &entries, &removal).await?;
-        let dir = store.find(&id.directory()).await?;
         if let Some(dir) = &dir {
-            let last: Option<Timestamp> = store.attribute(dir.ino, LAST_REMOVAL).await?;
-            if commit.is_none() && last.is_some_and(|last| last > *removal.times.end()) {
+            if is_old(&removal) {
                 let example = removal.commits.keys().next().cloned().unwrap_or_default();
                 let reason = format!(
                     "the trash only has commits from before the last removal from {id}. To get one of them, \
@@ -121,7 +136,6 @@ impl ManagedWriter {
             {
                 store.permissions().set_readers(&dir, &readers).await?;
             }
-            let last: Option<Timestamp> = store.attribute(dir.ino, LAST_REMOVAL).await?;
             store
                 .put_attribute(
                     dir.ino,
@@ -311,6 +325,9 @@ impl<'a> Undo<'a> {
             }
             self.put_back_records(vec![origin]).await?;
         }
+        // Absent commits may have kept the names of blobs that these commits need.
+        let refill = Refill { store: self.store, id: self.id, check: &mut self.check, dry_run: self.dry_run };
+        self.done.add(refill.run(self.entries, &commits).await?);
         for dir in dirs.iter().filter(|dir| is_complete || commit_of(&dir.path).is_some()) {
             self.done.directories += 1;
             if !self.dry_run {
@@ -416,14 +433,22 @@ impl<'a> Undo<'a> {
         for some in entries.chunks(CONCURRENCY) {
             let mut admitted = Vec::new();
             for entry in some {
-                if self.exists(&entry.path).await? {
-                    continue;
+                let path = self.id.path(&entry.path);
+                match self.store.find(&path).await? {
+                    // It stands for a file that release 0.4.0 has evicted.
+                    Some(stub) if stub.is_absent() && entry.attr.kind == FileKind::Symlink => {
+                        if !self.dry_run {
+                            self.store.discard(&path).await?;
+                        }
+                    }
+                    Some(_) => continue,
+                    None => {}
                 }
                 match self.objection(entry).await? {
                     Some(reason) => failed.push((entry.path.clone(), reason)),
                     None if self.dry_run => admitted.push((*entry, None)),
                     None => {
-                        let dir = self.store.dir(split_last(&self.id.path(&entry.path)).0).await?;
+                        let dir = self.store.dir(split_last(&path).0).await?;
                         admitted.push((*entry, Some(dir.ino)));
                     }
                 }

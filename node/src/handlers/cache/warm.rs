@@ -6,7 +6,7 @@ use crate::running::node_info::ask_all;
 use crate::running::orders::{Order, is_meant, is_pattern};
 use crate::running::read_ahead::{Part, add, walk, warm};
 use futures::{StreamExt, stream};
-use hfcache_base::meta::FileKind;
+use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{ClusterMap, InodeId, Node, NodeId, NodeState};
 use std::collections::BTreeMap;
@@ -101,15 +101,17 @@ impl AdminRequest for Warm {
             let is_file = |ino: &InodeId| view.attr(*ino).is_ok_and(|attr| attr.kind == FileKind::File);
             self.files.iter().map(|(ino, _)| *ino).filter(is_file).map(Ok).chain(named).collect()
         };
+        let mut absent = Vec::new();
         let mut files = 0;
         let mut bytes = 0_u64;
         let fits = |files, bytes| files <= FILES_MAX && bytes <= BYTES_MAX;
         for top in node.meta.read_recorded(QUORUM_TIMEOUT, tops).await? {
-            let visit = |ino, size| {
+            let visit = |file: &Attr| {
                 files += 1;
-                bytes = bytes.saturating_add(size);
+                bytes = bytes.saturating_add(file.size);
                 if fits(files, bytes) {
-                    add(&mut parts, ino, size);
+                    add(&mut parts, file.ino, file.size);
+                    absent.extend(file.is_absent().then_some(file.ino));
                 }
             };
             progress.during(walk(node.meta.as_ref(), top, visit)).await?;
@@ -117,6 +119,11 @@ impl AdminRequest for Warm {
                 let reason = format!("warm at most {FILES_MAX} files and {} TiB at a time", BYTES_MAX >> 40);
                 return Err(Error::new(Kind::TooLarge, reason));
             }
+        }
+        if !absent.is_empty() {
+            let user = self.user.as_ref().unwrap_or(&User::SUPERUSER);
+            let got = progress.during(Box::pin(node.loader()?.get_inodes(user, absent))).await;
+            got.map_err(|e| e.context("get an evicted file again"))?;
         }
         let all = AtomicU64::new(0);
         let parts = parts.as_slice();
