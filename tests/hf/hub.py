@@ -10,7 +10,8 @@ without Xet. Tests control it with GET requests:
                                             ones, "BYTES NAME/PATH" for bytes sent, and "PROBE NAME/PATH" for requests of the
                                             first byte only, with which hf-hub 0.5 asks for size and hash; "TOKEN T" for requests
                                             with that token, and "FIRST NAME/PATH": when the first byte was sent (ms since 1970)
-  /_reload?repo=NAME                        reads the directory of a repository again; changes become a new commit of `main`
+  /_reload?repo=NAME                        reads the directory of a repository again; changes become a new commit of `main`.
+                                            With squash=1, the earlier commits are gone
   /_ref?repo=NAME&ref=REF&from=OTHER        gives a repository a ref such as `refs/tags/v1`, `refs/pr/1` or `refs/convert/parquet`: a
                                             commit after `main` with the files of another repository. Pull requests are those
                                             of the bot that converts weights
@@ -319,6 +320,8 @@ class Hub(BaseHTTPRequestHandler):
         with self.lock:
             if what == "reload":
                 self.repos[query["repo"]].reload()
+                if query.get("squash"):
+                    del self.repos[query["repo"]].commits[:-1]
             elif what == "ref":
                 repo = self.repos[query["repo"]]
                 repo.refs[query["ref"]] = [*repo.commits, self.repos[query["from"]].at("main")]

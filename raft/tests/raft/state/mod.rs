@@ -8,6 +8,7 @@ mod local_locks;
 mod locks;
 mod model;
 mod payers;
+mod presence;
 mod quota;
 mod rights;
 mod sessions;

@@ -1,14 +1,16 @@
 //! A path that has worked keeps working after an eviction or a loss, and looking at the cache downloads nothing.
 
-use hfcache_tests::hf::{Hub, Pins};
+use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
-use hfcache_tests::{Check, Checks, eventually, measure};
+use hfcache_tests::{Check, Checks, eventually, measure, wait};
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-const EVICTED: [&str; 11] =
-    ["view", "folder", "named", "copied", "awaited", "walked", "slow", "gone", "removed", "renamed", "gated"];
+const EVICTED: [&str; 19] = [
+    "view", "folder", "named", "copied", "awaited", "walked", "slow", "paused", "gone", "removed", "renamed",
+    "gated", "entered", "squashed", "offline", "warmed", "pinned", "imported", "shared",
+];
 
 /// Each model has weights of its own, which the cache cannot take from another.
 fn files(name: &str) -> [(&'static str, Pattern); 3] {
@@ -83,16 +85,15 @@ fn walking_neither_shows_nor_fetches(site: &Site) {
     let before = downloads(site, "walked");
     for user in ["root", "bob"] {
         let login = with_paths(site, user, "walked").job(Pins::Hub2);
-        let seen = login.ok(
-            "ls -aR /hf/hub $HF_HUB_CACHE/ /hf/hub/.by-name 2>&1 || true; find -L /hf/hub/.by-name/ 2>&1 || true; du -a /hf/hub 2>&1 || true
-             hfcache ls; python -c 'import huggingface_hub as h; print(h.scan_cache_dir().repos)'",
-        );
+        let seen = login.ok("ls -aR /hf/hub $HF_HUB_CACHE/ 2>&1 || true; du -a /hf/hub 2>&1 || true
+             hfcache ls; python -c 'import huggingface_hub as h; print(h.scan_cache_dir().repos)'");
         assert!(
             !seen.lines().any(|line| line.contains("walked")
                 && !line.contains(".locks")
                 && line != "models--acme--walked"),
             "{seen}"
         );
+        login.ok("ls ${N%/*} | grep -x walked; find -L $N/ -size +1; ls -lL $S/*");
         login.refused("hfcache ls acme/walked", "is not in the cache");
         login.refused("hfcache why $S/config.json", "downloaded again as soon as a program uses it");
     }
@@ -100,6 +101,7 @@ fn walking_neither_shows_nor_fetches(site: &Site) {
     let bob = with_paths(site, "bob", "walked").job(Pins::Hub2);
     bob.ok("cat $S/config.json >/dev/null; du -L $R; find -L $R -size +1; hfcache ls acme/walked; hfcache verify acme/walked --ignore-missing");
     bob.ok("python -c 'import huggingface_hub as h; h.scan_cache_dir()'");
+    bob.ok("cd $S; ls -l *.safetensors; du -shL model*; find . -name 'model*' | xargs stat -L");
     assert_eq!(downloads(site, "walked"), before);
 }
 
@@ -114,6 +116,65 @@ fn a_signal_ends_the_wait(site: &Site) {
     has_files(&bob, "$S");
 }
 
+fn a_pause_or_a_child_does_not_end_the_wait(site: &Site) {
+    let bob = with_paths(site, "bob", "paused");
+    site.hub.get("/_stall?on=1");
+    let reader = bob.start("echo $$ >reader; exec sha256sum $S/model.safetensors");
+    eventually("it is being downloaded", || downloads(site, "paused") == 2);
+    bob.ok("for signal in STOP CONT CHLD WINCH; do kill -$signal $(cat reader); done");
+    // The mount looks for signals five times a second.
+    wait::let_pass(Duration::from_secs(1));
+    site.hub.get("/_stall?on=0");
+    let printed = hf::successful_output(&reader.wait_with_output().expect("wait for the reader"));
+    assert!(printed.starts_with(&files("paused")[1].1.sha256()), "{printed}");
+}
+
+/// The mounts were made before the eviction, and that of the file after it.
+fn a_container_notices_nothing_but_the_wait(site: &Site) {
+    let root = with_paths(site, "root", "entered");
+    root.ok("touch /run/file; mount --bind $N/model.safetensors /run/file");
+    assert_eq!(root.ok("sha256sum </run/file | cut -c -64"), files("entered")[1].1.sha256());
+    has_files(&root, "/run/by-name");
+    has_files(&root.after("cd /run/snapshot-parent/snapshots/$C"), ".");
+    root.ok("umount /run/file /run/by-name /run/snapshot-parent");
+}
+
+fn bytes_return_from_another_commit(site: &Site) {
+    Hub::put(&site.dir("repos"), "acme/squashed", &[("README.md", Pattern::new(8, 40))]);
+    site.hub.get("/_reload?repo=acme/squashed&squash=1");
+    let bob = with_paths(site, "bob", "squashed");
+    has_files(&bob, "$S");
+}
+
+fn bytes_return_from_another_repository_or_an_import(site: &Site) {
+    for name in ["imported", "shared"] {
+        site.hub.get(&format!("/_hide?repo=acme/{name}&tokens=hf_other"));
+        let own = site.dir(name);
+        for (path, content) in files(name) {
+            std::fs::create_dir_all(own.join("images")).expect("make a folder");
+            content.write(&own.join(path)).expect("write a file");
+        }
+        let new_name = if name == "shared" { "lab/other" } else { "acme/imported" };
+        site.login("root", 0).ok(&format!("hfcache import {} --as {new_name} --public", own.display()));
+        has_files(&with_paths(site, "bob", name), "$S");
+        assert_eq!(downloads(site, name), 1);
+    }
+}
+
+fn an_offline_job_loads_by_name(site: &Site) {
+    let bob = site.login("bob", 1).job(Pins::Hub2).after("export HF_HUB_OFFLINE=1");
+    bob.fetches("acme/offline", &files("offline"));
+}
+
+fn warm_and_pin_bring_the_files_back(site: &Site) {
+    for (name, command) in [("warmed", "warm"), ("pinned", "pin")] {
+        let root = site.login("root", 1);
+        root.ok(&format!("hfcache {command} acme/{name}"));
+        assert_eq!(downloads(site, name), 2);
+        assert_eq!(root.json(&format!("hfcache ls acme/{name} --json"))[0]["revisions"][0]["complete"], true);
+    }
+}
+
 fn what_nobody_can_fetch_fails_and_is_named(site: &Site) {
     site.hub.get("/_hide?repo=acme/gone&tokens=hf_other");
     let bob = with_paths(site, "bob", "gone");
@@ -124,7 +185,7 @@ fn what_nobody_can_fetch_fails_and_is_named(site: &Site) {
 }
 
 fn what_a_person_removes_stays_removed(site: &Site) {
-    site.login("bob", 0).refused("hfcache rm acme/removed --yes", "is not in the cache");
+    site.login("bob", 0).refused("hfcache rm acme/removed --yes", "may");
     site.login("root", 0).ok("hfcache rm acme/removed --yes");
     let bob = with_paths(site, "bob", "removed");
     eventually("its paths are gone", || bob.run("test ! -e $R; test ! -e $N").status.success());
@@ -142,8 +203,9 @@ fn only_its_readers_see_what_was_closed(site: &Site) {
     let alice = with_paths(site, "alice", "gated");
     alice.refused("cat $S/model.safetensors", "model.safetensors");
     alice.refused("hfcache why $S/model.safetensors", "needs your token");
-    alice.ok("HF_TOKEN=hf_alice hfcache pull acme/gated@$C");
+    alice.ok("mkdir -p ~/.cache/huggingface; echo hf_alice >~/.cache/huggingface/token");
     has_files(&alice, "$S");
+    alice.ok("rm ~/.cache/huggingface/token");
 }
 
 fn an_offline_job_finds_what_others_have_loaded(site: &Site) {
@@ -167,6 +229,12 @@ const CHECKS: &[Check<Site>] = &[
     ("cp_copies_what_was_evicted", cp_copies_what_was_evicted),
     ("a_waiting_program_does_not_undo_a_removal", a_waiting_program_does_not_undo_a_removal),
     ("a_signal_ends_the_wait", a_signal_ends_the_wait),
+    ("a_pause_or_a_child_does_not_end_the_wait", a_pause_or_a_child_does_not_end_the_wait),
+    ("a_container_notices_nothing_but_the_wait", a_container_notices_nothing_but_the_wait),
+    ("bytes_return_from_another_commit", bytes_return_from_another_commit),
+    ("bytes_return_from_another_repository_or_an_import", bytes_return_from_another_repository_or_an_import),
+    ("an_offline_job_loads_by_name", an_offline_job_loads_by_name),
+    ("warm_and_pin_bring_the_files_back", warm_and_pin_bring_the_files_back),
     ("what_nobody_can_fetch_fails_and_is_named", what_nobody_can_fetch_fails_and_is_named),
     ("what_a_person_removes_stays_removed", what_a_person_removes_stays_removed),
     ("paths_outlast_a_new_name_on_the_hub", paths_outlast_a_new_name_on_the_hub),
@@ -198,8 +266,39 @@ fn evicted_is_not_gone() {
         note_commit(&site, name);
     }
     site.login("bob", 0).ok("hfcache folder acme/folder");
+    with_paths(&site, "root", "entered").ok(
+        "mkdir /run/by-name /run/snapshot-parent; mount --bind $N/ /run/by-name; mount --bind $R /run/snapshot-parent",
+    );
     evict_all(&site);
     Checks::run_all(&site, CHECKS);
+}
+
+#[test]
+fn eviction_spares_what_no_hub_has() {
+    let publish = |repos: &Path| Hub::put(repos, "acme/patched", &files("patched"));
+    let Some(site) = Site::new("paths-own", 2, publish) else { return };
+    site.start("--managed --upstream $HUB");
+    site.login("root", 0).ok("hfcache pull acme/patched");
+    note_commit(&site, "patched");
+    let root = with_paths(&site, "root", "patched");
+    root.ok("rm $S/config.json; echo patched >$S/config.json; echo converted >$S/model.onnx");
+    root.ok("mkdir own; echo tuned >own/model.safetensors; hfcache import own --as lab/own");
+    root.ok("hfcache managed set --unused-for 1s --evict all");
+    eventually("both are evicted", || {
+        root.ok("hfcache evict --unused-for 1s --yes >/dev/null 2>&1 || true; ls $R/blobs; hfcache ls --quiet | grep own || true").len() <= 40
+    });
+    assert_eq!(root.ok("cat $S/config.json $S/model.onnx | xargs"), "patched converted");
+
+    root.ok("hfcache managed set --unused-for 1h");
+    root.refused("cat /hf/hub/.by-name/lab/own/model.safetensors", "No such file");
+    root.ok("hfcache trash restore /hf/hub/models--lab--own; hfcache verify lab/own");
+    assert_eq!(root.ok("cat /hf/hub/.by-name/lab/own/model.safetensors"), "tuned");
+
+    // The mount and the job's working directory outlast the process of the node.
+    let job = root.start("cd ${N%/*}; touch ~/in; until test -e ~/go; do sleep 0.1; done; ls");
+    eventually("the job has begun", || root.run("test -e ~/in").status.success());
+    root.ok("systemctl restart hfcache; touch ~/go");
+    assert_eq!(hf::successful_output(&job.wait_with_output().expect("wait for the job")).trim(), "patched");
 }
 
 #[test]
@@ -226,7 +325,9 @@ fn lost_is_absent() {
     eventually("its folder has it again", || is_read(&folder, LARGE[0].1));
     eventually("the upload counts as missing", || root.ok("hfcache ls").matches("damaged").count() == 2);
     root.refused("hfcache why /hf/hub/models--lab--base/snapshots/*/model.safetensors", "has lost its data");
-    assert_eq!(root.ok("find $N/lab/base/ -type f -size 3M -printf %f"), "model.safetensors");
+    // Its disk may come back.
+    root.ok("hfcache verify lab/base --remove || true; test -L /hf/hub/models--lab--base/snapshots/*/model.safetensors");
+    assert_eq!(root.ok("ls $N/lab/base/"), "model.safetensors");
 
     root.sees("hfcache import $OWN --as lab/base", "1 new file");
     assert!(is_read("$N/lab/base", OWN));

@@ -1,0 +1,63 @@
+//! Files that keep their inode while their bytes are away.
+
+#![expect(clippy::unwrap_used, reason = "a failure ends the test")]
+
+use super::support::*;
+use hfcache_base::meta::*;
+use hfcache_base::seam::MetaView as _;
+use hfcache_base::{InodeId, Kind, SessionId};
+
+fn filled(world: &mut World, session: SessionId, name: &str, len: u32) -> InodeId {
+    let ino = world.file(session, InodeId::ROOT, name);
+    let chunk = world.chunk(session, len);
+    world.run(session, commit(ino, vec![piece(chunk, 0, 0, len)], 0)).unwrap();
+    ino
+}
+
+fn set(ino: InodeId, presence: Presence) -> Op {
+    Op::SetPresence { inodes: vec![ino], presence }
+}
+
+fn used(world: &World) -> u64 {
+    world.view().usage(Subject::Tree(InodeId::ROOT)).unwrap().bytes
+}
+
+#[test]
+fn bytes_go_and_return_into_the_same_inode() {
+    let (mut world, session) = World::new();
+    let file = filled(&mut world, session, "blob", 5_000);
+    let (before, all) = (world.view().attr(file).unwrap(), used(&world));
+
+    assert_eq!(world.run(session, set(file, Presence::Dropped)), Ok(Reply::Count(1)));
+    let absent = world.view().attr(file).unwrap();
+    assert!(absent.is_absent() && absent.data_version != before.data_version);
+    assert_eq!((absent.size, absent.mtime, used(&world)), (5_000, before.mtime, 0));
+    // It would read as zeros.
+    assert_eq!(world.run(session, set(file, Presence::Present)), Ok(Reply::Count(0)));
+
+    let other = filled(&mut world, session, "other", 4_000);
+    assert_eq!(world.run(session, Op::MoveContent { from: other, to: file }), Err(Kind::Invalid));
+    world.run(session, set(other, Presence::Dropped)).unwrap();
+
+    let draft = filled(&mut world, session, "draft", 5_000);
+    let extents = world.view().content(draft).unwrap().1.extents;
+    world.run(session, Op::MoveContent { from: draft, to: file }).unwrap();
+    let (back, content) = world.view().content(file).unwrap();
+    assert_eq!((back.presence(), back.mtime, content.extents), (Presence::Present, before.mtime, extents));
+    assert_eq!(used(&world), all);
+
+    let late = filled(&mut world, session, "late", 5_000);
+    assert_eq!(world.run(session, Op::MoveContent { from: late, to: file }), Err(Kind::Exists));
+}
+
+#[test]
+fn a_lost_file_keeps_its_chunks_for_a_disk_that_returns() {
+    let (mut world, session) = World::new();
+    let file = filled(&mut world, session, "blob", 5_000);
+    let before = world.view().content(file).unwrap();
+    world.run(session, set(file, Presence::Lost)).unwrap();
+    assert!(world.view().attr(file).unwrap().is_absent());
+    world.run(session, set(file, Presence::Present)).unwrap();
+    let after = world.view().content(file).unwrap();
+    assert_eq!((after.0, after.1.extents), (before.0, before.1.extents));
+}
