@@ -422,3 +422,80 @@ fn a_restore_takes_many_repositories_and_a_long_history() {
         "6000\nmain"
     );
 }
+
+const SETTINGS: &str =
+    "hfcache managed status --json | grep -o '\"\\(curators\\|evict[a-z_]*\\|[a-z_]*_seconds\\)\": *[^,}]*'
+    hfcache quota ls --json | grep -o '\"\\(path\\|uid\\|limit\\)\": *[^,}]*' | sort
+    hfcache rate ls; hfcache trash retention; hfcache warm --list | grep -o 'models--lab--own'";
+
+#[test]
+fn a_restore_keeps_paths_and_settings_and_can_be_repeated() {
+    let weights =
+        |seed| [("config.json", Pattern::new(seed, 300)), ("model.bin", Pattern::new(seed + 1, 2 << 20))];
+    let models = [("acme/evicted", 10), ("acme/stored", 20), ("acme/offline", 30), ("acme/gone", 40)];
+    let publish =
+        |repos: &_| models.into_iter().for_each(|(repo, seed)| Hub::put(repos, repo, &weights(seed)));
+    let Some(site) = Site::new("paths-restored", 2, publish) else { return };
+    let [old, new] = [0, 1].map(|machine| Node { site: &site, machine });
+    for node in [&old, &new] {
+        shell(node, "root").ok(&format!(
+            "mount --bind {} /mnt; chmod 755 /mnt; mkdir -p $B
+             hfcache node init --data /var/lib/hfcache --mount /hf --no-run --managed --upstream $HUB; systemctl start hfcache",
+            site.dir("disk").display()
+        ));
+        wait_for_gateway(node);
+    }
+    let root = shell(&old, "root");
+    let mut paths = vec![(root.ok("hfcache folder acme/evicted"), 10)];
+    eventually("it is evicted", || {
+        root.ok("hfcache evict --unused-for 1s --yes >/dev/null 2>&1 || true; hfcache ls --quiet").is_empty()
+    });
+    paths.push((root.ok("hfcache folder acme/stored"), 20));
+    for (name, seed) in [("evicted", 10), ("stored", 20)] {
+        let repo = format!("/hf/hub/models--acme--{name}");
+        paths.push((root.ok(&format!("echo {repo}/snapshots/$(cat {repo}/refs/main)")), seed));
+        paths.push((format!("/hf/hub/.by-name/acme/{name}"), seed));
+    }
+    root.ok("hfcache pull acme/offline acme/gone; mkdir own; echo own >own/model.bin; hfcache import own --as lab/own");
+    let own = root.ok("hfcache folder lab/own");
+    site.hub.get("/_hide?repo=acme/gone&tokens=hf_other");
+    shell(&old, "alice").job(Pins::Hub2).ok(
+        "api \"api.create_repo('alice/run'); push('alice/run'); api.create_branch('alice/run', branch='dev')\"",
+    );
+    root.ok("hfcache pull acme/gone || true; hfcache withdraw acme/suspect --reason 'is being examined'
+             hfcache managed set --keep-usage off --evict nothing --curators librarians; hfcache trash retention 3d
+             hfcache quota set --uid alice --bytes 1GiB; hfcache quota set --default --inodes 9000
+             hfcache quota set /hf/hub/models--lab--own --bytes 2GiB; hfcache rate set --uid bob --ops 2000
+             hfcache warm lab/own --nodes 'gpu*' --keep; hfcache bundle create --backup -o $B/hfcache");
+    let settings = root.ok(SETTINGS);
+
+    let (root, bob) = (shell(&new, "root"), shell(&new, "bob"));
+    let downloads = site.hub.count("GET acme/stored/model.bin");
+    root.sees("hfcache bundle import $B/hfcache --unsigned", "settings");
+    assert_eq!(root.ok(SETTINGS), settings);
+    assert_eq!(site.hub.count("GET acme/stored/model.bin"), downloads);
+    assert_eq!(bob.ok(&format!("cat {own}/model.bin")), "own");
+    for (path, seed) in paths {
+        assert_eq!(
+            bob.ok(&format!("sha256sum <{path}/model.bin | cut -c -64")),
+            weights(seed)[1].1.sha256(),
+            "{path}"
+        );
+    }
+    bob.job(Pins::Hub2).after("export HF_HUB_OFFLINE=1").fetches("acme/offline", &weights(30));
+    let next = root.json("hfcache bundle create --backup -o next --json");
+    assert!(next["repositories"].to_string().contains("acme/gone"), "the last copy is saved again: {next}");
+
+    shell(&new, "alice").job(Pins::Hub2).ok("api \"api.delete_branch('alice/run', branch='dev')\"");
+    root.ok("hfcache withdraw acme/suspect --undo; hfcache quota clear --uid alice; hfcache managed set --evict downloads
+             hfcache rm lab/own --yes --force");
+    let state = || {
+        root.ok("hfcache withdraw; hfcache managed status | grep -i evict; hfcache quota ls | wc -l; ls $H $H/*run/refs")
+    };
+    let before = state();
+    root.sees(
+        "hfcache bundle import $B/hfcache --unsigned",
+        "lab/own: what was removed since the backup stays removed",
+    );
+    assert_eq!(state(), before);
+}

@@ -16,6 +16,7 @@ use std::time::Duration;
 const ALICE: u32 = 2001;
 const BOB: u32 = 2002;
 const CAROL: u32 = 2003;
+const ANSWER: &str = "trusted.hfcache.answer";
 
 /// Each model has weights in two formats, and a configuration.
 fn start_hub(lab: &Lab, names: &[String]) -> Hub {
@@ -115,7 +116,7 @@ fn the_table_says_what_the_files_say_whatever_root_changes() {
 }
 
 #[test]
-fn a_backup_asks_little_and_a_record_outlives_its_eviction() {
+fn a_backup_goes_by_all_answers_of_the_hub() {
     require!(Root);
     let lab = Arc::new(Lab::new("records-backup"));
     let names = Vec::from_iter((0..14).map(|number| format!("acme/model{number}")));
@@ -127,9 +128,14 @@ fn a_backup_asks_little_and_a_record_outlives_its_eviction() {
     }
     let target = lab.dir("target").join("backup");
     let saved = || {
-        node.json(&["bundle", "create", "--backup", "-o", &target.to_string_lossy()]);
-        let manifest = fs::read_to_string(target.join("manifest.json")).expect("read the manifest");
-        Vec::from_iter(names.iter().filter(|name| manifest.contains(&format!("\"{name}\""))).cloned())
+        let created = node.json(&["bundle", "create", "--backup", "-o", &target.to_string_lossy()]);
+        let has = |list: &str, name: &String| created[list].to_string().contains(&format!("\"{name}\""));
+        assert!(names.iter().all(|name| has("repositories", name) != has("left_out", name)), "{created}");
+        Vec::from_iter(names.iter().filter(|name| has("repositories", name)).cloned())
+    };
+    let origin = |number: u32| {
+        let repo = cluster.path(0, &format!("hub/models--acme--model{number}"));
+        repo.join(format!(".origins/{}.json", main_of(&repo)))
     };
     let described = || {
         let counts = hub.counts();
@@ -140,32 +146,36 @@ fn a_backup_asks_little_and_a_record_outlives_its_eviction() {
     hub.get("/_limit?requests=1000&seconds=600");
     let before = described();
     assert!(saved().is_empty());
-    assert_eq!(described() - before, 5);
-    // Three runs reach all of them.
+    assert_eq!(described() - before, 0, "a download is an answer");
+
     hub.get("/_hide?repo=acme/model3&tokens=hf_other");
-    saved();
-    saved();
-    assert_eq!(saved(), ["acme/model3"]);
+    node.tell(&["pull", "acme/model3"]);
+    assert_eq!(saved(), ["acme/model3"], "the Hub has refused somebody else");
+    // Nobody asks about this one, and its answer gets old.
+    hub.get("/_hide?repo=acme/model5&tokens=hf_other");
+    xattr::sets(&origin(5), ANSWER, br#"{"offer":"site","time":1}"#);
     hub.get("/_down?kind=status503");
     assert_eq!(saved(), ["acme/model3"], "no answer changes nothing");
     hub.get("/_down");
+    eventually("a run asks about it", || saved() == ["acme/model3", "acme/model5"]);
 
-    let repo = cluster.path(0, "hub/models--acme--model0");
-    let evicted = cluster.path(0, "hub/.evicted/models--acme--model0").join(main_of(&repo));
+    let repo = cluster.path(0, "hub/models--acme--model1");
+    let added = repo.join("snapshots").join(main_of(&repo)).join("converted.gguf");
+    fs::write(&added, "only here").expect("add a file");
+    let (status, _, said) = node.tell(&["bundle", "create", "--backup", "-o", &target.to_string_lossy()]);
+    assert!(status == Some(1) && said.contains("could not save converted.gguf of acme/model1"), "{said}");
+    fs::remove_file(added).expect("remove the file");
+
     cluster.settle();
     wait::let_pass(Duration::from_secs(1));
-    node.call_ok(&["evict", "--unused-for", "1s", "--yes", "--data", &node.data_arg()]);
+    node.tell(&["evict", "--unused-for", "1s", "--yes"]);
     assert!(!node.call_ok(&["ls", "--quiet", "--data", &node.data_arg()]).contains("acme/model0"));
-    let kept = record(&evicted);
-    assert_eq!(
-        (&kept["files"]["config.json"], &kept["record"]["list"]["files"]),
-        (&300.into(), &3.into()),
-        "{kept}"
-    );
-    assert_eq!(kept["record"]["answer"]["offer"], "site");
+    let answer = xattr::get(&origin(0), ANSWER).expect("the record outlives the eviction");
+    assert!(String::from_utf8_lossy(&answer).contains("site"));
+    let before = described();
+    assert_eq!(saved(), ["acme/model3", "acme/model5"]);
+    assert_eq!(described(), before, "a backup downloads nothing");
     assert_eq!(load(node.hub(), BOB, "", "acme/model0", "config.json"), 200);
-    node.call_ok(&["rm", "acme/model0", "--yes", "--force", "--data", &node.data_arg()]);
-    assert!(!evicted.exists());
 }
 
 #[test]
