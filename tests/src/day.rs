@@ -233,8 +233,8 @@ impl Host<'_> {
     fn weights_of(&self, repo: &str) -> Option<PathBuf> {
         let dir = self.mount().join(format!("hub/models--{}", repo.replace('/', "--")));
         let commit = fs::read_to_string(dir.join("refs/main")).ok()?;
-        let weights = dir.join("snapshots").join(commit).join(WEIGHTS);
-        weights.exists().then_some(weights)
+        let snapshot = dir.join("snapshots").join(commit);
+        Some(snapshot.join(WEIGHTS)).filter(|weights| crate::xattr::is_stored(&snapshot) && weights.exists())
     }
 
     #[track_caller]

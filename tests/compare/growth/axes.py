@@ -11,7 +11,7 @@ from . import jobs
 from .content import commit_of, directory, write_cache
 from .operations import backup, download_into_full_cache, remove_and_restore
 from .processes import in_parallel, wait_for
-from .repositories import repositories
+from .repositories import absent, repositories
 
 FIRST_USER = 62_000
 
@@ -51,13 +51,11 @@ def branches(site, steps):
     store, light, repo, numbers = site.store, site.light, "lab/checkpoints", itertools.count(10**6)
     add = partial(write_step, store.hub, repo, "upstream")
 
-    def count_commits():
-        # The size of a directory is the number of its entries.
-        return (store.hub / directory(repo) / ".origins").stat().st_size
+    snapshots = store.hub / directory(repo) / "snapshots"
 
-    def evict_down_to(goal):
+    def evict_up_to(commit):
         site.fill(91)
-        wait_for(lambda: count_commits() <= goal, "eviction")
+        wait_for(lambda: os.getxattr(snapshots, f"user.hfcache.presence.{commit}") != b"\0", "eviction")
 
     site.gateway(True)
     for step in steps:
@@ -73,8 +71,8 @@ def branches(site, steps):
         # It has to read the record of each commit, to know that it can leave that out.
         backup(site, 10, also="hub")
         site.command("rm REPO@BRANCH", 1, "rm", f"{repo}@{last}", "--yes", "--force", times=1)
-        goal = count_commits() - math.ceil(0.03 * step.stop)
-        site.measure("eviction of 3% of the branches", 10, partial(evict_down_to, goal), then=5)
+        oldest = sorted(os.listdir(snapshots), key=lambda commit: commit[34:])[: math.ceil(0.03 * step.stop)]
+        site.measure("eviction of 3% of the branches", 10, partial(evict_up_to, oldest[-1]), then=5)
         site.fill(None)
 
 
@@ -162,6 +160,7 @@ def trash(site, steps):
 # Each with its N.
 AXES = {
     "repositories": (repositories, 200),
+    "absent": (absent, 20),
     "commits": (commits, 30),
     "branches": (branches, 100),
     "files": (files, 1_000),

@@ -6,7 +6,7 @@ import time
 from functools import partial
 
 from . import jobs
-from .content import directory, model_name, write_model
+from .content import directory, model_name, write_cache, write_model
 from .operations import backup, download_into_full_cache, remove_and_restore
 from .processes import in_parallel, require, wait_for
 
@@ -37,6 +37,28 @@ def repositories(site, steps):
         downloads(site, numbers)
         if step is not steps[-1]:
             site.gateway(False)
+
+
+def absent(site, steps):
+    """For each stored model, ten were evicted."""
+    store, numbers = site.store, itertools.count()
+    site.gateway(True)
+    for step in steps:
+        evicted = [f"past{number // 4}/model{number}" for number in range(10 * step.start, 10 * step.stop)]
+        in_parallel(partial(write_model, store.hub), step)
+        in_parallel(lambda repo: write_cache(store.hub, repo, 300, source="upstream"), evicted)
+        store.cli("ls")
+        store.cli("evict", "--unused-for", "200d", "--yes")
+        site.at(step.stop)
+        site.idle("30 idle seconds", 30)
+        site.job("load by name", 1, jobs.load, store.view, ONE, times=3)
+        site.member("load by name", 1, jobs.load, site.light.view, ONE, times=2)
+        site.measure("load an evicted model by path", 1, lambda: store.job(jobs.read_by_path, store.hub, evicted.pop()), 2)
+        commands(site)
+        pages(site)
+        listings(site)
+        backup(site, 10)
+        downloads(site, numbers)
 
 
 def middle_model(hub):

@@ -29,7 +29,7 @@ published() {
 # evict NAME [OPTION]: repeats if the node records a use late, which it may do although it has settled
 evict() {
   D=$H/models--acme--$1
-  while test -e $D/blobs; do
+  while hfcache ls acme/$1 >/dev/null 2>&1; do
     hfcache node settle >/dev/null
     touch -c -d "90 days ago" $D/blobs/* $D/.origins/*; hfcache evict --unused-for 80d --yes ${2-}
   done
@@ -191,7 +191,11 @@ fn the_rule_of_who_may_read_outlasts_the_content(site: &Site) {
     ] {
         user.ok(removal);
         // The path of an evicted snapshot goes on working.
-        root.ok(if removal == "evict ruled" { "test -z \"$(ls $H/$R/snapshots)\"" } else { "test ! -e $S" });
+        root.ok(if removal == "evict ruled" {
+            "test -e $S; test -z \"$(ls $H/$R/blobs)\""
+        } else {
+            "test ! -e $S"
+        });
         assert!(!root.ok("hfcache ls --quiet").contains("acme/ruled"));
         bob.refused("hfcache pull ACME/ruled", "only some users");
         alice.ok("hfcache pull acme/ruled");

@@ -2,7 +2,7 @@
 
 use hfcache_tests::hf::Hub;
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Lab, binary, day, eventually, http, measure, require, sys, wait};
+use hfcache_tests::{Cluster, Lab, binary, day, eventually, http, measure, require, sys, wait, xattr};
 use std::fs;
 use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
@@ -29,7 +29,7 @@ fn load(cluster: &Cluster, node: usize, name: &str) {
 
 fn snapshot(cluster: &Cluster, node: usize, name: &str) -> Option<PathBuf> {
     let snapshots = cluster.path(node, &format!("hub/models--acme--{name}/snapshots"));
-    Some(fs::read_dir(snapshots).ok()?.next()?.ok()?.path())
+    Some(fs::read_dir(snapshots).ok()?.next()?.ok()?.path()).filter(|path| xattr::is_stored(path))
 }
 
 fn set_quota(cluster: &Cluster, bytes: u64) {
@@ -239,6 +239,15 @@ fn a_repository_of_many_files_makes_way() {
         let target = format!("../../blobs/{file:040}");
         std::os::unix::fs::symlink(target, folder.join(file.to_string())).expect("link a blob");
     }
+    let commit = folder.file_name().expect("a commit").display();
+    let list = node.path(&format!("hub/models--acme--many/trees/{commit}.json"));
+    let mut tree: serde_json::Value =
+        serde_json::from_slice(&fs::read(&list).expect("read the list")).expect("JSON");
+    for file in 0..100_000 {
+        tree["files"][file.to_string()] =
+            serde_json::json!({ "size": 100, "blob_id": format!("{file:040}") });
+    }
+    fs::write(list, tree.to_string()).expect("write the list");
     node.json(&["managed", "set", "--unused-for", "1s", "--evict-above", "99"]);
     eventually("it may go", || node.json(&["space"])["next"][0]["repo"] == "acme/many");
     let size = node.json(&["space"])["repos"][0]["bytes"].as_u64().expect("a size");
@@ -251,8 +260,11 @@ fn a_repository_of_many_files_makes_way() {
     let took = began.elapsed(); // tidy-allow: a measurement
     measure::record(lab.name(), "wait for room", took.as_secs_f64(), "s");
     measure::record(lab.name(), "CPU time", node.cpu_seconds() - cpu, "s");
-    assert!(!blobs.exists() && snapshot(&cluster, 0, "kept").is_some());
-    eventually("its space is free", || cluster.status(0)["totals"]["bytes"].as_u64() < Some(11 * MIB));
+    assert!(snapshot(&cluster, 0, "many").is_none() && snapshot(&cluster, 0, "kept").is_some());
+    let names = tree.to_string().len() as u64;
+    eventually("its space is free", || {
+        cluster.status(0)["totals"]["bytes"].as_u64() < Some(11 * MIB + names)
+    });
 }
 
 #[test]
@@ -289,4 +301,64 @@ fn eviction_spares_what_is_open_on_nodes_of_both_releases() {
         cluster.finish_upgrade();
         day::in_cluster(&mut cluster, 0);
     }
+}
+
+#[test]
+#[ignore = "daily upgrades: needs the released program"]
+fn what_the_release_has_evicted_or_lost_keeps_its_path() {
+    require!(Root);
+    let names = ["before", "old-node", "new-node", "after", "offline"];
+    let lab = Arc::new(Lab::new("upgrade-evicted"));
+    let hub = Hub::start(&publish(&lab, &names.map(|name| (name, 2))));
+    let mut cluster = Cluster::empty(&lab, "", None);
+    cluster.add_with(binary::previous());
+    cluster.add_node(&["--managed", "--upstream", &hub.endpoint()]);
+    cluster.node(0).set("copies.size=0");
+    cluster.configure(0, &[]);
+    let cache = cluster.path(0, "hub").display().to_string();
+
+    let (own, folder) = (Pattern::new(9, 3 * MIB), lab.dir("own"));
+    own.write(&folder.join("model.bin")).expect("write a model");
+    let import = |cluster: &Cluster| {
+        cluster.node(0).call_ok(&["import", &folder.to_string_lossy(), "--as", "lab/own", "--cache", &cache]);
+    };
+    import(&cluster);
+    cluster.node_mut(0).stop();
+    let mut lose = std::process::Command::new("find");
+    lose.arg(cluster.node(0).data().join("shards")).args(["-type", "f", "-size", "+1M", "-delete"]);
+    assert!(lose.status().expect("run find").success());
+    cluster.node_mut(0).start();
+    eventually("the loss is noticed", || {
+        cluster.node(0).tell(&["fsck"]);
+        cluster.path(0, "hub/models--lab--own/.damaged").exists()
+    });
+
+    cluster.add_node(&["--light"]);
+    cluster.add_node(&["--light"]);
+    let saved = names.map(|name| {
+        load(&cluster, 0, name);
+        let path = snapshot(&cluster, 0, name).expect("a snapshot").join("model.bin");
+        path.strip_prefix(cluster.node(0).mount()).expect("a path in the mount").display().to_string()
+    });
+    eventually("all downloads are evicted", || {
+        cluster.node(0).call(&["evict", "--unused-for", "1s", "--yes", "--cache", &cache]);
+        !cluster.node(0).call_ok(&["ls", "--quiet", "--cache", &cache]).contains("acme/")
+    });
+    let read = |cluster: &Cluster, node, model: usize| {
+        let path = cluster.path(node, &saved[model]);
+        Pattern::new(model as u64 + 1, 2 * MIB).check(&path).expect(names[model]);
+    };
+    read(&cluster, 1, 0);
+    cluster.node_mut(0).switch_to(None);
+    read(&cluster, 1, 1);
+    cluster.node_mut(1).switch_to(None);
+    read(&cluster, 1, 2);
+    cluster.finish_upgrade();
+    cluster.settle();
+    (0..4).for_each(|model| read(&cluster, 2, model));
+    let main = fs::read_to_string(cluster.path(2, "hub/models--acme--offline/refs/main")).expect("a branch");
+    assert!(saved[4].contains(&main));
+    Pattern::new(5, 2 * MIB).check(&cluster.path(2, "hub/.by-name/acme/offline/model.bin")).expect("read");
+    import(&cluster);
+    own.check(&cluster.path(2, "hub/.by-name/lab/own/model.bin")).expect("read what was lost");
 }

@@ -140,7 +140,7 @@ fn a_container_notices_nothing_but_the_wait(site: &Site) {
 }
 
 fn bytes_return_from_another_commit(site: &Site) {
-    Hub::put(&site.dir("repos"), "acme/squashed", &[("README.md", Pattern::new(8, 40))]);
+    Hub::put(&site.dir("upstream").join("repos"), "acme/squashed", &[("README.md", Pattern::new(8, 40))]);
     site.hub.get("/_reload?repo=acme/squashed&squash=1");
     let bob = with_paths(site, "bob", "squashed");
     has_files(&bob, "$S");

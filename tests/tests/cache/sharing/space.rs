@@ -160,7 +160,7 @@ fn uses_of_all_members_count_and_none_is_asked() {
     ask(0, "new");
     cluster.node(frozen).resume();
     for (seed, name) in (1..).zip(names) {
-        assert_eq!(blob(name, seed).exists(), name != "idle", "{name}");
+        assert_eq!(xattr::is_stored(&blob(name, seed)), name != "idle", "{name}");
     }
     assert!(mapper.wait().expect("end Python").success());
 }
