@@ -125,6 +125,9 @@ impl Revisions {
             (repo, commit) = Box::pin(self.find_revision(context, name, revision, checked)).await?;
         }
         self.note(context, &Resolution { asked: name, revision, stored: &repo.id, commit: &commit });
+        if let Some(credentials) = context.credentials().filter(|_| is_private(repo.dir())) {
+            self.upstream.loader.remember_token(&repo.id, credentials.uid, credentials.token);
+        }
         Ok((repo, commit))
     }
 

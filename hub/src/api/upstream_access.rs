@@ -23,9 +23,6 @@ impl Revisions {
         if !self.is_gated(id).await? {
             return Ok(());
         }
-        if let Some(credentials) = context.credentials() {
-            self.upstream.loader.remember_token(id, credentials.uid, credentials.token);
-        }
         let has_access = matches!(self.store.as_user(context.user).existing(id).await, Ok(Some(_)));
         let uid = context.credentials().map(|credentials| credentials.uid);
         if has_access
