@@ -15,3 +15,4 @@ pub(crate) mod shards;
 pub(crate) mod tree;
 pub(crate) mod weights;
 pub(crate) mod withdrawal;
+pub(crate) mod xet_hash;

@@ -87,7 +87,7 @@ pub use http::pages::{NoPage, Page, PageRequest, Pages};
 pub use http::response::HubBody;
 pub use http::route::RequestScope;
 pub use layout::card::split_card;
-pub use layout::etag::{git_oid, is_etag};
+pub use layout::etag::{ContentHash, HashKind, git_oid, is_etag};
 pub use layout::lock_file::{LockFile, LockLine};
 pub use layout::managed::{Evictable, ManagedSettings, SiteRules};
 pub use layout::origin::{CommitSource, Origin, from_unix_seconds, unix_seconds};

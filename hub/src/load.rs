@@ -142,7 +142,8 @@ impl FileLoader {
         self.demands.runs.begin(&relay).await?;
         note();
         let copying = demand.copy(&relay.wanted.file);
-        let failed = |error| LoadError::NotStored { is_large: relay.wanted.file.sha256.is_some(), error };
+        let failed =
+            |error| LoadError::NotStored { is_large: relay.wanted.file.hash().kind.is_large(), error };
         relay.gateways.store(&relay.wanted, retry).await.map_err(failed)?;
         copying.catch_up(self.store.files.clock()).await;
         let removed =
@@ -166,7 +167,7 @@ impl FileLoader {
         let etag = match &located {
             Located::Upstream(relay) => relay.wanted.file.etag().to_owned(),
             Located::Here(Blob { etag: Some(etag), .. }) => etag.clone(),
-            Located::Here(blob) => self.store.files.etag_of(&blob.attr).await?,
+            Located::Here(blob) => self.store.files.etag_of(&blob.attr).await?.name,
         };
         exit.require_open_blob(path, &etag)?;
         Ok(located)
@@ -202,7 +203,7 @@ impl FileLoader {
             Some(gateways) if !is_upload => {
                 Ok(Located::Upstream(self.relay(gateways, repo, commit, &file, asker)))
             }
-            _ => Err(LoadError::NoSource { is_large: file.sha256.is_some() }),
+            _ => Err(LoadError::NoSource { is_large: file.is_large() }),
         }
     }
 

@@ -106,7 +106,7 @@ impl Present {
         let mut next = FileChoice::of(wanted).pick(repo.kind, tree);
         if !wanted.all {
             // Jobs name the quantisation that they need.
-            next.retain(|file| file.sha256.is_some() && (!is_gguf(&file.path) || path.is_some_and(is_gguf)));
+            next.retain(|file| file.is_large() && (!is_gguf(&file.path) || path.is_some_and(is_gguf)));
         }
         next.iter().all(|file| self.held.contains(&file.path))
     }

@@ -2,7 +2,9 @@
 
 use anyhow::{Context, Result, bail};
 use futures::{StreamExt, TryStreamExt, stream};
-use hfcache_hub::{DOWNLOAD_TIMEOUT, FileChoice, RepoAt, RepoFile, RepoKind, TIMEOUT_HEADER, http_client};
+use hfcache_hub::{
+    ContentHash, DOWNLOAD_TIMEOUT, FileChoice, RepoAt, RepoFile, RepoKind, TIMEOUT_HEADER, http_client,
+};
 use hfcache_node::data::registry::RegisteredNode;
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
@@ -255,8 +257,8 @@ pub async fn select(
         let Some(path) = file["rfilename"].as_str() else { continue };
         let Some(size) = file["size"].as_u64() else { continue };
         let oid = file["blobId"].as_str().unwrap_or_default().to_owned();
-        let sha256 = file["lfs"]["sha256"].as_str().map(str::to_owned);
-        all.push(RepoFile { path: path.to_owned(), size, oid, sha256 });
+        let hash = ContentHash::of_fields(&oid, file["lfs"]["sha256"].as_str(), file["xetHash"].as_str());
+        all.push(RepoFile { path: path.to_owned(), size, oid, hash });
     }
     all.sort_by(|a, b| a.path.cmp(&b.path));
     let files = Vec::from_iter(all.iter().filter(|file| is_wanted(&file.path)).cloned());

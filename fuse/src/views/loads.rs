@@ -74,8 +74,10 @@ impl UserViews {
 
     /// An offline program may list what it has prepared from several commits, and take any of it.
     pub(super) async fn hide_commits(&self, opener: Opener, dir: InodeId, rows: &mut Vec<Row>) -> Result<()> {
-        let commits =
-            rows.iter().filter(|row| row.kind == FileKind::Directory && row.name.len() == NO_COMMIT.len());
+        // The cache knows which of these are commits.
+        let commits = rows
+            .iter()
+            .filter(|row| row.kind == FileKind::Directory && row.name.iter().all(u8::is_ascii_hexdigit));
         let names = Vec::from_iter(commits.map(|row| String::from_utf8_lossy(&row.name).into_owned()));
         if !names.is_empty() {
             let hidden = self.options.loads.hidden_commits(opener, dir, names).await?;

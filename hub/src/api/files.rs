@@ -16,7 +16,7 @@ use crate::http::content::{self, Part};
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
 use crate::http::response::{ApiResult, HubBody, LINKED_ETAG, LINKED_SIZE, REPO_COMMIT, text, value, warn};
-use crate::layout::etag::{Naming, git_oid};
+use crate::layout::etag::{ContentHash, HashKind, git_oid};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::{RepoFile, lfs_pointer};
 use crate::load::FileLoader;
@@ -86,13 +86,14 @@ impl FileSender {
                 Located::Upstream(relay) => Some(relay.wanted.file.listed()),
             },
         };
-        let Some(RepoFile { sha256: Some(sha256), size, .. }) = file else {
+        let Some(file) = file.filter(|file| file.sha256().is_some()) else {
             return self.file(repo, commit, path, context).await;
         };
-        let pointer = Bytes::from(lfs_pointer(&sha256, size));
+        let pointer = Bytes::from(lfs_pointer(file.etag(), file.size));
+        let hash = ContentHash::new(HashKind::GitSha1, git_oid(&pointer));
         let len = pointer.len() as u64;
         let part = content::part(text(context.head, RANGE), len);
-        let (mut response, range) = describe_file(commit, &git_oid(&pointer), len, part, context.head);
+        let (mut response, range) = describe_file(commit, &hash, len, part, context.head);
         if let Some(range) = range {
             *response.body_mut() =
                 HubBody::Left(pointer.slice(range.start as usize..range.end as usize).into());
@@ -143,11 +144,11 @@ impl FileSender {
         let relay = match located {
             Located::Upstream(relay) => relay,
             Located::Here(blob) => {
-                let (file, etag) = self.checked(repo, commit, path, blob, head).await?;
-                let part = self.part_to_send(context, &repo.id, &etag, file.size).await?;
-                let (mut response, range) = describe_file(commit, &etag, file.size, part, head);
+                let (file, hash) = self.checked(repo, commit, path, blob, head).await?;
+                let part = self.part_to_send(context, &repo.id, &hash.name, file.size).await?;
+                let (mut response, range) = describe_file(commit, &hash, file.size, part, head);
                 if head.method == Method::HEAD {
-                    self.offer_parts(repo, commit, &etag, file.size, head, response.headers_mut()).await;
+                    self.offer_parts(repo, commit, &hash, file.size, head, response.headers_mut()).await;
                 }
                 if let Some(range) = range {
                     downloaded(range.start);
@@ -157,12 +158,12 @@ impl FileSender {
                 return Ok(response);
             }
         };
-        let etag = relay.wanted.file.etag().to_owned();
+        let hash = relay.wanted.file.hash();
         let commit = relay.wanted.file.commit.clone();
-        let part = self.part_to_send(context, &repo.id, &etag, relay.wanted.file.size).await?;
-        let (mut response, range) = describe_file(&commit, &etag, relay.wanted.file.size, part, head);
+        let part = self.part_to_send(context, &repo.id, &hash.name, relay.wanted.file.size).await?;
+        let (mut response, range) = describe_file(&commit, &hash, relay.wanted.file.size, part, head);
         if head.method == Method::HEAD {
-            self.announce(context, &etag);
+            self.announce(context, &hash.name);
         }
         if head.method == Method::HEAD && relay.wanted.file.size > self.plain_max {
             // Clients check no parts, so they get them from a complete file only.
@@ -222,7 +223,7 @@ impl FileSender {
         path: &str,
         blob: Blob,
         head: &Parts,
-    ) -> Result<(Attr, String), ApiError> {
+    ) -> Result<(Attr, ContentHash), ApiError> {
         let files = &self.store.files;
         let file = self.saved(blob.attr).await?;
         // A job that reads one file of the mount should not pay for the list of a large dataset.
@@ -230,19 +231,23 @@ impl FileSender {
         let tree =
             if is_job && repo.is_long_and_checked(commit).await? { None } else { repo.tree(commit).await? };
         let listed = tree.as_ref().and_then(|tree| tree.file(path));
-        let Some(etag) = listed.map(|listed| listed.etag().to_owned()).or(blob.etag) else {
+        let named = || blob.etag.as_deref().map(ContentHash::of_name);
+        let Some(hash) = listed.map(|listed| listed.hash.clone()).or_else(named) else {
             return Ok((file.clone(), files.etag_of(&file).await?));
         };
         let is_right = match (head.method == Method::HEAD, Mounted::of(head)) {
             _ if listed.is_some_and(|listed| listed.size != file.size) => false,
             // They read the file themselves.
             (true, Some(_)) => true,
-            (true, None) => {
-                self.waits.clock.within(HEAD_WAIT, files.has_hash(&file, &etag)).await.unwrap_or(Ok(true))?
-            }
-            (false, _) => files.has_hash(&file, &etag).await?,
+            (true, None) => self
+                .waits
+                .clock
+                .within(HEAD_WAIT, files.has_hash(&file, &hash.name))
+                .await
+                .unwrap_or(Ok(true))?,
+            (false, _) => files.has_hash(&file, &hash.name).await?,
         };
-        if is_right { Ok((file, etag)) } else { Err(changed(repo, path)) }
+        if is_right { Ok((file, hash)) } else { Err(changed(repo, path)) }
     }
 
     /// Waits until a file that a program on this node has written has a version.
@@ -347,18 +352,18 @@ impl FileSender {
 /// The response without its body, and which bytes to send.
 fn describe_file(
     commit: &str,
-    etag: &str,
+    hash: &ContentHash,
     size: u64,
     part: Part,
     head: &Parts,
 ) -> (Response<HubBody>, Option<Range<u64>>) {
-    let quoted = format!("\"{etag}\"");
+    let quoted = format!("\"{}\"", hash.name);
     let mut response = Response::new(HubBody::Left(Default::default()));
     let headers = response.headers_mut();
     headers.insert(REPO_COMMIT, value(commit));
     headers.insert(ETAG, value(&quoted));
     headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    if Naming::of(etag) == Naming::Sha256 {
+    if hash.kind.is_large() {
         headers.insert(LINKED_ETAG, value(&quoted));
         headers.insert(LINKED_SIZE, size.into());
     }

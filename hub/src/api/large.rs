@@ -13,7 +13,7 @@ use crate::http::mounted::Mounted;
 use crate::http::response::{ApiResult, HubBody, json_response, text, value};
 use crate::http::route::LargePart;
 use crate::http::signed_url::{Purpose, TransferToken, today, token_of};
-use crate::layout::etag::Naming;
+use crate::layout::etag::{ContentHash, HashKind};
 use crate::xet::plan::{Framer, Plan};
 use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, HeaderName, LINK, RANGE, USER_AGENT};
 use hyper::http::request::Parts;
@@ -29,20 +29,21 @@ impl FileSender {
         &self,
         repo: &ExistingRepo,
         commit: &str,
-        etag: &str,
+        hash: &ContentHash,
         size: u64,
         head: &Parts,
         headers: &mut HeaderMap,
     ) {
         let is_upload = async || repo.records().of(commit).await.is_ok_and(|record| record.is_upload());
         let is_offered = size > self.plain_max || size > 0 && can_use_xet(head) && is_upload().await;
-        if !is_offered || Naming::of(etag) != Naming::Sha256 {
+        // Its name takes the place of a Xet hash, for which this kind is too short.
+        if !is_offered || hash.kind == HashKind::GitSha1 {
             return;
         }
         let kind = repo.id.kind.plural();
         let name = &repo.id.name;
         let url = format!("{}/api/{kind}/{name}/xet-read-token/{commit}", endpoint(head));
-        headers.insert(XET_HASH, value(etag));
+        headers.insert(XET_HASH, value(&hash.name));
         headers.insert(LINK, value(&format!("<{url}>; rel=\"xet-auth\"")));
     }
 

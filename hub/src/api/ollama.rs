@@ -56,7 +56,7 @@ fn is_named(file: &RepoFile, tag: &str) -> bool {
 fn ggufs(tree: &Tree, projectors: bool) -> impl Iterator<Item = &RepoFile> {
     tree.files.iter().filter(move |file| {
         let path = file.path.to_lowercase();
-        file.sha256.is_some()
+        file.sha256().is_some()
             && path.ends_with(".gguf")
             && !path.contains("-of-")
             && path.contains("mmproj") == projectors
@@ -79,7 +79,7 @@ fn projector<'a>(tree: &'a Tree, tag: &str) -> Option<&'a RepoFile> {
 
 /// Describes the model to Ollama, which reads its architecture from the GGUF file.
 fn config(model: &RepoFile) -> Vec<u8> {
-    let sha256 = model.sha256.as_deref().unwrap_or_default();
+    let sha256 = model.etag();
     json!({
         "model_format": "gguf",
         "architecture": "amd64",
@@ -131,14 +131,9 @@ impl Ollama {
         let model = choose(&tree, tag)
             .ok_or_else(|| ApiError::no_entry(&repo.id, &format!("GGUF file for {tag}")))?;
         let config = config(model);
-        let mut layers =
-            vec![layer("ollama.image.model", model.sha256.as_deref().unwrap_or_default(), model.size)];
+        let mut layers = vec![layer("ollama.image.model", model.etag(), model.size)];
         if let Some(file) = projector(&tree, tag) {
-            layers.push(layer(
-                "ollama.image.projector",
-                file.sha256.as_deref().unwrap_or_default(),
-                file.size,
-            ));
+            layers.push(layer("ollama.image.projector", file.etag(), file.size));
         }
         for (kind, content) in self.settings(repo, commit, &tree, model, tag, context).await? {
             layers.push(layer(&format!("ollama.image.{kind}"), &sha256(&content), content.len() as u64));
@@ -277,7 +272,7 @@ impl Ollama {
             Some(model) => self.files.file(repo, commit, &model.path, context).await?,
             None => {
                 let mut small: Vec<Vec<u8>> =
-                    tree.files.iter().filter(|file| file.sha256.is_some()).map(config).collect();
+                    tree.files.iter().filter(|file| file.sha256().is_some()).map(config).collect();
                 for path in OLLAMA_SETTINGS {
                     small.extend(self.setting(repo, commit, path).await?);
                 }
@@ -315,12 +310,7 @@ mod tests {
 
     #[test]
     fn a_tag_chooses_the_quantization() {
-        let file = |path: &str| RepoFile {
-            path: path.into(),
-            size: 5,
-            oid: "0".repeat(40),
-            sha256: Some(sha256(path.as_bytes())),
-        };
+        let file = |path: &str| RepoFile::lfs_file(path.into(), sha256(path.as_bytes()), 5);
         let names = ["model-F16.gguf", "model-Q4_K_M.gguf", "model-Q8_0-00001-of-00002.gguf", "README.md"];
         let tree = Tree::of(names.map(file).to_vec());
         let chosen = |tag: &str| choose(&tree, tag).map(|file| file.path.as_str());

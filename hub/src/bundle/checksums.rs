@@ -1,30 +1,39 @@
 //! Checks the content of blobs against their names.
 
-use super::part::{PartEntry, parse_entry_name};
-use crate::layout::etag::{BlobHash, Naming};
+use crate::cache::directory::hashing::{hash, true_kind};
+use crate::layout::etag::{BlobHash, ContentHash, HashKind};
 use hfcache_base::{Error, Kind, Result};
 use std::collections::HashMap;
+use std::fs::File;
 
 /// The hashes of a blob that is being read.
 #[derive(Clone)]
 pub(super) struct BlobChecksum {
+    wanted: ContentHash,
     left: u64,
     sha256: BlobHash,
-    /// For files that git names.
-    git: Option<BlobHash>,
+    /// For files that have another kind of name.
+    other: Option<BlobHash>,
+}
+
+/// A blob that is what its name says.
+#[derive(Clone)]
+pub(super) struct RightBlob {
+    pub(super) kind: HashKind,
+    pub(super) sha256: String,
 }
 
 impl BlobChecksum {
-    pub(super) fn new(etag: &str, size: u64) -> Self {
-        let git = Some(Naming::of(etag)).filter(|naming| *naming == Naming::Git);
-        Self { left: size, sha256: Naming::Sha256.hash(size), git: git.map(|git| git.hash(size)) }
+    pub(super) fn new(wanted: ContentHash, size: u64) -> Self {
+        let other = (wanted.kind != HashKind::Sha256).then(|| wanted.kind.hash(size));
+        Self { wanted, left: size, sha256: HashKind::Sha256.hash(size), other }
     }
 
     pub(super) fn update(&mut self, data: &[u8]) {
         self.left = self.left.saturating_sub(data.len() as u64);
         self.sha256.update(data);
-        if let Some(git) = &mut self.git {
-            git.update(data);
+        if let Some(other) = &mut self.other {
+            other.update(data);
         }
     }
 
@@ -33,15 +42,19 @@ impl BlobChecksum {
         self.left
     }
 
-    /// The sha256, if the content is what the blob's name says.
-    pub(super) fn finish(self, etag: &str) -> Result<String> {
-        let sha256 = self.sha256.finish();
-        let name = self.git.map_or_else(|| sha256.clone(), BlobHash::finish);
-        if name == etag {
-            Ok(sha256)
-        } else {
-            Err(Error::new(Kind::Corrupt, format!("the content of blob {etag} is damaged")))
-        }
+    /// Fails unless the content is what the blob's name says. A cache without lists does not tell the kinds of its
+    /// names, so others are tried if `reopen` gives the same content again.
+    pub(super) fn finish(self, reopen: impl FnOnce() -> Option<File>) -> Result<RightBlob> {
+        let Self { wanted, sha256, other, .. } = self;
+        let sha256 = sha256.finish();
+        let is_right = other.map_or_else(|| sha256.clone(), BlobHash::finish).has(&wanted.name);
+        let kind = is_right.then_some(wanted.kind).or_else(|| {
+            let file = reopen()?;
+            let kind = true_kind(&file, &wanted, &|_| ()).ok()??;
+            (hash(&file, HashKind::Sha256, &|_| ()).ok()? == sha256).then_some(kind)
+        });
+        let damaged = || Error::new(Kind::Corrupt, format!("the content of blob {} is damaged", wanted.name));
+        Ok(RightBlob { kind: kind.ok_or_else(damaged)?, sha256: sha256.name })
     }
 }
 
@@ -49,23 +62,23 @@ impl BlobChecksum {
 #[derive(Clone, Default)]
 pub(super) struct BlobChecksums {
     unfinished: Option<BlobChecksum>,
-    /// The sha256 of each blob that was right.
-    pub(super) right: HashMap<String, String>,
+    /// By their names.
+    pub(super) right: HashMap<String, RightBlob>,
 }
 
 impl BlobChecksums {
     /// Starts or continues a blob of `size` bytes, passes its content to `read`, and checks it at its end.
     pub(super) fn entry(
         &mut self,
-        entry: &PartEntry,
+        wanted: &ContentHash,
         size: u64,
+        reopen: impl FnOnce() -> Option<File>,
         read: impl FnOnce(&mut BlobChecksum) -> Result<()>,
     ) -> Result<()> {
-        let Some((etag, _)) = parse_entry_name(&entry.name) else { return Err(Kind::Internal.into()) };
-        let mut checksum = self.unfinished.take().unwrap_or_else(|| BlobChecksum::new(etag, size));
+        let mut checksum = self.unfinished.take().unwrap_or_else(|| BlobChecksum::new(wanted.clone(), size));
         read(&mut checksum)?;
         if checksum.left() == 0 {
-            self.right.insert(etag.to_owned(), checksum.finish(etag)?);
+            self.right.insert(wanted.name.clone(), checksum.finish(reopen)?);
         } else {
             self.unfinished = Some(checksum);
         }
@@ -83,24 +96,25 @@ mod tests {
     #[test]
     fn both_kinds_of_names_are_checked_over_several_pieces() {
         for etag in [GIT, SHA256] {
+            let wanted = ContentHash::of_name(etag);
             let mut checksums = BlobChecksums::default();
-            for (piece, data) in [(1, "he"), (2, "llo")] {
-                let entry = PartEntry {
-                    name: format!("blobs/{etag}.000{piece}"),
-                    size: data.len() as u64,
-                    unused: false,
-                };
+            for data in ["he", "llo"] {
                 checksums
-                    .entry(&entry, 5, |checksum| {
-                        checksum.update(data.as_bytes());
-                        Ok(())
-                    })
+                    .entry(
+                        &wanted,
+                        5,
+                        || None,
+                        |checksum| {
+                            checksum.update(data.as_bytes());
+                            Ok(())
+                        },
+                    )
                     .unwrap();
             }
-            assert_eq!(checksums.right[etag], SHA256);
-            let mut other = BlobChecksum::new(etag, 5);
+            assert_eq!(checksums.right[etag].sha256, SHA256);
+            let mut other = BlobChecksum::new(wanted, 5);
             other.update(b"hallo");
-            assert!(other.left() == 0 && other.finish(etag).is_err());
+            assert!(other.left() == 0 && other.finish(|| None).is_err());
         }
     }
 }

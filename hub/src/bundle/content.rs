@@ -10,6 +10,7 @@ use super::verify::check_size;
 use crate::cache::directory::PlainCache;
 use crate::cache::directory::import_session::ImportSession;
 use crate::cache::directory::place::Place;
+use crate::layout::etag::ContentHash;
 use crate::layout::repo_id::RepoId;
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
@@ -85,7 +86,7 @@ impl Contents<'_> {
         let mut is_source_at_fault = false;
         let stored = session.store(job.etag, |file| {
             is_source_at_fault = true;
-            let mut checksum = BlobChecksum::new(job.etag, job.info.size);
+            let mut checksum = BlobChecksum::new(ContentHash::new(job.info.kind, job.etag), job.info.size);
             read(&mut |data| {
                 checksum.update(data);
                 let written = file.write_all(data).inspect_err(|_| is_source_at_fault = false);
@@ -93,7 +94,7 @@ impl Contents<'_> {
                 progress(data.len() as u64);
                 Ok(())
             })?;
-            let sha256 = checksum.finish(job.etag)?;
+            let sha256 = checksum.finish(|| file.try_clone().ok())?.sha256;
             if job.info.sha256.is_some_and(|expected| expected != sha256) {
                 return Err(Error::new(
                     Kind::Corrupt,

@@ -1,9 +1,9 @@
 //! Writes bundles.
 
 use super::cells::index_size;
-use super::checksums::BlobChecksums;
+use super::checksums::{BlobChecksums, RightBlob};
 use super::import::public_blobs;
-use super::manifest::{BundlePart, Manifest, is_guarded};
+use super::manifest::{BundlePart, BundledFile, Manifest, is_guarded};
 use super::part::{
     BLOCK, END, PartEntry, header, parse_entry_name, part_name, part_size, plan as plan_parts,
 };
@@ -15,8 +15,10 @@ use super::verify::check_part;
 use super::{BundleProgress, MANIFEST, SIGNATURE, draft_of, explain_full, require_space};
 use crate::cache::directory::PlainCache;
 use crate::cache::directory::sync::{create_dirs, sync_dir};
+use crate::layout::etag::{ContentHash, is_etag};
 use crate::layout::origin::from_unix_seconds;
-use crate::layout::repo_id::{RepoId, is_hex};
+use crate::layout::repo_id::RepoId;
+use crate::layout::tree::RepoFile;
 use crate::units::date;
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
@@ -38,7 +40,7 @@ pub fn blobs_of(cache: &PlainCache) -> Result<BTreeSet<String>> {
 /// Parses a list of blobs, one per line.
 pub fn parse_blobs(text: &str) -> Result<BTreeSet<String>> {
     let blob = |(number, line): (usize, &str)| {
-        if is_hex(line, 40) || is_hex(line, 64) {
+        if is_etag(line) {
             Ok(line.to_owned())
         } else {
             let what = format!(
@@ -132,9 +134,12 @@ impl BundlePlan {
     /// Takes the hashes of the blobs in the kept parts from the manifest that had them.
     pub(super) fn take_checksums(&mut self, last: &Manifest) {
         let files = last.repositories.iter().flat_map(|repo| repo.present());
-        self.checksums
-            .right
-            .extend(files.filter_map(|file| Some((file.etag().to_owned(), file.sha256.clone()?))));
+        self.checksums.right.extend(files.filter_map(|file| {
+            Some((
+                file.etag().to_owned(),
+                RightBlob { kind: file.content_hash().kind, sha256: file.sha256.clone()? },
+            ))
+        }));
     }
 
     /// Leaves out new content from the Hub that does not fit into so many bytes. Returns how many blobs that is.
@@ -244,7 +249,12 @@ impl BundlePlan {
         for file in repositories.iter_mut().flat_map(|repo| &mut repo.files).filter(|file| !file.missing) {
             // A backup continues no other bundle.
             file.missing = self.backup_of.is_some() && !packed.contains(file.etag());
-            if let Some(sha256) = checksums.right.get(file.etag()) {
+            if let Some(RightBlob { kind, sha256 }) = checksums.right.get(file.etag()) {
+                if *kind != file.content_hash().kind {
+                    let hash = ContentHash::new(*kind, file.etag());
+                    *file =
+                        BundledFile::new(RepoFile::of_hash(file.path.clone(), hash, file.size), file.missing);
+                }
                 file.sha256 = Some(sha256.clone());
             }
         }
@@ -267,8 +277,8 @@ impl BundlePlan {
         Ok(())
     }
 
-    fn size(&self, etag: &str) -> u64 {
-        self.scan.sources.get(etag).map_or(0, |source| source.size)
+    fn blob(&self, etag: &str) -> Option<(ContentHash, u64)> {
+        self.scan.sources.get(etag).map(|source| (source.hash.clone(), source.size))
     }
 
     /// The sha256 of a complete part of an interrupted run; `None` if there is none, or if it is another one.
@@ -287,7 +297,7 @@ impl BundlePlan {
         }
         let mut kept = checksums.clone();
         let sha256 =
-            check_part(path, entries, self.is_compressed, |etag| self.size(etag), &mut kept, &|_| ()).ok()?;
+            check_part(path, entries, self.is_compressed, |etag| self.blob(etag), &mut kept, &|_| ()).ok()?;
         if self.is_private() && fs::metadata(path).ok()?.permissions().mode() & 0o077 != 0 {
             fs::set_permissions(path, Permissions::from_mode(0o600)).ok()?;
         }
@@ -310,21 +320,26 @@ impl BundlePlan {
                 let Some(source) = self.scan.sources.get(etag_of(entry)) else { continue };
                 writer.write(header(entry)?.as_bytes())?;
                 let mut reason = None;
-                let copied = checksums.entry(entry, source.size, |checksum| {
-                    let at = SeekFrom::Start(source.size - checksum.left());
-                    let file = source.place.open().and_then(|mut file| file.seek(at).map(|_| file));
-                    let seen = |data: &[u8]| {
-                        checksum.update(data);
-                        progress(data.len() as u64);
-                    };
-                    if self.backup_of.is_none() {
-                        return writer.copy(&mut file?, entry.size, seen);
-                    }
-                    let mut padded = Padded(file);
-                    writer.copy(&mut padded, entry.size, seen)?;
-                    reason = padded.0.err().map(|e| format!("{} cannot be read: {e}", source.file));
-                    Ok(())
-                });
+                let copied = checksums.entry(
+                    &source.hash,
+                    source.size,
+                    || source.place.open().ok(),
+                    |checksum| {
+                        let at = SeekFrom::Start(source.size - checksum.left());
+                        let file = source.place.open().and_then(|mut file| file.seek(at).map(|_| file));
+                        let seen = |data: &[u8]| {
+                            checksum.update(data);
+                            progress(data.len() as u64);
+                        };
+                        if self.backup_of.is_none() {
+                            return writer.copy(&mut file?, entry.size, seen);
+                        }
+                        let mut padded = Padded(file);
+                        writer.copy(&mut padded, entry.size, seen)?;
+                        reason = padded.0.err().map(|e| format!("{} cannot be read: {e}", source.file));
+                        Ok(())
+                    },
+                );
                 match copied {
                     Err(e) if e.kind() == Kind::Corrupt && self.backup_of.is_some() => {
                         let damaged = || format!("{} is damaged; run `hfcache verify {}`", source.file, source.repo);

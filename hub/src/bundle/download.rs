@@ -13,7 +13,6 @@ use crate::gateway::retry::{DOWNLOAD_TIMEOUT, Retried, Retry};
 use crate::gateway::upstream::repos::{Listing, named_in};
 use crate::gateway::upstream::{Upstream, UpstreamOptions};
 use crate::http::credentials::Token;
-use crate::layout::etag::Naming;
 use crate::layout::origin::CommitSource;
 use crate::layout::paths::{BLOBS, INCOMPLETE, RepoLock};
 use crate::layout::repo_id::{RepoAt, RepoId, RepoKind, is_commit};
@@ -63,7 +62,7 @@ impl Remote {
 
     /// Leaves out the large files that the other side has. Small ones may name further repositories to pack.
     pub fn skip(&mut self, have: &BTreeSet<String>) {
-        self.files.retain(|file| Naming::of(file.etag()) != Naming::Sha256 || !have.contains(file.etag()));
+        self.files.retain(|file| !file.is_large() || !have.contains(file.etag()));
     }
 
     /// The files that were asked for and do not exist.
@@ -158,7 +157,7 @@ impl Downloader {
     }
 
     async fn store(&self, repo: &PlainRepo, file: WantedFile, progress: &dyn Fn(u64)) -> Result<()> {
-        let etag = file.etag().to_owned();
+        let (etag, kind) = (file.etag().to_owned(), file.hash().kind);
         let size = file.size;
         if repo.repo.blob(&etag).await?.is_some_and(|blob| blob.size == size) {
             progress(size);
@@ -194,13 +193,12 @@ impl Downloader {
             retry.advance(done);
             retry.after(error).await.map_err(failure)?;
         }
-        let naming = Naming::of(&etag);
         let hashed = tokio::task::spawn_blocking(move || {
             draft.sync_all()?;
             draft.rewind()?;
-            hash(&draft, naming, &|_| ())
+            hash(&draft, kind, &|_| ())
         });
-        if hashed.await.map_err(|_| Kind::Canceled)?? != etag {
+        if !hashed.await.map_err(|_| Kind::Canceled)??.has(&etag) {
             fs::remove_file(&unfinished)?;
             return Err(Error::new(Kind::Corrupt, "the download is damaged; repeat the command"));
         }

@@ -5,6 +5,7 @@ use super::cells::index_size;
 use super::part::{BLOCK, PartEntry, entry_name, parse_entry_name, part_name, part_number, part_size};
 use super::seal;
 use crate::cache::records::{KeptPath, Records};
+use crate::layout::etag::{ContentHash, HashKind, is_git_id};
 use crate::layout::managed::SiteRules;
 use crate::layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
 use crate::layout::tree::{RepoFile, Tree, directories_above};
@@ -110,8 +111,11 @@ pub struct BundledRepo {
 pub struct BundledFile {
     pub path: String,
     pub size: u64,
-    /// The id of its git object. For an LFS file, this is its pointer.
+    /// The id of its git object. For a large file, this is its pointer.
     pub oid: String,
+    /// Its hash, if that is of a kind which earlier releases do not know.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hash: Option<ContentHash>,
     /// Known for LFS files, and for all files in this bundle.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sha256: Option<String>,
@@ -146,8 +150,9 @@ pub(super) struct Piece {
 }
 
 /// What the manifest says about a blob.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct BlobInfo<'a> {
+    pub(super) kind: HashKind,
     pub(super) size: u64,
     pub(super) sha256: Option<&'a str>,
     /// Empty if the bundle leaves it out.
@@ -161,9 +166,24 @@ fn wrong(what: impl std::fmt::Display) -> Error {
 }
 
 impl BundledFile {
+    pub(super) fn new(file: RepoFile, missing: bool) -> Self {
+        let sha256 = file.sha256().map(str::to_owned);
+        let RepoFile { path, size, oid, hash } = file;
+        let hash = Some(hash).filter(|hash| matches!(hash.kind, HashKind::GitSha256 | HashKind::Xet));
+        Self { path, size, oid, hash, lfs: sha256.is_some(), sha256, missing }
+    }
+
+    pub(super) fn content_hash(&self) -> ContentHash {
+        let sha256 = self.sha256.as_deref().filter(|_| self.lfs);
+        self.hash.clone().unwrap_or_else(|| ContentHash::of_fields(&self.oid, sha256, None))
+    }
+
     /// The name of its blob in the cache, which is a hash of its content.
     pub fn etag(&self) -> &str {
-        self.sha256.as_deref().filter(|_| self.lfs).unwrap_or(&self.oid)
+        match &self.hash {
+            Some(hash) => &hash.name,
+            None => self.sha256.as_deref().filter(|_| self.lfs).unwrap_or(&self.oid),
+        }
     }
 
     /// Whether programs that load this file may run code in it: pickles, and formats that can contain them or
@@ -173,7 +193,8 @@ impl BundledFile {
     }
 
     fn check(&self) -> Result<()> {
-        let hashes_are_valid = is_hex(&self.oid, 40)
+        let hashes_are_valid = is_git_id(&self.oid)
+            && self.content_hash().is_valid()
             && self.sha256.as_ref().map_or(!self.lfs, |sha256| is_hex(sha256, 64))
             && self.size <= SIZE_MAX;
         match split_path(&self.path) {
@@ -229,7 +250,7 @@ impl BundledRepo {
             path: file.path.clone(),
             size: file.size,
             oid: file.oid.clone(),
-            sha256: file.sha256.clone().filter(|_| file.lfs),
+            hash: file.content_hash(),
         };
         let mut files: Vec<RepoFile> = self.files.iter().map(file).collect();
         files.sort_by(|a, b| a.path.cmp(&b.path));
@@ -391,6 +412,7 @@ impl Manifest {
             }
             for file in repo.present() {
                 let blob = blobs.entry(file.etag()).or_insert_with(|| BlobInfo {
+                    kind: file.content_hash().kind,
                     size: file.size,
                     sha256: file.sha256.as_deref(),
                     pieces: Vec::new(),

@@ -1,6 +1,6 @@
 //! The parts of a bundle: tar files of blobs. Pure.
 
-use crate::layout::repo_id::is_hex;
+use crate::layout::etag::is_etag;
 use hfcache_base::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
 use tar::Header;
@@ -46,7 +46,7 @@ pub(super) fn parse_entry_name(name: &str) -> Option<(&str, bool)> {
     let name = name.strip_prefix("blobs/")?;
     let (etag, piece) = name.split_once('.').map_or((name, None), |(etag, piece)| (etag, Some(piece)));
     let is_piece = |piece: &str| piece.len() >= 4 && piece.bytes().all(|b| b.is_ascii_digit());
-    let valid = (is_hex(etag, 40) || is_hex(etag, 64)) && piece.is_none_or(is_piece);
+    let valid = is_etag(etag) && piece.is_none_or(is_piece);
     valid.then_some((etag, piece.is_some()))
 }
 

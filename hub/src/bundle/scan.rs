@@ -3,11 +3,11 @@
 use super::manifest::{BundledFile, BundledRecords, BundledRepo, Manifest};
 use crate::cache::directory::PlainCache;
 use crate::cache::directory::found::{Content, FoundCache, FoundCommit, FoundRepo};
-use crate::cache::directory::hashing::{guess, hash, require_inside};
+use crate::cache::directory::hashing::{guess, hash, require_inside, true_kind};
 use crate::cache::directory::place::Place;
 use crate::cache::records::{Records, bringer};
 use crate::layout::card;
-use crate::layout::etag::Naming;
+use crate::layout::etag::ContentHash;
 use crate::layout::repo_id::{RepoAt, RepoId};
 use crate::layout::tree::RepoFile;
 use crate::rules::imported::Author;
@@ -25,6 +25,7 @@ const NAMES_MAX: usize = 5;
 
 /// Where a blob is in the cache.
 pub(super) struct Source {
+    pub(super) hash: ContentHash,
     pub(super) size: u64,
     pub(super) place: Place,
     pub(super) repo: RepoId,
@@ -149,7 +150,7 @@ fn described(repo: &FoundRepo, path: &str, content: &Content) -> Result<RepoFile
         None => {
             let file = content.place.open()?;
             require_inside(&file, &repo.dir)?;
-            hash(&file, guess(&file)?, &|_| ())?
+            hash(&file, guess(&file)?, &|_| ())?.name
         }
     };
     Ok(RepoFile::of_blob(path.to_owned(), etag, content.size))
@@ -241,7 +242,9 @@ impl Scan {
         let me = Author::User(rustix::process::geteuid().as_raw());
         let is_right = || {
             let is_ours = [Author::Root, me].contains(&content.place.author()?);
-            std::io::Result::Ok(is_ours || hash(&content.place.open()?, Naming::of(etag), &|_| ())? == *etag)
+            std::io::Result::Ok(
+                is_ours || true_kind(&content.place.open()?, &ContentHash::of_name(etag), &|_| ())?.is_some(),
+            )
         };
         if !is_right().map_err(|e| e.to_string())? {
             return Err("the content is damaged".into());
@@ -287,7 +290,10 @@ impl Scan {
         };
         let mut files = Vec::from_iter(listed.into_iter().map(|file| self.file(repo, file, &mut held)));
         // The list has all that a manifest says about a large file, so it need not be here.
-        for file in files.iter_mut().filter(|file| file.lfs && self.have.contains(file.etag())) {
+        for file in files
+            .iter_mut()
+            .filter(|file| file.content_hash().kind.is_large() && self.have.contains(file.etag()))
+        {
             file.missing = false;
         }
         let missing: Vec<&str> =
@@ -344,16 +350,14 @@ impl Scan {
         file: RepoFile,
         held: &mut BTreeMap<String, Content>,
     ) -> BundledFile {
-        let lfs = file.sha256.is_some();
         let content = held.remove(&file.path);
-        let missing = content.is_none();
-        let RepoFile { path, size, oid, sha256 } = file;
-        let file = BundledFile { path, size, oid, sha256, lfs, missing };
+        let file = BundledFile::new(file, content.is_none());
         if let Some(content) = content
             && !self.sources.contains_key(file.etag())
         {
             let source = Source {
-                size,
+                hash: file.content_hash(),
+                size: file.size,
                 place: content.place,
                 repo: repo.id.clone(),
                 file: format!("{} of {}", file.path, repo.id),

@@ -5,17 +5,18 @@ use super::manifest::{BundlePart, MANIFEST_MAX, Manifest};
 use super::part::{BLOCK, END, PartEntry, check_header, parse_entry_name, part_size};
 use super::stream::read_part;
 use super::{Bundle, BundleProgress, COPY, MANIFEST, read_file, seal};
+use crate::layout::etag::ContentHash;
 use hfcache_base::{Error, Kind, Result};
 use std::io::ErrorKind;
 use std::path::Path;
 
-/// Reads a part, checks its entries and the blobs that end in it, and returns its sha256. `size` knows the
-/// size of blobs.
+/// Reads a part, checks its entries and the blobs that end in it, and returns its sha256. `blob` knows the
+/// hash and the size of blobs.
 pub(super) fn check_part(
     path: &Path,
     entries: &[PartEntry],
     is_compressed: bool,
-    size: impl Fn(&str) -> u64,
+    blob: impl Fn(&str) -> Option<(ContentHash, u64)>,
     checksums: &mut BlobChecksums,
     progress: BundleProgress<'_>,
 ) -> Result<String> {
@@ -28,13 +29,19 @@ pub(super) fn check_part(
                 reader.read(entry.size.next_multiple_of(BLOCK), |_| ())?;
                 continue;
             }
-            let size = parse_entry_name(&entry.name).map_or(0, |(etag, _)| size(etag));
-            checksums.entry(entry, size, |checksum| {
-                reader.read(entry.size, |data| {
-                    checksum.update(data);
-                    progress(data.len() as u64);
-                })
-            })?;
+            let (hash, size) =
+                parse_entry_name(&entry.name).and_then(|(etag, _)| blob(etag)).ok_or(Kind::Internal)?;
+            checksums.entry(
+                &hash,
+                size,
+                || None,
+                |checksum| {
+                    reader.read(entry.size, |data| {
+                        checksum.update(data);
+                        progress(data.len() as u64);
+                    })
+                },
+            )?;
             reader.read(entry.size.next_multiple_of(BLOCK) - entry.size, |_| ())?;
         }
         reader.read(END, |_| ())
@@ -71,10 +78,11 @@ pub fn verify(bundle: &Bundle, manifest: &Manifest, progress: BundleProgress<'_>
     let mut checksums = BlobChecksums::default();
     for part in &manifest.parts {
         let checked = check_size(&bundle.dir, part).and_then(|()| {
-            let size = |etag: &str| blobs.get(etag).map_or(0, |blob| blob.size);
+            let blob =
+                |etag: &str| blobs.get(etag).map(|blob| (ContentHash::new(blob.kind, etag), blob.size));
             let path = bundle.dir.join(&part.name);
             let sha256 =
-                check_part(&path, &part.entries, manifest.is_compressed(), size, &mut checksums, progress)?;
+                check_part(&path, &part.entries, manifest.is_compressed(), blob, &mut checksums, progress)?;
             if sha256 == part.sha256 {
                 Ok(())
             } else {
@@ -87,8 +95,8 @@ pub fn verify(bundle: &Bundle, manifest: &Manifest, progress: BundleProgress<'_>
             checksums = BlobChecksums::default();
         }
     }
-    for (etag, sha256) in &checksums.right {
-        if blobs.get(etag.as_str()).is_some_and(|blob| blob.sha256 != Some(sha256)) {
+    for (etag, right) in &checksums.right {
+        if blobs.get(etag.as_str()).is_some_and(|blob| blob.sha256 != Some(&right.sha256)) {
             damage
                 .push(Error::new(Kind::Corrupt, format!("the manifest has another sha256 for blob {etag}")));
         }

@@ -8,7 +8,7 @@ use super::io::{Locked, random_suffix};
 use super::pulls::pull_ref;
 use super::records::{Charge, Claims, bringer};
 use super::repo::{Repo, require_path};
-use crate::layout::etag::{Naming, is_etag};
+use crate::layout::etag::is_etag;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::{BLOBS, RECORD_MAX, TREE_MAX, link_target};
 use crate::layout::pins::{Pin, Pinned};
@@ -426,7 +426,7 @@ impl RepoWriter<'_> {
     pub(crate) async fn link_if_here(self, commit: &str, file: &RepoFile) -> Result<bool> {
         let etag = file.etag();
         if self.repo.blob(etag).await?.is_none() {
-            if Naming::of(etag).hash(0).finish() != etag {
+            if !file.hash.kind.hash(0).finish().has(etag) {
                 return Ok(false);
             }
             self.repo.io.mark(&self.repo.id.blob_path(etag)).await?;

@@ -4,8 +4,10 @@
 use super::io::{Stat, random_suffix};
 use super::policy::CachePolicy;
 use super::repo::{Repo, SnapshotEntry};
+use crate::layout::etag::ContentHash;
 use crate::layout::paths::{BLOBS, DAMAGED, split_last};
 use crate::layout::repo_id::RepoId;
+use crate::layout::tree::RepoFile;
 use hfcache_base::Result;
 use hfcache_base::meta::Presence;
 use std::collections::BTreeMap;
@@ -58,7 +60,11 @@ pub(crate) struct Check {
     /// In the cache.
     pub(crate) place: String,
     pub(crate) stat: Stat,
-    pub(crate) etag: String,
+    etag: String,
+    /// What the content must have.
+    pub(crate) hash: ContentHash,
+    /// Whether other content is damaged. Otherwise, nobody knows its hash.
+    pub(crate) is_binding: bool,
     /// The commit whose list of files has the hash, if that is not the name of the content.
     pub(crate) listed_in: Option<String>,
     /// The files with this content, by commit and path.
@@ -111,9 +117,11 @@ impl Repo {
 impl Inspector<'_> {
     /// Looks at the whole repository, or only at one commit.
     pub(crate) async fn inspect(self, only: Option<&str>) -> Result<Inspection> {
-        let check = |place, stat, etag: &str| Check {
+        let check = |place, stat: Stat, etag: &str| Check {
             repo: self.repo.id.clone(),
             place,
+            hash: ContentHash::of_name(etag),
+            is_binding: !ContentHash::of_name(etag).may_be_of_pointer(stat.size),
             stat,
             etag: etag.to_owned(),
             listed_in: None,
@@ -141,11 +149,8 @@ impl Inspector<'_> {
             };
             found.unknown += self.repo.origin(&commit).await?.map_or(0, |origin| origin.unchecked);
             let tree = self.repo.tree(&commit).await?;
-            let mut expected: BTreeMap<&str, &str> = tree
-                .iter()
-                .flat_map(|tree| &tree.files)
-                .map(|file| (file.path.as_str(), file.etag()))
-                .collect();
+            let mut expected: BTreeMap<&str, &RepoFile> =
+                tree.iter().flat_map(|tree| &tree.files).map(|file| (file.path.as_str(), file)).collect();
             for SnapshotEntry { path, etag, content, presence } in self.repo.snapshot(&commit).await? {
                 let wanted = expected.remove(path.as_str());
                 let name = (commit.clone(), path.clone());
@@ -164,17 +169,23 @@ impl Inspector<'_> {
                         found.defective.push(defective(&path, defect));
                     }
 
-                    (_, Some(etag), Some(wanted)) if etag != wanted => {
+                    (_, Some(etag), Some(wanted)) if !wanted.is_named(&etag) => {
                         found.defective.push(defective(&path, Defect::Mismatch));
                     }
                     (Some(content), Some(etag), _) => {
                         let new = || check(content.place, content.stat, &etag);
-                        blobs.entry(etag.clone()).or_insert_with(new).names.push(name);
+                        let check = blobs.entry(etag.clone()).or_insert_with(new);
+                        check.names.push(name);
+                        if let Some(wanted) = wanted {
+                            (check.hash, check.is_binding) = (wanted.hash.clone(), true);
+                        }
                     }
                     (Some(content), None, Some(wanted)) => found.checks.push(Check {
                         names: vec![name],
                         listed_in: Some(commit.clone()),
-                        ..check(content.place, content.stat, wanted)
+                        hash: wanted.hash.clone(),
+                        is_binding: true,
+                        ..check(content.place, content.stat, wanted.etag())
                     }),
                     (Some(_), None, None) => found.unknown += 1,
                 }

@@ -74,11 +74,8 @@ fn oid(content: &str) -> String {
 }
 
 fn tree(files: Files<'_>) -> Tree {
-    let file = |(path, content): &(&str, &str)| RepoFile {
-        path: (*path).into(),
-        size: content.len() as u64,
-        oid: oid(content),
-        sha256: None,
+    let file = |(path, content): &(&str, &str)| {
+        RepoFile::of_blob((*path).into(), oid(content), content.len() as u64)
     };
     Tree::of(files.iter().map(file).collect())
 }

@@ -54,8 +54,8 @@ pub(super) async fn refused(repo: &Repo, file: &WantedFile, error: &DownloadErro
         return;
     }
     // A small file that is damaged or has no space will come later, and jobs would miss it.
-    let is_lasting =
-        file.sha256.is_some() || !matches!(cause, Cause::WrongResponse | Cause::CacheFull | Cause::Other);
+    let is_lasting = file.hash().kind.is_large()
+        || !matches!(cause, Cause::WrongResponse | Cause::CacheFull | Cause::Other);
     let paths = Vec::from_iter(is_lasting.then(|| file.path.clone()));
     let mut reason = error.message.clone();
     if !reason.contains(&file.path) {

@@ -10,7 +10,7 @@ use crate::cache::cluster::draft::Draft;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::Locked;
 use crate::cache::repo::Repo;
-use crate::layout::etag::{BlobHash, Naming};
+use crate::layout::etag::BlobHash;
 use crate::layout::paths::RepoLock;
 use crate::space::CacheSpace;
 use crate::space::needs::error_of;
@@ -121,7 +121,7 @@ async fn store_file(
         };
         // A list of files proves nothing, so content is only taken from where everybody may read it.
         if repo.blob(etag).await?.is_none()
-            && !store.blobs().copy_duplicate(&store.as_user(None), &repo.id, etag).await?
+            && !store.blobs().copy_duplicate(&store.as_user(None), &repo.id, etag, source.file.size).await?
         {
             // Otherwise no inventory would find what an interrupted download leaves.
             store.absence().mark(&repo.id.directory(), Presence::Present).await?;
@@ -182,7 +182,7 @@ async fn download_and_check(
 ) -> Result<bool, FetchError> {
     let size = source.file.size;
     let etag = source.file.etag();
-    let mut hash = Naming::of(etag).hash(size);
+    let mut hash = source.file.hash().kind.hash(size);
     if draft.len() > size {
         return Ok(false);
     }
@@ -209,7 +209,7 @@ async fn download_and_check(
         hash = receive(clock, pieces, draft, hash, size, report, |len| source.count(store, len)) => hash?,
         Err(error) = save_behind(clock, &content, report.subscribe()) => return Err(error.into()),
     };
-    Ok(draft.len() == size && hash.finish() == etag)
+    Ok(draft.len() == size && hash.finish().has(etag))
 }
 
 /// Hashes and writes the rest of the file.

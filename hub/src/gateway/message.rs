@@ -3,7 +3,8 @@
 use super::error::{Cause, DownloadError};
 use crate::http::credentials::{LoginStep, Token, UpstreamCredentials};
 use crate::http::error::ApiError;
-use crate::layout::repo_id::{RepoId, is_commit, is_hex, split_path};
+use crate::layout::etag::{ContentHash, HashKind, is_git_id};
+use crate::layout::repo_id::{RepoId, is_commit, split_path};
 use crate::layout::tree::RepoFile;
 use bytes::Bytes;
 use hfcache_base::access::User;
@@ -195,8 +196,12 @@ pub(crate) struct WantedFile {
     pub(crate) path: String,
     pub(crate) size: u64,
     pub(crate) oid: String,
-    pub(crate) sha256: Option<String>,
+    /// The hash of a large file. A Xet hash follows [`XET`], so that gateways of earlier releases refuse it.
+    #[serde(rename = "sha256")]
+    large: Option<String>,
 }
+
+const XET: &str = "xet:";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ErrorMessage {
@@ -217,28 +222,36 @@ versioned!(10: Requester);
 
 impl WantedFile {
     pub(crate) fn new(repo: &RepoId, commit: &str, file: &RepoFile) -> Self {
-        let RepoFile { path, size, oid, sha256 } = file.clone();
-        Self { repo: repo.directory(), commit: commit.to_owned(), path, size, oid, sha256 }
+        let RepoFile { path, size, oid, hash } = file.clone();
+        let large = match hash.kind {
+            HashKind::Sha256 => Some(hash.name),
+            HashKind::Xet => Some(format!("{XET}{}", hash.name)),
+            HashKind::GitSha1 | HashKind::GitSha256 => None,
+        };
+        Self { repo: repo.directory(), commit: commit.to_owned(), path, size, oid, large }
     }
 
     /// The reverse of [`WantedFile::new`].
     pub(crate) fn listed(&self) -> RepoFile {
-        let Self { path, size, oid, sha256, .. } = self.clone();
-        RepoFile { path, size, oid, sha256 }
+        RepoFile { path: self.path.clone(), size: self.size, oid: self.oid.clone(), hash: self.hash() }
+    }
+
+    pub(crate) fn hash(&self) -> ContentHash {
+        let xet = self.large.as_deref().and_then(|large| large.strip_prefix(XET));
+        ContentHash::of_fields(&self.oid, self.large.as_deref().filter(|_| xet.is_none()), xet)
     }
 
     /// The name of its blob.
     pub(crate) fn etag(&self) -> &str {
-        self.sha256.as_ref().unwrap_or(&self.oid)
+        self.large.as_deref().map_or(self.oid.as_str(), |large| large.strip_prefix(XET).unwrap_or(large))
     }
 
     /// The repository, if all names are valid. They become paths in the cache.
     pub(crate) fn check(&self) -> Result<RepoId> {
-        let is_hash = |hash: &String| is_hex(hash, 40) || is_hex(hash, 64);
         let valid = is_commit(&self.commit)
             && split_path(&self.path).is_some()
-            && is_hash(&self.oid)
-            && self.sha256.as_ref().is_none_or(|sha256| is_hex(sha256, 64));
+            && is_git_id(&self.oid)
+            && self.hash().is_valid();
         let repo = RepoId::from_directory(self.repo.as_bytes()).filter(|_| valid);
         repo.ok_or_else(|| Error::new(Kind::Protocol, "invalid name of a file"))
     }
@@ -278,7 +291,7 @@ mod tests {
             path: "onnx/model.onnx".into(),
             size: 7,
             oid: "1".repeat(40),
-            sha256: Some("2".repeat(64)),
+            large: Some("2".repeat(64)),
         }
     }
 
@@ -354,6 +367,16 @@ mod tests {
     }
 
     #[test]
+    fn a_hash_keeps_its_kind() {
+        for kind in HashKind::ALL {
+            let listed = RepoFile::of_hash("a".into(), ContentHash::new(kind, kind.hash(0).finish().name), 0);
+            let wanted = WantedFile::new(&file().check().unwrap(), &"0".repeat(64), &listed);
+            assert!(wanted.check().is_ok() && wanted.etag() == listed.etag());
+            assert_eq!(wanted.listed(), listed);
+        }
+    }
+
+    #[test]
     fn names_are_checked_before_they_become_paths() {
         assert!(file().check().is_ok());
         let wrong = [
@@ -361,7 +384,7 @@ mod tests {
             WantedFile { commit: "main".into(), ..file() },
             WantedFile { path: "../x".into(), ..file() },
             WantedFile { oid: "../../x".into(), ..file() },
-            WantedFile { sha256: Some("x/y".into()), ..file() },
+            WantedFile { large: Some("x/y".into()), ..file() },
         ];
         assert!(wrong.iter().all(|file| file.check().is_err()));
     }

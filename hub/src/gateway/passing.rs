@@ -4,7 +4,6 @@ use super::error::{Cause, DownloadError};
 use super::retry::{Retried, Retry};
 use super::{FileRequest, GatewayClient};
 use crate::http::body::Sender;
-use crate::layout::etag::Naming;
 use crate::threads::compute;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -69,7 +68,7 @@ impl Passing {
             rest.map(|start| piece(&gateways, &wanted, start..end, retried)).buffered(PIECES_IN_FLIGHT);
         let mut pieces = stream::iter([Ok(first)]).chain(rest);
         let etag = wanted.file.etag();
-        let mut hash = is_checked.then(|| Naming::of(etag).hash(wanted.file.size));
+        let mut hash = is_checked.then(|| wanted.file.hash().kind.hash(wanted.file.size));
         while let Some(bytes) = pieces.next().await {
             let bytes = bytes.map_err(|error| Error::new(Kind::Unavailable, error.message))?;
             let hashed = bytes.clone();
@@ -80,7 +79,7 @@ impl Passing {
             .await?;
             let unwanted = range.start.saturating_sub(at).min(bytes.len() as u64);
             at += bytes.len() as u64;
-            if hash.take_if(|_| at == end).is_some_and(|hash| hash.finish() != etag) {
+            if hash.take_if(|_| at == end).is_some_and(|hash| !hash.finish().has(etag)) {
                 return Err(Error::new(Kind::Corrupt, "the upstream Hub sent damaged content"));
             }
             if sender.send(Ok(bytes.slice(unwanted as usize..))).await.is_err() {

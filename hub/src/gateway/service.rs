@@ -150,7 +150,7 @@ impl GatewayService {
             let Some(commit) = repo.commit("main").await? else { continue };
             if repo.records().of(&commit).await?.is_download()
                 && let Some(tree) = repo.tree(&commit).await?
-                && let Some(file) = tree.files.iter().find(|file| file.sha256.is_some())
+                && let Some(file) = tree.files.iter().find(|file| file.is_large())
             {
                 return Ok(Some(Sample { repo: id, revision: commit, path: file.path.clone() }));
             }

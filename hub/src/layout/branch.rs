@@ -38,12 +38,10 @@ pub(crate) fn needed<'a>(
     let lost_file = !lost.is_empty();
     let is_added = |file: &RepoFile| old.map_or(lost_file, |old| old.file(&file.path).is_none());
     let gets_weights = new.files.iter().any(|file| {
-        file.sha256.is_some()
-            && !refused.contains(&file.path)
-            && (is_added(file) || held.contains(&file.path))
+        file.is_large() && !refused.contains(&file.path) && (is_added(file) || held.contains(&file.path))
     });
     let is_needed = |file: &&RepoFile| {
-        let is_large = file.sha256.is_some();
+        let is_large = file.is_large();
         let is_missed = if refused.contains(&file.path) {
             is_large && (lost.contains(ending(&file.path)) || lost_file && !gets_weights)
         } else {
@@ -69,11 +67,8 @@ mod tests {
     use super::*;
 
     fn tree(paths: &str) -> Tree {
-        let file = |path: &str| RepoFile {
-            path: path.into(),
-            size: 1,
-            oid: "0".repeat(40),
-            sha256: path.contains('.').then(|| "0".repeat(64)),
+        let file = |path: &str| {
+            RepoFile::of_blob(path.into(), "0".repeat(if path.contains('.') { 64 } else { 40 }), 1)
         };
         Tree::of(paths.split(' ').map(file).collect())
     }

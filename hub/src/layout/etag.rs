@@ -1,9 +1,10 @@
-//! How content is named: the Hub identifies LFS files by their sha256, and others by the id of their git
-//! object. Pure.
+//! How content is named. A [`ContentHash`] says what kind it is. Pure.
 
 use super::repo_id::is_hex;
+use super::xet_hash::XetHash;
 use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
+use serde::{Deserialize, Serialize};
 use sha1::{Digest, Sha1};
 
 /// Largest file that git stores itself.
@@ -17,33 +18,116 @@ pub(crate) fn hex(digest: impl AsRef<[u8]>) -> String {
 
 /// Whether this can be the name of a blob.
 pub fn is_etag(text: &str) -> bool {
-    is_hex(text, 40) || is_hex(text, 64)
+    HashKind::ALL.iter().any(|kind| is_hex(text, kind.digits()))
 }
 
-/// Which kind of name a blob has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Naming {
+/// Whether this can be the id of a commit or of another object, in one of git's formats.
+pub(crate) fn is_git_id(text: &str) -> bool {
+    [HashKind::GitSha1, HashKind::GitSha256].iter().any(|kind| is_hex(text, kind.digits()))
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum HashKind {
+    /// Of a file in LFS.
     Sha256,
-    Git,
+    /// The id of a file that git stores itself.
+    GitSha1,
+    /// The same in a repository with git's format SHA-256.
+    GitSha256,
+    /// Of a large file in a repository that only uses Xet, where it has no sha256.
+    Xet,
 }
 
-impl Naming {
-    pub(crate) fn of(etag: &str) -> Self {
-        if etag.len() == 64 { Self::Sha256 } else { Self::Git }
+impl HashKind {
+    pub(crate) const ALL: [Self; 4] = [Self::Sha256, Self::GitSha1, Self::GitSha256, Self::Xet];
+
+    const fn digits(self) -> usize {
+        match self {
+            Self::GitSha1 => 40,
+            Self::Sha256 | Self::GitSha256 | Self::Xet => 64,
+        }
+    }
+
+    /// Whether the Hub keeps such files outside of git, as it does with weights.
+    pub(crate) const fn is_large(self) -> bool {
+        matches!(self, Self::Sha256 | Self::Xet)
     }
 
     /// What the Hub most likely uses for a file with this size and beginning. It takes large and binary files
     /// only as LFS files.
     pub(crate) fn guess(size: u64, start: &[u8]) -> Self {
-        if size > GIT_MAX || start.contains(&0) { Self::Sha256 } else { Self::Git }
+        if size > GIT_MAX || start.contains(&0) { Self::Sha256 } else { Self::GitSha1 }
     }
 
     /// Starts the hash of a blob of this size.
     pub(crate) fn hash(self, size: u64) -> BlobHash {
+        let header = || format!("blob {size}\0");
         match self {
             Self::Sha256 => BlobHash::Sha256(Context::new(&SHA256)),
-            Self::Git => BlobHash::Git(Sha1::new_with_prefix(format!("blob {size}\0"))),
+            Self::GitSha1 => BlobHash::GitSha1(Sha1::new_with_prefix(header())),
+            Self::GitSha256 => {
+                let mut git = Context::new(&SHA256);
+                git.update(header().as_bytes());
+                BlobHash::GitSha256(Box::new([git, Context::new(&SHA256)]))
+            }
+            Self::Xet => BlobHash::Xet(Box::new(XetHash::both())),
         }
+    }
+}
+
+/// The hash that names a blob.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContentHash {
+    pub kind: HashKind,
+    pub name: String,
+}
+
+impl ContentHash {
+    pub(crate) fn new(kind: HashKind, name: impl Into<String>) -> Self {
+        Self { kind, name: name.into() }
+    }
+
+    pub(crate) fn is_valid(&self) -> bool {
+        is_hex(&self.name, self.kind.digits())
+    }
+}
+
+/// The Hub, the caches of its clients and earlier releases write hashes without their kind. Only these functions
+/// conclude it from a length or a missing field.
+impl ContentHash {
+    /// From the fields that describe a file in a list.
+    pub fn of_fields(git_id: &str, sha256: Option<&str>, xet: Option<&str>) -> Self {
+        match (sha256, xet) {
+            (Some(sha256), _) => Self::new(HashKind::Sha256, sha256),
+            (None, Some(xet)) => Self::new(HashKind::Xet, xet),
+            (None, None) => Self::of_git_id(git_id),
+        }
+    }
+
+    pub(crate) fn of_git_id(id: &str) -> Self {
+        let is_long = id.len() == HashKind::GitSha256.digits();
+        Self::new(if is_long { HashKind::GitSha256 } else { HashKind::GitSha1 }, id)
+    }
+
+    /// The name of a blob, with its most likely kind. Only its content can tell the true one.
+    pub(crate) fn of_name(name: &str) -> Self {
+        let is_long = name.len() == HashKind::Sha256.digits();
+        Self::new(if is_long { HashKind::Sha256 } else { HashKind::GitSha1 }, name)
+    }
+
+    /// The kinds to try before a stored blob of this size counts as damaged, its own first.
+    pub(crate) fn kinds_to_try(&self, size: u64) -> Vec<HashKind> {
+        let is_possible = |kind: &HashKind| {
+            *kind != self.kind && kind.digits() == self.name.len() && (kind.is_large() || size <= GIT_MAX)
+        };
+        [self.kind].into_iter().chain(HashKind::ALL.into_iter().filter(is_possible)).collect()
+    }
+
+    /// Whether a client may have named a blob of this size by the git id of its pointer, for want of a sha256.
+    /// Such a name says nothing about the content.
+    pub(crate) fn may_be_of_pointer(&self, size: u64) -> bool {
+        !self.kind.is_large() && size > GIT_MAX
     }
 }
 
@@ -51,29 +135,54 @@ impl Naming {
 #[derive(Clone)]
 pub(crate) enum BlobHash {
     Sha256(Context),
-    Git(Sha1),
+    GitSha1(Sha1),
+    /// With and without the header of git, because a mirror may list the plain sha256 as the id of a file.
+    GitSha256(Box<[Context; 2]>),
+    Xet(Box<[XetHash; 2]>),
 }
 
 impl BlobHash {
     pub(crate) fn update(&mut self, data: &[u8]) {
         match self {
             Self::Sha256(hash) => hash.update(data),
-            Self::Git(hash) => hash.update(data),
+            Self::GitSha1(hash) => hash.update(data),
+            Self::GitSha256(hashes) => hashes.iter_mut().for_each(|hash| hash.update(data)),
+            Self::Xet(hashes) => hashes.iter_mut().for_each(|hash| hash.update(data)),
         }
     }
 
-    /// The name that the content deserves.
-    pub(crate) fn finish(self) -> String {
+    pub(crate) fn finish(self) -> Deserved {
+        let both = |[name, other]: [String; 2]| Deserved { name, other: Some(other) };
         match self {
-            Self::Sha256(hash) => hex(hash.finish()),
-            Self::Git(hash) => hex(hash.finalize()),
+            Self::Sha256(hash) => Deserved::only(hex(hash.finish())),
+            Self::GitSha1(hash) => Deserved::only(hex(hash.finalize())),
+            Self::GitSha256(hashes) => both((*hashes).map(|hash| hex(hash.finish()))),
+            Self::Xet(hashes) => both((*hashes).map(XetHash::finish)),
         }
     }
 }
 
-/// The id of a git object with this content.
+/// The names of one kind that some content deserves.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Deserved {
+    /// The usual one.
+    pub(crate) name: String,
+    other: Option<String>,
+}
+
+impl Deserved {
+    pub(crate) const fn only(name: String) -> Self {
+        Self { name, other: None }
+    }
+
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.name == name || self.other.as_deref() == Some(name)
+    }
+}
+
+/// The id of a git object with this content, in the usual format.
 pub fn git_oid(content: &[u8]) -> String {
-    let mut hash = Naming::Git.hash(content.len() as u64);
+    let mut hash = HashKind::GitSha1.hash(content.len() as u64);
     hash.update(content);
-    hash.finish()
+    hash.finish().name
 }

@@ -32,8 +32,9 @@ pub struct LockFile {
 
 impl LockLine {
     fn parse(text: &str) -> Result<Self, String> {
-        let wrong =
-            || "it must have a name and a commit with 40 digits, as in `org/model@main 0123…`".to_owned();
+        let wrong = || {
+            "it must have a name and a commit with 40 or 64 digits, as in `org/model@main 0123…`".to_owned()
+        };
         let (name, commit) = text.rsplit_once(char::is_whitespace).ok_or_else(wrong)?;
         let commit =
             Some(commit.to_ascii_lowercase()).filter(|commit| is_commit(commit)).ok_or_else(wrong)?;

@@ -222,7 +222,7 @@ pub(crate) fn is_hex(text: &str, len: usize) -> bool {
 }
 
 pub fn is_commit(text: &str) -> bool {
-    is_hex(text, 40)
+    super::etag::is_git_id(text)
 }
 
 /// Whether this may be an abbreviated commit.

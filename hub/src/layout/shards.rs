@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn shards_belong_together_and_alternatives_do_not() {
-        let file = |path: &str| RepoFile { path: path.into(), size: 1, oid: String::new(), sha256: None };
+        let file = |path: &str| RepoFile::of_blob(path.into(), String::new(), 1);
         for (first, second, is_set) in [
             ("model-00001-of-00002.safetensors", "model-00002-of-00002.safetensors", true),
             ("q/m-Q4_0-00001-of-00002.gguf", "q/m-Q4_0-00002-of-00002.gguf", true),

@@ -1,6 +1,6 @@
 //! The files of a repository at one commit, and how the Hub's API describes them. Pure.
 
-use crate::layout::etag::{Naming, git_oid, hex};
+use crate::layout::etag::{ContentHash, HashKind, git_oid, hex};
 use crate::layout::paths::split_last;
 use crate::layout::repo_id::{is_hex, split_path};
 use serde::{Deserialize, Serialize};
@@ -18,10 +18,9 @@ const TREE_VERSION: u32 = 1;
 pub struct RepoFile {
     pub path: String,
     pub size: u64,
-    /// The id of its git object. For an LFS file, this is its pointer.
+    /// The id of its git object. For a large file, this is its pointer.
     pub oid: String,
-    /// The sha256 of an LFS file.
-    pub sha256: Option<String>,
+    pub hash: ContentHash,
 }
 
 /// The size and the blob of each file of a commit, by its path.
@@ -102,6 +101,9 @@ struct KnownFile {
     lfs_sha256: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     lfs_size: Option<u64>,
+    /// Only written without a sha256. With both, clients would ask for the file in Xet's way.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    xet_hash: Option<String>,
 }
 
 impl TryFrom<KnownTree> for Tree {
@@ -114,7 +116,9 @@ impl TryFrom<KnownTree> for Tree {
         let file = |(path, file): (String, KnownFile)| {
             split_path(&path).ok_or("invalid path in a list of files")?;
             let size = file.lfs_size.unwrap_or(file.size);
-            Ok::<_, Self::Error>(RepoFile { path, size, oid: file.blob_id, sha256: file.lfs_sha256 })
+            let hash =
+                ContentHash::of_fields(&file.blob_id, file.lfs_sha256.as_deref(), file.xet_hash.as_deref());
+            Ok::<_, Self::Error>(RepoFile { path, size, oid: file.blob_id, hash })
         };
         Ok(Self::new(tree.files.into_iter().map(file).collect::<Result<_, _>>()?, tree.about))
     }
@@ -122,9 +126,11 @@ impl TryFrom<KnownTree> for Tree {
 
 impl From<Tree> for KnownTree {
     fn from(tree: Tree) -> Self {
-        let known = |RepoFile { path, size, oid, sha256 }| {
-            let lfs_size = sha256.as_ref().map(|_| size);
-            (path, KnownFile { size, blob_id: oid, lfs_sha256: sha256, lfs_size })
+        let known = |file: RepoFile| {
+            let (lfs_sha256, xet_hash) =
+                (file.sha256().map(str::to_owned), file.xet_hash().map(str::to_owned));
+            let lfs_size = lfs_sha256.as_ref().map(|_| file.size);
+            (file.path, KnownFile { size: file.size, blob_id: file.oid, lfs_sha256, lfs_size, xet_hash })
         };
         Self {
             format_version: TREE_VERSION,
@@ -165,26 +171,52 @@ pub(crate) fn parse_lfs_pointer(text: &[u8]) -> Option<(String, u64)> {
 }
 
 impl RepoFile {
-    /// A file that git knows by its pointer.
+    /// A file of which only the hash is known.
+    pub(crate) fn of_hash(path: String, hash: ContentHash, size: u64) -> Self {
+        let oid = match hash.kind {
+            HashKind::Sha256 => git_oid(lfs_pointer(&hash.name, size).as_bytes()),
+            // The Hub does not say what such a pointer looks like.
+            HashKind::Xet => git_oid(hash.name.as_bytes()),
+            HashKind::GitSha1 | HashKind::GitSha256 => hash.name.clone(),
+        };
+        Self { path, size, oid, hash }
+    }
+
     pub(crate) fn lfs_file(path: String, sha256: String, size: u64) -> Self {
-        Self { path, size, oid: git_oid(lfs_pointer(&sha256, size).as_bytes()), sha256: Some(sha256) }
+        Self::of_hash(path, ContentHash::new(HashKind::Sha256, sha256), size)
     }
 
     /// A file of which only the name of its blob is known.
     pub(crate) fn of_blob(path: String, etag: String, size: u64) -> Self {
-        match Naming::of(&etag) {
-            Naming::Sha256 => Self::lfs_file(path, etag, size),
-            Naming::Git => Self { path, size, oid: etag, sha256: None },
-        }
+        let kind = ContentHash::of_name(&etag).kind;
+        Self::of_hash(path, ContentHash::new(kind, etag), size)
     }
 
     /// The name of its blob.
     pub fn etag(&self) -> &str {
-        self.sha256.as_deref().unwrap_or(&self.oid)
+        &self.hash.name
+    }
+
+    /// Whether a client may have given its blob this name. For want of a sha256, some take the id of the pointer.
+    pub(crate) fn is_named(&self, etag: &str) -> bool {
+        etag == self.etag() || self.hash.kind == HashKind::Xet && etag == self.oid
+    }
+
+    pub(crate) const fn is_large(&self) -> bool {
+        self.hash.kind.is_large()
+    }
+
+    /// `None` unless it is in LFS.
+    pub(crate) fn sha256(&self) -> Option<&str> {
+        (self.hash.kind == HashKind::Sha256).then(|| self.etag())
+    }
+
+    fn xet_hash(&self) -> Option<&str> {
+        (self.hash.kind == HashKind::Xet).then(|| self.etag())
     }
 
     fn lfs(&self, id: &str) -> Option<Value> {
-        let sha256 = self.sha256.as_ref()?;
+        let sha256 = self.sha256()?;
         Some(json!({ id: sha256, "size": self.size, "pointerSize": lfs_pointer(sha256, self.size).len() }))
     }
 
@@ -195,6 +227,9 @@ impl RepoFile {
             sibling["size"] = self.size.into();
             sibling["blobId"] = self.oid.clone().into();
             sibling["lfs"] = self.lfs("sha256").unwrap_or_default();
+            if let Some(hash) = self.xet_hash() {
+                sibling["xetHash"] = hash.into();
+            }
         }
         sibling
     }
@@ -238,6 +273,9 @@ impl RepoEntry<'_> {
                 if let Some(lfs) = file.lfs("oid") {
                     entry["lfs"] = lfs;
                 }
+                if let Some(hash) = file.xet_hash() {
+                    entry["xetHash"] = hash.into();
+                }
                 entry
             }
         }
@@ -277,12 +315,8 @@ mod tests {
     use super::*;
 
     fn file(path: &str, sha256: Option<&str>) -> RepoFile {
-        RepoFile {
-            path: path.into(),
-            size: 5,
-            oid: git_oid(path.as_bytes()),
-            sha256: sha256.map(str::to_owned),
-        }
+        let oid = git_oid(path.as_bytes());
+        RepoFile { path: path.into(), size: 5, hash: ContentHash::of_fields(&oid, sha256, None), oid }
     }
 
     fn files() -> Vec<RepoFile> {
@@ -357,7 +391,7 @@ mod tests {
         }});
         let tree = parse_tree(json.to_string().as_bytes()).unwrap();
         let found = &tree.files;
-        assert_eq!((found[0].sha256.as_deref(), found[1].path.as_str()), (Some("s1"), "b/c"));
+        assert_eq!((found[0].sha256(), found[1].path.as_str()), (Some("s1"), "b/c"));
         assert!(!RepoEntry::File(&found[0]).to_json().to_string().contains("xet"));
         assert!(!found[0].sibling(true).to_string().contains("xet"));
         assert_eq!(parse_tree(json.to_string().replace("_version\":1", "_version\":2").as_bytes()), None);

@@ -32,7 +32,7 @@ pub struct Withdrawal {
 
 /// Whether a file is closed in other repositories, too. Configurations, tokenizers and code are often shared.
 pub(crate) fn is_closed_everywhere(kind: RepoKind, file: &RepoFile) -> bool {
-    let is_data = kind == RepoKind::Dataset && file.sha256.is_some();
+    let is_data = kind == RepoKind::Dataset && file.is_large();
     file.size > 0 && (is_weights(&file.path) || is_data || file.size >= LARGE)
 }
 

@@ -137,7 +137,7 @@ impl Published for PublishedCache {
             return Ok(false);
         }
         if self.loader.gateways().await.is_some()
-            || self.store.blobs().find_duplicate(name, false).await?.is_some()
+            || self.store.blobs().find_duplicate(name, file.size, false).await?.is_some()
         {
             return Ok(true);
         }

@@ -5,7 +5,6 @@ use crate::cache::cluster::ExistingRepo;
 use crate::cache::cluster::content::{Content, PIECE};
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::store::Store;
-use crate::layout::etag::Naming;
 use crate::layout::paths::BLOBS;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::RepoFile;
@@ -21,10 +20,10 @@ impl FileLoader {
             return Ok(false);
         };
         if blob.presence() == Presence::Lost {
-            return Ok(self.store.blobs().copy_sound_duplicate(id, &etag).await?
+            return Ok(self.store.blobs().copy_sound_duplicate(id, &etag, blob.size).await?
                 || copy_local(&self.store, id, &etag, &blob).await?);
         }
-        if repo.store.blobs().find_duplicate(&etag, false).await?.is_none() {
+        if repo.store.blobs().find_duplicate(&etag, blob.size, false).await?.is_none() {
             return Ok(false);
         }
         // It enters the cache again, so the same rules and limits apply as for a download.
@@ -47,7 +46,7 @@ impl FileLoader {
             }
             None => None,
         };
-        store.blobs().copy_duplicate(&repo.store, id, &etag).await
+        store.blobs().copy_duplicate(&repo.store, id, &etag, blob.size).await
     }
 }
 
@@ -64,7 +63,7 @@ async fn copy_local(store: &Store, id: &RepoId, etag: &str, lost: &Attr) -> Resu
         };
         draft.append(&piece).await?;
     }
-    if draft.content().hash(lost.size, Naming::of(etag)).await? != etag {
+    if !draft.content().deserves(lost.size, etag).await? {
         return Ok(false);
     }
     store.blobs().publish_blob(draft, id, etag).await.map(|()| true)

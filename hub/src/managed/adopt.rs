@@ -9,7 +9,6 @@ use crate::cache::io::CacheIo;
 use crate::cache::repo::Repo;
 use crate::gateway::message::Requester;
 use crate::gateway::{Asker, GatewayClient};
-use crate::layout::etag::Naming;
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::{ADDITION, INBOXES, RepoLock, TREE_MAX};
 use crate::layout::repo_id::RepoId;
@@ -258,7 +257,7 @@ impl ManagedWriter {
         let copy = self.store.copy(&theirs.open(&file).await?, file.size, id, &etag).await?;
         // The command has hashed it, but only root can be believed.
         let is_root = theirs.user.as_ref().is_some_and(|user| user.uid == 0);
-        if !is_root && copy.content().hash(copy.len(), Naming::of(&etag)).await? != etag {
+        if !is_root && !copy.content().deserves(copy.len(), &etag).await? {
             theirs.remove(&path).await?;
             // It is the rest of an attempt that has failed, and somebody else has brought it since.
             if self.store.repo(id).blob(&etag).await?.is_some() {

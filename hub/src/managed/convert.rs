@@ -7,7 +7,7 @@ use crate::cache::cluster::stored::hash_shards;
 use crate::cache::inspect::{Check, Defect, DefectiveFile};
 use crate::cache::io::CacheIo;
 use crate::cache::repo::Repo;
-use crate::layout::etag::{Naming, is_etag};
+use crate::layout::etag::{Deserved, HashKind, is_etag};
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::{
     INBOXES, LOCKS, MANAGED, PINS, SHARED_BLOBS, SNAPSHOTS, UPSTREAM, follow, split_last,
@@ -49,7 +49,7 @@ pub struct Examination {
 /// One conversion. It hashes each version of a file once, however often it looks.
 pub struct Conversion<'a> {
     store: &'a Store,
-    hashes: Mutex<HashMap<(InodeId, u64, Naming), String>>,
+    hashes: Mutex<HashMap<(InodeId, u64, HashKind), Deserved>>,
     /// Gets the size of each file that was hashed.
     progress: &'a (dyn Fn(u64) + Sync),
 }
@@ -122,14 +122,14 @@ impl Conversion<'_> {
                 .extend(inspection.defective.into_iter().filter(|file| file.defect != Defect::Missing));
             found.defective.extend(inspection.extra);
             let checks =
-                stream::iter(inspection.checks).map(|check| async { (self.hash(&check).await, check) });
+                stream::iter(inspection.checks).map(|check| async { (self.is_right(&check).await, check) });
             let mut checks = checks.buffer_unordered(CONCURRENT_HASHES);
-            while let Some((hash, check)) = checks.next().await {
+            while let Some((is_right, check)) = checks.next().await {
                 found.files += 1;
                 found.bytes += check.stat.size;
-                match if_found(hash) {
-                    Ok(hash) if hash.as_ref().is_none_or(|hash| *hash == check.etag) => {}
-                    Ok(_) => found.defective.extend(check.files(&Defect::Damaged)),
+                match if_found(is_right) {
+                    Ok(None | Some(true)) => {}
+                    Ok(Some(false)) => found.defective.extend(check.files(&Defect::Damaged)),
                     Err(e) => found.defective.extend(check.files(&Defect::Unreadable(e.to_string()))),
                 }
             }
@@ -141,17 +141,27 @@ impl Conversion<'_> {
         Ok(found)
     }
 
+    async fn is_right(&self, check: &Check) -> Result<bool> {
+        for kind in check.hash.kinds_to_try(check.stat.size) {
+            if self.hash(check, kind).await?.has(&check.hash.name) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// From the shards, because the copy on this node may be damaged.
-    async fn hash(&self, check: &Check) -> Result<String> {
+    async fn hash(&self, check: &Check, kind: HashKind) -> Result<Deserved> {
         let files = &self.store.files;
-        let naming = Naming::of(&check.etag);
         let file = files.attr(InodeId(check.stat.inode.1)).await?.attr;
-        let key = (file.ino, file.data_version, naming);
+        let key = (file.ino, file.data_version, kind);
         if let Some(known) = self.hashes.lock().get(&key) {
             return Ok(known.clone());
         }
-        let hash = hash_shards(files, &file, naming).await?.hash;
-        (self.progress)(file.size);
+        let (hash, _) = hash_shards(files, &file, kind).await?;
+        if kind == check.hash.kind {
+            (self.progress)(file.size);
+        }
         self.hashes.lock().insert(key, hash.clone());
         Ok(hash)
     }

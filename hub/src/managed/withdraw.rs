@@ -5,7 +5,7 @@ use crate::cache::cluster::ExistingRepo;
 use crate::cache::io::Locked;
 use crate::gateway::GatewayClient;
 use crate::layout::branch::MAIN;
-use crate::layout::etag::{GIT_MAX, Naming};
+use crate::layout::etag::{GIT_MAX, HashKind};
 use crate::layout::paths::RepoLock;
 use crate::layout::pins::{Pin, Pinned};
 use crate::layout::repo_id::RepoId;
@@ -239,14 +239,13 @@ async fn cached_files(repo: &ExistingRepo) -> Result<Vec<RepoFile>> {
 
 /// Another repository may keep a small file in git that this one keeps in LFS, or the other way round.
 async fn other_hash(repo: &ExistingRepo, file: &RepoFile) -> Result<Option<String>> {
-    let is_lfs = file.sha256.is_some();
-    let Some(blob) = repo.blob_named(file.etag()).await?.filter(|blob| !is_lfs || blob.size <= GIT_MAX)
+    let other = if file.hash.kind == HashKind::Sha256 { HashKind::GitSha1 } else { HashKind::Sha256 };
+    let Some(blob) =
+        repo.blob_named(file.etag()).await?.filter(|blob| !file.is_large() || blob.size <= GIT_MAX)
     else {
         return Ok(None);
     };
-    let hash = async {
-        repo.store.open(&blob).await?.hash(blob.size, if is_lfs { Naming::Git } else { Naming::Sha256 }).await
-    };
+    let hash = async { repo.store.open(&blob).await?.hash(blob.size, other).await };
     // Its data may be lost, which must not keep the repository open.
-    Ok(hash.await.ok())
+    Ok(hash.await.ok().map(|hash| hash.name))
 }

@@ -18,7 +18,7 @@ use crate::http::json::parse_json;
 use crate::http::response::{ApiResult, json_response, warn};
 use crate::http::route::{PATHS_MAX, Query};
 use crate::layout::card::{self, README, README_MAX};
-use crate::layout::etag::{Naming, git_oid};
+use crate::layout::etag::{HashKind, git_oid};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::{RepoFile, Tree};
 use crate::threads::parse_in_place;
@@ -72,7 +72,7 @@ impl Candidate {
     /// Whether to send it in the commit. Git's rule: a file with a zero byte is no text.
     pub(crate) fn is_regular(&self) -> bool {
         let sample = BASE64.decode(self.sample.as_bytes()).unwrap_or_default();
-        self.size == 0 || Naming::guess(self.size, &sample) == Naming::Git
+        self.size == 0 || !HashKind::guess(self.size, &sample).is_large()
     }
 }
 

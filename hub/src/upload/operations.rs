@@ -1,6 +1,6 @@
 //! What a commit changes: lines of JSON, and their effect on the files of a repository. Pure.
 
-use crate::layout::etag::git_oid;
+use crate::layout::etag::{ContentHash, HashKind, git_oid};
 use crate::layout::repo_id::split_path;
 use crate::layout::tree::RepoFile;
 use serde::Deserialize;
@@ -146,19 +146,15 @@ pub(crate) fn apply(
     operations: &[Operation],
     size_of: impl Fn(&str) -> Option<u64>,
 ) -> Result<Vec<RepoFile>, ApplyError> {
-    let large = before.iter().filter_map(|file| Some((file.sha256.clone()?, file.size)));
+    let large = before.iter().filter_map(|file| Some((file.sha256()?.to_owned(), file.size)));
     let large: HashMap<String, u64> = large.collect();
     let mut files: BTreeMap<String, RepoFile> =
         before.into_iter().map(|file| (file.path.clone(), file)).collect();
     for operation in operations {
         match operation {
             Operation::Put { path, oid, size } => {
-                let file = RepoFile {
-                    path: checked(path).map_err(ApplyError::Invalid)?,
-                    size: *size,
-                    oid: oid.clone(),
-                    sha256: None,
-                };
+                let hash = ContentHash::new(HashKind::GitSha1, oid);
+                let file = RepoFile::of_hash(checked(path).map_err(ApplyError::Invalid)?, hash, *size);
                 files.insert(path.clone(), file);
             }
             Operation::PutLfs { path, sha256, size } => {

@@ -43,7 +43,7 @@ pub(crate) struct Squash {
 
 impl Deletions {
     fn contain(&self, file: &RepoFile) -> bool {
-        file.sha256.as_ref().is_some_and(|sha256| self.sha.contains(sha256))
+        file.sha256().is_some_and(|sha256| self.sha.contains(sha256))
     }
 }
 
@@ -125,11 +125,11 @@ impl Push<'_> {
         let mut found = Vec::new();
         for (name, commit) in commits {
             for file in &repo.tree(&commit).await?.unwrap_or_default().files {
-                let Some(blob) = file.sha256.as_ref().and_then(|sha256| blobs.remove(sha256)) else {
+                let Some(blob) = file.sha256().and_then(|sha256| blobs.remove(sha256)) else {
                     continue;
                 };
                 found.push(json!({
-                    "fileOid": file.sha256,
+                    "fileOid": file.etag(),
                     "filename": file.path,
                     "oid": file.oid,
                     "pushedAt": date(blob.mtime),

@@ -26,7 +26,7 @@ impl Format {
     }
 
     fn of_weights(file: &RepoFile) -> Option<Self> {
-        Self::of(&file.path).filter(|_| file.sha256.is_some())
+        Self::of(&file.path).filter(|_| file.is_large())
     }
 }
 
@@ -100,7 +100,7 @@ impl FileChoice {
         match kind {
             RepoKind::Model if !self.all => pick_weights(tree, &named, is_usual),
             RepoKind::Dataset if !self.all && !is_usual && total(&tree.files) > DATASET_MAX => {
-                let describes = |file: &RepoFile| file.sha256.is_none() && !file.path.contains('/');
+                let describes = |file: &RepoFile| !file.is_large() && !file.path.contains('/');
                 tree.files
                     .iter()
                     .filter(|file| named.contains(file.path.as_str()) || describes(file))

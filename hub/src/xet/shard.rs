@@ -6,7 +6,7 @@
 //! part     hash of a xorb | flags u32 | bytes u32 | first chunk u32 | end u32
 //! ```
 
-use crate::xet::xorb::{Hash, text};
+use crate::layout::xet_hash::{Hash, text};
 use std::ops::Range;
 
 const ENTRY: usize = 48;

@@ -8,6 +8,7 @@
 //! A xorb is named by its hash: a tree of BLAKE3 hashes over its chunks. See
 //! <https://huggingface.co/docs/xet/en/hashing>.
 
+use crate::layout::xet_hash::{Hash, OF_CHUNK, text, tree_hash};
 use lz4_flex::frame::FrameDecoder;
 use std::io::Read;
 use std::ops::Range;
@@ -20,51 +21,6 @@ const CHUNK_MAX: usize = 1 << 20;
 const HEADER: usize = 8;
 /// How a footer begins.
 const FOOTER: &[u8] = b"XETBLOB";
-/// The average, and the most, nodes below a node of the tree.
-const BRANCHES: u64 = 4;
-const BRANCHES_MAX: usize = 9;
-
-const OF_CHUNK: [u8; 32] = [
-    102, 151, 245, 119, 91, 149, 80, 222, 49, 53, 203, 172, 165, 151, 24, 28, 157, 228, 33, 16, 155, 235, 43,
-    88, 180, 208, 176, 75, 147, 173, 242, 41,
-];
-const OF_NODE: [u8; 32] = [
-    1, 126, 197, 199, 165, 71, 41, 150, 253, 148, 102, 102, 180, 138, 2, 230, 93, 221, 83, 111, 55, 199, 109,
-    210, 248, 99, 82, 230, 74, 83, 113, 63,
-];
-
-pub(crate) type Hash = [u8; 32];
-
-/// Four numbers, as Xet writes hashes.
-fn words(hash: &Hash) -> [u64; 4] {
-    let (words, _) = hash.as_chunks();
-    std::array::from_fn(|i| words.get(i).map_or(0, |word| u64::from_le_bytes(*word)))
-}
-
-pub(crate) fn text(hash: &Hash) -> String {
-    words(hash).iter().map(|word| format!("{word:016x}")).collect()
-}
-
-/// The hash of chunks with these hashes and lengths.
-fn tree_hash(mut nodes: Vec<(Hash, u64)>) -> Hash {
-    while nodes.len() > 1 {
-        let mut above = Vec::new();
-        let mut rest = nodes.as_slice();
-        while !rest.is_empty() {
-            let ends = |(hash, _): &(Hash, u64)| words(hash)[3].is_multiple_of(BRANCHES);
-            let most = rest.len().min(BRANCHES_MAX);
-            let end = (2..most).find(|i| ends(&rest[*i])).map_or(most, |i| i + 1);
-            let (group, others) = rest.split_at(end);
-            let listed: String =
-                group.iter().map(|(hash, len)| format!("{} : {len}\n", text(hash))).collect();
-            let hash = blake3::keyed_hash(&OF_NODE, listed.as_bytes()).into();
-            above.push((hash, group.iter().map(|(_, len)| len).sum()));
-            rest = others;
-        }
-        nodes = above;
-    }
-    nodes.first().map_or([0; 32], |(hash, _)| *hash)
-}
 
 /// Unpacks a xorb while it arrives.
 #[derive(Default)]

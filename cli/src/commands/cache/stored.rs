@@ -4,7 +4,7 @@
 use super::node_of;
 use crate::commands::prelude::*;
 use hfcache_fuse::kernel::{mount_point, mountinfo};
-use hfcache_hub::StoredHash;
+use hfcache_hub::{HashKind, StoredHash};
 use hfcache_node::handlers::cache::stored::HashStored;
 use hfcache_node::mount::point::device_name;
 use std::os::unix::fs::MetadataExt;
@@ -16,7 +16,7 @@ pub fn is_in_cluster(path: &Path) -> anyhow::Result<bool> {
 }
 
 /// `None` if the file is not in a cluster. `data` is the directory of the node, if the user has named one.
-pub fn ask(data: Option<&Path>, path: &Path, is_sha256: bool) -> anyhow::Result<Option<StoredHash>> {
+pub fn ask(data: Option<&Path>, path: &Path, kind: HashKind) -> anyhow::Result<Option<StoredHash>> {
     if !is_in_cluster(path)? {
         return Ok(None);
     }
@@ -24,5 +24,5 @@ pub fn ask(data: Option<&Path>, path: &Path, is_sha256: bool) -> anyhow::Result<
     let data = data.map(Path::to_owned).or_else(|| Some(node_of(&path)?.data));
     let data = data
         .context("its node was not found; use the mount of the node itself, and name the node with --data")?;
-    Client { data: Some(data), json: false }.ask(HashStored { path, is_sha256, user: None }).map(Some)
+    Client { data: Some(data), json: false }.ask(HashStored::new(path, kind)).map(Some)
 }

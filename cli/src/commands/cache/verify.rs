@@ -120,8 +120,8 @@ impl VerifyCommand {
 
     fn prepare(&self, cache: &PlainCache) -> Result<Verification> {
         let data = self.options.node.data.clone();
-        let mut verification = Verification::with_node(move |path, is_sha256| {
-            stored::ask(data.as_deref(), path, is_sha256).map_err(|e| std::io::Error::other(format!("{e:#}")))
+        let mut verification = Verification::with_node(move |path, kind| {
+            stored::ask(data.as_deref(), path, kind).map_err(|e| std::io::Error::other(format!("{e:#}")))
         });
         for repo in select_stored(cache, &self.repos)? {
             let named: Vec<&RepoAt> = self.repos.iter().filter(|at| at.id == repo.id).collect();

@@ -38,7 +38,7 @@ impl Store {
 impl BlobStore<'_> {
     /// Makes a draft, whose hash the caller has checked, a blob of a repository.
     pub(crate) async fn keep_blob(self, draft: Draft, repo: &RepoId, etag: &str) -> Result<()> {
-        if draft.len() >= SHARED_MIN && self.copy_sound_duplicate(repo, etag).await? {
+        if draft.len() >= SHARED_MIN && self.copy_sound_duplicate(repo, etag, draft.len()).await? {
             draft.remove();
             return Ok(());
         }
@@ -86,14 +86,20 @@ impl BlobStore<'_> {
     }
 
     /// Takes a blob from another repository that `reader` may read. Returns whether there was one.
-    pub(crate) async fn copy_duplicate(self, reader: &Store, repo: &RepoId, etag: &str) -> Result<bool> {
-        self.copy_from(reader, repo, etag, false).await
+    pub(crate) async fn copy_duplicate(
+        self,
+        reader: &Store,
+        repo: &RepoId,
+        etag: &str,
+        size: u64,
+    ) -> Result<bool> {
+        self.copy_from(reader, repo, etag, size, false).await
     }
 
     /// Like [`Self::copy_duplicate`], for whoever has or had the content: they learn nothing from a repository
     /// that they may not read, and must not get bytes that are lost.
-    pub(crate) async fn copy_sound_duplicate(self, repo: &RepoId, etag: &str) -> Result<bool> {
-        self.copy_from(&self.store.as_root(), repo, etag, true).await
+    pub(crate) async fn copy_sound_duplicate(self, repo: &RepoId, etag: &str, size: u64) -> Result<bool> {
+        self.copy_from(&self.store.as_root(), repo, etag, size, true).await
     }
 
     /// Whether a file can be read from the disks of the cluster, whatever copies this node has.
@@ -108,20 +114,29 @@ impl BlobStore<'_> {
         true
     }
 
-    async fn copy_from(self, reader: &Store, repo: &RepoId, etag: &str, must_be_sound: bool) -> Result<bool> {
-        let Some((content, size)) = reader.blobs().find_duplicate(etag, must_be_sound).await? else {
+    async fn copy_from(
+        self,
+        reader: &Store,
+        repo: &RepoId,
+        etag: &str,
+        size: u64,
+        must_be_sound: bool,
+    ) -> Result<bool> {
+        let Some(content) = reader.blobs().find_duplicate(etag, size, must_be_sound).await? else {
             return Ok(false);
         };
         let copy = self.store.copy(&content, size, repo, etag).await?;
         self.publish_blob(copy, repo, etag).await.map(|()| true)
     }
 
-    /// Opens a stored blob with this name in any repository that the user may read. Also returns its size.
+    /// Opens a stored blob with this name in any repository that the user may read. The size counts, too: the
+    /// id of a file in git's format SHA-256 is also the sha256 of a longer one.
     pub(crate) async fn find_duplicate(
         self,
         etag: &str,
+        size: u64,
         must_be_sound: bool,
-    ) -> Result<Option<(Content, u64)>> {
+    ) -> Result<Option<Content>> {
         if !self.store.policy().await?.deduplicates() {
             return Ok(None);
         }
@@ -132,10 +147,11 @@ impl BlobStore<'_> {
                 // Others may be removed meanwhile, or be restricted further down.
                 let Ok(Some(duplicate)) = self.duplicate_in(&id, etag).await else { continue };
                 let Ok(content) = self.store.open(&duplicate).await else { continue };
-                if self.store.files.has_hash(&duplicate, etag).await.is_ok_and(|is_right| is_right)
+                if duplicate.size == size
+                    && self.store.files.has_hash(&duplicate, etag).await.is_ok_and(|is_right| is_right)
                     && (!must_be_sound || self.has_all_shards(&duplicate).await)
                 {
-                    return Ok(Some((content, duplicate.size)));
+                    return Ok(Some(content));
                 }
             }
             let Some(last) = last else { return Ok(None) };

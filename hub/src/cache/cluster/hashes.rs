@@ -5,7 +5,7 @@ use super::content::Content;
 use super::memory::is_sealed;
 use super::node_files::NodeFiles;
 use crate::budget::current_user;
-use crate::layout::etag::{Naming, TEXT_PROBE};
+use crate::layout::etag::{ContentHash, Deserved, HashKind, TEXT_PROBE};
 use crate::slots::Slots;
 use crate::threads::compute;
 use futures::FutureExt;
@@ -62,61 +62,86 @@ impl NodeFiles {
         Ok(None)
     }
 
+    /// Whether a file is what the name of its blob says.
     pub(crate) async fn has_hash(self: &Arc<Self>, file: &Attr, etag: &str) -> Result<bool> {
-        let is_right = self.hash(file, Naming::of(etag), Some(etag)).await? == etag;
+        let is_right = self.deserves(file, etag).await?;
         if !is_right {
-            self.memory.hashes.forget(file, Naming::of(etag), WRONG_AGE_MAX);
+            HashKind::ALL.into_iter().for_each(|kind| self.memory.hashes.forget(file, kind, WRONG_AGE_MAX));
         }
         Ok(is_right)
     }
 
-    /// The name that a file outside of `blobs` most likely has on the Hub.
-    pub(crate) async fn etag_of(self: &Arc<Self>, file: &Attr) -> Result<String> {
+    /// Like [`Self::has_hash`], where a no is nothing unusual.
+    pub(crate) async fn deserves(self: &Arc<Self>, file: &Attr, etag: &str) -> Result<bool> {
+        for kind in ContentHash::of_name(etag).kinds_to_try(file.size) {
+            if self.hash(file, kind, Some(etag)).await?.has(etag) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The hash that a file outside of `blobs` most likely has on the Hub.
+    pub(crate) async fn etag_of(self: &Arc<Self>, file: &Attr) -> Result<ContentHash> {
         let start = Content::open(self, file.ino).await?.read_exact(0, file.size.min(TEXT_PROBE)).await?;
-        self.hash(file, Naming::guess(file.size, &start), None).await
+        let kind = HashKind::guess(file.size, &start);
+        Ok(ContentHash::new(kind, self.hash(file, kind, None).await?.name))
     }
 
     /// With a large file, this goes on if the caller gives up, because clients try again.
-    async fn hash(self: &Arc<Self>, file: &Attr, naming: Naming, wanted: Option<&str>) -> Result<String> {
-        if let Some(hash) = self.noted_hash(file).await?.filter(|hash| Naming::of(hash) == naming) {
+    async fn hash(self: &Arc<Self>, file: &Attr, kind: HashKind, wanted: Option<&str>) -> Result<Deserved> {
+        if let Some(name) =
+            self.noted_hash(file).await?.filter(|name| ContentHash::of_name(name).kind == kind)
+        {
+            return Ok(Deserved::only(name));
+        }
+        if file.size < NOTED_MIN && !self.memory.hashes.has(file, kind) {
+            let hash = self.read_hash(file, kind).await?;
+            drop(self.memory.hashes.get_or_start(file, kind, || ready(Ok(hash.clone())).boxed()));
             return Ok(hash);
         }
-        if file.size < NOTED_MIN && !self.memory.hashes.has(file, naming) {
-            let hash = self.read_hash(file, naming).await?;
-            drop(self.memory.hashes.get_or_start(file, naming, || ready(Ok(hash.clone())).boxed()));
-            return Ok(hash);
-        }
-        let hashing = self.memory.hashes.get_or_start(file, naming, || {
+        let hashing = self.memory.hashes.get_or_start(file, kind, || {
             let files = Arc::clone(self);
             let file = file.clone();
             let wanted = wanted.map(str::to_owned);
             let user = current_user();
             let task = tokio::spawn(async move {
                 let _place = HASHING.acquire(user).await;
-                let hash = files.read_hash(&file, naming).await?;
-                if wanted.is_none_or(|wanted| wanted == hash) {
-                    files.record_hash(&file, &hash).await;
+                let hash = files.read_hash(&file, kind).await?;
+                let name = wanted.as_ref().unwrap_or(&hash.name);
+                if hash.has(name) {
+                    files.record_hash(&file, name).await;
                 }
                 Ok::<_, Error>(hash)
             });
             task.map(|done| done.map_or(Err(Kind::Canceled), |hash| hash.map_err(|e| e.kind()))).boxed()
         });
-        hashing.await.map_err(|kind| {
-            self.memory.hashes.forget(file, naming, Duration::ZERO);
-            Error::from(kind).context("hash a file")
+        hashing.await.map_err(|error| {
+            self.memory.hashes.forget(file, kind, Duration::ZERO);
+            Error::from(error).context("hash a file")
         })
     }
 
-    async fn read_hash(self: &Arc<Self>, file: &Attr, naming: Naming) -> Result<String> {
-        let hash = Content::open(self, file.ino).await?.hash(file.size, naming).await?;
+    async fn read_hash(self: &Arc<Self>, file: &Attr, kind: HashKind) -> Result<Deserved> {
+        let hash = Content::open(self, file.ino).await?.hash(file.size, kind).await?;
         self.require_unchanged(file).await.map(|_| hash)
     }
 }
 
 impl Content {
-    /// The name that the first `size` bytes deserve.
-    pub(crate) async fn hash(&self, size: u64, naming: Naming) -> Result<String> {
-        let mut hash = naming.hash(size);
+    /// Whether the first `size` bytes deserve the name of a blob.
+    pub(crate) async fn deserves(&self, size: u64, etag: &str) -> Result<bool> {
+        for kind in ContentHash::of_name(etag).kinds_to_try(size) {
+            if self.hash(size, kind).await?.has(etag) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The names that the first `size` bytes deserve.
+    pub(crate) async fn hash(&self, size: u64, kind: HashKind) -> Result<Deserved> {
+        let mut hash = kind.hash(size);
         for offset in (0..size).step_by(PIECE as usize) {
             let piece = self.read_exact(offset, PIECE.min(size - offset)).await?;
             hash = compute(move || {

@@ -2,7 +2,7 @@
 
 pub(crate) mod programs;
 
-use crate::layout::etag::Naming;
+use crate::layout::etag::{Deserved, HashKind};
 use crate::layout::managed::{ManagedSettings, SiteRules};
 use crate::layout::paths::TREE_MAX;
 use crate::layout::repo_id::RepoId;
@@ -29,8 +29,8 @@ const DOWNLOADS_MAX: usize = 10_000;
 
 /// Size and time also show changes that are not saved yet.
 pub(super) type Version = (InodeId, u64, u64, Timestamp);
-type HashKey = (InodeId, u64, Timestamp, Naming);
-type Hashing = BoxFuture<'static, Result<String, Kind>>;
+type HashKey = (InodeId, u64, Timestamp, HashKind);
+type Hashing = BoxFuture<'static, Result<Deserved, Kind>>;
 
 /// A hash that is known or being computed.
 struct Started {
@@ -176,8 +176,8 @@ impl Trees {
     }
 }
 
-const fn hash_key(file: &Attr, naming: Naming) -> HashKey {
-    (file.ino, file.size, file.mtime, naming)
+const fn hash_key(file: &Attr, kind: HashKind) -> HashKey {
+    (file.ino, file.size, file.mtime, kind)
 }
 
 #[derive(Default)]
@@ -187,11 +187,11 @@ impl Hashes {
     pub(super) fn get_or_start(
         &self,
         file: &Attr,
-        naming: Naming,
+        kind: HashKind,
         start: impl FnOnce() -> Hashing,
     ) -> Shared<Hashing> {
         let mut all = self.0.lock();
-        let key = hash_key(file, naming);
+        let key = hash_key(file, kind);
         if let Some(started) = all.get(&key).filter(|started| is_same_content(file, &started.file)) {
             return started.hashing.clone();
         }
@@ -203,14 +203,14 @@ impl Hashes {
         hashing
     }
 
-    pub(super) fn has(&self, file: &Attr, naming: Naming) -> bool {
-        self.0.lock().get(&hash_key(file, naming)).is_some_and(|started| is_same_content(file, &started.file))
+    pub(super) fn has(&self, file: &Attr, kind: HashKind) -> bool {
+        self.0.lock().get(&hash_key(file, kind)).is_some_and(|started| is_same_content(file, &started.file))
     }
 
     /// Forgets a hash if it is at least this old.
-    pub(super) fn forget(&self, file: &Attr, naming: Naming, age: Duration) {
+    pub(super) fn forget(&self, file: &Attr, kind: HashKind, age: Duration) {
         let mut all = self.0.lock();
-        let key = hash_key(file, naming);
+        let key = hash_key(file, kind);
         if all.get(&key).is_some_and(|started| started.since.elapsed() >= age) {
             all.remove(&key);
         }

@@ -4,7 +4,7 @@
 use super::node_cache::ClusterCache;
 use super::node_files::NodeFiles;
 use crate::cache::directory::verify::StoredHash;
-use crate::layout::etag::Naming;
+use crate::layout::etag::{Deserved, HashKind};
 use crate::layout::managed::is_managed;
 use crate::layout::paths::{BLOBS, FOLDERS, HUB, MANAGED, SNAPSHOTS, commit_of_folder};
 use crate::layout::paths::{PINS, WANTED};
@@ -96,13 +96,15 @@ pub fn is_immutable(path: &[u8], attr: &Attr) -> bool {
 
 /// Hashes a file as its shards have it. Afterwards, this node returns the same bytes, whatever its local copy
 /// and the page cache had before.
-pub async fn hash_stored(cache: &ClusterCache, file: &Attr, is_sha256: bool) -> Result<StoredHash> {
-    hash_shards(&cache.requests.files, file, if is_sha256 { Naming::Sha256 } else { Naming::Git }).await
+pub async fn hash_stored(cache: &ClusterCache, file: &Attr, kind: HashKind) -> Result<StoredHash> {
+    let (hash, repaired) = hash_shards(&cache.requests.files, file, kind).await?;
+    Ok(StoredHash { hash: hash.name, repaired })
 }
 
-pub(crate) async fn hash_shards(files: &NodeFiles, file: &Attr, naming: Naming) -> Result<StoredHash> {
+/// Also returns whether the local copy had something else.
+pub(crate) async fn hash_shards(files: &NodeFiles, file: &Attr, kind: HashKind) -> Result<(Deserved, bool)> {
     let open = files.open(Caller::default(), file.ino).await?;
-    let mut hash = naming.hash(file.size);
+    let mut hash = kind.hash(file.size);
     let mut repaired = false;
     let mut seen = file.clone();
     for offset in (0..file.size).step_by(PIECE as usize) {
@@ -116,7 +118,7 @@ pub(crate) async fn hash_shards(files: &NodeFiles, file: &Attr, naming: Naming) 
         .await?;
     }
     files.drop_pages(&open).await?;
-    Ok(StoredHash { hash: hash.finish(), repaired })
+    Ok((hash.finish(), repaired))
 }
 
 /// A repository that clients have asked for.

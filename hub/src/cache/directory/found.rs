@@ -11,11 +11,12 @@ mod tree;
 
 pub use tree::FoundTree;
 
+use super::hashing::true_kind;
 use super::place::Place;
 use super::readers::closed_among_neighbours;
 use super::{PlainCache, invalid, wait};
 use crate::cache::records::Records;
-use crate::layout::etag::is_etag;
+use crate::layout::etag::{ContentHash, is_etag};
 use crate::layout::paths::{BLOBS, NO_EXIST, PINS, REFS, SHARED_BLOBS, SNAPSHOTS, TREES, UNFINISHED};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
@@ -73,6 +74,29 @@ impl FoundCommit {
     /// Whether it is known to have no files, as after an upload that has deleted all.
     pub(crate) fn is_empty(&self) -> bool {
         self.tree.as_ref().is_some_and(|tree| tree.is_local() && tree.files.is_empty())
+    }
+
+    /// Where a client has named content by its pointer, takes the hash from the list. Without one, it has none.
+    fn replace_ids_of_pointers(&mut self) {
+        for (path, content) in &mut self.files {
+            let Ok(content) = content else { continue };
+            let Some(named) = content.etag.as_deref().map(ContentHash::of_name) else { continue };
+            let is_other = || {
+                content
+                    .place
+                    .open()
+                    .and_then(|file| true_kind(&file, &named, &|_| ()))
+                    .is_ok_and(|kind| kind.is_none())
+            };
+            match self.tree.as_ref().and_then(|tree| tree.file(path)) {
+                Some(listed) if listed.is_named(&named.name) => content.etag = Some(listed.etag().to_owned()),
+                None if named.may_be_of_pointer(content.size) && is_other() => {
+                    content.etag = None;
+                    self.unchecked += 1;
+                }
+                _ => {}
+            }
+        }
     }
 }
 
@@ -220,6 +244,7 @@ impl FoundRepo {
                 repo.refs.clear();
             }
         }
+        repo.commits.iter_mut().for_each(FoundCommit::replace_ids_of_pointers);
         if let Some((top, (before, _))) = top.zip(before) {
             (repo.restriction, repo.records) = records::read(&top)?;
             // It may have been opened after a secret was removed, or closed before one was added.

@@ -1,7 +1,7 @@
-//! Content and its name: the Hub names LFS files by their sha256 and others by the id of their git object.
+//! Reads files, and finds the names that their content deserves.
 
 use super::invalid;
-use crate::layout::etag::{Naming, TEXT_PROBE};
+use crate::layout::etag::{ContentHash, Deserved, HashKind, TEXT_PROBE};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Result, Seek, Write};
 use std::os::fd::AsRawFd;
@@ -12,11 +12,11 @@ use std::path::Path;
 const PIECE: usize = 1 << 20;
 
 /// What the Hub most likely uses for a file with this content.
-pub(crate) fn guess(file: &File) -> Result<Naming> {
+pub(crate) fn guess(file: &File) -> Result<HashKind> {
     let mut start = Vec::new();
     file.take(TEXT_PROBE).read_to_end(&mut start)?;
     (&*file).rewind()?;
-    Ok(Naming::guess(file.metadata()?.size(), &start))
+    Ok(HashKind::guess(file.metadata()?.size(), &start))
 }
 
 /// Opens a regular file without changing its access time, which tells when programs last used it.
@@ -48,11 +48,12 @@ pub(crate) fn require_inside(file: &File, dir: &Path) -> Result<()> {
     if path.starts_with(dir) { Ok(()) } else { Err(invalid("a link leads out of the repository")) }
 }
 
-/// Reads a file from its start to its end, and returns the name that its content deserves. `write` gets each
+/// Reads a file from its start to its end, and returns the names that its content deserves. `write` gets each
 /// piece.
-fn read(file: &File, naming: Naming, mut write: impl FnMut(&[u8]) -> Result<()>) -> Result<String> {
+fn read(file: &File, kind: HashKind, mut write: impl FnMut(&[u8]) -> Result<()>) -> Result<Deserved> {
     let size = file.metadata()?.size();
-    let mut hash = naming.hash(size);
+    (&*file).rewind()?;
+    let mut hash = kind.hash(size);
     let mut buffer = vec![0; PIECE];
     let mut left = size;
     loop {
@@ -72,28 +73,43 @@ fn read(file: &File, naming: Naming, mut write: impl FnMut(&[u8]) -> Result<()>)
     }
 }
 
-/// The name that the content of a file deserves. `progress` gets the number of bytes of each piece.
-pub(crate) fn hash(file: &File, naming: Naming, progress: &(dyn Fn(u64) + Sync)) -> Result<String> {
-    read(file, naming, |piece| {
+/// The names that the content of a file deserves. `progress` gets the number of bytes of each piece.
+pub(crate) fn hash(file: &File, kind: HashKind, progress: &(dyn Fn(u64) + Sync)) -> Result<Deserved> {
+    read(file, kind, |piece| {
         progress(piece.len() as u64);
         Ok(())
     })
 }
 
-/// Copies a file to an empty one and returns the name that the copied content deserves. Reads the data once.
+/// The kind of hash by which a file deserves the name of `wanted`; `None` if it has other content. Only the first
+/// reading counts for `progress`.
+pub(crate) fn true_kind(
+    file: &File,
+    wanted: &ContentHash,
+    progress: &(dyn Fn(u64) + Sync),
+) -> Result<Option<HashKind>> {
+    for kind in wanted.kinds_to_try(file.metadata()?.size()) {
+        let progress: &(dyn Fn(u64) + Sync) = if kind == wanted.kind { progress } else { &|_| () };
+        if hash(file, kind, progress)?.has(&wanted.name) {
+            return Ok(Some(kind));
+        }
+    }
+    Ok(None)
+}
+
+/// Copies a file to an empty one and returns the names that the copied content deserves. Reads the data once.
 pub(crate) fn copy(
     from: &File,
     to: &mut File,
-    naming: Naming,
+    kind: HashKind,
     progress: &(dyn Fn(u64) + Sync),
-) -> Result<String> {
+) -> Result<Deserved> {
     if from.metadata()?.dev() == to.metadata()?.dev() {
         // The file system may share the data between both files instead of copying it.
         io::copy(&mut &*from, to)?;
-        to.rewind()?;
-        return hash(to, naming, progress);
+        return hash(to, kind, progress);
     }
-    read(from, naming, |piece| {
+    read(from, kind, |piece| {
         progress(piece.len() as u64);
         to.write_all(piece)
     })
@@ -106,6 +122,8 @@ mod tests {
 
     const GIT: &str = "b6fc4c620b67d95f953a5c1c1230aaab5db5a1b0";
     const SHA: &str = "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824";
+    const LONG_GIT: &str = "8aec4e4876f854f688d0ebfc8f37598f38e5fd6903cccc850ca36591175aeb60";
+    const XET: &str = "48a3213a086cad271381aafe47232eb5df291a963cebbfec071972eff45eb422";
 
     #[test]
     fn content_gets_the_name_that_the_hub_gives_it() {
@@ -114,17 +132,20 @@ mod tests {
         let from = dir.join("from");
         let to = dir.join("to");
         fs::write(&from, "hello").unwrap();
-        for (naming, etag) in [(Naming::Git, GIT), (Naming::Sha256, SHA)] {
-            assert_eq!(Naming::of(etag), naming);
-            assert_eq!(hash(&open(&from).unwrap(), naming, &|_| ()).unwrap(), etag);
+        for (kind, etag) in HashKind::ALL.into_iter().zip([SHA, GIT, LONG_GIT, XET]) {
+            assert_eq!(
+                true_kind(&open(&from).unwrap(), &ContentHash::of_name(etag), &|_| ()).unwrap(),
+                Some(kind)
+            );
+            assert_eq!(hash(&open(&from).unwrap(), kind, &|_| ()).unwrap().name, etag);
             let mut target =
                 File::options().read(true).write(true).create(true).truncate(true).open(&to).unwrap();
-            assert_eq!(copy(&open(&from).unwrap(), &mut target, naming, &|_| ()).unwrap(), etag);
+            assert_eq!(copy(&open(&from).unwrap(), &mut target, kind, &|_| ()).unwrap().name, etag);
             assert_eq!(fs::read(&to).unwrap(), b"hello");
         }
-        assert_eq!(guess(&open(&from).unwrap()).unwrap(), Naming::Git);
+        assert_eq!(guess(&open(&from).unwrap()).unwrap(), HashKind::GitSha1);
         fs::write(&from, "hel\0o").unwrap();
-        assert_eq!(guess(&open(&from).unwrap()).unwrap(), Naming::Sha256);
+        assert_eq!(guess(&open(&from).unwrap()).unwrap(), HashKind::Sha256);
         assert!(open(&dir).is_err());
     }
 }

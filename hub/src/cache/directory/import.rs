@@ -3,14 +3,14 @@
 //! move last. So an interrupted import can be repeated, and copies only what is absent.
 
 use super::found::{Content, FoundCommit, FoundRepo};
-use super::hashing::{copy, guess, hash, require_inside};
+use super::hashing::{copy, guess, hash, require_inside, true_kind};
 use super::import_session::{ImportSession, origin};
 use super::parallel::each;
 use super::{PlainRepo, invalid, wait};
 use crate::cache::add::{Addition, ImportOutcome, NewCommit, Unpublished};
 use crate::cache::branches::NotMovedReason;
 use crate::cache::records::Claims;
-use crate::layout::etag::Naming;
+use crate::layout::etag::ContentHash;
 use crate::layout::origin::CommitSource;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{RepoFile, Tree};
@@ -77,6 +77,8 @@ struct RefChanges {
 /// Content to copy.
 struct Source {
     content: Content,
+    /// The hash that it must have, if anything tells.
+    hash: Option<ContentHash>,
     /// Whether the blob is already there.
     held: bool,
 }
@@ -118,7 +120,12 @@ impl PlainImport {
                     let content = Content { etag: content.etag.or(listed), ..content };
                     Ok(*known.entry(content.etag.clone().ok_or(content.inode)).or_insert_with(|| {
                         let held = content.etag.as_ref().is_some_and(|etag| to.has_blob(etag, content.size));
-                        sources.push(Source { content, held });
+                        let listed = content_check
+                            .list()
+                            .and_then(|list| list.file(&path))
+                            .map(|file| file.hash.clone());
+                        let hash = listed.or_else(|| content.etag.as_deref().map(ContentHash::of_name));
+                        sources.push(Source { content, hash, held });
                         sources.len() - 1
                     }))
                 });
@@ -219,8 +226,8 @@ impl PlainImport {
         let mut files: BTreeMap<&str, Vec<RepoFile>> = BTreeMap::new();
         for file in &self.files {
             let blob = file.source.clone().and_then(|index| match &stored[index] {
-                Ok((etag, _)) => {
-                    Ok(RepoFile::of_blob(file.path.clone(), etag.clone(), self.sources[index].content.size))
+                Ok((hash, _)) => {
+                    Ok(RepoFile::of_hash(file.path.clone(), hash.clone(), self.sources[index].content.size))
                 }
                 Err(e) => Err(e.to_string()),
             });
@@ -276,41 +283,42 @@ impl PlainImport {
         Ok(imported)
     }
 
-    /// Copies a blob unless it is there. Returns its name, and whether it was copied.
+    /// Copies a blob unless it is there. Returns its hash, and whether it was copied.
     fn store(
         &self,
         session: &ImportSession,
         source: &Source,
         progress: &(dyn Fn(u64) + Sync),
-    ) -> Result<(String, bool)> {
-        let Content { place, size, accessed, etag, .. } = &source.content;
-        if let Some(etag) = etag.as_ref().filter(|_| source.held) {
-            return Ok((etag.clone(), false));
+    ) -> Result<(ContentHash, bool)> {
+        let Content { place, size, accessed, .. } = &source.content;
+        if let Some(hash) = source.hash.as_ref().filter(|_| source.held) {
+            return Ok((hash.clone(), false));
         }
         let of_source = |e: Error| Error::new(ErrorKind::InvalidData, e.to_string());
         let from = place.open().map_err(of_source)?;
-        let etag = match etag {
-            Some(etag) => etag.clone(),
+        let wanted = match &source.hash {
+            Some(hash) => hash.clone(),
             None => {
                 require_inside(&from, &self.from.dir).map_err(of_source)?;
-                let etag = hash(&from, guess(&from).map_err(of_source)?, &|_| ())?;
+                let kind = guess(&from).map_err(of_source)?;
+                let name = hash(&from, kind, &|_| ())?.name;
                 (&from).rewind()?;
-                etag
+                ContentHash::new(kind, name)
             }
         };
-        if session.has_blob(&etag, *size) {
+        if session.has_blob(&wanted.name, *size) {
             progress(*size);
-            return Ok((etag, false));
+            return Ok((wanted, false));
         }
-        session.store(&etag, |file| {
-            if copy(&from, file, Naming::of(&etag), progress)? == etag {
-                // Eviction goes by the last use in the other cache.
-                file.set_times(FileTimes::new().set_accessed(*accessed))
-            } else {
-                Err(invalid("the content is damaged"))
+        let mut kind = wanted.kind;
+        session.store(&wanted.name, |file| {
+            if !copy(&from, file, kind, progress)?.has(&wanted.name) {
+                kind = true_kind(file, &wanted, &|_| ())?.ok_or_else(|| invalid("the content is damaged"))?;
             }
+            // Eviction goes by the last use in the other cache.
+            file.set_times(FileTimes::new().set_accessed(*accessed))
         })?;
-        Ok((etag, true))
+        Ok((ContentHash { kind, ..wanted }, true))
     }
 }
 

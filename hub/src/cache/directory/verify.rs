@@ -4,11 +4,11 @@
 //! So nothing counts as damaged there before the node has read its shards, neither content nor the lists that
 //! say what it should be.
 
-use super::hashing::{hash, open};
+use super::hashing::{hash, open, true_kind};
 use super::parallel::each;
 use super::{PlainRepo, invalid, wait};
 use crate::cache::inspect::{Check, Defect, DefectiveFile};
-use crate::layout::etag::Naming;
+use crate::layout::etag::{Deserved, HashKind};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::io::{ErrorKind, Result};
@@ -22,9 +22,8 @@ pub struct StoredHash {
     pub repaired: bool,
 }
 
-/// Hashes the shards of a file, with sha256 or else as git does, and repairs its local copy. `None` if it is
-/// in no cluster.
-type AskNode = Box<dyn Fn(&Path, bool) -> Result<Option<StoredHash>>>;
+/// Hashes the shards of a file, and repairs its local copy. `None` if it is in no cluster.
+type AskNode = Box<dyn Fn(&Path, HashKind) -> Result<Option<StoredHash>>>;
 
 /// Compares what was read with what is stored.
 #[derive(Default)]
@@ -35,20 +34,21 @@ struct Shards {
 
 impl Shards {
     /// The hash of what is stored. `read` is what reading the file has given.
-    fn confirm(&mut self, path: &Path, naming: Naming, read: Result<String>) -> Result<String> {
+    fn confirm(&mut self, path: &Path, kind: HashKind, read: Result<Deserved>) -> Result<Deserved> {
         let is_absent =
             |e: &std::io::Error| matches!(e.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied);
         let Some(ask) = self.ask.as_ref().filter(|_| !read.as_ref().is_err_and(is_absent)) else {
             return read;
         };
-        let stored = ask(path, naming == Naming::Sha256);
+        let stored = ask(path, kind);
         let stored = stored
             .map_err(|e| invalid(format!("cannot compare it with what the cluster has stored: {e}")))?;
         let Some(stored) = stored else { return read };
-        if read.as_ref().is_ok_and(|read| *read == stored.hash) {
+        if read.as_ref().is_ok_and(|read| read.has(&stored.hash)) {
             return read;
         }
-        if hash(&open(path)?, naming, &|_| ())? != stored.hash {
+        let again = hash(&open(path)?, kind, &|_| ())?;
+        if !again.has(&stored.hash) {
             return Err(invalid(
                 "the copy on this node is damaged and in use; end the programs that have it open (`hfcache why` lists them)",
             ));
@@ -57,15 +57,15 @@ impl Shards {
         if stored.repaired || read.is_ok() {
             self.repaired.push(path.to_owned());
         }
-        Ok(stored.hash)
+        Ok(again)
     }
 
     /// Why the list of files of a commit cannot be trusted.
     fn list_defect(&mut self, repo: &PlainRepo, commit: &str) -> Option<Defect> {
         let path = repo.cache.path().join(repo.id.tree_path(commit));
-        let naming = Naming::Sha256;
-        let read = open(&path).and_then(|file| hash(&file, naming, &|_| ()));
-        let error = self.confirm(&path, naming, read).err()?;
+        let kind = HashKind::Sha256;
+        let read = open(&path).and_then(|file| hash(&file, kind, &|_| ()));
+        let error = self.confirm(&path, kind, read).err()?;
         Some(Defect::Unreadable(format!("it differs from trees/{commit}.json, which may be wrong: {error}")))
     }
 }
@@ -103,9 +103,9 @@ pub struct Verified {
 }
 
 impl Verification {
-    /// For a cache that may be in the mount. `ask` gets a file and whether it is named by its sha256; see
+    /// For a cache that may be in the mount. `ask` gets a file and a kind of hash; see
     /// [`crate::hash_stored`].
-    pub fn with_node(ask: impl Fn(&Path, bool) -> Result<Option<StoredHash>> + 'static) -> Self {
+    pub fn with_node(ask: impl Fn(&Path, HashKind) -> Result<Option<StoredHash>> + 'static) -> Self {
         Self { shards: Shards { ask: Some(Box::new(ask)), repaired: Vec::new() }, ..Self::default() }
     }
 
@@ -144,19 +144,25 @@ impl Verification {
 
     /// Reads everything, several files at a time. `progress` gets the number of bytes of each piece.
     pub fn run(mut self, progress: &(dyn Fn(u64) + Sync)) -> Verified {
-        let hashes = each(&self.checks, |Planned { check, path, .. }| {
-            hash(&open(path)?, Naming::of(&check.etag), progress)
-        });
+        let hashes =
+            each(&self.checks, |Planned { check, path, .. }| hash(&open(path)?, check.hash.kind, progress));
         let mut verified =
             Verified { unknown: self.unknown, defective: self.defective, ..Verified::default() };
         for (Planned { check, path, if_other }, found) in self.checks.into_iter().zip(hashes) {
-            let found = match found {
-                Ok(etag) if etag == check.etag => Ok(etag),
-                other => self.shards.confirm(&path, Naming::of(&check.etag), other),
+            let is_right = match found {
+                Ok(found) if found.has(&check.hash.name) => Ok(true),
+                other => self.shards.confirm(&path, check.hash.kind, other).and_then(|stored| {
+                    Ok(stored.has(&check.hash.name)
+                        || true_kind(&open(&path)?, &check.hash, &|_| ())?.is_some())
+                }),
             };
-            let defect = match found {
-                Ok(etag) if etag == check.etag => None,
-                Ok(_) => Some(if_other),
+            let defect = match is_right {
+                Ok(true) => None,
+                Ok(false) if check.is_binding => Some(if_other),
+                Ok(false) => {
+                    verified.unknown += 1;
+                    None
+                }
                 // Somebody has removed it since.
                 Err(e) if e.kind() == ErrorKind::NotFound => continue,
                 Err(e) if e.kind() == ErrorKind::PermissionDenied => {

@@ -5,10 +5,11 @@
 use super::Upstream;
 use super::exchange::{header, is_web_page};
 use super::memory::Traffic;
+use super::repos::file_of;
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::message::WantedFile;
 use crate::http::response::value;
-use crate::layout::etag::is_etag;
+use crate::layout::etag::{ContentHash, HashKind, is_etag};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::RepoFile;
 use hyper::StatusCode;
@@ -69,7 +70,18 @@ impl Upstream {
         let length = header(&response, "content-length").filter(|_| response.status().is_success());
         let size = header(&response, "x-linked-size").or(length).and_then(|size| size.parse().ok());
         let (etag, size) = etag.zip(size).ok_or_else(|| self.wrong(&format!("no hash or size of {path}")))?;
-        let file = RepoFile::of_blob(path.to_owned(), etag.to_owned(), size);
+        let mut file = RepoFile::of_blob(path.to_owned(), etag.to_owned(), size);
+        // The headers do not say what kind the hash is. The API does, but allows far fewer requests.
+        let lacks_sha256 = header(&response, "x-xet-hash").is_some_and(|xet| xet == etag || !file.is_large());
+        if lacks_sha256 || ContentHash::of_git_id(commit).kind != HashKind::GitSha1 {
+            let entries =
+                self.paths(self.api(repo, &["paths-info", commit]), &[path.to_owned()], false).await?;
+            let entry = &entries[0];
+            let listed = file_of(entry, &entry["path"], &entry["oid"], &entry["lfs"]["oid"]);
+            file = listed
+                .filter(|listed| listed.path == path)
+                .ok_or_else(|| self.wrong(&format!("no hash of {path}")))?;
+        }
         self.memory.put_file(url, file.clone());
         Ok(file)
     }

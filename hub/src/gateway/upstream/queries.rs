@@ -41,10 +41,13 @@ fn commit(name: &str) -> Result<&str, DownloadError> {
     valid(is_commit(name).then_some(name))
 }
 
-/// With these hashes, clients would fetch the content from the Hub's own servers.
+/// With both hashes of a file, clients would fetch the content from the Hub's own servers.
 fn without_xet(mut list: Value) -> Value {
     let entries = list.as_array_mut().into_iter().flatten();
-    entries.filter_map(Value::as_object_mut).for_each(|entry| drop(entry.remove("xetHash")));
+    entries
+        .filter(|entry| !entry["lfs"].is_null())
+        .filter_map(Value::as_object_mut)
+        .for_each(|entry| drop(entry.remove("xetHash")));
     list
 }
 
@@ -127,7 +130,12 @@ impl Upstream {
         Ok(json!({ "page": page, "total": total, "next": next.as_ref().and_then(Url::query) }))
     }
 
-    async fn paths(&self, url: Url, paths: &[String], expand: bool) -> Result<Value, DownloadError> {
+    pub(super) async fn paths(
+        &self,
+        url: Url,
+        paths: &[String],
+        expand: bool,
+    ) -> Result<Value, DownloadError> {
         let form = form_urlencoded::Serializer::new(String::new())
             .extend_pairs(paths.iter().map(|path| ("paths", path)))
             .append_pair("expand", &expand.to_string())

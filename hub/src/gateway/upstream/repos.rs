@@ -4,9 +4,10 @@ use super::Upstream;
 use super::exchange::header;
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::retry::{Retried, Retry};
+use crate::layout::etag::{ContentHash, is_git_id};
 use crate::layout::paths::TREE_MAX;
 use crate::layout::record::is_restricted;
-use crate::layout::repo_id::{RepoId, is_commit, is_hex, split_path};
+use crate::layout::repo_id::{RepoId, is_commit, split_path};
 use crate::layout::tree::{RepoFile, Tree};
 use futures::FutureExt;
 use reqwest::{Method, Request, Url};
@@ -17,7 +18,7 @@ const PAGES_MAX: usize = 10_000;
 /// Most pages of a list that nobody has asked for. The Hub's pages have 1,000 entries.
 const SHORT_PAGES_MAX: usize = 4;
 const SHORT_FILES_MAX: usize = 1_000 * SHORT_PAGES_MAX;
-/// What a file needs in a stored list besides its path, and what its sha256 adds.
+/// What a file needs in a stored list besides its path, and what the hash of a large one adds.
 const ENTRY_BYTES: usize = 66;
 const LFS_BYTES: usize = 92;
 /// Longest description of a repository to keep. Model cards can be long.
@@ -190,7 +191,7 @@ impl Upstream {
             {
                 let file = file_of(entry, &entry["path"], &entry["oid"], &entry["lfs"]["oid"]);
                 let file = file.ok_or_else(|| self.invalid_list())?;
-                bytes += file.path.len() + ENTRY_BYTES + file.sha256.as_ref().map_or(0, |_| LFS_BYTES);
+                bytes += file.path.len() + ENTRY_BYTES + if file.is_large() { LFS_BYTES } else { 0 };
                 files.push(file);
             }
             match next {
@@ -216,14 +217,11 @@ impl Upstream {
 
 pub(crate) fn file_of(entry: &Value, path: &Value, oid: &Value, sha256: &Value) -> Option<RepoFile> {
     let path = path.as_str().filter(|path| split_path(path).is_some())?.to_owned();
-    let oid = oid.as_str().filter(|oid| is_hex(oid, 40) || is_hex(oid, 64))?.to_owned();
-    let sha256 = match sha256.as_str() {
-        Some(sha256) => {
-            Some(sha256.trim_start_matches("sha256:")).filter(|sha256| is_hex(sha256, 64)).map(Some)?
-        }
-        None => None,
-    };
-    Some(RepoFile { path, size: entry["size"].as_u64()?, oid, sha256: sha256.map(str::to_owned) })
+    let oid = oid.as_str().filter(|oid| is_git_id(oid))?.to_owned();
+    let sha256 = sha256.as_str().map(|sha256| sha256.trim_start_matches("sha256:"));
+    let hash = Some(ContentHash::of_fields(&oid, sha256, entry["xetHash"].as_str()))
+        .filter(ContentHash::is_valid)?;
+    Some(RepoFile { path, size: entry["size"].as_u64()?, oid, hash })
 }
 
 /// The address of the next page. It stays on the same server, whatever the link says, because the token goes
@@ -258,8 +256,8 @@ mod tests {
         let parse = |entry: Value| file_of(&entry, &entry["path"], &entry["oid"], &entry["lfs"]["oid"]);
         let git = "a".repeat(40);
         let sha256 = "b".repeat(64);
-        assert_eq!(parse(entry("x/y", &git, Value::Null)).unwrap().sha256, None);
-        assert_eq!(parse(entry("x", &git, json!({ "oid": sha256 }))).unwrap().sha256, Some(sha256));
+        assert_eq!(parse(entry("x/y", &git, Value::Null)).unwrap().sha256(), None);
+        assert_eq!(parse(entry("x", &git, json!({ "oid": sha256 }))).unwrap().sha256(), Some(&*sha256));
         assert_eq!(parse(entry("../x", &git, Value::Null)), None);
         assert_eq!(parse(entry("x", "../x", Value::Null)), None);
         assert_eq!(parse(entry("x", &git, json!({ "oid": "../x" }))), None);

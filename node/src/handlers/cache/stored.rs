@@ -3,15 +3,24 @@
 use crate::handlers::prelude::*;
 use crate::mount::paths::require;
 use hfcache_base::access::READ;
-use hfcache_hub::{StoredHash, hash_stored};
+use hfcache_hub::{HashKind, StoredHash, hash_stored};
 use std::path::PathBuf;
 
 #[derive(Serialize, Deserialize)]
 pub struct HashStored {
-    pub path: PathBuf,
-    pub is_sha256: bool,
+    path: PathBuf,
+    /// Earlier releases only send and read `is_sha256`.
+    #[serde(default)]
+    kind: Option<HashKind>,
+    is_sha256: bool,
     #[serde(skip)]
-    pub user: Option<User>,
+    user: Option<User>,
+}
+
+impl HashStored {
+    pub fn new(path: PathBuf, kind: HashKind) -> Self {
+        Self { path, kind: Some(kind), is_sha256: kind == HashKind::Sha256, user: None }
+    }
 }
 
 impl AdminRequest for HashStored {
@@ -30,7 +39,8 @@ impl AdminRequest for HashStored {
             Ok(file)
         });
         let file = file.await?;
-        let stored = progress.during(hash_stored(node.cache()?, &file, self.is_sha256)).await?;
+        let kind = self.kind.unwrap_or(if self.is_sha256 { HashKind::Sha256 } else { HashKind::GitSha1 });
+        let stored = progress.during(hash_stored(node.cache()?, &file, kind)).await?;
         if stored.repaired {
             tracing::warn!(path = %self.path.display(), "repaired a damaged local copy; check the disk of the data directory");
         }

@@ -82,7 +82,7 @@ impl Store {
     /// Whether a file has withdrawn weights, whatever its name.
     pub(crate) async fn has_withdrawn_hash(&self, withdrawn: &Withdrawn, file: &Attr) -> Result<bool> {
         for (etag, _) in Vec::from_iter(withdrawn.blobs_of_size(file.size)) {
-            if self.files.has_hash(file, etag).await? {
+            if self.files.deserves(file, etag).await? {
                 return Ok(true);
             }
         }

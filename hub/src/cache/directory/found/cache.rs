@@ -4,7 +4,7 @@
 use super::{Content, FoundCommit, FoundRepo, folder, is_stray};
 use crate::cache::directory::hashing::hash;
 use crate::cache::directory::place::Place;
-use crate::layout::etag::{Naming, is_etag};
+use crate::layout::etag::{ContentHash, HashKind, is_etag};
 use crate::layout::origin::Origin;
 use crate::layout::paths::{BLOBS, NO_EXIST, ORIGINS, REFS, SNAPSHOTS, TREES};
 use crate::rules::names::{commit_of_entry, is_ref, parse_ref};
@@ -85,18 +85,21 @@ impl Reader<'_> {
         let has_copies = !self.blobs.is_empty()
             && !paths.iter().any(|path| self.dir.join(&snapshot).join(path).link_target().is_some());
         for path in paths {
-            let listed = tree.as_ref().and_then(|tree| tree.file(&path)).map(|file| file.etag());
+            let listed = tree.as_ref().and_then(|tree| tree.file(&path));
             let place = self.dir.join(&snapshot).join(&path);
             if listed.is_none() && (tree.is_some() || is_stray(&path) && place.link_target().is_none()) {
                 skipped.push(path);
                 continue;
             }
-            let content = self.content(&place, listed, has_copies).and_then(|content| match listed {
-                Some(listed) if content.etag.as_deref() != Some(listed) => {
-                    Err("it is not the content that the list of files names".to_owned())
-                }
-                _ => Ok(content),
-            });
+            let content =
+                self.content(&place, listed.map(|file| file.etag()), has_copies).and_then(|content| {
+                    match listed {
+                        Some(listed) if !content.etag.as_ref().is_some_and(|etag| listed.is_named(etag)) => {
+                            Err("it is not the content that the list of files names".to_owned())
+                        }
+                        _ => Ok(content),
+                    }
+                });
             found.unchecked += u64::from(content.as_ref().is_ok_and(|content| content.etag.is_none()));
             found.files.push((path, content));
         }
@@ -139,9 +142,12 @@ impl Reader<'_> {
     fn duplicate(&self, content: &Content) -> Option<String> {
         match self.blobs.get(&content.size)?.as_slice() {
             [only] => Some(only.clone()),
-            several => [Naming::Sha256, Naming::Git].into_iter().find_map(|naming| {
-                several.iter().find(|etag| Naming::of(etag) == naming)?;
-                hash(&content.place.open().ok()?, naming, &|_| ()).ok().filter(|etag| several.contains(etag))
+            several => HashKind::ALL.into_iter().find_map(|kind| {
+                several
+                    .iter()
+                    .find(|etag| ContentHash::of_name(etag).kinds_to_try(content.size).contains(&kind))?;
+                let deserved = hash(&content.place.open().ok()?, kind, &|_| ()).ok()?;
+                several.iter().find(|etag| deserved.has(etag)).cloned()
             }),
         }
     }

@@ -75,7 +75,7 @@ fn make_commit(found: &mut FoundCommit, root: &Path) {
                 require_inside(&file, root)?;
                 hash(&file, guess(&file)?, &|_| ())
             });
-            content.etag = Some(hashed.map_err(|e| e.to_string())?);
+            content.etag = Some(hashed.map_err(|e| e.to_string())?.name);
         }
         let file = RepoFile::of_blob(path.clone(), content.etag.clone().unwrap_or_default(), content.size);
         Ok((file, content))

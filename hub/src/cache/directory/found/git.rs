@@ -3,7 +3,8 @@
 use super::{Content, FoundCommit, FoundRepo};
 use crate::cache::directory::invalid;
 use crate::cache::directory::place::Place;
-use crate::layout::repo_id::{RepoAt, RepoId, is_commit, is_hex, split_path};
+use crate::layout::etag::{ContentHash, HashKind, is_git_id};
+use crate::layout::repo_id::{RepoAt, RepoId, is_commit, split_path};
 use crate::layout::tree::{RepoFile, Tree, parse_lfs_pointer};
 use hfcache_base::access::NOBODY;
 use std::io::{Error, Result};
@@ -79,7 +80,7 @@ pub(super) fn read(repo: &mut FoundRepo) -> Result<()> {
         if POINTER_SIZES.contains(&file.size)
             && let Some((sha256, size)) = parse_lfs_pointer(&git(&dir, &["cat-file", "blob", &file.oid])?)
         {
-            file.sha256 = Some(sha256);
+            file.hash = ContentHash::new(HashKind::Sha256, sha256);
             file.size = size;
         }
         found.files.push((file.path.clone(), content(&dir, &file)));
@@ -99,18 +100,17 @@ fn regular_file(about: &str, path: &str) -> Option<RepoFile> {
     let ["100644" | "100755", _, oid, size] = about.split_whitespace().collect::<Vec<_>>()[..] else {
         return None;
     };
-    split_path(path).filter(|_| is_hex(oid, 40))?;
-    Some(RepoFile { path: path.to_owned(), size: size.parse().ok()?, oid: oid.to_owned(), sha256: None })
+    split_path(path).filter(|_| is_git_id(oid))?;
+    Some(RepoFile::of_hash(path.to_owned(), ContentHash::of_git_id(oid), size.parse().ok()?))
 }
 
 fn content(dir: &Place, file: &RepoFile) -> std::result::Result<Content, String> {
     let at = |place: &Place| {
         Content::at(place, Some(file.etag().to_owned())).ok().filter(|found| found.size == file.size)
     };
-    let fetched = |sha256: &String| {
-        at(&dir.join(format!(".git/lfs/objects/{}/{}/{sha256}", &sha256[..2], &sha256[2..4])))
-    };
-    at(&dir.join(&file.path)).or_else(|| fetched(file.sha256.as_ref()?)).ok_or_else(|| match file.sha256 {
+    let fetched =
+        |sha256: &str| at(&dir.join(format!(".git/lfs/objects/{}/{}/{sha256}", &sha256[..2], &sha256[2..4])));
+    at(&dir.join(&file.path)).or_else(|| fetched(file.sha256()?)).ok_or_else(|| match file.sha256() {
         Some(_) => "its content is not in the clone; run `git lfs pull`".into(),
         None => "it differs from the commit; commit or restore it".into(),
     })

@@ -3,9 +3,9 @@
 use super::FoundRepo;
 use crate::cache::directory::hashing::hash;
 use crate::layout::branch::{BY_NAME, MAIN};
-use crate::layout::etag::Naming;
+use crate::layout::etag::ContentHash;
 use crate::layout::tree::PublishedFiles;
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 impl FoundRepo {
     /// Whether the source was a folder or a clone, which scripts have loaded by its path.
@@ -21,20 +21,27 @@ impl FoundRepo {
     /// Makes such a folder the first of these commits that has all of its files.
     pub fn recognise(&mut self, commits: impl Iterator<Item = (String, PublishedFiles)>) {
         let [found] = self.commits.as_mut_slice() else { return };
-        // The Hub may name a file by the other kind of hash.
-        let mut rehashed: BTreeMap<String, Option<String>> = BTreeMap::new();
+        // The Hub may name a file by another kind of hash.
+        let mut rehashed = HashMap::new();
         for (commit, published) in commits {
             let pairs = found.files.iter().map(|(path, content)| {
                 let (content, (size, etag)) = content.as_ref().ok().zip(published.get(path))?;
                 (content.size == *size).then_some((path, content, etag))
             });
             let Some(pairs) = pairs.collect::<Option<Vec<_>>>() else { continue };
-            let are_equal = pairs.into_iter().all(|(path, content, etag)| match &content.etag {
-                Some(own) if Naming::of(own) == Naming::of(etag) => own == etag,
-                _ => {
-                    let rehash = || hash(&content.place.open().ok()?, Naming::of(etag), &|_| ()).ok();
-                    rehashed.entry(path.clone()).or_insert_with(rehash).as_ref() == Some(etag)
-                }
+            let are_equal = pairs.into_iter().all(|(path, content, etag)| {
+                let own = content.etag.as_deref().map(|own| ContentHash::of_name(own).kind);
+                let mut others = ContentHash::of_name(etag).kinds_to_try(content.size);
+                others.retain(|kind| Some(*kind) != own);
+                content.etag.as_ref() == Some(etag)
+                    || others.into_iter().any(|kind| {
+                        let rehash = || hash(&content.place.open().ok()?, kind, &|_| ()).ok();
+                        rehashed
+                            .entry((path.clone(), kind))
+                            .or_insert_with(rehash)
+                            .as_ref()
+                            .is_some_and(|hash| hash.has(etag))
+                    })
             });
             if !are_equal {
                 continue;
