@@ -121,7 +121,7 @@ impl AdminRequest for Warm {
             }
         }
         if !absent.is_empty() {
-            let user = self.user.as_ref().unwrap_or(&User::SUPERUSER);
+            let user = &self.user.clone().unwrap_or(User::SUPERUSER);
             let got = progress.during(Box::pin(node.loader()?.get_inodes(user, absent))).await;
             got.map_err(|e| e.context("get an evicted file again"))?;
         }
