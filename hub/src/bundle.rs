@@ -11,6 +11,7 @@
 //! seal        the checksum of a manifest        backup   a bundle that is kept up to date
 //! sessions    repositories during an import     listing  what a backup lists
 //! content     reads blobs for an import         old_parts which of its parts stay
+//!                                               restored what a cluster has taken from one
 //! ```
 
 mod archive;
@@ -25,6 +26,7 @@ mod listing;
 mod manifest;
 mod old_parts;
 mod part;
+mod restored;
 mod scan;
 mod seal;
 mod sessions;
@@ -38,6 +40,7 @@ pub use create::{BundlePlan, blobs_of, parse_blobs};
 pub use download::{Downloader, Remote};
 pub use import::{BundleImport, ImportScope, RefChange};
 pub use manifest::{Bans, BundlePart, BundledFile, BundledRecords, BundledRepo, Manifest};
+pub use restored::Restored;
 pub use scan::Chosen;
 pub use signature::{BundleKey, BundleSigner, generate_key};
 pub use verify::verify;

@@ -7,7 +7,6 @@ pub(crate) mod convert;
 mod entry;
 pub(crate) mod guests;
 mod imported;
-mod kept_paths;
 mod pin_ends;
 pub(crate) mod removal;
 pub(crate) mod restore;

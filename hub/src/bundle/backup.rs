@@ -14,15 +14,16 @@ use crate::cache::directory::found::{FoundCache, FoundRepo};
 use crate::cache::directory::place::Place;
 use crate::cache::directory::sync::{create_dirs, sync_dir};
 use crate::cache::directory::{PlainCache, PlainRepo, wait};
-use crate::cache::records::{KeptPath, Payers, Records};
+use crate::cache::records::{Payers, Records};
 use crate::layout::paths::PINS;
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::RepoId;
-use crate::managed::backup::Replaceable;
+use crate::managed::backup::RepoNames;
 use crate::rules::imported::{Author, Restriction};
 use hfcache_base::error::Context;
 use hfcache_base::meta::{FileKind, Timestamp};
 use hfcache_base::{Error, Kind, Result};
+use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::ErrorKind;
@@ -46,11 +47,11 @@ pub trait BackupNode {
     fn restriction(&self, repo: &RepoId) -> Result<Option<Restriction>>;
     /// The user and group for which each of these blobs counts.
     fn payers(&self, repo: &RepoId, blobs: &[String]) -> Result<Vec<(u32, u32)>>;
-    /// What a gateway could download again.
-    fn replaceable(&self, repo: &RepoId) -> Result<Replaceable>;
+    /// The repositories that the mount does not list.
+    fn absent_repos(&self) -> Result<BTreeSet<RepoId>>;
+    fn names(&self, repo: &RepoId) -> Result<RepoNames>;
     fn bans(&self) -> Result<Bans>;
-    fn imported_folders(&self) -> Result<BTreeSet<RepoId>>;
-    fn kept_path(&self, repo: &RepoId) -> Result<Option<KeptPath>>;
+    fn settings(&self) -> Result<Vec<Value>>;
 }
 
 /// One run of a backup.
@@ -74,13 +75,15 @@ pub struct BackedUp {
     pub failed: Vec<String>,
     /// The damaged parts that it has removed.
     pub replaced: Vec<String>,
+    /// How many commits without content it has had no room to name.
+    pub unnamed: usize,
 }
 
 /// A repository as it is now.
 struct Surveyed {
     found: FoundRepo,
     /// Commits whose content is left out.
-    replaceable: BTreeSet<String>,
+    left_out: BTreeSet<String>,
     records: Records,
 }
 
@@ -101,8 +104,10 @@ impl CacheBackup<'_> {
         let mut unreadable = Lost::new();
         let mut written = 0;
         let mut attempts = 1;
-        let (mut manifest, failed) = loop {
-            let (scan, mut failed) = self.scan(last.as_ref(), &unreadable)?;
+        let (mut manifest, failed, unnamed) = loop {
+            let (mut scan, mut failed) = self.scan(last.as_ref(), &unreadable)?;
+            let unnamed = scan.drop_names(MANIFEST_MAX);
+            failed.extend(scan.fit_manifest(MANIFEST_MAX));
             let plan = self.plan(&old, scan, last.as_ref(), &mut failed)?;
             begin(plan.bytes());
             written += plan.bytes();
@@ -111,7 +116,7 @@ impl CacheBackup<'_> {
             let is_step_back = lost.keys().any(|(_, etag)| saved_blobs.contains(etag));
             if lost.is_empty() || attempts == ATTEMPTS && !is_step_back {
                 failed.extend(lost.into_values());
-                break (manifest, failed);
+                break (manifest, failed, unnamed);
             }
             if attempts == ATTEMPTS {
                 return Err(changed().context("read the cache"));
@@ -124,6 +129,7 @@ impl CacheBackup<'_> {
         old.number(&mut manifest);
         (manifest.generation, manifest.began) = (self.node.and_then(BackupNode::generation), Some(began));
         manifest.bans = self.node.map(BackupNode::bans).transpose()?.unwrap_or_default();
+        manifest.settings = self.node.map(BackupNode::settings).transpose()?.unwrap_or_default();
         self.publish(dir, &manifest)?;
         let needed: HashSet<&str> = manifest.parts.iter().map(|part| part.name.as_str()).collect();
         for name in Place::new(dir)?.names()? {
@@ -133,7 +139,7 @@ impl CacheBackup<'_> {
             }
         }
         let replaced = old.damaged.iter().filter(|name| !needed.contains(name.as_str())).cloned().collect();
-        Ok(BackedUp { manifest, written, failed, replaced })
+        Ok(BackedUp { manifest, written, failed, replaced, unnamed })
     }
 
     /// The manifest of the last run.
@@ -176,11 +182,14 @@ impl CacheBackup<'_> {
         let source = FoundCache::new(self.cache).doing(|| format!("open {}", self.cache.path().display()))?;
         let mut surveyed = Vec::new();
         let mut broken = Vec::new();
-        for (name, kind) in wait(self.cache.io().list(""))? {
-            let Some(id) = RepoId::from_directory(name.as_bytes()).filter(|_| kind == FileKind::Directory)
-            else {
-                continue;
-            };
+        // Twice, because a repository may be evicted or come back while the mount is listed.
+        let absent = || self.node.map(BackupNode::absent_repos).transpose().map(Option::unwrap_or_default);
+        let mut ids = absent()?;
+        let dirs =
+            wait(self.cache.io().list(""))?.into_iter().filter(|(_, kind)| *kind == FileKind::Directory);
+        ids.extend(dirs.filter_map(|(name, _)| RepoId::from_directory(name.as_bytes())));
+        ids.extend(absent()?);
+        for id in ids {
             let repo = self.cache.repo(id);
             let mut outcome = Err(changed());
             for _ in 0..ATTEMPTS {
@@ -195,8 +204,14 @@ impl CacheBackup<'_> {
             }
         }
         let mut scan = Scan::for_backup(surveyed.iter().map(|repo| &repo.found), last, unreadable.clone());
-        for Surveyed { found, replaceable, records } in surveyed {
-            scan.add_all(&found, &replaceable, records);
+        for Surveyed { found, left_out, records } in surveyed {
+            scan.add_all(&found, &left_out, records);
+            for path in found.added_files().filter(|_| self.node.is_some()) {
+                scan.failed.push(format!(
+                    "{path} of {}: it is no file of its commit; import it as a folder",
+                    found.id
+                ));
+            }
         }
         let mut failed = std::mem::take(&mut scan.failed);
         last.iter().for_each(|last| scan.keep_lost_files(last));
@@ -213,31 +228,23 @@ impl CacheBackup<'_> {
                 scan.records.push(old);
             }
         }
-        if let Some(node) = self.node {
-            for id in node.imported_folders()? {
-                match node.kept_path(&id) {
-                    Ok(path) => path.into_iter().for_each(|path| scan.keep_path(&id, path)),
-                    Err(error) => failed.push(format!("the path of {id}: {error}")),
-                }
-            }
-        }
-        failed.extend(scan.fit_manifest(MANIFEST_MAX));
         Ok((scan, failed))
     }
 
     /// `None` if nothing of it has to be saved.
     fn survey(&self, source: &FoundCache, repo: &PlainRepo) -> Result<Option<Surveyed>> {
-        let Replaceable { commits: mut replaceable, is_all } =
-            self.node.map(|node| node.replaceable(&repo.id)).transpose()?.unwrap_or_default();
-        if is_all && !source.has_aliases(&repo.id) {
-            return Ok(None);
-        }
+        let names = self.node.map(|node| node.names(&repo.id)).transpose()?;
         // Branches move last, so the commits of these are complete when they are read.
         let refs = repo.refs()?;
         let commits = BTreeSet::from_iter(repo.commits()?);
-        let mut found = source.repo(&repo.id)?;
-        found.commits.retain(|found| commits.contains(&found.commit));
-        found.refs = refs;
+        let mut found = source.repo_with(&repo.id, names.as_ref().map(|names| &names.commits))?;
+        let mut names = names.unwrap_or_default();
+        let left_out = names.left_out();
+        found
+            .commits
+            .retain(|found| commits.contains(&found.commit) || names.commits.contains_key(&found.commit));
+        names.refs.extend(refs);
+        found.refs = names.refs.into_iter().collect();
         let mut records = std::mem::take(&mut found.records);
         let now = self.node.map(|node| node.restriction(&repo.id)).transpose()?.flatten();
         records.readers = now.or(found.restriction.take()).map(|restriction| restriction.readers);
@@ -251,18 +258,16 @@ impl CacheBackup<'_> {
             };
             records.pins.push(Pin { owner, ..pin.clone() }.file_name());
         }
-        let payers = self.payers(repo)?;
+        records.folders = names.folders;
+        let has_content =
+            found.commits.iter().any(|found| !found.files.is_empty() || !left_out.contains(&found.commit));
+        let payers = if has_content { self.payers(repo)? } else { Payers::default() };
         if !commits.is_subset(&BTreeSet::from_iter(repo.commits()?)) {
             return Err(changed());
         }
         records.payers = Some(payers);
-        // It may have been closed or pinned since the node was asked.
-        replaceable
-            .retain(|commit| records.readers.is_none() && commits.contains(commit) && !pins.keep(commit));
-        let has_own_names =
-            !found.aliases.is_empty() || found.refs.iter().any(|(name, _)| name.starts_with("refs/tags/"));
-        let is_needed = replaceable.len() < found.commits.len() || has_own_names || records.readers.is_some();
-        Ok(is_needed.then_some(Surveyed { found, replaceable, records }))
+        let is_needed = !found.commits.is_empty() || !found.aliases.is_empty() || records.readers.is_some();
+        Ok(is_needed.then_some(Surveyed { found, left_out, records }))
     }
 
     fn payers(&self, repo: &PlainRepo) -> Result<Payers> {

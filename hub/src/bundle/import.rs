@@ -8,6 +8,7 @@ use super::archive::ArchivedParts;
 use super::content::{Contents, Job, Sink, Source, read_range};
 use super::manifest::{BundledRepo, Manifest};
 use super::part::BLOCK;
+use super::restored::Restored;
 use super::sessions::{OPEN_MAX, Sessions};
 use super::{Bundle, BundleProgress, explain_full, require_space};
 use crate::cache::add::{Addition, ImportOutcome, NewCommit, Unpublished};
@@ -15,7 +16,7 @@ use crate::cache::branches::NotMovedReason;
 use crate::cache::directory::import_session::origin;
 use crate::cache::directory::parallel::each_on;
 use crate::cache::directory::sync::create_dirs;
-use crate::cache::directory::{PlainCache, wait};
+use crate::cache::directory::{PlainCache, PlainRepo, wait};
 use crate::cache::records::{Claims, Records};
 use crate::layout::origin::CommitSource;
 use crate::layout::repo_id::RepoId;
@@ -62,6 +63,8 @@ pub struct ImportScope {
     /// Whether the same holds for all repositories that have branches here. In a cluster that has lost no changes,
     /// what they lack of the backup was ended on purpose.
     pub is_repair: bool,
+    /// Limits that to the repositories that an earlier import has completed. This one adds to them.
+    pub restored: Option<Restored>,
 }
 
 /// What an import adds to one repository.
@@ -89,6 +92,7 @@ pub struct BundleImport<'a> {
     repos: BTreeMap<RepoId, Planned<'a>>,
     refs: Vec<RefChange>,
     update_refs: bool,
+    restored: Option<Restored>,
     withheld: BTreeSet<RepoId>,
     losses: Mutex<Losses>,
     unpublished: Vec<(RepoId, Unpublished)>,
@@ -128,9 +132,17 @@ fn new_commit(bundled: &BundledRepo, damaged: &BTreeSet<String>) -> NewCommit {
         tree: bundled.tree(),
         files: files.map(|file| (file.path.clone(), file.etag().to_owned())).collect(),
         absent: bundled.absent.clone(),
+        left_out: bundled.left_out.clone(),
         unchecked: bundled.unchecked.unwrap_or(0),
         is_from_hub: false,
     }
+}
+
+/// The mount does not list the branches of absent commits, so this also tries those of the bundle.
+fn has_refs(repo: &PlainRepo, commits: &[&BundledRepo]) -> bool {
+    let is_here = |name: &String| wait(repo.repo.read_ref(name)).is_ok_and(|commit| commit.is_some());
+    repo.refs().is_ok_and(|refs| !refs.is_empty())
+        || commits.iter().flat_map(|bundled| &bundled.refs).any(is_here)
 }
 
 /// What a bundle says about readers and users, as far as its author may.
@@ -192,6 +204,7 @@ impl<'a> BundleImport<'a> {
             repos: BTreeMap::new(),
             refs: Vec::new(),
             update_refs,
+            restored: scope.restored.clone(),
             withheld: BTreeSet::new(),
             losses: Mutex::default(),
             unpublished: Vec::new(),
@@ -204,9 +217,11 @@ impl<'a> BundleImport<'a> {
         for name in manifest.repos()?.into_iter().filter(|name| scope.has(name)) {
             let commits = by_name.remove(&name).unwrap_or_default();
             let id = cache.find(&name)?.id;
+            let was_whole =
+                || scope.restored.as_ref().map_or(Ok(true), |all| all.has(&(&manifest.created, &name)));
             let is_repair = scope.removed.contains(&name)
                 || scope.removed.contains(&id)
-                || scope.is_repair && cache.repo(id.clone()).refs().is_ok_and(|refs| !refs.is_empty());
+                || scope.is_repair && was_whole()? && has_refs(&cache.repo(id.clone()), &commits);
             let planned = import.plan_commits(&id, commits, is_repair);
             import.tolerate(&id, planned)?;
         }
@@ -222,24 +237,30 @@ impl<'a> BundleImport<'a> {
     ) -> Result<()> {
         let repo = self.contents.cache.repo(id.clone());
         if is_repair {
-            let here = if repo.exists()? { BTreeSet::from_iter(repo.commits()?) } else { BTreeSet::new() };
-            if commits.extract_if(.., |bundled| !here.contains(&bundled.commit)).count() > 0 {
-                self.withheld.insert(id.clone());
+            for bundled in std::mem::take(&mut commits) {
+                if repo.commit(&bundled.commit)?.is_none() {
+                    self.withheld.insert(id.clone());
+                } else if !bundled.has_only_names() {
+                    commits.push(bundled);
+                }
             }
             if commits.is_empty() {
                 return Ok(());
             }
             if let Some(Claims { records, .. }) = self.sessions.claims.get_mut(id) {
-                *records = Records { payers: records.payers.take(), ..Records::default() };
+                let Records { payers, folders, .. } = std::mem::take(records);
+                *records = Records { payers, folders, ..Records::default() };
             }
         }
         for bundled in &commits {
             futures::executor::block_on(repo.repo.writer().admit(&new_commit(bundled, &BTreeSet::new())))?;
         }
-        let old: BTreeMap<String, String> = repo.refs()?.into_iter().collect();
         for bundled in commits.iter().filter(|_| !is_repair) {
-            for name in bundled.refs.iter().filter(|name| old.get(*name) != Some(&bundled.commit)) {
-                let old = old.get(name).cloned();
+            for name in &bundled.refs {
+                let old = wait(repo.repo.read_ref(name))?;
+                if old.as_ref() == Some(&bundled.commit) {
+                    continue;
+                }
                 let kept = old.is_some() && !self.update_refs;
                 let (repository, name, new) = (id.to_string(), name.clone(), bundled.commit.clone());
                 self.refs.push(RefChange { repository, name, old, new, kept, reason: None });
@@ -447,10 +468,12 @@ impl<'a> BundleImport<'a> {
         let damaged = self.losses.lock().damaged.get(id).cloned().unwrap_or_default();
         let mut commits = Vec::new();
         let mut aliases = BTreeSet::new();
+        let mut has_all_names = !self.repos[id].is_repair;
         for bundled in &self.repos[id].commits {
             let new = new_commit(bundled, &damaged);
             // Without a list, nobody could tell that files are missing.
             if new.tree.is_none() && new.files.len() < bundled.present().count() {
+                has_all_names = false;
                 self.refs.retain(|change| change.repository != name || change.new != new.commit);
                 if new.files.is_empty() {
                     continue;
@@ -481,7 +504,11 @@ impl<'a> BundleImport<'a> {
             change.reason = stayed.get(&change.name).copied();
             change.kept = change.reason.is_some();
         }
-        Ok(())
+        match self.restored.as_ref().zip(self.repos[id].commits.first()).filter(|_| has_all_names) {
+            // Another run of the same backup has other commits.
+            Some((restored, bundled)) => restored.add(&(&self.contents.manifest.created, bundled.id()?)),
+            None => Ok(()),
+        }
     }
 
     /// Makes space for the blobs that no earlier attempt has stored, and returns those.

@@ -4,12 +4,13 @@
 use super::manifest::{BundledRecords, BundledRepo, Manifest};
 use super::scan::Scan;
 use crate::cache::directory::found::FoundRepo;
-use crate::cache::records::{KeptPath, Records};
+use crate::cache::records::Records;
 use crate::layout::repo_id::RepoId;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-/// About what the manifest needs for a file besides its path, for a blob, and for a commit with its records.
+/// About what the manifest needs for a file besides its path, for a name that is left out, for a blob, and for a commit with its records.
 const FILE_SIZE: u64 = 190;
+const NAME_SIZE: u64 = 20;
 const BLOB_SIZE: u64 = 200;
 const COMMIT_SIZE: u64 = 1_000;
 
@@ -18,21 +19,18 @@ fn listed_size(commit: &BundledRepo) -> u64 {
     COMMIT_SIZE
         + commit.about.to_string().len() as u64
         + paths.map(|path| FILE_SIZE + path.len() as u64).sum::<u64>()
+        + commit.left_out.keys().map(|path| NAME_SIZE + path.len() as u64).sum::<u64>()
 }
 
 impl Scan {
-    /// Adds all commits of a repository. Of the `replaceable` ones, it only takes the lists.
-    pub(super) fn add_all(&mut self, repo: &FoundRepo, replaceable: &BTreeSet<String>, records: Records) {
+    /// Adds all commits of a repository. Those that are `left_out` may have no content.
+    pub(super) fn add_all(&mut self, repo: &FoundRepo, left_out: &BTreeSet<String>, records: Records) {
+        self.left_out.extend(left_out.iter().map(|commit| (repo.id.clone(), commit.clone())));
         for commit in &repo.commits {
-            let mut commit = commit.clone();
-            if replaceable.contains(&commit.commit) {
-                self.left_out.insert((repo.id.clone(), commit.commit.clone()));
-                commit.files.clear();
-            }
-            if commit.tree.is_none() && commit.files.is_empty() {
+            if commit.tree.is_none() && commit.files.is_empty() && commit.left_out.is_empty() {
                 continue;
             }
-            if let Err(error) = self.add(repo, &commit, true) {
+            if let Err(error) = self.add(repo, commit, true) {
                 self.failed.push(format!("{}@{}: {error}", repo.id, commit.commit));
             } else if let Some(added) =
                 self.repositories.last().filter(|_| commit.tree.is_none() || !commit.is_download())
@@ -41,15 +39,6 @@ impl Scan {
             }
         }
         self.records.push(BundledRecords::new(&repo.id, records));
-    }
-
-    pub(super) fn keep_path(&mut self, id: &RepoId, path: KeptPath) {
-        match self.records.iter_mut().find(|repo| repo.is_of(id)) {
-            Some(repo) => repo.records.kept_path = Some(path),
-            None => self
-                .records
-                .push(BundledRecords::new(id, Records { kept_path: Some(path), ..Records::default() })),
-        }
     }
 
     /// A file or a list of files that the cache has lost or damaged since the last run stays in the backup.
@@ -64,7 +53,7 @@ impl Scan {
                 (new.files, new.about, new.complete_list) = (old.files.clone(), old.about.clone(), true);
             }
             let saved: HashSet<(&str, u64)> = old.present().map(|file| (file.etag(), file.size)).collect();
-            for file in &mut new.files {
+            for file in new.files.iter_mut().filter(|file| !new.left_out.contains_key(&file.path)) {
                 file.missing &= !saved.contains(&(file.etag(), file.size));
             }
         }
@@ -73,6 +62,35 @@ impl Scan {
     /// An estimate of the size of the manifest.
     pub(super) fn listed_size(&self) -> u64 {
         self.repositories.iter().map(listed_size).sum::<u64>() + BLOB_SIZE * self.sources.len() as u64
+    }
+
+    /// Names must not take the place of content. Until the manifest fits, this drops the commits that have only names,
+    /// first the largest without a branch or tag. Returns how many.
+    pub(super) fn drop_names(&mut self, max: u64) -> usize {
+        let mut excess = self.listed_size().saturating_sub(max);
+        if excess == 0 {
+            return 0;
+        }
+        let is_only_named = |commit: &BundledRepo| {
+            commit.has_only_names()
+                && commit.id().is_ok_and(|id| self.left_out.contains(&(id, commit.commit.clone())))
+        };
+        let named = self.repositories.iter().enumerate().filter(|(_, commit)| is_only_named(commit));
+        let mut named =
+            Vec::from_iter(named.map(|(at, commit)| (commit.refs.is_empty(), listed_size(commit), at)));
+        named.sort_unstable();
+        let mut dropped = HashSet::new();
+        while let Some((_, size, at)) = named.pop().filter(|_| excess > 0) {
+            excess = excess.saturating_sub(size);
+            dropped.insert(at);
+        }
+        self.drop_commits(&dropped);
+        dropped.len()
+    }
+
+    fn drop_commits(&mut self, dropped: &HashSet<usize>) {
+        let all = std::mem::take(&mut self.repositories).into_iter().enumerate();
+        self.repositories = all.filter(|(at, _)| !dropped.contains(at)).map(|(_, commit)| commit).collect();
     }
 
     /// Leaves out commits of the largest repositories until the manifest fits, first the oldest without a branch
@@ -108,8 +126,7 @@ impl Scan {
             dropped.insert(at);
             *counts.entry(id.clone()).or_default() += 1;
         }
-        let all = std::mem::take(&mut self.repositories).into_iter().enumerate();
-        self.repositories = all.filter(|(at, _)| !dropped.contains(at)).map(|(_, commit)| commit).collect();
+        self.drop_commits(&dropped);
         let explain = |(id, count)| {
             format!(
                 "{count} of the commits of {id}: a backup cannot list so many files; `hfcache prune {id}` removes old ones"
@@ -145,5 +162,11 @@ mod tests {
             "{failed:?}"
         );
         assert_eq!(scan.repositories, wanted);
+
+        let mut evicted = commit("org/evicted", 0, &["main"]);
+        evicted.files[0].missing = true;
+        scan.left_out.insert((evicted.id().unwrap(), evicted.commit.clone()));
+        scan.repositories.insert(0, evicted);
+        assert_eq!((scan.drop_names(max), scan.repositories), (1, wanted));
     }
 }

@@ -4,7 +4,8 @@
 use super::cells::index_size;
 use super::part::{BLOCK, PartEntry, entry_name, parse_entry_name, part_name, part_number, part_size};
 use super::seal;
-use crate::cache::records::{KeptPath, Records};
+use crate::cache::records::{FileSizes, Payers, Records};
+use crate::layout::branch::BY_NAME;
 use crate::layout::etag::{ContentHash, HashKind, is_git_id};
 use crate::layout::managed::SiteRules;
 use crate::layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
@@ -15,7 +16,7 @@ use crate::rules::imported::describe;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// The versions of the format. Others are refused.
@@ -49,6 +50,9 @@ pub struct Manifest {
     /// If it is a backup: what the cluster keeps out.
     #[serde(default, skip_serializing_if = "Bans::is_empty")]
     pub bans: Bans,
+    /// If it is a backup: the other settings of the cluster, in a form that only nodes know.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub settings: Vec<Value>,
     pub repositories: Vec<BundledRepo>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub records: Vec<BundledRecords>,
@@ -99,6 +103,9 @@ pub struct BundledRepo {
     /// Files that clients have asked for and that do not exist.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub absent: Vec<String>,
+    /// In a backup: the files that had a name in the cache, and whose content it does not have.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) left_out: FileSizes,
     /// Other names of the repository.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<String>,
@@ -222,10 +229,6 @@ impl BundledRecords {
         self.kind == id.kind && self.name == id.name
     }
 
-    pub const fn kept_path(&self) -> Option<&KeptPath> {
-        self.records.kept_path.as_ref()
-    }
-
     /// Who may read it, in words; `None` if everybody may.
     pub fn readers(&self) -> Option<String> {
         self.records.readers.as_ref().map(describe)
@@ -257,6 +260,11 @@ impl BundledRepo {
         self.complete_list.then(|| Tree::new(files, self.about.clone()))
     }
 
+    /// Whether it has files, but the content of none.
+    pub fn has_only_names(&self) -> bool {
+        self.present().next().is_none() && !(self.files.is_empty() && self.left_out.is_empty())
+    }
+
     /// Files whose content is in this bundle or in an earlier one.
     pub(super) fn present(&self) -> impl Iterator<Item = &BundledFile> {
         self.files.iter().filter(|file| !file.missing)
@@ -271,8 +279,12 @@ impl BundledRepo {
         if let Some(name) = self.refs.iter().find(|name| split_path(name).is_none()) {
             return Err(wrong(format!("{name:?} is not the name of a branch")));
         }
-        if let Some(path) = self.absent.iter().find(|path| split_path(path).is_none()) {
+        let mut others = self.absent.iter().chain(self.left_out.keys());
+        if let Some(path) = others.find(|path| split_path(path).is_none()) {
             return Err(wrong(format!("{path:?} is not the path of a file")));
+        }
+        if self.left_out.values().any(|size| *size > SIZE_MAX) {
+            return Err(wrong(format!("size of a file of {name}")));
         }
         self.files.iter().try_for_each(BundledFile::check)?;
         let paths: BTreeSet<&str> = self.files.iter().map(|file| file.path.as_str()).collect();
@@ -313,6 +325,7 @@ impl Manifest {
             generation: None,
             began: None,
             bans: Bans::default(),
+            settings: Vec::new(),
             repositories,
             records,
             parts,
@@ -363,9 +376,55 @@ impl Manifest {
             );
             return Err(Error::new(Kind::Version, what));
         }
-        let manifest: Self = serde_json::from_slice(json).map_err(wrong)?;
+        let mut manifest: Self = serde_json::from_slice(json).map_err(wrong)?;
+        if manifest.backup_of.is_some() {
+            manifest.convert_kept_paths(json)?;
+        }
         manifest.blobs()?;
         Ok(manifest)
+    }
+
+    /// Release 0.4.0 has only saved the names of imported folders, among the records.
+    fn convert_kept_paths(&mut self, json: &[u8]) -> Result<()> {
+        #[derive(Default, Deserialize)]
+        #[serde(default)]
+        struct Former {
+            records: Vec<FormerRepo>,
+        }
+        #[derive(Deserialize)]
+        struct FormerRepo {
+            records: FormerRecords,
+        }
+        #[derive(Deserialize)]
+        struct FormerRecords {
+            kept_path: Option<KeptPath>,
+        }
+        #[derive(Deserialize)]
+        struct KeptPath {
+            commit: String,
+            files: FileSizes,
+        }
+        let former: Former = serde_json::from_slice(json).map_err(wrong)?;
+        for (repo, former) in self.records.iter_mut().zip(former.records) {
+            let Some(KeptPath { commit, files }) = former.records.kept_path else { continue };
+            repo.records.payers.get_or_insert_with(Payers::default);
+            let is_it = |other: &&mut BundledRepo| {
+                (other.kind, &other.name, &other.commit) == (repo.kind, &repo.name, &commit)
+            };
+            if let Some(listed) = self.repositories.iter_mut().find(is_it) {
+                listed.left_out = files;
+                listed.files.iter().filter(|file| !file.missing).for_each(|file| {
+                    listed.left_out.remove(&file.path);
+                });
+                continue;
+            }
+            let named = json!({
+                "kind": repo.kind, "name": repo.name, "commit": commit, "refs": [BY_NAME],
+                "complete_list": false, "files": [], "left_out": files,
+            });
+            self.repositories.push(serde_json::from_value(named).map_err(wrong)?);
+        }
+        Ok(())
     }
 
     /// The names of all blobs that somebody has who has imported this bundle and those before it.

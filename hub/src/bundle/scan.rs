@@ -323,6 +323,7 @@ impl Scan {
             about,
             files,
             absent: found.absent.clone(),
+            left_out: found.left_out.clone(),
             aliases: repo.aliases.iter().map(|alias| alias.name.clone()).collect(),
             unchecked: Some(found.unchecked).filter(|files| *files > 0),
         };

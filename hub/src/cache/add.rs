@@ -6,7 +6,7 @@ use super::branches::NotMovedReason;
 use super::content_check::ContentCheck;
 use super::io::{Locked, random_suffix};
 use super::pulls::pull_ref;
-use super::records::{Charge, Claims, bringer};
+use super::records::{Charge, Claims, FileSizes, bringer};
 use super::repo::{Repo, require_path};
 use crate::layout::etag::is_etag;
 use crate::layout::origin::{CommitSource, Origin};
@@ -48,6 +48,9 @@ pub(crate) struct NewCommit {
     /// Paths with the names of their blobs.
     pub(crate) files: Vec<(String, String)>,
     pub(crate) absent: Vec<String>,
+    /// The files that get their names without their content. Only a backup has them.
+    #[serde(default)]
+    pub(crate) left_out: FileSizes,
     /// See [`Origin::unchecked`].
     #[serde(default)]
     pub(crate) unchecked: u64,
@@ -88,6 +91,11 @@ impl NewCommit {
         Self { commit: commit.to_owned(), tree: Some(tree), files, ..Self::default() }
     }
 
+    /// All paths besides those in its list.
+    fn paths(&self) -> impl Iterator<Item = &String> {
+        self.files.iter().map(|(path, _)| path).chain(&self.absent).chain(self.left_out.keys())
+    }
+
     /// Takes the list of the Hub instead of its own. Returns the files that do not match it, and drops them.
     pub(crate) fn conform(&mut self, list: Tree) -> Vec<Unpublished> {
         let is_other =
@@ -119,7 +127,7 @@ impl Addition {
         let mut size = 0;
         let is_last = |new: &&NewCommit| {
             let listed = new.tree.iter().flat_map(|tree| &tree.files).map(|file| &file.path);
-            let paths = listed.chain(new.files.iter().map(|(path, _)| path)).chain(&new.absent);
+            let paths = listed.chain(new.paths());
             size = if size >= size_max { 0 } else { size }
                 + 1_000
                 + paths.map(|path| path.len() + 200).sum::<usize>();
@@ -173,8 +181,7 @@ impl Addition {
         if !are_valid {
             return Err(Error::new(Kind::Invalid, "invalid name of a commit or blob"));
         }
-        let files =
-            self.commits.iter().flat_map(|new| new.files.iter().map(|(path, _)| path).chain(&new.absent));
+        let files = self.commits.iter().flat_map(NewCommit::paths);
         files.chain(self.refs.iter().map(|(name, _)| name)).try_for_each(|path| require_path(path))
     }
 }
@@ -314,7 +321,7 @@ impl RepoWriter<'_> {
     }
 
     async fn add_commit(self, lock: &Locked, new: &NewCommit, origin: &Origin) -> Result<()> {
-        let NewCommit { commit, tree, files, absent, unchecked, is_from_hub } = new;
+        let NewCommit { commit, tree, files, absent, left_out, unchecked, is_from_hub } = new;
         if let Some(list) = tree.as_ref().filter(|_| *is_from_hub) {
             self.put_hub_list(lock, commit, list, origin).await?;
         }
@@ -335,6 +342,9 @@ impl RepoWriter<'_> {
         if !files.is_empty() {
             self.mark_stored(commit).await?;
         }
+        if let Some(index) = self.repo.io.index().filter(|_| !left_out.is_empty()) {
+            index.add_left_out(&self.repo.id, commit, left_out).await?;
+        }
         let linked: BTreeSet<&String> = files.iter().map(|(path, _)| path).collect();
         let absent = absent.iter().filter(|path| !content_check.has(path) && !linked.contains(path));
         let marks: Vec<String> =
@@ -342,10 +352,9 @@ impl RepoWriter<'_> {
         self.repo.io.all(marks.iter().map(|mark| self.repo.io.mark(mark)).collect()).await?;
         let others =
             [self.repo.id.blob_path(""), self.repo.id.tree_path(commit), self.repo.id.origin_path(commit)];
-        self.sync(
-            files.iter().map(|(path, _)| self.repo.id.file_path(commit, path)).chain(marks).chain(others),
-        )
-        .await
+        let named = linked.into_iter().chain(left_out.keys().filter(|_| self.repo.io.index().is_some()));
+        let paths = Vec::from_iter(named.map(|path| self.repo.id.file_path(commit, path)));
+        self.sync(paths.into_iter().chain(marks).chain(others)).await
     }
 
     /// Makes these paths durable, with all directories above them. Their content must be durable already.

@@ -1,5 +1,6 @@
 //! What the cache needs from a file system.
 
+use super::records::FileSizes;
 use crate::layout::paths::FILES_MAX;
 use crate::layout::record::{Audience, CommitRecord};
 use crate::layout::repo_id::RepoId;
@@ -121,6 +122,8 @@ pub(crate) trait CacheIndex: Send + Sync {
     async fn linked_blobs(&self, dir: &str) -> Result<BTreeSet<String>>;
     /// Gives a commit files whose bytes are not here.
     async fn add_absent(&self, id: &RepoId, commit: &str, files: &[&RepoFile]) -> Result<()>;
+    /// Like [`CacheIndex::add_absent`], for the files that a backup has left out. Replaces nothing.
+    async fn add_left_out(&self, id: &RepoId, commit: &str, files: &FileSizes) -> Result<()>;
     /// Lets listings show a commit again that has got a file back.
     async fn mark_stored(&self, id: &RepoId, commit: &str) -> Result<()>;
     /// Waits until the index has the links that any node has made.

@@ -29,17 +29,18 @@ pub(crate) struct Records {
     /// The names of their files. Only a backup has them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) pins: Vec<String>,
-    /// Only a backup has it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) kept_path: Option<KeptPath>,
+    /// Only a backup has them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) folders: Vec<Folder>,
 }
 
-/// What `.by-name` shows of an imported folder that is a commit of the Hub. With this, the path works without
-/// the content.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeptPath {
+/// A commit as a folder of plain files.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Folder {
     pub(crate) commit: String,
-    pub(crate) files: FileSizes,
+    /// See [`crate::folder_name`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) marks: Option<String>,
 }
 
 /// The user and group for which each blob counts. User 0 is nobody.
@@ -101,7 +102,7 @@ impl Records {
         self.origins.retain(|_, origin| author.may_state(origin));
         if author != Author::Root {
             self.payers = None;
-            self.kept_path = None;
+            self.folders.clear();
             self.pins.clear();
         }
     }
@@ -114,4 +115,4 @@ impl Records {
 }
 
 /// By their paths in a commit.
-pub type FileSizes = BTreeMap<String, u64>;
+pub(crate) type FileSizes = BTreeMap<String, u64>;

@@ -106,6 +106,11 @@ impl DownloadError {
         self.status.unwrap_or(self.cause.status()).1 == Some(GATED)
     }
 
+    /// Whether the upstream Hub withholds what it has, as after a complaint. A rule of the site has no status.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.status.is_some() && matches!(self.cause, Cause::Forbidden | Cause::SiteRule)
+    }
+
     /// Names the gateway if the fault is in its way to the upstream Hub.
     pub(super) fn on_gateway(self, name: &str) -> Self {
         let Some(advice) = self.cause.advice() else { return self };

@@ -1,5 +1,6 @@
 //! What a node does for others, if it is a gateway.
 
+mod answers;
 mod card;
 mod checks;
 mod files;
@@ -27,6 +28,7 @@ use crate::rules::entry::Rules;
 use crate::slots::{Slots, Uid};
 use crate::space::CacheSpace;
 use crate::threads::within_descriptors;
+use answers::Topic;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -324,7 +326,10 @@ impl Service for GatewayService {
         let request = wire::decode(&head)?;
         let Some(upstream) = &self.upstream else { return Ok(answer(&Reply::Hello { gateway: false })) };
         let requester: Option<Requester> = if body.is_empty() { None } else { Some(wire::decode(&body)?) };
-        Ok(self.answer(upstream, requester, request).await.unwrap_or_else(|mut error| {
+        let topic = Topic::of(&request);
+        let answered = self.answer(upstream, requester, request).await;
+        self.record_answer(topic, answered.as_ref().err()).await;
+        Ok(answered.unwrap_or_else(|mut error| {
             if error.cause.needs_contact() {
                 add_contact(&mut error.message, self.rules.contact());
             }

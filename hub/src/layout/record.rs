@@ -96,6 +96,11 @@ pub(crate) struct HubAnswer {
     pub(crate) time: Timestamp,
 }
 
+impl HubAnswer {
+    /// It is so old that eviction and backups ask again. Until then, a backup saves the commit.
+    pub(crate) const IN_DOUBT: Self = Self { offer: Offer::Nobody, time: Timestamp(0) };
+}
+
 /// Whether the Hub's description calls a repository gated or private.
 pub(crate) fn is_restricted(about: &Value) -> bool {
     about["private"] == true || !matches!(about["gated"], Value::Null | Value::Bool(false))
@@ -144,15 +149,15 @@ impl CommitRecord {
         self.list.as_ref().and_then(|list| list.date).or(self.origin.as_ref().map(Origin::timestamp))
     }
 
-    /// A public download is itself an answer of the Hub.
+    /// A public download is itself an answer of the Hub, and so is its list for a public import.
     pub(crate) fn last_answer(&self) -> Option<HubAnswer> {
-        let is_open = self.is_public_download() && self.intake.audience == Audience::Everybody;
-        match (self.answer, &self.origin) {
-            (None, Some(origin)) if is_open => {
-                Some(HubAnswer { offer: Offer::Site, time: origin.timestamp() })
-            }
-            (answer, _) => answer,
-        }
+        let is_open = if self.is_download() {
+            self.is_public_download() && self.intake.audience == Audience::Everybody
+        } else {
+            self.has_hub_list() && self.list.as_ref().is_some_and(|list| !list.is_restricted)
+        };
+        let arrival = self.origin.as_ref().filter(|_| is_open);
+        self.answer.or(arrival.map(|origin| HubAnswer { offer: Offer::Site, time: origin.timestamp() }))
     }
 }
 

@@ -157,6 +157,7 @@ impl ManagedWriter {
         addition.origin = Origin::new(source, Some(user.uid), now);
         if user.uid != 0 {
             addition.claims.records.limit_to(Author::Anybody);
+            addition.commits.iter_mut().for_each(|new| new.left_out.clear());
         }
         for alias in std::mem::take(&mut addition.aliases) {
             // With a name, a user could plant their files under it.
@@ -229,6 +230,9 @@ impl ManagedWriter {
         }
         let mut stayed = repo.writer().add(&repo.lock(RepoLock::Commit).await?, &addition).await?;
         stayed.extend(unconfirmed);
+        if addition.claims.records.payers.is_some() {
+            Box::pin(self.finish_restore(id, &addition)).await?;
+        }
         if !addition.claims.records.pins.is_empty() {
             self.note_ends(id).await?;
         }

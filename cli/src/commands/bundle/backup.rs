@@ -4,13 +4,11 @@ use crate::commands::cache::node_with_cache;
 use crate::commands::cache::stored::is_in_cluster;
 use crate::commands::prelude::*;
 use hfcache_base::{Error, Kind};
-use hfcache_hub::Replaceable;
-use hfcache_hub::bundle::BackupNode;
-use hfcache_hub::bundle::Bans;
-use hfcache_hub::bundle::Manifest;
-use hfcache_hub::{KeptPath, PlainCache, RepoId, Restriction};
-use hfcache_node::handlers::cache::backup::BAN_PARTS;
-use hfcache_node::handlers::cache::backup::{AskForBackup, BackupAnswer, BackupQuestion};
+use hfcache_hub::bundle::{BackupNode, Bans, Manifest, Restored};
+use hfcache_hub::{PlainCache, RepoId, RepoNames, Restriction};
+use hfcache_node::handlers::cache::backup::{AskForBackup, BAN_PARTS, BackupAnswer, BackupQuestion};
+use hfcache_node::handlers::cache::settings::Setting;
+use serde_json::Value;
 use std::collections::BTreeSet;
 
 pub struct NodeOfBackup {
@@ -42,23 +40,70 @@ pub fn identify(cache: &PlainCache) -> Result<(String, Option<NodeOfBackup>)> {
     Ok((source, Some(NodeOfBackup { client: node.client, generation })))
 }
 
-/// Closes what a backup's cluster had withdrawn, before any of its content is back. A cluster that has lost no
-/// changes knows better, because it may have undone that since.
-pub fn restore_bans(client: &Client, manifest: &Manifest) -> Result<()> {
-    let (source, generation) = cluster_of(client)?;
-    if manifest.is_backup_of(&source, generation) {
-        return Ok(());
+/// Takes over what another cluster had decided, each thing once. A cluster that has lost no changes needs none of this.
+pub struct Takeover<'a> {
+    pub client: &'a Client,
+    pub manifest: &'a Manifest,
+    pub restored: &'a Restored,
+}
+
+impl Takeover<'_> {
+    fn ask(&self, question: BackupQuestion) -> Result<BackupAnswer> {
+        self.client.ask(AskForBackup { question })
     }
-    let Bans { rules, withdrawals } = &manifest.bans;
-    let parts =
-        withdrawals.chunks(BAN_PARTS).map(|some| Bans { withdrawals: some.to_vec(), ..Bans::default() });
-    for bans in parts.chain([Bans { rules: rules.clone(), ..Bans::default() }]) {
-        client
-            .ask(AskForBackup { question: BackupQuestion::RestoreBans(bans) })
-            .context("restore the withdrawals and rules")?;
+
+    /// Closes what was withdrawn, before any content is back.
+    pub fn begin(&self) -> Result<()> {
+        self.ask(BackupQuestion::BeginRestore).context("begin the restore")?;
+        let Bans { rules, withdrawals } = &self.manifest.bans;
+        let mut new = Bans::default();
+        for part in withdrawals {
+            new.withdrawals.extend((!self.restored.has(part)?).then(|| part.clone()));
+        }
+        if !self.restored.has(rules)? {
+            new.rules = rules.clone();
+        }
+        if new.is_empty() {
+            return Ok(());
+        }
+        let restore =
+            |bans| self.ask(BackupQuestion::RestoreBans(bans)).context("restore the withdrawals and rules");
+        for some in new.withdrawals.chunks(BAN_PARTS) {
+            restore(Bans { withdrawals: some.to_vec(), ..Bans::default() })?;
+            some.iter().try_for_each(|part| self.restored.add(part))?;
+        }
+        restore(Bans { rules: new.rules, ..Bans::default() })?;
+        self.restored.add(rules)?;
+        note(
+            "the withdrawals of the backup hold here, too, and so do its rules unless this cluster has its own",
+        );
+        Ok(())
     }
-    note("the withdrawals of the backup hold here, too, and so do its rules unless this cluster has its own");
-    Ok(())
+
+    /// Restores the settings that come before the content, or else the others. Returns how many.
+    pub fn settings(&self, first: bool) -> Result<usize> {
+        let mut count = 0;
+        for saved in &self.manifest.settings {
+            let setting: Setting = serde_json::from_value(saved.clone()).with_context(|| {
+                format!("read the setting {saved}; use the hfcache that has made the backup")
+            })?;
+            if setting.comes_first() != first || self.restored.has(saved)? {
+                continue;
+            }
+            let name = escape(&setting.to_string());
+            if self
+                .ask(BackupQuestion::RestoreSetting(setting))
+                .with_context(|| format!("restore {name}"))?
+                .is_restored
+            {
+                self.restored.add(saved)?;
+                count += 1;
+            } else {
+                note(&format!("{name} is not restored; create that directory and repeat the import"));
+            }
+        }
+        Ok(count)
+    }
 }
 
 impl NodeOfBackup {
@@ -89,8 +134,19 @@ impl BackupNode for NodeOfBackup {
         Ok(self.ask(BackupQuestion::Payers { repo: repo.clone(), blobs: blobs.to_vec() })?.payers)
     }
 
-    fn replaceable(&self, repo: &RepoId) -> Result<Replaceable, Error> {
-        Ok(self.ask(BackupQuestion::Replaceable { repo: repo.clone() })?.replaceable)
+    fn absent_repos(&self) -> Result<BTreeSet<RepoId>, Error> {
+        let mut all = BTreeSet::new();
+        loop {
+            let next = self.ask(BackupQuestion::AbsentRepos(all.last().cloned()))?.repos;
+            if next.is_empty() {
+                return Ok(all);
+            }
+            all.extend(next);
+        }
+    }
+
+    fn names(&self, repo: &RepoId) -> Result<RepoNames, Error> {
+        Ok(self.ask(BackupQuestion::Names { repo: repo.clone() })?.names)
     }
 
     fn bans(&self) -> Result<Bans, Error> {
@@ -104,11 +160,14 @@ impl BackupNode for NodeOfBackup {
         }
     }
 
-    fn imported_folders(&self) -> Result<BTreeSet<RepoId>, Error> {
-        Ok(self.ask(BackupQuestion::ImportedFolders)?.repos)
-    }
-
-    fn kept_path(&self, repo: &RepoId) -> Result<Option<KeptPath>, Error> {
-        Ok(self.ask(BackupQuestion::KeptPath { repo: repo.clone() })?.kept_path)
+    fn settings(&self) -> Result<Vec<Value>, Error> {
+        let mut all = Vec::new();
+        loop {
+            let next = self.ask(BackupQuestion::Settings(all.len()))?.settings;
+            if next.is_empty() {
+                return Ok(all);
+            }
+            all.extend(next);
+        }
     }
 }

@@ -197,7 +197,12 @@ impl CreateBundle {
         let bar = self.output.bar(0, "saving")?;
         let done = backup.run(dir, &|n| bar.inc_length(n), &|n| bar.inc(n));
         bar.finish_and_clear();
-        let BackedUp { manifest, written, failed, replaced } = done?;
+        let BackedUp { manifest, written, failed, replaced, unnamed } = done?;
+        if unnamed > 0 {
+            note(&format!(
+                "the backup has no room for the names of {unnamed} of the commits that the Hub has"
+            ));
+        }
         replaced.iter().for_each(|part| {
             note(&format!("{part} was damaged or missing, and is replaced; check the disk of the backup"))
         });

@@ -1,14 +1,14 @@
 //! `hfcache bundle import`.
 
 use super::Output;
-use super::backup::cluster_of;
+use super::backup::{Takeover, cluster_of};
 use super::inspect::{InspectedRepo, Summary};
 use crate::commands::cache::managed::changes::ManagedCache;
 use crate::commands::cache::stored::is_in_cluster;
 use crate::commands::cache::{describe_not_moved, for_import, managed};
 use crate::commands::client::NodeChoice;
 use crate::commands::prelude::*;
-use hfcache_hub::bundle::{Bundle, BundleArchive, BundleImport, ImportScope, Manifest, RefChange};
+use hfcache_hub::bundle::{Bundle, BundleArchive, BundleImport, ImportScope, Manifest, RefChange, Restored};
 use hfcache_hub::{HUB, PlainCache, RepoAt, RepoId};
 use hfcache_node::handlers::cache::backup::{AskForBackup, BackupQuestion};
 use hfcache_node::handlers::cache::changes::Action;
@@ -175,9 +175,11 @@ impl ImportBundle {
         }
         let question = BackupQuestion::RemovedAfter { time: manifest.scanned_after() };
         let removed = node.client.ask(AskForBackup { question })?.repos;
+        let (source, generation) = cluster_of(&node.client)?;
+        scope.restored =
+            (!manifest.is_backup_of(&source, generation)).then(|| Restored::new(cache, manifest));
         let Some(named) = &scope.named else {
-            let (source, generation) = cluster_of(&node.client)?;
-            scope.is_repair = !self.update_refs && manifest.is_backup_of(&source, generation);
+            scope.is_repair = !self.update_refs;
             return Ok(ImportScope { removed, ..scope });
         };
         let closed = BTreeSet::from_iter(
@@ -213,7 +215,6 @@ impl ImportBundle {
         let cache = for_import(cache, node.as_ref());
         let scope = self.scope(&manifest, &cache, node.as_ref())?;
         let mut import = BundleImport::plan_some(&bundle, &cache, &manifest, self.update_refs, &scope)?;
-        let mut failed = BTreeMap::new();
         if self.dry_run && !is_piped && manifest.backup_of.is_some() {
             import
                 .open_parts()
@@ -221,15 +222,23 @@ impl ImportBundle {
                 .for_each(|error| note(&format!("not all of that may come back: {error}")));
         }
         if !self.dry_run {
-            match &node {
-                _ if manifest.backup_of.is_none() || manifest.bans.is_empty() => {}
-                Some(node) if rustix::process::geteuid().is_root() => {
-                    super::backup::restore_bans(&node.client, &manifest)?
-                }
-                _ => bail!(
+            let is_restore = node.is_some() && rustix::process::geteuid().is_root();
+            if manifest.backup_of.is_some() && !manifest.bans.is_empty() && !is_restore {
+                bail!(
                     "the backup has withdrawals or rules, so only root can import it, and only into a managed cache"
-                ),
+                );
             }
+            let takeover = node.as_ref().zip(scope.restored.as_ref());
+            let takeover = takeover.map(|(node, restored)| Takeover {
+                client: &node.client,
+                manifest: &manifest,
+                restored,
+            });
+            takeover.iter().try_for_each(Takeover::begin)?;
+            let settings = |first| {
+                takeover.as_ref().filter(|_| scope.named.is_none()).map_or(Ok(0), |all| all.settings(first))
+            };
+            let first = settings(true)?;
             let bar = self.output.bar(import.bytes(), "importing")?;
             let source = bundle.source(key.as_ref());
             let done = match parts {
@@ -238,29 +247,27 @@ impl ImportBundle {
             };
             bar.finish_and_clear();
             done?;
-            for records in manifest.records.iter().filter(|_| manifest.backup_of.is_some()) {
-                let id = records.id()?;
-                if let Some((node, path)) = node.as_ref().zip(records.kept_path())
-                    && scope.has(&id)
-                    && !scope.removed.contains(&id)
-                    && let Err(error) = node.ask(&id, Action::RestorePath(path.clone()))
-                {
-                    failed.insert(id, format!("restore its path: {error:#}"));
-                }
+            if first + settings(false)? > 0 {
+                note(
+                    "the settings, quotas and limits of the backup hold here, too, unless this cluster has its own",
+                );
+            } else if !is_restore && !manifest.settings.is_empty() {
+                note(
+                    "the settings of the backup, and the paths of what it leaves out, only come back in a managed cache",
+                );
             }
             if is_piped {
                 // Otherwise, the sender would fail with a broken pipe.
                 copy(&mut stdin(), &mut sink())?;
             }
         }
-        failed.extend(import.failed());
         let imported = Imported {
             dry_run: self.dry_run,
             cache: cache.path().to_owned(),
             files: import.files() as u64,
             bytes: import.bytes(),
             refs: import.refs(),
-            failed: failed.into_iter().map(|(id, reason)| (id.to_string(), reason)).collect(),
+            failed: import.failed().into_iter().map(|(id, reason)| (id.to_string(), reason)).collect(),
             removed: import.withheld().iter().map(RepoId::to_string).collect(),
         };
         self.output.show(&imported, || imported.describe())?;

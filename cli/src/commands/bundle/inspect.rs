@@ -33,6 +33,8 @@ pub struct Summary {
     /// Of the files in the parts, without those that an earlier bundle has.
     bytes: u64,
     pub repositories: Vec<InspectedRepo>,
+    /// The repositories with commits of which a backup only has the names.
+    left_out: BTreeSet<String>,
     parts: Vec<PartSummary>,
 }
 
@@ -120,17 +122,18 @@ impl Summary {
         };
         let restricted =
             manifest.records.iter().filter_map(|repo| repo.id().ok().zip(repo.readers())).collect();
+        let (named, saved): (Vec<_>, Vec<_>) = manifest
+            .repositories
+            .iter()
+            .partition(|repo| manifest.backup_of.is_some() && repo.has_only_names());
         Self {
             created: manifest.created.clone(),
             tool: manifest.tool.clone(),
             signed,
             compressed: manifest.is_compressed(),
             bytes: packed(manifest),
-            repositories: manifest
-                .repositories
-                .iter()
-                .map(|repo| InspectedRepo::new(repo, &restricted))
-                .collect(),
+            repositories: saved.into_iter().map(|repo| InspectedRepo::new(repo, &restricted)).collect(),
+            left_out: named.into_iter().filter_map(|repo| Some(repo.id().ok()?.to_string())).collect(),
             parts: manifest.parts.iter().map(part).collect(),
         }
     }
@@ -142,6 +145,12 @@ impl Summary {
             format!("{repos}, {} in {}", bytes(self.bytes), count(self.parts.len() as u64, "part", "parts"));
         if self.compressed {
             text += &format!(", compressed to {}", bytes(self.parts.iter().map(|part| part.bytes).sum()));
+        }
+        if !self.left_out.is_empty() {
+            text += &format!(
+                ", and names without content in {}",
+                count(self.left_out.len() as u64, "repository", "repositories")
+            );
         }
         text
     }

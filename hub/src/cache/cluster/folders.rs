@@ -2,6 +2,7 @@
 //! are hard links to the blobs, so they share their data, their local copies and the page cache. The mount
 //! shows them with one link.
 
+use super::entries::if_found;
 use super::store::Store;
 use crate::cache::io::CacheIo;
 use crate::cache::repo::{Repo, require_path};
@@ -28,6 +29,19 @@ impl Folders<'_> {
     /// Makes the folder of a commit, or mends it. It appears with all files or not at all. Changes nothing if
     /// it is right.
     pub(crate) async fn make_folder(self, id: &RepoId, commit: &str, marks: Option<&str>) -> Result<()> {
+        self.make(id, commit, marks, false).await
+    }
+
+    /// Makes a folder that a backup names, also of absent files. If a file has not come back, there is no folder.
+    pub(crate) async fn restore(self, id: &RepoId, commit: &str, marks: Option<&str>) -> Result<()> {
+        if if_found(self.make(id, commit, marks, true).await)?.is_none() {
+            return Ok(());
+        }
+        let presence = self.store.presence(&id.snapshot_path(commit)).await?;
+        self.store.absence().mark(&id.folder_path(&folder_name(commit, marks)), presence).await
+    }
+
+    async fn make(self, id: &RepoId, commit: &str, marks: Option<&str>, takes_absent: bool) -> Result<()> {
         let repo = self.store.repo(id);
         let name = folder_name(commit, marks);
         let folder = id.folder_path(&name);
@@ -44,14 +58,14 @@ impl Folders<'_> {
             files.retain(|_| marks.next() == Some(b'1'));
         }
         if self.store.find(&folder).await?.is_some()
-            && self.unlinked(&repo, commit, &folder, &files).await?.is_empty()
+            && self.unlinked(&repo, commit, &folder, &files, takes_absent).await?.is_empty()
         {
             return self.store.absence().mark(&folder, Presence::Present).await;
         }
         let _lock = repo.lock(RepoLock::Commit).await?;
         let is_new = self.store.find(&folder).await?.is_none();
         let dir = if is_new { id.folder_draft_path(&name) } else { folder.clone() };
-        let unlinked = self.unlinked(&repo, commit, &dir, &files).await?;
+        let unlinked = self.unlinked(&repo, commit, &dir, &files, takes_absent).await?;
         self.store.make_dir(&dir).await?;
         self.store
             .all(unlinked.iter().map(|(path, blob)| self.hard_link(path, *blob).boxed()).collect())
@@ -70,11 +84,19 @@ impl Folders<'_> {
         commit: &str,
         dir: &str,
         files: &[&RepoFile],
+        takes_absent: bool,
     ) -> Result<Vec<(String, InodeId)>> {
         let mut found = Vec::new();
         for file in files {
             require_path(&file.path)?;
-            let content = repo.entry(commit, file.path.clone()).await?.content.ok_or_else(|| {
+            let entry = repo.entry(commit, file.path.clone()).await?;
+            let blob = match (entry.content, entry.etag) {
+                (None, Some(etag)) if takes_absent => {
+                    self.store.find(&repo.id.blob_path(&etag)).await?.map(|blob| blob.ino)
+                }
+                (content, _) => content.map(|content| InodeId(content.stat.inode.1)),
+            };
+            let blob = blob.ok_or_else(|| {
                 let id = &repo.id;
                 let path = &file.path;
                 Error::new(
@@ -83,7 +105,6 @@ impl Folders<'_> {
                 )
             })?;
             let path = format!("{dir}/{}", file.path);
-            let blob = InodeId(content.stat.inode.1);
             if self.store.find(&path).await?.is_none_or(|linked| linked.ino != blob) {
                 found.push((path, blob));
             }

@@ -9,6 +9,7 @@ pub(crate) mod summaries;
 use super::entries::if_found;
 use super::store::Store;
 use crate::cache::io::{BlobUsers, CacheIndex, Stat};
+use crate::cache::records::FileSizes;
 use crate::layout::paths::blob_of_link;
 use crate::layout::paths::{BLOBS, REFS, SNAPSHOTS, TREES};
 use crate::layout::record::{Audience, CommitRecord, HubAnswer, Offer};
@@ -172,6 +173,17 @@ impl CacheIndex for Store {
 
     async fn add_absent(&self, id: &RepoId, commit: &str, files: &[&RepoFile]) -> Result<()> {
         self.absence().add(id, commit, files).await
+    }
+
+    async fn add_left_out(&self, id: &RepoId, commit: &str, files: &FileSizes) -> Result<()> {
+        if !self.files.has_absence() {
+            return Ok(());
+        }
+        let repo = self.repo(id);
+        let Some(tree) = repo.tree(commit).await? else { return self.former().add(id, commit, files).await };
+        let named = repo.io.names_below(&id.snapshot_path(commit)).await?;
+        let new = files.keys().filter(|path| named.binary_search(path).is_err());
+        self.absence().add(id, commit, &Vec::from_iter(new.filter_map(|path| tree.file(path)))).await
     }
 
     async fn mark_stored(&self, id: &RepoId, commit: &str) -> Result<()> {

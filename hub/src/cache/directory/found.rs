@@ -15,12 +15,13 @@ use super::hashing::true_kind;
 use super::place::Place;
 use super::readers::closed_among_neighbours;
 use super::{PlainCache, invalid, wait};
-use crate::cache::records::Records;
+use crate::cache::records::{FileSizes, Records};
 use crate::layout::etag::{ContentHash, is_etag};
 use crate::layout::paths::{BLOBS, NO_EXIST, PINS, REFS, SHARED_BLOBS, SNAPSHOTS, TREES, UNFINISHED};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
 use crate::rules::imported::Restriction;
+use std::collections::BTreeMap;
 use std::io::Result;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -56,6 +57,8 @@ pub(crate) struct FoundCommit {
     /// Whether the user says that it has no other files.
     pub(crate) is_whole: bool,
     pub(crate) absent: Vec<String>,
+    /// The files of which a backup only takes the names.
+    pub(crate) left_out: FileSizes,
     /// How many files have no hash from their publisher.
     pub(crate) unchecked: u64,
 }
@@ -158,14 +161,16 @@ impl FoundCache {
         Ok(Self { place: Place::new(cache.path())?, aliases: cache.aliases()? })
     }
 
-    pub(crate) fn has_aliases(&self, id: &RepoId) -> bool {
-        self.aliases.iter().any(|(_, of)| of == id)
+    pub fn repo(&self, id: &RepoId) -> Result<FoundRepo> {
+        self.repo_with(id, None)
     }
 
-    pub fn repo(&self, id: &RepoId) -> Result<FoundRepo> {
+    /// For the backup of a cluster, `known` has the commits that its node knows, each with whether its content is left
+    /// out. The mount does not list all of them.
+    pub(crate) fn repo_with(&self, id: &RepoId, known: Option<&BTreeMap<String, bool>>) -> Result<FoundRepo> {
         let aliases =
             self.aliases.iter().filter(|(_, of)| of == id).map(|(alias, _)| alias.clone()).collect();
-        Ok(FoundRepo { aliases, ..FoundRepo::at(self.place.join(id.directory()), Some(id.clone()))? })
+        Ok(FoundRepo { aliases, ..FoundRepo::at(self.place.join(id.directory()), Some(id.clone()), known)? })
     }
 }
 
@@ -176,6 +181,11 @@ impl FoundRepo {
             && !self.place.join(BLOBS).names().unwrap_or_default().iter().any(|name| is_etag(name))
     }
 
+    /// What somebody has put into its snapshots beside the files of their commits.
+    pub(crate) fn added_files(&self) -> impl Iterator<Item = &String> {
+        self.skipped.iter().filter(|path| !is_stray(path))
+    }
+
     /// Takes the files of each commit for all of them if there is no list.
     pub fn assume_complete(&mut self) {
         self.commits.iter_mut().for_each(|commit| commit.is_whole = true);
@@ -183,10 +193,10 @@ impl FoundRepo {
 
     /// A directory with one repository. Without `name`, that of the directory or its git remote must tell.
     pub fn in_folder(dir: &Path, name: Option<RepoId>) -> Result<Self> {
-        Self::at(Place::new(dir)?, name)
+        Self::at(Place::new(dir)?, name, None)
     }
 
-    fn at(place: Place, name: Option<RepoId>) -> Result<Self> {
+    fn at(place: Place, name: Option<RepoId>, known: Option<&BTreeMap<String, bool>>) -> Result<Self> {
         let dir = place.resolved()?;
         let names = place.names()?;
         let has = |wanted: &str| names.iter().any(|name| name == wanted);
@@ -232,7 +242,7 @@ impl FoundRepo {
         };
         let before = top.as_ref().map(records::read).transpose()?;
         if is_cached {
-            cache::read(&mut repo)?;
+            cache::read(&mut repo, known)?;
         } else if is_clone {
             git::read(&mut repo)?;
         } else {

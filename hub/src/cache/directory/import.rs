@@ -247,7 +247,7 @@ impl PlainImport {
             let links = files.iter().map(|file| (file.path.clone(), file.etag().to_owned())).collect();
             let tree = tree.or(is_whole.then(|| Tree::of(files)));
             imported.unlisted.extend(tree.is_none().then(|| commit.clone()));
-            commits.push(NewCommit { commit, tree, files: links, absent, unchecked, is_from_hub: false });
+            commits.push(NewCommit { commit, tree, files: links, absent, unchecked, ..NewCommit::default() });
         }
         let refs = imported.sort_refs(self.refs(options)?);
         let origin = origin(CommitSource::Import { path: self.from.dir.display().to_string() });

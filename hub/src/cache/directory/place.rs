@@ -8,11 +8,13 @@
 
 use super::hashing::open;
 use super::invalid;
+use super::stored::presence;
 use crate::layout::paths::{FILES_MAX, TREE_MAX};
 use crate::layout::tree::{Tree, parse_tree};
 use crate::rules::imported::Author;
 use hfcache_base::access::{NOBODY, READ, SEARCH, User, may};
 use hfcache_base::acl::{ACCESS, Acl};
+use hfcache_base::meta::Presence;
 use parking_lot::Mutex;
 use rustix::fs::{CWD, Mode, OFlags, openat, readlinkat};
 use rustix::io::Errno;
@@ -236,6 +238,12 @@ impl Place {
     pub(crate) fn link_target(&self) -> Option<PathBuf> {
         let dir = self.walk(self.below.parent()?, SEARCH).ok()?;
         fs::read_link(dir.handle().join(self.below.file_name()?)).ok()
+    }
+
+    pub(super) fn presence(&self) -> Presence {
+        let dir = self.below.parent().and_then(|dir| self.walk(dir, SEARCH).ok());
+        dir.zip(self.below.file_name())
+            .map_or(Presence::Present, |(dir, name)| presence(&dir.handle().join(name)))
     }
 
     /// Opens a regular file.

@@ -1,5 +1,6 @@
 //! Answers calls for the content of files, and keeps track of their downloads.
 
+use super::answers::Topic;
 use super::{GatewayService, answer};
 use crate::gateway::behind;
 use crate::gateway::download::{FetchError, link};
@@ -103,7 +104,11 @@ impl GatewayService {
         self.in_time(&upstream, &file.path, self.commits.confirm(&upstream, &repo.id, &file)).await?;
         let read = match self.read(&source, wish).await {
             Err(gone) if gone.cause == Cause::NoRevision => match self.in_newer_commit(&source).await? {
-                Some(file) => self.read(&Source { file, ..source }, wish).await,
+                Some(same) => {
+                    // The caller gets the bytes, but its commit is gone.
+                    self.record_answer(Topic::of_file(&file), Some(&gone)).await;
+                    self.read(&Source { file: same, ..source }, wish).await
+                }
                 None => Err(gone),
             },
             read => read,

@@ -1,14 +1,17 @@
 //! Tells `bundle create --backup` what the mount does not show.
 
+use super::settings::Setting;
 use crate::handlers::prelude::*;
 use hfcache_base::meta::Timestamp;
 use hfcache_hub::ManagedSettings;
 use hfcache_hub::bundle::Bans;
-use hfcache_hub::{KeptPath, Replaceable, RepoId, Restriction};
+use hfcache_hub::{RepoId, RepoNames, Restriction};
+use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
 /// So many parts of withdrawals fit into a line.
 pub const BAN_PARTS: usize = 32;
+const SETTINGS_MAX: usize = 500;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -21,12 +24,18 @@ pub enum BackupQuestion {
         repo: RepoId,
         blobs: Vec<String>,
     },
-    /// Asks the upstream Hub about a few commits. A run begins with this.
+    /// Asks the upstream Hub about some commits. A run begins with this.
     RenewAnswers,
-    Replaceable {
+    /// The next ones after this.
+    AbsentRepos(Option<RepoId>),
+    Names {
         repo: RepoId,
     },
-    ImportedFolders,
+    /// The next ones after so many.
+    Settings(usize),
+    /// From now on, the cluster remembers removals.
+    BeginRestore,
+    RestoreSetting(Setting),
     /// The rules, and the next parts of the withdrawals after so many.
     Bans(usize),
     /// Adds these to the cluster. Rules only count if it has none.
@@ -37,9 +46,11 @@ pub enum BackupQuestion {
     RemovedAfter {
         time: Timestamp,
     },
-    KeptPath {
+    /// This and the next are from a command of version 0.4.0.
+    Replaceable {
         repo: RepoId,
     },
+    ImportedFolders,
     /// From a command of version 0.3.0.
     CanDownload {
         repo: RepoId,
@@ -60,10 +71,14 @@ pub struct BackupAnswer {
     pub restriction: Option<Restriction>,
     pub payers: Vec<(u32, u32)>,
     pub can_download: bool,
-    pub replaceable: Replaceable,
+    #[serde(skip_serializing_if = "Value::is_null")]
+    replaceable: Value,
+    pub names: RepoNames,
     pub repos: BTreeSet<RepoId>,
     pub generation: Option<u64>,
-    pub kept_path: Option<KeptPath>,
+    pub settings: Vec<Value>,
+    /// Whether the directory of a setting exists.
+    pub is_restored: bool,
     pub bans: Bans,
 }
 
@@ -99,8 +114,16 @@ impl BackupQuestion {
                     node.managed_writer()?.renew_answers(gateways).await?;
                 }
             }
-            Self::Replaceable { repo } => answer.replaceable = replaceable(node, &repo).await?,
-            Self::ImportedFolders => answer.repos = node.managed_writer()?.imported_folders().await?,
+            Self::AbsentRepos(after) => {
+                answer.repos = node.managed_writer()?.absent_repos(after.as_ref()).await?
+            }
+            Self::Names { repo } => answer.names = names(node, &repo).await?,
+            Self::Settings(skipped) => {
+                let some = Setting::all(node).await?.into_iter().skip(skipped).take(SETTINGS_MAX);
+                answer.settings = some.map(|setting| json!(setting)).collect();
+            }
+            Self::BeginRestore => node.authorized_writer()?.begin_backup().await?,
+            Self::RestoreSetting(setting) => answer.is_restored = Box::pin(setting.restore(node)).await?,
             Self::Bans(skipped) => {
                 let writer = node.managed_writer()?;
                 let rules = writer.settings().await?.unwrap_or_default().rules;
@@ -121,19 +144,24 @@ impl BackupQuestion {
                     writer.put_settings(&ManagedSettings { rules, ..settings }).await?;
                 }
             }
-            Self::KeptPath { repo } => answer.kept_path = node.managed_writer()?.kept_path(&repo).await?,
+            Self::Replaceable { repo } => {
+                answer.replaceable =
+                    json!({ "commits": names(node, &repo).await?.left_out(), "is_all": false });
+            }
+            Self::ImportedFolders => {}
             Self::CanDownload { repo, commit } => {
-                answer.can_download = replaceable(node, &repo).await?.commits.contains(&commit);
+                answer.can_download = names(node, &repo).await?.left_out().contains(&commit);
             }
         }
         Ok(answer)
     }
 }
 
-/// Without a gateway, nothing is. One that is only away changes nothing.
-async fn replaceable(node: &RunningNode, repo: &RepoId) -> Result<Replaceable> {
-    match node.gateway_client().await {
-        Some(gateways) if gateways.exist().await => node.managed_writer()?.replaceable(repo).await,
-        _ => Ok(Replaceable::default()),
-    }
+/// A gateway that is only away changes nothing.
+async fn names(node: &RunningNode, repo: &RepoId) -> Result<RepoNames> {
+    let has_gateway = match node.gateway_client().await {
+        Some(gateways) => gateways.exist().await,
+        None => false,
+    };
+    node.managed_writer()?.names(repo, has_gateway).await
 }

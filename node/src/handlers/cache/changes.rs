@@ -39,8 +39,6 @@ pub enum Action {
     /// Make space for so many more bytes in the inbox.
     Reserve(u64),
     Adopt,
-    /// Take the path of an imported folder from a backup.
-    RestorePath(hfcache_hub::KeptPath),
     /// Only ask what removing these revisions, or with `None` all, would take away.
     PreviewRemoval(Option<Vec<String>>),
     /// Only ask whether the user may remove these commits, and which would stay.
@@ -183,7 +181,6 @@ impl ChangeRepo {
                     adopted => adopted?,
                 };
             }
-            Action::RestorePath(path) => Box::pin(managed_writer.restore_path(user, repo, path)).await?,
             Action::PreviewRemoval(revisions) => {
                 outcome.preview = managed_writer.preview_removal(user, repo, revisions.as_deref()).await?;
             }

@@ -9,6 +9,7 @@ pub mod managed;
 pub mod pods;
 pub mod prune;
 pub mod questions;
+pub mod settings;
 pub mod space;
 pub mod space_host;
 pub mod stored;

@@ -46,10 +46,6 @@ impl BackupNotes {
         self.renew(&format!("{NOTES}/{LAST_BACKUP}")).await
     }
 
-    pub(crate) async fn last_backup(&self) -> Result<Option<Timestamp>> {
-        Ok(self.0.find(&format!("{NOTES}/{LAST_BACKUP}")).await?.map(|file| file.mtime))
-    }
-
     pub(crate) async fn note_removal(&self, id: &RepoId) -> Result<()> {
         let Some(dir) = self.0.find(&removed_dir()).await? else { return Ok(()) };
         self.renew(&format!("{}/{}", removed_dir(), id.directory())).await?;

@@ -7,7 +7,9 @@ use crate::cache::directory::place::Place;
 use crate::layout::etag::{ContentHash, HashKind, is_etag};
 use crate::layout::origin::Origin;
 use crate::layout::paths::{BLOBS, NO_EXIST, ORIGINS, REFS, SNAPSHOTS, TREES};
+use crate::layout::tree::RepoFile;
 use crate::rules::names::{commit_of_entry, is_ref, parse_ref};
+use hfcache_base::meta::Presence;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Error, ErrorKind, Result};
 
@@ -18,24 +20,31 @@ struct Reader<'a> {
     dir: &'a Place,
     /// By size.
     blobs: BTreeMap<u64, Vec<String>>,
+    /// See [`super::FoundCache::repo_with`].
+    known: Option<&'a BTreeMap<String, bool>>,
+    /// The mount does not list absent blobs.
+    stored: BTreeSet<String>,
 }
 
-pub(super) fn read(repo: &mut FoundRepo) -> Result<()> {
+pub(super) fn read(repo: &mut FoundRepo, known: Option<&BTreeMap<String, bool>>) -> Result<()> {
     let dir = repo.place.clone();
-    let mut reader = Reader { dir: &dir, blobs: BTreeMap::new() };
-    for etag in dir.join(BLOBS).names()?.into_iter().filter(|name| is_etag(name)) {
-        if let Ok(blob) = reader.blob(&etag) {
-            reader.blobs.entry(blob.size).or_default().push(etag);
-        }
-    }
+    let mut reader = Reader { dir: &dir, blobs: BTreeMap::new(), known, stored: BTreeSet::new() };
     let snapshots = dir.join(SNAPSHOTS).names()?;
     let trees = dir.join(TREES).names()?;
-    let commits: BTreeSet<&str> =
-        snapshots.iter().chain(&trees).filter_map(|name| commit_of_entry(name)).collect();
+    let names = snapshots.iter().chain(&trees).chain(known.into_iter().flat_map(BTreeMap::keys));
+    let commits: BTreeSet<&str> = names.filter_map(|name| commit_of_entry(name)).collect();
+    if known.is_none() || !commits.iter().all(|commit| reader.is_left_out(commit)) {
+        for etag in dir.join(BLOBS).names()?.into_iter().filter(|name| is_etag(name)) {
+            if let Ok(blob) = reader.blob(&etag) {
+                reader.stored.insert(etag.clone());
+                reader.blobs.entry(blob.size).or_default().push(etag);
+            }
+        }
+    }
     for commit in commits {
         repo.commits.push(reader.commit(commit, &mut repo.skipped)?);
     }
-    if repo.commits.iter().all(|commit| commit.files.is_empty()) {
+    if repo.commits.iter().all(|commit| commit.files.is_empty() && commit.left_out.is_empty()) {
         repo.commits.iter_mut().for_each(|commit| reader.restore_links(commit));
     }
     // Clients load whatever snapshot a branch names.
@@ -69,6 +78,24 @@ impl Reader<'_> {
         Content::at(&self.dir.join(BLOBS).join(etag), Some(etag.to_owned()))
     }
 
+    fn is_left_out(&self, commit: &str) -> bool {
+        self.known.is_some_and(|known| known.get(commit) == Some(&true))
+    }
+
+    /// For a backup, which takes a link in a commit that it leaves out for an evicted file. What root has put in the
+    /// place of such a link counts as it is.
+    fn presence(&self, commit: &str, place: &Place, listed: Option<&RepoFile>) -> Presence {
+        if self.known.is_none() {
+            return Presence::Present;
+        }
+        let Some(target) = place.link_target() else { return place.presence() };
+        match target.to_str().and_then(blob_in).filter(|etag| listed.is_none_or(|file| file.is_named(etag))) {
+            Some(_) if self.is_left_out(commit) => Presence::Dropped,
+            Some(etag) if !self.stored.contains(etag) => self.dir.join(BLOBS).join(etag).presence(),
+            _ => Presence::Present,
+        }
+    }
+
     fn commit(&self, commit: &str, skipped: &mut Vec<String>) -> Result<FoundCommit> {
         let tree = self.dir.join(format!("{TREES}/{commit}.json")).read_tree()?;
         let origin = self.dir.join(ORIGINS).join(format!("{commit}.json")).read(TEXT_MAX);
@@ -91,15 +118,21 @@ impl Reader<'_> {
                 skipped.push(path);
                 continue;
             }
-            let content =
-                self.content(&place, listed.map(|file| file.etag()), has_copies).and_then(|content| {
-                    match listed {
-                        Some(listed) if !content.etag.as_ref().is_some_and(|etag| listed.is_named(etag)) => {
-                            Err("it is not the content that the list of files names".to_owned())
-                        }
-                        _ => Ok(content),
-                    }
-                });
+            let content = match self.presence(commit, &place, listed) {
+                Presence::Present => self.content(&place, listed.map(RepoFile::etag), has_copies),
+                Presence::Lost => Err("it has lost its data".to_owned()),
+                Presence::Dropped => {
+                    let size = listed.map(|file| file.size).or_else(|| Some(place.metadata().ok()?.len()));
+                    found.left_out.extend(size.map(|size| (path, size)));
+                    continue;
+                }
+            };
+            let content = content.and_then(|content| match listed {
+                Some(listed) if !content.etag.as_ref().is_some_and(|etag| listed.is_named(etag)) => {
+                    Err("it is not the content that the list of files names".to_owned())
+                }
+                _ => Ok(content),
+            });
             found.unchecked += u64::from(content.as_ref().is_ok_and(|content| content.etag.is_none()));
             found.files.push((path, content));
         }
@@ -155,6 +188,7 @@ impl Reader<'_> {
     /// The list of files says which blob was at which path.
     fn restore_links(&self, commit: &mut FoundCommit) {
         let listed = commit.tree.iter().flat_map(|tree| &tree.files);
+        let listed = listed.filter(|file| self.known.is_none() || self.stored.contains(file.etag()));
         commit.files =
             listed.filter_map(|file| Some((file.path.clone(), Ok(self.blob(file.etag()).ok()?)))).collect();
     }
