@@ -309,6 +309,8 @@ mod tests {
             commits: commits.iter().map(inventory).collect(),
             shares: shares.iter().map(|(users, bytes)| (users.to_vec(), *bytes)).collect(),
             leftovers: Vec::new(),
+            names: 0,
+            added: 0,
             saving: Saving::default(),
         }
     }
