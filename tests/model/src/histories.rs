@@ -15,7 +15,10 @@ use proptest::test_runner::TestRunner;
 use std::fmt::Debug;
 
 /// Half of the histories have all operations of one area, and few others.
-const THEMES: [&str; 22] = [
+const THEMES: [&str; 25] = [
+    "Publish,Forget,Load,Look,Evict,Pin,Unpin,Hold,Rename",
+    "Publish,Allow,Load,Look,Evict,Token,Lose,Crash",
+    "Commit,Import,Load,Evict,Policy,Capacity,Wait,Remove,Restore,Move",
     "Publish,Load,Evict,Wait,Capacity,Remove,MoveIn",
     "Publish,Load,Evict,Wait,Allow,Import,Overlap",
     "Publish,Commit,Load,Lose,Pin,Import,MoveIn,Overlap",
@@ -185,6 +188,7 @@ impl Swarm {
                             .prop_map(|(a, b, c)| Op::Load(Rev::Gone(a), b, c))
                             .boxed(),
                     ),
+                    (1, (0..3_usize, file.clone()).prop_map(|(a, b)| Op::Look(Rev::Gone(a), b)).boxed()),
                 ],
             ),
             (
@@ -250,7 +254,7 @@ impl Swarm {
             let is_for_all = matches!(
                 op,
                 Op::Load(..) | Op::Open(..) | Op::Ask | Op::Pin(_) | Op::Unpin | Op::Write(_) | Op::Token(_)
-            ) || matches!(op, Op::Lock(_) | Op::Locked(..));
+            ) || matches!(op, Op::Lock(_) | Op::Locked(..) | Op::Look(..));
             let owner = |name| match op {
                 Op::Alias(_) => Just(Who::Root).boxed(),
                 Op::Withdraw | Op::Reinstate => select(&[Who::Curator, Who::Root][..]).boxed(),

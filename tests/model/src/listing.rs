@@ -18,8 +18,11 @@ pub enum Found {
 /// A mount, as root sees it. Paths start at its top.
 #[async_trait(?Send)]
 pub trait Mounted {
-    /// Empty if there is no such directory.
+    /// Empty if there is no such directory. It includes what listings pass over.
     async fn entries(&self, path: &str) -> Result<Vec<(String, Found)>>;
+
+    /// Whether it is a file without its bytes, or a directory with nothing stored.
+    async fn is_absent(&self, path: &str) -> Result<bool>;
 
     async fn text(&self, path: &str) -> Result<String>;
 
@@ -59,7 +62,11 @@ pub async fn list(mount: &dyn Mounted, name: Name) -> Result<Listing> {
     listing.readers = Some(mount.readers(&repo).await?);
     listing.is_closed = mount.mode(&repo).await? & 0o001 == 0;
     let blobs = mount.entries(&format!("{repo}/blobs")).await?;
-    listing.blobs = blobs.iter().filter_map(|(hash, _)| File::with_hash(hash)).collect();
+    for (hash, content) in blobs.iter().filter_map(|(hash, _)| Some((hash, File::with_hash(hash)?))) {
+        if !mount.is_absent(&format!("{repo}/blobs/{hash}")).await? {
+            listing.blobs.insert(content);
+        }
+    }
     for (list, _) in mount.entries(&format!("{repo}/trees")).await? {
         let Some(id) = list.strip_suffix(".json") else { continue };
         let tree: Value = serde_json::from_str(&mount.text(&format!("{repo}/trees/{list}")).await?)?;
@@ -73,10 +80,16 @@ pub async fn list(mount: &dyn Mounted, name: Name) -> Result<Listing> {
         let hash = if let Found::Link(target) = &found { target.rsplit('/').next() } else { None };
         let is_stored = |hash: &&str| blobs.iter().any(|(blob, _)| blob == hash);
         match hash.filter(is_stored).map(File::with_hash) {
-            Some(Some((file, version))) if file.path() == path => drop(commit.files.insert(file, version)),
+            Some(Some((file, version))) if file.path() == path => {
+                let is_here = listing.blobs.contains(&(file, version));
+                if is_here { &mut commit.files } else { &mut commit.absent }.insert(file, version);
+            }
             Some(None) if path == ".gitattributes" => {}
             _ => drop(commit.broken.insert(path.to_owned())),
         }
+    }
+    for (id, commit) in &mut listing.commits {
+        commit.is_evicted = mount.is_absent(&format!("{repo}/snapshots/{id}")).await?;
     }
     for (pin, _) in mount.entries(&format!("{repo}/.pins")).await? {
         let (what, uid) = pin.split_once('@').context("a pin has no owner")?;

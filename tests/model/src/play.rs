@@ -189,7 +189,7 @@ impl Player<'_> {
         let Action { who, node, name, op, revision, commits, .. } = action;
         let kind = match action.locked {
             Some(_) => "Locked".into(),
-            None if self.states[0].is_path_to_evicted(action) => "Evicted path".into(),
+            None if self.states[0].is_path_to_absent(action) => "Absent path".into(),
             None => op.kind(),
         };
         let lock = action.locked.as_ref().map(|locked| format!(" {locked:?}")).unwrap_or_default();

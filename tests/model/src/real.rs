@@ -12,10 +12,14 @@ use crate::listing::{Found, Mounted, list};
 use crate::mock_hub::{MockHub, SITE_TOKEN};
 use crate::site::{Site, repo_path};
 use crate::spec::{Action, Listing, NOTICE, Outcome, Report};
-use crate::steps::{Door, File, HEADS, Name, Node, Op, Step, VERSIONS, Via, Who, has_gateway};
+use crate::steps::{
+    BY_NAME, Door, File, HEADS, Name, Node, Op, Step, VERSIONS, Via, Who, git_id, has_gateway,
+};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use async_trait::async_trait;
 use futures::stream;
+use hfcache_base::meta::Presence;
+use hfcache_base::seam::views::PRESENCE;
 use hfcache_hub::is_commit;
 use http_body_util::StreamBody;
 use hyper::body::{Frame, Incoming};
@@ -32,6 +36,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, UnixStream};
+use tokio::sync::RwLock;
 use tokio::time::sleep;
 
 const TOP: &str = "/run/site";
@@ -42,6 +47,10 @@ pub struct RealSite {
     hub: Arc<MockHub>,
     jobs: Mutex<BTreeMap<Who, Process>>,
     uploads: Mutex<BTreeMap<Who, Process>>,
+    /// The names to look for in directories that have passed over them: all that were ever listed, and all commits.
+    names: Mutex<BTreeSet<String>>,
+    /// No step runs between a loss and the moment at which the cluster notices it.
+    unnoticed_loss: RwLock<()>,
 }
 
 /// A process of one user on one node.
@@ -82,6 +91,13 @@ fn read_unnoticed(path: &Path) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// `None` if a directory has no such entry.
+fn presence(dir: &str, name: &str) -> Option<u8> {
+    let mut value = [0];
+    rustix::fs::getxattr(in_mount(Node::Replica, dir), format!("{PRESENCE}{name}"), &mut value).ok()?;
+    Some(value[0])
+}
+
 impl RealSite {
     /// This process must be the first in new namespaces. The nodes end with it.
     pub async fn found(program: &Path, python: &Path, history: &[Step]) -> Result<Self> {
@@ -107,13 +123,20 @@ impl RealSite {
         let output = command.stdout(Stdio::piped()).spawn()?.stdout.context("open its output")?;
         let ready = BufReader::new(output).lines().next_line().await?;
         ensure!(ready.is_some(), "the nodes do not start");
-        Ok(Self { started: Instant::now(), hub, jobs: Mutex::default(), uploads: Mutex::default() })
+        let (jobs, uploads, unnoticed_loss) = Default::default();
+        let hashes =
+            File::ALL.map(|file| (0..VERSIONS).map(move |version| file.content(version).hash.clone()));
+        let names = hashes.into_iter().flatten().chain(Name::ALL.map(Name::directory));
+        let names = Mutex::new(names.chain(["main", BY_NAME].map(String::from)).collect());
+        Ok(Self { started: Instant::now(), hub, jobs, uploads, names, unnoticed_loss })
     }
 
     async fn process(&self, who: Who, node: Node) -> Result<Process> {
         let mut socket = UnixStream::connect(format!("{TOP}/socket")).await?;
-        let user =
-            json!({ "uid": who.uid(), "groups": who.groups(), "node": node, "token": self.hub.token(who) });
+        let user = json!({
+            "uid": who.uid(), "groups": who.groups(), "node": node, "token": self.hub.token(who),
+            "is_logged_in": who.is_logged_in(),
+        });
         socket.write_all(format!("{user}\n").as_bytes()).await?;
         Ok(Process(BufReader::new(socket)))
     }
@@ -125,6 +148,15 @@ impl RealSite {
 
     async fn try_to(&self, action: &Action) -> Result<Report> {
         let Action { who, node, op, .. } = action;
+        let published = git_id(action.title.as_bytes());
+        if matches!(op, Op::Publish(_) | Op::Import(_) | Op::MoveIn(..)) {
+            self.names.lock().extend([format!("{published}.json"), published]);
+        }
+        if let Op::Lose(_) = op {
+            let _alone = self.unnoticed_loss.write().await;
+            self.process(*who, *node).await?.ask(requests::loss(action)).await?;
+        }
+        let _noticed = self.unnoticed_loss.read().await;
         let mut process = match op {
             _ if op.is_upstream() || *op == Op::Isolate => {
                 self.hub.change(action);
@@ -149,6 +181,7 @@ impl RealSite {
         let may_only_open = matches!(op, Op::Load(_, _, Door::Job)) && is_commit(&action.revision);
         if may_only_open
             || matches!(op, Op::Open(..) | Op::Policy(_) | Op::Compress | Op::Deny(..) | Op::Reinstate)
+            || matches!(op, Op::Look(..))
         {
             sleep(NOTICE).await;
         }
@@ -163,18 +196,32 @@ impl Mounted for RealSite {
             Err(e) if e.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
         };
-        let describe = |entry: std::io::Result<std::fs::DirEntry>| {
-            let entry = entry?;
-            let found = match entry.file_type()? {
-                kind if kind.is_dir() => Found::Directory,
-                kind if kind.is_symlink() => {
-                    Found::Link(std::fs::read_link(entry.path())?.display().to_string())
-                }
+        let mut names = BTreeSet::new();
+        for entry in entries {
+            names.insert(entry?.file_name().to_string_lossy().into_owned());
+        }
+        self.names.lock().extend(names.iter().cloned());
+        if path.split('/').nth(2).is_none_or(|part| part == "refs")
+            || path.trim_end_matches('/').matches('/').count() == 2
+        {
+            names.extend(self.names.lock().iter().filter(|name| presence(path, name).is_some()).cloned());
+        }
+        let describe = |name: String| {
+            let place = in_mount(Node::Replica, path).join(&name);
+            let found = match place.symlink_metadata() {
+                Ok(about) if about.is_dir() => Found::Directory,
+                Ok(about) if about.is_symlink() => Found::Link(place.read_link()?.display().to_string()),
+                // That includes an absent file which nothing could bring.
                 _ => Found::File,
             };
-            Ok((entry.file_name().to_string_lossy().into_owned(), found))
+            Ok((name, found))
         };
-        entries.map(describe).collect()
+        names.into_iter().map(describe).collect()
+    }
+
+    async fn is_absent(&self, path: &str) -> Result<bool> {
+        let (dir, name) = path.rsplit_once('/').context("it has no directory")?;
+        Ok(presence(dir, name).is_some_and(|presence| presence != Presence::Present as u8))
     }
 
     async fn text(&self, path: &str) -> Result<String> {
@@ -201,18 +248,17 @@ impl Site for RealSite {
     }
 
     /// The client sends no commit that changes nothing, and without a removal, `trash restore` takes single files.
-    /// `evict` cannot name a commit. A transfer of a file this small does not stay open. Root is only known at the
-    /// address for jobs, because it could be a proxy. The tests of upgrades use the real programs of earlier releases,
-    /// and those of folders and lost files use real trees and disks. A lock file needs a new process, and an import
-    /// that leaves out a denied file reports a failure.
-    fn can(&self, Action { who, op, .. }: &Action, changes_nothing: bool) -> bool {
+    /// `evict` cannot name a commit. A transfer of a file this small does not stay open. Root is only known at the address for jobs, because it could
+    /// be a proxy. The tests of upgrades use the real programs of earlier releases. A lock file needs a new process, and
+    /// an import that leaves out a denied file reports a failure.
+    fn can(&self, Action { who, op, is_exact, .. }: &Action, changes_nothing: bool) -> bool {
         let is_unknown =
             *who == Who::Root && matches!(op, Op::Load(_, _, Door::Endpoint | Door::Range | Door::Pull));
         !changes_nothing
             && !is_unknown
             && !matches!(op, Op::Lock(_) | Op::Deny(_, Some(_)))
-            && !matches!(op, Op::MoveIn(..) | Op::Lose(_) | Op::Load(_, _, Door::Path(_)))
-            && !matches!(op, Op::Evict(_) | Op::Open(_, _, Door::Endpoint) | Op::Slow | Op::Upgrade)
+            && (*is_exact || !matches!(op, Op::Evict(_)))
+            && !matches!(op, Op::Open(_, _, Door::Endpoint) | Op::Slow | Op::Upgrade)
     }
 
     async fn perform(&self, action: &Action) -> Outcome {

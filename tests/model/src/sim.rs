@@ -150,7 +150,7 @@ impl SimSite {
     /// Removes the new attributes everywhere, also in the trash, and restarts all nodes.
     async fn upgrade(&self) -> Result<()> {
         let parts = self.node(Node::Replica).await?;
-        let (files, mount) = (&parts.running.files, &parts.observer.mount);
+        let (files, mount) = (&parts.running.files, &parts.observer.stored);
         let top = mount.find(Who::Root, "hub").await?.ino;
         let mut inodes = Vec::from_iter(self.trash().await?.iter().map(|entry| entry.attr.ino));
         let mut todo = vec![("hub".to_owned(), top)];
@@ -210,6 +210,14 @@ impl SimSite {
                     sleep(2 * SLOWNESS).await;
                 }
                 return loaded;
+            }
+            Op::Look(_, file) => {
+                let snapshot = format!("{}/snapshots/{revision}", repo_path(*who, Door::Mount, *name));
+                parts.mount.entries(&snapshot).await?;
+                let size = parts.mount.find(*who, &format!("{snapshot}/{}", file.path())).await?.size;
+                // A download would have ended by then.
+                sleep(Duration::from_secs(1)).await;
+                return Ok(Report { size: Some(size), ..Report::default() });
             }
             Op::Open(_, file, Door::Endpoint) => {
                 let body = client.download(*name, revision, *file, Door::Endpoint).await?.1;
@@ -327,9 +335,11 @@ impl Site for SimSite {
     }
 
     async fn list(&self, name: Name) -> Result<Listing> {
-        let listing = list(&self.node(Node::Replica).await?.observer.mount, name).await?;
-        let content =
-            |entry: &Trashed| File::with_hash(str::from_utf8(&entry.path).ok()?.split_once("/blobs/")?.1);
+        let listing = list(&self.node(Node::Replica).await?.observer.stored, name).await?;
+        let content = |entry: &Trashed| {
+            let name = str::from_utf8(&entry.path).ok()?.split_once("/blobs/")?.1;
+            File::with_hash(name.trim_end_matches(".evicted")).filter(|_| !entry.attr.is_absent())
+        };
         Ok(Listing { trash: Some(self.trash().await?.iter().filter_map(content).collect()), ..listing })
     }
 

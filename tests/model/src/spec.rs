@@ -6,7 +6,7 @@
 //! plan       what a step means in this state
 //! verdict    whether it must succeed, may succeed, or must fail
 //! limits     the sentences of the manual that excuse a failure
-//! paths      which saved paths must work, and which must not
+//! paths      what eviction and loss take, and which paths must work
 //! room       what eviction may and must take, and who may lack space
 //! bans       what withdrawals close, and what rules keep out
 //! locks      what a job with a lock file gets
@@ -124,6 +124,8 @@ pub struct Model {
     policy: Policy,
     bans: bans::Bans,
     locks: BTreeMap<Who, Lock>,
+    /// The users whose present token a node certainly remembers for a repository.
+    sent_tokens: BTreeSet<(Who, Node, Name)>,
     /// Counts the commits, to keep their order.
     serial: u64,
     /// When the current step began and ended.
@@ -139,7 +141,6 @@ pub struct Repo {
     /// The repository that had this name before a move.
     pub moved_to: Option<Name>,
     link: Link,
-    paths: paths::Paths,
     pub readers: Readers,
     pub commits: BTreeMap<String, Commit>,
     /// Pull requests are branches, too.
@@ -158,6 +159,12 @@ pub struct Repo {
     dropped: BTreeSet<(File, u8)>,
     /// The part of it that must be in the trash.
     trashed: BTreeSet<(File, u8)>,
+    /// An eviction may have come after its last removal, so that a restore is about that.
+    is_eviction_last: bool,
+    /// This step has only looked at its files, and nothing else is under way.
+    is_only_looked_at: bool,
+    /// When the Hub has last told the cluster for certain that it does not have this repository.
+    refused: Duration,
     /// When it was last seen closed with a user, and whether it was ever seen closed without one.
     attended: Option<Duration>,
     was_deserted: bool,
@@ -178,8 +185,14 @@ pub struct Repo {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Commit {
     pub files: Files,
-    /// The files that are in the cluster.
+    /// The files whose bytes are in the cluster.
     pub present: BTreeSet<File>,
+    /// The files that only have their paths.
+    absent: BTreeSet<File>,
+    /// It keeps no bytes in the cluster any more, but may share those of other commits.
+    is_evicted: bool,
+    /// Somebody has got it from `hfcache folder`.
+    has_folder: bool,
     source: Source,
     parent: Option<String>,
     title: String,
@@ -428,7 +441,7 @@ impl Commit {
 
     /// A download without its weights is only in the views of those who have asked for it.
     pub fn may_be_hidden(&self) -> bool {
-        self.is_download() && !self.present.iter().any(|file| file.is_large())
+        self.is_download() && !self.present.union(&self.absent).any(|file| file.is_large())
     }
 
     fn contents(&self) -> impl Iterator<Item = (File, u8)> {

@@ -67,6 +67,8 @@ pub enum Op {
 
     // Jobs.
     Load(Rev, File, Door),
+    /// Lists the directory of a file, and asks for its size, as `ls -lL` does.
+    Look(Rev, File),
     /// The user puts the present commit of a name into their lock file, and drops the lines of other repositories.
     Lock(Ref),
     /// A load by a job with the user's lock file.
@@ -200,6 +202,11 @@ impl Who {
 
     pub const fn uid(self) -> u32 {
         [1001, 1002, 1003, 1004, 0][self as usize]
+    }
+
+    /// Whether each of their programs has their token. The others only give it to clients of the Hub.
+    pub const fn is_logged_in(self) -> bool {
+        matches!(self, Self::Alice | Self::Curator)
     }
 
     /// The primary one first.

@@ -1,8 +1,9 @@
 //! What site.py is asked to do for each action, and what its reply says.
 
+use crate::mock_hub::describe;
 use crate::site::{repo_path, written_path};
 use crate::spec::{Action, Report};
-use crate::steps::{Approval, File, Name, Op, RANGE, Who, room_for};
+use crate::steps::{Approval, Door, File, Name, Op, RANGE, Way, Who, room_for};
 use anyhow::{Result, bail};
 use serde_json::{Map, Value, json};
 
@@ -19,6 +20,12 @@ fn limit(files: Option<u64>) -> String {
     files.map_or("none".into(), |files| room_for(files).to_string())
 }
 
+/// The first half of a `Lose`. The second is its [`request`].
+pub fn loss(Action { files, .. }: &Action) -> Value {
+    let content = text(File::Weights, files[&File::Weights]);
+    json!(["lose", { "mark": content.lines().next() }])
+}
+
 pub fn request(action: &Action) -> Result<Value> {
     let Action { who, name, op, revision, title, commits, files, .. } = action;
     let repo = name.text();
@@ -32,6 +39,7 @@ pub fn request(action: &Action) -> Result<Value> {
     };
     let first = commits.first().map_or(String::new(), |commit| format!("{repo}@{commit}"));
     let stored = format!("MOUNT/hub/{}", name.directory());
+    let snapshot = |door| format!("{}/snapshots/{revision}", repo_path(*who, door, *name));
     Ok(match op {
         Op::Create(private) => call("create_repo", json!({ "private": private })),
         Op::Commit(_, changes, via) => {
@@ -71,6 +79,14 @@ pub fn request(action: &Action) -> Result<Value> {
             let files = each(|file, version| json!([file.content(version).hash, text(file, version)]));
             json!(["bring", { "repo": repo, "commit": revision, "files": files, "is_bundle": title.len() % 2 == 0 }])
         }
+        Op::MoveIn(_, reader) => {
+            let files = each(|file, version| json!([describe(file, version), text(file, version)]));
+            json!(["move_in", { "repo": repo, "commit": revision, "files": files, "reader": reader.map(Who::login) }])
+        }
+        Op::Lose(_) => {
+            json!(["mend", { "path": format!("{}/{}", snapshot(Door::Mount), File::Weights.path()) }])
+        }
+        Op::Evict(_) => json!(["evict", {}]),
         Op::Recover => json!(["recover", { "directory": name.directory() }]),
         Op::Alias(other) => command(&["alias", other.text(), repo]),
         Op::Remove(None) => command(&["rm", repo, "--yes"]),
@@ -87,12 +103,22 @@ pub fn request(action: &Action) -> Result<Value> {
         Op::Share(user, true) => command(&["share", "repo", repo, "--user", user.login()]),
         Op::Share(user, false) => command(&["share", "repo", repo, "--user", user.login(), "--remove"]),
         Op::Unpin => command(&["unpin", repo]),
+        Op::Load(_, file, Door::Path(way)) => {
+            let folder = match way {
+                Way::ByName => format!("hub/.by-name/{repo}"),
+                Way::Folder => format!("{}/folders/{revision}", repo_path(*who, Door::Mount, *name)),
+                _ => snapshot(Door::Path(*way)),
+            };
+            let make = (*way == Way::Folder && action.is_exact).then(|| format!("{repo}@{revision}"));
+            json!(["read", { "folder": folder, "path": file.path(), "make": make }])
+        }
+        Op::Look(_, file) => json!(["look", { "folder": snapshot(Door::Mount), "path": file.path() }]),
         Op::Load(_, file, door) => {
             let range = [RANGE.start, RANGE.end];
             json!(["load", { "repo": repo, "revision": revision, "path": file.path(), "door": door, "range": range }])
         }
         Op::Open(_, file, door) => {
-            json!(["open", { "path": format!("{}/snapshots/{revision}/{}", repo_path(*who, *door, *name), file.path()) }])
+            json!(["open", { "path": format!("{}/{}", snapshot(*door), file.path()) }])
         }
         Op::Close => json!(["close", {}]),
         Op::Write(place) => {
@@ -116,12 +142,13 @@ pub fn report(op: &Op, reply: &Value) -> Report {
         commit: text(&reply["commit"]),
         pull: text(&reply["pull"]),
         bytes: text(&reply["text"]).map(String::into_bytes),
+        size: reply["size"].as_u64(),
         pruned: texts(&reply["commits"]).into_iter().collect(),
         requests: Who::ALL
             .into_iter()
             .filter(|who| texts(reply).iter().any(|login| login == who.login()))
             .collect(),
-        is_incomplete: matches!(op, Op::Restore(_)) && reply["failed"] != 0,
+        is_incomplete: matches!(op, Op::Restore(_)) && reply["failed"] != 0 || reply["is_incomplete"] == true,
         is_behind: reply["behind"].is_string() || reply["unchecked"].is_string(),
     }
 }

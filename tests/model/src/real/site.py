@@ -6,6 +6,7 @@ It needs namespaces of its own for mounts, the network and processes. Each conne
 process, which becomes the user of the first request and answers each line of JSON with another.
 """
 
+import contextlib
 import functools
 import json
 import os
@@ -31,12 +32,13 @@ from huggingface_hub import (
 
 TOP = Path("/run/site")
 PROGRAM = TOP / "hfcache"
+AWAY = TOP / "away"
 PORTS = {"Replica": (7946, 8610), "Light": (7956, 8611)}
 SETTINGS = ["hub.recheck=2s", "hub.timeout=30s", 'hub.deny_files=["*.bin"]']
 
 
-def run(*command, cwd=None):
-    done = subprocess.run([str(word) for word in command], capture_output=True, text=True, cwd=cwd, check=False)
+def run(*command, **options):
+    done = subprocess.run([str(word) for word in command], capture_output=True, text=True, check=False, **options)
     if done.returncode != 0:
         raise CommandError(done)
     return done.stdout
@@ -46,6 +48,11 @@ class CommandError(Exception):
     def __init__(self, done):
         super().__init__(f"status {done.returncode}: {done.stderr}{done.stdout}")
         self.output = done.stdout
+
+
+def put(file, text):
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(text)
 
 
 def bind(source, target):
@@ -94,7 +101,7 @@ def found(program, upstream, site_token, users):
 class User:
     """Each public method is one kind of request."""
 
-    def __init__(self, uid, groups, node, token):
+    def __init__(self, uid, groups, node, token, is_logged_in):
         self.home = Path(tempfile.mkdtemp(dir=TOP))
         os.chown(self.home, uid, groups[0])
         os.setgroups(groups)
@@ -103,6 +110,8 @@ class User:
         os.environ.update(HOME=str(self.home), HF_TOKEN=token, HF_XET_CACHE=str(self.home / "xet"))
         self.mount = TOP / node / "hf"
         self.token = token
+        # A node reads the environment with which a program has started.
+        self.program_environment = {"HOME": str(self.home), **({"HF_TOKEN": token} if is_logged_in else {})}
         self.file = None
         self.sent = None
 
@@ -129,6 +138,8 @@ class User:
             # A restore that names what is missing has done the rest.
             if words[:2] == ["trash", "restore"] and '"failed"' in error.output:
                 return json.loads(error.output)
+            if "it is pinned, but" in str(error):
+                return {"is_incomplete": True}
             raise
 
     def call(self, method, arguments):
@@ -192,7 +203,51 @@ class User:
             cache = self.mount / "hub" if door == "Mount" else job["HF_HUB_CACHE"]
             options = {"endpoint": job["HF_ENDPOINT"], "cache_dir": cache, "local_files_only": door != "Job"}
         file = hf_hub_download(repo, path, revision=revision, **options)
-        return {"commit": file.split("/snapshots/")[1][:40], "text": Path(file).read_text()}
+        return {"commit": file.split("/snapshots/")[1][:40], "text": self._run("cat", file)}
+
+    def _run(self, *command):
+        return run(*command, env=self.program_environment)
+
+    def read(self, folder, path, make):
+        """Enters a folder, and reads a file there."""
+        folder = self.mount / folder
+        if make and not folder.exists():
+            self._command("folder", make)
+        script = 'cd -P "$1" && pwd -P && cat "$2"'
+        place, text = self._run("sh", "-c", script, "read", folder, path).split("\n", 1)
+        return {"commit": Path(place).name, "text": text}
+
+    def look(self, folder, path):
+        self._run("sh", "-c", 'ls -lLR "$1"; stat -L "$1"/*; true', "look", self.mount / folder)
+        return {"size": (self.mount / folder / path).stat().st_size}
+
+    def evict(self):
+        command = ["evict", "--unused-for", "10s"]
+        decisions = self.command([*command, "--dry-run"])
+        if not any(decision["remove"] for decision in decisions):
+            raise PermissionError(decisions)
+        self.command([*command, "--yes"])
+
+    def lose(self, mark):
+        """Takes away the shards that have this text, and lets the cluster notice that."""
+        for shard in (TOP / "Replica/data/shards").rglob("*"):
+            if shard.is_file() and mark.encode() in shard.read_bytes():
+                away = AWAY / shard.relative_to(TOP)
+                away.parent.mkdir(parents=True, exist_ok=True)
+                shard.rename(away)
+        with contextlib.suppress(CommandError):
+            self._command("fsck")
+
+    def mend(self, path):
+        """Reads a lost file, and then puts its shards back."""
+        try:
+            self._run("cat", self.mount / path)
+        except CommandError:
+            return {"is_incomplete": True}
+        finally:
+            for shard in [shard for shard in AWAY.rglob("*") if shard.is_file()]:
+                shard.rename(TOP / shard.relative_to(AWAY))
+            self._command("fsck")
 
     def open(self, path):
         self.file = (self.mount / path).open()
@@ -228,6 +283,20 @@ class User:
             self._command("bundle", "import", "bundle", "--unsigned")
         else:
             self._command("import", cache, "--complete")
+
+    def move_in(self, repo, commit, files, reader):
+        """Imports a tree with a folder as `hf download --local-dir` leaves it."""
+        folder = self.home / "models" / repo
+        notes = folder / ".cache/huggingface"
+        listed = {}
+        for path, (entry, text) in files.items():
+            sha256 = entry.get("lfs", {}).get("oid")
+            listed[path] = {"size": entry["size"], "blob_id": entry["oid"], "lfs_sha256": sha256}
+            put(folder / path, text)
+            put(notes / f"download/{path}.metadata", f"{commit}\n{sha256 or entry['oid']}\n{time.time()}\n")
+        put(notes / f"trees/{commit}.json", json.dumps({"format_version": 1, "files": listed}))
+        self.home.chmod(0o755)
+        self._command("import", self.home / "models", *(["--user", reader] if reader else ["--public"]))
 
     def recover(self, directory):
         """Saves a backup, loses a repository with all of its trash, and imports the backup."""

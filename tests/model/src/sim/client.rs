@@ -13,6 +13,7 @@ use hyper::{Request, Response};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -29,7 +30,7 @@ pub struct Client<'a> {
     pub hub: &'a Hub,
     pub who: Who,
     pub token: &'a str,
-    pub lock: Option<&'a LockFile>,
+    pub lock: Option<&'a Arc<LockFile>>,
 }
 
 /// Large files whose parts were sent with Xet: where to, and the shard that joins them.

@@ -38,17 +38,7 @@ impl Parts {
                 let evict = Remover::Evict { unused_for: UNUSED_FOR, uploads: false };
                 let remover = if matches!(op, Op::Evict(_)) { evict } else { Remover::Command };
                 let _recorded = self.space.renew_uses().await;
-                let mut commits = commits.clone();
-                if *op == Op::Remove(None)
-                    && let Ok(preview) = writer.preview_removal(user, id, None).await
-                {
-                    // The model only names those that are stored.
-                    for commit in preview.commits {
-                        let list = format!("hub/{}/trees/{commit}.json", name.directory());
-                        commits.extend(self.mount.find(Who::Root, &list).await.is_err().then_some(commit));
-                    }
-                }
-                let kept = writer.remove(user, id, &commits, remover, Some(&self.gateways)).await?.kept;
+                let kept = writer.remove(user, id, commits, remover, Some(&self.gateways)).await?.kept;
                 ensure!(kept.is_empty(), "it keeps {kept:?}");
             }
             Op::Prune(keep) => {
@@ -67,11 +57,15 @@ impl Parts {
                 let own = trash.iter().filter(|entry| *who == Who::Root || entry.payer.uid == user.uid);
                 running.meta.empty_trash(own.map(|entry| entry.id).collect()).await?;
             }
-            Op::Pin(None) => writer.pin(user, id, Pinned::All, None).await?,
-            Op::Pin(Some(_)) => {
-                writer.pin(user, id, Pinned::Commit(commit.context("choose a commit")?), None).await?
+            Op::Pin(_) | Op::Hold(_) => {
+                let what = match op {
+                    Op::Pin(None) => Pinned::All,
+                    Op::Pin(_) => Pinned::Commit(commit.context("choose a commit")?),
+                    _ => Pinned::Branch(revision.clone()),
+                };
+                writer.pin(user, id, what.clone(), None).await?;
+                report.is_incomplete = self.hub.loader().get_pinned(user, id, &what).await.is_err();
             }
-            Op::Hold(_) => writer.pin(user, id, Pinned::Branch(revision.clone()), None).await?,
             // The command does this check and makes the link itself.
             Op::Alias(other) => {
                 ensure!(other != name, "the name exists already");
@@ -126,7 +120,8 @@ impl Parts {
         let mut list = json!({});
         for (file, version) in files {
             let content = file.content(*version);
-            if mount.find(*who, &format!("{stored}/blobs/{}", content.hash)).await.is_err() {
+            let blob = self.observer.stored.find(*who, &format!("{stored}/blobs/{}", content.hash)).await;
+            if blob.ok().is_none_or(|blob| blob.is_absent()) {
                 missing.push(content);
             }
             let entry = describe(*file, *version);

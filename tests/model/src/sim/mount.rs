@@ -25,20 +25,27 @@ pub struct Mount {
     processes: Arc<Processes>,
 }
 
-/// The lock file of each process of a machine, by its ID. Each process is a job.
+/// The environment of a process.
+#[derive(Clone, Default)]
+pub struct Process {
+    pub lock: Option<Arc<LockFile>>,
+    pub token: Option<String>,
+}
+
+/// The processes of a machine, by their IDs. Each is a job.
 #[derive(Default)]
-pub struct Processes(Mutex<Vec<Option<Arc<LockFile>>>>);
+pub struct Processes(Mutex<Vec<Process>>);
 
 impl Processes {
-    fn lock_of(&self, pid: u32) -> Option<Arc<LockFile>> {
-        self.0.lock().get(pid.checked_sub(1)? as usize)?.clone()
+    pub fn get(&self, pid: u32) -> Process {
+        pid.checked_sub(1).and_then(|at| self.0.lock().get(at as usize).cloned()).unwrap_or_default()
     }
 }
 
 #[async_trait]
 impl Loaders for Processes {
     async fn of_thread(&self, thread: u32, _: bool) -> Result<Loader> {
-        Ok(Loader { job: Some(thread.to_string()), lock: self.lock_of(thread) })
+        Ok(Loader { job: Some(thread.to_string()), lock: self.get(thread).lock })
     }
 
     async fn of_client(&self, _: ClientProcess) -> Result<Loader> {
@@ -73,14 +80,10 @@ impl Mount {
         Self { stack, pid: 0, processes }
     }
 
-    pub fn for_new_process(&self) -> Self {
-        self.with_lock(self.processes.lock_of(self.pid))
-    }
-
-    /// For a new process with this lock file.
-    pub fn with_lock(&self, lock: Option<Arc<LockFile>>) -> Self {
+    /// For a new process with this environment.
+    pub fn for_process(&self, process: Process) -> Self {
         let mut all = self.processes.0.lock();
-        all.push(lock);
+        all.push(process);
         Self { stack: self.stack.clone(), pid: all.len() as u32, processes: self.processes.clone() }
     }
 
@@ -260,6 +263,13 @@ impl Mounted for Mount {
             entries.push((String::from_utf8(row.name)?, found));
         }
         Ok(entries)
+    }
+
+    async fn is_absent(&self, path: &str) -> anyhow::Result<bool> {
+        match self.find(Who::Root, path).await {
+            Err(e) if e.kind() == Kind::NotFound => Ok(false),
+            found => Ok(found?.is_absent()),
+        }
     }
 
     async fn text(&self, path: &str) -> anyhow::Result<String> {

@@ -1,7 +1,7 @@
 //! One run of a node's program, wired as the real one is.
 
 use super::client::{Client, TIMEOUT};
-use super::mount::{Mount, Processes};
+use super::mount::{Mount, Process, Processes};
 use super::open_files::{OtherNodes, TellOpenFiles};
 use crate::mock_hub::{MockHub, SITE_TOKEN};
 use crate::site::repo_path;
@@ -45,6 +45,8 @@ pub struct Parts {
 pub struct Observer {
     pub hub: Arc<Hub>,
     pub mount: Mount,
+    /// Without the views, so that it also lists what is absent.
+    pub stored: Mount,
 }
 
 struct Accounts;
@@ -115,9 +117,9 @@ fn mount(
     running: &Running,
     files: &Arc<Files>,
     cache: &ClusterCache,
+    processes: Arc<Processes>,
     options: HubOptions,
 ) -> Result<(Mount, Arc<LoadWatch>, Arc<Hub>)> {
-    let processes = Arc::new(Processes::default());
     let watch = LoadWatch::new(cache, "node", processes.clone());
     let hub = Hub::new(cache, HubOptions { watch: Some(watch.clone()), ..options });
     let options = ViewsOptions {
@@ -150,7 +152,11 @@ impl Observer {
         let files = Files::new(options, running.meta.clone(), running.store.clone())?;
         let cache = ClusterCache::new(&files, InodeId::ROOT);
         let options = || HubOptions { accounts: Arc::new(Accounts), ..HubOptions::new(clock.clone()) };
-        Ok(Self { hub: Hub::new(&cache, options()), mount: mount(running, &files, &cache, options())?.0 })
+        Ok(Self {
+            hub: Hub::new(&cache, options()),
+            mount: mount(running, &files, &cache, Arc::default(), options())?.0,
+            stored: Mount::new(Server::new(files, Handle::current(), Vec::new()), Arc::default()),
+        })
     }
 }
 
@@ -160,7 +166,13 @@ impl Parts {
         let clock: Arc<dyn Clock> =
             Arc::new(SimClock { machine: machine.clock.clone(), power: power.clone() });
         files.cache_immutable(InodeId::ROOT, hfcache_hub::is_immutable)?;
-        let others = OtherNodes { net: net.clone(), meta: meta.clone(), clock: clock.clone() };
+        let processes = Arc::new(Processes::default());
+        let others = OtherNodes {
+            net: net.clone(),
+            meta: meta.clone(),
+            clock: clock.clone(),
+            processes: processes.clone(),
+        };
         let cache = ClusterCache::with_programs(&files, InodeId::ROOT, Box::new(others));
         net.serve(ServiceId::Status, Arc::new(TellOpenFiles(cache.clone())));
         let writer = Arc::new(ManagedWriter::new(&cache, Arc::new(Accounts)));
@@ -194,7 +206,7 @@ impl Parts {
             timeout: TIMEOUT,
             ..HubOptions::new(clock.clone())
         };
-        let (mount, watch, hub) = mount(&running, &files, &cache, options)?;
+        let (mount, watch, hub) = mount(&running, &files, &cache, processes, options)?;
         let parts = Arc::new(Self {
             lost: LostFiles::new(hub.loader()),
             hub,
@@ -222,8 +234,7 @@ impl Parts {
         let lock: Arc<LockFile> = Arc::new(locked.lock.text().parse().map_err(anyhow::Error::msg)?);
         self.watch.remember(&lock);
         let client = Client { lock: Some(&lock), ..client };
-        load(&client, &self.mount.with_lock(Some(lock.clone())), locked.door, name, &locked.revision, file)
-            .await
+        load(&client, &self.mount, locked.door, name, &locked.revision, file).await
     }
 
     /// Like a worker of a node, it goes on after errors.
@@ -266,9 +277,10 @@ pub async fn load(
     let repo = repo_path(who, door, name);
     let mut commit = revision.to_owned();
     let mut is_behind = false;
+    let token = who.is_logged_in().then(|| client.token.to_owned());
+    let mount = &mount.for_process(Process { lock: client.lock.cloned(), token });
     if door == Door::Path(Way::ByName) {
         // Both belong to one job, which keeps its commit.
-        let mount = &mount.for_new_process();
         let path = format!("hub/.by-name/{}", name.text());
         let bytes = mount.read(who, &format!("{path}/{}", file.path())).await?;
         let commit = mount.resolve(who, &path).await?.1.pop();
@@ -286,6 +298,6 @@ pub async fn load(
         commit = String::from_utf8(mount.read(who, &format!("{repo}/refs/{revision}")).await?)?;
     }
     let part = if door == Door::Path(Way::Folder) { "folders" } else { "snapshots" };
-    let bytes = mount.for_new_process().read(who, &format!("{repo}/{part}/{commit}/{}", file.path())).await?;
+    let bytes = mount.read(who, &format!("{repo}/{part}/{commit}/{}", file.path())).await?;
     Ok(Report { commit: Some(commit), bytes: Some(bytes), is_behind, ..Report::default() })
 }

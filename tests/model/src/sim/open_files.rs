@@ -1,5 +1,6 @@
-//! How a removal asks the other simulated nodes what they have open.
+//! How a removal asks the other simulated nodes what they have open, and how a node finds the token of a program.
 
+use super::mount::Processes;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -14,10 +15,15 @@ pub struct OtherNodes {
     pub net: Arc<dyn Net>,
     pub meta: Arc<dyn Meta>,
     pub clock: Arc<dyn Clock>,
+    pub processes: Arc<Processes>,
 }
 
 #[async_trait]
 impl Programs for OtherNodes {
+    async fn token_of(&self, thread: u32) -> Option<String> {
+        self.processes.get(thread).token
+    }
+
     async fn open_elsewhere(&self, repo: InodeId) -> Result<BTreeSet<InodeId>> {
         let ask = |node| async move {
             let answer = self

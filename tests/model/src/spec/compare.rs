@@ -3,9 +3,10 @@
 
 use super::Promise::{Durability, Fairness, Integrity, Privacy, Use};
 use super::effect::UNKNOWN;
+use super::limits::DENIED_FILE;
 use super::upstream::MEMORY;
-use super::{Model, Pinned, Readers, Repo, Source, Violation, require};
-use crate::steps::{BY_NAME, File, Files, LARGE, Name, Who};
+use super::{Commit, Model, Pinned, Readers, Repo, Source, Violation, require};
+use crate::steps::{File, Files, LARGE, Name, Who};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What is stored under a name.
@@ -20,7 +21,7 @@ pub struct Listing {
     pub branches: BTreeMap<String, String>,
     pub tags: BTreeMap<String, String>,
     pub pins: BTreeSet<(Who, Pinned)>,
-    /// All content, also without a commit.
+    /// All content whose bytes are here, also without a commit.
     pub blobs: BTreeSet<(File, u8)>,
     /// The content in the trash of the whole cache, if the site can tell.
     pub trash: Option<BTreeSet<(File, u8)>>,
@@ -31,8 +32,25 @@ pub struct Listed {
     pub title: String,
     pub parent: Option<String>,
     pub files: Files,
+    /// The files that only have their paths.
+    pub absent: Files,
+    /// Whether listings pass over it.
+    pub is_evicted: bool,
     /// Names that lead nowhere, or to something that nobody has brought.
     pub broken: BTreeSet<String>,
+}
+
+impl Listed {
+    fn has_path(&self, file: File) -> bool {
+        self.files.contains_key(&file) || self.absent.contains_key(&file)
+    }
+
+    /// Whether a commit has been evicted since the model has seen it.
+    fn has_left(&self, commit: &Commit) -> bool {
+        !commit.is_evicted
+            && (self.is_evicted && !commit.present.is_empty()
+                || commit.present.iter().any(|file| !self.files.contains_key(file)))
+    }
 }
 
 impl Model {
@@ -40,28 +58,15 @@ impl Model {
     pub fn after_evictions(&self, listings: &BTreeMap<Name, Listing>) -> Self {
         let mut next = self.clone();
         for (name, seen) in listings {
-            for id in
-                self.repo(*name).ids(|id, _| !seen.commits.contains_key(id) && self.may_evict(*name, id))
-            {
-                next.evict(*name, id);
+            let has_left = |id: &String, commit: &Commit| match seen.commits.get(id) {
+                Some(found) => found.has_left(commit),
+                None => !commit.has_paths(),
+            };
+            for id in self.repo(*name).ids(|id, commit| has_left(id, commit) && self.may_evict(*name, id)) {
+                next.evict(*name, &id, self.began.saturating_sub(MEMORY));
             }
-            next.doubt_order(*name, self.trash[*name as usize].len());
         }
         next
-    }
-
-    /// The Hub can have been asked before this step.
-    fn evict(&mut self, name: Name, id: String) {
-        let ids = [id].into();
-        self.repo_mut(name).keep_paths(&ids);
-        self.remove_as_of(name, &ids, self.began.saturating_sub(MEMORY));
-    }
-
-    /// Of several evictions since the trash had so many removals, any may have been the last.
-    fn doubt_order(&mut self, name: Name, removals: usize) {
-        if self.trash[name as usize].len() > removals + 1 {
-            self.doubt_trash(&[name]);
-        }
     }
 
     pub fn compare(&mut self, name: Name, seen: &Listing) -> Result<(), Violation> {
@@ -131,34 +136,40 @@ impl Model {
         }
     }
 
-    fn compare_commits(&mut self, name: Name, seen: &Listing) -> Result<(), Violation> {
-        let removals = self.trash[name as usize].len();
-        for (id, commit) in self.repo(name).commits.clone() {
-            let found = seen.commits.get(&id);
-            if found.is_some_and(|found| commit.present.iter().all(|file| found.files.contains_key(file))) {
-                continue;
-            }
-            let details = || format!("{name:?} had {id} with {:?}, and has {found:?}", commit.present);
+    /// Only a person's removal ends a path, and only an eviction takes its bytes.
+    fn compare_departures(&mut self, name: Name, seen: &Listing) -> Result<(), Violation> {
+        let before = self.clone();
+        for (id, commit) in &before.repo(name).commits {
+            let found = seen.commits.get(id);
+            let details = || format!("{name:?} had {id} with {commit:?}, and has {found:?}");
             if found.is_none()
-                && (commit.is_optional || commit.present.is_empty() && commit.source != Source::Upload)
+                && (commit.is_optional || !commit.has_paths() && commit.source != Source::Upload)
             {
-                let (repo, ids) = (self.repo_mut(name), [id].into());
-                repo.keep_paths(&ids);
-                repo.paths.doubt(Some(&ids));
-                repo.take(&ids);
+                self.repo_mut(name).take(&[id.clone()].into());
                 continue;
             }
-            let rule = self.protection(name, &id);
+            let has_path = |file: &File| found.is_some_and(|found| found.has_path(*file));
+            let has_paths = commit.present.union(&commit.absent).all(has_path);
+            require(has_paths, Durability, "a path stays until somebody removes it", details)?;
+            let is_back = |file| found.is_some_and(|found| found.files.contains_key(file));
+            let is_fetched = before.repo(name).is_only_looked_at && commit.absent.iter().any(is_back);
+            require(!is_fetched, Fairness, "only opening a file downloads it", details)?;
+            if found.is_some_and(|found| commit.is_optional || !found.has_left(commit)) {
+                continue;
+            }
+            let rule = before.protection(name, id);
             require(rule.is_none(), Use, rule.unwrap_or_default(), details)?;
-            require(
-                self.may_evict(name, &id),
-                Durability,
-                "a commit stays whole until it is removed",
-                details,
-            )?;
-            self.evict(name, id);
+            let may_go = before.may_evict(name, id);
+            require(may_go, Durability, "a commit stays whole until it is removed", details)?;
+            // The Hub can have been asked before this step.
+            self.evict(name, id, self.began.saturating_sub(MEMORY));
         }
-        self.doubt_order(name, removals);
+        self.repo_mut(name).is_only_looked_at = false;
+        Ok(())
+    }
+
+    fn compare_commits(&mut self, name: Name, seen: &Listing) -> Result<(), Violation> {
+        self.compare_departures(name, seen)?;
         for (id, found) in &seen.commits {
             let details = || format!("{name:?} has {id} with {found:?}");
             if !self.repo(name).commits.contains_key(id) {
@@ -171,17 +182,24 @@ impl Model {
                 return require(false, Privacy, "a removed commit stays away", details);
             };
             let is_right = found.broken.is_empty()
-                && found.files.iter().all(|(file, version)| commit.files.get(file) == Some(version));
+                && found
+                    .files
+                    .iter()
+                    .chain(&found.absent)
+                    .all(|(file, version)| commit.files.get(file) == Some(version));
             require(is_right, Integrity, "a commit has the published files", details)?;
-            let mut new = found.files.keys().filter(|file| !commit.present.contains(file));
+            let mut new = found.files.keys().filter(|file| !commit.has_path(**file));
             let may_come = new.all(|file| {
                 is_offered && (*file != File::Pickle || seen.blobs.contains(&(*file, found.files[file])))
                     || commit.is_download() && is_uploaded(*file)
             });
             require(may_come, Integrity, "only a gateway adds files to a commit", details)?;
-            let has_grown = commit.is_arriving || commit.present.len() < found.files.len();
+            let has_grown = commit.is_arriving
+                || commit.is_evicted && !found.is_evicted
+                || found.files.keys().any(|file| !commit.present.contains(file));
             commit.present = found.files.keys().copied().collect();
-            commit.is_optional = false;
+            commit.absent = found.absent.keys().copied().collect();
+            (commit.is_evicted, commit.is_optional) = (found.is_evicted, false);
             if has_grown {
                 self.repos[name as usize].grown = Some(self.now);
             }
@@ -199,17 +217,23 @@ impl Model {
                 own.entry(name).or_insert(id);
             }
         }
-        // The commit of an imported folder gets its branch again when it returns.
-        let repo = self.repo_mut(name);
-        if let Some(id) = seen.branches.get(BY_NAME).filter(|id| repo.paths.kept.contains(*id)) {
-            repo.branches.entry(BY_NAME.into()).or_insert_with(|| id.clone());
-        }
         let repo = self.repo(name);
         let is_free = !repo.is_held("main")
             && repo.meaning("main").is_none_or(|id| repo.commits[id].source != Source::Upload);
         if let Some(id) = seen.branches.get("main").filter(|id| is_free && repo.commits.contains_key(*id))
             && self.upstream.ever(name).any(|hub| hub.meaning("main").is_some_and(|(main, _)| main == id))
         {
+            let (old, new) = (repo.meaning("main").map(|old| &repo.commits[old]), &repo.commits[id]);
+            let mut paths = old.into_iter().flat_map(|old| &old.absent);
+            let ended = paths.find(|file| {
+                new.files.contains_key(file)
+                    && !new.has_path(**file)
+                    && !DENIED_FILE.applies_if(**file == File::Pickle || self.has_ever_denied())
+                    && !self.may_be_kept_out(name, Some(**file))
+            });
+            require(ended.is_none(), Durability, "a branch takes its paths along", || {
+                format!("{id} of {name:?} lacks {ended:?}")
+            })?;
             self.repo_mut(name).branches.insert("main".into(), id.clone());
         }
         let repo = self.repo(name);
@@ -263,9 +287,10 @@ impl Model {
         let details = || format!("{name:?}: {seen:?}");
         let first = states[0].repo(name);
         for (id, commit) in &first.commits {
-            let stays = states
-                .iter()
-                .all(|state| state.repo(name).commits.contains_key(id) && !state.may_evict(name, id));
+            let stays = states.iter().all(|state| {
+                state.repo(name).commits.get(id).is_some_and(|old| !old.is_evicted)
+                    && !state.may_evict(name, id)
+            });
             let is_whole = seen
                 .commits
                 .get(id)

@@ -1,7 +1,7 @@
 //! What an action changes. Where the promises leave a choice, there is one model for each.
 
 use super::limits::{
-    CHANGED_MEANWHILE, COPY_IS_USE, CRASHED_DELETE, CRASHED_MOVE, CRASHED_REMOVAL, FAILED_CREATE, LEFT_OUT,
+    CHANGED_MEANWHILE, COPY_IS_USE, CRASHED_DELETE, CRASHED_MOVE, CRASHED_REMOVAL, FAILED_CREATE,
     MOVED_TRASH, RESTART, UNPAID_REPAIR, XET_PARTS,
 };
 use super::upstream::HubRepo;
@@ -9,7 +9,7 @@ use super::{
     Action, Commit, Gate, Job, Link, Model, Outcome, Pinned, Readers, Removal, Repo, Report, Source,
     Violation, any_of, may_change, owners_of_gate, payer,
 };
-use crate::steps::{Approval, BY_NAME, Door, File, Files, Name, Node, Op, Via, Who, changed, room_for};
+use crate::steps::{Approval, BY_NAME, Door, File, Files, Name, Node, Op, Via, Way, Who, changed, room_for};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -54,10 +54,13 @@ impl Model {
         let mut next = self.clone();
         next.reserve(action, matches!(outcome, Outcome::Done(_)) && meanwhile == Meanwhile::Nothing);
         next.trim_trash(action);
-        if matches!(outcome, Outcome::Done(_)) && meanwhile == Meanwhile::Nothing {
-            next.end_paths(action);
+        next.note_token(action, matches!(outcome, Outcome::Done(_)) && meanwhile != Meanwhile::Crash);
+        let name = self.target(action);
+        next.repo_mut(name).is_only_looked_at =
+            matches!(action.op, Op::Look(..)) && meanwhile == Meanwhile::Nothing && self.is_quiet(name);
+        if meanwhile == Meanwhile::Nothing && self.is_told_of_deletion(action) {
+            next.repo_mut(name).refused = self.began;
         }
-        next.doubt_paths(action);
         next.attempt(action);
         if action.op == Op::Close {
             next.jobs.remove(&action.who);
@@ -130,6 +133,7 @@ impl Model {
         (self.now, self.restarted) = (now, now);
         self.sending.values_mut().for_each(|(_, may_end)| *may_end = RESTART.applies());
         self.sending.retain(|_, (action, _)| action.node != node);
+        self.sent_tokens.retain(|(_, other, _)| *other != node);
         for job in self.jobs.values_mut() {
             self.repos[job.name as usize].touched = Some(self.now);
             job.commit.take_if(|_| job.node == node || job.door == Door::Endpoint);
@@ -158,7 +162,8 @@ impl Model {
             }
         }
         match op {
-            Op::Load(_, _, door) if door.is_online() => {
+            _ if self.may_download(action) => {
+                self.repo_mut(name).touched = Some(self.now);
                 self.repo_mut(name).was_vacant |= self.repo(name).commits.is_empty();
                 let is_open = self.repo(name).readers.include(*who);
                 for hub in
@@ -321,13 +326,14 @@ impl Model {
                 self.repo_mut(name)
                     .commits
                     .entry(revision.clone())
-                    .and_modify(|commit| commit.present.extend(admitted));
+                    .and_modify(|commit| commit.gain(admitted));
             }
             Op::Import(_) | Op::MoveIn(..) => {
                 let wanted = if matches!(op, Op::Import(_)) { "main" } else { BY_NAME };
                 let branch = repo.meaning(wanted).is_none().then_some(wanted);
                 if let Op::MoveIn(_, reader) = op {
-                    repo.paths.kept.insert(revision.clone());
+                    // Whether the folder also becomes `main` depends on the Hub's answer.
+                    repo.former_names[0].insert("main".into(), revision.clone());
                     if let (Some(reader), Readers::All) = (reader, &repo.readers) {
                         repo.readers = Readers::Private([*reader].into(), [].into());
                     }
@@ -338,10 +344,7 @@ impl Model {
                 self.add(name, branch, revision.clone(), commit);
             }
             Op::Remove(_) => self.remove(name, &action.commits),
-            Op::Evict(_) => {
-                repo.keep_paths(&action.commits);
-                self.remove(name, &action.commits)
-            }
+            Op::Evict(_) => action.commits.iter().for_each(|id| self.evict(name, id, self.began)),
             Op::Prune(_) => {
                 self.remove(name, &report.pruned);
                 self.disturb(name);
@@ -362,40 +365,14 @@ impl Model {
                 (self.repo_mut(*other).moved_to, self.repo_mut(*other).link) = (Some(name), Link::Made);
                 self.doubt_trash(&[*other]);
             }
-            // All is as before, except that a backup leaves out what can be downloaded again.
-            Op::Recover => {
-                let left_out = self.repo(name).ids(|id, commit| {
-                    commit.source != Source::Upload
-                        && self.repo(name).pinners(id).is_empty()
-                        && LEFT_OUT.applies_if(self.may_be_public(name, id, Duration::ZERO))
-                });
-                // If the repository has other commits, these come back without their files.
-                for (id, commit) in &mut self.repo_mut(name).commits {
-                    if left_out.contains(id) {
-                        commit.present.clear();
-                    }
-                }
-                // What does not fit into a quota counts for nobody. The lost files still count for a moment.
-                let may_not_fit = |who: &Who| {
-                    self.quotas
-                        .get(who)
-                        .zip(self.paid.get(who))
-                        .is_some_and(|(quota, paid)| 2 * paid > *quota)
-                };
-                for ((other, ..), payers) in &mut self.bringers {
-                    if *other == name && payers.iter().flatten().any(may_not_fit) {
-                        payers.insert(None);
-                    }
-                }
-                self.trash[name as usize].clear();
-                self.repo_mut(name).pulls.clear();
-                self.forget_audiences(name);
-                self.upstream.asked.extend([name]);
-            }
-            Op::Load(_, file, Door::Path(_)) => {
+            Op::Recover => self.recover(name),
+            Op::Load(_, file, Door::Path(way)) => {
                 let id = report.commit.clone().unwrap_or_default();
                 self.arrive(name, &id);
-                self.repo_mut(name).commits.entry(id).and_modify(|commit| commit.present.extend([*file]));
+                if let Some(commit) = self.repo_mut(name).commits.get_mut(&id) {
+                    commit.gain([*file]);
+                    commit.has_folder |= *way == Way::Folder;
+                }
             }
             Op::Load(_, file, door) if door.is_online() => {
                 let id = report.commit.clone().unwrap_or_default();
@@ -407,7 +384,8 @@ impl Model {
                     .get_mut(&id)
                     .filter(|_| matches!(door, Door::Job | Door::Pull))
                 {
-                    commit.present.insert(*file);
+                    commit.gain([*file]);
+                    commit.is_evicted = false;
                 }
                 // What happens at the same time may find the branch of this download.
                 if branch == "main"
@@ -466,7 +444,7 @@ impl Model {
     }
 
     /// Without its records, the cache can only take a commit to be for the present readers of its repository.
-    fn forget_audiences(&mut self, name: Name) {
+    pub(super) fn forget_audiences(&mut self, name: Name) {
         let Repo { readers, commits, is_old, .. } = self.repo_mut(name);
         *is_old = *readers != Readers::All;
         for commit in commits.values_mut() {
@@ -483,6 +461,9 @@ impl Model {
         Commit {
             files,
             present,
+            absent: BTreeSet::new(),
+            is_evicted: false,
+            has_folder: false,
             source: Source::Upload,
             parent,
             title,
@@ -505,7 +486,8 @@ impl Model {
         // Whoever brings a commit gives it to the present readers.
         let readers = if commit.is_arriving { BTreeSet::new() } else { repo.readers.users() };
         let commit = repo.commits.entry(id).or_insert(commit);
-        commit.present.extend(present);
+        commit.is_evicted &= present.is_empty();
+        commit.gain(present);
         commit.meant_for.extend(readers);
     }
 
@@ -544,9 +526,19 @@ impl Model {
         if taken.commits.is_empty() {
             return;
         }
+        repo.is_eviction_last &= self.capacity.is_some();
         repo.dropped.extend(taken.contents());
         taken.commits.iter_mut().for_each(|(id, commit)| commit.is_optional = may_skip.contains(id));
-        repo.trashed.extend(taken.commits.values().filter(|old| !old.is_optional).flat_map(Commit::contents));
+        let stored = taken.commits.values().filter(|old| !old.is_optional && !old.is_evicted);
+        repo.trashed.extend(stored.flat_map(Commit::contents));
+        for commit in taken.commits.values_mut() {
+            commit.has_folder = false;
+            // What it has shared with other commits may have gone before it comes back.
+            if commit.is_evicted {
+                commit.absent.append(&mut commit.present);
+            }
+        }
+        repo.drop_unused();
         self.trash[name as usize].push(Removal { taken, payers, is_undone: false });
         for job in self.jobs.values_mut().filter(|job| job.name == name) {
             job.commit.take_if(|id| ids.contains(id));
@@ -555,7 +547,7 @@ impl Model {
     }
 
     /// What was sent to a repository, and is not committed yet, may go with a removal.
-    fn disturb(&mut self, name: Name) {
+    pub(super) fn disturb(&mut self, name: Name) {
         let disturbed = Vec::from_iter(
             self.sending.iter().filter(|(_, (sent, _))| self.follow(sent.name) == name).map(|(who, _)| *who),
         );
@@ -581,7 +573,9 @@ impl Model {
         for id in &old {
             let mut commit = repo.commits[id].clone();
             commit.files.retain(|file, other| *file != File::Weights || Some(&*other) != version);
-            commit.present = commit.files.keys().copied().collect();
+            commit.present.retain(|file| commit.files.contains_key(file));
+            commit.absent.retain(|file| commit.files.contains_key(file));
+            commit.has_folder = false;
             commit.parent = commit.parent.as_ref().map(renamed);
             repo.commits.insert(renamed(id), commit);
         }

@@ -61,12 +61,10 @@ limits! {
     RULES "withdrawing.md" "The rules hold for downloads, imports, uploads and bundles alike."
 
     // Paths.
-    PATH_NEEDS_HUB "limits.md" "The path of an evicted or lost file only works while a gateway can download that file."
-    PATH_WITHOUT_TOKEN "limits.md" "A path carries no token, so what the Hub only gives to a user has to be loaded by name or pulled again."
-    BY_NAME_BEHIND "limits.md" "A path in `.by-name` stays with an evicted commit until the new `main` has the files that the old one had."
+    NO_SOURCE "limits.md" "An evicted or lost file only comes back while the Hub, or another repository that you may read, has the same content."
+    PATH_WITHOUT_TOKEN "limits.md" "What the Hub restricts also needs your token: the one that your program would use, or one that you have sent to this node for that repository within a day."
     LOST_WHILE_OPEN "limits.md" "A program that has it open does not keep its commit from being removed or evicted."
     UNPAID_REPAIR "limits.md" "If its payer is over their quota by then, the replacement counts for nobody."
-    LOST_MEANWHILE "limits.md" "Until a lost file is replaced, whatever needs it can fail."
     GUEST_IMPORT "limits.md" "Without the right to change a repository, users can only import what the Hub confirms to be public."
 
     // Space.
@@ -102,5 +100,5 @@ limits! {
     // The trash.
     NEW_READERS "limits.md" "A restore can be refused if the readers of the repository have changed since the removal."
     MOVED_TRASH "limits.md" "Commits that were removed before a move cannot be restored under the new name."
-    LEFT_OUT "bundles.md" "public downloads and imports that are not pinned"
+    LEFT_OUT "bundles.md" "if the Hub had them at its last answer"
 }

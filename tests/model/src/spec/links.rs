@@ -3,7 +3,7 @@
 use super::limits::{ALIAS_AS_ON_HUB, OLD_LINK, RECHECKED, UPLOAD_HIDES};
 use super::upstream::HubRepo;
 use super::{Action, Model, Source, may_change};
-use crate::steps::{Door, Name, Op, Way};
+use crate::steps::{Door, Name, Op};
 
 /// Why a name leads to another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,9 +72,8 @@ impl Model {
                 && self.upstream.lately(local, self.began).all(|old| old.redirect != Some(meant))
         };
         let may_be_early = RECHECKED.applies_if(!matches!(op, Op::Load(_, _, Door::Pull)));
-        // These name a commit, which has to keep its bytes.
-        let is_fixed =
-            locked.is_some() || matches!(op, Op::Load(_, _, Door::Path(way)) if *way != Way::ByName);
+        // These name a commit or a path, which has to keep its bytes.
+        let is_fixed = locked.is_some() || matches!(op, Op::Load(_, _, Door::Path(_)) | Op::Lose(_));
         repo.moved_to.is_some()
             && !is_fixed
             && repo.link != Link::Made

@@ -1,151 +1,238 @@
-//! A path that has worked gives the same bytes or follows its branch, unless somebody has removed it. Eviction
-//! and the loss of data only make it slower, as long as the Hub has the file.
+//! Names outlive bytes. Eviction and loss only take bytes, so a path that has worked gives the same bytes or follows
+//! its branch, until somebody removes it. It is only slower, as long as there is a source for them.
 
-use super::Promise::{Durability, Integrity, Privacy};
+use super::Promise::{Durability, Fairness, Integrity, Privacy};
 use super::effect::UNKNOWN;
 use super::judgement::Verdict;
-use super::limits::{BY_NAME_BEHIND, NOT_IN_VIEW, PATH_NEEDS_HUB, PATH_WITHOUT_TOKEN, UPLOAD_HIDES};
-use super::upstream::HubRepo;
-use super::{Action, Model, Readers, Repo, Report, Source, Violation, may_change, require};
-use crate::steps::{Access, BY_NAME, Door, File, HEADS, Name, Op, Way};
-use std::collections::{BTreeMap, BTreeSet};
+use super::limits::{
+    DAMAGED_TWICE, DENIED_FILE, HUB_DECIDES, NO_SOURCE, NOT_IN_VIEW, PATH_WITHOUT_TOKEN, RATE_LIMIT,
+    SHORT_OFFLINE, UPLOAD_HIDES,
+};
+use super::upstream::{HubRepo, MEMORY};
+use super::{Action, Commit, Meanwhile, Model, Readers, Repo, Report, Source, Violation, require};
+use crate::steps::{Access, BY_NAME, Door, File, HEADS, Name, Op, Way, Who};
+use std::collections::BTreeSet;
+use std::time::Duration;
 
-/// What a repository remembers of its paths.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Paths {
-    /// The files that commits certainly had when they were evicted.
-    evicted: BTreeMap<String, BTreeSet<File>>,
-    /// Commits that somebody has removed, and that certainly have not been here since.
-    removed: BTreeSet<String>,
-    /// The evicted commits that `.by-name` may show.
-    named: BTreeSet<String>,
-    /// The files that it must then give.
-    named_files: BTreeSet<File>,
-    /// The commits that imported folders had.
-    pub(super) kept: BTreeSet<String>,
-}
-
-impl Paths {
-    /// The commits whose paths a job may have saved, and that may be gone.
-    pub(super) fn saved(&self) -> Vec<&String> {
-        self.evicted.keys().chain(&self.removed).collect()
+impl Commit {
+    pub(super) fn has_path(&self, file: File) -> bool {
+        self.present.contains(&file) || self.absent.contains(&file)
     }
 
-    pub(super) fn has_named(&self) -> bool {
-        !self.named.is_empty()
+    pub(super) fn has_paths(&self) -> bool {
+        !self.present.is_empty() || !self.absent.is_empty()
     }
 
-    pub(super) fn doubt(&mut self, ids: Option<&BTreeSet<String>>) {
-        self.evicted.retain(|id, _| ids.is_some_and(|ids| !ids.contains(id)));
-        self.named_files.clear();
+    /// The contents that it has paths for, whether their bytes are here or not.
+    fn named(&self) -> impl Iterator<Item = (File, u8)> {
+        self.files.iter().filter(|(file, _)| self.has_path(**file)).map(|(file, version)| (*file, *version))
+    }
+
+    pub(super) fn gain(&mut self, files: impl IntoIterator<Item = File>) {
+        self.present.extend(files);
+        self.absent = &self.absent - &self.present;
     }
 }
 
 impl Repo {
-    /// The stored commit that `.by-name` shows, unless it shows an evicted one.
-    fn by_name(&self) -> Option<&String> {
+    /// The commit that `.by-name` shows.
+    pub(super) fn by_name(&self) -> Option<&String> {
         let main = self.meaning("main");
         main.filter(|id| self.commits[*id].source == Source::Upload).or(self.meaning(BY_NAME)).or(main)
     }
 
-    /// Call this before the commits go.
-    pub(super) fn keep_paths(&mut self, ids: &BTreeSet<String>) {
-        for (id, commit) in self.commits.iter().filter(|(id, _)| ids.contains(*id)) {
-            if commit.is_optional {
-                continue;
-            }
-            let is_named = self.by_name() == Some(id);
-            let files = self.paths.evicted.entry(id.clone()).or_default();
-            files.extend(&commit.present);
-            if is_named && self.paths.named.is_empty() {
-                self.paths.named_files.clone_from(files);
-            }
+    pub(super) fn has_absent_files(&self) -> bool {
+        self.commits.values().any(|commit| !commit.absent.is_empty())
+    }
+
+    fn drop_bytes(&mut self, contents: &BTreeSet<(File, u8)>) {
+        for commit in self.commits.values_mut() {
+            let gone = commit.contents().filter(|content| contents.contains(content));
+            commit.absent.extend(Vec::from_iter(gone.map(|(file, _)| file)));
+            commit.present = &commit.present - &commit.absent;
         }
-        let named = ["main", BY_NAME].into_iter().filter_map(|branch| self.branches.get(branch));
-        self.paths.named.extend(named.filter(|id| ids.contains(*id)).cloned());
+    }
+
+    /// Takes the bytes that only evicted commits have, and returns them.
+    pub(super) fn drop_unused(&mut self) -> BTreeSet<(File, u8)> {
+        let stored = self.commits.values().filter(|commit| !commit.is_evicted).flat_map(Commit::named);
+        let unused = &self.contents() - &stored.collect();
+        self.drop_bytes(&unused);
+        unused
     }
 }
 
 impl Model {
+    /// Bytes may only skip the trash if the Hub has said since this time that the site itself can download them.
+    pub(super) fn evict(&mut self, name: Name, id: &String, since: Duration) {
+        let Some(commit) = self.repo(name).commits.get(id) else { return };
+        if !commit.has_paths() {
+            return self.remove_as_of(name, &[id.clone()].into(), since);
+        }
+        let public = self.repo(name).ids(|id, _| self.may_be_offered(name, id, since));
+        let repo = self.repo_mut(name);
+        let may_skip = public.iter().flat_map(|id| repo.commits[id].named()).collect();
+        repo.commits.entry(id.clone()).and_modify(|commit| commit.is_evicted = true);
+        let dropped = repo.drop_unused();
+        repo.trashed.extend(&dropped - &may_skip);
+        repo.is_eviction_last = true;
+        for job in self.jobs.values_mut().filter(|job| job.name == name && job.door == Door::Endpoint) {
+            job.commit.take_if(|_| dropped.contains(&job.content));
+        }
+        self.disturb(name);
+    }
+
+    /// The state while the weights of a `Lose` cannot be read. Repositories with equal content share its data.
+    pub(super) fn during_loss(&self, loss: &Action) -> Self {
+        let mut next = self.clone();
+        let lost = loss.files.iter().map(|(file, version)| (*file, *version)).collect();
+        next.repos.iter_mut().for_each(|repo| repo.drop_bytes(&lost));
+        next
+    }
+
     /// A load by path is a download if its file is not there.
     pub(super) fn as_fetched(&self, action: &Action) -> Action {
         let mut action = action.clone();
         let repo = self.repo(self.target(&action));
         if let Op::Load(_, file, door) = &mut action.op
             && let Some(way) = door.way()
-            && (matches!(way, Way::Folder | Way::ByName)
-                || repo.meaning(&action.revision).is_none_or(|id| !repo.commits[id].present.contains(file)))
+            && repo.meaning(&action.revision).is_none_or(|id| !repo.commits[id].present.contains(file))
         {
             *door = Door::Path(way);
         }
         action
     }
 
-    /// Whether an action uses the path of a file that was evicted, and is not back.
-    pub fn is_path_to_evicted(&self, action: &Action) -> bool {
+    /// The commit to which the path of an action leads.
+    fn commit_at(&self, action: &Action, way: Way) -> Option<&Commit> {
         let repo = self.repo(self.target(action));
+        repo.commits.get(if way == Way::ByName { repo.by_name() } else { repo.meaning(&action.revision) }?)
+    }
+
+    pub fn is_path_to_absent(&self, action: &Action) -> bool {
         let Op::Load(_, file, door) = &action.op else { return false };
-        let is_absent =
-            |id: &String| repo.commits.get(id).is_none_or(|commit| !commit.present.contains(file));
-        let has_worked = |id: &String| repo.paths.evicted.get(id).is_some_and(|files| files.contains(file));
-        match door.way() {
-            Some(Way::ByName) => repo.paths.named.iter().any(|id| is_absent(id) && has_worked(id)),
-            way => way.is_some() && is_absent(&action.revision) && has_worked(&action.revision),
+        door.way().and_then(|way| self.commit_at(action, way)).is_some_and(|at| at.absent.contains(file))
+    }
+
+    /// Whether an action can make a gateway download a file.
+    pub(super) fn may_download(&self, action: &Action) -> bool {
+        match action.op {
+            Op::Load(_, _, door) => door.is_online(),
+            Op::Open(..) | Op::Pin(_) | Op::Hold(_) => self.repo(self.target(action)).has_absent_files(),
+            _ => false,
         }
     }
 
-    /// Whether a gateway certainly gets a file of a commit for somebody who sends no token.
-    pub(super) fn is_fetchable(&self, name: Name, id: &str, file: File) -> bool {
-        let repo = self.repo(name);
-        let upstream = &self.upstream;
-        let offers = |hub: &HubRepo| hub.files(id).is_some_and(|files| files.contains_key(&file));
-        let is_upload = |source: Source| source == Source::Upload;
-        let removed = self.trash[name as usize].iter().flat_map(|removal| removal.taken.commits.values());
-        !PATH_NEEDS_HUB.applies_if(
-            !upstream.lately(name, self.began).all(offers)
-                || !upstream.serves_site(self.began)
-                || upstream.may_damage(self.began)
-                || upstream.may_pause(self.began)
-                || file == File::Pickle,
-        ) && !PATH_WITHOUT_TOKEN.applies_if(
-            matches!(repo.readers, Readers::Admitted(_))
-                || upstream.lately(name, self.began).any(|hub| hub.access != Access::Public),
-        ) && !self.may_be_kept_out(name, Some(file))
-            && !UPLOAD_HIDES.applies_if(repo.commits.values().chain(removed).any(|old| is_upload(old.source)))
+    /// Whether a repository that the user may read has these bytes.
+    fn is_elsewhere(&self, who: Who, content: (File, u8)) -> bool {
+        self.repos.iter().any(|repo| repo.readers.include(who) && repo.contents().contains(&content))
+    }
+
+    /// Says why a gateway may not get a file that the Hub has, for somebody who sends no token.
+    fn judge_download(&self, v: &mut Verdict, Action { who, node, op, .. }: &Action, name: Name, file: File) {
+        let (repo, upstream) = (self.repo(name), &self.upstream);
+        let hubs = || upstream.lately(name, self.began);
+        let is_closed = matches!(repo.readers, Readers::Admitted(_));
+        if is_closed || hubs().any(|hub| hub.access != Access::Public) {
+            let has_token = who.is_logged_in() && matches!(op, Op::Load(..))
+                || self.sent_tokens.contains(&(*who, *node, name));
+            v.may_fail_if(!is_closed || !has_token, PATH_WITHOUT_TOKEN);
+            v.may_fail_if(
+                !upstream.knows(*who, self.began) || hubs().any(|hub| !hub.admits(Some(*who))),
+                HUB_DECIDES,
+            );
+        }
+        v.may_fail_if(!upstream.serves_site(self.began), RATE_LIMIT);
+        v.may_fail_if(repo.readers != Readers::All && !upstream.serves(*who, self.began), RATE_LIMIT);
+        v.may_fail_if(upstream.may_pause(self.began), DAMAGED_TWICE);
+        v.may_fail_if(file == File::Pickle, DENIED_FILE);
+        v.may_fail_if(repo.commits.values().any(|old| old.source == Source::Upload), UPLOAD_HIDES);
+    }
+
+    /// Whether a gateway certainly gets this file of a public commit.
+    pub(super) fn is_fetchable(&self, action: &Action, id: &str, file: File) -> bool {
+        let name = self.target(action);
+        let offers = |hub: &HubRepo| {
+            hub.access == Access::Public && hub.files(id).is_some_and(|files| files.contains_key(&file))
+        };
+        let mut v = Verdict::default();
+        self.judge_download(&mut v, action, name, file);
+        !v.may_fail
+            && self.upstream.lately(name, self.began).all(offers)
+            && !self.may_be_kept_out(name, Some(file))
+    }
+
+    /// Absent bytes come back by their hash: from another repository, from a commit that the cache knows and the
+    /// Hub still has, or from the Hub's `main`.
+    pub(super) fn judge_return(
+        &self,
+        v: &mut Verdict,
+        action: &Action,
+        content @ (file, version): (File, u8),
+    ) {
+        let name = self.target(action);
+        v.may_fail |= self.may_be_kept_out(name, Some(file));
+        if self.is_elsewhere(action.who, content) {
+            return;
+        }
+        let known = self.repo(name).ids(|_, commit| commit.named().any(|other| other == content));
+        let has_it = |hub: &HubRepo| {
+            hub.meaning("main").is_some_and(|(_, files)| files.get(&file) == Some(&version))
+                || known.iter().any(|id| hub.files(id).is_some())
+        };
+        v.may_fail_if(!self.upstream.lately(name, self.began).all(has_it), NO_SOURCE);
+        self.judge_download(v, action, name, file);
+    }
+
+    /// Whether all of these absent contents must come back.
+    pub(super) fn must_return(&self, action: &Action, contents: impl Iterator<Item = (File, u8)>) -> bool {
+        let mut v = Verdict::default();
+        contents.for_each(|content| self.judge_return(&mut v, action, content));
+        !v.may_fail
     }
 
     pub(super) fn judge_path(&self, v: &mut Verdict, action: &Action, file: File, way: Way) {
         let name = self.target(action);
         let repo = self.repo(name);
         v.never_if(!repo.readers.include(action.who), Privacy, "only readers get a file");
-        let is_here = |id: &str| repo.commits.get(id).is_some_and(|commit| commit.present.contains(&file));
-        let has_worked = |id: &str| repo.paths.evicted.get(id).is_some_and(|files| files.contains(&file));
-        let comes = |id: &str| is_here(id) || self.is_fetchable(name, id, file);
-        if way == Way::ByName {
-            let stored = repo.by_name();
-            let has_it = |hub: &HubRepo| hub.commits.iter().all(|(_, files)| files.contains_key(&file));
-            if repo.paths.named_files.contains(&file) && self.upstream.ever(name).all(has_it) {
-                v.may_fail |= !repo.paths.named.iter().chain(stored).all(|id| comes(id));
-                // Only downloads wait for the files of their predecessor.
-                v.is_pointless_if(stored.is_some_and(|id| !repo.commits[id].is_download() && !is_here(id)));
-                v.is_pointless_if(repo.meaning(BY_NAME).is_some_and(|id| !is_here(id) && !has_worked(id)));
-            } else {
-                v.is_pointless_if(stored.is_none_or(|id| !is_here(id)));
-                v.may_fail_if(repo.paths.has_named(), BY_NAME_BEHIND);
-            }
-            return;
+        let Some(commit) = self.commit_at(action, way) else {
+            return v.never_if(true, Durability, "what a person has removed stays removed");
+        };
+        v.is_pointless_if(!commit.has_path(file) || commit.is_optional || repo.is_misnamed(&action.revision));
+        v.may_fail_if(action.revision.starts_with(HEADS), SHORT_OFFLINE);
+        v.may_fail_if(way == Way::View && commit.may_be_hidden(), NOT_IN_VIEW);
+        if way == Way::Folder && !commit.has_folder {
+            v.is_pointless_if(commit.present.len() < commit.files.len());
+            // The command that makes it asks the endpoint.
+            v.may_fail_if(matches!(repo.readers, Readers::Admitted(_)), HUB_DECIDES);
         }
-        let id = repo.meaning(&action.revision).unwrap_or(&action.revision);
-        v.never_if(repo.paths.removed.contains(id), Durability, "what a person has removed stays removed");
-        let commit = repo.commits.get(id);
-        let is_whole = commit.is_some_and(|commit| commit.present.len() == commit.files.len() && is_here(id));
-        if way == Way::Folder && is_whole {
-            return;
+        let Some(content) = commit.named().find(|(other, _)| *other == file) else { return };
+        if commit.absent.contains(&file) {
+            let is_published = self
+                .upstream
+                .ever(name)
+                .flat_map(|hub| &hub.commits)
+                .any(|(_, files)| files.get(&file) == Some(&content.1));
+            // A gateway also takes what everybody may read.
+            let has_source = is_published || self.is_elsewhere(action.who, content);
+            v.never_if(!has_source, Privacy, "a hash does not give the content");
+            self.judge_return(v, action, content);
         }
-        v.is_pointless_if(!has_worked(id) || repo.is_misnamed(&action.revision));
-        v.is_pointless_if(action.revision.starts_with(HEADS));
-        v.may_fail |= !comes(id);
-        v.may_fail_if(way == Way::View && commit.is_some_and(|commit| commit.may_be_hidden()), NOT_IN_VIEW);
+    }
+
+    /// Clients take a path that they find for a download, so it is only found if something could bring its bytes.
+    pub(super) fn judge_look(&self, v: &mut Verdict, action: &Action, file: File) {
+        let repo = self.repo(self.target(action));
+        v.never_if(!repo.readers.include(action.who), Privacy, "only readers get a file");
+        let commit = repo.commits.get(&action.revision);
+        v.is_pointless_if(commit.is_none_or(|commit| !commit.has_path(file)));
+        let is_absent = commit.is_some_and(|commit| commit.absent.contains(&file));
+        v.may_fail_if(self.upstream.is_out_of_reach && (is_absent || self.evicts()), NO_SOURCE);
+    }
+
+    /// Whether nothing that has begun earlier can still bring a file of this repository.
+    pub(super) fn is_quiet(&self, name: Name) -> bool {
+        !self.may_be_growing(name) && self.repo(name).touched.is_none_or(|at| at + MEMORY < self.began)
     }
 
     /// `.by-name` shows the commit that it has shown, or follows `main`.
@@ -156,63 +243,47 @@ impl Model {
         let is_main = |hub: &HubRepo| hub.meaning("main").is_some_and(|(main, _)| main == id);
         let follows = repo.meaning(BY_NAME).is_none() && self.upstream.ever(name).any(is_main);
         let stored = repo.by_name().filter(|stored| *stored == id || stored.starts_with(UNKNOWN));
-        let is_right = stored.is_some() || follows || repo.paths.named.contains(id);
-        require(is_right, Integrity, "a path keeps its commit or follows its branch", got)?;
-        let is_removed = repo.paths.removed.contains(id);
-        require(!is_removed, Durability, "what a person has removed stays removed", got)?;
+        require(
+            stored.is_some() || follows,
+            Integrity,
+            "a path keeps its commit or follows its branch",
+            got,
+        )?;
         let local = repo.commits.get(stored.map_or(id, String::as_str)).map(|commit| &commit.files);
         let files = local.or_else(|| self.upstream.ever(name).find_map(|hub| hub.files(id)));
         let content = files.and_then(|files| files.get(&file)).map(|version| &file.content(*version).bytes);
         require(content == report.bytes.as_ref(), Integrity, "a reader gets the published bytes", got)
     }
 
-    /// Forgets what even a failed action may have changed.
-    pub(super) fn doubt_paths(&mut self, action: &Action) {
-        let name = self.target(action);
-        let stored = self.repo(name).ids(|_, _| true);
-        let has_redirects = self.has_redirects();
-        let paths = &mut self.repos[name as usize].paths;
-        match &action.op {
-            Op::Remove(Some(_)) => paths.doubt(Some(&action.commits)),
-            Op::Prune(_) | Op::Squash(_) | Op::Purge(_) => paths.doubt(Some(&stored)),
-            Op::Remove(None) | Op::Delete | Op::Recover | Op::Create(_) => paths.doubt(None),
-            // These decide anew who may know what was evicted.
-            Op::Private(_) | Op::Gate(_) | Op::Share(..) | Op::Ask | Op::Accept(_) => paths.doubt(None),
-            Op::Commit(..) | Op::CopyFrom(_) | Op::Branch(..) | Op::Tag(..) => paths.named_files.clear(),
-            Op::Import(_) | Op::MoveIn(..) | Op::Restore(_) => paths.named_files.clear(),
-            Op::Move(other) | Op::Alias(other) => {
-                for name in [name, *other] {
-                    self.repo_mut(name).paths.doubt(None);
-                    self.repo_mut(name).paths.removed.clear();
-                }
-            }
-            // The last release kept no records.
-            Op::Upgrade => self.repos.iter_mut().for_each(|repo| repo.paths.doubt(None)),
-            _ => {}
-        }
-        let may_bring = matches!(action.op, Op::Import(_) | Op::MoveIn(..) | Op::Restore(_) | Op::Recover)
-            || matches!(action.op, Op::Load(_, _, door) if door.is_online() && !matches!(door, Door::Path(_)));
-        for other in Name::ALL.into_iter().filter(|other| may_bring && *other == name || has_redirects) {
-            self.repo_mut(other).paths.removed.clear();
-            // Its name may come to mean another repository.
-            if has_redirects {
-                self.repo_mut(other).paths.doubt(None);
-            }
-        }
+    /// A pin of a commit or branch brings its absent files back.
+    pub(super) fn check_pin(&self, action: &Action, report: &Report) -> Result<(), Violation> {
+        let repo = self.repo(self.target(action));
+        let id = action.commits.first().or(repo.meaning(&action.revision));
+        let Some(commit) = id.and_then(|id| repo.commits.get(id)) else { return Ok(()) };
+        let absent = commit.named().filter(|(file, _)| commit.absent.contains(file));
+        let is_right = !report.is_incomplete
+            || commit.absent.is_empty()
+            || !self.must_return(action, absent)
+            || self.may_lack_room(action, Meanwhile::Nothing)
+            || self.may_lack_quota(action);
+        require(is_right, Fairness, "a pin brings its files back", || format!("{:?}", commit.absent))
     }
 
-    /// Call this before a removal that nothing has disturbed.
-    pub(super) fn end_paths(&mut self, action: &Action) {
+    /// A node remembers the token that a user has sent for a repository that the Hub restricts.
+    pub(super) fn note_token(&mut self, action: &Action, is_done: bool) {
+        let Action { who, node, op, .. } = action;
         let name = self.target(action);
-        let has_right = may_change(action.who, name) && self.repo(name).readers.include(action.who);
-        let repo = self.repo_mut(name);
-        let ids = match action.op {
-            Op::Remove(Some(_)) => action.commits.clone(),
-            Op::Remove(None) | Op::Delete if has_right => {
-                &action.commits | &repo.paths.evicted.keys().cloned().collect()
+        match op {
+            Op::Token(_) => self.sent_tokens.retain(|(other, ..)| other != who),
+            // A job that names a commit and finds its file sends nothing.
+            Op::Load(_, _, door) if is_done && door.way().is_none() && action.revision.len() != 40 => {
+                let is_closed = matches!(self.repo(name).readers, Readers::Admitted(_))
+                    || self.repo(name).commits.is_empty()
+                        && self.repo(name).readers == Readers::All
+                        && self.upstream.lately(name, self.began).all(|hub| hub.access != Access::Public);
+                self.sent_tokens.extend(is_closed.then_some((*who, *node, name)));
             }
-            _ => return,
-        };
-        repo.paths.removed.extend(ids);
+            _ => {}
+        }
     }
 }

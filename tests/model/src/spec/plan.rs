@@ -22,6 +22,9 @@ pub struct Action {
     /// The content that it brings, copies or deletes.
     pub files: Files,
     pub locked: Option<LockedLoad>,
+    /// Whether the real command would do no more than this: `folder` finds all files of its commit, and `evict`
+    /// finds no other commit.
+    pub is_exact: bool,
 }
 
 impl Action {
@@ -41,7 +44,11 @@ impl Model {
         let revision = |rev: &Rev| match rev {
             Rev::Named(name) => Some(name.text().to_owned()),
             Rev::Gone(number) => {
-                let all = repo.paths.saved();
+                let evicted = repo.commits.iter().filter(|(_, commit)| !commit.absent.is_empty());
+                let removed =
+                    self.trash[target as usize].last().into_iter().flat_map(|old| &old.taken.commits);
+                let all =
+                    Vec::from_iter(evicted.chain(removed).map(|(id, _)| id).filter(|id| id.len() == 40));
                 Some(all[number.checked_rem(all.len())?].clone())
             }
             Rev::Back(back) => {
@@ -66,6 +73,7 @@ impl Model {
             commits,
             files,
             locked,
+            is_exact: false,
         };
         match &op {
             Op::Commit(branch, changes, via) => {
@@ -99,17 +107,17 @@ impl Model {
             }
             Op::Withdraw => action.commits = repo.ids(|_, _| true),
             Op::Load(_, _, Door::Path(Way::ByName)) => {}
-            Op::Load(rev, _, Door::Path(_)) => {
-                action.revision = commit(rev).or_else(|| revision(rev).filter(|id| id.len() == 40))?
+            Op::Load(rev, _, Door::Path(_)) | Op::Look(rev, _) => {
+                action.revision = commit(rev).or_else(|| revision(rev).filter(|id| id.len() == 40))?;
+                let at = repo.commits.get(&action.revision);
+                action.is_exact = at.is_some_and(|at| at.present.len() == at.files.len());
             }
             // A removal or a crash in the middle would find the file under another name.
             Op::Lose(rev) => {
                 let id = commit(rev)
                     .filter(|id| !self.evicts() && repo.commits[id].present.contains(&File::Weights))?;
                 action.files = weights(&repo.commits[&id].files)?;
-                action.commits = repo.ids(|_, other| {
-                    other.contents().any(|(file, version)| action.files.get(&file) == Some(&version))
-                });
+                action.revision = id;
                 (action.who, action.node) = (Who::Root, Node::Replica);
             }
             Op::Branch(_, rev) | Op::Tag(_, rev) | Op::Load(rev, ..) => action.revision = revision(rev)?,
@@ -130,12 +138,15 @@ impl Model {
                     return None;
                 }
             }
-            Op::Remove(None) if repo.commits.is_empty() && !repo.paths.saved().is_empty() => {}
             Op::Remove(None) | Op::Pin(None) | Op::Prune(_) => {
                 action.commits = Some(repo.ids(|_, _| true)).filter(|all| !all.is_empty())?;
             }
-            Op::Remove(Some(rev)) | Op::Evict(rev) | Op::Pin(Some(rev)) => {
-                action.commits = [commit(rev)?].into()
+            Op::Remove(Some(rev)) | Op::Pin(Some(rev)) => action.commits = [commit(rev)?].into(),
+            Op::Evict(rev) => {
+                action.commits = [commit(rev)?].into();
+                let stored =
+                    self.repos.iter().flat_map(|repo| &repo.commits).filter(|(_, at)| !at.is_evicted);
+                action.is_exact = stored.map(|(id, _)| id).eq(&action.commits);
             }
             Op::Restore(Some(back)) => {
                 let all =
@@ -195,13 +206,14 @@ impl Model {
         let local = repo.meaning(&action.revision).map(|id| &repo.commits[id]);
         match &action.op {
             Op::Create(_) => !repo.commits.is_empty(),
-            Op::Load(_, _, Door::Path(Way::ByName)) => repo.commits.is_empty() && !repo.paths.has_named(),
+            Op::Load(_, _, Door::Path(Way::ByName)) => repo.commits.is_empty(),
             Op::Load(Rev::Gone(_), ..) => false,
             Op::Load(_, file, door) => {
                 let remote = self.upstream.now(name).meaning(&action.revision).filter(|_| door.is_online());
-                local.is_none_or(|local| !local.present.contains(file))
+                local.is_none_or(|local| !local.has_path(*file))
                     && remote.is_none_or(|(_, files)| !files.contains_key(file))
             }
+            Op::Look(_, file) => local.is_none_or(|local| !local.absent.contains(file)),
             Op::Commit(..) | Op::Send(_) | Op::Squash(_) | Op::DeleteBranch(_) => local.is_none(),
             Op::Branch(new, _) | Op::Tag(new, _) => local.is_none() || repo.meaning(new.text()).is_some(),
             Op::DeleteTag(_) => !repo.tags.contains_key(&action.revision),

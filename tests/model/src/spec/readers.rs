@@ -99,15 +99,13 @@ impl Model {
         self.compare_audiences(name, &found, was_closed || closes)?;
         if opens {
             self.publish(name);
-            // Its new readers have never had the paths of what was evicted.
-            self.repo_mut(name).paths.doubt(None);
         } else if was_closed || closes {
             self.repo_mut(name).readers = Readers::Admitted(found.clone());
         }
         let repo = self.repo_mut(name);
         (repo.is_restored, repo.was_vacant) = (false, false);
         repo.was_deserted |= seen.is_closed && !repo.readers.has_user();
-        repo.commits.values_mut().for_each(|commit| commit.is_arriving &= commit.present.is_empty());
+        repo.commits.values_mut().for_each(|commit| commit.is_arriving &= !commit.has_paths());
         repo.is_established = repo.commits.values().any(|commit| !commit.is_arriving);
         let optional = std::mem::take(&mut repo.optional_pins);
         repo.pins.extend(&optional & &seen.pins);
@@ -144,7 +142,7 @@ impl Model {
                     commit.meant_for.insert(who);
                 }
             }
-            if commit.present.is_empty() && commit.is_arriving {
+            if !commit.has_paths() && commit.is_arriving {
                 continue;
             }
             // A name that is private stays so for whatever arrives.

@@ -22,9 +22,11 @@ pub struct Report {
     pub pull: Option<String>,
     /// What was read, or read back after it was written.
     pub bytes: Option<Vec<u8>>,
+    /// What a look has found.
+    pub size: Option<u64>,
     pub pruned: BTreeSet<String>,
     pub requests: BTreeSet<Who>,
-    /// A restore has named something that it could not bring back, or a lost file was not replaced.
+    /// A restore or pin has named something that it could not bring back, or a lost file was not replaced.
     pub is_incomplete: bool,
     /// A pull has warned that jobs get an older commit.
     pub is_behind: bool,
@@ -53,8 +55,8 @@ impl Model {
         match &action.op {
             Op::Load(_, file, Door::Path(Way::ByName)) => self.check_by_name(name, *file, report),
             Op::Lose(_) => {
-                let is_there = action.commits.iter().all(|id| self.is_fetchable(name, id, File::Weights));
-                let is_right = !report.is_incomplete || !is_there || self.has_redirects();
+                let lost = action.files.iter().map(|(file, version)| (*file, *version));
+                let is_right = !report.is_incomplete || !self.during_loss(action).must_return(action, lost);
                 require(is_right, Durability, "a gateway replaces what is lost", got)
             }
             Op::Load(_, file, door) => {
@@ -75,6 +77,14 @@ impl Model {
                     files.and_then(|files| files.get(file)).is_some_and(|v| is_content(*file, *v, *door));
                 require(is_right, Integrity, "a reader gets the published bytes", got)
             }
+            Op::Look(_, file) => {
+                let version = repo.commits.get(&action.revision).and_then(|commit| commit.files.get(file));
+                let size = version.map(|version| file.content(*version).bytes.len() as u64);
+                require(report.size == size, Integrity, "an absent file keeps its size", || {
+                    format!("{report:?}")
+                })
+            }
+            Op::Pin(Some(_)) | Op::Hold(_) => self.check_pin(action, report),
             Op::Commit(..) => {
                 let is_new = report.pull.as_ref().is_none_or(|pull| !repo.pulls.contains(pull));
                 require(is_new, Integrity, "the number of a pull request is not used again", || {

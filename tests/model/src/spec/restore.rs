@@ -1,7 +1,9 @@
-//! What a restore brings back: the last removal, or one commit, and never to more readers than it had.
+//! What a restore brings back: the last removal, or one commit, and never to more readers than it had. A backup
+//! brings back everything but the bytes that the Hub has.
 
-use super::{Action, Commit, Meanwhile, Model, Readers, Removal, Repo, Report};
-use crate::steps::{Approval, Name, Who};
+use super::limits::LEFT_OUT;
+use super::{Action, Commit, Meanwhile, Model, Readers, Removal, Repo, Report, Source};
+use crate::steps::{Approval, Door, Name, Op, Who};
 
 impl Removal {
     fn has(&self, action: &Action) -> bool {
@@ -43,7 +45,8 @@ impl Model {
     pub(super) fn is_in_trash(&self, action: &Action, Removal { taken, is_undone, .. }: &Removal) -> bool {
         let repo = self.repo(action.name);
         // A download can come and be evicted without being seen, and is then the last removal.
-        let may_be_older = self.evicts() && self.is_on_hub(action.name);
+        let may_be_older = self.evicts() && self.is_on_hub(action.name)
+            || repo.is_eviction_last && action.commits.is_empty();
         !is_undone
             && !may_be_older
             && taken.commits.iter().all(|(id, old)| !old.is_optional && !repo.commits.contains_key(id))
@@ -78,6 +81,11 @@ impl Model {
                 break;
             }
         }
+        // It may only have brought the bytes of an eviction, which the next look shows.
+        let repo = self.repo(action.name);
+        states.extend(
+            (repo.is_eviction_last || self.evicts() && repo.has_absent_files()).then(|| self.clone()),
+        );
         // It may have said that nothing could come back.
         states.extend(
             report
@@ -100,6 +108,51 @@ impl Model {
         (named != *self).then_some(named)
     }
 
+    /// Whether an action certainly makes the Hub say that it no longer has a public repository of the cache.
+    pub(super) fn is_told_of_deletion(&self, action: &Action) -> bool {
+        let name = self.target(action);
+        let repo = self.repo(name);
+        matches!(action.op, Op::Load(_, _, Door::Pull))
+            && action.revision == "main"
+            && repo.readers == Readers::All
+            && !repo.is_held("main")
+            && repo.commits.values().all(Commit::is_download)
+            && !self.upstream.is_out_of_reach
+            && self.upstream.knows(action.who, self.began)
+            && self.upstream.serves_site(self.began)
+            && !self.may_be_kept_out(name, None)
+            && self.upstream.lately(name, self.began).all(|hub| hub.commits.is_empty())
+    }
+
+    /// All is as before, except that the files of what the Hub had when it was last asked may be absent.
+    pub(super) fn recover(&mut self, name: Name) {
+        let repo = self.repo(name);
+        let left_out = repo.ids(|id, commit| {
+            commit.source != Source::Upload
+                && repo.pinners(id).is_empty()
+                && LEFT_OUT.applies_if(self.may_be_public(name, id, repo.refused))
+        });
+        let repo = self.repo_mut(name);
+        for (id, commit) in &mut repo.commits {
+            commit.is_evicted |= left_out.contains(id);
+            commit.has_folder = false;
+        }
+        repo.drop_unused();
+        (repo.pulls, repo.is_eviction_last) = Default::default();
+        // What does not fit into a quota counts for nobody. The lost files still count for a moment.
+        let may_not_fit = |who: &Who| {
+            self.quotas.get(who).zip(self.paid.get(who)).is_some_and(|(quota, paid)| 2 * paid > *quota)
+        };
+        for ((other, ..), payers) in &mut self.bringers {
+            if *other == name && payers.iter().flatten().any(may_not_fit) {
+                payers.insert(None);
+            }
+        }
+        self.trash[name as usize].clear();
+        self.forget_audiences(name);
+        self.upstream.asked.extend([name]);
+    }
+
     /// A name that exists stays where it is.
     fn undo(&mut self, action: &Action, at: usize, may_lack: bool) {
         let is_vacant = self.is_vacant(action.name);
@@ -119,7 +172,7 @@ impl Model {
         for (id, old) in taken.commits.into_iter().filter(|(id, _)| is_wanted(id)) {
             let is_optional = may_lack || was_undone || old.is_optional;
             let commit = repo.commits.entry(id).or_insert(Commit { is_optional, used: None, ..old.clone() });
-            commit.present.extend(old.present.iter().filter(|_| !is_optional));
+            commit.gain(old.present.into_iter().filter(|_| !is_optional));
         }
         let is_back = |(name, id): &(String, String)| {
             is_wanted(id) && !doubtful.contains(id) && !before.is_in_the_way(name)

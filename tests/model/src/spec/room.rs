@@ -32,7 +32,7 @@ impl Op {
             Self::Private(true) | Self::Reject(_) | Self::Share(_, false) | Self::Unpin | Self::Close
         ) && !matches!(self, Self::Delete | Self::Remove(_) | Self::Evict(_) | Self::Prune(_))
             && !matches!(self, Self::Wait(_) | Self::Compress | Self::EmptyTrash | Self::Upgrade)
-            && !matches!(self, Self::Withdraw | Self::Reinstate | Self::Lock(_))
+            && !matches!(self, Self::Withdraw | Self::Reinstate | Self::Lock(_) | Self::Look(..))
             && !self.is_upstream()
             && !self.is_setting()
     }
@@ -42,9 +42,14 @@ impl Model {
     /// Whether the Hub may have said, since this time, that anybody can download all that the cluster has of a commit.
     pub(super) fn may_be_public(&self, name: Name, id: &str, since: Duration) -> bool {
         let commit = &self.repo(name).commits[id];
+        (commit.present.is_empty() || commit.is_evicted) && commit.source != Source::Upload
+            || self.may_be_offered(name, id, since)
+    }
+
+    pub(super) fn may_be_offered(&self, name: Name, id: &str, since: Duration) -> bool {
         let is_public = |hub: &HubRepo| hub.access == Access::Public && hub.files(id).is_some();
-        commit.present.is_empty() && commit.source != Source::Upload
-            || !commit.present.contains(&File::Pickle) && self.upstream.since(name, since).any(is_public)
+        !self.repo(name).commits[id].present.contains(&File::Pickle)
+            && self.upstream.since(name, since).any(is_public)
     }
 
     /// Whether the site, or one of the users whom the Hub has let in, may be able to download a commit again.
@@ -129,6 +134,11 @@ impl Model {
         Name::ALL.into_iter().filter(is_idle).map(of).sum()
     }
 
+    /// At least as many as the large files of a repository that could come back.
+    fn absent_files(&self, name: Name) -> u64 {
+        count_large(self.repo(name).commits.values().flat_map(|commit| &commit.absent))
+    }
+
     /// How many large files an action can add to the cache.
     fn growth(&self, action: &Action) -> u64 {
         let own = count_large(action.files.keys());
@@ -137,8 +147,11 @@ impl Model {
             Op::Restore(_) => {
                 let removed = self.trash[action.name as usize].iter().flat_map(|old| old.taken.contents());
                 // It keeps 64 KiB free for its records.
-                count_large(BTreeSet::from_iter(removed).iter().map(|(file, _)| file)) + 1
+                count_large(BTreeSet::from_iter(removed).iter().map(|(file, _)| file))
+                    + self.absent_files(action.name)
+                    + 1
             }
+            Op::Pin(_) | Op::Hold(_) | Op::Open(..) => self.absent_files(self.target(action)),
             Op::Purge(_) => 0,
             op if XET_LATE.applies_if(op.uses_xet()) => 2 * own,
             op if IMPORT_TWICE.applies_if(matches!(op, Op::Import(_) | Op::MoveIn(..))) => 2 * own,
@@ -194,7 +207,7 @@ impl Model {
 
     /// How many large files can come to count for somebody who pins this repository.
     fn pinned_files(&self, name: Name) -> u64 {
-        count_large(self.repo(name).contents().iter().map(|(file, _)| file)) + 1
+        count_large(self.repo(name).contents().iter().map(|(file, _)| file)) + self.absent_files(name) + 1
     }
 
     /// Whether an action may take its user beyond their quota. A public download does not, unless they pin it.

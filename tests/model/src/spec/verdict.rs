@@ -48,7 +48,8 @@ impl Model {
         match meanwhile {
             Meanwhile::Crash => v.may_fail |= RESTART.applies() || NO_MAJORITY.applies(),
             Meanwhile::Step(other) if matches!(other.op, Op::Lose(_)) => {
-                v.may_fail_if(self.target(other) == self.target(action), LOST_MEANWHILE)
+                let lost = self.during_loss(other);
+                v.may_fail |= lost.verdict(&lost.as_fetched(action)).may_fail;
             }
             Meanwhile::Step(other) => v.may_fail_if(self.disturbs(other, action), CHANGED_MEANWHILE),
             // A job notices nothing but a pause.
@@ -105,6 +106,7 @@ impl Model {
         match op {
             Op::Withdraw | Op::Reinstate | Op::Lock(_) => return v,
             Op::Load(_, file, Door::Path(way)) => self.judge_path(&mut v, action, *file, *way),
+            Op::Look(_, file) => self.judge_look(&mut v, action, *file),
             Op::Lose(_) => return v,
             Op::Import(_) if !may_change(*who, name) => {
                 let offers =
@@ -114,7 +116,7 @@ impl Model {
                 v.never_if(repo.readers != Readers::All, Durability, "only its owners change a repository");
                 v.never_if(action.files.contains_key(&File::Pickle), Integrity, "rules hold for guests");
                 let is_confirmed =
-                    action.files.keys().all(|file| self.is_fetchable(name, &action.revision, *file));
+                    action.files.keys().all(|file| self.is_fetchable(action, &action.revision, *file));
                 v.may_fail_if(
                     !is_confirmed || !self.is_shown_by_hub(name) || self.has_redirects(),
                     GUEST_IMPORT,
@@ -327,7 +329,13 @@ impl Model {
                 let policy = self.policy.clamp(Policy::Downloads, Policy::Imports);
                 for id in action.commits.iter().filter(|id| repo.commits.contains_key(*id)) {
                     let (may_go, must_go) = self.is_evictable(name, id, policy);
-                    v.never_if(!may_go, Durability, "eviction spares what cannot be downloaded");
+                    let is_evicted = repo.commits[id].is_evicted;
+                    v.never_if(
+                        !may_go && !is_evicted,
+                        Durability,
+                        "eviction spares what cannot be downloaded",
+                    );
+                    v.is_pointless_if(is_evicted);
                     v.is_unknown_if(!must_go);
                 }
                 // What has just arrived counts as used.
@@ -411,7 +419,9 @@ impl Model {
         let offers = |hub: &HubRepo, revision| {
             is_open(hub) && hub.meaning(revision).is_some_and(|(_, files)| files.contains_key(&file))
         };
-        let is_offered = |hub: &HubRepo| offers(hub, revision) && local.is_none_or(|(id, _)| offers(hub, id));
+        // A branch does not wait for a commit of which nothing is here.
+        let stays = local.filter(|(_, old)| !may_move || !old.present.is_empty() || repo.is_held("main"));
+        let is_offered = |hub: &HubRepo| offers(hub, revision) && stays.is_none_or(|(id, _)| offers(hub, id));
         v.is_pointless_if(!is_offered(self.upstream.now(name)));
         v.may_fail_if(!hubs().all(is_offered), RECHECKED);
         let is_upload = |commit: &Commit| commit.source == Source::Upload;

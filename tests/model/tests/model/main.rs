@@ -5,6 +5,7 @@ mod crashes;
 mod gateways;
 mod hub;
 mod manual;
+mod paths;
 mod restores;
 mod scripts;
 mod seeds;

@@ -12,7 +12,7 @@ fn search(arguments: &[&str]) -> (String, bool) {
 /// The daily run tries new ones.
 #[test]
 fn fixed_seeds_show_no_violation() {
-    let (text, is_good) = search(&["--from", "1", "--count", "7", "--at-least", "200"]);
+    let (text, is_good) = search(&["--from", "1", "--count", "10", "--at-least", "200"]);
     assert!(is_good, "{text}");
     println!("{text}");
 }
