@@ -40,6 +40,8 @@ without Xet. Tests control it with GET requests:
   /_spend?token=T                           that account has used up its allowance for large files; "" is the one without a token
   /_renew?refresh=R&token=T                 POST /oauth/token gives this token for that refresh token, once
   /_fail_cdn                                the host of LFS files fails at its next request, and another one takes over
+  /_sha256?repo=NAME                        its commits and files get the ids of git's format SHA-256
+  /_xet?repo=NAME&file=PATH&hash=H          that large file has this Xet hash, and no sha256
   /_unknown?repo=NAME                       its trees get an entry of an unknown type
   /_tunnel?port=N                           as a proxy, it connects every tunnel to this port, and counts "TUNNELS"; without one, it
                                             refuses them. With status=N, it answers with that instead
@@ -58,6 +60,8 @@ Hub is described here (hub-docs is the repository of its manual):
   pages                 `Link: <URL>; rel="next"` (`paginate` in huggingface_hub)
   discussions           pages by `p`, with `start` and `count` (`get_repo_discussions` in huggingface_hub)
   scanners              `securityRepoStatus` (`ModelInfo` in huggingface_hub); here they flag each file that ends in .bin
+  ids of 64 digits      of commits and small files (`_local_file_matches_sha256_etag` in huggingface_hub 2.9)
+  Xet without LFS       `xetHash` and no `lfs` (_commit_api.py in huggingface_hub 2.9). That the ETag is the id of a pointer is a guess
   converted weights     title and author of the pull request (safetensors_conversion.py in transformers)
 """
 import argparse
@@ -108,10 +112,18 @@ class Commit:
                 }
         self.id = hashlib.sha1(json.dumps(self.files, sort_keys=True).encode()).hexdigest()
 
+    def use_sha256(self):
+        self.id = hashlib.sha256(self.id.encode()).hexdigest()
+        for file in self.files.values():
+            with open(os.path.join(self.objects, file["sha256"]), "rb") as f:
+                file["oid"] = hashlib.sha256(b"blob %d\0" % file["size"] + f.read()).hexdigest()
+
     def entry(self, path):
         file = self.files[path]
         entry = {"type": "file", "oid": file["oid"], "size": file["size"], "path": path}
-        if file["lfs"]:
+        if "xet" in file:
+            entry["xetHash"] = file["xet"]
+        elif file["lfs"]:
             entry["lfs"] = {"oid": file["sha256"], "size": file["size"], "pointerSize": 134}
         return entry
 
@@ -325,6 +337,10 @@ class Hub(BaseHTTPRequestHandler):
             elif what == "ref":
                 repo = self.repos[query["repo"]]
                 repo.refs[query["ref"]] = [*repo.commits, self.repos[query["from"]].at("main")]
+            elif what == "sha256":
+                self.repos[query["repo"]].at("main").use_sha256()
+            elif what == "xet":
+                self.repos[query["repo"]].at("main").files[query["file"]].update(xet=query["hash"], oid=git_sha1(query["hash"].encode()))
             elif what == "down":
                 Hub.down = query.get("kind")
             elif what == "pace" and "repo" in query:
@@ -474,7 +490,7 @@ class Hub(BaseHTTPRequestHandler):
             return self.case("no_entry", commit.id)
         if file["lfs"] and not cdn and self.token() in self.spent:
             return self.case("spent_allowance")
-        etag = '"%s"' % (file["sha256"] if file["lfs"] else file["oid"])
+        etag = '"%s"' % (file["sha256"] if file["lfs"] and "xet" not in file else file["oid"])
         headers = {"X-Repo-Commit": commit.id, "ETag": etag, "Accept-Ranges": "bytes"}
         if file["lfs"]:
             headers.update({"X-Linked-ETag": etag, "X-Linked-Size": str(file["size"])})

@@ -7,6 +7,7 @@ mod deletion;
 mod endpoint;
 mod fairness;
 mod gateway;
+mod hashes;
 mod intercept;
 mod like_direct;
 mod notices;
