@@ -1,6 +1,6 @@
 //! How content is named. A [`ContentHash`] says what kind it is. Pure.
 
-use super::repo_id::is_hex;
+use super::repo_id::{is_commit, is_hex};
 use super::xet_hash::XetHash;
 use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
@@ -21,9 +21,9 @@ pub fn is_etag(text: &str) -> bool {
     HashKind::ALL.iter().any(|kind| is_hex(text, kind.digits()))
 }
 
-/// Whether this can be the id of a commit or of another object, in one of git's formats.
+/// Whether this can be the id of a file in git, which looks like that of a commit.
 pub(crate) fn is_git_id(text: &str) -> bool {
-    [HashKind::GitSha1, HashKind::GitSha256].iter().any(|kind| is_hex(text, kind.digits()))
+    is_commit(text)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -221,8 +221,9 @@ pub(crate) fn is_hex(text: &str, len: usize) -> bool {
     text.len() == len && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
 }
 
+/// Git has the formats SHA-1 and SHA-256.
 pub fn is_commit(text: &str) -> bool {
-    super::etag::is_git_id(text)
+    is_hex(text, 40) || is_hex(text, 64)
 }
 
 /// Whether this may be an abbreviated commit.
