@@ -14,7 +14,8 @@ const EVICTED: [&str; 19] = [
 
 /// Each model has weights of its own, which the cache cannot take from another.
 fn files(name: &str) -> [(&'static str, Pattern); 3] {
-    let weights = Pattern::new(name.bytes().map(u64::from).sum(), 1_100_000);
+    let seed = name.bytes().fold(0, |seed: u64, byte| seed.wrapping_mul(31).wrapping_add(byte.into()));
+    let weights = Pattern::new(seed, 1_100_000);
     [
         ("config.json", Pattern::new(1, 70)),
         ("model.safetensors", weights),
@@ -285,7 +286,8 @@ fn eviction_spares_what_no_hub_has() {
     root.ok("mkdir own; echo tuned >own/model.safetensors; hfcache import own --as lab/own");
     root.ok("hfcache managed set --unused-for 1s --evict all");
     eventually("both are evicted", || {
-        root.ok("hfcache evict --unused-for 1s --yes >/dev/null 2>&1 || true; ls $R/blobs; hfcache ls --quiet | grep own || true").len() <= 40
+        root.run("hfcache evict --unused-for 1s --yes");
+        root.ok("ls $R/blobs; hfcache ls --quiet | grep own || true").is_empty()
     });
     assert_eq!(root.ok("cat $S/config.json $S/model.onnx | xargs"), "patched converted");
 
