@@ -226,6 +226,11 @@ impl<'a> BundleImport<'a> {
             import.tolerate(&id, planned)?;
         }
         import.plan_blobs()?;
+        for (id, _) in import.repos.iter().filter(|(_, planned)| planned.is_repair && planned.jobs.is_empty())
+        {
+            // Its owner may have let others in since, and it gets no content.
+            import.sessions.claims.entry(id.clone()).or_default().restriction = None;
+        }
         Ok(import)
     }
 

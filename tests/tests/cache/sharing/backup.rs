@@ -435,17 +435,10 @@ fn a_restore_keeps_paths_and_settings_and_can_be_repeated() {
     let models = [("acme/evicted", 10), ("acme/stored", 20), ("acme/offline", 30), ("acme/gone", 40)];
     let publish =
         |repos: &_| models.into_iter().for_each(|(repo, seed)| Hub::put(repos, repo, &weights(seed)));
-    let Some(site) = Site::new("paths-restored", 2, publish) else { return };
-    let [old, new] = [0, 1].map(|machine| Node { site: &site, machine });
-    for node in [&old, &new] {
-        shell(node, "root").ok(&format!(
-            "mount --bind {} /mnt; chmod 755 /mnt; mkdir -p $B
-             hfcache node init --data /var/lib/hfcache --mount /hf --no-run --managed --upstream $HUB; systemctl start hfcache",
-            site.dir("disk").display()
-        ));
-        wait_for_gateway(node);
-    }
-    let root = shell(&old, "root");
+    let Some(site) = Site::new("paths-restored", 1, publish) else { return };
+    site.start("--managed --upstream $HUB");
+    let login = |user| site.login(user, 0).after(TOOLS).after("B=~root/backup");
+    let (root, alice, bob) = (login("root"), login("alice").job(Pins::Hub2), login("bob"));
     let mut paths = vec![(root.ok("hfcache folder acme/evicted"), 10)];
     eventually("it is evicted", || {
         root.ok("hfcache evict --unused-for 1s --yes >/dev/null 2>&1 || true; hfcache ls --quiet").is_empty()
@@ -459,8 +452,8 @@ fn a_restore_keeps_paths_and_settings_and_can_be_repeated() {
     root.ok("hfcache pull acme/offline acme/gone; mkdir own; echo own >own/model.bin; hfcache import own --as lab/own");
     let own = root.ok("hfcache folder lab/own");
     site.hub.get("/_hide?repo=acme/gone&tokens=hf_other");
-    shell(&old, "alice").job(Pins::Hub2).ok(
-        "api \"api.create_repo('alice/run'); push('alice/run'); api.create_branch('alice/run', branch='dev')\"",
+    alice.ok(
+        "api \"api.create_repo('alice/run', private=True); push('alice/run'); api.create_branch('alice/run', branch='dev')\"",
     );
     root.ok("hfcache pull acme/gone || true; hfcache withdraw acme/suspect --reason 'is being examined'
              hfcache managed set --keep-usage off --evict nothing --curators librarians; hfcache trash retention 3d
@@ -469,7 +462,8 @@ fn a_restore_keeps_paths_and_settings_and_can_be_repeated() {
              hfcache warm lab/own --nodes 'gpu*' --keep; hfcache bundle create --backup -o $B/hfcache");
     let settings = root.ok(SETTINGS);
 
-    let (root, bob) = (shell(&new, "root"), shell(&new, "bob"));
+    root.ok("systemctl stop hfcache; rm -rf /var/lib/hfcache/*");
+    site.start("--managed --upstream $HUB");
     let downloads = site.hub.count("GET acme/stored/model.bin");
     root.sees("hfcache bundle import $B/hfcache --unsigned", "settings");
     assert_eq!(root.ok(SETTINGS), settings);
@@ -486,7 +480,7 @@ fn a_restore_keeps_paths_and_settings_and_can_be_repeated() {
     let next = root.json("hfcache bundle create --backup -o next --json");
     assert!(next["repositories"].to_string().contains("acme/gone"), "the last copy is saved again: {next}");
 
-    shell(&new, "alice").job(Pins::Hub2).ok("api \"api.delete_branch('alice/run', branch='dev')\"");
+    alice.ok("api \"api.delete_branch('alice/run', branch='dev'); api.update_repo_settings('alice/run', private=False)\"");
     root.ok("hfcache withdraw acme/suspect --undo; hfcache quota clear --uid alice; hfcache managed set --evict downloads
              hfcache rm lab/own --yes --force");
     let state = || {
@@ -498,4 +492,18 @@ fn a_restore_keeps_paths_and_settings_and_can_be_repeated() {
         "lab/own: what was removed since the backup stays removed",
     );
     assert_eq!(state(), before);
+    a_path_in_a_backup_of_release_0_4_0_works(&root, &weights(20)[1].1);
+}
+
+fn a_path_in_a_backup_of_release_0_4_0_works(root: &Login<'_>, weights: &Pattern) {
+    let commit = root.ok("cat $H/models--acme--stored/refs/main");
+    let path = serde_json::json!({ "commit": commit, "files": { "config.json": 300, "model.bin": 2 << 20 } });
+    let manifest = serde_json::json!({
+        "format_version": 3, "created": "2100-01-01T00:00:00Z", "tool": "hfcache 0.4.0", "backup_of": "cluster other",
+        "repositories": [], "parts": [], "records": [{ "kind": "model", "name": "acme/stored", "records": { "kept_path": path } }],
+    });
+    root.ok(&format!(
+        "hfcache rm acme/stored --yes --force; mkdir former; echo '{manifest}' >former/manifest.json; hfcache bundle import former --unsigned"
+    ));
+    assert_eq!(root.ok("sha256sum <$H/.by-name/acme/stored/model.bin | cut -c -64"), weights.sha256());
 }
