@@ -1,7 +1,9 @@
 //! What all requests of one client may use together: memory, and the threads of the endpoint. A task knows
 //! for whom it works, so that queues at any depth can let users take turns.
 
-use crate::slots::Uid;
+pub(crate) mod slots;
+
+use crate::budget::slots::Uid;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashMap;

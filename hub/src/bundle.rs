@@ -40,7 +40,7 @@ pub use create::{BundlePlan, blobs_of, parse_blobs};
 pub use download::{Downloader, Remote};
 pub use import::{BundleImport, ImportScope, RefChange};
 pub use manifest::{Bans, BundlePart, BundledFile, BundledRecords, BundledRepo, Manifest};
-pub use restored::Restored;
+pub use restored::RestoredSoFar;
 pub use scan::Chosen;
 pub use signature::{BundleKey, BundleSigner, generate_key};
 pub use verify::verify;

@@ -38,12 +38,12 @@ pub(crate) mod updates;
 pub(crate) mod upstream;
 pub(crate) mod visibility;
 
+use crate::budget::slots::Uid;
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::http::credentials::{LoginStep, Token, TokenHash, UpstreamCredentials};
 use crate::layout::record::Offer;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{Tree, parse_tree};
-use crate::slots::Uid;
 use crate::threads::compute;
 use bytes::Bytes;
 use error::{Cause, DownloadError};

@@ -16,7 +16,7 @@
 //! cache                   reads and changes repositories
 //! rules                   who may read, what may go, who pays, and what a name means
 //! xet  accounts  layout   names and formats
-//! budget  slots  threads  units
+//! budget  threads  units
 //! ```
 
 mod accounts;
@@ -34,7 +34,6 @@ mod load;
 mod managed;
 mod rules;
 mod server;
-mod slots;
 mod space;
 mod threads;
 mod units;
@@ -105,7 +104,7 @@ pub use managed::backup::RepoNames;
 pub use managed::convert::{Conversion, Examination};
 pub use managed::guests::Importer;
 pub use managed::removal::{RemovalPreview, Removed, Remover};
-pub use managed::restore::undo::RestoredRepo;
+pub use managed::restore::outcome::RestoredRepo;
 pub use managed::restore::{EntryRestore, RestoreOptions};
 pub use managed::sharing::Sharing;
 pub use managed::withdraw::{WithdrawOptions, WithdrawalReach};

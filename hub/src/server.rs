@@ -12,10 +12,10 @@ pub(crate) mod tls;
 
 use crate::api::Hub;
 use crate::budget::ClientId;
+use crate::budget::slots::Slots;
 use crate::cache::cluster::memory::programs::ClientProcess;
 use crate::http::connection::Connection;
 use crate::http::mounted::Mounted;
-use crate::slots::Slots;
 use crate::threads::compute;
 use admission::Gate;
 use futures::future::{BoxFuture, ready};

@@ -4,6 +4,7 @@
 
 use super::runs::Runs;
 use super::sets::shards_of;
+use crate::budget::slots::{Slots, Uid};
 use crate::cache::cluster::store::Store;
 use crate::gateway::error::DownloadError;
 use crate::gateway::interest::{Interest, Waiting};
@@ -12,7 +13,6 @@ use crate::gateway::relay::Relay;
 use crate::gateway::{FileRequest, GatewayClient};
 use crate::layout::paths::RESUMABLE;
 use crate::layout::repo_id::RepoId;
-use crate::slots::{Slots, Uid};
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_base::limits::MIB;
 use hfcache_base::seam::Clock;

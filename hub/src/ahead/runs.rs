@@ -1,6 +1,7 @@
 //! Downloads small files ahead of a job that asks for all of them in order, as `snapshot_download` does. Such a
 //! job has only a few requests in flight, and each waits for the Hub and then for the cluster.
 
+use crate::budget::slots::Uid;
 use crate::gateway::error::DownloadError;
 use crate::gateway::interest::Interest;
 use crate::gateway::message::WantedFile;
@@ -9,7 +10,6 @@ use crate::gateway::retry::{Retried, Retry};
 use crate::gateway::{FileRequest, GatewayClient};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
-use crate::slots::Uid;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hfcache_base::Result;

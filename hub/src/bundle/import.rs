@@ -8,7 +8,7 @@ use super::archive::ArchivedParts;
 use super::content::{Contents, Job, Sink, Source, read_range};
 use super::manifest::{BundledRepo, Manifest};
 use super::part::BLOCK;
-use super::restored::Restored;
+use super::restored::RestoredSoFar;
 use super::sessions::{OPEN_MAX, Sessions};
 use super::{Bundle, BundleProgress, explain_full, require_space};
 use crate::cache::add::{Addition, ImportOutcome, NewCommit, Unpublished};
@@ -64,7 +64,7 @@ pub struct ImportScope {
     /// what they lack of the backup was ended on purpose.
     pub is_repair: bool,
     /// Limits that to the repositories that an earlier import has completed. This one adds to them.
-    pub restored: Option<Restored>,
+    pub restored: Option<RestoredSoFar>,
 }
 
 /// What an import adds to one repository.
@@ -92,7 +92,7 @@ pub struct BundleImport<'a> {
     repos: BTreeMap<RepoId, Planned<'a>>,
     refs: Vec<RefChange>,
     update_refs: bool,
-    restored: Option<Restored>,
+    restored: Option<RestoredSoFar>,
     withheld: BTreeSet<RepoId>,
     losses: Mutex<Losses>,
     unpublished: Vec<(RepoId, Unpublished)>,

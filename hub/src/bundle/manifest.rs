@@ -4,11 +4,12 @@
 use super::cells::index_size;
 use super::part::{BLOCK, PartEntry, entry_name, parse_entry_name, part_name, part_number, part_size};
 use super::seal;
-use crate::cache::records::{FileSizes, Payers, Records};
+use crate::cache::records::{Payers, Records};
 use crate::layout::branch::BY_NAME;
 use crate::layout::etag::{ContentHash, HashKind, is_git_id};
 use crate::layout::managed::SiteRules;
 use crate::layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
+use crate::layout::tree::FileSizes;
 use crate::layout::tree::{RepoFile, Tree, directories_above};
 use crate::layout::weights::can_run_code;
 use crate::layout::withdrawal::Withdrawal;

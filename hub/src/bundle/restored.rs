@@ -14,12 +14,12 @@ use serde_json::{Value, json};
 const RESTORED: &str = ".restored";
 
 #[derive(Clone)]
-pub struct Restored {
+pub struct RestoredSoFar {
     cache: PlainCache,
     source: Value,
 }
 
-impl Restored {
+impl RestoredSoFar {
     pub fn new(cache: &PlainCache, manifest: &Manifest) -> Self {
         Self { cache: cache.clone(), source: json!([manifest.backup_of, manifest.generation]) }
     }

@@ -1,9 +1,9 @@
 //! What the cache needs from a file system.
 
-use super::records::FileSizes;
 use crate::layout::paths::FILES_MAX;
 use crate::layout::record::{Audience, CommitRecord};
 use crate::layout::repo_id::RepoId;
+use crate::layout::tree::FileSizes;
 use crate::layout::tree::RepoFile;
 use crate::layout::tree::Tree;
 use async_trait::async_trait;

@@ -113,6 +113,3 @@ impl Records {
         self.origins.get(commit).filter(|origin| self.payers.is_some() || bringer(origin).is_some())
     }
 }
-
-/// By their paths in a commit.
-pub(crate) type FileSizes = BTreeMap<String, u64>;

@@ -3,8 +3,8 @@
 use super::error::{Cause, DownloadError};
 use super::message::{Reply, Request, Requester};
 use super::retry::{CLIENT_TIME, Retried, Retry};
+use crate::budget::slots::Slots;
 use crate::cache::cluster::store::Store;
-use crate::slots::Slots;
 use crate::threads::run_on;
 use bytes::Bytes;
 use futures::future::join_all;

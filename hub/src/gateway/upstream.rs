@@ -26,10 +26,10 @@ pub(super) mod window;
 
 use super::error::DownloadError;
 use super::retry::DOWNLOAD_TIMEOUT;
+use crate::budget::slots::{Slot, Slots, Uid};
 use crate::http::credentials::{Token, TokenHash};
 use crate::layout::managed::SiteRules;
 use crate::layout::repo_id::RepoId;
-use crate::slots::{Slot, Slots, Uid};
 use crate::threads::within_descriptors;
 use data_encoding::BASE64;
 use faults::{Faults, UpstreamFault};

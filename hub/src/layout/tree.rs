@@ -10,6 +10,9 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
+/// By their paths in a commit.
+pub(crate) type FileSizes = BTreeMap<String, u64>;
+
 /// The version of [`KnownTree`] that clients write.
 const TREE_VERSION: u32 = 1;
 

@@ -3,9 +3,10 @@
 //! and asks an [`EntryRestore`] about them.
 
 mod check;
+pub(crate) mod outcome;
 mod refill;
 mod trashed;
-pub(crate) mod undo;
+mod undo;
 
 use super::ManagedWriter;
 use crate::layout::paths::{PINS, SNAPSHOTS};
@@ -14,8 +15,8 @@ use check::RestoreCheck;
 use hfcache_base::access::User;
 use hfcache_base::meta::{Attr, FileKind, Trashed};
 use hfcache_base::{Error, Kind, Result};
+use outcome::RestoredRepo;
 use std::collections::BTreeSet;
-use undo::RestoredRepo;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RestoreOptions {

@@ -24,7 +24,7 @@ const ACYCLIC: [&str; 9] = ["base", "cli", "files", "fuse", "hub", "net", "node"
 const FOLDER_CYCLES: [&str; 4] = ["files", "net", "raft", "storage"];
 /// The modules of `hub`, from the top. Each imports only those after it.
 const HUB_LAYERS: &str = "fuzz server api upload bundle load ahead managed gateway wanted space usage http cache rules \
-                          xet accounts layout budget slots threads units";
+                          xet accounts layout budget threads units";
 /// Names that public types of several crates share, and why.
 const SHARED_NAMES: [(&str, &str); 5] = [
     (

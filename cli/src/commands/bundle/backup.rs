@@ -4,7 +4,7 @@ use crate::commands::cache::node_with_cache;
 use crate::commands::cache::stored::is_in_cluster;
 use crate::commands::prelude::*;
 use hfcache_base::{Error, Kind};
-use hfcache_hub::bundle::{BackupNode, Bans, Manifest, Restored};
+use hfcache_hub::bundle::{BackupNode, Bans, Manifest, RestoredSoFar};
 use hfcache_hub::{PlainCache, RepoId, RepoNames, Restriction};
 use hfcache_node::handlers::cache::backup::{AskForBackup, BAN_PARTS, BackupAnswer, BackupQuestion};
 use hfcache_node::handlers::cache::settings::Setting;
@@ -44,7 +44,7 @@ pub fn identify(cache: &PlainCache) -> Result<(String, Option<NodeOfBackup>)> {
 pub struct Takeover<'a> {
     pub client: &'a Client,
     pub manifest: &'a Manifest,
-    pub restored: &'a Restored,
+    pub restored: &'a RestoredSoFar,
 }
 
 impl Takeover<'_> {

@@ -8,7 +8,9 @@ use crate::commands::cache::stored::is_in_cluster;
 use crate::commands::cache::{describe_not_moved, for_import, managed};
 use crate::commands::client::NodeChoice;
 use crate::commands::prelude::*;
-use hfcache_hub::bundle::{Bundle, BundleArchive, BundleImport, ImportScope, Manifest, RefChange, Restored};
+use hfcache_hub::bundle::{
+    Bundle, BundleArchive, BundleImport, ImportScope, Manifest, RefChange, RestoredSoFar,
+};
 use hfcache_hub::{HUB, PlainCache, RepoAt, RepoId};
 use hfcache_node::handlers::cache::backup::{AskForBackup, BackupQuestion};
 use hfcache_node::handlers::cache::changes::Action;
@@ -177,7 +179,7 @@ impl ImportBundle {
         let removed = node.client.ask(AskForBackup { question })?.repos;
         let (source, generation) = cluster_of(&node.client)?;
         scope.restored =
-            (!manifest.is_backup_of(&source, generation)).then(|| Restored::new(cache, manifest));
+            (!manifest.is_backup_of(&source, generation)).then(|| RestoredSoFar::new(cache, manifest));
         let Some(named) = &scope.named else {
             scope.is_repair = !self.update_refs;
             return Ok(ImportScope { removed, ..scope });

@@ -106,7 +106,13 @@ fn decide(
 impl EvictCommand {
     pub fn run(self) -> Result<u8> {
         let cache = self.options.open()?;
-        let repos = scan(&select(&cache, &[])?);
+        let node = managed(&cache)?;
+        let mut repos = scan(&select(&cache, &[])?);
+        if node.is_some() {
+            // What root has put into a snapshot stays.
+            let revisions = repos.iter_mut().flat_map(|repo| &mut repo.revisions);
+            revisions.for_each(|revision| revision.files.retain(|file| file.etag.is_some()));
+        }
         let unused_for = self.unused_for.unwrap_or(UNUSED_FOR);
         let client = node_of(cache.path()).map(|node| Client { data: Some(node.data), json: false });
         let in_use = match client.as_ref().map(|client| client.ask(GetReposInUse::default())) {
@@ -121,7 +127,7 @@ impl EvictCommand {
         };
         let rules = EvictionRules { now: now(), free: self.free, unused_for, uploads: self.uploads };
         let remover = Remover::Evict { unused_for, uploads: self.uploads };
-        let decisions = decide(&repos, &rules, &in_use, managed(&cache)?.as_ref(), remover);
+        let decisions = decide(&repos, &rules, &in_use, node.as_ref(), remover);
         let mut removals = Vec::new();
         for repo in repos {
             let of_repo =

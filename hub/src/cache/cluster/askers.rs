@@ -3,10 +3,10 @@
 
 use super::entries::if_found;
 use super::store::Store;
+use crate::budget::slots::Uid;
 use crate::layout::paths::{SNAPSHOTS, TREES};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::weights::{Format, WeightSet};
-use crate::slots::Uid;
 use hfcache_base::{InodeId, Result};
 
 /// On the directory `trees`, followed by the ID of a user, or by [`EVERYBODY`]. Without any such attribute,

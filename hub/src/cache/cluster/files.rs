@@ -4,6 +4,7 @@ use super::content::Content;
 use super::entries::if_found;
 use super::store::{CONCURRENCY, FILE_MODE, Store};
 use crate::budget::current_user;
+use crate::budget::slots::Slots;
 use crate::cache::io::{CacheIndex, CacheIo, Locked, Stat};
 use crate::cache::policy::CachePolicy;
 use crate::cache::repo::Repo;
@@ -14,7 +15,6 @@ use crate::layout::paths::{
 };
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{Tree, parse_tree};
-use crate::slots::Slots;
 use crate::threads::{LONG_INPUT, compute};
 use async_trait::async_trait;
 use futures::future::{BoxFuture, try_join_all};

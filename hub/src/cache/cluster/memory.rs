@@ -2,6 +2,7 @@
 
 pub(crate) mod programs;
 
+use crate::budget::slots::Uid;
 use crate::layout::etag::{Deserved, HashKind};
 use crate::layout::managed::{ManagedSettings, SiteRules};
 use crate::layout::paths::TREE_MAX;
@@ -9,7 +10,6 @@ use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
 use crate::layout::withdrawal::Withdrawn;
 use crate::rules::entry::Rules;
-use crate::slots::Uid;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use hfcache_base::meta::{Attr, Timestamp};

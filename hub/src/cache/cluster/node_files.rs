@@ -3,7 +3,7 @@
 
 use super::memory::{Memory, is_same_content};
 use crate::budget::current_user;
-use crate::slots::Slots;
+use crate::budget::slots::Slots;
 use crate::threads::{run_on, task_failed};
 use bytes::Bytes;
 use futures::FutureExt;

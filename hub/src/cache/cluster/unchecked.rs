@@ -4,9 +4,9 @@
 
 use super::entries::if_found;
 use super::store::Store;
+use crate::budget::slots::Uid;
 use crate::layout::paths::{BLOBS, RESUMABLE};
 use crate::layout::repo_id::RepoId;
-use crate::slots::Uid;
 use hfcache_base::access::NOBODY;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{InodeId, Result};

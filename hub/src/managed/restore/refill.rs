@@ -1,7 +1,7 @@
 //! Undoes an eviction: absent blobs get back the bytes that the trash has for them.
 
 use super::check::RestoreCheck;
-use super::undo::{LOST, NO_SPACE, RestoredRepo};
+use super::outcome::{LOST, NO_SPACE, RestoredRepo};
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::store::Store;
 use crate::cache::cluster::trash::TrashEntry;

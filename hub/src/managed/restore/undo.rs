@@ -4,6 +4,7 @@
 //! can still stay away. Its links, branches and origin are read beforehand, and written anew if they are lost.
 
 use super::check::RestoreCheck;
+use super::outcome::{LOST, NO_SPACE, RestoredRepo};
 use super::refill::Refill;
 use super::trashed::{
     Removal, commit_of, emptied_meanwhile, find_removal, former_readers, is_in, is_private_download,
@@ -23,31 +24,6 @@ use hfcache_base::access::User;
 use hfcache_base::meta::{FileKind, Timestamp};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet};
-
-pub(super) const NO_SPACE: &str = "the cache has no space for it; make room, and repeat the command";
-pub(super) const LOST: &str = "it was deleted from the trash while this command ran";
-
-/// What has come back, or would.
-#[derive(Debug, Default)]
-pub struct RestoredRepo {
-    /// Also links.
-    pub files: u64,
-    pub directories: u64,
-    pub bytes: u64,
-    /// What could not come back, by its path in the cache, and why.
-    pub failed: Vec<(String, String)>,
-    /// The repositories of which nothing may come back, and why.
-    pub refused: Vec<(RepoId, String)>,
-}
-
-impl RestoredRepo {
-    pub(super) fn add(&mut self, other: Self) {
-        self.files += other.files;
-        self.directories += other.directories;
-        self.bytes += other.bytes;
-        self.failed.extend(other.failed);
-    }
-}
 
 /// Whether a path is neither a blob nor in a folder. A blob only comes back for a commit that needs it. A
 /// folder has second names for blobs, and is made again when somebody asks for it.

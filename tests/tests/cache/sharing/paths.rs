@@ -284,12 +284,13 @@ fn eviction_spares_what_no_hub_has() {
     let root = with_paths(&site, "root", "patched");
     root.ok("rm $S/config.json; echo patched >$S/config.json; echo converted >$S/model.onnx");
     root.ok("mkdir own; echo tuned >own/model.safetensors; hfcache import own --as lab/own");
-    root.ok("hfcache managed set --unused-for 1s --evict all");
+    root.ok("hfcache managed set --unused-for 1s");
     eventually("both are evicted", || {
-        root.run("hfcache evict --unused-for 1s --yes");
+        root.run("hfcache evict --unused-for 1s --uploads --yes");
         root.ok("ls $R/blobs; hfcache ls --quiet | grep own || true").is_empty()
     });
     assert_eq!(root.ok("cat $S/config.json $S/model.onnx | xargs"), "patched converted");
+    assert_eq!(root.ok("hfcache evict --unused-for 1s --uploads --dry-run --quiet"), "");
 
     root.ok("hfcache managed set --unused-for 1h");
     root.refused("cat /hf/hub/.by-name/lab/own/model.safetensors", "No such file");

@@ -4,12 +4,12 @@
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::store::{CONCURRENCY, Store};
 use crate::cache::io::{CacheIo, random_suffix};
-use crate::cache::records::FileSizes;
 use crate::cache::repo::Repo;
 use crate::layout::branch::{BY_NAME, MAIN, needed};
 use crate::layout::paths::{BLOBS, NOTES, RECORD_MAX, RepoLock, TREE_MAX, split_last};
 use crate::layout::record::{CommitRecord, RECORD};
 use crate::layout::repo_id::{RepoId, is_commit};
+use crate::layout::tree::FileSizes;
 use crate::layout::tree::RepoFile;
 use crate::rules::readers::Readers;
 use crate::threads::compute;
