@@ -21,7 +21,7 @@ const THEMES: [&str; 25] = [
     "Commit,Import,Load,Evict,Policy,Capacity,Wait,Remove,Restore,Move",
     "Publish,Load,Evict,Wait,Capacity,Remove,MoveIn",
     "Publish,Load,Evict,Wait,Allow,Import,Overlap",
-    "Publish,Commit,Load,Lose,Pin,Import,MoveIn,Overlap",
+    "Publish,Commit,Load,Lose,Reconnect,Pin,Import,MoveIn,Overlap",
     "Publish,Allow,Forget,Load,Import,Open,Close,Capacity,Evict,Wait",
     "Create,Commit,Remove,Prune,Squash,Private,Restore,EmptyTrash",
     "Commit,Load,Open,Close,Wait,Prune,Squash,Compress",
@@ -42,6 +42,10 @@ const THEMES: [&str; 25] = [
     "Publish,Load,Lock,Locked,Evict,Remove,Wait,Rename,Overlap",
     "Commit,Branch,DeleteBranch,Tag,DeleteTag,Lock,Locked,Move,Squash,Overlap",
 ];
+
+/// How a job comes back to a commit that it has used.
+const SAVED: [Door; 5] =
+    [Door::View, Door::Mount, Door::Path(Way::Folder), Door::Path(Way::ByName), Door::Job];
 
 /// One of these, each as often as its weight says.
 fn among<T: Clone + Debug + 'static>(choices: &[(u32, T)]) -> BoxedStrategy<T> {
@@ -105,7 +109,7 @@ impl Swarm {
                 select(&[Door::View, Door::Mount, Door::Path(Way::Folder), Door::Path(Way::ByName)][..]);
             Union::new_weighted(vec![(5, by_name), (4, by_path)])
         };
-        let saved = select(&[Door::View, Door::Mount, Door::Path(Way::Folder)][..]);
+        let saved = select(&SAVED[..]);
         let lasting = select(&[Door::Endpoint, Door::View, Door::Mount][..]);
         let locked = select(&[Door::Endpoint, Door::Job, Door::View, Door::Path(Way::ByName)][..]);
         let approval = weighted(0.8, select(&[Approval::Auto, Approval::Manual][..]));
@@ -164,9 +168,9 @@ impl Swarm {
                 200,
                 vec![(2, (changes(), weighted(0.4, anybody())).prop_map(|(a, b)| Op::MoveIn(a, b)).boxed())],
             ),
-            (150, vec![(2, rev().prop_map(Op::Lose).boxed())]),
+            (200, vec![(3, rev().prop_map(Op::Lose).boxed()), (1, just(Op::Reconnect))]),
             (500, vec![(3, weighted(0.4, rev()).prop_map(Op::Remove).boxed())]),
-            (200, vec![(2, rev().prop_map(Op::Evict).boxed())]),
+            (300, vec![(3, rev().prop_map(Op::Evict).boxed())]),
             (300, vec![(2, (1..3_usize).prop_map(Op::Prune).boxed())]),
             (450, vec![(3, weighted(0.25, 0..4_usize).prop_map(Op::Restore).boxed())]),
             (200, vec![(2, just(Op::EmptyTrash))]),
@@ -362,14 +366,20 @@ pub fn histories(
         if !has_gateway(&steps) {
             steps.retain(|step| !matches!(step.3, Op::Kill(..)));
         }
-        // What was just used cannot be evicted, so every other attempt comes after a pause.
-        let mut pauses = [true, false].into_iter().cycle();
+        // Only what is here and was not just used can be evicted, so most attempts come after a load and a pause.
+        // The path is used one step later.
+        let mut doors = SAVED.into_iter().cycle();
+        let mut loaders = [Some(Who::Alice), Some(Who::Bob), None].into_iter().cycle();
         for at in (1..steps.len()).rev() {
-            if matches!(steps[at].3, Op::Evict(_))
+            if let Step(_, node, name, Op::Evict(rev)) = steps[at]
                 && !steps[at - 1].3.is_modifier()
-                && pauses.next() == Some(true)
+                && let Some(who) = loaders.next().flatten()
             {
-                steps.insert(at, Step(Who::Root, Node::Replica, steps[at].2, Op::Wait(16)));
+                let path = doors.next().map(|door| Op::Load(Rev::Gone(at), File::Weights, door));
+                let later = steps.len().min(at + 2);
+                steps.splice(later..later, path.map(|op| Step(who, node, name, op)));
+                let load = Op::Load(rev, File::Weights, Door::Job);
+                steps.splice(at..at, [load, Op::Wait(17)].map(|op| Step(who, node, name, op)));
             }
         }
         // Only jobs wait for another gateway.

@@ -100,6 +100,7 @@ fn together(steps: &[Step]) -> usize {
                     | Op::Close
                     | Op::Recover
                     | Op::Upgrade
+                    | Op::Reconnect
                     | Op::Lock(_)
             )
     };
@@ -296,6 +297,7 @@ impl Player<'_> {
             || self.states[0].has_redirects()
             || actions.iter().any(|action| {
                 matches!(action.op, Op::Wait(_) | Op::Capacity(_) | Op::Upgrade | Op::Rename(_))
+                    || matches!(action.op, Op::Lose(_) | Op::Reconnect)
             })
         {
             return Name::ALL.into();

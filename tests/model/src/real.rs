@@ -249,7 +249,7 @@ impl Site for RealSite {
 
     /// The client sends no commit that changes nothing, and without a removal, `trash restore` takes single files.
     /// `evict` cannot name a commit. A transfer of a file this small does not stay open. Root is only known at the address for jobs, because it could
-    /// be a proxy. The tests of upgrades use the real programs of earlier releases. A lock file needs a new process, and
+    /// be a proxy. The tests of upgrades use the real programs of earlier releases. A disk only returns with a restart. A lock file needs a new process, and
     /// an import that leaves out a denied file reports a failure.
     fn can(&self, Action { who, op, is_exact, .. }: &Action, changes_nothing: bool) -> bool {
         let is_unknown =
@@ -258,7 +258,7 @@ impl Site for RealSite {
             && !is_unknown
             && !matches!(op, Op::Lock(_) | Op::Deny(_, Some(_)))
             && (*is_exact || !matches!(op, Op::Evict(_)))
-            && !matches!(op, Op::Open(_, _, Door::Endpoint) | Op::Slow | Op::Upgrade)
+            && !matches!(op, Op::Open(_, _, Door::Endpoint) | Op::Slow | Op::Upgrade | Op::Reconnect)
     }
 
     async fn perform(&self, action: &Action) -> Outcome {

@@ -159,6 +159,8 @@ pub struct Repo {
     dropped: BTreeSet<(File, u8)>,
     /// The part of it that must be in the trash.
     trashed: BTreeSet<(File, u8)>,
+    /// Content that was lost here, and that nothing has removed or evicted since.
+    lost: BTreeSet<(File, u8)>,
     /// An eviction may have come after its last removal, so that a restore is about that.
     is_eviction_last: bool,
     /// This step has only looked at its files, and nothing else is under way.

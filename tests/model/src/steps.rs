@@ -110,8 +110,10 @@ pub enum Op {
     /// The repository and the file that the rules of the cluster deny.
     Deny(Option<Name>, Option<File>),
     Compress,
-    /// The weights of a revision cannot be read, until the cache has replaced them or else their disk is back.
+    /// The weights of a revision cannot be read, and the cache tries to replace them.
     Lose(Rev),
+    /// The disks with all that was lost are back.
+    Reconnect,
     /// A history with this step has no gateway.
     Isolate,
     /// All nodes restart, and find the cache as the last release would have left it.
@@ -135,7 +137,7 @@ impl Op {
         self.is_setting()
             || self.is_modifier()
             || matches!(self, Self::Finish | Self::Close | Self::EmptyTrash | Self::Compress | Self::Wait(_))
-            || matches!(self, Self::Damage | Self::Break | Self::Stall | Self::Upgrade)
+            || matches!(self, Self::Damage | Self::Break | Self::Stall | Self::Upgrade | Self::Reconnect)
     }
 
     pub const fn is_setting(&self) -> bool {

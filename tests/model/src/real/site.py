@@ -32,7 +32,6 @@ from huggingface_hub import (
 
 TOP = Path("/run/site")
 PROGRAM = TOP / "hfcache"
-AWAY = TOP / "away"
 PORTS = {"Replica": (7946, 8610), "Light": (7956, 8611)}
 SETTINGS = ["hub.recheck=2s", "hub.timeout=30s", 'hub.deny_files=["*.bin"]']
 
@@ -229,25 +228,25 @@ class User:
         self.command([*command, "--yes"])
 
     def lose(self, mark):
-        """Takes away the shards that have this text, and lets the cluster notice that."""
+        """Deletes the shards that have this text, and lets the cluster notice that. It does not look into the trash."""
+        self.command(["trash", "empty", "--yes"])
         for shard in (TOP / "Replica/data/shards").rglob("*"):
-            if shard.is_file() and mark.encode() in shard.read_bytes():
-                away = AWAY / shard.relative_to(TOP)
-                away.parent.mkdir(parents=True, exist_ok=True)
-                shard.rename(away)
+            with contextlib.suppress(FileNotFoundError):
+                if shard.is_file() and mark.encode() in shard.read_bytes():
+                    shard.unlink()
         with contextlib.suppress(CommandError):
             self._command("fsck")
 
     def mend(self, path):
-        """Reads a lost file, and then puts its shards back."""
         try:
             self._run("cat", self.mount / path)
         except CommandError:
-            return {"is_incomplete": True}
-        finally:
-            for shard in [shard for shard in AWAY.rglob("*") if shard.is_file()]:
-                shard.rename(TOP / shard.relative_to(AWAY))
-            self._command("fsck")
+            try:
+                why = self._command("why", self.mount / path)
+            except CommandError as error:
+                why = str(error)
+            return {"is_incomplete": True, "text": why}
+        return {}
 
     def open(self, path):
         self.file = (self.mount / path).open()

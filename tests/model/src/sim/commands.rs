@@ -29,7 +29,9 @@ impl Parts {
                 );
                 self.lost.set(&[self.mount.find(Who::Root, &blob).await?.ino]).await?;
                 self.lost.mend_all(true).await?;
-                report.is_incomplete = self.lost.exist().await?;
+                report.is_incomplete = self.observer.stored.find(Who::Root, &blob).await?.is_absent();
+            }
+            Op::Reconnect => {
                 self.lost.set(&[]).await?;
                 self.lost.mend_all(false).await?;
                 ensure!(!self.lost.exist().await?, "a file that can be read still counts as lost");

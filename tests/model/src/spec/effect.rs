@@ -366,6 +366,8 @@ impl Model {
                 self.doubt_trash(&[*other]);
             }
             Op::Recover => self.recover(name),
+            Op::Lose(_) => self.lose(action),
+            Op::Reconnect => self.reconnect(),
             Op::Load(_, file, Door::Path(way)) => {
                 let id = report.commit.clone().unwrap_or_default();
                 self.arrive(name, &id);

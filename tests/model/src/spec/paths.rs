@@ -55,9 +55,11 @@ impl Repo {
 
     /// Takes the bytes that only evicted commits have, and returns them.
     pub(super) fn drop_unused(&mut self) -> BTreeSet<(File, u8)> {
-        let stored = self.commits.values().filter(|commit| !commit.is_evicted).flat_map(Commit::named);
-        let unused = &self.contents() - &stored.collect();
+        let stored =
+            self.commits.values().filter(|commit| !commit.is_evicted).flat_map(Commit::named).collect();
+        let unused = &self.contents() - &stored;
         self.drop_bytes(&unused);
+        self.lost = &self.lost & &stored;
         unused
     }
 }
@@ -82,12 +84,30 @@ impl Model {
         self.disturb(name);
     }
 
-    /// The state while the weights of a `Lose` cannot be read. Repositories with equal content share its data.
+    /// Repositories with equal content share its data. The next look shows which have got it back.
+    pub(super) fn lose(&mut self, loss: &Action) {
+        let lost = loss.files.iter().map(|(file, version)| (*file, *version)).collect();
+        for repo in &mut self.repos {
+            repo.lost.extend(&repo.contents() & &lost);
+            repo.drop_bytes(&lost);
+        }
+        self.doubt_trash(&Name::ALL);
+    }
+
     pub(super) fn during_loss(&self, loss: &Action) -> Self {
         let mut next = self.clone();
-        let lost = loss.files.iter().map(|(file, version)| (*file, *version)).collect();
-        next.repos.iter_mut().for_each(|repo| repo.drop_bytes(&lost));
+        next.lose(loss);
         next
+    }
+
+    pub(super) fn reconnect(&mut self) {
+        for repo in &mut self.repos {
+            let lost = std::mem::take(&mut repo.lost);
+            for commit in repo.commits.values_mut().filter(|commit| !commit.is_evicted) {
+                let back = commit.named().filter(|content| lost.contains(content));
+                commit.gain(Vec::from_iter(back.map(|(file, _)| file)));
+            }
+        }
     }
 
     /// A load by path is a download if its file is not there.
@@ -118,7 +138,9 @@ impl Model {
     pub(super) fn may_download(&self, action: &Action) -> bool {
         match action.op {
             Op::Load(_, _, door) => door.is_online(),
-            Op::Open(..) | Op::Pin(_) | Op::Hold(_) => self.repo(self.target(action)).has_absent_files(),
+            Op::Open(..) | Op::Close | Op::Pin(_) | Op::Hold(_) => {
+                self.repo(self.target(action)).has_absent_files()
+            }
             _ => false,
         }
     }
@@ -213,8 +235,8 @@ impl Model {
                 .ever(name)
                 .flat_map(|hub| &hub.commits)
                 .any(|(_, files)| files.get(&file) == Some(&content.1));
-            // A gateway also takes what everybody may read.
-            let has_source = is_published || self.is_elsewhere(action.who, content);
+            let has_source =
+                is_published || self.is_elsewhere(action.who, content) || repo.lost.contains(&content);
             v.never_if(!has_source, Privacy, "a hash does not give the content");
             self.judge_return(v, action, content);
         }
@@ -232,7 +254,9 @@ impl Model {
 
     /// Whether nothing that has begun earlier can still bring a file of this repository.
     pub(super) fn is_quiet(&self, name: Name) -> bool {
-        !self.may_be_growing(name) && self.repo(name).touched.is_none_or(|at| at + MEMORY < self.began)
+        !self.may_be_growing(name)
+            && self.repo(name).lost.is_empty()
+            && self.repo(name).touched.is_none_or(|at| at + MEMORY < self.began)
     }
 
     /// `.by-name` shows the commit that it has shown, or follows `main`.

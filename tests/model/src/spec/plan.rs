@@ -112,6 +112,7 @@ impl Model {
                 let at = repo.commits.get(&action.revision);
                 action.is_exact = at.is_some_and(|at| at.present.len() == at.files.len());
             }
+            Op::Lose(_) if !self.sending.is_empty() => return None,
             // A removal or a crash in the middle would find the file under another name.
             Op::Lose(rev) => {
                 let id = commit(rev)
@@ -165,6 +166,10 @@ impl Model {
                 let (who, job) = self.jobs.get_key_value(&who).or(self.jobs.iter().next())?;
                 (action.who, action.node, action.name) = (*who, job.node, job.name);
             }
+            Op::Reconnect => {
+                let has_lost = self.repos.iter().any(|repo| !repo.lost.is_empty());
+                (action.who, action.node) = has_lost.then_some((Who::Root, Node::Replica))?;
+            }
             Op::Alias(_) if repo.commits.is_empty() => return None,
             Op::Recover => {
                 let is_busy = self.jobs.values().any(|job| job.name == target) || !self.sending.is_empty();
@@ -178,6 +183,13 @@ impl Model {
             }
             Op::Publish(changes) if changes.iter().any(|(file, _)| *file == File::Escape) => return None,
             _ => {}
+        }
+        // The paths of absent files would be rare otherwise.
+        if let Op::Load(Rev::Gone(_), file, _) | Op::Look(Rev::Gone(_), file) = &mut action.op
+            && let Some(commit) = repo.meaning(&action.revision).map(|id| &repo.commits[id])
+            && !commit.absent.contains(file)
+        {
+            *file = commit.absent.last().copied().unwrap_or(*file);
         }
         if op.is_command() {
             action.name = target;
@@ -239,6 +251,7 @@ impl Op {
             Self::Import(_)
                 | Self::MoveIn(..)
                 | Self::Lose(_)
+                | Self::Reconnect
                 | Self::Remove(_)
                 | Self::Evict(_)
                 | Self::Prune(_)

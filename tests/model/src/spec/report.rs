@@ -57,7 +57,9 @@ impl Model {
             Op::Lose(_) => {
                 let lost = action.files.iter().map(|(file, version)| (*file, *version));
                 let is_right = !report.is_incomplete || !self.during_loss(action).must_return(action, lost);
-                require(is_right, Durability, "a gateway replaces what is lost", got)
+                require(is_right, Durability, "a gateway replaces what is lost", || {
+                    String::from_utf8_lossy(report.bytes.as_deref().unwrap_or_default()).into_owned()
+                })
             }
             Op::Load(_, file, door) => {
                 let id = report.commit.as_deref().unwrap_or_default();

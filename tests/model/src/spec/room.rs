@@ -31,7 +31,10 @@ impl Op {
             self,
             Self::Private(true) | Self::Reject(_) | Self::Share(_, false) | Self::Unpin | Self::Close
         ) && !matches!(self, Self::Delete | Self::Remove(_) | Self::Evict(_) | Self::Prune(_))
-            && !matches!(self, Self::Wait(_) | Self::Compress | Self::EmptyTrash | Self::Upgrade)
+            && !matches!(
+                self,
+                Self::Wait(_) | Self::Compress | Self::EmptyTrash | Self::Upgrade | Self::Reconnect
+            )
             && !matches!(self, Self::Withdraw | Self::Reinstate | Self::Lock(_) | Self::Look(..))
             && !self.is_upstream()
             && !self.is_setting()

@@ -5,8 +5,8 @@ use super::judgement::Verdict;
 use super::limits::*;
 use super::upstream::HubRepo;
 use super::{
-    Action, Commit, Meanwhile, Model, NOTICE, Outcome, Readers, Source, UNUSED_FOR, Violation, may_change,
-    require,
+    Action, Commit, Job, Meanwhile, Model, NOTICE, Outcome, Readers, Source, UNUSED_FOR, Violation,
+    may_change, require,
 };
 use crate::steps::{Access, Door, File, Files, HEADS, Name, Op, Place, Policy, Ref, TAGS, Via, Who};
 use std::collections::BTreeSet;
@@ -107,7 +107,7 @@ impl Model {
             Op::Withdraw | Op::Reinstate | Op::Lock(_) => return v,
             Op::Load(_, file, Door::Path(way)) => self.judge_path(&mut v, action, *file, *way),
             Op::Look(_, file) => self.judge_look(&mut v, action, *file),
-            Op::Lose(_) => return v,
+            Op::Lose(_) | Op::Reconnect => return v,
             Op::Import(_) if !may_change(*who, name) => {
                 let offers =
                     |hub: &HubRepo| hub.access == Access::Public && hub.files(&action.revision).is_some();
@@ -128,6 +128,8 @@ impl Model {
             Op::Close => {
                 v.is_pointless_if(!self.jobs.contains_key(who));
                 v.may_fail_if(self.jobs.get(who).is_some_and(|job| job.commit.is_none()), CHANGED_MEANWHILE);
+                let is_lost = |job: &Job| job.is_lost && !repo.contents().contains(&job.content);
+                v.may_fail_if(self.jobs.get(who).is_some_and(is_lost), NO_SOURCE);
             }
             Op::Write(place) => {
                 v.never_if(*place == Place::Published, Integrity, "no user changes a published file");

@@ -80,3 +80,12 @@ fn a_load_outlasts_a_loss() {
         }
     }
 }
+
+#[test]
+fn a_lost_upload_comes_back_with_its_disk_or_another_upload() {
+    let upload = || hub(Commit(Main, vec![(Weights, Some(0))], Via::Lfs));
+    for mend in [hub(Reconnect), upload()] {
+        let lost = [hub(Create(None)), upload(), hub(Lose(Named(Main))), path(Bob, BY_NAME)];
+        loads(&[&lost[..], &[mend, path(Bob, BY_NAME)]].concat(), &[false, true]);
+    }
+}
