@@ -437,7 +437,7 @@ fn a_restore_keeps_paths_and_settings_and_can_be_repeated() {
         |repos: &_| models.into_iter().for_each(|(repo, seed)| Hub::put(repos, repo, &weights(seed)));
     let Some(site) = Site::new("paths-restored", 1, publish) else { return };
     site.start("--managed --upstream $HUB");
-    let login = |user| site.login(user, 0).after(TOOLS).after("B=~root/backup");
+    let login = |user| site.login(user, 0).after(TOOLS).after("B=/var/home/root/backup");
     let (root, alice, bob) = (login("root"), login("alice").job(Pins::Hub2), login("bob"));
     let mut paths = vec![(root.ok("hfcache folder acme/evicted"), 10)];
     eventually("it is evicted", || {
