@@ -228,12 +228,17 @@ class User:
         self.command([*command, "--yes"])
 
     def lose(self, mark):
-        """Deletes the shards that have this text, and lets the cluster notice that. It does not look into the trash."""
+        """Deletes the shards that have this text, and waits until the cluster has noticed that."""
+        # It does not notice what the trash loses.
         self.command(["trash", "empty", "--yes"])
         for shard in (TOP / "Replica/data/shards").rglob("*"):
             with contextlib.suppress(FileNotFoundError):
                 if shard.is_file() and mark.encode() in shard.read_bytes():
                     shard.unlink()
+        asked = time.time_ns()
+        self._command("scrub", "start")
+        while not asked <= (scrub := self.command(["scrub", "status"])[0]["scrub"])["begun"] <= (scrub["ended"] or 0):
+            time.sleep(0.1)
         with contextlib.suppress(CommandError):
             self._command("fsck")
 

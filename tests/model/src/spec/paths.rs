@@ -23,6 +23,11 @@ impl Commit {
         !self.present.is_empty() || !self.absent.is_empty()
     }
 
+    /// Whether it is an evicted download that was never private. A gate on the Hub hides no names.
+    pub(super) fn is_only_names(&self) -> bool {
+        self.is_evicted && self.source == Source::Download
+    }
+
     /// The contents that it has paths for, whether their bytes are here or not.
     fn named(&self) -> impl Iterator<Item = (File, u8)> {
         self.files.iter().filter(|(file, _)| self.has_path(**file)).map(|(file, version)| (*file, *version))
@@ -39,6 +44,10 @@ impl Repo {
     pub(super) fn by_name(&self) -> Option<&String> {
         let main = self.meaning("main");
         main.filter(|id| self.commits[*id].source == Source::Upload).or(self.meaning(BY_NAME)).or(main)
+    }
+
+    fn has_uploads(&self) -> bool {
+        self.commits.values().any(|commit| commit.source == Source::Upload)
     }
 
     pub(super) fn has_absent_files(&self) -> bool {
@@ -168,7 +177,6 @@ impl Model {
         v.may_fail_if(repo.readers != Readers::All && !upstream.serves(*who, self.began), RATE_LIMIT);
         v.may_fail_if(upstream.may_pause(self.began), DAMAGED_TWICE);
         v.may_fail_if(file == File::Pickle, DENIED_FILE);
-        v.may_fail_if(repo.commits.values().any(|old| old.source == Source::Upload), UPLOAD_HIDES);
     }
 
     /// Whether a gateway certainly gets this file of a public commit.
@@ -180,6 +188,7 @@ impl Model {
         let mut v = Verdict::default();
         self.judge_download(&mut v, action, name, file);
         !v.may_fail
+            && !UPLOAD_HIDES.applies_if(self.repo(name).has_uploads())
             && self.upstream.lately(name, self.began).all(offers)
             && !self.may_be_kept_out(name, Some(file))
     }
@@ -198,8 +207,9 @@ impl Model {
             return;
         }
         let known = self.repo(name).ids(|_, commit| commit.named().any(|other| other == content));
+        let is_hidden = UPLOAD_HIDES.applies_if(self.repo(name).has_uploads());
         let has_it = |hub: &HubRepo| {
-            hub.meaning("main").is_some_and(|(_, files)| files.get(&file) == Some(&version))
+            !is_hidden && hub.meaning("main").is_some_and(|(_, files)| files.get(&file) == Some(&version))
                 || known.iter().any(|id| hub.files(id).is_some())
         };
         v.may_fail_if(!self.upstream.lately(name, self.began).all(has_it), NO_SOURCE);

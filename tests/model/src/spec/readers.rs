@@ -135,6 +135,10 @@ impl Model {
                 // The Hub may have let them in just before somebody has brought this commit for all readers.
                 let was_just_brought = !commit.is_download() && commit.arrived >= *began;
                 if who == Who::Root
+                    || commit.is_only_names()
+                        && upstream
+                            .lately(name, *began)
+                            .any(|hub| hub.access != Access::Public && hub.admits(Some(who)))
                     || was_just_brought && upstream.lately(name, *began).any(|hub| hub.admits(Some(who)))
                     || upstream.lately(name, *began).any(|hub| offers(hub, who))
                     || commit.is_arriving && (is_stale || upstream.ever(name).any(|hub| offers(hub, who)))

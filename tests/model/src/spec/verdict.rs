@@ -460,6 +460,7 @@ impl Model {
         v.may_fail_if((closes || !can_read) && is_unwelcome, HUB_DECIDES);
         let is_for_them = |(id, commit): (&String, &Commit)| {
             commit.known_for.contains(&who)
+                || commit.is_only_names() && hubs().all(|hub| hub.access != Access::Public)
                 || commit.is_download() && hubs().all(|hub| hub.files(id).is_some())
         };
         v.may_fail_if(!can_read && !repo.commits.iter().all(is_for_them), OTHERS_HISTORY);

@@ -83,9 +83,20 @@ fn a_load_outlasts_a_loss() {
 
 #[test]
 fn a_lost_upload_comes_back_with_its_disk_or_another_upload() {
-    let upload = || hub(Commit(Main, vec![(Weights, Some(0))], Via::Lfs));
+    // The node that uploads a file keeps a copy, from which it would mend the loss.
+    let upload = || Step(Root, Light, OrgM, Commit(Main, vec![(Weights, Some(0))], Via::Lfs));
+    let read = || Step(Bob, Replica, OrgM, Load(Named(Main), Weights, BY_NAME));
     for mend in [hub(Reconnect), upload()] {
-        let lost = [hub(Create(None)), upload(), hub(Lose(Named(Main))), path(Bob, BY_NAME)];
-        loads(&[&lost[..], &[mend, path(Bob, BY_NAME)]].concat(), &[false, true]);
+        let lost = [hub(Create(None)), upload(), hub(Lose(Named(Main))), read()];
+        loads(&[&lost[..], &[mend, read()]].concat(), &[false, true]);
+    }
+}
+
+#[test]
+fn an_evicted_commit_that_the_hub_has_forgotten_only_keeps_new_readers_out_if_it_was_private() {
+    for (access, is_admitted) in [(Gated(Alice, Bob), true), (Hidden(Alice, Bob), false)] {
+        let loaded = vec![publish(0), hub(Allow(access)), load(Alice), hub(Policy(Policy::Imports))];
+        let squashed = vec![publish(1), hub(Forget(1)), hub(Wait(16)), load(Bob)];
+        loads(&[loaded, evict(), squashed].concat(), &[true, is_admitted]);
     }
 }
