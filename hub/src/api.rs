@@ -42,7 +42,6 @@ use crate::gateway::retry::DOWNLOAD_TIMEOUT;
 use crate::gateway::updates::Updates;
 use crate::gateway::{Asker, GatewayClient};
 use crate::http::connection::{Connection, RequestContext};
-use crate::http::describe;
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
 use crate::http::pages::{self, Pages};
@@ -50,7 +49,7 @@ use crate::http::response::{
     ApiResult, BoxError, HubBody, TOTAL_COUNT, json_response, refused, text, value, warn,
 };
 use crate::http::route::{Query, Route};
-use crate::http::{audit, limits, refusal, signed_url};
+use crate::http::{audit, describe, limits, refusal, signed_url};
 use crate::layout::card::{self, CardFault};
 use crate::load::FileLoader;
 use crate::space::CacheSpace;

@@ -146,6 +146,11 @@ impl FileLoader {
             |error| LoadError::NotStored { is_large: relay.wanted.file.hash().kind.is_large(), error };
         relay.gateways.store(&relay.wanted, retry).await.map_err(failed)?;
         copying.catch_up(self.store.files.clock()).await;
+        // It may have been withdrawn during the download.
+        if let Some(exit) = self.store.exit().await? {
+            exit.require_open(&repo.id, &Value::Null)?;
+            exit.require_open_blob(path, relay.wanted.file.etag())?;
+        }
         let removed =
             || failed(DownloadError::new(Cause::CommitRemoved, "it was removed from the cache meanwhile"));
         self.stored(repo, commit, path).await?.ok_or_else(removed)

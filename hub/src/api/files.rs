@@ -19,9 +19,7 @@ use crate::http::response::{ApiResult, HubBody, LINKED_ETAG, LINKED_SIZE, REPO_C
 use crate::layout::etag::{ContentHash, HashKind, git_oid};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::{RepoFile, lfs_pointer};
-use crate::load::FileLoader;
-use crate::load::LoadError;
-use crate::load::Located;
+use crate::load::{FileLoader, LoadError, Located};
 use crate::space::CacheSpace;
 use crate::usage::watch::LoadWatch;
 use bytes::Bytes;

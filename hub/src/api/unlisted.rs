@@ -8,8 +8,7 @@ use crate::gateway::message::{RepoList, UpstreamQuery};
 use crate::http::connection::RequestContext;
 use crate::http::error::ApiError;
 use crate::http::response::ApiResult;
-use futures::FutureExt;
-use futures::TryFutureExt;
+use futures::{FutureExt, TryFutureExt};
 use serde_json::Value;
 
 /// Ends the query of each further page of a list that has begun on the upstream Hub.

@@ -3,8 +3,7 @@
 //! longer needs. So the last backup stays usable, whenever a run ends.
 
 use super::create::{BundlePlan, Lost, create_file, put_draft, remove};
-use super::manifest::Bans;
-use super::manifest::{MANIFEST_MAX, Manifest};
+use super::manifest::{Bans, MANIFEST_MAX, Manifest};
 use super::old_parts::OldParts;
 use super::part::{PartEntry, part_number, plan as plan_parts};
 use super::scan::Scan;

@@ -7,8 +7,7 @@ use super::manifest::{BundlePart, BundledFile, Manifest, is_guarded};
 use super::part::{
     BLOCK, END, PartEntry, header, parse_entry_name, part_name, part_size, plan as plan_parts,
 };
-use super::scan::Chosen;
-use super::scan::Scan;
+use super::scan::{Chosen, Scan};
 use super::signature::BundleSigner;
 use super::stream::write_part;
 use super::verify::check_part;

@@ -41,7 +41,8 @@ impl Scan {
         self.records.push(BundledRecords::new(&repo.id, records));
     }
 
-    /// A file or a list of files that the cache has lost or damaged since the last run stays in the backup.
+    /// A file or a list of files that the cache has evicted, lost or damaged since the last run stays in the backup,
+    /// unless the Hub has it.
     pub(super) fn keep_lost_files(&mut self, last: &Manifest) {
         let old: HashMap<_, _> =
             last.repositories.iter().map(|old| ((old.id().ok(), &old.commit), old)).collect();
@@ -53,8 +54,9 @@ impl Scan {
                 (new.files, new.about, new.complete_list) = (old.files.clone(), old.about.clone(), true);
             }
             let saved: HashSet<(&str, u64)> = old.present().map(|file| (file.etag(), file.size)).collect();
-            for file in new.files.iter_mut().filter(|file| !new.left_out.contains_key(&file.path)) {
-                file.missing &= !saved.contains(&(file.etag(), file.size));
+            for file in new.files.iter_mut().filter(|file| saved.contains(&(file.etag(), file.size))) {
+                file.missing = false;
+                new.left_out.remove(&file.path);
             }
         }
     }

@@ -3,13 +3,10 @@
 use crate::layout::paths::FILES_MAX;
 use crate::layout::record::{Audience, CommitRecord};
 use crate::layout::repo_id::RepoId;
-use crate::layout::tree::FileSizes;
-use crate::layout::tree::RepoFile;
-use crate::layout::tree::Tree;
+use crate::layout::tree::{FileSizes, RepoFile, Tree};
 use async_trait::async_trait;
 use futures::future::BoxFuture;
-use hfcache_base::meta::Presence;
-use hfcache_base::meta::{FileKind, Timestamp, XattrMode};
+use hfcache_base::meta::{FileKind, Presence, Timestamp, XattrMode};
 use hfcache_base::{Error, Kind, Result};
 use ring::rand::{SecureRandom, SystemRandom};
 use std::collections::{BTreeMap, BTreeSet, HashMap};

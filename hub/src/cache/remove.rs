@@ -5,8 +5,9 @@ use super::pins::require_no_pods;
 use super::policy::RemovalMode;
 use super::repo::Repo;
 use super::scan::CachedFile;
-use crate::layout::paths::blob_of_link;
-use crate::layout::paths::{FOLDERS, INCOMPLETE, REMOVED, RepoLock, UNFINISHED, commit_of_folder};
+use crate::layout::paths::{
+    FOLDERS, INCOMPLETE, REMOVED, RepoLock, UNFINISHED, blob_of_link, commit_of_folder,
+};
 use futures::FutureExt;
 use hfcache_base::Result;
 use std::collections::{BTreeMap, BTreeSet};

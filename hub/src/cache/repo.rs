@@ -9,8 +9,7 @@ use crate::layout::paths::{BLOBS, RECORD_MAX, REFS, RepoLock, SNAPSHOTS, TREES, 
 use crate::layout::repo_id::{RepoId, is_commit, split_path};
 use crate::layout::tree::{RepoFile, Tree};
 use crate::rules::names::{Meaning, commit_of_entry, find_commit, is_ref, parse_ref};
-use hfcache_base::meta::FileKind;
-use hfcache_base::meta::Presence;
+use hfcache_base::meta::{FileKind, Presence};
 use hfcache_base::{Error, Kind, Result};
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -10,8 +10,7 @@ use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::Tree;
 use crate::layout::weights::WeightSet;
 use hfcache_base::Result;
-use hfcache_base::meta::Presence;
-use hfcache_base::meta::Timestamp;
+use hfcache_base::meta::{Presence, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 

@@ -8,19 +8,15 @@ use crate::cache::cluster::store::Store;
 use crate::cache::cluster::stored::is_in_managed_cache;
 use crate::cache::io::CacheIo;
 use crate::layout::etag::is_etag;
-use crate::layout::paths::NOTES;
-use crate::layout::paths::REFS;
-use crate::layout::paths::commit_of_folder;
-use crate::layout::paths::split_last;
-use crate::layout::paths::{BLOBS, FOLDERS, HUB, SNAPSHOTS, TREES, link_target};
+use crate::layout::paths::{
+    BLOBS, FOLDERS, HUB, NOTES, REFS, SNAPSHOTS, TREES, commit_of_folder, link_target, split_last,
+};
+use crate::layout::record::{HubAnswer, Offer};
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::rules::names::commit_of_entry;
 use async_trait::async_trait;
-use hfcache_base::access::User;
-use hfcache_base::access::is_private;
-use hfcache_base::meta::Attr;
-use hfcache_base::meta::FileKind;
-use hfcache_base::meta::Presence;
+use hfcache_base::access::{User, is_private};
+use hfcache_base::meta::{Attr, FileKind, Presence};
 use hfcache_base::seam::MetaView;
 use hfcache_base::seam::views::{Listed, Published};
 use hfcache_base::{InodeId, Kind, Result};
@@ -79,12 +75,19 @@ impl PublishedCache {
             None => place.split('/').nth(1).map(|name| commit_of_folder(name).to_owned()),
         };
         let commit = commit.or(repo.commits().await?.pop_first()).unwrap_or_default();
+        let record = repo.records().of(&commit).await?;
         let advice = match self.loader.last_failure(&id, user.uid, FAILURE_SHOWN) {
-            _ if repo.records().of(&commit).await?.is_upload() => {
+            _ if record.is_upload() => {
                 "No Hub has it, so it has to come from a backup or be uploaded again".into()
             }
             _ if self.loader.gateways().await.is_none() => {
                 "No gateway can download it; `hfcache wanted` shows administrators what to import".into()
+            }
+            _ if record
+                .answer
+                .is_some_and(|answer| answer.offer == Offer::Nobody && answer != HubAnswer::IN_DOUBT) =>
+            {
+                "The Hub no longer offers it, so it has to be imported or come from a backup".into()
             }
             Some(error) if error.cause.is_refusal() && is_private(repo.dir()) => {
                 format!(
@@ -92,6 +95,9 @@ impl PublishedCache {
                 )
             }
             Some(error) => format!("Your last attempt to get it again has failed: {}", error.message),
+            None if is_private(repo.dir()) => {
+                "It is downloaded again when a program uses it whose user has a token for it".into()
+            }
             None => "It is downloaded again as soon as a program uses it".into(),
         };
         Ok(format!("{what}. {advice}"))

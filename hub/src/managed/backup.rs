@@ -131,20 +131,18 @@ impl ManagedWriter {
         Ok(later.into_iter().take(NAMES_MAX / 2).collect())
     }
 
-    /// Without a gateway, nothing that is stored can be left out.
+    /// Without a gateway, nothing can be left out.
     pub fn names<'a>(&'a self, id: &'a RepoId, has_gateway: bool) -> BoxFuture<'a, Result<RepoNames>> {
         Box::pin(async move {
             let repo = self.store.repo(id);
             // First, so that their commits are complete.
             let refs = repo.refs().await?.into_iter().take(NAMES_MAX).collect();
-            let (absent, candidates) = (self.store.absence().commits(id).await?, self.candidates(id).await?);
+            let candidates = self.candidates(id).await?;
             let is_offered = |record: &CommitRecord| {
                 has_gateway && record.last_answer().is_some_and(|answer| answer.offer == Offer::Site)
             };
             let judge = |commit: String| {
-                let is_left_out = candidates
-                    .get(&commit)
-                    .is_some_and(|record| absent.contains(&commit) || is_offered(record));
+                let is_left_out = candidates.get(&commit).is_some_and(is_offered);
                 (commit, is_left_out)
             };
             let commits = repo.commits().await?.into_iter().take(NAMES_MAX).map(judge).collect();

@@ -10,9 +10,8 @@ use crate::cache::repo::Repo;
 use crate::layout::etag::{Deserved, HashKind, is_etag};
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::{
-    INBOXES, LOCKS, MANAGED, PINS, SHARED_BLOBS, SNAPSHOTS, UPSTREAM, follow, split_last,
+    INBOXES, LOCKS, MANAGED, NOTES, PINS, SHARED_BLOBS, SNAPSHOTS, UPSTREAM, USAGE, follow, split_last,
 };
-use crate::layout::paths::{NOTES, USAGE};
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::tree_file;

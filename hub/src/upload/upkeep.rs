@@ -7,9 +7,9 @@ use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
 use crate::http::signed_url::{DAY, today};
-use crate::layout::paths::REDIRECT;
 use crate::layout::paths::{
-    BLOBS, EVICTION_LOCK, GATEWAY_LOCKS, INBOXES, LOCKS, REMOVED_PREFIX, STAGED_PREFIX, UNFINISHED, WANTED,
+    BLOBS, EVICTION_LOCK, GATEWAY_LOCKS, INBOXES, LOCKS, REDIRECT, REMOVED_PREFIX, STAGED_PREFIX, UNFINISHED,
+    WANTED,
 };
 use crate::layout::repo_id::RepoId;
 use crate::wanted::{ListedNames, expiry};

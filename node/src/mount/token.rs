@@ -1,9 +1,7 @@
 //! Finds the token for the Hub that the clients of a program would use, for the absent files that it opens.
 
 use super::loaders::{environment_of, variable};
-use rustix::fs::Mode;
-use rustix::fs::OFlags;
-use rustix::fs::openat;
+use rustix::fs::{Mode, OFlags, openat};
 use rustix::thread::{Gid, Uid, set_thread_res_gid, set_thread_res_uid};
 use std::fs::File;
 use std::io::Read;

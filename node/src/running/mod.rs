@@ -35,14 +35,13 @@ use call::StatusRequest;
 use clocks::ClusterClock;
 use data_disk::DataDisk;
 use hfcache_base::meta::{Subject, Timestamp};
-use hfcache_base::seam::Health;
-use hfcache_base::seam::{Answer, Clock, Meta, MetaView, MonotonicTime, Net, Service};
+use hfcache_base::seam::{Answer, Clock, Health, Meta, MetaView, MonotonicTime, Net, Service};
 use hfcache_base::{
     Allowed, ClusterMap, Error, InodeId, Kind, LightMember, Member, Node, NodeId, NodeState, Result,
 };
-use hfcache_hub::FileLoader;
-use hfcache_hub::LoadWatch;
-use hfcache_hub::{CacheSpace, ClusterCache, GatewayClient, HUB, ManagedWriter, eviction_problem};
+use hfcache_hub::{
+    CacheSpace, ClusterCache, FileLoader, GatewayClient, HUB, LoadWatch, ManagedWriter, eviction_problem,
+};
 use hfcache_net::Identity;
 use hfcache_storage::{CompressOrder, Losses, SpaceStatus, Store, losses};
 use light_traffic::{Contact, LightTraffic};

@@ -3,10 +3,9 @@
 use super::upkeep::Caretaker;
 use super::{Next, Worker};
 use crate::running::RunningNode;
-use hfcache_base::Feature;
-use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::MonotonicTime;
+use hfcache_base::{Feature, Result};
 use hfcache_hub::LostFiles;
 use std::sync::Arc;
 use std::time::Duration;

@@ -16,8 +16,7 @@ use hfcache_node::handlers::cache::questions::CacheQuestion;
 use hfcache_node::handlers::cache::withdraw::ListWithdrawals;
 use hfcache_node::units::{list, utc};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Sort {

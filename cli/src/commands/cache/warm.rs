@@ -1,7 +1,6 @@
 //! `hfcache warm`.
 
-use super::LockOption;
-use super::{Patterns, require_commit, select};
+use super::{LockOption, Patterns, require_commit, select};
 use crate::commands::prelude::*;
 use crate::commands::terminal::progress_bar;
 use crate::parse::locked;
@@ -27,7 +26,7 @@ const FILES_MAX: usize = 100_000;
     With --keep, the command returns at once, and leaves a standing order: these nodes fetch everything in the directory or \
     repository, also later files, and evict none of it for other copies. New and replaced nodes whose names match catch up by \
     themselves.\n\n\
-    The cluster must know the repositories; `hfcache pull` downloads new ones. Evicted files come back. Links in directories are not followed.\n\n\
+    The cluster must know the repositories; `hfcache pull` downloads new ones. Without --keep, evicted files come back. Links in directories are not followed.\n\n\
     EXAMPLES:\n  \
     hfcache warm org/model                           on this node\n  \
     hfcache warm org/model@v1.0 --nodes node1,node2 --include '*.safetensors'\n  \
@@ -168,6 +167,11 @@ impl WarmCommand {
             Target::Path(path) => resolve(path),
             Target::Repo(at) if at.revision.is_some() => {
                 bail!("an order covers all that the cluster has of {}; leave out the revision", at.id)
+            }
+            Target::Repo(at) if self.keep && self.repo(at)?.is_absent(None) => {
+                bail!(
+                    "{at} was evicted, and an order only covers what is stored; `hfcache pull {at}` gets it again"
+                )
             }
             Target::Repo(at) => resolve(self.repo(at)?.dir()),
         };

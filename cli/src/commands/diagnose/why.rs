@@ -48,6 +48,10 @@ fn leads_through_by_name(path: &Path) -> bool {
     has_it(path) || outside.any(|dir| dir.read_link().is_ok_and(|target| has_it(&target)))
 }
 
+fn is_in_snapshot(path: &Path) -> bool {
+    path.iter().any(|name| name == "snapshots")
+}
+
 #[derive(Debug, Args)]
 #[command(
     after_help = "Shows which nodes have the data of PATH, what is missing, and for a file also who has it open or locked. The exit \
@@ -70,7 +74,12 @@ impl WhyCommand {
         let mut path = std::path::absolute(self.client.path_or_repo(&self.path))?;
         // But only the mount knows where these paths lead.
         if leads_through_by_name(&path) {
-            path = path.canonicalize().with_context(|| format!("open {}", path.display()))?;
+            // The mount does not find an absent file that nothing can bring.
+            let in_parent = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
+            let found = path
+                .canonicalize()
+                .or_else(|error| in_parent().filter(|found| is_in_snapshot(found)).ok_or(error));
+            path = found.with_context(|| format!("open {}", path.display()))?;
         }
         let path = outside_view(&path);
         let lock = inherited_lock().map(|lock| lock.to_variable());

@@ -3,22 +3,19 @@
 
 pub(crate) mod former;
 
-use super::entries::ancestors;
-use super::entries::if_found;
+use super::entries::{ancestors, if_found};
 use super::index::repo_view::{RepoView, entries};
 use super::store::{CONCURRENCY, Store};
 use crate::cache::io::{CacheIo, Locked};
 use crate::cache::policy::RemovalMode;
-use crate::layout::branch::BY_NAME;
-use crate::layout::branch::MAIN;
+use crate::layout::branch::{BY_NAME, MAIN};
 use crate::layout::paths::{BLOBS, EVICTED, FOLDERS, SNAPSHOTS, commit_of_folder};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::RepoFile;
 use futures::future::try_join_all;
-use hfcache_base::Error;
 use hfcache_base::meta::{Attr, FileKind, Presence, Subject};
 use hfcache_base::seam::MetaView;
-use hfcache_base::{InodeId, Result};
+use hfcache_base::{Error, InodeId, Result};
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -9,9 +9,8 @@ use crate::cache::io::{CacheIndex, CacheIo, Locked, Stat};
 use crate::cache::policy::CachePolicy;
 use crate::cache::repo::Repo;
 use crate::layout::managed::is_managed;
-use crate::layout::paths::NOTES;
 use crate::layout::paths::{
-    BLOBS, LINKS_MAX, MANAGED, RECORD_MAX, REFS, SHARED_BLOBS, TREE_MAX, follow, split_last,
+    BLOBS, LINKS_MAX, MANAGED, NOTES, RECORD_MAX, REFS, SHARED_BLOBS, TREE_MAX, follow, split_last,
 };
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::{Tree, parse_tree};
@@ -20,8 +19,7 @@ use async_trait::async_trait;
 use futures::future::{BoxFuture, try_join_all};
 use hfcache_base::access::{READ, WRITE};
 use hfcache_base::acl::ACCESS;
-use hfcache_base::meta::Presence;
-use hfcache_base::meta::{Attr, FileKind, NewNode, RenameMode, SetAttr, SetTime, Timestamp};
+use hfcache_base::meta::{Attr, FileKind, NewNode, Presence, RenameMode, SetAttr, SetTime, Timestamp};
 use hfcache_base::{Kind, Result};
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};

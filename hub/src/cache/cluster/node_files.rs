@@ -9,10 +9,9 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hfcache_base::limits::OPERATION_TIMEOUT;
-use hfcache_base::meta::Presence;
 use hfcache_base::meta::{
-    Attr, Lock, LockKind, NewNode, Op, Payer, Quota, RenameMode, SetAttr, Share, Subject, TrashId, Trashed,
-    Usage, XattrMode,
+    Attr, Lock, LockKind, NewNode, Op, Payer, Presence, Quota, RenameMode, SetAttr, Share, Subject, TrashId,
+    Trashed, Usage, XattrMode,
 };
 use hfcache_base::pending::PendingWork;
 use hfcache_base::seam::{Clock, MetaView};

@@ -2,15 +2,14 @@
 
 use super::answers::Topic;
 use super::{GatewayService, answer};
-use crate::gateway::behind;
 use crate::gateway::download::{FetchError, link};
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::fetch::{Fetch, key};
 use crate::gateway::message::{Reply, Requester, WantedFile};
-use crate::gateway::passing;
 use crate::gateway::pieces::Source;
 use crate::gateway::upstream::Upstream;
 use crate::gateway::upstream::repos::Listing;
+use crate::gateway::{behind, passing};
 use crate::layout::paths::RepoLock;
 use bytes::Bytes;
 use hfcache_base::seam::Answer;

@@ -23,11 +23,7 @@ use hfcache_fuse::kernel::{Mount, MountOptions};
 use hfcache_fuse::request::FileSystem;
 use hfcache_fuse::views::{UserViews, ViewsOptions};
 use hfcache_fuse::{Server, Twins};
-use hfcache_hub::GatewayClient;
-use hfcache_hub::Hub;
-use hfcache_hub::HubOptions;
-use hfcache_hub::LoadWatch;
-use hfcache_hub::{CacheSpace, ClusterCache, PublishedCache};
+use hfcache_hub::{CacheSpace, ClusterCache, GatewayClient, Hub, HubOptions, LoadWatch, PublishedCache};
 use std::sync::Arc;
 use tracing::{info, warn};
 

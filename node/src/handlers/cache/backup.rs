@@ -3,9 +3,8 @@
 use super::settings::Setting;
 use crate::handlers::prelude::*;
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::ManagedSettings;
 use hfcache_hub::bundle::Bans;
-use hfcache_hub::{RepoId, RepoNames, Restriction};
+use hfcache_hub::{ManagedSettings, RepoId, RepoNames, Restriction};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 

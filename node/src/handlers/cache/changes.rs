@@ -3,10 +3,9 @@
 use crate::handlers::prelude::*;
 use crate::hub::in_cluster;
 use hfcache_base::Feature;
-use hfcache_hub::{HubRevisions, PublishedFiles, RemovalPreview};
 use hfcache_hub::{
-    HubVisibility, ImportOutcome, KeepReason, Pinned, ReaderList, Removed, Remover, RepoId, Restriction,
-    Sharing,
+    HubRevisions, HubVisibility, ImportOutcome, KeepReason, Pinned, PublishedFiles, ReaderList,
+    RemovalPreview, Removed, Remover, RepoId, Restriction, Sharing,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -7,9 +7,27 @@ use hfcache_tests::{Check, Checks, eventually, measure, wait};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-const EVICTED: [&str; 19] = [
-    "view", "folder", "named", "copied", "awaited", "walked", "slow", "paused", "gone", "removed", "renamed",
-    "gated", "entered", "squashed", "offline", "warmed", "pinned", "imported", "shared",
+const EVICTED: [&str; 20] = [
+    "withdrawn",
+    "view",
+    "folder",
+    "named",
+    "copied",
+    "awaited",
+    "walked",
+    "slow",
+    "paused",
+    "gone",
+    "removed",
+    "renamed",
+    "gated",
+    "entered",
+    "squashed",
+    "offline",
+    "warmed",
+    "pinned",
+    "imported",
+    "shared",
 ];
 
 /// Each model has weights of its own, which the cache cannot take from another.
@@ -82,6 +100,16 @@ fn a_waiting_program_does_not_undo_a_removal(site: &Site) {
     root.ok("test ! -e $S");
 }
 
+fn a_waiting_program_does_not_get_past_a_withdrawal(site: &Site) {
+    site.hub.get("/_stall?on=1");
+    let reader = with_paths(site, "bob", "withdrawn").start("sha256sum $S/model.safetensors");
+    eventually("it is being downloaded", || downloads(site, "withdrawn") == 2);
+    site.login("root", 0).ok("hfcache withdraw acme/withdrawn --reason malware");
+    site.hub.get("/_stall?on=0");
+    let output = hf::end(reader);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("Permission denied"), "{output:?}");
+}
+
 fn walking_neither_shows_nor_fetches(site: &Site) {
     let before = downloads(site, "walked");
     for user in ["root", "bob"] {
@@ -102,6 +130,7 @@ fn walking_neither_shows_nor_fetches(site: &Site) {
     let bob = with_paths(site, "bob", "walked").job(Pins::Hub2);
     bob.ok("cat $S/config.json >/dev/null; du -L $R; find -L $R -size +1; hfcache ls acme/walked; hfcache verify acme/walked --ignore-missing");
     bob.ok("python -c 'import huggingface_hub as h; h.scan_cache_dir()'");
+    bob.ok("hfcache bundle create acme/walked --partial -o walked");
     bob.ok("cd $S; ls -l *.safetensors; du -shL model*; find . -name 'model*' | xargs stat -L");
     assert_eq!(downloads(site, "walked"), before);
 }
@@ -180,7 +209,7 @@ fn what_nobody_can_fetch_fails_and_is_named(site: &Site) {
     site.hub.get("/_hide?repo=acme/gone&tokens=hf_other");
     let bob = with_paths(site, "bob", "gone");
     bob.refused("cat $N/model.safetensors", "model.safetensors");
-    bob.refused("hfcache why $N/model.safetensors", "was evicted. Your last attempt");
+    bob.refused("hfcache why $N/model.safetensors", "was evicted. The Hub no longer offers it");
     site.settle();
     site.login("root", 0).sees("hfcache wanted", "acme/gone");
 }
@@ -229,6 +258,7 @@ const CHECKS: &[Check<Site>] = &[
     ("each_kind_of_path_comes_back", each_kind_of_path_comes_back),
     ("cp_copies_what_was_evicted", cp_copies_what_was_evicted),
     ("a_waiting_program_does_not_undo_a_removal", a_waiting_program_does_not_undo_a_removal),
+    ("a_waiting_program_does_not_get_past_a_withdrawal", a_waiting_program_does_not_get_past_a_withdrawal),
     ("a_signal_ends_the_wait", a_signal_ends_the_wait),
     ("a_pause_or_a_child_does_not_end_the_wait", a_pause_or_a_child_does_not_end_the_wait),
     ("a_container_notices_nothing_but_the_wait", a_container_notices_nothing_but_the_wait),
@@ -284,7 +314,7 @@ fn eviction_spares_what_no_hub_has() {
     let root = with_paths(&site, "root", "patched");
     root.ok("rm $S/config.json; echo patched >$S/config.json; echo converted >$S/model.onnx");
     root.ok("mkdir own; echo tuned >own/model.safetensors; hfcache import own --as lab/own");
-    root.ok("hfcache managed set --unused-for 1s");
+    root.ok("hfcache bundle create --backup -o backup || true; hfcache managed set --unused-for 1s");
     eventually("both are evicted", || {
         root.run("hfcache evict --unused-for 1s --uploads --yes");
         root.ok("ls $R/blobs; hfcache ls --quiet | grep own || true").is_empty()
@@ -294,6 +324,10 @@ fn eviction_spares_what_no_hub_has() {
 
     root.ok("hfcache managed set --unused-for 1h");
     root.refused("cat /hf/hub/.by-name/lab/own/model.safetensors", "No such file");
+    root.refused("hfcache why /hf/hub/.by-name/lab/own/model.safetensors", "No Hub has it");
+    // The status is 1, because it cannot save root's files.
+    root.ok("hfcache bundle create --backup -o backup || true; grep -q tuned backup/part-*");
+    assert!(!root.json("hfcache bundle inspect backup --json")["left_out"].to_string().contains("lab/own"));
     root.ok("hfcache trash restore /hf/hub/models--lab--own; hfcache verify lab/own");
     assert_eq!(root.ok("cat /hf/hub/.by-name/lab/own/model.safetensors"), "tuned");
 

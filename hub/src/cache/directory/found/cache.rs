@@ -82,12 +82,9 @@ impl Reader<'_> {
         self.known.is_some_and(|known| known.get(commit) == Some(&true))
     }
 
-    /// For a backup, which takes a link in a commit that it leaves out for an evicted file. What root has put in the
-    /// place of such a link counts as it is.
+    /// Reading an absent file would download it. A backup also takes each link of a commit that it leaves out for an
+    /// absent file.
     fn presence(&self, commit: &str, place: &Place, listed: Option<&RepoFile>) -> Presence {
-        if self.known.is_none() {
-            return Presence::Present;
-        }
         let Some(target) = place.link_target() else { return place.presence() };
         match target.to_str().and_then(blob_in).filter(|etag| listed.is_none_or(|file| file.is_named(etag))) {
             Some(_) if self.is_left_out(commit) => Presence::Dropped,
@@ -121,6 +118,7 @@ impl Reader<'_> {
             let content = match self.presence(commit, &place, listed) {
                 Presence::Present => self.content(&place, listed.map(RepoFile::etag), has_copies),
                 Presence::Lost => Err("it has lost its data".to_owned()),
+                Presence::Dropped if self.known.is_none() => continue,
                 Presence::Dropped => {
                     let size = listed.map(|file| file.size).or_else(|| Some(place.metadata().ok()?.len()));
                     found.left_out.extend(size.map(|size| (path, size)));
@@ -188,7 +186,7 @@ impl Reader<'_> {
     /// The list of files says which blob was at which path.
     fn restore_links(&self, commit: &mut FoundCommit) {
         let listed = commit.tree.iter().flat_map(|tree| &tree.files);
-        let listed = listed.filter(|file| self.known.is_none() || self.stored.contains(file.etag()));
+        let listed = listed.filter(|file| self.stored.contains(file.etag()));
         commit.files =
             listed.filter_map(|file| Some((file.path.clone(), Ok(self.blob(file.etag()).ok()?)))).collect();
     }
