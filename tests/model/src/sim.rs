@@ -26,6 +26,7 @@ use client::{Client, Upload};
 use hfcache_base::InodeId;
 use hfcache_base::meta::{self, Limit, NewNode, Subject, Trashed};
 use hfcache_base::seam::ServiceId;
+use hfcache_base::seam::views::NOTES;
 use hfcache_files::Caller;
 use hfcache_hub::{Evictable, HubBody, ManagedSettings, SiteRules};
 use hfcache_sim::world::World;
@@ -160,7 +161,7 @@ impl SimSite {
                 // Eviction may just have taken it.
                 let Ok(entry) = files.lookup(dir, name.as_bytes()).await else { continue };
                 match found {
-                    Found::Directory if name == "blobs" || name.starts_with(".uid-") => {}
+                    Found::Directory if name == "blobs" || name == NOTES => {}
                     Found::Directory => todo.push((format!("{path}/{name}"), entry.attr.ino)),
                     _ => inodes.push(entry.attr.ino),
                 }

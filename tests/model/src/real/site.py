@@ -286,7 +286,7 @@ class User:
             run(PROGRAM, "bundle", "create", repo, "--complete", "--cache", cache, "-o", self.home / "bundle")
             self._command("bundle", "import", "bundle", "--unsigned")
         else:
-            self._command("import", cache, "--complete")
+            self._command("import", cache, "--complete", "--public")
 
     def move_in(self, repo, commit, files, reader):
         """Imports a tree with a folder as `hf download --local-dir` leaves it."""

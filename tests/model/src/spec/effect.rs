@@ -334,7 +334,9 @@ impl Model {
                 if let Op::MoveIn(_, reader) = op {
                     // Whether the folder also becomes `main` depends on the Hub's answer.
                     repo.former_names[0].insert("main".into(), revision.clone());
-                    if let (Some(reader), Readers::All) = (reader, &repo.readers) {
+                    if let (Some(reader), Readers::All, true) =
+                        (reader, &repo.readers, repo.commits.is_empty())
+                    {
                         repo.readers = Readers::Private([*reader].into(), [].into());
                     }
                 }

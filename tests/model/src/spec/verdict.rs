@@ -114,7 +114,8 @@ impl Model {
                 let is_published = self.upstream.lately(name, self.began).any(offers);
                 v.never_if(!is_published, Integrity, "a guest only imports what the Hub has published");
                 v.never_if(repo.readers != Readers::All, Durability, "only its owners change a repository");
-                v.never_if(action.files.contains_key(&File::Pickle), Integrity, "rules hold for guests");
+                let has_pickle = self.admitted(&action.files).contains(&File::Pickle);
+                v.never_if(has_pickle, Integrity, "rules hold for guests");
                 let is_confirmed =
                     action.files.keys().all(|file| self.is_fetchable(action, &action.revision, *file));
                 v.may_fail_if(
@@ -261,7 +262,13 @@ impl Model {
                 let has_others =
                     repo.readers.users().iter().any(|other| ![*reader, Who::Root].contains(other));
                 let is_taken = repo.readers != Readers::All || !repo.commits.is_empty();
-                v.never_if(is_taken && has_others, Privacy, "nothing closed becomes open on its way in");
+                // The command passes over a folder of which the cache has everything.
+                let is_new = repo.commits.get(revision).is_none_or(|old| old.present.len() < old.files.len());
+                v.never_if(
+                    is_taken && has_others && is_new,
+                    Privacy,
+                    "nothing closed becomes open on its way in",
+                );
                 // An empty directory may be left of a download, and others may get in later.
                 v.is_unknown_if(
                     is_taken || self.is_on_hub(name) || repo.touched.is_some() || repo.grown.is_some(),
