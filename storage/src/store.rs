@@ -7,8 +7,9 @@ use crate::local::pool::IoPool;
 use crate::local::probe::Prober;
 use crate::local::space_monitor::{SpaceMonitor, SpaceStatus};
 use crate::namespace::Namespace;
-use crate::status::{CompressOrder, CompressProgress, ScrubOrder};
-use crate::status::{DiskStatus, Redundancy, RepairWork, ScanCounts};
+use crate::status::{
+    CompressOrder, CompressProgress, DiskStatus, Redundancy, RepairWork, ScanCounts, ScrubOrder,
+};
 use crate::survey::chunk_counts::{ChunkCounts, SchemeCounts};
 use crate::survey::free_space::FreeSpace;
 use crate::transfer::fetch::Fetcher;

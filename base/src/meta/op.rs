@@ -1,9 +1,8 @@
 //! Operations and their replies.
 
-use super::Presence;
 use super::{
-    Attr, ChunkRef, FileKind, Limit, Lock, LockReply, Piece, Rate, SetAttr, Share, Subject, Timestamp,
-    TrashId, XattrMode,
+    Attr, ChunkRef, FileKind, Limit, Lock, LockReply, Piece, Presence, Rate, SetAttr, Share, Subject,
+    Timestamp, TrashId, XattrMode,
 };
 use crate::{
     Allowed, ChunkId, Feature, InodeId, Node, NodeId, NodeState, Rights, Secret, SessionId, versioned,

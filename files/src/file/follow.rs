@@ -9,8 +9,7 @@ use crate::committed::Committed;
 use crate::env::Env;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::meta::{Attr, Content};
-use hfcache_base::seam::MetaView;
-use hfcache_base::seam::{LocalFile, LocalKey};
+use hfcache_base::seam::{LocalFile, LocalKey, MetaView};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use std::sync::Arc;
 

@@ -1,8 +1,7 @@
 //! Lets the Hub cache fill local copies before programs read them.
 
 use crate::Files;
-use crate::file::holder;
-use crate::file::{Follower, Load};
+use crate::file::{Follower, Load, holder};
 use hfcache_base::{InodeId, Result};
 use std::sync::Arc;
 use std::time::Duration;

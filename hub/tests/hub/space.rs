@@ -11,10 +11,9 @@ use hfcache_base::seam::Clock;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Files, OpenMode, WriteFlags};
 use hfcache_hub::{
-    AccountNames, CacheSpace, ClusterCache, DOWNLOAD_TIMEOUT, ManagedSettings, ManagedWriter, RepoId,
-    RepoKind, SpaceHost, SpaceOptions,
+    AccountNames, CacheSpace, ClusterCache, DOWNLOAD_TIMEOUT, ManagedSettings, ManagedWriter, Offer,
+    Replacement, RepoId, RepoKind, SpaceHost, SpaceOptions,
 };
-use hfcache_hub::{Offer, Replacement};
 use hfcache_sim::clock::SimClock;
 use hfcache_sim::faults::freeze;
 use hfcache_sim::seeded_rng::SeededRng;
@@ -22,8 +21,7 @@ use hfcache_sim::world::{Machine, Running, World};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;

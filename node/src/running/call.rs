@@ -4,8 +4,7 @@
 use super::activity::TrafficSum;
 use hfcache_base::seam::{Call, Net, ServiceId};
 use hfcache_base::{Epoch, Error, InodeId, Kind, NodeId, Result};
-use hfcache_hub::RepoId;
-use hfcache_hub::{UsageQuery, UsageSheet};
+use hfcache_hub::{RepoId, UsageQuery, UsageSheet};
 use hfcache_storage::{CompressOrder, ScrubOrder};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

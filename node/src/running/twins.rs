@@ -1,9 +1,8 @@
 //! Refuses a second machine with the identity of a member, such as one that boots from an image of it. The two
 //! would end each other's sessions for ever.
 
-use super::RunningNode;
 use super::call::{StatusRequest, ask_for};
-use super::node_info;
+use super::{RunningNode, node_info};
 use crate::data::DataDir;
 use anyhow::bail;
 use hfcache_base::limits::SESSION_LEASE;

@@ -5,8 +5,7 @@
 use super::{Next, Worker};
 use crate::mount::paths::look_up;
 use crate::units::{earlier, later};
-use hfcache_base::limits::CLOCK_JUMP;
-use hfcache_base::limits::{CHUNK_TARGET, GIB, INLINE_MAX, MIB, ORPHAN_GRACE, TRASH_SHARE};
+use hfcache_base::limits::{CHUNK_TARGET, CLOCK_JUMP, GIB, INLINE_MAX, MIB, ORPHAN_GRACE, TRASH_SHARE};
 use hfcache_base::meta::{TrashId, Trashed};
 use hfcache_base::seam::{Chunks, Clock, Meta, Space};
 use hfcache_base::{InodeId, NodeId, Result, Scheme};

@@ -14,11 +14,10 @@ use crate::locks::LocalLockRecord;
 use crate::member::OwnSessionRecord;
 use hfcache_base::golden::Golden;
 use hfcache_base::handover::RequestRecord;
-use hfcache_base::meta::Presence;
 use hfcache_base::meta::{
     ChunkRef, Command, Extent, FileKind, Journal, JournalEntry, Limit, Lock, LockHolder, LockKind, NewNode,
-    Op, Piece, Rate, RenameMode, Reply, SetAttr, SetTime, Share, Subject, Timestamp, Token, TokenUse,
-    TrashId, XattrMode,
+    Op, Piece, Presence, Rate, RenameMode, Reply, SetAttr, SetTime, Share, Subject, Timestamp, Token,
+    TokenUse, TrashId, XattrMode,
 };
 use hfcache_base::{
     Allowed, ChunkId, InodeId, Kind, NodeId, NodeState, Rights, Scheme, Secret, SessionId, UserRange, wire,

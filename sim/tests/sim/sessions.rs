@@ -5,8 +5,7 @@ use hfcache_base::seam::roll_call::answer_of;
 use hfcache_sim::clock::SimClock;
 use hfcache_sim::world::World;
 use std::time::Duration;
-use tokio::time::Instant;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// Cuts a node off until long after the end of its session. Returns the violation.
 async fn lose_session(is_excused: bool) -> Option<String> {

@@ -2,9 +2,8 @@
 
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Cluster, wait};
-use std::fs;
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 const STORAGE: usize = 5;
 const NODES: usize = 24;

@@ -2,13 +2,12 @@
 
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Cluster, day, eventually, wait};
-use std::fs;
 use std::io::Read;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 /// One file for each way of storing data: inline, copied, erasure-coded.
 fn files(seed: u64) -> Vec<(String, Pattern)> {

@@ -1,10 +1,9 @@
 //! Damaged disks, full disks, and SIGTERM during a write.
 
-use hfcache_tests::SeededRng;
 use hfcache_tests::conformance::seed;
 use hfcache_tests::hf::Hub;
 use hfcache_tests::pattern::{Pattern, STEP, sha256_file};
-use hfcache_tests::{Cluster, Lab, eventually, http, measure, mounts, require, sys, wait};
+use hfcache_tests::{Cluster, Lab, SeededRng, eventually, http, measure, mounts, require, sys, wait};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;

@@ -1,7 +1,6 @@
 //! Many files, members that are off, and nodes that start from an old copy of their disk.
 
-use hfcache_tests::wait::let_pass;
-use hfcache_tests::wait::until;
+use hfcache_tests::wait::{let_pass, until};
 use hfcache_tests::{Cluster, Node, binary, day, eventually, xattr};
 use std::fs::{self, File};
 use std::ops::Range;

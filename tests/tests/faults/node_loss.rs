@@ -4,13 +4,12 @@ use hfcache_tests::pattern::Pattern;
 use hfcache_tests::wait::HANGS_AFTER;
 use hfcache_tests::{Cluster, Lab, eventually, measure, require};
 use std::collections::BTreeMap;
-use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::Instant;
+use std::{fs, thread};
 
 /// A repository in the cache layout of `huggingface_hub`, written in the same way.
 struct Repo {

@@ -2,11 +2,10 @@
 
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Cluster, eventually, measure, sys};
-use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::thread;
 use std::time::Instant;
+use std::{fs, thread};
 
 /// A file whose `write` has returned.
 type Written = (String, Pattern);

@@ -5,11 +5,10 @@ use hfcache_tests::listing::{Listing, Row};
 use hfcache_tests::{Cluster, Lab, measure, sys};
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 /// Threads that create names.
 const MAKERS: u64 = 4;

@@ -6,11 +6,10 @@ use hfcache_tests::sys::{self, Map, MapKind};
 use hfcache_tests::wait::{HANGS_AFTER, let_pass};
 use hfcache_tests::{Cluster, eventually};
 use std::fs::{self, File};
-use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 const SIZE: u64 = 5 << 20;
 /// How long to try a read that may well block until the node runs again.

@@ -6,17 +6,17 @@ mod tree;
 mod world;
 
 use bytes::Bytes;
-use hfcache_base::meta::{FileKind, Lock, LockKind, NewNode, RenameMode, SetTime, Timestamp};
-use hfcache_base::meta::{XattrMode, XattrSpace};
+use hfcache_base::meta::{
+    FileKind, Lock, LockKind, NewNode, RenameMode, SetTime, Timestamp, XattrMode, XattrSpace,
+};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Data, Entry, FrontCache, Row, StatFs};
 use hfcache_fuse::request::{Answer, Call, FileSystem, Opened, Reply, Request};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::future::ready;
-use std::sync::Arc;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::oneshot;
 use tree::Tree;

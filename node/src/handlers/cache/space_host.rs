@@ -8,11 +8,10 @@ use async_trait::async_trait;
 use hfcache_base::seam::Health;
 use hfcache_base::{Error, Feature, InodeId, Kind, Result};
 use hfcache_hub::{
-    CacheSpace, ClusterCache, DOWNLOAD_TIMEOUT, GatewayClient, RepoId, SpaceHost, SpaceOptions,
+    CacheSpace, ClusterCache, DOWNLOAD_TIMEOUT, GatewayClient, Offer, Replacement, RepoId, SpaceHost,
+    SpaceOptions,
 };
-use hfcache_hub::{Offer, Replacement};
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 

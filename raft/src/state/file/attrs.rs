@@ -6,8 +6,7 @@ use crate::state::executor::{Executor, Step};
 use crate::state::record::Inode;
 use crate::state::share::share_of;
 use hfcache_base::limits::{FILE_SIZE_MAX, TOUCH_MAX};
-use hfcache_base::meta::Presence;
-use hfcache_base::meta::{Attr, Change, FileKind, Reply, SET_GID, SetAttr, SetTime, Timestamp};
+use hfcache_base::meta::{Attr, Change, FileKind, Presence, Reply, SET_GID, SetAttr, SetTime, Timestamp};
 use hfcache_base::{InodeId, Kind, Result};
 
 const STICKY: u32 = 0o1000;
