@@ -149,6 +149,14 @@ pub fn lists(path: &Path, want: &[&str]) {
     assert_eq!(list(path).expect("list"), want, "{}", path.display());
 }
 
+/// Whether a file or directory of the cache exists, and was not evicted.
+pub fn is_stored(path: &Path) -> bool {
+    let Some((dir, name)) = path.parent().zip(path.file_name()) else { return false };
+    let presence = get(&dir.join("."), &format!("user.hfcache.presence.{}", name.display()));
+    // Earlier releases do not have the attribute.
+    path.exists() && presence.ok().is_none_or(|value| value == [0])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -160,12 +168,4 @@ mod tests {
         assert_eq!(value[..12], [2, 0, 0, 0, 1, 0, 6, 0, 255, 255, 255, 255]);
         assert_eq!(value[12..20], [2, 0, 5, 0, 0xe9, 3, 0, 0]);
     }
-}
-
-/// Whether a file or directory of the cache exists, and was not evicted.
-pub fn is_stored(path: &Path) -> bool {
-    let Some((dir, name)) = path.parent().zip(path.file_name()) else { return false };
-    let presence = get(&dir.join("."), &format!("user.hfcache.presence.{}", name.display()));
-    // Earlier releases do not have the attribute.
-    path.exists() && presence.ok().is_none_or(|value| value == [0])
 }

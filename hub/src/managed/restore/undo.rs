@@ -410,15 +410,14 @@ impl<'a> Undo<'a> {
             let mut admitted = Vec::new();
             for entry in some {
                 let path = self.id.path(&entry.path);
-                match self.store.find(&path).await? {
-                    // It stands for a file that release 0.4.0 has evicted.
-                    Some(stub) if stub.is_absent() && entry.attr.kind == FileKind::Symlink => {
-                        if !self.dry_run {
-                            self.store.discard(&path).await?;
-                        }
+                if let Some(found) = self.store.find(&path).await? {
+                    // Only a file that release 0.4.0 has evicted gives way to its link.
+                    if !found.is_absent() || entry.attr.kind != FileKind::Symlink {
+                        continue;
                     }
-                    Some(_) => continue,
-                    None => {}
+                    if !self.dry_run {
+                        self.store.discard(&path).await?;
+                    }
                 }
                 match self.objection(entry).await? {
                     Some(reason) => failed.push((entry.path.clone(), reason)),
