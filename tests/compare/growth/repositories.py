@@ -53,7 +53,7 @@ def absent(site, steps):
         site.idle("30 idle seconds", 30)
         site.job("load by name", 1, jobs.load, store.view, ONE, times=3)
         site.member("load by name", 1, jobs.load, site.light.view, ONE, times=2)
-        site.measure("load an evicted model by path", 1, lambda: store.job(jobs.read_by_path, store.hub, evicted.pop()), 2)
+        site.job("load an evicted model by path", 1, jobs.read_by_path, store.hub, evicted[-1])
         commands(site)
         pages(site)
         listings(site)

@@ -232,13 +232,6 @@ fn a_repository_of_many_files_makes_way() {
     // Much faster than downloading them.
     let folder = snapshot(&cluster, 0, "many").expect("a snapshot");
     let blobs = node.path("hub/models--acme--many/blobs");
-    for file in 0..100_000 {
-        fs::write(blobs.join(format!("{file:040}")), [7; 100]).expect("write a blob");
-    }
-    for file in 0..100_000 {
-        let target = format!("../../blobs/{file:040}");
-        std::os::unix::fs::symlink(target, folder.join(file.to_string())).expect("link a blob");
-    }
     let commit = folder.file_name().expect("a commit").display();
     let list = node.path(&format!("hub/models--acme--many/trees/{commit}.json"));
     let mut tree: serde_json::Value =
@@ -247,7 +240,15 @@ fn a_repository_of_many_files_makes_way() {
         tree["files"][file.to_string()] =
             serde_json::json!({ "size": 100, "blob_id": format!("{file:040}") });
     }
+    fs::remove_file(&list).expect("remove the list");
     fs::write(list, tree.to_string()).expect("write the list");
+    for file in 0..100_000 {
+        fs::write(blobs.join(format!("{file:040}")), [7; 100]).expect("write a blob");
+    }
+    for file in 0..100_000 {
+        let target = format!("../../blobs/{file:040}");
+        std::os::unix::fs::symlink(target, folder.join(file.to_string())).expect("link a blob");
+    }
     node.json(&["managed", "set", "--unused-for", "1s", "--evict-above", "99"]);
     eventually("it may go", || node.json(&["space"])["next"][0]["repo"] == "acme/many");
     let size = node.json(&["space"])["repos"][0]["bytes"].as_u64().expect("a size");
