@@ -163,6 +163,8 @@ features! {
         AskedRemovals,
         /// A file can keep its inode and its size while its bytes are absent.
         AbsentFiles,
+        /// Gateways pass on the revocation of a token.
+        Logouts,
     }
 }
 

@@ -365,7 +365,7 @@ impl GatewayClient {
         step: LoginStep,
         form: Token,
     ) -> Result<Option<(u16, Value)>, DownloadError> {
-        if !self.has(Feature::Logins) {
+        if !self.has(if step == LoginStep::Revoke { Feature::Logouts } else { Feature::Logins }) {
             return Ok(None);
         }
         let (Reply::Answered, json) = self.router.ask(requester, "", &Request::LogIn { step, form }).await?

@@ -74,7 +74,7 @@ impl UpstreamHub {
         gateways.pass_on(&asker, query, self.recheck).await.ok()
     }
 
-    /// Passes on a step of `hf auth login`, or the renewal of its token. `None` if no gateway can.
+    /// Passes on a step of `hf auth login`, or the renewal or revocation of its token. `None` if no gateway can.
     pub(super) async fn log_in(
         &self,
         context: RequestContext<'_>,

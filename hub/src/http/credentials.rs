@@ -52,10 +52,16 @@ pub(crate) enum LoginStep {
     Device,
     /// Gets a token, or renews it.
     Token,
+    /// Revokes a token (RFC 7009).
+    Revoke,
 }
 
 impl LoginStep {
     pub(crate) const fn path(self) -> [&'static str; 2] {
-        ["oauth", if matches!(self, Self::Device) { "device" } else { "token" }]
+        match self {
+            Self::Device => ["oauth", "device"],
+            Self::Token => ["oauth", "token"],
+            Self::Revoke => ["oauth", "revoke"],
+        }
     }
 }

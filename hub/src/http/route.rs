@@ -115,6 +115,7 @@ impl Route {
         match parts.as_slice() {
             ["api", "validate-yaml"] if method == Method::POST => Some(Self::ValidateYaml),
             ["oauth", "device"] if method == Method::POST => Some(Self::LogIn(LoginStep::Device)),
+            ["oauth", "revoke"] if method == Method::POST => Some(Self::LogIn(LoginStep::Revoke)),
             ["oauth", "token"] if method == Method::POST => Some(Self::LogIn(LoginStep::Token)),
             ["api", kind, rest @ ..] if method == Method::POST => {
                 let route = of_repo(RepoKind::from_plural(kind)?, rest, Self::of_api)?;
