@@ -51,7 +51,9 @@ pub(super) struct Access {
 
 /// What access and the rules of the site depend on.
 fn essence(about: &Value) -> Value {
-    json!({ "id": about["id"], "tags": about["tags"], "gated": about["gated"], "private": about["private"] })
+    let card = &about["cardData"];
+    let card = card.is_object().then(|| json!({ "license": card["license"], "license_name": card["license_name"] }));
+    json!({ "id": about["id"], "tags": about["tags"], "cardData": card, "gated": about["gated"], "private": about["private"] })
 }
 
 impl Access {

@@ -1,6 +1,8 @@
 //! Stores the commits of an upstream Hub with their lists of files. A commit with very many files only gets
 //! its list when somebody asks for that.
 
+use crate::layout::card::{self, README};
+use crate::threads::compute;
 use super::access::{Access, Recipient};
 use super::download::FetchError;
 use super::error::{Cause, DownloadError};
@@ -59,6 +61,21 @@ pub(super) async fn while_listed(
     Err(DownloadError::new(Cause::CommitRemoved, message).into())
 }
 
+/// Reads the card of a commit if its description may lack the licence.
+async fn add_card(
+    upstream: &Upstream,
+    id: &RepoId,
+    commit: &str,
+    about: &mut Value,
+) -> Result<(), DownloadError> {
+    if card::lacks_license(about) && about.is_object() {
+        let readme = upstream.card(id, commit).await?;
+        let card = compute(move || card::info(&readme)["cardData"].as_object().cloned()).await?;
+        about["cardData"] = card.unwrap_or_default().into();
+    }
+    Ok(())
+}
+
 impl Commits {
     pub(super) fn new(store: Store, rules: Arc<Rules>, access: Access) -> Self {
         Self { store, rules, access, too_large: Mutex::default() }
@@ -76,8 +93,11 @@ impl Commits {
         id: &RepoId,
         revision: &str,
     ) -> Result<Description, DownloadError> {
-        let described = self.access.describe(upstream, id, revision).await?;
+        let mut described = self.access.describe(upstream, id, revision).await?;
         let entrance = self.entrance().await?;
+        if entrance.has_licenses() {
+            add_card(upstream, id, &described.commit, &mut described.about).await?;
+        }
         entrance.check_repo(id, &described.about)?;
         entrance.check_repo(&named_in(id, &described.about), &described.about)?;
         Ok(described)
@@ -143,6 +163,9 @@ impl Commits {
                 Some(about) => about,
                 None => self.access.recent(upstream, id, &file.commit).await?,
             };
+            if !self.store.repo(id).tree(&file.commit).await?.is_some_and(|tree| tree.file(README).is_none()) {
+                add_card(upstream, id, &file.commit, &mut about).await?;
+            }
         }
         entrance.check_repo(id, &about)?;
         Ok(entrance.check_file(&file.path)?)

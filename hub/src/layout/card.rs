@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 pub(crate) const README: &str = "README.md";
 /// Largest one that is read, or fetched without a request.
 pub(crate) const README_MAX: u64 = 1 << 20;
+const OTHER_LICENSE: &str = "other";
 /// Longest description, and most tags.
 const CARD_MAX: usize = 1 << 20;
 const TAGS_MAX: usize = 1_000;
@@ -49,10 +50,33 @@ pub(crate) fn is_gated(readme: &str) -> bool {
     split_card(readme).0.lines().any(|line| line.trim_start_matches(['"', '\'']).starts_with("extra_gated_"))
 }
 
-/// The licence in such a description.
+/// The identifiers of the licences in such a description. The Hub leaves out the tags of a kernel.
+pub(crate) fn license_ids(info: &Value) -> Vec<&str> {
+    let tags = info["tags"].as_array().into_iter().flatten();
+    let tagged: Vec<&str> = tags.filter_map(|tag| tag.as_str()?.strip_prefix("license:")).collect();
+    match &info["cardData"]["license"] {
+        _ if !tagged.is_empty() => tagged,
+        Value::Array(all) => all.iter().filter_map(Value::as_str).collect(),
+        one => one.as_str().into_iter().collect(),
+    }
+}
+
+/// What users call a licence. One that the Hub does not list has the identifier `other`, and a name of its own.
+pub(crate) fn license_name<'a>(info: &'a Value, id: &'a str) -> &'a str {
+    match info["cardData"]["license_name"].as_str() {
+        Some(name) if id == OTHER_LICENSE && !name.trim().is_empty() => name,
+        _ => id,
+    }
+}
+
+/// The name of the first licence.
 pub(crate) fn license(info: &Value) -> Option<&str> {
-    let tag = || info["tags"].as_array()?.iter().find_map(|tag| tag.as_str()?.strip_prefix("license:"));
-    info["cardData"]["license"].as_str().or_else(tag)
+    license_ids(info).first().map(|id| license_name(info, id))
+}
+
+/// Whether the card could say more about the licence than this description does.
+pub(crate) fn lacks_license(info: &Value) -> bool {
+    !info["cardData"].is_object() && license(info).is_none_or(|name| name == OTHER_LICENSE)
 }
 
 /// The task of a model, or the first one of a dataset.

@@ -45,8 +45,11 @@ impl ManagedWriter {
         for new in &mut addition.commits {
             let mut about = new.tree.as_ref().map(|tree| tree.about["info"].clone()).unwrap_or_default();
             entrance.require_open(id, &about)?;
-            if entrance.has_licenses() && card::license(&about).is_none() {
-                about = self.card_of(id, new, theirs, staged).await?;
+            if entrance.has_licenses()
+                && card::lacks_license(&about)
+                && let card @ Value::Object(_) = self.card_of(id, new, theirs, staged).await?
+            {
+                about = card;
             }
             entrance.check_repo(id, &about)?;
             for (path, etag) in std::mem::take(&mut new.files) {
@@ -103,7 +106,7 @@ impl ManagedWriter {
             if entrance.has_licenses() {
                 let mut about =
                     repo.tree(&commit).await?.map(|tree| tree.about["info"].clone()).unwrap_or_default();
-                if card::license(&about).is_none()
+                if card::lacks_license(&about)
                     && let Some(card) = repo.file(&commit, README).await?
                 {
                     about = self.store.info_in(&card.attr).await?;
@@ -115,7 +118,7 @@ impl ManagedWriter {
                     .await?
                     .list
                     .is_some_and(|list| list.is_local && list.files <= 1);
-                if !is_empty && entrance.check_repo(id, &json!({ "tags": about["tags"] })).is_err() {
+                if !is_empty && entrance.check_repo(id, &json!({ "tags": about["tags"], "cardData": about["cardData"] })).is_err() {
                     return Ok(Some(format!("its license ({})", card::license(&about).unwrap_or("unknown"))));
                 }
             }

@@ -1,6 +1,7 @@
 //! What may enter the cache, by the rules of the administrators, and what is withdrawn. Rules only decide what comes
 //! in. A withdrawal also closes what is there. Pure.
 
+use crate::layout::card;
 use crate::layout::managed::SiteRules;
 use crate::layout::repo_id::RepoId;
 use crate::layout::withdrawal::{Withdrawal, Withdrawn};
@@ -43,12 +44,6 @@ pub fn globs(patterns: &[String]) -> Result<GlobSet> {
     set.build().map_err(invalid)
 }
 
-/// The licenses that the Hub knows from the model card.
-fn licenses(about: &Value) -> Vec<&str> {
-    let tags = about["tags"].as_array().into_iter().flatten();
-    let found: Vec<&str> = tags.filter_map(|tag| tag.as_str()?.strip_prefix("license:")).collect();
-    if found.is_empty() { vec![UNKNOWN] } else { found }
-}
 
 /// The Hub calls "Apache 2.0" `apache-2.0`.
 fn license_id(name: &str) -> String {
@@ -125,9 +120,14 @@ impl Entrance {
     pub(crate) fn check_repo(&self, repo: &RepoId, about: &Value) -> Result<(), Forbidden> {
         let names = names(repo, about);
         self.check_rules(|rules| names.iter().all(|name| rules.allows_name(name)), repo, "")?;
-        licenses(about).into_iter().try_for_each(|license| {
-            let because = format!(" because of its license ({license})");
-            self.check_rules(|rules| rules.allows_license(license), repo, &because)
+        let mut licenses = card::license_ids(about);
+        if licenses.is_empty() {
+            licenses.push(UNKNOWN);
+        }
+        licenses.into_iter().try_for_each(|id| {
+            let name = card::license_name(about, id);
+            let allows = |rules: &Rules| rules.allows_license(name) || rules.allows_license(id);
+            self.check_rules(allows, repo, &format!(" because of its license ({name})"))
         })
     }
 
@@ -223,6 +223,17 @@ mod tests {
         assert!(may(json!(["x", "license:mit"])) && may(json!(["license:apache-2.0", "license:mit"])));
         assert!(!may(json!(["license:mit", "license:other"])) && !may(json!([])));
         assert!(rules(|rules| rules.licenses = list(&["unknown"])).check_repo(&model, &Value::Null).is_ok());
+    }
+
+    #[test]
+    fn a_license_that_the_hub_does_not_list_has_its_own_name() {
+        let model = RepoId::new(RepoKind::Model, "acme/tiny").unwrap();
+        let may = |allowed: &str, name: &str| {
+            let about = json!({ "cardData": { "license": "other", "license_name": name } });
+            rules(|rules| rules.licenses = list(&[allowed])).check_repo(&model, &about).is_ok()
+        };
+        assert!(may("open-model", "Open-Model") && may("other", "non-commercial"));
+        assert!(!may("open-model", "non-commercial") && !may("unknown", "open-model"));
     }
 
     #[test]

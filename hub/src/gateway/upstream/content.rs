@@ -2,6 +2,7 @@
 //! `Range`, because the Hub may sign an address for the range of the request only. All ranges go to that
 //! address, and do not count for the rate limit.
 
+use crate::layout::card::{README, README_MAX};
 use super::Upstream;
 use super::exchange::{header, is_web_page};
 use super::memory::Traffic;
@@ -41,6 +42,21 @@ impl Upstream {
             self.get_range(url, range).await?
         };
         self.check(response, file, range)
+    }
+
+    /// The README.md of a commit, which is empty if it has none.
+    pub(crate) async fn card(&self, repo: &RepoId, commit: &str) -> Result<String, DownloadError> {
+        let mut response = match self.get_content(self.file_address(repo, commit, README), None).await {
+            Err(error) if error.cause == Cause::NoFile => return Ok(String::new()),
+            response => response?,
+        };
+        let mut start = Vec::new();
+        while (start.len() as u64) < README_MAX
+            && let Some(part) = self.next_bytes(&mut response).await?
+        {
+            start.extend_from_slice(&part);
+        }
+        Ok(String::from_utf8_lossy(&start).into_owned())
     }
 
     /// Fails if the Hub refuses a file. Transfers none of it.
