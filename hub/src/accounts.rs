@@ -1,5 +1,6 @@
 //! Names of users and groups.
 
+use hfcache_base::{Error, Kind};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::threads::compute;
 use hfcache_base::access::{NOBODY, User};
@@ -9,6 +10,19 @@ use std::sync::Arc;
 const UNNAMED: &str = "hfcache";
 /// Stands for the `@` in names such as `alice@example.org`, which the Hub does not allow.
 const AT: &str = "-at-";
+
+/// How far the answers about a user can be trusted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AccountCertainty {
+    /// The directory service has just given them.
+    Current,
+    /// It has no such user, and never had. That is common with containers.
+    Unlisted,
+    /// It does not answer, so these are its last answers.
+    Remembered,
+    /// It does not answer, and this machine remembers nothing.
+    Unknown,
+}
 
 /// What this machine knows about the users and groups of the cluster. All calls may block.
 pub trait AccountNames: Send + Sync {
@@ -23,6 +37,10 @@ pub trait AccountNames: Send + Sync {
     /// The groups of a user, the primary one first. Empty if they are unknown.
     fn groups(&self, _uid: u32) -> Vec<u32> {
         Vec::new()
+    }
+
+    fn certainty(&self, _uid: u32) -> AccountCertainty {
+        AccountCertainty::Current
     }
 }
 
@@ -92,6 +110,16 @@ pub(crate) async fn group_id(accounts: &Arc<dyn AccountNames>, namespace: &str) 
     let with_domain = name.rsplit_once(AT).map(|(name, domain)| format!("{name}@{domain}"));
     let group = move || accounts.group(&name).or_else(|| accounts.group(&with_domain?));
     compute(group).await.ok().flatten()
+}
+
+pub(crate) async fn certainty(accounts: &Arc<dyn AccountNames>, uid: u32) -> AccountCertainty {
+    let accounts = Arc::clone(accounts);
+    compute(move || accounts.certainty(uid)).await.unwrap_or(AccountCertainty::Unknown)
+}
+
+/// For a request that depends on an answer which the directory service cannot give now. Clients repeat it.
+pub(crate) fn no_answer() -> Error {
+    Error::new(Kind::Changed, "the directory service does not answer, so your name and groups are uncertain; try again later")
 }
 
 /// A user who is not the caller, with the groups that this machine knows.

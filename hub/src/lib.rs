@@ -42,7 +42,7 @@ mod usage;
 mod wanted;
 mod xet;
 
-pub use accounts::AccountNames;
+pub use accounts::{AccountCertainty, AccountNames};
 pub use ahead::copies::copy_next_shards;
 pub use api::{Hub, HubOptions, TIMEOUT_HEADER};
 pub use budget::ClientId;

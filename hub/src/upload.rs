@@ -170,11 +170,11 @@ impl<'a> Push<'a> {
     /// In a shared directory, only permissions count.
     async fn authorize(&self, id: &RepoId) -> Result<(), ApiError> {
         let Some(settings) = &self.policy.settings() else { return Ok(()) };
-        let explain = |refusal: Error| {
-            Error::new(
-                Kind::NotPermitted,
-                format!("{refusal}. This is the cache of the cluster; {WAY_TO_THE_HUB}"),
-            )
+        let explain = |error: Error| match error.kind() {
+            kind @ Kind::NotPermitted => {
+                Error::new(kind, format!("{error}. This is the cache of the cluster; {WAY_TO_THE_HUB}"))
+            }
+            _ => error,
         };
         rights::authorize(settings, self.accounts, self.user, id).await.map_err(explain)?;
         Ok(self.store.exit().await?.map_or(Ok(()), |exit| exit.require_open(id, &Value::Null))?)

@@ -4,16 +4,21 @@
 use crate::units::escape;
 use anyhow::{Context, Result, bail};
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use hfcache_hub::AccountCertainty;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashMap};
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::sync::mpsc;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, LazyLock, mpsc};
+use std::time::{Duration, Instant, SystemTime};
 
 /// Most keys for one run of `getent`, so that a directory service can answer them in time.
 const KEYS_MAX: usize = 50;
+
+/// For the endpoint, the mount and commands.
+pub static ACCOUNTS: LazyLock<Accounts> = LazyLock::new(Accounts::default);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Database {
@@ -134,62 +139,128 @@ impl Getent {
             ),
         }
     }
-
-    /// The primary one first. `None` for a user that this machine does not know.
-    fn groups(&self, uid: u32) -> Result<Option<Vec<u32>>> {
-        let Some(user) = self.ask("passwd", &uid.to_string())? else { return Ok(None) };
-        let mut fields = user.split(':');
-        let name = fields.next().unwrap_or_default();
-        let primary = fields.nth(2).and_then(|gid| gid.parse().ok());
-        let primary: u32 = primary.context("getent returned an invalid entry")?;
-        let line = self.ask("initgroups", name)?.context("getent returned no groups")?;
-        // The name may have spaces.
-        let others =
-            line.strip_prefix(name).unwrap_or_default().split_whitespace().filter_map(|gid| gid.parse().ok());
-        Ok(Some(std::iter::once(primary).chain(others.filter(|gid| *gid != primary)).collect()))
-    }
 }
 
-/// How long the groups of a user are remembered.
-const GROUPS_AGE_MAX: Duration = Duration::from_secs(60);
-/// After a failure, the directory service is not asked about that user for this long, so that not every
-/// connection waits.
+/// How long an answer is used before the directory service is asked again.
+const ANSWER_AGE_MAX: Duration = Duration::from_secs(60);
+/// After a failure, the same question is not asked for this long, so that not every connection waits.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// In days: how long an answer stands in for a service that no longer gives it. A user who was deleted looks the
+/// same as a service that is away.
+const REMEMBERED_DAYS: u64 = 7;
+const ENTRIES_MAX: usize = 100_000;
 
-/// The groups of users, so that not every connection has to run `getent`.
+/// The last answers of the directory service: by database and key, the line and the day on which it came.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastAnswers(BTreeMap<String, (String, u64)>);
+
+/// The users and groups of this machine. While the directory service is away, they stay as they were.
 #[derive(Default)]
 pub struct Accounts {
     getent: Getent,
-    known: Mutex<HashMap<u32, Known>>,
+    last: Mutex<Arc<LastAnswers>>,
+    /// How each question has ended, and until when that holds.
+    asked: Mutex<HashMap<String, (AccountCertainty, Instant)>>,
 }
 
-#[derive(Clone)]
-struct Known {
-    until: Instant,
-    /// `None` after a failure.
-    groups: Option<Vec<u32>>,
+fn today() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs() / 86_400
+}
+
+fn field(line: &str, number: usize) -> Option<&str> {
+    line.split(':').nth(number).filter(|field| !field.is_empty())
 }
 
 impl Accounts {
-    /// The groups of a user, the primary one first. If this machine does not know the user, as is common with
-    /// containers, or cannot find out now, those of their processes.
-    pub fn groups(&self, uid: u32) -> Vec<u32> {
-        let known = self.known.lock().get(&uid).filter(|known| Instant::now() < known.until).cloned();
-        known
-            .map_or_else(|| self.look_up(uid), |known| known.groups)
-            .unwrap_or_else(|| groups_of_processes(uid))
+    /// It is the same allocation for as long as nothing has changed.
+    pub fn last_answers(&self) -> Arc<LastAnswers> {
+        Arc::clone(&self.last.lock())
     }
 
-    fn look_up(&self, uid: u32) -> Option<Vec<u32>> {
-        let (groups, age) = match self.getent.groups(uid) {
-            Ok(groups) => (Some(groups?), GROUPS_AGE_MAX),
-            Err(e) => {
-                tracing::warn!(uid, error = format!("{e:#}"), "using the groups of the user's processes");
-                (None, RETRY_AFTER)
+    /// Continues with the answers that the last process has had.
+    pub fn resume(&self, answers: LastAnswers) {
+        *self.last.lock() = Arc::new(answers);
+    }
+
+    fn remembered(&self, question: &str) -> Option<String> {
+        let (line, day) = self.last.lock().0.get(question)?.clone();
+        (today().abs_diff(day) <= REMEMBERED_DAYS).then_some(line)
+    }
+
+    fn remember(&self, question: &str, line: String) {
+        let (mut last, entry) = (self.last.lock(), (line, today()));
+        if last.0.get(question) != Some(&entry) {
+            let all = &mut Arc::make_mut(&mut last).0;
+            all.retain(|_, (_, day)| entry.1.abs_diff(*day) <= REMEMBERED_DAYS);
+            if all.len() < ENTRIES_MAX || all.contains_key(question) {
+                all.insert(question.to_owned(), entry);
             }
+        }
+    }
+
+    fn ask(&self, database: &str, key: &str) -> (Option<String>, AccountCertainty) {
+        let question = format!("{database} {key}");
+        let recent = self.asked.lock().get(&question).copied();
+        if let Some((certainty, _)) = recent.filter(|(_, until)| Instant::now() < *until) {
+            return (self.remembered(&question), certainty);
+        }
+        let (certainty, age) = match (self.getent.ask(database, key), self.remembered(&question)) {
+            (Ok(Some(line)), _) => {
+                self.remember(&question, line);
+                (AccountCertainty::Current, ANSWER_AGE_MAX)
+            }
+            (Ok(None), None) => return (None, AccountCertainty::Unlisted),
+            (Err(_), None) => (AccountCertainty::Unknown, RETRY_AFTER),
+            (_, Some(_)) => (AccountCertainty::Remembered, RETRY_AFTER),
         };
-        self.known.lock().insert(uid, Known { until: Instant::now() + age, groups: groups.clone() });
-        groups
+        if certainty != AccountCertainty::Current {
+            tracing::warn!(question = escape(&question), "the directory service has no answer; check `getent`");
+        }
+        let mut asked = self.asked.lock();
+        if asked.len() >= ENTRIES_MAX {
+            asked.clear();
+        }
+        asked.insert(question.clone(), (certainty, Instant::now() + age));
+        (self.remembered(&question), certainty)
+    }
+
+    pub fn user_name(&self, uid: u32) -> Option<String> {
+        field(&self.ask("passwd", &uid.to_string()).0?, 0).map(escape)
+    }
+
+    /// The ID of a name, or a number itself.
+    pub fn id(&self, database: Database, name: &str) -> Option<u32> {
+        let of_name = || field(&self.ask(database.file(), name).0?, 2)?.parse().ok();
+        let id = if name.is_empty() { None } else { name.parse().ok().or_else(of_name) };
+        id.filter(|id| *id != u32::MAX)
+    }
+
+    /// The groups of a user, the primary one first. If this machine has never known them, as is common with
+    /// containers, these are the groups of their processes.
+    pub fn groups(&self, uid: u32) -> Vec<u32> {
+        self.listed_groups(uid).0.unwrap_or_else(|| groups_of_processes(uid))
+    }
+
+    pub fn certainty(&self, uid: u32) -> AccountCertainty {
+        self.listed_groups(uid).1
+    }
+
+    fn listed_groups(&self, uid: u32) -> (Option<Vec<u32>>, AccountCertainty) {
+        let (user, certainty) = self.ask("passwd", &uid.to_string());
+        let user = user.unwrap_or_default();
+        let Some((name, primary)) = field(&user, 0).zip(field(&user, 3).and_then(|gid| gid.parse::<u32>().ok())) else {
+            return (None, certainty);
+        };
+        let (line, certainty) = match certainty {
+            AccountCertainty::Current => self.ask("initgroups", name),
+            // Without the service, `getent` would succeed with the local groups alone.
+            _ => (self.remembered(&format!("initgroups {name}")), certainty),
+        };
+        let Some(line) = line else { return (None, AccountCertainty::Unknown) };
+        // The name may have spaces.
+        let others = line.strip_prefix(name).unwrap_or_default().split_whitespace();
+        let others = others.filter_map(|gid| gid.parse().ok()).filter(|gid| *gid != primary);
+        (Some(std::iter::once(primary).chain(others).collect()), certainty)
     }
 }
 
@@ -216,30 +287,45 @@ fn groups_of_processes(uid: u32) -> Vec<u32> {
 mod tests {
     use super::*;
 
-    /// The groups of this user, if `getent initgroups` runs these commands.
-    fn groups_with(initgroups: &str) -> Vec<u32> {
+    const USER: &str = "echo 'alice 2@example.org:*:7:4711::/:/bin/sh'";
+    const GROUPS: &str = "echo \"$3   8 4711 9\"";
+
+    /// The groups of this user, if `getent` runs these commands. The node has had the answers in `last`.
+    fn groups_with(passwd: &str, initgroups: &str, last: &mut LastAnswers) -> (Vec<u32>, AccountCertainty) {
         let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("getent");
-        let user = "alice 2@example.org:*:7:4711::/:/bin/sh";
-        let script = format!("#!/bin/sh\nif [ $2 = passwd ]; then echo '{user}'; else {initgroups}; fi");
+        let script = format!("#!/bin/sh\nif [ $2 = passwd ]; then {passwd}; else {initgroups}; fi");
         // Written by another process: a child of another test could inherit the descriptor, which would make
         // the file busy.
         let write = ["-c", "printf %s \"$1\" >$0; chmod +x $0", program.to_str().unwrap(), &script];
         assert!(Command::new("sh").args(write).status().unwrap().success());
-        let getent = Getent { program, timeout: Duration::from_secs(2) };
-        Accounts { getent, ..Accounts::default() }.groups(rustix::process::getuid().as_raw())
+        let timeout = Duration::from_secs(if script.contains("sleep") { 1 } else { 300 });
+        let accounts = Accounts { getent: Getent { program, timeout }, ..Accounts::default() };
+        accounts.resume(last.clone());
+        let uid = rustix::process::getuid().as_raw();
+        let found = (accounts.groups(uid), accounts.certainty(uid));
+        *last = accounts.last_answers().as_ref().clone();
+        found
     }
 
     #[test]
     fn a_failure_of_the_directory_service_does_not_count_as_no_groups() {
-        assert_eq!(groups_with("echo \"$3   8 4711 9\""), [4711, 8, 9]);
         for failure in ["exit 1", "exit 2", "exec sleep 600"] {
-            let groups = groups_with(failure);
-            assert!(
-                groups.contains(&rustix::process::getgid().as_raw()) && !groups.contains(&4711),
-                "{failure}"
-            );
+            let (groups, certainty) = groups_with(USER, failure, &mut LastAnswers::default());
+            assert!(groups.contains(&rustix::process::getgid().as_raw()) && !groups.contains(&4711), "{failure}");
+            assert_eq!(certainty, AccountCertainty::Unknown);
         }
+    }
+
+    #[test]
+    fn users_keep_their_last_known_groups() {
+        let last = &mut LastAnswers::default();
+        assert_eq!(groups_with(USER, GROUPS, last), (vec![4711, 8, 9], AccountCertainty::Current));
+        for failure in ["exit 1", "exit 2", "exec sleep 600"] {
+            assert_eq!(groups_with(failure, "echo $3", last), (vec![4711, 8, 9], AccountCertainty::Remembered));
+        }
+        last.0.values_mut().for_each(|(_, day)| *day -= REMEMBERED_DAYS + 1);
+        assert_eq!(groups_with("exit 2", GROUPS, last).1, AccountCertainty::Unlisted);
     }
 
     #[test]

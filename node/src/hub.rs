@@ -1,6 +1,6 @@
 //! Starts the Hub endpoint and the gateway.
 
-use crate::accounts::{Accounts, Database};
+use crate::accounts::{ACCOUNTS, Database};
 use crate::data::DataDir;
 use crate::data::config::hub::{DEFAULT_LISTEN, HubConfig};
 use crate::intercept::certificate;
@@ -11,12 +11,12 @@ use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::{Net, ServiceId};
 use hfcache_fuse::export::Ids;
 use hfcache_hub::{
-    AccountNames, CacheSpace, ClusterCache, EndpointThreads, GatewayClient, GatewayService, Hub,
+    AccountCertainty, AccountNames, CacheSpace, ClusterCache, EndpointThreads, GatewayClient, GatewayService, Hub,
     INTERCEPT_ADDRESS, TcpAccess, Tls, User,
 };
 use std::net::TcpListener;
 use std::os::unix::net::UnixListener;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
@@ -25,9 +25,6 @@ use tracing::{info, warn};
 pub const READERS_SOCKET: &str = "read.sock";
 /// When to warn about a certificate. The alert HfcacheCertificateExpires does so, too.
 const RENEW_BEFORE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-
-/// Remembers the groups of users for the endpoint and for commands.
-static ACCOUNTS: LazyLock<Accounts> = LazyLock::new(Accounts::default);
 
 /// The parts of the node that the endpoint needs.
 pub struct Cluster {
@@ -198,12 +195,11 @@ pub struct Names(pub Arc<Ids>);
 
 impl AccountNames for Names {
     fn user_name(&self, uid: u32) -> Option<String> {
-        let local = self.0.users.to_local(uid)?;
-        Some(Database::Passwd.name(local)).filter(|name| *name != local.to_string())
+        ACCOUNTS.user_name(self.0.users.to_local(uid)?)
     }
 
     fn user(&self, name: &str) -> Option<u32> {
-        self.0.users.to_cluster(Database::Passwd.id(name).ok()?)
+        self.0.users.to_cluster(ACCOUNTS.id(Database::Passwd, name)?)
     }
 
     fn groups(&self, uid: u32) -> Vec<u32> {
@@ -212,7 +208,11 @@ impl AccountNames for Names {
     }
 
     fn group(&self, name: &str) -> Option<u32> {
-        self.0.groups.to_cluster(Database::Group.id(name).ok()?)
+        self.0.groups.to_cluster(ACCOUNTS.id(Database::Group, name)?)
+    }
+
+    fn certainty(&self, uid: u32) -> AccountCertainty {
+        self.0.users.to_local(uid).map_or(AccountCertainty::Unlisted, |uid| ACCOUNTS.certainty(uid))
     }
 }
 

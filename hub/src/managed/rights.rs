@@ -1,5 +1,6 @@
 //! Who may change which repository of a managed cache.
 
+use crate::accounts::AccountCertainty::{Remembered, Unknown};
 use crate::accounts::{self, AccountNames};
 use crate::cache::pins::require_no_pods;
 use crate::layout::managed::ManagedSettings;
@@ -28,6 +29,9 @@ pub(crate) async fn authorize(
     };
     if settings.is_curator(user) || namespace_of(accounts, user, id).await != Namespace::Other {
         return Ok(());
+    }
+    if matches!(accounts::certainty(accounts, user.uid).await, Remembered | Unknown) {
+        return Err(accounts::no_answer());
     }
     let own = accounts::namespace(accounts, user.uid).await;
     refuse(format!(

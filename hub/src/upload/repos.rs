@@ -1,5 +1,6 @@
 //! Creates, moves and removes repositories.
 
+use crate::accounts::{self, AccountCertainty};
 use super::Push;
 use super::attributes::{self, ATTRIBUTES};
 use super::body::invalid;
@@ -114,6 +115,10 @@ impl Push<'_> {
     async fn named(&self, repo: &NamedRepo) -> Result<RepoId, ApiError> {
         let namespace = match &repo.organization {
             Some(organization) => organization.clone(),
+            // The repository would stay under the user's number.
+            None if accounts::certainty(self.accounts, self.uid()).await == AccountCertainty::Unknown => {
+                return Err(accounts::no_answer().into());
+            }
             None => self.user_name().await,
         };
         repo_id(repo.kind.as_deref(), &format!("{namespace}/{}", repo.name))

@@ -7,8 +7,7 @@
 
 use super::entries::if_found;
 use super::store::Store;
-use crate::accounts::{AccountNames, absent_user};
-
+use crate::accounts::{AccountCertainty, AccountNames, absent_user, certainty};
 use crate::layout::repo_id::RepoId;
 use crate::rules::readers::{GATE, GATED_UPSTREAM, GateRecord, Readers, RepoGate};
 use hfcache_base::Result;
@@ -103,7 +102,7 @@ impl Permissions<'_> {
     }
 
     /// Removes the pins of users who may not read a repository, so that they cannot keep its owners from
-    /// removing it. What the upstream Hub decides ends no pin.
+    /// removing it. What the upstream Hub decides ends no pin, and neither does a doubt about somebody's groups.
     pub(crate) async fn unpin_outsiders(self, id: &RepoId, accounts: &Arc<dyn AccountNames>) -> Result<()> {
         let store = self.store.as_root();
         let Some(dir) = store.find(&id.directory()).await? else { return Ok(()) };
@@ -112,8 +111,10 @@ impl Permissions<'_> {
             return Ok(());
         }
         let repo = store.repo(id);
+        let has_groups = readers.list().is_some_and(|list| !list.groups.is_empty());
         for uid in repo.pins().await?.owners() {
-            if !readers.admit(&absent_user(accounts, uid).await) {
+            let is_certain = !has_groups || certainty(accounts, uid).await == AccountCertainty::Current;
+            if is_certain && !readers.admit(&absent_user(accounts, uid).await) {
                 repo.unpin(None, |pin| pin.owner == Some(uid)).await?;
                 store.billing().charge_pins(id, accounts).await?;
             }

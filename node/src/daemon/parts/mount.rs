@@ -1,7 +1,7 @@
 //! Offers the files to programs: through the mount, and through the Hub endpoint.
 
 use super::Parts;
-use crate::accounts::Accounts;
+use crate::accounts::ACCOUNTS;
 use crate::daemon::web::Web;
 use crate::daemon::{first_start, outage, systemd};
 use crate::data::DataDir;
@@ -114,12 +114,11 @@ impl Parts {
         let cluster = connect(node, cache, &export)?;
         let published =
             Box::new(PublishedCache::new(node.loader.get_or_init(|| Arc::clone(cluster.hub.loader()))));
-        let accounts = Accounts::default();
         let views = ViewsOptions {
             export,
             published,
             loads,
-            groups: Arc::new(move |uid| accounts.groups(uid)),
+            groups: Arc::new(|uid| ACCOUNTS.groups(uid)),
             job_of: crate::mount::jobs::job_of,
             is_offline: crate::mount::jobs::is_offline,
             endpoint: config.hub.mounted_url(),
