@@ -1,5 +1,6 @@
 //! Lists the commits of a repository by time, and removes old ones that nothing refers to.
 
+use crate::layout::branch::{BY_NAME, MAIN};
 use super::io::Locked;
 use super::repo::Repo;
 use super::scan::{CachedFile, contents};
@@ -75,20 +76,23 @@ impl PruneRule {
             Self::Old { keep, before } => {
                 uploads.skip(keep.max(1)).filter(|entry| entry.time < before).collect()
             }
-            Self::Unreachable => {
-                let parents: HashMap<&String, &String> =
-                    log.iter().filter_map(|entry| Some((&entry.commit, entry.parent.as_ref()?))).collect();
-                let mut reached = HashSet::new();
-                for head in log.iter().filter(|entry| !entry.branches.is_empty()) {
-                    let mut next = Some(&head.commit);
-                    while let Some(commit) = next.filter(|commit| reached.insert(*commit)) {
-                        next = parents.get(commit).copied();
-                    }
-                }
-                uploads.filter(|entry| !reached.contains(&entry.commit)).collect()
-            }
+            Self::Unreachable => unreachable(log).filter(|entry| entry.is_upload).collect(),
         }
     }
+}
+
+/// The commits that are not in the history of a branch.
+fn unreachable(log: &[LoggedCommit]) -> impl Iterator<Item = &LoggedCommit> {
+    let parents: HashMap<&String, &String> =
+        log.iter().filter_map(|entry| Some((&entry.commit, entry.parent.as_ref()?))).collect();
+    let mut reached = HashSet::new();
+    for head in log.iter().filter(|entry| !entry.branches.is_empty()) {
+        let mut next = Some(&head.commit);
+        while let Some(commit) = next.filter(|commit| reached.insert(*commit)) {
+            next = parents.get(commit).copied();
+        }
+    }
+    log.iter().filter(move |entry| !reached.contains(&entry.commit))
 }
 
 /// The commits of one repository, by time.
@@ -172,14 +176,16 @@ impl History<'_> {
         self.plan_among(rule.select(&log), has_uploads, now).await
     }
 
-    /// The plan for a branch that gets a commit without a parent.
+    /// The plan for a branch that gets a commit without a parent. It also takes imports and downloads.
     pub(crate) async fn plan_squash(self, branch: &str, new: &str, now: Timestamp) -> Result<PrunePlan> {
         let mut log = self.timeline().await?;
         let has_uploads = log.iter().any(|entry| entry.is_upload);
         // An interrupted squash has stored it already.
         log.retain(|entry| entry.commit != new);
-        log.iter_mut().for_each(|entry| entry.branches.retain(|name| name != branch));
-        self.plan_among(PruneRule::Unreachable.select(&log), has_uploads, now).await
+        // The branch of an imported folder only stands in for `main`.
+        let goes = |name: &String| name == branch || branch == MAIN && name == BY_NAME;
+        log.iter_mut().for_each(|entry| entry.branches.retain(|name| !goes(name)));
+        self.plan_among(unreachable(&log).collect(), has_uploads, now).await
     }
 
     async fn plan_among(

@@ -22,7 +22,7 @@ use hfcache_base::{Kind, Result};
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 #[derive(Deserialize)]
 pub(crate) struct LfsChanges {
@@ -71,6 +71,22 @@ async fn claim_all<'a>(
     Err(refusal)
 }
 
+/// Revisions share files, so a job on one that stays can make the others look used. Only a file that is open, and
+/// that would go, is then a reason to refuse.
+async fn squash_request<'a>(
+    store: &Store,
+    id: &'a RepoId,
+    commits: &'a BTreeSet<String>,
+) -> Result<RemovalRequest<'a>> {
+    let unused_for = store.removals().protection().await?;
+    let mut staying = store.repo(id).records().all().await?;
+    staying.retain(|commit, _| !commits.contains(commit));
+    // One use is not recorded for all commits at the same moment.
+    let is_used = staying.values().any(|record| !record.is_unread() && store.age(record.used) < unused_for * 5 / 4);
+    let rules = if is_used { KeepRules::Remove { spares_open: true } } else { KeepRules::Prune { unused_for } };
+    Ok(RemovalRequest { staying: staying.into_keys().collect(), ..RemovalRequest::new(id, commits, rules) })
+}
+
 impl Push<'_> {
     /// Replaces the history of a branch by one commit. As in git, commits stay if they have a tag, or are in
     /// the history of another branch.
@@ -102,8 +118,7 @@ impl Push<'_> {
         let id = repo.id.clone();
         // Also if the client goes away, so that no commit is left in part.
         let squashed = tokio::spawn(async move {
-            let rules = KeepRules::Prune { unused_for: store.removals().protection().await? };
-            let claim = claim_all(&store, &lock, &RemovalRequest::new(&id, &plan.commits, rules)).await?;
+            let claim = claim_all(&store, &lock, &squash_request(&store, &id, &plan.commits).await?).await?;
             let repo = store.repo(&id);
             repo.writer().add(&lock, &addition).await?;
             repo.history().remove_uncommitted(&lock, &plan).await?;

@@ -59,6 +59,8 @@ pub(crate) struct RemovalRequest<'a> {
     pub(crate) replacements: BTreeMap<String, Replacement>,
     /// The program that asks for the removal. What only it has open does not count.
     pub(crate) asker: Option<ClientProcess>,
+    /// Commits that stay. An open file that one of these has, too, does not count.
+    pub(crate) staying: Vec<String>,
 }
 
 /// Commits that no job begins to use until the claim ends. If it is dropped, its mark ends with the lock.
@@ -76,7 +78,7 @@ pub(crate) struct RemovalClaim<'a> {
 
 impl<'a> RemovalRequest<'a> {
     pub(crate) fn new(id: &'a RepoId, commits: &'a BTreeSet<String>, rules: KeepRules) -> Self {
-        Self { id, commits, rules, pins: &|_| true, replacements: BTreeMap::new(), asker: None }
+        Self { id, commits, rules, pins: &|_| true, replacements: BTreeMap::new(), asker: None, staying: Vec::new() }
     }
 }
 
@@ -170,7 +172,7 @@ impl<'a> Removals<'a> {
         let Some(repo) = self.store.existing(request.id).await? else { return Ok(BTreeSet::new()) };
         let mut backoff = Backoff::new(self.store.files.clock().as_ref(), CLOSING_TIME);
         loop {
-            let open = repo.open_commits(commits, request.asker).await?;
+            let open = repo.open_commits(commits, request.asker, &request.staying).await?;
             if open.is_empty() || !backoff.wait().await {
                 return Ok(open);
             }

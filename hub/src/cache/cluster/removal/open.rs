@@ -67,10 +67,12 @@ impl ExistingRepo {
     }
 
     /// Those of these commits that a program has open on any node, apart from the `excused` one on this machine.
+    /// The files of the `staying` commits do not count.
     pub(super) async fn open_commits(
         &self,
         commits: &[String],
         excused: Option<ClientProcess>,
+        staying: &[String],
     ) -> Result<BTreeSet<String>> {
         let programs = &self.store.files.memory.open.programs;
         let mut open = open_here(&self.store, self.dir().ino).await?;
@@ -80,6 +82,12 @@ impl ExistingRepo {
             open = &open - &programs.files_only_of(process).await?;
         }
         open.extend(programs.open_elsewhere(self.dir().ino).await?);
+        if !open.is_empty() && !staying.is_empty() {
+            let blobs = self.blobs_with_inodes(&open).await?;
+            for etag in self.commits_with(staying, &blobs).await?.keys() {
+                open.remove(&blobs[etag].ino);
+            }
+        }
         self.commits_with_files(commits, &open).await
     }
 }
