@@ -25,9 +25,14 @@ impl Revisions {
         }
         let has_access = matches!(self.store.as_user(context.user).existing(id).await, Ok(Some(_)));
         let uid = context.credentials().map(|credentials| credentials.uid);
-        if has_access
-            && uid.is_none_or(|uid| self.checked_in.is_recent(&id.directory(), uid, self.upstream.recheck))
+        let mut question = id.directory();
+        if let Some(uid) = uid
+            && let Some(blobs) = self.store.closed_to(id, uid).await?
         {
+            // A colleague has fetched a private commit, so an earlier answer does not count.
+            question += &format!(" {}", blobs.ctime.0);
+        }
+        if has_access && uid.is_none_or(|uid| self.checked_in.is_recent(&question, uid, self.upstream.recheck)) {
             return Ok(());
         }
         let Some(gateways) = self.upstream.gateways().await else { return Ok(()) };
@@ -48,7 +53,7 @@ impl Revisions {
             Err(error) if !has_access => return Err(error.into()),
             // Also after a fault, or with a token that has expired, so that not each of their requests waits for
             // the other Hub.
-            _ => self.checked_in.add(&id.directory(), uid),
+            _ => self.checked_in.add(&question, uid),
         }
         Ok(())
     }

@@ -311,12 +311,9 @@ impl Access {
                 return Ok(lock);
             }
             let mut unseen = Vec::from_iter(repo.records().all().await?);
-            // Only the names are left of these, and a gate hides no names.
-            let absent = self.store.absence().commits(id).await?;
+            // A gate is no secret: whoever passes it now would have got the earlier commits, too.
             unseen.retain(|(commit, record)| {
-                !(record.intake.audience.includes(user)
-                    || offered.contains(commit)
-                    || user.is_some() && record.is_public_download() && absent.contains(commit))
+                !(record.intake.audience.includes(user) || offered.contains(commit) || record.is_public_download())
             });
             if unseen.is_empty() {
                 return Ok(lock);

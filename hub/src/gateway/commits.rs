@@ -355,8 +355,8 @@ impl Commits {
                 Recipient::User(uid) => Some(*uid).filter(|_| about["private"] == true),
                 Recipient::Everybody => store.ensure_repo(id).await.map(|_| None)?,
             };
-            if owner.is_some() {
-                store.admission(&lock, id).keep_to_members().await?;
+            if let Some(uid) = owner {
+                store.admission(&lock, id).keep_new_files_to(uid).await?;
             }
             let origin = Origin::new(CommitSource::Upstream { url: upstream.url() }, owner, store.now());
             let stored = match &list {

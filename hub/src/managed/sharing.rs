@@ -26,7 +26,7 @@ impl ManagedWriter {
             self.authorize(user, id).await?;
         }
         let store = self.store.as_user(policy.writer(Some(user)));
-        let _lock = store.repo(id).lock_to_remove().await?;
+        let lock = store.repo(id).lock_to_remove().await?;
         self.require_visible(user, id).await?;
         let repo = store.existing(id).await?.ok_or(Kind::NotFound)?;
         store.require_write(repo.dir()).await?;
@@ -35,6 +35,14 @@ impl ManagedWriter {
             && policy.users_write()
         {
             rights::require_owner(gate, user, id)?;
+        }
+        if let (Readers::Upstream(users), Sharing::Remove(named), 0) = (&old, change, user.uid)
+            && named.groups.is_empty()
+        {
+            if !dry_run {
+                store.admission(&lock, id).suspend(|uid| named.users.contains(&uid)).await?;
+            }
+            return Ok(Readers::Upstream(users - &named.users));
         }
         let owners = rights::owners(&self.accounts, Some(user), id).await;
         let new = match change {

@@ -1,12 +1,13 @@
 //! Whom the upstream Hub has let into a closed download. Its answers may suspend a reader, but they end no pin,
 //! and lock nobody out of what only the cluster still has.
 
+use crate::layout::paths::BLOBS;
 use super::store::Store;
 use crate::cache::io::Locked;
 use crate::layout::repo_id::RepoId;
 use crate::rules::readers::{GATED_UPSTREAM, Readers};
-use hfcache_base::access::is_private;
-use hfcache_base::acl::{ACCESS, Tag};
+use hfcache_base::access::{READ, is_private};
+use hfcache_base::acl::{ACCESS, Acl, DEFAULT, Tag};
 use hfcache_base::meta::{Attr, Share};
 use hfcache_base::{Error, Kind, Result};
 use serde::{Deserialize, Serialize};
@@ -50,6 +51,15 @@ pub(crate) struct Admission<'a> {
 impl Store {
     pub(crate) const fn admission<'a>(&'a self, _: &'a Locked, id: &'a RepoId) -> Admission<'a> {
         Admission { store: self, id }
+    }
+
+    /// The directory `blobs` of a closed download, if this user cannot read what is added to it.
+    pub(crate) async fn closed_to(&self, id: &RepoId, uid: u32) -> Result<Option<Attr>> {
+        let Some(blobs) = self.find(&id.path(BLOBS)).await?.filter(|_| uid != 0) else { return Ok(None) };
+        let inherited = self.files.xattr(blobs.ino, DEFAULT).await?;
+        let inherited = inherited.map(|list| Acl::parse(&list)).transpose()?.flatten();
+        let is_closed = |list: Acl| list.mode() & READ == 0 && list.permissions(Tag::User(uid)).is_none();
+        Ok(inherited.is_some_and(is_closed).then_some(blobs))
     }
 
     /// The directory of a repository whose readers the Hub chooses, and these readers.
@@ -101,7 +111,16 @@ impl Admission<'_> {
         if new != old || store.files.xattr(dir.ino, STANDING).await?.is_none() {
             self.put_standing(&dir, &new).await?;
         }
-        Ok(store.permissions().open_to(&store.dir(&id.directory()).await?, Tag::User(uid)).await?)
+        store.permissions().open_to(&store.dir(&id.directory()).await?, Tag::User(uid)).await?;
+        Ok(self.catch_up(uid).await?)
+    }
+
+    /// Gives a reader the files that have come since the Hub has last admitted them, and those that will come.
+    async fn catch_up(&self, uid: u32) -> Result<()> {
+        let Some(blobs) = self.store.closed_to(self.id, uid).await? else { return Ok(()) };
+        // Once before new files inherit the entry, so that an interrupted change is repeated.
+        self.store.permissions().add_below(&blobs, Tag::User(uid)).await?;
+        self.store.permissions().add_everywhere(&blobs, Tag::User(uid)).await
     }
 
     /// Shuts out a user whom the Hub no longer lets in, and returns `true`. If it says that there is no such
@@ -128,11 +147,20 @@ impl Admission<'_> {
         Ok(records.values().all(|record| record.intake.audience.includes(Some(uid))))
     }
 
-    /// Call this before a private commit arrives. Those whom only a gate has admitted have to ask again.
-    pub(crate) async fn keep_to_members(&self) -> Result<()> {
+    /// Call this before a private commit arrives for a user. The Hub may have expelled the other readers, so they
+    /// get no new files until it has admitted them again. Those whom only a gate has admitted get none at all.
+    pub(crate) async fn keep_new_files_to(&self, uid: u32) -> Result<()> {
         let Some((dir, _)) = self.store.admitted(self.id).await? else { return Ok(()) };
         let members = self.standing(&dir).await?.members;
-        self.suspend(|uid| !members.contains(&uid)).await
+        self.suspend(|other| !members.contains(&other)).await?;
+        self.catch_up(uid).await?;
+        let blobs = self.store.dir(&self.id.path(BLOBS)).await?;
+        // As in `Permissions::change_acl`, only the mask differs between the kinds of cache.
+        let mode = if self.store.policy().await?.users_write() { 0o770 } else { 0o750 };
+        let mut inherited = Acl::of_mode(mode).with_user(uid, Some(7));
+        inherited.set_mode(mode);
+        self.store.files.set_xattr(blobs.ino, DEFAULT, &inherited.to_bytes()).await?;
+        self.store.files.fsync_names(blobs.ino).await
     }
 
     /// Call this before commits come back that had these readers. All others have to ask again.
@@ -142,7 +170,7 @@ impl Admission<'_> {
     }
 
     /// Takes readers off the list of the directory, which nobody gets past.
-    async fn suspend(&self, is_chosen: impl Fn(u32) -> bool) -> Result<()> {
+    pub(crate) async fn suspend(&self, is_chosen: impl Fn(u32) -> bool) -> Result<()> {
         let Some((dir, mut users)) = self.store.admitted(self.id).await? else { return Ok(()) };
         users.retain(|uid| is_chosen(*uid));
         if users.is_empty() {

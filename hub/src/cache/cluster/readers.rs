@@ -204,16 +204,21 @@ impl Permissions<'_> {
     /// Adds an entry to the lists of a directory and of everything in it. What is created meanwhile inherits it.
     pub(crate) async fn add_everywhere(self, top: &Attr, named: Tag) -> Result<()> {
         let is_managed = !self.store.policy().await?.users_write();
-        let open = |inode: Attr, lists: &'static [&'static [u8]]| async move {
-            for name in lists.iter().filter(|name| **name == ACCESS || inode.kind == FileKind::Directory) {
-                self.change_acl(&inode, name, named, Some(ALL), is_managed).await?;
-            }
-            Ok(())
-        };
-        open(top.clone(), &[DEFAULT]).await?;
-        self.store.change_below(top, |inode| open(inode, &[DEFAULT, ACCESS])).await?;
+        self.change_acl(top, DEFAULT, named, Some(ALL), is_managed).await?;
+        self.add_below(top, named).await?;
         // Last, so that an interrupted change is repeated.
-        open(top.clone(), &[ACCESS]).await
+        self.change_acl(top, ACCESS, named, Some(ALL), is_managed).await
+    }
+
+    pub(super) async fn add_below(self, top: &Attr, named: Tag) -> Result<()> {
+        let is_managed = !self.store.policy().await?.users_write();
+        let open = |inode: Attr| async move {
+            if inode.kind == FileKind::Directory {
+                self.change_acl(&inode, DEFAULT, named, Some(ALL), is_managed).await?;
+            }
+            self.change_acl(&inode, ACCESS, named, Some(ALL), is_managed).await
+        };
+        self.store.change_below(top, open).await
     }
 
     async fn acl(self, inode: &Attr, name: &[u8]) -> Result<Acl> {
@@ -232,9 +237,13 @@ impl Permissions<'_> {
         permissions: Option<u32>,
         is_managed: bool,
     ) -> Result<()> {
-        let mut list = self.acl(inode, name).await?.with(named, permissions);
+        let old = self.acl(inode, name).await?;
+        let mut list = old.with(named, permissions);
         if is_managed {
             list.set_mode(list.mode() & !0o022);
+        }
+        if list == old {
+            return Ok(());
         }
         if_found(self.store.files.set_xattr(inode.ino, name, &list.to_bytes()).await).map(drop)
     }
