@@ -165,6 +165,8 @@ features! {
         AbsentFiles,
         /// Gateways pass on the revocation of a token.
         Logouts,
+        /// Each user has a view for each lock file. Jobs take its path to other machines.
+        LockedViews,
     }
 }
 

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, bail};
 use hfcache_base::meta::Timestamp;
+use hfcache_base::seam::views::{ASSETS, CacheView, LOCK_FILES, user_directory};
 use hfcache_hub::{LockFile, RepoAt};
 use hfcache_node::units::{bytes, earlier, parse_span};
 use jiff::civil::{DateTime, Time};
@@ -9,7 +10,7 @@ use jiff::tz::TimeZone;
 use jiff::{ToSpan, ZonedDateTime};
 use std::fs::File;
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 /// Reads a text file as editors save it: also with a byte order mark, or as UTF-16.
@@ -97,10 +98,32 @@ fn local(text: &str, now: &ZonedDateTime) -> Option<ZonedDateTime> {
     if today > *now { today.checked_sub(1.day()).ok() } else { Some(today) }
 }
 
-/// The lock file with which this command was started. A step of a job must not lose that of its script.
-pub fn inherited_lock() -> Option<LockFile> {
-    let value = std::env::var_os(LockFile::VARIABLE).filter(|value| !value.is_empty())?;
+/// Has the lock file for the steps of a job. Slurm passes on such names whatever `--export` says.
+pub const SLURM_LOCK: &str = "SLURM_HFCACHE_LOCK";
+
+pub fn lock_in_variable(name: &str) -> Option<LockFile> {
+    let value = std::env::var_os(name).filter(|value| !value.is_empty())?;
     Some(LockFile::from_variable(&value.to_string_lossy()))
+}
+
+/// Where the lock files of a user are stored.
+pub fn lock_directory(mount: &Path, uid: u32) -> PathBuf {
+    mount.join(ASSETS).join(user_directory(uid)).join(LOCK_FILES)
+}
+
+/// The lock file that the path in `HF_HUB_CACHE` names. One that cannot be read refuses everything.
+pub fn lock_of_cache() -> Option<LockFile> {
+    let cache = PathBuf::from(std::env::var_os("HF_HUB_CACHE")?);
+    let CacheView { owner, lock } = CacheView::at(&cache)?;
+    let id = lock?;
+    let stored = lock_directory(cache.parent()?.parent()?, owner).join(id.to_string());
+    let lock = LockFile::from_variable(&std::fs::read_to_string(stored).unwrap_or_default());
+    Some(if lock.id() == id { lock } else { LockFile::default() })
+}
+
+/// The lock file of the job to which this command belongs.
+pub fn inherited_lock() -> Option<LockFile> {
+    lock_in_variable(LockFile::VARIABLE).or_else(lock_of_cache).or_else(|| lock_in_variable(SLURM_LOCK))
 }
 
 /// What a name means under the inherited lock file.

@@ -1,6 +1,8 @@
 //! Gives each user a view of the cache, `hub/.uid-UID`, in which they may write as in a cache of their own
 //! (docs/adr/0023-a-view-for-each-user.md). A layer around any [`FileSystem`].
 //!
+//! The view `hub/.uid-UID.DIGEST` follows a lock file: its refs mean the locked commits, and it has no others.
+//!
 //! The directories of a view have their own inode numbers, so the kernel caches and locks them apart from
 //! those of other users. Published files keep theirs, and with them their permissions, pages and local
 //! copies.
@@ -12,7 +14,7 @@
 //! private        additions to snapshots: ordinary files of the cluster
 //! scratch        all other additions: in the memory of this node
 //! refs           published refs, which accept writes and drop them
-//! loads          what the cache refuses to a program, and the refs that a lock file changes for it
+//! loads          what the cache refuses to a program, and what a lock file changes in a view
 //! rules          what may be added where
 //! guards         what is refused beyond permissions, and for whom root acts
 //! by_name        the directories and links of `hub/.by-name`, which is a view that belongs to nobody
@@ -46,7 +48,7 @@ use crate::request::{Answer, Call, FileSystem, Reply, Request};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::views::{
-    BY_NAME, CALLER, ENDPOINT, LOCK_OBSTACLE, LoadControl, Published, view_owner,
+    BY_NAME, CALLER, CacheView, ENDPOINT, LOCK_OBSTACLE, LoadControl, Published,
 };
 use hfcache_base::seam::{Clock, Meta, MetaView};
 use hfcache_base::{HandoverLog, InodeId, Kind, Result};
@@ -70,7 +72,7 @@ pub struct ViewsOptions {
     pub groups: Arc<dyn Fn(u32) -> Vec<u32> + Send + Sync>,
     /// The job of a thread of this machine. It may block.
     pub job_of: fn(u32) -> Job,
-    /// Whether a thread of this machine was told not to ask the Hub. It may block.
+    /// Whether a thread of this machine may have been told not to ask the Hub. It may block.
     pub is_offline: fn(u32) -> bool,
     /// See [`ENDPOINT`]; `None` if it is off.
     pub endpoint: Option<String>,
@@ -172,14 +174,19 @@ impl UserViews {
     async fn serve_outside(&self, request: Request) -> Result<Reply> {
         match &request.call {
             Call::Lookup { name } => {
-                if let Some(owner) = view_owner(name)
-                    && let Some(top) = Box::pin(self.top(request.caller, request.ino, owner)).await?
+                if let Some(view) = CacheView::named(name)
+                    && let Some(top) = Box::pin(self.top(request.caller, request.ino, view)).await?
                 {
                     return Ok(Reply::Entry(top));
                 }
                 if name == BY_NAME.as_bytes()
                     && self.find(request.caller, request.ino, name).await?.is_none()
-                    && let Some(top) = Box::pin(self.top(request.caller, request.ino, NOBODY)).await?
+                    && let Some(top) = Box::pin(self.top(
+                        request.caller,
+                        request.ino,
+                        CacheView { owner: NOBODY, lock: None },
+                    ))
+                    .await?
                 {
                     return Ok(Reply::Entry(top));
                 }
@@ -208,11 +215,7 @@ impl UserViews {
         }
         self.guard(&request).await?;
         let changed = notifications::changed_by(&request);
-        let Request { caller, pid, ino, .. } = request;
-        let mut reply = self.pass_on(request).await?;
-        if let Reply::Rows(rows) = &mut reply {
-            self.hide_commits(self.opener(caller, pid), ino, rows).await?;
-        }
+        let reply = self.pass_on(request).await?;
         if let Some(notifications) = self.notifications.get() {
             notifications
                 .own_change(changed, self.options.files.runtime(), self.options.clock.as_ref())
@@ -242,7 +245,7 @@ impl UserViews {
             Call::Lookup { name } => self.lookup(caller, pid, &*self.node(id)?, name).await.map(Reply::Entry),
             Call::Readdir { handle, cookie, size, plus } => {
                 let page = |cookie| Call::Readdir { handle, cookie, size, plus };
-                Box::pin(self.list(caller, &*self.node(id)?, cookie, page)).await.map(Reply::Rows)
+                Box::pin(self.list(caller, pid, &*self.node(id)?, cookie, page)).await.map(Reply::Rows)
             }
             Call::Make { .. }
             | Call::Create { .. }

@@ -1,9 +1,9 @@
 //! Names of users and groups.
 
-use hfcache_base::{Error, Kind};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::threads::compute;
 use hfcache_base::access::{NOBODY, User};
+use hfcache_base::{Error, Kind};
 use std::sync::Arc;
 
 /// Who has no name that can be part of a repository's.
@@ -119,7 +119,10 @@ pub(crate) async fn certainty(accounts: &Arc<dyn AccountNames>, uid: u32) -> Acc
 
 /// For a request that depends on an answer which the directory service cannot give now. Clients repeat it.
 pub(crate) fn no_answer() -> Error {
-    Error::new(Kind::Changed, "the directory service does not answer, so your name and groups are uncertain; try again later")
+    Error::new(
+        Kind::Changed,
+        "the directory service does not answer, so your name and groups are uncertain; try again later",
+    )
 }
 
 /// A user who is not the caller, with the groups that this machine knows.

@@ -31,6 +31,7 @@ mod upstream_access;
 mod waiting;
 mod wanted;
 
+use crate::access::programs::AccessControl;
 use crate::accounts::{self, AccountNames};
 use crate::budget::{Budget, ClientId};
 use crate::cache::cluster::node_cache::ClusterCache;
@@ -41,6 +42,7 @@ use crate::gateway::message::{RepoList, Requester};
 use crate::gateway::retry::DOWNLOAD_TIMEOUT;
 use crate::gateway::updates::Updates;
 use crate::gateway::{Asker, GatewayClient};
+use crate::http::client::HubClient;
 use crate::http::connection::{Connection, RequestContext};
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
@@ -56,7 +58,6 @@ use crate::space::CacheSpace;
 use crate::threads::parse_in_place;
 use crate::upload::body::{BodyLimit, RequestBody, Sent};
 use crate::upload::{self, Push};
-use crate::usage::watch::LoadWatch;
 use bytes::Bytes;
 use files::FileSender;
 use futures::future::BoxFuture;
@@ -65,7 +66,7 @@ use hfcache_base::access::User;
 use hfcache_base::seam::Clock;
 use http_body_util::BodyExt;
 use hyper::body::Body;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, RANGE, USER_AGENT};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, RANGE};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 use info::Descriptions;
@@ -108,8 +109,8 @@ pub struct HubOptions {
     pub gateways: Option<Arc<GatewayClient>>,
     /// Keeps what is asked for, and makes space for what comes.
     pub space: Option<Arc<CacheSpace>>,
-    /// Records loads, and knows the lock files of jobs.
-    pub watch: Option<Arc<LoadWatch>>,
+    /// Knows the lock files of jobs, and counts their loads.
+    pub access: Option<Arc<AccessControl>>,
     /// How long a branch is valid before a gateway checks it again.
     pub recheck: Duration,
     /// How long a job waits for a download that makes no progress.
@@ -130,7 +131,7 @@ impl HubOptions {
             accounts: Arc::new(accounts::Unknown),
             gateways: None,
             space: None,
-            watch: None,
+            access: None,
             recheck: Duration::from_secs(600),
             timeout: DOWNLOAD_TIMEOUT,
             plain_max: 50_000_000_000,
@@ -165,7 +166,7 @@ impl Hub {
             waits: Arc::clone(&waits),
             wishes: Arc::clone(&wishes),
             space: options.space.clone(),
-            watch: options.watch.clone(),
+            access: options.access.clone(),
             checked_in: Recent::new(&options.clock),
             updates: Updates::default(),
         });
@@ -183,7 +184,7 @@ impl Hub {
             announced: Recent::new(&options.clock),
             plain_max: options.plain_max,
             space: options.space.clone(),
-            watch: options.watch.clone(),
+            access: options.access.clone(),
         });
         let mount_clients = MountClients {
             store: store.clone(),
@@ -237,6 +238,7 @@ impl Hub {
             Mounted::take(&mut request);
         }
         let (mut head, body) = request.into_parts();
+        head.extensions.insert(HubClient::parse(&head.headers));
         notices::SentNotices::take(&mut head);
         let context = RequestContext { user, head: &head };
         let mut answered = self.answer_within_budget(context, body).await;
@@ -377,7 +379,10 @@ impl Hub {
                 self.descriptions.paths_info(context, &repo, &commit, &query).await?
             }
             Route::Refs { repo } => match &locked {
-                Some(lines) => describe::refs(&lines.refs(), query.is_set("include_prs")),
+                Some(lines) => {
+                    let lists = describe::refs(&lines.refs(), query.is_set("include_prs"));
+                    self.revisions.count_refs(context, &repo, &lists).await.map(|()| lists)?
+                }
                 None => return self.descriptions.refs(context, repo, query.is_set("include_prs")).await,
             },
             Route::Organization(name) => self.upstream.organization(context, name).await,
@@ -470,7 +475,7 @@ fn check_card(form: Result<Query, ApiError>) -> Response<HubBody> {
 /// Whether a client asks for the hash and size of a file. Before 1.0, the crate `hf-hub` does that with a GET
 /// for one byte. Other programs send such a request only to look.
 fn precedes_download(head: &Parts) -> bool {
-    let is_crate = text(head, USER_AGENT).is_some_and(|agent| agent.contains("hf-hub/0."));
+    let is_crate = matches!(HubClient::of(head).rust, Some((0, _)));
     head.method == Method::HEAD || is_crate && text(head, RANGE) == Some("bytes=0-0")
 }
 

@@ -30,6 +30,7 @@ pub(crate) mod pieces;
 pub(crate) mod progress;
 mod redirects;
 pub(crate) mod relay;
+mod renames;
 pub(crate) mod resolver;
 pub(crate) mod retry;
 mod router;

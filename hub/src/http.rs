@@ -3,6 +3,7 @@
 pub(crate) mod audit;
 pub(crate) mod body;
 pub(crate) mod cause;
+pub(crate) mod client;
 pub(crate) mod connection;
 pub(crate) mod content;
 pub(crate) mod credentials;

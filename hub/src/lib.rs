@@ -19,12 +19,14 @@
 //! budget  threads  units
 //! ```
 
+mod access;
 mod accounts;
 mod ahead;
 mod api;
 mod budget;
 pub mod bundle;
 mod cache;
+mod catalogue;
 #[doc(hidden)]
 pub mod fuzz;
 mod gateway;
@@ -42,6 +44,8 @@ mod usage;
 mod wanted;
 mod xet;
 
+pub use access::programs::{AccessControl, Loader, Loaders};
+pub use access::withdrawals::HeardWithdrawals;
 pub use accounts::{AccountCertainty, AccountNames};
 pub use ahead::copies::copy_next_shards;
 pub use api::{Hub, HubOptions, TIMEOUT_HEADER};
@@ -49,7 +53,6 @@ pub use budget::ClientId;
 pub use cache::add::{ImportOutcome, Unpublished};
 pub use cache::branches::NotMovedReason;
 pub use cache::cluster::index::backups::last_backup;
-pub use cache::cluster::index::catalogue::{CatalogueEntry, CatalogueReader};
 pub use cache::cluster::memory::programs::{ClientProcess, Programs};
 pub use cache::cluster::node_cache::ClusterCache;
 pub use cache::cluster::stored::{
@@ -66,6 +69,7 @@ pub use cache::history::{LoggedCommit, PruneRule, Pruned};
 pub use cache::inspect::{Defect, DefectiveFile};
 pub use cache::scan::{CachedFile, CachedRepo, CachedRevision, Unfinished};
 pub use cache::summary::{CachedPart, RepoSummary};
+pub use catalogue::{CatalogueEntry, CatalogueReader};
 pub use gateway::GatewayClient;
 pub use gateway::fetch::Download;
 pub use gateway::progress::DownloadProgress;
@@ -125,10 +129,10 @@ pub use space::{CacheSpace, SpaceHost, SpaceOptions};
 pub use threads::EndpointThreads;
 pub use units::{bytes, rough};
 pub use upload::upkeep::CacheUpkeep;
+pub use usage::job_names::job_with_id;
 pub use usage::record::UsageRecord;
 pub use usage::report::{UsageDay, UsageGrouping, UsageQuery, UsageReport, UsageRow};
 pub use usage::sheet::UsageSheet;
-pub use usage::watch::{LoadWatch, Loader, Loaders};
 pub use wanted::choice::FileChoice;
 pub use wanted::record::Wanted;
 pub use wanted::{WantedRepo, clear_wanted, dismiss_wanted, read_wanted};

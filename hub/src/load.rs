@@ -13,9 +13,11 @@ pub(crate) mod lost;
 pub(crate) mod published;
 mod sources;
 
+use crate::access::door::Door;
 use crate::accounts::AccountNames;
 use crate::ahead::downloads::Demands;
 use crate::budget::Budgets;
+use crate::cache::cluster::permits::ReadPermit;
 use crate::cache::cluster::store::Store;
 use crate::cache::cluster::{Blob, ExistingRepo};
 use crate::gateway::error::{Cause, DownloadError};
@@ -50,7 +52,7 @@ pub struct FileLoader {
 
 /// Where a file is.
 pub(crate) enum Located {
-    Here(Blob),
+    Here(Blob, ReadPermit),
     Upstream(Relay),
 }
 
@@ -128,14 +130,14 @@ impl FileLoader {
         path: &str,
         asker: &Asker,
         retry: &mut Retry,
-    ) -> Result<Blob, LoadError> {
+    ) -> Result<Located, LoadError> {
         let note = || self.demands.runs.note(asker.requester.uid, &repo.id, commit, path);
         let relay = match self.locate(repo, commit, path, asker).await? {
             Located::Upstream(relay) => relay,
-            Located::Here(blob) => {
+            here @ Located::Here(..) => {
                 self.demands.renew(&repo.id, commit, path);
                 note();
-                return Ok(blob);
+                return Ok(here);
             }
         };
         let demand = self.demands.add(&relay).await?;
@@ -147,13 +149,10 @@ impl FileLoader {
         relay.gateways.store(&relay.wanted, retry).await.map_err(failed)?;
         copying.catch_up(self.store.files.clock()).await;
         // It may have been withdrawn during the download.
-        if let Some(exit) = self.store.exit().await? {
-            exit.require_open(&repo.id, &Value::Null)?;
-            exit.require_open_blob(path, relay.wanted.file.etag())?;
-        }
+        let door = &self.store.door().await?;
         let removed =
             || failed(DownloadError::new(Cause::CommitRemoved, "it was removed from the cache meanwhile"));
-        self.stored(repo, commit, path).await?.ok_or_else(removed)
+        self.stored(door, repo, commit, path).await?.ok_or_else(removed)
     }
 
     /// Finds a file in the cluster, or else says how a gateway can get it. Fails if it is withdrawn.
@@ -164,62 +163,51 @@ impl FileLoader {
         path: &str,
         asker: &Asker,
     ) -> Result<Located, LoadError> {
-        let Some(exit) = self.store.exit().await? else {
-            return self.find(repo, commit, path, asker).await;
-        };
-        exit.require_open(&repo.id, &Value::Null)?;
-        let located = Box::pin(self.find(repo, commit, path, asker)).await?;
-        let etag = match &located {
-            Located::Upstream(relay) => relay.wanted.file.etag().to_owned(),
-            Located::Here(Blob { etag: Some(etag), .. }) => etag.clone(),
-            Located::Here(blob) => self.store.files.etag_of(&blob.attr).await?.name,
-        };
-        exit.require_open_blob(path, &etag)?;
-        Ok(located)
-    }
-
-    async fn find(
-        &self,
-        repo: &ExistingRepo,
-        commit: &str,
-        path: &str,
-        asker: &Asker,
-    ) -> Result<Located, LoadError> {
-        if let Some(blob) = self.stored(repo, commit, path).await? {
-            return Ok(Located::Here(blob));
+        let door = &self.store.door().await?;
+        door.require_open(&repo.id, &Value::Null)?;
+        if let Some(here) = self.stored(door, repo, commit, path).await? {
+            return Ok(here);
         }
         Box::pin(self.name_former_files(repo, commit, path, asker)).await?;
         // A node that may not change the cache leaves this to a gateway.
         let files = &self.store.files;
-        if let Some(Ok(true)) = files.unless_outage(Box::pin(self.recover(repo, commit, path))).await
-            && let Some(blob) = self.stored(repo, commit, path).await?
+        if let Some(Ok(true)) = files.unless_outage(Box::pin(self.recover(door, repo, commit, path))).await
+            && let Some(here) = self.stored(door, repo, commit, path).await?
         {
-            return Ok(Located::Here(blob));
+            return Ok(here);
         }
         let (file, is_upload) = self.listed_file(repo, commit, path, asker).await?;
+        let permit = door.let_out(&repo.id, path, file.etag())?;
         let cluster = self.store.repo(&repo.id);
         if let Some(Ok(true)) = files.unless_outage(cluster.writer().link_if_here(commit, &file)).await
-            && let Some(blob) = self.stored(repo, commit, path).await?
+            && let Some(here) = self.stored(door, repo, commit, path).await?
         {
             cluster.branches().advance(commit).await?;
-            return Ok(Located::Here(blob));
+            return Ok(here);
         }
         match self.gateways().await {
             Some(gateways) if !is_upload => {
-                Ok(Located::Upstream(self.relay(gateways, repo, commit, &file, asker)))
+                Ok(Located::Upstream(self.relay(gateways, repo, commit, &file, asker, permit)))
             }
             _ => Err(LoadError::NoSource { is_large: file.is_large() }),
         }
     }
 
-    async fn stored(&self, repo: &ExistingRepo, commit: &str, path: &str) -> Result<Option<Blob>, Error> {
-        let blob = repo.file(commit, path).await?;
-        if blob.as_ref().is_some_and(|blob| blob.attr.size > 0) {
+    async fn stored(
+        &self,
+        door: &Door,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+    ) -> Result<Option<Located>, LoadError> {
+        let Some(blob) = repo.file(commit, path).await? else { return Ok(None) };
+        let permit = self.store.let_file_out(door, &repo.id, path, &blob).await??;
+        if blob.attr.size > 0 {
             // Another commit may have brought it back. This only decides what listings show.
             let marked = self.store.absence().mark_stored(&repo.id, commit);
             let _may_fail = self.store.files.unless_outage(marked).await;
         }
-        Ok(blob)
+        Ok(Some(Located::Here(blob, permit)))
     }
 
     fn relay(
@@ -229,12 +217,13 @@ impl FileLoader {
         commit: &str,
         file: &RepoFile,
         asker: &Asker,
+        permit: ReadPermit,
     ) -> Relay {
         let wanted = FileRequest {
             requester: asker.requester,
             file: WantedFile::new(&repo.id, commit, file),
             token: gateways.token_for(asker, is_private(repo.dir())),
         };
-        Relay { gateways: Arc::clone(gateways), store: self.store.clone(), wanted }
+        Relay { gateways: Arc::clone(gateways), store: self.store.clone(), wanted, permit }
     }
 }

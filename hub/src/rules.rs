@@ -4,7 +4,7 @@
 //! ```text
 //! readers   Who may read this repository, after this change?   Readers::after
 //! imported  Who may read what this import brings?              Restriction::readers_for
-//! entry     May this enter the cache, or be loaded?            Entrance
+//! entry     Do the rules of the site allow this?               Rules
 //! keep      May this commit go?                                keep_reason
 //! payer     Whose quota does this content count for?           payer
 //! names     What does this revision mean?                      Meaning::of

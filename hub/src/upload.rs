@@ -19,6 +19,7 @@ mod xorbs;
 
 pub(crate) use route::Route;
 
+use crate::access::door::Door;
 use crate::accounts::{self, AccountNames};
 use crate::cache::add::{Addition, NewCommit};
 use crate::cache::cluster::ExistingRepo;
@@ -35,7 +36,6 @@ use crate::layout::paths::RepoLock;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::Tree;
 use crate::managed::rights;
-use crate::rules::entry::Entrance;
 use crate::space::CacheSpace;
 use crate::threads::task_failed;
 use body::Sent;
@@ -51,6 +51,8 @@ use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// What a refusal calls content whose path the client has not told.
+const UNNAMED_FILE: &str = "one of these files";
 /// A reservation counts the space of all disks together, so single disks can still be full until the next eviction.
 const EVICTION_WAIT: Duration = Duration::from_secs(60);
 
@@ -177,14 +179,14 @@ impl<'a> Push<'a> {
             _ => error,
         };
         rights::authorize(settings, self.accounts, self.user, id).await.map_err(explain)?;
-        Ok(self.store.exit().await?.map_or(Ok(()), |exit| exit.require_open(id, &Value::Null))?)
+        Ok(self.store.door().await?.require_open(id, &Value::Null)?)
     }
 
     /// Fails if the rules of the cluster keep a name from getting content.
-    async fn entrance(&self, id: &RepoId) -> Result<Entrance, ApiError> {
-        let entrance = self.store.entrance().await?;
-        entrance.check_name(id)?;
-        Ok(entrance)
+    async fn door(&self, id: &RepoId) -> Result<Door, ApiError> {
+        let door = self.store.door().await?;
+        door.check_name(id)?;
+        Ok(door)
     }
 
     /// Stores the blobs of a repository, so that they count for this user.
@@ -198,13 +200,13 @@ impl<'a> Push<'a> {
     async fn admit(&self, id: &RepoId, bytes: u64) -> Result<(), ApiError> {
         self.paying(id).await.billing().require_quota(id, Usage::of_bytes(bytes)).await?;
         let Some(space) = self.space else { return Ok(()) };
-        space.announce_upload(self.uid(), id, bytes).await
+        space.announce_upload(self.uid(), id, bytes).await.map_err(ApiError::of_space)
     }
 
     /// Makes space for what was admitted.
     async fn reserve(&self, id: &RepoId) -> Result<(), ApiError> {
         let Some(space) = self.space else { return Ok(()) };
-        space.reserve_upload(self.uid(), id).await
+        space.reserve_upload(self.uid(), id).await.map_err(ApiError::of_space)
     }
 
     /// Whether xorbs are removed once they are joined. Nodes from before payers could not do without them.

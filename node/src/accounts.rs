@@ -3,8 +3,8 @@
 
 use crate::units::escape;
 use anyhow::{Context, Result, bail};
-use parking_lot::Mutex;
 use hfcache_hub::AccountCertainty;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::io::Read;
@@ -214,7 +214,10 @@ impl Accounts {
             (_, Some(_)) => (AccountCertainty::Remembered, RETRY_AFTER),
         };
         if certainty != AccountCertainty::Current {
-            tracing::warn!(question = escape(&question), "the directory service has no answer; check `getent`");
+            tracing::warn!(
+                question = escape(&question),
+                "the directory service has no answer; check `getent`"
+            );
         }
         let mut asked = self.asked.lock();
         if asked.len() >= ENTRIES_MAX {
@@ -248,7 +251,9 @@ impl Accounts {
     fn listed_groups(&self, uid: u32) -> (Option<Vec<u32>>, AccountCertainty) {
         let (user, certainty) = self.ask("passwd", &uid.to_string());
         let user = user.unwrap_or_default();
-        let Some((name, primary)) = field(&user, 0).zip(field(&user, 3).and_then(|gid| gid.parse::<u32>().ok())) else {
+        let Some((name, primary)) =
+            field(&user, 0).zip(field(&user, 3).and_then(|gid| gid.parse::<u32>().ok()))
+        else {
             return (None, certainty);
         };
         let (line, certainty) = match certainty {
@@ -312,7 +317,10 @@ mod tests {
     fn a_failure_of_the_directory_service_does_not_count_as_no_groups() {
         for failure in ["exit 1", "exit 2", "exec sleep 600"] {
             let (groups, certainty) = groups_with(USER, failure, &mut LastAnswers::default());
-            assert!(groups.contains(&rustix::process::getgid().as_raw()) && !groups.contains(&4711), "{failure}");
+            assert!(
+                groups.contains(&rustix::process::getgid().as_raw()) && !groups.contains(&4711),
+                "{failure}"
+            );
             assert_eq!(certainty, AccountCertainty::Unknown);
         }
     }
@@ -322,7 +330,10 @@ mod tests {
         let last = &mut LastAnswers::default();
         assert_eq!(groups_with(USER, GROUPS, last), (vec![4711, 8, 9], AccountCertainty::Current));
         for failure in ["exit 1", "exit 2", "exec sleep 600"] {
-            assert_eq!(groups_with(failure, "echo $3", last), (vec![4711, 8, 9], AccountCertainty::Remembered));
+            assert_eq!(
+                groups_with(failure, "echo $3", last),
+                (vec![4711, 8, 9], AccountCertainty::Remembered)
+            );
         }
         last.0.values_mut().for_each(|(_, day)| *day -= REMEMBERED_DAYS + 1);
         assert_eq!(groups_with("exit 2", GROUPS, last).1, AccountCertainty::Unlisted);

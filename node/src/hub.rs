@@ -11,8 +11,8 @@ use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::{Net, ServiceId};
 use hfcache_fuse::export::Ids;
 use hfcache_hub::{
-    AccountCertainty, AccountNames, CacheSpace, ClusterCache, EndpointThreads, GatewayClient, GatewayService, Hub,
-    INTERCEPT_ADDRESS, TcpAccess, Tls, User,
+    AccountCertainty, AccountNames, CacheSpace, ClusterCache, EndpointThreads, GatewayClient, GatewayService,
+    Hub, INTERCEPT_ADDRESS, TcpAccess, Tls, User,
 };
 use std::net::TcpListener;
 use std::os::unix::net::UnixListener;

@@ -5,6 +5,7 @@ use crate::meta::Attr;
 use crate::seam::MetaView;
 use crate::{InodeId, Kind, Result};
 use async_trait::async_trait;
+use std::fmt;
 use std::path::{Path, PathBuf};
 
 /// Has a directory for each user, see [`user_directory`].
@@ -21,6 +22,8 @@ pub const ENDPOINT: &str = "user.hfcache.endpoint";
 pub const LOCK_OBSTACLE: &str = "user.hfcache.lock-obstacle";
 /// In the directory of a user: what they have written beside models, see [`private_name`].
 pub const PRIVATE: &str = ".snapshots";
+/// In the directory of a user in [`ASSETS`]: their lock files, each named by its [`LockId`].
+pub const LOCK_FILES: &str = ".locks";
 
 /// In the directory of the cache: each repository as `ORG/NAME`. Like a view, it is neither stored nor listed.
 pub const BY_NAME: &str = ".by-name";
@@ -65,6 +68,55 @@ pub trait Published: Send + Sync + 'static {
     fn is_content(&self, view: &dyn MetaView, ino: InodeId) -> bool;
 }
 
+/// The digest of a lock file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LockId(pub [u8; 16]);
+
+impl LockId {
+    /// The reverse of its text.
+    pub fn parse(text: &str) -> Option<Self> {
+        let id = Self(u128::from_str_radix(text, 16).ok()?.to_be_bytes());
+        (id.to_string() == text).then_some(id)
+    }
+}
+
+impl fmt::Display for LockId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", u128::from_be_bytes(self.0))
+    }
+}
+
+/// A view of the cache. With a lock file, it only has the locked commits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CacheView {
+    /// By the ids of the machine.
+    pub owner: u32,
+    pub lock: Option<LockId>,
+}
+
+impl CacheView {
+    /// Its name in the directory of the cache.
+    pub fn name(self) -> String {
+        match self.lock {
+            Some(lock) => format!("{VIEW_PREFIX}{}.{lock}", self.owner),
+            None => format!("{VIEW_PREFIX}{}", self.owner),
+        }
+    }
+
+    /// The reverse of [`Self::name`].
+    pub fn named(name: &[u8]) -> Option<Self> {
+        let rest = str::from_utf8(name.strip_prefix(VIEW_PREFIX.as_bytes())?).ok()?;
+        let (owner, lock) = rest.split_once('.').unwrap_or((rest, ""));
+        let view = Self { owner: owner.parse().ok()?, lock: LockId::parse(lock) };
+        (view.owner != u32::MAX && view.name().as_bytes() == name).then_some(view)
+    }
+
+    /// The view that a path leads to.
+    pub fn at(path: &Path) -> Option<Self> {
+        Self::named(path.file_name()?.as_encoded_bytes())
+    }
+}
+
 /// A thread of this machine that uses the mount.
 #[derive(Clone, Copy, Debug)]
 pub struct Opener {
@@ -72,6 +124,8 @@ pub struct Opener {
     pub uid: u32,
     /// 0 if the node cannot see it.
     pub thread: u32,
+    /// `None` outside of the views, and for published files, which are the same in all views.
+    pub view: Option<CacheView>,
 }
 
 /// What a branch or tag means for one program.
@@ -94,8 +148,8 @@ pub trait LoadControl: Send + Sync + 'static {
     async fn locked_path(&self, opener: Opener, repo: &str, usual: Option<&str>) -> Result<Option<String>>;
     /// The names below `refs` that a lock file gives a meaning, whether the cache has them or not.
     async fn locked_names(&self, opener: Opener, repo: &str) -> Result<Vec<String>>;
-    /// Those of these subdirectories that a lock file keeps out of a listing. `dir` may be any directory of the mount.
-    async fn hidden_commits(&self, opener: Opener, dir: InodeId, names: Vec<String>) -> Result<Vec<String>>;
+    /// Whether the lock file of the view excludes a commit, or without one, the whole repository.
+    async fn is_locked_out(&self, opener: Opener, repo: &str, commit: Option<&str>) -> Result<bool>;
     /// See [`LOCK_OBSTACLE`].
     async fn lock_obstacle(&self, opener: Opener) -> Option<String>;
 }
@@ -109,22 +163,13 @@ pub fn directory_owner(name: &[u8]) -> Option<u32> {
     std::str::from_utf8(name.strip_prefix(b"uid-")?).ok()?.parse().ok()
 }
 
-/// The name of a user's view in the directory of the cache.
-pub fn view_name(uid: u32) -> String {
-    format!("{VIEW_PREFIX}{uid}")
-}
-
-/// The reverse of [`view_name`].
-pub fn view_owner(name: &[u8]) -> Option<u32> {
-    let uid = std::str::from_utf8(name.strip_prefix(VIEW_PREFIX.as_bytes())?).ok()?.parse().ok()?;
-    (uid != u32::MAX && view_name(uid).as_bytes() == name).then_some(uid)
-}
-
 /// The place in the cache that a path in a user's view of it shows, or a resolved path in [`BY_NAME`]. Other paths stay as they are.
 pub fn outside_view(path: &Path) -> PathBuf {
     let mut plain = PathBuf::new();
     for name in path {
-        if !(plain.ends_with("hub") && (name == BY_NAME || view_owner(name.as_encoded_bytes()).is_some())) {
+        if !(plain.ends_with("hub")
+            && (name == BY_NAME || CacheView::named(name.as_encoded_bytes()).is_some()))
+        {
             plain.push(name);
         }
     }

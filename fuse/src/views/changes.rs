@@ -18,6 +18,13 @@ impl UserViews {
         if caller.uid != dir.owner {
             return Err(Kind::AccessDenied.into());
         }
+        // A client that has asked another endpoint would link the files of another commit there.
+        if let Call::Make { name, .. } = &call
+            && !dir.path.is_empty()
+            && self.is_locked_out(caller, 0, dir, name).await?
+        {
+            return Err(Kind::AccessDenied.into());
+        }
         // What is published may have appeared since the kernel's lookup.
         let if_published = match &call {
             Call::Create { name, .. } => Some((name, Kind::Stale)),
@@ -128,7 +135,7 @@ impl UserViews {
         let to = to.map(|to| {
             if to.owner == NOBODY && to.backing == from.backing { Arc::new(from.clone()) } else { to }
         });
-        to.filter(|to| to.owner == from.owner && to.snapshot.is_some() == from.snapshot.is_some())
+        to.filter(|to| to.view() == from.view() && to.snapshot.is_some() == from.snapshot.is_some())
             .ok_or_else(|| Kind::CrossDevice.into())
     }
 

@@ -24,9 +24,9 @@ impl UserViews {
             // Published files have the same inode in all views, so the path that has led here is unknown.
             _ if caller.uid != 0 => false,
             Call::Open { flags } if flags & (libc::O_ACCMODE | libc::O_TRUNC) as u32 != 0 => {
-                self.is_content(*ino).await
+                self.is_content(*ino).await?
             }
-            Call::Setattr { set, handle: None } if set.size.is_some() => self.is_content(*ino).await,
+            Call::Setattr { set, handle: None } if set.size.is_some() => self.is_content(*ino).await?,
             // Archivers do this to every file, so it must not wait for a replica. The kernel has looked the
             // file up, and this node still knows what it has told it.
             Call::Setattr { set, .. } if set.mode.or(set.uid).or(set.gid).is_some() => is_known_content(),
@@ -36,15 +36,14 @@ impl UserViews {
         if is_refused { Err(Kind::AccessDenied.into()) } else { Ok(()) }
     }
 
-    async fn is_content(&self, ino: InodeId) -> bool {
+    async fn is_content(&self, ino: InodeId) -> Result<bool> {
         let options = &self.options;
         let look = |state: &dyn MetaView| Ok(options.published.is_content(state, ino));
-        let is_content = if options.files.is_in_outage() {
+        if options.files.is_in_outage() {
             look(options.meta.read_stale().as_ref())
         } else {
             Box::pin(options.meta.read_known(look)).await
-        };
-        is_content.unwrap_or(false)
+        }
     }
 
     /// Whoever had such a directory first could keep its user from working.

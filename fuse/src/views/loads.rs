@@ -1,4 +1,5 @@
-//! Lets the cache decide about each file that a program opens, and shows a program with a lock file its own refs.
+//! Lets the cache decide about each file that a program opens, and about the refs and commits that a lock file
+//! gives it.
 //!
 //! Clients fall back to the cached commit if the endpoint refuses them, and hide the refusal if they cannot read a
 //! ref. So a refused program reads the name of a commit that no repository has.
@@ -11,8 +12,9 @@ use bytes::Bytes;
 use hfcache_base::meta::FileKind;
 use hfcache_base::seam::views::{Opener, RefMeaning};
 use hfcache_base::{InodeId, Kind, Result};
-use hfcache_files::{Caller, Data, Row};
+use hfcache_files::{Caller, Data};
 use std::collections::HashMap;
+use std::sync::Arc;
 
 const NO_COMMIT: &str = "0000000000000000000000000000000000000000";
 /// No other layer counts its handles this far.
@@ -60,7 +62,11 @@ fn ref_at(path: &[Vec<u8>]) -> Option<(String, String)> {
 
 impl UserViews {
     pub(super) fn opener(&self, caller: Caller, thread: u32) -> Opener {
-        Opener { uid: self.options.export.ids.identity(caller.uid, caller.gid).uid, thread }
+        Opener { uid: self.options.export.ids.identity(caller.uid, caller.gid).uid, thread, view: None }
+    }
+
+    fn opener_in(&self, node: &Node, caller: Caller, thread: u32) -> Opener {
+        Opener { view: Some(node.view()), ..self.opener(caller, thread) }
     }
 
     /// Backups and checks read as root with `O_NOATIME`. They load nothing, and also save what is withdrawn.
@@ -72,18 +78,26 @@ impl UserViews {
         self.options.loads.admit(opener, request.ino).await
     }
 
-    /// An offline program may list what it has prepared from several commits, and take any of it.
-    pub(super) async fn hide_commits(&self, opener: Opener, dir: InodeId, rows: &mut Vec<Row>) -> Result<()> {
-        // The cache knows which of these are commits.
-        let commits = rows
-            .iter()
-            .filter(|row| row.kind == FileKind::Directory && row.name.iter().all(u8::is_ascii_hexdigit));
-        let names = Vec::from_iter(commits.map(|row| String::from_utf8_lossy(&row.name).into_owned()));
-        if !names.is_empty() {
-            let hidden = self.options.loads.hidden_commits(opener, dir, names).await?;
-            rows.retain(|row| hidden.iter().all(|name| name.as_bytes() != row.name));
+    /// Whether the lock file of a view excludes an entry: a repository, a snapshot or a folder.
+    pub(super) async fn is_locked_out(
+        &self,
+        caller: Caller,
+        thread: u32,
+        dir: &Node,
+        name: &[u8],
+    ) -> Result<bool> {
+        if dir.lock.is_none() || matches!(name, b"." | b"..") {
+            return Ok(false);
         }
-        Ok(())
+        let name = String::from_utf8_lossy(name);
+        let (repo, commit) = match dir.path.as_slice() {
+            [] => (name.clone(), None),
+            [repo, part] if part == b"snapshots" || part == b"folders" => {
+                (String::from_utf8_lossy(repo), name.split('-').next())
+            }
+            _ => return Ok(false),
+        };
+        self.options.loads.is_locked_out(self.opener_in(dir, caller, thread), &repo, commit).await
     }
 
     /// `None` unless the call is about a ref that means something else for this program.
@@ -97,17 +111,21 @@ impl UserViews {
         if !matches!(call, Call::Open { flags } if flags & WRITING == 0) {
             return Ok(self.own_refs.lock().serve(call).transpose()?);
         }
-        let path = if scratch::has_number(id) {
-            self.scratch.lock().path(id)
+        let node = if scratch::has_number(id) {
+            self.scratch.lock().node(id).map(Arc::new)
         } else {
-            Some(self.node(id)?.path.clone())
+            Some(self.node(id)?)
         };
-        let Some((repo, name)) = path.as_deref().and_then(ref_at) else { return Ok(None) };
-        let commit = match self.options.loads.ref_meaning(self.opener(caller, thread), &repo, &name).await? {
-            RefMeaning::AsStored => return Ok(None),
-            RefMeaning::Locked(commit) => commit,
-            RefMeaning::Refused => NO_COMMIT.to_owned(),
+        let Some((node, (repo, name))) = node.as_ref().and_then(|node| Some((node, ref_at(&node.path)?)))
+        else {
+            return Ok(None);
         };
+        let commit =
+            match self.options.loads.ref_meaning(self.opener_in(node, caller, thread), &repo, &name).await? {
+                RefMeaning::AsStored => return Ok(None),
+                RefMeaning::Locked(commit) => commit,
+                RefMeaning::Refused => NO_COMMIT.to_owned(),
+            };
         Ok(Some(Reply::Opened(self.own_refs.lock().open(commit))))
     }
 
@@ -123,7 +141,7 @@ impl UserViews {
         let Some((repo, wanted)) = ref_at(&dir.path_of(name)).filter(|_| caller.uid == dir.owner) else {
             return Ok(());
         };
-        let names = self.options.loads.locked_names(self.opener(caller, thread), &repo).await?;
+        let names = self.options.loads.locked_names(self.opener_in(dir, caller, thread), &repo).await?;
         let is_above = |name: &String| wanted.is_empty() || name.starts_with(&format!("{wanted}/"));
         let (kind, mode, data) = if names.contains(&wanted) {
             (FileKind::File, 0o644, NO_COMMIT.into())

@@ -7,6 +7,7 @@ use super::{UserViews, rules};
 use crate::request::{Call, Reply};
 use hfcache_base::limits::READ_LEASE;
 use hfcache_base::meta::{Attr, FileKind};
+use hfcache_base::seam::views::CacheView;
 use hfcache_base::{Feature, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
 use std::time::Duration;
@@ -18,15 +19,16 @@ const PAGE: usize = 128;
 
 impl UserViews {
     /// The top of a view, if this is the directory of the cache.
-    pub(super) async fn top(&self, caller: Caller, dir: InodeId, owner: u32) -> Result<Option<Entry>> {
-        if !self.options.meta.map().has(Feature::Views) {
+    pub(super) async fn top(&self, caller: Caller, dir: InodeId, view: CacheView) -> Result<Option<Entry>> {
+        let CacheView { owner, lock } = view;
+        if !self.options.meta.map().has(if lock.is_some() { Feature::LockedViews } else { Feature::Views }) {
             return Ok(None);
         }
         let Some(hub) = self.find(caller, InodeId::ROOT, b"hub").await?.filter(|hub| hub.attr.ino == dir)
         else {
             return Ok(None);
         };
-        let node = Node { owner, path: Vec::new(), backing: Backing::Published(dir), snapshot: None };
+        let node = Node { owner, lock, path: Vec::new(), backing: Backing::Published(dir), snapshot: None };
         self.numbered(caller, node, hub).await.map(Some)
     }
 
@@ -59,6 +61,9 @@ impl UserViews {
     }
 
     pub(super) async fn lookup(&self, caller: Caller, pid: u32, dir: &Node, name: Vec<u8>) -> Result<Entry> {
+        if !dir.path.is_empty() && self.is_locked_out(caller, pid, dir, &name).await? {
+            return Err(Kind::NotFound.into());
+        }
         if let Some(entry) = self.published(caller, dir, &name).await? {
             return self.as_published(caller, dir, &name, entry).await;
         }
@@ -177,6 +182,7 @@ impl UserViews {
     pub(super) async fn list(
         &self,
         caller: Caller,
+        pid: u32,
         dir: &Node,
         mut cookie: u64,
         page: impl Fn(u64) -> Call,
@@ -191,11 +197,11 @@ impl UserViews {
             if let ([], Backing::Published(hub)) = (dir.path.as_slice(), dir.backing) {
                 rows = self.usable_repos(caller, dir.owner, hub, rows).await?;
             }
-            if rules::has_snapshots(&dir.path) {
-                for row in std::mem::take(&mut rows) {
-                    if self.shows(dir.owner, &dir.path[0], Some(&row.name)).await? {
-                        rows.push(row);
-                    }
+            for row in std::mem::take(&mut rows) {
+                let is_shown = !rules::has_snapshots(&dir.path)
+                    || self.shows(dir.owner, &dir.path[0], Some(&row.name)).await?;
+                if is_shown && !self.is_locked_out(caller, pid, dir, &row.name).await? {
+                    rows.push(row);
                 }
             }
             for row in added.into_iter().filter(|row| row.cookie <= end) {

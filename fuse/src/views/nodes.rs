@@ -4,6 +4,7 @@
 use super::rules::has_snapshots;
 use hfcache_base::handover::Topic;
 use hfcache_base::meta::Timestamp;
+use hfcache_base::seam::views::{CacheView, LockId};
 use hfcache_base::{HandoverLog, InodeId, Result, versioned};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
@@ -42,13 +43,32 @@ impl Backing {
 pub(super) struct Node {
     /// Whose view it is, by the ids of this machine.
     pub(super) owner: u32,
+    /// In a record, it is part of the path.
+    #[serde(skip)]
+    pub(super) lock: Option<LockId>,
     pub(super) path: Path,
     pub(super) backing: Backing,
     /// The published snapshot that it is, or is in.
     pub(super) snapshot: Option<InodeId>,
 }
 
+/// Tells a path in the view of a lock file from that in another view. No name begins with a slash.
+pub(super) fn path_with_lock(lock: Option<LockId>, path: &[Vec<u8>]) -> Path {
+    lock.map(|lock| format!("/{lock}").into_bytes()).into_iter().chain(path.iter().cloned()).collect()
+}
+
+/// The reverse of [`path_with_lock`].
+pub(super) fn split_lock(path: &[Vec<u8>]) -> (Option<LockId>, Path) {
+    let lock = || LockId::parse(str::from_utf8(path.first()?.strip_prefix(b"/")?).ok()?);
+    let lock = lock();
+    (lock, path[usize::from(lock.is_some())..].to_vec())
+}
+
 impl Node {
+    pub(super) const fn view(&self) -> CacheView {
+        CacheView { owner: self.owner, lock: self.lock }
+    }
+
     pub(super) fn path_of(&self, name: &[u8]) -> Path {
         self.path.iter().cloned().chain([name.to_vec()]).collect()
     }
@@ -56,7 +76,7 @@ impl Node {
     /// A published directory or ref in this one.
     pub(super) fn published_child(&self, name: &[u8], ino: InodeId) -> Self {
         let snapshot = self.snapshot.or(has_snapshots(&self.path).then_some(ino));
-        Self { owner: self.owner, path: self.path_of(name), backing: Backing::Published(ino), snapshot }
+        Self { path: self.path_of(name), backing: Backing::Published(ino), snapshot, ..*self }
     }
 }
 
@@ -96,8 +116,8 @@ pub(super) struct Numbered {
 
 pub(super) struct Nodes {
     slots: HashMap<InodeId, Slot>,
-    /// By stored inode and owner.
-    ids: BTreeMap<(InodeId, u32), InodeId>,
+    /// By stored inode and view.
+    ids: BTreeMap<(InodeId, CacheView), InodeId>,
     next: u64,
     uses: u64,
     handover: Arc<HandoverLog>,
@@ -114,7 +134,8 @@ impl Nodes {
         let next = InodeId::FIRST_UNSTORED.0 + first_number(now);
         let mut nodes = Self { slots: HashMap::new(), ids: BTreeMap::new(), next, uses: 0, handover };
         for (_, NodeRecord { id, node }) in noted {
-            nodes.insert(id, node.owner, node);
+            let (lock, path) = split_lock(&node.path);
+            nodes.insert(id, node.owner, Node { lock, path, ..node });
         }
         Ok(nodes)
     }
@@ -128,18 +149,19 @@ impl Nodes {
 
     /// The numbers of a stored inode in all views.
     pub(super) fn aliases(&self, ino: InodeId) -> Vec<InodeId> {
-        self.ids.range((ino, 0)..=(ino, u32::MAX)).map(|(_, id)| *id).collect()
+        let from = self.ids.range((ino, CacheView { owner: 0, lock: None })..);
+        from.take_while(|((of, _), _)| *of == ino).map(|(_, id)| *id).collect()
     }
 
     /// Whether a stored inode has been found in the view of this owner.
     pub(super) fn has(&self, ino: InodeId, owner: u32) -> bool {
-        self.ids.contains_key(&(ino, owner))
+        self.ids.contains_key(&(ino, CacheView { owner, lock: None }))
     }
 
     /// The number of what a user has found.
     pub(super) fn number(&mut self, user: u32, node: Node) -> Numbered {
         self.uses += 1;
-        if let Some(id) = node.backing.ino().and_then(|ino| self.ids.get(&(ino, node.owner))).copied()
+        if let Some(id) = node.backing.ino().and_then(|ino| self.ids.get(&(ino, node.view()))).copied()
             && let Some(slot) = self.slots.get_mut(&id).filter(|slot| slot.node.backing == node.backing)
         {
             slot.used = self.uses;
@@ -165,12 +187,13 @@ impl Nodes {
     }
 
     fn record(&self, id: InodeId, node: Node) {
+        let node = Node { path: path_with_lock(node.lock, &node.path), ..node };
         self.handover.put(Topic::ViewNode, &id.0.to_be_bytes(), &NodeRecord { id, node });
     }
 
     fn insert(&mut self, id: InodeId, user: u32, node: Node) {
         self.next = self.next.max(id.0 + 1);
-        if let Some(replaced) = node.backing.ino().and_then(|ino| self.ids.insert((ino, node.owner), id)) {
+        if let Some(replaced) = node.backing.ino().and_then(|ino| self.ids.insert((ino, node.view()), id)) {
             self.forget(replaced);
         }
         self.slots
@@ -195,7 +218,7 @@ impl Nodes {
             if let Some(Slot { node, .. }) = self.forget(*id)
                 && let Some(ino) = node.backing.ino()
             {
-                self.ids.remove(&(ino, node.owner));
+                self.ids.remove(&(ino, node.view()));
             }
         }
         older
@@ -211,6 +234,7 @@ mod tests {
         let mut nodes = Nodes::new(HandoverLog::unread(), Timestamp(0)).unwrap();
         let node = |ino| Node {
             owner: 1,
+            lock: None,
             path: Vec::new(),
             backing: Backing::Published(InodeId(ino)),
             snapshot: None,

@@ -1,7 +1,7 @@
 //! The bookkeeping of clients: small files in the memory of this node, which need neither space nor a
 //! majority. They are found by owner and path, so they stay in place when their directory is published.
 
-use super::nodes::{Backing, Node, Path, first_number};
+use super::nodes::{Backing, Node, Path, first_number, path_with_lock, split_lock};
 use super::rules;
 use crate::request::{Call, Opened, Reply};
 use bytes::Bytes;
@@ -31,11 +31,11 @@ pub(super) const fn has_number(id: InodeId) -> bool {
     id.0 >= FIRST
 }
 
-/// Owner, directory and name.
+/// Owner, directory and name. The directory includes the lock file of the view.
 type Key = (u32, Path, Vec<u8>);
 
 fn key(dir: &Node, name: &[u8]) -> Key {
-    (dir.owner, dir.path.clone(), name.to_vec())
+    (dir.owner, path_with_lock(dir.lock, &dir.path), name.to_vec())
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,7 +105,7 @@ impl Item {
         if size == 0 || size <= FILE_MAX && !self.is_dropped() {
             self.data.resize(size as usize, 0);
             self.data.shrink_to_fit();
-        } else if !rules::is_download(&self.path()) {
+        } else if !rules::is_download(&split_lock(&self.path()).1) {
             return Err(Kind::Quota);
         } else {
             self.data = Vec::new();
@@ -242,8 +242,7 @@ impl Scratch {
     }
 
     pub(super) fn directory(&self, id: InodeId) -> Option<Node> {
-        let item = self.items.get(&id).filter(|item| item.naming != Naming::Removed)?;
-        Some(Node { owner: item.key.0, path: item.path(), backing: Backing::Scratch, snapshot: None })
+        self.node(id).filter(|_| self.items[&id].naming != Naming::Removed)
     }
 
     pub(super) fn lookup(&mut self, dir: &Node, name: &[u8]) -> Result<Entry, Kind> {
@@ -253,7 +252,8 @@ impl Scratch {
 
     /// The number of an item is also its cookie.
     pub(super) fn rows(&self, dir: &Node, cookie: u64, limit: usize) -> Vec<Row> {
-        let mut items: Vec<&Item> = self.children(dir.owner, &dir.path).collect();
+        let path = path_with_lock(dir.lock, &dir.path);
+        let mut items: Vec<&Item> = self.children(dir.owner, &path).collect();
         items.retain(|item| item.id.0 > cookie && item.naming == Naming::Listed);
         items.sort_by_key(|item| item.id);
         let row = |item: &Item| Row {
@@ -341,8 +341,10 @@ impl Scratch {
         self.store(item)
     }
 
-    pub(super) fn path(&self, id: InodeId) -> Option<Path> {
-        self.items.get(&id).map(Item::path)
+    pub(super) fn node(&self, id: InodeId) -> Option<Node> {
+        let item = self.items.get(&id)?;
+        let (lock, path) = split_lock(&item.path());
+        Some(Node { owner: item.key.0, lock, path, backing: Backing::Scratch, snapshot: None })
     }
 
     pub(super) fn owner(&self, id: InodeId) -> Option<u32> {

@@ -46,7 +46,7 @@ fn front(asked: &BTreeSet<usize>) -> Option<usize> {
 
 impl Runs {
     /// Call this before a job, whose permissions were checked, waits for a file.
-    pub(crate) async fn begin(&self, Relay { gateways, store, wanted }: &Relay) -> Result<()> {
+    pub(crate) async fn begin(&self, Relay { gateways, store, wanted, .. }: &Relay) -> Result<()> {
         let repo = wanted.file.check()?;
         let tree = store.repo(&repo).tree(&wanted.file.commit).await?.unwrap_or_default();
         // Without a managed cache, nothing would evict what nobody needed after all.

@@ -3,13 +3,14 @@
 
 use super::files::FileSender;
 use crate::cache::cluster::unchecked::Received;
+use crate::http::client::HubClient;
 use crate::http::connection::RequestContext;
 use crate::http::content::{Part, part};
 use crate::http::error::ApiError;
 use crate::http::response::text;
 use crate::layout::repo_id::RepoId;
 use hfcache_base::access::NOBODY;
-use hyper::header::{IF_RANGE, RANGE, USER_AGENT};
+use hyper::header::{IF_RANGE, RANGE};
 use hyper::{Method, StatusCode};
 use std::time::Duration;
 
@@ -38,8 +39,7 @@ impl FileSender {
         let is_open = asked.is_some_and(|asked| asked.ends_with('-'));
         // A server may ignore a range. But a stream of `HfFileSystem` would take the whole file for the rest.
         // Unlike a download, it begins without HEAD.
-        let can_start_again = !text(head, USER_AGENT).is_some_and(|agent| agent.contains("hf_hub/"))
-            || self.is_announced(context, etag);
+        let can_start_again = HubClient::of(head).python.is_none() || self.is_announced(context, etag);
         match self.store.unchecked().received(repo, etag, uid).await? {
             Received::Sound => Ok(part),
             _ if is_open && can_start_again => Ok(Part::Whole),

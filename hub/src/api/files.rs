@@ -2,8 +2,10 @@
 
 use super::asker;
 use super::recent::Recent;
+use super::resolve::admission::count;
 use super::waiting::Waits;
 use super::wanted::Wishes;
+use crate::access::programs::AccessControl;
 use crate::cache::cluster::content::Content;
 use crate::cache::cluster::store::Store;
 use crate::cache::cluster::{Blob, ExistingRepo};
@@ -11,7 +13,9 @@ use crate::gateway::Arrival;
 use crate::gateway::relay::{Relay, Storing, Transfer};
 use crate::gateway::retry::Retried;
 use crate::http::audit;
+use crate::http::client::HubClient;
 use crate::http::connection::RequestContext;
+use crate::http::content::send_file;
 use crate::http::content::{self, Part};
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
@@ -21,13 +25,12 @@ use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::{RepoFile, lfs_pointer};
 use crate::load::{FileLoader, LoadError, Located};
 use crate::space::CacheSpace;
-use crate::usage::watch::LoadWatch;
+use crate::usage::record::Use;
 use bytes::Bytes;
 use hfcache_base::Feature;
 use hfcache_base::meta::Attr;
 use hyper::header::{
     ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH, RANGE,
-    USER_AGENT,
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
@@ -52,7 +55,7 @@ pub(super) struct FileSender {
     /// Python clients refuse to load larger files over plain HTTP.
     pub(super) plain_max: u64,
     pub(super) space: Option<Arc<CacheSpace>>,
-    pub(super) watch: Option<Arc<LoadWatch>>,
+    pub(super) access: Option<Arc<AccessControl>>,
 }
 
 impl FileSender {
@@ -78,7 +81,7 @@ impl FileSender {
         let file = match repo.tree(commit).await?.and_then(|tree| tree.file(path).cloned()) {
             Some(listed) => Some(listed),
             None => match self.locate(repo, commit, path, context).await? {
-                Located::Here(blob) => {
+                Located::Here(blob, _) => {
                     blob.etag.map(|etag| RepoFile::of_blob(path.into(), etag, blob.attr.size))
                 }
                 Located::Upstream(relay) => Some(relay.wanted.file.listed()),
@@ -130,18 +133,23 @@ impl FileSender {
                 audit::downloaded(context, &repo.id, commit, path);
             }
         };
-        if let Some(watch) =
-            self.watch.as_ref().filter(|_| head.method == Method::GET || Mounted::of(head).is_none())
+        if let Some(access) =
+            self.access.as_ref().filter(|_| head.method == Method::GET || Mounted::of(head).is_none())
         {
             let size = match &located {
-                Located::Here(blob) => blob.attr.size,
+                Located::Here(blob, _) => blob.attr.size,
                 Located::Upstream(relay) => relay.wanted.file.size,
             };
-            watch.note_file(context, &repo.id, commit, path, size);
+            count(
+                access,
+                context,
+                &repo.id,
+                vec![Use::Sent { commit: commit.into(), path: path.into(), size }],
+            );
         }
         let relay = match located {
             Located::Upstream(relay) => relay,
-            Located::Here(blob) => {
+            Located::Here(blob, permit) => {
                 let (file, hash) = self.checked(repo, commit, path, blob, head).await?;
                 let part = self.part_to_send(context, &repo.id, &hash.name, file.size).await?;
                 let (mut response, range) = describe_file(commit, &hash, file.size, part, head);
@@ -150,8 +158,9 @@ impl FileSender {
                 }
                 if let Some(range) = range {
                     downloaded(range.start);
-                    let content = Content::open_for(&self.store.files, context.user, file.ino).await?;
-                    *response.body_mut() = HubBody::Right(content.send(file, range));
+                    let content =
+                        Content::open_for(&self.store.files, context.user, file.ino, permit).await?;
+                    *response.body_mut() = HubBody::Right(send_file(content, file, range));
                 }
                 return Ok(response);
             }
@@ -272,7 +281,7 @@ impl FileSender {
         // It is pulled for everybody.
         self.show_snapshot(repo, commit, None).await;
         let (size, arrival) = match self.locate(repo, commit, path, context).await? {
-            Located::Here(blob) => (blob.attr.size, Arrival::Stored),
+            Located::Here(blob, _) => (blob.attr.size, Arrival::Stored),
             Located::Upstream(Relay { gateways, wanted, .. }) => {
                 (wanted.file.size, gateways.progress(&wanted).await?)
             }
@@ -316,8 +325,7 @@ impl FileSender {
                 record();
                 // Programs ask for many optional files, and get the same answer as without a network. But this
                 // library then builds another model than the one that was published.
-                let guesses = text(context.head, USER_AGENT)
-                    .is_some_and(|agent| agent.contains("sentence-transformers"));
+                let guesses = HubClient::of(context.head).is_sentence_transformers;
                 ApiError::unknown_file(id, path, !guesses)
             }
             LoadError::NoSource { is_large } => {

@@ -6,7 +6,9 @@ use super::files::{FileSender, changed};
 use crate::cache::cluster::ExistingRepo;
 use crate::http::audit;
 use crate::http::body::Pieces;
+use crate::http::client::HubClient;
 use crate::http::connection::{Connection, RequestContext, endpoint};
+use crate::http::content::send_file;
 use crate::http::content::{Part, part};
 use crate::http::error::ApiError;
 use crate::http::mounted::Mounted;
@@ -15,7 +17,7 @@ use crate::http::route::LargePart;
 use crate::http::signed_url::{Purpose, TransferToken, today, token_of};
 use crate::layout::etag::{ContentHash, HashKind};
 use crate::xet::plan::{Framer, Plan};
-use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, HeaderName, LINK, RANGE, USER_AGENT};
+use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, HeaderName, LINK, RANGE};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 
@@ -63,7 +65,7 @@ impl FileSender {
     ) -> ApiResult {
         let head = context.head;
         let (LargePart::Plan(sha256) | LargePart::Xorb(sha256, _)) = wanted;
-        self.store.exit().await?.map_or(Ok(()), |exit| exit.require_open_blob("this file", sha256))?;
+        let permit = self.store.door().await?.let_out(&repo.id, "this file", sha256)?;
         let blob = repo.blob_named(sha256).await?.filter(|blob| blob.size > 0);
         let blob = blob.ok_or_else(|| ApiError::no_entry(&repo.id, sha256))?;
         if !self.store.files.has_hash(&blob, sha256).await? {
@@ -93,8 +95,9 @@ impl FileSender {
                 let bytes = asked(len)?;
                 let content = plan.content(*xorb, &bytes).ok_or_else(outside)?;
                 let framer = Framer::new(content.end - content.start);
-                let file = repo.store.open(&blob).await?;
-                let mut response = Response::new(HubBody::Right(framed(file.send(blob, content), framer)));
+                let file = repo.store.open(&blob, permit).await?;
+                let mut response =
+                    Response::new(HubBody::Right(framed(send_file(file, blob, content), framer)));
                 *response.status_mut() = StatusCode::PARTIAL_CONTENT;
                 let headers = response.headers_mut();
                 headers.insert(CONTENT_LENGTH, (bytes.end - bytes.start).into());
@@ -108,15 +111,11 @@ impl FileSender {
 
 /// Whether Xet is certain to work where plain HTTP does. It has connections and certificates of its own.
 fn can_use_xet(head: &Parts) -> bool {
-    let version = || {
-        let mut numbers = text(head, USER_AGENT)?.split_once("hf_hub/")?.1.split('.');
-        Some((numbers.next()?.parse::<u32>().ok()?, numbers.next()?.parse::<u32>().ok()?))
-    };
     let connection = Connection::of(head);
     let is_direct = connection.client.is_some()
         && !connection.is_encrypted
         && !head.headers.contains_key("x-forwarded-for");
-    is_direct && Mounted::of(head).is_none() && version() >= Some(XET_SINCE)
+    is_direct && Mounted::of(head).is_none() && HubClient::of(head).python >= Some(XET_SINCE)
 }
 
 /// Turns content into the chunks of a xorb.

@@ -11,6 +11,7 @@ use crate::cache::cluster::ExistingRepo;
 use crate::cache::cluster::store::Store;
 use crate::gateway::error::Cause;
 use crate::gateway::retry::Retry;
+use crate::http::client::HubClient;
 use crate::http::connection::RequestContext;
 use crate::http::error::{ApiError, NO_ENTRY};
 use crate::http::mounted::Mounted;
@@ -18,10 +19,10 @@ use crate::http::response::{ApiResult, HubBody, text, warn};
 use crate::http::route::Query;
 use crate::layout::paths::split_last;
 use crate::layout::repo_id::{RepoId, is_commit, split_path};
-use crate::load::{LoadError, Located};
+use crate::load::LoadError;
 use futures::FutureExt;
 use hfcache_base::Result;
-use hyper::header::{ACCEPT_ENCODING, USER_AGENT};
+use hyper::header::ACCEPT_ENCODING;
 use hyper::{Method, Response};
 use std::sync::Arc;
 
@@ -73,8 +74,7 @@ impl MountClients {
         query: &Query,
     ) -> Result<(), ApiError> {
         let RequestContext { user, head } = context;
-        let is_other = text(head, USER_AGENT)
-            .is_some_and(|agent| agent.contains("hf_hub/") || agent.contains("hf-hub/"));
+        let is_other = HubClient::of(head).is_hub_library();
         let is_download = Mounted::of(head).is_some() && !is_other && query.is_set("expand");
         let paths = Vec::from_iter(query.all("paths").take(2));
         let ([path], true) = (paths.as_slice(), is_download) else { return Ok(()) };
@@ -110,7 +110,7 @@ impl MountClients {
             let located = if is_read_only {
                 loader.locate(&repo, &commit, path, asker).await
             } else {
-                loader.get(&repo, &commit, path, asker, retry).await.map(Located::Here)
+                loader.get(&repo, &commit, path, asker, retry).await
             };
             // If the cache or the upstream Hub has lost the commit, the revision is looked up again.
             let has_moved = |cause| {

@@ -8,6 +8,7 @@ use super::resolve::Revisions;
 use super::waiting::LastFault;
 use crate::gateway::message::Requester;
 use crate::gateway::progress::DownloadProgress;
+use crate::http::client::HubClient;
 use crate::http::connection::RequestContext;
 use crate::http::mounted::Mounted;
 use crate::http::response::{HubBody, text, value, warn};
@@ -15,7 +16,7 @@ use crate::http::route::Route;
 use crate::layout::repo_id::RepoId;
 use crate::units::{bytes, rough};
 use crate::upload;
-use hyper::header::{ACCEPT_ENCODING, LOCATION, USER_AGENT};
+use hyper::header::{ACCEPT_ENCODING, LOCATION};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode, Uri};
 use std::time::Duration;
@@ -64,10 +65,7 @@ struct Notice {
 
 /// Version 0 prints no warnings, and calls that accept compression follow no redirects.
 fn prints_notices(head: &Parts) -> bool {
-    let agent = text(head, USER_AGENT).unwrap_or_default();
-    agent.contains("; hf_hub/")
-        && !agent.contains("; hf_hub/0.")
-        && text(head, ACCEPT_ENCODING) == Some("identity")
+    HubClient::of(head).python >= Some((1, 0)) && text(head, ACCEPT_ENCODING) == Some("identity")
 }
 
 /// A file that a job waits for.

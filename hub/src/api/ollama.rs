@@ -9,9 +9,10 @@ use super::upstream::UpstreamHub;
 use crate::cache::cluster::ExistingRepo;
 use crate::gateway::message::UpstreamQuery;
 use crate::gateway::upstream::queries::{OLLAMA_SETTING_MAX, OLLAMA_SETTINGS};
+use crate::http::client::HubClient;
 use crate::http::connection::RequestContext;
 use crate::http::error::ApiError;
-use crate::http::response::{ApiResult, HubBody, json_response, text, value};
+use crate::http::response::{ApiResult, HubBody, json_response, value};
 use crate::layout::etag::hex;
 use crate::layout::gguf::chat_template;
 use crate::layout::paths::split_last;
@@ -19,7 +20,7 @@ use crate::layout::repo_id::{RepoId, is_hex};
 use crate::layout::tree::{RepoFile, Tree};
 use crate::load::Located;
 use crate::threads::compute;
-use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION, USER_AGENT};
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
 use hyper::{Method, Response, StatusCode};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
@@ -98,11 +99,8 @@ fn layer(kind: &str, sha256: &str, size: u64) -> Value {
     json!({ "mediaType": format!("application/vnd.{kind}"), "digest": format!("sha256:{sha256}"), "size": size })
 }
 
-/// Since 0.30, Ollama uses the template inside a model if the image has none.
-fn reads_jinja(agent: &str) -> bool {
-    let mut numbers = agent.strip_prefix("ollama/").unwrap_or_default().split('.').map(str::parse::<u32>);
-    matches!((numbers.next(), numbers.next()), (Some(Ok(major)), Some(Ok(minor))) if (major, minor) >= (0, 30))
-}
+/// From this version on, Ollama reads the chat template in a model.
+const JINJA_SINCE: (u32, u32) = (0, 30);
 
 fn unknown_format(repo: &RepoId, model: &RepoFile) -> ApiError {
     let path = &model.path;
@@ -176,7 +174,7 @@ impl Ollama {
             self.settings_of_upstream(repo, tag, context).await
         };
         if !made.contains_key("template")
-            && !reads_jinja(text(context.head, USER_AGENT).unwrap_or_default())
+            && HubClient::of(context.head).ollama < Some(JINJA_SINCE)
             && let Some(jinja) = self.chat_template(repo, commit, model, context).await?
         {
             let format = ChatFormat::of(&jinja).ok_or_else(|| unknown_format(&repo.id, model))?;
@@ -219,7 +217,9 @@ impl Ollama {
             let offset = start.len() as u64;
             let len = u64::from(KEYS_STEP).min(model.size - offset);
             let next = match self.files.locate(repo, commit, &model.path, context).await? {
-                Located::Here(blob) => repo.store.open(&blob.attr).await?.read_exact(offset, len).await?,
+                Located::Here(blob, permit) => {
+                    repo.store.open(&blob.attr, permit).await?.read_exact(offset, len).await?
+                }
                 Located::Upstream(relay) => {
                     match relay
                         .gateways
@@ -253,7 +253,9 @@ impl Ollama {
         path: &str,
     ) -> Result<Option<Vec<u8>>, ApiError> {
         let Some(blob) = repo.file(commit, path).await? else { return Ok(None) };
-        Ok(Some(repo.store.open(&blob.attr).await?.read_all(OLLAMA_SETTING_MAX as u64).await?))
+        let permit =
+            repo.store.let_file_out(&self.files.store.door().await?, &repo.id, path, &blob).await??;
+        Ok(Some(repo.store.open(&blob.attr, permit).await?.read_all(OLLAMA_SETTING_MAX as u64).await?))
     }
 
     /// A layer: the model itself, or something small that is made from the repository.
@@ -300,13 +302,6 @@ impl Ollama {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_version_tells_whether_a_template_is_needed() {
-        let agents =
-            ["ollama/0.30.0 (amd64 linux) Go/go1.26.0", "ollama/1.2.0-rc1", "ollama/0.24.0", "curl/8.1", ""];
-        assert_eq!(agents.map(reads_jinja), [true, true, false, false, false]);
-    }
 
     #[test]
     fn a_tag_chooses_the_quantization() {

@@ -18,32 +18,45 @@ use hyper::{Response, StatusCode};
 use serde_json::Value;
 
 impl Descriptions {
-    /// The branches and tags of the upstream Hub, or else those that a bundle has listed, or else those that
-    /// are here.
     pub(super) async fn refs(&self, context: RequestContext<'_>, id: RepoId, with_prs: bool) -> ApiResult {
         let repo = self.revisions.repo(context, id.clone()).await?;
+        let Some(lists) = self.all_refs(context, &id, &repo, with_prs).await? else {
+            self.wishes.record_refs(context, &repo.id);
+            let here = refs(&repo.refs().await?, with_prs);
+            self.revisions.count_refs(context, &id, &here).await?;
+            return only_here(&repo, "branches and tags", &here).await;
+        };
+        self.revisions.count_refs(context, &id, &lists).await?;
+        Ok(json_response(StatusCode::OK, &lists))
+    }
+
+    /// The branches and tags of an upload, or those of the upstream Hub, or else those that a bundle has listed.
+    async fn all_refs(
+        &self,
+        context: RequestContext<'_>,
+        id: &RepoId,
+        repo: &ExistingRepo,
+        with_prs: bool,
+    ) -> Result<Option<Value>, ApiError> {
         let mut here = repo.refs().await?;
-        if has_uploads(&repo).await? {
-            return Ok(json_response(StatusCode::OK, &refs(&here, with_prs)));
+        if has_uploads(repo).await? {
+            return Ok(Some(refs(&here, with_prs)));
         }
         let query = UpstreamQuery::Refs { repo: repo.id.directory(), with_prs };
-        let upstream = self.upstream.ask(context, &repo, query).await;
+        let upstream = self.upstream.ask(context, repo, query).await;
         let Some(upstream) = upstream.filter(|refs| refs["branches"].is_array()) else {
-            let Some(published) = repo.published_refs().await? else {
-                self.wishes.record_refs(context, &repo.id);
-                return only_here(&repo, "branches and tags", &refs(&here, with_prs)).await;
-            };
-            return Ok(json_response(StatusCode::OK, &with_held(published.lists(with_prs), here, with_prs)));
+            let published = repo.published_refs().await?;
+            return Ok(published.map(|published| with_held(published.lists(with_prs), here, with_prs)));
         };
         // llama.cpp only names commits from now on, and relies on the ref that it writes for offline runs.
         if Mounted::of(context.head).is_some()
-            && let Err(error) = self.revisions.try_revision(context, &id, DEFAULT_BRANCH).await
+            && let Err(error) = self.revisions.try_revision(context, id, DEFAULT_BRANCH).await
         {
             tracing::debug!(repo = %id, error = error.message, "update the default branch");
         }
         let pins = repo.pins().await?;
         here.retain(|(name, _)| pins.hold(name) || name == BY_NAME);
-        Ok(json_response(StatusCode::OK, &with_held(upstream, here, with_prs)))
+        Ok(Some(with_held(upstream, here, with_prs)))
     }
 
     /// A page of the upstream Hub's list. `None` if what is here has to do.

@@ -1,13 +1,14 @@
 //! From the names in a request to a repository and a commit. A gateway finds out what is not in the cache,
 //! and checks branches again after some time.
 
-mod admission;
+pub(super) mod admission;
 
 use super::recent::Recent;
 use super::upstream::UpstreamHub;
 use super::waiting::Waits;
 use super::wanted::Wishes;
 use super::{DEFAULT_BRANCH, asker};
+use crate::access::programs::AccessControl;
 use crate::cache::cluster::store::Store;
 use crate::cache::cluster::{ExistingRepo, is_only_rule};
 use crate::gateway::Lookup;
@@ -19,8 +20,6 @@ use crate::http::mounted::Mounted;
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::Tree;
 use crate::space::CacheSpace;
-use crate::usage::requests::Resolution;
-use crate::usage::watch::LoadWatch;
 use futures::FutureExt;
 use hfcache_base::access::{User, is_private};
 use hfcache_base::meta::Timestamp;
@@ -35,7 +34,7 @@ pub(super) struct Revisions {
     pub(super) waits: Arc<Waits>,
     pub(super) wishes: Arc<Wishes>,
     pub(super) space: Option<Arc<CacheSpace>>,
-    pub(super) watch: Option<Arc<LoadWatch>>,
+    pub(super) access: Option<Arc<AccessControl>>,
     /// Whom the upstream Hub has let into repositories that are not public.
     pub(super) checked_in: Recent,
     pub(super) updates: Updates,
@@ -124,7 +123,7 @@ impl Revisions {
             // A commit that is stored again counts as used.
             (repo, commit) = Box::pin(self.find_revision(context, name, revision, checked)).await?;
         }
-        self.note(context, &Resolution { asked: name, revision, stored: &repo.id, commit: &commit });
+        self.count_revision(context, name, revision, &repo.id, &commit);
         if let Some(credentials) = context.credentials().filter(|_| is_private(repo.dir())) {
             self.upstream.loader.remember_token(&repo.id, credentials.uid, credentials.token);
         }

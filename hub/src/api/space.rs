@@ -31,6 +31,6 @@ impl Hub {
             .filter(|(_, mark)| **mark == b'1')
             .map(|(file, _)| file)
             .collect();
-        space.reserve_pull(&repo.id, commit, &files).await
+        space.reserve_pull(&repo.id, commit, &files).await.map_err(ApiError::of_space)
     }
 }

@@ -32,7 +32,9 @@ impl Revisions {
             // A colleague has fetched a private commit, so an earlier answer does not count.
             question += &format!(" {}", blobs.ctime.0);
         }
-        if has_access && uid.is_none_or(|uid| self.checked_in.is_recent(&question, uid, self.upstream.recheck)) {
+        if has_access
+            && uid.is_none_or(|uid| self.checked_in.is_recent(&question, uid, self.upstream.recheck))
+        {
             return Ok(());
         }
         let Some(gateways) = self.upstream.gateways().await else { return Ok(()) };

@@ -2,8 +2,8 @@
 
 use super::recent::Recent;
 use super::{DEFAULT_BRANCH, DEFAULT_QUANTIZATION};
+use crate::http::client::HubClient;
 use crate::http::connection::RequestContext;
-use crate::http::response::text;
 use crate::http::route::Route;
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::wanted::choice::is_gguf;
@@ -11,21 +11,14 @@ use crate::wanted::record::Wanted;
 use crate::wanted::recorder::Recorder;
 use hfcache_base::access::{NOBODY, User};
 use hfcache_base::seam::Clock;
-use hyper::header::USER_AGENT;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Libraries that take one format of the weights from the list of files.
-const LOADERS: [&str; 5] = ["transformers/", "diffusers/", "vllm/", "timm/", "peft/"];
 /// How long after asking for the list of files a client is taken to work through it.
 const LISTING_AGE_MAX: Duration = Duration::from_secs(10);
 
 fn uid(user: Option<&User>) -> u32 {
     user.map_or(NOBODY, |user| user.uid)
-}
-
-fn is_sent_by(context: RequestContext<'_>, libraries: &[&str]) -> bool {
-    text(context.head, USER_AGENT).is_some_and(|agent| libraries.iter().any(|name| agent.contains(name)))
 }
 
 pub(super) struct Wishes {
@@ -46,7 +39,7 @@ impl Wishes {
             Some(Route::File { path, .. } | Route::Raw { path, .. } | Route::Pull { path, .. }) => {
                 wanted.path = Some(path);
                 // It begins with the same files as Python's, but goes on with ONNX.
-                wanted.all = is_sent_by(context, &["transformers.js/"]);
+                wanted.all = HubClient::of(context.head).is_transformers_js;
             }
             Some(Route::OllamaManifest { tag, .. }) => {
                 let tag = if tag == "latest" { DEFAULT_QUANTIZATION } else { tag.trim_end_matches(".gguf") };
@@ -55,7 +48,7 @@ impl Wishes {
             // Tokenizers look for a directory with templates.
             Some(Route::Tree { path, .. }) if path == "additional_chat_templates" => {}
             // Other kinds come whole anyway.
-            _ => wanted.all = repo.kind == RepoKind::Model && !is_sent_by(context, &LOADERS),
+            _ => wanted.all = repo.kind == RepoKind::Model && !HubClient::of(context.head).takes_one_format,
         }
         self.recorder.note(uid(context.user), repo, wanted);
     }
@@ -68,7 +61,7 @@ impl Wishes {
 
     /// Remembers that a client may be about to download a whole revision.
     pub(super) fn record_listing(&self, context: RequestContext<'_>, repo: &RepoId) {
-        if !is_sent_by(context, &LOADERS) {
+        if !HubClient::of(context.head).takes_one_format {
             self.listings.add(&repo.directory(), uid(context.user));
         }
     }

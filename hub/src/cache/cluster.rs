@@ -16,6 +16,7 @@ mod manage;
 pub(crate) mod memory;
 pub(crate) mod node_cache;
 pub(crate) mod node_files;
+pub(crate) mod permits;
 mod quota;
 pub(crate) mod readers;
 pub(crate) mod removal;

@@ -24,6 +24,11 @@ impl Repo {
     pub(crate) fn records(&self) -> CommitRecords<'_> {
         CommitRecords { repo: self, index: self.io.index() }
     }
+
+    /// Otherwise, it only shares its name with whatever the Hub has.
+    pub(crate) async fn has_commits_of_hub(&self) -> Result<bool> {
+        Ok(self.records().all().await?.values().any(|record| !record.is_upload()))
+    }
 }
 
 impl CommitRecords<'_> {

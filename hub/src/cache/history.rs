@@ -1,9 +1,9 @@
 //! Lists the commits of a repository by time, and removes old ones that nothing refers to.
 
-use crate::layout::branch::{BY_NAME, MAIN};
 use super::io::Locked;
 use super::repo::Repo;
 use super::scan::{CachedFile, contents};
+use crate::layout::branch::{BY_NAME, MAIN};
 use crate::rules::keep::{CommitState, KeepReason, KeepRules, keep_reason};
 use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;

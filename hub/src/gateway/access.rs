@@ -52,7 +52,8 @@ pub(super) struct Access {
 /// What access and the rules of the site depend on.
 fn essence(about: &Value) -> Value {
     let card = &about["cardData"];
-    let card = card.is_object().then(|| json!({ "license": card["license"], "license_name": card["license_name"] }));
+    let card =
+        card.is_object().then(|| json!({ "license": card["license"], "license_name": card["license_name"] }));
     json!({ "id": about["id"], "tags": about["tags"], "cardData": card, "gated": about["gated"], "private": about["private"] })
 }
 
@@ -313,7 +314,9 @@ impl Access {
             let mut unseen = Vec::from_iter(repo.records().all().await?);
             // A gate is no secret: whoever passes it now would have got the earlier commits, too.
             unseen.retain(|(commit, record)| {
-                !(record.intake.audience.includes(user) || offered.contains(commit) || record.is_public_download())
+                !(record.intake.audience.includes(user)
+                    || offered.contains(commit)
+                    || record.is_public_download())
             });
             if unseen.is_empty() {
                 return Ok(lock);

@@ -1,27 +1,28 @@
 //! Stores the commits of an upstream Hub with their lists of files. A commit with very many files only gets
 //! its list when somebody asks for that.
 
-use crate::layout::card::{self, README};
-use crate::threads::compute;
 use super::access::{Access, Recipient};
 use super::download::FetchError;
 use super::error::{Cause, DownloadError};
 use super::interest::Interest;
 use super::message::WantedFile;
 use super::pieces::Source;
-use super::redirects;
 use super::upstream::Upstream;
 use super::upstream::repos::{Description, Listing, named_in, too_many_files};
+use super::{redirects, renames};
+use crate::access::door::Door;
 use crate::cache::cluster::store::Store;
 use crate::cache::repo::Repo;
 use crate::http::error::ApiError;
 use crate::layout::branch::{BY_NAME, MAIN};
+use crate::layout::card::{self, README};
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::RepoLock;
 use crate::layout::record::is_restricted;
 use crate::layout::repo_id::{RepoId, is_commit};
 use crate::layout::tree::{RepoFile, Tree, folder_commit};
-use crate::rules::entry::{Entrance, Rules};
+use crate::rules::entry::Rules;
+use crate::threads::compute;
 use hfcache_base::Kind;
 use hfcache_base::access::is_private;
 use hfcache_base::meta::FileKind;
@@ -81,8 +82,8 @@ impl Commits {
         Self { store, rules, access, too_large: Mutex::default() }
     }
 
-    pub(super) async fn entrance(&self) -> hfcache_base::Result<Entrance> {
-        Ok(self.store.entrance().await?.of_gateway(&self.rules))
+    pub(super) async fn door(&self) -> hfcache_base::Result<Door> {
+        Ok(self.store.door().await?.of_gateway(&self.rules))
     }
 
     /// The description of a revision, if the rules allow its download. It may be withdrawn, because a withdrawal
@@ -94,12 +95,12 @@ impl Commits {
         revision: &str,
     ) -> Result<Description, DownloadError> {
         let mut described = self.access.describe(upstream, id, revision).await?;
-        let entrance = self.entrance().await?;
-        if entrance.has_licenses() {
+        let door = self.door().await?;
+        if door.has_licenses() {
             add_card(upstream, id, &described.commit, &mut described.about).await?;
         }
-        entrance.check_repo(id, &described.about)?;
-        entrance.check_repo(&named_in(id, &described.about), &described.about)?;
+        door.check_repo(id, &described.about)?;
+        door.check_repo(&named_in(id, &described.about), &described.about)?;
         Ok(described)
     }
 
@@ -154,21 +155,21 @@ impl Commits {
         file: &WantedFile,
     ) -> Result<(), DownloadError> {
         let mut about = Value::Null;
-        let entrance = self.entrance().await?;
-        entrance.require_open(id, &about)?;
-        entrance.require_open_blob(&file.path, file.etag())?;
-        if entrance.has_licenses() {
+        let door = self.door().await?;
+        door.let_in(id, &file.path, file.etag())?;
+        if door.has_licenses() {
             let known = self.store.repo(id).tree(&file.commit).await?.map(|tree| tree.about["info"].clone());
             about = match known.filter(|about| !about.is_null()) {
                 Some(about) => about,
                 None => self.access.recent(upstream, id, &file.commit).await?,
             };
-            if !self.store.repo(id).tree(&file.commit).await?.is_some_and(|tree| tree.file(README).is_none()) {
+            if !self.store.repo(id).tree(&file.commit).await?.is_some_and(|tree| tree.file(README).is_none())
+            {
                 add_card(upstream, id, &file.commit, &mut about).await?;
             }
         }
-        entrance.check_repo(id, &about)?;
-        Ok(entrance.check_file(&file.path)?)
+        door.check_repo(id, &about)?;
+        Ok(door.check_file(&file.path)?)
     }
 
     /// In a commit without a list, only the upstream Hub can confirm what a node says about a file.
@@ -217,8 +218,8 @@ impl Commits {
             }));
         }
         // First, because the caller takes the refusal for a gated repository as a yes.
-        let entrance = self.entrance().await?;
-        present.iter().try_for_each(|file| entrance.check_file(&file.path))?;
+        let door = self.door().await?;
+        present.iter().try_for_each(|file| door.check_file(&file.path))?;
         let described = self.describe(upstream, id, commit).await?;
         upstream.check_gate(id, &described).await?;
         if list.is_none() && !repo.is_unlisted_download(commit).await? {
@@ -272,7 +273,7 @@ impl Commits {
             Err(error) => return Err(self.access.undescribed(upstream, &known, error).await),
         };
         let named = named_in(&known, &described.about);
-        self.entrance().await?.require_open(&known, &described.about)?;
+        renames::close_old_name(&self.store, &self.door().await?, &known, &described.about).await?;
         // What is here stays where it is. A link has come while the Hub was asked, usually by the same redirect.
         let found = self.store.find(&known.directory()).await?;
         let is_link = found.as_ref().is_some_and(|found| found.kind == FileKind::Symlink);
@@ -335,6 +336,9 @@ impl Commits {
             Err(error) if error.cause == Cause::TooManyFiles => None,
             list => list?,
         };
+        if !is_known {
+            renames::close_new_name(&self.store, upstream, id, commit, list.as_ref()).await?;
+        }
         let carried =
             if is_known || list.is_some() { Vec::new() } else { new.carried_files(upstream).await? };
 

@@ -10,10 +10,10 @@ use crate::cache::cluster::draft::Draft;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::Locked;
 use crate::cache::repo::Repo;
+use crate::http::error::ApiError;
 use crate::layout::etag::BlobHash;
 use crate::layout::paths::RepoLock;
 use crate::space::CacheSpace;
-use crate::space::needs::error_of;
 use crate::threads::compute;
 use bytes::Bytes;
 use futures::future::try_join;
@@ -88,7 +88,7 @@ pub(super) async fn download(
     let file = source.file.listed();
     loop {
         let reserved = space.reserve_file(&source.repo, commit, &file, source.is_background).await;
-        let _room = reserved.map_err(|error| DownloadError::from(error_of(error)))?;
+        let _room = reserved.map_err(|error| DownloadError::from(ApiError::of_space(error)))?;
         let error = match store_file(store, source, report).await {
             Ok(()) => return Ok(store.billing().charge_pins_of(&source.repo, Some(etag), accounts).await?),
             Err(FetchError::Refused(error)) if error.cause == Cause::CacheFull => error,
@@ -113,6 +113,8 @@ async fn store_file(
     let repo = store.repo(&source.repo);
     let etag = source.file.etag();
     if repo.blob(etag).await?.is_none() {
+        let permit =
+            store.door().await?.let_in(&repo.id, &source.file.path, etag).map_err(DownloadError::from)?;
         let _lock = repo.lock(RepoLock::Download(etag)).await?;
         let _of_clients = if store.policy().await?.users_write() {
             wait_for_client(&source.upstream.clock, &repo, etag).await?
@@ -121,7 +123,7 @@ async fn store_file(
         };
         // A list of files proves nothing, so content is only taken from where everybody may read it.
         if repo.blob(etag).await?.is_none()
-            && !store.blobs().copy_duplicate(&store.as_user(None), &repo.id, etag, source.file.size).await?
+            && !store.blobs().copy_duplicate(&store.as_user(None), &permit, source.file.size).await?
         {
             // Otherwise no inventory would find what an interrupted download leaves.
             store.absence().mark(&repo.id.directory(), Presence::Present).await?;
@@ -135,7 +137,7 @@ async fn store_file(
                 draft.remove_now().await;
                 return Err(FetchError::Damaged);
             }
-            store.blobs().keep_blob(draft, &repo.id, etag).await?;
+            store.blobs().keep_blob(draft, &permit).await?;
         }
     }
     let linked = link(&repo, &source.file).await;

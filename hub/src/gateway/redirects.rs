@@ -79,7 +79,7 @@ pub(super) async fn check(
 }
 
 /// What the Hub calls the repository to which a name leads; `None` if it shows none.
-async fn meaning(upstream: &Upstream, name: &RepoId) -> Result<Option<RepoId>, DownloadError> {
+pub(super) async fn meaning(upstream: &Upstream, name: &RepoId) -> Result<Option<RepoId>, DownloadError> {
     match upstream.describe(name, "main").await {
         Ok(described) => Ok(Some(named_in(name, &described.about))),
         Err(error) if error.cause.is_no_answer() => Err(error),

@@ -6,8 +6,10 @@ use super::passing::Passing;
 use super::retry::{Retried, Retry};
 use super::{Arrival, FileRequest, GatewayClient};
 use crate::budget::piece_size;
+use crate::cache::cluster::permits::ReadPermit;
 use crate::cache::cluster::store::Store;
 use crate::http::body::{Pieces, Sender};
+use crate::http::content::send_range;
 use bytes::Bytes;
 use futures::FutureExt;
 use hfcache_base::{Error, Feature, InodeId, Kind, Result};
@@ -35,6 +37,7 @@ pub(crate) struct Relay {
     /// The cache as root sees it: permissions were checked when the request arrived.
     pub(crate) store: Store,
     pub(crate) wanted: FileRequest,
+    pub(crate) permit: ReadPermit,
 }
 
 /// Whether a client's request puts its file into the cache.
@@ -204,6 +207,6 @@ impl Relay {
         if !store.files.has_hash(&blob, etag).await? {
             return Err(Error::new(Kind::Corrupt, "the file in the cache has another hash"));
         }
-        store.open(&blob).await?.send_to(sender, &blob, range).await
+        send_range(&store.open(&blob, self.permit).await?, sender, &blob, range).await
     }
 }

@@ -56,6 +56,12 @@ impl GatewayClient {
         }
     }
 
+    /// What the Hub calls a repository now; `None` if it does not tell the site soon.
+    pub(crate) async fn present_name(&self, repo: &RepoId) -> Option<RepoId> {
+        let site = Asker { requester: Requester::default(), token: None };
+        RepoId::new(repo.kind, self.describe_main(&site, repo).await.ok()?["id"].as_str()?)
+    }
+
     /// As far as the Hub tells the site.
     pub async fn revisions(&self, repo: &RepoId, with_history: bool) -> HubRevisions {
         let site = Asker { requester: Requester::default(), token: None };

@@ -7,36 +7,39 @@ use hfcache_base::meta::Attr;
 use hfcache_base::{Error, Kind, Result};
 use std::ops::Range;
 
-impl Content {
-    /// The body of a response with this range of this version of the file. If reading fails, the connection
-    /// breaks, and the client can continue from there.
-    pub(crate) fn send(self, version: Attr, range: Range<u64>) -> Pieces {
-        Pieces::produce(async move |sender| {
-            let sent = self.send_to(&sender, &version, range).await;
-            sent.inspect_err(|error| tracing::warn!(ino = %self.ino(), %error, "send file"))
-        })
-    }
+/// The body of a response with this range of this version of the file. If reading fails, the connection
+/// breaks, and the client can continue from there.
+pub(crate) fn send_file(content: Content, version: Attr, range: Range<u64>) -> Pieces {
+    Pieces::produce(async move |sender| {
+        let sent = send_range(&content, &sender, &version, range).await;
+        sent.inspect_err(|error| tracing::warn!(ino = %content.ino(), %error, "send file"))
+    })
+}
 
-    /// Sends a range. Ends early if the client goes away.
-    pub(crate) async fn send_to(&self, sender: &Sender, version: &Attr, mut range: Range<u64>) -> Result<()> {
-        let mut seen = version.clone();
-        while !range.is_empty() {
-            let parts = self.read(range.start, piece_size(PIECE).min(range.end - range.start)).await?;
-            seen = self.require_unchanged(&seen).await?;
-            if parts.is_empty() {
-                return Err(Error::new(Kind::Changed, "the file became shorter"));
-            }
-            for part in parts {
-                let len = part.len() as u64;
-                if sender.send(Ok(part)).await.is_err() {
-                    return Ok(());
-                }
-                range.start += len;
-                metrics::counter!("hfcache_hub_sent_bytes_total").increment(len);
-            }
+/// Sends a range. Ends early if the client goes away.
+pub(crate) async fn send_range(
+    content: &Content,
+    sender: &Sender,
+    version: &Attr,
+    mut range: Range<u64>,
+) -> Result<()> {
+    let mut seen = version.clone();
+    while !range.is_empty() {
+        let parts = content.read(range.start, piece_size(PIECE).min(range.end - range.start)).await?;
+        seen = content.require_unchanged(&seen).await?;
+        if parts.is_empty() {
+            return Err(Error::new(Kind::Changed, "the file became shorter"));
         }
-        Ok(())
+        for part in parts {
+            let len = part.len() as u64;
+            if sender.send(Ok(part)).await.is_err() {
+                return Ok(());
+            }
+            range.start += len;
+            metrics::counter!("hfcache_hub_sent_bytes_total").increment(len);
+        }
     }
+    Ok(())
 }
 
 /// The part of a file that a `Range` header asks for.

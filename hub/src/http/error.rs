@@ -211,6 +211,17 @@ impl From<Error> for ApiError {
     }
 }
 
+impl ApiError {
+    /// For a reservation that has failed.
+    pub(crate) fn of_space(error: Error) -> Self {
+        match error.kind() {
+            Kind::Busy => Self::busy(error.to_string()),
+            Kind::NoSpace => Self::new(StatusCode::INSUFFICIENT_STORAGE, error.to_string()),
+            _ => error.into(),
+        }
+    }
+}
+
 impl From<Forbidden> for ApiError {
     fn from(Forbidden(reason): Forbidden) -> Self {
         Self::new(StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS, reason).caused_by(Cause::SiteRule)

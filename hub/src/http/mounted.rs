@@ -3,6 +3,7 @@
 
 use crate::layout::etag::hex;
 use crate::layout::lock_file::LockFile;
+use hfcache_base::seam::views::LockId;
 use hyper::http::request::Parts;
 use hyper::{Request, Uri};
 use ring::hmac;
@@ -49,9 +50,10 @@ impl Mounted {
         key(self.0.split(LOCK_MARK).next().unwrap_or_default()) == key(&mounted_url("", Some(secret)))
     }
 
-    /// The digest of the client's lock file.
-    pub(crate) fn lock(&self) -> Option<&str> {
-        self.0.split_once(LOCK_MARK).map(|(_, digest)| digest)
+    /// The client's lock file. A damaged digest stands for the one that refuses everything.
+    pub(crate) fn lock(&self) -> Option<LockId> {
+        let (_, digest) = self.0.split_once(LOCK_MARK)?;
+        Some(LockId::parse(digest).unwrap_or_else(|| LockFile::default().id()))
     }
 }
 
@@ -68,7 +70,7 @@ pub fn mounted_url(endpoint: &str, secret: Option<&str>) -> String {
 
 /// An address from [`mounted_url`], for a job with a lock file.
 pub fn locked_url(mounted: &str, lock: &LockFile) -> String {
-    format!("{mounted}{LOCK_MARK}{}", lock.digest())
+    format!("{mounted}{LOCK_MARK}{}", lock.id())
 }
 
 #[cfg(test)]
@@ -92,8 +94,6 @@ mod tests {
         assert!(!mounted.proves("other") && !take("/-/mounted/a").0.unwrap().proves(""));
         let lock = LockFile::default();
         let (locked, _) = take(&format!("{}/a", locked_url(&mounted_url("", Some("secret")), &lock)));
-        assert!(
-            locked.is_some_and(|locked| locked.proves("secret") && locked.lock() == Some(&lock.digest()))
-        );
+        assert!(locked.is_some_and(|locked| locked.proves("secret") && locked.lock() == Some(lock.id())));
     }
 }

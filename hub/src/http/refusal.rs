@@ -1,10 +1,9 @@
 //! Makes a refusal reach the person behind a client. Pure.
 
 use super::error::{ApiError, GATED, NO_REPO};
-use super::response::text;
+use crate::http::client::HubClient;
 use hfcache_base::meta::Timestamp;
 use hyper::Method;
-use hyper::header::USER_AGENT;
 use hyper::http::request::Parts;
 use std::time::Duration;
 
@@ -33,7 +32,7 @@ pub(crate) fn set_code(error: &mut ApiError, head: &Parts) {
     // `huggingface_hub` blames the internet connection if a question about a file or repository fails, unless the
     // repository is missing or gated. Only for a gated one, its users pass on the message.
     let is_question = head.method == Method::HEAD || head.uri.path().starts_with("/api/");
-    if is_question && text(head, USER_AGENT).is_some_and(|agent| agent.contains("hf_hub/")) {
+    if is_question && HubClient::of(head).python.is_some() {
         error.code = error.code.filter(|code| *code == NO_REPO).or(Some(GATED));
     }
 }

@@ -2,14 +2,14 @@
 
 use super::branch::{BY_NAME, MAIN, short_name};
 use super::repo_id::{RepoAt, RepoId, is_commit, is_short_commit};
-use hfcache_base::seam::views::RefMeaning;
+use hfcache_base::seam::views::{LockId, RefMeaning};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use std::fmt;
 use std::str::FromStr;
 
 const ALLOW_OTHERS: &str = "allow others";
 /// Linux allows 128 KiB for a variable.
-const VARIABLE_MAX: usize = 100 << 10;
+pub(crate) const VARIABLE_MAX: usize = 100 << 10;
 /// How the variable begins.
 const STRICT: &str = "only";
 const LENIENT: &str = "others";
@@ -95,6 +95,10 @@ impl LockFile {
         lock
     }
 
+    pub const fn allows_others(&self) -> bool {
+        self.allows_others
+    }
+
     pub fn lines(&self) -> &[LockLine] {
         &self.lines
     }
@@ -140,9 +144,10 @@ impl LockFile {
         start.zip(parts.map(line).collect()).map(lock).unwrap_or_default()
     }
 
-    /// Identifies it in the address of the endpoint.
-    pub fn digest(&self) -> String {
-        blake3::hash(self.to_variable().as_bytes()).to_hex()[..32].to_owned()
+    /// Identifies it in the path of the cache, and in the address of the endpoint.
+    pub fn id(&self) -> LockId {
+        let hash = blake3::hash(self.to_variable().as_bytes());
+        LockId(std::array::from_fn(|at| hash.as_bytes()[at]))
     }
 
     /// What it says about the repository that has these names.
@@ -208,6 +213,11 @@ impl RepoLines {
     /// Whether the repository loads as it does without a lock file.
     pub(crate) const fn is_free(&self) -> bool {
         self.lines.is_empty() && self.allows_others
+    }
+
+    /// Whether a job may not load a commit, or without one, may not load any.
+    pub(crate) fn excludes(&self, commit: Option<&str>) -> bool {
+        !self.is_free() && !self.commits().any(|locked| commit.is_none_or(|commit| commit == locked))
     }
 
     pub(crate) fn commits(&self) -> impl Iterator<Item = &str> {

@@ -20,6 +20,8 @@ pub enum RepoKind {
 }
 
 impl RepoKind {
+    pub const ALL: [Self; 4] = [Self::Model, Self::Dataset, Self::Space, Self::Kernel];
+
     /// As in URLs and names of directories.
     pub const fn plural(self) -> &'static str {
         match self {
@@ -35,7 +37,7 @@ impl RepoKind {
     }
 
     pub fn from_plural(text: &str) -> Option<Self> {
-        [Self::Model, Self::Dataset, Self::Space, Self::Kernel].into_iter().find(|kind| kind.plural() == text)
+        Self::ALL.into_iter().find(|kind| kind.plural() == text)
     }
 
     /// As clients send it, and as `hf cache ls` prints it.

@@ -10,6 +10,8 @@ use std::collections::{BTreeMap, HashMap};
 
 /// Most characters of a reason, and of a contact.
 pub(crate) const TEXT_MAX: usize = 1_000;
+/// Most bytes of the patterns that are excluded, as JSON.
+pub(crate) const EXCLUDED_MAX: usize = 4_096;
 /// So many weights fit into an attribute beside the texts.
 const PART_WEIGHTS: usize = 500;
 /// Any file of this size is the work of its repository, whatever its name.
@@ -28,6 +30,12 @@ pub struct Withdrawal {
     pub has_pinned: bool,
     /// The size of each blob that is closed under all names.
     pub weights: BTreeMap<String, u64>,
+    /// Patterns for the files that stay open in other repositories.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub excluded: Vec<String>,
+    /// The name that was withdrawn, if this is another name that the Hub has for the same repository.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follows: Option<RepoId>,
 }
 
 /// Whether a file is closed in other repositories, too. Configurations, tokenizers and code are often shared.
@@ -46,7 +54,7 @@ impl Withdrawal {
     }
 
     pub(crate) fn without_weights(&self) -> Self {
-        let Self { repo, reason, contact, uid, time, has_pinned, .. } = self;
+        let Self { repo, reason, contact, uid, time, has_pinned, excluded, follows, .. } = self;
         Self {
             repo: repo.clone(),
             reason: reason.clone(),
@@ -55,6 +63,8 @@ impl Withdrawal {
             time: *time,
             has_pinned: *has_pinned,
             weights: BTreeMap::new(),
+            excluded: excluded.clone(),
+            follows: follows.clone(),
         }
     }
 }
@@ -94,6 +104,15 @@ impl Withdrawn {
         self.repos.values()
     }
 
+    pub(crate) fn parts(&self) -> impl Iterator<Item = Withdrawal> {
+        self.all().flat_map(Withdrawal::parts)
+    }
+
+    /// Those for the other names of a repository.
+    pub(crate) fn following(&self, id: &RepoId) -> impl Iterator<Item = &Withdrawal> {
+        self.all().filter(|other| other.follows.as_ref().is_some_and(|first| first.is_spelled_like(id)))
+    }
+
     pub(crate) fn of_repo(&self, id: &RepoId) -> Option<&Withdrawal> {
         self.repos.get(&key_of(id))
     }
@@ -124,6 +143,8 @@ mod tests {
             time: Timestamp(i64::MAX),
             has_pinned: true,
             weights: (0..1_234).map(|n| (format!("{n:064x}"), u64::MAX - n)).collect(),
+            excluded: vec!["a".repeat(EXCLUDED_MAX)],
+            follows: RepoId::new(RepoKind::Dataset, &vec!["B".repeat(96); 2].join("/")),
         };
         let parts = withdrawal.parts();
         assert!(parts.iter().all(|part| serde_json::to_vec(part).unwrap().len() <= XATTR_VALUE_MAX));

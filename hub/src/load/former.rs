@@ -5,6 +5,7 @@
 //! downloads it.
 
 use super::{FileLoader, LoadError};
+use crate::access::OWN_WORK;
 use crate::cache::cluster::ExistingRepo;
 use crate::cache::cluster::absence::former::FormerCommit;
 use crate::cache::io::CacheIo;
@@ -124,7 +125,7 @@ impl FileLoader {
                     store.discard(&aside).await?;
                     continue;
                 }
-                let copy = store.copy(&store.open(&new).await?, new.size, id, proper).await?;
+                let copy = store.copy(&store.open(&new, OWN_WORK).await?, new.size, id, proper).await?;
                 copy.fill(&file).await?;
             }
             store.rename(&aside, &place).await?;

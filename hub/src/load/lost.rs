@@ -146,7 +146,7 @@ impl LostFiles {
                 .get_inode(Wisher { user: &User::SUPERUSER, thread: 0, retried: Retried::Request }, file.ino)
                 .await
         } else {
-            loader.recover(&repo, &commit, &path).await.map(drop)
+            loader.recover(&store.door().await?, &repo, &commit, &path).await.map(drop)
         }
     }
 

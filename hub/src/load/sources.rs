@@ -1,8 +1,10 @@
 //! Finds the bytes of an absent file without a gateway: in another repository, or in the local copy of this node.
 
 use super::FileLoader;
+use crate::access::door::Door;
+use crate::access::{OWN_WORK, for_restore};
 use crate::cache::cluster::ExistingRepo;
-use crate::cache::cluster::content::{Content, PIECE};
+use crate::cache::cluster::content::PIECE;
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::store::Store;
 use crate::layout::paths::BLOBS;
@@ -13,25 +15,29 @@ use hfcache_base::{Error, Kind, Result};
 
 impl FileLoader {
     /// Returns whether the file was absent, and is back.
-    pub(super) async fn recover(&self, repo: &ExistingRepo, commit: &str, path: &str) -> Result<bool> {
+    pub(super) async fn recover(
+        &self,
+        door: &Door,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+    ) -> Result<bool> {
         let id = &repo.id;
         let Some(etag) = repo.entry(commit, path.to_owned()).await?.etag else { return Ok(false) };
         let Some(blob) = self.store.find(&id.blob_path(&etag)).await?.filter(Attr::is_absent) else {
             return Ok(false);
         };
         if blob.presence() == Presence::Lost {
-            return Ok(self.store.blobs().copy_sound_duplicate(id, &etag, blob.size).await?
+            return Ok(self.store.blobs().copy_sound_duplicate(&for_restore(id, &etag), blob.size).await?
                 || copy_local(&self.store, id, &etag, &blob).await?);
         }
         if repo.store.blobs().find_duplicate(&etag, blob.size, false).await?.is_none() {
             return Ok(false);
         }
         // It enters the cache again, so the same rules and limits apply as for a download.
-        let entrance = self.store.entrance().await?;
         let about = repo.tree(commit).await?.map(|tree| tree.about["info"].clone()).unwrap_or_default();
-        if entrance.check_repo(id, &about).and_then(|()| entrance.check_file(path)).is_err() {
-            return Ok(false);
-        }
+        let checked = door.check_repo(id, &about).and_then(|()| door.check_file(path));
+        let Ok(permit) = checked.and_then(|()| door.let_in(id, path, &etag)) else { return Ok(false) };
         let uid = repo.store.user.as_ref().map(|user| user.uid);
         let store = self.store.billing().for_download(id, commit, blob.size, uid, &self.accounts).await?;
         let _room = match &self.space {
@@ -46,13 +52,13 @@ impl FileLoader {
             }
             None => None,
         };
-        store.blobs().copy_duplicate(&repo.store, id, &etag, blob.size).await
+        store.blobs().copy_duplicate(&repo.store, &permit, blob.size).await
     }
 }
 
 /// Stores a lost blob again from the local copy on this node, if that has all of it.
 async fn copy_local(store: &Store, id: &RepoId, etag: &str, lost: &Attr) -> Result<bool> {
-    let Some(content) = if_found(Content::open(&store.files, lost.ino).await)? else { return Ok(false) };
+    let Some(content) = if_found(store.open(lost, OWN_WORK).await)? else { return Ok(false) };
     if !content.is_local(lost.size) {
         return Ok(false);
     }
@@ -66,5 +72,5 @@ async fn copy_local(store: &Store, id: &RepoId, etag: &str, lost: &Attr) -> Resu
     if !draft.content().deserves(lost.size, etag).await? {
         return Ok(false);
     }
-    store.blobs().publish_blob(draft, id, etag).await.map(|()| true)
+    store.blobs().publish_blob(draft, &for_restore(id, etag)).await.map(|()| true)
 }

@@ -3,6 +3,8 @@
 
 use super::guests::Importer;
 use super::{ManagedWriter, rights};
+use crate::access::door::Door;
+use crate::access::{OWN_WORK, for_restore};
 use crate::cache::add::{Addition, ImportOutcome, NotMoved, Unpublished};
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
@@ -218,8 +220,10 @@ impl ManagedWriter {
         let owner = self.store.dir(&inbox(user)).await?.uid;
         let staged_inodes = theirs.trash().inodes_below(&staged(sent.directory())).await?;
         let blobs: Vec<String> = addition.blobs().into_iter().map(str::to_owned).collect();
+        let door = self.store.door().await?;
+        let door = addition.claims.records.payers.is_none().then_some(&door);
         let taken =
-            stream::iter(blobs).map(|etag| self.take(&theirs, staged(sent.blob_path(&etag)), id, etag));
+            stream::iter(blobs).map(|etag| self.take(&theirs, door, staged(sent.blob_path(&etag)), id, etag));
         // A failure must not interrupt the others, whose blob may just have left the inbox.
         let results: Vec<_> = taken.buffer_unordered(CONCURRENT_BLOBS).collect().await;
         results.into_iter().collect::<Result<()>>()?;
@@ -253,12 +257,24 @@ impl ManagedWriter {
         Ok(ImportOutcome { stayed, unpublished, unpaid })
     }
 
-    async fn take(&self, theirs: &Store, path: String, id: &RepoId, etag: String) -> Result<()> {
+    /// Root's backup passes no door.
+    async fn take(
+        &self,
+        theirs: &Store,
+        door: Option<&Door>,
+        path: String,
+        id: &RepoId,
+        etag: String,
+    ) -> Result<()> {
         let Some(file) = theirs.find(&path).await?.filter(|file| file.kind == FileKind::File) else {
             // The repository has it, or adding the commit fails.
             return Ok(());
         };
-        let copy = self.store.copy(&theirs.open(&file).await?, file.size, id, &etag).await?;
+        let permit = match door {
+            Some(door) => door.let_in(id, "one of its files", &etag)?,
+            None => for_restore(id, &etag),
+        };
+        let copy = self.store.copy(&theirs.open(&file, OWN_WORK).await?, file.size, id, &etag).await?;
         // The command has hashed it, but only root can be believed.
         let is_root = theirs.user.as_ref().is_some_and(|user| user.uid == 0);
         if !is_root && !copy.content().deserves(copy.len(), &etag).await? {
@@ -277,7 +293,7 @@ impl ManagedWriter {
         if file.nlink == 1 && (is_root || theirs.caller().uid == file.uid) {
             let _gone = self.store.files.discard(file.ino).await;
         }
-        self.store.blobs().keep_blob(copy, id, &etag).await?;
+        self.store.blobs().keep_blob(copy, &permit).await?;
         if let Some(blob) = self.store.find(&id.blob_path(&etag)).await? {
             // Eviction goes by the last use in the other cache.
             let used = SetAttr { atime: Some(SetTime::To(file.atime.min(blob.atime))), ..SetAttr::default() };

@@ -1,6 +1,7 @@
 //! Turns a shared directory into a managed cache, and back. All steps can be repeated.
 
 use super::ManagedWriter;
+use crate::access::OWN_WORK;
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::store::{CONCURRENCY, Store};
 use crate::cache::cluster::stored::hash_shards;
@@ -10,7 +11,7 @@ use crate::cache::repo::Repo;
 use crate::layout::etag::{Deserved, HashKind, is_etag};
 use crate::layout::origin::{CommitSource, Origin};
 use crate::layout::paths::{
-    INBOXES, LOCKS, MANAGED, NOTES, PINS, SHARED_BLOBS, SNAPSHOTS, UPSTREAM, USAGE, follow, split_last,
+    BLOBS, INBOXES, LOCKS, MANAGED, NOTES, PINS, SHARED_BLOBS, SNAPSHOTS, UPSTREAM, USAGE, follow, split_last,
 };
 use crate::layout::pins::Pin;
 use crate::layout::repo_id::RepoId;
@@ -24,7 +25,7 @@ use hfcache_base::limits::SHARES_MAX;
 use hfcache_base::meta::{Attr, FileKind, SetAttr, Share};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use parking_lot::Mutex;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// Set-id, sticky, and writing for all but the owner.
 const UNSEALED: u32 = 0o7022;
@@ -56,6 +57,42 @@ pub struct Conversion<'a> {
 impl ManagedWriter {
     pub fn conversion<'a>(&'a self, progress: &'a (dyn Fn(u64) + Sync)) -> Conversion<'a> {
         Conversion { store: &self.store, hashes: Mutex::default(), progress }
+    }
+
+    /// Moves the files that clients have shared between repositories into each of them, so that a managed cache has
+    /// one layout. Does nothing if there are none.
+    pub async fn unshare_blobs(&self) -> Result<()> {
+        let store = &self.store;
+        if store.find(SHARED_BLOBS).await?.is_none() {
+            return Ok(());
+        }
+        // By the shared file: the repositories that link to it, with their names for it.
+        let mut links: BTreeMap<String, Vec<(RepoId, String)>> = BTreeMap::new();
+        for (id, _) in store.repo_dirs(None).await? {
+            for (etag, _) in
+                store.list(&id.path(BLOBS)).await?.into_iter().filter(|(_, kind)| *kind == FileKind::Symlink)
+            {
+                let path = id.blob_path(&etag);
+                let target = store.read_link(&path).await?.and_then(|target| follow(&path, &target));
+                if let Some(shared) = target.filter(|target| target.split('/').next() == Some(SHARED_BLOBS)) {
+                    links.entry(shared).or_default().push((id.clone(), etag));
+                }
+            }
+        }
+        for (shared, mut links) in links {
+            let file = store.find(&shared).await?.filter(|file| file.kind == FileKind::File);
+            let Some((file, (last, name))) = file.zip(links.pop()) else { continue };
+            for (id, etag) in links {
+                store
+                    .copy(&store.open(&file, OWN_WORK).await?, file.size, &id, &etag)
+                    .await?
+                    .publish()
+                    .await?;
+            }
+            // The last one gets the file itself, which needs no space, and keeps its local copies.
+            store.rename(&shared, &last.blob_path(&name)).await?;
+        }
+        store.remove_all(SHARED_BLOBS).await
     }
 
     /// Ends the management. Repositories that only a group may read get a policy for that group. Returns the

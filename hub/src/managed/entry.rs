@@ -1,6 +1,7 @@
 //! Holds imports to the rules of the cluster, and finds what is cached against them.
 
 use super::ManagedWriter;
+use crate::access::door::Door;
 use crate::cache::add::{Addition, NewCommit, Unpublished};
 use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
@@ -8,7 +9,7 @@ use crate::layout::card::{self, README};
 use crate::layout::managed::SiteRules;
 use crate::layout::paths::BLOBS;
 use crate::layout::repo_id::RepoId;
-use crate::rules::entry::{Entrance, Forbidden, Rules};
+use crate::rules::entry::{Forbidden, Rules};
 use futures::future::BoxFuture;
 use hfcache_base::Result;
 use serde_json::{Value, json};
@@ -17,12 +18,12 @@ use std::sync::Arc;
 impl ManagedWriter {
     /// Fails if nothing may be imported under a name, so that no content is copied in vain.
     pub async fn admit_name(&self, id: &RepoId) -> Result<()> {
-        self.admit_name_at(&self.store.entrance().await?, id).await
+        self.admit_name_at(&self.store.door().await?, id).await
     }
 
-    async fn admit_name_at(&self, entrance: &Entrance, id: &RepoId) -> Result<()> {
-        self.store.require_open_name(entrance, id).await??;
-        Ok(entrance.check_name(id)?)
+    async fn admit_name_at(&self, door: &Door, id: &RepoId) -> Result<()> {
+        self.store.require_open_name(door, id).await??;
+        Ok(door.check_name(id)?)
     }
 
     /// Fails if the cluster keeps an import out. Drops the files of a denied type, and returns them. `theirs` finds
@@ -39,22 +40,22 @@ impl ManagedWriter {
         if addition.claims.records.payers.is_some() {
             return Ok(denied);
         }
-        let entrance = self.store.entrance().await?;
-        self.admit_name_at(&entrance, id).await?;
-        addition.aliases.retain(|alias| entrance.withdrawn.of_repo(alias).is_none());
+        let door = self.store.door().await?;
+        self.admit_name_at(&door, id).await?;
+        addition.aliases.retain(|alias| door.withdrawn.of_repo(alias).is_none());
         for new in &mut addition.commits {
             let mut about = new.tree.as_ref().map(|tree| tree.about["info"].clone()).unwrap_or_default();
-            entrance.require_open(id, &about)?;
-            if entrance.has_licenses()
+            door.require_open(id, &about)?;
+            if door.has_licenses()
                 && card::lacks_license(&about)
                 && let card @ Value::Object(_) = self.card_of(id, new, theirs, staged).await?
             {
                 about = card;
             }
-            entrance.check_repo(id, &about)?;
+            door.check_repo(id, &about)?;
             for (path, etag) in std::mem::take(&mut new.files) {
-                entrance.require_open_blob(&path, &etag)?;
-                match entrance.check_file(&path) {
+                door.require_open_blob(&path, &etag)?;
+                match door.check_file(&path) {
                     Ok(()) => new.files.push((path, etag)),
                     Err(Forbidden(reason)) => {
                         denied.push(Unpublished {
@@ -84,26 +85,25 @@ impl ManagedWriter {
     /// The cached repositories that could not enter under these rules, each with the reason.
     pub fn violations<'a>(&'a self, rules: &'a SiteRules) -> BoxFuture<'a, Result<Vec<(RepoId, String)>>> {
         Box::pin(async move {
-            let entrance = Entrance::new(Arc::new(Rules::new(rules)?), Arc::default());
+            let door = Door::new(Arc::new(Rules::new(rules)?), Arc::default());
             let mut found = Vec::new();
             for (id, _) in self.store.repos(None).await?.into_iter().filter(|(_, dir)| !dir.is_absent()) {
-                let reason = self.violation(&entrance, &id, !rules.deny_files.is_empty()).await?;
+                let reason = self.violation(&door, &id, !rules.deny_files.is_empty()).await?;
                 found.extend(reason.map(|reason| (id, reason)));
             }
             Ok(found)
         })
     }
 
-    async fn violation(&self, entrance: &Entrance, id: &RepoId, has_files: bool) -> Result<Option<String>> {
-        if entrance.check_name(id).is_err() {
+    async fn violation(&self, door: &Door, id: &RepoId, has_files: bool) -> Result<Option<String>> {
+        if door.check_name(id).is_err() {
             return Ok(Some("its name".into()));
         }
-        let Some(repo) = self.store.existing(id).await?.filter(|_| has_files || entrance.has_licenses())
-        else {
+        let Some(repo) = self.store.existing(id).await?.filter(|_| has_files || door.has_licenses()) else {
             return Ok(None);
         };
         for commit in repo.stored_commits().await? {
-            if entrance.has_licenses() {
+            if door.has_licenses() {
                 let mut about =
                     repo.tree(&commit).await?.map(|tree| tree.about["info"].clone()).unwrap_or_default();
                 if card::lacks_license(&about)
@@ -118,13 +118,17 @@ impl ManagedWriter {
                     .await?
                     .list
                     .is_some_and(|list| list.is_local && list.files <= 1);
-                if !is_empty && entrance.check_repo(id, &json!({ "tags": about["tags"], "cardData": about["cardData"] })).is_err() {
+                if !is_empty
+                    && door
+                        .check_repo(id, &json!({ "tags": about["tags"], "cardData": about["cardData"] }))
+                        .is_err()
+                {
                     return Ok(Some(format!("its license ({})", card::license(&about).unwrap_or("unknown"))));
                 }
             }
             let paths =
                 if has_files { repo.io.names_below(&id.snapshot_path(&commit)).await? } else { Vec::new() };
-            if let Some(path) = paths.into_iter().find(|path| entrance.check_file(path).is_err()) {
+            if let Some(path) = paths.into_iter().find(|path| door.check_file(path).is_err()) {
                 return Ok(Some(format!("its file {path}")));
             }
         }

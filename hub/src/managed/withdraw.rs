@@ -1,19 +1,20 @@
 //! Withdraws a repository, and undoes that. Nothing of it is removed: every door asks what is withdrawn.
 
 use super::ManagedWriter;
+use crate::access::OWN_WORK;
 use crate::cache::cluster::ExistingRepo;
-use crate::cache::io::Locked;
+use crate::cache::cluster::entries::if_found;
 use crate::gateway::GatewayClient;
 use crate::layout::branch::MAIN;
 use crate::layout::etag::{GIT_MAX, HashKind};
-use crate::layout::paths::RepoLock;
 use crate::layout::pins::{Pin, Pinned};
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::RepoFile;
-use crate::layout::withdrawal::{TEXT_MAX, Withdrawal, is_closed_everywhere};
+use crate::layout::withdrawal::{EXCLUDED_MAX, TEXT_MAX, Withdrawal, is_closed_everywhere};
 use crate::rules::entry::globs;
 use crate::rules::planted::RepoBug;
 use futures::future::BoxFuture;
+use futures::{StreamExt, stream};
 use hfcache_base::access::User;
 use hfcache_base::{Error, Feature, InodeId, Kind, Result};
 use std::cmp::Reverse;
@@ -26,6 +27,8 @@ const NO_INODES: &str = "the quota of the cache allows no more files; raise it w
 const ASKED_MAX: usize = 8;
 /// Most small files that are hashed in the other way, and most files that are looked for in other repositories.
 const EXAMINED_MAX: usize = 256;
+/// Most cached repositories of which the Hub is asked whether they are the same one, and how many are read at a time.
+const CANDIDATES_MAX: usize = 32;
 
 #[derive(Clone, Debug, Default)]
 pub struct WithdrawOptions {
@@ -41,8 +44,10 @@ pub struct WithdrawOptions {
 #[derive(Debug)]
 pub struct WithdrawalReach {
     pub withdrawal: Withdrawal,
-    /// How many files are closed under all names.
-    pub files: u64,
+    /// The other names that the Hub has or had for the repository.
+    pub other_names: Vec<RepoId>,
+    /// The files that are closed in all repositories: a path for each content.
+    pub files: BTreeMap<String, String>,
     /// The repository if it is cached, and those that have some of these files, by their directories.
     pub repos: BTreeMap<InodeId, RepoId>,
 }
@@ -58,14 +63,8 @@ impl ManagedWriter {
         self.store.files.unlimited().meta().map().require(Feature::SiteRules)
     }
 
-    async fn lock_withdrawal(&self, id: &RepoId) -> Result<Locked> {
-        self.store
-            .repo(&RepoId { name: id.name.to_ascii_lowercase(), ..*id })
-            .lock(RepoLock::Withdrawal)
-            .await
-    }
-
-    /// It need not be in the cache. Repeating it replaces the reason, and adds the weights that are known by now.
+    /// It need not be in the cache. Repeating it replaces the reason, and adds the exclusions, and the weights and
+    /// names that are known by now.
     pub fn withdraw<'a>(
         &'a self,
         user: &'a User,
@@ -82,59 +81,141 @@ impl ManagedWriter {
                     format!("the reason must have 1 to {TEXT_MAX} characters"),
                 ));
             }
-            let excluded = globs(&options.exclude)?;
-            let id = self.store.stored_name(name).await?;
-            let _lock = if options.dry_run { None } else { Some(self.lock_withdrawal(&id).await?) };
-            let old = self.store.withdrawals().all().await?.of_repo(&id).cloned();
-            let repo = self.store.existing(&id).await?;
-            let is_pinned = self.store.repo(&id).pins().await?.iter().any(|pin| *pin == EVIDENCE);
-            let mut withdrawal = Withdrawal {
-                repo: id.clone(),
+            let wanted = Withdrawal {
+                repo: self.store.stored_name(name).await?,
                 reason,
                 contact: options.contact.chars().take(TEXT_MAX).collect(),
                 uid: user.uid,
-                time: old.as_ref().map_or(self.store.now(), |old| old.time),
-                has_pinned: !is_pinned || old.as_ref().is_some_and(|old| old.has_pinned),
-                weights: old.map(|old| old.weights).unwrap_or_default(),
+                time: self.store.now(),
+                has_pinned: false,
+                weights: BTreeMap::new(),
+                excluded: options.exclude.clone(),
+                follows: None,
             };
-            // The name is closed at once, because finding the weights may take a while.
-            self.put_withdrawal(&withdrawal, options.dry_run).await?;
-            if let Some(repo) = repo.as_ref().filter(|_| !options.dry_run) {
-                match repo.pin(&EVIDENCE).await {
-                    Err(error) if error.kind() == Kind::NotFound => {}
-                    pinned => pinned?,
-                }
+            let mut files = BTreeMap::new();
+            let withdrawal = self.withdraw_name(wanted, options.dry_run, gateways, &mut files).await?;
+            let mut repos = self.holders_of(&withdrawal).await?;
+            let other_names = Box::pin(self.other_names(&withdrawal.repo, &repos, gateways)).await?;
+            for name in &other_names {
+                let follows = Some(withdrawal.repo.clone());
+                let wanted = Withdrawal { repo: name.clone(), follows, ..withdrawal.without_weights() };
+                let other = self.withdraw_name(wanted, options.dry_run, None, &mut files).await?;
+                repos.extend(self.holders_of(&other).await?);
             }
-            let mut closed = BTreeSet::new();
-            for source in [None].into_iter().chain(gateways.map(Some)) {
-                let files = match (source, &repo) {
-                    (Some(gateways), _) => self.published_files(gateways, &id).await?,
-                    (None, Some(repo)) => cached_files(repo).await?,
-                    (None, None) => Vec::new(),
-                };
-                let before = withdrawal.weights.clone();
-                for (number, file) in
-                    files.iter().filter(|file| is_closed_everywhere(id.kind, file)).enumerate()
-                {
-                    let mut names = vec![file.etag().to_owned()];
-                    if let Some(repo) = repo.as_ref().filter(|_| number < EXAMINED_MAX) {
-                        names.extend(other_hash(repo, file).await?);
-                    }
-                    if excluded.is_match(&file.path) || RepoBug::OpenWeights.is_planted() {
-                        withdrawal.weights.retain(|etag, _| !names.contains(etag));
-                    } else {
-                        closed.insert(file.etag().to_owned());
-                        withdrawal.weights.extend(names.into_iter().map(|etag| (etag, file.size)));
-                    }
-                }
-                self.put_withdrawal(&withdrawal, options.dry_run || withdrawal.weights == before).await?;
-            }
-            let repos = self.holders_of(&withdrawal).await?;
-            if !options.dry_run {
-                tracing::info!(target: "hfcache_audit", uid = user.uid, repo = %id, reason = withdrawal.reason, "withdrew");
-            }
-            Ok(WithdrawalReach { withdrawal, files: closed.len() as u64, repos })
+            Ok(WithdrawalReach { withdrawal, other_names, files, repos })
         })
+    }
+
+    /// Adds the paths of the contents that it closes to `closed`.
+    async fn withdraw_name(
+        &self,
+        mut withdrawal: Withdrawal,
+        dry_run: bool,
+        gateways: Option<&GatewayClient>,
+        closed: &mut BTreeMap<String, String>,
+    ) -> Result<Withdrawal> {
+        let id = &withdrawal.repo.clone();
+        let _lock = if dry_run { None } else { Some(self.store.withdrawals().lock(id).await?) };
+        let repo = self.store.existing(id).await?;
+        withdrawal.has_pinned = !self.store.repo(id).pins().await?.iter().any(|pin| *pin == EVIDENCE);
+        if let Some(old) = self.store.withdrawals().all().await?.of_repo(id).cloned() {
+            (withdrawal.time, withdrawal.weights) = (old.time, old.weights);
+            withdrawal.has_pinned |= old.has_pinned;
+            withdrawal.excluded.extend(old.excluded);
+        }
+        withdrawal.excluded.sort();
+        withdrawal.excluded.dedup();
+        let excluded = globs(&withdrawal.excluded)?;
+        if serde_json::json!(withdrawal.excluded).to_string().len() > EXCLUDED_MAX {
+            return Err(Error::new(Kind::Invalid, "too much is excluded; use patterns with `*`"));
+        }
+        // The name is closed at once, because finding the weights may take a while.
+        self.put_withdrawal(&withdrawal, dry_run).await?;
+        if let Some(repo) = repo.as_ref().filter(|_| !dry_run) {
+            if_found(repo.pin(&EVIDENCE).await)?;
+        }
+        for source in [None].into_iter().chain(gateways.map(Some)) {
+            let files = match (source, &repo) {
+                (Some(gateways), _) => self.published_files(gateways, id).await?,
+                (None, Some(repo)) => cached_files(repo).await?,
+                (None, None) => Vec::new(),
+            };
+            let before = withdrawal.weights.clone();
+            for (number, file) in files.iter().filter(|file| is_closed_everywhere(id.kind, file)).enumerate()
+            {
+                let mut names = vec![file.etag().to_owned()];
+                if let Some(repo) = repo.as_ref().filter(|_| number < EXAMINED_MAX) {
+                    names.extend(other_hash(repo, file).await?);
+                }
+                if excluded.is_match(&file.path) || RepoBug::OpenWeights.is_planted() {
+                    withdrawal.weights.retain(|etag, _| !names.contains(etag));
+                } else {
+                    closed.insert(file.etag().to_owned(), file.path.clone());
+                    withdrawal.weights.extend(names.into_iter().map(|etag| (etag, file.size)));
+                }
+            }
+            self.put_withdrawal(&withdrawal, dry_run || withdrawal.weights == before).await?;
+        }
+        if !dry_run {
+            tracing::info!(target: "hfcache_audit", uid = withdrawal.uid, repo = %id, reason = withdrawal.reason, "withdrew");
+        }
+        Ok(withdrawal)
+    }
+
+    /// The name that the Hub now has for a repository, and the cached ones that it redirects there. Leaves out those
+    /// with a withdrawal of their own.
+    async fn other_names(
+        &self,
+        id: &RepoId,
+        with_weights: &BTreeMap<InodeId, RepoId>,
+        gateways: Option<&GatewayClient>,
+    ) -> Result<Vec<RepoId>> {
+        let withdrawn = self.store.withdrawals().all().await?;
+        let mut names: BTreeSet<RepoId> = withdrawn.following(id).map(|other| other.repo.clone()).collect();
+        if let Some(gateways) = gateways
+            && self.may_be_of_hub(id).await?
+            && let Some(present) = gateways.present_name(id).await
+        {
+            let mut candidates =
+                self.with_commits(id, &gateways.revisions(&present, true).await.commits).await?;
+            candidates.extend(with_weights.values().cloned());
+            candidates.retain(|other| other != id && other.kind == id.kind);
+            candidates.truncate(CANDIDATES_MAX);
+            let meant =
+                futures::future::join_all(candidates.iter().map(|other| gateways.present_name(other))).await;
+            let same =
+                candidates.into_iter().zip(meant).filter(|(_, meant)| meant.as_ref() == Some(&present));
+            let mut same: Vec<RepoId> = same.map(|(other, _)| other).collect();
+            same.push(present);
+            for name in same {
+                let is_new = !name.is_spelled_like(id) && withdrawn.of_repo(&name).is_none();
+                // A link leads to the repository itself, or to another one.
+                if is_new && self.store.stored_name(&name).await? == name && self.may_be_of_hub(&name).await?
+                {
+                    names.insert(name);
+                }
+            }
+        }
+        Ok(names.into_iter().collect())
+    }
+
+    async fn may_be_of_hub(&self, id: &RepoId) -> Result<bool> {
+        let repo = self.store.repo(id);
+        Ok(!repo.has_commits().await? || repo.has_commits_of_hub().await?)
+    }
+
+    /// The cached repositories of the same kind that have one of these commits.
+    async fn with_commits(&self, like: &RepoId, commits: &[String]) -> Result<Vec<RepoId>> {
+        let read = |(id, _): (RepoId, _)| async move { (self.store.repo(&id).commits().await, id) };
+        let mut all =
+            stream::iter(self.store.repo_dirs(Some(like.kind)).await?).map(read).buffered(CANDIDATES_MAX);
+        let mut found = Vec::new();
+        while let Some((held, id)) = all.next().await {
+            if held?.iter().any(|commit| commits.contains(commit)) {
+                found.push(id);
+            }
+        }
+        Ok(found)
     }
 
     async fn put_withdrawal(&self, withdrawal: &Withdrawal, is_skipped: bool) -> Result<()> {
@@ -177,21 +258,37 @@ impl ManagedWriter {
     /// Returns the withdrawal that has ended.
     pub async fn reinstate(&self, user: &User, name: &RepoId, dry_run: bool) -> Result<Withdrawal> {
         self.require_curator(user).await?;
+        let all = self.store.withdrawals().all().await?;
         let stored = self.store.stored_name(name).await?;
-        let id = if self.store.withdrawals().all().await?.of_repo(name).is_some() { name } else { &stored };
-        let _lock = if dry_run { None } else { Some(self.lock_withdrawal(id).await?) };
-        let not = || {
-            Error::new(Kind::NotFound, format!("{name} is not withdrawn; `hfcache withdraw` lists what is"))
+        let Some(withdrawal) = all.of_repo(name).or_else(|| all.of_repo(&stored)) else {
+            let reason = format!("{name} is not withdrawn; `hfcache withdraw` lists what is");
+            return Err(Error::new(Kind::NotFound, reason));
         };
-        let withdrawal = self.store.withdrawals().all().await?.of_repo(id).ok_or_else(not)?.without_weights();
-        if !dry_run {
-            if withdrawal.has_pinned {
-                self.store.repo(&stored).unpin(None, |pin| *pin == EVIDENCE).await?;
-            }
-            self.store.withdrawals().remove(id).await?;
-            tracing::info!(target: "hfcache_audit", uid = user.uid, repo = %id, "undid a withdrawal");
+        if let Some(first) = withdrawal.follows.as_ref().filter(|first| all.of_repo(first).is_some()) {
+            let reason =
+                format!("{name} is withdrawn as another name of {first}; undo the withdrawal of that");
+            return Err(Error::new(Kind::Invalid, reason));
         }
-        Ok(withdrawal)
+        if !dry_run {
+            // The first name comes last, so that an interrupted command can be repeated.
+            let others: Vec<RepoId> =
+                all.following(&withdrawal.repo).map(|other| other.repo.clone()).collect();
+            for id in others.iter().chain([&withdrawal.repo]) {
+                self.reinstate_name(id).await?;
+                tracing::info!(target: "hfcache_audit", uid = user.uid, repo = %id, "undid a withdrawal");
+            }
+        }
+        Ok(withdrawal.without_weights())
+    }
+
+    async fn reinstate_name(&self, id: &RepoId) -> Result<()> {
+        let withdrawals = self.store.withdrawals();
+        let _lock = withdrawals.lock(id).await?;
+        if withdrawals.all().await?.of_repo(id).is_some_and(|withdrawal| withdrawal.has_pinned) {
+            let stored = self.store.stored_name(id).await?;
+            self.store.repo(&stored).unpin(None, |pin| *pin == EVIDENCE).await?;
+        }
+        withdrawals.remove(id).await
     }
 
     /// Without their weights. Other users only learn of the repositories that they could read.
@@ -211,13 +308,13 @@ impl ManagedWriter {
     /// For a backup: so many parts of all withdrawals.
     pub async fn withdrawal_parts(&self, skipped: usize, most: usize) -> Result<Vec<Withdrawal>> {
         let all = self.store.withdrawals().all().await?;
-        Ok(all.all().flat_map(Withdrawal::parts).skip(skipped).take(most).collect())
+        Ok(all.parts().skip(skipped).take(most).collect())
     }
 
     /// Adds a part from a backup to what the cluster keeps out.
     pub async fn restore_withdrawal(&self, mut part: Withdrawal) -> Result<()> {
         self.require_curator(&User::SUPERUSER).await?;
-        let _lock = self.lock_withdrawal(&part.repo).await?;
+        let _lock = self.store.withdrawals().lock(&part.repo).await?;
         if let Some(known) = self.store.withdrawals().all().await?.of_repo(&part.repo) {
             let mut weights = known.weights.clone();
             weights.append(&mut part.weights);
@@ -245,7 +342,7 @@ async fn other_hash(repo: &ExistingRepo, file: &RepoFile) -> Result<Option<Strin
     else {
         return Ok(None);
     };
-    let hash = async { repo.store.open(&blob).await?.hash(blob.size, other).await };
+    let hash = async { repo.store.open(&blob, OWN_WORK).await?.hash(blob.size, other).await };
     // Its data may be lost, which must not keep the repository open.
     Ok(hash.await.ok().map(|hash| hash.name))
 }

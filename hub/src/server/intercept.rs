@@ -1,9 +1,10 @@
 //! The listener with which a node answers for the real Hub, for programs that ignore `HF_ENDPOINT`.
 
+use crate::http::client::HubClient;
 use crate::http::hub_names::HUB_NAMES;
 use crate::http::route::Route;
 use crate::upload;
-use hyper::header::{HOST, HeaderName, USER_AGENT};
+use hyper::header::{HOST, HeaderName};
 use hyper::http::uri::Authority;
 use hyper::{Method, Request, StatusCode};
 
@@ -29,7 +30,7 @@ pub(crate) fn objection<B>(request: &Request<B>) -> Option<(StatusCode, &'static
         return Some((StatusCode::MISDIRECTED_REQUEST, "this address is only for huggingface.co and hf.co"));
     }
     // A proxy has resolved the name for a gateway.
-    if header(request, USER_AGENT).starts_with("hfcache/") {
+    if HubClient::parse(request.headers()).is_gateway {
         return Some((StatusCode::MISDIRECTED_REQUEST, LOOP));
     }
     let method = request.method();
@@ -41,5 +42,5 @@ pub(crate) fn objection<B>(request: &Request<B>) -> Option<(StatusCode, &'static
 
 /// The clients in Python and Rust may have the mount as their cache, whichever address they ask.
 pub(crate) fn may_use_mount<B>(request: &Request<B>) -> bool {
-    ["hf_hub/", "hf-hub/"].iter().any(|client| header(request, USER_AGENT).contains(client))
+    HubClient::parse(request.headers()).is_hub_library()
 }

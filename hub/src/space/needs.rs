@@ -4,7 +4,6 @@ use super::CacheSpace;
 use super::eviction::excess;
 use super::ledger::{Ledger, Purpose};
 use super::reservations::{ReservationGuard, SpaceRequest};
-use crate::http::error::ApiError;
 use crate::layout::paths::{INBOXES, RESUMABLE, UNFINISHED};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::shards::{set_of, split_of};
@@ -12,7 +11,6 @@ use crate::layout::tree::{RepoFile, Tree};
 use crate::threads::run_on;
 use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{Error, Kind, Result};
-use hyper::StatusCode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,15 +31,6 @@ const FITTING_AGE_MAX: Duration = Duration::from_secs(60);
 pub(super) type FittingSplits = BTreeMap<String, MonotonicTime>;
 /// Uploads that have not begun, by user and repository: when they were announced, and their bytes.
 pub(super) type Announced = BTreeMap<(u32, RepoId), (MonotonicTime, u64)>;
-
-/// For clients of the endpoint.
-pub(crate) fn error_of(error: Error) -> ApiError {
-    match error.kind() {
-        Kind::Busy => ApiError::busy(error.to_string()),
-        Kind::NoSpace => ApiError::new(StatusCode::INSUFFICIENT_STORAGE, error.to_string()),
-        _ => error.into(),
-    }
-}
 
 fn inbox(uid: u32, id: &RepoId) -> String {
     format!("{INBOXES}/{uid}/{}", id.directory())
@@ -191,7 +180,7 @@ impl CacheSpace {
         id: &RepoId,
         commit: &str,
         files: &[&RepoFile],
-    ) -> Result<(), ApiError> {
+    ) -> Result<()> {
         if !self.policy().await?.reserves_space() {
             return Ok(());
         }
@@ -200,7 +189,7 @@ impl CacheSpace {
             linger: BETWEEN_FILES,
             ..self.missing(id, commit, files).await?
         };
-        self.reserve(need).await.map(drop).map_err(error_of)
+        self.reserve(need).await.map(drop)
     }
 
     /// For what an import writes to the inbox of this user. It lasts as long as that grows.
@@ -226,18 +215,11 @@ impl CacheSpace {
     }
 
     /// Refuses files that cannot fit. An announcement alone costs others nothing.
-    pub(crate) async fn announce_upload(
-        self: &Arc<Self>,
-        uid: u32,
-        id: &RepoId,
-        bytes: u64,
-    ) -> Result<(), ApiError> {
+    pub(crate) async fn announce_upload(self: &Arc<Self>, uid: u32, id: &RepoId, bytes: u64) -> Result<()> {
         let Some(settings) = self.settings().await?.filter(|_| bytes > 0) else { return Ok(()) };
         let me = Arc::clone(self);
         let need = SpaceRequest::new(id, Purpose::Upload, bytes);
-        run_on(self.files.runtime(), async move { me.check(&settings, &need).await })
-            .await
-            .map_err(error_of)?;
+        run_on(self.files.runtime(), async move { me.check(&settings, &need).await }).await?;
         let now = self.clock.now();
         let mut announced = self.announced.lock();
         announced.retain(|_, (at, _)| now.since(*at) < ANNOUNCED_AGE_MAX);
@@ -250,14 +232,14 @@ impl CacheSpace {
     }
 
     /// For what was announced, when its first content comes. It lasts as long as more arrives.
-    pub(crate) async fn reserve_upload(self: &Arc<Self>, uid: u32, id: &RepoId) -> Result<(), ApiError> {
+    pub(crate) async fn reserve_upload(self: &Arc<Self>, uid: u32, id: &RepoId) -> Result<()> {
         let upload = (uid, id.clone());
         let announced = self.announced.lock().get(&upload).copied();
         let Some((at, bytes)) = announced else { return Ok(()) };
         let key = Some(format!("{uid} {at:?}"));
         let need = SpaceRequest { key, linger: PAUSE_MAX, ..SpaceRequest::new(id, Purpose::Upload, bytes) };
-        let reserved = self.reserve(need).await.map(drop).map_err(error_of);
-        if !reserved.as_ref().is_err_and(ApiError::is_transient) {
+        let reserved = self.reserve(need).await.map(drop);
+        if !reserved.as_ref().is_err_and(|error| error.kind().is_transient() || error.kind() == Kind::Busy) {
             self.announced.lock().retain(|other, (since, _)| *other != upload || *since != at);
         }
         reserved

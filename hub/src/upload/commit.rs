@@ -6,6 +6,7 @@ use super::body::{BodyLimit, Sent, invalid};
 use super::operations::{
     ApplyError, Header, LfsFile, Line, Lines, Operation, SmallFile, apply, commit_id, not_uploaded,
 };
+use crate::access::OWN_WORK;
 use crate::rules::names::is_ref;
 
 use crate::cache::cluster::ExistingRepo;
@@ -124,10 +125,10 @@ impl Push<'_> {
             }
             tokio::task::coop::consume_budget().await;
         }
-        let entrance = self.entrance(&repo.id).await?;
+        let door = self.door(&repo.id).await?;
         // A file that is there already may be unchanged.
         for file in wanted.iter().filter(|file| tree.file(&file.path).is_none()) {
-            entrance.check_file(&file.path)?;
+            door.check_file(&file.path)?;
         }
         let warning = self.admit_candidates(&repo, &tree, &wanted).await?;
         let mut response = json_response(StatusCode::OK, &Value::from_iter([("files", files)]));
@@ -279,13 +280,13 @@ impl Push<'_> {
         if new.is_empty() {
             return Ok(());
         }
-        let entrance = self.entrance(&repo.id).await?;
+        let door = self.door(&repo.id).await?;
         for file in new {
-            entrance.check_file(&file.path)?;
-            entrance.require_open_blob(&file.path, file.etag())?;
+            door.check_file(&file.path)?;
+            door.require_open_blob(&file.path, file.etag())?;
         }
-        if entrance.has_licenses() {
-            entrance.check_repo(&repo.id, &self.info(repo, files).await?)?;
+        if door.has_licenses() {
+            door.check_repo(&repo.id, &self.info(repo, files).await?)?;
         }
         Ok(())
     }
@@ -300,7 +301,7 @@ impl Push<'_> {
         let mut names = 0;
         let mut header = None;
         let mut operations = Vec::new();
-        let mut small = Vec::new();
+        let (door, mut small) = (self.store.door().await?, Vec::new());
         let mut lines = Some(Lines::default());
         while let Some(open) = &mut lines {
             let complete = match sent.next().await? {
@@ -328,9 +329,9 @@ impl Push<'_> {
                         })?;
                         let oid = git_oid(&content);
                         let size = content.len() as u64;
-                        small.push((oid.clone(), content));
+                        small.push((door.let_in(repo, &file.path, &oid)?, content));
                         if small.len() >= CONCURRENT_BLOBS || size > SMALL_MAX {
-                            self.paying(repo).await.blobs().put_blobs(repo, &small).await?;
+                            self.paying(repo).await.blobs().put_blobs(&small).await?;
                             small.clear();
                         }
                         Operation::Put { path: file.path, oid, size }
@@ -350,7 +351,7 @@ impl Push<'_> {
                 }
             }
         }
-        self.paying(repo).await.blobs().put_blobs(repo, &small).await?;
+        self.paying(repo).await.blobs().put_blobs(&small).await?;
         let header: Header = header.ok_or_else(|| invalid("the commit has no header"))?;
         if header.summary.len() + header.description.len() > MESSAGE_MAX {
             return Err(invalid(format!("the message has more than {MESSAGE_MAX} bytes")));
@@ -364,7 +365,7 @@ impl Push<'_> {
         let readme = repo.blobs_among(&[readme.etag()]).await?;
         let is_readable = |blob: &&Attr| blob.kind == FileKind::File && blob.size <= README_MAX;
         let Some(blob) = readme.values().find(is_readable) else { return Ok(Value::Null) };
-        let text = self.store.open(blob).await?.read_all(README_MAX).await?;
+        let text = self.store.open(blob, OWN_WORK).await?.read_all(README_MAX).await?;
         Ok(parse_in_place(text, |text| card::info(&String::from_utf8_lossy(&text))))
     }
 
@@ -386,7 +387,7 @@ async fn text_of(repo: &ExistingRepo, tree: &Tree, path: &str) -> Result<String,
         return Ok(String::new());
     };
     let Some(blob) = repo.blob_named(file.etag()).await? else { return Ok(String::new()) };
-    Ok(String::from_utf8_lossy(&repo.store.open(&blob).await?.read_all(IGNORE_MAX as u64).await?)
+    Ok(String::from_utf8_lossy(&repo.store.open(&blob, OWN_WORK).await?.read_all(IGNORE_MAX as u64).await?)
         .into_owned())
 }
 

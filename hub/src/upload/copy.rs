@@ -1,8 +1,9 @@
 //! Copies of large files from one repository to another. Both then refer to the same data, which is not read
 //! again.
 
-use super::Push;
 use super::repos::repo_id;
+use super::{Push, UNNAMED_FILE};
+use crate::access::door::Door;
 use crate::cache::cluster::ExistingRepo;
 use crate::http::error::ApiError;
 use crate::layout::repo_id::RepoId;
@@ -39,12 +40,13 @@ impl Push<'_> {
         let mut missing = Vec::from_iter(asked.files.iter().map(|file| file.sha256.as_str()));
         let held = to.blobs_among(&missing).await?;
         missing.retain(|sha256| !held.contains_key(*sha256));
-        let entrance = self.entrance(&to.id).await?;
-        entrance.require_open(&from.id, &Value::Null)?;
-        missing.iter().try_for_each(|sha256| entrance.require_open_blob("one of these files", sha256))?;
+        let door = self.door(&to.id).await?;
+        for sha256 in &missing {
+            door.let_out(&from.id, UNNAMED_FILE, sha256)?;
+        }
         let mut failed = Vec::new();
         for some in missing.chunks(CONCURRENCY) {
-            let copies = some.iter().map(|sha256| self.copy(&from, sha256, &to.id));
+            let copies = some.iter().map(|sha256| self.copy(&door, &from, sha256, &to.id));
             for (sha256, is_copied) in some.iter().zip(try_join_all(copies).await?) {
                 if !is_copied {
                     let reason = format!("not in this cluster; first run `hfcache pull {}`", from.id);
@@ -56,14 +58,21 @@ impl Push<'_> {
     }
 
     /// Returns whether the repository has this content.
-    async fn copy(&self, from: &ExistingRepo, sha256: &str, to: &RepoId) -> Result<bool, ApiError> {
+    async fn copy(
+        &self,
+        door: &Door,
+        from: &ExistingRepo,
+        sha256: &str,
+        to: &RepoId,
+    ) -> Result<bool, ApiError> {
         let Some(blob) = from.blob_named(sha256).await? else { return Ok(false) };
         if !self.store.files.has_hash(&blob, sha256).await? {
             return Ok(false);
         }
-        let copy = self.store.copy(&from.store.open(&blob).await?, blob.size, to, sha256).await?;
+        let content = from.store.open(&blob, door.let_out(&from.id, UNNAMED_FILE, sha256)?).await?;
+        let copy = self.store.copy(&content, blob.size, to, sha256).await?;
         self.store.files.require_unchanged(&blob).await?;
-        self.paying(to).await.blobs().publish_blob(copy, to, sha256).await?;
+        self.paying(to).await.blobs().publish_blob(copy, &door.let_in(to, UNNAMED_FILE, sha256)?).await?;
         Ok(true)
     }
 }

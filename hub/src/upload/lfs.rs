@@ -1,6 +1,7 @@
 //! Large files as a whole: clients send them to an address of their own.
 
 use super::Push;
+use super::UNNAMED_FILE;
 use super::body::{BodyLimit, Sent, invalid};
 use super::route::Part;
 use crate::cache::cluster::ExistingRepo;
@@ -53,8 +54,8 @@ impl Push<'_> {
         let mut new: BTreeMap<&str, u64> =
             batch.objects.iter().map(|object| (object.oid.as_str(), object.size)).collect();
         new.retain(|oid, _| !blobs.contains_key(*oid));
-        let entrance = self.entrance(&repo.id).await?;
-        new.keys().try_for_each(|oid| entrance.require_open_blob("one of these files", oid))?;
+        let door = self.door(&repo.id).await?;
+        new.keys().try_for_each(|oid| door.require_open_blob(UNNAMED_FILE, oid))?;
         let bytes = new.into_values().fold(0, u64::saturating_add);
         self.admit(&repo.id, bytes).await?;
         let pass = self.pass(&repo).await?;
@@ -154,7 +155,7 @@ impl Push<'_> {
         if hex(hash.finish()) != oid {
             return Err(invalid(format!("the content was damaged on its way: its sha256 is not {oid}")));
         }
-        store.blobs().keep_blob(draft, repo, oid).await?;
+        store.blobs().keep_blob(draft, &store.door().await?.let_in(repo, UNNAMED_FILE, oid)?).await?;
         Ok(json!({}))
     }
 

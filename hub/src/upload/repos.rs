@@ -1,12 +1,12 @@
 //! Creates, moves and removes repositories.
 
-use crate::accounts::{self, AccountCertainty};
 use super::Push;
 use super::attributes::{self, ATTRIBUTES};
 use super::body::invalid;
 use super::hub_names::on_the_hub;
 use super::operations::commit_id;
 use super::settings::Settings;
+use crate::accounts::{self, AccountCertainty};
 use crate::cache::add::Addition;
 use crate::cache::cluster::ExistingRepo;
 use crate::cache::cluster::memory::programs::ClientProcess;
@@ -92,7 +92,8 @@ impl NewRepo {
         if let Some(readers) = &self.readers {
             store.permissions().set_readers(&dir, readers).await?;
         }
-        store.blobs().put_blobs(&self.id, &[(git_oid(&self.attributes), self.attributes.clone())]).await?;
+        let permit = store.door().await?.let_in(&self.id, ATTRIBUTES, &git_oid(&self.attributes))?;
+        store.blobs().put_blobs(&[(permit, self.attributes.clone())]).await?;
         store.repo(&self.id).writer().add(&self.lock, &self.addition).await.map(drop)
     }
 
@@ -136,7 +137,7 @@ impl Push<'_> {
         if self.store.as_root().repo(&repo).read_ref("main").await?.is_some() {
             return self.exists(&repo);
         }
-        self.entrance(&repo).await?;
+        self.door(&repo).await?;
         let is_on_hub = self.is_on_hub(&repo).await;
         if is_on_hub == Some(true) {
             return self.conflict(&repo, &on_the_hub(&repo));
@@ -246,7 +247,7 @@ impl Push<'_> {
         let to = repo_id(kind, &wanted.to_repo)?;
         self.writable(&from).await?;
         self.authorize(&to).await?;
-        self.entrance(&to).await?;
+        self.door(&to).await?;
         let (repo, lock) = self.locked(&from).await?;
         self.require_unpinned(&repo).await?;
         let taken = ApiError::new(

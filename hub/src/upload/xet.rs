@@ -2,6 +2,7 @@
 //! tells how to join their chunks to files.
 
 use super::Push;
+use super::UNNAMED_FILE;
 use super::body::{BodyLimit, Sent, invalid};
 use super::xorbs::{PIECE, Sender, Xorbs};
 use crate::cache::cluster::entries::if_found;
@@ -45,12 +46,12 @@ impl Push<'_> {
             // A file with the size of an earlier one has no reservation. The client's next attempt makes one.
             sent.skip().await;
             if let Err(refusal) = space.announce_upload(self.uid(), repo, unpacked.max(sent.received())).await
-                && refusal.is_full()
+                && refusal.kind() == Kind::NoSpace
             {
                 let sender = Sender::new(&self.store, self.uid());
                 let (names, _) = sender.xorbs(&xorbs).await?;
                 sender.give_up(repo, &xorbs, &names).await?;
-                return Err(does_not_fit(refusal.message));
+                return Err(does_not_fit(refusal.to_string()));
             }
         }
         stored
@@ -206,7 +207,7 @@ async fn join_all(
         if file.sha256.as_ref().is_some_and(|wanted| *wanted != sha256) {
             return Err(invalid("the parts of a file do not have its sha256; upload it again"));
         }
-        store.blobs().keep_blob(draft, repo, &sha256).await?;
+        store.blobs().keep_blob(draft, &store.door().await?.let_in(repo, UNNAMED_FILE, &sha256)?).await?;
         xorbs.record_blob(file, &sha256).await?;
     }
     Ok(())

@@ -2,7 +2,9 @@
 //! those would keep the content of pruned commits. So a xorb is replaced by an index of where blobs have its
 //! bytes.
 
+use super::UNNAMED_FILE;
 use super::body::invalid;
+use crate::access::OWN_WORK;
 use crate::cache::cluster::content::Content;
 use crate::cache::cluster::draft::Draft;
 use crate::cache::cluster::entries::if_found;
@@ -100,7 +102,7 @@ impl<'a> Xorbs<'a> {
     /// `None` if it is missing or damaged.
     async fn open_file(&self, name: &str) -> Result<Option<(Content, Chunks, u64)>> {
         let Some(attr) = self.store.find_in(&self.dir, name).await? else { return Ok(None) };
-        let Some(content) = if_found(self.store.open(&attr).await)? else { return Ok(None) };
+        let Some(content) = if_found(self.store.open(&attr, OWN_WORK).await)? else { return Ok(None) };
         let Some(count_at) = attr.size.checked_sub(Chunks::COUNT) else { return Ok(None) };
         let count = content.read_exact(count_at, Chunks::COUNT).await?;
         let Some(len) = Chunks::stored_len(&count).filter(|len| *len <= attr.size) else { return Ok(None) };
@@ -185,7 +187,8 @@ impl<'a> Xorbs<'a> {
         let blob = self.store.readable(self.store.repo(self.repo).blob(&entry.blob).await?).await?;
         let blob = blob.filter(|blob| end <= blob.size).ok_or_else(gone)?;
         self.store.files.memory.open.ignore(blob.ino, &self.upload);
-        Ok((self.store.open(&blob).await?, start..end))
+        let permit = self.store.door().await?.let_out(self.repo, UNNAMED_FILE, &entry.blob)?;
+        Ok((self.store.open(&blob, permit).await?, start..end))
     }
 
     /// Records that a blob has the parts of a file. If that is wrong, a later file fails its checksum.

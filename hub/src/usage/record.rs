@@ -4,15 +4,16 @@ use super::archive::Archive;
 use super::commits;
 use super::report::{Summation, UsageQuery, UsageReport};
 use super::sheet::{DAY, UsageSheet};
-use super::tally::{Taking, Tally, Visitor};
-use crate::cache::cluster::index::catalogue::aliases_of;
+use super::tally::{Taking, Tally, Visitor, unknown_job};
+use crate::cache::cluster::index::aliases_of;
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::cache::io::random_suffix;
 use crate::layout::origin::unix_seconds;
+use crate::layout::repo_id::{RepoAt, RepoId, is_commit};
 use crate::threads::compute;
 use hfcache_base::access::{NOBODY, User};
-use hfcache_base::{Error, Kind, Result};
+use hfcache_base::{Error, InodeId, Kind, Result};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -58,9 +59,47 @@ fn or_default<T: Default>(found: Result<T>) -> Result<T> {
     }
 }
 
+/// What a job has done with a repository.
+pub(crate) enum Use {
+    /// A name has meant a commit. Unless it `is_load`, it only counts if the job also loads that commit.
+    Named {
+        name: String,
+        commit: String,
+        is_load: bool,
+    },
+    Opened {
+        file: InodeId,
+        size: u64,
+    },
+    /// The endpoint has offered a file to a client with a cache of its own.
+    Sent {
+        commit: String,
+        path: String,
+        size: u64,
+    },
+}
+
+impl Use {
+    /// For a revision of the repository `stored`, which the job has called `asked`.
+    pub(crate) fn named(
+        stored: &RepoId,
+        asked: &RepoId,
+        revision: &str,
+        commit: &str,
+        is_load: bool,
+    ) -> Self {
+        let id = if asked.is_spelled_like(stored) { stored } else { asked };
+        let name = match (!is_commit(revision)).then(|| revision.to_owned()) {
+            None if id == stored => String::new(),
+            revision => RepoAt { id: id.clone(), revision }.to_string(),
+        };
+        Self::Named { name, commit: commit.to_owned(), is_load }
+    }
+}
+
 pub struct UsageRecord {
     store: Store,
-    pub(super) tally: Mutex<Tally>,
+    tally: Mutex<Tally>,
     unsaved: Mutex<Unsaved>,
     saving: tokio::sync::Mutex<()>,
 }
@@ -80,8 +119,20 @@ impl UsageRecord {
     }
 
     /// In seconds since 1970.
-    pub(super) fn now(&self) -> u64 {
+    fn now(&self) -> u64 {
         unix_seconds(self.store.now())
+    }
+
+    /// The jobs of a `machine` that have no name count as one for each day.
+    pub(crate) fn count(&self, uid: u32, job: Option<&str>, machine: &str, repo: &RepoId, what: Use) {
+        let time = self.now();
+        let job = job.map_or_else(|| unknown_job(machine, time), str::to_owned);
+        let (who, mut tally) = (&Visitor { uid, job: &job, repo, time }, self.tally.lock());
+        match what {
+            Use::Named { name, commit, is_load } => tally.asked(who, &name, &commit, is_load),
+            Use::Opened { file, size } => tally.opened(who, file, size),
+            Use::Sent { commit, path, size } => tally.sent(who, &commit, &path, size),
+        }
     }
 
     /// The retention in seconds; 0 if nothing is recorded.

@@ -1,6 +1,7 @@
 //! Adds up the rows of the record, one day after the other, so that a report needs little memory. Pure.
 
 use super::archive::date_of;
+use super::job_names;
 use super::sheet::{Loaded, Row, UsageSheet};
 use crate::layout::lock_file::{LockFile, LockLine};
 use crate::layout::repo_id::{RepoAt, RepoId, is_commit};
@@ -92,7 +93,7 @@ pub struct UsageDay {
 impl UsageQuery {
     pub(super) fn has(&self, row: &Row, loaded: &Loaded) -> bool {
         self.uid.is_none_or(|uid| uid == row.uid)
-            && self.job.as_ref().is_none_or(|job| *job == row.job)
+            && self.job.as_ref().is_none_or(|name| job_names::is_called(&row.job, name))
             && self.since.is_none_or(|since| row.last() >= since)
             && self.until.is_none_or(|until| row.first <= until)
             && (self.repos.is_empty() || self.repos.iter().any(|repo| repo.is_spelled_like(&loaded.repo)))
@@ -100,6 +101,16 @@ impl UsageQuery {
 }
 
 impl UsageReport {
+    /// For a report by job: the names that have meant several commits. A lock file can only have one.
+    pub fn moved_names(&self) -> BTreeSet<&str> {
+        let mut first = HashMap::new();
+        let named =
+            self.rows.iter().flat_map(|row| row.names.iter().map(|name| (name.as_str(), &row.commit)));
+        let moved = named
+            .filter(|(name, commit)| name.contains('@') && first.entry(*name).or_insert(*commit) != commit);
+        moved.map(|(name, _)| name).collect()
+    }
+
     /// For a report by job.
     pub fn lock_file(&self) -> LockFile {
         let mut rows = Vec::from_iter(&self.rows);
@@ -333,7 +344,7 @@ fn heading(by: UsageGrouping, row: &Row, of: &Loaded) -> UsageRow {
     UsageRow {
         uid: (by != UsageGrouping::Model).then_some(row.uid),
         repo: (by != UsageGrouping::User).then(|| RepoAt { id: of.repo.clone(), revision: None }.to_string()),
-        job: is_job.then(|| row.job.clone()),
+        job: is_job.then(|| job_names::shown(&row.job).to_owned()),
         commit: (is_job && !of.commit.is_empty()).then(|| of.commit.clone()),
         ..UsageRow::default()
     }

@@ -205,7 +205,7 @@ impl Parts {
             hub: SetOnce::new(),
             cache: OnceLock::new(),
             cache_space: OnceLock::new(),
-            load_watch: OnceLock::new(),
+            access_control: OnceLock::new(),
             loader: OnceLock::new(),
             root: OnceLock::new(),
             light_traffic: LightTraffic::default(),
@@ -362,7 +362,7 @@ impl Parts {
         let left = replaced && (self.tree.leave().await? || self.continues && !self.tree.is_mounted());
         let saved = if left { Ok(()) } else { self.tree.take_down().await };
         if let Some(node) = &node
-            && let Ok(watch) = node.load_watch()
+            && let Ok(watch) = node.access_control()
         {
             let _unsorted = node.clock.within(LAST_SORT_TIMEOUT, watch.record.sort()).await;
             let _too_many = watch.record.collect(true);

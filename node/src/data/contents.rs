@@ -16,7 +16,7 @@ const DATA_NAMES: &str = "admin.sock backups disk-mounts.json disks.json drained
     first-managed first-token.json first-trash format hfcache.toml hold hot hub.sock identity last-majority \
     left lock members.json mount.lock mount.sock notes notes.next raft raft-count ran read.sock root-secret \
     scrub.json superseded.json intercept-authority.crt intercept-secret.pem \
-    copy-mounts.json last-failure last-members.json raft.damaged usage.json";
+    copy-mounts.json last-failure last-known.json last-members.json raft.damaged usage.json";
 
 /// Empty if there is no such directory.
 fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {

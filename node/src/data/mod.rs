@@ -8,6 +8,7 @@
 //! DATA/backups/       backups of the metadata       DATA/raft-count   to notice an old copy of DATA/raft
 //! DATA/last-majority     when the node last had one      DATA/hold      see `hfcache node hold`
 //! DATA/hub.sock, read.sock   the Hub endpoint      DATA/usage.json   loads that are not in the cache's record yet
+//! DATA/last-known.json       withdrawals and accounts, for when the node cannot ask
 //! DATA/raft.damaged/     what `hfcache node rejoin` has replaced; DATA/last-failure  for `hfcache doctor`
 //! DATA/superseded.json   the cluster was recovered without this node
 //! ```
@@ -93,6 +94,11 @@ impl DataDir {
     /// When this node last had a majority.
     pub fn last_majority(&self) -> PathBuf {
         self.0.join("last-majority")
+    }
+
+    /// The withdrawals and accounts that this node has last heard of.
+    pub fn last_known(&self) -> PathBuf {
+        self.0.join("last-known.json")
     }
 
     /// The rows of the record of use that are not in the cache yet.

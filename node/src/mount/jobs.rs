@@ -8,23 +8,6 @@ pub fn job_of(thread: u32) -> Job {
     slurm_job(&read("cgroup")).map_or_else(|| Job::Process(process(&read("status")).unwrap_or(0)), Job::Slurm)
 }
 
-/// Whether a thread was started with a variable that keeps Hugging Face's libraries from asking the Hub.
-pub fn is_offline(thread: u32) -> bool {
-    says_offline(&std::fs::read(format!("/proc/{thread}/environ")).unwrap_or_default())
-}
-
-/// As Hugging Face's libraries read a variable.
-pub(super) fn is_true(value: &str) -> bool {
-    ["1", "on", "yes", "true"].contains(&value.to_ascii_lowercase().as_str())
-}
-
-fn says_offline(environment: &[u8]) -> bool {
-    String::from_utf8_lossy(environment)
-        .split('\0')
-        .filter_map(|entry| entry.split_once('='))
-        .any(|(name, value)| ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"].contains(&name) && is_true(value))
-}
-
 pub(super) fn slurm_job(cgroups: &str) -> Option<u64> {
     let mut of_slurm = cgroups.lines().filter(|line| line.contains("slurm"));
     of_slurm.find_map(|line| {
@@ -58,11 +41,5 @@ mod tests {
         assert_eq!((unique("s0000000000010"), unique("system")), (Some(32), None));
         assert!(unique("sEKNKTV3WPV500").is_some_and(|id| Some(id) != unique("sEKNKTV3WPV501")));
         assert_eq!(process("Name:\tpython\nTgid:\t412\nPid:\t415\n"), Some(412));
-    }
-
-    #[test]
-    fn only_a_true_value_means_offline() {
-        assert!(says_offline(b"A=1\0HF_HUB_OFFLINE=Yes\0"));
-        assert!(!says_offline(b"HF_HUB_OFFLINE=0\0MY_HF_HUB_OFFLINE=1\0"));
     }
 }

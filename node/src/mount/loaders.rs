@@ -1,31 +1,33 @@
 //! Finds the job and the lock file of a program on this machine, from the environment with which it was started.
 
+use super::environment::{DEPTH_MAX, Environment, Stat};
 use super::jobs::slurm_job;
 use super::programs::{descriptors, processes};
-use super::shell_mark::{ShellMark, number_of};
 use async_trait::async_trait;
+use hfcache_base::seam::views::{CacheView, LockId};
 use hfcache_base::seam::{Clock, MonotonicTime};
 use hfcache_base::{Error, Kind, Result, blocking};
-use hfcache_hub::{ClientProcess, Loader, Loaders, LockFile, git_oid};
+use hfcache_hub::{ClientProcess, Loader, Loaders, LockFile, git_oid, job_with_id};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::hash::Hash;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The first of these that is set names the job.
-const JOB_VARIABLES: [&str; 4] = ["HFCACHE_JOB", "SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID"];
+/// Names a job, whatever its batch system calls it.
+pub const JOB_VARIABLE: &str = "HFCACHE_JOB";
+/// The descriptors that all shells can name.
+pub const SHELL_DESCRIPTORS: RangeInclusive<u8> = 3..=9;
 /// Launchers give each rank a process group of its own, and one of these.
 const RANK_VARIABLES: [&str; 3] = ["TORCHELASTIC_RUN_ID", "OMPI_COMM_WORLD_RANK", "PMI_RANK"];
 /// Most characters of the name of a job.
 const JOB_MAX: usize = 100;
-/// Most parents to look at.
-const DEPTH_MAX: usize = 8;
 const AGE_MAX: Duration = Duration::from_secs(1);
 /// The kernel shows no environment while its process waits for certain locks.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Most process groups and lock files to remember, and most connections of one user.
+/// Most process groups and jobs to remember, and most connections of one user.
 const REMEMBERED_MAX: usize = 4_096;
 
 fn remember<K: Eq + Hash, V>(map: &mut HashMap<K, V>, key: K, value: V) {
@@ -35,52 +37,46 @@ fn remember<K: Eq + Hash, V>(map: &mut HashMap<K, V>, key: K, value: V) {
     map.insert(key, value);
 }
 
-pub(super) fn variable(environment: &[u8], name: &str) -> Option<String> {
-    let mut entries = environment.split(|byte| *byte == 0);
-    let value = entries.find_map(|entry| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
-    (!value.is_empty()).then(|| String::from_utf8_lossy(value).into_owned())
-}
-
-struct Stat {
-    parent: u32,
-    group: u32,
-    /// In ticks since the machine has started.
-    start: u64,
-}
-
-impl Stat {
-    fn of(pid: u32) -> Option<Self> {
-        Self::parse(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/stat")).ok()?))
+/// What the batch system shows for the job.
+fn batch_name(environment: &Environment) -> Option<String> {
+    let number = |name| environment.get(name)?.parse::<u64>().ok();
+    if let Some(id) = environment.get("SLURM_JOB_ID") {
+        let of_array =
+            || Some(format!("{}_{}", number("SLURM_ARRAY_JOB_ID")?, number("SLURM_ARRAY_TASK_ID")?));
+        let of_component = || {
+            let first = number("SLURM_JOB_ID_HET_GROUP_0")?;
+            Some(format!("{first}+{}", number("SLURM_JOB_ID")?.checked_sub(first)?))
+        };
+        return Some(
+            of_array().or_else(of_component).map_or_else(|| id.clone(), |shown| job_with_id(&shown, &id)),
+        );
     }
-
-    /// The name of the program may contain anything.
-    fn parse(text: &str) -> Option<Self> {
-        let fields = Vec::from_iter(text.rsplit_once(')')?.1.split_whitespace());
-        Some(Self {
-            parent: fields.get(1)?.parse().ok()?,
-            group: fields.get(2)?.parse().ok()?,
-            start: fields.get(19)?.parse().ok()?,
-        })
-    }
+    environment.get("PBS_JOBID").or_else(|| {
+        let id = environment.get("LSB_JOBID")?;
+        Some(if let Some(index @ 1..) = number("LSB_JOBINDEX") { format!("{id}[{index}]") } else { id })
+    })
 }
 
-/// A program that sets its title fills its environment with zeros or spaces.
-fn is_overwritten(environment: &[u8]) -> bool {
-    environment.windows(2).any(|pair| pair == [0, 0])
-        || !environment.is_empty() && !environment.contains(&b'=')
+/// The lock file of a view that a process holds open. The kernel does not show what a shell has exported, so
+/// `hfcache env --lock` lets it open its view. Its forks inherit that.
+fn held_lock(pid: u32) -> Option<LockId> {
+    let view = |number| CacheView::at(&std::fs::read_link(format!("/proc/{pid}/fd/{number}")).ok()?);
+    SHELL_DESCRIPTORS.rev().find_map(|number| view(number)?.lock)
 }
 
-/// If it is overwritten, this is that of a parent, which is usually the same. The flag tells that.
-pub(super) fn environment_of(mut pid: u32) -> Option<(Vec<u8>, bool)> {
-    for depth in 0..DEPTH_MAX {
-        let environment = std::fs::read(format!("/proc/{pid}/environ")).ok()?;
-        let is_lost = is_overwritten(&environment);
-        match is_lost.then(|| Stat::of(pid)).flatten() {
-            Some(stat) if stat.parent > 1 => pid = stat.parent,
-            _ => return Some((environment, is_lost || depth > 0)),
-        }
+/// Where a program has come from that does not tell the name of its job.
+#[derive(PartialEq, Eq, Hash)]
+enum Source {
+    /// A process, with the time of its start.
+    Parent(u32, u64),
+    /// The control group of a job in Slurm.
+    Slurm(u64),
+}
+
+impl Source {
+    fn parent(pid: u32) -> Option<Self> {
+        Some(Self::Parent(pid, Stat::of(pid)?.start))
     }
-    None
 }
 
 /// Reads `/proc`. All calls block.
@@ -90,45 +86,57 @@ struct Machine {
     boot: String,
     /// When the leader of each process group has started. It may end before the others.
     groups: Mutex<HashMap<u32, u64>>,
-    /// The lock files that programs have had, by their user and their number in a [`ShellMark`].
-    locks: Mutex<HashMap<(u32, u64), Arc<LockFile>>>,
+    /// The job that the last program from each source has named.
+    jobs: Mutex<HashMap<Source, String>>,
 }
 
 impl Machine {
     fn loader(&self, pid: u32) -> Loader {
-        let Some((environment, is_guess)) = environment_of(pid) else { return Loader::default() };
-        let named = JOB_VARIABLES.iter().find_map(|name| variable(&environment, name));
-        let of_slurm = || slurm_job(&std::fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?);
-        let job =
-            named.map(|name| name.chars().take(JOB_MAX).collect()).or_else(|| Some(of_slurm()?.to_string()));
-        let lock = self.lock_of(pid, &environment, is_guess);
-        Loader { job: job.or_else(|| self.process_group(pid, environment)), lock }
+        let Some(environment) = Environment::of(pid) else { return Loader::default() };
+        let lock_file = environment.get(LockFile::VARIABLE).map(|value| LockFile::from_variable(&value));
+        let lock_file = lock_file.map(|lock| (lock.id(), Arc::new(lock)));
+        let of_cache = || CacheView::at(environment.get("HF_HUB_CACHE")?.as_ref())?.lock;
+        let lock = held_lock(pid).or(lock_file.as_ref().map(|(id, _)| *id)).or_else(of_cache);
+        let job = self.chosen_name(pid, &environment).or_else(|| self.batch_job(pid, &environment));
+        let job = job.map(|name| name.chars().take(JOB_MAX).collect());
+        Loader { job: job.or_else(|| self.process_group(pid, environment)), lock, lock_file }
     }
 
-    fn lock_of(&self, pid: u32, environment: &[u8], is_guess: bool) -> Option<Arc<LockFile>> {
-        let owner = || std::fs::metadata(format!("/proc/{pid}")).map_or(0, |about| about.uid());
-        let value = variable(environment, LockFile::VARIABLE);
-        let holds = |mark: &ShellMark| is_guess && value.is_none() || mark.is_for(environment);
-        if let Some(mark) = ShellMark::of_process(pid).filter(holds) {
-            let key = (owner(), mark.lock()?);
-            // One that this node has forgotten refuses everything.
-            return Some(self.locks.lock().get(&key).cloned().unwrap_or_default());
+    /// The name that the user has given the job. The other children of a shell show what that has exported.
+    fn chosen_name(&self, pid: u32, environment: &Environment) -> Option<String> {
+        let name = environment.get(JOB_VARIABLE);
+        if name.is_none() && self.jobs.lock().is_empty() {
+            return None;
         }
-        let lock = Arc::new(LockFile::from_variable(&value?));
-        let key = (owner(), number_of(&lock));
-        let mut locks = self.locks.lock();
-        if !locks.contains_key(&key) {
-            remember(&mut locks, key, Arc::clone(&lock));
+        let parent = environment.of_parent.or_else(|| Some(Stat::of(pid)?.parent));
+        let Some(source) = parent.and_then(Source::parent) else { return name };
+        let mut jobs = self.jobs.lock();
+        match &name {
+            _ if environment.of_parent.is_some() => return jobs.get(&source).cloned().or(name),
+            Some(name) => remember(&mut jobs, source, name.clone()),
+            None => drop(jobs.remove(&source)),
         }
-        Some(lock)
+        name
+    }
+
+    /// A container may get none of the variables, but it stays in the control group of its job.
+    fn batch_job(&self, pid: u32, environment: &Environment) -> Option<String> {
+        let name = batch_name(environment);
+        let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+        let Some(id) = slurm_job(&groups) else { return name };
+        let mut jobs = self.jobs.lock();
+        if let Some(name) = name {
+            remember(&mut jobs, Source::Slurm(id), name);
+        }
+        Some(jobs.get(&Source::Slurm(id)).cloned().unwrap_or_else(|| id.to_string()))
     }
 
     /// Without a batch system, a job is what a shell calls one. Its number comes again, so a hash follows it.
-    fn process_group(&self, pid: u32, mut environment: Vec<u8>) -> Option<String> {
+    fn process_group(&self, pid: u32, mut environment: Environment) -> Option<String> {
         let mut stat = Stat::of(pid)?;
         for _ in 0..DEPTH_MAX {
-            let is_rank = RANK_VARIABLES.iter().any(|name| variable(&environment, name).is_some());
-            let parent = || Some((environment_of(stat.parent)?.0, Stat::of(stat.parent)?));
+            let is_rank = RANK_VARIABLES.iter().any(|name| environment.get(name).is_some());
+            let parent = || Some((Environment::of(stat.parent)?, Stat::of(stat.parent)?));
             let Some(parent) = (is_rank && stat.parent > 1).then(parent).flatten() else { break };
             (environment, stat) = parent;
         }
@@ -262,14 +270,15 @@ mod tests {
         let [named, batch] = [0, 1].map(|at| machine.loader(children[at].id()));
         children.iter_mut().for_each(|child| child.kill().and_then(|()| child.wait()).map(drop).unwrap());
         assert_eq!((named.job.as_deref(), named.lock), (Some("paper"), None));
-        assert_eq!((batch.job.as_deref(), batch.lock), (Some("77"), Some(Arc::default())));
+        assert_eq!((batch.job.as_deref(), batch.lock), (Some("77"), Some(LockFile::default().id())));
         assert_eq!(machine.loader(0).job, None);
-    }
-
-    #[test]
-    fn the_name_of_a_program_cannot_forge_its_numbers() {
-        let stat =
-            Stat::parse("9 (a) R 1 1 (b) S 7 8 8 0 -1 4194304 1 0 0 0 0 0 0 0 20 0 1 0 4242 1 1").unwrap();
-        assert_eq!((stat.parent, stat.group, stat.start), (7, 8, 4242));
+        for (variables, name) in [
+            ("SLURM_JOB_ID=37 SLURM_ARRAY_JOB_ID=36 SLURM_ARRAY_TASK_ID=1", "36_1=37"),
+            ("SLURM_JOB_ID=37 SLURM_JOB_ID_HET_GROUP_0=36", "36+1=37"),
+            ("LSB_JOBID=36 LSB_JOBINDEX=2", "36[2]"),
+            ("LSB_JOBID=36 LSB_JOBINDEX=0", "36"),
+        ] {
+            assert_eq!(batch_name(&Environment::with(variables)).as_deref(), Some(name));
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! The mount of a running node.
 
+pub mod environment;
 pub mod guard;
 pub mod jobs;
 pub mod keeper;
@@ -7,7 +8,6 @@ pub mod loaders;
 pub mod paths;
 pub mod point;
 pub(crate) mod programs;
-pub mod shell_mark;
 pub(crate) mod token;
 
 use crate::data::config::MountConfig;

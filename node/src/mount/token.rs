@@ -1,6 +1,6 @@
 //! Finds the token for the Hub that the clients of a program would use, for the absent files that it opens.
 
-use super::loaders::{environment_of, variable};
+use super::environment::Environment;
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::thread::{Gid, Uid, set_thread_res_gid, set_thread_res_uid};
 use std::fs::File;
@@ -16,9 +16,9 @@ enum Place {
     File(String),
 }
 
-fn place_in(environment: &[u8]) -> Option<Place> {
-    let value = |name| variable(environment, name);
-    if value("HF_HUB_DISABLE_IMPLICIT_TOKEN").is_some_and(|value| super::jobs::is_true(&value)) {
+fn place_in(environment: &Environment) -> Option<Place> {
+    let value = |name| environment.get(name);
+    if environment.is_true("HF_HUB_DISABLE_IMPLICIT_TOKEN") {
         return None;
     }
     if let Some(token) = value("HF_TOKEN").or_else(|| value("HUGGING_FACE_HUB_TOKEN")) {
@@ -31,7 +31,7 @@ fn place_in(environment: &[u8]) -> Option<Place> {
 
 /// It blocks.
 pub(crate) fn token_of(thread: u32) -> Option<String> {
-    let token = match place_in(&environment_of(thread)?.0)? {
+    let token = match place_in(&Environment::of(thread)?)? {
         Place::Variable(token) => token,
         // On a thread of its own, because that becomes the user for good.
         Place::File(path) => std::thread::spawn(move || read_as_user(thread, &path)).join().ok()??,
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn the_token_is_where_clients_look() {
-        let place = |environment: &str| place_in(environment.replace(' ', "\0").as_bytes());
+        let place = |environment: &str| place_in(&Environment::with(environment));
         let file = |path: &str| Some(Place::File(path.to_owned()));
         assert_eq!(place("HOME=/u"), file("/u/.cache/huggingface/token"));
         assert_eq!(place("HOME=/u XDG_CACHE_HOME=/c"), file("/c/huggingface/token"));

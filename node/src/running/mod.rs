@@ -40,7 +40,7 @@ use hfcache_base::{
     Allowed, ClusterMap, Error, InodeId, Kind, LightMember, Member, Node, NodeId, NodeState, Result,
 };
 use hfcache_hub::{
-    CacheSpace, ClusterCache, FileLoader, GatewayClient, HUB, LoadWatch, ManagedWriter, eviction_problem,
+    AccessControl, CacheSpace, ClusterCache, FileLoader, GatewayClient, HUB, ManagedWriter, eviction_problem,
 };
 use hfcache_net::Identity;
 use hfcache_storage::{CompressOrder, Losses, SpaceStatus, Store, losses};
@@ -109,7 +109,7 @@ pub struct RunningNode {
     /// Unset until it mounts.
     pub cache: OnceLock<ClusterCache>,
     pub cache_space: OnceLock<Arc<CacheSpace>>,
-    pub load_watch: OnceLock<Arc<LoadWatch>>,
+    pub access_control: OnceLock<Arc<AccessControl>>,
     pub loader: OnceLock<Arc<FileLoader>>,
     /// The directory that it has mounted.
     pub root: OnceLock<InodeId>,
@@ -238,8 +238,8 @@ impl RunningNode {
         self.loader.get().ok_or_else(|| Error::new(Kind::Unavailable, "the node has not mounted"))
     }
 
-    pub fn load_watch(&self) -> Result<&Arc<LoadWatch>> {
-        self.load_watch.get().ok_or_else(|| Error::new(Kind::Unavailable, "the node has not mounted"))
+    pub fn access_control(&self) -> Result<&Arc<AccessControl>> {
+        self.access_control.get().ok_or_else(|| Error::new(Kind::Unavailable, "the node has not mounted"))
     }
 
     /// The other nodes that could change the cache for this one, the best first.
@@ -418,6 +418,8 @@ impl Service for RunningNode {
             }
             StatusRequest { file_use: Some(ino), .. } => serde_json::to_vec(&self.file_use(ino).await?),
             StatusRequest { programs_in: Some(repos), .. } => {
+                // `withdraw` asks this, and takes the answer for a sign that this node keeps the repository closed.
+                self.access_control()?.confirm_withdrawals().await?;
                 serde_json::to_vec(&self.programs_in(&repos).await?)
             }
             StatusRequest { usage: Some(sheet), .. } => {

@@ -26,7 +26,7 @@ fn failed(error: anyhow::Error) -> Error {
 impl RunningNode {
     /// Keeps the rows that are not stored yet in the data directory.
     pub async fn spool_usage(&self) -> Result<()> {
-        let (sheet, data) = (self.load_watch()?.record.unsaved(), self.data.clone());
+        let (sheet, data) = (self.access_control()?.record.unsaved(), self.data.clone());
         let write = move || {
             let path = data.unsaved_usage();
             if sheet.is_empty() {
@@ -40,12 +40,12 @@ impl RunningNode {
     /// Takes over what the last process has spooled.
     pub fn resume_usage(&self) -> Result<()> {
         let spooled = json_file::read_or_discard(&self.data.unsaved_usage()).map_err(failed)?;
-        spooled.map_or(Ok(()), |sheet| self.load_watch()?.record.resume(sheet))
+        spooled.map_or(Ok(()), |sheet| self.access_control()?.record.resume(sheet))
     }
 
     /// Light members leave this to a replica, which stores the rows of many of them at once.
     pub async fn save_usage(&self) -> Result<()> {
-        let record = &self.load_watch()?.record;
+        let record = &self.access_control()?.record;
         if self.may_change_cache() && !self.metadata.is_light() {
             return record.save().await;
         }
@@ -69,7 +69,7 @@ impl RunningNode {
 
     /// Before this node stops or leaves.
     pub async fn save_last_usage(&self) {
-        let Ok(watch) = self.load_watch() else { return };
+        let Ok(watch) = self.access_control() else { return };
         let save = async {
             let _unsorted = self.clock.within(ASK_TIMEOUT, watch.record.sort()).await;
             watch.record.collect(true)?;
@@ -88,7 +88,7 @@ impl RunningNode {
 
     pub(super) async fn save_usage_of(&self, from: NodeId, sheet: UsageSheet) -> Result<bool> {
         self.authorized_writer()?;
-        self.load_watch()?
+        self.access_control()?
             .record
             .save_for_other(self.limited_to(from, &sheet.checked()?))
             .await
@@ -96,7 +96,7 @@ impl RunningNode {
     }
 
     pub(super) async fn recent_usage(&self, from: NodeId, query: &UsageQuery) -> Result<UsageSheet> {
-        let sheet = self.limited_to(from, &self.load_watch()?.record.recent(query).await);
+        let sheet = self.limited_to(from, &self.access_control()?.record.recent(query).await);
         if sheet.len() > ROWS_MAX { Err(Kind::TooLarge.into()) } else { Ok(sheet) }
     }
 
@@ -120,7 +120,7 @@ impl RunningNode {
 
     /// What this user may see of the record. `None` is anybody.
     pub async fn usage_report(&self, query: UsageQuery, user: Option<&User>) -> Result<UsageReport> {
-        let record = &self.load_watch()?.record;
+        let record = &self.access_control()?.record;
         let query = record.prepare(query, user).await?;
         let request = StatusRequest { recent_usage: Some(query.clone()), ..StatusRequest::default() };
         let (answers, silent_nodes) = self.ask_members::<UsageSheet>(&request).await?;

@@ -6,6 +6,7 @@ pub mod backups;
 pub mod drain;
 pub mod eviction;
 pub mod guard;
+pub mod last_known;
 pub mod light;
 pub mod listed;
 pub mod lost;

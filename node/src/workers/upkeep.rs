@@ -84,6 +84,8 @@ pub struct KeepUp {
     /// the caretaker, so that a change of leader does not put the work off.
     done: MonotonicTime,
     records: Records,
+    /// Whether it has looked for shared blobs, which the conversion of an earlier release has left.
+    has_unshared: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -97,7 +99,7 @@ enum Records {
 
 impl KeepUp {
     pub fn new(node: Arc<RunningNode>, caretaker: Arc<Caretaker>) -> Self {
-        Self { done: node.clock.now(), node, caretaker, records: Records::Unknown }
+        Self { done: node.clock.now(), node, caretaker, records: Records::Unknown, has_unshared: false }
     }
 
     async fn make_first_records(&mut self, upkeep: &CacheUpkeep) -> Result<()> {
@@ -136,7 +138,7 @@ impl Worker for KeepUp {
             let mut results = vec![
                 space.expire().await,
                 upkeep.clean_up(version).await,
-                node.load_watch()?.record.tidy().await,
+                node.access_control()?.record.tidy().await,
             ];
             if has_records && space.settings().await?.is_some() {
                 results.push(space.make_records().await);
@@ -149,6 +151,10 @@ impl Worker for KeepUp {
                 Err(error) if error.kind().is_transient() => tracing::debug!(%error, "make records"),
                 made => made?,
             }
+        }
+        if !self.has_unshared && self.records == Records::Made && self.caretaker.is_me().await {
+            node.authorized_writer()?.unshare_blobs().await?;
+            self.has_unshared = true;
         }
         Ok(Next::Every(CHECK_INTERVAL))
     }

@@ -40,7 +40,7 @@ impl Worker for RecordUsage {
 
     async fn step(&mut self) -> Result<Next> {
         let (node, now) = (&self.node, self.node.clock.now());
-        let record = &node.load_watch()?.record;
+        let record = &node.access_control()?.record;
         // A part that fails does not hold up the others.
         let mut outcome = node.clock.within(STEP_TIMEOUT, record.sort()).await.unwrap_or(Ok(()));
         let is_hurried = std::mem::take(&mut self.is_hurried);

@@ -26,7 +26,7 @@ enum By {
 #[derive(Debug, Args)]
 #[command(
     after_help = "Covers loads by name, by path and offline, on all nodes. You see your own loads; root and curators \
-    see all. A job has the ID that Slurm, PBS or LSF has given it, or the name in HFCACHE_JOB. Otherwise it is a command of a \
+    see all. A job has the names that Slurm, PBS or LSF shows for it, or the name in HFCACHE_JOB. Otherwise it is a command of a \
     shell.\n\n\
     EXAMPLES:\n  \
     hfcache usage --since 30d\n  \
@@ -44,7 +44,7 @@ pub struct UsageCommand {
     /// Only this user, by name or ID
     #[arg(long)]
     user: Option<String>,
-    /// Only this job
+    /// Only this job, or all tasks of this array
     #[arg(long)]
     job: Option<String>,
     /// From this time on: 2027-01-01, or how long ago: 30d
@@ -143,6 +143,14 @@ impl UsageCommand {
             note(&format!(
                 "a commit of {repo} is left out, because it was removed before the node could name it"
             ));
+        }
+        for name in report.moved_names() {
+            note(&escape(&format!(
+                "{name} has meant several commits, and gets the first; if the name of the job was used again, choose one run with --since"
+            )));
+        }
+        if report.omitted > 0 {
+            bail!("the job has loaded too many commits for one lock file; name some repositories");
         }
         let lock = report.lock_file();
         if lock.lines().is_empty() {

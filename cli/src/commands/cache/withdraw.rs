@@ -8,6 +8,9 @@ use hfcache_node::handlers::cache::withdraw::{
 };
 use hfcache_node::units::list;
 
+/// Most files that the text names.
+const PATHS_SHOWN: usize = 20;
+
 #[derive(Debug, Args)]
 #[command(
     after_help = "Within seconds, nobody can open the repository on any node, whatever pins or local copies it has. \
@@ -28,7 +31,7 @@ pub struct WithdrawCommand {
     /// Open it again
     #[arg(long, group = "action", requires = "repo")]
     undo: bool,
-    /// Leave these files open in other repositories, such as a copy of its base model; can be repeated
+    /// Leave these files open in other repositories, such as a copy of its base model; can be repeated, and holds until --undo
     #[arg(long, value_name = "PATTERN", requires = "reason")]
     exclude: Vec<String>,
     /// Only show what would be closed, and who has used it
@@ -75,16 +78,26 @@ fn describe(outcome: &WithdrawOutcome) -> String {
         return format!("{repo} {is} open again, unless another withdrawal has the same weights.");
     }
     let mut lines = vec![format!("{repo} {is} withdrawn.")];
+    if !outcome.other_names.is_empty() {
+        lines.push(format!("The Hub has renamed it, so that includes {}.", list(&outcome.other_names)));
+    }
     if !outcome.cached {
         lines.push("It is not in the cache; check its name, unless you only want to keep it out.".into());
     }
     lines.push(match outcome.closed_files {
         0 => "Only its name is closed, because no weights of it are known, or all are excluded.".into(),
         files => format!(
-            "The content of {} {is} closed under all other names, too.",
+            "The content of {} {is} closed in all other repositories, too:",
             count(files, "file", "files")
         ),
     });
+    lines.extend(outcome.closed_paths.iter().take(PATHS_SHOWN).map(|path| format!("  {}", escape(path))));
+    if outcome.closed_paths.len() > PATHS_SHOWN {
+        lines.push("  and more, which --json lists".into());
+    }
+    if !outcome.excluded.is_empty() {
+        lines.push(format!("These files stay open there: {}.", escape(&list(&outcome.excluded))));
+    }
     if !same_weights.is_empty() {
         lines.push(format!(
             "That also affects {}. With --exclude, a file stays open there.",
@@ -95,7 +108,10 @@ fn describe(outcome: &WithdrawOutcome) -> String {
         None => "\nThe record of use cannot tell who has loaded it; see `hfcache usage`.".into(),
         Some(users) if users.is_empty() => "\nThe record has nobody who has loaded it.".into(),
         Some(users) => {
-            let repos = Vec::from_iter([repo].into_iter().chain(same_weights).map(String::as_str)).join(" ");
+            let repos = Vec::from_iter(
+                [repo].into_iter().chain(&outcome.other_names).chain(same_weights).map(String::as_str),
+            )
+            .join(" ");
             format!(
                 "\nThese users have loaded it; `hfcache usage {repos} --by job` lists their jobs:\n{}",
                 users_table(users)

@@ -1,15 +1,24 @@
-//! Adds a lock file to the environment of a managed cache. The node reads it from each process that opens a file.
+//! Adds a lock file to the environment of a managed cache. The path of the cache then names it, so whoever has a
+//! job's cache has its lock.
 
 use super::{Shell, Variable, set};
-use crate::parse::{inherited_lock, read_lock};
-use anyhow::{Result, bail};
-use hfcache_base::seam::views::{LOCK_OBSTACLE, view_name};
-use hfcache_hub::{HUB, LockFile, locked_url};
-use hfcache_node::mount::shell_mark::ShellMark;
-use std::path::Path;
+use crate::client::user_dirs;
+use crate::commands::prelude::*;
+use crate::parse::{SLURM_LOCK, inherited_lock, lock_directory, lock_in_variable, lock_of_cache, read_lock};
+use hfcache_base::seam::views::{ASSETS, CacheView, LOCK_OBSTACLE};
+use hfcache_hub::{HUB, LockFile, LockLine, RepoId, RepoKind, locked_url};
+use hfcache_node::mount::loaders::SHELL_DESCRIPTORS;
+use hfcache_node::units::list;
+use std::fs;
 
-pub(super) fn chosen(file: Option<&Path>) -> Result<Option<LockFile>> {
-    let lock = file.map(read_lock).transpose()?.or_else(inherited_lock);
+/// With `is_asked`, a user has called the command, and ends their lock by unsetting its variable first.
+pub(super) fn chosen(file: Option<&Path>, is_asked: bool) -> Result<Option<LockFile>> {
+    let is_ended = is_asked && lock_in_variable(LockFile::VARIABLE).is_none() && lock_of_cache().is_some();
+    let lock = match file {
+        Some(file) => Some(read_lock(file)?),
+        None if is_ended => None,
+        None => inherited_lock(),
+    };
     if lock.as_ref().is_some_and(|lock| lock.lines().is_empty()) {
         bail!(
             "an earlier `hfcache env --lock` has failed; repeat it, or run `unset {}` to go on without",
@@ -19,16 +28,40 @@ pub(super) fn chosen(file: Option<&Path>) -> Result<Option<LockFile>> {
     Ok(lock)
 }
 
+/// The view of this user that follows a lock file. It exists once all nodes are upgraded.
+fn view_of(lock: &LockFile, mount: &Path) -> Option<PathBuf> {
+    let view = CacheView { owner: user_dirs::uid_in(mount), lock: Some(lock.id()) };
+    Some(mount.join(HUB).join(view.name())).filter(|path| path.is_dir())
+}
+
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
+}
+
+fn variables(lock: &LockFile) -> Vec<Variable> {
+    let mut all = vec![set(LockFile::VARIABLE, lock.to_variable())];
+    if std::env::var_os("SLURM_JOB_ID").is_some() || lock_in_variable(SLURM_LOCK).is_some() {
+        all.push(set(SLURM_LOCK, lock.to_variable()));
+    }
+    all
+}
+
 /// Keeps a job that ignores a failure from loading anything.
-pub(super) fn refuse_all() -> [Variable; 2] {
-    [
-        set(LockFile::VARIABLE, LockFile::default().to_variable()),
-        set("HF_ENDPOINT", "http://127.0.0.1:0/the-lock-has-failed"),
-    ]
+pub(super) fn refuse_all(mount: &Path) -> Vec<Variable> {
+    let lock = &LockFile::default();
+    let mut all = variables(lock);
+    all.push(set("HF_ENDPOINT", "http://127.0.0.1:0/the-lock-has-failed"));
+    all.extend(view_of(lock, mount).map(|view| set("HF_HUB_CACHE", text(&view))));
+    all
+}
+
+/// Removes what is left of a lock that has ended.
+pub(super) fn ended() -> Vec<Variable> {
+    if inherited_lock().is_none() { Vec::new() } else { vec![(LockFile::VARIABLE, None), (SLURM_LOCK, None)] }
 }
 
 /// Why the node could not follow a lock file. To answer that, it looks at the environment of this process.
-fn obstacle(mount: &Path) -> Option<String> {
+pub(super) fn obstacle(mount: &Path) -> Option<String> {
     let mut text = [0; 1_024];
     match rustix::fs::getxattr(mount, LOCK_OBSTACLE, &mut text) {
         Ok(0) => None,
@@ -37,44 +70,109 @@ fn obstacle(mount: &Path) -> Option<String> {
     }
 }
 
-/// The node cannot see what a shell has exported. So the shell runs this after that, which calls [`mark_shell`].
-pub(super) fn marking_command(shell: Shell, mount: &Path) -> Option<String> {
-    let silent = match shell {
-        Shell::Bash | Shell::Fish => ">/dev/null 2>&1",
-        Shell::Csh => ">&/dev/null",
-        Shell::Tcl | Shell::Slurm => return None,
-    };
-    let [program, mount] =
-        [&std::env::current_exe().ok()?, mount].map(|path| shell.quote(&path.to_string_lossy()));
-    Some(format!("{program} env --mark-shell {mount} {silent} || true;"))
-}
-
-pub(super) fn mark_shell(mount: &Path) -> Result<()> {
-    let lock = inherited_lock();
-    ShellMark::put_on_parent(lock.as_ref())?;
-    // The mark only has a hash, so the node has to see the lock file itself. A failed one needs no node.
-    match lock.filter(|lock| !lock.lines().is_empty()).and_then(|_| obstacle(mount)) {
-        Some(obstacle) => bail!("{obstacle}"),
-        None => Ok(()),
+/// The node cannot see what a shell has exported, but it sees what that has open. This command lets the shell hold
+/// its cache open if that is locked, and close an earlier one otherwise.
+pub(super) fn holding_command(shell: Shell, cache: &Path) -> Option<String> {
+    // This process has the descriptors of its shell.
+    let open = |number: &u8| fs::read_link(format!("/proc/self/fd/{number}")).ok();
+    let is_locked = |path: &Path| CacheView::at(path).is_some_and(|view| view.lock.is_some());
+    let held = SHELL_DESCRIPTORS.rev().find(|number| open(number).is_some_and(|path| is_locked(&path)));
+    if shell != Shell::Bash {
+        return None;
     }
+    if !is_locked(cache) {
+        return held.map(|number| format!("exec {number}<&-;"));
+    }
+    // Scripts usually take 3, 4 or 9 for themselves.
+    let number = held.or_else(|| [7, 6, 8, 5].into_iter().find(|number| open(number).is_none()))?;
+    Some(format!("exec {number}<{};", shell.quote(&text(cache))))
 }
 
-/// The cache keeps its path, because `datasets` would prepare its data again under another one.
+/// Lets all nodes find a lock file by its digest.
+fn store(lock: &LockFile, mount: &Path) -> Result<()> {
+    let dir = lock_directory(mount, user_dirs::uid_in(mount));
+    let (path, content) = (dir.join(lock.id().to_string()), lock.to_variable());
+    let is_stored = || fs::read(&path).is_ok_and(|stored| stored == content.as_bytes());
+    if is_stored() {
+        return Ok(());
+    }
+    user_dirs::directory(mount, ASSETS, None)?;
+    let draft = path.with_extension(std::process::id().to_string());
+    let stored = fs::create_dir_all(&dir)
+        .and_then(|()| fs::write(&draft, &content))
+        .and_then(|()| fs::rename(&draft, &path));
+    // A task on another machine may have taken the same draft.
+    if is_stored() { Ok(()) } else { stored.with_context(|| format!("write {}", path.display())) }
+}
+
+/// Where `datasets` prepares its data if nothing else is set.
+fn usual_datasets() -> PathBuf {
+    let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let caches =
+        || variable("XDG_CACHE_HOME").unwrap_or_else(|| variable("HOME").unwrap_or_default().join(".cache"));
+    variable("HF_HOME").unwrap_or_else(|| caches().join("huggingface")).join("datasets")
+}
+
 pub(super) fn apply(lock: &LockFile, mount: &Path, all: &mut Vec<Variable>) -> Result<()> {
     if let Some(obstacle) = obstacle(mount) {
         bail!("{obstacle}");
     }
+    let view = view_of(lock, mount).unwrap_or_else(|| {
+        note(
+            "until all nodes are upgraded, the lock only holds for programs that start with these variables",
+        );
+        mount.join(HUB).join(CacheView { owner: user_dirs::uid_in(mount), lock: None }.name())
+    });
+    let can_write = all.iter().any(|(name, value)| *name == "HF_ASSETS_CACHE" && value.is_some());
+    let stored =
+        if can_write { store(lock, mount) } else { Err(anyhow::anyhow!("the mount takes no files")) };
+    if let Err(error) = stored {
+        note(&escape(&format!(
+            "the lock file is not stored, so workers on other machines fail unless they start with {}: {error:#}",
+            LockFile::VARIABLE
+        )));
+    }
     for (name, value) in all.iter_mut() {
         match (*name, value) {
             ("HF_ENDPOINT", Some(url)) => *url = locked_url(url, lock),
-            // Only a view can show a program its own refs, so root gets one, too.
-            ("HF_HUB_CACHE", Some(cache)) if Path::new(cache) == mount.join(HUB) => {
-                *cache = mount.join(HUB).join(view_name(0)).to_string_lossy().into_owned();
+            ("HF_HUB_CACHE", cache) => *cache = Some(text(&view)),
+            // The library would reuse what it has prepared from any other commit.
+            ("HF_DATASETS_CACHE", dir) => {
+                let top = dir.take().map_or_else(usual_datasets, PathBuf::from);
+                *dir = Some(text(&top.join(format!("lock-{}", lock.id()))));
             }
             _ => {}
         }
     }
+    all.extend(variables(lock));
     // Otherwise `setproctitle`, as in vLLM and Ray, would overwrite the environment that the node reads.
-    all.extend([set(LockFile::VARIABLE, lock.to_variable()), set("SPT_NOENV", "1")]);
+    all.push(set("SPT_NOENV", "1"));
     Ok(())
+}
+
+/// Warns of lines that probably do not name what their author has meant.
+pub(super) fn check_lines(lock: &LockFile, mount: &Path) {
+    let directory = |id: &RepoId| mount.join(HUB).join(id.directory());
+    let mut unknown = Vec::new();
+    for LockLine { name, commit } in lock.lines() {
+        let has_commit = |id: &RepoId| directory(id).join("snapshots").join(commit).exists();
+        let mut others = RepoKind::ALL.into_iter().map(|kind| RepoId { kind, name: name.id.name.clone() });
+        if has_commit(&name.id) {
+            continue;
+        } else if let Some(meant) = others.find(has_commit) {
+            note(&format!(
+                "the line for {} locks nothing: its commit is one of {meant}, so use that name",
+                name.id
+            ));
+        } else if lock.allows_others() && !directory(&name.id).exists() {
+            unknown.push(name.id.to_string());
+        }
+    }
+    unknown.dedup();
+    if !unknown.is_empty() {
+        note(&format!(
+            "the cache does not have {}. With `allow others`, a wrong name locks nothing; `hfcache pull --lock` checks the names",
+            list(&unknown)
+        ));
+    }
 }

@@ -4,7 +4,7 @@ use super::{Variable, set};
 use crate::client::user_dirs;
 use crate::commands::prelude::*;
 use hfcache_base::InodeId;
-use hfcache_base::seam::views::{ENDPOINT, view_name};
+use hfcache_base::seam::views::{CacheView, ENDPOINT};
 use hfcache_hub::{HUB, mounted_url};
 use hfcache_node::data::DataDir;
 use hfcache_node::data::registry::RegisteredNode;
@@ -76,7 +76,7 @@ pub(super) fn variables(
 /// The user's view of the cache, unless the cluster has none yet. Root works in the cache itself.
 fn cache(mount: &Path) -> PathBuf {
     let uid = user_dirs::uid_in(mount);
-    let view = mount.join(HUB).join(view_name(uid));
+    let view = mount.join(HUB).join(CacheView { owner: uid, lock: None }.name());
     // An older node does not tell a user in a container their number, and then this view is not theirs.
     let is_own = |about: Metadata| {
         about.ino() >= InodeId::FIRST_UNSTORED.0 && access(&view, Access::WRITE_OK) != Err(Errno::ACCESS)

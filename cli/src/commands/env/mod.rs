@@ -24,7 +24,7 @@ use hfcache_node::data::registry::{self, RegisteredNode};
 use hfcache_node::handlers::diagnose::status::HasMajority;
 use hfcache_node::handlers::space::share::{DERIVED, JIT};
 use hfcache_node::intercept::system::TrustStore;
-use hfcache_node::mount::shell_mark::ShellMark;
+use hfcache_node::mount::loaders::JOB_VARIABLE;
 use reqwest::Url;
 use std::ffi::OsString;
 use std::fs::DirEntry;
@@ -95,7 +95,7 @@ pub struct Env {
     /// Let each name mean its commit in this lock file, and refuse other models; see `hfcache usage`
     #[arg(long, value_name = "FILE", conflicts_with_all = ["module", "slurm", "python"])]
     lock: Option<PathBuf>,
-    /// The last line of the output for a lock file calls this
+    /// Does nothing. The output of release 0.4.0 calls it
     #[arg(long, value_name = "MOUNT", hide = true)]
     mark_shell: Option<PathBuf>,
     /// Print HF_ENDPOINT instead: clients then get cached files from the node over HTTP, and keep copies
@@ -124,11 +124,12 @@ const NOWHERE: &str = "/dev/null/hfcache-is-not-running";
 
 impl Env {
     pub fn run(self) -> Result<u8> {
-        if let Some(mount) = &self.mark_shell {
-            return lock::mark_shell(mount).map(|()| 0);
+        if self.mark_shell.is_some() {
+            return Ok(0);
         }
         if self.endpoint && self.lock.is_some() {
-            return self.refuse_endpoint(lock::refuse_all().into());
+            return self
+                .refuse_endpoint(lock::refuse_all(&self.find_mount().unwrap_or_else(|_| NOWHERE.into())));
         }
         if self.endpoint {
             return self.print_endpoint();
@@ -156,7 +157,9 @@ impl Env {
             },
         };
         if failure.is_some() && self.lock.is_some() {
-            all.extend(lock::refuse_all());
+            let refusal = lock::refuse_all(mount);
+            all.retain(|(name, _)| refusal.iter().all(|(other, _)| other != name));
+            all.extend(refusal);
         }
         if self.apptainer {
             let before = std::env::var(files::APPTAINER).ok();
@@ -205,13 +208,23 @@ impl Env {
 
     /// For a mount that works.
     fn variables(&self, mount: &Path) -> Result<Vec<Variable>> {
-        let lock = lock::chosen(self.lock.as_deref())?;
+        let is_asked = self.shell != Shell::Slurm;
+        let lock = lock::chosen(self.lock.as_deref(), is_asked)?;
         let mut all = self.unlocked_variables(mount)?;
-        let Some(lock) = lock else { return Ok(all) };
+        let Some(lock) = lock else {
+            if [JOB_VARIABLE, "SLURM_JOB_ID"].iter().any(|name| std::env::var_os(name).is_some()) {
+                // The node then knows the name of this job, also for programs that hide their variables.
+                lock::obstacle(mount);
+            }
+            all.extend(lock::ended());
+            return Ok(all);
+        };
         if !is_managed(mount)? {
             bail!("a lock file needs a managed cache; see `hfcache managed on`");
         }
-        if self.lock.is_none() && self.shell != Shell::Slurm {
+        if self.lock.is_some() {
+            lock::check_lines(&lock, mount);
+        } else if is_asked {
             note(&format!(
                 "the lock file in {0} still holds; to end it, run `unset {0}` and then this again",
                 LockFile::VARIABLE
@@ -271,7 +284,15 @@ impl Env {
         }
         let mut variables =
             Vec::from_iter(variables.into_iter().map(|(name, value)| (name.to_owned(), value)));
-        if self.apptainer || matches!(self.shell, Shell::Tcl) {
+        let cache =
+            variables.iter().find(|(name, _)| name == "HF_HUB_CACHE").and_then(|(_, cache)| cache.clone());
+        // Containers would otherwise get the variables of an earlier call, or of the site.
+        let has_containers = cache.is_some()
+            && std::env::var_os(files::for_apptainer("HF_HUB_CACHE")).is_some_and(|theirs| {
+                let is_ours = |top: &Path| Path::new(&theirs).starts_with(top);
+                is_ours(NOWHERE.as_ref()) || self.find_mount().is_ok_and(|mount| is_ours(&mount))
+            });
+        if self.apptainer || has_containers || matches!(self.shell, Shell::Tcl) {
             let passed = variables.iter().filter(|(name, _)| name != files::APPTAINER);
             let passed =
                 Vec::from_iter(passed.map(|(name, value)| (files::for_apptainer(name), value.clone())));
@@ -285,9 +306,9 @@ impl Env {
             for (name, value) in &variables {
                 print(line(self.shell, name, value.as_deref()))?;
             }
-            if self.lock.is_some() || ShellMark::inherited().is_some() {
-                let mount = self.find_mount().unwrap_or_else(|_| NOWHERE.into());
-                lock::marking_command(self.shell, &mount).map_or(Ok(()), print)?;
+            // A failure must not end the lock of a shell.
+            if let Some(cache) = cache.filter(|_| failure.is_none() || self.lock.is_some()) {
+                lock::holding_command(self.shell, cache.as_ref()).map_or(Ok(()), print)?;
             }
             if failure.is_some() && self.shell != Shell::Tcl {
                 // `eval` does not see our exit status.

@@ -174,7 +174,7 @@ impl Absence<'_> {
         let path = id.blob_path(&format!("{etag}{EVICTED}"));
         store.mark(&path).await?;
         if let Some(keeper) = store.find(&path).await?.filter(|keeper| keeper.size == 0) {
-            store.open(blob).await?.move_to(keeper.ino).await?;
+            store.open_readable(blob).await?.move_to(keeper.ino).await?;
         }
         store.remove(&path).await.map(drop)
     }

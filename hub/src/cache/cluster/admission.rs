@@ -1,9 +1,9 @@
 //! Whom the upstream Hub has let into a closed download. Its answers may suspend a reader, but they end no pin,
 //! and lock nobody out of what only the cluster still has.
 
-use crate::layout::paths::BLOBS;
 use super::store::Store;
 use crate::cache::io::Locked;
+use crate::layout::paths::BLOBS;
 use crate::layout::repo_id::RepoId;
 use crate::rules::readers::{GATED_UPSTREAM, Readers};
 use hfcache_base::access::{READ, is_private};

@@ -5,6 +5,7 @@ use super::content::Content;
 use super::draft::Draft;
 use super::entries::if_found;
 use super::index::repo_of_blobs;
+use super::permits::StorePermit;
 use super::store::Store;
 use crate::layout::paths::BLOBS;
 use crate::layout::repo_id::RepoId;
@@ -35,17 +36,18 @@ impl Store {
 
 impl BlobStore<'_> {
     /// Makes a draft, whose hash the caller has checked, a blob of a repository.
-    pub(crate) async fn keep_blob(self, draft: Draft, repo: &RepoId, etag: &str) -> Result<()> {
-        if draft.len() >= SHARED_MIN && self.copy_sound_duplicate(repo, etag, draft.len()).await? {
+    pub(crate) async fn keep_blob(self, draft: Draft, permit: &StorePermit) -> Result<()> {
+        if draft.len() >= SHARED_MIN && self.copy_sound_duplicate(permit, draft.len()).await? {
             draft.remove();
             return Ok(());
         }
-        self.publish_blob(draft, repo, etag).await
+        self.publish_blob(draft, permit).await
     }
 
     /// An absent blob keeps its inode, because programs and folders refer to that.
-    pub(crate) async fn publish_blob(self, draft: Draft, repo: &RepoId, etag: &str) -> Result<()> {
+    pub(crate) async fn publish_blob(self, draft: Draft, permit: &StorePermit) -> Result<()> {
         let (store, files) = (self.store, &self.store.files);
+        let (repo, etag) = permit.blob();
         draft.save().await?;
         let blobs = store.dir(&repo.path(BLOBS)).await?;
         let (ino, len) = (draft.content().ino(), draft.len());
@@ -70,34 +72,34 @@ impl BlobStore<'_> {
     }
 
     /// Stores blobs, whose hashes the caller has checked, unless the repository has them.
-    pub(crate) async fn put_blobs(self, repo: &RepoId, blobs: &[(String, Vec<u8>)]) -> Result<()> {
-        try_join_all(blobs.iter().map(|(etag, content)| self.put_blob(repo, etag, content))).await.map(drop)
+    pub(crate) async fn put_blobs(self, blobs: &[(StorePermit, Vec<u8>)]) -> Result<()> {
+        try_join_all(blobs.iter().map(|(permit, content)| self.put_blob(permit, content))).await.map(drop)
     }
 
-    async fn put_blob(self, repo: &RepoId, etag: &str, content: &[u8]) -> Result<()> {
+    async fn put_blob(self, permit: &StorePermit, content: &[u8]) -> Result<()> {
+        let (repo, etag) = permit.blob();
         if self.store.repo(repo).blob(etag).await?.is_some() {
             return Ok(());
         }
         let mut draft = self.store.draft(&self.store.dir(&repo.path(BLOBS)).await?, etag).await?;
         draft.append(content).await?;
-        self.keep_blob(draft, repo, etag).await
+        self.keep_blob(draft, permit).await
     }
 
     /// Takes a blob from another repository that `reader` may read. Returns whether there was one.
     pub(crate) async fn copy_duplicate(
         self,
         reader: &Store,
-        repo: &RepoId,
-        etag: &str,
+        permit: &StorePermit,
         size: u64,
     ) -> Result<bool> {
-        self.copy_from(reader, repo, etag, size, false).await
+        self.copy_from(reader, permit, size, false).await
     }
 
     /// Like [`Self::copy_duplicate`], for whoever has or had the content: they learn nothing from a repository
     /// that they may not read, and must not get bytes that are lost.
-    pub(crate) async fn copy_sound_duplicate(self, repo: &RepoId, etag: &str, size: u64) -> Result<bool> {
-        self.copy_from(&self.store.as_root(), repo, etag, size, true).await
+    pub(crate) async fn copy_sound_duplicate(self, permit: &StorePermit, size: u64) -> Result<bool> {
+        self.copy_from(&self.store.as_root(), permit, size, true).await
     }
 
     /// Whether a file can be read from the disks of the cluster, whatever copies this node has.
@@ -115,16 +117,16 @@ impl BlobStore<'_> {
     async fn copy_from(
         self,
         reader: &Store,
-        repo: &RepoId,
-        etag: &str,
+        permit: &StorePermit,
         size: u64,
         must_be_sound: bool,
     ) -> Result<bool> {
+        let (repo, etag) = permit.blob();
         let Some(content) = reader.blobs().find_duplicate(etag, size, must_be_sound).await? else {
             return Ok(false);
         };
         let copy = self.store.copy(&content, size, repo, etag).await?;
-        self.publish_blob(copy, repo, etag).await.map(|()| true)
+        self.publish_blob(copy, permit).await.map(|()| true)
     }
 
     /// Opens a stored blob with this name in any repository that the user may read. The size counts, too: the
@@ -144,7 +146,7 @@ impl BlobStore<'_> {
             for id in repos {
                 // Others may be removed meanwhile, or be restricted further down.
                 let Ok(Some(duplicate)) = self.duplicate_in(&id, etag).await else { continue };
-                let Ok(content) = self.store.open(&duplicate).await else { continue };
+                let Ok(content) = self.store.open_readable(&duplicate).await else { continue };
                 if duplicate.size == size
                     && self.store.files.has_hash(&duplicate, etag).await.is_ok_and(|is_right| is_right)
                     && (!must_be_sound || self.has_all_shards(&duplicate).await)

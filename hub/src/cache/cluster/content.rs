@@ -1,6 +1,7 @@
 //! Reads and writes open files.
 
 use super::node_files::{NodeFiles, OpenHandle};
+use super::permits::ReadPermit;
 use bytes::Bytes;
 use hfcache_base::access::{NOBODY, User};
 use hfcache_base::meta::Attr;
@@ -19,17 +20,22 @@ pub(crate) struct Content {
 }
 
 impl Content {
-    pub(crate) async fn open(files: &Arc<NodeFiles>, ino: InodeId) -> Result<Self> {
+    pub(super) async fn open(files: &Arc<NodeFiles>, ino: InodeId) -> Result<Self> {
         Ok(Self::new(files, files.open(Caller::default(), ino).await?))
     }
 
-    /// Like [`Content::open`], and counts what is read as traffic of this user.
-    pub(crate) async fn open_for(files: &Arc<NodeFiles>, user: Option<&User>, ino: InodeId) -> Result<Self> {
+    /// What is read counts as traffic of this user.
+    pub(crate) async fn open_for(
+        files: &Arc<NodeFiles>,
+        user: Option<&User>,
+        ino: InodeId,
+        _: ReadPermit,
+    ) -> Result<Self> {
         let caller = Caller { uid: user.map_or(NOBODY, |user| user.uid), ..Caller::default() };
         Ok(Self::new(files, files.open(caller, ino).await?))
     }
 
-    pub(crate) fn new(files: &Arc<NodeFiles>, handle: Arc<OpenHandle>) -> Self {
+    pub(super) fn new(files: &Arc<NodeFiles>, handle: Arc<OpenHandle>) -> Self {
         Self { files: Arc::clone(files), handle }
     }
 

@@ -188,7 +188,7 @@ impl CacheIo for Store {
         // Branches are replaced while they are read, so the name may have another file by then.
         for _ in 0..3 {
             let Some(file) = self.regular(path).await? else { break };
-            if let Some(content) = if_found(self.open(&file).await)? {
+            if let Some(content) = if_found(self.open_readable(&file).await)? {
                 return content.read_all(max).await.map(Some);
             }
         }

@@ -2,13 +2,13 @@
 //! from names in any letter case, and from hashes, back to directories. See ADR 0027.
 
 pub(crate) mod backups;
-pub(crate) mod catalogue;
+mod cards;
 pub(crate) mod repo_view;
 pub(crate) mod summaries;
 
 use super::entries::if_found;
 use super::store::Store;
-use crate::cache::io::{BlobUsers, CacheIndex, Stat};
+use crate::cache::io::{BlobUsers, CacheIndex, CacheIo, Stat};
 use crate::layout::paths::{BLOBS, REFS, SNAPSHOTS, TREES, blob_of_link};
 use crate::layout::record::{Audience, CommitRecord, HubAnswer, Offer};
 use crate::layout::repo_id::RepoId;
@@ -67,6 +67,18 @@ fn commit_above(view: &dyn MetaView, snapshots: InodeId, mut dir: InodeId) -> Re
         dir = parent;
     }
     Ok(None)
+}
+
+/// Sorted.
+pub(crate) async fn aliases_of(store: &Store, id: &RepoId) -> Result<Vec<RepoId>> {
+    let (hub, target) = (store.dir("").await?.ino, id.directory());
+    Ok(match store.files.view(move |view| view.links_named(hub, target.as_bytes())).await? {
+        Some(names) => names.iter().filter_map(|name| RepoId::from_directory(name)).collect(),
+        None => {
+            let all = <dyn CacheIo>::aliases(store).await?.into_iter();
+            all.filter(|(_, of)| of == id).map(|(alias, _)| alias).collect()
+        }
+    })
 }
 
 /// The repository of which a directory is `blobs`.

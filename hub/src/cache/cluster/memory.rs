@@ -13,7 +13,6 @@ use crate::rules::entry::Rules;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use hfcache_base::meta::{Attr, Timestamp};
-use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{InodeId, Kind, Result};
 use parking_lot::Mutex;
 use programs::OpenFiles;
@@ -28,7 +27,7 @@ const ASKERS_MAX: usize = 10_000;
 const DOWNLOADS_MAX: usize = 10_000;
 
 /// Size and time also show changes that are not saved yet.
-pub(super) type Version = (InodeId, u64, u64, Timestamp);
+pub(crate) type Version = (InodeId, u64, u64, Timestamp);
 type HashKey = (InodeId, u64, Timestamp, HashKind);
 type Hashing = BoxFuture<'static, Result<Deserved, Kind>>;
 
@@ -51,7 +50,7 @@ pub(super) fn is_same_content(now: &Attr, earlier: &Attr) -> bool {
     now.has_content_of(earlier) || is_untouched && is_sealed(now) && is_sealed(earlier)
 }
 
-pub(super) const fn version(file: &Attr) -> Version {
+pub(crate) const fn version(file: &Attr) -> Version {
     (file.ino, file.data_version, file.size, file.mtime)
 }
 
@@ -61,8 +60,9 @@ pub(crate) struct Memory {
     pub(super) hashes: Hashes,
     pub(super) askers: Askers,
     pub(super) settings: LastSettings,
-    pub(super) rules: LastRules,
-    pub(super) withdrawn: LastWithdrawn,
+    pub(crate) rules: LastRules,
+    /// `None` until this node has read them.
+    pub(crate) withdrawn: Mutex<Option<KnownWithdrawals>>,
     pub(crate) downloaded: DownloadedBytes,
     pub(crate) open: OpenFiles,
 }
@@ -71,7 +71,7 @@ pub(crate) struct Memory {
 pub(crate) struct LastRules(Mutex<Option<(SiteRules, Arc<Rules>)>>);
 
 impl LastRules {
-    pub(super) fn compile(&self, rules: SiteRules) -> Result<Arc<Rules>> {
+    pub(crate) fn compile(&self, rules: SiteRules) -> Result<Arc<Rules>> {
         if let Some((_, compiled)) = self.0.lock().as_ref().filter(|(of, _)| *of == rules) {
             return Ok(Arc::clone(compiled));
         }
@@ -81,30 +81,13 @@ impl LastRules {
     }
 }
 
-#[derive(Default)]
-pub(crate) struct LastWithdrawn {
-    /// With the version of their directory, if that exists.
-    all: Mutex<(Option<Version>, Arc<Withdrawn>)>,
-    /// When a load has last waited in vain for the newest state.
-    waited: Mutex<Option<MonotonicTime>>,
-}
-
-impl LastWithdrawn {
-    pub(super) fn get(&self) -> (Option<Version>, Arc<Withdrawn>) {
-        self.all.lock().clone()
-    }
-
-    pub(super) fn put(&self, version: Option<Version>, all: &Arc<Withdrawn>) {
-        *self.all.lock() = (version, Arc::clone(all));
-    }
-
-    pub(super) fn has_waited(&self, now: MonotonicTime, within: Duration) -> bool {
-        self.waited.lock().is_some_and(|waited| now.since(waited) < within)
-    }
-
-    pub(super) fn note_wait(&self, now: MonotonicTime) {
-        *self.waited.lock() = Some(now);
-    }
+#[derive(Clone)]
+pub(crate) struct KnownWithdrawals {
+    /// That of their directory, if it exists.
+    pub(crate) version: Option<Version>,
+    pub(crate) all: Arc<Withdrawn>,
+    /// Otherwise, they include what the node has known before an outage or a restart.
+    pub(crate) is_confirmed: bool,
 }
 
 /// What this gateway has downloaded since the record of use has last asked: by repository, commit and user.

@@ -315,10 +315,6 @@ impl NodeFiles {
         (!view.is_incomplete()).then_some(found)
     }
 
-    pub(crate) fn is_light(&self) -> bool {
-        self.files.meta().status().is_light()
-    }
-
     /// Waits until the log has what nodes have decided by themselves.
     pub(crate) async fn catch_up(&self) -> Result<()> {
         self.call(async |files| files.meta().catch_up(OPERATION_TIMEOUT).await).await

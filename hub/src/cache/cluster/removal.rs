@@ -78,7 +78,15 @@ pub(crate) struct RemovalClaim<'a> {
 
 impl<'a> RemovalRequest<'a> {
     pub(crate) fn new(id: &'a RepoId, commits: &'a BTreeSet<String>, rules: KeepRules) -> Self {
-        Self { id, commits, rules, pins: &|_| true, replacements: BTreeMap::new(), asker: None, staying: Vec::new() }
+        Self {
+            id,
+            commits,
+            rules,
+            pins: &|_| true,
+            replacements: BTreeMap::new(),
+            asker: None,
+            staying: Vec::new(),
+        }
     }
 }
 

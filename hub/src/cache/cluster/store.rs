@@ -1,10 +1,9 @@
 //! The cache as one user may read and change it: paths, directories and permissions.
 
-mod entrance;
-
 use super::content::Content;
 use super::entries::{if_found, list, require};
 use super::node_files::NodeFiles;
+use super::permits::ReadPermit;
 use crate::layout::paths::{HUB, split_last};
 use crate::layout::repo_id::RepoId;
 use hfcache_base::access::{NOBODY, READ, SEARCH, User, WRITE};
@@ -225,7 +224,11 @@ impl Store {
     }
 
     /// Opens a file for reading.
-    pub(crate) async fn open(&self, file: &Attr) -> Result<Content> {
+    pub(crate) async fn open(&self, file: &Attr, _: ReadPermit) -> Result<Content> {
+        self.open_readable(file).await
+    }
+
+    pub(super) async fn open_readable(&self, file: &Attr) -> Result<Content> {
         self.require(file, READ).await?;
         Content::open(&self.files, file.ino).await
     }

@@ -27,7 +27,7 @@ pub struct StoredRepo {
 }
 
 impl StoredRepo {
-    pub(super) fn new((id, dir): (RepoId, Attr)) -> Self {
+    pub(crate) fn new((id, dir): (RepoId, Attr)) -> Self {
         Self { id, directory: dir.ino, is_private: is_private(&dir) }
     }
 }

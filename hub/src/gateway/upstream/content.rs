@@ -2,7 +2,6 @@
 //! `Range`, because the Hub may sign an address for the range of the request only. All ranges go to that
 //! address, and do not count for the rate limit.
 
-use crate::layout::card::{README, README_MAX};
 use super::Upstream;
 use super::exchange::{header, is_web_page};
 use super::memory::Traffic;
@@ -10,6 +9,7 @@ use super::repos::file_of;
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::message::WantedFile;
 use crate::http::response::value;
+use crate::layout::card::{README, README_MAX};
 use crate::layout::etag::{ContentHash, HashKind, is_etag};
 use crate::layout::repo_id::{RepoId, RepoKind};
 use crate::layout::tree::RepoFile;

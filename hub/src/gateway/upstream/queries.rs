@@ -102,7 +102,9 @@ impl Upstream {
         let body = self.body(&mut response, LOGIN_ANSWER_MAX).await?;
         match serde_json::from_slice::<Value>(&body) {
             Ok(answer) => Ok(json!([response.status().as_u16(), answer])),
-            Err(_) if step == LoginStep::Revoke && body.is_empty() => Ok(json!([response.status().as_u16(), {}])),
+            Err(_) if step == LoginStep::Revoke && body.is_empty() => {
+                Ok(json!([response.status().as_u16(), {}]))
+            }
             Err(_) if response.status().is_success() => Err(self.wrong("an invalid response")),
             Err(_) => Err(self.error(&response)),
         }

@@ -1,6 +1,7 @@
 //! Checks what comes back from the trash into a managed cache. The trash also has what was taken away as
 //! wrong, earlier copies of a commit, and files from the time when all users could write there.
 
+use crate::access::OWN_WORK;
 use crate::cache::cluster::store::Store;
 use crate::cache::content_check::ContentCheck;
 use crate::layout::etag::is_etag;
@@ -58,7 +59,7 @@ impl RestoreCheck {
                 self.store.find(&id.blob_path(split_last(&target).1)).await?.is_some()
             }
             (Some(REFS), FileKind::File) if entry.size <= RECORD_MAX => {
-                match parse_ref(&self.store.open(entry).await?.read_all(RECORD_MAX).await?) {
+                match parse_ref(&self.store.open(entry, OWN_WORK).await?.read_all(RECORD_MAX).await?) {
                     Some(commit) => self.store.repo(&id).commit(&commit).await?.is_some(),
                     None => false,
                 }
@@ -86,7 +87,7 @@ impl RestoreCheck {
             [BLOBS, name] if name.ends_with(EVICTED) => Err(error("no absent file needs these bytes")),
             [TREES, name] => {
                 let Some(commit) = commit_of_entry(name) else { return Ok(()) };
-                let json = self.store.open(entry).await?.read_all(TREE_MAX).await?;
+                let json = self.store.open(entry, OWN_WORK).await?.read_all(TREE_MAX).await?;
                 let list = compute(move || parse_tree(&json)).await?.ok_or_else(|| error("it is damaged"))?;
                 self.store.repo(&id).content_check(commit).await?.admit_list(&list)
             }

@@ -2,6 +2,7 @@
 
 use super::check::RestoreCheck;
 use super::outcome::{LOST, NO_SPACE, RestoredRepo};
+use crate::access::OWN_WORK;
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::store::Store;
 use crate::cache::cluster::trash::TrashEntry;
@@ -67,7 +68,11 @@ impl Refill<'_> {
         let Self { store, id, .. } = *self;
         self.check.admit(&id.blob_path(etag), &entry.attr).await?;
         if !self.dry_run {
-            store.copy(&store.open(&entry.attr).await?, absent.size, id, etag).await?.fill(absent).await?;
+            store
+                .copy(&store.open(&entry.attr, OWN_WORK).await?, absent.size, id, etag)
+                .await?
+                .fill(absent)
+                .await?;
             store.files.empty_trash(vec![entry.id]).await?;
         }
         Ok(())

@@ -1,6 +1,7 @@
 //! Finds a removal in the trash. The trash has single files of all earlier states of a repository, so this
 //! works out which of them went together.
 
+use crate::access::OWN_WORK;
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::removal::{NOTE, RemovalNote};
 use crate::cache::cluster::store::Store;
@@ -59,7 +60,7 @@ pub(super) fn emptied_meanwhile() -> Error {
 pub(super) async fn is_private_download(store: &Store, removal: &Removal) -> Result<bool> {
     for commit in removal.commits.values() {
         let Some(origin) = &commit.origin else { return Ok(false) };
-        let json = async { store.open(&origin.attr).await?.read_all(RECORD_MAX).await }.await;
+        let json = async { store.open(&origin.attr, OWN_WORK).await?.read_all(RECORD_MAX).await }.await;
         let Some(json) = if_found(json)? else { return Ok(false) };
         if !Origin::parse(&json).is_some_and(|origin| origin.is_private_download()) {
             return Ok(false);

@@ -9,6 +9,7 @@ use super::refill::Refill;
 use super::trashed::{
     Removal, commit_of, emptied_meanwhile, find_removal, former_readers, is_in, is_private_download,
 };
+use crate::access::OWN_WORK;
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::removal::{LAST_REMOVAL, NOTE};
 use crate::cache::cluster::store::{CONCURRENCY, Store};
@@ -179,7 +180,7 @@ impl<'a> Undo<'a> {
             let copy = match entry.attr.kind {
                 FileKind::Symlink if is_in(path, SNAPSHOTS) => self.store.files.readlink(entry.id.ino).await,
                 FileKind::File if is_small && (is_in(path, REFS) || is_in(path, ORIGINS)) => {
-                    async { self.store.open(&entry.attr).await?.read_all(RECORD_MAX).await }.await
+                    async { self.store.open(&entry.attr, OWN_WORK).await?.read_all(RECORD_MAX).await }.await
                 }
                 _ => continue,
             };

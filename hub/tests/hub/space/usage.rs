@@ -6,7 +6,7 @@ use futures::future::try_join_all;
 use hfcache_base::seam::views::{LoadControl, Opener};
 use hfcache_base::{InodeId, Result};
 use hfcache_hub::{
-    ClientProcess, ClusterCache, LoadWatch, Loader, Loaders, UsageGrouping, UsageQuery, UsageRecord,
+    AccessControl, ClientProcess, ClusterCache, Loader, Loaders, UsageGrouping, UsageQuery, UsageRecord,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +21,7 @@ struct OneJob;
 #[async_trait]
 impl Loaders for OneJob {
     async fn of_thread(&self, _: u32, _: bool) -> Result<Loader> {
-        Ok(Loader { job: Some("4711".into()), lock: None })
+        Ok(Loader { job: Some("4711".into()), ..Loader::default() })
     }
 
     async fn of_client(&self, _: ClientProcess) -> Result<Loader> {
@@ -54,23 +54,23 @@ async fn run_job(nodes: u64) -> Result<()> {
     let meta = node.sim.world.machines[0].running().expect("it runs").meta;
     let before = meta.status().applied;
     let member = async |number: u64| {
-        let watch = LoadWatch::new(&cache, "node", Arc::new(OneJob));
+        let access = AccessControl::new(&cache, "node", Arc::new(OneJob));
         sleep(UsageRecord::SAVE_INTERVAL * number as u32 / nodes as u32).await;
         // In the last minute, the job only computes.
         for minute in 0..=MINUTES {
             for (thread, blob) in (0..RANKS).flat_map(|rank| blobs.iter().map(move |blob| (rank, *blob))) {
                 if minute < MINUTES {
-                    watch.admit(Opener { uid: 7, thread }, blob).await?;
+                    access.admit(Opener { uid: 7, thread, view: None }, blob).await?;
                 }
             }
-            watch.record.sort().await?;
+            access.record.sort().await?;
             sleep(UsageRecord::SAVE_INTERVAL).await;
-            watch.record.collect(false)?;
+            access.record.collect(false)?;
             let send = |sheet| {
                 messages.fetch_add(1, Ordering::Relaxed);
                 replica.save_for_other(sheet)
             };
-            watch.record.save_with(send).await?;
+            access.record.save_with(send).await?;
         }
         Ok::<_, hfcache_base::Error>(())
     };

@@ -13,6 +13,7 @@ use crate::mount::loaders::MachineLoaders;
 use crate::running::RunningNode;
 use crate::running::file_use::NodePrograms;
 use crate::system::RealRng;
+use crate::workers::last_known::KeepLastKnown;
 use crate::workers::usage::RecordUsage;
 use anyhow::{Context, Result};
 use futures::future::OptionFuture;
@@ -23,7 +24,7 @@ use hfcache_fuse::kernel::{Mount, MountOptions};
 use hfcache_fuse::request::FileSystem;
 use hfcache_fuse::views::{UserViews, ViewsOptions};
 use hfcache_fuse::{Server, Twins};
-use hfcache_hub::{CacheSpace, ClusterCache, GatewayClient, Hub, HubOptions, LoadWatch, PublishedCache};
+use hfcache_hub::{AccessControl, CacheSpace, ClusterCache, GatewayClient, Hub, HubOptions, PublishedCache};
 use std::sync::Arc;
 use tracing::{info, warn};
 
@@ -50,6 +51,7 @@ impl Parts {
                 OptionFuture::from(space.as_deref().map(CacheSpace::wait_for_room)).await == Some(true)
             })
         }));
+        self.work(node, KeepLastKnown::new(node.clone()));
         self.work(node, RecordUsage::new(node.clone()));
         if let Err(e) = data.create_root_secret(&RealRng::default()) {
             warn!(error = format!("{e:#}"), "the Hub endpoint cannot identify root");
@@ -107,7 +109,9 @@ impl Parts {
         let serving: Arc<dyn FileSystem> =
             if export.is_plain() { server } else { Export::new(export.clone(), server, meta.clone()) };
         let loaders = Arc::new(MachineLoaders::new(&config.name, clock.clone()));
-        let loads = Arc::clone(node.load_watch.get_or_init(|| LoadWatch::new(cache, &config.name, loaders)));
+        let loads =
+            Arc::clone(node.access_control.get_or_init(|| AccessControl::new(cache, &config.name, loaders)));
+        KeepLastKnown::resume(node)?;
         if let Err(error) = node.resume_usage() {
             warn!(%error, "read the last rows of the record of use");
         }
@@ -120,7 +124,7 @@ impl Parts {
             loads,
             groups: Arc::new(|uid| ACCOUNTS.groups(uid)),
             job_of: crate::mount::jobs::job_of,
-            is_offline: crate::mount::jobs::is_offline,
+            is_offline: crate::mount::environment::may_be_offline,
             endpoint: config.hub.mounted_url(),
             files: files.clone(),
             meta: meta.clone(),
@@ -170,7 +174,7 @@ fn connect(node: &Arc<RunningNode>, cache: &ClusterCache, export: &ExportOptions
         contact: config.hub.contact.clone(),
         pages: Some(Web::new(node.clone())),
         space: Some(Arc::clone(&space)),
-        watch: Some(Arc::clone(node.load_watch()?)),
+        access: Some(Arc::clone(node.access_control()?)),
         ..HubOptions::new(clock.clone())
     };
     Ok(hub::Cluster {

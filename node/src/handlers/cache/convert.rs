@@ -198,6 +198,7 @@ impl TurnOn {
             tracing::warn!(repo = %file.repo, commit = file.commit, path = file.path, defect = file.defect.name(), "found a wrong file");
         }
         conversion.clean(&found).await?;
+        managed_writer.unshare_blobs().await?;
         for name in DERIVED {
             let Ok(dir) = top(node, meta.read_stale().as_ref(), name) else { continue };
             if shared.contains(&dir.ino) {

@@ -208,7 +208,7 @@ impl AdminRequest for SetManaged {
             managed_writer.put_settings(&new).await?;
             tracing::info!(target: "hfcache_audit", settings = ?new, "changed the settings of the managed cache");
             if self.keep_usage_seconds.is_some() {
-                progress.during(node.load_watch()?.record.tidy()).await?;
+                progress.during(node.access_control()?.record.tidy()).await?;
             }
         }
         let mut status = ManagedStatus { dry_run: self.dry_run, ..ManagedStatus::of(node).await? };

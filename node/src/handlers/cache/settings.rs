@@ -101,7 +101,7 @@ impl Setting {
             };
             writer.put_settings(&new).await?;
             tracing::info!(target: "hfcache_audit", settings = ?new, "restored the settings of the managed cache");
-            return node.load_watch()?.record.tidy().await.map(|()| true);
+            return node.access_control()?.record.tidy().await.map(|()| true);
         }
         match node.meta.read(QUORUM_TIMEOUT, |view| self.change(view)).await {
             Err(error) if matches!(error.kind(), Kind::NotFound | Kind::NotDirectory) => return Ok(false),

@@ -6,7 +6,9 @@ use crate::running::call::StatusRequest;
 use crate::running::file_use::Program;
 use crate::units::utc;
 use hfcache_base::{InodeId, blocking};
-use hfcache_hub::{RepoId, UsageGrouping, UsageQuery, UsageRow, WithdrawOptions, Withdrawal};
+use hfcache_hub::{
+    RepoId, UsageGrouping, UsageQuery, UsageRow, WithdrawOptions, Withdrawal, WithdrawalReach,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most users, programs and other repositories in the reply, which is one line.
@@ -40,6 +42,15 @@ pub struct WithdrawOutcome {
     pub cached: bool,
     /// How many files are closed under all names.
     pub closed_files: u64,
+    /// Their paths, up to 1,000.
+    #[serde(default)]
+    pub closed_paths: Vec<String>,
+    /// The patterns for the files that stay open in other repositories.
+    #[serde(default)]
+    pub excluded: Vec<String>,
+    /// The names that the Hub has or had for it. They are withdrawn, too.
+    #[serde(default)]
+    pub other_names: Vec<String>,
     /// The other repositories that have some of them.
     pub same_weights: Vec<String>,
     /// Who has loaded any of these repositories. `null` if the record of use cannot tell.
@@ -94,25 +105,35 @@ impl Withdraw {
         let Self { repo, reason, exclude, dry_run, user } = self;
         let (writer, user) = (node.authorized_writer()?, &user.unwrap_or(User::SUPERUSER));
         let undone = reason.is_none();
-        let (withdrawal, closed_files, repos) = match reason {
-            None => (writer.reinstate(user, &repo, dry_run).await?, 0, BTreeMap::new()),
+        let WithdrawalReach { withdrawal, other_names, files, repos } = match reason {
+            None => {
+                let withdrawal = writer.reinstate(user, &repo, dry_run).await?;
+                WithdrawalReach {
+                    withdrawal,
+                    other_names: Vec::new(),
+                    files: BTreeMap::new(),
+                    repos: BTreeMap::new(),
+                }
+            }
             Some(reason) => {
                 let options =
                     WithdrawOptions { reason, contact: node.config.hub.contact.clone(), exclude, dry_run };
-                let reach =
-                    writer.withdraw(user, &repo, &options, node.gateways().await.map(Arc::as_ref)).await?;
-                (reach.withdrawal, reach.files, reach.repos)
+                writer.withdraw(user, &repo, &options, node.gateways().await.map(Arc::as_ref)).await?
             }
         };
-        let id = withdrawal.repo.clone();
-        let others =
-            BTreeSet::from_iter(repos.values().filter(|other| **other != id).take(LISTED_MAX).cloned());
+        let names: Vec<RepoId> = [withdrawal.repo.clone()].into_iter().chain(other_names.clone()).collect();
+        let others: BTreeSet<RepoId> =
+            repos.values().filter(|other| !names.contains(other)).take(LISTED_MAX).cloned().collect();
+        let paths: BTreeSet<&String> = files.values().collect();
         let mut outcome = WithdrawOutcome {
+            excluded: withdrawal.excluded.clone(),
             withdrawal: listed(node, vec![withdrawal]).await?.pop().ok_or(Kind::Internal)?,
             dry_run,
             undone,
-            cached: repos.values().any(|other| *other == id),
-            closed_files,
+            cached: repos.values().any(|other| names.contains(other)),
+            closed_files: files.len() as u64,
+            closed_paths: paths.into_iter().take(LISTED_MAX).cloned().collect(),
+            other_names: other_names.iter().map(RepoId::to_string).collect(),
             same_weights: others.iter().map(RepoId::to_string).collect(),
             users: None,
             programs: Vec::new(),
@@ -121,7 +142,7 @@ impl Withdraw {
         if undone {
             return Ok(outcome);
         }
-        let names = [id].into_iter().chain(others).collect();
+        let names = names.into_iter().chain(others).collect();
         let query =
             UsageQuery { by: UsageGrouping::User, repos: names, limit: LISTED_MAX, ..UsageQuery::default() };
         let (report, programs) =
@@ -143,6 +164,7 @@ async fn open_programs(
     repos: &BTreeMap<InodeId, RepoId>,
 ) -> Result<(Vec<OpenProgram>, Vec<String>)> {
     let dirs = Vec::from_iter(repos.keys().copied());
+    node.access_control()?.confirm_withdrawals().await?;
     let own = node.programs_in(&dirs).await?;
     let request = StatusRequest { programs_in: Some(dirs), ..StatusRequest::default() };
     let (mut answers, silent) = node.ask_members::<Vec<(InodeId, Program)>>(&request).await?;

@@ -45,7 +45,8 @@ impl Processes {
 #[async_trait]
 impl Loaders for Processes {
     async fn of_thread(&self, thread: u32, _: bool) -> Result<Loader> {
-        Ok(Loader { job: Some(thread.to_string()), lock: self.get(thread).lock })
+        let lock_file = self.get(thread).lock.map(|lock| (lock.id(), lock));
+        Ok(Loader { job: Some(thread.to_string()), lock: lock_file.as_ref().map(|(id, _)| *id), lock_file })
     }
 
     async fn of_client(&self, _: ClientProcess) -> Result<Loader> {

@@ -16,7 +16,7 @@ use hfcache_fuse::Server;
 use hfcache_fuse::export::{ExportOptions, Ids};
 use hfcache_fuse::views::{UserViews, ViewsOptions};
 use hfcache_hub::{
-    AccountNames, CacheSpace, ClusterCache, GatewayClient, GatewayService, Hub, HubOptions, LoadWatch,
+    AccessControl, AccountNames, CacheSpace, ClusterCache, GatewayClient, GatewayService, Hub, HubOptions,
     LockFile, LostFiles, ManagedWriter, Offer, PublishedCache, Replacement, RepoId, SiteRules, SpaceHost,
     SpaceOptions, UpstreamOptions, UsageRecord,
 };
@@ -38,7 +38,7 @@ pub struct Parts {
     pub gateways: Arc<GatewayClient>,
     pub space: Arc<CacheSpace>,
     pub observer: Observer,
-    watch: Arc<LoadWatch>,
+    access: Arc<AccessControl>,
 }
 
 /// Doors with files of their own. They record no use and have no gateway, so that looking changes nothing.
@@ -119,13 +119,13 @@ fn mount(
     cache: &ClusterCache,
     processes: Arc<Processes>,
     options: HubOptions,
-) -> Result<(Mount, Arc<LoadWatch>, Arc<Hub>)> {
-    let watch = LoadWatch::new(cache, "node", processes.clone());
-    let hub = Hub::new(cache, HubOptions { watch: Some(watch.clone()), ..options });
+) -> Result<(Mount, Arc<AccessControl>, Arc<Hub>)> {
+    let access = AccessControl::new(cache, "node", processes.clone());
+    let hub = Hub::new(cache, HubOptions { access: Some(access.clone()), ..options });
     let options = ViewsOptions {
         export: ExportOptions { root: InodeId::ROOT, ids: Ids::default() },
         published: Box::new(PublishedCache::new(hub.loader())),
-        loads: watch.clone(),
+        loads: access.clone(),
         groups: Arc::new(|uid| Accounts.groups(uid)),
         job_of: hfcache_fuse::views::Job::Process,
         is_offline: |_| false,
@@ -136,7 +136,7 @@ fn mount(
         handover: HandoverLog::unread(),
     };
     let views = UserViews::new(options, Server::new(files.clone(), Handle::current(), Vec::new()))?;
-    Ok((Mount::new(views, processes), watch, hub))
+    Ok((Mount::new(views, processes), access, hub))
 }
 
 impl Observer {
@@ -206,12 +206,12 @@ impl Parts {
             timeout: TIMEOUT,
             ..HubOptions::new(clock.clone())
         };
-        let (mount, watch, hub) = mount(&running, &files, &cache, processes, options)?;
+        let (mount, access, hub) = mount(&running, &files, &cache, processes, options)?;
         let parts = Arc::new(Self {
             lost: LostFiles::new(hub.loader()),
             hub,
             mount,
-            watch,
+            access,
             observer: Observer::new(&running, &clock)?,
             running,
             clock,
@@ -232,7 +232,7 @@ impl Parts {
         file: File,
     ) -> Result<Report> {
         let lock: Arc<LockFile> = Arc::new(locked.lock.text().parse().map_err(anyhow::Error::msg)?);
-        self.watch.remember(&lock);
+        self.access.remember(&lock);
         let client = Client { lock: Some(&lock), ..client };
         load(&client, &self.mount, locked.door, name, &locked.revision, file).await
     }
@@ -251,7 +251,7 @@ impl Parts {
 
     async fn work(&self, is_gateway: bool, evicts: bool) {
         let evict = || async move { if evicts { self.space.keep_level().await } else { Ok(()) } };
-        let record = &self.watch.record;
+        let record = &self.access.record;
         let save = || async move { record.collect(false).and(record.save().await) };
         tokio::join!(
             self.repeat(UsageRecord::SORT_INTERVAL, || record.sort()),

@@ -218,7 +218,7 @@ impl Why {
             return Ok(None);
         };
         let (Some(id), Ok(watch)) =
-            (RepoId::from_directory(directory).filter(|_| hub == HUB.as_bytes()), node.load_watch())
+            (RepoId::from_directory(directory).filter(|_| hub == HUB.as_bytes()), node.access_control())
         else {
             return Ok(None);
         };

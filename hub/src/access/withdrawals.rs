@@ -1,28 +1,20 @@
-//! Reads the rules and the withdrawals of the cluster, and stores withdrawals. Each is an attribute of an empty
-//! file, so that a full cache can still withdraw, and a node learns of a change from one directory.
+//! Stores withdrawals, and keeps what this node knows of them. Each is an attribute of an empty file, so that a full
+//! cache can still withdraw, and a node learns of a change from one directory.
 
-use super::Store;
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::index::repo_view::entries;
-use crate::cache::cluster::memory::{Version, version};
-use crate::cache::io::{CacheIo, random_suffix};
-use crate::layout::paths::{HUB, INCOMPLETE, NOTES, WITHDRAWN};
+use crate::cache::cluster::memory::{KnownWithdrawals, Version, version};
+use crate::cache::cluster::store::Store;
+use crate::cache::io::{CacheIo, Locked, random_suffix};
+use crate::layout::paths::{HUB, INCOMPLETE, NOTES, RepoLock, WITHDRAWN};
 use crate::layout::record::RECORD;
 use crate::layout::repo_id::RepoId;
 use crate::layout::withdrawal::{Withdrawal, Withdrawn, key_of};
-use crate::rules::entry::{Entrance, Forbidden};
 use crate::threads::compute;
 use hfcache_base::meta::Attr;
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Kind, Result};
-use serde_json::Value;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// How long a load on a light member waits for a lease, before it goes on with what the member knows.
-const LEASE_WAIT: Duration = Duration::from_secs(1);
-/// After that, loads do not wait again for so long.
-const LEASE_PAUSE: Duration = Duration::from_secs(5);
 
 /// The version of the directory, if it exists, and the attributes in it unless the reader knows that version.
 type Stored = Option<(Version, Option<Vec<Vec<u8>>>)>;
@@ -57,28 +49,6 @@ impl Store {
         Withdrawals(self.as_root())
     }
 
-    pub(crate) async fn entrance(&self) -> Result<Entrance> {
-        self.entrance_with(self.withdrawals().all().await?).await
-    }
-
-    async fn entrance_with(&self, withdrawn: Arc<Withdrawn>) -> Result<Entrance> {
-        let rules = self.policy().await?.settings().map(|settings| settings.rules).unwrap_or_default();
-        Ok(Entrance::new(self.files.memory.rules.compile(rules)?, withdrawn))
-    }
-
-    /// Fails if a name is withdrawn, or the repository that it leads to.
-    pub(crate) async fn require_open_name(
-        &self,
-        entrance: &Entrance,
-        name: &RepoId,
-    ) -> Result<Result<(), Forbidden>> {
-        let open = |name: &RepoId| entrance.require_open(name, &Value::Null);
-        Ok(match open(name) {
-            Ok(()) => open(&self.stored_name(name).await?),
-            refused => refused,
-        })
-    }
-
     /// Whether a file has withdrawn weights, whatever its name.
     pub(crate) async fn has_withdrawn_hash(&self, withdrawn: &Withdrawn, file: &Attr) -> Result<bool> {
         for (etag, _) in Vec::from_iter(withdrawn.blobs_of_size(file.size)) {
@@ -88,12 +58,6 @@ impl Store {
         }
         Ok(false)
     }
-
-    /// For the doors through which cached content leaves. `None` if nothing is withdrawn, as usual.
-    pub(crate) async fn exit(&self) -> Result<Option<Entrance>> {
-        let withdrawn = self.withdrawals().all().await?;
-        if withdrawn.is_empty() { Ok(None) } else { self.entrance_with(withdrawn).await.map(Some) }
-    }
 }
 
 impl Withdrawals {
@@ -102,49 +66,67 @@ impl Withdrawals {
         self.read(false).await
     }
 
-    /// Like [`Self::all`]. Published files open while a leader is being elected, so this hardly waits for one.
-    pub(crate) async fn for_load(&self) -> Result<Arc<Withdrawn>> {
+    /// Like [`Self::all`], without a lease, because published files open while a leader is being elected. A replica
+    /// hears of each change, and so does a light member for as long as it goes on calling this.
+    pub(crate) async fn as_heard(&self) -> Result<Arc<Withdrawn>> {
         self.read(true).await
     }
 
-    async fn read(&self, is_load: bool) -> Result<Arc<Withdrawn>> {
+    async fn read(&self, may_be_old: bool) -> Result<Arc<Withdrawn>> {
         let (files, root) = (&self.0.files, self.0.root);
-        let memory = &files.memory.withdrawn;
-        let (known, last) = memory.get();
+        let last = files.memory.withdrawn.lock().clone();
+        let is_cut_off = files.is_in_outage();
+        let known =
+            last.as_ref().filter(|last| last.is_confirmed || is_cut_off).and_then(|last| last.version);
         let read = move |view: &dyn MetaView| read_stored(view, root, known);
-        let mut stored = None;
-        // A replica hears of each change, but a light member may have been out of touch.
-        if is_load
-            && files.is_light()
-            && !files.is_in_outage()
-            && !memory.has_waited(files.clock().now(), LEASE_PAUSE)
-        {
-            stored = files.clock().within(LEASE_WAIT, files.view(read)).await;
-            if stored.is_none() {
-                memory.note_wait(files.clock().now());
-            }
-        }
-        let stored =
-            match stored.or_else(|| (is_load || files.is_in_outage()).then(|| files.stale_view(read))?) {
+        let heard = if may_be_old || is_cut_off { files.stale_view(read) } else { None };
+        let stored = match (heard, &last) {
+            (Some(stored), _) => stored,
+            (None, None) => files.view(read).await,
+            (None, Some(last)) => match files.unless_outage(files.view(read)).await {
                 Some(stored) => stored,
-                None if files.is_in_outage() => return Ok(last),
-                None => files.view(read).await,
-            };
-        let (version, all) = match stored {
-            Err(_) if files.is_in_outage() => return Ok(last),
-            stored => match stored? {
-                None if known.is_none() => return Ok(last),
-                Some((_, None)) => return Ok(last),
-                None => (None, Arc::default()),
-                Some((version, Some(parts))) => {
-                    let parse = |json: Vec<u8>| serde_json::from_slice(&json).ok();
-                    let all = compute(move || Withdrawn::of_parts(parts.into_iter().filter_map(parse)));
-                    (Some(version), Arc::new(all.await?))
-                }
+                None => return Ok(Arc::clone(&last.all)),
             },
         };
-        memory.put(version, &all);
+        let (version, parts) = match (stored?, &last) {
+            (Some((_, None)), Some(last)) => return Ok(Arc::clone(&last.all)),
+            (None, Some(last)) if last.all.is_empty() || is_cut_off => return Ok(Arc::clone(&last.all)),
+            (Some((version, parts)), _) => (Some(version), parts.unwrap_or_default()),
+            (None, _) => (None, Vec::new()),
+        };
+        // Without a majority, this state may be older than what the node has known before.
+        let kept = last.filter(|_| is_cut_off).map(|last| last.all).unwrap_or_default();
+        let parts = parts.into_iter().filter_map(|json| serde_json::from_slice(&json).ok());
+        let all = Arc::new(compute(move || Withdrawn::of_parts(parts.chain(kept.parts()))).await?);
+        let known = KnownWithdrawals { version, all: Arc::clone(&all), is_confirmed: !is_cut_off };
+        *files.memory.withdrawn.lock() = Some(known);
         Ok(all)
+    }
+
+    /// Continues with what the last process has known.
+    pub(crate) fn resume(&self, parts: Vec<Withdrawal>) {
+        let all = Arc::new(Withdrawn::of_parts(parts));
+        self.0.files.memory.withdrawn.lock().get_or_insert(KnownWithdrawals {
+            version: None,
+            all,
+            is_confirmed: false,
+        });
+    }
+
+    pub(crate) async fn lock(&self, id: &RepoId) -> Result<Locked> {
+        self.0.repo(&RepoId { name: id.name.to_ascii_lowercase(), ..*id }).lock(RepoLock::Withdrawal).await
+    }
+
+    /// Closes a further name that the Hub has for a withdrawn repository.
+    pub(crate) async fn add_name(&self, withdrawn: &RepoId, name: &RepoId) -> Result<()> {
+        let _lock = self.lock(name).await?;
+        let all = self.all().await?;
+        let (Some(first), None) = (all.of_repo(withdrawn), all.of_repo(name)) else { return Ok(()) };
+        let follows = first.follows.clone().or_else(|| Some(first.repo.clone()));
+        self.put(&Withdrawal { repo: name.clone(), follows, has_pinned: false, ..first.without_weights() })
+            .await?;
+        tracing::info!(target: "hfcache_audit", repo = %name, %withdrawn, "closed another name of a withdrawn repository");
+        Ok(())
     }
 
     async fn dir(&self) -> Result<Attr> {
@@ -185,5 +167,21 @@ impl Withdrawals {
             self.0.discard(&part_path(id, number)).await?;
         }
         Ok(())
+    }
+}
+
+/// The withdrawals that a node has heard of. Two are equal if nothing has changed in between.
+#[derive(Clone, Default)]
+pub struct HeardWithdrawals(pub(super) Arc<Withdrawn>);
+
+impl HeardWithdrawals {
+    pub fn parts(&self) -> Vec<Withdrawal> {
+        self.0.parts().collect()
+    }
+}
+
+impl PartialEq for HeardWithdrawals {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
     }
 }

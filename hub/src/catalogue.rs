@@ -1,29 +1,23 @@
 //! Describes a repository for people who look for a model.
 
 use crate::cache::cluster::ExistingRepo;
+use crate::cache::cluster::index::aliases_of;
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::cache::cluster::stored::StoredRepo;
-use crate::cache::io::CacheIo;
 use crate::cache::scan::CachedRepo;
 use crate::cache::summary::RepoSummary;
 use crate::layout::card::{self, README};
 use crate::layout::record::word;
 use crate::layout::repo_id::RepoId;
 use crate::layout::tree::RepoFile;
-use crate::threads::compute;
 use crate::threads::parse_in_place;
 use futures::future::{BoxFuture, join_all};
-
 use hfcache_base::access::User;
-use hfcache_base::meta::Attr;
 use hfcache_base::{InodeId, Kind, Result};
-use hfcache_files::Caller;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-/// How much of a card or configuration to read.
-const TEXT_MAX: u32 = 256 << 10;
 /// Most files to name of those that a revision lacks.
 const UNCACHED_MAX: usize = 1_000;
 
@@ -93,9 +87,8 @@ impl CatalogueReader {
 
     /// What users are told if a repository is withdrawn, or else this blob of it.
     pub async fn withdrawal(&self, id: &RepoId, blob: Option<&str>) -> Result<Option<String>> {
-        let Some(exit) = self.0.exit().await? else { return Ok(None) };
-        let of_blob = || blob.map_or(Ok(()), |etag| exit.require_open_blob("this file", etag));
-        Ok(exit.require_open(id, &Value::Null).and_then(|()| of_blob()).err().map(|reason| reason.0))
+        let refusal = self.0.door().await?.let_out(id, "this file", blob.unwrap_or_default()).err();
+        Ok(refusal.map(|reason| reason.0))
     }
 
     /// The stored name of a repository, if this user may read it, and the Hub has published this commit of it.
@@ -111,20 +104,6 @@ impl CatalogueReader {
             Err(e) if e.kind() == Kind::AccessDenied => Ok(None),
             described => described,
         }
-    }
-}
-
-impl Store {
-    /// The start of a file. It is read from the shards, which does not count as a use for eviction.
-    pub(super) async fn start_of(&self, file: &Attr) -> Result<String> {
-        let file = self.files.open(Caller::default(), file.ino).await?;
-        Ok(String::from_utf8_lossy(&self.files.read_stored(&file, 0, TEXT_MAX).await?.bytes).into_owned())
-    }
-
-    /// What the Hub would tell about a repository with this card.
-    pub(crate) async fn info_in(&self, card: &Attr) -> Result<Value> {
-        let text = self.start_of(card).await?;
-        compute(move || card::info(&text)).await
     }
 }
 
@@ -153,18 +132,6 @@ pub(crate) async fn add_task(held: &ExistingRepo, commit: &str, info: &mut Value
         }
     }
     Ok(())
-}
-
-/// Sorted.
-pub(crate) async fn aliases_of(store: &Store, id: &RepoId) -> Result<Vec<RepoId>> {
-    let (hub, target) = (store.dir("").await?.ino, id.directory());
-    Ok(match store.files.view(move |view| view.links_named(hub, target.as_bytes())).await? {
-        Some(names) => names.iter().filter_map(|name| RepoId::from_directory(name)).collect(),
-        None => {
-            let all = <dyn CacheIo>::aliases(store).await?.into_iter();
-            all.filter(|(_, of)| of == id).map(|(alias, _)| alias).collect()
-        }
-    })
 }
 
 async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>> {
