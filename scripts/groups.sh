@@ -274,7 +274,7 @@ release_platforms_on_arm64() {
   # Erasure coding, compression and checksums have their own code for each kind of processor.
   limited cargo test --workspace --locked --test storage "${options[@]}" -- galois:: compression:: golden::
   options+=(--lib)
-  hub=$(test_program hfcache_hub "${options[@]}")
+  hub=$(test_program hfcache_endpoint "${options[@]}")
   net=$(test_program hfcache_net "${options[@]}")
   # Two unit tests need the guest: one for sock_diag, the other for its clock. Others need files and programs that it lacks.
   local diag=the_kernel_lists_this_connection timed=heads_are_held_within_a_budget

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail};
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::views::{ASSETS, CacheView, LOCK_FILES, user_directory};
-use hfcache_hub::{LockFile, RepoAt};
+use hfcache_layout::{LockFile, RepoAt};
 use hfcache_node::units::{bytes, earlier, parse_span};
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;

@@ -53,6 +53,7 @@ use hfcache_base::seam::views::{
 use hfcache_base::seam::{Clock, Meta, MetaView};
 use hfcache_base::{HandoverLog, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Files, FrontCache};
+use hfcache_layout::HUB;
 use nodes::{Backing, NOBODY, Node, Nodes};
 use notifications::Notifications;
 use parking_lot::Mutex;
@@ -239,7 +240,7 @@ impl UserViews {
         let caller = self.acting(caller, id, &call).await;
         match call {
             // Some programs append this to the path of any cache that has another name.
-            Call::Lookup { name } if name == b"hub" && self.node(id)?.path.is_empty() => {
+            Call::Lookup { name } if name == HUB.as_bytes() && self.node(id)?.path.is_empty() => {
                 Box::pin(self.link_to(caller, b".".to_vec())).await.map(Reply::Entry)
             }
             Call::Lookup { name } => self.lookup(caller, pid, &*self.node(id)?, name).await.map(Reply::Entry),

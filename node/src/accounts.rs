@@ -3,7 +3,7 @@
 
 use crate::units::escape;
 use anyhow::{Context, Result, bail};
-use hfcache_hub::AccountCertainty;
+use hfcache_cache::AccountCertainty;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};

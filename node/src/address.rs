@@ -75,7 +75,7 @@ pub fn parse_listen(text: &str) -> Result<SocketAddr, String> {
         || networks().into_iter().find(|n| n.interface == host || is_in_subnet(n.ip, host)).map(|n| n.ip);
     let by_name = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-        let all = runtime.block_on(hfcache_hub::machine_addresses(host)).ok()?;
+        let all = runtime.block_on(hfcache_gateway::machine_addresses(host)).ok()?;
         // Debian gives the name of a machine a loopback address.
         let is_usable =
             |ip: &IpAddr| ip.is_loopback() == (host == "localhost") && UdpSocket::bind((*ip, 0)).is_ok();

@@ -2,7 +2,7 @@
 
 use crate::accounts::Database;
 use crate::units::{count, escape, utc};
-use hfcache_hub::{CommitSource, Origin, Pin, Pinned, from_unix_seconds};
+use hfcache_layout::{CommitSource, Origin, Pin, Pinned, from_unix_seconds};
 
 /// `uploaded by alice`.
 pub fn describe_origin(origin: &Origin) -> String {

@@ -7,13 +7,13 @@ use crate::intercept::certificate;
 use crate::socket::{bind_for_all, listen_tcp};
 use crate::units;
 use anyhow::{Context, Result};
+use hfcache_base::access::User;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::{Net, ServiceId};
+use hfcache_cache::{AccountCertainty, AccountNames, CacheSpace, ClusterCache, EndpointThreads};
+use hfcache_endpoint::{Hub, TcpAccess, Tls};
 use hfcache_fuse::export::Ids;
-use hfcache_hub::{
-    AccountCertainty, AccountNames, CacheSpace, ClusterCache, EndpointThreads, GatewayClient, GatewayService,
-    Hub, INTERCEPT_ADDRESS, TcpAccess, Tls, User,
-};
+use hfcache_gateway::{GatewayClient, GatewayService, INTERCEPT_ADDRESS};
 use std::net::TcpListener;
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
@@ -143,7 +143,7 @@ fn serve(
     net.serve(ServiceId::Hub, threads.service(gateway.clone()));
     let is_gateway = !config.upstream.is_empty();
     tokio::spawn(Arc::clone(&gateways).register(is_gateway));
-    tokio::spawn(hfcache_hub::copy_next_shards(&cache));
+    tokio::spawn(hfcache_gateway::copy_next_shards(&cache));
     let endpoint = |url, tls| Endpoint {
         url,
         tls,
@@ -158,7 +158,12 @@ fn serve(
     for (listener, is_read_only) in listeners.unix {
         let ids = Arc::clone(&ids);
         let identify = Arc::new(move |user| in_cluster(&ids, &user));
-        tokio::spawn(hfcache_hub::serve_unix(Arc::clone(&hub), listener.try_into()?, is_read_only, identify));
+        tokio::spawn(hfcache_endpoint::serve_unix(
+            Arc::clone(&hub),
+            listener.try_into()?,
+            is_read_only,
+            identify,
+        ));
     }
     let identify = Arc::new(move |uid| in_cluster(&ids, &User { uid, gids: ACCOUNTS.groups(uid) }));
     let serve_tcp = |listener, tls: Option<Arc<Tls>>, is_intercepted| {
@@ -168,7 +173,7 @@ fn serve(
         let token = Some(config.token.clone()).filter(|token| !token.is_empty());
         let access =
             TcpAccess { token, url: url.clone(), tls, root_secret: data.root_secret(), is_intercepted };
-        tokio::spawn(hfcache_hub::serve_tcp(Arc::clone(&hub), listener, access, identify.clone()));
+        tokio::spawn(hfcache_endpoint::serve_tcp(Arc::clone(&hub), listener, access, identify.clone()));
     };
     let mut certificates = Vec::new();
     if let Some(listener) = listeners.intercept {

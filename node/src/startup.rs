@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail};
 use hfcache_base::meta::FileKind;
 use hfcache_base::seam::Meta;
 use hfcache_base::{InodeId, Kind, NodeId};
-use hfcache_hub::INTERCEPT_ADDRESS;
+use hfcache_gateway::INTERCEPT_ADDRESS;
 use rustix::fs::{Access, access};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
 //! Sizes, durations, times and counts as text: as users type them, and as they read them.
 
-pub use hfcache_hub::{bytes, rough};
+pub use hfcache_layout::{bytes, rough};
 
 use hfcache_base::meta::Timestamp;
 use std::fmt::Display;

@@ -2,9 +2,10 @@
 
 use anyhow::{Context, Result, bail};
 use futures::{StreamExt, TryStreamExt, stream};
-use hfcache_hub::{
-    ContentHash, DOWNLOAD_TIMEOUT, FileChoice, RepoAt, RepoFile, RepoKind, TIMEOUT_HEADER, http_client,
-};
+use hfcache_cache::FileChoice;
+use hfcache_endpoint::TIMEOUT_HEADER;
+use hfcache_gateway::{DOWNLOAD_TIMEOUT, http_client};
+use hfcache_layout::{ContentHash, RepoAt, RepoFile, RepoKind};
 use hfcache_node::data::registry::RegisteredNode;
 use indicatif::ProgressBar;
 use parking_lot::Mutex;

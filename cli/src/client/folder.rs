@@ -2,7 +2,7 @@
 
 use super::endpoint::{HubEndpoint, Selection};
 use anyhow::Result;
-use hfcache_hub::{RepoId, folder_name};
+use hfcache_layout::{RepoId, folder_name};
 use hfcache_node::admin::client::{REPLY_TIMEOUT, ask_async};
 use hfcache_node::data::DataDir;
 use hfcache_node::handlers::cache::changes::{Action, ChangeRepo};

@@ -4,7 +4,7 @@ use super::terminal::{print, print_json};
 use anyhow::{Context, Result};
 use clap::Args;
 use clap::builder::{PathBufValueParser, TypedValueParser};
-use hfcache_hub::{HUB, RepoAt};
+use hfcache_layout::{HUB, RepoAt};
 use hfcache_node::admin::AdminRequest;
 use hfcache_node::admin::client::{REPLY_TIMEOUT, RequestError, ask, parse};
 use hfcache_node::data::DataDir;

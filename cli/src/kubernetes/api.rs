@@ -1,7 +1,8 @@
 //! The few calls to the API of Kubernetes.
 
 use anyhow::{Context, Result, bail};
-use hfcache_hub::{PinningPod, http_client};
+use hfcache_gateway::http_client;
+use hfcache_layout::PinningPod;
 use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use reqwest::{Certificate, Method, RequestBuilder, Url};
 use serde::Deserialize;

@@ -9,7 +9,7 @@ use crate::client::folder;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use hfcache_base::access::is_private;
-use hfcache_hub::{RepoAt, RepoId};
+use hfcache_layout::{RepoAt, RepoId};
 use hfcache_node::handlers::cache::warm::{Warm, WarmProgress};
 use hfcache_node::units::bytes;
 use indicatif::ProgressBar;

@@ -2,8 +2,9 @@
 
 use super::source::{TreePath, failed};
 use anyhow::{Context, Result, bail};
+use hfcache_cache::{PlainCache, PlainRepo};
 use hfcache_fuse::kernel::{mount_point, mountinfo};
-use hfcache_hub::{HUB, PlainCache, PlainRepo, RepoId};
+use hfcache_layout::{HUB, RepoId};
 use hfcache_node::admin::AdminRequest;
 use hfcache_node::admin::client::{REPLY_TIMEOUT, ask_async};
 use hfcache_node::data::DataDir;

@@ -3,7 +3,7 @@
 use super::source::{TreePath, failed};
 use crate::parse::read_text;
 use anyhow::{Context, Result};
-use hfcache_hub::{RepoId, name_patterns};
+use hfcache_layout::{RepoId, name_patterns};
 use serde::Deserialize;
 use std::path::Path;
 use tonic::Status;
@@ -121,7 +121,7 @@ impl Permissions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hfcache_hub::RepoAt;
+    use hfcache_layout::RepoAt;
 
     const RULES: &str = "
 - namespaces: ['team-*']

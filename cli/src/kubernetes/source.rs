@@ -3,7 +3,7 @@
 use crate::client::patterns::Patterns;
 use anyhow::bail;
 use globset::Glob;
-use hfcache_hub::{HUB, RepoAt};
+use hfcache_layout::{HUB, RepoAt};
 use hfcache_node::chart;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -13,6 +13,7 @@ use hfcache_base::seam::MetaView;
 use hfcache_base::seam::views::NOTES;
 use hfcache_base::{InodeId, Kind, Result, versioned};
 use hfcache_files::{Caller, Entry, Row};
+use hfcache_layout::HUB;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -154,7 +155,7 @@ impl UserViews {
     }
 
     pub(super) async fn hub(&self, caller: Caller) -> Result<Attr> {
-        Ok(self.find(caller, InodeId::ROOT, b"hub").await?.ok_or(Kind::NotFound)?.attr)
+        Ok(self.find(caller, InodeId::ROOT, HUB.as_bytes()).await?.ok_or(Kind::NotFound)?.attr)
     }
 
     async fn named_entry(&self, caller: Caller, named: &Named) -> Result<Entry> {

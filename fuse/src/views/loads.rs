@@ -6,6 +6,7 @@
 
 use super::nodes::Node;
 use super::refs::WRITING;
+use super::rules::part_of;
 use super::{UserViews, rules, scratch};
 use crate::request::{Call, Opened, Reply, Request};
 use bytes::Bytes;
@@ -13,6 +14,7 @@ use hfcache_base::meta::FileKind;
 use hfcache_base::seam::views::{Opener, RefMeaning};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Data};
+use hfcache_layout::paths::{FOLDERS, SNAPSHOTS, commit_of_folder};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -92,8 +94,8 @@ impl UserViews {
         let name = String::from_utf8_lossy(name);
         let (repo, commit) = match dir.path.as_slice() {
             [] => (name.clone(), None),
-            [repo, part] if part == b"snapshots" || part == b"folders" => {
-                (String::from_utf8_lossy(repo), name.split('-').next())
+            [repo, _] if matches!(part_of(&dir.path), SNAPSHOTS | FOLDERS) => {
+                (String::from_utf8_lossy(repo), Some(commit_of_folder(&name)))
             }
             _ => return Ok(false),
         };

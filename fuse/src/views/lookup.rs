@@ -10,6 +10,7 @@ use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::views::CacheView;
 use hfcache_base::{Feature, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
+use hfcache_layout::HUB;
 use std::time::Duration;
 
 /// Most bytes in the path of a directory, which is kept in memory.
@@ -24,7 +25,8 @@ impl UserViews {
         if !self.options.meta.map().has(if lock.is_some() { Feature::LockedViews } else { Feature::Views }) {
             return Ok(None);
         }
-        let Some(hub) = self.find(caller, InodeId::ROOT, b"hub").await?.filter(|hub| hub.attr.ino == dir)
+        let Some(hub) =
+            self.find(caller, InodeId::ROOT, HUB.as_bytes()).await?.filter(|hub| hub.attr.ino == dir)
         else {
             return Ok(None);
         };

@@ -11,9 +11,10 @@ use hfcache_base::access::{SEARCH, may};
 use hfcache_base::meta::FileKind;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
+use hfcache_layout::paths::{BLOBS, SNAPSHOTS};
+use hfcache_layout::{RepoId, RepoKind};
 use std::time::Duration;
 
-const SNAPSHOTS: &str = "snapshots";
 /// `Dataset.save_to_disk` writes this file. `shuffle` and `map` later store their results beside it.
 const SAVED_STATE: &[u8] = b"state.json";
 
@@ -74,8 +75,9 @@ impl UserViews {
     }
 
     pub(super) async fn is_saved_dataset(&self, caller: Caller, dir: &Node) -> Result<bool> {
+        let is_dataset = |repo| RepoId::from_directory(repo).is_some_and(|id| id.kind == RepoKind::Dataset);
         match dir.backing {
-            Backing::Published(ino) if dir.snapshot.is_some() && dir.path[0].starts_with(b"datasets--") => {
+            Backing::Published(ino) if dir.snapshot.is_some() && is_dataset(&dir.path[0]) => {
                 Ok(self.find(caller, ino, SAVED_STATE).await?.is_some())
             }
             _ => Ok(false),
@@ -138,7 +140,7 @@ impl UserViews {
             repo = self.entry(caller, repo, Call::Lookup { name: b"..".to_vec() }).await?.attr.ino;
         }
         let is_same_repo = self.nodes.lock().has(repo, NOBODY);
-        let Some(blobs) = self.find(caller, repo, b"blobs").await?.filter(|_| is_same_repo) else {
+        let Some(blobs) = self.find(caller, repo, BLOBS.as_bytes()).await?.filter(|_| is_same_repo) else {
             return Ok(None);
         };
         if blobs.attr.kind != FileKind::Directory || !may(None, &blobs.attr, None, SEARCH) {

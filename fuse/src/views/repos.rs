@@ -8,6 +8,7 @@ use hfcache_base::access::{READ, SEARCH, User, may};
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Row};
+use hfcache_layout::paths::SNAPSHOTS;
 use std::future::ready;
 use std::sync::Arc;
 use tokio::sync::OnceCell;
@@ -60,7 +61,7 @@ impl UserViews {
         }
         let Some(repo) = self.repo_dir(caller, hub, name).await? else { return Ok(false) };
         Ok(self.may_enter(caller, user, &repo).await?
-            && self.find(caller, repo.ino, b"snapshots").await?.is_some()
+            && self.find(caller, repo.ino, SNAPSHOTS.as_bytes()).await?.is_some()
             && self.shows(owner, name, None).await?)
     }
 

@@ -3,6 +3,7 @@
 use crate::request::Call;
 use hfcache_base::acl::ACCESS;
 use hfcache_base::meta::{Attr, FileKind};
+use hfcache_layout::paths::{BLOBS, FOLDERS, LOCKS, REFS, SNAPSHOTS};
 
 /// The link in a repository of `hub/.by-name` that leads to its snapshot.
 pub(super) const MAIN: &str = "main";
@@ -24,20 +25,23 @@ pub(super) enum Addition<'a> {
     Refused,
 }
 
-fn names(path: &[Vec<u8>]) -> Vec<&[u8]> {
-    path.iter().map(Vec::as_slice).collect()
+/// The directory of a repository that a path leads into.
+pub(super) fn part_of(path: &[Vec<u8>]) -> &str {
+    path.get(1).and_then(|name| str::from_utf8(name).ok()).unwrap_or_default()
 }
 
 pub(super) fn addition(path: &[Vec<u8>], kind: FileKind) -> Addition<'_> {
-    match (names(path).as_slice(), kind) {
-        ([_, b"folders", ..], _) | ([_, b"snapshots", _, ..], FileKind::File) => Addition::Refused,
-        ([name] | [_, b"blobs", name], FileKind::File) if is_temporary(name) => Addition::Temporary,
+    match (part_of(path), path, kind) {
+        (FOLDERS, ..) | (SNAPSHOTS, [_, _, _, ..], FileKind::File) => Addition::Refused,
+        (_, [name], FileKind::File) | (BLOBS, [_, _, name], FileKind::File) if is_temporary(name) => {
+            Addition::Temporary
+        }
         // `huggingface_hub` finds out the umask with such a file.
-        ([_, b"blobs", name], FileKind::File) if name.starts_with(b"tmp_") => Addition::Small,
-        ([_, b"blobs", name], FileKind::File) => {
+        (BLOBS, [_, _, name], FileKind::File) if name.starts_with(b"tmp_") => Addition::Small,
+        (BLOBS, [_, _, name], FileKind::File) => {
             Addition::ForBlob(name.split(|byte| *byte == b'.').next().unwrap_or_default())
         }
-        (_, FileKind::File | FileKind::Directory | FileKind::Symlink) => Addition::Small,
+        (.., FileKind::File | FileKind::Directory | FileKind::Symlink) => Addition::Small,
         _ => Addition::Refused,
     }
 }
@@ -78,7 +82,7 @@ pub(super) fn is_for_owner(call: &Call) -> bool {
 
 /// Whether the directories in this one are snapshots.
 pub(super) fn has_snapshots(dir: &[Vec<u8>]) -> bool {
-    matches!(dir, [_, name] if name == b"snapshots")
+    dir.len() == 2 && part_of(dir) == SNAPSHOTS
 }
 
 /// Whether something published in this directory has a number of its own in each view, so that it can be
@@ -89,12 +93,12 @@ pub(super) fn has_own_number(dir: &[Vec<u8>], attr: &Attr) -> bool {
 }
 
 pub(super) fn has_refs(dir: &[Vec<u8>]) -> bool {
-    dir.get(1).is_some_and(|name| name == b"refs")
+    part_of(dir) == REFS
 }
 
 /// The cluster's own locks are not in a view: they may have the names that clients want.
 pub(super) fn is_hidden(dir: &[Vec<u8>], kind: FileKind) -> bool {
-    kind != FileKind::Directory && dir.first().is_some_and(|name| name == b".locks")
+    kind != FileKind::Directory && dir.first().is_some_and(|name| name == LOCKS.as_bytes())
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use crate::socket::short_path;
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use hfcache_base::Kind;
-use hfcache_hub::parse_json;
+use hfcache_gateway::parse_json;
 use serde_json::Value;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

@@ -7,7 +7,7 @@ use super::server::{Handler, connection, refuse};
 use anyhow::{Context, Result};
 use hfcache_base::Kind;
 use hfcache_base::access::User;
-use hfcache_hub::user_of_connection;
+use hfcache_endpoint::user_of_connection;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,8 +6,8 @@ use crate::units::later;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::MetaView;
 use hfcache_base::{HandoverLog, InodeId};
+use hfcache_cache::is_in_managed_cache;
 use hfcache_files::{IsManaged, only_read_by_last_process};
-use hfcache_hub::is_in_managed_cache;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 

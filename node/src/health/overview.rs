@@ -7,12 +7,14 @@ use crate::running::activity::{
     Busy, PlaceStatus, ROWS_MAX, STEP, TrafficStatus, TrafficSum, UserStatus, busiest,
 };
 use crate::units::utc;
+use hfcache_base::access::User;
 use hfcache_base::meta::Quota;
 use hfcache_base::meta::{Subject, Usage};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
-use hfcache_hub::HUB;
-use hfcache_hub::{Download, StoredRepo, User, missing_repos, stored_repos};
+use hfcache_cache::{StoredRepo, missing_repos, stored_repos};
+use hfcache_gateway::Download;
+use hfcache_layout::HUB;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{HashSet, VecDeque};

@@ -5,7 +5,8 @@ use crate::data::config::hub::HubConfig;
 use anyhow::{Context, Result, bail};
 use data_encoding::HEXLOWER;
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::{HUB_NAMES, Tls};
+use hfcache_endpoint::Tls;
+use hfcache_gateway::HUB_NAMES;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, CidrSubnet, DnType, ExtendedKeyUsagePurpose,
     GeneralSubtree, IsCa, KeyPair, KeyUsagePurpose, NameConstraints, date_time_ymd,

@@ -4,7 +4,7 @@ use super::certificate::authority_file;
 use crate::data::DataDir;
 use crate::data::config::hub::HubConfig;
 use crate::units::quote;
-use hfcache_hub::{HUB_NAMES, INTERCEPT_ADDRESS};
+use hfcache_gateway::{HUB_NAMES, INTERCEPT_ADDRESS};
 use std::path::{Path, PathBuf};
 
 const HOSTS: &str = "/etc/hosts";

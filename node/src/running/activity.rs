@@ -5,7 +5,7 @@ use hfcache_base::InodeId;
 use hfcache_base::limits::KIB;
 use hfcache_base::seam::{MetaView, MonotonicTime};
 use hfcache_files::{Traffic, TrafficReport};
-use hfcache_hub::Download;
+use hfcache_gateway::Download;
 use hfcache_storage::RepairWork;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -4,7 +4,8 @@
 use super::activity::TrafficSum;
 use hfcache_base::seam::{Call, Net, ServiceId};
 use hfcache_base::{Epoch, Error, InodeId, Kind, NodeId, Result};
-use hfcache_hub::{RepoId, UsageQuery, UsageSheet};
+use hfcache_cache::{UsageQuery, UsageSheet};
+use hfcache_layout::RepoId;
 use hfcache_storage::{CompressOrder, ScrubOrder};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -9,7 +9,7 @@ use hfcache_base::meta::Session;
 use hfcache_base::seam::roll_call::{SILENCE_MAX, answer_of};
 use hfcache_base::seam::{Clock, LocalKey, Meta, MetaView, Net};
 use hfcache_base::{Error, InodeId, NodeId, Result, blocking};
-use hfcache_hub::{ClientProcess, Programs};
+use hfcache_cache::{ClientProcess, Programs};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashSet};

@@ -4,10 +4,11 @@ use super::RunningNode;
 use super::quotas::{used_ratio, used_up};
 use crate::{metrics, version};
 use ::metrics::gauge;
+use hfcache_base::access::User;
 use hfcache_base::meta::Subject;
 use hfcache_base::seam::Health;
 use hfcache_base::{NodeState, Result};
-use hfcache_hub::{User, missing_repos};
+use hfcache_cache::missing_repos;
 use std::time::SystemTime;
 
 fn gauge_if(is: bool) -> f64 {

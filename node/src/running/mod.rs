@@ -39,9 +39,9 @@ use hfcache_base::seam::{Answer, Clock, Health, Meta, MetaView, MonotonicTime, N
 use hfcache_base::{
     Allowed, ClusterMap, Error, InodeId, Kind, LightMember, Member, Node, NodeId, NodeState, Result,
 };
-use hfcache_hub::{
-    AccessControl, CacheSpace, ClusterCache, FileLoader, GatewayClient, HUB, ManagedWriter, eviction_problem,
-};
+use hfcache_cache::{AccessControl, CacheSpace, ClusterCache, eviction_problem};
+use hfcache_gateway::{FileLoader, GatewayClient, ManagedWriter};
+use hfcache_layout::HUB;
 use hfcache_net::Identity;
 use hfcache_storage::{CompressOrder, Losses, SpaceStatus, Store, losses};
 use light_traffic::{Contact, LightTraffic};
@@ -162,7 +162,7 @@ impl RunningNode {
 
     /// When `bundle create --backup` has last saved all of the cache.
     pub fn last_cache_backup(&self) -> Option<Timestamp> {
-        hfcache_hub::last_backup(self.meta.read_stale().as_ref(), self.shown_root().ok()?)
+        hfcache_cache::last_backup(self.meta.read_stale().as_ref(), self.shown_root().ok()?)
     }
 
     pub fn backups(&self) -> Result<Arc<Backups>> {

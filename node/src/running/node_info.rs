@@ -11,7 +11,7 @@ use crate::units::{count, list, rough};
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::Net;
 use hfcache_base::{Epoch, NodeId, Result, SessionId};
-use hfcache_hub::UpstreamFault;
+use hfcache_gateway::UpstreamFault;
 use hfcache_storage::{ScrubProgress, SpaceStatus, Store};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -5,7 +5,8 @@ use globset::Glob;
 use hfcache_base::meta::{Op, XattrMode};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
-use hfcache_hub::{RepoKind, is_pinned, repo_above};
+use hfcache_cache::{is_pinned, repo_above};
+use hfcache_layout::RepoKind;
 use hfcache_storage::{EvictionPriority, PriorityOf};
 use serde::{Deserialize, Serialize};
 

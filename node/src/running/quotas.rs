@@ -8,7 +8,7 @@ use hfcache_base::limits::CHUNK_TARGET;
 use hfcache_base::meta::{Quota, Subject};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Kind, Result};
-use hfcache_hub::HUB;
+use hfcache_layout::HUB;
 
 /// The smallest download needs this many directories, files and links.
 const DOWNLOAD_INODES: u64 = 8;

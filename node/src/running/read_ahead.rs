@@ -8,7 +8,7 @@ use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::{Meta, Net};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result};
 use hfcache_files::{Caller, Files, OpenMode, turn_of};
-use hfcache_hub::is_etag;
+use hfcache_layout::is_etag;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;

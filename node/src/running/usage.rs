@@ -7,7 +7,7 @@ use crate::data::json_file;
 use futures::future::join_all;
 use hfcache_base::access::User;
 use hfcache_base::{Error, Kind, NodeId, Result, blocking};
-use hfcache_hub::{UsageQuery, UsageReport, UsageSheet};
+use hfcache_cache::{UsageQuery, UsageReport, UsageSheet};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;

@@ -6,7 +6,7 @@ use super::{Next, Worker};
 use crate::running::RunningNode;
 use hfcache_base::Result;
 use hfcache_base::seam::MonotonicTime;
-use hfcache_hub::CacheSpace;
+use hfcache_cache::CacheSpace;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use crate::running::RunningNode;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{Feature, Result};
-use hfcache_hub::LostFiles;
+use hfcache_gateway::LostFiles;
 use std::sync::Arc;
 use std::time::Duration;
 

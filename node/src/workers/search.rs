@@ -7,7 +7,7 @@ use crate::data::members::FirstMembers;
 use crate::running::RunningNode;
 use hfcache_base::Result;
 use hfcache_base::seam::Health;
-use hfcache_hub::machine_addresses;
+use hfcache_gateway::machine_addresses;
 use hfcache_net::Network;
 use std::net::SocketAddr;
 use std::sync::Arc;

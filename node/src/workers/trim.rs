@@ -9,7 +9,7 @@ use hfcache_base::limits::{CHUNK_TARGET, CLOCK_JUMP, GIB, INLINE_MAX, MIB, ORPHA
 use hfcache_base::meta::{TrashId, Trashed};
 use hfcache_base::seam::{Chunks, Clock, Meta, Space};
 use hfcache_base::{InodeId, NodeId, Result, Scheme};
-use hfcache_hub::is_in_managed_cache;
+use hfcache_cache::is_in_managed_cache;
 use hfcache_storage::Store;
 use metrics::counter;
 use std::sync::Arc;

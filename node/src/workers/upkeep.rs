@@ -7,7 +7,7 @@ use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::meta::RaftStatus;
 use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{NodeId, Result};
-use hfcache_hub::CacheUpkeep;
+use hfcache_endpoint::CacheUpkeep;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;

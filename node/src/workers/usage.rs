@@ -5,7 +5,7 @@ use super::{Next, Worker};
 use crate::running::RunningNode;
 use hfcache_base::Result;
 use hfcache_base::seam::MonotonicTime;
-use hfcache_hub::UsageRecord;
+use hfcache_cache::UsageRecord;
 use std::sync::Arc;
 use std::time::Duration;
 

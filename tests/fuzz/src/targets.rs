@@ -12,11 +12,12 @@ use hfcache_base::limits::{CELL, MIB, XATTR_NAME_MAX};
 use hfcache_base::meta::{ChunkRef, Timestamp};
 use hfcache_base::seam::{Chunks, Clock, Disk, Fetched, LocalFile, LocalKey, MonotonicTime, Service, Space};
 use hfcache_base::{ChunkId, HandoverLog, InodeId, Kind, NodeId, Result, records};
+use hfcache_bundle::{Bundle, BundleImport, Manifest, verify};
+use hfcache_cache::PlainCache;
 use hfcache_fuse::kernel::abi::{IN_HEADER, cap};
 use hfcache_fuse::kernel::decode::{Message, decode, header};
 use hfcache_fuse::request::{Call, Request};
-use hfcache_hub::bundle::{Bundle, BundleImport, Manifest, verify};
-use hfcache_hub::{CommitSource, PlainCache};
+use hfcache_layout::CommitSource;
 use hfcache_net::JoinToken;
 use hfcache_raft::kv::Memory;
 use hfcache_raft::state::StateView;
@@ -373,7 +374,7 @@ pub fn bundle(bytes: &[u8]) {
 }
 
 pub fn signature(bytes: &[u8]) {
-    std::str::from_utf8(bytes).map(hfcache_hub::fuzz::signature).unwrap_or_default();
+    std::str::from_utf8(bytes).map(hfcache_bundle::fuzz::signature).unwrap_or_default();
 }
 
 pub fn config(bytes: &[u8]) {
@@ -384,8 +385,8 @@ pub fn text(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     hfcache_node::fuzz::text(text);
     hfcache_cli::fuzz::time(text);
-    hfcache_hub::fuzz::repository(text);
-    hfcache_hub::fuzz::record(text);
+    hfcache_endpoint::fuzz::repository(text);
+    hfcache_endpoint::fuzz::record(text);
     if let Some((dir, name)) = text.split_once('/')
         && let Some(key) = ShardKey::parse(dir, name)
     {

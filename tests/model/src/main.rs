@@ -5,7 +5,7 @@ mod entropy;
 
 use anyhow::{Result, ensure};
 use clap::Parser;
-use hfcache_hub::RepoBug;
+use hfcache_layout::RepoBug;
 use hfcache_model::play;
 use hfcache_model::real::RealSite;
 use hfcache_model::search::{Search, simulate};

@@ -20,7 +20,7 @@ use async_trait::async_trait;
 use futures::stream;
 use hfcache_base::meta::Presence;
 use hfcache_base::seam::views::PRESENCE;
-use hfcache_hub::is_commit;
+use hfcache_layout::is_commit;
 use http_body_util::StreamBody;
 use hyper::body::{Frame, Incoming};
 use hyper::service::service_fn;

@@ -19,12 +19,20 @@ const EXCEPTION: &str = "tidy-allow:";
 /// The names of our own crates start with this; the binary's is just `hfcache`.
 const OURS: &str = "hfcache";
 /// Crates without import cycles between their files. Only add to this list.
-const ACYCLIC: [&str; 9] = ["base", "cli", "files", "fuse", "hub", "net", "node", "raft", "storage"];
+const ACYCLIC: [&str; 13] = [
+    "base", "bundle", "cache", "cli", "endpoint", "files", "fuse", "gateway", "layout", "net", "node",
+    "raft", "storage",
+];
 /// Crates whose folders import each other in circles. Only remove from this list.
 const FOLDER_CYCLES: [&str; 4] = ["files", "net", "raft", "storage"];
-/// The modules of `hub`, from the top. Each imports only those after it.
-const HUB_LAYERS: &str = "fuzz server api upload bundle load ahead managed gateway wanted space usage http cache rules \
-                          xet accounts layout budget threads units";
+/// The crates in `hub`, from the top. Each depends only on those after it.
+const HUB_CRATES: [&str; 5] = ["endpoint", "bundle", "gateway", "cache", "layout"];
+/// The modules of three of them, from the top. Each imports only those after it.
+const HUB_LAYERS: [(&str, &str); 3] = [
+    ("endpoint", "fuzz server api upload"),
+    ("gateway", "load ahead managed gateway http"),
+    ("cache", "catalogue wanted space access usage cache accounts budget threads"),
+];
 /// Names that public types of several crates share, and why.
 const SHARED_NAMES: [(&str, &str); 5] = [
     (
@@ -111,6 +119,10 @@ fn may_depend(from: &str, on: &str) -> bool {
     if on == "hfcache-galois" {
         return from == "hfcache-storage";
     }
+    let floor = |name: &str| HUB_CRATES.iter().position(|hub| name.strip_prefix("hfcache-") == Some(hub));
+    if let (Some(from), Some(on)) = (floor(from), floor(on)) {
+        return from < on;
+    }
     match from {
         _ if on == "hfcache-fuzz" || on == "hfcache-model" => false,
         "hfcache-jepsen" => true,
@@ -118,9 +130,11 @@ fn may_depend(from: &str, on: &str) -> bool {
         "hfcache-tests" => on != "hfcache-jepsen",
         "hfcache" | "hfcache-fuzz" => !["hfcache-tests", "hfcache-jepsen", "hfcache-sim"].contains(&on),
         "hfcache-node" => on != "hfcache" && may_depend("hfcache", on),
-        "hfcache-net" | "hfcache-raft" | "hfcache-storage" | "hfcache-files" => on == "hfcache-base",
-        "hfcache-fuse" | "hfcache-hub" => ["hfcache-base", "hfcache-files"].contains(&on),
-        _ => false,
+        "hfcache-net" | "hfcache-raft" | "hfcache-storage" | "hfcache-files" | "hfcache-layout" => {
+            on == "hfcache-base"
+        }
+        "hfcache-fuse" => ["hfcache-base", "hfcache-files", "hfcache-layout"].contains(&on),
+        _ => floor(from).is_some() && ["hfcache-base", "hfcache-files"].contains(&on),
     }
 }
 
@@ -147,10 +161,13 @@ fn the_edges_that_are_forbidden_would_be_found() {
     assert!(!may_depend("hfcache", "hfcache-tests") && !may_depend("hfcache-new", "hfcache-base"));
     assert!(may_depend("hfcache-fuse", "hfcache-files") && !may_depend("hfcache-files", "hfcache-storage"));
     assert!(may_depend("hfcache", "hfcache-node") && !may_depend("hfcache-node", "hfcache"));
-    assert!(!may_depend("hfcache-hub", "hfcache-fuse") && !may_depend("hfcache-files", "hfcache-fuse"));
+    assert!(!may_depend("hfcache-cache", "hfcache-fuse") && !may_depend("hfcache-files", "hfcache-fuse"));
+    assert!(
+        may_depend("hfcache-gateway", "hfcache-cache") && !may_depend("hfcache-cache", "hfcache-gateway")
+    );
 }
 
-/// The directories of the crates that the program consists of.
+/// The short names of the crates that the program consists of.
 fn crates() -> Vec<String> {
     let ours = packages().into_keys().filter(|name| name.starts_with(OURS) && may_depend("hfcache", name));
     ours.map(|name| name.strip_prefix("hfcache-").unwrap_or("cli").to_owned()).collect()
@@ -159,7 +176,7 @@ fn crates() -> Vec<String> {
 /// The source files of a crate by module, without unit tests: `status/mod.rs` and `status.rs` are `status`,
 /// and `lib.rs` is empty.
 fn modules(name: &str) -> BTreeMap<String, String> {
-    let root = workspace().join(name).join("src");
+    let root = workspace().join(if HUB_CRATES.contains(&name) { "hub" } else { "" }).join(name).join("src");
     let module = |path: &PathBuf| {
         let file = path.strip_prefix(&root).ok()?.with_extension("").display().to_string();
         let file = file.strip_suffix("/mod").unwrap_or(&file).replace('/', "::");
@@ -333,7 +350,9 @@ fn folders_do_not_import_each_other() {
 
 #[test]
 fn the_folders_of_hub_import_downwards() {
-    fail_with(upward_imports(&imports(&modules("hub")), HUB_LAYERS));
+    for (name, layers) in HUB_LAYERS {
+        fail_with(upward_imports(&imports(&modules(name)), layers));
+    }
 }
 
 #[test]

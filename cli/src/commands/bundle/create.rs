@@ -9,10 +9,11 @@ use crate::commands::cache::LockOption;
 use crate::commands::client::NodeChoice;
 use crate::commands::prelude::*;
 use crate::parse::read_text;
-use hfcache_hub::bundle::{
+use hfcache_bundle::{
     BackedUp, BackupNode, Bundle, BundlePlan, BundleSigner, CacheBackup, Chosen, blobs_of, parse_blobs,
 };
-use hfcache_hub::{FoundRepo, PlainCache, RepoAt};
+use hfcache_cache::{FoundRepo, PlainCache};
+use hfcache_layout::RepoAt;
 use hfcache_node::units::parse_size;
 use std::collections::BTreeSet;
 

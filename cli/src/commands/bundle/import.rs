@@ -8,10 +8,9 @@ use crate::commands::cache::stored::is_in_cluster;
 use crate::commands::cache::{describe_not_moved, for_import, managed};
 use crate::commands::client::NodeChoice;
 use crate::commands::prelude::*;
-use hfcache_hub::bundle::{
-    Bundle, BundleArchive, BundleImport, ImportScope, Manifest, RefChange, RestoredSoFar,
-};
-use hfcache_hub::{HUB, PlainCache, RepoAt, RepoId};
+use hfcache_bundle::{Bundle, BundleArchive, BundleImport, ImportScope, Manifest, RefChange, RestoredSoFar};
+use hfcache_cache::PlainCache;
+use hfcache_layout::{HUB, RepoAt, RepoId};
 use hfcache_node::handlers::cache::backup::{AskForBackup, BackupQuestion};
 use hfcache_node::handlers::cache::changes::Action;
 use hfcache_node::handlers::diagnose::status::GetNodeInfo;

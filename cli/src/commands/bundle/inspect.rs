@@ -2,8 +2,8 @@
 
 use super::{Output, packed};
 use crate::commands::prelude::*;
-use hfcache_hub::RepoId;
-use hfcache_hub::bundle::{Bundle, BundlePart, BundledFile, BundledRepo, Manifest};
+use hfcache_bundle::{Bundle, BundlePart, BundledFile, BundledRepo, Manifest};
+use hfcache_layout::RepoId;
 use hfcache_node::units::list;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,7 +4,7 @@ use super::Output;
 use crate::commands::prelude::*;
 use crate::parse::read_text;
 use anyhow::anyhow;
-use hfcache_hub::bundle::{Bundle, BundleKey, generate_key};
+use hfcache_bundle::{Bundle, BundleKey, generate_key};
 use hfcache_node::data::registry;
 use serde_json::json;
 use std::fs::File;

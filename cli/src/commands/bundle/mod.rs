@@ -1,5 +1,5 @@
 //! `hfcache bundle`: carries repositories to clusters without internet access. Works on ordinary files, with
-//! or without a running node; the work is done by `hfcache_hub::bundle`.
+//! or without a running node; the work is done by `hfcache_bundle`.
 
 mod backup;
 pub mod create;
@@ -13,8 +13,8 @@ use super::client::NodeChoice;
 use super::prelude::*;
 use super::terminal::progress_bar;
 use anyhow::anyhow;
-use hfcache_hub::PlainCache;
-use hfcache_hub::bundle::{Bundle, Manifest, verify};
+use hfcache_bundle::{Bundle, Manifest, verify};
+use hfcache_cache::PlainCache;
 use hfcache_node::data::registry;
 use hfcache_node::units;
 use indicatif::ProgressBar;

@@ -2,7 +2,7 @@
 
 use super::{CacheOptions, select};
 use crate::commands::prelude::*;
-use hfcache_hub::RepoAt;
+use hfcache_layout::RepoAt;
 use serde_json::json;
 
 #[derive(Debug, Args)]

@@ -2,7 +2,7 @@
 
 use super::node_of;
 use crate::commands::prelude::*;
-use hfcache_hub::PlainCache;
+use hfcache_cache::PlainCache;
 use hfcache_node::handlers::cache::copies::{GetCopies, LocalCopies};
 
 /// Asks the node that has mounted this cache.

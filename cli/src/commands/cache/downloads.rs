@@ -1,7 +1,7 @@
 //! `hfcache downloads`.
 
 use crate::commands::prelude::*;
-use hfcache_hub::DownloadProgress;
+use hfcache_gateway::DownloadProgress;
 use hfcache_node::admin::client::RequestError;
 use hfcache_node::handlers::cache::downloads::GetDownloads;
 use hfcache_node::units::rough;

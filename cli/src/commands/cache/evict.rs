@@ -4,9 +4,9 @@ use super::managed::changes::ManagedCache;
 use super::rm::{Removal, remove};
 use super::{CacheOptions, ago, managed, node_of, now, scan, select, short};
 use crate::commands::prelude::*;
-use hfcache_hub::{
-    CachedRepo, Decision, EvictionRules, EvictionVerdict, KeepReason, Remover, RepoId, plan_eviction,
-};
+use hfcache_cache::{CachedRepo, Decision, EvictionRules, EvictionVerdict, plan_eviction};
+use hfcache_gateway::Remover;
+use hfcache_layout::{KeepReason, RepoId};
 use hfcache_node::handlers::cache::changes::Action;
 use hfcache_node::handlers::cache::managed::GetManaged;
 use hfcache_node::handlers::cache::space::GetReposInUse;

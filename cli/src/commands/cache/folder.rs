@@ -7,7 +7,8 @@ use crate::commands::client::NodeChoice;
 use crate::commands::prelude::*;
 use crate::commands::terminal::progress_bar;
 use crate::parse::locked;
-use hfcache_hub::{HUB, PlainCache, RepoAt};
+use hfcache_cache::PlainCache;
+use hfcache_layout::{HUB, RepoAt};
 use hfcache_node::data::DataDir;
 
 #[derive(Debug, Args)]

@@ -6,10 +6,8 @@ use super::{CacheOptions, ago, copies, node_with_cache, now, readable, require_c
 use crate::commands::prelude::*;
 use clap::ValueEnum;
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::{
-    CachedPart, CachedRepo, CachedRevision, Origin, PlainCache, PlainRepo, ReaderList, RepoAt, RepoId,
-    RepoSummary, WeightSet,
-};
+use hfcache_cache::{CachedPart, CachedRepo, CachedRevision, PlainCache, PlainRepo, RepoSummary};
+use hfcache_layout::{Origin, ReaderList, RepoAt, RepoId, WeightSet};
 use hfcache_node::describe::{describe_origin, describe_pin};
 use hfcache_node::handlers::cache::copies::{LocalCopies, LocalCopy};
 use hfcache_node::handlers::cache::questions::CacheQuestion;

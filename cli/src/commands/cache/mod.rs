@@ -28,7 +28,8 @@ use super::prelude::*;
 pub use crate::client::patterns::Patterns;
 use crate::parse::{now, read_lock, read_text};
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::{CachedRepo, HUB, NotMovedReason, PlainCache, PlainRepo, RepoAt, RepoId};
+use hfcache_cache::{CachedRepo, NotMovedReason, PlainCache, PlainRepo};
+use hfcache_layout::{HUB, RepoAt, RepoId};
 use hfcache_node::data::registry::{self, RegisteredNode};
 use hfcache_node::units::rough;
 use managed::changes::ManagedCache;
@@ -203,7 +204,7 @@ fn select_stored(cache: &PlainCache, wanted: &[RepoAt]) -> Result<Vec<PlainRepo>
 }
 
 /// Up to three repositories that this user can read, and whose names contain this one or are much like it.
-fn near_names(cache: &PlainCache, typed: &hfcache_hub::RepoId) -> Vec<String> {
+fn near_names(cache: &PlainCache, typed: &hfcache_layout::RepoId) -> Vec<String> {
     let typed = typed.to_string().to_lowercase();
     let is_near = |name: &String| {
         let name = name.to_lowercase();

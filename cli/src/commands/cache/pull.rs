@@ -7,7 +7,7 @@ use crate::commands::client::NodeChoice;
 use crate::commands::prelude::*;
 use crate::commands::terminal::progress_bar;
 use crate::parse::locked;
-use hfcache_hub::RepoAt;
+use hfcache_layout::RepoAt;
 use indicatif::ProgressBar;
 use reqwest::{StatusCode, Url};
 

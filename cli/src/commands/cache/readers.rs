@@ -2,7 +2,9 @@
 
 use super::{CacheOptions, managed, node_with_cache, select};
 use crate::commands::prelude::*;
-use hfcache_hub::{PlainRepo, ReaderList, RepoAt, Sharing};
+use hfcache_cache::PlainRepo;
+use hfcache_gateway::Sharing;
+use hfcache_layout::{ReaderList, RepoAt};
 use hfcache_node::accounts::Database;
 use hfcache_node::handlers::cache::changes::Action;
 use serde_json::json;

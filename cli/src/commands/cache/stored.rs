@@ -3,8 +3,9 @@
 
 use super::node_of;
 use crate::commands::prelude::*;
+use hfcache_cache::StoredHash;
 use hfcache_fuse::kernel::{mount_point, mountinfo};
-use hfcache_hub::{HashKind, StoredHash};
+use hfcache_layout::HashKind;
 use hfcache_node::handlers::cache::stored::HashStored;
 use hfcache_node::mount::point::device_name;
 use std::os::unix::fs::MetadataExt;

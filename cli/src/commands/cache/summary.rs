@@ -3,7 +3,8 @@
 use super::managed::changes::ManagedCache;
 use super::{node_with_cache, readable, readers, scan};
 use crate::commands::prelude::*;
-use hfcache_hub::{CachedRepo, PlainCache, RepoId, RepoSummary};
+use hfcache_cache::{CachedRepo, PlainCache, RepoSummary};
+use hfcache_layout::RepoId;
 use hfcache_node::handlers::cache::questions::CacheQuestion;
 
 /// Asks the node of the cache. Without one, as in a container, it looks at every file.

@@ -3,7 +3,8 @@
 use crate::commands::prelude::*;
 use crate::parse::{optional_time, parse_end, parse_past};
 use clap::ValueEnum;
-use hfcache_hub::{RepoAt, UsageGrouping, UsageQuery, UsageReport, UsageRow, unix_seconds};
+use hfcache_cache::{UsageGrouping, UsageQuery, UsageReport, UsageRow};
+use hfcache_layout::{RepoAt, unix_seconds};
 use hfcache_node::handlers::cache::usage::{GetUsage, ROWS_MAX};
 use hfcache_node::units::{list, span};
 use std::collections::BTreeSet;

@@ -3,7 +3,8 @@
 use super::{CacheOptions, node_of, require_commit, select_stored, short, stored};
 use crate::commands::prelude::*;
 use crate::commands::terminal::{progress_bar, spinner};
-use hfcache_hub::{Defect, DefectiveFile, PlainCache, RepoAt, RepoId, Verification, Verified};
+use hfcache_cache::{Defect, DefectiveFile, PlainCache, Verification, Verified};
+use hfcache_layout::{RepoAt, RepoId};
 use hfcache_node::admin::client::RequestError;
 use hfcache_node::handlers::meta::CheckIndex;
 use std::collections::BTreeMap;

@@ -3,7 +3,8 @@
 use super::{CacheOptions, ago, now};
 use crate::commands::prelude::*;
 use crate::commands::terminal::confirm;
-use hfcache_hub::{RepoAt, WantedRepo, clear_wanted, dismiss_wanted, from_unix_seconds, read_wanted};
+use hfcache_cache::{WantedRepo, clear_wanted, dismiss_wanted, read_wanted};
+use hfcache_layout::{RepoAt, from_unix_seconds};
 use hfcache_node::accounts::Database;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};

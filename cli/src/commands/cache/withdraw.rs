@@ -2,7 +2,7 @@
 
 use super::usage::users_table;
 use crate::commands::prelude::*;
-use hfcache_hub::RepoAt;
+use hfcache_layout::RepoAt;
 use hfcache_node::handlers::cache::withdraw::{
     ListWithdrawals, ListedWithdrawal, OpenProgram, Withdraw, WithdrawOutcome,
 };

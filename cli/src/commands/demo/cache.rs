@@ -2,7 +2,7 @@
 
 use super::show::Step;
 use anyhow::{Context, Result, bail, ensure};
-use hfcache_hub::PlainCache;
+use hfcache_cache::PlainCache;
 use sha2::{Digest, Sha256};
 use std::collections::HashSet;
 use std::fs::{self, File};

@@ -3,7 +3,7 @@
 use super::cluster::Cluster;
 use super::show::Show;
 use anyhow::{Context, Result, bail, ensure};
-use hfcache_hub::PlainCache;
+use hfcache_cache::PlainCache;
 use hfcache_node::accounts::Database;
 use std::fs;
 use std::path::Path;

@@ -4,7 +4,8 @@
 use crate::commands::prelude::*;
 use data_encoding::HEXLOWER;
 use hfcache_base::placement::mix;
-use hfcache_hub::{PlainCache, RepoAt, git_oid};
+use hfcache_cache::PlainCache;
+use hfcache_layout::{RepoAt, git_oid};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 use std::fs;

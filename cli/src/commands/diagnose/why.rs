@@ -3,7 +3,7 @@
 use crate::commands::prelude::*;
 use crate::parse::inherited_lock;
 use hfcache_base::seam::views::{BY_NAME, outside_view};
-use hfcache_hub::HUB;
+use hfcache_layout::HUB;
 use hfcache_node::describe::describe_origin;
 use hfcache_node::handlers::diagnose::why::explain::State;
 use hfcache_node::handlers::diagnose::why::{LockReport, Report, Why};

@@ -1,7 +1,7 @@
 //! Makes programs with their own lists of authorities trust a node that answers for huggingface.co.
 
 use crate::commands::prelude::*;
-use hfcache_hub::git_oid;
+use hfcache_layout::git_oid;
 use hfcache_node::intercept::system::TrustStore;
 use std::collections::BTreeSet;
 use std::fs::{self, File};

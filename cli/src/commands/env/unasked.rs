@@ -3,7 +3,7 @@
 
 use super::files::{APPTAINER, for_apptainer};
 use super::{NO_PROXY, NOWHERE, Variable, bound, trust};
-use hfcache_hub::mounted_url;
+use hfcache_gateway::mounted_url;
 use std::collections::BTreeMap;
 use std::path::Path;
 

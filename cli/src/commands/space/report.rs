@@ -1,7 +1,7 @@
 //! `hfcache space`.
 
 use crate::commands::prelude::*;
-use hfcache_hub::{BytesByReason, SpaceReason, SpaceReport, reasons_text};
+use hfcache_cache::{BytesByReason, SpaceReason, SpaceReport, reasons_text};
 use hfcache_node::handlers::cache::space::GetSpace;
 use hfcache_node::units::rough;
 

@@ -6,7 +6,7 @@ use crate::kubernetes::local::blocking;
 use crate::kubernetes::probe;
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use hfcache_hub::PinningPod;
+use hfcache_layout::PinningPod;
 use hfcache_net::{Identity, JoinToken};
 use hfcache_node::data::config::Config;
 use hfcache_node::data::{DataDir, contents, disks, shard_dirs};

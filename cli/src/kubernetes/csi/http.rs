@@ -2,7 +2,8 @@
 
 use crate::kubernetes::local::LocalNode;
 use anyhow::{Context, Result};
-use hfcache_hub::{ClientId, ConnectionTable};
+use hfcache_cache::ClientId;
+use hfcache_endpoint::ConnectionTable;
 use hfcache_node::handlers::diagnose::status::GetMetrics;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;

@@ -20,7 +20,7 @@ use super::source::DRIVER;
 use super::{in_container, stopped};
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use hfcache_hub::PinningPod;
+use hfcache_layout::PinningPod;
 use hfcache_node::data::{DEFAULT_DIR, DataDir};
 use hfcache_node::log::LogOptions;
 use records::Records;

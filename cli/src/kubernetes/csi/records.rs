@@ -3,7 +3,7 @@
 use crate::kubernetes::source::TreePath;
 use anyhow::{Context, Result};
 use data_encoding::HEXLOWER;
-use hfcache_hub::{PinningPod, RepoId};
+use hfcache_layout::{PinningPod, RepoId};
 use hfcache_node::data::DataDir;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};

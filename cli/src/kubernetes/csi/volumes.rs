@@ -11,7 +11,7 @@ use crate::kubernetes::local::{LocalNode, blocking};
 use crate::kubernetes::rules::Permissions;
 use crate::kubernetes::source::{VolumeContent, VolumeSource, failed};
 use hfcache_fuse::kernel::mountinfo;
-use hfcache_hub::{PinningPod, RepoAt, RepoId};
+use hfcache_layout::{PinningPod, RepoAt, RepoId};
 use hfcache_node::handlers::cache::pods::SetPodPins;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;

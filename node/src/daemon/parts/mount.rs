@@ -18,13 +18,15 @@ use crate::workers::usage::RecordUsage;
 use anyhow::{Context, Result};
 use futures::future::OptionFuture;
 use hfcache_base::{Allowed, HandoverLog, InodeId};
+use hfcache_cache::{AccessControl, CacheSpace, ClusterCache};
+use hfcache_endpoint::{Hub, HubOptions};
 use hfcache_files::{Files, FilesOptions};
 use hfcache_fuse::export::{Export, ExportOptions, RateLimiter};
 use hfcache_fuse::kernel::{Mount, MountOptions};
 use hfcache_fuse::request::FileSystem;
 use hfcache_fuse::views::{UserViews, ViewsOptions};
 use hfcache_fuse::{Server, Twins};
-use hfcache_hub::{AccessControl, CacheSpace, ClusterCache, GatewayClient, Hub, HubOptions, PublishedCache};
+use hfcache_gateway::{GatewayClient, PublishedCache};
 use std::sync::Arc;
 use tracing::{info, warn};
 
@@ -87,7 +89,7 @@ impl Parts {
         };
         let files = Files::new(options, meta.clone(), store.clone())?;
         files.serve_in_outages(outage::is_managed(node, export.root), is_starting);
-        files.cache_immutable(export.root, hfcache_hub::is_immutable)?;
+        files.cache_immutable(export.root, hfcache_cache::is_immutable)?;
         let cache = node.cache.get_or_init(|| {
             ClusterCache::with_programs(&files, export.root, Box::new(NodePrograms::of(node)))
         });

@@ -1,7 +1,7 @@
 //! Turns the card of a repository into HTML that runs nothing and loads nothing. Anybody can write a card.
 
 use ammonia::{Builder, UrlRelative};
-use hfcache_hub::split_card;
+use hfcache_layout::split_card;
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd, html};
 use std::borrow::Cow;
 

@@ -5,11 +5,14 @@ use crate::handlers::cache::questions::SUMMARY_BATCH;
 use crate::running::RunningNode;
 use crate::running::activity::TrafficSum;
 use crate::units::{count, utc};
-use hfcache_hub::{PageRequest, can_run_code, is_commit};
+use hfcache_gateway::PageRequest;
+use hfcache_layout::{can_run_code, is_commit};
 use std::iter::repeat_with;
 
+use hfcache_base::access::User;
 use hfcache_base::{Kind, Result};
-use hfcache_hub::{CachedRevision, CatalogueEntry, CatalogueReader, RepoAt, User};
+use hfcache_cache::{CachedRevision, CatalogueEntry, CatalogueReader};
+use hfcache_layout::RepoAt;
 
 use serde_json::{Value, json};
 

@@ -2,8 +2,10 @@
 
 use crate::units;
 use anyhow::{Context, Result, anyhow, bail};
-use hfcache_hub::bundle::BundleKey;
-use hfcache_hub::{INTERCEPT_ADDRESS, SiteRules, Tls, UpstreamOptions, mounted_url};
+use hfcache_bundle::BundleKey;
+use hfcache_endpoint::Tls;
+use hfcache_gateway::{INTERCEPT_ADDRESS, UpstreamOptions, mounted_url};
+use hfcache_layout::SiteRules;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;

@@ -3,8 +3,9 @@
 use super::settings::Setting;
 use crate::handlers::prelude::*;
 use hfcache_base::meta::Timestamp;
-use hfcache_hub::bundle::Bans;
-use hfcache_hub::{ManagedSettings, RepoId, RepoNames, Restriction};
+use hfcache_bundle::Bans;
+use hfcache_gateway::RepoNames;
+use hfcache_layout::{ManagedSettings, RepoId, Restriction};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 

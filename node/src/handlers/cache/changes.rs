@@ -3,10 +3,9 @@
 use crate::handlers::prelude::*;
 use crate::hub::in_cluster;
 use hfcache_base::Feature;
-use hfcache_hub::{
-    HubRevisions, HubVisibility, ImportOutcome, KeepReason, Pinned, PublishedFiles, ReaderList,
-    RemovalPreview, Removed, Remover, RepoId, Restriction, Sharing,
-};
+use hfcache_cache::ImportOutcome;
+use hfcache_gateway::{HubRevisions, RemovalPreview, Removed, Remover, Sharing};
+use hfcache_layout::{HubVisibility, KeepReason, Pinned, PublishedFiles, ReaderList, RepoId, Restriction};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
@@ -54,7 +53,7 @@ pub enum Action {
     },
     /// Make the folder of this commit. This also works in a shared directory.
     MakeFolder(String),
-    /// Make a folder with some files of a commit, see [`hfcache_hub::folder_name`].
+    /// Make a folder with some files of a commit, see [`hfcache_layout::folder_name`].
     MakeSelection {
         commit: String,
         marks: String,

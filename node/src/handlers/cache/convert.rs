@@ -7,7 +7,8 @@ use crate::units::{bytes, count, list, span};
 use hfcache_base::meta::{Attr, Op, SetAttr, Share, Subject};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{Feature, InodeId};
-use hfcache_hub::{Examination, HUB};
+use hfcache_gateway::Examination;
+use hfcache_layout::HUB;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 

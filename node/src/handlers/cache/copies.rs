@@ -2,7 +2,7 @@
 
 use crate::handlers::prelude::*;
 use hfcache_base::{InodeId, NodeId};
-use hfcache_hub::stored_repos;
+use hfcache_cache::stored_repos;
 use std::collections::{BTreeMap, HashMap};
 
 /// What one node has of a repository.

@@ -1,7 +1,7 @@
 //! The downloads that a user waits for.
 
 use crate::handlers::prelude::*;
-use hfcache_hub::DownloadProgress;
+use hfcache_gateway::DownloadProgress;
 
 #[derive(Default, Serialize, Deserialize)]
 pub struct GetDownloads {

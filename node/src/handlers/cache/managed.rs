@@ -5,8 +5,8 @@ use crate::handlers::prelude::*;
 use crate::units::span;
 use crate::units::{count, escape};
 use hfcache_base::Feature;
-use hfcache_hub::SiteRules;
-use hfcache_hub::{Evictable, ManagedSettings};
+use hfcache_layout::SiteRules;
+use hfcache_layout::{Evictable, ManagedSettings};
 
 /// Output of `managed status --json`. Scripts depend on it: add fields, but never remove any.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! The pins with which pods keep the commits that they have as volumes.
 
 use crate::handlers::prelude::*;
-use hfcache_hub::{PinningPod, RepoId};
+use hfcache_layout::{PinningPod, RepoId};
 use std::collections::BTreeSet;
 
 /// Replaces the pins of a machine.

@@ -1,7 +1,8 @@
 //! Prunes the history of a repository in a managed cache.
 
 use crate::handlers::prelude::*;
-use hfcache_hub::{PruneRule, Pruned, RepoId};
+use hfcache_cache::{PruneRule, Pruned};
+use hfcache_layout::RepoId;
 
 #[derive(Serialize, Deserialize)]
 pub struct Prune {

@@ -1,7 +1,8 @@
 //! Tells commands what they could only find out by walking the mount.
 
 use crate::handlers::prelude::*;
-use hfcache_hub::{CatalogueReader, RepoId, RepoSummary};
+use hfcache_cache::{CatalogueReader, RepoSummary};
+use hfcache_layout::RepoId;
 use std::collections::BTreeSet;
 
 /// Repositories to look at together.

@@ -8,7 +8,7 @@ use crate::running::orders::Order;
 use hfcache_base::InodeId;
 use hfcache_base::meta::{Limit, Op, Rate, Subject};
 use hfcache_base::seam::MetaView;
-use hfcache_hub::{ManagedSettings, SiteRules};
+use hfcache_layout::{ManagedSettings, SiteRules};
 use std::fmt;
 
 /// Paths start at the root of the tree. docs/formats/bundle.md has the stored form.

@@ -2,7 +2,8 @@
 
 use crate::handlers::prelude::*;
 use crate::running::file_use::open_repos;
-use hfcache_hub::{RepoId, SpaceReport};
+use hfcache_cache::SpaceReport;
+use hfcache_layout::RepoId;
 
 /// What this user may see of a report, with the names of the owners. `None` is anybody.
 pub async fn shown_to(node: &RunningNode, report: SpaceReport, user: Option<&User>) -> Result<SpaceReport> {

@@ -7,10 +7,9 @@ use crate::running::orders::Order;
 use async_trait::async_trait;
 use hfcache_base::seam::Health;
 use hfcache_base::{Error, Feature, InodeId, Kind, Result};
-use hfcache_hub::{
-    CacheSpace, ClusterCache, DOWNLOAD_TIMEOUT, GatewayClient, Offer, Replacement, RepoId, SpaceHost,
-    SpaceOptions,
-};
+use hfcache_cache::{CacheSpace, ClusterCache, SpaceHost, SpaceOptions};
+use hfcache_gateway::{DOWNLOAD_TIMEOUT, GatewayClient};
+use hfcache_layout::{Offer, Replacement, RepoId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;

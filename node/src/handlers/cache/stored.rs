@@ -3,7 +3,8 @@
 use crate::handlers::prelude::*;
 use crate::mount::paths::require;
 use hfcache_base::access::READ;
-use hfcache_hub::{HashKind, StoredHash, hash_stored};
+use hfcache_cache::{StoredHash, hash_stored};
+use hfcache_layout::HashKind;
 use std::path::PathBuf;
 
 #[derive(Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! Reports who has loaded what.
 
 use crate::handlers::prelude::*;
-use hfcache_hub::{UsageQuery, UsageReport};
+use hfcache_cache::{UsageQuery, UsageReport};
 
 /// Most rows of a report.
 pub const ROWS_MAX: usize = 100_000;

@@ -6,9 +6,9 @@ use crate::running::call::StatusRequest;
 use crate::running::file_use::Program;
 use crate::units::utc;
 use hfcache_base::{InodeId, blocking};
-use hfcache_hub::{
-    RepoId, UsageGrouping, UsageQuery, UsageRow, WithdrawOptions, Withdrawal, WithdrawalReach,
-};
+use hfcache_cache::{UsageGrouping, UsageQuery, UsageRow};
+use hfcache_gateway::{WithdrawOptions, WithdrawalReach};
+use hfcache_layout::{RepoId, Withdrawal};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most users, programs and other repositories in the reply, which is one line.

@@ -5,7 +5,8 @@ use crate::handlers::prelude::*;
 use hfcache_base::InodeId;
 use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::seam::Meta;
-use hfcache_hub::{LostFiles, RepoId};
+use hfcache_gateway::LostFiles;
+use hfcache_layout::RepoId;
 use hfcache_storage::{Findings, fsck};
 use std::collections::{BTreeMap, BTreeSet};
 

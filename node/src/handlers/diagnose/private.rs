@@ -1,7 +1,7 @@
 //! Finds the repositories that more people can read than their owners may think.
 
 use crate::handlers::prelude::*;
-use hfcache_hub::RepoId;
+use hfcache_layout::RepoId;
 
 #[derive(Serialize, Deserialize)]
 pub struct FindPrivateInNameOnly {}

@@ -1,7 +1,7 @@
 //! Tries the way from this gateway to its upstream Hub, with the proxy and the environment of the node.
 
 use crate::handlers::prelude::*;
-use hfcache_hub::UpstreamCheck;
+use hfcache_gateway::UpstreamCheck;
 
 #[derive(Serialize, Deserialize)]
 pub struct CheckUpstream {}

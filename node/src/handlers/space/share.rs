@@ -8,7 +8,7 @@ use hfcache_base::limits::READDIR_PAGE;
 use hfcache_base::meta::{Attr, DirEntry, FileKind, NewNode, Op, Reply, SetAttr, Share};
 use hfcache_base::seam::views::SHARED_BY_USER;
 use hfcache_base::seam::{Meta, MetaView};
-use hfcache_hub::{HUB, RepoId};
+use hfcache_layout::{HUB, RepoId};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

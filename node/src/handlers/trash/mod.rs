@@ -8,7 +8,7 @@ use crate::units::{earlier, later, utc};
 use hfcache_base::limits::CLOCK_JUMP;
 use hfcache_base::meta::{FileKind, Op, TrashId, Trashed};
 use hfcache_base::seam::{Meta, MetaView};
-use hfcache_hub::{HUB, RepoId};
+use hfcache_layout::{HUB, RepoId};
 use std::path::{Path, PathBuf};
 
 /// Entries read per view.

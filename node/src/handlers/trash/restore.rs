@@ -12,7 +12,8 @@ use hfcache_base::meta::{FileKind, Op, Reply, Trashed};
 use hfcache_base::seam::Meta;
 use hfcache_base::seam::MetaView;
 use hfcache_base::seam::views::{is_gone, snapshot_beside};
-use hfcache_hub::{EntryRestore, HUB, RestoreOptions, RestoredRepo};
+use hfcache_gateway::{EntryRestore, RestoreOptions, RestoredRepo};
+use hfcache_layout::HUB;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
 

@@ -7,7 +7,9 @@ use crate::spec::{Action, NOTICE, Report, UNUSED_FOR};
 use crate::steps::{BY_NAME, File, Op, Who};
 use anyhow::{Context, Result, bail, ensure};
 use hfcache_base::limits::OPERATION_TIMEOUT;
-use hfcache_hub::{Pinned, PruneRule, ReaderList, Remover, RepoId, RepoKind, Sharing, WithdrawOptions};
+use hfcache_cache::PruneRule;
+use hfcache_gateway::{Remover, Sharing, WithdrawOptions};
+use hfcache_layout::{Pinned, ReaderList, RepoId, RepoKind};
 use serde_json::{Value, json};
 
 impl Parts {

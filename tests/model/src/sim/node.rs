@@ -11,15 +11,18 @@ use anyhow::Result;
 use async_trait::async_trait;
 use hfcache_base::seam::{Clock, ServiceId};
 use hfcache_base::{HandoverLog, InodeId, Kind};
+use hfcache_cache::{
+    AccessControl, AccountNames, CacheSpace, ClusterCache, SpaceHost, SpaceOptions, UsageRecord,
+};
+use hfcache_endpoint::{Hub, HubOptions};
 use hfcache_files::{Files, FilesOptions};
 use hfcache_fuse::Server;
 use hfcache_fuse::export::{ExportOptions, Ids};
 use hfcache_fuse::views::{UserViews, ViewsOptions};
-use hfcache_hub::{
-    AccessControl, AccountNames, CacheSpace, ClusterCache, GatewayClient, GatewayService, Hub, HubOptions,
-    LockFile, LostFiles, ManagedWriter, Offer, PublishedCache, Replacement, RepoId, SiteRules, SpaceHost,
-    SpaceOptions, UpstreamOptions, UsageRecord,
+use hfcache_gateway::{
+    GatewayClient, GatewayService, LostFiles, ManagedWriter, PublishedCache, UpstreamOptions,
 };
+use hfcache_layout::{LockFile, Offer, Replacement, RepoId, SiteRules};
 use hfcache_sim::clock::SimClock;
 use hfcache_sim::world::{Machine, Running};
 use http_body_util::BodyExt;
@@ -165,7 +168,7 @@ impl Parts {
         let Running { power, meta, net, files, store, .. } = running.clone();
         let clock: Arc<dyn Clock> =
             Arc::new(SimClock { machine: machine.clock.clone(), power: power.clone() });
-        files.cache_immutable(InodeId::ROOT, hfcache_hub::is_immutable)?;
+        files.cache_immutable(InodeId::ROOT, hfcache_cache::is_immutable)?;
         let processes = Arc::new(Processes::default());
         let others = OtherNodes {
             net: net.clone(),

@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use hfcache_base::seam::roll_call::{SILENCE_MAX, answer_of};
 use hfcache_base::seam::{Answer, Call, Clock, Meta, Net, Service, ServiceId};
 use hfcache_base::{InodeId, Kind, NodeId, Result};
-use hfcache_hub::{ClusterCache, Programs};
+use hfcache_cache::{ClusterCache, Programs};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

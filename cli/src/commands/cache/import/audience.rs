@@ -3,7 +3,9 @@
 use super::folders;
 use crate::commands::cache::managed::changes::ManagedCache;
 use crate::commands::prelude::*;
-use hfcache_hub::{FoundRepo, HubVisibility, ImportFor, Importer, PlainRepo, ReaderList, Readers};
+use hfcache_cache::{FoundRepo, PlainRepo};
+use hfcache_gateway::Importer;
+use hfcache_layout::{HubVisibility, ImportFor, ReaderList, Readers};
 use hfcache_node::handlers::cache::changes::Action;
 
 pub(super) struct Audience {

@@ -1,7 +1,9 @@
 //! Which commit and which branches a folder gets in the cache of a cluster.
 
 use crate::commands::cache::managed::changes::ManagedCache;
-use hfcache_hub::{FoundRepo, HubVisibility, Importer, PlainRepo, RepoId};
+use hfcache_cache::{FoundRepo, PlainRepo};
+use hfcache_gateway::Importer;
+use hfcache_layout::{HubVisibility, RepoId};
 use hfcache_node::accounts::Database;
 use hfcache_node::handlers::cache::changes::Action;
 

@@ -11,10 +11,11 @@ use crate::commands::prelude::*;
 use crate::commands::terminal::progress_bar;
 use audience::Audience;
 use hfcache_base::seam::views::outside_view;
-use hfcache_hub::{
-    FoundCache, FoundRepo, FoundTree, ImportFor, ImportOptions, Imported, Importer, NotMovedReason,
-    PlainCache, PlainImport, ReaderList, RepoAt, RepoId,
+use hfcache_cache::{
+    FoundCache, FoundRepo, FoundTree, ImportOptions, Imported, NotMovedReason, PlainCache, PlainImport,
 };
+use hfcache_gateway::Importer;
+use hfcache_layout::{ImportFor, ReaderList, RepoAt, RepoId};
 use hfcache_node::accounts::Database;
 use hfcache_node::handlers::cache::changes::Action;
 use hfcache_node::units::list;

@@ -1,7 +1,8 @@
 //! Asks the node to change a managed cache, to which commands may not write.
 
 use crate::commands::client::Client;
-use hfcache_hub::{ImportGuard, ImportOutcome, ImportSink, RepoId, Restriction};
+use hfcache_cache::{ImportGuard, ImportOutcome, ImportSink};
+use hfcache_layout::{RepoId, Restriction};
 use hfcache_node::admin::client::RequestError;
 use hfcache_node::handlers::cache::changes::{Action, CacheChanged, ChangeRepo};
 use hfcache_node::handlers::cache::questions::{AskCache, CacheAnswer, CacheQuestion};

@@ -2,7 +2,7 @@
 
 use crate::commands::prelude::*;
 use crate::commands::terminal::progress_bar;
-use hfcache_hub::Defect;
+use hfcache_cache::Defect;
 use hfcache_node::handlers::cache::convert::{Converted, Hashed, NEW_ENVIRONMENT, TurnOff, TurnOn};
 
 /// The exit status is 1 if some content could not be read, and so was not verified.

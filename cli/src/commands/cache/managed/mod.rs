@@ -5,7 +5,7 @@ pub mod convert;
 
 use crate::commands::client::Client;
 use clap::{Args, Subcommand, ValueEnum, value_parser};
-use hfcache_hub::Evictable;
+use hfcache_layout::Evictable;
 use hfcache_node::accounts::Database;
 use hfcache_node::handlers::cache::managed::{GetManaged, SetManaged};
 use hfcache_node::units::parse_span;

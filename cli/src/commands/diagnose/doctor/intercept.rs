@@ -3,7 +3,7 @@
 use super::Finding;
 use anyhow::{Context, Result};
 use hfcache_base::seam::Clock;
-use hfcache_hub::{HUB_NAMES, INTERCEPT_ADDRESS, http_client, machine_addresses};
+use hfcache_gateway::{HUB_NAMES, INTERCEPT_ADDRESS, http_client, machine_addresses};
 use hfcache_node::data::DataDir;
 use hfcache_node::data::config::hub::HubConfig;
 use hfcache_node::hub;

@@ -1,7 +1,7 @@
 //! Names the private repositories that a whole primary group can read.
 
 use super::Finding;
-use hfcache_hub::RepoId;
+use hfcache_layout::RepoId;
 use hfcache_node::accounts::Database;
 use hfcache_node::admin::client;
 use hfcache_node::data::DataDir;

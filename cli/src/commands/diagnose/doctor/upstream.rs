@@ -3,7 +3,7 @@
 use super::Finding;
 use anyhow::Result;
 use hfcache_base::seam::Clock;
-use hfcache_hub::{CheckOutcome, UpstreamCheck};
+use hfcache_gateway::{CheckOutcome, UpstreamCheck};
 use hfcache_node::admin::client::{self, RequestError};
 use hfcache_node::data::DataDir;
 use hfcache_node::data::config::hub::HubConfig;

@@ -1,0 +1,391 @@
+//! What a new bundle should contain: looks up revisions in a cache and describes them.
+
+use super::manifest::{BundledFile, BundledRecords, BundledRepo, Manifest};
+use hfcache_base::error::Context;
+use hfcache_base::{Error, Kind, Result};
+use hfcache_cache::cache::directory::PlainCache;
+use hfcache_cache::cache::directory::found::{Content, FoundCache, FoundCommit, FoundRepo};
+use hfcache_cache::cache::directory::hashing::{guess, hash, require_inside, true_kind};
+use hfcache_cache::cache::directory::place::Place;
+use hfcache_cache::cache::records::{Records, bringer};
+use hfcache_layout::card;
+use hfcache_layout::etag::ContentHash;
+use hfcache_layout::repo_id::{RepoAt, RepoId};
+use hfcache_layout::rules::imported::Author;
+use hfcache_layout::rules::names::{Meaning, find_commit};
+use hfcache_layout::tree::RepoFile;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::io::Read;
+
+/// How much of a model card to search for its license.
+const CARD_MAX: u64 = 1 << 20;
+/// How many missing files to name in an error.
+const NAMES_MAX: usize = 5;
+
+/// Where a blob is in the cache.
+pub(crate) struct Source {
+    pub(crate) hash: ContentHash,
+    pub(crate) size: u64,
+    pub(crate) place: Place,
+    pub(crate) repo: RepoId,
+    /// For errors: a file with this content.
+    pub(crate) file: String,
+}
+
+#[derive(Default)]
+pub(crate) struct Scan {
+    pub(crate) repositories: Vec<BundledRepo>,
+    pub(crate) sources: HashMap<String, Source>,
+    /// The names of the blobs, in the order of the files.
+    pub(crate) order: Vec<String>,
+    pub(crate) records: Vec<BundledRecords>,
+    /// The blobs that the other side has.
+    have: BTreeSet<String>,
+    /// The blobs that several repositories have. A bundle stores them once.
+    shared: HashSet<String>,
+    /// Blobs with their sizes, of which a repository is known to have the content.
+    proven: HashSet<(RepoId, String, u64)>,
+    /// A backup goes on without what it cannot read.
+    is_backup: bool,
+    /// What that is, and why.
+    pub(crate) failed: Vec<String>,
+    /// The blobs that an earlier attempt could not read, with the reasons.
+    unreadable: HashMap<(RepoId, String), String>,
+    /// The commits of which a backup only has the lists.
+    pub(crate) left_out: HashSet<(RepoId, String)>,
+    /// The blobs that a backup saves first: no Hub has them, or an earlier run has saved them.
+    pub(crate) indispensable: HashSet<String>,
+    /// By the blobs of the cards, so that a backup does not read all of them in each run.
+    licenses: HashMap<String, Option<String>>,
+}
+
+fn not_found(what: String) -> Error {
+    Error::new(Kind::NotFound, what)
+}
+
+/// Repositories with the commits to pack.
+#[derive(Default)]
+pub struct Chosen(Vec<(FoundRepo, BTreeSet<String>)>);
+
+impl Chosen {
+    /// These revisions, or with none everything.
+    pub fn in_cache(cache: &PlainCache, wanted: &[RepoAt]) -> Result<Self> {
+        let mut chosen = Self::default();
+        let source = FoundCache::new(cache).doing(|| format!("open {}", cache.path().display()))?;
+        for repo in if wanted.is_empty() { cache.repos()? } else { Vec::new() } {
+            chosen.add_all(source.repo(&repo.id).doing(|| repo.id.to_string())?);
+        }
+        for at in wanted {
+            let repo = cache.find(&at.id)?;
+            if !repo.exists()? {
+                return Err(not_found(format!("{} is not in the cache; --download gets it", at.id)));
+            }
+            if chosen.0.iter().all(|(other, _)| other.id != repo.id) {
+                chosen.0.push((source.repo(&repo.id).doing(|| at.to_string())?, BTreeSet::new()));
+            }
+            for (found, commits) in chosen.0.iter_mut().filter(|(found, _)| found.id == repo.id) {
+                commits.insert(resolve(found, at)?);
+            }
+        }
+        if chosen.0.iter().all(|(_, commits)| commits.is_empty()) {
+            return Err(not_found(format!("there are no repositories in {}", cache.path().display())));
+        }
+        Ok(chosen)
+    }
+
+    /// Adds all branches and tags of a repository, or all commits if it has none.
+    pub fn add_all(&mut self, repo: FoundRepo) {
+        let mut commits: BTreeSet<String> = repo.refs.iter().map(|(_, commit)| commit.clone()).collect();
+        if commits.is_empty() {
+            commits = repo.commits.iter().map(|found| found.commit.clone()).collect();
+        }
+        self.0.push((repo, commits));
+    }
+
+    /// See [`FoundRepo::assume_complete`].
+    pub fn assume_complete(&mut self) {
+        self.0.iter_mut().for_each(|(repo, _)| repo.assume_complete());
+    }
+
+    /// Files that do not belong to their repositories.
+    pub fn skipped(&self) -> Vec<String> {
+        self.0
+            .iter()
+            .flat_map(|(repo, _)| repo.skipped.iter().map(|path| format!("{path} of {}", repo.id)))
+            .collect()
+    }
+}
+
+/// The commit of a revision, or of the default branch.
+fn resolve(repo: &FoundRepo, at: &RepoAt) -> Result<String> {
+    let revision = at.revision.as_deref().unwrap_or("main");
+    let commits = || repo.commits.iter().map(|found| found.commit.as_str());
+    let of_ref = |name| repo.refs.iter().find(|(other, _)| other == name).map(|(_, commit)| commit.as_str());
+    let commit = Meaning::of(revision)
+        .refs
+        .into_iter()
+        .into_iter()
+        .find_map(of_ref)
+        .or_else(|| commits().find(|commit| *commit == revision));
+    commit.or_else(|| find_commit(revision, commits())).map(str::to_owned).ok_or_else(|| {
+        let known: Vec<&str> = repo.refs.iter().map(|(name, _)| name.as_str()).chain(commits()).collect();
+        not_found(if known.is_empty() {
+            format!("{} is not in the cache", at.id)
+        } else {
+            format!("{} has no revision {revision} here; choose one of {}", at.id, known.join(", "))
+        })
+    })
+}
+
+/// The license in the header of a model card.
+fn license(text: &str) -> Option<String> {
+    card::license(&card::info(text)).map(str::to_owned)
+}
+
+/// A file that is in no list.
+fn described(repo: &FoundRepo, path: &str, content: &Content) -> Result<RepoFile> {
+    let etag = match &content.etag {
+        Some(etag) => etag.clone(),
+        None => {
+            let file = content.place.open()?;
+            require_inside(&file, &repo.dir)?;
+            hash(&file, guess(&file)?, &|_| ())?.name
+        }
+    };
+    Ok(RepoFile::of_blob(path.to_owned(), etag, content.size))
+}
+
+/// The blobs that are in more than one of these repositories.
+fn shared<'a>(
+    repos: impl Iterator<Item = &'a FoundRepo>,
+    more: &HashSet<(RepoId, String, u64)>,
+) -> HashSet<String> {
+    let mut first: HashMap<&String, &RepoId> = HashMap::new();
+    let mut shared = HashSet::new();
+    let mut all = Vec::from_iter(more.iter().map(|(id, etag, _)| (id, etag)));
+    for repo in repos {
+        let files = repo.commits.iter().flat_map(|commit| &commit.files);
+        all.extend(files.filter_map(|(_, content)| Some((&repo.id, content.as_ref().ok()?.etag.as_ref()?))));
+    }
+    for (id, etag) in all {
+        if *first.entry(etag).or_insert(id) != id {
+            shared.insert(etag.clone());
+        }
+    }
+    shared
+}
+
+impl Scan {
+    pub(crate) fn new(chosen: &Chosen, have: &BTreeSet<String>, partial: bool) -> Result<Self> {
+        let shared = shared(chosen.0.iter().map(|(repo, _)| repo), &HashSet::new());
+        let mut scan = Self { shared, have: have.clone(), ..Self::default() };
+        for (repo, commits) in &chosen.0 {
+            for commit in commits {
+                let nothing = FoundCommit { commit: commit.clone(), ..FoundCommit::default() };
+                let found = repo.commits.iter().find(|found| found.commit == *commit).unwrap_or(&nothing);
+                scan.add(repo, found, partial).doing(|| repo.id.to_string())?;
+            }
+            let readers = repo.restriction.as_ref().map(|restriction| restriction.readers.clone());
+            let mut records = Records { readers, ..repo.records.clone() };
+            records.origins.retain(|commit, _| commits.contains(commit));
+            if !records.origins.values().any(|origin| bringer(origin).is_some()) {
+                records.origins.clear();
+            }
+            if !commits.is_empty() && records != Records::default() {
+                scan.records.push(BundledRecords::new(&repo.id, records));
+            }
+        }
+        Ok(scan)
+    }
+
+    /// An empty one to which these repositories will be added. `last` is the backup that it continues.
+    pub(crate) fn for_backup<'a>(
+        repos: impl Iterator<Item = &'a FoundRepo>,
+        last: Option<&Manifest>,
+        unreadable: HashMap<(RepoId, String), String>,
+    ) -> Self {
+        let mut proven = HashSet::new();
+        let mut licenses = HashMap::new();
+        for repo in last.iter().flat_map(|last| &last.repositories) {
+            let Ok(id) = repo.id() else { continue };
+            proven.extend(repo.present().map(|file| (id.clone(), file.etag().to_owned(), file.size)));
+            let card = repo.present().find(|file| file.path == card::README && repo.license.is_some());
+            licenses.extend(card.map(|card| (card.etag().to_owned(), repo.license.clone())));
+        }
+        let indispensable = proven.iter().map(|(_, etag, _)| etag.clone()).collect();
+        Self {
+            shared: shared(repos, &proven),
+            proven,
+            unreadable,
+            indispensable,
+            licenses,
+            is_backup: true,
+            ..Self::default()
+        }
+    }
+
+    /// Fails unless a file may be packed. Whoever can write to a repository could give any file the name of a
+    /// private blob, and would get its content with the import.
+    fn admit(&mut self, repo: &RepoId, content: &Content, listed: Option<&RepoFile>) -> Result<(), String> {
+        let Some(etag) = &content.etag else { return Ok(()) };
+        if let Some(reason) = self.unreadable.get(&(repo.clone(), etag.clone())) {
+            return Err(reason.clone());
+        }
+        if self.is_backup && listed.is_some_and(|listed| listed.size != content.size) {
+            return Err("it does not have the size that the list of files names".into());
+        }
+        let key = (repo.clone(), etag.clone(), content.size);
+        if !self.shared.contains(etag) || self.proven.contains(&key) {
+            return Ok(());
+        }
+        let me = Author::User(rustix::process::geteuid().as_raw());
+        let is_right = || {
+            let is_ours = [Author::Root, me].contains(&content.place.author()?);
+            std::io::Result::Ok(
+                is_ours || true_kind(&content.place.open()?, &ContentHash::of_name(etag), &|_| ())?.is_some(),
+            )
+        };
+        if !is_right().map_err(|e| e.to_string())? {
+            return Err("the content is damaged".into());
+        }
+        self.proven.insert(key);
+        Ok(())
+    }
+
+    /// Names and sizes, in their order.
+    pub(crate) fn blobs(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.order.iter().filter_map(|etag| Some((etag.as_str(), self.sources.get(etag)?.size)))
+    }
+
+    pub(crate) fn add(&mut self, repo: &FoundRepo, found: &FoundCommit, partial: bool) -> Result<()> {
+        let refs =
+            repo.refs.iter().filter(|(_, at)| *at == found.commit).map(|(name, _)| name.clone()).collect();
+        let mut held = BTreeMap::new();
+        for (path, content) in &found.files {
+            let listed = found.tree.as_ref().and_then(|tree| tree.file(path));
+            match content.clone().and_then(|content| self.admit(&repo.id, &content, listed).map(|()| content))
+            {
+                Ok(content) => drop(held.insert(path.clone(), content)),
+                Err(error) if self.is_backup => {
+                    self.failed.push(format!("{path} of {}@{:.8}: {error}", repo.id, found.commit));
+                }
+                Err(error) if !partial => {
+                    return Err(Error::new(
+                        Kind::Corrupt,
+                        format!("{path}: {error}. --partial leaves it out"),
+                    ));
+                }
+                Err(_) => {}
+            }
+        }
+        let license = held.get(card::README).map(|card| self.license(card)).transpose()?.flatten();
+        let about = found.tree.as_ref().map(|tree| tree.about.clone()).unwrap_or_default();
+        let complete_list = found.tree.is_some() || found.is_whole && held.len() == found.files.len();
+        let listed = match &found.tree {
+            Some(tree) => tree.files.clone(),
+            None => {
+                held.iter().map(|(path, content)| described(repo, path, content)).collect::<Result<_>>()?
+            }
+        };
+        let mut files = Vec::from_iter(listed.into_iter().map(|file| self.file(repo, file, &mut held)));
+        // The list has all that a manifest says about a large file, so it need not be here.
+        for file in files
+            .iter_mut()
+            .filter(|file| file.content_hash().kind.is_large() && self.have.contains(file.etag()))
+        {
+            file.missing = false;
+        }
+        let missing: Vec<&str> =
+            files.iter().filter(|file| file.missing).map(|file| file.path.as_str()).collect();
+        let is_useless = missing.len() == files.len() && !found.is_empty() && !self.is_backup;
+        if is_useless || (!missing.is_empty() && !partial) {
+            let names = missing.iter().take(NAMES_MAX).copied().collect::<Vec<_>>().join(", ");
+            let more = if missing.len() > NAMES_MAX { ", …" } else { "" };
+            return Err(not_found(format!(
+                "{} of {} files are not in the cache: {names}{more}. Get them with --download, or use --partial to \
+                 leave them out",
+                missing.len(),
+                files.len(),
+            )));
+        }
+        let bundled = BundledRepo {
+            kind: repo.id.kind,
+            name: repo.id.name.clone(),
+            commit: found.commit.clone(),
+            refs,
+            license,
+            gated: about["info"]
+                .get("gated")
+                .or(about.get("gated"))
+                .map(|gated| *gated != Value::Bool(false)),
+            complete_list,
+            about,
+            files,
+            absent: found.absent.clone(),
+            left_out: found.left_out.clone(),
+            aliases: repo.aliases.iter().map(|alias| alias.name.clone()).collect(),
+            unchecked: Some(found.unchecked).filter(|files| *files > 0),
+        };
+        bundled.check()?;
+        self.repositories.push(bundled);
+        Ok(())
+    }
+
+    fn license(&mut self, card: &Content) -> Result<Option<String>> {
+        if let Some(known) = card.etag.as_ref().and_then(|etag| self.licenses.get(etag)) {
+            return Ok(known.clone());
+        }
+        let found = match read_start(card) {
+            // It is reported when its content is saved.
+            Err(_) if self.is_backup => None,
+            text => license(&text?),
+        };
+        self.licenses.extend(card.etag.clone().map(|etag| (etag, found.clone())));
+        Ok(found)
+    }
+
+    fn file(
+        &mut self,
+        repo: &FoundRepo,
+        file: RepoFile,
+        held: &mut BTreeMap<String, Content>,
+    ) -> BundledFile {
+        let content = held.remove(&file.path);
+        let file = BundledFile::new(file, content.is_none());
+        if let Some(content) = content
+            && !self.sources.contains_key(file.etag())
+        {
+            let source = Source {
+                hash: file.content_hash(),
+                size: file.size,
+                place: content.place,
+                repo: repo.id.clone(),
+                file: format!("{} of {}", file.path, repo.id),
+            };
+            self.sources.insert(file.etag().to_owned(), source);
+            self.order.push(file.etag().to_owned());
+        }
+        file
+    }
+}
+
+fn read_start(file: &Content) -> Result<String> {
+    let mut text = Vec::new();
+    file.place.open()?.take(CARD_MAX).read_to_end(&mut text)?;
+    Ok(String::from_utf8_lossy(&text).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_license_is_in_the_header_of_the_card() {
+        let card = "---\ntags:\n- x\nlicense: \"apache-2.0\"\n---\nlicense: other\n";
+        assert_eq!(license(card).as_deref(), Some("apache-2.0"));
+        for card in ["", "license: mit", "---\ntags: x\n---\nlicense: mit", "---\nlicense:\n---"] {
+            assert_eq!(license(card), None, "{card}");
+        }
+    }
+}

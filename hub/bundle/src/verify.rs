@@ -1,0 +1,105 @@
+//! Checks all parts of a bundle without importing it.
+
+use super::checksums::BlobChecksums;
+use super::manifest::{BundlePart, MANIFEST_MAX, Manifest};
+use super::part::{BLOCK, END, PartEntry, check_header, parse_entry_name, part_size};
+use super::stream::read_part;
+use super::{Bundle, BundleProgress, COPY, MANIFEST, read_file, seal};
+use hfcache_base::{Error, Kind, Result};
+use hfcache_layout::etag::ContentHash;
+use std::io::ErrorKind;
+use std::path::Path;
+
+/// Reads a part, checks its entries and the blobs that end in it, and returns its sha256. `blob` knows the
+/// hash and the size of blobs.
+pub(crate) fn check_part(
+    path: &Path,
+    entries: &[PartEntry],
+    is_compressed: bool,
+    blob: impl Fn(&str) -> Option<(ContentHash, u64)>,
+    checksums: &mut BlobChecksums,
+    progress: BundleProgress<'_>,
+) -> Result<String> {
+    read_part(path, is_compressed.then(|| part_size(entries)), |reader| {
+        for entry in entries {
+            let mut header = Vec::with_capacity(BLOCK as usize);
+            reader.read(BLOCK, |data| header.extend_from_slice(data))?;
+            check_header(&header, entry)?;
+            if entry.unused {
+                reader.read(entry.size.next_multiple_of(BLOCK), |_| ())?;
+                continue;
+            }
+            let (hash, size) =
+                parse_entry_name(&entry.name).and_then(|(etag, _)| blob(etag)).ok_or(Kind::Internal)?;
+            checksums.entry(
+                &hash,
+                size,
+                || None,
+                |checksum| {
+                    reader.read(entry.size, |data| {
+                        checksum.update(data);
+                        progress(data.len() as u64);
+                    })
+                },
+            )?;
+            reader.read(entry.size.next_multiple_of(BLOCK) - entry.size, |_| ())?;
+        }
+        reader.read(END, |_| ())
+    })
+}
+
+/// Checks that a part exists and has the right size.
+pub(crate) fn check_size(dir: &Path, part: &BundlePart) -> Result<()> {
+    let wrong = |what: String| Err(Error::new(Kind::Corrupt, format!("{what}; copy the bundle again")));
+    match std::fs::metadata(dir.join(&part.name)) {
+        Ok(found) if found.is_file() && found.len() == part.size => Ok(()),
+        Ok(found) => wrong(format!("{} has {} bytes instead of {}", part.name, found.len(), part.size)),
+        Err(e) if e.kind() == ErrorKind::NotFound => {
+            wrong(format!("{} is missing in {}", part.name, dir.display()))
+        }
+        Err(e) => Err(e.into()),
+    }
+}
+
+/// Checks the checksum of each part and the content of each blob. Returns what is wrong.
+pub fn verify(bundle: &Bundle, manifest: &Manifest, progress: BundleProgress<'_>) -> Result<Vec<Error>> {
+    let blobs = manifest.blobs()?;
+    let mut damage = Vec::new();
+    if bundle.uses_copy {
+        damage.push(Error::new(
+            Kind::Corrupt,
+            format!("{MANIFEST} is damaged or missing, but its copy is sound"),
+        ));
+    }
+    let copy = bundle.dir.join(COPY);
+    if copy.exists() && !read_file(&copy, MANIFEST_MAX).is_ok_and(|(json, _)| seal::is_sound(&json)) {
+        damage.push(Error::new(Kind::Corrupt, format!("{COPY} is damaged")));
+    }
+    let mut checksums = BlobChecksums::default();
+    for part in &manifest.parts {
+        let checked = check_size(&bundle.dir, part).and_then(|()| {
+            let blob =
+                |etag: &str| blobs.get(etag).map(|blob| (ContentHash::new(blob.kind, etag), blob.size));
+            let path = bundle.dir.join(&part.name);
+            let sha256 =
+                check_part(&path, &part.entries, manifest.is_compressed(), blob, &mut checksums, progress)?;
+            if sha256 == part.sha256 {
+                Ok(())
+            } else {
+                Err(Error::new(Kind::Corrupt, "the checksum is wrong; copy the file again"))
+            }
+        });
+        if let Err(error) = checked {
+            damage.push(error.context(part.name.clone()));
+            // A blob that began in this part cannot be checked in the next one.
+            checksums = BlobChecksums::default();
+        }
+    }
+    for (etag, right) in &checksums.right {
+        if blobs.get(etag.as_str()).is_some_and(|blob| blob.sha256 != Some(&right.sha256)) {
+            damage
+                .push(Error::new(Kind::Corrupt, format!("the manifest has another sha256 for blob {etag}")));
+        }
+    }
+    Ok(damage)
+}

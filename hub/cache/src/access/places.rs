@@ -1,0 +1,87 @@
+//! Finds out what a file of the mount is, by its inode.
+
+use super::prepared::{self, Prepared};
+use super::programs::Found;
+use crate::cache::cluster::entries::if_found;
+use crate::cache::cluster::index::repo_view::name_of;
+use hfcache_base::meta::Attr;
+use hfcache_base::seam::MetaView;
+use hfcache_base::{InodeId, Result};
+use hfcache_layout::managed::is_managed;
+use hfcache_layout::paths::{BLOBS, DAMAGED, FOLDERS, HUB, MANAGED, SHARED_BLOBS, SNAPSHOTS};
+use hfcache_layout::repo_id::RepoId;
+
+/// A file with content of a repository.
+pub(super) struct RepoContent {
+    pub(super) attr: Attr,
+    pub(super) repo: RepoId,
+    pub(super) dir: InodeId,
+    /// Whether it has a name in `blobs`, which tells its hash.
+    pub(super) is_blob: bool,
+}
+
+pub(super) enum Place {
+    /// Most files, such as branches and lists, and all unless the cache is managed.
+    Other,
+    Content(RepoContent),
+    Prepared(Prepared),
+    /// It may be content of any repository.
+    Unknown,
+}
+
+/// The repository in a directory. It is slow to find the name of a directory, but quick to confirm it.
+fn repo_in(
+    view: &dyn MetaView,
+    hub: InodeId,
+    dir: InodeId,
+    known: &Found<InodeId, RepoId>,
+) -> Result<Option<RepoId>> {
+    if let Some(id) = known.get(&dir)
+        && is_named(view, hub, &id.directory(), dir)?
+    {
+        return Ok(Some(id));
+    }
+    let id = RepoId::from_directory(name_of(view, dir)?.as_bytes());
+    Ok(id.inspect(|id| known.put(dir, id.clone())))
+}
+
+pub(super) fn is_named(view: &dyn MetaView, dir: InodeId, name: &str, ino: InodeId) -> Result<bool> {
+    Ok(if_found(view.lookup(dir, name.as_bytes()))?.is_some_and(|found| found.ino == ino))
+}
+
+pub(super) fn place_of(
+    view: &dyn MetaView,
+    root: InodeId,
+    file: InodeId,
+    known: &Found<InodeId, RepoId>,
+) -> Result<Place> {
+    let hub = view.lookup(root, HUB.as_bytes())?;
+    if !is_managed(hub.uid, hub.mode, view.lookup(hub.ino, MANAGED.as_bytes())?.uid) {
+        return Ok(Place::Other);
+    }
+    let dir = view.directory_of(file)?;
+    let (mut part, mut top) = (None, dir);
+    for depth in 0.. {
+        match view.parent(top)? {
+            parent if parent == hub.ino => break,
+            parent if parent == root => {
+                return Ok(prepared::in_directory(view, root, top, dir, depth)?
+                    .map_or(Place::Other, Place::Prepared));
+            }
+            parent if parent == top => return Ok(Place::Other),
+            parent => (part, top) = (Some(top), parent),
+        }
+    }
+    for name in [BLOBS, FOLDERS, SNAPSHOTS, DAMAGED] {
+        if let Some(part) = part
+            && is_named(view, top, name, part)?
+        {
+            let Some(repo) = repo_in(view, hub.ino, top, known)? else { return Ok(Place::Unknown) };
+            let attr = view.attr(file)?;
+            let is_blob = name == BLOBS || name == FOLDERS && attr.nlink > 1;
+            return Ok(Place::Content(RepoContent { attr, repo, dir: top, is_blob }));
+        }
+    }
+    // An earlier release has left these when it converted the cache. They are about to be moved.
+    Ok(if is_named(view, hub.ino, SHARED_BLOBS, top)? { Place::Unknown } else { Place::Other })
+}

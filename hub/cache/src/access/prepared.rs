@@ -1,0 +1,93 @@
+//! Finds the repository from which `datasets` has prepared a directory.
+//!
+//! The library usually keeps its data in `ORG___NAME/CONFIG/VERSION/COMMIT`, and takes it from there without a look at
+//! the cache. The name is only a hint, because it writes `Org/OpenOrca` as `Org___open_orca`. The commit decides.
+
+use super::places::is_named;
+use super::programs::AccessControl;
+use hfcache_base::seam::MetaView;
+use hfcache_base::{InodeId, Result};
+use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit};
+use hfcache_layout::withdrawal::Withdrawn;
+
+const TOP: &str = "datasets";
+/// How far the directory of a commit is below that, at least.
+const DEPTH_MIN: usize = 5;
+const NAMES_PAGE: usize = 1_000;
+
+pub(super) struct Prepared {
+    name: String,
+    pub(super) commit: String,
+}
+
+/// What `dir` holds, which is `depth` levels below the directory `top` of the root.
+pub(super) fn in_directory(
+    view: &dyn MetaView,
+    root: InodeId,
+    top: InodeId,
+    dir: InodeId,
+    depth: usize,
+) -> Result<Option<Prepared>> {
+    if depth < DEPTH_MIN || !is_named(view, root, TOP, top)? {
+        return Ok(None);
+    }
+    let path = String::from_utf8_lossy(&view.path(dir)?).into_owned();
+    Ok(match path.rsplit('/').collect::<Vec<_>>()[..] {
+        [commit, _, _, name, ..] if is_commit(commit) => {
+            Some(Prepared { name: name.into(), commit: commit.into() })
+        }
+        _ => None,
+    })
+}
+
+impl Prepared {
+    fn may_be(&self, id: &RepoId) -> bool {
+        let plain = |name: &str| name.replace(['_', '/'], "").to_ascii_lowercase();
+        id.kind == RepoKind::Dataset && plain(&id.name) == plain(&self.name)
+    }
+
+    /// How the directories of such repositories begin.
+    fn prefix(&self) -> String {
+        let start = match self.name.split_once("___") {
+            Some((organisation, _)) => format!("{organisation}--"),
+            None => self.name.chars().take_while(|c| *c != '_').collect(),
+        };
+        format!("{}--{start}", RepoKind::Dataset.plural())
+    }
+}
+
+impl AccessControl {
+    /// The dataset that has the commit. If the cache no longer does, this is a withdrawn one that it may have been.
+    pub(super) async fn source_of(
+        &self,
+        prepared: &Prepared,
+        withdrawn: &Withdrawn,
+    ) -> Result<Option<RepoId>> {
+        let key = (prepared.name.clone(), prepared.commit.clone());
+        if let Some(known) = self.datasets.get(&key) {
+            return self.store.stored_name(&known).await.map(Some);
+        }
+        let mut candidates = Vec::new();
+        let (hub, mut after) = (self.store.dir("").await?.ino, None);
+        loop {
+            let mut names = self.store.files.names_like(hub, &prepared.prefix(), after, NAMES_PAGE).await?;
+            for name in names.iter().filter_map(|name| RepoId::from_directory(name)) {
+                if prepared.may_be(&name) {
+                    candidates.push(self.store.stored_name(&name).await?);
+                }
+            }
+            if names.len() < NAMES_PAGE {
+                break;
+            }
+            after = names.pop();
+        }
+        for id in &candidates {
+            if self.store.repo(id).commit(&prepared.commit).await?.is_some() {
+                self.datasets.put(key, id.clone());
+                return Ok(Some(id.clone()));
+            }
+        }
+        let may_be_it = |id: &&RepoId| prepared.may_be(id) || candidates.contains(id);
+        Ok(withdrawn.all().map(|withdrawal| &withdrawal.repo).find(may_be_it).cloned())
+    }
+}

@@ -1,0 +1,233 @@
+//! One line about each repository, for `hfcache ls` and the catalogue. It comes from records and counters, and
+//! from a bounded number of files.
+
+use super::repo_view::{CommitFiles, RepoView};
+use crate::cache::cluster::entries::if_found;
+use crate::cache::cluster::store::Store;
+use crate::cache::repo::Repo;
+use crate::cache::summary::{CachedPart, REFS_SHOWN, RepoSummary};
+use crate::threads::parse_in_place;
+use hfcache_base::meta::{Attr, FileKind, Subject};
+use hfcache_base::{InodeId, Result};
+use hfcache_layout::card;
+use hfcache_layout::etag::is_etag;
+use hfcache_layout::paths::{BEHIND, BLOBS, PINS, REFS, UPSTREAM, split_last};
+use hfcache_layout::record::{CommitRecord, ListFacts};
+use hfcache_layout::repo_id::{RepoId, RepoKind};
+use hfcache_layout::rules::names::is_ref;
+use std::collections::BTreeMap;
+
+/// Most blobs, links, branches and records to look at in one repository.
+const SAMPLE: usize = 100;
+/// The formats of a model with more files than this are only told if it is complete.
+const MODEL_FILES_MAX: usize = 4_096;
+
+/// What one view shows of a repository.
+#[derive(Default)]
+struct Glance {
+    summary: RepoSummary,
+    /// The commit of `main`, or else another one, and what its list says.
+    shown: Option<(String, ListFacts)>,
+    // Each of these needs a closer look, and is rare.
+    lacks_records: bool,
+    has_unread_card: bool,
+    has_pins: bool,
+    has_unfinished_files: bool,
+    may_be_behind: bool,
+    /// It lacks a blob, has files that are no links, or shares blobs with other repositories.
+    is_unusual: bool,
+}
+
+impl Store {
+    /// The caller has checked that the user may read the repository.
+    pub(crate) async fn summary(&self, id: &RepoId, dir: InodeId, records_use: bool) -> Result<RepoSummary> {
+        let kind = id.kind;
+        let look = || self.files.view(move |view| Glance::of(&RepoView::open(view, dir)?, kind, records_use));
+        let glance = look().await?;
+        if glance.is_enough() {
+            return Ok(glance.summary);
+        }
+        let closer = async {
+            let repo = self.as_root().repo(id);
+            let mut glance = glance;
+            if glance.lacks_records {
+                repo.records().make_all().await?;
+                glance = look().await?;
+            }
+            self.complete(&repo, glance).await
+        };
+        Box::pin(closer).await
+    }
+
+    async fn complete(&self, repo: &Repo, glance: Glance) -> Result<RepoSummary> {
+        let Glance { mut summary, mut shown, .. } = glance;
+        if glance.lacks_records || glance.is_unusual {
+            let scanned = self.repo(&repo.id).scanner().scan().await?;
+            summary = RepoSummary { bytes: summary.bytes, ..RepoSummary::of(&scanned) };
+            if let Some(commit) = scanned.shown().map(|revision| revision.commit.clone()) {
+                shown = repo.records().of(&commit).await?.list.map(|facts| (commit, facts));
+            }
+        } else {
+            if glance.has_pins {
+                let pins = repo.pins().await?;
+                let commits = repo.stored_commits().await?;
+                summary.pinned = commits.iter().filter(|commit| pins.keep(commit)).count() as u64;
+            }
+            if glance.has_unfinished_files {
+                summary.is_downloading =
+                    repo.scanner().downloads().await?.iter().any(|download| download.locked);
+            }
+            if glance.may_be_behind {
+                summary.behind = repo.branches().all_behind().await?;
+            }
+        }
+        if let Some((commit, mut facts)) = shown {
+            if let Some(etag) = &facts.unread_card
+                && let Ok(Some(blob)) = self.readable(repo.blob(etag).await?).await
+                && let Some(text) = if_found(self.start_of(&blob).await)?
+            {
+                facts.describe(&parse_in_place(text.as_str(), card::info));
+                repo.records().put_facts(&commit, &facts).await?;
+            }
+            (summary.task, summary.license) = (facts.task, facts.license);
+        }
+        Ok(summary)
+    }
+}
+
+impl Glance {
+    const fn is_enough(&self) -> bool {
+        let Self {
+            lacks_records,
+            has_unread_card,
+            has_pins,
+            has_unfinished_files,
+            may_be_behind,
+            is_unusual,
+            ..
+        } = *self;
+        !(lacks_records || has_unread_card || has_pins || has_unfinished_files || may_be_behind || is_unusual)
+    }
+
+    fn of(repo: &RepoView<'_>, kind: RepoKind, records_use: bool) -> Result<Self> {
+        let mut glance = Self::default();
+        let mut commits = repo.commits()?;
+        commits.retain(|_, files| !files.is_absent());
+        let main = glance.add_refs(repo, &commits)?;
+        let blobs = glance.add_blobs(repo)?;
+        glance.has_pins = repo.part(PINS)?.is_some_and(|pins| pins.size > 0);
+        for part in [UPSTREAM, BEHIND] {
+            glance.may_be_behind |= repo.part(part)?.is_some_and(|part| part.size > 0);
+        }
+        let summary = &mut glance.summary;
+        summary.bytes = repo.view.usage(Subject::Tree(repo.dir))?.bytes;
+        summary.revisions = commits.len() as u64;
+        if records_use {
+            let uses = commits.values().filter_map(|files| Some(files.use_file()?.mtime));
+            summary.used = summary.used.max(uses.max());
+        }
+
+        let shown = main.and_then(|main| commits.get_key_value(&main)).or(commits.first_key_value());
+        let Some((commit, files)) = shown else { return Ok(glance) };
+        let Some(record) = glance.add_record(repo, files)? else { return Ok(glance) };
+        for (_, other) in commits.iter().filter(|(other, _)| *other != commit).take(SAMPLE / 4) {
+            glance.add_record(repo, other)?;
+        }
+        let facts = record.list.clone().unwrap_or_default();
+        glance.add_snapshot(repo, files.snapshot.as_ref(), record.list.as_ref(), &blobs, kind)?;
+        if let Some(etag) = &facts.unread_card {
+            glance.has_unread_card = repo.find(BLOBS, etag)?.is_some_and(|card| !card.is_absent());
+        }
+        (glance.summary.task, glance.summary.license) = (facts.task.clone(), facts.license.clone());
+        glance.shown = Some((commit.clone(), facts));
+        Ok(glance)
+    }
+
+    fn add_record(&mut self, repo: &RepoView<'_>, files: &CommitFiles) -> Result<Option<CommitRecord>> {
+        let record = repo.record(files)?;
+        self.lacks_records |= record.is_none();
+        self.summary.add_origin(record.as_ref().and_then(|record| record.origin.as_ref()));
+        Ok(record)
+    }
+
+    /// Returns the commit of `main`.
+    fn add_refs(
+        &mut self,
+        repo: &RepoView<'_>,
+        commits: &BTreeMap<String, CommitFiles>,
+    ) -> Result<Option<String>> {
+        let (mut files, are_all) = repo.files_in(REFS, REFS_SHOWN)?;
+        if !are_all && files.iter().all(|(name, _)| name != "main") {
+            files.extend(repo.find(REFS, "main")?.map(|file| ("main".to_owned(), file)));
+        }
+        let refs = repo.refs_among(&files)?;
+        self.is_unusual |= refs.is_none();
+        let mut refs = refs.unwrap_or_default();
+        refs.retain(|(name, commit)| is_ref(name, commit) && commits.contains_key(commit));
+        self.summary.set_refs(&refs, commits.len(), are_all);
+        Ok(refs.into_iter().find(|(name, _)| name == "main").map(|(_, commit)| commit))
+    }
+
+    /// Returns the blobs that it has looked at.
+    fn add_blobs(&mut self, repo: &RepoView<'_>) -> Result<BTreeMap<String, Attr>> {
+        let mut blobs = BTreeMap::from_iter(repo.some_entries(BLOBS, SAMPLE)?);
+        let is_sample = blobs.len() >= SAMPLE;
+        self.has_unfinished_files = !is_sample && !blobs.keys().all(|name| is_etag(name));
+        blobs.retain(|name, blob| is_etag(name) && !blob.is_absent());
+        self.is_unusual |= blobs.values().any(|blob| blob.kind != FileKind::File);
+        let summary = &mut self.summary;
+        // Imports and shared directories only have access times.
+        summary.used = blobs.values().map(|blob| blob.atime).max();
+        (summary.size, summary.files) = if is_sample {
+            let usage = repo.usage(BLOBS)?;
+            (usage.bytes, usage.inodes.saturating_sub(1))
+        } else {
+            (blobs.values().map(|blob| blob.size).sum(), blobs.len() as u64)
+        };
+        Ok(blobs)
+    }
+
+    fn add_snapshot(
+        &mut self,
+        repo: &RepoView<'_>,
+        snapshot: Option<&Attr>,
+        facts: Option<&ListFacts>,
+        blobs: &BTreeMap<String, Attr>,
+        kind: RepoKind,
+    ) -> Result<()> {
+        let snapshot = snapshot.filter(|dir| dir.kind == FileKind::Directory).map(|dir| dir.ino);
+        let below = |most| snapshot.map_or(Ok((Vec::new(), true)), |dir| repo.files_below(dir, most));
+        let (mut held, are_all) = below(SAMPLE)?;
+        for (_, link) in &held {
+            self.is_unusual |= link.kind != FileKind::Symlink;
+            if link.kind == FileKind::Symlink {
+                let target = String::from_utf8_lossy(&repo.view.readlink(link.ino)?).into_owned();
+                let etag = split_last(&target).1;
+                self.is_unusual |=
+                    !blobs.contains_key(etag) && repo.find(BLOBS, etag)?.is_none_or(|blob| blob.is_absent());
+            }
+        }
+        let unlisted = ListFacts::default();
+        let list = facts.unwrap_or(&unlisted);
+        let (missing, listed) = match snapshot {
+            Some(dir) if !are_all => {
+                let names = repo.view.usage(Subject::Tree(dir))?.inodes.saturating_sub(1);
+                // Otherwise, missing directories count, too.
+                (list.names.saturating_sub(names), Some(list.files).filter(|files| *files == list.names))
+            }
+            _ => (list.files.saturating_sub(held.len() as u64), Some(list.files)),
+        };
+        let is_model = kind == RepoKind::Model;
+        if is_model && facts.is_some() && missing == 0 {
+            self.summary.formats.clone_from(&list.formats);
+        } else if is_model {
+            if !are_all {
+                held = below(MODEL_FILES_MAX)?.0;
+            }
+            self.summary.formats = list.formats_among(held.iter().map(|(path, _)| path.as_str()));
+        }
+        let has_weights = is_model && !list.formats.is_empty();
+        self.summary.part = (missing > 0).then_some(CachedPart { missing, listed, has_weights });
+        Ok(())
+    }
+}

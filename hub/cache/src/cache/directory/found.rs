@@ -1,0 +1,281 @@
+//! Finds repositories in whatever people bring, for imports and bundles: a cache, one of its repositories, a
+//! folder from `hf download --local-dir`, a git clone, or any other folder. Changes nothing there.
+
+mod audience;
+mod cache;
+mod folder;
+mod git;
+mod published;
+mod records;
+mod tree;
+
+pub use tree::FoundTree;
+
+use super::hashing::true_kind;
+use super::place::Place;
+use super::readers::closed_among_neighbours;
+use super::{PlainCache, invalid, wait};
+use crate::cache::records::Records;
+use hfcache_layout::etag::{ContentHash, is_etag};
+use hfcache_layout::paths::{BLOBS, NO_EXIST, PINS, REFS, SHARED_BLOBS, SNAPSHOTS, TREES, UNFINISHED};
+use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::rules::imported::Restriction;
+use hfcache_layout::tree::{FileSizes, Tree};
+use std::collections::BTreeMap;
+use std::io::Result;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+/// A repository as it was found.
+#[derive(Clone, Debug)]
+pub struct FoundRepo {
+    pub id: RepoId,
+    /// With all links resolved.
+    pub dir: PathBuf,
+    pub place: Place,
+    pub commits: Vec<FoundCommit>,
+    pub refs: Vec<(String, String)>,
+    pub aliases: Vec<RepoId>,
+    /// Files that do not belong to it.
+    pub skipped: Vec<String>,
+    /// `None` if it is public.
+    pub restriction: Option<Restriction>,
+    /// The file or folder whose permissions have led to that, unless the source is a cache.
+    pub(crate) closed_path: Option<String>,
+    /// Without the readers.
+    pub records: Records,
+    is_folder: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct FoundCommit {
+    pub commit: String,
+    pub tree: Option<Tree>,
+    /// Paths with their content, or with why there is none.
+    pub files: Vec<(String, std::result::Result<Content, String>)>,
+    /// Whether the user says that it has no other files.
+    pub is_whole: bool,
+    pub absent: Vec<String>,
+    /// The files of which a backup only takes the names.
+    pub left_out: FileSizes,
+    /// How many files have no hash from their publisher.
+    pub unchecked: u64,
+}
+
+#[derive(Clone, Debug)]
+pub struct Content {
+    pub place: Place,
+    pub size: u64,
+    pub accessed: SystemTime,
+    /// The hash that it must have, if anything tells.
+    pub etag: Option<String>,
+    pub inode: (u64, u64),
+}
+
+impl FoundCommit {
+    /// Whether it is known to have no files, as after an upload that has deleted all.
+    pub fn is_empty(&self) -> bool {
+        self.tree.as_ref().is_some_and(|tree| tree.is_local() && tree.files.is_empty())
+    }
+
+    /// Where a client has named content by its pointer, takes the hash from the list. Without one, it has none.
+    fn replace_ids_of_pointers(&mut self) {
+        for (path, content) in &mut self.files {
+            let Ok(content) = content else { continue };
+            let Some(named) = content.etag.as_deref().map(ContentHash::of_name) else { continue };
+            let is_other = || {
+                content
+                    .place
+                    .open()
+                    .and_then(|file| true_kind(&file, &named, &|_| ()))
+                    .is_ok_and(|kind| kind.is_none())
+            };
+            match self.tree.as_ref().and_then(|tree| tree.file(path)) {
+                Some(listed) if listed.is_named(&named.name) => content.etag = Some(listed.etag().to_owned()),
+                None if named.may_be_of_pointer(content.size) && is_other() => {
+                    content.etag = None;
+                    self.unchecked += 1;
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+impl Content {
+    fn at(place: &Place, etag: Option<String>) -> Result<Self> {
+        let about = place.metadata()?;
+        if !about.is_file() {
+            return Err(invalid("this is not a regular file"));
+        }
+        let inode = (about.dev(), about.ino());
+        Ok(Self { place: place.clone(), size: about.size(), accessed: about.accessed()?, etag, inode })
+    }
+}
+
+/// What operating systems and tools leave behind.
+fn is_stray(path: &str) -> bool {
+    const NAMES: [&str; 7] = [
+        ".DS_Store",
+        "Thumbs.db",
+        "desktop.ini",
+        "__MACOSX",
+        "__pycache__",
+        ".ipynb_checkpoints",
+        "lost+found",
+    ];
+    path.split('/')
+        .any(|name| NAMES.contains(&name) || name.starts_with("._") || name.ends_with(":Zone.Identifier"))
+}
+
+impl PlainCache {
+    /// The cache that a directory is, or has in `hub`.
+    pub fn found_in(dir: &Path) -> Option<Self> {
+        let has_repos = |cache: &PlainCache| cache.repos().is_ok_and(|repos| !repos.is_empty());
+        [PlainCache::new(dir), PlainCache::new(dir.join("hub"))].into_iter().find(has_repos)
+    }
+
+    /// The names in a cache that are neither repositories nor what clients keep there.
+    pub fn others(&self) -> Result<Vec<String>> {
+        let is_known = |name: &str| {
+            RepoId::from_directory(name.as_bytes()).is_some()
+                || name.starts_with('.')
+                || is_stray(name)
+                || [SHARED_BLOBS, "CACHEDIR.TAG"].contains(&name)
+                || name.starts_with("version") && name.ends_with(".txt")
+        };
+        Ok(wait(self.io().names(""))?.into_iter().filter(|name| !is_known(name)).collect())
+    }
+}
+
+/// A cache to read repositories from.
+pub struct FoundCache {
+    place: Place,
+    aliases: Vec<(RepoId, RepoId)>,
+}
+
+impl FoundCache {
+    /// The path of the cache must be as it was typed, because its links say whose rights count.
+    pub fn new(cache: &PlainCache) -> Result<Self> {
+        Ok(Self { place: Place::new(cache.path())?, aliases: cache.aliases()? })
+    }
+
+    pub fn repo(&self, id: &RepoId) -> Result<FoundRepo> {
+        self.repo_with(id, None)
+    }
+
+    /// For the backup of a cluster, `known` has the commits that its node knows, each with whether its content is left
+    /// out. The mount does not list all of them.
+    pub fn repo_with(&self, id: &RepoId, known: Option<&BTreeMap<String, bool>>) -> Result<FoundRepo> {
+        let aliases =
+            self.aliases.iter().filter(|(_, of)| of == id).map(|(alias, _)| alias.clone()).collect();
+        Ok(FoundRepo { aliases, ..FoundRepo::at(self.place.join(id.directory()), Some(id.clone()), known)? })
+    }
+}
+
+impl FoundRepo {
+    /// Whether it has no content at all, as after a download that was refused.
+    pub fn is_empty(&self) -> bool {
+        self.commits.iter().all(|commit| commit.files.is_empty())
+            && !self.place.join(BLOBS).names().unwrap_or_default().iter().any(|name| is_etag(name))
+    }
+
+    /// What somebody has put into its snapshots beside the files of their commits.
+    pub fn added_files(&self) -> impl Iterator<Item = &String> {
+        self.skipped.iter().filter(|path| !is_stray(path))
+    }
+
+    /// Takes the files of each commit for all of them if there is no list.
+    pub fn assume_complete(&mut self) {
+        self.commits.iter_mut().for_each(|commit| commit.is_whole = true);
+    }
+
+    /// A directory with one repository. Without `name`, that of the directory or its git remote must tell.
+    pub fn in_folder(dir: &Path, name: Option<RepoId>) -> Result<Self> {
+        Self::at(Place::new(dir)?, name, None)
+    }
+
+    fn at(place: Place, name: Option<RepoId>, known: Option<&BTreeMap<String, bool>>) -> Result<Self> {
+        let dir = place.resolved()?;
+        let names = place.names()?;
+        let has = |wanted: &str| names.iter().any(|name| name == wanted);
+        if has("manifest.json") && has("part-0001.tar") {
+            return Err(invalid("this is a bundle; use `hfcache bundle import`"));
+        }
+        if !place.is_dir() {
+            return Err(invalid("this is not a directory; if it is an archive, unpack it first"));
+        }
+        let is_clone = has(".git");
+        let own = || RepoId::from_directory(dir.file_name()?.as_encoded_bytes());
+        let id = name.or_else(own).or_else(|| is_clone.then(|| git::remote(&place))?);
+        let id = id.ok_or_else(|| {
+            invalid(
+                "there are no repositories here, such as `models--org--name`; if these are the files of one, name it with \
+                 --as ORG/NAME",
+            )
+        })?;
+        let (commits, refs, aliases, skipped, restriction, closed_path, records) = Default::default();
+        let is_folder = false;
+        let mut repo = Self {
+            id,
+            dir,
+            place,
+            commits,
+            refs,
+            aliases,
+            skipped,
+            restriction,
+            closed_path,
+            records,
+            is_folder,
+        };
+        let is_cached = has_layout_of_cache(&repo);
+        repo.is_folder = !is_cached;
+        // A snapshot or folder has the readers of the repository that it is in.
+        let is_repo = |dir: &Path| {
+            dir.file_name().is_some_and(|name| RepoId::from_directory(name.as_encoded_bytes()).is_some())
+        };
+        let top = match repo.dir.ancestors().position(is_repo).filter(|_| !is_cached) {
+            Some(depth) => Some(repo.place.join("../".repeat(depth))),
+            None => is_cached.then(|| repo.place.clone()),
+        };
+        let before = top.as_ref().map(records::read).transpose()?;
+        if is_cached {
+            cache::read(&mut repo, known)?;
+        } else if is_clone {
+            git::read(&mut repo)?;
+        } else {
+            let dir = repo.place.clone();
+            let commit = folder::read(&mut repo, &dir)?;
+            repo.refs.push(("main".into(), commit));
+            if repo.is_empty() {
+                repo.commits.clear();
+                repo.refs.clear();
+            }
+        }
+        repo.commits.iter_mut().for_each(FoundCommit::replace_ids_of_pointers);
+        if let Some((top, (before, _))) = top.zip(before) {
+            (repo.restriction, repo.records) = records::read(&top)?;
+            // It may have been opened after a secret was removed, or closed before one was added.
+            repo.restriction = repo.restriction.or(before);
+        }
+        if repo.restriction.is_none() && !is_cached {
+            repo.restriction = closed_among_neighbours(&repo.place);
+            repo.closed_path = repo.restriction.as_ref().map(|_| repo.place.shown());
+        }
+        // Nobody pays for a second copy that somebody else makes under another name.
+        if !is_cached || !repo.dir.ends_with(repo.id.directory()) {
+            repo.records.origins.clear();
+        }
+        Ok(repo)
+    }
+}
+
+fn has_layout_of_cache(repo: &FoundRepo) -> bool {
+    let has = |names: &[&str]| names.iter().any(|name| repo.dir.join(name).is_dir());
+    match repo.dir.file_name().and_then(|name| RepoId::from_directory(name.as_encoded_bytes())) {
+        Some(_) => has(&[SNAPSHOTS, REFS, BLOBS, TREES, NO_EXIST, PINS, UNFINISHED]),
+        None => has(&[SNAPSHOTS]) && has(&[REFS, BLOBS]),
+    }
+}

@@ -1,0 +1,117 @@
+//! A git clone. Git knows the commit and the hashes of all files, also of those in LFS.
+
+use super::{Content, FoundCommit, FoundRepo};
+use crate::cache::directory::invalid;
+use crate::cache::directory::place::Place;
+use hfcache_base::access::NOBODY;
+use hfcache_layout::etag::{ContentHash, HashKind, is_git_id};
+use hfcache_layout::repo_id::{RepoAt, RepoId, is_commit, split_path};
+use hfcache_layout::tree::{RepoFile, Tree, parse_lfs_pointer};
+use std::io::{Error, Result};
+use std::ops::Range;
+use std::process::{Command, Stdio};
+
+/// The sizes that pointers of LFS have.
+const POINTER_SIZES: Range<u64> = 120..160;
+
+/// A clone can name objects anywhere, so root runs git as its owner. For other users, git itself refuses a
+/// foreign clone.
+fn git_of_owner(dir: &Place) -> Result<Command> {
+    let Some(owner) = dir.join(".git").owner()?.filter(|_| rustix::process::geteuid().is_root()) else {
+        return Ok(Command::new("git"));
+    };
+    let gids = if owner.gids.is_empty() { vec![NOBODY] } else { owner.gids };
+    let gids: Vec<String> = gids.iter().map(u32::to_string).collect();
+    let mut command = Command::new("setpriv");
+    command.args([
+        "--reuid",
+        &owner.uid.to_string(),
+        "--regid",
+        &gids[0],
+        "--groups",
+        &gids.join(","),
+        "git",
+    ]);
+    command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+    Ok(command)
+}
+
+/// Only for commands that run no programs which the clone's configuration names.
+fn git(dir: &Place, args: &[&str]) -> Result<Vec<u8>> {
+    let mut command = git_of_owner(dir)?;
+    command.args(["-c", "protocol.allow=never", "-C"]).arg(dir.resolved()?).args(args);
+    let output = command.env("GIT_NO_LAZY_FETCH", "1").stdin(Stdio::null()).output();
+    let output =
+        output.map_err(|e| Error::new(e.kind(), format!("run git, because this is a clone: {e}")))?;
+    if !output.status.success() {
+        return Err(invalid(format!("git says: {}", String::from_utf8_lossy(&output.stderr).trim())));
+    }
+    Ok(output.stdout)
+}
+
+fn line(dir: &Place, args: &[&str]) -> Result<String> {
+    Ok(String::from_utf8_lossy(&git(dir, args)?).trim().to_owned())
+}
+
+/// The repository from which a directory was cloned.
+pub(super) fn remote(dir: &Place) -> Option<RepoId> {
+    let url = line(dir, &["config", "--get", "remote.origin.url"]).ok()?;
+    let url = url
+        .strip_prefix("git@")
+        .map_or_else(|| url.clone(), |ssh| format!("https://{}", ssh.replacen(':', "/", 1)));
+    Some(url).filter(|url| url.contains("://"))?.parse::<RepoAt>().ok().map(|at| at.id)
+}
+
+pub(super) fn read(repo: &mut FoundRepo) -> Result<()> {
+    let dir = repo.place.clone();
+    let commit = Some(line(&dir, &["rev-parse", "HEAD"])?).filter(|commit| is_commit(commit));
+    let commit = commit.ok_or_else(|| invalid("git names no commit"))?;
+    let mut found = FoundCommit { commit: commit.clone(), ..FoundCommit::default() };
+    let mut files = Vec::new();
+    for entry in
+        git(&dir, &["ls-tree", "-rlz", &commit])?.split(|byte| *byte == 0).filter(|entry| !entry.is_empty())
+    {
+        let entry = String::from_utf8_lossy(entry);
+        let (about, path) = entry.split_once('\t').unwrap_or_default();
+        let Some(mut file) = regular_file(about, path) else {
+            repo.skipped.push(path.to_owned());
+            continue;
+        };
+        if POINTER_SIZES.contains(&file.size)
+            && let Some((sha256, size)) = parse_lfs_pointer(&git(&dir, &["cat-file", "blob", &file.oid])?)
+        {
+            file.hash = ContentHash::new(HashKind::Sha256, sha256);
+            file.size = size;
+        }
+        found.files.push((file.path.clone(), content(&dir, &file)));
+        files.push(file);
+    }
+    files.sort_by(|a, b| a.path.cmp(&b.path));
+    found.tree = Some(Tree::of(files));
+    repo.commits.push(found);
+    let branch =
+        line(&dir, &["symbolic-ref", "--short", "HEAD"]).ok().filter(|name| split_path(name).is_some());
+    repo.refs.push((branch.unwrap_or_else(|| "main".into()), commit));
+    Ok(())
+}
+
+/// Parses `MODE TYPE ID SIZE`. `None` for links and submodules.
+fn regular_file(about: &str, path: &str) -> Option<RepoFile> {
+    let ["100644" | "100755", _, oid, size] = about.split_whitespace().collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    split_path(path).filter(|_| is_git_id(oid))?;
+    Some(RepoFile::of_hash(path.to_owned(), ContentHash::of_git_id(oid), size.parse().ok()?))
+}
+
+fn content(dir: &Place, file: &RepoFile) -> std::result::Result<Content, String> {
+    let at = |place: &Place| {
+        Content::at(place, Some(file.etag().to_owned())).ok().filter(|found| found.size == file.size)
+    };
+    let fetched =
+        |sha256: &str| at(&dir.join(format!(".git/lfs/objects/{}/{}/{sha256}", &sha256[..2], &sha256[2..4])));
+    at(&dir.join(&file.path)).or_else(|| fetched(file.sha256()?)).ok_or_else(|| match file.sha256() {
+        Some(_) => "its content is not in the clone; run `git lfs pull`".into(),
+        None => "it differs from the commit; commit or restore it".into(),
+    })
+}

@@ -1,0 +1,320 @@
+//! Reads what people bring, with their rights. Root and curators import for others, who could lead them
+//! anywhere with a link.
+//!
+//! Paths are followed name by name through open directories, so nothing can be exchanged after it was
+//! checked. Whoever owns a link on the way, or a directory of the source, must have access to all that
+//! follows. Only root could let the kernel check that, so this compares modes and access control lists
+//! itself.
+
+use super::hashing::open;
+use super::invalid;
+use super::stored::presence;
+use hfcache_base::access::{NOBODY, READ, SEARCH, User, may};
+use hfcache_base::acl::{ACCESS, Acl};
+use hfcache_base::meta::Presence;
+use hfcache_layout::paths::{FILES_MAX, TREE_MAX};
+use hfcache_layout::rules::imported::Author;
+use hfcache_layout::tree::{Tree, parse_tree};
+use parking_lot::Mutex;
+use rustix::fs::{CWD, Mode, OFlags, openat, readlinkat};
+use rustix::io::Errno;
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{self, File, Metadata};
+use std::io::{Error, ErrorKind, Read, Result};
+use std::os::fd::{AsFd, AsRawFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+/// Most links in a path, as in Linux.
+const LINKS_MAX: usize = 40;
+/// Largest extended attribute.
+const ACL_MAX: usize = 64 << 10;
+
+/// A path in a source, which need not exist.
+#[derive(Clone, Debug)]
+pub struct Place {
+    source: Arc<Walk>,
+    below: PathBuf,
+}
+
+/// How far a path was followed.
+#[derive(Clone, Debug)]
+struct Walk {
+    at: Arc<File>,
+    about: Metadata,
+    /// Without links.
+    path: PathBuf,
+    /// The other users who have chosen where it leads.
+    owners: Vec<u32>,
+    links: usize,
+}
+
+pub(super) fn read_acl(path: &Path) -> Result<Option<Vec<u8>>> {
+    read_xattr(path, ACCESS)
+}
+
+fn read_xattr(path: &Path, name: &[u8]) -> Result<Option<Vec<u8>>> {
+    let mut value = Vec::with_capacity(ACL_MAX);
+    match rustix::fs::getxattr(path, name, rustix::buffer::spare_capacity(&mut value)) {
+        Ok(_) => Ok(Some(value)),
+        Err(Errno::NODATA | Errno::NOTSUP) => Ok(None),
+        Err(e) => Err(e.into()),
+    }
+}
+
+/// A user with their groups. Runs `id`, because a static program cannot ask LDAP. Unknown users have no
+/// groups.
+pub(super) fn user(uid: u32) -> User {
+    if uid == rustix::process::geteuid().as_raw() {
+        let groups =
+            [rustix::process::getegid()].into_iter().chain(rustix::process::getgroups().unwrap_or_default());
+        return User { uid, gids: groups.map(|group| group.as_raw()).collect() };
+    }
+    static GROUPS: Mutex<BTreeMap<u32, Vec<u32>>> = Mutex::new(BTreeMap::new());
+    let ask = || {
+        let said = Command::new("id").args(["-G", &uid.to_string()]).output().map(|said| said.stdout);
+        String::from_utf8_lossy(&said.unwrap_or_default()).split_whitespace().flat_map(str::parse).collect()
+    };
+    User { uid, gids: GROUPS.lock().entry(uid).or_insert_with(ask).clone() }
+}
+
+/// Opens a name itself, also a link, without access to its content.
+fn open_name(dir: impl AsFd, name: &OsStr) -> Result<(Arc<File>, Metadata)> {
+    let open = |more: OFlags| {
+        openat(&dir, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC | more, Mode::empty())
+    };
+    // Only with this flag does an automounter mount it.
+    let file = File::from(open(OFlags::DIRECTORY).or_else(|_| open(OFlags::empty()))?);
+    let about = file.metadata()?;
+    Ok((Arc::new(file), about))
+}
+
+impl Walk {
+    /// A path that leads to this very inode.
+    fn handle(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.at.as_raw_fd()).into()
+    }
+
+    fn add_owner(&mut self, uid: u32) {
+        if uid != 0 && uid != rustix::process::geteuid().as_raw() && !self.owners.contains(&uid) {
+            self.owners.push(uid);
+        }
+    }
+
+    /// Fails unless all owners may do this here.
+    fn require(&self, want: u32) -> Result<()> {
+        // The owner of a file could give themselves any right.
+        for uid in self.owners.iter().filter(|uid| **uid != self.about.uid()) {
+            let acl = read_acl(&self.handle())?.map(|value| Acl::parse(&value)).transpose();
+            let acl = acl.map_err(|_| invalid("invalid access control list"))?.flatten();
+            if !may(Some(&user(*uid)), &self.about, acl.as_ref(), want) {
+                let who = match *uid {
+                    NOBODY => "not all users may read".to_owned(),
+                    uid => format!("user {uid}, who owns the source or a link in it, may not read"),
+                };
+                let reason = format!("it leads to {}, which {who}", self.path.display());
+                return Err(Error::new(ErrorKind::PermissionDenied, reason));
+            }
+        }
+        Ok(())
+    }
+
+    /// `source` is the directory that was typed, once it is found.
+    fn follow(&mut self, path: &Path, source: Option<&Path>) -> Result<()> {
+        for name in path.components().filter(|name| *name != Component::CurDir) {
+            if name != Component::RootDir {
+                self.require(SEARCH)?;
+            }
+            let (next, about) = open_name(&self.at, name.as_os_str())?;
+            if about.is_symlink() {
+                self.follow_link(&next, about.uid(), source)?;
+                continue;
+            }
+            match name {
+                Component::ParentDir => drop(self.path.pop()),
+                _ => self.path.push(name),
+            }
+            if about.is_dir() && source.is_some_and(|source| self.path.starts_with(source)) {
+                self.add_owner(about.uid());
+            }
+            self.at = next;
+            self.about = about;
+        }
+        Ok(())
+    }
+
+    fn follow_link(&mut self, link: &File, owner: u32, source: Option<&Path>) -> Result<()> {
+        self.links += 1;
+        if self.links > LINKS_MAX {
+            return Err(Errno::LOOP.into());
+        }
+        self.add_owner(owner);
+        let target = readlinkat(link, "", Vec::new())?;
+        let target = Path::new(OsStr::from_bytes(target.as_bytes()));
+        let start = self.clone();
+        self.follow(target, source)?;
+        // Root also owns the links in what root has copied or unpacked, so they count as anybody's.
+        if start.owners.is_empty()
+            && source.is_some_and(|source| start.path.starts_with(source) && !self.path.starts_with(source))
+            && rustix::process::geteuid().is_root()
+        {
+            *self = Self { owners: vec![NOBODY], ..start };
+            self.follow(target, source)?;
+        }
+        Ok(())
+    }
+}
+
+impl Place {
+    /// A source, by the path that was typed.
+    pub fn new(typed: &Path) -> Result<Self> {
+        let start = if typed.is_absolute() { Component::RootDir } else { Component::CurDir };
+        let (at, about) = open_name(CWD, start.as_os_str())?;
+        let path = std::path::absolute(start)?;
+        let mut walk = Walk { at, about, path, owners: Vec::new(), links: 0 };
+        walk.follow(typed, None)?;
+        walk.add_owner(walk.about.uid());
+        Ok(Self { source: Arc::new(walk), below: PathBuf::new() })
+    }
+
+    pub fn join(&self, path: impl AsRef<Path>) -> Self {
+        Self { source: Arc::clone(&self.source), below: self.below.join(path) }
+    }
+
+    /// Only for messages.
+    pub fn shown(&self) -> String {
+        self.source.path.join(&self.below).components().as_path().display().to_string()
+    }
+
+    fn walk(&self, path: &Path, want: u32) -> Result<Walk> {
+        let mut walk = Walk::clone(&self.source);
+        walk.follow(path, Some(&self.source.path))?;
+        walk.require(want).map(|()| walk)
+    }
+
+    /// Where it is, without links.
+    pub(crate) fn resolved(&self) -> Result<PathBuf> {
+        Ok(self.walk(&self.below, READ)?.path)
+    }
+
+    /// The user whose rights count here, unless that is the one who runs this.
+    pub(crate) fn owner(&self) -> Result<Option<User>> {
+        Ok(self.walk(&self.below, READ)?.owners.first().copied().map(user))
+    }
+
+    /// Who could have written this file, or chosen the permissions of this directory.
+    pub fn author(&self) -> Result<Author> {
+        let Walk { about, mut owners, .. } = self.walk(&self.below, READ)?;
+        owners.push(about.uid());
+        owners.retain(|uid| *uid != 0);
+        owners.dedup();
+        // A file system without owners, such as FAT, shows its files as programs of root.
+        let is_open = !about.is_dir() && about.mode() & 0o122 != 0;
+        Ok(match owners[..] {
+            [] if !is_open => Author::Root,
+            [uid] if uid != NOBODY => Author::User(uid),
+            _ => Author::Anybody,
+        })
+    }
+
+    pub(super) fn xattr(&self, name: &[u8]) -> Result<Option<Vec<u8>>> {
+        read_xattr(&self.walk(&self.below, READ)?.handle(), name)
+    }
+
+    /// Follows links. Fails if it may not be read.
+    pub fn metadata(&self) -> Result<Metadata> {
+        Ok(self.walk(&self.below, READ)?.about)
+    }
+
+    pub fn is_dir(&self) -> bool {
+        self.metadata().is_ok_and(|about| about.is_dir())
+    }
+
+    /// `None` if it is no link.
+    pub(crate) fn link_target(&self) -> Option<PathBuf> {
+        let dir = self.walk(self.below.parent()?, SEARCH).ok()?;
+        fs::read_link(dir.handle().join(self.below.file_name()?)).ok()
+    }
+
+    pub(super) fn presence(&self) -> Presence {
+        let dir = self.below.parent().and_then(|dir| self.walk(dir, SEARCH).ok());
+        dir.zip(self.below.file_name())
+            .map_or(Presence::Present, |(dir, name)| presence(&dir.handle().join(name)))
+    }
+
+    /// Opens a regular file.
+    pub fn open(&self) -> Result<File> {
+        let found = self.walk(&self.below, READ)?;
+        if found.about.is_file() { open(&found.handle()) } else { Err(invalid("this is not a regular file")) }
+    }
+
+    /// Fails if the file has more than `max` bytes.
+    pub fn read(&self, max: u64) -> Result<Vec<u8>> {
+        let file = self.open()?;
+        let mut content = Vec::new();
+        if file.metadata()?.size() > max || file.take(max + 1).read_to_end(&mut content)? as u64 > max {
+            return Err(Errno::FBIG.into());
+        }
+        Ok(content)
+    }
+
+    /// A list of files; `None` if there is none that can be used. Clients create it for themselves only, and
+    /// others do without.
+    pub(crate) fn read_tree(&self) -> Result<Option<Tree>> {
+        use ErrorKind::{FileTooLarge, NotADirectory, NotFound, PermissionDenied};
+        match self.read(TREE_MAX) {
+            Err(e) if matches!(e.kind(), NotFound | NotADirectory | PermissionDenied | FileTooLarge) => {
+                Ok(None)
+            }
+            json => Ok(parse_tree(&json?)),
+        }
+    }
+
+    /// Names with whether they are directories; none if this is no directory. Leaves out names that are not
+    /// UTF-8.
+    fn entries(&self) -> Result<BTreeMap<String, bool>> {
+        let mut found = BTreeMap::new();
+        let dir = match self.walk(&self.below, READ) {
+            Ok(dir) if dir.about.is_dir() => dir,
+            Err(e) if !matches!(e.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+                return Err(Error::new(e.kind(), format!("{}: {e}", self.shown())));
+            }
+            _ => return Ok(found),
+        };
+        for entry in std::fs::read_dir(dir.handle())? {
+            let entry = entry?;
+            let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
+            found.extend(entry.file_name().into_string().ok().map(|name| (name, is_dir)));
+        }
+        Ok(found)
+    }
+
+    /// Sorted.
+    pub fn names(&self) -> Result<Vec<String>> {
+        Ok(self.entries()?.into_keys().collect())
+    }
+
+    /// The paths of all files and links below a directory, sorted.
+    pub fn names_below(&self) -> Result<Vec<String>> {
+        let mut found = Vec::new();
+        let mut todo = vec![String::new()];
+        while let Some(prefix) = todo.pop() {
+            for (name, is_dir) in self.join(&prefix).entries()? {
+                if is_dir {
+                    todo.push(format!("{prefix}{name}/"));
+                } else {
+                    found.push(format!("{prefix}{name}"));
+                }
+            }
+            if found.len() + todo.len() > FILES_MAX {
+                return Err(invalid(format!("there are more than {FILES_MAX} files in {}", self.shown())));
+            }
+        }
+        found.sort();
+        Ok(found)
+    }
+}

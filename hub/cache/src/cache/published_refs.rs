@@ -1,0 +1,77 @@
+//! All branches and tags that a repository had on the Hub, whether their commits are here or not. Bundles
+//! carry them, because programs choose a revision from this list.
+
+use super::repo::Repo;
+use hfcache_base::meta::Timestamp;
+use hfcache_base::{Kind, Result};
+use hfcache_layout::paths::{PUBLISHED_REFS, PUBLISHED_REFS_MAX};
+use hfcache_layout::repo_id::{is_commit, split_path};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+/// The lists in the Hub's answer, and how the full names in each begin.
+const LISTS: [(&str, &str); 4] = [
+    ("branches", "refs/heads/"),
+    ("tags", "refs/tags/"),
+    ("converts", "refs/convert/"),
+    ("pullRequests", "refs/pr/"),
+];
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PublishedRefs {
+    /// When the Hub was asked.
+    time: Timestamp,
+    /// Commits by the full names of their refs.
+    refs: BTreeMap<String, String>,
+}
+
+impl PublishedRefs {
+    /// `None` unless this is the Hub's answer to `refs`.
+    pub fn of(answer: &Value, time: Timestamp) -> Option<Self> {
+        answer["branches"].as_array()?;
+        let entries = LISTS.iter().filter_map(|(list, _)| answer[list].as_array()).flatten();
+        let named = |entry: &Value| {
+            let name = entry["ref"].as_str().filter(|name| split_path(name).is_some())?;
+            Some((
+                name.to_owned(),
+                entry["targetCommit"].as_str().filter(|commit| is_commit(commit))?.to_owned(),
+            ))
+        };
+        Some(Self { time, refs: entries.filter_map(named).collect() })
+    }
+
+    /// As the Hub would answer.
+    pub fn lists(&self, with_pull_requests: bool) -> Value {
+        let list = |prefix: &str| -> Value {
+            let entry = |(full, commit): (&String, &String)| {
+                Some(json!({ "name": full.strip_prefix(prefix)?, "ref": full, "targetCommit": commit }))
+            };
+            self.refs.iter().filter_map(entry).collect()
+        };
+        let lists = LISTS.into_iter().filter(|(name, _)| with_pull_requests || *name != "pullRequests");
+        lists.map(|(name, prefix)| (name, list(prefix))).collect()
+    }
+}
+
+impl Repo {
+    /// `None` also if the record is damaged.
+    pub async fn published_refs(&self) -> Result<Option<PublishedRefs>> {
+        match self.io.read(&self.id.path(PUBLISHED_REFS), PUBLISHED_REFS_MAX).await {
+            Err(e) if matches!(e.kind(), Kind::TooLarge | Kind::AccessDenied) => Ok(None),
+            json => Ok(json?.and_then(|json| serde_json::from_slice(&json).ok())),
+        }
+    }
+
+    /// Keeps the newer list. Returns the path if it has changed.
+    pub(crate) async fn put_published_refs(&self, new: &PublishedRefs) -> Result<Option<String>> {
+        let json = json!(new).to_string();
+        let is_known =
+            self.published_refs().await?.is_some_and(|old| old.time > new.time || old.refs == new.refs);
+        if is_known || json.len() as u64 > PUBLISHED_REFS_MAX {
+            return Ok(None);
+        }
+        let path = self.id.path(PUBLISHED_REFS);
+        self.io.put(&path, json.as_bytes()).await.map(|()| Some(path))
+    }
+}

@@ -1,0 +1,342 @@
+//! Frees space, for a reservation or to keep the cache at its fill level. One node at a time does so.
+
+use super::CacheSpace;
+use super::compression::Saving;
+use super::inventory::{FAILURE_BACKOFF, Skip};
+use super::ledger::Ledger;
+use super::plan::{Amounts, Capacity, EvictionPlan, EvictionScope, Inventory, Leftover, SpaceReason, Victim};
+use super::upstream::{ask_upstream, replacement};
+use crate::cache::io::{CacheIo, Locked};
+use crate::threads::task_failed;
+use futures::future::{BoxFuture, join_all};
+use hfcache_base::meta::{SetAttr, Usage};
+use hfcache_base::{Kind, Result};
+use hfcache_layout::managed::{Evictable, ManagedSettings};
+use hfcache_layout::paths::{EVICTION_LOCK, RESUMABLE, RepoLock};
+use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::rules::keep::Replacement;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::OwnedMutexGuard;
+
+const CONCURRENT_CHECKS: usize = 16;
+const CONCURRENT_REPOS: usize = 8;
+/// How long an interrupted download can be continued if its space is not needed.
+const LEFTOVER_AGE_MAX: Duration = Duration::from_secs(86_400);
+/// How long not to look at all repositories again if nothing could be evicted. Whoever needs space meanwhile
+/// evicts by themselves.
+const STUCK_PAUSE_MIN: Duration = Duration::from_secs(10);
+const STUCK_PAUSE_PER_REPO: Duration = Duration::from_millis(25);
+const ROOM_PAUSE: Duration = Duration::from_secs(1);
+
+/// The right to evict.
+pub(super) struct EvictionLock {
+    _in_cluster: Locked,
+    _on_node: OwnedMutexGuard<()>,
+}
+
+/// A plan whose victims may go.
+pub(super) struct Approved {
+    pub(super) plan: EvictionPlan,
+    /// What the upstream Hub has said about the victims.
+    replacements: BTreeMap<(RepoId, String), Replacement>,
+    /// What compression saves in the trash.
+    saving: Saving,
+}
+
+fn key(victim: &Victim) -> (RepoId, String) {
+    (victim.repo.clone(), victim.inventory.commit.clone())
+}
+
+/// What has to go to bring the cache down to its lower level, if it is above the upper one with so many bytes
+/// more. Requests that wait do not count, because they may still be refused.
+pub(super) fn excess(settings: &ManagedSettings, ledger: &Ledger, more: u64) -> Amounts {
+    let coming = ledger.granted().saturating_add(more);
+    let excess = |of: Capacity| settings.excess(of.size, of.used.saturating_add(coming)).unwrap_or(0);
+    Amounts { disks: excess(ledger.usual_disks()), quota: ledger.quota.map_or(0, excess) }
+}
+
+impl CacheSpace {
+    pub(super) async fn take_turn(&self) -> Result<EvictionLock> {
+        let on_node = Arc::clone(&self.turn).lock_owned().await;
+        let in_cluster = self.store.lock(EVICTION_LOCK, true).await?;
+        if let Err(error) = self.renew_uses().await {
+            tracing::debug!(%error, "renew the records of use before eviction");
+        }
+        // Usage only shows what is in the log.
+        self.meta.recorded().await?;
+        Ok(EvictionLock { _in_cluster: in_cluster, _on_node: on_node })
+    }
+
+    /// Evicts if the cache is above its upper level. Call this every few seconds.
+    pub fn keep_level(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let Some(settings) = self.settings().await? else { return Ok(()) };
+            let ledger = self.ledger().await?;
+            // A node that is still alive writes its reservation again.
+            for name in &ledger.expired {
+                self.remove_record(ledger.file, name).await?;
+            }
+            let has_work = match excess(&settings, &ledger, 0).most() {
+                0 => ledger.evictions.problem.is_some(),
+                _ => self.clock.now() >= *self.stuck_until.lock(),
+            };
+            if !has_work {
+                return Ok(());
+            }
+            let turn = self.take_turn().await?;
+            // Another node may have had its turn meanwhile.
+            let Some(settings) = self.store.policy().await?.settings() else { return Ok(()) };
+            let mut ledger = self.ledger().await?;
+            let wanted = excess(&settings, &ledger, 0);
+            if wanted.most() == 0 {
+                return self.put_problem(&mut ledger, None).await;
+            }
+            let mut inventory = self.inventory(&settings, &ledger).await?;
+            let approved = self.approve(&settings, &mut inventory, wanted, EvictionScope::Routine).await;
+            if !approved.plan.is_empty() {
+                return self.carry_out(turn, approved).await;
+            }
+            if !self.are_uses_current(&settings).await? {
+                return Ok(());
+            }
+            let problem = format!(
+                "the cache is more than {}% full, and nothing can be evicted: {}",
+                settings.evict_above,
+                inventory.summary(&ledger)
+            );
+            self.put_problem(&mut ledger, Some(problem)).await?;
+            if inventory.plan(wanted, EvictionScope::Within(FAILURE_BACKOFF)).victims.is_empty() {
+                let pause = STUCK_PAUSE_PER_REPO.saturating_mul(inventory.repos.len() as u32);
+                *self.stuck_until.lock() = self.clock.now().after(pause.max(STUCK_PAUSE_MIN));
+            }
+            Ok(())
+        })
+    }
+
+    /// For a write outside of the cache that has found the disks full. Pauses, and returns whether eviction is
+    /// making room.
+    pub async fn wait_for_room(&self) -> bool {
+        let is_coming = async || {
+            let Some(settings) = self.settings().await? else { return Ok(false) };
+            let ledger = self.ledger().await?;
+            let is_due = excess(&settings, &ledger, 0).disks > 0 && ledger.evictions.problem.is_none();
+            Result::<bool>::Ok(is_due || ledger.deleted() > 0)
+        };
+        if !is_coming().await.unwrap_or(false) {
+            return false;
+        }
+        self.clock.sleep(ROOM_PAUSE).await;
+        true
+    }
+
+    async fn put_problem(&self, ledger: &mut Ledger, problem: Option<String>) -> Result<()> {
+        if ledger.evictions.problem == problem {
+            return Ok(());
+        }
+        if let (None, Some(problem)) = (&ledger.evictions.problem, &problem) {
+            tracing::warn!("{problem}; see `hfcache space`");
+        }
+        ledger.evictions.problem = problem;
+        self.put_evictions(ledger).await
+    }
+
+    /// Removes old unfinished files.
+    pub fn expire(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let Some(settings) = self.settings().await? else { return Ok(()) };
+            let _turn = self.take_turn().await?;
+            let ledger = self.ledger().await?;
+            for repo in self.inventory(&settings, &ledger).await?.repos {
+                for file in &repo.leftovers {
+                    if self.age(file.modified) > LEFTOVER_AGE_MAX {
+                        self.remove_leftover(&repo.id, file).await?;
+                    }
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Asks the upstream Hub about the commits whose turn has come, and plans again without those that must
+    /// stay.
+    pub(super) async fn approve(
+        &self,
+        settings: &ManagedSettings,
+        inventory: &mut Inventory,
+        wanted: Amounts,
+        reach: EvictionScope,
+    ) -> Approved {
+        let mut replacements = BTreeMap::new();
+        let mut has_failed = false;
+        loop {
+            let plan = inventory.plan(wanted, reach);
+            let is_in_vain = reach == EvictionScope::Urgent && plan.unmet.most() > 0;
+            if is_in_vain || plan.victims.iter().all(|victim| replacements.contains_key(&key(victim))) {
+                return Approved { plan, replacements, saving: inventory.saving };
+            }
+            // After a failure, ask ahead, so that many commits share one timeout.
+            let mut batch =
+                if has_failed { inventory.plan(Amounts::both(u64::MAX), reach) } else { plan }.victims;
+            batch.retain(|victim| !replacements.contains_key(&key(victim)));
+            batch.truncate(CONCURRENT_CHECKS);
+            let checks = Vec::from_iter(batch.iter().map(|victim| self.replacement(victim)));
+            let answers = join_all(checks).await;
+            for (victim, answer) in batch.iter().zip(answers) {
+                replacements.insert(key(victim), answer);
+                let reason = match answer {
+                    Replacement::Downloadable | Replacement::Likely => continue,
+                    _ if settings.evict != Evictable::Downloads => continue,
+                    Replacement::Unavailable => SpaceReason::Kept,
+                    Replacement::Unanswered => SpaceReason::Skipped,
+                };
+                has_failed |= reason == SpaceReason::Skipped;
+                self.skip(victim, reason);
+                inventory.spare(victim, reason);
+            }
+        }
+    }
+
+    async fn replacement(&self, victim: &Victim) -> Replacement {
+        let Victim { repo, inventory, .. } = victim;
+        if inventory.is_upload || !self.host.has_gateway().await {
+            return Replacement::Unavailable;
+        }
+        let commit = &inventory.commit;
+        let is_late = self.skipped.lock().get(&key(victim)).is_some_and(|skip| skip.is_answered(inventory));
+        let found = match inventory.answer.filter(|_| is_late) {
+            // Asking again would take just as long.
+            Some(answer) => {
+                replacement(&self.store, repo, commit, answer.offer).await.map(Replacement::earlier)
+            }
+            None => ask_upstream(&self.store, repo, commit, self.host.offer(repo, commit)).await,
+        };
+        found.unwrap_or(Replacement::Unanswered)
+    }
+
+    fn skip(&self, victim: &Victim, reason: SpaceReason) {
+        let skip = Skip { reason, since: self.clock.now(), answer: victim.inventory.answer };
+        self.skipped.lock().insert(key(victim), skip);
+    }
+
+    /// Goes on if the caller gives up, so that no commit is left half removed.
+    pub(super) async fn carry_out(self: &Arc<Self>, turn: EvictionLock, approved: Approved) -> Result<()> {
+        let me = Arc::clone(self);
+        let task = self.files.runtime().spawn(async move {
+            let _turn = turn;
+            me.remove_all(&approved).await
+        });
+        task.await.map_err(task_failed)?
+    }
+
+    async fn remove_all(&self, approved: &Approved) -> Result<()> {
+        let Approved { plan, replacements, saving } = approved;
+        let mut deleted = 0;
+        for (id, file) in &plan.leftovers {
+            match self.remove_leftover(id, file).await {
+                Ok(bytes) => deleted += bytes,
+                Err(error) => tracing::warn!(repo = %id, %error, "remove an unfinished file"),
+            }
+        }
+        if plan.trash > 0 {
+            let (ids, sum) =
+                self.meta.oldest_trash(None, Usage { bytes: saving.logical(plan.trash), inodes: 0 }).await?;
+            tracing::warn!(
+                entries = ids.len(),
+                bytes = sum.bytes,
+                "the cache needs room: deleting the oldest trash"
+            );
+            metrics::counter!("hfcache_trimmed_files_total").increment(sum.inodes);
+            self.meta.empty_trash(ids).await?;
+            deleted += saving.stored(sum.bytes);
+        }
+        let has_trash = self.meta.read_known(|view| view.trash_retention()).await? > 0;
+
+        let mut repos: BTreeMap<&RepoId, Vec<&Victim>> = BTreeMap::new();
+        for victim in &plan.victims {
+            repos.entry(&victim.repo).or_default().push(victim);
+        }
+        for some in Vec::from_iter(repos.into_values()).chunks(CONCURRENT_REPOS) {
+            let evictions = Vec::from_iter(
+                some.iter().map(|victims| self.evict_together(victims, replacements, has_trash)),
+            );
+            deleted += join_all(evictions).await.into_iter().sum::<u64>();
+        }
+        self.meta.recorded().await?;
+        // Otherwise the same space would be freed again while the disks catch up.
+        let mut ledger = self.ledger().await?;
+        ledger.evictions.freeing.push((self.clock.wall(), deleted));
+        ledger.evictions.problem = None;
+        self.put_evictions(&ledger).await
+    }
+
+    /// Removes victims of one repository. Returns the bytes that this frees on the disks.
+    async fn evict_together(
+        &self,
+        victims: &[&Victim],
+        replacements: &BTreeMap<(RepoId, String), Replacement>,
+        has_trash: bool,
+    ) -> u64 {
+        let Some(repo) = victims.first().map(|victim| &victim.repo) else { return 0 };
+        let replacement =
+            |victim: &Victim| replacements.get(&key(victim)).copied().unwrap_or(Replacement::Unanswered);
+        let chosen =
+            victims.iter().map(|victim| (victim.inventory.commit.clone(), replacement(victim))).collect();
+        let evicted = async {
+            let dir = self.store.find(&repo.directory()).await?;
+            let ordered = self.orders().await?.0;
+            if dir.is_none_or(|dir| ordered.contains(&dir.ino)) {
+                return Ok(BTreeSet::new());
+            }
+            self.host.remove(repo, &chosen).await
+        };
+        let commits = evicted.await.unwrap_or_else(|error| {
+            tracing::warn!(%repo, %error, "evict commits; going on with others");
+            victims.iter().for_each(|victim| self.skip(victim, SpaceReason::Skipped));
+            BTreeSet::new()
+        });
+        let mut deleted = 0;
+        for victim in victims.iter().filter(|victim| commits.contains(&victim.inventory.commit)) {
+            let (commits, bytes) = (BTreeSet::from([&victim.inventory.commit]), victim.frees.quota);
+            tracing::info!(target: "hfcache_audit", %repo, ?commits, bytes, "evicted");
+            metrics::counter!("hfcache_hub_evicted_bytes_total").increment(bytes);
+            if replacement(victim) == Replacement::Downloadable || !has_trash {
+                deleted += victim.frees.disks;
+            }
+        }
+        deleted
+    }
+
+    /// Returns the bytes that this frees on the disks.
+    async fn remove_leftover(&self, id: &RepoId, file: &Leftover) -> Result<u64> {
+        let _lock = match file.name.strip_suffix(RESUMABLE) {
+            Some(etag) => match self.store.lock(&id.lock_path(RepoLock::Download(etag)), false).await {
+                Err(e) if e.kind() == Kind::WouldBlock => return Ok(0),
+                lock => Some(lock?),
+            },
+            None => None,
+        };
+        let path = id.blob_path(&file.name);
+        let Some(found) = self.store.find(&path).await? else { return Ok(0) };
+        if !self.store.remove(&path).await? {
+            return Ok(0);
+        }
+        // The trash would keep its data.
+        self.store.files.set_attr(found.ino, SetAttr { size: Some(0), ..SetAttr::default() }).await?;
+        tracing::info!(repo = %id, bytes = found.allocated, "removed an unfinished file");
+        self.store.absence().settle(id).await?;
+        Ok(file.stored)
+    }
+}
+
+impl Inventory {
+    fn spare(&mut self, victim: &Victim, reason: SpaceReason) {
+        let commits =
+            self.repos.iter_mut().filter(|repo| repo.id == victim.repo).flat_map(|repo| &mut repo.commits);
+        for inventory in commits.filter(|inventory| inventory.commit == victim.inventory.commit) {
+            inventory.reason = reason;
+            inventory.free_in = (reason == SpaceReason::Skipped).then_some(FAILURE_BACKOFF);
+        }
+    }
+}

@@ -1,0 +1,461 @@
+//! Finds out what takes the space, and why each commit stays. Reads listings and counters, and only a few
+//! files, so that large repositories cost little.
+
+use super::CacheSpace;
+use super::compression::Saving;
+use super::ledger::{Ledger, Purpose};
+use super::plan::{CommitInventory, Inventory, Leftover, RepoInventory, SpaceReason};
+use crate::cache::cluster::index::repo_view::{CommitFiles, RepoView, answer_in};
+use crate::cache::io::CacheIo;
+use futures::future::join_all;
+use hfcache_base::meta::{Attr, Presence, Subject, Timestamp, Usage};
+use hfcache_layout::paths::{BLOBS, DAMAGED, INCOMPLETE, PINS, RESUMABLE, RepoLock, SNAPSHOTS, UNFINISHED};
+use hfcache_layout::pins::Pins;
+use hfcache_layout::record::{CommitRecord, HubAnswer, Offer};
+use std::sync::Arc;
+
+use crate::cache::cluster::entries::{ancestors, if_found};
+use hfcache_layout::etag::is_etag;
+use hfcache_layout::managed::ManagedSettings;
+
+use hfcache_base::access::User;
+use hfcache_base::limits::TRASH_SHARE;
+use hfcache_base::seam::{MetaView, MonotonicTime};
+use hfcache_base::{Error, Feature, InodeId, Kind, Result};
+use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::rules::keep::{CommitState, KeepReason, KeepRules, Replacement, keep_reason};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::time::Duration;
+use tokio::task::consume_budget;
+
+/// How long to pass over a commit after a failure.
+pub(super) const FAILURE_BACKOFF: Duration = Duration::from_secs(15);
+/// An unfinished file without a lock, such as that of an upload, is given up after this time.
+const SILENCE_MAX: Duration = Duration::from_secs(3_600);
+/// How long to believe that the upstream Hub lacks a commit, and an answer that has come late.
+const ANSWER_AGE_MAX: Duration = Duration::from_secs(600);
+/// Background compression changes no counter.
+const SCAN_AGE_MAX: Duration = Duration::from_secs(300);
+/// Repositories to look at in one view. A light member asks about them together.
+pub(super) const BATCH: usize = 64;
+/// More blobs are listed in several views.
+const BLOBS_MAX: usize = 256;
+
+/// By the directory of their repository.
+pub(super) type RepoScans = BTreeMap<InodeId, Arc<RepoScan>>;
+
+/// What was found in a repository. It is used again while no file comes or goes, because a full cache takes
+/// stock for almost every download.
+pub(super) struct RepoScan {
+    made: MonotonicTime,
+    usage: Usage,
+    /// The ctime of its directory, which every eviction changes.
+    changed: Timestamp,
+    /// For each commit, the file that records its use.
+    use_files: Vec<Attr>,
+    has_pins: bool,
+    /// Without reasons.
+    inventory: RepoInventory,
+}
+
+impl RepoScan {
+    /// With the latest uses and answers; `None` if anything else has changed.
+    fn updated(&self, view: &dyn MetaView, id: &RepoId, dir: InodeId) -> Result<Option<RepoInventory>> {
+        if self.inventory.id != *id
+            || if_found(view.usage(Subject::Tree(dir)))? != Some(self.usage)
+            || view.attr(dir)?.ctime != self.changed
+        {
+            return Ok(None);
+        }
+        let mut inventory = self.inventory.clone();
+        for (commit, then) in inventory.commits.iter_mut().zip(&self.use_files) {
+            let now = if_found(view.attr(then.ino))?;
+            let Some(now) = now.filter(|now| now.nlink > 0 && now.mtime >= then.mtime) else {
+                return Ok(None);
+            };
+            commit.used = commit.used.max(now.mtime);
+            if now.ctime != then.ctime {
+                commit.answer = answer_in(view, now.ino)?;
+            }
+        }
+        Ok(Some(inventory))
+    }
+}
+
+/// What one view shows of a repository.
+struct Survey {
+    usage: Usage,
+    changed: Timestamp,
+    commits: Vec<(String, CommitFiles, Option<CommitRecord>)>,
+    has_absent_commits: bool,
+    /// `None` if there are many.
+    blobs: Option<HashMap<String, Attr>>,
+    /// The bytes of unfinished uploads and damaged files.
+    unfinished: u64,
+    blob_bytes: u64,
+    /// The bytes of files that root has put into snapshots.
+    added: u64,
+    has_pins: bool,
+}
+
+impl Survey {
+    fn of(repo: &RepoView<'_>, with_absent: bool) -> Result<Self> {
+        let mut commits = Vec::new();
+        let mut has_absent_commits = false;
+        for (commit, files) in repo.commits()? {
+            has_absent_commits |= files.is_absent();
+            if with_absent || !files.is_absent() {
+                let record = repo.record(&files)?;
+                commits.push((commit, files, record));
+            }
+        }
+        let are_few = repo.part(BLOBS)?.is_none_or(|blobs| blobs.size < BLOBS_MAX as u64);
+        let blobs =
+            if are_few { Some(HashMap::from_iter(repo.some_entries(BLOBS, BLOBS_MAX)?)) } else { None };
+        Ok(Self {
+            usage: repo.view.usage(Subject::Tree(repo.dir))?,
+            changed: repo.view.attr(repo.dir)?.ctime,
+            commits,
+            has_absent_commits,
+            blobs,
+            added: repo.usage(SNAPSHOTS)?.bytes,
+            unfinished: repo.usage(UNFINISHED)?.bytes + repo.usage(DAMAGED)?.bytes,
+            blob_bytes: repo.usage(BLOBS)?.bytes,
+            has_pins: repo.part(PINS)?.is_some(),
+        })
+    }
+}
+
+/// A commit that this node could not evict.
+#[derive(Clone, Copy)]
+pub(super) struct Skip {
+    pub(super) reason: SpaceReason,
+    pub(super) since: MonotonicTime,
+    /// What its record said before.
+    pub(super) answer: Option<HubAnswer>,
+}
+
+impl Skip {
+    /// Whether the check that took too long has ended since.
+    pub(super) fn is_answered(&self, commit: &CommitInventory) -> bool {
+        self.reason == SpaceReason::Skipped && commit.answer != self.answer
+    }
+}
+
+pub(super) type SkippedCommits = BTreeMap<(RepoId, String), Skip>;
+
+/// What applies to all repositories.
+pub(super) struct ScanContext<'a> {
+    settings: &'a ManagedSettings,
+    ledger: &'a Ledger,
+    /// Directories that orders name, and all above them.
+    ordered: BTreeSet<InodeId>,
+    is_all_ordered: bool,
+    open: BTreeSet<InodeId>,
+    has_gateway: bool,
+    /// What compression saves on all files.
+    saving: Saving,
+    are_uses_current: bool,
+}
+
+impl CacheSpace {
+    pub(super) async fn inventory(&self, settings: &ManagedSettings, ledger: &Ledger) -> Result<Inventory> {
+        let (all, dirs) = self.begin_inventory(settings, ledger).await?;
+        self.inventory_of(&dirs, &all).await
+    }
+
+    /// Also returns all repositories.
+    pub(super) async fn begin_inventory<'a>(
+        &self,
+        settings: &'a ManagedSettings,
+        ledger: &'a Ledger,
+    ) -> Result<(ScanContext<'a>, Vec<(RepoId, Attr)>)> {
+        let (ordered, is_all_ordered) = self.orders().await?;
+        let totals = self.meta.read_known(|view| view.totals()).await?;
+        let all = ScanContext {
+            settings,
+            ledger,
+            ordered,
+            is_all_ordered,
+            open: self.host.open_on_old_nodes().await?,
+            has_gateway: self.host.has_gateway().await,
+            saving: Saving { saved: totals.saved, of: totals.bytes },
+            are_uses_current: self.are_uses_current(settings).await?,
+        };
+        let now = self.clock.now();
+        self.skipped.lock().retain(|_, skip| now.since(skip.since) < ANSWER_AGE_MAX);
+        let dirs = self.store.repos(None).await?;
+        let present = HashSet::<InodeId>::from_iter(dirs.iter().map(|(_, dir)| dir.ino));
+        let is_recent = |scan: &RepoScan| totals.saved == 0 || now.since(scan.made) < SCAN_AGE_MAX;
+        self.scans.lock().retain(|dir, scan| present.contains(dir) && is_recent(scan));
+        Ok((all, dirs))
+    }
+
+    pub(super) async fn inventory_of(
+        &self,
+        dirs: &[(RepoId, Attr)],
+        all: &ScanContext<'_>,
+    ) -> Result<Inventory> {
+        let mut repos = Vec::new();
+        for some in dirs.chunks(BATCH) {
+            for ((id, _), found) in some.iter().zip(self.repo_inventories(some, all).await?) {
+                match if_found(found) {
+                    Ok(inventory) => repos.extend(inventory),
+                    Err(e) if e.kind().is_transient() => return Err(e),
+                    Err(error) => tracing::warn!(repo = %id, %error, "look at a repository"),
+                }
+            }
+        }
+        Ok(Inventory {
+            repos,
+            saving: all.saving,
+            trash: all.saving.stored(self.trash_bytes().await?),
+            trash_kept: all.ledger.disks.size / TRASH_SHARE,
+        })
+    }
+
+    pub(super) async fn trash_bytes(&self) -> Result<u64> {
+        Ok(self.meta.trash_usage().await?.values().map(|usage| usage.bytes).sum())
+    }
+
+    /// The directories in which orders name something, and whether one names the whole cache.
+    pub(super) async fn orders(&self) -> Result<(BTreeSet<InodeId>, bool)> {
+        let hub = self.store.dir("").await?.ino;
+        let named = self.host.ordered().await?;
+        let find = |view: &dyn MetaView| {
+            let mut dirs = BTreeSet::new();
+            for dir in &named {
+                dirs.extend(ancestors(view, *dir)?);
+            }
+            Ok((dirs, ancestors(view, hub)?.iter().any(|dir| named.contains(dir))))
+        };
+        self.meta.read_known(find).await
+    }
+
+    /// Of the repositories that a user may read, those that orders name or that have one of these
+    /// directories.
+    pub async fn ordered_or_in(&self, dirs: &BTreeSet<InodeId>, user: &User) -> Result<Vec<RepoId>> {
+        let (ordered, is_all_ordered) = self.orders().await?;
+        let mut repos = self.store.as_user(Some(user)).repos(None).await?;
+        repos.retain(|(_, dir)| is_all_ordered || ordered.contains(&dir.ino) || dirs.contains(&dir.ino));
+        Ok(repos.into_iter().map(|(id, _)| id).collect())
+    }
+
+    async fn repo_inventories(
+        &self,
+        repos: &[(RepoId, Attr)],
+        all: &ScanContext<'_>,
+    ) -> Result<Vec<Result<RepoInventory>>> {
+        consume_budget().await;
+        let scans = Vec::from_iter(repos.iter().map(|(_, dir)| self.scans.lock().get(&dir.ino).cloned()));
+        let update = |view: &dyn MetaView| {
+            let one = |((id, dir), scan): (&(RepoId, Attr), &Option<Arc<RepoScan>>)| {
+                let scan = scan.as_ref()?;
+                scan.updated(view, id, dir.ino).ok()?.map(|inventory| (inventory, scan.has_pins))
+            };
+            Ok(Vec::from_iter(repos.iter().zip(&scans).map(one)))
+        };
+        let known = self.meta.read_known(update).await?;
+        let mut found = Vec::new();
+        for ((id, dir), known) in repos.iter().zip(known) {
+            found.push(self.repo_inventory(id, dir.ino, known, all));
+        }
+        Ok(join_all(found).await)
+    }
+
+    async fn repo_inventory(
+        &self,
+        id: &RepoId,
+        dir: InodeId,
+        known: Option<(RepoInventory, bool)>,
+        all: &ScanContext<'_>,
+    ) -> Result<RepoInventory> {
+        let (mut inventory, has_pins) = match known {
+            Some(known) => known,
+            None => {
+                let scan = Box::pin(self.scan(id, dir, all, false)).await?;
+                (scan.inventory.clone(), scan.has_pins)
+            }
+        };
+        let pins = if has_pins { Box::pin(self.store.repo(id).pins()).await? } else { Pins::default() };
+        self.classify(dir, &mut inventory, &pins, all);
+        Ok(inventory)
+    }
+
+    async fn scan(
+        &self,
+        id: &RepoId,
+        dir: InodeId,
+        all: &ScanContext<'_>,
+        with_absent: bool,
+    ) -> Result<Arc<RepoScan>> {
+        let survey =
+            self.store.files.view(move |view| Survey::of(&RepoView::open(view, dir)?, with_absent)).await?;
+        let Survey { usage, changed, unfinished, has_pins, added, has_absent_commits, .. } = survey;
+        let existing = || async { self.store.existing(id).await?.ok_or(Error::from(Kind::NotFound)) };
+        let (mut use_files, mut commits) = (Vec::new(), Vec::new());
+        let mut is_one_download = survey.commits.len() == 1 && !has_absent_commits;
+        let mut shares: BTreeMap<Vec<usize>, u64> = BTreeMap::new();
+        for (commit, files, record) in survey.commits {
+            let record = match record {
+                Some(record) => record,
+                None => Box::pin(self.store.repo(id).records().of(&commit)).await?,
+            };
+            is_one_download &= record.is_download();
+            use_files.extend(files.use_file().cloned());
+            // Eviction only takes the list of a commit that has no paths.
+            if files.snapshot.as_ref().is_none_or(|snapshot| snapshot.size == 0) {
+                shares.insert(vec![commits.len()], files.list_bytes());
+            }
+            commits.push(commit_inventory(commit, record));
+        }
+        let lists: u64 = shares.values().sum();
+        let mut blobs = match survey.blobs {
+            Some(blobs) => blobs,
+            None => Box::pin(async { existing().await?.blob_attrs().await }).await?,
+        };
+        blobs.retain(|name, blob| blob.presence() != Presence::Dropped || !is_etag(name));
+        // The usual case needs no list of files.
+        let mut users = HashMap::new();
+        if !is_one_download {
+            let names = Vec::from_iter(commits.iter().map(|commit| commit.commit.clone()));
+            users = Box::pin(async { existing().await?.commits_with(&names, &blobs).await }).await?;
+        }
+        // A crash can leave bytes that only absent commits have.
+        let is_unused =
+            |(name, blob): (&String, &Attr)| blob.allocated > 0 && is_etag(name) && !users.contains_key(name);
+        if has_absent_commits && !with_absent && blobs.iter().any(is_unused) {
+            return Box::pin(self.scan(id, dir, all, true)).await;
+        }
+        for (name, blob) in &blobs {
+            let users = if is_one_download && is_etag(name) {
+                vec![0]
+            } else {
+                users.remove(name).unwrap_or_default()
+            };
+            // Earlier releases only left access times. That of shared content says nothing about one commit.
+            if let [only] = users[..] {
+                commits[only].used = commits[only].used.max(blob.atime);
+            }
+            *shares.entry(users).or_default() += blob.allocated;
+        }
+
+        *shares.entry(Vec::new()).or_default() += unfinished;
+        let names = usage.bytes.saturating_sub(unfinished + survey.blob_bytes + added + lists);
+        let mut saving = Saving::default();
+        if all.saving.saved > 0 {
+            let mut files = Vec::from_iter(blobs.values());
+            files.sort_unstable_by_key(|file| (file.allocated, file.ino));
+            saving = self.meta.read_known(|view| Saving::estimate(view, &files)).await?;
+        }
+        let leftovers = self.leftovers(id, &blobs, saving, all.ledger).await;
+        // An unfinished file can be given up or completed without a change of the counters.
+        let is_settled = blobs.keys().all(|name| is_etag(name));
+        let inventory = RepoInventory { id: id.clone(), commits, shares, names, added, leftovers, saving };
+        let scan =
+            Arc::new(RepoScan { made: self.clock.now(), usage, changed, use_files, has_pins, inventory });
+        if is_settled && self.meta.map().has(Feature::LastUses) {
+            self.scans.lock().insert(dir, Arc::clone(&scan));
+        }
+        Ok(scan)
+    }
+
+    /// Why a commit is passed over for now, if it is.
+    fn doubt(&self, id: &RepoId, commit: &CommitInventory) -> Option<SpaceReason> {
+        if commit
+            .answer
+            .is_some_and(|answer| answer.offer == Offer::Nobody && self.age(answer.time) < ANSWER_AGE_MAX)
+        {
+            return Some(SpaceReason::Kept);
+        }
+        let skipped = self.skipped.lock();
+        let skip = if skipped.is_empty() { None } else { skipped.get(&(id.clone(), commit.commit.clone())) }?;
+        let is_over = skip.is_answered(commit) || self.clock.now().since(skip.since) >= FAILURE_BACKOFF;
+        (skip.reason == SpaceReason::Kept || !is_over).then_some(skip.reason)
+    }
+
+    fn classify(&self, ino: InodeId, repo: &mut RepoInventory, pins: &Pins, all: &ScanContext<'_>) {
+        let RepoInventory { id, commits, .. } = repo;
+        let is_ordered = all.is_all_ordered || all.ordered.contains(&ino);
+        // A new commit may rely on content that is there already.
+        let is_growing = all.ledger.records.values().any(|record| {
+            matches!(record.purpose, Purpose::Upload | Purpose::Import)
+                && record.dir.ends_with(&id.directory())
+        });
+        for inventory in commits {
+            let doubt = self.doubt(id, inventory);
+            let idle = self.age(inventory.used);
+            let state = CommitState {
+                is_pinned: is_ordered || pins.keep(&inventory.commit),
+                is_upload: inventory.is_upload,
+                replacement: if !all.has_gateway || doubt == Some(SpaceReason::Kept) {
+                    Replacement::Unavailable
+                } else {
+                    Replacement::Downloadable
+                },
+                is_open: all.open.contains(&ino),
+                is_growing,
+                // After an outage, nodes may not have recorded their uses yet.
+                idle: Some(if all.are_uses_current { idle } else { Duration::ZERO }),
+                ..CommitState::default()
+            };
+            (inventory.reason, inventory.free_in) =
+                match keep_reason(&state, KeepRules::automatic(all.settings)) {
+                    Some(KeepReason::Pinned | KeepReason::Branch | KeepReason::Tag) => {
+                        (SpaceReason::Pinned, None)
+                    }
+                    Some(KeepReason::Upload) => (SpaceReason::Uploads, None),
+                    Some(KeepReason::Irreplaceable | KeepReason::Unanswered) => (SpaceReason::Kept, None),
+                    Some(KeepReason::Open | KeepReason::Growing) => (SpaceReason::InUse, None),
+                    Some(KeepReason::RecentlyUsed) => {
+                        (SpaceReason::InUse, Some(all.settings.protection().saturating_sub(idle)))
+                    }
+                    None if doubt == Some(SpaceReason::Skipped) => {
+                        (SpaceReason::Skipped, Some(FAILURE_BACKOFF))
+                    }
+                    None => (SpaceReason::Evictable, None),
+                };
+        }
+    }
+
+    async fn leftovers(
+        &self,
+        id: &RepoId,
+        blobs: &HashMap<String, Attr>,
+        saving: Saving,
+        ledger: &Ledger,
+    ) -> Vec<Leftover> {
+        let dir = id.directory();
+        let is_continued = ledger.records.values().any(|record| record.dir == dir && record.granted > 0);
+        let mut found = Vec::new();
+        for (name, file) in blobs {
+            let is_abandoned = match name.strip_suffix(RESUMABLE) {
+                Some(etag) => {
+                    !is_continued && !self.store.is_locked(&id.lock_path(RepoLock::Download(etag))).await
+                }
+                None => name.ends_with(INCOMPLETE) && self.age(file.mtime) > SILENCE_MAX,
+            };
+            if is_abandoned {
+                found.push(Leftover {
+                    name: name.clone(),
+                    bytes: file.allocated,
+                    stored: saving.stored(file.allocated),
+                    modified: file.mtime,
+                });
+            }
+        }
+        found
+    }
+}
+
+fn commit_inventory(commit: String, record: CommitRecord) -> CommitInventory {
+    CommitInventory {
+        commit,
+        reason: SpaceReason::Kept,
+        used: record.used,
+        free_in: None,
+        answer: record.answer,
+        is_upload: record.is_upload(),
+        owner: record.origin.and_then(|origin| origin.uid),
+    }
+}

@@ -1,0 +1,241 @@
+//! Where the space is, from the same figures that eviction uses.
+
+use super::CacheSpace;
+use super::ledger::Ledger;
+use super::plan::{Amounts, BytesByReason, EvictionScope, Inventory, SpaceReason, add, reasons_text};
+use crate::threads::run_on;
+use futures::future::BoxFuture;
+use hfcache_base::access::User;
+use hfcache_base::meta::{Subject, Timestamp};
+use hfcache_base::{Error, Kind, Result};
+use hfcache_layout::managed::Evictable;
+use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::units;
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+const NEXT_MAX: usize = 100;
+/// Output of `space --json`. Scripts depend on it: add fields, but never remove any.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SpaceReport {
+    /// Whether `size` is a quota, and not that of the disks. The trash does not count for a quota.
+    pub is_quota: bool,
+    pub size: u64,
+    pub free: u64,
+    /// The size of all files of the cluster, and what compression leaves of it. Without redundancy.
+    pub logical: u64,
+    pub stored: u64,
+    /// The largest download that would be accepted now.
+    pub room: u64,
+    /// Percent; `None` if eviction is off.
+    pub evict_above: Option<u8>,
+    /// The ordinary user whom it is for.
+    pub viewer: Option<u32>,
+    /// Adds up to what is not free. So these are stored bytes, unless the size is a quota.
+    pub reasons: BytesByReason,
+    pub trash: u64,
+    /// Why eviction does not reach its goal.
+    pub problem: Option<String>,
+    /// The largest first, as are the owners.
+    pub repos: Vec<RepoSpace>,
+    pub owners: Vec<OwnerSpace>,
+    /// In the order of eviction.
+    pub next: Vec<NextEviction>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RepoSpace {
+    pub repo: String,
+    pub bytes: u64,
+    /// After compression. An estimate if it has many files.
+    pub stored: u64,
+    pub reasons: BytesByReason,
+    /// Who has uploaded or imported commits.
+    pub uids: BTreeSet<u32>,
+    pub unused_seconds: Option<u64>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct OwnerSpace {
+    /// `None` for downloads, which belong to the cache.
+    pub uid: Option<u32>,
+    /// Filled in by who knows the names of users.
+    pub name: String,
+    pub bytes: u64,
+    pub limit: Option<u64>,
+    pub reasons: BytesByReason,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NextEviction {
+    pub repo: String,
+    /// `None` for an unfinished file.
+    pub commit: Option<String>,
+    pub bytes: u64,
+    pub unused_seconds: u64,
+}
+
+impl Inventory {
+    /// What takes the space of the tighter limit.
+    fn reasons(&self, ledger: &Ledger) -> BytesByReason {
+        let mut sums = BytesByReason::new();
+        for repo in &self.repos {
+            for (reason, _, bytes) in repo.parts() {
+                add(&mut sums, reason, if ledger.is_quota() { bytes } else { repo.saving.stored(bytes) });
+            }
+        }
+        if !ledger.is_quota() {
+            add(&mut sums, SpaceReason::Trash, self.trash);
+        }
+        let other = ledger.tightest().used.saturating_sub(sums.values().sum());
+        // What was just evicted stays on the disks for some seconds.
+        let leaving = if ledger.is_quota() { 0 } else { ledger.deleted().min(other) };
+        add(&mut sums, SpaceReason::Evictable, leaving);
+        add(&mut sums, SpaceReason::Other, other - leaving);
+        add(&mut sums, SpaceReason::Reserved, ledger.reserved());
+        sums
+    }
+
+    /// What takes the space, for a message that everybody may see. It leaves out small amounts.
+    pub(super) fn summary(&self, ledger: &Ledger) -> String {
+        let size = ledger.tightest().size;
+        let mut reasons = self.reasons(ledger);
+        reasons.retain(|_, bytes| *bytes > size / 1_000);
+        if reasons.is_empty() {
+            return format!("its size is {}", units::bytes(size));
+        }
+        format!("its {} hold {}", units::bytes(size), reasons_text(&reasons))
+    }
+}
+
+impl CacheSpace {
+    /// Everything, as root may see it.
+    pub fn report(self: &Arc<Self>) -> BoxFuture<'_, Result<SpaceReport>> {
+        Box::pin(async move {
+            let me = Arc::clone(self);
+            run_on(self.files.runtime(), async move { me.make_report().await }).await
+        })
+    }
+
+    /// Keeps the totals, the repositories that this user may read, and their own share. `None` is anybody.
+    pub async fn report_for(
+        self: &Arc<Self>,
+        mut report: SpaceReport,
+        user: Option<&User>,
+    ) -> Result<SpaceReport> {
+        let uid = user.map(|user| user.uid);
+        if uid == Some(0) {
+            return Ok(report);
+        }
+        let readable = self.store.as_user(user).repos(None).await?;
+        let readable = BTreeSet::from_iter(readable.iter().map(|(id, _)| id.to_string()));
+        report.viewer = uid;
+        report.repos.retain(|repo| readable.contains(&repo.repo));
+        report.next.retain(|next| readable.contains(&next.repo));
+        report.owners.retain(|owner| uid.is_some() && owner.uid == uid);
+        if uid.is_some() && report.owners.is_empty() {
+            let me = Arc::clone(self);
+            let own = run_on(self.files.runtime(), async move { me.owner(uid, BytesByReason::new()).await });
+            report.owners.push(own.await?);
+        }
+        Ok(report)
+    }
+
+    async fn make_report(&self) -> Result<SpaceReport> {
+        let unmanaged =
+            "the cache is not managed; `hfcache du` and `hfcache ls --sort size` show what is in it";
+        let settings =
+            self.store.policy().await?.settings().ok_or_else(|| Error::new(Kind::Invalid, unmanaged))?;
+        self.meta.recorded().await?;
+        let ledger = self.ledger().await?;
+        let inventory = self.inventory(&settings, &ledger).await?;
+        let limit = ledger.tightest();
+        let whole = ledger.lack(ledger.reserved().saturating_add(limit.size));
+        Ok(SpaceReport {
+            is_quota: ledger.is_quota(),
+            size: limit.size,
+            free: limit.free().saturating_sub(ledger.reserved()),
+            logical: inventory.saving.of,
+            stored: inventory.saving.stored(inventory.saving.of),
+            room: limit.size.saturating_sub(inventory.plan(whole, EvictionScope::Urgent).unmet.most()),
+            evict_above: (settings.evict != Evictable::Nothing).then_some(settings.evict_above),
+            viewer: None,
+            reasons: inventory.reasons(&ledger),
+            trash: self.trash_bytes().await?,
+            repos: self.repos(&inventory),
+            owners: self.owners(&inventory).await?,
+            next: self.next(&inventory),
+            problem: ledger.evictions.problem,
+        })
+    }
+
+    fn repos(&self, inventory: &Inventory) -> Vec<RepoSpace> {
+        let mut repos = Vec::new();
+        for item in &inventory.repos {
+            let mut reasons = BytesByReason::new();
+            item.parts().for_each(|(reason, _, bytes)| add(&mut reasons, reason, bytes));
+            repos.push(RepoSpace {
+                repo: item.id.to_string(),
+                bytes: reasons.values().sum(),
+                stored: item.saving.stored(reasons.values().sum()),
+                reasons,
+                uids: item.commits.iter().filter_map(|commit| commit.owner).collect(),
+                unused_seconds: item.commits.iter().map(|commit| self.age(commit.used).as_secs()).min(),
+            });
+        }
+        repos.sort_by_key(|repo| Reverse(repo.bytes));
+        repos
+    }
+
+    fn next(&self, inventory: &Inventory) -> Vec<NextEviction> {
+        let row = |repo: RepoId, commit: Option<String>, bytes: u64, used: Timestamp| NextEviction {
+            repo: repo.to_string(),
+            commit,
+            bytes,
+            unused_seconds: self.age(used).as_secs(),
+        };
+        let plan = inventory.plan(Amounts::both(u64::MAX), EvictionScope::Routine);
+        let files = plan.leftovers.into_iter().map(|(repo, file)| row(repo, None, file.bytes, file.modified));
+        let commits = plan
+            .victims
+            .into_iter()
+            .map(|next| row(next.repo, Some(next.inventory.commit), next.frees.quota, next.inventory.used));
+        files.chain(commits).take(NEXT_MAX).collect()
+    }
+
+    async fn owners(&self, inventory: &Inventory) -> Result<Vec<OwnerSpace>> {
+        let mut shares: BTreeMap<Option<u32>, BytesByReason> = BTreeMap::new();
+        for (reason, uid, bytes) in inventory.repos.iter().flat_map(|repo| repo.parts()) {
+            add(shares.entry(uid).or_default(), reason, bytes);
+        }
+        for (uid, trash) in self.meta.trash_usage().await? {
+            add(shares.entry(Some(uid)).or_default(), SpaceReason::Trash, trash.bytes);
+        }
+        for quota in self.meta.read_known(|view| view.quotas()).await? {
+            if let Subject::User(uid) = quota.subject {
+                shares.entry(Some(uid)).or_default();
+            }
+        }
+        let mut owners = Vec::new();
+        for (uid, reasons) in shares {
+            owners.push(self.owner(uid, reasons).await?);
+        }
+        owners.retain(|owner| owner.bytes > 0);
+        owners.sort_by_key(|owner| Reverse(owner.bytes));
+        Ok(owners)
+    }
+
+    /// Adds what else counts for a user's quota. Root's also has all downloads, so it says nothing.
+    async fn owner(&self, uid: Option<u32>, mut reasons: BytesByReason) -> Result<OwnerSpace> {
+        let mut limit = None;
+        if let Some(uid) = uid.filter(|uid| *uid != 0) {
+            let quota = self.meta.read_known(|view| view.quota(Subject::User(uid))).await?;
+            let other = quota.used.bytes.saturating_sub(reasons.values().sum());
+            add(&mut reasons, SpaceReason::Other, other);
+            limit = quota.limit.bytes;
+        }
+        Ok(OwnerSpace { uid, name: String::new(), bytes: reasons.values().sum(), limit, reasons })
+    }
+}

@@ -1,0 +1,91 @@
+//! Looks up what the record says about the files and commits that jobs have loaded.
+
+use super::tally::{CommitFacts, FileFacts};
+use crate::cache::cluster::store::Store;
+use crate::cache::cluster::{ExistingRepo, INDEXED_FILES_MAX, SHORT_LIST_MAX};
+use crate::cache::io::CacheIndex;
+use hfcache_base::{InodeId, Result};
+use hfcache_layout::branch::MAIN;
+use hfcache_layout::card::{self, README};
+use hfcache_layout::record::word;
+use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+/// The longest list of a model that is read to learn the names of its files.
+const MODEL_LIST_MAX: u64 = 1 << 20;
+
+pub(super) async fn of_files(
+    store: &Store,
+    id: &RepoId,
+    files: &BTreeSet<InodeId>,
+) -> Result<BTreeMap<InodeId, FileFacts>> {
+    let Some(repo) = store.existing(id).await? else {
+        return Ok(files.iter().map(|file| (*file, FileFacts::default())).collect());
+    };
+    let main = repo.read_ref(MAIN).await?;
+    let usual = match main.clone() {
+        None => repo.other_commit(&BTreeSet::new()).await?,
+        main => main,
+    };
+    let unknown = FileFacts { commits: usual.into_iter().collect(), ..FileFacts::default() };
+    let mut facts = BTreeMap::from_iter(files.iter().map(|file| (*file, unknown.clone())));
+    let mut paths = HashMap::new();
+    for some in Vec::from_iter(files.iter().copied()).chunks(INDEXED_FILES_MAX) {
+        let blobs = repo.blobs_with_inodes(&some.iter().copied().collect()).await?;
+        let mut users = store.blob_users(&repo.id, &Vec::from_iter(blobs.keys().cloned())).await?;
+        for (etag, blob) in blobs {
+            let mut file = unknown.clone();
+            if let Some(users) =
+                users.remove(&etag).filter(|users| users.are_all && !users.commits.is_empty())
+            {
+                (file.commits, file.are_all) = (users.commits.into_iter().collect(), true);
+                file.commits.sort_by_key(|commit| Some(commit) != main.as_ref());
+            }
+            if let Some(commit) = file.commits.first() {
+                if !paths.contains_key(commit) {
+                    paths.insert(commit.clone(), paths_of(&repo, commit).await?);
+                }
+                file.path = paths[commit].get(&etag).cloned();
+            }
+            facts.insert(blob.ino, file);
+        }
+    }
+    Ok(facts)
+}
+
+/// By their blobs. A job that reads one file of a large dataset should not pay for its list.
+async fn paths_of(repo: &ExistingRepo, commit: &str) -> Result<HashMap<String, String>> {
+    let is_model = repo.id.kind != RepoKind::Dataset;
+    match repo.io.stat(&repo.id.tree_path(commit)).await? {
+        Some(list) if list.size <= if is_model { MODEL_LIST_MAX } else { SHORT_LIST_MAX } => {
+            let tree = repo.tree(commit).await?.unwrap_or_default();
+            Ok(tree.files.iter().map(|file| (file.etag().to_owned(), file.path.clone())).collect())
+        }
+        None if is_model => Ok(repo
+            .snapshot(commit)
+            .await?
+            .into_iter()
+            .filter_map(|entry| Some((entry.etag?, entry.path)))
+            .collect()),
+        _ => Ok(HashMap::new()),
+    }
+}
+
+pub(super) async fn of_commit(store: &Store, id: &RepoId, commit: &str) -> Result<CommitFacts> {
+    let Some(repo) = store.existing(id).await?.filter(|_| is_commit(commit)) else {
+        return Ok(CommitFacts::default());
+    };
+    let list = repo.records().of(commit).await?.list;
+    let mut facts = CommitFacts {
+        license: list.as_ref().and_then(|list| list.license.clone()),
+        bytes: list.as_ref().map(|list| list.bytes),
+        lacks_card: false,
+    };
+    if list.is_none_or(|list| list.unread_card.is_some()) {
+        match repo.file(commit, README).await? {
+            Some(card) => facts.license = word(card::license(&store.info_in(&card.attr).await?)),
+            None => facts.lacks_card = true,
+        }
+    }
+    Ok(facts)
+}

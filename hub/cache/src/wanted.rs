@@ -1,0 +1,161 @@
+//! What users have asked for in vain, because no node can download it. `hfcache wanted` lists it, and a
+//! bundle brings it.
+//!
+//! The `recorder` of each node adds requests to a `record`. They cross the air gap as one `line` each. There,
+//! a `choice` tells which files the jobs will need. Requests that are fulfilled or old end by `expiry`.
+
+pub mod choice;
+pub mod expiry;
+pub(crate) mod line;
+pub mod record;
+pub mod recorder;
+
+use crate::cache::directory::{PlainCache, wait};
+use crate::cache::io::CacheIo;
+use crate::cache::repo::Repo;
+
+use choice::{FileChoice, is_gguf};
+use hfcache_base::meta::FileKind;
+use hfcache_layout::paths::WANTED;
+use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::tree::Tree;
+use record::{Record, Wanted};
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap};
+use std::io;
+use std::sync::Arc;
+
+/// What is missing, and who wants it.
+#[derive(Clone, Debug)]
+pub struct WantedRepo {
+    pub repo: RepoId,
+    pub uid: u32,
+    pub wanted: Wanted,
+    /// Seconds since 1970.
+    pub time: u64,
+}
+
+/// The names in the cache, listed once for many questions.
+pub struct ListedNames {
+    /// By their spelling in lower case.
+    spellings: HashMap<String, Vec<RepoId>>,
+}
+
+impl ListedNames {
+    pub async fn read(io: &dyn CacheIo) -> hfcache_base::Result<Self> {
+        let mut spellings: HashMap<String, Vec<RepoId>> = HashMap::new();
+        let mut names = io.list("").await?;
+        // A directory counts before a link in another letter case.
+        names.sort_by_key(|(_, kind)| *kind == FileKind::Symlink);
+        for (name, _) in names {
+            if let Some(id) = RepoId::from_directory(name.as_bytes()) {
+                spellings.entry(name.to_ascii_lowercase()).or_default().push(id);
+            }
+        }
+        Ok(Self { spellings })
+    }
+
+    /// The name under which a repository is or would be stored.
+    pub async fn stored_name(&self, io: &dyn CacheIo, id: &RepoId) -> hfcache_base::Result<RepoId> {
+        match self.spellings.get(&id.directory().to_ascii_lowercase()) {
+            Some(known) => io.stored_name(known.iter().find(|name| *name == id).unwrap_or(&known[0])).await,
+            None => Ok(id.clone()),
+        }
+    }
+}
+
+/// Whose requests a file with this name has.
+fn user_of(record: &str) -> Option<u32> {
+    record.strip_suffix(".json")?.parse().ok()
+}
+
+/// What the cache has of a revision.
+struct Present {
+    tree: Option<Arc<Tree>>,
+    held: BTreeSet<String>,
+    /// A gateway has brought it, and gets the other files when a job asks.
+    is_download: bool,
+    has_published_refs: bool,
+}
+
+impl Present {
+    async fn of(repo: &Repo, revision: &str) -> hfcache_base::Result<Option<Self>> {
+        let Some(commit) = repo.commit(revision).await? else { return Ok(None) };
+
+        Ok(Some(Self {
+            tree: repo.tree(&commit).await?,
+            held: repo.cached_files(&commit).await?,
+            is_download: repo.records().of(&commit).await?.is_download(),
+            has_published_refs: repo.published_refs().await?.is_some(),
+        }))
+    }
+
+    /// Whether the job would get what it has asked for, and the weights or data that it asks for next.
+    fn serves(&self, repo: &RepoId, wanted: &Wanted) -> bool {
+        if wanted.refs {
+            return self.has_published_refs || self.is_download;
+        }
+        let path = wanted.path.as_deref();
+        let Some(tree) = &self.tree else { return path.is_some_and(|path| self.held.contains(path)) };
+        if path.is_some_and(|path| tree.file(path).is_some() && !self.held.contains(path)) {
+            return false;
+        }
+        if self.is_download {
+            return true;
+        }
+        let mut next = FileChoice::of(wanted).pick(repo.kind, tree);
+        if !wanted.all {
+            // Jobs name the quantisation that they need.
+            next.retain(|file| file.is_large() && (!is_gguf(&file.path) || path.is_some_and(is_gguf)));
+        }
+        next.iter().all(|file| self.held.contains(&file.path))
+    }
+}
+
+/// Reads the list from a cache in an ordinary directory, the newest requests first. Leaves out what is there
+/// by now.
+pub fn read_wanted(cache: &PlainCache) -> io::Result<Vec<WantedRepo>> {
+    let io = cache.io();
+    let mut found = Vec::new();
+    let directories = wait(io.names(WANTED))?;
+    if directories.is_empty() {
+        return Ok(found);
+    }
+    let names = wait(ListedNames::read(io.as_ref()))?;
+    for directory in directories {
+        let Some(id) = RepoId::from_directory(directory.as_bytes()) else { continue };
+        let repo = cache.repo(wait(names.stored_name(io.as_ref(), &id))?).repo;
+        let mut revisions = HashMap::new();
+        for name in wait(io.names(&format!("{WANTED}/{directory}")))? {
+            let Some(uid) = user_of(&name) else { continue };
+            let record = match wait(Record::read(repo.io.as_ref(), &id, uid)) {
+                // In a shared directory, anybody can put a file there.
+                Err(e) if e.kind() == io::ErrorKind::PermissionDenied => continue,
+                read => read?,
+            };
+            for (wanted, time) in record.requests {
+                // Whoever may not read the repository cannot tell what it has.
+                let look = || wait(Present::of(&repo, &wanted.revision)).unwrap_or(None);
+                let present = revisions.entry(wanted.revision.clone()).or_insert_with(look);
+                if !present.as_ref().is_some_and(|present| present.serves(&id, &wanted)) {
+                    found.push(WantedRepo { repo: id.clone(), uid, wanted, time });
+                }
+            }
+        }
+    }
+    found.sort_by_key(|wanted| Reverse(wanted.time));
+    Ok(found)
+}
+
+/// Empties the list.
+pub fn clear_wanted(cache: &PlainCache) -> io::Result<()> {
+    wait(cache.io().remove_all(WANTED))
+}
+
+/// Removes the requests for a repository from the list. Returns whether there were any.
+pub fn dismiss_wanted(cache: &PlainCache, repo: &RepoId) -> io::Result<bool> {
+    let io = cache.io();
+    let path = format!("{WANTED}/{}", repo.directory());
+    let is_listed = wait(io.stat(&path))?.is_some();
+    wait(io.remove_all(&path)).map(|()| is_listed)
+}

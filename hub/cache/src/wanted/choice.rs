@@ -1,0 +1,222 @@
+//! Which files of a revision jobs need. A job ends at its first missing file, so the others must be inferred.
+//! Pure.
+
+use super::record::Wanted;
+use hfcache_layout::paths::split_last;
+use hfcache_layout::repo_id::RepoKind;
+use hfcache_layout::shards::set_of;
+use hfcache_layout::tree::{RepoFile, Tree};
+use hfcache_layout::weights::Format;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Of a larger dataset, a request for one file does not bring all.
+const DATASET_MAX: u64 = 10 << 30;
+/// Files that are so many times smaller than the weights are no other format of them, but a part of the
+/// model.
+const MINOR: u64 = 10;
+
+fn ending(path: &str) -> &str {
+    path.rsplit_once('.').map_or("", |(_, ending)| ending)
+}
+
+/// The one that a job loads if it asks for this file.
+fn format_implied_by(path: &str) -> Option<Format> {
+    Format::of(path.trim_end_matches(".index.json")).or(path.starts_with("onnx/").then_some(Format::Onnx))
+}
+
+fn format_of_weights(file: &RepoFile) -> Option<Format> {
+    Format::of(&file.path).filter(|_| file.is_large())
+}
+
+pub fn is_gguf(path: &str) -> bool {
+    Format::of(path) == Some(Format::Gguf)
+}
+
+/// Whether a request for this file may bring other files than one for its repository.
+pub(super) fn decides(kind: RepoKind, path: &str) -> bool {
+    match kind {
+        RepoKind::Model => format_implied_by(path).is_some(),
+        // `load_dataset` begins with the card.
+        RepoKind::Dataset => path != "README.md",
+        RepoKind::Space | RepoKind::Kernel => false,
+    }
+}
+
+fn total<'a>(files: impl IntoIterator<Item = &'a RepoFile>) -> u64 {
+    files.into_iter().fold(0, |sum, file| sum.saturating_add(file.size))
+}
+
+/// The sum of all requests for a revision. The default is everything except weights.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FileChoice {
+    all: bool,
+    /// What loaders take by themselves.
+    usual: bool,
+    paths: BTreeSet<String>,
+}
+
+impl FileChoice {
+    pub const USUAL: Self = Self { all: false, usual: true, paths: BTreeSet::new() };
+
+    pub fn of(wanted: &Wanted) -> Self {
+        Self { all: wanted.all, usual: wanted.path.is_none(), paths: wanted.path.iter().cloned().collect() }
+    }
+
+    /// Returns whether it has grown.
+    pub fn merge(&mut self, other: Self) -> bool {
+        let before = (self.all, self.usual, self.paths.len());
+        self.all |= other.all;
+        self.usual |= other.usual;
+        self.paths.extend(other.paths);
+        before != (self.all, self.usual, self.paths.len())
+    }
+
+    /// The named files that do not exist.
+    pub fn absent(&self, tree: &Tree) -> Vec<String> {
+        self.paths.iter().filter(|path| find(tree, path).is_empty()).cloned().collect()
+    }
+
+    /// Keeps those of `files` that are needed, and returns the others. `all` is the whole commit, sorted.
+    pub fn narrow(&self, kind: RepoKind, all: &[RepoFile], files: &mut Vec<RepoFile>) -> Vec<RepoFile> {
+        let kept = BTreeSet::from_iter(files.iter().map(|file| &file.path));
+        // Also the configurations that patterns have left out tell which parts a model has.
+        let counts = |file: &&RepoFile| kept.contains(&file.path) || file.path.ends_with("/config.json");
+        let offered = Tree::of(all.iter().filter(counts).cloned().collect());
+        let needed = BTreeSet::from_iter(self.pick(kind, &offered).into_iter().map(|file| &file.path));
+        files.extract_if(.., |file| !needed.contains(&file.path)).collect()
+    }
+
+    pub(crate) fn pick<'a>(&self, kind: RepoKind, tree: &'a Tree) -> Vec<&'a RepoFile> {
+        let mut named = BTreeSet::new();
+        let mut is_usual = self.usual;
+        for path in &self.paths {
+            let files = find(tree, path);
+            // If a file does not exist, loaders try another format.
+            is_usual |= files.is_empty() || !decides(kind, path);
+            named.extend(files.into_iter().map(|file| file.path.as_str()));
+        }
+        match kind {
+            RepoKind::Model if !self.all => pick_weights(tree, &named, is_usual),
+            RepoKind::Dataset if !self.all && !is_usual && total(&tree.files) > DATASET_MAX => {
+                let describes = |file: &RepoFile| !file.is_large() && !file.path.contains('/');
+                tree.files
+                    .iter()
+                    .filter(|file| named.contains(file.path.as_str()) || describes(file))
+                    .collect()
+            }
+            _ => tree.files.iter().collect(),
+        }
+    }
+}
+
+/// A file with its other shards. Ollama only names how a GGUF file ends.
+fn find<'a>(tree: &'a Tree, path: &str) -> Vec<&'a RepoFile> {
+    if let Some(file) = tree.file(path) {
+        return set_of(tree, path).unwrap_or_else(|| vec![file]);
+    }
+    let tag = path.to_lowercase();
+    let has_tag = |file: &&RepoFile| {
+        let name = file.path.to_lowercase();
+        name.strip_suffix(&tag)
+            .is_some_and(|before| before.is_empty() || before.ends_with(['-', '.', '_', '/']))
+    };
+    if is_gguf(path) { tree.files.iter().filter(has_tag).collect() } else { Vec::new() }
+}
+
+/// Each part of a pipeline has a directory with a configuration, and needs its weights in whatever format.
+fn part_of<'a>(tree: &Tree, path: &'a str) -> &'a str {
+    let dir = split_last(path).0;
+    let is_export = ["onnx", "openvino", "coreml"].contains(&dir);
+    if !is_export && tree.file(&format!("{dir}/config.json")).is_some() { dir } else { "" }
+}
+
+fn pick_weights<'a>(tree: &'a Tree, named: &BTreeSet<&str>, is_usual: bool) -> Vec<&'a RepoFile> {
+    let mut offered: BTreeMap<&str, BTreeSet<Format>> = BTreeMap::new();
+    let mut sizes: BTreeMap<&str, u64> = BTreeMap::new();
+    for file in &tree.files {
+        let Some(format) = format_of_weights(file) else { continue };
+        offered.entry(part_of(tree, &file.path)).or_default().insert(format);
+        let size = sizes.entry(ending(&file.path)).or_default();
+        *size = size.saturating_add(file.size);
+    }
+    let mut asked: BTreeSet<Format> = named.iter().filter_map(|path| format_implied_by(path)).collect();
+    // Quantisations are alternatives. Files of other formats may be parts of one model.
+    let names_quantisation = asked.remove(&Format::Gguf);
+    let is_needed = |file: &RepoFile, format: Format| {
+        if format == Format::Gguf && names_quantisation {
+            // The projector of a vision model goes with each quantisation.
+            return named.contains(file.path.as_str()) || file.path.to_lowercase().contains("mmproj");
+        }
+        let offered = &offered[part_of(tree, &file.path)];
+        asked.contains(&format) || offered.first() == Some(&format) && (is_usual || !asked.is_subset(offered))
+    };
+    let is_chosen = |file: &RepoFile| format_of_weights(file).is_some_and(|format| is_needed(file, format));
+    let weights = total(tree.files.iter().filter(|file| is_chosen(file)));
+    let is_extra = |file: &RepoFile| match format_of_weights(file) {
+        Some(format) => format != Format::Gguf && sizes[ending(&file.path)] < weights / MINOR,
+        None => true,
+    };
+    tree.files.iter().filter(|file| is_chosen(file) || is_extra(file)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `-` asks for no file. Files have 4 GiB, unless they are JSON or begin with `tiny`.
+    fn left_out(kind: RepoKind, files: &str, asked: &str) -> String {
+        let file = |path: &str| {
+            let is_text = path.ends_with("json");
+            let size = if is_text || path.starts_with("tiny") { 1 } else { 4 << 30 };
+            RepoFile::of_blob(path.into(), "0".repeat(if is_text { 40 } else { 64 }), size)
+        };
+        let tree = Tree::of(BTreeSet::from_iter(files.split(' ')).into_iter().map(file).collect());
+        let mut choice = FileChoice::default();
+        for path in asked.split_whitespace() {
+            let path = (path != "-").then(|| path.to_owned());
+            assert!(choice.merge(FileChoice::of(&Wanted {
+                revision: "main".into(),
+                path,
+                all: false,
+                refs: false
+            })));
+        }
+        assert_eq!(FileChoice { all: true, ..choice.clone() }.pick(kind, &tree).len(), tree.files.len());
+        let picked = choice.pick(kind, &tree);
+        let others = tree.files.iter().filter(|file| !picked.contains(file));
+        Vec::from_iter(others.map(|file| file.path.as_str())).join(" ")
+    }
+
+    #[test]
+    fn a_job_gets_its_weights_and_no_others() {
+        let formats = "config.json m.bin m.bin.index.json m.safetensors onnx/config.json onnx/m.onnx";
+        let quantised = "config.json m-BF16.gguf m-F16.gguf m-Q8-1-of-2.gguf m-Q8-2-of-2.gguf mmproj.gguf";
+        for (files, asked, others) in [
+            (formats, "-", "m.bin onnx/m.onnx"),
+            (formats, "config.json", "m.bin onnx/m.onnx"),
+            (formats, "config.json m.bin", "onnx/m.onnx"),
+            (formats, "m.bin.index.json", "m.safetensors onnx/m.onnx"),
+            (formats, "onnx/config.json", "m.bin m.safetensors"),
+            (formats, "", "m.bin m.safetensors onnx/m.onnx"),
+            (quantised, "-", ""),
+            (quantised, "config.json m-Q8-1-of-2.gguf", "m-BF16.gguf m-F16.gguf"),
+            (quantised, "f16.gguf m-Q8-2-of-2.gguf", "m-BF16.gguf"),
+            ("a.gguf b.gguf m.safetensors", "a.gguf", "b.gguf m.safetensors"),
+            ("a.gguf b.gguf m.safetensors", "a.gguf -", "b.gguf"),
+            ("m.bin m.h5 m.msgpack tokenizer.model", "m.safetensors", "m.h5 m.msgpack"),
+            ("m.safetensors original/a.pth tiny.pt", "-", "original/a.pth"),
+            ("2_Dense/config.json 2_Dense/m.bin m.safetensors", "-", ""),
+            ("2_Dense/config.json 2_Dense/m.bin m.bin m.safetensors", "m.safetensors", "m.bin"),
+        ] {
+            assert_eq!(left_out(RepoKind::Model, files, asked), others, "{asked} of {files}");
+        }
+    }
+
+    #[test]
+    fn only_a_large_dataset_comes_in_parts() {
+        let large = "info.json test.csv train-0.csv train-1.csv";
+        assert_eq!(left_out(RepoKind::Dataset, large, "train-0.csv"), "test.csv");
+        assert_eq!(left_out(RepoKind::Dataset, large, "train-0.csv README.md"), "");
+        assert_eq!(left_out(RepoKind::Dataset, "test.csv train.csv", "train.csv"), "");
+    }
+}

@@ -1,0 +1,12 @@
+//! The endpoint on an in-memory cluster, and caches in ordinary directories.
+
+mod bundle;
+mod directory;
+mod endpoint;
+#[path = "../../../../sim/src/entropy.rs"]
+mod entropy;
+mod large_files;
+mod limits;
+mod space;
+mod threads;
+mod uploads;

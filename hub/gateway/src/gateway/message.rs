@@ -1,0 +1,391 @@
+//! Calls between nodes about files that the cluster does not have yet.
+
+use super::error::{Cause, DownloadError};
+use crate::http::credentials::{LoginStep, Token, UpstreamCredentials};
+use crate::http::error::ApiError;
+use bytes::Bytes;
+use hfcache_base::access::User;
+use hfcache_base::{Error, Feature, Kind, Result, versioned};
+use hfcache_layout::etag::{ContentHash, HashKind, is_git_id};
+use hfcache_layout::repo_id::{RepoId, is_commit, split_path};
+use hfcache_layout::tree::RepoFile;
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// For whom a call is made. This is its body, which older gateways ignore.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Requester {
+    /// `None` for unknown users, and for the cluster itself.
+    pub uid: Option<u32>,
+    /// It updates a branch, and no job depends on it.
+    pub is_background: bool,
+}
+
+impl Requester {
+    pub fn of(user: Option<&User>) -> Self {
+        Self { uid: user.map(|user| user.uid), is_background: false }
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Is this node a gateway?
+    Hello,
+    /// Find out which commit a revision is, and store its list of files.
+    Resolve { repo: String, revision: String },
+    /// Download a file, unless the cluster has it. Return what there is after `offset`, but at most `max`
+    /// bytes. `damages` is from the first reply for the same client.
+    Fetch { file: WantedFile, damages: Option<u32>, offset: u64, max: u32 },
+    /// Like `Resolve`, for a user who may use the repository if the upstream Hub allows it.
+    ResolveFor { repo: String, revision: String, credentials: UpstreamCredentials },
+    /// Like `Fetch`, with the token of a user.
+    FetchWith { token: Token, file: WantedFile, damages: Option<u32>, offset: u64, max: u32 },
+    /// Like `Resolve`, but store nothing. The body of the reply has the list of files.
+    Preview { repo: String, revision: String, token: Option<Token> },
+    /// Get a part of a file from the upstream Hub, and store nothing. The reply is `Arrived`.
+    Range { token: Option<Token>, file: WantedFile, offset: u64, max: u32 },
+    /// The body of the reply has the upstream Hub's answer, as JSON.
+    PassOn { query: UpstreamQuery, token: Option<Token> },
+    /// Like `Preview`, without the list of files.
+    Check { repo: String, revision: String },
+    /// The body of the reply has a list of [`Running`], as JSON.
+    Downloads,
+    /// Like `Fetch` without bytes, for a file that nobody waits for yet.
+    FetchAhead { token: Option<Token>, file: WantedFile },
+    /// Like `ResolveFor`, for the requester, and also for public repositories. Unless it `needs_list`, a commit
+    /// with very many files is stored without its list.
+    ResolveWith { repo: String, revision: String, token: Option<Token>, needs_list: bool },
+    /// Send a form to the Hub. The body of the reply has its status and answer, as a JSON array. The form is as secret as
+    /// a token.
+    LogIn { step: LoginStep, form: Token },
+}
+
+impl Request {
+    /// How many bytes of a file the reply may have.
+    pub(crate) const fn bytes_max(&self) -> u32 {
+        match self {
+            Self::Fetch { max, .. } | Self::FetchWith { max, .. } | Self::Range { max, .. } => *max,
+            _ => 0,
+        }
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum UpstreamQuery {
+    Refs {
+        repo: String,
+        with_prs: bool,
+    },
+    Organization(String),
+    /// The answer has the `page`, and the query for the `next` one.
+    Page {
+        repo: String,
+        list: RepoList,
+        query: String,
+    },
+    /// This and the next two are for commits that have no list in the cache.
+    Description {
+        repo: String,
+        commit: String,
+    },
+    /// The answer is an entry of a tree.
+    File {
+        repo: String,
+        commit: String,
+        path: String,
+    },
+    Paths {
+        repo: String,
+        commit: String,
+        paths: Vec<String>,
+        expand: bool,
+    },
+    /// The answer has the texts of the small layers of an image, by their kind.
+    OllamaSettings {
+        repo: String,
+        tag: String,
+    },
+    /// What the Hub's scanners have found in a commit.
+    Verdict {
+        repo: String,
+        commit: String,
+    },
+}
+
+/// What the Hub lists in pages.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum RepoList {
+    /// This commit and those before it.
+    Commits(String),
+    /// With pull requests.
+    Discussions,
+    /// The path is empty for the whole commit.
+    Tree { commit: String, path: String },
+}
+
+impl UpstreamQuery {
+    /// The commit whose files this query is about. The answer to such a query stays true.
+    pub fn commit(&self) -> Option<(RepoId, &str)> {
+        let (Self::Page { repo, list: RepoList::Tree { commit, .. }, .. }
+        | Self::Description { repo, commit }
+        | Self::File { repo, commit, .. }
+        | Self::Paths { repo, commit, .. }) = self
+        else {
+            return None;
+        };
+        RepoId::from_directory(repo.as_bytes()).zip(is_commit(commit).then_some(commit.as_str()))
+    }
+
+    /// Identifies a stored answer. Unlike a message, it does not depend on the version of the cluster.
+    pub(crate) fn key(&self) -> Vec<u8> {
+        serde_json::json!(self).to_string().into_bytes()
+    }
+
+    /// What gateways need to understand this query.
+    pub(crate) const fn feature(&self) -> Feature {
+        match self {
+            Self::Refs { .. } | Self::Organization(_) => Feature::Previews,
+            Self::Page { list: RepoList::Tree { .. }, .. }
+            | Self::Description { .. }
+            | Self::File { .. }
+            | Self::Paths { .. } => Feature::SingleFiles,
+            Self::Page { .. } => Feature::UpstreamPages,
+            Self::OllamaSettings { .. } => Feature::OllamaLayers,
+            Self::Verdict { .. } => Feature::Verdicts,
+        }
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Reply {
+    Hello {
+        gateway: bool,
+    },
+    /// The revision is this commit.
+    Commit(String),
+    /// So many bytes of the file have arrived. The body has the next ones, unless `max` was 0.
+    Arrived {
+        done: u64,
+        /// How often this gateway has downloaded the file with a wrong hash.
+        damages: u32,
+    },
+    /// The whole file is in the cache.
+    Stored,
+    /// The file had a wrong hash since the first reply. What was returned before may be wrong.
+    Damaged,
+    /// The body has the [`Details`], unless the gateway is older.
+    Refused(ErrorMessage),
+    /// To `PassOn` and `Downloads`.
+    Answered,
+}
+
+/// A download that has begun, or that the requester waits for.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Running {
+    pub file: WantedFile,
+    pub done: u64,
+    pub(crate) is_own: bool,
+}
+
+/// A file of a commit, as its list of files describes it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WantedFile {
+    pub repo: String,
+    pub commit: String,
+    pub path: String,
+    pub size: u64,
+    pub oid: String,
+    /// The hash of a large file. A Xet hash follows [`XET`], so that gateways of earlier releases refuse it.
+    #[serde(rename = "sha256")]
+    large: Option<String>,
+}
+
+const XET: &str = "xet:";
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ErrorMessage {
+    status: u16,
+    code: Option<String>,
+    message: String,
+}
+
+/// What the status in an [`ErrorMessage`] does not tell. It is sent as JSON.
+#[derive(Serialize, Deserialize)]
+struct Details {
+    cause: Cause,
+    pause: Option<Duration>,
+}
+
+versioned!(5: Request, Reply);
+versioned!(10: Requester);
+
+impl WantedFile {
+    pub fn new(repo: &RepoId, commit: &str, file: &RepoFile) -> Self {
+        let RepoFile { path, size, oid, hash } = file.clone();
+        let large = match hash.kind {
+            HashKind::Sha256 => Some(hash.name),
+            HashKind::Xet => Some(format!("{XET}{}", hash.name)),
+            HashKind::GitSha1 | HashKind::GitSha256 => None,
+        };
+        Self { repo: repo.directory(), commit: commit.to_owned(), path, size, oid, large }
+    }
+
+    /// The reverse of [`WantedFile::new`].
+    pub fn listed(&self) -> RepoFile {
+        RepoFile { path: self.path.clone(), size: self.size, oid: self.oid.clone(), hash: self.hash() }
+    }
+
+    pub fn hash(&self) -> ContentHash {
+        let xet = self.large.as_deref().and_then(|large| large.strip_prefix(XET));
+        ContentHash::of_fields(&self.oid, self.large.as_deref().filter(|_| xet.is_none()), xet)
+    }
+
+    /// The name of its blob.
+    pub fn etag(&self) -> &str {
+        self.large.as_deref().map_or(self.oid.as_str(), |large| large.strip_prefix(XET).unwrap_or(large))
+    }
+
+    /// The repository, if all names are valid. They become paths in the cache.
+    pub fn check(&self) -> Result<RepoId> {
+        let valid = is_commit(&self.commit)
+            && split_path(&self.path).is_some()
+            && is_git_id(&self.oid)
+            && self.hash().is_valid();
+        let repo = RepoId::from_directory(self.repo.as_bytes()).filter(|_| valid);
+        repo.ok_or_else(|| Error::new(Kind::Protocol, "invalid name of a file"))
+    }
+}
+
+/// The reply for an error, and its body.
+pub(crate) fn refusal(error: DownloadError) -> (Reply, Bytes) {
+    let details = serde_json::json!(Details { cause: error.cause, pause: error.pause });
+    let ApiError { status, code, message, .. } = error.into();
+    let sent = ErrorMessage { status: status.as_u16(), code: code.map(str::to_owned), message };
+    (Reply::Refused(sent), details.to_string().into())
+}
+
+impl ErrorMessage {
+    /// The reverse of [`refusal`].
+    pub fn into_error(self, body: &[u8]) -> DownloadError {
+        let status = StatusCode::from_u16(self.status).unwrap_or(StatusCode::BAD_GATEWAY);
+        let code = self.code.as_deref().and_then(ApiError::known_code);
+        let mut error = DownloadError::from(ApiError { code, ..ApiError::new(status, self.message) });
+        if let Ok(Details { cause, pause }) = serde_json::from_slice(body) {
+            error.cause = cause;
+            error.pause = pause;
+        }
+        error
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hfcache_base::golden::Golden;
+
+    fn file() -> WantedFile {
+        WantedFile {
+            repo: "models--acme--tiny".into(),
+            commit: "0".repeat(40),
+            path: "onnx/model.onnx".into(),
+            size: 7,
+            oid: "1".repeat(40),
+            large: Some("2".repeat(64)),
+        }
+    }
+
+    #[test]
+    fn messages_stay_readable() {
+        let mut golden = Golden::new(include_str!("../../tests/golden/messages.txt"));
+        let resolve = Request::Resolve { repo: "models--acme--tiny".into(), revision: "main".into() };
+        let token = Token::new("hf_a").unwrap();
+        let credentials = UpstreamCredentials { uid: 1000, token: token.clone() };
+        let page = |list| UpstreamQuery::Page { repo: "a".into(), list, query: "p=1".into() };
+        let pass_on = |query| Request::PassOn { query, token: None };
+        let requests = [
+            Request::Hello,
+            resolve,
+            Request::Fetch { file: file(), damages: Some(1), offset: 5, max: 100 },
+            Request::ResolveFor { repo: "models--acme--tiny".into(), revision: "main".into(), credentials },
+            Request::FetchWith { token: token.clone(), file: file(), damages: None, offset: 5, max: 100 },
+            Request::Preview {
+                repo: "models--acme--tiny".into(),
+                revision: "main".into(),
+                token: Some(token),
+            },
+            Request::Range { token: None, file: file(), offset: 5, max: 100 },
+            Request::PassOn {
+                query: UpstreamQuery::Refs { repo: "models--a".into(), with_prs: true },
+                token: None,
+            },
+            Request::PassOn { query: UpstreamQuery::Organization("a".into()), token: None },
+            Request::PassOn { query: page(RepoList::Commits("b".into())), token: None },
+            Request::PassOn { query: page(RepoList::Discussions), token: None },
+            Request::Check { repo: "a".into(), revision: "b".into() },
+            Request::Downloads,
+            Request::FetchAhead { token: None, file: file() },
+            Request::ResolveWith { repo: "a".into(), revision: "b".into(), token: None, needs_list: true },
+            pass_on(page(RepoList::Tree { commit: "b".into(), path: "c".into() })),
+            pass_on(UpstreamQuery::Description { repo: "a".into(), commit: "b".into() }),
+            pass_on(UpstreamQuery::File { repo: "a".into(), commit: "b".into(), path: "c".into() }),
+            pass_on(UpstreamQuery::Paths {
+                repo: "a".into(),
+                commit: "b".into(),
+                paths: vec!["c".into()],
+                expand: true,
+            }),
+            pass_on(UpstreamQuery::OllamaSettings { repo: "a".into(), tag: "b".into() }),
+            pass_on(UpstreamQuery::Verdict { repo: "a".into(), commit: "b".into() }),
+            Request::LogIn { step: LoginStep::Token, form: Token::of_any_form("hf_a") },
+        ];
+        golden.writes("requester", &Requester { uid: Some(7), is_background: true });
+        assert!(!format!("{requests:?}").contains("hf_a"), "tokens are never logged");
+        golden.variants("request", requests, |request| request);
+        let error = ApiError::no_repo(&RepoId::from_directory(b"models--acme--tiny").unwrap());
+        let replies = [
+            Reply::Hello { gateway: true },
+            Reply::Commit("0".repeat(40)),
+            Reply::Arrived { done: 5, damages: 1 },
+            Reply::Stored,
+            Reply::Damaged,
+            refusal(error.into()).0,
+            Reply::Answered,
+        ];
+        golden.variants("reply", replies, |reply| reply);
+        golden.finish();
+    }
+
+    #[test]
+    fn an_error_keeps_its_cause_and_its_pause() {
+        let mut error = DownloadError::new(Cause::RateLimited, "wait");
+        error.pause = Some(Duration::from_secs(55));
+        let (Reply::Refused(sent), body) = refusal(error.clone()) else { panic!("it is no refusal") };
+        let arrived = sent.clone().into_error(&body);
+        assert_eq!((arrived.cause, arrived.pause), (error.cause, error.pause));
+        assert_eq!(sent.into_error(b"").cause, Cause::Busy, "an older gateway sends no body");
+    }
+
+    #[test]
+    fn a_hash_keeps_its_kind() {
+        for kind in HashKind::ALL {
+            let listed = RepoFile::of_hash("a".into(), ContentHash::new(kind, kind.hash(0).finish().name), 0);
+            let wanted = WantedFile::new(&file().check().unwrap(), &"0".repeat(64), &listed);
+            assert!(wanted.check().is_ok() && wanted.etag() == listed.etag());
+            assert_eq!(wanted.listed(), listed);
+        }
+    }
+
+    #[test]
+    fn names_are_checked_before_they_become_paths() {
+        assert!(file().check().is_ok());
+        let wrong = [
+            WantedFile { repo: "models--..--x".into(), ..file() },
+            WantedFile { commit: "main".into(), ..file() },
+            WantedFile { path: "../x".into(), ..file() },
+            WantedFile { oid: "../../x".into(), ..file() },
+            WantedFile { large: Some("x/y".into()), ..file() },
+        ];
+        assert!(wrong.iter().all(|file| file.check().is_err()));
+    }
+}

@@ -1,0 +1,141 @@
+//! Asks what the upstream Hub has under a name, before an import or an upload takes it.
+
+use super::error::{Cause, DownloadError};
+use super::message::{RepoList, Requester, UpstreamQuery};
+use super::{Asker, GatewayClient};
+use hfcache_layout::branch::MAIN;
+use hfcache_layout::record::is_restricted;
+use hfcache_layout::repo_id::{RepoId, is_commit};
+use hfcache_layout::rules::imported::HubVisibility;
+use hfcache_layout::tree::PublishedFiles;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(30);
+const VERDICT_AGE_MAX: Duration = Duration::from_secs(600);
+const REFS_MAX: usize = 5_000;
+/// Each commit with which a folder is compared costs requests to the Hub.
+const CANDIDATES_MAX: usize = 12;
+const FILES_MAX: usize = 10_000;
+
+/// What the upstream Hub has of a repository.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct HubRevisions {
+    /// The commits of its branches and tags.
+    pub refs: BTreeMap<String, String>,
+    /// Those of which a folder may be a copy, the most likely first.
+    pub commits: Vec<String>,
+}
+
+impl GatewayClient {
+    async fn describe_main(&self, asker: &Asker, repo: &RepoId) -> Result<Value, DownloadError> {
+        let query = UpstreamQuery::Description { repo: repo.directory(), commit: "main".into() };
+        self.pass_on(asker, query, Duration::ZERO).await
+    }
+
+    /// Whether the Hub shows a repository to the site or to the asker. `None` if it does not say so soon.
+    pub async fn has_name(&self, asker: &Asker, repo: &RepoId) -> Option<bool> {
+        if !self.any().await || self.upstream_failure().is_some() {
+            return None;
+        }
+        let ask = async {
+            let site = Asker { token: None, ..asker.clone() };
+            match self.describe_main(&site, repo).await {
+                Err(error) if asker.token.is_some() && !error.cause.is_cut_off() && !error.is_gated() => {
+                    self.describe_main(asker, repo).await
+                }
+                described => described,
+            }
+        };
+        match self.briefly(ask).await {
+            Ok(_) => Some(true),
+            Err(error) if error.is_gated() || error.cause == Cause::NoRevision => Some(true),
+            Err(error) => error.cause.is_hidden().then_some(false),
+        }
+    }
+
+    /// What the Hub calls a repository now; `None` if it does not tell the site soon.
+    pub(crate) async fn present_name(&self, repo: &RepoId) -> Option<RepoId> {
+        let site = Asker { requester: Requester::default(), token: None };
+        RepoId::new(repo.kind, self.describe_main(&site, repo).await.ok()?["id"].as_str()?)
+    }
+
+    /// As far as the Hub tells the site.
+    pub async fn revisions(&self, repo: &RepoId, with_history: bool) -> HubRevisions {
+        let site = Asker { requester: Requester::default(), token: None };
+        let ask = async |query| self.pass_on(&site, query, Duration::ZERO).await.unwrap_or_default();
+        let commit = |value: &Value| value.as_str().filter(|commit| is_commit(commit)).map(str::to_owned);
+        let mut found = HubRevisions::default();
+        let lists = ask(UpstreamQuery::Refs { repo: repo.directory(), with_prs: false }).await;
+        for entry in
+            ["branches", "tags"].iter().filter_map(|list| lists[list].as_array()).flatten().take(REFS_MAX)
+        {
+            found.refs.extend(entry["name"].as_str().map(str::to_owned).zip(commit(&entry["targetCommit"])));
+        }
+        if !found.refs.contains_key(MAIN) {
+            let about = self.describe_main(&site, repo).await.unwrap_or_default();
+            found.refs.extend(commit(&about["sha"]).map(|commit| (MAIN.to_owned(), commit)));
+        }
+        let Some(main) = found.refs.get(MAIN).filter(|_| with_history).cloned() else { return found };
+        let list = RepoList::Commits(main.clone());
+        let history = ask(UpstreamQuery::Page { repo: repo.directory(), list, query: String::new() }).await;
+        let older = history["page"].as_array().into_iter().flatten().filter_map(|entry| commit(&entry["id"]));
+        let named = found.refs.values().take(CANDIDATES_MAX / 2).cloned();
+        for commit in [main].into_iter().chain(named).chain(older) {
+            if found.commits.len() < CANDIDATES_MAX && !found.commits.contains(&commit) {
+                found.commits.push(commit);
+            }
+        }
+        found
+    }
+
+    /// Empty if the Hub does not show them to the site, or if there are very many.
+    pub async fn files(&self, repo: &RepoId, commit: &str) -> PublishedFiles {
+        let site = Asker { requester: Requester::default(), token: None };
+        let found = self.clock.within(VISIBILITY_TIMEOUT, self.preview(&site, repo, commit)).await;
+        let files =
+            found.and_then(Result::ok).map(|(_, tree)| tree.files).filter(|files| files.len() <= FILES_MAX);
+        files
+            .into_iter()
+            .flatten()
+            .map(|file| (file.path.clone(), (file.size, file.etag().to_owned())))
+            .collect()
+    }
+
+    /// What the Hub's scanners have found in a commit; `null` if it does not tell the site soon.
+    pub async fn verdict(&self, repo: &RepoId, commit: &str) -> Value {
+        let site = Asker { requester: Requester::default(), token: None };
+        let query = UpstreamQuery::Verdict { repo: repo.directory(), commit: commit.to_owned() };
+        self.pass_on(&site, query, VERDICT_AGE_MAX).await.unwrap_or_default()
+    }
+
+    /// Whether the site could download a repository for everybody.
+    pub async fn visibility(&self, repo: &RepoId) -> HubVisibility {
+        let site = Asker { requester: Requester::default(), token: None };
+        let ask = async {
+            match self.describe_main(&site, repo).await {
+                Ok(about) if about["sha"].is_string() && !is_restricted(&about) => Ok(()),
+                Err(error) if error.cause.is_hidden() => Err(error),
+                // This also tries the token of the site, waits out faults, and works with older gateways.
+                described => match self.preview(&site, repo, "main").await {
+                    Err(error) if error.cause == Cause::SiteRule && described.is_ok() => {
+                        Err(DownloadError::new(Cause::Gated, error.message))
+                    }
+                    previewed => previewed.map(drop),
+                },
+            }
+        };
+        match self.clock.within(VISIBILITY_TIMEOUT, ask).await {
+            Some(Ok(())) => HubVisibility::Open,
+            Some(Err(error)) if error.is_gated() => HubVisibility::Gated,
+            Some(Err(error)) if error.cause.is_hidden() => HubVisibility::Hidden,
+            Some(Err(error)) if matches!(error.cause, Cause::NoRevision | Cause::TooManyFiles) => {
+                HubVisibility::Open
+            }
+            Some(Err(error)) => HubVisibility::Unanswered(error.message),
+            None => HubVisibility::Unanswered("the upstream Hub is slow".into()),
+        }
+    }
+}

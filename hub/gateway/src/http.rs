@@ -1,0 +1,26 @@
+//! Requests, responses and errors, whatever they are about.
+
+pub mod audit;
+pub mod body;
+pub(crate) mod cause;
+pub mod client;
+pub mod connection;
+pub mod content;
+pub mod credentials;
+pub mod describe;
+pub mod error;
+pub mod hub_names;
+pub mod json;
+pub mod limits;
+pub mod mounted;
+pub mod pages;
+pub mod refusal;
+pub mod response;
+pub mod route;
+pub mod signed_url;
+
+/// What TLS uses, in both directions.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but is far quicker to build")]
+pub fn cryptography() -> rustls::crypto::CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}

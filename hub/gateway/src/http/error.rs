@@ -1,0 +1,263 @@
+//! Errors as clients of the Hub understand them: they act on `X-Error-Code` and show `X-Error-Message`.
+
+use super::cause::Cause;
+use hfcache_base::{Error, Kind};
+use hfcache_cache::budget::OverBudget;
+use hfcache_cache::cache::cluster::admission::AdmitError;
+use hfcache_layout::card::README;
+use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::rules::entry::Forbidden;
+use hyper::StatusCode;
+use std::time::Duration;
+
+/// The code for a repository that only some may read.
+pub const GATED: &str = "GatedRepo";
+/// The code for a file that certainly does not exist.
+pub const NO_ENTRY: &str = "EntryNotFound";
+pub const NO_REPO: &str = "RepoNotFound";
+pub(crate) const NO_REVISION: &str = "RevisionNotFound";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ApiError {
+    pub status: StatusCode,
+    pub code: Option<&'static str>,
+    /// `None` if only the status is known.
+    pub cause: Option<Cause>,
+    pub message: String,
+    /// Clients remember that a file does not exist in this commit.
+    pub commit: Option<String>,
+    /// When to try again.
+    pub retry_after: Option<Duration>,
+    /// Also send the message as a warning, because many programs hide errors or replace their text.
+    pub is_shown: bool,
+    /// Also send the message as the reason phrase, because `hf_xet` only shows the status line.
+    pub is_in_status_line: bool,
+}
+
+/// What clients act on.
+const CODES: [&str; 5] = [NO_REPO, NO_REVISION, NO_ENTRY, GATED, "EgressLimitReached"];
+/// When clients should try again if nobody knows better.
+const BUSY_PAUSE: Duration = Duration::from_secs(5);
+
+impl ApiError {
+    pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
+        Self {
+            status,
+            code: None,
+            cause: None,
+            message: message.into(),
+            commit: None,
+            retry_after: None,
+            is_shown: false,
+            is_in_status_line: false,
+        }
+    }
+
+    pub fn caused_by(self, cause: Cause) -> Self {
+        Self { cause: Some(cause), ..self }
+    }
+
+    /// A code that another Hub has sent.
+    pub(crate) fn known_code(sent: &str) -> Option<&'static str> {
+        CODES.into_iter().find(|code| *code == sent)
+    }
+
+    /// Adds why a gateway could not help.
+    pub fn because(self, reason: &str) -> Self {
+        Self { message: format!("{}, and {reason}", self.message), ..self }
+    }
+
+    /// Whether a later attempt may succeed.
+    pub fn is_transient(&self) -> bool {
+        self.status == StatusCode::SERVICE_UNAVAILABLE || self.is_busy()
+    }
+
+    /// This is the only status after which all clients try again.
+    pub fn busy(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::TOO_MANY_REQUESTS, message).caused_by(Cause::Busy)
+    }
+
+    fn is_busy(&self) -> bool {
+        self.status == StatusCode::TOO_MANY_REQUESTS
+    }
+
+    /// What to tell a client about when to try again.
+    pub fn pause(&self) -> Option<Duration> {
+        self.retry_after.or(self.is_busy().then_some(BUSY_PAUSE))
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.status == StatusCode::INSUFFICIENT_STORAGE
+    }
+
+    fn with_code(code: &'static str, message: String) -> Self {
+        Self { code: Some(code), ..Self::new(StatusCode::NOT_FOUND, message) }
+    }
+
+    pub fn too_large(max: usize, what: &str) -> Self {
+        let message = format!("the request has more than {max} {what}; split it into several");
+        Self::new(StatusCode::PAYLOAD_TOO_LARGE, message)
+    }
+
+    /// The body of the request could not be parsed.
+    pub fn unparsed(error: Error) -> Self {
+        match error.kind() {
+            Kind::TooLarge => error.into(),
+            _ => Self::new(StatusCode::BAD_REQUEST, error.to_string()),
+        }
+    }
+
+    pub fn no_page() -> Self {
+        Self::new(
+            StatusCode::NOT_FOUND,
+            "hfcache does not serve this address; it only stores repositories, for `hf download` and `hf upload`",
+        )
+    }
+
+    pub fn no_repo(repo: &RepoId) -> Self {
+        Self::with_code(NO_REPO, format!("{} is not in the cache of this cluster", repo.name))
+            .caused_by(Cause::NoRepo)
+    }
+
+    pub fn no_revision(repo: &RepoId, revision: &str) -> Self {
+        let message = format!("revision {revision} of {} is not in the cache of this cluster", repo.name);
+        Self::with_code(NO_REVISION, message).caused_by(Cause::NoRevision)
+    }
+
+    pub fn no_entry(repo: &RepoId, path: &str) -> Self {
+        Self::with_code(NO_ENTRY, format!("{} has no {path} in the cache of this cluster", repo.name))
+            .caused_by(Cause::NoFile)
+    }
+
+    /// A file that may exist, but cannot be used. Without a code, programs take it for optional and go on.
+    /// With this one, clients look into their own cache, and then fail.
+    pub fn unusable(message: String, is_optional: bool) -> Self {
+        Self { code: (!is_optional).then_some(NO_REPO), ..Self::new(StatusCode::NOT_FOUND, message) }
+    }
+
+    /// The commit has this file, but the cluster does not. Programs can do without the model card, and try
+    /// other formats of large files. Without another small one, they would silently use defaults.
+    pub fn not_held(repo: &RepoId, path: &str, is_large: bool) -> Self {
+        let message = format!("{path} of {} has not been downloaded to this cluster", repo.name);
+        Self::unusable(message, is_large || path == README)
+    }
+
+    /// Nobody knows whether the commit has this file.
+    pub fn unknown_file(repo: &RepoId, path: &str, is_optional: bool) -> Self {
+        let message =
+            format!("this cluster has only some files of {}, and does not know if {path} exists", repo.name);
+        Self::unusable(message, is_optional || path == README).recorded()
+    }
+
+    /// Nobody knows all files of the commit. After other codes, `snapshot_download` would return those that
+    /// are in its cache.
+    pub fn unlisted(repo: &RepoId, is_whole: bool) -> Self {
+        let message = format!(
+            "this cluster does not know which files {} has; HF_HUB_OFFLINE=1 uses those that are in the mount",
+            repo.name
+        );
+        Self { code: is_whole.then_some(NO_REVISION), ..Self::new(StatusCode::NOT_FOUND, message) }.recorded()
+    }
+
+    /// Says what to do about something that no gateway can download.
+    pub fn recorded(self) -> Self {
+        let advice = "Ask an administrator to import it; `hfcache wanted` shows them your request";
+        Self { message: format!("{}. {advice}", self.message), ..self }.shown()
+    }
+
+    pub fn shown(self) -> Self {
+        Self { is_shown: true, ..self }
+    }
+
+    pub fn in_status_line(self) -> Self {
+        Self { is_in_status_line: true, ..self }
+    }
+
+    pub fn in_commit(self, commit: &str) -> Self {
+        Self { commit: Some(commit.to_owned()), ..self }
+    }
+}
+
+impl From<Error> for ApiError {
+    fn from(error: Error) -> Self {
+        let (cause, status, message) = match error.kind() {
+            Kind::AccessDenied => {
+                let message = "only some users of this cluster may read this repository; if you have access to it on the Hub, \
+                               set HF_TOKEN to your token";
+                (Cause::Gated, StatusCode::FORBIDDEN, message.into())
+            }
+            kind if kind.is_transient() || kind == Kind::Fenced => (
+                Cause::GatewayDown,
+                StatusCode::SERVICE_UNAVAILABLE,
+                "this node cannot reach its cluster".into(),
+            ),
+            kind if kind.is_full() => (
+                Cause::CacheFull,
+                StatusCode::INSUFFICIENT_STORAGE,
+                format!("the shared cache is full: {error}"),
+            ),
+            Kind::TooLarge => (Cause::Other, StatusCode::PAYLOAD_TOO_LARGE, error.to_string()),
+            Kind::NotPermitted => (Cause::Forbidden, StatusCode::FORBIDDEN, error.to_string()),
+            Kind::Changed => (Cause::GatewayDown, StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+            Kind::ReadOnly => {
+                (Cause::Forbidden, StatusCode::FORBIDDEN, "this node may only read the shared cache".into())
+            }
+            _ => {
+                tracing::warn!(error = %error, "answer a client of the Hub endpoint");
+                (Cause::Other, StatusCode::INTERNAL_SERVER_ERROR, format!("read the cache: {error}"))
+            }
+        };
+        Self { code: (cause == Cause::Gated).then_some(GATED), ..Self::new(status, message).caused_by(cause) }
+    }
+}
+
+impl ApiError {
+    /// For a reservation that has failed.
+    pub fn of_space(error: Error) -> Self {
+        match error.kind() {
+            Kind::Busy => Self::busy(error.to_string()),
+            Kind::NoSpace => Self::new(StatusCode::INSUFFICIENT_STORAGE, error.to_string()),
+            _ => error.into(),
+        }
+    }
+}
+
+impl From<Forbidden> for ApiError {
+    fn from(Forbidden(reason): Forbidden) -> Self {
+        Self::new(StatusCode::UNAVAILABLE_FOR_LEGAL_REASONS, reason).caused_by(Cause::SiteRule)
+    }
+}
+
+impl From<OverBudget> for ApiError {
+    fn from(OverBudget(advice): OverBudget) -> Self {
+        Self::busy(advice)
+    }
+}
+
+impl From<AdmitError> for ApiError {
+    fn from(error: AdmitError) -> Self {
+        match error {
+            AdmitError::WasPublic(repo) => {
+                let message = format!(
+                    "{repo} is restricted on the Hub, but everybody can use what this cluster has of it. To \
+                     get more for those with access, an administrator must remove it first: hfcache rm {repo}"
+                );
+                Self::new(StatusCode::FORBIDDEN, message).caused_by(Cause::Forbidden)
+            }
+            AdmitError::HasGate(repo) => {
+                let message = format!(
+                    "{repo} is restricted on the Hub, but an upload of that name has given it other readers here. An \
+                     administrator must remove that first, and then its empty directory {} with rmdir",
+                    repo.directory()
+                );
+                Self::new(StatusCode::FORBIDDEN, message).caused_by(Cause::Forbidden)
+            }
+            AdmitError::TooManyShares => Self::new(
+                StatusCode::INSUFFICIENT_STORAGE,
+                "the cluster has too many directories with rules for sharing; see `hfcache share ls`",
+            )
+            .caused_by(Cause::CacheFull),
+            AdmitError::Other(error) => error.into(),
+        }
+    }
+}

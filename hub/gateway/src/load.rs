@@ -1,0 +1,229 @@
+//! Gets a file: this one of this commit, for this user. The endpoint, the mount, pins and repairs all come here.
+//!
+//! ```text
+//! published  what the mount asks about the cache       lost    marks and repairs lost files
+//! former     converts what release 0.4.0 has evicted   absent  gets a file that is only known by its inode
+//! sources    finds bytes elsewhere in the cluster      lists   asks which files a commit has
+//! ```
+
+mod absent;
+mod former;
+mod lists;
+pub(crate) mod lost;
+pub(crate) mod published;
+mod sources;
+
+use crate::ahead::downloads::Demands;
+use crate::gateway::error::{Cause, DownloadError};
+use crate::gateway::message::WantedFile;
+use crate::gateway::relay::Relay;
+use crate::gateway::retry::Retry;
+use crate::gateway::{Asker, FileRequest, GatewayClient};
+use hfcache_base::Error;
+use hfcache_base::access::is_private;
+use hfcache_cache::access::door::Door;
+use hfcache_cache::accounts::AccountNames;
+use hfcache_cache::budget::Budgets;
+use hfcache_cache::cache::cluster::permits::ReadPermit;
+use hfcache_cache::cache::cluster::store::Store;
+use hfcache_cache::cache::cluster::{Blob, ExistingRepo};
+use hfcache_cache::space::CacheSpace;
+use hfcache_cache::wanted::recorder::Recorder;
+use hfcache_layout::rules::entry::Forbidden;
+use hfcache_layout::tree::RepoFile;
+use serde_json::Value;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Gets files from the cache, from elsewhere in the cluster, or through a gateway.
+pub struct FileLoader {
+    /// The cache as root sees it.
+    pub store: Store,
+    pub client: Option<Arc<GatewayClient>>,
+    space: Option<Arc<CacheSpace>>,
+    accounts: Arc<dyn AccountNames>,
+    /// How long a job waits for a download that makes no progress.
+    timeout: Duration,
+    pub demands: Demands,
+    pub wanted: Arc<Recorder>,
+    pub budgets: Budgets,
+    users: absent::Users,
+}
+
+/// Where a file is.
+pub enum Located {
+    Here(Blob, ReadPermit),
+    Upstream(Relay),
+}
+
+/// Why somebody does not get a file.
+pub enum LoadError {
+    /// It is certain that the commit has no such file.
+    NoSuchFile,
+    /// Nobody knows whether the commit has it.
+    Unknown,
+    /// The commit has it, but nothing can bring it.
+    NoSource {
+        is_large: bool,
+    },
+    /// Its download has failed.
+    NotStored {
+        is_large: bool,
+        error: DownloadError,
+    },
+    /// The upstream Hub has not said which file is meant.
+    Unanswered(DownloadError),
+    Forbidden(Forbidden),
+    Cluster(Error),
+}
+
+impl From<Error> for LoadError {
+    fn from(error: Error) -> Self {
+        Self::Cluster(error)
+    }
+}
+
+impl From<Forbidden> for LoadError {
+    fn from(reason: Forbidden) -> Self {
+        Self::Forbidden(reason)
+    }
+}
+
+impl FileLoader {
+    pub fn new(
+        store: Store,
+        client: Option<Arc<GatewayClient>>,
+        space: Option<Arc<CacheSpace>>,
+        accounts: Arc<dyn AccountNames>,
+        timeout: Duration,
+    ) -> Self {
+        Self {
+            wanted: Recorder::new(store.clone(), Arc::clone(store.files.clock())),
+            store,
+            client,
+            space,
+            accounts,
+            timeout,
+            demands: Demands::new(),
+            budgets: Budgets::default(),
+            users: absent::Users::default(),
+        }
+    }
+
+    /// `None` if the cluster has no gateway, so that waiting is of no use.
+    pub async fn gateways(&self) -> Option<&Arc<GatewayClient>> {
+        let gateways = self.client.as_ref()?;
+        gateways.exist().await.then_some(gateways)
+    }
+
+    /// Whether a download could start now, as far as this node knows.
+    pub async fn is_hub_reachable(&self) -> bool {
+        let Some(gateways) = &self.client else { return false };
+        !self.store.files.is_in_outage() && gateways.upstream_failure().is_none() && gateways.any().await
+    }
+
+    /// Waits until a file is in the cache, or until the first fault. Tells `retry` about the progress.
+    pub async fn get(
+        &self,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+        asker: &Asker,
+        retry: &mut Retry,
+    ) -> Result<Located, LoadError> {
+        let note = || self.demands.runs.note(asker.requester.uid, &repo.id, commit, path);
+        let relay = match self.locate(repo, commit, path, asker).await? {
+            Located::Upstream(relay) => relay,
+            here @ Located::Here(..) => {
+                self.demands.renew(&repo.id, commit, path);
+                note();
+                return Ok(here);
+            }
+        };
+        let demand = self.demands.add(&relay).await?;
+        self.demands.runs.begin(&relay).await?;
+        note();
+        let copying = demand.copy(&relay.wanted.file);
+        let failed =
+            |error| LoadError::NotStored { is_large: relay.wanted.file.hash().kind.is_large(), error };
+        relay.gateways.store(&relay.wanted, retry).await.map_err(failed)?;
+        copying.catch_up(self.store.files.clock()).await;
+        // It may have been withdrawn during the download.
+        let door = &self.store.door().await?;
+        let removed =
+            || failed(DownloadError::new(Cause::CommitRemoved, "it was removed from the cache meanwhile"));
+        self.stored(door, repo, commit, path).await?.ok_or_else(removed)
+    }
+
+    /// Finds a file in the cluster, or else says how a gateway can get it. Fails if it is withdrawn.
+    pub async fn locate(
+        &self,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+        asker: &Asker,
+    ) -> Result<Located, LoadError> {
+        let door = &self.store.door().await?;
+        door.require_open(&repo.id, &Value::Null)?;
+        if let Some(here) = self.stored(door, repo, commit, path).await? {
+            return Ok(here);
+        }
+        Box::pin(self.name_former_files(repo, commit, path, asker)).await?;
+        // A node that may not change the cache leaves this to a gateway.
+        let files = &self.store.files;
+        if let Some(Ok(true)) = files.unless_outage(Box::pin(self.recover(door, repo, commit, path))).await
+            && let Some(here) = self.stored(door, repo, commit, path).await?
+        {
+            return Ok(here);
+        }
+        let (file, is_upload) = self.listed_file(repo, commit, path, asker).await?;
+        let permit = door.let_out(&repo.id, path, file.etag())?;
+        let cluster = self.store.repo(&repo.id);
+        if let Some(Ok(true)) = files.unless_outage(cluster.writer().link_if_here(commit, &file)).await
+            && let Some(here) = self.stored(door, repo, commit, path).await?
+        {
+            cluster.branches().advance(commit).await?;
+            return Ok(here);
+        }
+        match self.gateways().await {
+            Some(gateways) if !is_upload => {
+                Ok(Located::Upstream(self.relay(gateways, repo, commit, &file, asker, permit)))
+            }
+            _ => Err(LoadError::NoSource { is_large: file.is_large() }),
+        }
+    }
+
+    async fn stored(
+        &self,
+        door: &Door,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+    ) -> Result<Option<Located>, LoadError> {
+        let Some(blob) = repo.file(commit, path).await? else { return Ok(None) };
+        let permit = self.store.let_file_out(door, &repo.id, path, &blob).await??;
+        if blob.attr.size > 0 {
+            // Another commit may have brought it back. This only decides what listings show.
+            let marked = self.store.absence().mark_stored(&repo.id, commit);
+            let _may_fail = self.store.files.unless_outage(marked).await;
+        }
+        Ok(Some(Located::Here(blob, permit)))
+    }
+
+    fn relay(
+        &self,
+        gateways: &Arc<GatewayClient>,
+        repo: &ExistingRepo,
+        commit: &str,
+        file: &RepoFile,
+        asker: &Asker,
+        permit: ReadPermit,
+    ) -> Relay {
+        let wanted = FileRequest {
+            requester: asker.requester,
+            file: WantedFile::new(&repo.id, commit, file),
+            token: gateways.token_for(asker, is_private(repo.dir())),
+        };
+        Relay { gateways: Arc::clone(gateways), store: self.store.clone(), wanted, permit }
+    }
+}

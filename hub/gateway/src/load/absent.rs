@@ -1,0 +1,260 @@
+//! Gets absent files for callers that name no commit and send no token: programs that open a path, pins and repairs.
+
+use super::{FileLoader, LoadError};
+use crate::gateway::Asker;
+use crate::gateway::error::{Cause, DownloadError};
+use crate::gateway::message::Requester;
+use crate::gateway::retry::{Retried, Retry};
+use crate::http::credentials::Token;
+use futures::{StreamExt, TryStreamExt, stream};
+use hfcache_base::access::{User, is_private};
+use hfcache_base::meta::{Attr, Presence};
+use hfcache_base::seam::MonotonicTime;
+use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_cache::budget::ClientId;
+use hfcache_cache::cache::cluster::ExistingRepo;
+use hfcache_cache::cache::cluster::entries::if_found;
+use hfcache_cache::cache::io::CacheIndex;
+use hfcache_cache::wanted::record::Wanted;
+use hfcache_layout::paths::{BLOBS, SNAPSHOTS};
+use hfcache_layout::pins::Pinned;
+use hfcache_layout::repo_id::RepoId;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::time::Duration;
+
+/// How long the token with which a user has asked for a repository also serves for its paths.
+const TOKEN_AGE_MAX: Duration = Duration::from_secs(86_400);
+/// After a failure, loaders open other files within this time. They do not wait all over again.
+const FAILURE_WINDOW: Duration = Duration::from_secs(5);
+const REMEMBERED_MAX: usize = 10_000;
+/// Most commits through which one blob is tried.
+const PLACES_MAX: usize = 4;
+const CONCURRENT_FILES: usize = 8;
+
+/// By repository and user, with its time.
+struct Remembered<T>(Mutex<HashMap<(RepoId, u32), (MonotonicTime, T)>>);
+
+impl<T> Default for Remembered<T> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<T: Clone> Remembered<T> {
+    fn put(&self, id: &RepoId, uid: u32, now: MonotonicTime, value: T) {
+        let mut all = self.0.lock();
+        if all.len() >= REMEMBERED_MAX {
+            all.clear();
+        }
+        all.insert((id.clone(), uid), (now, value));
+    }
+
+    fn get(&self, id: &RepoId, uid: u32, now: MonotonicTime, age_max: Duration) -> Option<T> {
+        let (time, value) = self.0.lock().get(&(id.clone(), uid)).cloned()?;
+        (now.since(time) < age_max).then_some(value)
+    }
+}
+
+/// What this node remembers about its users. It is only in memory.
+#[derive(Default)]
+pub(super) struct Users {
+    tokens: Remembered<Token>,
+    /// Why the last file has not come.
+    failures: Remembered<DownloadError>,
+}
+
+/// Who wants an absent file.
+#[derive(Clone, Copy)]
+pub(super) struct Wisher<'a> {
+    pub(super) user: &'a User,
+    /// The thread that opens it, or 0.
+    pub(super) thread: u32,
+    pub(super) retried: Retried,
+}
+
+impl LoadError {
+    fn cause(self, path: &str) -> DownloadError {
+        match self {
+            Self::NoSuchFile => DownloadError::new(Cause::NoFile, format!("its commit has no {path}")),
+            Self::Unknown | Self::NoSource { .. } => {
+                DownloadError::new(Cause::NoFile, format!("no gateway can download {path}"))
+            }
+            Self::NotStored { error, .. } | Self::Unanswered(error) => error,
+            Self::Forbidden(reason) => reason.into(),
+            Self::Cluster(error) => error.into(),
+        }
+    }
+}
+
+/// What a system call can say about it.
+const fn kind_of(cause: Cause) -> Kind {
+    match cause {
+        Cause::CacheFull => Kind::NoSpace,
+        Cause::UnknownToken | Cause::Forbidden | Cause::Gated | Cause::SiteRule => Kind::AccessDenied,
+        Cause::NoRepo | Cause::NoRevision | Cause::NoFile | Cause::CommitRemoved => Kind::NotFound,
+        _ => Kind::Io,
+    }
+}
+
+impl FileLoader {
+    /// A client that finds the path of a file asks no further, so its token has to last until it opens that.
+    pub fn remember_token(&self, id: &RepoId, uid: u32, token: Token) {
+        self.users.tokens.put(id, uid, self.store.files.clock().now(), token);
+    }
+
+    pub(super) fn last_failure(&self, id: &RepoId, uid: u32, age_max: Duration) -> Option<DownloadError> {
+        self.users.failures.get(id, uid, self.store.files.clock().now(), age_max)
+    }
+
+    pub(super) const fn job<'a>(&self, user: &'a User, thread: u32) -> Wisher<'a> {
+        Wisher { user, thread, retried: Retried::Job(self.timeout) }
+    }
+
+    /// Waits until a file has its bytes. [`Kind::Stale`] means that its path leads to another inode by now.
+    pub(super) async fn get_inode(&self, wisher: Wisher<'_>, file: InodeId) -> Result<()> {
+        let absent =
+            async || Ok::<_, Error>(Some(self.store.files.attr(file).await?.attr).filter(Attr::is_absent));
+        let Some(attr) = absent().await? else { return Ok(()) };
+        let (id, place) = self.store.place_of(&attr).await?.ok_or(Kind::Stale)?;
+        let repo = self.store.as_user(Some(wisher.user)).existing(&id).await?.ok_or(Kind::Stale)?;
+        let mut result = Err(Kind::NotFound.into());
+        for (commit, path) in self.files_at(&repo, &place).await? {
+            result = self.get_path(wisher, &repo, &commit, &path).await;
+            if !result.as_ref().is_err_and(|error| error.kind() == Kind::NotFound) {
+                break;
+            }
+        }
+        result?;
+        if absent().await?.is_some() { Err(Kind::Stale.into()) } else { Ok(()) }
+    }
+
+    /// Waits until these files have their bytes.
+    pub async fn get_inodes(&self, user: &User, files: Vec<InodeId>) -> Result<()> {
+        let get = |file| self.get_inode(self.job(user, 0), file);
+        stream::iter(files).map(get).buffer_unordered(CONCURRENT_FILES).try_collect().await
+    }
+
+    /// Brings back the files that a pin keeps. For a whole repository, these are the files of its path in `.by-name`.
+    pub async fn get_pinned(&self, user: &User, id: &RepoId, what: &Pinned) -> Result<()> {
+        let Some(repo) = self.store.as_user(Some(user)).existing(id).await? else { return Ok(()) };
+        let commit = match what {
+            Pinned::Commit(revision) | Pinned::Branch(revision) => repo.commit(revision).await?,
+            Pinned::All if repo.stored_commits().await?.is_empty() => self.store.commit_by_name(id).await?,
+            Pinned::All => None,
+        };
+        let Some(commit) = &commit else { return Ok(()) };
+        self.store.absence().mark_stored(id, commit).await?;
+        let mut entries = repo.snapshot(commit).await?;
+        entries.retain(|entry| entry.presence != Presence::Present);
+        let repo = &repo;
+        let get = |path: String| async move { self.get_path(self.job(user, 0), repo, commit, &path).await };
+        let paths: Vec<String> = entries.into_iter().map(|entry| entry.path).collect();
+        stream::iter(paths).map(get).buffer_unordered(CONCURRENT_FILES).try_collect().await
+    }
+
+    /// The commits and paths that lead to a place in a repository, the likeliest first.
+    pub(super) async fn files_at(&self, repo: &ExistingRepo, place: &str) -> Result<Vec<(String, String)>> {
+        let etag = match place.splitn(3, '/').collect::<Vec<_>>()[..] {
+            [BLOBS, etag] => etag,
+            [SNAPSHOTS, commit, path] => return Ok(vec![(commit.to_owned(), path.to_owned())]),
+            _ => return Ok(Vec::new()),
+        };
+        let indexed = self.store.blob_users(&repo.id, &[etag.to_owned()]).await?.remove(etag);
+        let commits = match indexed.filter(|users| users.are_all || !users.commits.is_empty()) {
+            Some(users) => users.commits,
+            None => repo.commits().await?,
+        };
+        let refs = repo.refs().await?;
+        let mut ranked = Vec::new();
+        for commit in commits {
+            let is_absent = repo.io.presence(&repo.id.snapshot_path(&commit)).await? != Presence::Present;
+            let has_ref = refs.iter().any(|(_, at)| *at == commit);
+            ranked.push((!is_absent, has_ref, repo.records().last_use(&commit).await?, commit));
+        }
+        ranked.sort_unstable();
+        let mut found = Vec::new();
+        while let Some((.., commit)) = ranked.pop().filter(|_| found.len() < PLACES_MAX) {
+            let path = match repo.tree(&commit).await? {
+                Some(tree) => tree.with_blob(etag).next().map(|file| file.path.clone()),
+                None => {
+                    let mut entries = repo.snapshot(&commit).await?.into_iter();
+                    entries.find(|entry| entry.etag.as_deref() == Some(etag)).map(|entry| entry.path)
+                }
+            };
+            found.extend(path.map(|path| (commit, path)));
+        }
+        Ok(found)
+    }
+
+    /// Like [`FileLoader::get`], with the tokens that the user is known to have. It waits out faults, and records
+    /// what it cannot get.
+    pub(super) async fn get_path(
+        &self,
+        wisher: Wisher<'_>,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+    ) -> Result<()> {
+        let (id, uid) = (&repo.id, wisher.user.uid);
+        let clock = self.store.files.clock();
+        let has_waited =
+            self.last_failure(id, uid, FAILURE_WINDOW).is_some_and(|error| error.cause.is_transient());
+        let mut retry =
+            Retry::new(clock, if has_waited { Retried::Job(Duration::ZERO) } else { wisher.retried });
+        let mut tokens = self.tokens(wisher, repo).await;
+        let mut asker = Asker { requester: Requester::of(Some(wisher.user)), token: tokens.pop() };
+        let budget = self.budgets.of(ClientId::User(uid));
+        let error = loop {
+            let attempt = Box::pin(self.try_path(repo, commit, path, &asker, &mut retry));
+            let Err(error) = budget.run(attempt).await else { return Ok(()) };
+            let error = error.cause(path);
+            if error.cause.is_refusal() && !tokens.is_empty() {
+                asker.token = tokens.pop();
+            } else if let Err(error) = retry.after(error).await {
+                break error;
+            }
+        };
+        self.users.failures.put(id, uid, clock.now(), error.clone());
+        if if_found(repo.commit(commit).await)?.flatten().is_some() {
+            self.want(uid, id, commit, path);
+        }
+        Err(Error::new(kind_of(error.cause), error.message))
+    }
+
+    async fn try_path(
+        &self,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+        asker: &Asker,
+        retry: &mut Retry,
+    ) -> Result<(), LoadError> {
+        if let Some(space) = &self.space {
+            space.protect(&repo.id, commit).await?;
+        }
+        if repo.commit(commit).await?.is_none() {
+            return Err(LoadError::NoSuchFile);
+        }
+        self.get(repo, commit, path, asker, retry).await.map(drop)
+    }
+
+    /// The tokens to try, the best last. What everybody may read needs none.
+    async fn tokens(&self, wisher: Wisher<'_>, repo: &ExistingRepo) -> Vec<Token> {
+        if !is_private(repo.dir()) {
+            return Vec::new();
+        }
+        let files = &self.store.files;
+        let own = files.memory.open.programs.token_of(wisher.thread).await.and_then(|text| Token::new(&text));
+        let sent = self.users.tokens.get(&repo.id, wisher.user.uid, files.clock().now(), TOKEN_AGE_MAX);
+        let mut tokens: Vec<Token> = own.into_iter().chain(sent).collect();
+        tokens.dedup();
+        tokens
+    }
+
+    /// For `hfcache wanted`.
+    pub(super) fn want(&self, uid: u32, id: &RepoId, commit: &str, path: &str) {
+        let wanted = Wanted { revision: commit.to_owned(), path: Some(path.to_owned()), ..Wanted::default() };
+        self.wanted.note(uid, id, wanted);
+    }
+}

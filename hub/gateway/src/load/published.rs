@@ -1,0 +1,240 @@
+//! Tells the views of the mount what is published in the cache.
+
+use super::FileLoader;
+use async_trait::async_trait;
+use hfcache_base::access::{User, is_private};
+use hfcache_base::meta::{Attr, FileKind, Presence};
+use hfcache_base::seam::MetaView;
+use hfcache_base::seam::views::{Listed, Published};
+use hfcache_base::{InodeId, Kind, Result};
+use hfcache_cache::cache::cluster::absence::names_below;
+use hfcache_cache::cache::cluster::entries::if_found;
+use hfcache_cache::cache::cluster::index::repo_view::RepoView;
+use hfcache_cache::cache::cluster::store::Store;
+use hfcache_cache::cache::cluster::stored::is_in_managed_cache;
+use hfcache_cache::cache::io::CacheIo;
+use hfcache_layout::etag::is_etag;
+use hfcache_layout::paths::{
+    BLOBS, FOLDERS, HUB, NOTES, REFS, SNAPSHOTS, TREES, commit_of_folder, link_target, split_last,
+};
+use hfcache_layout::record::{HubAnswer, Offer};
+use hfcache_layout::repo_id::{RepoId, is_commit};
+use hfcache_layout::rules::names::commit_of_entry;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How far to look for the name of a file. One that is not found counts as published.
+const NAMES_MAX: usize = 4_096;
+/// How long `hfcache why` tells a user about their last failure.
+const FAILURE_SHOWN: Duration = Duration::from_secs(86_400);
+
+pub struct PublishedCache {
+    loader: Arc<FileLoader>,
+    store: Store,
+}
+
+/// Whether a listing leaves out an entry of a part of a repository, such as `blobs`.
+fn is_unlisted(repo: &RepoView<'_>, part: &str, name: &str, entry: &Attr) -> Result<bool> {
+    let commit = match part {
+        BLOBS | FOLDERS | TREES if entry.is_absent() => return Ok(true),
+        SNAPSHOTS | TREES => commit_of_entry(name).map(str::to_owned),
+        REFS => repo
+            .refs_among(&[(name.to_owned(), entry.clone())])?
+            .and_then(|mut refs| refs.pop())
+            .map(|(_, at)| at),
+        _ => None,
+    };
+    // Nobody gets into an absent repository by walking the cache, and scripts find its commit with `snapshots/*`.
+    Ok(match commit {
+        Some(commit) if !repo.view.attr(repo.dir)?.is_absent() => {
+            repo.find(SNAPSHOTS, &commit)?.is_some_and(|snapshot| snapshot.is_absent())
+        }
+        _ => false,
+    })
+}
+
+impl PublishedCache {
+    pub fn new(loader: &Arc<FileLoader>) -> Self {
+        Self { loader: Arc::clone(loader), store: loader.store.clone() }
+    }
+
+    /// The names that lead from the top of the cache to a directory; `None` if it is elsewhere.
+    async fn names_to(&self, dir: InodeId) -> Result<Option<Vec<String>>> {
+        let root = self.store.root;
+        let find = move |view: &dyn MetaView| names_below(view, view.lookup(root, HUB.as_bytes())?.ino, dir);
+        Ok(if_found(self.store.files.view(find).await)?.flatten())
+    }
+
+    /// What has become of an absent file or directory. Completes a sentence that begins with its path.
+    pub async fn explain_absence(&self, absent: &Attr, user: &User) -> Result<String> {
+        let what = if absent.presence() == Presence::Lost { "has lost its data" } else { "was evicted" };
+        let (id, place) = self.store.place_of(absent).await?.ok_or(Kind::NotFound)?;
+        let repo = self.store.existing(&id).await?.ok_or(Kind::NotFound)?;
+        let commit = match self.loader.files_at(&repo, &place).await?.into_iter().next() {
+            Some((commit, _)) => Some(commit),
+            None => place.split('/').nth(1).map(|name| commit_of_folder(name).to_owned()),
+        };
+        let commit = commit.or(repo.commits().await?.pop_first()).unwrap_or_default();
+        let record = repo.records().of(&commit).await?;
+        let advice = match self.loader.last_failure(&id, user.uid, FAILURE_SHOWN) {
+            _ if record.is_upload() => {
+                "No Hub has it, so it has to come from a backup or be uploaded again".into()
+            }
+            _ if self.loader.gateways().await.is_none() => {
+                "No gateway can download it; `hfcache wanted` shows administrators what to import".into()
+            }
+            _ if record
+                .answer
+                .is_some_and(|answer| answer.offer == Offer::Nobody && answer != HubAnswer::IN_DOUBT) =>
+            {
+                "The Hub no longer offers it, so it has to be imported or come from a backup".into()
+            }
+            Some(error) if error.cause.is_refusal() && is_private(repo.dir()) => {
+                format!(
+                    "It needs your token for the Hub: run `hf auth login`, or `hfcache pull {id}@{commit}`"
+                )
+            }
+            Some(error) => format!("Your last attempt to get it again has failed: {}", error.message),
+            None if is_private(repo.dir()) => {
+                "It is downloaded again when a program uses it whose user has a token for it".into()
+            }
+            None => "It is downloaded again as soon as a program uses it".into(),
+        };
+        Ok(format!("{what}. {advice}"))
+    }
+}
+
+#[async_trait]
+impl Published for PublishedCache {
+    async fn listed(&self, repo: &str, commit: &str, path: &str) -> Result<Listed> {
+        let Some(id) = RepoId::from_directory(repo.as_bytes()).filter(|_| is_commit(commit)) else {
+            return Ok(Listed::Nothing);
+        };
+        let Some(tree) = self.store.repo(&id).tree(commit).await? else { return Ok(Listed::Nothing) };
+        if let Some(file) = tree.file(path) {
+            return Ok(Listed::File(link_target(path, file.etag()).into_bytes()));
+        }
+        let below = format!("{path}/");
+        let next = tree.files.get(tree.files.partition_point(|file| file.path < below));
+        let is_directory = next.is_some_and(|file| file.path.starts_with(&below));
+        Ok(if is_directory { Listed::Directory } else { Listed::Nothing })
+    }
+
+    async fn is_shown(&self, repo: &str, commit: Option<&str>, uid: u32) -> Result<bool> {
+        let id = RepoId::from_directory(repo.as_bytes()).filter(|_| commit.is_none_or(is_commit));
+        let Some(id) = id else { return Ok(true) };
+        // Without a majority, nothing could be downloaded instead.
+        self.store
+            .files
+            .unless_outage(self.store.snapshot_askers().is_shown(&id, commit, uid))
+            .await
+            .unwrap_or(Ok(true))
+    }
+
+    async fn commit_by_name(&self, repo: &str) -> Result<Option<String>> {
+        let Some(id) = RepoId::from_directory(repo.as_bytes()) else { return Ok(None) };
+        self.store.commit_by_name(&id).await
+    }
+
+    async fn can_return(&self, file: &Attr, uid: u32) -> Result<bool> {
+        let Some((id, place)) = self.store.place_of(file).await? else { return Ok(false) };
+        let (part, name) = split_last(&place);
+        if part == TREES {
+            return Ok(false);
+        }
+        if self.loader.gateways().await.is_some()
+            || self.store.blobs().find_duplicate(name, file.size, false).await?.is_some()
+        {
+            return Ok(true);
+        }
+        if let Some(repo) = self.store.existing(&id).await?
+            && let Some((commit, path)) = self.loader.files_at(&repo, &place).await?.first()
+        {
+            self.loader.want(uid, &id, commit, path);
+        }
+        Ok(false)
+    }
+
+    async fn fetch(&self, user: &User, thread: u32, file: InodeId) -> Result<()> {
+        self.loader.get_inode(self.loader.job(user, thread), file).await
+    }
+
+    async fn unlisted(&self, dir: InodeId, entries: Vec<(Vec<u8>, InodeId)>) -> Result<Vec<InodeId>> {
+        let Some(names) = self.names_to(dir).await? else { return Ok(Vec::new()) };
+        if names.len() > 2 && names[1] != REFS || names.len() == 1 {
+            return Ok(Vec::new());
+        }
+        let find = move |view: &dyn MetaView| {
+            let top = (1..names.len()).try_fold(dir, |dir, _| view.parent(dir))?;
+            let repo = if names.is_empty() { None } else { Some(RepoView::open(view, top)?) };
+            let mut unlisted = Vec::new();
+            for (name, ino) in &entries {
+                let Some(entry) = if_found(view.attr(*ino))? else { continue };
+                let name = String::from_utf8_lossy(name);
+                let is_left_out = match &repo {
+                    Some(repo) => is_unlisted(repo, &names[1], &name, &entry)?,
+                    None => entry.is_absent() || name == NOTES,
+                };
+                if is_left_out {
+                    unlisted.push(*ino);
+                }
+            }
+            Ok(unlisted)
+        };
+        self.store.files.view(find).await
+    }
+
+    async fn remove_unlisted(&self, dir: &Attr) -> Result<bool> {
+        let Some(names) = self.names_to(dir.ino).await? else { return Ok(false) };
+        let entries = self.store.entries(dir).await?;
+        let asked = entries.iter().map(|(name, attr)| (name.clone(), attr.ino)).collect();
+        if self.unlisted(dir.ino, asked).await?.len() < entries.len() {
+            return Ok(false);
+        }
+        for (name, _) in entries {
+            let path = [names.as_slice(), &[String::from_utf8_lossy(&name).into_owned()]].concat();
+            self.store.remove_all(&path.join("/")).await?;
+        }
+        Ok(true)
+    }
+
+    async fn revive(&self, user: &User, dir: InodeId, name: &str) -> Result<bool> {
+        let revived = async {
+            let Some(mut names) = self.names_to(dir).await? else { return Ok(false) };
+            names.push(name.to_owned());
+            self.loader.revive(user, &names).await
+        };
+        self.store.files.unless_outage(revived).await.unwrap_or(Ok(false))
+    }
+
+    fn is_managed(&self, view: &dyn MetaView, ino: InodeId) -> bool {
+        is_in_managed_cache(view, self.store.root, ino, None)
+    }
+
+    fn is_content(&self, view: &dyn MetaView, ino: InodeId) -> bool {
+        let is_in_place = || -> Result<bool> {
+            let attr = view.attr(ino)?;
+            if attr.kind != FileKind::File || !self.is_managed(view, ino) {
+                return Ok(false);
+            }
+            // Only the files of folders have several names.
+            if attr.nlink > 1 {
+                return Ok(true);
+            }
+            let dir = view.directory_of(ino)?;
+            let repo = view.parent(dir)?;
+            let is_named =
+                |name: &str| view.lookup(repo, name.as_bytes()).is_ok_and(|found| found.ino == dir);
+            if view.parent(repo)? != view.lookup(self.store.root, HUB.as_bytes())?.ino
+                || !(is_named(BLOBS) || is_named(TREES))
+            {
+                return Ok(false);
+            }
+            // Root's own clients have their temporary files there.
+            let entry = view.readdir(dir, 0, NAMES_MAX)?.into_iter().find(|entry| entry.attr.ino == ino);
+            Ok(entry
+                .is_none_or(|entry| is_etag(String::from_utf8_lossy(&entry.name).trim_end_matches(".json"))))
+        };
+        is_in_place().unwrap_or(false)
+    }
+}

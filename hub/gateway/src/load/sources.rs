@@ -1,0 +1,76 @@
+//! Finds the bytes of an absent file without a gateway: in another repository, or in the local copy of this node.
+
+use super::FileLoader;
+use hfcache_base::meta::{Attr, Presence};
+use hfcache_base::{Error, Kind, Result};
+use hfcache_cache::access::door::Door;
+use hfcache_cache::access::{OWN_WORK, for_restore};
+use hfcache_cache::cache::cluster::ExistingRepo;
+use hfcache_cache::cache::cluster::content::PIECE;
+use hfcache_cache::cache::cluster::entries::if_found;
+use hfcache_cache::cache::cluster::store::Store;
+use hfcache_layout::paths::BLOBS;
+use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::tree::RepoFile;
+
+impl FileLoader {
+    /// Returns whether the file was absent, and is back.
+    pub(super) async fn recover(
+        &self,
+        door: &Door,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+    ) -> Result<bool> {
+        let id = &repo.id;
+        let Some(etag) = repo.entry(commit, path.to_owned()).await?.etag else { return Ok(false) };
+        let Some(blob) = self.store.find(&id.blob_path(&etag)).await?.filter(Attr::is_absent) else {
+            return Ok(false);
+        };
+        if blob.presence() == Presence::Lost {
+            return Ok(self.store.blobs().copy_sound_duplicate(&for_restore(id, &etag), blob.size).await?
+                || copy_local(&self.store, id, &etag, &blob).await?);
+        }
+        if repo.store.blobs().find_duplicate(&etag, blob.size, false).await?.is_none() {
+            return Ok(false);
+        }
+        // It enters the cache again, so the same rules and limits apply as for a download.
+        let about = repo.tree(commit).await?.map(|tree| tree.about["info"].clone()).unwrap_or_default();
+        let checked = door.check_repo(id, &about).and_then(|()| door.check_file(path));
+        let Ok(permit) = checked.and_then(|()| door.let_in(id, path, &etag)) else { return Ok(false) };
+        let uid = repo.store.user.as_ref().map(|user| user.uid);
+        let store = self.store.billing().for_download(id, commit, blob.size, uid, &self.accounts).await?;
+        let _room = match &self.space {
+            Some(space) => {
+                let file = RepoFile::of_blob(path.to_owned(), etag.clone(), blob.size);
+                Some(
+                    space
+                        .reserve_file(id, commit, &file, false)
+                        .await
+                        .map_err(|_| Error::from(Kind::NoSpace))?,
+                )
+            }
+            None => None,
+        };
+        store.blobs().copy_duplicate(&repo.store, &permit, blob.size).await
+    }
+}
+
+/// Stores a lost blob again from the local copy on this node, if that has all of it.
+async fn copy_local(store: &Store, id: &RepoId, etag: &str, lost: &Attr) -> Result<bool> {
+    let Some(content) = if_found(store.open(lost, OWN_WORK).await)? else { return Ok(false) };
+    if !content.is_local(lost.size) {
+        return Ok(false);
+    }
+    let mut draft = store.draft(&store.dir(&id.path(BLOBS)).await?, etag).await?;
+    while draft.len() < lost.size {
+        let Ok(piece) = content.read_exact(draft.len(), PIECE.min(lost.size - draft.len())).await else {
+            return Ok(false);
+        };
+        draft.append(&piece).await?;
+    }
+    if !draft.content().deserves(lost.size, etag).await? {
+        return Ok(false);
+    }
+    store.blobs().publish_blob(draft, &for_restore(id, etag)).await.map(|()| true)
+}

@@ -1,0 +1,228 @@
+//! Tells a backup what the mount does not list, and what it can leave out by the Hub's last answers. Asking about
+//! every commit in each run would use up the rate limit of the site.
+
+use super::ManagedWriter;
+use crate::gateway::GatewayClient;
+use futures::future::BoxFuture;
+use hfcache_base::Result;
+use hfcache_base::meta::Timestamp;
+use hfcache_cache::cache::add::Addition;
+use hfcache_cache::cache::records::Folder;
+use hfcache_cache::cache::repo::Repo;
+use hfcache_layout::paths::{FOLDERS, commit_of_folder};
+use hfcache_layout::record::{CommitRecord, HubAnswer, Offer};
+use hfcache_layout::repo_id::{RepoId, is_commit};
+use hfcache_layout::rules::readers::Readers;
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// So many runs ask about every commit.
+const RUNS: usize = 25;
+/// A run does not repeat what the Hub was asked today.
+const FRESH: Duration = Duration::from_secs(12 * 3_600);
+/// After so many questions, a run pauses before each. The Hub allows 500 requests in five minutes, and jobs need most.
+const UNPAUSED_MAX: usize = 100;
+const PAUSE: Duration = Duration::from_secs(3);
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(10);
+/// So many commits, branches or repositories fit into an answer. A backup saves other commits if they are stored.
+const NAMES_MAX: usize = 20_000;
+
+/// What a node knows of a repository, whether its bytes are here or not.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct RepoNames {
+    /// With whether a backup leaves out their content.
+    pub commits: BTreeMap<String, bool>,
+    pub refs: BTreeMap<String, String>,
+    pub folders: Vec<Folder>,
+}
+
+impl RepoNames {
+    pub fn left_out(&self) -> BTreeSet<String> {
+        self.commits
+            .iter()
+            .filter(|(_, is_left_out)| **is_left_out)
+            .map(|(commit, _)| commit.clone())
+            .collect()
+    }
+}
+
+/// What one run asks about: all that was used since its answer, all without one, and a share of the oldest answers.
+fn due<T>(mut commits: Vec<(T, CommitRecord)>, age: impl Fn(Timestamp) -> Duration) -> Vec<T> {
+    let share = commits.len().div_ceil(RUNS);
+    let asked = |record: &CommitRecord| {
+        record.last_answer().filter(|answer| *answer != HubAnswer::IN_DOUBT).map(|answer| answer.time)
+    };
+    commits.retain(|(_, record)| asked(record).is_none_or(|time| age(time) >= FRESH));
+    let is_used = |(_, record): &(T, CommitRecord)| {
+        !record.is_unread() && asked(record).is_some_and(|time| record.used > time)
+    };
+    let (mut used, mut others): (Vec<_>, Vec<_>) = commits.into_iter().partition(is_used);
+    used.sort_by_key(|(_, record)| Reverse(record.used));
+    others.sort_by_key(|(_, record)| asked(record));
+    others.truncate(others.partition_point(|(_, record)| asked(record).is_none()) + share);
+    used.into_iter().chain(others).map(|(commit, _)| commit).collect()
+}
+
+async fn folders(repo: &Repo) -> Result<Vec<Folder>> {
+    let mut found = Vec::new();
+    for name in repo.io.names(&repo.id.path(FOLDERS)).await? {
+        let commit = commit_of_folder(&name).to_owned();
+        if !is_commit(&commit) {
+            continue;
+        }
+        let mut marks = None;
+        if name != commit {
+            let Some(tree) = repo.tree(&commit).await? else { continue };
+            let chosen = repo.io.names_below(&repo.id.folder_path(&name)).await?;
+            let mark = |path: &String| if chosen.binary_search(path).is_ok() { '1' } else { '0' };
+            marks = Some(tree.files.iter().map(|file| mark(&file.path)).collect());
+        }
+        found.push(Folder { commit, marks });
+    }
+    Ok(found)
+}
+
+impl ManagedWriter {
+    /// From now on, the cache remembers removals.
+    pub async fn begin_backup(&self) -> Result<()> {
+        self.store.backup_notes().begin().await
+    }
+
+    pub async fn end_backup(&self) -> Result<()> {
+        self.store.backup_notes().note_backup().await
+    }
+
+    /// The repositories of which a person has removed commits since then.
+    pub async fn removed_after(&self, time: Timestamp) -> Result<BTreeSet<RepoId>> {
+        self.store.backup_notes().removed_after(time).await
+    }
+
+    /// It stops when the Hub does not answer.
+    pub fn renew_answers<'a>(&'a self, gateways: &'a GatewayClient) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let clock = self.store.files.clock();
+            let mut commits = Vec::new();
+            for (id, _) in self.store.repos(None).await? {
+                let absent = self.store.absence().commits(&id).await?;
+                let stored =
+                    self.candidates(&id).await?.into_iter().filter(|(commit, _)| !absent.contains(commit));
+                commits.extend(stored.map(|(commit, record)| ((id.clone(), commit), record)));
+            }
+            for (number, (id, commit)) in due(commits, |time| self.store.age(time)).into_iter().enumerate() {
+                if number >= UNPAUSED_MAX {
+                    clock.sleep(PAUSE).await;
+                }
+                let Some(Ok(offer)) = clock.within(UPSTREAM_TIMEOUT, gateways.offer(&id, &commit)).await
+                else {
+                    break;
+                };
+                self.store.keep_answer(&id, &commit, offer).await?;
+            }
+            Ok(())
+        })
+    }
+
+    /// The next of the repositories that have nothing stored.
+    pub async fn absent_repos(&self, after: Option<&RepoId>) -> Result<BTreeSet<RepoId>> {
+        let absent = self.store.repo_dirs(None).await?.into_iter().filter(|(_, dir)| dir.is_absent());
+        let later: BTreeSet<RepoId> = absent.map(|(id, _)| id).filter(|id| Some(id) > after).collect();
+        Ok(later.into_iter().take(NAMES_MAX / 2).collect())
+    }
+
+    /// Without a gateway, nothing can be left out.
+    pub fn names<'a>(&'a self, id: &'a RepoId, has_gateway: bool) -> BoxFuture<'a, Result<RepoNames>> {
+        Box::pin(async move {
+            let repo = self.store.repo(id);
+            // First, so that their commits are complete.
+            let refs = repo.refs().await?.into_iter().take(NAMES_MAX).collect();
+            let candidates = self.candidates(id).await?;
+            let is_offered = |record: &CommitRecord| {
+                has_gateway && record.last_answer().is_some_and(|answer| answer.offer == Offer::Site)
+            };
+            let judge = |commit: String| {
+                let is_left_out = candidates.get(&commit).is_some_and(is_offered);
+                (commit, is_left_out)
+            };
+            let commits = repo.commits().await?.into_iter().take(NAMES_MAX).map(judge).collect();
+            Ok(RepoNames { commits, refs, folders: folders(&repo).await? })
+        })
+    }
+
+    /// The commits that a backup leaves out if the Hub has them.
+    async fn candidates(&self, id: &RepoId) -> Result<BTreeMap<String, CommitRecord>> {
+        let Some(dir) = self.store.find(&id.directory()).await? else { return Ok(BTreeMap::new()) };
+        if self.store.permissions().readers(&dir).await? != Readers::Everybody {
+            return Ok(BTreeMap::new());
+        }
+        let repo = self.store.repo(id);
+        let mut records = repo.records().all().await?;
+        let pins = repo.pins().await?;
+        records.retain(|commit, record| {
+            !record.is_upload() && record.private_owner().is_none() && !pins.keep(commit)
+        });
+        Ok(records)
+    }
+
+    /// Completes commits that have just come from a backup.
+    pub(super) async fn finish_restore(&self, id: &RepoId, addition: &Addition) -> Result<()> {
+        let (repo, records) = (self.store.repo(id), &addition.claims.records);
+        for new in &addition.commits {
+            let record = repo.records().of(&new.commit).await?;
+            // It may be the last copy, so its origin must not pass for an answer.
+            if !new.files.is_empty() && !record.is_upload() && record.answer.is_none() {
+                repo.records().put_answer(&new.commit, HubAnswer::IN_DOUBT).await?;
+            }
+            for Folder { commit, marks } in
+                records.folders.iter().filter(|folder| folder.commit == new.commit)
+            {
+                self.store.folders().restore(id, commit, marks.as_deref()).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DAY: i64 = 86_400_000_000_000;
+
+    fn record(asked: Option<i64>, used: i64) -> CommitRecord {
+        let answer = asked.map(|day| HubAnswer { offer: Offer::Site, time: Timestamp(day * DAY) });
+        CommitRecord { answer, used: Timestamp(used * DAY), ..CommitRecord::default() }
+    }
+
+    fn due_on(day: i64, records: &[CommitRecord]) -> Vec<usize> {
+        let age = |time: Timestamp| Duration::from_nanos((day * DAY).abs_diff(time.0));
+        due(records.iter().cloned().enumerate().collect(), age)
+    }
+
+    #[test]
+    fn what_is_used_comes_first_and_a_fresh_answer_is_not_renewed() {
+        let doubted = CommitRecord { answer: Some(HubAnswer::IN_DOUBT), ..record(None, 1) };
+        let records = [
+            record(Some(3), 1),
+            record(Some(2), 1),
+            record(None, 1),
+            record(Some(5), 6),
+            record(Some(5), 8),
+            record(Some(9), 10),
+            doubted,
+        ];
+        assert_eq!(due_on(9, &records), [4, 3, 2, 6, 1]);
+    }
+
+    #[test]
+    fn nightly_runs_ask_about_everything_within_a_month() {
+        let mut records = vec![record(Some(1), 1); 2_001];
+        for day in 2..60 {
+            let asked = due_on(day, &records);
+            assert!(asked.len() <= UNPAUSED_MAX);
+            asked.into_iter().for_each(|number| records[number] = record(Some(day), 1));
+            assert!(records.iter().all(|record| record.answer.unwrap().time.0 > (day - 28) * DAY));
+        }
+    }
+}

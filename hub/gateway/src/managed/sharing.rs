@@ -1,0 +1,101 @@
+//! Shares a private repository with colleagues and groups, and takes that back. Also in a shared directory.
+
+use super::{ManagedWriter, rights};
+use hfcache_base::access::{User, is_private};
+use hfcache_base::{Error, Kind, Result};
+use hfcache_cache::accounts;
+use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::rules::readers::{NAMED_MAX, ReaderList, Readers, ReadersChange, Wish};
+use serde::{Deserialize, Serialize};
+
+/// A change of the readers of a repository.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Sharing {
+    Add(ReaderList),
+    Remove(ReaderList),
+    MakePublic,
+    MakePrivate,
+}
+
+impl ManagedWriter {
+    /// Returns who can read it afterwards.
+    pub async fn share(&self, user: &User, id: &RepoId, change: &Sharing, dry_run: bool) -> Result<Readers> {
+        let policy = self.store.policy().await?;
+        if policy.has_namespaces() {
+            self.authorize(user, id).await?;
+        }
+        let store = self.store.as_user(policy.writer(Some(user)));
+        let lock = store.repo(id).lock_to_remove().await?;
+        self.require_visible(user, id).await?;
+        let repo = store.existing(id).await?.ok_or(Kind::NotFound)?;
+        store.require_write(repo.dir()).await?;
+        let old = store.permissions().readers(repo.dir()).await?;
+        if let Readers::Gate(gate) = &old
+            && policy.users_write()
+        {
+            rights::require_owner(gate, user, id)?;
+        }
+        if let (Readers::Upstream(users), Sharing::Remove(named), 0) = (&old, change, user.uid)
+            && named.groups.is_empty()
+        {
+            if !dry_run {
+                store.admission(&lock, id).suspend(|uid| named.users.contains(&uid)).await?;
+            }
+            return Ok(Readers::Upstream(users - &named.users));
+        }
+        let owners = rights::owners(&self.accounts, Some(user), id).await;
+        let new = match change {
+            Sharing::Add(named) => old.with(named),
+            Sharing::Remove(named) => old.without(named, &owners),
+            Sharing::MakePublic => old.after(ReadersChange::Settings(Wish::PUBLIC), &owners),
+            // Earlier releases have called it private for a group that may contain everybody.
+            Sharing::MakePrivate if matches!(old, Readers::Group(_)) => {
+                Readers::Everybody.after(ReadersChange::Settings(Wish::PRIVATE), &owners)
+            }
+            Sharing::MakePrivate => old.after(ReadersChange::Settings(Wish::PRIVATE), &owners),
+        };
+        let new = new.map_err(|refusal| rights::refused(refusal, id))?;
+        if new.list().is_some_and(|list| list.users.len() + list.groups.len() > NAMED_MAX) {
+            return Err(Error::new(
+                Kind::Invalid,
+                format!("{id} can have {NAMED_MAX} readers; name a group instead"),
+            ));
+        }
+        if dry_run {
+            return Ok(new);
+        }
+        // An interrupted change has stored its record, but maybe not yet its list.
+        if new != old || matches!(new, Readers::Gate(_)) {
+            store.permissions().set_readers(repo.dir(), &new).await?;
+        }
+        store.permissions().unpin_outsiders(id, &self.accounts).await?;
+        tracing::info!(target: "hfcache_audit", uid = user.uid, repo = %id, ?change, "changed who may read");
+        Ok(new)
+    }
+
+    /// The private uploads that earlier releases have given to the primary group of their user, with that group.
+    pub async fn private_in_name_only(&self) -> Result<Vec<(RepoId, u32)>> {
+        let mut found = Vec::new();
+        for (id, dir) in self.store.repos(None).await?.into_iter().filter(|(_, dir)| is_private(dir)) {
+            let Readers::Group(gid @ 1..) = self.store.permissions().readers(&dir).await? else { continue };
+            let repo = self.store.repo(&id);
+            let Some(main) = repo.commit("main").await? else { continue };
+            let record = repo.records().of(&main).await?;
+            let Some(uid) = record.origin.as_ref().and_then(|origin| origin.uid) else { continue };
+            if record.is_upload() && self.is_unchosen(gid, uid, &id).await {
+                found.push((id, gid));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Whether a group is the primary one of a user, and is named after neither them nor the repository.
+    async fn is_unchosen(&self, gid: u32, uid: u32, id: &RepoId) -> bool {
+        let accounts = &self.accounts;
+        let own = accounts::namespace(accounts, uid).await;
+        accounts::absent_user(accounts, uid).await.gids.first().is_none_or(|primary| *primary == gid)
+            && accounts::group_id(accounts, &own).await != Some(gid)
+            && accounts::group_id(accounts, id.namespace().unwrap_or_default()).await != Some(gid)
+    }
+}

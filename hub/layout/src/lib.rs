@@ -1,0 +1,40 @@
+//! Names, paths and formats of the cache, and the rules for them. Pure.
+
+pub mod branch;
+pub mod card;
+pub mod etag;
+pub mod gguf;
+pub mod lock_file;
+pub mod managed;
+pub mod origin;
+pub mod paths;
+pub mod pins;
+pub mod record;
+pub mod repo_id;
+pub mod rules;
+pub mod shards;
+pub mod tree;
+pub mod units;
+pub mod weights;
+pub mod withdrawal;
+pub mod xet;
+pub mod xet_hash;
+
+pub use card::split_card;
+pub use etag::{ContentHash, HashKind, git_oid, is_etag};
+pub use lock_file::{LockFile, LockLine};
+pub use managed::{Evictable, ManagedSettings, SiteRules};
+pub use origin::{CommitSource, Origin, from_unix_seconds, unix_seconds};
+pub use paths::{HUB, folder_name};
+pub use pins::{Pin, Pinned, PinningPod, Pins};
+pub use record::Offer;
+pub use repo_id::{RepoAt, RepoId, RepoKind, is_commit};
+pub use rules::entry::globs as name_patterns;
+pub use rules::imported::{Author, HubVisibility, ImportFor, Restriction};
+pub use rules::keep::{KeepReason, Replacement};
+pub use rules::planted::RepoBug;
+pub use rules::readers::{AccessStatus, Approval, ReaderList, Readers, RepoGate};
+pub use tree::{PublishedFiles, RepoFile};
+pub use units::{bytes, rough};
+pub use weights::{WeightSet, can_run_code};
+pub use withdrawal::Withdrawal;

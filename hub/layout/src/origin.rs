@@ -1,0 +1,103 @@
+//! Where a commit has come from.
+
+use hfcache_base::meta::Timestamp;
+use serde::{Deserialize, Serialize};
+
+/// Seconds since 1970, as the records of the cache have them.
+pub fn unix_seconds(time: Timestamp) -> u64 {
+    u64::try_from(time.0 / 1_000_000_000).unwrap_or(0)
+}
+
+/// The inverse of [`unix_seconds`].
+pub fn from_unix_seconds(seconds: u64) -> Timestamp {
+    Timestamp(i64::try_from(seconds).unwrap_or(i64::MAX).saturating_mul(1_000_000_000))
+}
+
+/// The first way in which a commit has entered the cache.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    #[serde(flatten)]
+    pub source: CommitSource,
+    /// Who has brought it. A download only has one if the repository is private on the upstream Hub.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uid: Option<u32>,
+    /// Seconds since 1970.
+    pub time: u64,
+    /// How many files came without a hash, so that damage from before the import cannot be found.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub unchecked: u64,
+    /// It has come another way, and was then compared with the list of the upstream Hub.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub confirmed: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "source", rename_all = "lowercase")]
+pub enum CommitSource {
+    /// A gateway has downloaded it.
+    Upstream {
+        url: String,
+    },
+    Bundle {
+        /// The sha256 of its manifest.
+        manifest: String,
+        /// The public key that has signed it, if that was checked.
+        key: Option<String>,
+    },
+    /// From another cache.
+    Import {
+        path: String,
+    },
+    Upload,
+    /// It was in the directory before that was managed.
+    Unmanaged,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
+impl Origin {
+    pub fn new(source: CommitSource, uid: Option<u32>, now: Timestamp) -> Self {
+        Self { source, uid, time: unix_seconds(now), unchecked: 0, confirmed: false }
+    }
+
+    pub const fn is_download(&self) -> bool {
+        matches!(self.source, CommitSource::Upstream { .. })
+    }
+
+    pub const fn is_private_download(&self) -> bool {
+        self.is_download() && self.uid.is_some()
+    }
+
+    pub fn timestamp(&self) -> Timestamp {
+        from_unix_seconds(self.time)
+    }
+
+    pub fn parse(json: &[u8]) -> Option<Self> {
+        serde_json::from_slice(json).ok()
+    }
+
+    pub fn to_json(&self) -> Vec<u8> {
+        // Text and numbers always have a JSON form.
+        serde_json::to_vec(self).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_origins_stay_readable() {
+        for stored in [
+            r#"{"source":"upstream","url":"https://huggingface.co/","time":5}"#,
+            r#"{"source":"bundle","manifest":"ab","key":"RW1","uid":0,"time":5}"#,
+            r#"{"source":"import","path":"/home/a/hub","uid":7,"time":5}"#,
+            r#"{"source":"upload","uid":7,"time":5}"#,
+            r#"{"source":"unmanaged","uid":7,"time":5}"#,
+        ] {
+            assert_eq!(Origin::parse(stored.as_bytes()).unwrap().to_json(), stored.as_bytes());
+        }
+    }
+}

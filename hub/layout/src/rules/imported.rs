@@ -1,0 +1,254 @@
+//! Who may read what an import brings. Its source says who could read it before. That is believed as far as
+//! it keeps people out, but only root's own files may give rights that the importer could not give.
+
+use super::readers::{AccessStatus, Readers, RepoGate, named_users};
+use crate::origin::{CommitSource, Origin};
+use crate::repo_id::RepoId;
+use hfcache_base::access::{Ownership, READ, SEARCH, User, may};
+use hfcache_base::acl::Acl;
+use hfcache_base::{Error, Kind, Result};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// Who could have written a file of a source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Author {
+    Root,
+    /// This user, or root.
+    User(u32),
+    Anybody,
+}
+
+impl Author {
+    /// Whether an origin is believed if this is who wrote it. Users may only name themselves.
+    pub fn may_state(self, origin: &Origin) -> bool {
+        match self {
+            Self::Root => true,
+            Self::User(uid) => origin.uid == Some(uid) && origin.source == CommitSource::Upload,
+            Self::Anybody => false,
+        }
+    }
+}
+
+/// What a source says about the readers of a repository that is not public.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Restriction {
+    pub readers: Readers,
+    pub author: Author,
+}
+
+/// What the upstream Hub says to the site about a name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum HubVisibility {
+    Open,
+    Gated,
+    /// It is private, or there is none.
+    Hidden,
+    /// With the reason.
+    Unanswered(String),
+}
+
+/// For whom somebody imports, whatever the source says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ImportFor {
+    Everybody,
+    User(u32),
+    Group(u32),
+}
+
+/// What is known about new commits whose source does not restrict them.
+pub struct Signs<'a> {
+    /// `None` without a gateway.
+    pub hub: Option<&'a HubVisibility>,
+    /// They have their names from a Hub, and are no plain folder.
+    pub are_downloads: bool,
+    pub has_gated_card: bool,
+    /// Of the source.
+    pub owner: u32,
+    /// The readers of the repository here.
+    pub present: &'a Readers,
+}
+
+impl Signs<'_> {
+    /// The readers that keep closed what is known to be closed, and the reason. Fails if only the Hub could tell.
+    pub fn readers(&self) -> Result<Option<(Readers, &'static str)>> {
+        let owner = BTreeSet::from([self.owner]);
+        let admitted = Readers::Upstream(&owner - &BTreeSet::from([0]));
+        let private = Readers::Gate(RepoGate::private(owner));
+        let hidden = "the Hub does not show it to this site";
+        Ok(match (self.hub, self.present) {
+            // Its readers have to show that the Hub offers them these commits, too.
+            (Some(HubVisibility::Hidden), Readers::Upstream(_)) if self.are_downloads => {
+                Some((admitted, hidden))
+            }
+            (Some(HubVisibility::Open), _) => None,
+            (_, present) if *present != Readers::Everybody => None,
+            (Some(HubVisibility::Gated), _) if self.are_downloads => {
+                Some((admitted, "the Hub has a gate for it"))
+            }
+            // The Hub does not know the commit of a folder, and so would admit nobody else to it.
+            (Some(HubVisibility::Gated), _) => Some((private, "the Hub has a gate for it")),
+            (Some(HubVisibility::Hidden), _) if self.are_downloads => Some((private, hidden)),
+            (Some(HubVisibility::Unanswered(reason)), _) if self.are_downloads => {
+                let advice =
+                    "repeat the import later, or choose its readers with --public, --user or --group";
+                let what = format!("only the Hub knows whether it is private, but {reason}; {advice}");
+                return Err(Error::new(Kind::Unavailable, what));
+            }
+            _ => self.has_gated_card.then_some((private, "its card shows that it is gated")),
+        })
+    }
+}
+
+impl ImportFor {
+    /// `None` is everybody. An importer other than root stays a reader.
+    pub fn readers(self, importer: &User) -> Option<Readers> {
+        let mut own = RepoGate::private(BTreeSet::from([importer.uid]));
+        match self {
+            Self::Everybody => return None,
+            Self::User(uid) if importer.uid == 0 || importer.uid == uid => own.owners = BTreeSet::from([uid]),
+            Self::User(uid) => own.guests.users = BTreeSet::from([uid]),
+            Self::Group(gid) if importer.uid == 0 || importer.gids.contains(&gid) => {
+                return Some(Readers::Group(gid));
+            }
+            Self::Group(gid) => own.guests.groups = BTreeSet::from([gid]),
+        }
+        Some(Readers::Gate(own))
+    }
+}
+
+impl Restriction {
+    /// The readers of a repository that this import creates. `namesake` is the user whose namespace it is in.
+    pub fn readers_for(&self, importer: &User, namesake: Option<u32>) -> Readers {
+        let owner = match self.author {
+            Author::Root if importer.uid == 0 => return self.readers.clone(),
+            Author::User(uid) if importer.uid == 0 => uid,
+            _ => importer.uid,
+        };
+        let may_name = |group: u32| importer.uid == 0 || importer.gids.contains(&group);
+        let mut gate = RepoGate { is_only_private: false, ..RepoGate::private(BTreeSet::from([owner])) };
+        match &self.readers {
+            Readers::Everybody => return Readers::Everybody,
+            Readers::Group(group) if may_name(*group) => return Readers::Group(*group),
+            Readers::Group(_) => gate.owners.extend(namesake),
+            // The other Hub has admitted each of them personally.
+            Readers::Upstream(_) => {}
+            Readers::Gate(old) => {
+                gate.owners.extend(namesake.filter(|uid| old.owners.contains(uid)));
+                let group = if may_name(old.group) { old.group } else { 0 };
+                gate = RepoGate { owners: gate.owners, group, ..old.clone() };
+            }
+            // A gate looks like this to those who cannot read its attribute.
+            Readers::Custom { mode, uid, gid, acl } => {
+                let acl = acl.as_deref().and_then(|acl| Acl::parse(acl).ok().flatten());
+                let dir = Ownership { mode: *mode, uid: *uid, gid: *gid };
+                let reads = |uid, gids| may(Some(&User { uid, gids }), dir, acl.as_ref(), READ | SEARCH);
+                let named = acl.iter().flat_map(named_users);
+                let (readers, denied): (Vec<u32>, Vec<u32>) = named.partition(|uid| reads(*uid, Vec::new()));
+                gate.owners.extend(namesake.filter(|uid| readers.contains(uid)));
+                gate.requests.extend(readers.into_iter().map(|uid| (uid, (AccessStatus::Accepted, 0))));
+                gate.private = gate.requests.keys().all(|uid| gate.owners.contains(uid));
+                // A copy gets the primary group of whoever may not give it the right one.
+                let is_chosen = importer.gids.first() != Some(gid) && importer.gids.contains(gid);
+                if is_chosen && denied.is_empty() && reads(u32::MAX, vec![*gid]) {
+                    gate.group = *gid;
+                }
+            }
+        }
+        gate.requests.retain(|uid, _| !gate.owners.contains(uid));
+        Readers::Gate(gate)
+    }
+
+    /// Fails unless the content may enter a repository that exists. An import never changes its readers.
+    /// `chosen` are those that a new one would get.
+    pub fn require_within(&self, id: &RepoId, present: &Readers, chosen: &Readers) -> Result<()> {
+        // A user's copy does not prove its group, but the repository that it was made of does.
+        let is_same_group = matches!(
+            (present, &self.readers),
+            (Readers::Group(group), Readers::Custom { mode, gid, acl: None, .. }) if group == gid && mode & 0o050 == 0o050
+        );
+        if present.is_within(&self.readers) || present.is_within(chosen) || is_same_group {
+            return Ok(());
+        }
+        let reason = format!(
+            "{} may read {id} here, but only {} in the source; restrict or remove it here first, and repeat the import",
+            describe(present),
+            describe(&self.readers)
+        );
+        Err(Error::new(Kind::NotPermitted, reason))
+    }
+}
+
+/// Completes the sentence "Only … may read it".
+pub fn describe(readers: &Readers) -> String {
+    match readers {
+        Readers::Everybody => "everybody".into(),
+        Readers::Group(0) => "root".into(),
+        Readers::Group(group) => format!("group {group}"),
+        Readers::Upstream(_) => "users whom the upstream Hub admits".into(),
+        Readers::Gate(gate) => {
+            let users = gate.owners.union(&gate.guests.users).map(|uid| format!("user {uid}"));
+            let groups = [&gate.group].into_iter().filter(|gid| **gid != 0).chain(&gate.guests.groups);
+            let named = Vec::from_iter(users.chain(groups.map(|gid| format!("group {gid}")))).join(", ");
+            let named = if named.is_empty() { "root".into() } else { named };
+            format!("{named}{}", if gate.private { "" } else { " and accepted users" })
+        }
+        Readers::Custom { mode, uid, gid, acl } => {
+            let list = if acl.is_some() { " and an access control list" } else { "" };
+            format!("users admitted by mode {:o} of {uid}:{gid}{list}", mode & 0o777)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ALICE: u32 = 11;
+    const BOB: u32 = 12;
+    const CAROL: u32 = 13;
+    const STAFF: u32 = 100;
+    const LAB: u32 = 200;
+
+    fn gate(owners: &[u32], group: u32, accepted: &[u32]) -> Readers {
+        Readers::Gate(RepoGate {
+            private: accepted.is_empty(),
+            group,
+            requests: accepted.iter().map(|uid| (*uid, (AccessStatus::Accepted, 0))).collect(),
+            is_only_private: false,
+            ..RepoGate::private(owners.iter().copied().collect())
+        })
+    }
+
+    fn copied(gid: u32, named: &[u32]) -> Readers {
+        let acl = named.iter().fold(Acl::of_mode(0o750), |acl, uid| acl.with_user(*uid, Some(5)));
+        Readers::Custom { mode: 0o750, uid: ALICE, gid, acl: (!named.is_empty()).then(|| acl.to_bytes()) }
+    }
+
+    #[test]
+    fn only_the_files_of_root_give_rights_that_the_importer_could_not() {
+        let root = User::SUPERUSER;
+        let alice = User { uid: ALICE, gids: vec![STAFF, LAB] };
+        let upstream = Readers::Upstream([BOB].into());
+        let bobs = gate(&[BOB], 7, &[CAROL]);
+        for (importer, author, source, namesake, wanted) in [
+            (&root, Author::Root, bobs.clone(), None, bobs.clone()),
+            (&root, Author::Root, upstream.clone(), None, upstream.clone()),
+            (&root, Author::User(ALICE), upstream.clone(), None, gate(&[ALICE], 0, &[])),
+            (&root, Author::User(ALICE), bobs.clone(), None, gate(&[ALICE], 7, &[CAROL])),
+            (&root, Author::Anybody, bobs.clone(), Some(BOB), gate(&[0, BOB], 7, &[CAROL])),
+            (&alice, Author::Root, bobs.clone(), Some(ALICE), gate(&[ALICE], 0, &[CAROL])),
+            (&alice, Author::User(BOB), upstream, Some(BOB), gate(&[ALICE], 0, &[])),
+            (&alice, Author::Root, Readers::Group(LAB), None, Readers::Group(LAB)),
+            (&alice, Author::Root, Readers::Group(7), Some(BOB), gate(&[ALICE, BOB], 0, &[])),
+            (&alice, Author::User(ALICE), copied(STAFF, &[]), None, gate(&[ALICE], 0, &[])),
+            (&alice, Author::User(ALICE), copied(STAFF, &[ALICE, BOB]), None, gate(&[ALICE], 0, &[BOB])),
+            (&alice, Author::User(ALICE), copied(LAB, &[ALICE]), None, gate(&[ALICE], LAB, &[])),
+        ] {
+            let restriction = Restriction { readers: source, author };
+            assert_eq!(restriction.readers_for(importer, namesake), wanted, "{importer:?} {restriction:?}");
+        }
+    }
+}
