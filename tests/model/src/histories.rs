@@ -15,7 +15,7 @@ use proptest::test_runner::TestRunner;
 use std::fmt::Debug;
 
 /// Half of the histories have all operations of one area, and few others.
-const THEMES: [&str; 25] = [
+const THEMES: [&str; 31] = [
     "Publish,Forget,Load,Look,Evict,Pin,Unpin,Hold,Rename",
     "Publish,Allow,Load,Look,Evict,Token,Lose,Crash",
     "Commit,Import,Load,Evict,Policy,Capacity,Wait,Remove,Restore,Move",
@@ -39,8 +39,14 @@ const THEMES: [&str; 25] = [
     "Publish,Load,Withdraw,Reinstate,Import,Remove,Restore,Rename,Alias,Overlap",
     "Commit,CopyFrom,Load,Open,Close,Withdraw,Reinstate,Import,Move,Remove,Restore,Capacity",
     "Publish,Load,Commit,Import,Deny,Remove,Allow",
-    "Publish,Load,Lock,Locked,Evict,Remove,Wait,Rename,Overlap",
-    "Commit,Branch,DeleteBranch,Tag,DeleteTag,Lock,Locked,Move,Squash,Overlap",
+    "Publish,Load,Lock,Locked,Worker,Evict,Remove,Wait,Rename,Overlap",
+    "Commit,Branch,DeleteBranch,Tag,DeleteTag,Lock,Locked,Worker,Move,Squash,Overlap",
+    "Publish,Load,Withdraw,Reinstate,Rename,Wait",
+    "Publish,Load,Withdraw,Reinstate,Import,Lock,Worker,Cut",
+    "Commit,Private,Share,Gate,Accept,Pin,Move,Directory,Wait",
+    "Publish,Allow,Load,Share,Forget,Wait",
+    "Commit,Import,MoveIn,Branch,Tag,Load,Open,Close,Squash,Wait",
+    "Publish,Load,Lock,Worker,Wait",
 ];
 
 /// How a job comes back to a commit that it has used.
@@ -214,6 +220,7 @@ impl Swarm {
                 vec![
                     (2, branch().prop_map(Op::Lock).boxed()),
                     (6, (rev(), file.clone(), locked).prop_map(|(a, b, c)| Op::Locked(a, b, c)).boxed()),
+                    (3, (rev(), file.clone()).prop_map(|(a, b)| Op::Worker(a, b)).boxed()),
                 ],
             ),
             (150, vec![(2, just(Op::Withdraw)), (2, just(Op::Reinstate))]),
@@ -245,6 +252,8 @@ impl Swarm {
             (350, vec![(2, weighted(0.85, 1..5_u64).prop_map(Op::Capacity).boxed())]),
             (150, vec![(1, policy.prop_map(Op::Policy).boxed())]),
             (150, vec![(2, just(Op::Compress))]),
+            (80, vec![(2, any::<bool>().prop_map(Op::Directory).boxed())]),
+            (60, vec![(2, just(Op::Cut))]),
             (700, vec![(3, select(&[1, 4, 16][..]).prop_map(Op::Wait).boxed())]),
             (300, vec![(6, delay().prop_map(Op::Overlap).boxed())]),
             (150, vec![(2, delay().prop_map(Op::Crash).boxed())]),
@@ -258,7 +267,7 @@ impl Swarm {
             let is_for_all = matches!(
                 op,
                 Op::Load(..) | Op::Open(..) | Op::Ask | Op::Pin(_) | Op::Unpin | Op::Write(_) | Op::Token(_)
-            ) || matches!(op, Op::Lock(_) | Op::Locked(..) | Op::Look(..));
+            ) || matches!(op, Op::Lock(_) | Op::Locked(..) | Op::Worker(..) | Op::Look(..));
             let owner = |name| match op {
                 Op::Alias(_) => Just(Who::Root).boxed(),
                 Op::Withdraw | Op::Reinstate => select(&[Who::Curator, Who::Root][..]).boxed(),
@@ -380,6 +389,21 @@ pub fn histories(
                 steps.splice(later..later, path.map(|op| Step(who, node, name, op)));
                 let load = Op::Load(rev, File::Weights, Door::Job);
                 steps.splice(at..at, [load, Op::Wait(17)].map(|op| Step(who, node, name, op)));
+            }
+        }
+        // A node that is cut off only serves what it knows, so the last load is repeated there.
+        for at in (0..steps.len()).rev() {
+            let mut loads = steps[..at].iter().rev().filter(|step| step.1 == Node::Light);
+            let again = loads.find_map(|Step(who, node, name, op)| match op {
+                Op::Load(rev, file, door) => {
+                    let door = if *door == Door::Job { Door::View } else { door.way().map(|_| *door)? };
+                    Some(Step(*who, *node, *name, Op::Load(*rev, *file, door)))
+                }
+                Op::Worker(..) => Some(Step(*who, *node, *name, op.clone())),
+                _ => None,
+            });
+            if steps[at].3 == Op::Cut {
+                steps.splice(at + 1..at + 1, again);
             }
         }
         // Only jobs wait for another gateway.

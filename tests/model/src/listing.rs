@@ -26,8 +26,8 @@ pub trait Mounted {
 
     async fn text(&self, path: &str) -> Result<String>;
 
-    /// The users who can get into a directory.
-    async fn readers(&self, path: &str) -> Result<BTreeSet<Who>>;
+    /// The users who can get into a directory, or read a file.
+    async fn readers(&self, path: &str, is_directory: bool) -> Result<BTreeSet<Who>>;
 
     async fn mode(&self, path: &str) -> Result<u32>;
 }
@@ -59,14 +59,20 @@ pub async fn list(mount: &dyn Mounted, name: Name) -> Result<Listing> {
         Some(_) => {}
     }
     let repo = format!("hub/{}", name.directory());
-    listing.readers = Some(mount.readers(&repo).await?);
+    let readers = mount.readers(&repo, true).await?;
     listing.is_closed = mount.mode(&repo).await? & 0o001 == 0;
     let blobs = mount.entries(&format!("{repo}/blobs")).await?;
     for (hash, content) in blobs.iter().filter_map(|(hash, _)| Some((hash, File::with_hash(hash)?))) {
-        if !mount.is_absent(&format!("{repo}/blobs/{hash}")).await? {
+        let blob = format!("{repo}/blobs/{hash}");
+        if !mount.is_absent(&blob).await? {
             listing.blobs.insert(content);
         }
+        if listing.is_closed {
+            let others = &readers - &mount.readers(&blob, false).await?;
+            listing.withheld.extend(others.into_iter().map(|who| (who, content)));
+        }
     }
+    listing.readers = Some(readers);
     for (list, _) in mount.entries(&format!("{repo}/trees")).await? {
         let Some(id) = list.strip_suffix(".json") else { continue };
         let tree: Value = serde_json::from_str(&mount.text(&format!("{repo}/trees/{list}")).await?)?;

@@ -121,7 +121,7 @@ fn main() -> Result<()> {
     }
     let (program, flags) = player(&options)?;
     if options.real.is_some() {
-        options.without.extend(["Crash", "Kill"].map(String::from));
+        options.without.extend(["Crash", "Kill", "Cut"].map(String::from));
     }
     let first = options
         .seed

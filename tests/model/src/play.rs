@@ -1,7 +1,9 @@
 //! Plays one history against the model and a site, and compares them after each step.
 
 use crate::site::Site;
-use crate::spec::{Action, Listing, Meanwhile, Model, Outcome, Promise, Violation, any_of, require};
+use crate::spec::{
+    Action, Listing, LockedLoad, Meanwhile, Model, Outcome, Promise, Violation, any_of, require,
+};
 use crate::steps::{Door, File, HEADS, Name, Node, Op, Rev, Step, TAGS, Via, Who, git_id, has_gateway};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,6 +14,8 @@ use tokio::time::{sleep, timeout};
 const PATIENCE: Duration = Duration::from_secs(300);
 /// A look can fall into an eviction or a download. It is repeated after this time if it was not right.
 const SECOND_LOOK: Duration = Duration::from_millis(300);
+/// How long a program waits on a node that is cut off.
+const OUTAGE: Duration = Duration::from_secs(15);
 const LOOKS_MAX: usize = 10;
 const STATES_MAX: usize = 64;
 
@@ -120,7 +124,7 @@ fn together(steps: &[Step]) -> usize {
     let prunes_rewritten =
         |one: &Step, other: &Step| matches!((&one.3, &other.3), (Op::Prune(_), Op::Purge(_) | Op::Squash(_)));
     let meets_loss = |one: &Step, other: &Step| {
-        matches!(one.3, Op::Lose(_)) && !matches!(other.3, Op::Load(..) | Op::Locked(..))
+        matches!(one.3, Op::Lose(_)) && !matches!(other.3, Op::Load(..) | Op::Locked(..) | Op::Worker(..))
     };
     // A user has one inbox. The command takes a lock for it, which the simulated one lacks.
     let imports = |step: &Step| matches!(step.3, Op::Import(_) | Op::MoveIn(..));
@@ -141,6 +145,8 @@ fn together(steps: &[Step]) -> usize {
         [Step(.., Op::Crash(_)), step, ..] if is_work(step) && is_repeatable(&step.3) => 2,
         [Step(.., Op::Kill(..)), Step(.., Op::Load(_, _, Door::Job)), ..] => 2,
         [Step(.., Op::Mute(_)), Step(.., Op::Load(..)), ..] => 2,
+        [Step(.., Op::Cut), Step(_, Node::Light, _, Op::Load(_, _, door)), ..] if door.way().is_some() => 2,
+        [Step(.., Op::Cut), Step(_, Node::Light, _, Op::Worker(..)), ..] => 2,
         _ => 1,
     }
 }
@@ -189,6 +195,7 @@ impl Player<'_> {
     fn note(&mut self, action: &Action, outcome: &Outcome) {
         let Action { who, node, name, op, revision, commits, .. } = action;
         let kind = match action.locked {
+            Some(LockedLoad { has_variable: false, .. }) => "Worker".into(),
             Some(_) => "Locked".into(),
             None if self.states[0].is_path_to_absent(action) => "Absent path".into(),
             None => op.kind(),
@@ -245,6 +252,16 @@ impl Player<'_> {
                 self.note(action, &outcome);
                 self.played.counts.entry("Kill".into()).or_default().0 += 1;
                 self.settle(&names, |states| after(states, action, &outcome, Meanwhile::Kill)).await
+            }
+            (Step(.., Op::Cut), [action]) => {
+                self.site.cut_off().await.map_err(|e| unusable(&e))?;
+                let outcome = timeout(OUTAGE, self.site.perform(action)).await;
+                let outcome = outcome.unwrap_or_else(|_| Outcome::Refused("it waits for the cluster".into()));
+                self.note(action, &outcome);
+                self.site.crash(Node::Light).await.map_err(|e| unusable(&e))?;
+                self.played.counts.entry("Cut".into()).or_default().0 += 1;
+                self.each(|state, now| state.crash(Node::Light, now));
+                self.settle(&Name::ALL.into(), |states| after(states, action, &outcome, Meanwhile::Cut)).await
             }
             (Step(.., op), [action]) => {
                 if let Op::Mute(time) = op {
@@ -420,7 +437,8 @@ impl Player<'_> {
             let got = self.site.peek(reader, name, revision, file).await.map_err(|e| unusable(&e))?;
             let details = || format!("{reader:?} gets version {got:?} of {file:?} at {revision} of {name:?}");
             require(
-                got.is_some() == repo.readers.include(who),
+                got.is_some()
+                    == (repo.readers.include(who) && !repo.withheld.contains(&(who, (file, version)))),
                 Promise::Privacy,
                 "all doors have the same readers",
                 details,

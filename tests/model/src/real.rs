@@ -232,10 +232,10 @@ impl Mounted for RealSite {
         Ok(std::fs::metadata(in_mount(Node::Replica, path))?.mode())
     }
 
-    async fn readers(&self, path: &str) -> Result<BTreeSet<Who>> {
+    async fn readers(&self, path: &str, is_directory: bool) -> Result<BTreeSet<Who>> {
         let mut readers = BTreeSet::new();
         for who in Who::ALL {
-            readers.extend(self.may(who, Node::Replica, path, true).await?.then_some(who));
+            readers.extend(self.may(who, Node::Replica, path, is_directory).await?.then_some(who));
         }
         Ok(readers)
     }
@@ -256,7 +256,7 @@ impl Site for RealSite {
             *who == Who::Root && matches!(op, Op::Load(_, _, Door::Endpoint | Door::Range | Door::Pull));
         !changes_nothing
             && !is_unknown
-            && !matches!(op, Op::Lock(_) | Op::Deny(_, Some(_)))
+            && !matches!(op, Op::Lock(_) | Op::Deny(_, Some(_)) | Op::Directory(_))
             && (*is_exact || !matches!(op, Op::Evict(_)))
             && !matches!(op, Op::Open(_, _, Door::Endpoint) | Op::Slow | Op::Upgrade | Op::Reconnect)
     }
@@ -267,6 +267,10 @@ impl Site for RealSite {
 
     async fn crash(&self, _: Node) -> Result<()> {
         bail!("only simulated machines lose power")
+    }
+
+    async fn cut_off(&self) -> Result<()> {
+        bail!("only a simulated network can be cut")
     }
 
     async fn kill_gateway(&self, _: usize) -> Result<()> {

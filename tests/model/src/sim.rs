@@ -34,7 +34,7 @@ use hfcache_sim::world::World;
 use hfcache_storage::CompressOrder;
 use http_body_util::BodyExt;
 use mount::OpenFile;
-use node::Parts;
+use node::{Accounts, Parts};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -51,6 +51,7 @@ pub struct SimSite {
     world: Arc<World>,
     hub: Arc<MockHub>,
     has_gateway: bool,
+    accounts: Arc<Accounts>,
     settings: Mutex<ManagedSettings>,
     nodes: Mutex<BTreeMap<usize, Arc<Parts>>>,
     jobs: Mutex<BTreeMap<Who, (Arc<Parts>, Job)>>,
@@ -85,6 +86,7 @@ impl SimSite {
             world,
             hub: Arc::default(),
             has_gateway: has_gateway(history),
+            accounts: Arc::default(),
             nodes: Mutex::default(),
             jobs: Mutex::default(),
             uploads: Mutex::default(),
@@ -123,7 +125,8 @@ impl SimSite {
             }
             match machine.running() {
                 Some(running) => {
-                    let parts = Parts::start(machine, running, is_gateway.then_some(&self.hub))?;
+                    let parts =
+                        Parts::start(machine, running, is_gateway.then_some(&self.hub), &self.accounts)?;
                     self.nodes.lock().insert(at, parts);
                 }
                 None => sleep(Duration::from_millis(100)).await,
@@ -203,7 +206,7 @@ impl SimSite {
                     if *door == Door::Path(Way::Folder) { parts.make_folder(action).await } else { Ok(()) };
                 let loaded = match &action.locked {
                     Some(locked) => parts.load_locked(client, locked, *name, *file).await,
-                    None => node::load(&client, &parts.mount, *door, *name, revision, *file).await,
+                    None => node::load(&client, &parts.mount, None, *door, *name, revision, *file).await,
                 };
                 let loaded =
                     loaded.map_err(|error| folder.err().into_iter().fold(error, anyhow::Error::context));
@@ -281,6 +284,7 @@ impl SimSite {
                 self.node(Node::Replica).await?.running.store.compress(CompressOrder::Start)?;
                 sleep(Duration::from_secs(2)).await;
             }
+            Op::Directory(is_there) => self.accounts.set_away(!is_there),
             Op::Isolate | Op::Lock(_) => {}
             Op::Wait(seconds) => sleep(Duration::from_secs(*seconds)).await,
             _ if op.is_command() => return parts.command(action).await,
@@ -319,7 +323,19 @@ impl Site for SimSite {
 
     async fn crash(&self, node: Node) -> Result<()> {
         let at = self.machine_of(node);
+        self.world.wires.heal();
         self.restart(at..at + 1, Duration::ZERO, true).await
+    }
+
+    async fn cut_off(&self) -> Result<()> {
+        sleep(2 * node::HEAR_INTERVAL).await;
+        let machines = &self.world.machines;
+        machines.iter().for_each(|machine| machine.is_away(4 * RECOVERY));
+        self.world
+            .wires
+            .isolate(machines[self.machine_of(Node::Light)].id, machines.iter().map(|other| other.id));
+        self.node(Node::Light).await?.running.files.outage().await;
+        Ok(())
     }
 
     async fn kill_gateway(&self, which: usize) -> Result<()> {
@@ -354,7 +370,7 @@ impl Site for SimSite {
     ) -> Result<Option<u8>> {
         let observer = &self.node(node).await?.observer;
         let client = Client { hub: &observer.hub, who, token: "", lock: None };
-        let Ok(read) = node::load(&client, &observer.mount, door, name, revision, file).await else {
+        let Ok(read) = node::load(&client, &observer.mount, None, door, name, revision, file).await else {
             return Ok(None);
         };
         let version =

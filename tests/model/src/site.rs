@@ -20,6 +20,9 @@ pub trait Site {
     /// Cuts the power of a node, and waits until the cluster works again.
     async fn crash(&self, node: Node) -> Result<()>;
 
+    /// The light member reaches nobody until it crashes. Returns when it has noticed that.
+    async fn cut_off(&self) -> Result<()>;
+
     /// Cuts the power of one of two gateways, which stays off for a while.
     async fn kill_gateway(&self, which: usize) -> Result<()>;
 

@@ -12,13 +12,16 @@
 //! locks      what a job with a lock file gets
 //! links      what a name means that the Hub has redirected
 //! report     what a success may say
+//! attempt    what a failure can leave behind
 //! effect     what a success changes
+//! squash     what a squash removes, and what may stop it
 //! restore    what comes back from the trash
 //! compare    what the cache may look like afterwards
 //! readers    who may read it then
 //! upstream   the other Hub
 //! ```
 
+mod attempt;
 mod bans;
 mod compare;
 mod effect;
@@ -32,6 +35,7 @@ mod readers;
 mod report;
 mod restore;
 mod room;
+mod squash;
 pub mod upstream;
 mod verdict;
 
@@ -133,6 +137,9 @@ pub struct Model {
     pub now: Duration,
     /// When a node last came back from a crash.
     restarted: Duration,
+    /// Whether the directory service is away, and whether it ever was.
+    lacks_directory: bool,
+    has_lacked_directory: bool,
 }
 
 /// One without commits does not exist, but can have readers.
@@ -157,7 +164,9 @@ pub struct Repo {
     is_established: bool,
     /// Content that this step has removed.
     dropped: BTreeSet<(File, u8)>,
-    /// The part of it that must be in the trash.
+    /// The commits that a squash has removed in this step. No gateway may have brought them back yet.
+    squashed_away: BTreeSet<String>,
+    /// The part of the dropped content that must be in the trash.
     trashed: BTreeSet<(File, u8)>,
     /// Content that was lost here, and that nothing has removed or evicted since.
     lost: BTreeSet<(File, u8)>,
@@ -180,6 +189,11 @@ pub struct Repo {
     was_opened: bool,
     /// When anybody last did something that may count as use.
     touched: Option<Duration>,
+    /// The same for each commit that was meant. `None` may have been any.
+    uses: BTreeMap<Option<String>, Duration>,
+    /// The content that a reader cannot open until the Hub has admitted them again, and all that each could ever open.
+    pub withheld: BTreeSet<(Who, (File, u8))>,
+    shown: BTreeSet<(Who, (File, u8))>,
     /// When a commit or a file was last seen to arrive.
     grown: Option<Duration>,
 }
@@ -313,8 +327,12 @@ impl Readers {
             guests.retain(|guest| *guest != user);
             guests.extend(adds.then_some(user));
         }
-        if let (Self::Gate(gate), false) = (self, adds) {
-            gate.requests.entry(user).and_modify(|is_accepted| *is_accepted = Some(false));
+        match (self, adds) {
+            (Self::Gate(gate), false) => {
+                gate.requests.entry(user).and_modify(|is_accepted| *is_accepted = Some(false));
+            }
+            (Self::Admitted(users), false) => drop(users.remove(&user)),
+            _ => {}
         }
     }
 }
@@ -354,10 +372,11 @@ impl Repo {
             || revision.strip_prefix(TAGS).is_some_and(|name| !self.tags.contains_key(name))
     }
 
-    /// Owners who close a repository end these pins. The Hub never does.
-    fn end_pins_of_outsiders(&mut self) {
+    /// Owners who close a repository end these pins. The Hub never does, and a pin whose user is unknown may stay.
+    fn end_pins_of_outsiders(&mut self, knows_users: bool) {
         if !matches!(self.readers, Readers::Admitted(_)) {
-            self.pins.retain(|(owner, _)| self.readers.include(*owner));
+            let ended = Vec::from_iter(self.pins.extract_if(.., |(owner, _)| !self.readers.include(*owner)));
+            self.optional_pins.extend(ended.into_iter().filter(|_| !knows_users));
         }
     }
 
@@ -386,13 +405,6 @@ impl Repo {
 
     fn ids(&self, is_wanted: impl Fn(&String, &Commit) -> bool) -> BTreeSet<String> {
         self.commits.iter().filter(|(id, commit)| is_wanted(id, commit)).map(|(id, _)| id.clone()).collect()
-    }
-
-    /// What a squash removes: all uploads that no tag names, and that no other branch has in its history.
-    fn squashed(&self, branch: &str) -> BTreeSet<String> {
-        let others = self.branches.iter().filter(|(name, _)| *name != branch);
-        let kept = BTreeSet::from_iter(others.flat_map(|(_, id)| self.history(id)).chain(self.tags.values()));
-        self.ids(|id, commit| commit.source == Source::Upload && !kept.contains(id))
     }
 
     /// What the deletion of these weights rewrites: the commits that have them, and all after those.
@@ -473,12 +485,19 @@ impl Model {
         names.take(Name::ALL.len()).last().unwrap_or(name)
     }
 
-    /// Whether a job has had a file of this commit open for long enough to be noticed.
-    fn is_open(&self, name: Name, id: &str) -> bool {
+    /// The jobs that have had a file of this commit open for long enough to be noticed.
+    fn jobs_on<'a>(&'a self, name: Name, id: &'a str) -> impl Iterator<Item = &'a Job> {
         let is_noticed = |job: &&Job| {
             job.door != Door::Endpoint && job.since <= self.began && !LOST_WHILE_OPEN.applies_if(job.is_lost)
         };
-        self.jobs.values().filter(is_noticed).any(|job| job.name == name && job.commit.as_deref() == Some(id))
+        self.jobs
+            .values()
+            .filter(is_noticed)
+            .filter(move |job| job.name == name && job.commit.as_deref() == Some(id))
+    }
+
+    fn is_open(&self, name: Name, id: &str) -> bool {
+        self.jobs_on(name, id).next().is_some()
     }
 
     /// The rule that keeps a commit against eviction, pruning and the rewriting of history.

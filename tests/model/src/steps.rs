@@ -73,6 +73,8 @@ pub enum Op {
     Lock(Ref),
     /// A load by a job with the user's lock file.
     Locked(Rev, File, Door),
+    /// A load by a worker of that job. It has the path of the job's cache, and none of its other variables.
+    Worker(Rev, File),
     /// Keeps a file open, or receives it slowly, until this user's `Close`.
     Open(Rev, File, Door),
     Close,
@@ -110,6 +112,8 @@ pub enum Op {
     /// The repository and the file that the rules of the cluster deny.
     Deny(Option<Name>, Option<File>),
     Compress,
+    /// Whether the directory service answers. The nodes remember nothing of it.
+    Directory(bool),
     /// The weights of a revision cannot be read, and the cache tries to replace them.
     Lose(Rev),
     /// The disks with all that was lost are back.
@@ -129,6 +133,8 @@ pub enum Op {
     Kill(usize, u64),
     /// No gateway answers during the first so many milliseconds of the next step.
     Mute(u64),
+    /// The light member is cut off during the next step, if that is a load by path.
+    Cut,
 }
 
 impl Op {
@@ -143,10 +149,21 @@ impl Op {
     pub const fn is_setting(&self) -> bool {
         matches!(self, Self::Quota(_) | Self::Capacity(_) | Self::Policy(_) | Self::Deny(..) | Self::Isolate)
             || matches!(self, Self::Token(_) | Self::SiteToken(_) | Self::Limit(_) | Self::Spend | Self::Slow)
+            || matches!(self, Self::Directory(_))
     }
 
     pub const fn asks_hub(&self) -> bool {
         matches!(self, Self::Load(_, _, door) if door.is_online()) || matches!(self, Self::Lose(_))
+    }
+
+    /// Whether it can depend on what a user or a group is called.
+    pub const fn needs_names(&self) -> bool {
+        !self.is_setting()
+            && !matches!(
+                self,
+                Self::Load(..) | Self::Look(..) | Self::Open(..) | Self::Close | Self::Write(_)
+            )
+            && !matches!(self, Self::Withdraw | Self::Reinstate | Self::Unpin | Self::Wait(_))
     }
 
     pub const fn removes(&self) -> bool {
@@ -163,7 +180,7 @@ impl Op {
 
     /// Whether it only says how the next steps run.
     pub const fn is_modifier(&self) -> bool {
-        matches!(self, Self::Overlap(_) | Self::Crash(_) | Self::Kill(..) | Self::Mute(_))
+        matches!(self, Self::Overlap(_) | Self::Crash(_) | Self::Kill(..) | Self::Mute(_) | Self::Cut)
     }
 
     pub const fn is_upstream(&self) -> bool {

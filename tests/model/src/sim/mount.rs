@@ -282,11 +282,11 @@ impl Mounted for Mount {
         Ok(self.find(Who::Root, path).await?.mode)
     }
 
-    async fn readers(&self, path: &str) -> anyhow::Result<BTreeSet<Who>> {
+    async fn readers(&self, path: &str, is_directory: bool) -> anyhow::Result<BTreeSet<Who>> {
         let dir = self.find(Who::Root, path).await?;
         let mut readers = BTreeSet::new();
         for who in Who::ALL {
-            match self.permit(who, &dir, SEARCH).await {
+            match self.permit(who, &dir, if is_directory { SEARCH } else { READ }).await {
                 Err(e) if e.kind() == Kind::AccessDenied => {}
                 permitted => readers.extend([permitted.map(|()| who)?]),
             }

@@ -9,8 +9,10 @@ use crate::spec::{LockedLoad, RECHECK, Report};
 use crate::steps::{Door, File, LAB, Name, Way, Who};
 use anyhow::Result;
 use async_trait::async_trait;
+use hfcache_base::seam::views::{ASSETS, CacheView, LOCK_FILES, user_directory};
 use hfcache_base::seam::{Clock, ServiceId};
 use hfcache_base::{HandoverLog, InodeId, Kind};
+use hfcache_cache::AccountCertainty;
 use hfcache_cache::{
     AccessControl, AccountNames, CacheSpace, ClusterCache, SpaceHost, SpaceOptions, UsageRecord,
 };
@@ -28,6 +30,7 @@ use hfcache_sim::world::{Machine, Running};
 use http_body_util::BodyExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::runtime::Handle;
 
@@ -52,23 +55,48 @@ pub struct Observer {
     pub stored: Mount,
 }
 
-struct Accounts;
+/// How often a node listens for withdrawals.
+pub const HEAR_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The directory service.
+#[derive(Default)]
+pub struct Accounts {
+    is_away: AtomicBool,
+}
+
+impl Accounts {
+    pub fn set_away(&self, is_away: bool) {
+        self.is_away.store(is_away, Relaxed);
+    }
+
+    fn users(&self) -> impl Iterator<Item = Who> {
+        Who::ALL.into_iter().filter(|who| *who == Who::Root || !self.is_away.load(Relaxed))
+    }
+}
 
 impl AccountNames for Accounts {
     fn user_name(&self, uid: u32) -> Option<String> {
-        Who::ALL.into_iter().find(|who| who.uid() == uid).map(|who| who.login().to_owned())
+        self.users().find(|who| who.uid() == uid).map(|who| who.login().to_owned())
     }
 
     fn group(&self, name: &str) -> Option<u32> {
-        (name == "lab").then_some(LAB)
+        (name == "lab" && !self.is_away.load(Relaxed)).then_some(LAB)
     }
 
     fn groups(&self, uid: u32) -> Vec<u32> {
-        Who::ALL.into_iter().filter(|who| who.uid() == uid).flat_map(Who::groups).copied().collect()
+        self.users().filter(|who| who.uid() == uid).flat_map(Who::groups).copied().collect()
     }
 
     fn user(&self, name: &str) -> Option<u32> {
-        Who::ALL.into_iter().find(|who| who.login() == name).map(Who::uid)
+        self.users().find(|who| who.login() == name).map(Who::uid)
+    }
+
+    fn certainty(&self, uid: u32) -> AccountCertainty {
+        if self.user_name(uid).is_some() { AccountCertainty::Current } else { AccountCertainty::Unknown }
+    }
+
+    fn is_group_unknown(&self, _: &str) -> bool {
+        self.is_away.load(Relaxed)
     }
 }
 
@@ -129,7 +157,7 @@ fn mount(
         export: ExportOptions { root: InodeId::ROOT, ids: Ids::default() },
         published: Box::new(PublishedCache::new(hub.loader())),
         loads: access.clone(),
-        groups: Arc::new(|uid| Accounts.groups(uid)),
+        groups: Arc::new(|uid| Accounts::default().groups(uid)),
         job_of: hfcache_fuse::views::Job::Process,
         is_offline: |_| false,
         endpoint: None,
@@ -154,7 +182,8 @@ impl Observer {
         };
         let files = Files::new(options, running.meta.clone(), running.store.clone())?;
         let cache = ClusterCache::new(&files, InodeId::ROOT);
-        let options = || HubOptions { accounts: Arc::new(Accounts), ..HubOptions::new(clock.clone()) };
+        let options =
+            || HubOptions { accounts: Arc::new(Accounts::default()), ..HubOptions::new(clock.clone()) };
         Ok(Self {
             hub: Hub::new(&cache, options()),
             mount: mount(running, &files, &cache, Arc::default(), options())?.0,
@@ -164,11 +193,19 @@ impl Observer {
 }
 
 impl Parts {
-    pub fn start(machine: &Machine, running: Running, upstream: Option<&Arc<MockHub>>) -> Result<Arc<Self>> {
+    pub fn start(
+        machine: &Machine,
+        running: Running,
+        upstream: Option<&Arc<MockHub>>,
+        accounts: &Arc<Accounts>,
+    ) -> Result<Arc<Self>> {
         let Running { power, meta, net, files, store, .. } = running.clone();
         let clock: Arc<dyn Clock> =
             Arc::new(SimClock { machine: machine.clock.clone(), power: power.clone() });
         files.cache_immutable(InodeId::ROOT, hfcache_cache::is_immutable)?;
+        if machine.id.is_light() {
+            files.serve_in_outages(Box::new(|_, _, _| true), false);
+        }
         let processes = Arc::new(Processes::default());
         let others = OtherNodes {
             net: net.clone(),
@@ -178,7 +215,7 @@ impl Parts {
         };
         let cache = ClusterCache::with_programs(&files, InodeId::ROOT, Box::new(others));
         net.serve(ServiceId::Status, Arc::new(TellOpenFiles(cache.clone())));
-        let writer = Arc::new(ManagedWriter::new(&cache, Arc::new(Accounts)));
+        let writer = Arc::new(ManagedWriter::new(&cache, accounts.clone()));
         let gateways = Arc::new(GatewayClient::new(net.clone(), meta.clone(), clock.clone(), &cache));
         let host = Arc::new(Host { writer: writer.clone(), gateways: gateways.clone() });
         let options = SpaceOptions {
@@ -200,9 +237,9 @@ impl Parts {
             transport: Some(upstream.clone()),
             ..UpstreamOptions::default()
         });
-        net.serve(ServiceId::Hub, GatewayService::new(upstream, &cache, space.clone(), Arc::new(Accounts))?);
+        net.serve(ServiceId::Hub, GatewayService::new(upstream, &cache, space.clone(), accounts.clone())?);
         let options = HubOptions {
-            accounts: Arc::new(Accounts),
+            accounts: accounts.clone(),
             gateways: Some(gateways.clone()),
             space: Some(space.clone()),
             recheck: RECHECK,
@@ -235,9 +272,28 @@ impl Parts {
         file: File,
     ) -> Result<Report> {
         let lock: Arc<LockFile> = Arc::new(locked.lock.text().parse().map_err(anyhow::Error::msg)?);
-        self.access.remember(&lock);
-        let client = Client { lock: Some(&lock), ..client };
-        load(&client, &self.mount, locked.door, name, &locked.revision, file).await
+        let view = CacheView { owner: client.who.uid(), lock: Some(lock.id()) };
+        if locked.has_variable {
+            self.access.remember(&lock);
+        } else {
+            self.store_lock(client.who, &lock).await?;
+        }
+        let client = Client { lock: Some(&lock).filter(|_| locked.has_variable), ..client };
+        load(&client, &self.mount, Some(view), locked.door, name, &locked.revision, file).await
+    }
+
+    /// As the command that starts a job does it.
+    async fn store_lock(&self, who: Who, lock: &LockFile) -> Result<()> {
+        let mut path = ASSETS.to_owned();
+        for name in [&user_directory(who.uid()), LOCK_FILES] {
+            path = format!("{path}/{name}");
+            self.mount.make_dir(who, &path).await?;
+        }
+        let path = format!("{path}/{}", lock.id());
+        if self.mount.find(who, &path).await.is_ok_and(|stored| stored.size > 0) {
+            return Ok(());
+        }
+        Ok(self.mount.write(who, &path, lock.to_variable().as_bytes()).await?)
     }
 
     /// Like a worker of a node, it goes on after errors.
@@ -259,6 +315,7 @@ impl Parts {
         tokio::join!(
             self.repeat(UsageRecord::SORT_INTERVAL, || record.sort()),
             self.repeat(UsageRecord::SAVE_INTERVAL, save),
+            self.repeat(HEAR_INTERVAL, || self.access.hear_of_withdrawals()),
             self.gateways.clone().register(is_gateway),
             self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_uses()),
             self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_reservations()),
@@ -271,13 +328,17 @@ impl Parts {
 pub async fn load(
     client: &Client<'_>,
     mount: &Mount,
+    view: Option<CacheView>,
     door: Door,
     name: Name,
     revision: &str,
     file: File,
 ) -> Result<Report> {
     let who = client.who;
-    let repo = repo_path(who, door, name);
+    let repo = view.map_or_else(
+        || repo_path(who, door, name),
+        |view| format!("hub/{}/{}", view.name(), name.directory()),
+    );
     let mut commit = revision.to_owned();
     let mut is_behind = false;
     let token = who.is_logged_in().then(|| client.token.to_owned());

@@ -3,8 +3,8 @@
 use super::Promise::Ban;
 use super::judgement::Verdict;
 use super::limits::{RULES, WITHDRAWN};
-use super::{Action, Model, Pinned};
-use crate::steps::{CURATORS, File, Files, Name, Op, Way, Who};
+use super::{Action, Commit, Model, Pinned};
+use crate::steps::{Access, CURATORS, File, Files, Name, Op, Way, Who};
 use std::collections::{BTreeMap, BTreeSet};
 
 type Content = (File, u8);
@@ -27,6 +27,8 @@ struct Withdrawal {
     /// Those, and what a gateway may have learnt from the Hub.
     possible: BTreeSet<Content>,
     has_pinned: bool,
+    /// The other names that the Hub has certainly given the repository.
+    names: BTreeSet<Name>,
 }
 
 fn weights<'a>(commits: impl Iterator<Item = &'a Files>) -> BTreeSet<Content> {
@@ -44,6 +46,7 @@ impl Model {
     pub fn is_closed(&self, name: Name, content: Option<Content>) -> bool {
         let all = &self.bans.withdrawals;
         all.contains_key(&self.follow(name))
+            || all.values().any(|withdrawal| withdrawal.names.contains(&self.follow(name)))
             || all
                 .values()
                 .any(|withdrawal| content.is_some_and(|content| withdrawal.certain.contains(&content)))
@@ -158,8 +161,31 @@ impl Model {
         }
     }
 
-    /// `commits` were there when the action began.
-    pub(super) fn withdraw(&mut self, name: Name, commits: &BTreeSet<String>) {
+    /// The other cached names of a public repository that the Hub has renamed, if a gateway certainly finds them.
+    fn other_names(&self, name: Name) -> BTreeSet<Name> {
+        let present = |name: Name| self.upstream.now(name).redirect.unwrap_or(name);
+        let is_clear = |name: Name| {
+            let (repo, hub) = (self.repo(name), self.upstream.now(name));
+            self.is_shown_by_hub(name)
+                && self
+                    .upstream
+                    .lately(name, self.began)
+                    .all(|other| other == hub && hub.access == Access::Public)
+                && repo.moved_to.is_none()
+                && repo.commits.values().all(Commit::is_download)
+                && repo.commits.iter().any(|(id, commit)| commit.has_paths() && hub.files(id).is_some())
+        };
+        let is_same = |other: &Name| *other != name && present(*other) == present(name) && is_clear(*other);
+        Name::ALL.into_iter().filter(is_same).filter(|_| is_clear(name)).collect()
+    }
+
+    /// `commits` were there when the action began. `is_alone` if nothing else has happened meanwhile.
+    pub(super) fn withdraw(&mut self, name: Name, commits: &BTreeSet<String>, is_alone: bool) {
+        let others = if is_alone { self.other_names(name) } else { BTreeSet::new() };
+        for old in self.bans.withdrawals.values_mut() {
+            old.names.remove(&name);
+        }
+        self.doubt_evidence(name);
         let names = self.spellings(name);
         let published = names.iter().flat_map(|name| self.upstream.ever(*name)).flat_map(|hub| &hub.commits);
         let brought = self.bringers.keys().filter(|(to, file, _)| names.contains(to) && file.is_large());
@@ -170,6 +196,7 @@ impl Model {
         withdrawal.possible.extend(weights(repo.commits.values().map(|commit| &commit.files)));
         withdrawal.possible.extend(weights(published.map(|(_, files)| files)));
         withdrawal.possible.extend(brought.map(|(_, file, version)| (*file, *version)));
+        withdrawal.names.extend(others);
         withdrawal.has_pinned |= !repo.pins.contains(&EVIDENCE);
         // Without commits, it may or may not have a directory for the pin.
         let pins = if repo.commits.keys().any(|id| commits.contains(id)) {
@@ -184,6 +211,17 @@ impl Model {
     pub(super) fn reinstate(&mut self, name: Name) {
         if self.bans.withdrawals.remove(&name).is_some_and(|withdrawal| withdrawal.has_pinned) {
             self.repo_mut(name).pins.remove(&EVIDENCE);
+        }
+        self.doubt_evidence(name);
+    }
+
+    /// The other names of a repository are pinned and released with it.
+    fn doubt_evidence(&mut self, name: Name) {
+        if self.has_redirects() {
+            for other in self.spellings(name) {
+                self.repo_mut(other).pins.remove(&EVIDENCE);
+                self.repo_mut(other).optional_pins.insert(EVIDENCE);
+            }
         }
     }
 

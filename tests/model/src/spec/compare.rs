@@ -15,6 +15,8 @@ pub struct Listing {
     pub moved_to: Option<Name>,
     /// Who can get into its directory, if it has one.
     pub readers: Option<BTreeSet<Who>>,
+    /// The content that some of those cannot open.
+    pub withheld: BTreeSet<(Who, (File, u8))>,
     /// Whether it keeps other users out.
     pub is_closed: bool,
     pub commits: BTreeMap<String, Listed>,
@@ -170,6 +172,12 @@ impl Model {
 
     fn compare_commits(&mut self, name: Name, seen: &Listing) -> Result<(), Violation> {
         self.compare_departures(name, seen)?;
+        for id in std::mem::take(&mut self.repo_mut(name).squashed_away) {
+            let is_gone = !seen.commits.contains_key(&id) || self.repo(name).commits.contains_key(&id);
+            require(is_gone, Privacy, "a squash removes the earlier commits", || {
+                format!("{name:?} has {id}")
+            })?;
+        }
         for (id, found) in &seen.commits {
             let details = || format!("{name:?} has {id} with {found:?}");
             if !self.repo(name).commits.contains_key(id) {

@@ -1,13 +1,13 @@
 //! What an action changes. Where the promises leave a choice, there is one model for each.
 
 use super::limits::{
-    CHANGED_MEANWHILE, COPY_IS_USE, CRASHED_DELETE, CRASHED_MOVE, CRASHED_REMOVAL, FAILED_CREATE,
-    MOVED_TRASH, RESTART, UNPAID_REPAIR, XET_PARTS,
+    CHANGED_MEANWHILE, CRASHED_DELETE, CRASHED_MOVE, CRASHED_REMOVAL, FAILED_CREATE, MOVED_TRASH, RESTART,
+    XET_PARTS,
 };
 use super::upstream::HubRepo;
 use super::{
     Action, Commit, Gate, Job, Link, Model, Outcome, Pinned, Readers, Removal, Repo, Report, Source,
-    Violation, any_of, may_change, owners_of_gate, payer,
+    Violation, any_of, may_change, owners_of_gate,
 };
 use crate::steps::{Approval, BY_NAME, Door, File, Files, Name, Node, Op, Via, Way, Who, changed, room_for};
 use std::collections::BTreeSet;
@@ -22,6 +22,8 @@ pub enum Meanwhile<'a> {
     Crash,
     /// One of two gateways does.
     Kill,
+    /// The light member reaches nobody.
+    Cut,
 }
 
 /// Begins the name of a commit until a look at the cache tells its real one.
@@ -84,7 +86,7 @@ impl Model {
             return Ok([next].into_iter().chain(may_close.then_some(closed)).collect());
         };
         self.check_report(action, report)?;
-        let mut states = next.succeed(action, report);
+        let mut states = next.succeed(action, report, meanwhile == Meanwhile::Nothing);
         // An upload at the same time may bring the same content again.
         for repo in states.iter_mut().flat_map(|state| &mut state.repos) {
             repo.dropped.retain(|_| meanwhile == Meanwhile::Nothing);
@@ -134,8 +136,10 @@ impl Model {
         self.sending.values_mut().for_each(|(_, may_end)| *may_end = RESTART.applies());
         self.sending.retain(|_, (action, _)| action.node != node);
         self.sent_tokens.retain(|(_, other, _)| *other != node);
+        for job in self.jobs.clone().into_values() {
+            self.touch(job.name, job.commit);
+        }
         for job in self.jobs.values_mut() {
-            self.repos[job.name as usize].touched = Some(self.now);
             job.commit.take_if(|_| job.node == node || job.door == Door::Endpoint);
         }
         self.jobs.retain(|_, job| job.node != node);
@@ -146,94 +150,7 @@ impl Model {
         if matches!(action.op, Op::Create(_)) { action.name } else { self.follow(action.name) }
     }
 
-    /// What also a failure can leave behind.
-    fn attempt(&mut self, action: &Action) {
-        let Action { who, op, .. } = action;
-        let name = self.target(action);
-        let may_read_source = |source: &Name| self.repo(self.follow(*source)).readers.include(*who);
-        if matches!(op, Op::Commit(..) | Op::Send(_) | Op::Import(_) | Op::MoveIn(..))
-            || matches!(op, Op::CopyFrom(source) if may_read_source(source))
-        {
-            for (file, version) in &action.files {
-                // Not even a pin makes anybody pay for what root or a curator has brought.
-                let payer = payer(*who, name).unwrap_or(Who::Root);
-                self.bringers.entry((name, *file, *version)).or_default().insert(Some(payer));
-                self.uploaded.insert((name, *file, *version));
-            }
-        }
-        match op {
-            _ if self.may_download(action) => {
-                self.repo_mut(name).touched = Some(self.now);
-                self.repo_mut(name).was_vacant |= self.repo(name).commits.is_empty();
-                let is_open = self.repo(name).readers.include(*who);
-                for hub in
-                    self.upstream.lately(name, self.began).filter(|hub| is_open || hub.admits(Some(*who)))
-                {
-                    let payer = Some(*who).filter(|_| hub.is_private());
-                    for (file, version) in hub.commits.iter().flat_map(|(_, files)| files) {
-                        self.bringers.entry((name, *file, *version)).or_default().insert(payer);
-                    }
-                }
-            }
-            Op::CopyFrom(source) => self.repos[self.follow(*source) as usize].touched = Some(self.now),
-            Op::Commit(_, _, Via::Sent) => drop(self.sending.remove(who)),
-            Op::Restore(_) | Op::Recover => self.repo_mut(name).is_restored = true,
-            Op::Commit(_, _, Via::Lfs | Via::PullRequest) => {
-                let large = action.files.iter().filter(|(file, _)| file.is_large());
-                let large = large.map(|(file, version)| (*file, *version)).collect();
-                for other in Name::ALL.into_iter().filter(|other| *other != name) {
-                    let source = &mut self.repos[other as usize];
-                    if COPY_IS_USE
-                        .applies_if(source.readers.include(*who) && !source.contents().is_disjoint(&large))
-                    {
-                        source.touched = Some(self.now);
-                    }
-                }
-            }
-            _ => {}
-        }
-        match op {
-            Op::Load(..) | Op::Import(_) | Op::MoveIn(..) | Op::Lose(_) => self.upstream.asked.extend([name]),
-            Op::Move(to) | Op::Alias(to) => self.upstream.asked.extend([*to]),
-            _ => {}
-        }
-        if matches!(
-            op,
-            Op::Load(..)
-                | Op::Open(..)
-                | Op::Close
-                | Op::Write(_)
-                | Op::Import(_)
-                | Op::MoveIn(..)
-                | Op::Lose(_)
-                | Op::Restore(_)
-                | Op::Recover
-        ) {
-            self.repos[name as usize].touched = Some(self.now);
-        }
-        if let Op::Lose(_) = op {
-            for job in self.jobs.values_mut() {
-                job.is_lost |= action.files.get(&job.content.0) == Some(&job.content.1);
-            }
-            let is_over =
-                |who: &Who| self.quotas.get(who).is_some_and(|quota| self.paid.get(who) > Some(quota));
-            for ((_, file, version), payers) in &mut self.bringers {
-                if action.files.get(file) == Some(version)
-                    && UNPAID_REPAIR.applies_if(payers.iter().flatten().any(is_over))
-                {
-                    payers.insert(None);
-                }
-            }
-        }
-        if *op == Op::Close
-            && let Some(Job { commit: Some(id), door, .. }) = self.jobs.get(who).cloned()
-            && door != Door::Endpoint
-        {
-            self.mark_used(name, &id);
-        }
-    }
-
-    fn succeed(mut self, action: &Action, report: &Report) -> Vec<Self> {
+    fn succeed(mut self, action: &Action, report: &Report, is_alone: bool) -> Vec<Self> {
         let Action { who, op, revision, title, .. } = action;
         let name = self.target(action);
         let unknown = || format!("{UNKNOWN}{title}");
@@ -281,6 +198,9 @@ impl Model {
                 let squashed = repo.squashed(branch);
                 self.add(name, Some(branch), unknown(), self.upload(files, None, title));
                 self.remove(name, &squashed);
+                if is_alone {
+                    self.repo_mut(name).squashed_away = squashed;
+                }
             }
             Op::Purge(_) => self.purge(name, action.files.get(&File::Weights)),
             Op::Move(to) => self.rename(*who, name, *to),
@@ -362,6 +282,10 @@ impl Model {
             }
             Op::Hold(_) => drop(repo.pins.insert((*who, Pinned::Branch(revision.clone())))),
             Op::Share(user, adds) => repo.readers.share(*user, *adds),
+            Op::Directory(is_there) => {
+                self.lacks_directory = !is_there;
+                self.has_lacked_directory |= !is_there;
+            }
             Op::Unpin => repo.pins.retain(|(owner, _)| owner != who),
             Op::Alias(other) if !is_alias => {
                 (self.repo_mut(*other).moved_to, self.repo_mut(*other).link) = (Some(name), Link::Made);
@@ -424,7 +348,7 @@ impl Model {
             Op::Capacity(files) => self.capacity = files.map(room_for),
             Op::Policy(policy) => self.policy = *policy,
             Op::Deny(name, file) => self.deny(*name, *file),
-            Op::Withdraw => self.withdraw(name, &action.commits),
+            Op::Withdraw => self.withdraw(name, &action.commits, is_alone),
             Op::Reinstate => self.reinstate(name),
             Op::Lock(_) => self.lock(action),
             Op::Upgrade => {
@@ -442,7 +366,7 @@ impl Model {
         if let Some(last) = self.trash[name as usize].get_mut(removals) {
             last.taken.former_names = names;
         }
-        self.repos.iter_mut().for_each(Repo::end_pins_of_outsiders);
+        self.repos.iter_mut().for_each(|repo| repo.end_pins_of_outsiders(!self.has_lacked_directory));
         others.insert(0, self);
         others
     }
@@ -509,7 +433,7 @@ impl Model {
         self.add(name, None, id.to_owned(), commit);
     }
 
-    fn mark_used(&mut self, name: Name, id: &str) {
+    pub(super) fn mark_used(&mut self, name: Name, id: &str) {
         if let Some(commit) = self.repos[name as usize].commits.get_mut(id) {
             commit.used = Some(self.began);
         }

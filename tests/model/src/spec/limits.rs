@@ -46,8 +46,8 @@ limits! {
     RECHECKED "gateway.md" "A branch such as `main` is checked again when somebody uses it after `hub.recheck`."
     HUB_DECIDES "limits.md" "A download that the Hub restricts is only for users whom the Hub admits with a valid token."
     OTHER_READERS "gateway.md" "So if other users here can read it, you only get it back once the Hub has refused them, too."
-    STALE_READER "limits.md" "Whoever has lost access there, and has not used their token since, can also read the commits that arrive meanwhile."
-    OTHERS_HISTORY "gateway.md" "While the cluster has a commit that was never public, and that the Hub no longer offers, the repository stays closed to new readers."
+    NEW_PRIVATE "gateway.md" "Other readers get the new files of a private repository when they next load it by name, if the Hub still admits them."
+    OTHERS_HISTORY "gateway.md" "While the cluster has a private commit that the Hub no longer offers, the repository stays closed to new readers."
     FIRST_PRIVATE "limits.md" "When a private commit arrives in a download that was gated, or that an earlier release has closed, its other readers have to ask for it again."
     RESTORED_READERS "limits.md" "After a restore, so do those who were not admitted at the time of the removal."
     STAYS_OPEN "limits.md" "A repository that is open here because somebody has imported or opened it gets no files that the Hub restricts."
@@ -87,6 +87,7 @@ limits! {
     HOLD "users.md" "`hfcache pin --hold` also keeps the branch at its commit, for everybody."
 
     // Names and rights.
+    UNKNOWN_USER "users.md" "If it has not seen a user in that time, changes that need their name or their groups fail until the service is back."
     NOT_IN_VIEW "tools.md" "A model of which no weights are here is only in the views of those who have asked for one of its files."
     TEMPORARY_NAME "tools.md" "Only Python's `tempfile` may create a name of `tmp` and eight characters at the top"
     RESTRICTED_NAME "security.md" "So `hfcache rm` and eviction keep the empty directory, and the model is restricted again when it returns."

@@ -20,6 +20,8 @@ pub struct LockedLoad {
     /// What the program names. It knows nothing of the lock.
     pub revision: String,
     pub door: Door,
+    /// Whether the program has the variable with the lock file.
+    pub has_variable: bool,
 }
 
 impl Lock {
@@ -62,15 +64,17 @@ impl Model {
         let revision =
             if is_by_name { lock.commit("main").map(|_| "main".to_owned())? } else { action.revision };
         action.revision = lock.commit(&revision).unwrap_or(&revision).clone();
+        let has_variable = matches!(action.op, Op::Locked(..));
         action.op = Op::Load(rev, file, if is_by_name { Door::Mount } else { door });
         // Offline, a long name is only found if it is stored.
         let is_found = door != Door::View || !revision.starts_with(HEADS) && !revision.starts_with(TAGS);
-        action.locked = Some(LockedLoad { lock: lock.clone(), revision, door });
+        action.locked = Some(LockedLoad { lock: lock.clone(), revision, door, has_variable });
         is_found.then_some(action)
     }
 
     pub(super) fn judge_lock(&self, v: &mut Verdict, action: &Action) {
-        let (Some(LockedLoad { lock, revision, door }), Op::Load(_, file, _)) = (&action.locked, &action.op)
+        let (Some(LockedLoad { lock, revision, door, .. }), Op::Load(_, file, _)) =
+            (&action.locked, &action.op)
         else {
             return;
         };

@@ -5,8 +5,8 @@ use super::Promise::{Durability, Fairness, Integrity, Privacy};
 use super::effect::UNKNOWN;
 use super::judgement::Verdict;
 use super::limits::{
-    DAMAGED_TWICE, DENIED_FILE, HUB_DECIDES, NO_SOURCE, NOT_IN_VIEW, PATH_WITHOUT_TOKEN, RATE_LIMIT,
-    SHORT_OFFLINE, UPLOAD_HIDES,
+    DAMAGED_TWICE, DENIED_FILE, HUB_DECIDES, NEW_PRIVATE, NO_SOURCE, NOT_IN_VIEW, PATH_WITHOUT_TOKEN,
+    RATE_LIMIT, SHORT_OFFLINE, UPLOAD_HIDES,
 };
 use super::upstream::{HubRepo, MEMORY};
 use super::{Action, Commit, Meanwhile, Model, Readers, Repo, Report, Source, Violation, require};
@@ -23,13 +23,8 @@ impl Commit {
         !self.present.is_empty() || !self.absent.is_empty()
     }
 
-    /// Whether it is an evicted download that was never private. A gate on the Hub hides no names.
-    pub(super) fn is_only_names(&self) -> bool {
-        self.is_evicted && self.source == Source::Download
-    }
-
     /// The contents that it has paths for, whether their bytes are here or not.
-    fn named(&self) -> impl Iterator<Item = (File, u8)> {
+    pub(super) fn named(&self) -> impl Iterator<Item = (File, u8)> {
         self.files.iter().filter(|(file, _)| self.has_path(**file)).map(|(file, version)| (*file, *version))
     }
 
@@ -203,7 +198,8 @@ impl Model {
     ) {
         let name = self.target(action);
         v.may_fail |= self.may_be_kept_out(name, Some(file));
-        if self.is_elsewhere(action.who, content) {
+        let is_withheld = self.repos.iter().any(|repo| repo.withheld.contains(&(action.who, content)));
+        if self.is_elsewhere(action.who, content) && !NEW_PRIVATE.applies_if(is_withheld) {
             return;
         }
         let known = self.repo(name).ids(|_, commit| commit.named().any(|other| other == content));

@@ -105,6 +105,10 @@ impl Model {
                 action.revision = revision(rev)?;
                 return self.plan_locked(action, *rev, *file, *door);
             }
+            Op::Worker(rev, file) => {
+                action.revision = revision(rev)?;
+                return self.plan_locked(action, *rev, *file, Door::View);
+            }
             Op::Withdraw => action.commits = repo.ids(|_, _| true),
             Op::Load(_, _, Door::Path(Way::ByName)) => {}
             Op::Load(rev, _, Door::Path(_)) | Op::Look(rev, _) => {
@@ -235,7 +239,7 @@ impl Model {
             Op::Move(to) => repo.commits.is_empty() || !self.repo(*to).commits.is_empty(),
             Op::Delete | Op::Private(_) | Op::Gate(_) => repo.commits.is_empty(),
             Op::Restore(_) => self.restorable(action).is_none(),
-            Op::Share(..) => !matches!(repo.readers, Readers::Private(..) | Readers::Gate(_)),
+            Op::Share(..) => repo.readers == Readers::All,
             Op::Unpin => repo.pins.is_empty(),
             Op::Reinstate => !self.is_closed(name, None),
             _ => false,

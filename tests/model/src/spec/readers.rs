@@ -2,10 +2,11 @@
 //! a look, if they were allowed.
 
 use super::Promise::{Privacy, Use};
-use super::limits::{FIRST_PRIVATE, OTHER_READERS, RESTORED_READERS, RESTRICTED_NAME, STALE_READER};
+use super::judgement::Verdict;
+use super::limits::{FIRST_PRIVATE, NEW_PRIVATE, OTHER_READERS, RESTORED_READERS, RESTRICTED_NAME};
 use super::upstream::HubRepo;
-use super::{Commit, Listing, Model, Readers, Source, Violation, require};
-use crate::steps::{Access, Name, Who};
+use super::{Action, Commit, Listing, Model, Readers, Source, Violation, require};
+use crate::steps::{Access, Name, Op, Who};
 use std::collections::BTreeSet;
 
 impl Model {
@@ -47,6 +48,21 @@ impl Model {
     pub(super) fn may_be_admitted(&self, who: Who, name: Name) -> bool {
         let admits = |hub: &HubRepo| hub.admits(Some(who)) || hub.is_missing(who) && self.may_pay(who, name);
         self.upstream.lately(name, self.began).any(admits)
+    }
+
+    /// A reader only gets what a colleague has fetched from a private repository if the Hub confirms their access.
+    pub(super) fn judge_withheld(&self, v: &mut Verdict, action: &Action) {
+        let who = action.who;
+        let name =
+            if let Op::CopyFrom(source) = action.op { self.follow(source) } else { self.target(action) };
+        let is_confirmed = matches!(action.op, Op::Load(_, _, door) if door.way().is_none())
+            && self.upstream.knows(who, self.began)
+            && self
+                .upstream
+                .lately(name, self.began)
+                .all(|hub| hub.admits(Some(who)) && !hub.commits.is_empty());
+        let lacks_files = self.repo(name).withheld.iter().any(|(other, _)| *other == who);
+        v.may_fail_if(lacks_files && !is_confirmed, NEW_PRIVATE);
     }
 
     pub(super) fn compare_readers(&mut self, name: Name, seen: &Listing) -> Result<(), Violation> {
@@ -96,20 +112,27 @@ impl Model {
         require(is_right, Privacy, "exactly those can read who may", || {
             format!("{found:?} can read {name:?}, whose readers are {:?}", repo.readers)
         })?;
+        let may_withhold = (was_closed || closes) && self.upstream.ever(name).any(HubRepo::is_private);
+        require(seen.withheld.is_empty() || may_withhold, Privacy, "exactly those can read who may", || {
+            format!("{name:?} withholds {:?}", seen.withheld)
+        })?;
+        self.repo_mut(name).withheld.clone_from(&seen.withheld);
         self.compare_audiences(name, &found, was_closed || closes)?;
         if opens {
             self.publish(name);
         } else if was_closed || closes {
             self.repo_mut(name).readers = Readers::Admitted(found.clone());
         }
+        let knows_users = !self.has_lacked_directory;
         let repo = self.repo_mut(name);
         (repo.is_restored, repo.was_vacant) = (false, false);
         repo.was_deserted |= seen.is_closed && !repo.readers.has_user();
         repo.commits.values_mut().for_each(|commit| commit.is_arriving &= !commit.has_paths());
         repo.is_established = repo.commits.values().any(|commit| !commit.is_arriving);
-        let optional = std::mem::take(&mut repo.optional_pins);
-        repo.pins.extend(&optional & &seen.pins);
-        repo.end_pins_of_outsiders();
+        repo.pins.extend(&repo.optional_pins & &seen.pins);
+        repo.optional_pins.clear();
+        repo.end_pins_of_outsiders(knows_users);
+        repo.pins.extend(&std::mem::take(&mut repo.optional_pins) & &seen.pins);
         require(repo.pins == seen.pins, Use, "only its owner, or that of the repository, ends a pin", || {
             format!("{name:?} has {:?}, not {:?}", seen.pins, repo.pins)
         })
@@ -124,31 +147,40 @@ impl Model {
     ) -> Result<(), Violation> {
         let Self { repos, upstream, began, .. } = self;
         let repo = &mut repos[name as usize];
-        let admitted = if let Readers::Admitted(users) = &repo.readers { users.clone() } else { [].into() };
+        let (withheld, shown) = (&repo.withheld, &mut repo.shown);
         for (id, commit) in &mut repo.commits {
             let offers = |hub: &HubRepo, who| hub.admits(Some(who)) && hub.files(id).is_some();
             let is_private = upstream.ever(name).all(|hub| hub.files(id).is_none() || hub.is_private());
             for who in Who::ALL {
-                // A licence that somebody has accepted gives them nothing private.
-                let is_stale = STALE_READER.applies_if(admitted.contains(&who))
-                    && upstream.ever(name).any(|hub| hub.admits(Some(who)) && hub.is_private() >= is_private);
                 // The Hub may have let them in just before somebody has brought this commit for all readers.
                 let was_just_brought = !commit.is_download() && commit.arrived >= *began;
                 if who == Who::Root
-                    || commit.is_only_names()
-                        && upstream
-                            .lately(name, *began)
-                            .any(|hub| hub.access != Access::Public && hub.admits(Some(who)))
+                    // A gate is no secret.
+                    || commit.is_download() && !is_private
                     || was_just_brought && upstream.lately(name, *began).any(|hub| hub.admits(Some(who)))
                     || upstream.lately(name, *began).any(|hub| offers(hub, who))
-                    || commit.is_arriving && (is_stale || upstream.ever(name).any(|hub| offers(hub, who)))
+                    || commit.is_arriving && upstream.ever(name).any(|hub| offers(hub, who))
                 {
                     commit.meant_for.insert(who);
                 }
             }
+            let contents = |who: &Who| {
+                Vec::from_iter(commit.files.iter().map(|(file, version)| (*who, (*file, *version))))
+            };
+            shown.extend(commit.meant_for.iter().flat_map(contents));
+        }
+        for (id, commit) in &mut repo.commits {
             if !commit.has_paths() && commit.is_arriving {
                 continue;
             }
+            // Who only gets files that they had before learns nothing.
+            let learns = |who: &Who| {
+                let mut contents = commit.named().map(|content| (*who, content));
+                !hub_decides
+                    || commit.meant_for.contains(who)
+                    || contents.any(|content| !withheld.contains(&content) && !shown.contains(&content))
+            };
+            let found = BTreeSet::from_iter(found.iter().copied().filter(learns));
             // A name that is private stays so for whatever arrives.
             if hub_decides || commit.is_arriving && !repo.readers.is_private() {
                 let stranger = found.difference(&commit.meant_for).next();
@@ -159,7 +191,7 @@ impl Model {
                     || format!("{stranger:?} can read {id} of {name:?}"),
                 )?;
             }
-            commit.meant_for.extend(found);
+            commit.meant_for.extend(&found);
             if commit.is_download() && (hub_decides || commit.is_arriving && repo.readers == Readers::All) {
                 commit.known_for.extend(found);
             }

@@ -189,7 +189,7 @@ impl Model {
         let (others, is_other_used) = match meanwhile {
             Meanwhile::Nothing => (0, false),
             Meanwhile::Step(other) => (self.growth(other), self.target(other) != name),
-            Meanwhile::Crash | Meanwhile::Kill => (self.growth(action), false),
+            Meanwhile::Crash | Meanwhile::Kill | Meanwhile::Cut => (self.growth(action), false),
         };
         let needed = self.growth(action) + others + reserved.map(|(_, files, _)| files).sum::<u64>();
         // What does not fit is passed on.

@@ -47,6 +47,7 @@ impl Model {
         }
         match meanwhile {
             Meanwhile::Crash => v.may_fail |= RESTART.applies() || NO_MAJORITY.applies(),
+            Meanwhile::Cut => v.may_fail |= NO_MAJORITY.applies(),
             Meanwhile::Step(other) if matches!(other.op, Op::Lose(_)) => {
                 let lost = self.during_loss(other);
                 v.may_fail |= lost.verdict(&lost.as_fetched(action)).may_fail;
@@ -103,6 +104,8 @@ impl Model {
         let mut v = Verdict::default();
         self.judge_bans(&mut v, action);
         self.judge_lock(&mut v, action);
+        self.judge_withheld(&mut v, action);
+        v.may_fail_if(self.lacks_directory && op.needs_names(), UNKNOWN_USER);
         match op {
             Op::Withdraw | Op::Reinstate | Op::Lock(_) => return v,
             Op::Load(_, file, Door::Path(way)) => self.judge_path(&mut v, action, *file, *way),
@@ -310,7 +313,7 @@ impl Model {
             }
             Op::Squash(_) => {
                 moves_branch(v, repo.is_held(branch));
-                cleans(v, &repo.squashed(branch));
+                self.judge_squash(v, name, branch);
             }
             Op::Purge(_) => {
                 let rewritten = repo.rewritten(action.files.get(&File::Weights));
@@ -368,7 +371,10 @@ impl Model {
             }
             Op::Share(..) => {
                 v.never_if(!can_read, Privacy, "only readers decide who may read");
-                v.is_pointless_if(!matches!(repo.readers, Readers::Private(..) | Readers::Gate(_)));
+                let expels = hub_decides && *who == Who::Root && matches!(op, Op::Share(_, false));
+                v.is_pointless_if(
+                    !expels && !matches!(repo.readers, Readers::Private(..) | Readers::Gate(_)),
+                );
             }
             Op::ListRequests => v.is_pointless_if(!matches!(repo.readers, Readers::Gate(_))),
             Op::Restore(_) => {
@@ -467,7 +473,7 @@ impl Model {
         v.may_fail_if((closes || !can_read) && is_unwelcome, HUB_DECIDES);
         let is_for_them = |(id, commit): (&String, &Commit)| {
             commit.known_for.contains(&who)
-                || commit.is_only_names() && hubs().all(|hub| hub.access != Access::Public)
+                || commit.source == Source::Download
                 || commit.is_download() && hubs().all(|hub| hub.files(id).is_some())
         };
         v.may_fail_if(!can_read && !repo.commits.iter().all(is_for_them), OTHERS_HISTORY);
@@ -480,7 +486,7 @@ impl Model {
     }
 
     /// Whether a gateway certainly finds a repository there.
-    fn is_shown_by_hub(&self, name: Name) -> bool {
+    pub(super) fn is_shown_by_hub(&self, name: Name) -> bool {
         let upstream = &self.upstream;
         !upstream.is_out_of_reach
             && !self.may_be_kept_out(name, None)

@@ -84,14 +84,14 @@ fn access_follows_the_hub_in_both_directions() {
 }
 
 #[test]
-fn what_was_never_published_keeps_a_repository_closed() {
-    for access in [Hidden(Alice, Alice), Gated(Alice, Alice)] {
+fn only_a_private_history_keeps_a_repository_closed() {
+    for (access, opens) in [(Hidden(Alice, Alice), false), (Gated(Alice, Alice), true)] {
         let restricted = [publish(0), hub(Allow(access)), load(Alice)];
         let squashed = [publish(1), hub(Forget(1)), hub(Allow(Public)), hub(Wait(16))];
         let removed = [Step(Root, Replica, OrgM, Remove(Some(Back(1)))), hub(Wait(16)), load(Bob)];
         loads(
             &[&restricted[..], &squashed, &[load(Bob), load(Alice)], &removed].concat(),
-            &[true, false, true, true],
+            &[true, opens, true, true],
         );
     }
 }

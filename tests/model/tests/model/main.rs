@@ -1,5 +1,6 @@
 //! The managed cache keeps the promises of its model.
 
+mod access;
 mod bans;
 mod crashes;
 mod gateways;
