@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, bail};
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::views::{ASSETS, CacheView, LOCK_FILES, user_directory};
+use hfcache_layout::RepoId;
 use hfcache_layout::{LockFile, RepoAt};
 use hfcache_node::units::{bytes, earlier, parse_span};
 use jiff::civil::{DateTime, Time};
@@ -128,7 +129,15 @@ pub fn inherited_lock() -> Option<LockFile> {
 
 /// What a name means under the inherited lock file.
 pub fn locked(name: &RepoAt) -> RepoAt {
-    let commit = inherited_lock().and_then(|lock| lock.commit_of(name));
+    // Aliases and old names are links in the directory above the job's view.
+    let stored = |id: &RepoId| {
+        let view = PathBuf::from(std::env::var_os("HF_HUB_CACHE")?);
+        view.parent()?.join(id.directory()).canonicalize().ok()
+    };
+    let commit = inherited_lock().and_then(|lock| {
+        let own = stored(&name.id);
+        lock.commit_of(name, |other| own.is_some() && stored(other) == own)
+    });
     RepoAt { id: name.id.clone(), revision: commit.or_else(|| name.revision.clone()) }
 }
 

@@ -206,6 +206,13 @@ impl Accounts {
         }
         let (certainty, age) = match (self.getent.ask(database, key), self.remembered(&question)) {
             (Ok(Some(line)), _) => {
+                // Whoever has asked for an ID may later need the name, and the other way round.
+                for other in [0, 2]
+                    .into_iter()
+                    .filter_map(|number| field(&line, number).filter(|_| database != "initgroups"))
+                {
+                    self.remember(&format!("{database} {other}"), line.clone());
+                }
                 self.remember(&question, line);
                 (AccountCertainty::Current, ANSWER_AGE_MAX)
             }
@@ -246,6 +253,10 @@ impl Accounts {
 
     pub fn certainty(&self, uid: u32) -> AccountCertainty {
         self.listed_groups(uid).1
+    }
+
+    pub fn is_group_unknown(&self, name: &str) -> bool {
+        self.ask("group", name).1 == AccountCertainty::Unknown
     }
 
     fn listed_groups(&self, uid: u32) -> (Option<Vec<u32>>, AccountCertainty) {

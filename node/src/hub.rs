@@ -219,6 +219,10 @@ impl AccountNames for Names {
     fn certainty(&self, uid: u32) -> AccountCertainty {
         self.0.users.to_local(uid).map_or(AccountCertainty::Unlisted, |uid| ACCOUNTS.certainty(uid))
     }
+
+    fn is_group_unknown(&self, name: &str) -> bool {
+        ACCOUNTS.is_group_unknown(name)
+    }
 }
 
 /// A user of this machine as the cluster knows them, by the same rules as in the mount.

@@ -13,10 +13,10 @@ use hfcache_base::error::Context;
 use hfcache_base::meta::{FileKind, Timestamp};
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::cache::directory::found::{FoundCache, FoundRepo};
-use hfcache_cache::cache::directory::place::Place;
+use hfcache_cache::cache::directory::place::DiskPlace;
 use hfcache_cache::cache::directory::sync::{create_dirs, sync_dir};
 use hfcache_cache::cache::directory::{PlainCache, PlainRepo, wait};
-use hfcache_cache::cache::records::{Payers, Records};
+use hfcache_cache::cache::records::{Payers, RepoRecords};
 use hfcache_gateway::managed::backup::RepoNames;
 use hfcache_layout::paths::PINS;
 use hfcache_layout::pins::Pin;
@@ -83,7 +83,7 @@ struct Surveyed {
     found: FoundRepo,
     /// Commits whose content is left out.
     left_out: BTreeSet<String>,
-    records: Records,
+    records: RepoRecords,
 }
 
 fn changed() -> Error {
@@ -131,7 +131,7 @@ impl CacheBackup<'_> {
         manifest.settings = self.node.map(BackupNode::settings).transpose()?.unwrap_or_default();
         self.publish(dir, &manifest)?;
         let needed: HashSet<&str> = manifest.parts.iter().map(|part| part.name.as_str()).collect();
-        for name in Place::new(dir)?.names()? {
+        for name in DiskPlace::new(dir)?.names()? {
             if part_number(name.trim_end_matches(".incomplete")).is_some() && !needed.contains(name.as_str())
             {
                 remove(&dir.join(name))?;

@@ -11,7 +11,7 @@ use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::cache::directory::PlainCache;
 use hfcache_cache::cache::directory::import_session::ImportSession;
-use hfcache_cache::cache::directory::place::Place;
+use hfcache_cache::cache::directory::place::DiskPlace;
 use hfcache_layout::etag::ContentHash;
 use hfcache_layout::repo_id::RepoId;
 use std::collections::HashMap;
@@ -67,7 +67,7 @@ impl Contents<'_> {
         check_size(self.dir, part)?;
         if self.manifest.is_compressed() {
             let file =
-                Place::new(self.dir)?.join(&part.name).open().doing(|| format!("open {}", part.name))?;
+                DiskPlace::new(self.dir)?.join(&part.name).open().doing(|| format!("open {}", part.name))?;
             let index = CellIndex::read(&file, part_size(&part.entries));
             let advice = || format!("read {}; copy it again and repeat the import", part.name);
             self.indexes.insert(number, index.doing(advice)?);
@@ -136,7 +136,8 @@ impl Contents<'_> {
     ) -> Result<()> {
         if let Source::Cache(path) = &job.source {
             let name = self.cache.path().join(path).display().to_string();
-            let file = Place::new(self.cache.path())?.join(path).open().doing(|| format!("open {name}"))?;
+            let file =
+                DiskPlace::new(self.cache.path())?.join(path).open().doing(|| format!("open {name}"))?;
             return read_range(&file, &name, 0, job.info.size, take);
         }
         let pieces = &job.info.pieces;
@@ -162,7 +163,8 @@ impl Contents<'_> {
 
     /// Reads a piece with its header from the directory of the bundle.
     pub(crate) fn read_piece(&self, part: &BundlePart, piece: &Piece, take: Sink<'_>) -> Result<()> {
-        let file = Place::new(self.dir)?.join(&part.name).open().doing(|| format!("open {}", part.name))?;
+        let file =
+            DiskPlace::new(self.dir)?.join(&part.name).open().doing(|| format!("open {}", part.name))?;
         match self.indexes.get(&piece.part) {
             Some(index) => index.read_range(&file, piece.offset, BLOCK + piece.size, take),
             None if self.manifest.is_compressed() => {

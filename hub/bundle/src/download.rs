@@ -8,7 +8,7 @@ use hfcache_cache::cache::directory::hashing::{hash, read_small};
 use hfcache_cache::cache::directory::import_session::origin;
 use hfcache_cache::cache::directory::{PlainCache, PlainRepo};
 use hfcache_cache::cache::published_refs::PublishedRefs;
-use hfcache_cache::cache::records::{Claims, Records};
+use hfcache_cache::cache::records::{Claims, RepoRecords};
 use hfcache_cache::wanted::choice::FileChoice;
 use hfcache_gateway::gateway::error::{Cause, DownloadError};
 use hfcache_gateway::gateway::message::{UpstreamQuery, WantedFile};
@@ -16,7 +16,7 @@ use hfcache_gateway::gateway::pieces::{Pieces, Source};
 use hfcache_gateway::gateway::retry::{DOWNLOAD_TIMEOUT, Retried, Retry};
 use hfcache_gateway::gateway::upstream::repos::{Listing, named_in};
 use hfcache_gateway::gateway::upstream::{Upstream, UpstreamOptions};
-use hfcache_gateway::http::credentials::Token;
+use hfcache_gateway::http::credentials::HubToken;
 use hfcache_layout::origin::CommitSource;
 use hfcache_layout::paths::{BLOBS, INCOMPLETE, RepoLock};
 use hfcache_layout::repo_id::{RepoAt, RepoId, RepoKind, is_commit};
@@ -74,7 +74,7 @@ impl Remote {
 impl Downloader {
     /// The token in the options is the user's own.
     pub fn new(mut options: UpstreamOptions, cache: PlainCache, clock: &Arc<dyn Clock>) -> Result<Self> {
-        let token = options.token.take().as_deref().map(Token::of_any_form);
+        let token = options.token.take().as_deref().map(HubToken::of_any_form);
         Ok(Self { upstream: Arc::new(Upstream::new(&options, clock)?.for_user(None, token)), cache })
     }
 
@@ -145,7 +145,7 @@ impl Downloader {
             origin: origin(source),
             claims: Claims {
                 restriction: None,
-                records: Records { published_refs: remote.refs.clone(), ..Records::default() },
+                records: RepoRecords { published_refs: remote.refs.clone(), ..RepoRecords::default() },
             },
         };
         repo.repo.writer().add(&repo.repo.lock(RepoLock::Commit).await?, &addition).await?;

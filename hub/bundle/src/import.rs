@@ -19,7 +19,7 @@ use hfcache_cache::cache::directory::import_session::origin;
 use hfcache_cache::cache::directory::parallel::each_on;
 use hfcache_cache::cache::directory::sync::create_dirs;
 use hfcache_cache::cache::directory::{PlainCache, PlainRepo, wait};
-use hfcache_cache::cache::records::{Claims, Records};
+use hfcache_cache::cache::records::{Claims, RepoRecords};
 use hfcache_layout::origin::CommitSource;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::imported::{Author, Restriction};
@@ -253,8 +253,8 @@ impl<'a> BundleImport<'a> {
                 return Ok(());
             }
             if let Some(Claims { records, .. }) = self.sessions.claims.get_mut(id) {
-                let Records { payers, folders, .. } = std::mem::take(records);
-                *records = Records { payers, folders, ..Records::default() };
+                let RepoRecords { payers, folders, .. } = std::mem::take(records);
+                *records = RepoRecords { payers, folders, ..RepoRecords::default() };
             }
         }
         for bundled in &commits {

@@ -49,7 +49,7 @@ pub use verify::verify;
 
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
-use hfcache_cache::cache::directory::place::Place;
+use hfcache_cache::cache::directory::place::DiskPlace;
 use hfcache_layout::etag::hex;
 use hfcache_layout::origin::CommitSource;
 use hfcache_layout::rules::imported::Author;
@@ -83,7 +83,7 @@ pub struct Bundle {
 
 /// The content of a file, and who could have written it.
 fn read_file(path: &Path, max: u64) -> Result<(Vec<u8>, Author)> {
-    let file = Place::new(path.parent().unwrap_or(path))?.join(path.file_name().unwrap_or_default());
+    let file = DiskPlace::new(path.parent().unwrap_or(path))?.join(path.file_name().unwrap_or_default());
     let before = file.author()?;
     let content = file.read(max).map_err(|e| match e.kind() {
         ErrorKind::FileTooLarge => {

@@ -4,7 +4,7 @@
 use super::manifest::{BundledRecords, BundledRepo, Manifest};
 use super::scan::Scan;
 use hfcache_cache::cache::directory::found::FoundRepo;
-use hfcache_cache::cache::records::Records;
+use hfcache_cache::cache::records::RepoRecords;
 use hfcache_layout::repo_id::RepoId;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -24,7 +24,7 @@ fn listed_size(commit: &BundledRepo) -> u64 {
 
 impl Scan {
     /// Adds all commits of a repository. Those that are `left_out` may have no content.
-    pub(crate) fn add_all(&mut self, repo: &FoundRepo, left_out: &BTreeSet<String>, records: Records) {
+    pub(crate) fn add_all(&mut self, repo: &FoundRepo, left_out: &BTreeSet<String>, records: RepoRecords) {
         self.left_out.extend(left_out.iter().map(|commit| (repo.id.clone(), commit.clone())));
         for commit in &repo.commits {
             if commit.tree.is_none() && commit.files.is_empty() && commit.left_out.is_empty() {

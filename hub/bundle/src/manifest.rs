@@ -6,7 +6,7 @@ use super::part::{BLOCK, PartEntry, entry_name, parse_entry_name, part_name, par
 use super::seal;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{Error, Kind, Result};
-use hfcache_cache::cache::records::{Payers, Records};
+use hfcache_cache::cache::records::{Payers, RepoRecords};
 use hfcache_layout::branch::BY_NAME;
 use hfcache_layout::etag::{ContentHash, HashKind, is_git_id};
 use hfcache_layout::managed::SiteRules;
@@ -78,7 +78,7 @@ impl Bans {
 pub struct BundledRecords {
     kind: RepoKind,
     name: String,
-    pub(crate) records: Records,
+    pub(crate) records: RepoRecords,
 }
 
 /// A repository at one commit.
@@ -217,7 +217,7 @@ fn repo_id(kind: RepoKind, name: &str) -> Result<RepoId> {
 }
 
 impl BundledRecords {
-    pub(crate) fn new(id: &RepoId, records: Records) -> Self {
+    pub(crate) fn new(id: &RepoId, records: RepoRecords) -> Self {
         Self { kind: id.kind, name: id.name.clone(), records }
     }
 

@@ -4,10 +4,10 @@ use super::manifest::{BundledFile, BundledRecords, BundledRepo, Manifest};
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::cache::directory::PlainCache;
-use hfcache_cache::cache::directory::found::{Content, FoundCache, FoundCommit, FoundRepo};
+use hfcache_cache::cache::directory::found::{FoundCache, FoundCommit, FoundContent, FoundRepo};
 use hfcache_cache::cache::directory::hashing::{guess, hash, require_inside, true_kind};
-use hfcache_cache::cache::directory::place::Place;
-use hfcache_cache::cache::records::{Records, bringer};
+use hfcache_cache::cache::directory::place::DiskPlace;
+use hfcache_cache::cache::records::{RepoRecords, bringer};
 use hfcache_layout::card;
 use hfcache_layout::etag::ContentHash;
 use hfcache_layout::repo_id::{RepoAt, RepoId};
@@ -27,7 +27,7 @@ const NAMES_MAX: usize = 5;
 pub(crate) struct Source {
     pub(crate) hash: ContentHash,
     pub(crate) size: u64,
-    pub(crate) place: Place,
+    pub(crate) place: DiskPlace,
     pub(crate) repo: RepoId,
     /// For errors: a file with this content.
     pub(crate) file: String,
@@ -144,7 +144,7 @@ fn license(text: &str) -> Option<String> {
 }
 
 /// A file that is in no list.
-fn described(repo: &FoundRepo, path: &str, content: &Content) -> Result<RepoFile> {
+fn described(repo: &FoundRepo, path: &str, content: &FoundContent) -> Result<RepoFile> {
     let etag = match &content.etag {
         Some(etag) => etag.clone(),
         None => {
@@ -187,12 +187,12 @@ impl Scan {
                 scan.add(repo, found, partial).doing(|| repo.id.to_string())?;
             }
             let readers = repo.restriction.as_ref().map(|restriction| restriction.readers.clone());
-            let mut records = Records { readers, ..repo.records.clone() };
+            let mut records = RepoRecords { readers, ..repo.records.clone() };
             records.origins.retain(|commit, _| commits.contains(commit));
             if !records.origins.values().any(|origin| bringer(origin).is_some()) {
                 records.origins.clear();
             }
-            if !commits.is_empty() && records != Records::default() {
+            if !commits.is_empty() && records != RepoRecords::default() {
                 scan.records.push(BundledRecords::new(&repo.id, records));
             }
         }
@@ -227,7 +227,12 @@ impl Scan {
 
     /// Fails unless a file may be packed. Whoever can write to a repository could give any file the name of a
     /// private blob, and would get its content with the import.
-    fn admit(&mut self, repo: &RepoId, content: &Content, listed: Option<&RepoFile>) -> Result<(), String> {
+    fn admit(
+        &mut self,
+        repo: &RepoId,
+        content: &FoundContent,
+        listed: Option<&RepoFile>,
+    ) -> Result<(), String> {
         let Some(etag) = &content.etag else { return Ok(()) };
         if let Some(reason) = self.unreadable.get(&(repo.clone(), etag.clone())) {
             return Err(reason.clone());
@@ -332,7 +337,7 @@ impl Scan {
         Ok(())
     }
 
-    fn license(&mut self, card: &Content) -> Result<Option<String>> {
+    fn license(&mut self, card: &FoundContent) -> Result<Option<String>> {
         if let Some(known) = card.etag.as_ref().and_then(|etag| self.licenses.get(etag)) {
             return Ok(known.clone());
         }
@@ -349,7 +354,7 @@ impl Scan {
         &mut self,
         repo: &FoundRepo,
         file: RepoFile,
-        held: &mut BTreeMap<String, Content>,
+        held: &mut BTreeMap<String, FoundContent>,
     ) -> BundledFile {
         let content = held.remove(&file.path);
         let file = BundledFile::new(file, content.is_none());
@@ -370,7 +375,7 @@ impl Scan {
     }
 }
 
-fn read_start(file: &Content) -> Result<String> {
+fn read_start(file: &FoundContent) -> Result<String> {
     let mut text = Vec::new();
     file.place.open()?.take(CARD_MAX).read_to_end(&mut text)?;
     Ok(String::from_utf8_lossy(&text).into_owned())

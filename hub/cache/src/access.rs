@@ -21,8 +21,8 @@ pub mod programs;
 pub(crate) mod withdrawals;
 
 use crate::cache::cluster::Blob;
-use crate::cache::cluster::permits::{ReadPermit, StorePermit};
 use crate::cache::cluster::store::Store;
+use crate::permits::{ReadPermit, StorePermit};
 use door::Door;
 use hfcache_base::Result;
 use hfcache_layout::repo_id::RepoId;

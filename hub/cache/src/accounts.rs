@@ -42,6 +42,11 @@ pub trait AccountNames: Send + Sync {
     fn certainty(&self, _uid: u32) -> AccountCertainty {
         AccountCertainty::Current
     }
+
+    /// Whether the question for a group has failed, so that nobody knows if it exists.
+    fn is_group_unknown(&self, _name: &str) -> bool {
+        false
+    }
 }
 
 /// Knows nobody.
@@ -113,11 +118,22 @@ pub async fn certainty(accounts: &Arc<dyn AccountNames>, uid: u32) -> AccountCer
     compute(move || accounts.certainty(uid)).await.unwrap_or(AccountCertainty::Unknown)
 }
 
+/// Whether an outage may be the reason why a namespace was not found. Some services then answer that nothing exists,
+/// but they also miss the user who asks.
+pub async fn may_hide(accounts: &Arc<dyn AccountNames>, uid: u32, namespace: &str) -> bool {
+    let (accounts, name) = (Arc::clone(accounts), namespace.to_owned());
+    let is_away = move || {
+        matches!(accounts.certainty(uid), AccountCertainty::Remembered | AccountCertainty::Unknown)
+            || accounts.is_group_unknown(&name)
+    };
+    compute(is_away).await.unwrap_or(true)
+}
+
 /// For a request that depends on an answer which the directory service cannot give now. Clients repeat it.
 pub fn no_answer() -> Error {
     Error::new(
         Kind::Changed,
-        "the directory service does not answer, so your name and groups are uncertain; try again later",
+        "the directory service does not answer, so names and groups are uncertain; try again later",
     )
 }
 

@@ -9,6 +9,7 @@
 //! access            decides who gets which content, and what may enter
 //! usage             counts who has loaded what
 //! cache             reads and changes repositories
+//! permits           what `access` issues
 //! accounts  budget  threads
 //! ```
 
@@ -17,6 +18,7 @@ pub mod accounts;
 pub mod budget;
 pub mod cache;
 pub mod catalogue;
+pub mod permits;
 pub mod space;
 pub mod threads;
 pub mod usage;

@@ -48,7 +48,7 @@ use hfcache_cache::cache::io::random_suffix;
 use hfcache_cache::space::CacheSpace;
 use hfcache_cache::threads::parse_in_place;
 use hfcache_gateway::gateway::error::Cause;
-use hfcache_gateway::gateway::message::{RepoList, Requester};
+use hfcache_gateway::gateway::message::{HubRequester, RepoList};
 use hfcache_gateway::gateway::retry::DOWNLOAD_TIMEOUT;
 use hfcache_gateway::gateway::updates::Updates;
 use hfcache_gateway::gateway::{Asker, GatewayClient};
@@ -60,7 +60,7 @@ use hfcache_gateway::http::pages::{self, Pages};
 use hfcache_gateway::http::response::{
     ApiResult, BoxError, HubBody, TOTAL_COUNT, json_response, refused, text, value, warn,
 };
-use hfcache_gateway::http::route::{Query, Route};
+use hfcache_gateway::http::route::{HubRoute, UrlQuery};
 use hfcache_gateway::http::{audit, describe, limits, refusal, signed_url};
 use hfcache_gateway::load::FileLoader;
 use hfcache_layout::card::{self, CardFault};
@@ -301,7 +301,7 @@ impl Hub {
                     .await?;
             return push.answer(route, sent).await;
         }
-        let Some(mut route) = Route::find(&head.method, head.uri.path()) else {
+        let Some(mut route) = HubRoute::find(&head.method, head.uri.path()) else {
             let page = match &self.options.pages {
                 Some(pages) => pages::respond(pages.as_ref(), user, head).await,
                 None => None,
@@ -312,18 +312,18 @@ impl Hub {
             };
         };
         let query = match route {
-            Route::PathsInfo { .. } => read_form(head, sent).await?,
-            _ => Query::parse(head.uri.query().unwrap_or_default().as_bytes()),
+            HubRoute::PathsInfo { .. } => read_form(head, sent).await?,
+            _ => UrlQuery::parse(head.uri.query().unwrap_or_default().as_bytes()),
         };
         let locked = Box::pin(self.revisions.admit(context, &mut route)).await?;
         let main = locked.as_ref().and_then(|lines| lines.commit(DEFAULT_BRANCH)).unwrap_or(DEFAULT_BRANCH);
         let answer = match route {
-            Route::File { repo, revision, path }
+            HubRoute::File { repo, revision, path }
                 if precedes_download(head) && Mounted::of(head).is_some() =>
             {
                 return self.mount_clients.head(context, repo, &revision, &path).await;
             }
-            Route::File { repo, revision, path } => {
+            HubRoute::File { repo, revision, path } => {
                 let (found, commit) = self.revisions.revision(context, repo.clone(), &revision).await?;
                 return match self.files.file(&found, &commit, &path, context).await {
                     // The upstream Hub has lost that commit, and the gateway has checked the branch again.
@@ -335,58 +335,58 @@ impl Hub {
                     sent => sent,
                 };
             }
-            Route::Raw { repo, revision, path } => {
+            HubRoute::Raw { repo, revision, path } => {
                 let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;
                 return Box::pin(self.files.raw(&repo, &commit, &path, context)).await;
             }
-            Route::LogIn(step) => {
+            HubRoute::LogIn(step) => {
                 let passed = Box::pin(self.upstream.log_in(context, step, sent)).await?;
                 return passed
                     .map(Ok)
                     .or_else(|| unsupported::explain(head))
                     .ok_or_else(ApiError::no_page)?;
             }
-            Route::OllamaManifest { repo, tag } => {
+            HubRoute::OllamaManifest { repo, tag } => {
                 let (repo, commit) = self.revisions.revision(context, repo, main).await?;
                 return self.ollama.manifest(&repo, &commit, &tag, context).await;
             }
-            Route::OllamaBlob { repo, name } => {
+            HubRoute::OllamaBlob { repo, name } => {
                 let (repo, commit) = self.revisions.revision(context, repo, main).await?;
                 return self.ollama.blob(&repo, &commit, &name, context).await;
             }
-            Route::Reserve { repo, revision } => {
+            HubRoute::Reserve { repo, revision } => {
                 let selected = sent.read_all(&BodyLimit::JSON).await?;
                 let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;
                 self.reserve(&repo, &commit, &selected).await.map(|()| json!({}))?
             }
-            Route::Pull { repo, revision, path } => {
+            HubRoute::Pull { repo, revision, path } => {
                 let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;
                 self.files.pull(&repo, &commit, &path, context).await?
             }
-            Route::Info { repo, revision } => {
+            HubRoute::Info { repo, revision } => {
                 return self
                     .descriptions
                     .info(context, repo, revision.as_deref().unwrap_or(DEFAULT_BRANCH), &query)
                     .await;
             }
-            Route::Tree { repo, revision, path } => {
+            HubRoute::Tree { repo, revision, path } => {
                 let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;
                 return self.descriptions.tree(context, &repo, &commit, &path, &query).await;
             }
-            Route::PathsInfo { repo, revision } => {
+            HubRoute::PathsInfo { repo, revision } => {
                 Box::pin(self.mount_clients.before_paths_info(context, &repo, &revision, &query)).await?;
                 let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;
                 self.descriptions.paths_info(context, &repo, &commit, &query).await?
             }
-            Route::Refs { repo } => match &locked {
+            HubRoute::Refs { repo } => match &locked {
                 Some(lines) => {
                     let lists = describe::refs(&lines.refs(), query.is_set("include_prs"));
                     self.revisions.count_refs(context, &repo, &lists).await.map(|()| lists)?
                 }
                 None => return self.descriptions.refs(context, repo, query.is_set("include_prs")).await,
             },
-            Route::Organization(name) => self.upstream.organization(context, name).await,
-            Route::Commits { repo, revision } => {
+            HubRoute::Organization(name) => self.upstream.organization(context, name).await,
+            HubRoute::Commits { repo, revision } => {
                 let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;
                 match self
                     .descriptions
@@ -404,7 +404,7 @@ impl Hub {
                     }
                 }
             }
-            Route::PullRequests { repo } => {
+            HubRoute::PullRequests { repo } => {
                 let repo = self.revisions.repo(context, repo).await?;
                 match self.descriptions.upstream_page(context, &repo, RepoList::Discussions).await? {
                     Some(page) => return Ok(page),
@@ -414,25 +414,25 @@ impl Hub {
                     }
                 }
             }
-            Route::PullRequest { repo, number } => {
+            HubRoute::PullRequest { repo, number } => {
                 history::pull_request(&self.revisions.repo(context, repo).await?, number).await?
             }
-            Route::AuthCheck { repo } => self.revisions.repo(context, repo).await.map(|_| json!({}))?,
-            Route::LargeFiles { repo } => {
+            HubRoute::AuthCheck { repo } => self.revisions.repo(context, repo).await.map(|_| json!({}))?,
+            HubRoute::LargeFiles { repo } => {
                 return Ok(self.files.large_files(&self.revisions.repo(context, repo).await?, head));
             }
-            Route::LargePart { pass, part } => {
+            HubRoute::LargePart { pass, part } => {
                 return self
                     .files
                     .large_part(&self.revisions.repo(context, pass.repo).await?, &part, context)
                     .await;
             }
-            Route::List(kind) => return self.descriptions.search(context, kind, &query).await,
-            Route::WhoAmI if !head.headers.contains_key(AUTHORIZATION) => {
+            HubRoute::List(kind) => return self.descriptions.search(context, kind, &query).await,
+            HubRoute::WhoAmI if !head.headers.contains_key(AUTHORIZATION) => {
                 return Err(ApiError::new(StatusCode::UNAUTHORIZED, "the request has no token"));
             }
             // Any token will do, because the name of a user here does not depend on it.
-            Route::WhoAmI => json!({
+            HubRoute::WhoAmI => json!({
                 "type": "user",
                 "id": "hfcache",
                 "name": self.user_name(user).await?,
@@ -440,9 +440,9 @@ impl Hub {
                 "orgs": [],
                 "auth": { "type": "access_token", "accessToken": { "displayName": "hfcache", "role": "write" } },
             }),
-            Route::Harnesses => json!({ "standardEnvVars": [], "harnesses": {} }),
-            Route::ValidateYaml => return Ok(check_card(read_form(head, sent).await)),
-            Route::Telemetry => json!({}),
+            HubRoute::Harnesses => json!({ "standardEnvVars": [], "harnesses": {} }),
+            HubRoute::ValidateYaml => return Ok(check_card(read_form(head, sent).await)),
+            HubRoute::Telemetry => json!({}),
         };
         Ok(json_response(StatusCode::OK, &answer))
     }
@@ -454,10 +454,10 @@ impl Hub {
 }
 
 fn asker(context: RequestContext<'_>) -> Asker {
-    Asker { requester: Requester::of(context.user), token: context.token() }
+    Asker { requester: HubRequester::of(context.user), token: context.token() }
 }
 
-fn check_card(form: Result<Query, ApiError>) -> Response<HubBody> {
+fn check_card(form: Result<UrlQuery, ApiError>) -> Response<HubBody> {
     let fault = match form {
         Ok(form) => parse_in_place(form.get("content").unwrap_or_default(), card::check),
         Err(error) => Some(CardFault::Warning(format!("the card was not checked: {}", error.message))),
@@ -480,11 +480,11 @@ fn precedes_download(head: &Parts) -> bool {
 }
 
 /// Reads a body with a form or JSON.
-async fn read_form(head: &Parts, sent: &mut Sent<'_>) -> Result<Query, ApiError> {
+async fn read_form(head: &Parts, sent: &mut Sent<'_>) -> Result<UrlQuery, ApiError> {
     let is_json = text(head, CONTENT_TYPE).is_some_and(|kind| kind.starts_with("application/json"));
     match sent.read_all(&BodyLimit::JSON).await {
-        Ok(body) if is_json => parse_in_place(body.as_slice(), Query::from_json),
-        Ok(body) => parse_in_place(body.as_slice(), Query::from_form),
+        Ok(body) if is_json => parse_in_place(body.as_slice(), UrlQuery::from_json),
+        Ok(body) => parse_in_place(body.as_slice(), UrlQuery::from_form),
         Err(error) => {
             sent.skip().await;
             Err(error)

@@ -14,14 +14,14 @@ use hfcache_gateway::gateway::message::{Reply, Request as Call};
 use hfcache_gateway::gateway::upstream::content::part_len;
 use hfcache_gateway::gateway::upstream::repos::{file_of, next_page};
 use hfcache_gateway::http::connection::Connection;
-use hfcache_gateway::http::content::{Part, part};
+use hfcache_gateway::http::content::{WantedPart, part};
 use hfcache_gateway::http::describe::{has_tags, is_found, wanted_tags};
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::json::parse_json;
 use hfcache_gateway::http::limits::check_size;
 use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{refused, text};
-use hfcache_gateway::http::route::{LargePart, Query, Route};
+use hfcache_gateway::http::route::{HubRoute, LargePart, UrlQuery};
 use hfcache_layout::card;
 use hfcache_layout::managed::ManagedSettings;
 use hfcache_layout::origin::Origin;
@@ -32,7 +32,7 @@ use hfcache_layout::tree::{
     RepoFile, Tree, directories_above, entries_at, lfs_pointer, parse_lfs_pointer, parse_tree, tree,
     tree_file,
 };
-use hfcache_layout::xet::plan::Plan;
+use hfcache_layout::xet::plan::XetPlan;
 use hfcache_layout::xet::{shard, xorb};
 use hyper::Request;
 use hyper::header::RANGE;
@@ -62,35 +62,35 @@ pub fn request(bytes: &[u8]) {
     let (head, ()) = request.into_parts();
     let _ = check_size(&head);
     let range = match part(text(&head, RANGE), SIZE) {
-        Part::Range(range) => range,
-        Part::Whole => 0..SIZE,
-        Part::Outside => SIZE..SIZE,
+        WantedPart::Range(range) => range,
+        WantedPart::Whole => 0..SIZE,
+        WantedPart::Outside => SIZE..SIZE,
     };
     assert!(range.start <= range.end && range.end <= SIZE, "{range:?}");
-    let query = Query::parse(head.uri.query().unwrap_or_default().as_bytes());
+    let query = UrlQuery::parse(head.uri.query().unwrap_or_default().as_bytes());
     assert!(page(vec![(); 50], &query, 20).0.len() <= 20);
-    match Route::find(&head.method, head.uri.path()) {
-        Some(Route::File { repo, path, .. } | Route::Pull { repo, path, .. }) => {
+    match HubRoute::find(&head.method, head.uri.path()) {
+        Some(HubRoute::File { repo, path, .. } | HubRoute::Pull { repo, path, .. }) => {
             assert!(split_path(&path).is_some(), "{path:?}");
             let _ = refused(ApiError::no_entry(&repo, &path), true);
         }
-        Some(Route::Tree { path, .. }) => {
+        Some(HubRoute::Tree { path, .. }) => {
             let files = [RepoFile::lfs_file("a/b/c".into(), "0".repeat(64), 5)];
             let _ = tree(&files, &path, query.is_set("recursive"));
             let _ = entries_at(&Tree::of(files.into()), query.all("paths"));
         }
-        Some(Route::List(kind)) => {
+        Some(HubRoute::List(kind)) => {
             let _ = RepoId::new(kind, "org/name").is_some_and(|repo| is_found(&repo, &query));
             let _ = has_tags(&Value::Null, &wanted_tags(&query));
         }
-        Some(Route::LargePart { part, .. }) => large_part(&part, &range),
+        Some(HubRoute::LargePart { part, .. }) => large_part(&part, &range),
         _ => {}
     }
     let _ = upload::Route::find(&head.method, head.uri.path());
 }
 
 fn large_part(part: &LargePart, range: &Range<u64>) {
-    let plan = Plan { sha256: "ab", size: SIZE };
+    let plan = XetPlan { sha256: "ab", size: SIZE };
     match part {
         LargePart::Plan(_) if !range.is_empty() => drop(plan.describe(range, |_| String::new())),
         LargePart::Xorb(_, xorb) => {
@@ -162,7 +162,7 @@ pub fn about(bytes: &[u8]) {
 /// The body of a question, as a form or as JSON, or a model card.
 pub fn form(bytes: &[u8]) {
     let tree = Tree::of(vec![RepoFile::lfs_file("a/b/c".into(), "0".repeat(64), 5)]);
-    for query in [Query::from_form(bytes), Query::from_json(bytes)].into_iter().flatten() {
+    for query in [UrlQuery::from_form(bytes), UrlQuery::from_json(bytes)].into_iter().flatten() {
         assert!(entries_at(&tree, query.all("paths")).len() <= bytes.len());
         let _ = card::parse(query.get("content").unwrap_or_default());
     }
@@ -198,7 +198,7 @@ pub fn xorb(bytes: &[u8]) {
     let whole = unpack(bytes.len().max(1));
     if let Some(((_, chunks), content)) = &whole {
         let stored = chunks.to_bytes();
-        assert_eq!(xorb::Chunks::parse(&stored).as_ref(), Some(chunks));
+        assert_eq!(xorb::XorbChunks::parse(&stored).as_ref(), Some(chunks));
         assert_eq!(chunks.range(&(0..stored.len() as u32 / 4 - 1)), Some(0..content.len() as u64));
     }
     assert_eq!(whole, unpack(11));
@@ -210,7 +210,7 @@ pub fn shard(bytes: &[u8]) {
         shard::parse(bytes).unwrap_or_default().into_iter().map(|file| file.parts.len()).sum::<usize>();
     assert!(parts <= bytes.len() / 48, "{parts} parts");
     // The list of chunks in a stored xorb.
-    if let Some(chunks) = xorb::Chunks::parse(bytes) {
+    if let Some(chunks) = xorb::XorbChunks::parse(bytes) {
         let range = chunks.range(&(1..3)).unwrap_or_default();
         assert!(range.start <= range.end, "{range:?}");
     }

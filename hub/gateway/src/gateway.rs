@@ -39,7 +39,7 @@ pub mod updates;
 pub mod upstream;
 pub(crate) mod visibility;
 
-use crate::http::credentials::{LoginStep, Token, TokenHash, UpstreamCredentials};
+use crate::http::credentials::{HubToken, LoginStep, TokenHash, UpstreamCredentials};
 use bytes::Bytes;
 use error::{Cause, DownloadError};
 use futures::FutureExt;
@@ -53,7 +53,7 @@ use hfcache_cache::threads::compute;
 use hfcache_layout::record::Offer;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::tree::{Tree, parse_tree};
-use message::{Reply, Request, Requester, UpstreamQuery, WantedFile};
+use message::{HubRequester, Reply, Request, UpstreamQuery, WantedFile};
 use parking_lot::Mutex;
 use retry::{Retried, Retry};
 use router::Router;
@@ -90,7 +90,7 @@ type Resolved = (MonotonicTime, Result<String, DownloadError>);
 /// The answer to a request for a part of a file.
 type Fetching = BoxFuture<'static, Result<Arrival, DownloadError>>;
 /// Who asks, and the encoded request.
-type FetchKey = (Requester, Vec<u8>);
+type FetchKey = (HubRequester, Vec<u8>);
 
 /// Asks the gateways of the cluster.
 pub struct GatewayClient {
@@ -110,9 +110,9 @@ pub struct GatewayClient {
 /// Somebody who asks the upstream Hub a question.
 #[derive(Clone)]
 pub struct Asker {
-    pub requester: Requester,
+    pub requester: HubRequester,
     /// The user's own token for the upstream Hub.
-    pub token: Option<Token>,
+    pub token: Option<HubToken>,
 }
 
 /// How to look up a revision.
@@ -127,10 +127,10 @@ pub struct Lookup {
 /// A file that somebody wants.
 #[derive(Clone)]
 pub struct FileRequest {
-    pub requester: Requester,
+    pub requester: HubRequester,
     pub file: WantedFile,
     /// The user's own token for the upstream Hub.
-    pub token: Option<Token>,
+    pub token: Option<HubToken>,
 }
 
 /// What a gateway says about a file.
@@ -207,7 +207,7 @@ impl GatewayClient {
 
     /// The token to send with a call about a repository that is in the cache. An older gateway would use it
     /// without asking whether the repository is still public.
-    pub fn token_for(&self, asker: &Asker, is_private: bool) -> Option<Token> {
+    pub fn token_for(&self, asker: &Asker, is_private: bool) -> Option<HubToken> {
         asker.token.clone().filter(|_| is_private || self.has(Feature::UserTokens))
     }
 
@@ -291,7 +291,7 @@ impl GatewayClient {
 
     async fn ask_commit(
         &self,
-        requester: Requester,
+        requester: HubRequester,
         repo: &RepoId,
         request: &Request,
     ) -> Result<String, DownloadError> {
@@ -328,7 +328,7 @@ impl GatewayClient {
         age_max: Duration,
     ) -> Result<Value, DownloadError> {
         let question = wire::encode(&Request::PassOn { query: query.clone(), token: None });
-        let key = (question.clone(), asker.token.as_ref().map(Token::hash));
+        let key = (question.clone(), asker.token.as_ref().map(HubToken::hash));
         let known =
             [&key, &(question, None)].into_iter().find_map(|key| self.passed.lock().get(key).cloned());
         if let Some((asked, answer)) = &known
@@ -362,9 +362,9 @@ impl GatewayClient {
     /// The upstream Hub's status and answer to a step of a login. `None` if the gateways are too old for that.
     pub async fn log_in(
         &self,
-        requester: Requester,
+        requester: HubRequester,
         step: LoginStep,
-        form: Token,
+        form: HubToken,
     ) -> Result<Option<(u16, Value)>, DownloadError> {
         if !self.has(if step == LoginStep::Revoke { Feature::Logouts } else { Feature::Logins }) {
             return Ok(None);
@@ -405,7 +405,7 @@ impl GatewayClient {
         } else {
             Request::Preview { repo: repo.directory(), revision: commit.to_owned(), token: None }
         };
-        let checked = self.ask_commit(Requester::default(), repo, &request).await;
+        let checked = self.ask_commit(HubRequester::default(), repo, &request).await;
         let offer = offer_in(&checked, commit);
         offer.ok_or_else(|| {
             Error::new(Kind::Unavailable, checked.map_or_else(|error| error.message, |_| String::new()))
@@ -490,7 +490,7 @@ impl GatewayClient {
 
     async fn ask_part(
         &self,
-        requester: Requester,
+        requester: HubRequester,
         etag: &str,
         request: &Request,
     ) -> Result<Arrival, DownloadError> {

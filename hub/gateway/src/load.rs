@@ -24,9 +24,9 @@ use hfcache_base::access::is_private;
 use hfcache_cache::access::door::Door;
 use hfcache_cache::accounts::AccountNames;
 use hfcache_cache::budget::Budgets;
-use hfcache_cache::cache::cluster::permits::ReadPermit;
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::cluster::{Blob, ExistingRepo};
+use hfcache_cache::permits::ReadPermit;
 use hfcache_cache::space::CacheSpace;
 use hfcache_cache::wanted::recorder::Recorder;
 use hfcache_layout::rules::entry::Forbidden;
@@ -51,7 +51,7 @@ pub struct FileLoader {
 }
 
 /// Where a file is.
-pub enum Located {
+pub enum FileLocation {
     Here(Blob, ReadPermit),
     Upstream(Relay),
 }
@@ -130,11 +130,11 @@ impl FileLoader {
         path: &str,
         asker: &Asker,
         retry: &mut Retry,
-    ) -> Result<Located, LoadError> {
+    ) -> Result<FileLocation, LoadError> {
         let note = || self.demands.runs.note(asker.requester.uid, &repo.id, commit, path);
         let relay = match self.locate(repo, commit, path, asker).await? {
-            Located::Upstream(relay) => relay,
-            here @ Located::Here(..) => {
+            FileLocation::Upstream(relay) => relay,
+            here @ FileLocation::Here(..) => {
                 self.demands.renew(&repo.id, commit, path);
                 note();
                 return Ok(here);
@@ -162,7 +162,7 @@ impl FileLoader {
         commit: &str,
         path: &str,
         asker: &Asker,
-    ) -> Result<Located, LoadError> {
+    ) -> Result<FileLocation, LoadError> {
         let door = &self.store.door().await?;
         door.require_open(&repo.id, &Value::Null)?;
         if let Some(here) = self.stored(door, repo, commit, path).await? {
@@ -187,7 +187,7 @@ impl FileLoader {
         }
         match self.gateways().await {
             Some(gateways) if !is_upload => {
-                Ok(Located::Upstream(self.relay(gateways, repo, commit, &file, asker, permit)))
+                Ok(FileLocation::Upstream(self.relay(gateways, repo, commit, &file, asker, permit)))
             }
             _ => Err(LoadError::NoSource { is_large: file.is_large() }),
         }
@@ -199,7 +199,7 @@ impl FileLoader {
         repo: &ExistingRepo,
         commit: &str,
         path: &str,
-    ) -> Result<Option<Located>, LoadError> {
+    ) -> Result<Option<FileLocation>, LoadError> {
         let Some(blob) = repo.file(commit, path).await? else { return Ok(None) };
         let permit = self.store.let_file_out(door, &repo.id, path, &blob).await??;
         if blob.attr.size > 0 {
@@ -207,7 +207,7 @@ impl FileLoader {
             let marked = self.store.absence().mark_stored(&repo.id, commit);
             let _may_fail = self.store.files.unless_outage(marked).await;
         }
-        Ok(Some(Located::Here(blob, permit)))
+        Ok(Some(FileLocation::Here(blob, permit)))
     }
 
     fn relay(

@@ -103,9 +103,9 @@ impl LockFile {
         &self.lines
     }
 
-    /// The commit that a name means, if a line has that very repository.
-    pub fn commit_of(&self, name: &RepoAt) -> Option<String> {
-        let lines = self.about(|id| id.is_spelled_like(&name.id));
+    /// The commit that a name means. `is_alias` tells the other names of its repository.
+    pub fn commit_of(&self, name: &RepoAt, is_alias: impl Fn(&RepoId) -> bool) -> Option<String> {
+        let lines = self.about(|id| id.is_spelled_like(&name.id) || is_alias(id));
         lines.commit(name.revision.as_deref().unwrap_or(MAIN)).map(str::to_owned)
     }
 

@@ -144,6 +144,11 @@ impl CommitRecord {
         self.origin.is_some() && (self.intake.unused_at == Some(self.used) || self.used == Timestamp(0))
     }
 
+    /// Whether pruning and squashes take it however new it is. A download has come because somebody wants it.
+    pub fn is_unclaimed(&self) -> bool {
+        self.is_unread() && !self.is_download()
+    }
+
     /// When it was made in a cluster, or else when it came into the cache.
     pub fn time(&self) -> Option<Timestamp> {
         self.list.as_ref().and_then(|list| list.date).or(self.origin.as_ref().map(Origin::timestamp))

@@ -31,7 +31,7 @@ const HUB_CRATES: [&str; 5] = ["endpoint", "bundle", "gateway", "cache", "layout
 const HUB_LAYERS: [(&str, &str); 3] = [
     ("endpoint", "fuzz server api upload"),
     ("gateway", "load ahead managed gateway http"),
-    ("cache", "catalogue wanted space access usage cache accounts budget threads"),
+    ("cache", "catalogue wanted space access usage cache permits accounts budget threads"),
 ];
 /// Names that public types of several crates share, and why.
 const SHARED_NAMES: [(&str, &str); 5] = [

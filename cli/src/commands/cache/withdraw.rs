@@ -81,6 +81,9 @@ fn describe(outcome: &WithdrawOutcome) -> String {
     if !outcome.other_names.is_empty() {
         lines.push(format!("The Hub has renamed it, so that includes {}.", list(&outcome.other_names)));
     }
+    if outcome.partial {
+        lines.push("The Hub does not answer, so its other names and weights may stay open. Repeat this when it is back.".into());
+    }
     if !outcome.cached {
         lines.push("It is not in the cache; check its name, unless you only want to keep it out.".into());
     }

@@ -1,7 +1,7 @@
 //! Decides by the withdrawals and the rules. Rules only decide what comes in, and a withdrawal also closes what is
 //! there. Pure.
 
-use crate::cache::cluster::permits::{ReadPermit, StorePermit};
+use crate::permits::{ReadPermit, StorePermit};
 use hfcache_layout::card;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::entry::{Forbidden, Rules};

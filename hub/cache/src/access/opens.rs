@@ -1,9 +1,9 @@
 //! Decides about each file that a program opens in the mount, and what the names of a view mean.
 
-use super::places::{Place, RepoContent, is_named, place_of};
+use super::places::{Place, RepoContent, place_of};
 use super::prepared::Prepared;
 use super::programs::{AccessControl, Loader};
-use crate::cache::cluster::entries::if_found;
+use crate::cache::cluster::entries::{if_found, is_named};
 use crate::cache::io::CacheIndex;
 use crate::usage::record::Use;
 use async_trait::async_trait;

@@ -2,7 +2,7 @@
 
 use super::prepared::{self, Prepared};
 use super::programs::Found;
-use crate::cache::cluster::entries::if_found;
+use crate::cache::cluster::entries::is_named;
 use crate::cache::cluster::index::repo_view::name_of;
 use hfcache_base::meta::Attr;
 use hfcache_base::seam::MetaView;
@@ -43,10 +43,6 @@ fn repo_in(
     }
     let id = RepoId::from_directory(name_of(view, dir)?.as_bytes());
     Ok(id.inspect(|id| known.put(dir, id.clone())))
-}
-
-pub(super) fn is_named(view: &dyn MetaView, dir: InodeId, name: &str, ino: InodeId) -> Result<bool> {
-    Ok(if_found(view.lookup(dir, name.as_bytes()))?.is_some_and(|found| found.ino == ino))
 }
 
 pub(super) fn place_of(

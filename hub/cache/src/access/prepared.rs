@@ -3,8 +3,8 @@
 //! The library usually keeps its data in `ORG___NAME/CONFIG/VERSION/COMMIT`, and takes it from there without a look at
 //! the cache. The name is only a hint, because it writes `Org/OpenOrca` as `Org___open_orca`. The commit decides.
 
-use super::places::is_named;
 use super::programs::AccessControl;
+use crate::cache::cluster::entries::is_named;
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
 use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit};

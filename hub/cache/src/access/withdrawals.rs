@@ -13,7 +13,8 @@ use hfcache_base::{InodeId, Kind, Result};
 use hfcache_layout::paths::{HUB, INCOMPLETE, NOTES, RepoLock, WITHDRAWN};
 use hfcache_layout::record::RECORD;
 use hfcache_layout::repo_id::RepoId;
-use hfcache_layout::withdrawal::{Withdrawal, Withdrawn, key_of};
+use hfcache_layout::rules::entry::globs;
+use hfcache_layout::withdrawal::{Withdrawal, Withdrawn, is_closed_everywhere, key_of};
 use std::sync::Arc;
 
 /// The version of the directory, if it exists, and the attributes in it unless the reader knows that version.
@@ -117,14 +118,27 @@ impl Withdrawals {
         self.0.repo(&RepoId { name: id.name.to_ascii_lowercase(), ..*id }).lock(RepoLock::Withdrawal).await
     }
 
-    /// Closes a further name that the Hub has for a withdrawn repository.
+    /// Closes a further name that the Hub has for a withdrawn repository, and the weights that are cached under it.
     pub async fn add_name(&self, withdrawn: &RepoId, name: &RepoId) -> Result<()> {
         let _lock = self.lock(name).await?;
         let all = self.all().await?;
         let (Some(first), None) = (all.of_repo(withdrawn), all.of_repo(name)) else { return Ok(()) };
         let follows = first.follows.clone().or_else(|| Some(first.repo.clone()));
-        self.put(&Withdrawal { repo: name.clone(), follows, has_pinned: false, ..first.without_weights() })
-            .await?;
+        let excluded = globs(&first.excluded)?;
+        let mut files = match self.0.existing(name).await? {
+            Some(repo) => repo.all_files().await?,
+            None => Vec::new(),
+        };
+        files.retain(|file| is_closed_everywhere(name.kind, file) && !excluded.is_match(&file.path));
+        let weights = files.iter().map(|file| (file.etag().to_owned(), file.size)).collect();
+        self.put(&Withdrawal {
+            repo: name.clone(),
+            follows,
+            has_pinned: false,
+            weights,
+            ..first.without_weights()
+        })
+        .await?;
         tracing::info!(target: "hfcache_audit", repo = %name, %withdrawn, "closed another name of a withdrawn repository");
         Ok(())
     }

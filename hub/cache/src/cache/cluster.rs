@@ -16,7 +16,6 @@ mod manage;
 pub mod memory;
 pub mod node_cache;
 pub(crate) mod node_files;
-pub mod permits;
 mod quota;
 pub(crate) mod readers;
 pub mod removal;

@@ -55,7 +55,7 @@ pub struct DefectiveFile {
 }
 
 /// Content to hash.
-pub struct Check {
+pub struct ContentToHash {
     repo: RepoId,
     /// In the cache.
     pub place: String,
@@ -73,7 +73,7 @@ pub struct Check {
 
 #[derive(Default)]
 pub struct Inspection {
-    pub checks: Vec<Check>,
+    pub checks: Vec<ContentToHash>,
     pub defective: Vec<DefectiveFile>,
     /// Files that somebody has added to a snapshot. Users of a shared directory may.
     pub extra: Vec<DefectiveFile>,
@@ -81,7 +81,7 @@ pub struct Inspection {
     pub unknown: u64,
 }
 
-impl Check {
+impl ContentToHash {
     /// All files with this content.
     pub fn files(self, defect: &Defect) -> Vec<DefectiveFile> {
         let Self { repo, place, stat, etag, names, .. } = self;
@@ -117,7 +117,7 @@ impl Repo {
 impl Inspector<'_> {
     /// Looks at the whole repository, or only at one commit.
     pub async fn inspect(self, only: Option<&str>) -> Result<Inspection> {
-        let check = |place, stat: Stat, etag: &str| Check {
+        let check = |place, stat: Stat, etag: &str| ContentToHash {
             repo: self.repo.id.clone(),
             place,
             hash: ContentHash::of_name(etag),
@@ -180,7 +180,7 @@ impl Inspector<'_> {
                             (check.hash, check.is_binding) = (wanted.hash.clone(), true);
                         }
                     }
-                    (Some(content), None, Some(wanted)) => found.checks.push(Check {
+                    (Some(content), None, Some(wanted)) => found.checks.push(ContentToHash {
                         names: vec![name],
                         listed_in: Some(commit.clone()),
                         hash: wanted.hash.clone(),

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Records {
+pub struct RepoRecords {
     /// `None` for a public repository.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub readers: Option<Readers>,
@@ -56,7 +56,7 @@ pub struct Payers {
 pub struct Claims {
     pub restriction: Option<Restriction>,
     /// Without the readers.
-    pub records: Records,
+    pub records: RepoRecords,
 }
 
 /// Why a blob counts for somebody other than the importer.
@@ -85,7 +85,7 @@ pub fn bringer(origin: &Origin) -> Option<u32> {
     origin.uid.filter(|uid| *uid != 0 && origin.source != CommitSource::Unmanaged)
 }
 
-impl Records {
+impl RepoRecords {
     /// Drops what this author may not state.
     pub fn limit_to(&mut self, author: Author) {
         self.origins.retain(|_, origin| author.may_state(origin));

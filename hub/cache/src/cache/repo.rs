@@ -11,7 +11,7 @@ use hfcache_layout::paths::{BLOBS, RECORD_MAX, REFS, RepoLock, SNAPSHOTS, TREES,
 use hfcache_layout::repo_id::{RepoId, is_commit, split_path};
 use hfcache_layout::rules::names::{Meaning, commit_of_entry, find_commit, is_ref, parse_ref};
 use hfcache_layout::tree::{RepoFile, Tree};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -194,6 +194,16 @@ impl Repo {
             found.push(self.entry(commit, path).await?);
         }
         Ok(found)
+    }
+
+    /// The files of all commits, each content once for each path.
+    pub async fn all_files(&self) -> Result<Vec<RepoFile>> {
+        let mut files = BTreeMap::new();
+        for commit in self.commits().await? {
+            let listed = self.known_files(&commit).await?.files.clone();
+            files.extend(listed.into_iter().map(|file| ((file.etag().to_owned(), file.path.clone()), file)));
+        }
+        Ok(files.into_values().collect())
     }
 
     /// The list of a commit's files. Older clients store none, and then it has the files that are here.

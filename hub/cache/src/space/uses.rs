@@ -114,10 +114,8 @@ impl CacheSpace {
         })
     }
 
-    /// Pruning spares no upload that nobody has used, however new it is.
     async fn could_be_pruned(&self, id: &RepoId, commit: &str) -> Result<bool> {
-        let record = self.store.repo(id).records().of(commit).await?;
-        Ok(record.is_unread() && record.is_upload())
+        Ok(self.store.repo(id).records().of(commit).await?.is_unclaimed())
     }
 
     pub(super) fn queue_use(&self, id: &RepoId, commit: &str) {

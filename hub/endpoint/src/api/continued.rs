@@ -3,10 +3,10 @@
 
 use super::files::FileSender;
 use hfcache_base::access::NOBODY;
-use hfcache_cache::cache::cluster::unchecked::Received;
+use hfcache_cache::cache::cluster::unchecked::ReceivedFrom;
 use hfcache_gateway::http::client::HubClient;
 use hfcache_gateway::http::connection::RequestContext;
-use hfcache_gateway::http::content::{Part, part};
+use hfcache_gateway::http::content::{WantedPart, part};
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::response::text;
 use hfcache_layout::repo_id::RepoId;
@@ -25,13 +25,13 @@ impl FileSender {
         repo: &RepoId,
         etag: &str,
         size: u64,
-    ) -> Result<Part, ApiError> {
+    ) -> Result<WantedPart, ApiError> {
         let head = context.head;
         let uid = context.user.map(|user| user.uid);
         let is_same = text(head, IF_RANGE).is_none_or(|known| known == format!("\"{etag}\""));
         let asked = text(head, RANGE).filter(|_| is_same);
         let part = part(asked, size);
-        let is_rest = matches!(&part, Part::Range(range) if range.start > 0 && range.end == size);
+        let is_rest = matches!(&part, WantedPart::Range(range) if range.start > 0 && range.end == size);
         if head.method == Method::HEAD || !is_rest {
             return Ok(part);
         }
@@ -41,9 +41,9 @@ impl FileSender {
         // Unlike a download, it begins without HEAD.
         let can_start_again = HubClient::of(head).python.is_none() || self.is_announced(context, etag);
         match self.store.unchecked().received(repo, etag, uid).await? {
-            Received::Sound => Ok(part),
-            _ if is_open && can_start_again => Ok(Part::Whole),
-            Received::Doubtful if !is_open => Ok(part),
+            ReceivedFrom::Sound => Ok(part),
+            _ if is_open && can_start_again => Ok(WantedPart::Whole),
+            ReceivedFrom::Doubtful if !is_open => Ok(part),
             _ => {
                 let message = "the part of this file that you have received may be damaged; read the file again from its beginning";
                 Err(ApiError::new(StatusCode::PRECONDITION_FAILED, message).shown())

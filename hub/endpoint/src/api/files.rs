@@ -9,7 +9,7 @@ use bytes::Bytes;
 use hfcache_base::Feature;
 use hfcache_base::meta::Attr;
 use hfcache_cache::access::programs::AccessControl;
-use hfcache_cache::cache::cluster::content::Content;
+use hfcache_cache::cache::cluster::content::FileReader;
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::cluster::{Blob, ExistingRepo};
 use hfcache_cache::space::CacheSpace;
@@ -21,13 +21,13 @@ use hfcache_gateway::http::audit;
 use hfcache_gateway::http::client::HubClient;
 use hfcache_gateway::http::connection::RequestContext;
 use hfcache_gateway::http::content::send_file;
-use hfcache_gateway::http::content::{self, Part};
+use hfcache_gateway::http::content::{self, WantedPart};
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{
     ApiResult, HubBody, LINKED_ETAG, LINKED_SIZE, REPO_COMMIT, text, value, warn,
 };
-use hfcache_gateway::load::{FileLoader, LoadError, Located};
+use hfcache_gateway::load::{FileLoader, FileLocation, LoadError};
 use hfcache_layout::etag::{ContentHash, HashKind, git_oid};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::tree::{RepoFile, lfs_pointer};
@@ -83,10 +83,10 @@ impl FileSender {
         let file = match repo.tree(commit).await?.and_then(|tree| tree.file(path).cloned()) {
             Some(listed) => Some(listed),
             None => match self.locate(repo, commit, path, context).await? {
-                Located::Here(blob, _) => {
+                FileLocation::Here(blob, _) => {
                     blob.etag.map(|etag| RepoFile::of_blob(path.into(), etag, blob.attr.size))
                 }
-                Located::Upstream(relay) => Some(relay.wanted.file.listed()),
+                FileLocation::Upstream(relay) => Some(relay.wanted.file.listed()),
             },
         };
         let Some(file) = file.filter(|file| file.sha256().is_some()) else {
@@ -125,7 +125,7 @@ impl FileSender {
         repo: &ExistingRepo,
         commit: &str,
         path: &str,
-        located: Located,
+        located: FileLocation,
         context: RequestContext<'_>,
     ) -> ApiResult {
         let head = context.head;
@@ -139,8 +139,8 @@ impl FileSender {
             self.access.as_ref().filter(|_| head.method == Method::GET || Mounted::of(head).is_none())
         {
             let size = match &located {
-                Located::Here(blob, _) => blob.attr.size,
-                Located::Upstream(relay) => relay.wanted.file.size,
+                FileLocation::Here(blob, _) => blob.attr.size,
+                FileLocation::Upstream(relay) => relay.wanted.file.size,
             };
             count(
                 access,
@@ -150,8 +150,8 @@ impl FileSender {
             );
         }
         let relay = match located {
-            Located::Upstream(relay) => relay,
-            Located::Here(blob, permit) => {
+            FileLocation::Upstream(relay) => relay,
+            FileLocation::Here(blob, permit) => {
                 let (file, hash) = self.checked(repo, commit, path, blob, head).await?;
                 let part = self.part_to_send(context, &repo.id, &hash.name, file.size).await?;
                 let (mut response, range) = describe_file(commit, &hash, file.size, part, head);
@@ -161,7 +161,7 @@ impl FileSender {
                 if let Some(range) = range {
                     downloaded(range.start);
                     let content =
-                        Content::open_for(&self.store.files, context.user, file.ino, permit).await?;
+                        FileReader::open_for(&self.store.files, context.user, file.ino, permit).await?;
                     *response.body_mut() = HubBody::Right(send_file(content, file, range));
                 }
                 return Ok(response);
@@ -283,8 +283,8 @@ impl FileSender {
         // It is pulled for everybody.
         self.show_snapshot(repo, commit, None).await;
         let (size, arrival) = match self.locate(repo, commit, path, context).await? {
-            Located::Here(blob, _) => (blob.attr.size, Arrival::Stored),
-            Located::Upstream(Relay { gateways, wanted, .. }) => {
+            FileLocation::Here(blob, _) => (blob.attr.size, Arrival::Stored),
+            FileLocation::Upstream(Relay { gateways, wanted, .. }) => {
                 (wanted.file.size, gateways.progress(&wanted).await?)
             }
         };
@@ -306,7 +306,7 @@ impl FileSender {
         commit: &str,
         path: &str,
         context: RequestContext<'_>,
-    ) -> Result<Located, ApiError> {
+    ) -> Result<FileLocation, ApiError> {
         let located = self.loader.locate(repo, commit, path, &asker(context)).await;
         located.map_err(|error| self.refusal(context, &repo.id, commit, path, error))
     }
@@ -362,7 +362,7 @@ fn describe_file(
     commit: &str,
     hash: &ContentHash,
     size: u64,
-    part: Part,
+    part: WantedPart,
     head: &Parts,
 ) -> (Response<HubBody>, Option<Range<u64>>) {
     let quoted = format!("\"{}\"", hash.name);
@@ -380,14 +380,14 @@ fn describe_file(
         return (response, None);
     }
     let range = match part {
-        Part::Whole => 0..size,
-        Part::Range(range) => {
+        WantedPart::Whole => 0..size,
+        WantedPart::Range(range) => {
             let shown = format!("bytes {}-{}/{size}", range.start, range.end - 1);
             headers.insert(CONTENT_RANGE, value(&shown));
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
             range
         }
-        Part::Outside => {
+        WantedPart::Outside => {
             headers.insert(CONTENT_RANGE, value(&format!("bytes */{size}")));
             *response.status_mut() = StatusCode::RANGE_NOT_SATISFIABLE;
             return (response, None);

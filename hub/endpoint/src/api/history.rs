@@ -3,7 +3,7 @@
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::pulls::{PullRequest, TITLE_MAX};
 use hfcache_gateway::http::error::ApiError;
-use hfcache_gateway::http::route::Query;
+use hfcache_gateway::http::route::UrlQuery;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::tree::{RepoEntry, Tree, below};
 use hfcache_layout::units::date;
@@ -51,7 +51,7 @@ fn html(text: &str) -> String {
 }
 
 /// A commit and those before it, as far as the cache knows them.
-pub(super) async fn commits(repo: &ExistingRepo, head: String, query: &Query) -> Result<Value, ApiError> {
+pub(super) async fn commits(repo: &ExistingRepo, head: String, query: &UrlQuery) -> Result<Value, ApiError> {
     let mut commits = Vec::new();
     let mut next = Some(KnownCommit::read(repo, head).await?);
     while let Some(commit) = next.filter(|_| commits.len() < COMMITS_MAX) {
@@ -110,7 +110,7 @@ fn is_same(entry: &RepoEntry<'_>, new: &Tree, old: &Tree) -> bool {
 }
 
 /// The pull requests that were opened in this cluster. They are open until their branch is deleted.
-pub(super) async fn pull_requests(repo: &ExistingRepo, query: &Query) -> Result<Value, ApiError> {
+pub(super) async fn pull_requests(repo: &ExistingRepo, query: &UrlQuery) -> Result<Value, ApiError> {
     let mut found = Vec::new();
     if query.get("type") != Some("discussion") && query.get("status") != Some("closed") {
         for number in repo.pulls().pull_numbers().await? {

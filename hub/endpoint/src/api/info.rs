@@ -20,7 +20,7 @@ use hfcache_gateway::http::describe::repository;
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{ApiResult, HubBody, json_response, value, warn};
-use hfcache_gateway::http::route::Query;
+use hfcache_gateway::http::route::UrlQuery;
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::tree::{RepoEntry, Tree, entries_at, tree};
 use hyper::header::LINK;
@@ -48,7 +48,7 @@ impl Descriptions {
         context: RequestContext<'_>,
         id: RepoId,
         revision: &str,
-        query: &Query,
+        query: &UrlQuery,
     ) -> ApiResult {
         let siblings = |tree: &Tree| {
             tree.files.iter().map(|file| file.sibling(query.is_set("blobs"))).collect::<Value>()
@@ -164,7 +164,7 @@ impl Descriptions {
         repo: &ExistingRepo,
         commit: &str,
         path: &str,
-        query: &Query,
+        query: &UrlQuery,
     ) -> ApiResult {
         let under = path.trim_matches('/');
         // The whole list is worth storing. Whoever asks for a part gets that from the upstream Hub.
@@ -187,7 +187,7 @@ impl Descriptions {
         context: RequestContext<'_>,
         repo: &ExistingRepo,
         commit: &str,
-        query: &Query,
+        query: &UrlQuery,
     ) -> Result<Value, ApiError> {
         let paths = Vec::from_iter(query.all("paths").take(PASSED_PATHS_MAX + 1).map(str::to_owned));
         let mut described = if paths.len() <= PASSED_PATHS_MAX
@@ -222,7 +222,7 @@ impl Descriptions {
 async fn describe(
     repo: &ExistingRepo,
     commit: &str,
-    query: &Query,
+    query: &UrlQuery,
     entries: &[RepoEntry<'_>],
 ) -> Result<Vec<Value>, ApiError> {
     let mut described: Vec<Value> = entries.iter().map(RepoEntry::to_json).collect();
@@ -234,14 +234,14 @@ async fn describe(
 }
 
 /// The positions in a list that the query asks for.
-pub(super) fn page_range(query: &Query, max: usize) -> Range<usize> {
+pub(super) fn page_range(query: &UrlQuery, max: usize) -> Range<usize> {
     let number = |name| query.get(name).and_then(|text| text.parse::<usize>().ok());
     let start = number("cursor").unwrap_or(0);
     start..start.saturating_add(number("limit").unwrap_or(max).clamp(1, max))
 }
 
 /// The part of a list that the query asks for, and where the next page starts.
-pub(crate) fn page<T>(mut all: Vec<T>, query: &Query, max: usize) -> (Vec<T>, Option<usize>) {
+pub(crate) fn page<T>(mut all: Vec<T>, query: &UrlQuery, max: usize) -> (Vec<T>, Option<usize>) {
     let asked = page_range(query, max);
     let (start, end) = (asked.start.min(all.len()), asked.end.min(all.len()));
     let next = (end < all.len()).then_some(end);
@@ -253,7 +253,7 @@ pub(crate) fn page<T>(mut all: Vec<T>, query: &Query, max: usize) -> (Vec<T>, Op
 pub(super) fn json_page(
     page: Vec<Value>,
     next: Option<usize>,
-    query: &Query,
+    query: &UrlQuery,
     head: &Parts,
 ) -> Response<HubBody> {
     let mut response = json_response(StatusCode::OK, &page.into());

@@ -9,14 +9,14 @@ use hfcache_gateway::http::body::Pieces;
 use hfcache_gateway::http::client::HubClient;
 use hfcache_gateway::http::connection::{Connection, RequestContext, endpoint};
 use hfcache_gateway::http::content::send_file;
-use hfcache_gateway::http::content::{Part, part};
+use hfcache_gateway::http::content::{WantedPart, part};
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{ApiResult, HubBody, json_response, text, value};
 use hfcache_gateway::http::route::LargePart;
-use hfcache_gateway::http::signed_url::{Purpose, TransferToken, today, token_of};
+use hfcache_gateway::http::signed_url::{TransferPurpose, TransferToken, today, token_of};
 use hfcache_layout::etag::{ContentHash, HashKind};
-use hfcache_layout::xet::plan::{Framer, Plan};
+use hfcache_layout::xet::plan::{Framer, XetPlan};
 use hyper::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderMap, HeaderName, LINK, RANGE};
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
@@ -52,7 +52,7 @@ impl FileSender {
     /// Tells where the large files of a repository are. The address itself is the secret, because clients
     /// send no token there.
     pub(super) fn large_files(&self, repo: &ExistingRepo, head: &Parts) -> Response<HubBody> {
-        TransferToken::new(Purpose::Download, &repo.id, repo.dir().ino, today(), &token_of(head))
+        TransferToken::new(TransferPurpose::Download, &repo.id, repo.dir().ino, today(), &token_of(head))
             .for_xet(head)
     }
 
@@ -71,12 +71,12 @@ impl FileSender {
         if !self.store.files.has_hash(&blob, sha256).await? {
             return Err(changed(repo, sha256));
         }
-        let plan = Plan { sha256, size: blob.size };
+        let plan = XetPlan { sha256, size: blob.size };
         let outside = || ApiError::new(StatusCode::RANGE_NOT_SATISFIABLE, "the file has no such part");
         let asked = |size| match part(text(head, RANGE), size) {
-            Part::Whole => Ok(0..size),
-            Part::Range(range) => Ok(range),
-            Part::Outside => Err(outside()),
+            WantedPart::Whole => Ok(0..size),
+            WantedPart::Range(range) => Ok(range),
+            WantedPart::Outside => Err(outside()),
         };
         match wanted {
             LargePart::Plan(_) => {

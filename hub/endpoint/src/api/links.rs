@@ -5,7 +5,7 @@ use super::Hub;
 use hfcache_cache::cache::pulls::pull_ref;
 use hfcache_gateway::http::error::{ApiError, GATED};
 use hfcache_gateway::http::response::{ApiResult, HubBody, text, value};
-use hfcache_gateway::http::route::{Route, of_repo, parts};
+use hfcache_gateway::http::route::{HubRoute, of_repo, parts};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hyper::header::{ACCEPT, LOCATION};
 use hyper::http::request::Parts;
@@ -48,11 +48,11 @@ impl Hub {
     /// What to tell somebody whom a gate of this cluster has kept out. No token would help them.
     pub(super) async fn gate_advice(&self, head: &Parts, error: &ApiError) -> Option<String> {
         error.code.filter(|code| *code == GATED)?;
-        let (Route::File { repo, .. }
-        | Route::Info { repo, .. }
-        | Route::Tree { repo, .. }
-        | Route::Refs { repo }
-        | Route::AuthCheck { repo }) = Route::find(&head.method, head.uri.path())?
+        let (HubRoute::File { repo, .. }
+        | HubRoute::Info { repo, .. }
+        | HubRoute::Tree { repo, .. }
+        | HubRoute::Refs { repo }
+        | HubRoute::AuthCheck { repo }) = HubRoute::find(&head.method, head.uri.path())?
         else {
             return None;
         };

@@ -18,7 +18,7 @@ use hfcache_gateway::http::connection::RequestContext;
 use hfcache_gateway::http::error::{ApiError, NO_ENTRY};
 use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{ApiResult, HubBody, text, warn};
-use hfcache_gateway::http::route::Query;
+use hfcache_gateway::http::route::UrlQuery;
 use hfcache_gateway::load::LoadError;
 use hfcache_layout::paths::split_last;
 use hfcache_layout::repo_id::{RepoId, is_commit, split_path};
@@ -71,7 +71,7 @@ impl MountClients {
         context: RequestContext<'_>,
         id: &RepoId,
         revision: &str,
-        query: &Query,
+        query: &UrlQuery,
     ) -> Result<(), ApiError> {
         let RequestContext { user, head } = context;
         let is_other = HubClient::of(head).is_hub_library();

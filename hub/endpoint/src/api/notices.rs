@@ -7,13 +7,13 @@
 use super::resolve::Revisions;
 use super::waiting::LastFault;
 use crate::upload;
-use hfcache_gateway::gateway::message::Requester;
+use hfcache_gateway::gateway::message::HubRequester;
 use hfcache_gateway::gateway::progress::DownloadProgress;
 use hfcache_gateway::http::client::HubClient;
 use hfcache_gateway::http::connection::RequestContext;
 use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{HubBody, text, value, warn};
-use hfcache_gateway::http::route::Route;
+use hfcache_gateway::http::route::HubRoute;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::units::{bytes, rough};
 use hyper::header::{ACCEPT_ENCODING, LOCATION};
@@ -45,7 +45,7 @@ impl SentNotices {
         if let Some(rest) = head.uri.path().strip_prefix(PREFIX)
             && let Some((sent, path)) = rest.find('/').map(|at| rest.split_at(at))
             // The server has admitted the request by its old path, which was none for uploads.
-            && matches!(Route::find(&head.method, path), Some(Route::File { .. }))
+            && matches!(HubRoute::find(&head.method, path), Some(HubRoute::File { .. }))
 && upload::Route::find(&head.method, path).is_none()
             && Mounted::of(head).is_some()
             && let Ok(uri) = path.parse::<Uri>()
@@ -170,7 +170,7 @@ impl Awaited<'_> {
             return None;
         }
         let gateways = self.revisions.upstream.gateways().await?;
-        let requester = Requester::of(self.context.user);
+        let requester = HubRequester::of(self.context.user);
         let running = if asks_gateways { gateways.running(requester).await.ok()? } else { Vec::new() };
         DownloadProgress::of(&repo, &commit, self.path, &running).await.ok()?
     }

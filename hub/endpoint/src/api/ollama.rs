@@ -14,7 +14,7 @@ use hfcache_gateway::http::client::HubClient;
 use hfcache_gateway::http::connection::RequestContext;
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::response::{ApiResult, HubBody, json_response, value};
-use hfcache_gateway::load::Located;
+use hfcache_gateway::load::FileLocation;
 use hfcache_layout::etag::hex;
 use hfcache_layout::gguf::chat_template;
 use hfcache_layout::paths::split_last;
@@ -159,7 +159,7 @@ impl Ollama {
         let mut own = Settings::new();
         for kind in OLLAMA_SETTINGS {
             if tree.file(kind).is_some_and(|file| file.size <= OLLAMA_SETTING_MAX as u64)
-                && let Located::Upstream(relay) = self.files.locate(repo, commit, kind, context).await?
+                && let FileLocation::Upstream(relay) = self.files.locate(repo, commit, kind, context).await?
             {
                 relay.gateways.store(&relay.wanted, &mut self.files.waits.retry()).await?;
             }
@@ -217,10 +217,10 @@ impl Ollama {
             let offset = start.len() as u64;
             let len = u64::from(KEYS_STEP).min(model.size - offset);
             let next = match self.files.locate(repo, commit, &model.path, context).await? {
-                Located::Here(blob, permit) => {
+                FileLocation::Here(blob, permit) => {
                     repo.store.open(&blob.attr, permit).await?.read_exact(offset, len).await?
                 }
-                Located::Upstream(relay) => {
+                FileLocation::Upstream(relay) => {
                     match relay
                         .gateways
                         .range(&relay.wanted, offset, len as u32)

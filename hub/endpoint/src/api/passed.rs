@@ -11,7 +11,7 @@ use hfcache_gateway::http::describe::refs;
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{ApiResult, HubBody, json_response, warn};
-use hfcache_gateway::http::route::Query;
+use hfcache_gateway::http::route::UrlQuery;
 use hfcache_layout::branch::BY_NAME;
 use hfcache_layout::repo_id::RepoId;
 use hyper::{Response, StatusCode};
@@ -73,7 +73,7 @@ impl Descriptions {
         let upstream_query = UpstreamQuery::Page { repo: repo.id.directory(), list, query: query.to_owned() };
         let answer = self.upstream.ask(context, repo, upstream_query).await;
         // The rest of the Hub's list cannot come from here.
-        if answer.is_none() && Query::parse(query.as_bytes()).get("p").is_some_and(|page| page != "0") {
+        if answer.is_none() && UrlQuery::parse(query.as_bytes()).get("p").is_some_and(|page| page != "0") {
             return Err(ApiError::busy("the upstream Hub does not continue this list; try again later"));
         }
         Ok(answer.map(|answer| passed_page(context, &answer)))

@@ -9,7 +9,7 @@ use hfcache_gateway::http::connection::RequestContext;
 use hfcache_gateway::http::describe::{has_tags, is_found, repository, wanted_tags};
 use hfcache_gateway::http::error::{ApiError, GATED};
 use hfcache_gateway::http::response::ApiResult;
-use hfcache_gateway::http::route::Query;
+use hfcache_gateway::http::route::UrlQuery;
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 
 /// Repositories per page.
@@ -22,7 +22,7 @@ impl Descriptions {
         &self,
         context: RequestContext<'_>,
         kind: RepoKind,
-        query: &Query,
+        query: &UrlQuery,
     ) -> ApiResult {
         // One more shows whether there is a next page.
         let count = page_range(query, REPOS_PAGE).end.saturating_add(1);
@@ -42,7 +42,7 @@ impl Descriptions {
         &self,
         user: Option<&User>,
         kind: RepoKind,
-        query: &Query,
+        query: &UrlQuery,
         count: usize,
     ) -> Result<Vec<(RepoId, Attr)>, ApiError> {
         let store = self.store.as_user(user);

@@ -2,7 +2,7 @@
 
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::response::{ApiResult, HubBody};
-use hfcache_gateway::http::route::Query;
+use hfcache_gateway::http::route::UrlQuery;
 use hfcache_layout::repo_id::{RepoAt, RepoId, RepoKind};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
@@ -13,7 +13,7 @@ pub(super) fn explain(head: &Parts) -> Option<ApiResult> {
     let path = head.uri.path().trim_matches('/');
     let remote = path.strip_suffix("/info/refs").map(|remote| remote.trim_end_matches(".git"));
     if let Some(RepoAt { id, .. }) = remote.and_then(|remote| remote.parse().ok()) {
-        let query = Query::parse(head.uri.query().unwrap_or_default().as_bytes());
+        let query = UrlQuery::parse(head.uri.query().unwrap_or_default().as_bytes());
         return Some(Ok(refuse_git(&id, query.get("service") == Some("git-receive-pack"))));
     }
     let advice = advice(&Vec::from_iter(path.split('/')))?;

@@ -10,7 +10,7 @@ use hfcache_gateway::gateway::GatewayClient;
 use hfcache_gateway::gateway::error::Cause;
 use hfcache_gateway::gateway::message::UpstreamQuery;
 use hfcache_gateway::http::connection::{RequestContext, endpoint};
-use hfcache_gateway::http::credentials::{LoginStep, Token};
+use hfcache_gateway::http::credentials::{HubToken, LoginStep};
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::response::{HubBody, TOTAL_COUNT, json_response, value};
 use hfcache_gateway::load::FileLoader;
@@ -81,7 +81,7 @@ impl UpstreamHub {
         step: LoginStep,
         sent: &mut Sent<'_>,
     ) -> Result<Option<Response<HubBody>>, ApiError> {
-        let form = Token::of_any_form(&String::from_utf8_lossy(&sent.read_all(&LOGIN_FORM).await?));
+        let form = HubToken::of_any_form(&String::from_utf8_lossy(&sent.read_all(&LOGIN_FORM).await?));
         let Some(gateways) = self.gateways().await else { return Ok(None) };
         let answered = gateways.log_in(asker(context).requester, step, form).await?;
         Ok(answered.map(|(status, answer)| {

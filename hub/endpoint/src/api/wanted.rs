@@ -9,7 +9,7 @@ use hfcache_cache::wanted::record::Wanted;
 use hfcache_cache::wanted::recorder::Recorder;
 use hfcache_gateway::http::client::HubClient;
 use hfcache_gateway::http::connection::RequestContext;
-use hfcache_gateway::http::route::Route;
+use hfcache_gateway::http::route::HubRoute;
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,18 +35,18 @@ impl Wishes {
     /// Records a request for a revision that is missing.
     pub(super) fn record_request(&self, context: RequestContext<'_>, repo: &RepoId, revision: &str) {
         let mut wanted = Wanted { revision: revision.to_owned(), path: None, all: false, refs: false };
-        match Route::find(&context.head.method, context.head.uri.path()) {
-            Some(Route::File { path, .. } | Route::Raw { path, .. } | Route::Pull { path, .. }) => {
+        match HubRoute::find(&context.head.method, context.head.uri.path()) {
+            Some(HubRoute::File { path, .. } | HubRoute::Raw { path, .. } | HubRoute::Pull { path, .. }) => {
                 wanted.path = Some(path);
                 // It begins with the same files as Python's, but goes on with ONNX.
                 wanted.all = HubClient::of(context.head).is_transformers_js;
             }
-            Some(Route::OllamaManifest { tag, .. }) => {
+            Some(HubRoute::OllamaManifest { tag, .. }) => {
                 let tag = if tag == "latest" { DEFAULT_QUANTIZATION } else { tag.trim_end_matches(".gguf") };
                 wanted.path = Some(format!("{tag}.gguf"));
             }
             // Tokenizers look for a directory with templates.
-            Some(Route::Tree { path, .. }) if path == "additional_chat_templates" => {}
+            Some(HubRoute::Tree { path, .. }) if path == "additional_chat_templates" => {}
             // Other kinds come whole anyway.
             _ => wanted.all = repo.kind == RepoKind::Model && !HubClient::of(context.head).takes_one_format,
         }

@@ -3,7 +3,7 @@
 use crate::upload;
 use hfcache_gateway::http::client::HubClient;
 use hfcache_gateway::http::hub_names::HUB_NAMES;
-use hfcache_gateway::http::route::Route;
+use hfcache_gateway::http::route::HubRoute;
 use hyper::header::{HOST, HeaderName};
 use hyper::http::uri::Authority;
 use hyper::{Method, Request, StatusCode};
@@ -35,7 +35,7 @@ pub(crate) fn objection<B>(request: &Request<B>) -> Option<(StatusCode, &'static
     }
     let method = request.method();
     let path = request.uri().path();
-    let may_be_read = matches!(*method, Method::GET | Method::HEAD) || Route::find(method, path).is_some();
+    let may_be_read = matches!(*method, Method::GET | Method::HEAD) || HubRoute::find(method, path).is_some();
     let is_change = !may_be_read || upload::Route::find(method, path).is_some();
     is_change.then_some((StatusCode::FORBIDDEN, READ_ONLY))
 }

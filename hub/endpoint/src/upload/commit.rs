@@ -20,7 +20,7 @@ use hfcache_gateway::http::describe::{HEADS, TAGS};
 use hfcache_gateway::http::error::{ApiError, NO_ENTRY};
 use hfcache_gateway::http::json::parse_json;
 use hfcache_gateway::http::response::{ApiResult, json_response, warn};
-use hfcache_gateway::http::route::{PATHS_MAX, Query};
+use hfcache_gateway::http::route::{PATHS_MAX, UrlQuery};
 use hfcache_layout::card::{self, README, README_MAX};
 use hfcache_layout::etag::{HashKind, git_oid};
 use hfcache_layout::repo_id::{RepoId, is_commit};
@@ -190,7 +190,7 @@ impl Push<'_> {
         let (branch, parent) = head(&repo, branch).await?;
         let branch = &branch;
         let opens_pull =
-            Query::parse(self.head.uri.query().unwrap_or_default().as_bytes()).is_set("create_pr");
+            UrlQuery::parse(self.head.uri.query().unwrap_or_default().as_bytes()).is_set("create_pr");
         if !opens_pull {
             self.require_free(&repo, branch).await?;
         }

@@ -2,7 +2,7 @@
 
 use super::Push;
 use hfcache_gateway::gateway::Asker;
-use hfcache_gateway::gateway::message::Requester;
+use hfcache_gateway::gateway::message::HubRequester;
 use hfcache_gateway::http::connection::RequestContext;
 use hfcache_gateway::http::error::{ApiError, NO_REPO};
 use hfcache_gateway::http::response::{HubBody, warn};
@@ -47,7 +47,7 @@ impl Push<'_> {
             return Some(false);
         }
         let token = RequestContext { user: self.user, head: self.head }.token();
-        Box::pin(gateways.has_name(&Asker { requester: Requester::of(self.user), token }, id)).await
+        Box::pin(gateways.has_name(&Asker { requester: HubRequester::of(self.user), token }, id)).await
     }
 
     /// Clients go on after `create_repo` has said that a repository exists, and then do not find it here.

@@ -9,7 +9,7 @@ use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_gateway::http::connection::endpoint;
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::route::PATHS_MAX;
-use hfcache_gateway::http::signed_url::{Purpose, TransferToken, today, token_of};
+use hfcache_gateway::http::signed_url::{TransferPurpose, TransferToken, today, token_of};
 use hfcache_layout::etag::hex;
 use hfcache_layout::paths::UNFINISHED;
 use hfcache_layout::repo_id::{RepoId, is_hex};
@@ -95,8 +95,13 @@ impl Push<'_> {
     }
 
     pub(super) async fn pass(&self, repo: &ExistingRepo) -> Result<TransferToken, ApiError> {
-        let mut pass =
-            TransferToken::new(Purpose::Upload, &repo.id, repo.dir().ino, today(), &token_of(self.head));
+        let mut pass = TransferToken::new(
+            TransferPurpose::Upload,
+            &repo.id,
+            repo.dir().ino,
+            today(),
+            &token_of(self.head),
+        );
         if self.releases_xorbs() {
             // Creating it later would change the epoch.
             self.unfinished(&repo.id, pass.day).await?;

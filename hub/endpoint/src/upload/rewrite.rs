@@ -83,7 +83,7 @@ async fn squash_request<'a>(
     staying.retain(|commit, _| !commits.contains(commit));
     // One use is not recorded for all commits at the same moment.
     let is_used =
-        staying.values().any(|record| !record.is_unread() && store.age(record.used) < unused_for * 5 / 4);
+        staying.values().any(|record| !record.is_unclaimed() && store.age(record.used) < unused_for * 5 / 4);
     let rules =
         if is_used { KeepRules::Remove { spares_open: true } } else { KeepRules::Prune { unused_for } };
     Ok(RemovalRequest { staying: staying.into_keys().collect(), ..RemovalRequest::new(id, commits, rules) })

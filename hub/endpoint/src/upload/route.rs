@@ -1,7 +1,7 @@
 //! What a request to change something asks for, by its method and path. Pure.
 
 use hfcache_gateway::http::route::{of_repo, parts};
-use hfcache_gateway::http::signed_url::{Purpose, TransferToken};
+use hfcache_gateway::http::signed_url::{TransferPurpose, TransferToken};
 use hfcache_layout::repo_id::{RepoId, RepoKind, is_hex};
 use hfcache_layout::rules::readers::AccessStatus;
 use hyper::Method;
@@ -107,7 +107,7 @@ impl Route {
             ["api", "repos", "create"] if post => Some(Self::CreateRepo),
             ["api", "repos", "delete"] if method == Method::DELETE => Some(Self::DeleteRepo),
             ["api", "repos", "move"] if post => Some(Self::MoveRepo),
-            ["api", purpose, pass, rest @ ..] if *purpose == Purpose::Upload.path() => {
+            ["api", purpose, pass, rest @ ..] if *purpose == TransferPurpose::Upload.path() => {
                 let part = match rest {
                     ["lfs", oid] if method == Method::PUT && is_hex(oid, 64) => Part::File((*oid).to_owned()),
                     ["verify"] if post => Part::Verify,
@@ -115,7 +115,7 @@ impl Route {
                     ["v1", "shards"] if post => Part::Shard,
                     _ => return None,
                 };
-                Some(Self::Content { pass: TransferToken::parse(Purpose::Upload, pass)?, part })
+                Some(Self::Content { pass: TransferToken::parse(TransferPurpose::Upload, pass)?, part })
             }
             ["api", kind, rest @ ..] => {
                 of_repo(RepoKind::from_plural(kind)?, rest, |repo, rest| Self::of_api(method, repo, rest))

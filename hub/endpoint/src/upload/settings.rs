@@ -96,7 +96,7 @@ impl Push<'_> {
         old: &Readers,
         change: ReadersChange,
     ) -> Result<Readers, ApiError> {
-        let owners = rights::owners(self.accounts, self.user, id).await;
+        let owners = rights::owners(self.accounts, self.user, id).await?;
         Ok(old.after(change, &owners).map_err(|refusal| rights::refused(refusal, id))?)
     }
 

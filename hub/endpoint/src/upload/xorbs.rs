@@ -9,7 +9,7 @@ use hfcache_base::interval::IntervalSet;
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::{InodeId, Result};
 use hfcache_cache::access::OWN_WORK;
-use hfcache_cache::cache::cluster::content::Content;
+use hfcache_cache::cache::cluster::content::FileReader;
 use hfcache_cache::cache::cluster::draft::Draft;
 use hfcache_cache::cache::cluster::entries::if_found;
 use hfcache_cache::cache::cluster::store::{CONCURRENCY, Store};
@@ -18,8 +18,8 @@ use hfcache_gateway::http::error::ApiError;
 use hfcache_layout::etag::hex;
 use hfcache_layout::paths::UNFINISHED;
 use hfcache_layout::repo_id::RepoId;
-use hfcache_layout::xet::shard::{FilePart, ShardFile};
-use hfcache_layout::xet::xorb::Chunks;
+use hfcache_layout::xet::shard::{ShardFile, XetFilePart};
+use hfcache_layout::xet::xorb::XorbChunks;
 use hfcache_layout::xet_hash::{Hash, text};
 use hyper::StatusCode;
 use ring::digest::{Context, SHA256};
@@ -62,13 +62,13 @@ impl XorbIndex {
 }
 
 enum XorbBytes {
-    Stored(Content),
+    Stored(FileReader),
     InBlobs(Vec<IndexEntry>),
 }
 
 struct Xorb {
     bytes: XorbBytes,
-    chunks: Chunks,
+    chunks: XorbChunks,
 }
 
 /// The xorbs that one shard refers to.
@@ -100,17 +100,19 @@ impl<'a> Xorbs<'a> {
 
     /// Opens a xorb or an index. Returns the table of chunks at its end, and the length before that.
     /// `None` if it is missing or damaged.
-    async fn open_file(&self, name: &str) -> Result<Option<(Content, Chunks, u64)>> {
+    async fn open_file(&self, name: &str) -> Result<Option<(FileReader, XorbChunks, u64)>> {
         let Some(attr) = self.store.find_in(&self.dir, name).await? else { return Ok(None) };
         let Some(content) = if_found(self.store.open(&attr, OWN_WORK).await)? else { return Ok(None) };
-        let Some(count_at) = attr.size.checked_sub(Chunks::COUNT) else { return Ok(None) };
-        let count = content.read_exact(count_at, Chunks::COUNT).await?;
-        let Some(len) = Chunks::stored_len(&count).filter(|len| *len <= attr.size) else { return Ok(None) };
-        let chunks = Chunks::parse(&content.read_exact(attr.size - len, len).await?);
+        let Some(count_at) = attr.size.checked_sub(XorbChunks::COUNT) else { return Ok(None) };
+        let count = content.read_exact(count_at, XorbChunks::COUNT).await?;
+        let Some(len) = XorbChunks::stored_len(&count).filter(|len| *len <= attr.size) else {
+            return Ok(None);
+        };
+        let chunks = XorbChunks::parse(&content.read_exact(attr.size - len, len).await?);
         Ok(chunks.map(|chunks| (content, chunks, attr.size - len)))
     }
 
-    async fn read_index(&self, hash: &Hash) -> Result<Option<(Vec<IndexEntry>, Chunks)>> {
+    async fn read_index(&self, hash: &Hash) -> Result<Option<(Vec<IndexEntry>, XorbChunks)>> {
         let Some((content, chunks, len @ ..=INDEX_MAX)) = self.open_file(&index_name(hash)).await? else {
             return Ok(None);
         };
@@ -130,7 +132,7 @@ impl<'a> Xorbs<'a> {
     }
 
     /// The xorb of a part, and which of its bytes that is.
-    async fn locate(&mut self, part: &FilePart) -> Result<(Arc<Xorb>, Range<u64>), ApiError> {
+    async fn locate(&mut self, part: &XetFilePart) -> Result<(Arc<Xorb>, Range<u64>), ApiError> {
         let xorb = match self.open.remove(&part.xorb) {
             Some(xorb) => xorb,
             None => Arc::new(self.load(&part.xorb).await?.ok_or_else(gone)?),
@@ -180,7 +182,7 @@ impl<'a> Xorbs<'a> {
         &self,
         entries: &[IndexEntry],
         bytes: &Range<u64>,
-    ) -> Result<(Content, Range<u64>), ApiError> {
+    ) -> Result<(FileReader, Range<u64>), ApiError> {
         let entry = entries.iter().find(|entry| entry.bytes.contains(&bytes.start)).ok_or_else(gone)?;
         let start = entry.offset.saturating_add(bytes.start - entry.bytes.start);
         let end = start.saturating_add(bytes.end.min(entry.bytes.end) - bytes.start);
@@ -317,7 +319,7 @@ pub(super) async fn purge_all(store: &Store, dir: &Attr) -> Result<()> {
     Ok(())
 }
 
-async fn append(draft: &mut Draft, hash: &mut Context, from: &Content, range: Range<u64>) -> Result<()> {
+async fn append(draft: &mut Draft, hash: &mut Context, from: &FileReader, range: Range<u64>) -> Result<()> {
     let shared = match range.end - range.start {
         SHARED_MIN.. => draft.share(from, range.clone()).await?,
         _ => 0,

@@ -163,8 +163,7 @@ impl Commits {
                 Some(about) => about,
                 None => self.access.recent(upstream, id, &file.commit).await?,
             };
-            if !self.store.repo(id).tree(&file.commit).await?.is_some_and(|tree| tree.file(README).is_none())
-            {
+            if self.store.repo(id).tree(&file.commit).await?.is_none_or(|tree| tree.file(README).is_some()) {
                 add_card(upstream, id, &file.commit, &mut about).await?;
             }
         }

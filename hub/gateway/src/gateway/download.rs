@@ -12,7 +12,7 @@ use hfcache_base::meta::Presence;
 use hfcache_base::seam::Clock;
 use hfcache_base::{Error, Result};
 use hfcache_cache::accounts::AccountNames;
-use hfcache_cache::cache::cluster::content::Content;
+use hfcache_cache::cache::cluster::content::FileReader;
 use hfcache_cache::cache::cluster::draft::Draft;
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::io::Locked;
@@ -42,7 +42,7 @@ const SLOW_PAUSE: Duration = Duration::from_millis(500);
 pub(super) struct Progress {
     pub(super) done: u64,
     /// The file as far as it has arrived.
-    pub(super) content: Option<Arc<Content>>,
+    pub(super) content: Option<Arc<FileReader>>,
     pub(super) end: Option<Result<(), FetchError>>,
 }
 
@@ -257,7 +257,7 @@ async fn add_to_hash(mut hash: BlobHash, bytes: Bytes) -> Result<BlobHash> {
 /// continue there.
 async fn save_behind(
     clock: &Arc<dyn Clock>,
-    content: &Content,
+    content: &FileReader,
     mut progress: watch::Receiver<Progress>,
 ) -> Result<()> {
     let mut saved = progress.borrow().done;

@@ -1,7 +1,7 @@
 //! Calls between nodes about files that the cluster does not have yet.
 
 use super::error::{Cause, DownloadError};
-use crate::http::credentials::{LoginStep, Token, UpstreamCredentials};
+use crate::http::credentials::{HubToken, LoginStep, UpstreamCredentials};
 use crate::http::error::ApiError;
 use bytes::Bytes;
 use hfcache_base::access::User;
@@ -15,14 +15,14 @@ use std::time::Duration;
 
 /// For whom a call is made. This is its body, which older gateways ignore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Requester {
+pub struct HubRequester {
     /// `None` for unknown users, and for the cluster itself.
     pub uid: Option<u32>,
     /// It updates a branch, and no job depends on it.
     pub is_background: bool,
 }
 
-impl Requester {
+impl HubRequester {
     pub fn of(user: Option<&User>) -> Self {
         Self { uid: user.map(|user| user.uid), is_background: false }
     }
@@ -40,25 +40,25 @@ pub enum Request {
     /// Like `Resolve`, for a user who may use the repository if the upstream Hub allows it.
     ResolveFor { repo: String, revision: String, credentials: UpstreamCredentials },
     /// Like `Fetch`, with the token of a user.
-    FetchWith { token: Token, file: WantedFile, damages: Option<u32>, offset: u64, max: u32 },
+    FetchWith { token: HubToken, file: WantedFile, damages: Option<u32>, offset: u64, max: u32 },
     /// Like `Resolve`, but store nothing. The body of the reply has the list of files.
-    Preview { repo: String, revision: String, token: Option<Token> },
+    Preview { repo: String, revision: String, token: Option<HubToken> },
     /// Get a part of a file from the upstream Hub, and store nothing. The reply is `Arrived`.
-    Range { token: Option<Token>, file: WantedFile, offset: u64, max: u32 },
+    Range { token: Option<HubToken>, file: WantedFile, offset: u64, max: u32 },
     /// The body of the reply has the upstream Hub's answer, as JSON.
-    PassOn { query: UpstreamQuery, token: Option<Token> },
+    PassOn { query: UpstreamQuery, token: Option<HubToken> },
     /// Like `Preview`, without the list of files.
     Check { repo: String, revision: String },
     /// The body of the reply has a list of [`Running`], as JSON.
     Downloads,
     /// Like `Fetch` without bytes, for a file that nobody waits for yet.
-    FetchAhead { token: Option<Token>, file: WantedFile },
+    FetchAhead { token: Option<HubToken>, file: WantedFile },
     /// Like `ResolveFor`, for the requester, and also for public repositories. Unless it `needs_list`, a commit
     /// with very many files is stored without its list.
-    ResolveWith { repo: String, revision: String, token: Option<Token>, needs_list: bool },
+    ResolveWith { repo: String, revision: String, token: Option<HubToken>, needs_list: bool },
     /// Send a form to the Hub. The body of the reply has its status and answer, as a JSON array. The form is as secret as
     /// a token.
-    LogIn { step: LoginStep, form: Token },
+    LogIn { step: LoginStep, form: HubToken },
 }
 
 impl Request {
@@ -218,7 +218,7 @@ struct Details {
 }
 
 versioned!(5: Request, Reply);
-versioned!(10: Requester);
+versioned!(10: HubRequester);
 
 impl WantedFile {
     pub fn new(repo: &RepoId, commit: &str, file: &RepoFile) -> Self {
@@ -299,7 +299,7 @@ mod tests {
     fn messages_stay_readable() {
         let mut golden = Golden::new(include_str!("../../tests/golden/messages.txt"));
         let resolve = Request::Resolve { repo: "models--acme--tiny".into(), revision: "main".into() };
-        let token = Token::new("hf_a").unwrap();
+        let token = HubToken::new("hf_a").unwrap();
         let credentials = UpstreamCredentials { uid: 1000, token: token.clone() };
         let page = |list| UpstreamQuery::Page { repo: "a".into(), list, query: "p=1".into() };
         let pass_on = |query| Request::PassOn { query, token: None };
@@ -337,9 +337,9 @@ mod tests {
             }),
             pass_on(UpstreamQuery::OllamaSettings { repo: "a".into(), tag: "b".into() }),
             pass_on(UpstreamQuery::Verdict { repo: "a".into(), commit: "b".into() }),
-            Request::LogIn { step: LoginStep::Token, form: Token::of_any_form("hf_a") },
+            Request::LogIn { step: LoginStep::Token, form: HubToken::of_any_form("hf_a") },
         ];
-        golden.writes("requester", &Requester { uid: Some(7), is_background: true });
+        golden.writes("requester", &HubRequester { uid: Some(7), is_background: true });
         assert!(!format!("{requests:?}").contains("hf_a"), "tokens are never logged");
         golden.variants("request", requests, |request| request);
         let error = ApiError::no_repo(&RepoId::from_directory(b"models--acme--tiny").unwrap());

@@ -3,7 +3,7 @@
 use super::error::{Cause, DownloadError};
 use super::retry::{Retried, Retry};
 use super::{FileRequest, GatewayClient};
-use crate::http::body::Sender;
+use crate::http::body::PieceSender;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use hfcache_base::{Error, Kind, Result};
@@ -60,7 +60,7 @@ impl Passing {
     }
 
     /// Fails before the last bytes if the file is damaged.
-    pub(super) async fn send_to(self, sender: &Sender, retried: Retried) -> Result<()> {
+    pub(super) async fn send_to(self, sender: &PieceSender, retried: Retried) -> Result<()> {
         let Self { gateways, wanted, range, is_checked, first } = self;
         let Range { start: mut at, end } = if is_checked { 0..wanted.file.size } else { range.clone() };
         let rest = stream::iter((at + first.len() as u64..end).step_by(PIECE as usize));

@@ -1,7 +1,7 @@
 //! How far the downloads of one user are, on all gateways.
 
 use super::GatewayClient;
-use super::message::{Reply, Request, Requester, Running};
+use super::message::{HubRequester, Reply, Request, Running};
 use futures::future::join_all;
 use hfcache_base::{Error, Feature, Kind, Result};
 use hfcache_cache::cache::repo::Repo;
@@ -69,7 +69,7 @@ impl DownloadProgress {
 
 impl GatewayClient {
     /// Asks all gateways. Fails if none of them answers.
-    pub async fn running(&self, requester: Requester) -> Result<Vec<Running>> {
+    pub async fn running(&self, requester: HubRequester) -> Result<Vec<Running>> {
         if !self.router.has(Feature::DownloadLists) {
             let needed = Feature::DownloadLists.version();
             let what = format!("this needs cluster version {needed}; until then, use `hfcache top`");
@@ -96,7 +96,7 @@ impl GatewayClient {
 
     /// What the programs of a user wait for, on any node. Root gets the downloads of all users.
     pub async fn downloads_of(&self, uid: u32) -> Result<Vec<DownloadProgress>> {
-        let running = self.running(Requester { uid: Some(uid), is_background: false }).await?;
+        let running = self.running(HubRequester { uid: Some(uid), is_background: false }).await?;
         let mut found = BTreeMap::new();
         for Running { file, is_own, .. } in &running {
             if !is_own {

@@ -5,14 +5,14 @@ use super::message::WantedFile;
 use super::passing::Passing;
 use super::retry::{Retried, Retry};
 use super::{Arrival, FileRequest, GatewayClient};
-use crate::http::body::{Pieces, Sender};
+use crate::http::body::{PieceSender, Pieces};
 use crate::http::content::send_range;
 use bytes::Bytes;
 use futures::FutureExt;
 use hfcache_base::{Error, Feature, InodeId, Kind, Result};
 use hfcache_cache::budget::piece_size;
-use hfcache_cache::cache::cluster::permits::ReadPermit;
 use hfcache_cache::cache::cluster::store::Store;
+use hfcache_cache::permits::ReadPermit;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,7 +137,7 @@ impl Relay {
         self.gateways.range(&self.wanted, range.start, max).await.ok()
     }
 
-    async fn send_to(&self, sender: &Sender, mut arrival: Arrival, transfer: Transfer) -> Result<()> {
+    async fn send_to(&self, sender: &PieceSender, mut arrival: Arrival, transfer: Transfer) -> Result<()> {
         let Transfer { mut range, is_picking, retried, .. } = transfer.clone();
         let mut retry = Retry::new(&self.gateways.clock, retried);
         loop {
@@ -194,7 +194,7 @@ impl Relay {
     }
 
     /// Sends from the file, which is in the cache now.
-    async fn send_stored(&self, sender: &Sender, range: Range<u64>) -> Result<()> {
+    async fn send_stored(&self, sender: &PieceSender, range: Range<u64>) -> Result<()> {
         let store = &self.store;
         let etag = self.wanted.file.etag();
         let blob = store.readable(store.repo(&self.wanted.file.check()?).blob(etag).await?).await?;

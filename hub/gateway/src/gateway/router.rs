@@ -1,7 +1,7 @@
 //! Finds the gateways of the cluster, and takes each call to one that works.
 
 use super::error::{Cause, DownloadError};
-use super::message::{Reply, Request, Requester};
+use super::message::{HubRequester, Reply, Request};
 use super::retry::{CLIENT_TIME, Retried, Retry};
 use bytes::Bytes;
 use futures::future::join_all;
@@ -163,7 +163,7 @@ impl Router {
     /// next if that fails, or cannot reach its upstream Hub.
     pub(super) async fn ask(
         &self,
-        requester: Requester,
+        requester: HubRequester,
         key: &str,
         request: &Request,
     ) -> Result<(Reply, Bytes), DownloadError> {
@@ -227,7 +227,7 @@ impl Router {
     pub(super) async fn call(
         &self,
         node: NodeId,
-        requester: Requester,
+        requester: HubRequester,
         request: &Request,
     ) -> Result<(Reply, Bytes)> {
         let bulk_answer = request.bytes_max() as usize >= BULK_FROM;

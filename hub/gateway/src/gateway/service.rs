@@ -12,12 +12,12 @@ use super::commits::Commits;
 use super::error::{Cause, DownloadError};
 use super::fetch::{Download, Fetch};
 use super::interest::Interest;
-use super::message::{Reply, Request, Requester, Running, refusal};
+use super::message::{HubRequester, Reply, Request, Running, refusal};
 use super::upstream::check::{Sample, UpstreamCheck};
 use super::upstream::faults::UpstreamFault;
 use super::upstream::repos::{Listing, too_many_files};
 use super::upstream::{Upstream, UpstreamOptions};
-use crate::http::credentials::{Token, TokenHash};
+use crate::http::credentials::{HubToken, TokenHash};
 use crate::http::refusal::add_contact;
 use answers::Topic;
 use async_trait::async_trait;
@@ -253,11 +253,11 @@ impl GatewayService {
     async fn answer(
         &self,
         hub: &Upstream,
-        requester: Option<Requester>,
+        requester: Option<HubRequester>,
         request: Request,
     ) -> Result<Answer, DownloadError> {
         let uid = requester.unwrap_or_default().uid;
-        let with = |token: Option<Token>| hub.for_user(uid, token);
+        let with = |token: Option<HubToken>| hub.for_user(uid, token);
         let found = |commit| answer(&Reply::Commit(commit));
         let what = "its answer";
         match request {
@@ -325,7 +325,7 @@ impl Service for GatewayService {
     async fn serve(&self, _from: NodeId, head: Bytes, body: Bytes) -> Result<Answer> {
         let request = wire::decode(&head)?;
         let Some(upstream) = &self.upstream else { return Ok(answer(&Reply::Hello { gateway: false })) };
-        let requester: Option<Requester> = if body.is_empty() { None } else { Some(wire::decode(&body)?) };
+        let requester: Option<HubRequester> = if body.is_empty() { None } else { Some(wire::decode(&body)?) };
         let topic = Topic::of(&request);
         let answered = self.answer(upstream, requester, request).await;
         self.record_answer(topic, answered.as_ref().err()).await;

@@ -5,7 +5,7 @@ use super::error::DownloadError;
 use super::message::WantedFile;
 use super::retry::{Retried, Retry};
 use super::{Asker, FileRequest, GatewayClient, Lookup};
-use crate::http::credentials::{Token, TokenHash};
+use crate::http::credentials::{HubToken, TokenHash};
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_base::seam::MonotonicTime;
 use hfcache_cache::cache::repo::Repo;
@@ -55,7 +55,7 @@ impl Updates {
     pub async fn wait_for(&self, update: Update) {
         // An update that fails because of its token must not hold up one with another token.
         let key =
-            (update.repo.id.clone(), update.branch.clone(), update.asker.token.as_ref().map(Token::hash));
+            (update.repo.id.clone(), update.branch.clone(), update.asker.token.as_ref().map(HubToken::hash));
         let clock = Arc::clone(&update.gateways.clock);
         let check_wait =
             if update.gateways.upstream_failure().is_some() { CHECK_WAIT / 10 } else { CHECK_WAIT };

@@ -26,7 +26,7 @@ pub(super) mod window;
 
 use super::error::DownloadError;
 use super::retry::DOWNLOAD_TIMEOUT;
-use crate::http::credentials::{Token, TokenHash};
+use crate::http::credentials::{HubToken, TokenHash};
 use data_encoding::BASE64;
 use faults::{Faults, UpstreamFault};
 use hfcache_base::seam::Clock;
@@ -113,11 +113,11 @@ pub struct Upstream {
     pub clock: Arc<dyn Clock>,
     base: Url,
     timeout: Duration,
-    site_token: Option<Token>,
+    site_token: Option<HubToken>,
     /// The name and password from the address, for requests without a token.
     login: Option<HeaderValue>,
     /// It is tried first, so that each user spends their own rate limit.
-    pub(super) user_token: Option<Token>,
+    pub(super) user_token: Option<HubToken>,
     /// The token that the user has sent, even if it does not go along to the Hub.
     pub(super) sent_token: Option<TokenHash>,
     /// Whether to ask as the site if the user has no token, or if that is refused.
@@ -144,7 +144,7 @@ impl Upstream {
             login: take_login(&mut base),
             base,
             timeout: options.timeout,
-            site_token: options.token.as_deref().map(Token::of_any_form),
+            site_token: options.token.as_deref().map(HubToken::of_any_form),
             user_token: None,
             sent_token: None,
             may_ask_as_site: true,
@@ -160,8 +160,8 @@ impl Upstream {
     }
 
     /// A client of this Hub for one piece of work of a user.
-    pub fn for_user(&self, uid: Uid, user_token: Option<Token>) -> Self {
-        let sent_token = user_token.as_ref().map(Token::hash);
+    pub fn for_user(&self, uid: Uid, user_token: Option<HubToken>) -> Self {
+        let sent_token = user_token.as_ref().map(HubToken::hash);
         Self { uid, user_token, sent_token, stall: Arc::default(), ..self.clone() }
     }
 

@@ -1,7 +1,7 @@
 //! Asks what the upstream Hub has under a name, before an import or an upload takes it.
 
 use super::error::{Cause, DownloadError};
-use super::message::{RepoList, Requester, UpstreamQuery};
+use super::message::{HubRequester, RepoList, UpstreamQuery};
 use super::{Asker, GatewayClient};
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::record::is_restricted;
@@ -56,15 +56,19 @@ impl GatewayClient {
         }
     }
 
-    /// What the Hub calls a repository now; `None` if it does not tell the site soon.
-    pub(crate) async fn present_name(&self, repo: &RepoId) -> Option<RepoId> {
-        let site = Asker { requester: Requester::default(), token: None };
-        RepoId::new(repo.kind, self.describe_main(&site, repo).await.ok()?["id"].as_str()?)
+    /// What the Hub calls a repository now; `None` if it hides that from the site. Fails if it does not answer soon.
+    pub(crate) async fn present_name(&self, repo: &RepoId) -> Result<Option<RepoId>, DownloadError> {
+        let site = Asker { requester: HubRequester::default(), token: None };
+        match self.describe_main(&site, repo).await {
+            Ok(about) => Ok(about["id"].as_str().and_then(|name| RepoId::new(repo.kind, name))),
+            Err(error) if error.cause.is_transient() || error.cause.is_cut_off() => Err(error),
+            Err(_) => Ok(None),
+        }
     }
 
     /// As far as the Hub tells the site.
     pub async fn revisions(&self, repo: &RepoId, with_history: bool) -> HubRevisions {
-        let site = Asker { requester: Requester::default(), token: None };
+        let site = Asker { requester: HubRequester::default(), token: None };
         let ask = async |query| self.pass_on(&site, query, Duration::ZERO).await.unwrap_or_default();
         let commit = |value: &Value| value.as_str().filter(|commit| is_commit(commit)).map(str::to_owned);
         let mut found = HubRevisions::default();
@@ -93,7 +97,7 @@ impl GatewayClient {
 
     /// Empty if the Hub does not show them to the site, or if there are very many.
     pub async fn files(&self, repo: &RepoId, commit: &str) -> PublishedFiles {
-        let site = Asker { requester: Requester::default(), token: None };
+        let site = Asker { requester: HubRequester::default(), token: None };
         let found = self.clock.within(VISIBILITY_TIMEOUT, self.preview(&site, repo, commit)).await;
         let files =
             found.and_then(Result::ok).map(|(_, tree)| tree.files).filter(|files| files.len() <= FILES_MAX);
@@ -106,14 +110,14 @@ impl GatewayClient {
 
     /// What the Hub's scanners have found in a commit; `null` if it does not tell the site soon.
     pub async fn verdict(&self, repo: &RepoId, commit: &str) -> Value {
-        let site = Asker { requester: Requester::default(), token: None };
+        let site = Asker { requester: HubRequester::default(), token: None };
         let query = UpstreamQuery::Verdict { repo: repo.directory(), commit: commit.to_owned() };
         self.pass_on(&site, query, VERDICT_AGE_MAX).await.unwrap_or_default()
     }
 
     /// Whether the site could download a repository for everybody.
     pub async fn visibility(&self, repo: &RepoId) -> HubVisibility {
-        let site = Asker { requester: Requester::default(), token: None };
+        let site = Asker { requester: HubRequester::default(), token: None };
         let ask = async {
             match self.describe_main(&site, repo).await {
                 Ok(about) if about["sha"].is_string() && !is_restricted(&about) => Ok(()),

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use tokio::sync::mpsc;
 
 /// Takes the pieces, and an error that ends them. Dropping it is the normal end.
-pub type Sender = mpsc::Sender<Result<Bytes>>;
+pub type PieceSender = mpsc::Sender<Result<Bytes>>;
 
 /// Data and errors share a channel. `http_body_util::Channel` has one for each, and loses a last piece that
 /// arrives after it has looked for data and before it notices that the sender is gone.
@@ -19,7 +19,7 @@ pub struct Pieces(mpsc::Receiver<Result<Bytes>>);
 impl Pieces {
     /// Starts the task that sends the pieces. It ends as soon as the client is gone, whatever it is waiting
     /// for. If it fails, the connection breaks.
-    pub fn produce<F>(produce: impl FnOnce(Sender) -> F) -> Self
+    pub fn produce<F>(produce: impl FnOnce(PieceSender) -> F) -> Self
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {

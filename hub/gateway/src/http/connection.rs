@@ -1,6 +1,6 @@
 //! Who sends a request, over which connection.
 
-use crate::http::credentials::{Token, UpstreamCredentials};
+use crate::http::credentials::{HubToken, UpstreamCredentials};
 use crate::http::mounted::Mounted;
 use crate::http::response::text;
 use hfcache_base::access::User;
@@ -62,8 +62,8 @@ pub struct RequestContext<'a> {
 
 impl RequestContext<'_> {
     /// The client's own token for the upstream Hub.
-    pub fn token(&self) -> Option<Token> {
-        bearer(self.head).filter(|_| !Connection::of(self.head).has_token).and_then(Token::new)
+    pub fn token(&self) -> Option<HubToken> {
+        bearer(self.head).filter(|_| !Connection::of(self.head).has_token).and_then(HubToken::new)
     }
 
     /// `None` if the other Hub cannot tell what they may use.

@@ -8,11 +8,11 @@ const PREFIX: &str = "hf_";
 
 /// Only sent to the other Hub. Never stored or logged.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Token(String);
+pub struct HubToken(String);
 
 pub type TokenHash = [u8; 32];
 
-impl Token {
+impl HubToken {
     pub(crate) fn new(text: &str) -> Option<Self> {
         text.starts_with(PREFIX).then(|| Self(text.to_owned()))
     }
@@ -32,7 +32,7 @@ impl Token {
     }
 }
 
-impl fmt::Debug for Token {
+impl fmt::Debug for HubToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Token")
     }
@@ -42,7 +42,7 @@ impl fmt::Debug for Token {
 pub struct UpstreamCredentials {
     /// In the cluster.
     pub uid: u32,
-    pub token: Token,
+    pub token: HubToken,
 }
 
 /// A request of the login with a browser (RFC 8628).

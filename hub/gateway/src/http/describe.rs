@@ -1,6 +1,6 @@
 //! How the Hub's API describes repositories and their branches. Pure.
 
-use crate::http::route::Query;
+use crate::http::route::UrlQuery;
 use hfcache_base::access::is_private;
 use hfcache_base::meta::Attr;
 use hfcache_layout::repo_id::{RepoId, RepoKind};
@@ -37,7 +37,7 @@ pub fn repository(repo: &RepoId, dir: &Attr) -> Value {
 }
 
 /// Whether a search finds a repository by its name.
-pub fn is_found(repo: &RepoId, query: &Query) -> bool {
+pub fn is_found(repo: &RepoId, query: &UrlQuery) -> bool {
     let name = repo.name.to_lowercase();
     let author = name.split_once('/').map_or("", |(author, _)| author);
     query.get("search").is_none_or(|text| name.contains(&text.to_lowercase()))
@@ -45,7 +45,7 @@ pub fn is_found(repo: &RepoId, query: &Query) -> bool {
 }
 
 /// The tags that a search asks for.
-pub fn wanted_tags(query: &Query) -> Vec<&str> {
+pub fn wanted_tags(query: &UrlQuery) -> Vec<&str> {
     query.all("filter").chain(query.all("pipeline_tag")).flat_map(|tags| tags.split(',')).collect()
 }
 
@@ -87,7 +87,7 @@ mod tests {
     #[test]
     fn a_search_looks_at_names() {
         let repo = RepoId::new(RepoKind::Model, "Acme/Tiny-Model").unwrap();
-        let found = |query: &str| is_found(&repo, &Query::parse(query.as_bytes()));
+        let found = |query: &str| is_found(&repo, &UrlQuery::parse(query.as_bytes()));
         assert!(found("") && found("search=tiny") && found("author=acme&search=model&limit=5"));
         assert!(!found("search=large") && !found("author=ac"));
     }
@@ -95,7 +95,7 @@ mod tests {
     #[test]
     fn a_search_for_tags_looks_at_the_description() {
         let info = json!({ "tags": ["gguf", "license:mit"], "pipeline_tag": "text-generation" });
-        let found = |query: &str| has_tags(&info, &wanted_tags(&Query::parse(query.as_bytes())));
+        let found = |query: &str| has_tags(&info, &wanted_tags(&UrlQuery::parse(query.as_bytes())));
         assert!(
             found("search=x")
                 && found("filter=gguf&filter=license%3Amit")

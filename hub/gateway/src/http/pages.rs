@@ -2,7 +2,7 @@
 //! `/`.
 
 use crate::http::response::HubBody;
-use crate::http::route::Query;
+use crate::http::route::UrlQuery;
 use async_trait::async_trait;
 use bytes::Bytes;
 use hfcache_base::access::User;
@@ -19,7 +19,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 
 pub struct PageRequest<'a> {
     pub path: &'a str,
-    query: Query,
+    query: UrlQuery,
     /// Who asks; `None` is anybody.
     pub user: Option<&'a User>,
 }
@@ -54,7 +54,7 @@ pub async fn respond(pages: &dyn Pages, user: Option<&User>, head: &Parts) -> Op
     if head.method != Method::GET && head.method != Method::HEAD {
         return None;
     }
-    let query = Query::parse(head.uri.query().unwrap_or_default().as_bytes());
+    let query = UrlQuery::parse(head.uri.query().unwrap_or_default().as_bytes());
     let request = PageRequest { path: head.uri.path(), query, user };
     let plain = "text/plain; charset=utf-8";
     let (status, page) = match pages.page(request).await {

@@ -3,7 +3,7 @@
 use crate::http::credentials::LoginStep;
 use crate::http::error::ApiError;
 use crate::http::json::parse_json;
-use crate::http::signed_url::{Purpose, TransferToken};
+use crate::http::signed_url::{TransferPurpose, TransferToken};
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::repo_id::{RepoId, RepoKind, is_hex, split_path};
 use hyper::Method;
@@ -16,7 +16,7 @@ pub const PATHS_MAX: usize = 10_000;
 const FIELDS: [&str; 3] = ["paths", "expand", "content"];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Route {
+pub enum HubRoute {
     File {
         repo: RepoId,
         revision: String,
@@ -106,7 +106,7 @@ pub enum LargePart {
     Xorb(String, u64),
 }
 
-impl Route {
+impl HubRoute {
     /// `None` if there is nothing at this path. Each part of it may contain encoded slashes.
     pub fn find(method: &Method, path: &str) -> Option<Self> {
         let parts = parts(path)?;
@@ -137,7 +137,7 @@ impl Route {
             ["api", "whoami-v2"] => Some(Self::WhoAmI),
             ["api", "agent-harnesses"] => Some(Self::Harnesses),
             ["api", "telemetry", ..] => Some(Self::Telemetry),
-            ["api", purpose, pass, rest @ ..] if *purpose == Purpose::Download.path() => {
+            ["api", purpose, pass, rest @ ..] if *purpose == TransferPurpose::Download.path() => {
                 let part = match rest {
                     ["v2", "reconstructions", sha256] if is_hex(sha256, 64) => {
                         LargePart::Plan((*sha256).to_owned())
@@ -147,7 +147,7 @@ impl Route {
                     }
                     _ => return None,
                 };
-                Some(Self::LargePart { pass: TransferToken::parse(Purpose::Download, pass)?, part })
+                Some(Self::LargePart { pass: TransferToken::parse(TransferPurpose::Download, pass)?, part })
             }
             ["api", kind] => RepoKind::from_plural(kind).map(Self::List),
             ["api", kind, rest @ ..] => {
@@ -243,8 +243,8 @@ pub enum RequestScope {
 impl RequestScope {
     pub fn of(method: &Method, path: &str) -> Self {
         // The server would remove such a prefix, and find another route.
-        match Route::find(method, path).filter(|_| !path.starts_with("/-/")) {
-            None | Some(Route::List(_) | Route::Organization(_)) => Self::Anything,
+        match HubRoute::find(method, path).filter(|_| !path.starts_with("/-/")) {
+            None | Some(HubRoute::List(_) | HubRoute::Organization(_)) => Self::Anything,
             Some(mut route) => route.target().map_or(Self::Nothing, |(repo, _)| Self::Repo(repo.clone())),
         }
     }
@@ -265,9 +265,9 @@ pub fn of_repo<R>(kind: RepoKind, parts: &[&str], route: impl Fn(RepoId, &[&str]
 }
 
 /// The query of a URL, or a form.
-pub struct Query(Vec<(String, String)>);
+pub struct UrlQuery(Vec<(String, String)>);
 
-impl Query {
+impl UrlQuery {
     pub fn parse(text: &[u8]) -> Self {
         Self(form_urlencoded::parse(text).into_owned().collect())
     }
@@ -323,8 +323,8 @@ impl Query {
 mod tests {
     use super::*;
 
-    fn get(path: &str) -> Option<Route> {
-        Route::find(&Method::GET, path)
+    fn get(path: &str) -> Option<HubRoute> {
+        HubRoute::find(&Method::GET, path)
     }
 
     fn model(name: &str) -> RepoId {
@@ -346,12 +346,12 @@ mod tests {
     #[test]
     fn files_are_found_with_encoded_revisions_and_paths() {
         let file = |repo, revision: &str, path: &str| {
-            Some(Route::File { repo, revision: revision.into(), path: path.into() })
+            Some(HubRoute::File { repo, revision: revision.into(), path: path.into() })
         };
         assert_eq!(get("/gpt2/resolve/main/config.json"), file(model("gpt2"), "main", "config.json"));
         assert_eq!(get("/a/b/resolve/refs%2Fpr%2F1/x/y%20z+"), file(model("a/b"), "refs/pr/1", "x/y z+"));
         assert_eq!(get("/a/raw/resolve/main/x"), file(model("a/raw"), "main", "x"));
-        let raw = Route::Raw { repo: model("a/b"), revision: "main".into(), path: "x".into() };
+        let raw = HubRoute::Raw { repo: model("a/b"), revision: "main".into(), path: "x".into() };
         assert_eq!(get("/a/b/raw/main/x"), Some(raw));
         let rows = RepoId::new(RepoKind::Dataset, "a/rows").unwrap();
         assert_eq!(get("/datasets/a/rows/resolve/main/0.parquet"), file(rows, "main", "0.parquet"));
@@ -362,18 +362,20 @@ mod tests {
 
     #[test]
     fn the_api_knows_names_with_one_and_two_parts() {
-        let info =
-            |repo, revision: Option<&str>| Some(Route::Info { repo, revision: revision.map(str::to_owned) });
+        let info = |repo, revision: Option<&str>| {
+            Some(HubRoute::Info { repo, revision: revision.map(str::to_owned) })
+        };
         assert_eq!(get("/api/models/gpt2"), info(model("gpt2"), None));
         assert_eq!(get("/api/models/a/b"), info(model("a/b"), None));
         assert_eq!(get("/api/models/gpt2/revision/v1%2Fx"), info(model("gpt2"), Some("v1/x")));
-        assert_eq!(get("/api/models/gpt2/refs"), Some(Route::Refs { repo: model("gpt2") }));
-        assert_eq!(get("/api/models/a/b/refs"), Some(Route::Refs { repo: model("a/b") }));
-        let tree =
-            |path: &str| Some(Route::Tree { repo: model("a/b"), revision: "main".into(), path: path.into() });
+        assert_eq!(get("/api/models/gpt2/refs"), Some(HubRoute::Refs { repo: model("gpt2") }));
+        assert_eq!(get("/api/models/a/b/refs"), Some(HubRoute::Refs { repo: model("a/b") }));
+        let tree = |path: &str| {
+            Some(HubRoute::Tree { repo: model("a/b"), revision: "main".into(), path: path.into() })
+        };
         assert_eq!(get("/api/models/a/b/tree/main"), tree(""));
         assert_eq!(get("/api/models/a/b/tree/main/x%2Fy"), tree("x/y"));
-        assert_eq!(get("/api/spaces"), Some(Route::List(RepoKind::Space)));
+        assert_eq!(get("/api/spaces"), Some(HubRoute::List(RepoKind::Space)));
     }
 
     #[test]
@@ -393,15 +395,15 @@ mod tests {
         ] {
             assert_eq!(get(path), None, "{path}");
         }
-        assert_eq!(Route::find(&Method::POST, "/api/models/a/b"), None);
-        assert_eq!(Route::find(&Method::PUT, "/a/b/resolve/main/x"), None);
-        let asked = Route::find(&Method::POST, "/api/models/a/b/paths-info/main");
-        assert_eq!(asked, Some(Route::PathsInfo { repo: model("a/b"), revision: "main".into() }));
+        assert_eq!(HubRoute::find(&Method::POST, "/api/models/a/b"), None);
+        assert_eq!(HubRoute::find(&Method::PUT, "/a/b/resolve/main/x"), None);
+        let asked = HubRoute::find(&Method::POST, "/api/models/a/b/paths-info/main");
+        assert_eq!(asked, Some(HubRoute::PathsInfo { repo: model("a/b"), revision: "main".into() }));
     }
 
     #[test]
     fn a_query_leads_to_its_next_page() {
-        let query = Query::parse(b"search=a+b%26&recursive=True&cursor=5");
+        let query = UrlQuery::parse(b"search=a+b%26&recursive=True&cursor=5");
         assert!(query.is_set("recursive") && !query.is_set("expand"));
         assert_eq!(query.get("search"), Some("a b&"));
         assert_eq!(query.with_cursor(10), "search=a+b%26&recursive=True&cursor=10");
@@ -410,8 +412,8 @@ mod tests {
     #[test]
     fn a_form_and_json_say_the_same() {
         let json = br#"{ "paths": ["x", "y"], "expand": true }"#;
-        for query in
-            [Query::from_form(b"paths=x&paths=y&expand=True"), Query::from_json(json)].map(Result::unwrap)
+        for query in [UrlQuery::from_form(b"paths=x&paths=y&expand=True"), UrlQuery::from_json(json)]
+            .map(Result::unwrap)
         {
             assert_eq!(query.all("paths").collect::<Vec<_>>(), ["x", "y"]);
             assert!(query.is_set("expand"));

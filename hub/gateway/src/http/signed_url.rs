@@ -24,12 +24,12 @@ const EXPIRATION: HeaderName = HeaderName::from_static("x-xet-token-expiration")
 
 /// What an address is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum TransferPurpose {
     Upload,
     Download,
 }
 
-impl Purpose {
+impl TransferPurpose {
     /// The part of the path before a pass.
     pub const fn path(self) -> &'static str {
         match self {
@@ -53,7 +53,7 @@ impl Purpose {
 /// the repository was deleted, it is another one, and nobody relies on content that is no longer here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransferToken {
-    pub(crate) purpose: Purpose,
+    pub(crate) purpose: TransferPurpose,
     pub repo: RepoId,
     /// Its directory.
     pub dir: InodeId,
@@ -70,7 +70,7 @@ pub fn today() -> u64 {
 
 impl TransferToken {
     /// For a client whose token was accepted.
-    pub fn new(purpose: Purpose, repo: &RepoId, dir: InodeId, day: u64, token: &Digest) -> Self {
+    pub fn new(purpose: TransferPurpose, repo: &RepoId, dir: InodeId, day: u64, token: &Digest) -> Self {
         let mut pass = Self { purpose, repo: repo.clone(), dir, day, epoch: None, signature: Vec::new() };
         let key = hmac::Key::new(hmac::HMAC_SHA256, token.as_ref());
         pass.signature = hmac::sign(&key, pass.signed().as_bytes()).as_ref().to_vec();
@@ -81,7 +81,7 @@ impl TransferToken {
         format!("{}/{}.{}.{}", self.purpose.path(), self.repo.directory(), self.dir.0, self.day)
     }
 
-    pub fn parse(purpose: Purpose, text: &str) -> Option<Self> {
+    pub fn parse(purpose: TransferPurpose, text: &str) -> Option<Self> {
         let mut parts = text.rsplitn(4, '.');
         let signature = parts.next()?;
         let day = parts.next()?;
@@ -138,9 +138,11 @@ impl TransferToken {
 }
 
 /// The purpose in a path, and what follows.
-fn purpose(path: &str) -> Option<(Purpose, &str)> {
+fn purpose(path: &str) -> Option<(TransferPurpose, &str)> {
     let (first, rest) = path.strip_prefix("/api/")?.split_once('/')?;
-    let purpose = [Purpose::Upload, Purpose::Download].into_iter().find(|purpose| purpose.path() == first)?;
+    let purpose = [TransferPurpose::Upload, TransferPurpose::Download]
+        .into_iter()
+        .find(|purpose| purpose.path() == first)?;
     Some((purpose, rest))
 }
 
@@ -182,8 +184,8 @@ mod tests {
         let repo = RepoId::new(RepoKind::Model, "acme/tiny-0.5").unwrap();
         let issued =
             |purpose, day| TransferToken::new(purpose, &repo, InodeId(7), day, &token_of(&head)).url(&head);
-        let url = issued(Purpose::Upload, today());
-        assert_eq!(url, issued(Purpose::Upload, today()));
+        let url = issued(TransferPurpose::Upload, today());
+        assert_eq!(url, issued(TransferPurpose::Upload, today()));
         let path = url.strip_prefix("http://node7:8610").unwrap();
         let token = digest(&SHA256, b"hf_a");
         let other = digest(&SHA256, b"hf_b");
@@ -192,7 +194,7 @@ mod tests {
         assert!(!is_admitted("/api/uploads/", &token) && !is_admitted("/api/models", &token));
         assert!(!is_admitted(&path.replace("uploads", "downloads"), &token), "it is for another purpose");
         assert_eq!((shown(path), shown("/api/models")), ("/api/uploads/", "/api/models"));
-        for (purpose, days) in [(Purpose::Upload, 7), (Purpose::Download, 1)] {
+        for (purpose, days) in [(TransferPurpose::Upload, 7), (TransferPurpose::Download, 1)] {
             let path_of = |day| issued(purpose, day).replace("http://node7:8610", "");
             assert!(is_admitted(&path_of(today() - days), &token));
             assert!(!is_admitted(&path_of(today() - days - 1), &token));

@@ -3,9 +3,9 @@
 use super::{FileLoader, LoadError};
 use crate::gateway::Asker;
 use crate::gateway::error::{Cause, DownloadError};
-use crate::gateway::message::Requester;
+use crate::gateway::message::HubRequester;
 use crate::gateway::retry::{Retried, Retry};
-use crate::http::credentials::Token;
+use crate::http::credentials::HubToken;
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_base::access::{User, is_private};
 use hfcache_base::meta::{Attr, Presence};
@@ -59,7 +59,7 @@ impl<T: Clone> Remembered<T> {
 /// What this node remembers about its users. It is only in memory.
 #[derive(Default)]
 pub(super) struct Users {
-    tokens: Remembered<Token>,
+    tokens: Remembered<HubToken>,
     /// Why the last file has not come.
     failures: Remembered<DownloadError>,
 }
@@ -99,7 +99,7 @@ const fn kind_of(cause: Cause) -> Kind {
 
 impl FileLoader {
     /// A client that finds the path of a file asks no further, so its token has to last until it opens that.
-    pub fn remember_token(&self, id: &RepoId, uid: u32, token: Token) {
+    pub fn remember_token(&self, id: &RepoId, uid: u32, token: HubToken) {
         self.users.tokens.put(id, uid, self.store.files.clock().now(), token);
     }
 
@@ -203,7 +203,7 @@ impl FileLoader {
         let mut retry =
             Retry::new(clock, if has_waited { Retried::Job(Duration::ZERO) } else { wisher.retried });
         let mut tokens = self.tokens(wisher, repo).await;
-        let mut asker = Asker { requester: Requester::of(Some(wisher.user)), token: tokens.pop() };
+        let mut asker = Asker { requester: HubRequester::of(Some(wisher.user)), token: tokens.pop() };
         let budget = self.budgets.of(ClientId::User(uid));
         let error = loop {
             let attempt = Box::pin(self.try_path(repo, commit, path, &asker, &mut retry));
@@ -240,14 +240,15 @@ impl FileLoader {
     }
 
     /// The tokens to try, the best last. What everybody may read needs none.
-    async fn tokens(&self, wisher: Wisher<'_>, repo: &ExistingRepo) -> Vec<Token> {
+    async fn tokens(&self, wisher: Wisher<'_>, repo: &ExistingRepo) -> Vec<HubToken> {
         if !is_private(repo.dir()) {
             return Vec::new();
         }
         let files = &self.store.files;
-        let own = files.memory.open.programs.token_of(wisher.thread).await.and_then(|text| Token::new(&text));
+        let own =
+            files.memory.open.programs.token_of(wisher.thread).await.and_then(|text| HubToken::new(&text));
         let sent = self.users.tokens.get(&repo.id, wisher.user.uid, files.clock().now(), TOKEN_AGE_MAX);
-        let mut tokens: Vec<Token> = own.into_iter().chain(sent).collect();
+        let mut tokens: Vec<HubToken> = own.into_iter().chain(sent).collect();
         tokens.dedup();
         tokens
     }

@@ -5,7 +5,7 @@
 //! downloads it.
 
 use super::{FileLoader, LoadError};
-use crate::gateway::message::Requester;
+use crate::gateway::message::HubRequester;
 use crate::gateway::{Asker, Lookup};
 use hfcache_base::access::User;
 use hfcache_base::meta::{Attr, FileKind, Presence};
@@ -75,7 +75,7 @@ impl FileLoader {
             return Ok(false);
         }
         let gateways = self.gateways().await.ok_or(Kind::NotFound)?;
-        let asker = Asker { requester: Requester::of(Some(user)), token: None };
+        let asker = Asker { requester: HubRequester::of(Some(user)), token: None };
         if store.repo(id).commit(commit).await?.is_none() {
             gateways.resolve(&asker, id, commit, Lookup::default()).await.map_err(|_| Kind::NotFound)?;
         }

@@ -3,7 +3,7 @@
 
 use super::guests::Importer;
 use super::{ManagedWriter, rights};
-use crate::gateway::message::Requester;
+use crate::gateway::message::HubRequester;
 use crate::gateway::{Asker, GatewayClient};
 use futures::{StreamExt, stream};
 use hfcache_base::access::User;
@@ -56,7 +56,7 @@ async fn conform(
         {
             continue;
         }
-        let asker = Asker { requester: Requester::of(Some(user)), token: None };
+        let asker = Asker { requester: HubRequester::of(Some(user)), token: None };
         match gateways.clock.within(LIST_TIMEOUT, gateways.preview(&asker, &repo.id, &new.commit)).await {
             Some(Ok((commit, list))) if commit == new.commit => unpublished.extend(new.conform(list)),
             Some(Err(error)) if error.cause.is_transient() || error.cause.is_hidden() => break,

@@ -12,7 +12,7 @@ use hfcache_cache::access::OWN_WORK;
 use hfcache_cache::cache::cluster::entries::if_found;
 use hfcache_cache::cache::cluster::store::{CONCURRENCY, Store};
 use hfcache_cache::cache::cluster::stored::hash_shards;
-use hfcache_cache::cache::inspect::{Check, Defect, DefectiveFile};
+use hfcache_cache::cache::inspect::{ContentToHash, Defect, DefectiveFile};
 use hfcache_cache::cache::io::CacheIo;
 use hfcache_cache::cache::repo::Repo;
 use hfcache_layout::etag::{Deserved, HashKind, is_etag};
@@ -177,7 +177,7 @@ impl Conversion<'_> {
         Ok(found)
     }
 
-    async fn is_right(&self, check: &Check) -> Result<bool> {
+    async fn is_right(&self, check: &ContentToHash) -> Result<bool> {
         for kind in check.hash.kinds_to_try(check.stat.size) {
             if self.hash(check, kind).await?.has(&check.hash.name) {
                 return Ok(true);
@@ -187,7 +187,7 @@ impl Conversion<'_> {
     }
 
     /// From the shards, because the copy on this node may be damaged.
-    async fn hash(&self, check: &Check, kind: HashKind) -> Result<Deserved> {
+    async fn hash(&self, check: &ContentToHash, kind: HashKind) -> Result<Deserved> {
         let files = &self.store.files;
         let file = files.attr(InodeId(check.stat.inode.1)).await?.attr;
         let key = (file.ino, file.data_version, kind);

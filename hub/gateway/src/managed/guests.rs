@@ -3,7 +3,7 @@
 
 use super::ManagedWriter;
 use crate::gateway::error::{Cause, DownloadError};
-use crate::gateway::message::{Requester, WantedFile};
+use crate::gateway::message::{HubRequester, WantedFile};
 use crate::gateway::{Asker, FileRequest, GatewayClient, Lookup};
 use hfcache_base::access::{NOBODY, User};
 use hfcache_base::{Error, Kind, Result};
@@ -66,7 +66,7 @@ impl ManagedWriter {
         id: &RepoId,
         addition: &mut Addition,
     ) -> Result<(Vec<Unpublished>, NotMoved)> {
-        let asker = Asker { requester: Requester::of(Some(user)), token: None };
+        let asker = Asker { requester: HubRequester::of(Some(user)), token: None };
         let repo = self.store.repo(id);
         let mut unpublished = Vec::new();
         for mut new in std::mem::take(&mut addition.commits) {

@@ -9,7 +9,7 @@ use hfcache_cache::cache::pins::require_no_pods;
 use hfcache_layout::managed::ManagedSettings;
 use hfcache_layout::pins::Pin;
 use hfcache_layout::repo_id::RepoId;
-use hfcache_layout::rules::payer::{self, Holding, Namespace};
+use hfcache_layout::rules::payer::{self, Holding, NameOwner};
 use hfcache_layout::rules::readers::{Owners, ReadersRefusal, RepoGate};
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub async fn authorize(
                 .into(),
         );
     };
-    if settings.is_curator(user) || namespace_of(accounts, user, id).await != Namespace::Other {
+    if settings.is_curator(user) || namespace_of(accounts, user, id).await != NameOwner::Other {
         return Ok(());
     }
     if matches!(accounts::certainty(accounts, user.uid).await, Remembered | Unknown) {
@@ -40,33 +40,37 @@ pub async fn authorize(
 }
 
 /// Whose namespace a repository is in, for this user.
-async fn namespace_of(accounts: &Arc<dyn AccountNames>, user: &User, id: &RepoId) -> Namespace {
-    let Some(name) = id.namespace() else { return Namespace::Other };
+async fn namespace_of(accounts: &Arc<dyn AccountNames>, user: &User, id: &RepoId) -> NameOwner {
+    let Some(name) = id.namespace() else { return NameOwner::Other };
     match accounts::own_group(accounts, user, name).await {
-        Some(gid) => Namespace::Group(gid),
+        Some(gid) => NameOwner::Group(gid),
         None if name == accounts::numbered(user.uid)
             || name == accounts::namespace(accounts, user.uid).await =>
         {
-            Namespace::Own
+            NameOwner::Own
         }
-        None => Namespace::Other,
+        None => NameOwner::Other,
     }
 }
 
-/// To whom a restricted repository of this name would belong once this user has changed it.
-pub async fn owners(accounts: &Arc<dyn AccountNames>, user: Option<&User>, id: &RepoId) -> Owners {
+/// To whom a restricted repository of this name would belong once this user has changed it. Fails if the directory
+/// service cannot say whose name it is.
+pub async fn owners(accounts: &Arc<dyn AccountNames>, user: Option<&User>, id: &RepoId) -> Result<Owners> {
     let mut owners = Owners::default();
-    let Some(user) = user else { return owners };
+    let Some(user) = user else { return Ok(owners) };
     let namespace = id.namespace().unwrap_or_default();
     let namesake = accounts::user_id(accounts, namespace).await;
     let group = accounts::group_id(accounts, namespace).await;
+    if namesake.is_none() && group.is_none() && accounts::may_hide(accounts, user.uid, namespace).await {
+        return Err(accounts::no_answer());
+    }
     // Many sites have a group with the name of each user, to which they may add others.
     owners.is_member = namesake != Some(user.uid) && group.is_some_and(|group| user.gids.contains(&group));
     owners.group = group.filter(|_| owners.is_member || namesake.is_none());
     if user.uid != NOBODY {
         owners.users.extend(namesake.into_iter().chain([user.uid]));
     }
-    owners
+    Ok(owners)
 }
 
 /// In a shared directory, all readers can write, so its permissions do not say who decides about them.

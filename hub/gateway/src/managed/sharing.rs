@@ -44,16 +44,16 @@ impl ManagedWriter {
             }
             return Ok(Readers::Upstream(users - &named.users));
         }
-        let owners = rights::owners(&self.accounts, Some(user), id).await;
+        let owners = || rights::owners(&self.accounts, Some(user), id);
         let new = match change {
             Sharing::Add(named) => old.with(named),
-            Sharing::Remove(named) => old.without(named, &owners),
-            Sharing::MakePublic => old.after(ReadersChange::Settings(Wish::PUBLIC), &owners),
+            Sharing::Remove(named) => old.without(named, &owners().await?),
+            Sharing::MakePublic => old.after(ReadersChange::Settings(Wish::PUBLIC), &owners().await?),
             // Earlier releases have called it private for a group that may contain everybody.
             Sharing::MakePrivate if matches!(old, Readers::Group(_)) => {
-                Readers::Everybody.after(ReadersChange::Settings(Wish::PRIVATE), &owners)
+                Readers::Everybody.after(ReadersChange::Settings(Wish::PRIVATE), &owners().await?)
             }
-            Sharing::MakePrivate => old.after(ReadersChange::Settings(Wish::PRIVATE), &owners),
+            Sharing::MakePrivate => old.after(ReadersChange::Settings(Wish::PRIVATE), &owners().await?),
         };
         let new = new.map_err(|refusal| rights::refused(refusal, id))?;
         if new.list().is_some_and(|list| list.users.len() + list.groups.len() > NAMED_MAX) {

@@ -46,6 +46,8 @@ pub struct WithdrawalReach {
     pub withdrawal: Withdrawal,
     /// The other names that the Hub has or had for the repository.
     pub other_names: Vec<RepoId>,
+    /// The Hub has not answered, so there may be more names and files.
+    pub is_partial: bool,
     /// The files that are closed in all repositories: a path for each content.
     pub files: BTreeMap<String, String>,
     /// The repository if it is cached, and those that have some of these files, by their directories.
@@ -95,14 +97,15 @@ impl ManagedWriter {
             let mut files = BTreeMap::new();
             let withdrawal = self.withdraw_name(wanted, options.dry_run, gateways, &mut files).await?;
             let mut repos = self.holders_of(&withdrawal).await?;
-            let other_names = Box::pin(self.other_names(&withdrawal.repo, &repos, gateways)).await?;
+            let (other_names, is_partial) =
+                Box::pin(self.other_names(&withdrawal.repo, &repos, gateways)).await?;
             for name in &other_names {
                 let follows = Some(withdrawal.repo.clone());
                 let wanted = Withdrawal { repo: name.clone(), follows, ..withdrawal.without_weights() };
                 let other = self.withdraw_name(wanted, options.dry_run, None, &mut files).await?;
                 repos.extend(self.holders_of(&other).await?);
             }
-            Ok(WithdrawalReach { withdrawal, other_names, files, repos })
+            Ok(WithdrawalReach { withdrawal, other_names, is_partial, files, repos })
         })
     }
 
@@ -137,7 +140,7 @@ impl ManagedWriter {
         for source in [None].into_iter().chain(gateways.map(Some)) {
             let files = match (source, &repo) {
                 (Some(gateways), _) => self.published_files(gateways, id).await?,
-                (None, Some(repo)) => cached_files(repo).await?,
+                (None, Some(repo)) => repo.all_files().await?,
                 (None, None) => Vec::new(),
             };
             let before = withdrawal.weights.clone();
@@ -163,18 +166,19 @@ impl ManagedWriter {
     }
 
     /// The name that the Hub now has for a repository, and the cached ones that it redirects there. Leaves out those
-    /// with a withdrawal of their own.
+    /// with a withdrawal of their own. Also returns whether an answer is missing.
     async fn other_names(
         &self,
         id: &RepoId,
         with_weights: &BTreeMap<InodeId, RepoId>,
         gateways: Option<&GatewayClient>,
-    ) -> Result<Vec<RepoId>> {
+    ) -> Result<(Vec<RepoId>, bool)> {
+        let mut is_partial = false;
         let withdrawn = self.store.withdrawals().all().await?;
         let mut names: BTreeSet<RepoId> = withdrawn.following(id).map(|other| other.repo.clone()).collect();
         if let Some(gateways) = gateways
             && self.may_be_of_hub(id).await?
-            && let Some(present) = gateways.present_name(id).await
+            && let Ok(Some(present)) = gateways.present_name(id).await.inspect_err(|_| is_partial = true)
         {
             let mut candidates =
                 self.with_commits(id, &gateways.revisions(&present, true).await.commits).await?;
@@ -183,8 +187,11 @@ impl ManagedWriter {
             candidates.truncate(CANDIDATES_MAX);
             let meant =
                 futures::future::join_all(candidates.iter().map(|other| gateways.present_name(other))).await;
-            let same =
-                candidates.into_iter().zip(meant).filter(|(_, meant)| meant.as_ref() == Some(&present));
+            is_partial = meant.iter().any(Result::is_err);
+            let same = candidates
+                .into_iter()
+                .zip(meant)
+                .filter(|(_, meant)| matches!(meant, Ok(Some(meant)) if *meant == present));
             let mut same: Vec<RepoId> = same.map(|(other, _)| other).collect();
             same.push(present);
             for name in same {
@@ -196,7 +203,7 @@ impl ManagedWriter {
                 }
             }
         }
-        Ok(names.into_iter().collect())
+        Ok((names.into_iter().collect(), is_partial))
     }
 
     async fn may_be_of_hub(&self, id: &RepoId) -> Result<bool> {
@@ -322,16 +329,6 @@ impl ManagedWriter {
         }
         self.store.withdrawals().put(&part).await
     }
-}
-
-/// The files of all commits, each content once.
-async fn cached_files(repo: &ExistingRepo) -> Result<Vec<RepoFile>> {
-    let mut files = BTreeMap::new();
-    for commit in repo.commits().await? {
-        let listed = repo.known_files(&commit).await?.files.clone();
-        files.extend(listed.into_iter().map(|file| ((file.etag().to_owned(), file.path.clone()), file)));
-    }
-    Ok(files.into_values().collect())
 }
 
 /// Another repository may keep a small file in git that this one keeps in LFS, or the other way round.

@@ -16,13 +16,13 @@ const XORB: u64 = CHUNKS_OF_XORB * CHUNK;
 /// Most xorbs to describe at once. Clients ask for a part of a file at a time.
 const XORBS_MAX: u64 = 10_000;
 
-pub struct Plan<'a> {
+pub struct XetPlan<'a> {
     pub sha256: &'a str,
     /// More than 0.
     pub size: u64,
 }
 
-impl Plan<'_> {
+impl XetPlan<'_> {
     /// Clients remember xorbs by their hash, so it must not be that of a xorb with other content.
     fn hash(&self, xorb: u64) -> String {
         hex(digest(&SHA256, format!("{} {xorb}", self.sha256).as_bytes()))
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     const SIZE: u64 = 2 * XORB + 5 * CHUNK + 77;
-    const PLAN: Plan<'_> = Plan { sha256: "ab", size: SIZE };
+    const PLAN: XetPlan<'_> = XetPlan { sha256: "ab", size: SIZE };
 
     fn describe(part: Range<u64>) -> Value {
         PLAN.describe(&part, |xorb| xorb.to_string()).unwrap()
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn descriptions_have_a_limit() {
-        let huge = Plan { sha256: "ab", size: u64::MAX / 2 };
+        let huge = XetPlan { sha256: "ab", size: u64::MAX / 2 };
         assert!(huge.describe(&(0..huge.size), |_| String::new()).is_none());
         assert!(huge.describe(&(huge.size - 9..huge.size), |_| String::new()).is_some());
     }

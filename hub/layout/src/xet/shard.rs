@@ -17,13 +17,13 @@ const HAS_SHA256: u32 = 1 << 30;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardFile {
-    pub parts: Vec<FilePart>,
+    pub parts: Vec<XetFilePart>,
     pub sha256: Option<String>,
 }
 
 /// Some chunks of a xorb.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FilePart {
+pub struct XetFilePart {
     pub xorb: Hash,
     pub chunks: Range<u32>,
 }
@@ -56,7 +56,7 @@ pub fn parse(shard: &[u8]) -> Option<Vec<ShardFile>> {
         let (parts, mut following) = following.split_at_checked(count as usize)?;
         let part = |bytes| {
             let Entry { hash, numbers: [_, _, start, end] } = entry(bytes);
-            FilePart { xorb: hash, chunks: start..end }
+            XetFilePart { xorb: hash, chunks: start..end }
         };
         if flags & HAS_CHECKSUMS != 0 {
             following = following.get(count as usize..)?;
@@ -73,8 +73,8 @@ pub fn parse(shard: &[u8]) -> Option<Vec<ShardFile>> {
 }
 
 /// Merges parts that are neighbours in a xorb.
-fn joined(parts: impl Iterator<Item = FilePart>) -> Vec<FilePart> {
-    let mut all: Vec<FilePart> = Vec::new();
+fn joined(parts: impl Iterator<Item = XetFilePart>) -> Vec<XetFilePart> {
+    let mut all: Vec<XetFilePart> = Vec::new();
     for part in parts {
         match all.last_mut() {
             Some(last) if last.xorb == part.xorb && last.chunks.end == part.chunks.start => {
@@ -117,7 +117,7 @@ mod tests {
         let plain = [line(2, [0, 1, 0, 0]), line(8, [0, 5, 4, 6])];
         let more = [end.clone(), b"anything".to_vec()];
         let bytes = shard(&[with_all.as_slice(), &plain, &more].concat());
-        let part = |xorb: u8, chunks| FilePart { xorb: [xorb; 32], chunks };
+        let part = |xorb: u8, chunks| XetFilePart { xorb: [xorb; 32], chunks };
         let wanted = [
             ShardFile { parts: vec![part(7, 0..3), part(7, 1..3)], sha256: Some("ab".repeat(32)) },
             ShardFile { parts: vec![part(8, 4..6)], sha256: None },

@@ -67,7 +67,7 @@ impl Unpacker {
     }
 
     /// The hash of the xorb, and where its chunks are.
-    pub fn finish(self) -> Result<(String, Chunks), &'static str> {
+    pub fn finish(self) -> Result<(String, XorbChunks), &'static str> {
         if self.chunks.is_empty() || !self.open.is_empty() && !self.has_footer {
             return Err("the xorb is incomplete");
         }
@@ -75,7 +75,7 @@ impl Unpacker {
             *end += *len as u32;
             Some(*end)
         });
-        let chunks = Chunks(ends.collect());
+        let chunks = XorbChunks(ends.collect());
         Ok((text(&tree_hash(self.chunks)), chunks))
     }
 }
@@ -107,9 +107,9 @@ fn unpack(compression: u8, packed: &[u8], len: usize, content: &mut Vec<u8>) -> 
 
 /// Where each chunk of an unpacked xorb ends. Stored after its content, so that both appear at once.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Chunks(Vec<u32>);
+pub struct XorbChunks(Vec<u32>);
 
-impl Chunks {
+impl XorbChunks {
     /// How many bytes at the end of the file tell how many chunks there are.
     pub const COUNT: u64 = 4;
 
@@ -162,7 +162,7 @@ mod tests {
         [vec![0], number(packed.len()), vec![compression], number(len), packed.to_vec()].concat()
     }
 
-    fn unpacked(xorb: &[u8], piece: usize) -> Result<(String, Vec<u8>, Chunks), &'static str> {
+    fn unpacked(xorb: &[u8], piece: usize) -> Result<(String, Vec<u8>, XorbChunks), &'static str> {
         let mut unpacker = Unpacker::default();
         let mut content = Vec::new();
         for piece in xorb.chunks(piece) {
@@ -188,9 +188,9 @@ mod tests {
         assert_eq!(chunks.range(&(1..3)), Some(5..917));
         assert_eq!((chunks.range(&(0..4)), chunks.range(&(0..0))), (None, None));
         let stored = chunks.to_bytes();
-        assert_eq!(Chunks::stored_len(&stored[stored.len() - 4..]), Some(stored.len() as u64));
-        assert_eq!(Chunks::parse(&stored), Some(chunks));
-        assert_eq!(Chunks::parse(&stored[4..]), None);
+        assert_eq!(XorbChunks::stored_len(&stored[stored.len() - 4..]), Some(stored.len() as u64));
+        assert_eq!(XorbChunks::parse(&stored), Some(chunks));
+        assert_eq!(XorbChunks::parse(&stored[4..]), None);
     }
 
     #[test]

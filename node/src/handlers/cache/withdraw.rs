@@ -51,6 +51,9 @@ pub struct WithdrawOutcome {
     /// The names that the Hub has or had for it. They are withdrawn, too.
     #[serde(default)]
     pub other_names: Vec<String>,
+    /// The Hub has not answered, so there may be more names and files.
+    #[serde(default)]
+    pub partial: bool,
     /// The other repositories that have some of them.
     pub same_weights: Vec<String>,
     /// Who has loaded any of these repositories. `null` if the record of use cannot tell.
@@ -105,12 +108,13 @@ impl Withdraw {
         let Self { repo, reason, exclude, dry_run, user } = self;
         let (writer, user) = (node.authorized_writer()?, &user.unwrap_or(User::SUPERUSER));
         let undone = reason.is_none();
-        let WithdrawalReach { withdrawal, other_names, files, repos } = match reason {
+        let WithdrawalReach { withdrawal, other_names, is_partial, files, repos } = match reason {
             None => {
                 let withdrawal = writer.reinstate(user, &repo, dry_run).await?;
                 WithdrawalReach {
                     withdrawal,
                     other_names: Vec::new(),
+                    is_partial: false,
                     files: BTreeMap::new(),
                     repos: BTreeMap::new(),
                 }
@@ -134,6 +138,7 @@ impl Withdraw {
             closed_files: files.len() as u64,
             closed_paths: paths.into_iter().take(LISTED_MAX).cloned().collect(),
             other_names: other_names.iter().map(RepoId::to_string).collect(),
+            partial: is_partial,
             same_weights: others.iter().map(RepoId::to_string).collect(),
             users: None,
             programs: Vec::new(),

@@ -64,8 +64,8 @@
       admin.sock backups disk-mounts.json disks.json drained-disks.json first-directories first-managed
       first-token.json first-trash format hfcache.toml hold hot hub.sock identity last-majority left lock
       members.json mount.lock mount.sock notes notes.next raft raft-count ran read.sock root-secret
-      scrub.json superseded.json intercept-authority.crt intercept-secret.pem copy-mounts.json last-failure last-members.json raft.damaged
-      usage.json last-known.json hfcache-disk.json shards tmp {{ hfcache_disks | reject('match', '/') | join(' ') }}
+      scrub.json superseded.json intercept-authority.crt intercept-secret.pem copy-mounts.json last-failure last-known.json last-members.json raft.damaged
+      usage.json hfcache-disk.json shards tmp {{ hfcache_disks | reject('match', '/') | join(' ') }}
 
 - name: Delete the data on the disks
   ansible.builtin.command:

@@ -1,12 +1,12 @@
 //! Stores blobs. In a managed cache, equal content is stored once, whichever repositories contain it: each
 //! has a file with permissions of its own, and all of them refer to the same data.
 
-use super::content::Content;
+use super::content::FileReader;
 use super::draft::Draft;
 use super::entries::if_found;
 use super::index::repo_of_blobs;
-use super::permits::StorePermit;
 use super::store::Store;
+use crate::permits::StorePermit;
 use futures::future::try_join_all;
 use hfcache_base::access::{READ, SEARCH};
 use hfcache_base::meta::{Attr, Payer, Presence};
@@ -126,7 +126,12 @@ impl BlobStore<'_> {
 
     /// Opens a stored blob with this name in any repository that the user may read. The size counts, too: the
     /// id of a file in git's format SHA-256 is also the sha256 of a longer one.
-    pub async fn find_duplicate(self, etag: &str, size: u64, must_be_sound: bool) -> Result<Option<Content>> {
+    pub async fn find_duplicate(
+        self,
+        etag: &str,
+        size: u64,
+        must_be_sound: bool,
+    ) -> Result<Option<FileReader>> {
         if !self.store.policy().await?.deduplicates() {
             return Ok(None);
         }

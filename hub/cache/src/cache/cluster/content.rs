@@ -1,7 +1,7 @@
 //! Reads and writes open files.
 
 use super::node_files::{NodeFiles, OpenHandle};
-use super::permits::ReadPermit;
+use crate::permits::ReadPermit;
 use bytes::Bytes;
 use hfcache_base::access::{NOBODY, User};
 use hfcache_base::meta::Attr;
@@ -14,12 +14,12 @@ use std::sync::Arc;
 pub const PIECE: u64 = 512 << 10;
 
 /// An open file. Closed when dropped, so that a client may go away at any time; this also releases its lock.
-pub struct Content {
+pub struct FileReader {
     files: Arc<NodeFiles>,
     handle: Arc<OpenHandle>,
 }
 
-impl Content {
+impl FileReader {
     pub(super) async fn open(files: &Arc<NodeFiles>, ino: InodeId) -> Result<Self> {
         Ok(Self::new(files, files.open(Caller::default(), ino).await?))
     }

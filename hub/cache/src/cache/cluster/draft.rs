@@ -1,10 +1,11 @@
 //! Files that get their name when they are complete.
 
-use super::content::Content;
+use super::content::FileReader;
 use super::entries::if_found;
 use super::store::{FILE_MODE, Store};
 use crate::cache::io::random_suffix;
 use bytes::Bytes;
+use hfcache_base::acl::{ACCESS, Acl, DEFAULT};
 use hfcache_base::meta::{Attr, Presence, RenameMode, SetAttr};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_layout::paths::{BLOBS, INCOMPLETE, RESUMABLE};
@@ -23,7 +24,7 @@ const RETRY_PAUSE_MIN: Duration = Duration::from_millis(100);
 
 /// A file that is being written.
 pub struct Draft {
-    content: Arc<Content>,
+    content: Arc<FileReader>,
     store: Store,
     dir: InodeId,
     /// `None` once it has its final name.
@@ -54,7 +55,7 @@ impl Store {
 
     /// Starts a blob as a copy of a file. Both refer to the same data, but later changes of that file do not
     /// reach the copy.
-    pub async fn copy(&self, from: &Content, size: u64, repo: &RepoId, etag: &str) -> Result<Draft> {
+    pub async fn copy(&self, from: &FileReader, size: u64, repo: &RepoId, etag: &str) -> Result<Draft> {
         let mut draft = self.draft(&self.dir(&repo.path(BLOBS)).await?, etag).await?;
         draft.share(from, 0..size).await?;
         while draft.len() < size {
@@ -69,7 +70,7 @@ impl Store {
         let created = self.files.create(self.caller(), dir.ino, temporary.as_bytes(), FILE_MODE, !is_kept);
         let (attr, file) = created.await?;
         Ok(Draft {
-            content: Arc::new(Content::new(&self.files, file)),
+            content: Arc::new(FileReader::new(&self.files, file)),
             store: self.clone(),
             dir: dir.ino,
             temporary: Some(temporary),
@@ -90,6 +91,18 @@ impl Draft {
         self.retry_while_full(limit, || self.content.write(self.len, data.clone())).await?;
         self.len += data.len() as u64;
         Ok(())
+    }
+
+    /// Gives it the readers of a new file in `dir`. Those in `blobs`, where it was made, may be fewer.
+    pub(super) async fn inherit_from(&self, dir: &Attr, blobs: &Attr) -> Result<()> {
+        let files = &self.store.files;
+        let Some(wanted) = files.xattr(dir.ino, DEFAULT).await? else { return Ok(()) };
+        match Acl::parse(&wanted)? {
+            Some(list) if files.xattr(blobs.ino, DEFAULT).await? != Some(wanted) => {
+                files.set_xattr(self.content.ino(), ACCESS, &list.inherit(FILE_MODE).to_bytes()).await
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Makes the written bytes durable.
@@ -117,7 +130,7 @@ impl Draft {
 
     /// Appends a part of another file, so that both have the same place on the disks. Returns for how many
     /// bytes this was possible.
-    pub async fn share(&mut self, from: &Content, range: Range<u64>) -> Result<u64> {
+    pub async fn share(&mut self, from: &FileReader, range: Range<u64>) -> Result<u64> {
         let copied = self.content.copy(self.len, from, range).await?;
         self.len += copied;
         Ok(copied)
@@ -127,8 +140,12 @@ impl Draft {
         self.len
     }
 
+    pub const fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
     /// The file, to read it before it is complete.
-    pub fn content(&self) -> Arc<Content> {
+    pub fn content(&self) -> Arc<FileReader> {
         Arc::clone(&self.content)
     }
 

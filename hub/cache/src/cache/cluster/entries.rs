@@ -55,3 +55,7 @@ pub(crate) fn ancestors(view: &dyn MetaView, mut dir: InodeId) -> Result<Vec<Ino
     }
     Ok(found)
 }
+
+pub(crate) fn is_named(view: &dyn MetaView, dir: InodeId, name: &str, ino: InodeId) -> Result<bool> {
+    Ok(if_found(view.lookup(dir, name.as_bytes()))?.is_some_and(|found| found.ino == ino))
+}

@@ -1,6 +1,6 @@
 //! The files of the cache of a cluster.
 
-use super::content::Content;
+use super::content::FileReader;
 use super::entries::if_found;
 use super::store::{CONCURRENCY, FILE_MODE, Store};
 use crate::budget::current_user;
@@ -128,14 +128,14 @@ impl Store {
     }
 
     /// Opens a file for writing. Creates it if it does not exist.
-    async fn create(&self, path: &str, mode: u32) -> Result<Content> {
+    async fn create(&self, path: &str, mode: u32) -> Result<FileReader> {
         let (dir, name) = split_last(path);
         let dir = self.dir(dir).await?;
         if self.find_in(&dir, name).await?.is_none() {
             self.require_write(&dir).await?;
         }
         let (attr, file) = self.files.create(self.caller(), dir.ino, name.as_bytes(), mode, false).await?;
-        let content = Content::new(&self.files, file);
+        let content = FileReader::new(&self.files, file);
         self.require(&attr, WRITE).await.map(|()| content)
     }
 }
@@ -251,6 +251,9 @@ impl CacheIo for Store {
             None => None,
         };
         let mut draft = self.draft(aside.as_ref().unwrap_or(&dir), name).await?;
+        if let Some(blobs) = &aside {
+            draft.inherit_from(&dir, blobs).await?;
+        }
         draft.append(content).await?;
         draft.save().await?;
         draft.rename(dir.ino, name).await

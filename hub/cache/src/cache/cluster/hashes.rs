@@ -1,7 +1,7 @@
 //! Which hash a file really has. In a shared directory, anybody can change a blob without changing its name.
 //! So each version of a file is hashed once before it is sent.
 
-use super::content::Content;
+use super::content::FileReader;
 use super::memory::is_sealed;
 use super::node_files::NodeFiles;
 use crate::budget::current_user;
@@ -83,7 +83,7 @@ impl NodeFiles {
 
     /// The hash that a file outside of `blobs` most likely has on the Hub.
     pub async fn etag_of(self: &Arc<Self>, file: &Attr) -> Result<ContentHash> {
-        let start = Content::open(self, file.ino).await?.read_exact(0, file.size.min(TEXT_PROBE)).await?;
+        let start = FileReader::open(self, file.ino).await?.read_exact(0, file.size.min(TEXT_PROBE)).await?;
         let kind = HashKind::guess(file.size, &start);
         Ok(ContentHash::new(kind, self.hash(file, kind, None).await?.name))
     }
@@ -123,12 +123,12 @@ impl NodeFiles {
     }
 
     async fn read_hash(self: &Arc<Self>, file: &Attr, kind: HashKind) -> Result<Deserved> {
-        let hash = Content::open(self, file.ino).await?.hash(file.size, kind).await?;
+        let hash = FileReader::open(self, file.ino).await?.hash(file.size, kind).await?;
         self.require_unchanged(file).await.map(|_| hash)
     }
 }
 
-impl Content {
+impl FileReader {
     /// Whether the first `size` bytes deserve the name of a blob.
     pub async fn deserves(&self, size: u64, etag: &str) -> Result<bool> {
         for kind in ContentHash::of_name(etag).kinds_to_try(size) {

@@ -55,7 +55,7 @@ pub(crate) const fn version(file: &Attr) -> Version {
 }
 
 #[derive(Default)]
-pub struct Memory {
+pub struct CacheMemory {
     pub(super) trees: Trees,
     pub(super) hashes: Hashes,
     pub(super) askers: Askers,

@@ -1,7 +1,7 @@
 //! The one object through which all parts of a node reach the cache, so that its limits and its memory of
 //! lists and hashes hold for the node as a whole.
 
-use super::memory::Memory;
+use super::memory::CacheMemory;
 use super::memory::programs::{OpenFiles, Programs};
 use super::node_files::{Limits, NodeFiles};
 use super::store::Store;
@@ -30,15 +30,19 @@ pub struct ClusterCache {
 impl ClusterCache {
     /// Like [`ClusterCache::with_programs`], for a node that is alone and has no mount.
     pub fn new(files: &Files, root: InodeId) -> Self {
-        Self::with_memory(files, root, Memory::default())
+        Self::with_memory(files, root, CacheMemory::default())
     }
 
     /// For the cache in the directory `hub` of `root`. A node calls this once.
     pub fn with_programs(files: &Files, root: InodeId, programs: Box<dyn Programs>) -> Self {
-        Self::with_memory(files, root, Memory { open: OpenFiles::new(programs), ..Memory::default() })
+        Self::with_memory(
+            files,
+            root,
+            CacheMemory { open: OpenFiles::new(programs), ..CacheMemory::default() },
+        )
     }
 
-    fn with_memory(files: &Files, root: InodeId, memory: Memory) -> Self {
+    fn with_memory(files: &Files, root: InodeId, memory: CacheMemory) -> Self {
         let memory = Arc::new(memory);
         let store = |limits| Store::new(NodeFiles::new(files, limits, Arc::clone(&memory)), root);
         Self { requests: store(REQUESTS), downloads: store(DOWNLOADS), upkeep: store(UPKEEP) }

@@ -1,7 +1,7 @@
 //! The files of the node, as the endpoint uses them. A call that has to wait continues on the node's threads,
 //! see [`crate::threads`], and only so many at a time that the mount gets its share.
 
-use super::memory::{Memory, is_same_content};
+use super::memory::{CacheMemory, is_same_content};
 use crate::budget::current_user;
 use crate::budget::slots::Slots;
 use crate::threads::{run_on, task_failed};
@@ -35,7 +35,7 @@ pub struct NodeFiles {
     files: Arc<Files>,
     changes: Slots,
     fetches: Slots,
-    pub memory: Arc<Memory>,
+    pub memory: Arc<CacheMemory>,
 }
 
 /// Closed when the last call has ended, which also releases its lock.
@@ -63,7 +63,7 @@ impl Drop for OpenHandle {
 }
 
 impl NodeFiles {
-    pub(super) fn new(files: &Files, limits: Limits, memory: Arc<Memory>) -> Arc<Self> {
+    pub(super) fn new(files: &Files, limits: Limits, memory: Arc<CacheMemory>) -> Arc<Self> {
         let [changes, fetches] = [limits.changes, limits.fetches].map(Slots::new);
         Arc::new(Self { files: files.uncached(), changes, fetches, memory })
     }

@@ -20,17 +20,17 @@ const ALL: u32 = 7;
 
 /// The permissions of repositories.
 #[derive(Clone, Copy)]
-pub struct Permissions<'a> {
+pub struct RepoPermissions<'a> {
     store: &'a Store,
 }
 
 impl Store {
-    pub const fn permissions(&self) -> Permissions<'_> {
-        Permissions { store: self }
+    pub const fn permissions(&self) -> RepoPermissions<'_> {
+        RepoPermissions { store: self }
     }
 }
 
-impl Permissions<'_> {
+impl RepoPermissions<'_> {
     pub async fn readers(self, dir: &Attr) -> Result<Readers> {
         let acl = self.store.files.xattr(dir.ino, ACCESS).await?;
         let gate = if is_private(dir) { self.store.files.xattr(dir.ino, GATE).await? } else { None };

@@ -124,7 +124,7 @@ impl<'a> Removals<'a> {
                 is_upload: record.is_upload(),
                 replacement: request.replacements.get(commit).copied().unwrap_or_default(),
                 idle: records_use.then(|| self.store.age(record.used)),
-                is_unread: record.is_unread(),
+                is_unread: record.is_unclaimed(),
                 ..CommitState::default()
             };
             states.insert(commit.clone(), state);

@@ -1,9 +1,9 @@
 //! The cache as one user may read and change it: paths, directories and permissions.
 
-use super::content::Content;
+use super::content::FileReader;
 use super::entries::{if_found, list, require};
 use super::node_files::NodeFiles;
-use super::permits::ReadPermit;
+use crate::permits::ReadPermit;
 use hfcache_base::access::{NOBODY, READ, SEARCH, User, WRITE};
 use hfcache_base::meta::{Attr, FileKind, NewNode, Payer, Timestamp};
 use hfcache_base::{Error, InodeId, Kind, Result};
@@ -214,13 +214,13 @@ impl Store {
     }
 
     /// Opens a file for reading.
-    pub async fn open(&self, file: &Attr, _: ReadPermit) -> Result<Content> {
+    pub async fn open(&self, file: &Attr, _: ReadPermit) -> Result<FileReader> {
         self.open_readable(file).await
     }
 
-    pub(super) async fn open_readable(&self, file: &Attr) -> Result<Content> {
+    pub(super) async fn open_readable(&self, file: &Attr) -> Result<FileReader> {
         self.require(file, READ).await?;
-        Content::open(&self.files, file.ino).await
+        FileReader::open(&self.files, file.ino).await
     }
 
     /// Calls `change` for everything below a directory except links, a directory before what is in it.

@@ -29,7 +29,7 @@ struct Mark {
 
 /// What is known about the part of a file that a user may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Received {
+pub enum ReceivedFrom {
     /// It is right, or will be checked before the last byte is sent.
     Sound,
     /// Its download was damaged or lost.
@@ -123,11 +123,14 @@ impl UncheckedMarks<'_> {
         Ok(())
     }
 
-    pub async fn received(self, id: &RepoId, etag: &str, uid: Uid) -> Result<Received> {
+    pub async fn received(self, id: &RepoId, etag: &str, uid: Uid) -> Result<ReceivedFrom> {
         let prefix = prefix(etag, uid);
         let marks = self.unchecked_marks(id, &prefix).await?.map(|(_, marks)| marks).unwrap_or_default();
-        let least =
-            if self.has_passed(id, uid, AGE_MAX).await? { Received::Doubtful } else { Received::Sound };
+        let least = if self.has_passed(id, uid, AGE_MAX).await? {
+            ReceivedFrom::Doubtful
+        } else {
+            ReceivedFrom::Sound
+        };
         if marks.is_empty() {
             return Ok(least);
         }
@@ -139,10 +142,10 @@ impl UncheckedMarks<'_> {
             );
         }
         let judge = |(name, mark): &(String, Mark)| match self.store.age(mark.time) {
-            age if mark.is_damaged && age < RETRY_TIME => Received::JustDamaged,
-            age if age < AGE_MAX && (mark.is_damaged || !alive.contains(name)) => Received::Doubtful,
-            _ => Received::Sound,
+            age if mark.is_damaged && age < RETRY_TIME => ReceivedFrom::JustDamaged,
+            age if age < AGE_MAX && (mark.is_damaged || !alive.contains(name)) => ReceivedFrom::Doubtful,
+            _ => ReceivedFrom::Sound,
         };
-        Ok(marks.iter().map(judge).fold(least, Received::max))
+        Ok(marks.iter().map(judge).fold(least, ReceivedFrom::max))
     }
 }

@@ -12,10 +12,10 @@ mod tree;
 pub use tree::FoundTree;
 
 use super::hashing::true_kind;
-use super::place::Place;
+use super::place::DiskPlace;
 use super::readers::closed_among_neighbours;
 use super::{PlainCache, invalid, wait};
-use crate::cache::records::Records;
+use crate::cache::records::RepoRecords;
 use hfcache_layout::etag::{ContentHash, is_etag};
 use hfcache_layout::paths::{BLOBS, NO_EXIST, PINS, REFS, SHARED_BLOBS, SNAPSHOTS, TREES, UNFINISHED};
 use hfcache_layout::repo_id::RepoId;
@@ -33,7 +33,7 @@ pub struct FoundRepo {
     pub id: RepoId,
     /// With all links resolved.
     pub dir: PathBuf,
-    pub place: Place,
+    pub place: DiskPlace,
     pub commits: Vec<FoundCommit>,
     pub refs: Vec<(String, String)>,
     pub aliases: Vec<RepoId>,
@@ -44,7 +44,7 @@ pub struct FoundRepo {
     /// The file or folder whose permissions have led to that, unless the source is a cache.
     pub(crate) closed_path: Option<String>,
     /// Without the readers.
-    pub records: Records,
+    pub records: RepoRecords,
     is_folder: bool,
 }
 
@@ -53,7 +53,7 @@ pub struct FoundCommit {
     pub commit: String,
     pub tree: Option<Tree>,
     /// Paths with their content, or with why there is none.
-    pub files: Vec<(String, std::result::Result<Content, String>)>,
+    pub files: Vec<(String, std::result::Result<FoundContent, String>)>,
     /// Whether the user says that it has no other files.
     pub is_whole: bool,
     pub absent: Vec<String>,
@@ -64,8 +64,8 @@ pub struct FoundCommit {
 }
 
 #[derive(Clone, Debug)]
-pub struct Content {
-    pub place: Place,
+pub struct FoundContent {
+    pub place: DiskPlace,
     pub size: u64,
     pub accessed: SystemTime,
     /// The hash that it must have, if anything tells.
@@ -103,8 +103,8 @@ impl FoundCommit {
     }
 }
 
-impl Content {
-    fn at(place: &Place, etag: Option<String>) -> Result<Self> {
+impl FoundContent {
+    fn at(place: &DiskPlace, etag: Option<String>) -> Result<Self> {
         let about = place.metadata()?;
         if !about.is_file() {
             return Err(invalid("this is not a regular file"));
@@ -151,14 +151,14 @@ impl PlainCache {
 
 /// A cache to read repositories from.
 pub struct FoundCache {
-    place: Place,
+    place: DiskPlace,
     aliases: Vec<(RepoId, RepoId)>,
 }
 
 impl FoundCache {
     /// The path of the cache must be as it was typed, because its links say whose rights count.
     pub fn new(cache: &PlainCache) -> Result<Self> {
-        Ok(Self { place: Place::new(cache.path())?, aliases: cache.aliases()? })
+        Ok(Self { place: DiskPlace::new(cache.path())?, aliases: cache.aliases()? })
     }
 
     pub fn repo(&self, id: &RepoId) -> Result<FoundRepo> {
@@ -193,10 +193,10 @@ impl FoundRepo {
 
     /// A directory with one repository. Without `name`, that of the directory or its git remote must tell.
     pub fn in_folder(dir: &Path, name: Option<RepoId>) -> Result<Self> {
-        Self::at(Place::new(dir)?, name, None)
+        Self::at(DiskPlace::new(dir)?, name, None)
     }
 
-    fn at(place: Place, name: Option<RepoId>, known: Option<&BTreeMap<String, bool>>) -> Result<Self> {
+    fn at(place: DiskPlace, name: Option<RepoId>, known: Option<&BTreeMap<String, bool>>) -> Result<Self> {
         let dir = place.resolved()?;
         let names = place.names()?;
         let has = |wanted: &str| names.iter().any(|name| name == wanted);

@@ -2,7 +2,7 @@
 //! its name after its content was checked, files of a commit appear when their blobs are there, and branches
 //! move last. So an interrupted import can be repeated, and copies only what is absent.
 
-use super::found::{Content, FoundCommit, FoundRepo};
+use super::found::{FoundCommit, FoundContent, FoundRepo};
 use super::hashing::{copy, guess, hash, require_inside, true_kind};
 use super::import_session::{ImportSession, origin};
 use super::parallel::each;
@@ -76,7 +76,7 @@ struct RefChanges {
 
 /// Content to copy.
 struct Source {
-    content: Content,
+    content: FoundContent,
     /// The hash that it must have, if anything tells.
     hash: Option<ContentHash>,
     /// Whether the blob is already there.
@@ -117,7 +117,7 @@ impl PlainImport {
                         .iter()
                         .try_for_each(|etag| content_check.admit_file(&path, etag))
                         .map_err(|e| e.to_string())?;
-                    let content = Content { etag: content.etag.or(listed), ..content };
+                    let content = FoundContent { etag: content.etag.or(listed), ..content };
                     Ok(*known.entry(content.etag.clone().ok_or(content.inode)).or_insert_with(|| {
                         let held = content.etag.as_ref().is_some_and(|etag| to.has_blob(etag, content.size));
                         let listed = content_check
@@ -205,7 +205,7 @@ impl PlainImport {
     pub fn run(self, options: ImportOptions, progress: &(dyn Fn(u64) + Sync)) -> Result<Imported> {
         let session = ImportSession::begin(&self.to, self.from.restriction.as_ref())?;
         let is_staged =
-            |new: &Content| new.etag.as_ref().is_some_and(|etag| session.has_blob(etag, new.size));
+            |new: &FoundContent| new.etag.as_ref().is_some_and(|etag| session.has_blob(etag, new.size));
         let missing = self.sources.iter().filter(|source| !source.held && !is_staged(&source.content));
         session.reserve(missing.map(|source| source.content.size).sum())?;
         let stored = each(&self.sources, |source| self.store(&session, source, progress));
@@ -290,7 +290,7 @@ impl PlainImport {
         source: &Source,
         progress: &(dyn Fn(u64) + Sync),
     ) -> Result<(ContentHash, bool)> {
-        let Content { place, size, accessed, .. } = &source.content;
+        let FoundContent { place, size, accessed, .. } = &source.content;
         if let Some(hash) = source.hash.as_ref().filter(|_| source.held) {
             return Ok((hash.clone(), false));
         }

@@ -1,11 +1,11 @@
 //! How imports and bundles get content into a cache. Nobody may write to a managed cache, so there the blobs
 //! go to a directory of the user, from which the node takes them.
 
-use super::place::{Place, user};
+use super::place::{DiskPlace, user};
 use super::{PlainCache, PlainRepo, readers, wait};
 use crate::cache::add::{Addition, ImportOutcome};
 use crate::cache::io::{Locked, random_suffix};
-use crate::cache::records::{Charge, Claims, Records};
+use crate::cache::records::{Charge, Claims, RepoRecords};
 use hfcache_layout::origin::{CommitSource, Origin};
 use hfcache_layout::paths::{ADDITION, BLOBS, IMPORTING, RepoLock};
 use hfcache_layout::repo_id::RepoId;
@@ -58,7 +58,7 @@ pub fn origin(source: CommitSource) -> Origin {
 
 impl Claims {
     /// Only root may name other users. The node of a managed cache checks that again.
-    pub fn new(restriction: Option<Restriction>, mut records: Records) -> Self {
+    pub fn new(restriction: Option<Restriction>, mut records: RepoRecords) -> Self {
         if !rustix::process::geteuid().is_root() {
             records.limit_to(Author::Anybody);
         }
@@ -122,7 +122,7 @@ impl ImportSession {
 
     /// Opens a blob that this import has stored.
     pub fn open_blob(&self, etag: &str) -> Result<File> {
-        Place::new(self.staging.cache.path())?.join(self.staging.id.blob_path(etag)).open()
+        DiskPlace::new(self.staging.cache.path())?.join(self.staging.id.blob_path(etag)).open()
     }
 
     /// Stores a blob. `write` fills an empty file, and fails if that does not deserve the name.

@@ -36,7 +36,7 @@ const ACL_MAX: usize = 64 << 10;
 
 /// A path in a source, which need not exist.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct DiskPlace {
     source: Arc<Walk>,
     below: PathBuf,
 }
@@ -169,7 +169,7 @@ impl Walk {
     }
 }
 
-impl Place {
+impl DiskPlace {
     /// A source, by the path that was typed.
     pub fn new(typed: &Path) -> Result<Self> {
         let start = if typed.is_absolute() { Component::RootDir } else { Component::CurDir };

@@ -2,7 +2,7 @@
 //! node can do that.
 
 use super::PlainRepo;
-use super::place::{Place, user};
+use super::place::{DiskPlace, user};
 use hfcache_base::access::{Ownership, READ, SEARCH, User, may};
 use hfcache_base::acl::{ACCESS, Acl, Tag};
 use hfcache_base::meta::SET_GID;
@@ -22,7 +22,7 @@ pub(super) struct Traces {
 }
 
 /// What the permissions of a directory say.
-pub(super) fn readers_of(dir: &Place) -> Result<Readers> {
+pub(super) fn readers_of(dir: &DiskPlace) -> Result<Readers> {
     let about = dir.metadata()?;
     let [acl, gate, gated] = [ACCESS, GATE, GATED_UPSTREAM].map(|name| dir.xattr(name));
     Ok(Readers::of((&about).into(), acl?.as_deref(), gate?.as_deref(), gated?.is_some()))
@@ -30,7 +30,7 @@ pub(super) fn readers_of(dir: &Place) -> Result<Readers> {
 
 /// The restriction of a repository in a source. A umask closes directories, too, but all of a cache alike,
 /// and that does not make the public models in it private.
-pub(super) fn restriction(dir: &Place, traces: Traces) -> Result<Option<Restriction>> {
+pub(super) fn restriction(dir: &DiskPlace, traces: Traces) -> Result<Option<Restriction>> {
     let mut readers = readers_of(dir)?;
     if readers == Readers::Everybody {
         return Ok(None);
@@ -63,15 +63,15 @@ pub(super) fn restriction(dir: &Place, traces: Traces) -> Result<Option<Restrict
 }
 
 /// The readers of a folder or file, if they are fewer than those of a directory above it.
-pub(super) fn closed_unlike(place: &Place, above: &Place) -> Result<Option<Restriction>> {
+pub(super) fn closed_unlike(place: &DiskPlace, above: &DiskPlace) -> Result<Option<Restriction>> {
     let readers = plain_readers(place)?;
     let is_closed = readers != Readers::Everybody && !plain_readers(above)?.is_within(&readers);
     is_closed.then(|| Ok(Restriction { readers, author: place.author()? })).transpose()
 }
 
 /// In a directory such as `/tmp`, each user's folders are closed as a matter of course.
-pub(super) fn closed_among_neighbours(dir: &Place) -> Option<Restriction> {
-    let above = Place::new(dir.resolved().ok()?.parent()?).ok()?;
+pub(super) fn closed_among_neighbours(dir: &DiskPlace) -> Option<Restriction> {
+    let above = DiskPlace::new(dir.resolved().ok()?.parent()?).ok()?;
     if above.metadata().ok()?.mode() & libc::S_ISVTX != 0 {
         return None;
     }
@@ -79,7 +79,7 @@ pub(super) fn closed_among_neighbours(dir: &Place) -> Option<Restriction> {
 }
 
 /// Who can read a file or a directory, as a rule for a repository.
-fn plain_readers(place: &Place) -> Result<Readers> {
+fn plain_readers(place: &DiskPlace) -> Result<Readers> {
     let (about, acl) = (place.metadata()?, place.xattr(ACCESS)?);
     let list = acl.as_deref().and_then(|acl| Acl::parse(acl).ok().flatten());
     let want = if about.is_dir() { READ | SEARCH } else { READ };
@@ -129,7 +129,7 @@ pub(super) fn close(repo: &PlainRepo, restriction: &Restriction) -> Result<Reade
         dir.set_permissions(Permissions::from_mode(SET_GID | if has_group { 0o750 | writes } else { 0o700 }))
     })?;
     // Not every file system keeps permissions.
-    let dir = Place::new(cache.path())?.join(repo.id.directory());
+    let dir = DiskPlace::new(cache.path())?.join(repo.id.directory());
     let about = dir.metadata()?;
     let present = readers_of(&dir)?;
     if about.uid() != me.uid || about.mode() & 0o077 != 0 {

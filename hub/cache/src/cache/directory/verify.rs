@@ -7,7 +7,7 @@
 use super::hashing::{hash, open, true_kind};
 use super::parallel::each;
 use super::{PlainRepo, invalid, wait};
-use crate::cache::inspect::{Check, Defect, DefectiveFile};
+use crate::cache::inspect::{ContentToHash, Defect, DefectiveFile};
 use hfcache_layout::etag::{Deserved, HashKind};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -72,7 +72,7 @@ impl Shards {
 
 /// Content to hash, where it is, and what it means if it has another hash.
 struct Planned {
-    check: Check,
+    check: ContentToHash,
     path: PathBuf,
     if_other: Defect,
 }

@@ -8,7 +8,7 @@ use hfcache_cache::usage::record::Use;
 use hfcache_gateway::http::connection::{Connection, RequestContext};
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::mounted::Mounted;
-use hfcache_gateway::http::route::Route;
+use hfcache_gateway::http::route::HubRoute;
 use hfcache_layout::lock_file::{LockFile, LockLine, RepoLines};
 use hfcache_layout::repo_id::{RepoAt, RepoId, is_commit};
 use hfcache_layout::rules::entry::Forbidden;
@@ -58,9 +58,9 @@ impl Revisions {
     pub(in crate::api) async fn admit(
         &self,
         context: RequestContext<'_>,
-        route: &mut Route,
+        route: &mut HubRoute,
     ) -> Result<Option<RepoLines>, ApiError> {
-        let means_main = matches!(route, Route::OllamaManifest { .. } | Route::OllamaBlob { .. });
+        let means_main = matches!(route, HubRoute::OllamaManifest { .. } | HubRoute::OllamaBlob { .. });
         let Some((name, revision)) = route.target() else { return Ok(None) };
         self.waits.begin(context, name).run(|_| Box::pin(self.require_open(name))).await?;
         let Some(access) = &self.access else { return Ok(None) };
@@ -112,10 +112,10 @@ impl Revisions {
     ) {
         let head = context.head;
         let Some(access) = &self.access else { return };
-        let is_load = match Route::find(&head.method, head.uri.path()) {
-            Some(Route::Pull { .. } | Route::Reserve { .. }) => return,
-            Some(Route::File { .. } | Route::Raw { .. } | Route::OllamaBlob { .. }) => true,
-            Some(Route::Refs { .. }) => false,
+        let is_load = match HubRoute::find(&head.method, head.uri.path()) {
+            Some(HubRoute::Pull { .. } | HubRoute::Reserve { .. }) => return,
+            Some(HubRoute::File { .. } | HubRoute::Raw { .. } | HubRoute::OllamaBlob { .. }) => true,
+            Some(HubRoute::Refs { .. }) => false,
             _ => Mounted::of(head).is_some(),
         };
         count(access, context, stored, vec![Use::named(stored, asked, revision, commit, is_load)]);

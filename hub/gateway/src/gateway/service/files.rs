@@ -5,7 +5,7 @@ use super::{GatewayService, answer};
 use crate::gateway::download::{FetchError, link};
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::fetch::{Fetch, key};
-use crate::gateway::message::{Reply, Requester, WantedFile};
+use crate::gateway::message::{HubRequester, Reply, WantedFile};
 use crate::gateway::pieces::Source;
 use crate::gateway::upstream::Upstream;
 use crate::gateway::upstream::repos::Listing;
@@ -75,7 +75,7 @@ impl GatewayService {
     pub(super) async fn fetch(
         &self,
         upstream: Upstream,
-        requester: Option<Requester>,
+        requester: Option<HubRequester>,
         file: WantedFile,
         seen: Option<u32>,
         offset: u64,

@@ -6,7 +6,7 @@ use super::memory::{Budget, Traffic, asked_pause};
 use super::transport::{TransportError, TransportFailure};
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::retry::{Retried, Retry};
-use crate::http::credentials::Token;
+use crate::http::credentials::HubToken;
 use crate::http::error::{ApiError, NO_REPO};
 use crate::http::response::{ERROR_CODE, ERROR_MESSAGE};
 use bytes::Bytes;
@@ -31,8 +31,8 @@ const UNKNOWN_USER: &str = "Invalid username or password.";
 /// In whose name a request is sent.
 #[derive(Clone, Copy)]
 enum Sender<'a> {
-    User(&'a Token),
-    Site(&'a Token),
+    User(&'a HubToken),
+    Site(&'a HubToken),
     /// With the name and password of a mirror, if there are any.
     Anonymous,
 }
@@ -46,7 +46,7 @@ struct FirstBytes(Bytes);
 struct InvalidTokens(Vec<&'static str>);
 
 impl<'a> Sender<'a> {
-    const fn token(self) -> Option<&'a Token> {
+    const fn token(self) -> Option<&'a HubToken> {
         match self {
             Self::User(token) | Self::Site(token) => Some(token),
             Self::Anonymous => None,
@@ -61,7 +61,7 @@ impl<'a> Sender<'a> {
     }
 
     fn budget(self, traffic: Traffic) -> Budget {
-        Budget { traffic, token: self.token().map(Token::hash) }
+        Budget { traffic, token: self.token().map(HubToken::hash) }
     }
 }
 

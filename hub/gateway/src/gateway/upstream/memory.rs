@@ -1,7 +1,7 @@
 //! What a gateway remembers to spare the upstream Hub requests: when it may ask again, which tokens are
 //! invalid, and where the content of files is. It only keeps the hashes of tokens.
 
-use crate::http::credentials::{Token, TokenHash};
+use crate::http::credentials::{HubToken, TokenHash};
 use hfcache_base::seam::{Clock, MonotonicTime};
 use hfcache_layout::tree::RepoFile;
 use parking_lot::Mutex;
@@ -81,26 +81,26 @@ impl Memory {
         all.insert(budget, now.after(pause));
     }
 
-    pub(super) fn is_invalid(&self, token: &Token) -> bool {
+    pub(super) fn is_invalid(&self, token: &HubToken) -> bool {
         self.invalid.lock().get(&token.hash()).is_some_and(|at| self.clock.now().since(*at) < INVALID_AGE_MAX)
     }
 
-    pub(super) fn set_invalid(&self, token: &Token) {
+    pub(super) fn set_invalid(&self, token: &HubToken) {
         with_room(&mut self.invalid.lock(), ENTRIES_MAX).insert(token.hash(), self.clock.now());
     }
 
-    pub(super) fn page(&self, token: Option<&Token>, url: &Url) -> SharedPage {
+    pub(super) fn page(&self, token: Option<&HubToken>, url: &Url) -> SharedPage {
         let now = self.clock.now();
         let mut all = self.pages.lock();
         all.retain(|_, (asked, _)| now.since(*asked) < PAGE_AGE_MAX);
-        let entry = with_room(&mut all, PAGES_MAX).entry((token.map(Token::hash), url.clone()));
+        let entry = with_room(&mut all, PAGES_MAX).entry((token.map(HubToken::hash), url.clone()));
         Arc::clone(&entry.or_insert_with(|| (now, Arc::default())).1)
     }
 
-    pub(super) fn address(&self, token: Option<&Token>, file: &Url) -> Address {
+    pub(super) fn address(&self, token: Option<&HubToken>, file: &Url) -> Address {
         let mut all = self.addresses.lock();
         Arc::clone(
-            with_room(&mut all, ENTRIES_MAX).entry((token.map(Token::hash), file.clone())).or_default(),
+            with_room(&mut all, ENTRIES_MAX).entry((token.map(HubToken::hash), file.clone())).or_default(),
         )
     }
 

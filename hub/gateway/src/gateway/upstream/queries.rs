@@ -6,7 +6,7 @@ use super::memory::Traffic;
 use super::repos::next_page;
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::message::{RepoList, UpstreamQuery};
-use crate::http::credentials::{LoginStep, Token};
+use crate::http::credentials::{HubToken, LoginStep};
 use crate::http::response::{TOTAL_COUNT, value};
 use hfcache_layout::etag::hex;
 use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
@@ -94,7 +94,7 @@ impl Upstream {
     }
 
     /// No token of the site goes along, and no redirect is followed.
-    pub async fn log_in(&self, step: LoginStep, form: &Token) -> Result<Value, DownloadError> {
+    pub async fn log_in(&self, step: LoginStep, form: &HubToken) -> Result<Value, DownloadError> {
         let mut request = form_request(self.address(step.path()), form.secret().to_owned());
         request.headers_mut().extend(self.login.clone().map(|login| (AUTHORIZATION, login)));
         let _slot = self.describing.acquire(self.uid).await;

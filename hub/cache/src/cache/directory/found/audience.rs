@@ -2,7 +2,7 @@
 
 use super::{FoundCommit, FoundRepo};
 use crate::cache::directory::PlainRepo;
-use crate::cache::directory::place::{Place, user};
+use crate::cache::directory::place::{DiskPlace, user};
 use crate::cache::directory::readers::{closed_unlike, readers_of};
 use hfcache_base::access::User;
 use hfcache_layout::card::{self, README};
@@ -39,7 +39,7 @@ impl FoundCommit {
 impl FoundRepo {
     /// Keeps the readers of a folder that is closed, unlike the tree that it is in at this path.
     pub fn keep_readers_in(&mut self, tree: &Path, path: &Path) -> Result<()> {
-        let top = Place::new(tree)?;
+        let top = DiskPlace::new(tree)?;
         let mut ways = Vec::from_iter(path.ancestors().map(Path::to_owned));
         ways.pop();
         for (file, _) in self.commits.iter().flat_map(|commit| &commit.files).filter(|(_, file)| file.is_ok())
@@ -143,6 +143,6 @@ impl PlainRepo {
         if !self.exists()? {
             return Ok(None);
         }
-        readers_of(&Place::new(self.dir())?).map(Some)
+        readers_of(&DiskPlace::new(self.dir())?).map(Some)
     }
 }

@@ -1,9 +1,9 @@
 //! A repository in the layout of a cache. Copying may have replaced its links by their content or their text,
 //! or left them out.
 
-use super::{Content, FoundCommit, FoundRepo, folder, is_stray};
+use super::{FoundCommit, FoundContent, FoundRepo, folder, is_stray};
 use crate::cache::directory::hashing::hash;
-use crate::cache::directory::place::Place;
+use crate::cache::directory::place::DiskPlace;
 use hfcache_base::meta::Presence;
 use hfcache_layout::etag::{ContentHash, HashKind, is_etag};
 use hfcache_layout::origin::Origin;
@@ -17,7 +17,7 @@ use std::io::{Error, ErrorKind, Result};
 const TEXT_MAX: u64 = 4_096;
 
 struct Reader<'a> {
-    dir: &'a Place,
+    dir: &'a DiskPlace,
     /// By size.
     blobs: BTreeMap<u64, Vec<String>>,
     /// See [`super::FoundCache::repo_with`].
@@ -74,8 +74,8 @@ fn blob_in(target: &str) -> Option<&str> {
 }
 
 impl Reader<'_> {
-    fn blob(&self, etag: &str) -> Result<Content> {
-        Content::at(&self.dir.join(BLOBS).join(etag), Some(etag.to_owned()))
+    fn blob(&self, etag: &str) -> Result<FoundContent> {
+        FoundContent::at(&self.dir.join(BLOBS).join(etag), Some(etag.to_owned()))
     }
 
     fn is_left_out(&self, commit: &str) -> bool {
@@ -84,7 +84,7 @@ impl Reader<'_> {
 
     /// Reading an absent file would download it. A backup also takes each link of a commit that it leaves out for an
     /// absent file.
-    fn presence(&self, commit: &str, place: &Place, listed: Option<&RepoFile>) -> Presence {
+    fn presence(&self, commit: &str, place: &DiskPlace, listed: Option<&RepoFile>) -> Presence {
         let Some(target) = place.link_target() else { return place.presence() };
         match target.to_str().and_then(blob_in).filter(|etag| listed.is_none_or(|file| file.is_named(etag))) {
             Some(_) if self.is_left_out(commit) => Presence::Dropped,
@@ -140,10 +140,10 @@ impl Reader<'_> {
     /// `has_copies`: links were replaced by the content of their blobs.
     fn content(
         &self,
-        place: &Place,
+        place: &DiskPlace,
         listed: Option<&str>,
         has_copies: bool,
-    ) -> std::result::Result<Content, String> {
+    ) -> std::result::Result<FoundContent, String> {
         let nowhere = |e: Error| match e.kind() {
             ErrorKind::PermissionDenied => e.to_string(),
             _ => "the link leads nowhere".to_owned(),
@@ -153,24 +153,27 @@ impl Reader<'_> {
             let etag =
                 target.to_str().and_then(blob_in).ok_or_else(|| nowhere(ErrorKind::NotFound.into()))?;
             // Old clients write absolute links, which lead nowhere after the cache was moved.
-            return self.blob(etag).or_else(|_| Content::at(place, Some(etag.to_owned()))).map_err(nowhere);
+            return self
+                .blob(etag)
+                .or_else(|_| FoundContent::at(place, Some(etag.to_owned())))
+                .map_err(nowhere);
         }
         let text = place.read(TEXT_MAX).ok().and_then(|text| String::from_utf8(text).ok());
         let is_link = |text: &&str| text.starts_with("..") && text.contains(BLOBS) && !text.contains('\n');
         if let Some(etag) = text.as_deref().map(str::trim_end).filter(is_link).and_then(blob_in) {
             return self.blob(etag).map_err(|_| "it is the text of a link, whose blob is missing".to_owned());
         }
-        let content = Content::at(place, listed.map(str::to_owned)).map_err(|e| e.to_string())?;
+        let content = FoundContent::at(place, listed.map(str::to_owned)).map_err(|e| e.to_string())?;
         if listed.is_some() || !has_copies {
             return Ok(content);
         }
         let etag =
             self.duplicate(&content).ok_or("it differs from all blobs; it may be cut off or changed")?;
-        Ok(Content { etag: Some(etag), ..content })
+        Ok(FoundContent { etag: Some(etag), ..content })
     }
 
     /// The blob of which a file should be a copy. Whoever reads the file checks that.
-    fn duplicate(&self, content: &Content) -> Option<String> {
+    fn duplicate(&self, content: &FoundContent) -> Option<String> {
         match self.blobs.get(&content.size)?.as_slice() {
             [only] => Some(only.clone()),
             several => HashKind::ALL.into_iter().find_map(|kind| {

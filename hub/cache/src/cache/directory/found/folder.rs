@@ -1,10 +1,10 @@
 //! A folder with the files themselves. `hf download --local-dir` has recorded their commit and hashes.
 //! Otherwise, they become a commit of this cluster.
 
-use super::{Content, FoundCommit, FoundRepo, is_stray};
+use super::{FoundCommit, FoundContent, FoundRepo, is_stray};
 use crate::cache::directory::hashing::{guess, hash, require_inside};
 use crate::cache::directory::parallel::each;
-use crate::cache::directory::place::Place;
+use crate::cache::directory::place::DiskPlace;
 use hfcache_base::meta::Timestamp;
 use hfcache_layout::etag::is_etag;
 use hfcache_layout::repo_id::is_commit;
@@ -20,7 +20,7 @@ const NOTES: &str = ".cache/huggingface";
 const NOTE_MAX: u64 = 1_024;
 
 /// The commit and hash with which a file was downloaded.
-fn note(dir: &Place, path: &str) -> Option<(String, String)> {
+fn note(dir: &DiskPlace, path: &str) -> Option<(String, String)> {
     let text = dir.join(format!("{NOTES}/download/{path}.metadata")).read(NOTE_MAX).ok()?;
     let mut lines = std::str::from_utf8(&text).ok()?.lines().map(str::trim);
     let commit = lines.next()?;
@@ -29,7 +29,7 @@ fn note(dir: &Place, path: &str) -> Option<(String, String)> {
 }
 
 /// Adds the files in `dir` as a commit, and returns its name.
-pub(super) fn read(repo: &mut FoundRepo, dir: &Place) -> Result<String> {
+pub(super) fn read(repo: &mut FoundRepo, dir: &DiskPlace) -> Result<String> {
     let mut paths = dir.names_below()?;
     paths.retain(|path| !path.starts_with(NOTES) && !path.starts_with(".git/"));
     let (strays, paths): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| is_stray(path));
@@ -55,8 +55,8 @@ pub(super) fn read(repo: &mut FoundRepo, dir: &Place) -> Result<String> {
     Ok(commit)
 }
 
-fn content(place: &Place, etag: Option<String>) -> std::result::Result<Content, String> {
-    let content = Content::at(place, etag).map_err(|e| e.to_string())?;
+fn content(place: &DiskPlace, etag: Option<String>) -> std::result::Result<FoundContent, String> {
+    let content = FoundContent::at(place, etag).map_err(|e| e.to_string())?;
     if content.etag.is_none() && place.read(NOTE_MAX).is_ok_and(|text| parse_lfs_pointer(&text).is_some()) {
         return Err("it is only a pointer of git LFS; run `git lfs pull`".into());
     }
@@ -64,7 +64,7 @@ fn content(place: &Place, etag: Option<String>) -> std::result::Result<Content, 
 }
 
 fn make_commit(found: &mut FoundCommit, root: &Path) {
-    let is_unchecked = |content: &&Content| content.etag.is_none();
+    let is_unchecked = |content: &&FoundContent| content.etag.is_none();
     found.unchecked =
         found.files.iter().filter_map(|(_, content)| content.as_ref().ok()).filter(is_unchecked).count()
             as u64;

@@ -1,8 +1,8 @@
 //! A git clone. Git knows the commit and the hashes of all files, also of those in LFS.
 
-use super::{Content, FoundCommit, FoundRepo};
+use super::{FoundCommit, FoundContent, FoundRepo};
 use crate::cache::directory::invalid;
-use crate::cache::directory::place::Place;
+use crate::cache::directory::place::DiskPlace;
 use hfcache_base::access::NOBODY;
 use hfcache_layout::etag::{ContentHash, HashKind, is_git_id};
 use hfcache_layout::repo_id::{RepoAt, RepoId, is_commit, split_path};
@@ -16,7 +16,7 @@ const POINTER_SIZES: Range<u64> = 120..160;
 
 /// A clone can name objects anywhere, so root runs git as its owner. For other users, git itself refuses a
 /// foreign clone.
-fn git_of_owner(dir: &Place) -> Result<Command> {
+fn git_of_owner(dir: &DiskPlace) -> Result<Command> {
     let Some(owner) = dir.join(".git").owner()?.filter(|_| rustix::process::geteuid().is_root()) else {
         return Ok(Command::new("git"));
     };
@@ -37,7 +37,7 @@ fn git_of_owner(dir: &Place) -> Result<Command> {
 }
 
 /// Only for commands that run no programs which the clone's configuration names.
-fn git(dir: &Place, args: &[&str]) -> Result<Vec<u8>> {
+fn git(dir: &DiskPlace, args: &[&str]) -> Result<Vec<u8>> {
     let mut command = git_of_owner(dir)?;
     command.args(["-c", "protocol.allow=never", "-C"]).arg(dir.resolved()?).args(args);
     let output = command.env("GIT_NO_LAZY_FETCH", "1").stdin(Stdio::null()).output();
@@ -49,12 +49,12 @@ fn git(dir: &Place, args: &[&str]) -> Result<Vec<u8>> {
     Ok(output.stdout)
 }
 
-fn line(dir: &Place, args: &[&str]) -> Result<String> {
+fn line(dir: &DiskPlace, args: &[&str]) -> Result<String> {
     Ok(String::from_utf8_lossy(&git(dir, args)?).trim().to_owned())
 }
 
 /// The repository from which a directory was cloned.
-pub(super) fn remote(dir: &Place) -> Option<RepoId> {
+pub(super) fn remote(dir: &DiskPlace) -> Option<RepoId> {
     let url = line(dir, &["config", "--get", "remote.origin.url"]).ok()?;
     let url = url
         .strip_prefix("git@")
@@ -104,9 +104,9 @@ fn regular_file(about: &str, path: &str) -> Option<RepoFile> {
     Some(RepoFile::of_hash(path.to_owned(), ContentHash::of_git_id(oid), size.parse().ok()?))
 }
 
-fn content(dir: &Place, file: &RepoFile) -> std::result::Result<Content, String> {
-    let at = |place: &Place| {
-        Content::at(place, Some(file.etag().to_owned())).ok().filter(|found| found.size == file.size)
+fn content(dir: &DiskPlace, file: &RepoFile) -> std::result::Result<FoundContent, String> {
+    let at = |place: &DiskPlace| {
+        FoundContent::at(place, Some(file.etag().to_owned())).ok().filter(|found| found.size == file.size)
     };
     let fetched =
         |sha256: &str| at(&dir.join(format!(".git/lfs/objects/{}/{}/{sha256}", &sha256[..2], &sha256[2..4])));

@@ -1,8 +1,8 @@
 //! Reads the readers, origins, pull requests and published refs of a repository, as far as their authors may state them.
 
-use crate::cache::directory::place::Place;
+use crate::cache::directory::place::DiskPlace;
 use crate::cache::directory::readers::{Traces, restriction};
-use crate::cache::records::Records;
+use crate::cache::records::RepoRecords;
 use hfcache_layout::origin::{CommitSource, Origin};
 use hfcache_layout::paths::{ORIGINS, PUBLISHED_REFS, PUBLISHED_REFS_MAX, PULLS, RECORD_MAX};
 use hfcache_layout::rules::imported::Restriction;
@@ -11,7 +11,7 @@ use std::io::{ErrorKind, Result};
 use std::os::unix::fs::MetadataExt;
 
 /// `None` if it is gone or cannot be a record. A disk that fails must not look like that.
-fn read_record(file: &Place, max: u64) -> Result<Option<Vec<u8>>> {
+fn read_record(file: &DiskPlace, max: u64) -> Result<Option<Vec<u8>>> {
     use ErrorKind::{FileTooLarge, InvalidData, NotADirectory, NotFound, PermissionDenied};
     match file.read(max) {
         Err(e)
@@ -27,15 +27,15 @@ fn read_record(file: &Place, max: u64) -> Result<Option<Vec<u8>>> {
 }
 
 /// Clients never look there, so a cache is complete without what its reader may not list.
-fn names(dir: &Place) -> Result<Vec<String>> {
+fn names(dir: &DiskPlace) -> Result<Vec<String>> {
     match dir.names() {
         Err(e) if e.kind() == ErrorKind::PermissionDenied => Ok(Vec::new()),
         names => names,
     }
 }
 
-pub(super) fn read(dir: &Place) -> Result<(Option<Restriction>, Records)> {
-    let mut records = Records::default();
+pub(super) fn read(dir: &DiskPlace) -> Result<(Option<Restriction>, RepoRecords)> {
+    let mut records = RepoRecords::default();
     let owner = dir.metadata()?.uid();
     let mut traces = Traces { has_origins: false, is_from_node: false };
     for name in names(&dir.join(ORIGINS))? {

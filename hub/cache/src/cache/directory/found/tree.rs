@@ -2,7 +2,7 @@
 //! of those names, as in the addresses of the Hub.
 
 use super::is_stray;
-use crate::cache::directory::place::Place;
+use crate::cache::directory::place::DiskPlace;
 use hfcache_layout::paths::SNAPSHOTS;
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use std::io::Result;
@@ -24,7 +24,7 @@ pub struct FoundTree {
 impl FoundTree {
     /// `None` unless a directory has such folders, and is no repository itself.
     pub fn at(dir: &Path) -> Result<Option<Self>> {
-        let top = Place::new(dir)?;
+        let top = DiskPlace::new(dir)?;
         let is_of_repo = |name: &String| MARKS.contains(&name.as_str()) || name == SNAPSHOTS;
         if !top.is_dir() || top.names()?.iter().any(is_of_repo) {
             return Ok(None);
@@ -35,7 +35,7 @@ impl FoundTree {
         Ok((!tree.repos.is_empty()).then_some(tree))
     }
 
-    fn add_organisations(&mut self, top: &Place, dir: &Path, kind: RepoKind) {
+    fn add_organisations(&mut self, top: &DiskPlace, dir: &Path, kind: RepoKind) {
         for org in self.directories(top, dir) {
             let path = dir.join(&org);
             match RepoKind::from_plural(&org).filter(|_| dir.as_os_str().is_empty()) {
@@ -46,7 +46,7 @@ impl FoundTree {
         }
     }
 
-    fn add_repos(&mut self, top: &Place, dir: &Path, org: &str, kind: RepoKind) {
+    fn add_repos(&mut self, top: &DiskPlace, dir: &Path, org: &str, kind: RepoKind) {
         for name in self.directories(top, dir) {
             let path = dir.join(&name);
             let place = top.join(&path);
@@ -60,7 +60,7 @@ impl FoundTree {
     }
 
     /// The directories in one. Its files are added to the others, and so is a directory that cannot be read.
-    fn directories(&mut self, top: &Place, dir: &Path) -> Vec<String> {
+    fn directories(&mut self, top: &DiskPlace, dir: &Path) -> Vec<String> {
         let Ok(names) = top.join(dir).names() else {
             self.others.push(dir.to_owned());
             return Vec::new();
@@ -72,7 +72,7 @@ impl FoundTree {
     }
 }
 
-fn is_model(dir: &Place) -> bool {
+fn is_model(dir: &DiskPlace) -> bool {
     let is_typical =
         |name: &String| MARKS.contains(&name.as_str()) || WEIGHTS.iter().any(|end| name.ends_with(end));
     dir.names().is_ok_and(|names| names.iter().any(is_typical))

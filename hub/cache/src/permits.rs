@@ -25,7 +25,7 @@ impl StorePermit {
         Self { repo: repo.clone(), etag: etag.to_owned() }
     }
 
-    pub(super) fn blob(&self) -> (&RepoId, &str) {
+    pub(crate) fn blob(&self) -> (&RepoId, &str) {
         (&self.repo, &self.etag)
     }
 }
