@@ -38,7 +38,8 @@ without Xet. Tests control it with GET requests:
   /_tls?dir=DIR&port=N                      also listens there, with the files `certificate` and `key` in DIR
   /_page?entries=N                          entries on each page of a tree, of commits and of discussions
   /_spend?token=T                           that account has used up its allowance for large files; "" is the one without a token
-  /_renew?refresh=R&token=T                 POST /oauth/token gives this token for that refresh token, once
+  /_renew?refresh=R&token=T                 POST /oauth/token gives this token for that refresh token, once. "REVOKED T" counts
+                                            POST /oauth/revoke
   /_fail_cdn                                the host of LFS files fails at its next request, and another one takes over
   /_sha256?repo=NAME                        its commits and files get the ids of git's format SHA-256
   /_xet?repo=NAME&file=PATH&hash=H          that large file has this Xet hash, and no sha256
@@ -280,6 +281,9 @@ class Hub(BaseHTTPRequestHandler):
             token = self.renewals.pop(urllib.parse.parse_qs(body.decode()).get("refresh_token", [""])[0], None)
             renewed = {"access_token": token, "refresh_token": "next", "expires_in": 30 * 86400, "token_type": "bearer"}
             return self.json(200, renewed) if token else self.case("refused_renewal")
+        if parts == ["oauth", "revoke"]:
+            self.count("REVOKED " + urllib.parse.parse_qs(body.decode()).get("token", [""])[0])
+            return self.answer(200, {})
         if parts[0] == "cdn":
             if self.failed_cdn == "http://" + self.headers["Host"]:
                 Hub.cdn = self.next_cdn

@@ -58,6 +58,8 @@ pub enum Pins {
     Libraries1,
     Libraries0,
     Vllm,
+    /// Besides [`Self::Hub2`].
+    Ray,
     Lmdb,
     Polars,
     /// Not a client, but `ansible-core`.
@@ -86,6 +88,7 @@ impl Pins {
             Self::Libraries1 => "libraries1.txt",
             Self::Libraries0 => "libraries0.txt",
             Self::Vllm => "vllm.txt",
+            Self::Ray => "ray.txt",
             Self::Lmdb => "lmdb.txt",
             Self::Polars => "polars.txt",
             Self::Ansible => "ansible.txt",

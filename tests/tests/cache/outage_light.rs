@@ -6,6 +6,7 @@ use hfcache_tests::hf::Hub;
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Checks, Cluster, Node, eventually, http, require, wait};
 use std::fs::{self, Permissions};
+use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::{Duration, Instant};
 
@@ -84,6 +85,54 @@ fn a_light_member_stays_in_service() {
     restart_in_outage(cluster.node_mut(light));
     checks.run("it boots after the replica, and squashes root", || serves(cluster.node(light)));
     checks.finish();
+}
+
+#[test]
+fn a_withdrawal_holds_in_an_outage_and_after_a_restart() {
+    require!(Root);
+    let repos = tempfile::tempdir().expect("create a directory");
+    let published = repos.path().join("repos");
+    for (seed, repo) in [(1, "acme/good"), (2, "acme/evil")] {
+        Hub::put(&published, repo, &[("model.bin", Pattern::new(seed, SIZE as u64))]);
+    }
+    let hub = Hub::start(&published);
+    let mut cluster = Cluster::start_managed("outage-withdrawal", 3, &hub.endpoint());
+    let light = cluster.add_node(&["--light"]);
+    let mount = cluster.node(0).mount();
+    cluster.node(0).call_ok(&[
+        "pull",
+        "acme/good",
+        "acme/evil",
+        "--mount",
+        mount.to_str().expect("a UTF-8 path"),
+    ]);
+    cluster.node(light).json(&["warm", "acme/good", "acme/evil"]);
+    let [good, evil] = ["good", "evil"].map(|name| {
+        let repo = cluster.path(light, &format!("hub/models--acme--{name}"));
+        let commit = fs::read_to_string(repo.join("refs/main")).expect("read the branch");
+        repo.join("snapshots").join(commit).join("model.bin")
+    });
+    let only_opens_good = |node: &Node| {
+        eventually("the health check notices", || !node.tell(&["status", "--nhc"]).1.starts_with("OK"));
+        eventually("it serves its copies", || fs::read(&good).is_ok());
+        assert_eq!(fs::read(&evil).map(drop).map_err(|error| error.kind()), Err(ErrorKind::PermissionDenied));
+    };
+    cluster.settle();
+    assert!(fs::read(&good).is_ok() && fs::read(&evil).is_ok());
+
+    // The only replica that will be left never hears of it.
+    cluster.node_mut(2).stop();
+    cluster.node(0).json(&["withdraw", "acme/evil", "--reason", "malicious"]);
+    // Without `settle`, to see that the worker `keep-last-known` runs by itself.
+    let saved = cluster.node(light).data().join("last-known.json");
+    eventually("the member has saved it", || {
+        fs::read_to_string(&saved).is_ok_and(|text| text.contains("malicious"))
+    });
+    [0, 1].into_iter().for_each(|voter| cluster.node_mut(voter).kill());
+    cluster.node_mut(2).spawn();
+    only_opens_good(cluster.node(light));
+    restart_in_outage(cluster.node_mut(light));
+    only_opens_good(cluster.node(light));
 }
 
 /// The kernel keeps published names for almost five minutes. After that, any change would show.

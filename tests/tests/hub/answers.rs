@@ -83,6 +83,8 @@ fn an_expired_login_is_renewed(site: &Site) {
         "curl -s -w ' %{http_code}' -d refresh_token=first $HF_ENDPOINT/oauth/token",
         "\"invalid_grant\"} 400",
     );
+    alice.ok("curl -sf -d client_id=hf -d token=next $HF_ENDPOINT/oauth/revoke");
+    assert!(site.hub.get("/_counts").contains("REVOKED next"), "a logout reaches the Hub");
 }
 
 fn an_entry_of_an_unknown_type_is_skipped(site: &Site) {

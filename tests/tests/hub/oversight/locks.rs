@@ -1,13 +1,12 @@
 //! A program that is not changed gets the commits of a lock file.
 
-use super::{FUNCTIONS, job, move_main, site};
+use super::{FUNCTIONS, LOCK, job, move_main, publish, site};
 use hfcache_tests::hf::{self, Pins};
 use hfcache_tests::site::Site;
 use hfcache_tests::{eventually, wait};
 use std::path::Path;
 use std::time::Duration;
 
-const LOCK: &str = "eval \"$(hfcache env --lock models.lock)\"";
 /// By name, from the cache alone, and by path.
 const EVERY_WAY: &str = r#"python -c '
 from huggingface_hub import hf_hub_download
@@ -33,6 +32,8 @@ fn a_name_means_its_locked_commit_in_every_way() {
     assert_eq!(alice.ok(EVERY_WAY), "new\nnew\nnew", "other jobs of this user are not locked");
     locked.sees("hfcache folder acme/good", &old);
     locked.sees("hfcache pull acme/good", &old[..8]);
+    site.login("root", 1).ok("hfcache alias short acme/good");
+    locked.sees("hfcache folder short", &old);
     // The shell itself, its forks, and a program that overwrites its environment.
     let in_shell = r#"file=/hf/hub/.by-name/acme/good/model.safetensors; read -r line <$file; echo $line; head -1 <$file
         (cd ${file%/*} && head -1 model.safetensors)
@@ -86,6 +87,43 @@ fn a_name_means_its_locked_commit_in_every_way() {
     assert_eq!(locked.ok(EVERY_WAY), "old\nold\nold", "a gateway fetches the locked commit");
 }
 
+#[test]
+fn a_lock_file_has_the_kernels_of_its_job_and_warns_of_wrong_names() {
+    // The requests of `kernels.get_kernel("acme/fast", version=1)`.
+    const KERNEL: &str = r#"python -c '
+from huggingface_hub import HfApi
+refs = HfApi().list_repo_refs("acme/fast", repo_type="kernel")
+commit, = [ref.target_commit for ref in refs.branches if ref.name == "v1"]
+print(open(HfApi().snapshot_download("acme/fast", repo_type="kernel", revision=commit) + "/kernel.py").readline().strip())'"#;
+    let Some(site) = Site::new("lock-kinds", 1, |repos| {
+        for (repo, text) in
+            [("kernels/acme/fast", "main"), ("kernels/acme/one", "one"), ("kernels/acme/two", "two")]
+        {
+            publish(repos, repo, "mit", "kernel.py", text);
+        }
+        publish(repos, "datasets/acme/rows", "mit", "train.txt", "rows");
+    }) else {
+        return;
+    };
+    let move_branch =
+        |to| site.hub.get(&format!("/_ref?repo=kernels/acme/fast&ref=refs/heads/v1&from=kernels/acme/{to}"));
+    move_branch("one");
+    site.start("--managed --upstream $HUB");
+    let alice = job(&site, "alice", 0);
+    assert_eq!(alice.ok(&format!("HFCACHE_JOB=first {KERNEL}")), "one");
+    alice.ok("hfcache usage --job first --lock >models.lock");
+    move_branch("two");
+    assert_eq!(alice.after(LOCK).ok(KERNEL), "one");
+
+    let rows = alice.ok("hfcache pull datasets/acme/rows >&2; cat /hf/hub/datasets--acme--rows/refs/main");
+    let check = |line: &str| format!("printf '{line}\\nallow others\\n' >wrong; hfcache env --lock wrong");
+    alice.sees(
+        &check(&format!("acme/rows@main {rows}")),
+        "locks nothing: its commit is one of datasets/acme/rows",
+    );
+    alice.sees(&check(&format!("acme/rwos@main {rows}")), "the cache does not have acme/rwos");
+}
+
 fn publish_version(repos: &Path, version: u8) {
     let mut publish = hf::script(Pins::Libraries2, "locked_user.py");
     publish.arg(repos).arg(version.to_string()).env("HF_HOME", repos.with_file_name("home"));
@@ -110,10 +148,14 @@ fn a_job_is_repeated_on_a_cluster_without_a_gateway() {
         assert_ne!(later[part], first[part], "its branch has moved");
     }
     alice.ok("hfcache usage --job 1 --lock >models.lock; hfcache bundle create --lock models.lock -o bundle");
-    assert_eq!(alice.after(LOCK).json(RUN), first, "with the data that was prepared at first");
+    let locked = alice.after(LOCK).json(RUN);
+    for part in ["base", "adapted", "rows"] {
+        assert_eq!(locked[part], first[part]);
+    }
+    assert_eq!(alice.after(LOCK).json(RUN), locked, "the data is prepared once for each lock file");
 
     let offline = alice.after(LOCK).after("export HF_HUB_OFFLINE=1 SLURM_JOB_ID=2");
-    assert_eq!(offline.json(RUN), first, "although newer data is prepared, too");
+    assert_eq!(offline.json(RUN), locked, "although newer data is prepared, too");
     alice.sees("hfcache usage --job 2", "datasets/acme/rows");
     site.login("root", 0).ok("hfcache withdraw datasets/acme/rows --reason 'it has personal data'");
     alice.refused(&format!("HF_HUB_OFFLINE=1 {RUN}"), "acme/rows");

@@ -1,15 +1,19 @@
 //! Who has used what, and what may be used: the record, withdrawals, rules and lock files.
 
+mod datasets;
+mod directory;
 mod locks;
 mod pages;
 mod record;
 mod rules;
 mod withdrawals;
+mod workers;
 
 use hfcache_tests::hf::Pins;
 use hfcache_tests::site::{Login, Site};
 use std::path::Path;
 
+const LOCK: &str = "eval \"$(hfcache env --lock models.lock)\"";
 /// Shell functions. `load REPO FILE [REVISION]` prints the first line of a file that it loads by name.
 const FUNCTIONS: &str = r#"
 load() { python -c '

@@ -1,7 +1,8 @@
 //! The record has each load with its user, job, name and commit, and outlives the model and the node.
 
-use super::{job, move_main, site};
-use hfcache_tests::site::Login;
+use super::{LOCK, job, move_main, publish, site};
+use hfcache_tests::hf::Pins;
+use hfcache_tests::site::{Login, Site};
 use hfcache_tests::{eventually, wait};
 use serde_json::{Value, json};
 
@@ -95,4 +96,56 @@ fn every_load_is_recorded_and_lasts() {
     site.settle();
     root.ok("hfcache managed set --keep-usage 90d");
     assert_eq!(rows(&root), [""; 0]);
+}
+
+#[test]
+fn a_job_keeps_its_name_in_an_array_and_under_a_title() {
+    let Some(site) = site("job-names", 1) else { return };
+    let alice = job(&site, "alice", 0);
+    alice.ok("export SLURM_ARRAY_JOB_ID=36
+              SLURM_JOB_ID=37 SLURM_ARRAY_TASK_ID=1 load acme/good config.json
+              SLURM_JOB_ID=36 SLURM_ARRAY_TASK_ID=2 load acme/evil pytorch_model.bin");
+    let locked =
+        |job: &str| alice.ok(&format!("hfcache usage --job {job} --lock | grep -v '^#' | cut -d@ -f1"));
+    assert_eq!(["36_1", "37", "36"].map(locked), ["acme/good", "acme/good", "acme/evil\nacme/good"]);
+    alice.sees("hfcache usage --by job", "36_2");
+
+    // A program that sets its title overwrites its environment.
+    let titled = r#"perl -e '$0 = "ray::Worker" x 20; open F, $ARGV[0] or die $!; print <F>'"#;
+    let script = format!(
+        "export HFCACHE_JOB=paper; eval \"$(hfcache env)\"; {titled} /hf/hub/.by-name/acme/evil/pytorch_model.bin >/dev/null; true"
+    );
+    site.login("alice", 0).ok(&script);
+    assert_eq!(locked("paper"), "acme/evil");
+    // Only Alice has asked for this repository, which has no weights here.
+    let commit = alice.ok("cat /hf/hub/models--acme--good/refs/main");
+    let read = format!("{titled} $HF_HUB_CACHE/models--acme--good/snapshots/{commit}/config.json; true");
+    assert_eq!(job(&site, "bob", 0).after("export HF_HUB_OFFLINE=1").ok(&read), "{}");
+}
+
+#[test]
+fn a_converted_cache_has_one_layout() {
+    // What `huggingface_hub` does after a download with Xet.
+    const SHARE: &str = r#"python -c '
+import pathlib, huggingface_hub
+from huggingface_hub.utils._shared_blobs import publish_blob_to_shared_store as share
+blob = pathlib.Path(huggingface_hub.snapshot_download("acme/good"), "model.safetensors").resolve()
+assert share(blob_path=blob, xet_hash=blob.name[::-1], cache_dir="/hf/hub", expected_size=blob.stat().st_size)'"#;
+    let Some(site) =
+        Site::new("converted", 1, |repos| publish(repos, "acme/good", "mit", "model.safetensors", "good"))
+    else {
+        return;
+    };
+    site.start("");
+    site.login("alice", 0).outside(Pins::Hub2).after("export HF_HUB_CACHE=/hf/hub").ok(SHARE);
+    let root = site.login("root", 0);
+    root.ok("test -L /hf/hub/models--acme--good/blobs/????????????????????????????????????????????????????????????????");
+    root.ok("hfcache managed on");
+    assert_eq!(root.ok("find /hf/hub/models--acme--good/blobs -type l"), "");
+    let read = "head -1 /hf/hub/.by-name/acme/good/model.safetensors";
+    let bob = site.login("bob", 0);
+    assert_eq!(bob.ok(&format!("HFCACHE_JOB=monday {read}")), "good");
+    bob.sees("hfcache usage --job monday", "acme/good");
+    let locked = bob.after(&format!("echo acme/evil@main {} >models.lock", "1".repeat(40))).after(LOCK);
+    locked.refused("cat /hf/hub/models--acme--good/snapshots/*/model.safetensors", "Permission denied");
 }

@@ -1,6 +1,7 @@
 //! The rules of the cluster hold at every door, without a restart.
 
-use super::{job, site};
+use super::{job, publish, site};
+use hfcache_tests::site::Site;
 use hfcache_tests::wait;
 use std::time::Duration;
 
@@ -48,4 +49,26 @@ fn rules_hold_for_downloads_uploads_imports_and_bundles() {
     site.configure(r#"'hub.deny=["copycat/*"]'"#, true);
     alice.refused("load copycat/evil config.json", "may not be downloaded");
     assert_eq!(alice.ok("load acme/evil pytorch_model.bin"), "evil");
+}
+
+/// This Hub names no licence in its descriptions, as the real one does for kernels.
+#[test]
+fn the_card_names_the_licence() {
+    let Some(site) = Site::new("licences", 1, |repos| {
+        for (repo, license) in [
+            ("kernels/acme/open", "apache-2.0"),
+            ("kernels/acme/closed", "cc-by-nc-4.0"),
+            ("acme/open", "other\nlicense_name: open-model"),
+            ("acme/closed", "other\nlicense_name: non-commercial"),
+        ] {
+            publish(repos, repo, license, "w.bin", "weights");
+        }
+    }) else {
+        return;
+    };
+    site.start("--managed --upstream $HUB");
+    let root = site.login("root", 0);
+    root.ok("hfcache managed set --licenses apache-2.0,open-model; hfcache pull kernels/acme/open acme/open");
+    root.refused("hfcache pull kernels/acme/closed", "its license (cc-by-nc-4.0)");
+    root.refused("hfcache pull acme/closed", "its license (non-commercial)");
 }

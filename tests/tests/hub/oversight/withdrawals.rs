@@ -1,6 +1,7 @@
 //! One command closes a model, and its weights under every name and at every door.
 
-use super::{job, site, weights};
+use super::{job, publish, site, weights};
+use hfcache_tests::site::Site;
 use hfcache_tests::{eventually, hf};
 use serde_json::json;
 
@@ -108,4 +109,39 @@ fn a_backup_brings_back_no_withdrawn_weights() {
     alice.refused("load acme/good config.json", "may not be downloaded");
     new.login("root", 0).ok("hfcache withdraw alice/evil --undo");
     assert_eq!(alice.ok(read), "evil");
+}
+
+#[test]
+fn a_withdrawal_keeps_its_exclusions_and_follows_a_rename() {
+    let Some(site) = Site::new("renamed", 1, |repos| {
+        publish(repos, "acme/popular", "mit", "model.safetensors", "popular");
+        for name in ["evil/old", "evil/new"] {
+            publish(repos, name, "mit", "model.safetensors", "popular");
+            publish(repos, name, "mit", "pytorch_model.bin", "evil");
+        }
+    }) else {
+        return;
+    };
+    site.start("--managed --upstream $HUB");
+    let (root, alice) = (site.login("root", 0), job(&site, "alice", 0));
+    root.ok("hfcache pull acme/popular evil/old");
+    site.hub.get("/_move?old=evil/old&new=evil/new");
+
+    root.sees("hfcache withdraw evil/new --reason malicious --dry-run", "model.safetensors");
+    root.ok("hfcache withdraw evil/new --reason malicious --exclude model.safetensors");
+    let repeated = root.json("hfcache withdraw evil/new --reason 'malicious; see ticket 4711' --json");
+    assert_eq!(
+        ["other_names", "closed_paths", "excluded"].map(|field| &repeated[field]),
+        [&json!(["evil/old"]), &json!(["pytorch_model.bin"]), &json!(["model.safetensors"])]
+    );
+    assert_eq!(alice.ok("load acme/popular model.safetensors"), "popular");
+    alice.refused("load evil/old config.json", "ticket 4711");
+    alice.refused("cat /hf/hub/.by-name/evil/old/config.json", DENIED);
+
+    root.refused("hfcache withdraw evil/old --undo", "another name of evil/new");
+    root.ok("hfcache withdraw evil/new --undo");
+    assert_eq!(alice.ok("cat /hf/hub/.by-name/evil/old/config.json"), "{}");
+
+    site.hub.get("/_down?kind=status503");
+    root.sees("hfcache withdraw acme/popular --reason doubtful --dry-run", "The Hub does not answer");
 }
