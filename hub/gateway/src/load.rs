@@ -171,7 +171,8 @@ impl FileLoader {
         Box::pin(self.name_former_files(repo, commit, path, asker)).await?;
         // A node that may not change the cache leaves this to a gateway.
         let files = &self.store.files;
-        if let Some(Ok(true)) = files.unless_outage(Box::pin(self.recover(door, repo, commit, path))).await
+        let recovered = files.unless_outage(Box::pin(self.recover(door, repo, commit, path))).await;
+        if matches!(recovered, Some(Ok(true)))
             && let Some(here) = self.stored(door, repo, commit, path).await?
         {
             return Ok(here);
@@ -189,7 +190,10 @@ impl FileLoader {
             Some(gateways) if !is_upload => {
                 Ok(FileLocation::Upstream(self.relay(gateways, repo, commit, &file, asker, permit)))
             }
-            _ => Err(LoadError::NoSource { is_large: file.is_large() }),
+            _ => Err(match recovered {
+                Some(Err(error)) if error.kind().is_full() => error.into(),
+                _ => LoadError::NoSource { is_large: file.is_large() },
+            }),
         }
     }
 

@@ -39,7 +39,10 @@ impl FileLoader {
         let checked = door.check_repo(id, &about).and_then(|()| door.check_file(path));
         let Ok(permit) = checked.and_then(|()| door.let_in(id, path, &etag)) else { return Ok(false) };
         let uid = repo.store.user.as_ref().map(|user| user.uid);
-        let store = self.store.billing().for_download(id, commit, blob.size, uid, &self.accounts).await?;
+        let store = match self.store.billing().for_return(id, commit, &blob).await? {
+            Some(store) => store,
+            None => self.store.billing().for_download(id, commit, blob.size, uid, &self.accounts).await?,
+        };
         let _room = match &self.space {
             Some(space) => {
                 let file = RepoFile::of_blob(path.to_owned(), etag.clone(), blob.size);

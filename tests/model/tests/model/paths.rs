@@ -3,7 +3,7 @@
 use crate::gateways::{hub, load, loads, publish};
 use crate::scripts::holds;
 use hfcache_model::steps::{Access::*, File::*, Name::*, Node::*, Op::*, Ref::*, Rev::*, Who::*};
-use hfcache_model::steps::{Door, Policy, Step, Via, Way, Who};
+use hfcache_model::steps::{Door, Op, Policy, Step, Via, Way, Who};
 
 const BY_NAME: Door = Door::Path(Way::ByName);
 
@@ -99,4 +99,30 @@ fn an_evicted_commit_that_the_hub_has_forgotten_only_keeps_new_readers_out_if_it
         let squashed = vec![publish(1), hub(Forget(1)), hub(Wait(16)), load(Bob)];
         loads(&[loaded, evict(), squashed].concat(), &[true, is_admitted]);
     }
+}
+
+#[test]
+fn an_evicted_import_counts_for_its_owner_when_it_returns() {
+    let other = |op| Step(Curator, Light, OrgN, op);
+    let returned = Step(Carol, Light, LabM, Load(Back(0), Weights, Door::Job));
+    let imported = Step(Bob, Light, LabM, Import(vec![(Weights, Some(0))]));
+    let evicted = [hub(Op::Policy(Policy::All)), hub(Wait(17)), Step(Bob, Light, LabM, Evict(Back(0)))];
+    loads(
+        &[&[imported][..], &evicted, &[other(Import(vec![(Weights, Some(0))])), returned]].concat(),
+        &[true],
+    );
+}
+
+#[test]
+fn a_lost_file_that_finds_no_room_says_so() {
+    let log = holds(&[
+        Step(Alice, Light, LabM, Create(None)),
+        Step(Alice, Replica, LabM, Commit(Main, vec![(Weights, Some(0))], Via::Lfs)),
+        Step(Root, Replica, LabM, Lose(Back(0))),
+        Step(Root, Replica, LabM, Lose(Back(0))),
+        Step(Curator, Replica, OrgN, Import(vec![(Weights, Some(0))])),
+        hub(Capacity(Some(1))),
+        Step(Bob, Replica, LabM, Load(Gone(0), Weights, Door::Mount)),
+    ]);
+    assert!(log.last().is_some_and(|line| line.contains("refused") && !line.contains("gateway")), "{log:#?}");
 }

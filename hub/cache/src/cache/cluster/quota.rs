@@ -102,6 +102,19 @@ impl Billing<'_> {
         store.billing().require_quota_or(id, Usage { bytes: size, inodes: 1 }, advice).await.map(|()| store)
     }
 
+    /// The store for an evicted file of an upload or import that comes back. It counts for its former payer if that
+    /// has room, because their quota must not fail the load of another user.
+    pub async fn for_return(self, id: &RepoId, commit: &str, blob: &Attr) -> Result<Option<Store>> {
+        if self.store.repo(id).records().of(commit).await?.is_download()
+            || self.paying_user(blob).await?.is_none()
+        {
+            return Ok(None);
+        }
+        let store = self.store.paid_by(self.store.files.payer(blob.ino).await?);
+        let fits = store.billing().require_quota(id, Usage { bytes: blob.size, inodes: 1 }).await.is_ok();
+        Ok(fits.then_some(store))
+    }
+
     /// Fails unless the payer has space for the downloads that a new pin would keep.
     pub async fn require_quota_for_pin(self, id: &RepoId, what: &Pinned) -> Result<()> {
         if self.store.payer.is_none() {
