@@ -320,6 +320,20 @@ impl GatewayClient {
         Ok((commit, compute(move || parse_tree(&json)).await?.ok_or_else(unexpected)?))
     }
 
+    /// What the upstream Hub says now, as JSON.
+    async fn ask_upstream(&self, asker: &Asker, query: UpstreamQuery) -> Result<Bytes, DownloadError> {
+        if !self.has(query.feature()) {
+            return Err(DownloadError::new(Cause::NoRoute, "an older gateway does not know this question"));
+        }
+        let is_optional = query.feature() != Feature::SingleFiles;
+        let request = Request::PassOn { query, token: asker.token.clone() };
+        let asked = self.router.ask(asker.requester, "", &request);
+        match if is_optional { self.briefly(asked).await } else { asked.await }? {
+            (Reply::Answered, json) => Ok(json),
+            _ => Err(unexpected()),
+        }
+    }
+
     /// The upstream Hub's answer, which may be up to `age_max` old. During a fault, an older one will do.
     pub async fn pass_on(
         &self,
@@ -336,17 +350,9 @@ impl GatewayClient {
         {
             return Ok(answer.clone());
         }
-        if !self.has(query.feature()) {
-            return Err(DownloadError::new(Cause::NoRoute, "an older gateway does not know this question"));
-        }
-        let is_optional = query.feature() != Feature::SingleFiles;
-        let request = Request::PassOn { query, token: asker.token.clone() };
-        let asked = self.router.ask(asker.requester, "", &request);
-        let json = match if is_optional { self.briefly(asked).await } else { asked.await } {
-            Ok((Reply::Answered, json)) => json,
-            Ok(_) => return Err(unexpected()),
+        let json = match self.ask_upstream(asker, query).await {
             Err(error) if error.cause.is_transient() => return known.map(|(_, answer)| answer).ok_or(error),
-            Err(error) => return Err(error),
+            json => json?,
         };
         let key = Some(key).filter(|_| json.len() <= PASSED_BYTES_MAX);
         let answer: Value =

@@ -3,6 +3,7 @@
 use super::error::{Cause, DownloadError};
 use super::message::{HubRequester, RepoList, UpstreamQuery};
 use super::{Asker, GatewayClient};
+use hfcache_cache::threads::compute;
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::record::is_restricted;
 use hfcache_layout::repo_id::{RepoId, is_commit};
@@ -59,8 +60,12 @@ impl GatewayClient {
     /// What the Hub calls a repository now; `None` if it hides that from the site. Fails if it does not answer soon.
     pub(crate) async fn present_name(&self, repo: &RepoId) -> Result<Option<RepoId>, DownloadError> {
         let site = Asker { requester: HubRequester::default(), token: None };
-        match self.describe_main(&site, repo).await {
-            Ok(about) => Ok(about["id"].as_str().and_then(|name| RepoId::new(repo.kind, name))),
+        let query = UpstreamQuery::Description { repo: repo.directory(), commit: MAIN.into() };
+        match self.ask_upstream(&site, query).await {
+            Ok(json) => {
+                let about: Value = compute(move || serde_json::from_slice(&json).unwrap_or_default()).await?;
+                Ok(about["id"].as_str().and_then(|name| RepoId::new(repo.kind, name)))
+            }
             Err(error) if error.cause.is_transient() || error.cause.is_cut_off() => Err(error),
             Err(_) => Ok(None),
         }
