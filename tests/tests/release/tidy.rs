@@ -13,7 +13,8 @@ use std::process::Command;
 const LINES_MAX: usize = 650;
 /// Folders should have about 20 files at most.
 const FOLDER_MAX: usize = 22;
-const TEST_PROGRAMS_MAX: usize = 30;
+/// Besides the unit tests of each crate. Each one has to be linked.
+const TEST_PROGRAMS_MAX: usize = 17;
 /// Lines with this mark and a reason may contain a banned word or call.
 const EXCEPTION: &str = "tidy-allow:";
 /// The names of our own crates start with this; the binary's is just `hfcache`.
@@ -388,7 +389,7 @@ fn folders_are_small_and_test_programs_few() {
     folders.retain(|_, files| *files > FOLDER_MAX);
     assert!(folders.is_empty(), "group the files of these folders: {folders:?}");
     let targets = list(&metadata()["packages"]).into_iter().flat_map(|package| list(&package["targets"]));
-    let programs = targets.filter(|target| target["test"] == true).count();
+    let programs = targets.filter(|target| target["kind"][0] == "test").count();
     assert!(
         (10..=TEST_PROGRAMS_MAX).contains(&programs),
         "{programs} test programs; add modules to the existing ones"
