@@ -117,8 +117,7 @@ fn an_evicted_import_counts_for_its_owner_when_it_returns() {
 fn a_lost_file_that_finds_no_room_says_so() {
     let log = holds(&[
         Step(Alice, Light, LabM, Create(None)),
-        Step(Alice, Replica, LabM, Commit(Main, vec![(Weights, Some(0))], Via::Lfs)),
-        Step(Root, Replica, LabM, Lose(Back(0))),
+        Step(Alice, Light, LabM, Commit(Main, vec![(Weights, Some(0))], Via::Lfs)),
         Step(Root, Replica, LabM, Lose(Back(0))),
         Step(Curator, Replica, OrgN, Import(vec![(Weights, Some(0))])),
         hub(Capacity(Some(1))),
