@@ -354,7 +354,12 @@ fn what_the_release_has_evicted_or_lost_keeps_its_path() {
     read(&cluster, 1, 1);
     cluster.node_mut(1).switch_to(None);
     read(&cluster, 1, 2);
-    cluster.finish_upgrade();
+    // With its lost file, the cluster does not become healthy.
+    cluster.node_mut(2).switch_to(None);
+    let has_risen = |node: &hfcache_tests::Node| {
+        node.status().is_some_and(|(status, _)| status["cluster_version"] == hfcache_base::wire::VERSION)
+    };
+    eventually("the cluster version rises", || (0..3).all(|node| has_risen(cluster.node(node))));
     cluster.settle();
     (0..4).for_each(|model| read(&cluster, 2, model));
     let main = fs::read_to_string(cluster.path(2, "hub/models--acme--offline/refs/main")).expect("a branch");
