@@ -122,7 +122,8 @@ class Site:
     def measure(self, name, need, work, times=1, also=None, cold=False, then=0, is_idle=False):
         """Takes the cheapest of some runs.
 
-        `also` is "wire" or "hub", for a second row. Requests to the Hub need never grow.
+        `also` is "wire" or "hub", for a second row. Requests to the Hub need never grow, except that backups ask
+        about each commit once a month.
         `then` are seconds for the work that follows in the background.
         """
         if not self.wants(name):
@@ -141,7 +142,7 @@ class Site:
             )
         cheapest = self.record(name, need, "cpu", costs)
         if also:
-            self.record(name, 1 if also == "hub" else need, also, costs)
+            self.record(name, 1 if also == "hub" and not name.startswith("backup") else need, also, costs)
         figures = " ".join(f"{key} {value:.0f}" for key, value in cheapest.items())
         print(f"  {self.axis} {self.size}: {name}: {figures}", file=sys.stderr, flush=True)
 
