@@ -5,6 +5,7 @@ pub(crate) mod attributes;
 pub(crate) mod body;
 pub(crate) mod commit;
 mod copy;
+mod first_commit;
 mod hub_names;
 mod lfs;
 pub(crate) mod operations;

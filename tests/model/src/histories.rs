@@ -136,6 +136,7 @@ impl Swarm {
                 vec![
                     (3, (branch(), rev()).prop_map(|(a, b)| Op::Branch(a, b)).boxed()),
                     (1, branch().prop_map(Op::DeleteBranch).boxed()),
+                    (1, branch().prop_map(Op::EmptyBranch).boxed()),
                 ],
             ),
             (

@@ -26,6 +26,8 @@ pub enum Op {
     /// Commits the weights that `main` of another repository has, without sending them.
     CopyFrom(Name),
     Branch(Ref, Rev),
+    /// `emptyBranch` of the client in JavaScript.
+    EmptyBranch(Ref),
     Tag(Ref, Rev),
     DeleteBranch(Ref),
     DeleteTag(Ref),

@@ -322,11 +322,7 @@ impl Push<'_> {
                         )));
                     }
                     Line::File(file) => {
-                        let is_base64 = file.encoding.is_none_or(|encoding| encoding == "base64");
-                        let content = BASE64.decode(file.content.as_bytes()).ok().filter(|_| is_base64);
-                        let content = content.ok_or_else(|| {
-                            invalid(format!("the content of {} is not in base64", file.path))
-                        })?;
+                        let content = file.decoded().map_err(invalid)?;
                         let oid = git_oid(&content);
                         let size = content.len() as u64;
                         small.push((door.let_in(repo, &file.path, &oid)?, content));

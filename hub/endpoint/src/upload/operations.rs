@@ -1,5 +1,6 @@
 //! What a commit changes: lines of JSON, and their effect on the files of a repository. Pure.
 
+use data_encoding::BASE64;
 use hfcache_layout::etag::{ContentHash, HashKind, git_oid};
 use hfcache_layout::repo_id::split_path;
 use hfcache_layout::tree::RepoFile;
@@ -49,6 +50,14 @@ pub(crate) struct SmallFile {
     pub(crate) path: String,
     pub(crate) content: String,
     pub(crate) encoding: Option<String>,
+}
+
+impl SmallFile {
+    pub(super) fn decoded(&self) -> Result<Vec<u8>, String> {
+        let is_base64 = self.encoding.as_ref().is_none_or(|encoding| encoding == "base64");
+        let content = BASE64.decode(self.content.as_bytes()).ok().filter(|_| is_base64);
+        content.ok_or_else(|| format!("the content of {} is not in base64", self.path))
+    }
 }
 
 #[derive(Deserialize)]

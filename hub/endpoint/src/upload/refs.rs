@@ -3,7 +3,8 @@
 //! means the tag; the branch is then in `refs/refs/heads`.
 
 use super::Push;
-use super::body::{OtherFields, invalid};
+use super::body::invalid;
+use super::operations::commit_id;
 use hfcache_cache::cache::io::Locked;
 use hfcache_cache::cache::pulls::{PullRequest, TITLE_MAX, pull_ref};
 use hfcache_cache::threads::task_failed;
@@ -12,10 +13,14 @@ use hfcache_gateway::http::error::ApiError;
 use hfcache_layout::repo_id::{RepoId, split_path};
 use hfcache_layout::rules::names::{Meaning, are_nested};
 use hfcache_layout::rules::planted::RepoBug;
+use hfcache_layout::tree::Tree;
 use hfcache_layout::units::date;
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
+
+/// Of the commit of an empty branch.
+const EMPTY_TITLE: &str = "empty branch";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -23,8 +28,7 @@ pub(crate) struct NewBranch {
     starting_point: Option<String>,
     /// The Hub would then move a branch of that name.
     overwrite: Option<bool>,
-    #[serde(flatten)]
-    others: OtherFields,
+    empty_branch: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -80,6 +84,18 @@ fn check_new(name: &str, refs: &[(String, String)]) -> Result<(), ApiError> {
     }
 }
 
+/// The name under which a new branch or tag is stored.
+fn new_ref(name: &str, refs: &[(String, String)], is_tag: bool) -> Result<String, ApiError> {
+    // A tag always gets the short name, also if an interrupted call has stored its long one.
+    let stored = if is_tag { name.to_owned() } else { branch_ref(name, refs) };
+    if stored == name {
+        check_new(name, refs)?;
+    } else if refs.iter().any(|(old, _)| *old == stored) {
+        return Err(taken(name, false));
+    }
+    Ok(stored)
+}
+
 impl Push<'_> {
     pub(super) async fn create_branch(
         &self,
@@ -88,8 +104,12 @@ impl Push<'_> {
         wanted: &NewBranch,
     ) -> Result<Value, ApiError> {
         let start = wanted.starting_point.as_deref().unwrap_or("main");
-        wanted.others.refuse(&[("emptyBranch", "create the branch, and delete its files in a commit")])?;
-        match self.create_ref(id, name, start, false).await {
+        let created = if wanted.empty_branch == Some(true) {
+            self.create_empty_branch(id, name).await
+        } else {
+            self.create_ref(id, name, start, false).await
+        };
+        match created {
             Err(taken) if taken.status == StatusCode::CONFLICT && wanted.overwrite == Some(true) => {
                 Err(invalid(format!(
                     "{}, and hfcache does not support `overwrite`; delete it first",
@@ -98,6 +118,18 @@ impl Push<'_> {
             }
             created => created,
         }
+    }
+
+    /// Clients need a commit for each branch, so it gets one without files or a parent.
+    async fn create_empty_branch(&self, id: &RepoId, name: &str) -> Result<Value, ApiError> {
+        let repo = self.writable(id).await?;
+        let lock = self.lock(&repo).await?;
+        let stored = new_ref(name, &repo.refs().await?, false)?;
+        let commit = commit_id(None, &[], &format!("{EMPTY_TITLE} {name}"));
+        let about = json!({ "commit": self.about_commit(EMPTY_TITLE, "", None).await });
+        self.add(lock, &repo.id, &stored, &commit, Tree::new(Vec::new(), about)).await?;
+        self.note(&repo.id, "created branch or tag", Some(name));
+        Ok(json!({}))
     }
 
     pub(super) async fn create_tag(
@@ -125,14 +157,7 @@ impl Push<'_> {
         let lock = self.lock(&repo).await?;
         let start = if RepoBug::WrongStart.is_planted() { "main" } else { start };
         let commit = repo.commit(start).await?.ok_or_else(|| ApiError::no_revision(&repo.id, start))?;
-        let refs = repo.refs().await?;
-        // A tag always gets the short name, also if an interrupted call has stored its long one.
-        let stored = if is_tag { name.to_owned() } else { branch_ref(name, &refs) };
-        if stored == name {
-            check_new(name, &refs)?;
-        } else if refs.iter().any(|(old, _)| *old == stored) {
-            return Err(taken(name, false));
-        }
+        let stored = new_ref(name, &repo.refs().await?, is_tag)?;
         let names = is_tag.then(|| format!("{TAGS}{name}")).into_iter().chain([stored]).collect();
         self.store_refs(lock, &repo.id, names, commit).await?;
         self.note(&repo.id, "created branch or tag", Some(name));

@@ -1,10 +1,10 @@
 //! Creates, moves and removes repositories.
 
 use super::Push;
-use super::attributes::{self, ATTRIBUTES};
 use super::body::invalid;
+use super::first_commit::FirstCommit;
 use super::hub_names::on_the_hub;
-use super::operations::commit_id;
+use super::operations::SmallFile;
 use super::settings::Settings;
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::{Kind, Result};
@@ -17,20 +17,23 @@ use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::io::{CacheIo, Locked, random_suffix};
 use hfcache_cache::cache::pins::require_no_pods;
 use hfcache_cache::cache::policy::RemovalMode;
+use hfcache_cache::threads::parse_in_place;
 use hfcache_cache::threads::task_failed;
 use hfcache_gateway::http::connection::{Connection, repo_url};
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::response::{ApiResult, json_response, warn};
 use hfcache_gateway::managed::rights;
+use hfcache_layout::card::{self, README};
 use hfcache_layout::etag::git_oid;
 use hfcache_layout::paths::{RepoLock, STAGED_PREFIX};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::rules::keep::KeepRules;
 use hfcache_layout::rules::readers::{Readers, ReadersChange, Wish};
-use hfcache_layout::tree::{RepoFile, Tree};
+use hfcache_layout::tree::Tree;
 use hyper::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 #[derive(Deserialize)]
@@ -40,6 +43,9 @@ pub(crate) struct NamedRepo {
     organization: Option<String>,
     #[serde(rename = "type")]
     kind: Option<String>,
+    /// These two go into the first commit.
+    license: Option<String>,
+    files: Option<Vec<SmallFile>>,
     #[serde(flatten)]
     settings: Settings,
 }
@@ -59,30 +65,14 @@ pub(super) fn repo_id(kind: Option<&str>, name: &str) -> Result<RepoId, ApiError
     RepoId::new(kind, name).ok_or_else(|| invalid(format!("{name:?} is not a valid name for a repository")))
 }
 
-/// The commit that a new repository has on the Hub, so that it can be read and branched.
-struct FirstCommit {
-    commit: String,
-    files: Vec<RepoFile>,
-    attributes: Vec<u8>,
-}
-
-impl FirstCommit {
-    const TITLE: &str = "initial commit";
-
-    fn of(id: &RepoId) -> Self {
-        let attributes = attributes::initial(id.kind == RepoKind::Dataset).into_bytes();
-        let files = vec![RepoFile::of_blob(ATTRIBUTES.into(), git_oid(&attributes), attributes.len() as u64)];
-        Self { commit: commit_id(None, &files, Self::TITLE), files, attributes }
-    }
-}
-
 /// A repository with its first commit, ready to be stored.
 struct NewRepo {
     id: RepoId,
     lock: Locked,
     /// `None` if the directory has the right ones.
     readers: Option<Readers>,
-    attributes: Vec<u8>,
+    /// By path.
+    contents: BTreeMap<String, Vec<u8>>,
     addition: Addition,
 }
 
@@ -92,8 +82,11 @@ impl NewRepo {
         if let Some(readers) = &self.readers {
             store.permissions().set_readers(&dir, readers).await?;
         }
-        let permit = store.door().await?.let_in(&self.id, ATTRIBUTES, &git_oid(&self.attributes))?;
-        store.blobs().put_blobs(&[(permit, self.attributes.clone())]).await?;
+        let door = store.door().await?;
+        for (path, content) in &self.contents {
+            let permit = door.let_in(&self.id, path, &git_oid(content))?;
+            store.blobs().put_blobs(&[(permit, content.clone())]).await?;
+        }
         store.repo(&self.id).writer().add(&self.lock, &self.addition).await.map(drop)
     }
 
@@ -137,6 +130,9 @@ impl Push<'_> {
         if self.store.as_root().repo(&repo).read_ref("main").await?.is_some() {
             return self.exists(&repo);
         }
+        let first =
+            FirstCommit::new(&repo, wanted.license.as_deref(), wanted.files.as_deref().unwrap_or_default());
+        let first = first.map_err(invalid)?;
         self.door(&repo).await?;
         let is_on_hub = self.is_on_hub(&repo).await;
         if is_on_hub == Some(true) {
@@ -146,8 +142,8 @@ impl Push<'_> {
         let dir = self.store.find(&repo.directory()).await?.filter(|dir| dir.kind != FileKind::Symlink);
         // In a shared directory, a client may be downloading.
         let has_entries = dir.as_ref().is_some_and(|dir| dir.size > 0);
-        let is_taken = has_entries && (self.policy.users_write() || !self.is_vacant(&repo).await?);
-        if is_taken || !self.create(lock, &repo, dir, wish).await? {
+        let is_taken = has_entries && (self.policy.users_write() || !self.is_vacant(&repo, &first).await?);
+        if is_taken || !self.create(lock, &repo, dir, wish, first).await? {
             return self.exists(&repo);
         }
         self.note(&repo, "created", None);
@@ -165,10 +161,10 @@ impl Push<'_> {
 
     /// A refused upload leaves content without a commit, and an interrupted creation leaves the first commit
     /// without its branch. Neither takes the name.
-    async fn is_vacant(&self, id: &RepoId) -> Result<bool> {
+    async fn is_vacant(&self, id: &RepoId, first: &FirstCommit) -> Result<bool> {
         let repo = self.store.as_root().repo(id);
         let commits = repo.commits().await?;
-        let has_only_first = commits.iter().eq([&FirstCommit::of(id).commit]);
+        let has_only_first = commits.iter().eq([&first.commit]);
         Ok(commits.is_empty()
             || has_only_first && repo.refs().await?.is_empty() && repo.pins().await?.iter().next().is_none())
     }
@@ -191,6 +187,7 @@ impl Push<'_> {
         id: &RepoId,
         empty: Option<Attr>,
         wish: Wish,
+        first: FirstCommit,
     ) -> Result<bool, ApiError> {
         let left = match &empty {
             Some(dir) => self.store.permissions().readers(dir).await?,
@@ -201,11 +198,16 @@ impl Push<'_> {
         if empty.is_some() {
             self.writable(id).await?;
         }
-        let FirstCommit { commit, files, attributes } = FirstCommit::of(id);
-        let about = json!({ "commit": self.about_commit(FirstCommit::TITLE, "", None).await });
+        let mut about = json!({ "commit": self.about_commit(FirstCommit::TITLE, "", None).await });
+        let mut store = self.store.clone();
+        // What the user has chosen is an upload like any other.
+        if first.commit != FirstCommit::new(id, None, &[]).map_err(invalid)?.commit {
+            about["info"] = self.admit_first(id, &first).await?;
+            store = self.paying(id).await;
+        }
+        let FirstCommit { commit, files, contents } = first;
         let addition = self.addition("main", &commit, Tree::new(files, about));
-        let new = NewRepo { id: id.clone(), lock, readers, attributes, addition };
-        let store = self.store.clone();
+        let new = NewRepo { id: id.clone(), lock, readers, contents, addition };
         // Also if the client goes away.
         let created = tokio::spawn(async move {
             if empty.is_some() { new.fill(&store).await } else { new.stage(&store).await }
@@ -214,6 +216,22 @@ impl Push<'_> {
             Err(e) if e.kind() == Kind::Exists => Ok(false),
             created => Ok(created.map(|()| true)?),
         }
+    }
+
+    /// Applies the rules of the cluster and the quotas to a first commit. Returns what its card says.
+    async fn admit_first(&self, id: &RepoId, first: &FirstCommit) -> Result<Value, ApiError> {
+        let read = |text: &Vec<u8>| {
+            parse_in_place(text.as_slice(), |text| card::info(&String::from_utf8_lossy(text)))
+        };
+        let info = first.contents.get(README).map_or(Value::Null, read);
+        let door = self.door(id).await?;
+        for file in &first.files {
+            door.check_file(&file.path)?;
+        }
+        door.check_repo(id, &info)?;
+        self.admit(id, first.files.iter().map(|file| file.size).sum()).await?;
+        self.reserve(id).await?;
+        Ok(info)
     }
 
     /// The pins of pods hold against everybody, and in a managed cache the others against everybody else.

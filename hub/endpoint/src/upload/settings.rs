@@ -34,9 +34,7 @@ pub(crate) struct Settings {
 
 const NO_SPACES: &str = "it only stores the files of a Space";
 /// In requests that create a repository or change its settings.
-const UNSUPPORTED: [(&str, &str); 10] = [
-    ("files", "create the repository without them, and upload them afterwards"),
-    ("license", "upload a README.md that names it"),
+const UNSUPPORTED: [(&str, &str); 8] = [
     ("resourceGroupId", "make the repository private, and let others in with `hfcache share repo`"),
     ("gatedNotificationsEmail", "it sends no mail, so look at the pending access requests"),
     ("hardware", NO_SPACES),

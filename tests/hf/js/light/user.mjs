@@ -2,7 +2,7 @@
 //
 // user.mjs download REPO PATH
 // user.mjs snapshot REPO PATH   the same through the cache
-// user.mjs upload REPO          creates it, with a large file, and tries the options that the cluster refuses
+// user.mjs upload REPO          creates it, with first files, a large file and an empty branch
 import assert from "node:assert/strict";
 import { createHash, randomBytes } from "node:crypto";
 import { readFileSync } from "node:fs";
@@ -15,13 +15,19 @@ const sha256 = (bytes) => createHash("sha256").update(bytes).digest("hex");
 async function upload() {
   const weights = randomBytes(20 << 20);
   const small = { path: "config.json", content: new Blob(["{}"]) };
-  await assert.rejects(hub.createRepo({ ...common, files: [small] }), /does not support `files`/);
-  await assert.rejects(hub.createRepo({ ...common, license: "mit" }), /does not support `license`/);
-  assert.ok((await hub.createRepo(common)).id);
-  await hub.uploadFiles({ ...common, files: [small, { path: "model.safetensors", content: new Blob([weights]) }] });
+  const text = async (path, revision) => (await hub.downloadFile({ ...common, path, revision }))?.text();
+  await assert.rejects(hub.createRepo({ ...common, files: [{ ...small, path: "../x" }] }), /not a path/);
+  assert.ok((await hub.createRepo({ ...common, files: [small], license: "mit" })).id);
+  assert.equal(await text("config.json"), "{}");
+  assert.equal(await text("README.md"), "---\nlicense: mit\n---\n");
+  await hub.uploadFiles({ ...common, files: [{ path: "model.safetensors", content: new Blob([weights]) }] });
   const pointer = await hub.downloadFile({ ...common, path: "model.safetensors", raw: true });
   assert.match(await pointer.text(), new RegExp(`oid sha256:${sha256(weights)}`));
-  await assert.rejects(hub.createBranch({ ...common, branch: "new", empty: true }), /does not support `emptyBranch`/);
+  await hub.createBranch({ ...common, branch: "new", empty: true });
+  assert.equal(await text("config.json", "new"), undefined);
+  await hub.uploadFiles({ ...common, branch: "new", files: [small] });
+  assert.equal(await text("config.json", "new"), "{}");
+  assert.equal(await text("README.md", "new"), undefined);
   assert.equal(await hub.countCommits(common), 2);
   return weights;
 }

@@ -53,6 +53,7 @@ pub fn request(action: &Action) -> Result<Value> {
         }
         Op::CopyFrom(source) => commit(json!({ File::Weights.path(): source.text() }), "Copy".into()),
         Op::Branch(new, _) => call("create_branch", json!({ "branch": new.text(), "revision": revision })),
+        Op::EmptyBranch(new) => json!(["empty_branch", { "repo": repo, "branch": new.text() }]),
         Op::Tag(new, _) => call("create_tag", json!({ "tag": new.text(), "revision": revision })),
         Op::DeleteBranch(_) => call("delete_branch", json!({ "branch": revision })),
         Op::DeleteTag(_) => call("delete_tag", json!({ "tag": revision })),

@@ -163,6 +163,12 @@ class User:
             for path, text in files.items()
         ]
 
+    def empty_branch(self, repo, branch):
+        url = f"{self.endpoint}/api/models/{repo}/branch/{branch.replace('/', '%2F')}"
+        reply = get_session().post(url, json={"emptyBranch": True}, headers={"Authorization": f"Bearer {self.token}"})
+        if reply.is_error:
+            raise OSError(reply.text)
+
     def send(self, repo, files):
         self.sent = self._operations(files)
         self.api.preupload_lfs_files(repo, self.sent)

@@ -185,6 +185,10 @@ impl Client<'_> {
                 )
                 .await?
             }
+            Op::EmptyBranch(new) => {
+                self.post(&api(&format!("branch/{}", quote(new.text()))), json!({ "emptyBranch": true }))
+                    .await?
+            }
             Op::Tag(new, _) => {
                 self.post(&api(&format!("tag/{quoted}")), json!({ "tag": new.text() })).await?
             }

@@ -192,6 +192,9 @@ impl Model {
                 let named = repo.meaning(revision).map(|id| (new.text().to_owned(), id.clone()));
                 if matches!(op, Op::Tag(..)) { repo.tags.extend(named) } else { repo.branches.extend(named) }
             }
+            Op::EmptyBranch(new) => {
+                self.add(name, Some(new.text()), unknown(), self.upload(Files::new(), None, "empty branch"));
+            }
             Op::DeleteBranch(_) => drop(repo.branches.remove(revision)),
             Op::DeleteTag(_) => drop(repo.tags.remove(revision)),
             Op::Squash(_) => {

@@ -29,7 +29,7 @@ macro_rules! limits {
 
 limits! {
     // Faults, and calls that meet.
-    RESTART "limits.md" "So a job on the same machine that is just asking for a model, or uploading one, can fail."
+    RESTART "limits.md" "After a crash, a job on the same machine that is just asking for a model, or uploading one, can fail."
     NO_MAJORITY "limits.md" "Without one, nothing can be written"
     CRASHED_MOVE "limits.md" "If a node crashes in the middle of a move, an old name may no longer lead to the repository"
     CRASHED_DELETE "limits.md" "If a node crashes during `delete_repo`, a private or gated name may stay restricted"

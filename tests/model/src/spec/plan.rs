@@ -231,7 +231,9 @@ impl Model {
             }
             Op::Look(_, file) => local.is_none_or(|local| !local.absent.contains(file)),
             Op::Commit(..) | Op::Send(_) | Op::Squash(_) | Op::DeleteBranch(_) => local.is_none(),
-            Op::Branch(new, _) | Op::Tag(new, _) => local.is_none() || repo.meaning(new.text()).is_some(),
+            Op::Branch(new, _) | Op::EmptyBranch(new) | Op::Tag(new, _) => {
+                local.is_none() || repo.meaning(new.text()).is_some()
+            }
             Op::DeleteTag(_) => !repo.tags.contains_key(&action.revision),
             Op::Ask | Op::Accept(_) | Op::Reject(_) | Op::ListRequests => {
                 !matches!(repo.readers, Readers::Gate(_))

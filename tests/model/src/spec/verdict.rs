@@ -291,7 +291,7 @@ impl Model {
                 v.is_pointless_if(!is_offered);
                 moves_branch(v, repo.is_held(branch));
             }
-            Op::Branch(new, _) | Op::Tag(new, _) => {
+            Op::Branch(new, _) | Op::EmptyBranch(new) | Op::Tag(new, _) => {
                 let own = if matches!(op, Op::Tag(..)) { &repo.tags } else { &repo.branches };
                 v.never_if(own.contains_key(new.text()), Integrity, "a branch or tag is only created once");
                 v.never_if(
@@ -299,7 +299,8 @@ impl Model {
                     Integrity,
                     "no name looks like another revision",
                 );
-                v.never_if(repo.meaning(revision).is_none(), Integrity, "a branch or tag needs a commit");
+                let lacks_start = !matches!(op, Op::EmptyBranch(_)) && repo.meaning(revision).is_none();
+                v.never_if(lacks_start, Integrity, "a branch or tag needs a commit");
                 v.is_pointless_if(repo.is_in_the_way(new.text()) || matches!(op, Op::Tag(Ref::Main, _)));
                 v.is_pointless_if(repo.is_misnamed(revision));
             }
