@@ -94,6 +94,11 @@ impl WeightSet {
         sets.into_values().collect()
     }
 
+    /// Whether the cache has all shards, also those that only the names of the others tell of.
+    pub fn is_whole(&self) -> bool {
+        self.cached >= self.files.max(shards::count(&self.first).unwrap_or(0))
+    }
+
     /// Names those that are in the cache with all their shards, such as `GGUF Q4_K_M`.
     pub fn cached_formats(sets: &[Self]) -> BTreeSet<String> {
         // A projector for images is no quantisation of the model.
@@ -121,7 +126,8 @@ fn format_name(path: &str) -> Option<&'static str> {
     })
 }
 
-fn quantisation(path: &str) -> Option<String> {
+/// Such as `Q4_K_M` or `FP16`.
+pub fn quantisation(path: &str) -> Option<String> {
     let is_one = |text: &&str| {
         let mut rests = QUANTISATIONS.iter().filter_map(|start| text.strip_prefix(start));
         rests.any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))

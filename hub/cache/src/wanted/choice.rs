@@ -6,7 +6,7 @@ use hfcache_layout::paths::split_last;
 use hfcache_layout::repo_id::RepoKind;
 use hfcache_layout::shards::set_of;
 use hfcache_layout::tree::{RepoFile, Tree};
-use hfcache_layout::weights::Format;
+use hfcache_layout::weights::{Format, quantisation};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Of a larger dataset, a request for one file does not bring all.
@@ -14,6 +14,8 @@ const DATASET_MAX: u64 = 10 << 30;
 /// Files that are so many times smaller than the weights are no other format of them, but a part of the
 /// model.
 const MINOR: u64 = 10;
+/// The endings of the files with which loaders begin, at the top of a repository.
+const DESCRIPTIONS: [&str; 9] = ["", "jinja", "json", "md", "model", "py", "txt", "yaml", "yml"];
 
 fn ending(path: &str) -> &str {
     path.rsplit_once('.').map_or("", |(_, ending)| ending)
@@ -35,7 +37,9 @@ pub fn is_gguf(path: &str) -> bool {
 /// Whether a request for this file may bring other files than one for its repository.
 pub(super) fn decides(kind: RepoKind, path: &str) -> bool {
     match kind {
-        RepoKind::Model => format_implied_by(path).is_some(),
+        RepoKind::Model => {
+            format_implied_by(path).is_some() || path.contains('/') || !DESCRIPTIONS.contains(&ending(path))
+        }
         // `load_dataset` begins with the card.
         RepoKind::Dataset => path != "README.md",
         RepoKind::Space | RepoKind::Kernel => false,
@@ -80,7 +84,7 @@ impl FileChoice {
     pub fn narrow(&self, kind: RepoKind, all: &[RepoFile], files: &mut Vec<RepoFile>) -> Vec<RepoFile> {
         let kept = BTreeSet::from_iter(files.iter().map(|file| &file.path));
         // Also the configurations that patterns have left out tell which parts a model has.
-        let counts = |file: &&RepoFile| kept.contains(&file.path) || file.path.ends_with("/config.json");
+        let counts = |file: &&RepoFile| kept.contains(&file.path) || is_configuration(&file.path);
         let offered = Tree::of(all.iter().filter(counts).cloned().collect());
         let needed = BTreeSet::from_iter(self.pick(kind, &offered).into_iter().map(|file| &file.path));
         files.extract_if(.., |file| !needed.contains(&file.path)).collect()
@@ -96,7 +100,7 @@ impl FileChoice {
             named.extend(files.into_iter().map(|file| file.path.as_str()));
         }
         match kind {
-            RepoKind::Model if !self.all => pick_weights(tree, &named, is_usual),
+            RepoKind::Model if !self.all => pick_model(tree, &named, is_usual),
             RepoKind::Dataset if !self.all && !is_usual && total(&tree.files) > DATASET_MAX => {
                 let describes = |file: &RepoFile| !file.is_large() && !file.path.contains('/');
                 tree.files
@@ -130,6 +134,79 @@ fn part_of<'a>(tree: &Tree, path: &'a str) -> &'a str {
     if !is_export && tree.file(&format!("{dir}/config.json")).is_some() { dir } else { "" }
 }
 
+fn is_configuration(path: &str) -> bool {
+    ["config.json", "model_index.json", "modules.json"].contains(&split_last(path).1)
+}
+
+/// Whether a file is one part of a model that its repository describes. Otherwise, the repository is a collection, or a
+/// pipeline that also offers itself as a single file.
+fn is_part_of_model(tree: &Tree, path: &str) -> bool {
+    let has = |name| tree.file(name).is_some();
+    has("config.json") || has("modules.json") || has("model_index.json") && path.contains('/')
+}
+
+/// Whether a program that loads the `named` file needs the `other` one, too.
+fn is_companion(tree: &Tree, named: &str, other: &str) -> bool {
+    let ((dir, name), (other_dir, other_name)) = (split_last(named), split_last(other));
+    let (format, other_format) = (format_implied_by(named), Format::of(other));
+    if format == Some(Format::Gguf) && other_format == format {
+        // The projector of a vision model goes with each quantisation.
+        return other.to_lowercase().contains("mmproj");
+    }
+    let is_half = |name: &str| name.starts_with("encoder") || name.starts_with("decoder");
+    let is_index = |path: &str| path.ends_with(".index.json") && split_last(path).0 == dir;
+    let may_be_shard = || {
+        name.contains(|c: char| c.is_ascii_digit())
+            && tree.files.iter().any(|file| is_index(&file.path) && format_implied_by(&file.path) == format)
+    };
+    let is_same_model = format.is_some()
+        && format == other_format
+        && (is_index(named)
+            || is_half(name) && is_half(other_name) && quantisation(name) == quantisation(other_name)
+            || may_be_shard());
+    // As `model.onnx_data` and `voice.onnx.json` belong to the file whose name they continue.
+    dir == other_dir && (other_name.starts_with(name) || name.starts_with(other_name) || is_same_model)
+}
+
+fn pick_model<'a>(tree: &'a Tree, named: &BTreeSet<&str>, is_usual: bool) -> Vec<&'a RepoFile> {
+    let is_named = |file: &RepoFile| {
+        named.contains(file.path.as_str()) || named.iter().any(|named| is_companion(tree, named, &file.path))
+    };
+    let (parts, singles): (BTreeSet<&str>, BTreeSet<&str>) =
+        named.iter().partition(|path| is_part_of_model(tree, path));
+    let mut picked = BTreeSet::new();
+    if is_usual || singles.is_empty() || !parts.is_empty() {
+        // A loader that reads a description goes on to the weights.
+        let is_usual = is_usual || parts.iter().any(|path| format_implied_by(path).is_none());
+        picked.extend(
+            pick_weights(tree, if is_usual { named } else { &parts }, is_usual)
+                .into_iter()
+                .map(|file| file.path.clone()),
+        );
+    }
+    for path in singles {
+        picked.extend(around(tree, path));
+    }
+    tree.files.iter().filter(|file| picked.contains(&file.path) || is_named(file)).collect()
+}
+
+/// What a file of a collection brings besides its companions: the small files in its directory and above, or the model
+/// that its directory describes.
+fn around(tree: &Tree, path: &str) -> Vec<String> {
+    let dir = split_last(path).0;
+    let is_above = |other: &str| other.is_empty() || format!("{dir}/").starts_with(&format!("{other}/"));
+    let is_near = |file: &&RepoFile| !file.is_large() && is_above(split_last(&file.path).0);
+    let mut found: Vec<String> = tree.files.iter().filter(is_near).map(|file| file.path.clone()).collect();
+    if tree.file(&format!("{dir}/config.json")).is_some() {
+        let model =
+            Tree::of(tree.files.iter().filter(|file| split_last(&file.path).0 == dir).cloned().collect());
+        let weights = pick_weights(&model, &BTreeSet::from([path]), format_implied_by(path).is_none());
+        found.extend(weights.into_iter().map(|file| file.path.clone()));
+    }
+    found
+}
+
+/// What a model needs besides the `named` files and their companions.
 fn pick_weights<'a>(tree: &'a Tree, named: &BTreeSet<&str>, is_usual: bool) -> Vec<&'a RepoFile> {
     let mut offered: BTreeMap<&str, BTreeSet<Format>> = BTreeMap::new();
     let mut sizes: BTreeMap<&str, u64> = BTreeMap::new();
@@ -140,15 +217,18 @@ fn pick_weights<'a>(tree: &'a Tree, named: &BTreeSet<&str>, is_usual: bool) -> V
         *size = size.saturating_add(file.size);
     }
     let mut asked: BTreeSet<Format> = named.iter().filter_map(|path| format_implied_by(path)).collect();
-    // Quantisations are alternatives. Files of other formats may be parts of one model.
+    // The other weights of a part in the same format are alternatives to those that were named.
+    let settled: BTreeSet<(&str, Format)> =
+        named.iter().filter_map(|path| Some((part_of(tree, path), Format::of(path)?))).collect();
     let names_quantisation = asked.remove(&Format::Gguf);
     let is_needed = |file: &RepoFile, format: Format| {
-        if format == Format::Gguf && names_quantisation {
-            // The projector of a vision model goes with each quantisation.
-            return named.contains(file.path.as_str()) || file.path.to_lowercase().contains("mmproj");
+        let part = part_of(tree, &file.path);
+        if format == Format::Gguf && names_quantisation || !is_usual && settled.contains(&(part, format)) {
+            return named.contains(file.path.as_str());
         }
-        let offered = &offered[part_of(tree, &file.path)];
-        asked.contains(&format) || offered.first() == Some(&format) && (is_usual || !asked.is_subset(offered))
+        let offered = &offered[part];
+        asked.contains(&format) && !settled.contains(&(part, format))
+            || offered.first() == Some(&format) && (is_usual || !asked.is_subset(offered))
     };
     let is_chosen = |file: &RepoFile| format_of_weights(file).is_some_and(|format| is_needed(file, format));
     let weights = total(tree.files.iter().filter(|file| is_chosen(file)));
@@ -191,6 +271,9 @@ mod tests {
     fn a_job_gets_its_weights_and_no_others() {
         let formats = "config.json m.bin m.bin.index.json m.safetensors onnx/config.json onnx/m.onnx";
         let quantised = "config.json m-BF16.gguf m-F16.gguf m-Q8-1-of-2.gguf m-Q8-2-of-2.gguf mmproj.gguf";
+        let pipeline = "all.safetensors model_index.json unet/config.json unet/m.safetensors vae/config.json vae/m.safetensors";
+        let exports = "config.json m.safetensors onnx/decoder.onnx onnx/decoder_q4.onnx onnx/encoder.onnx \
+                       onnx/encoder.onnx_data onnx/encoder_q4.onnx";
         for (files, asked, others) in [
             (formats, "-", "m.bin onnx/m.onnx"),
             (formats, "config.json", "m.bin onnx/m.onnx"),
@@ -206,7 +289,28 @@ mod tests {
             ("m.bin m.h5 m.msgpack tokenizer.model", "m.safetensors", "m.h5 m.msgpack"),
             ("m.safetensors original/a.pth tiny.pt", "-", "original/a.pth"),
             ("2_Dense/config.json 2_Dense/m.bin m.safetensors", "-", ""),
-            ("2_Dense/config.json 2_Dense/m.bin m.bin m.safetensors", "m.safetensors", "m.bin"),
+            ("2_Dense/config.json 2_Dense/m.bin m.bin m.safetensors modules.json", "m.safetensors", "m.bin"),
+            (
+                "a.safetensors b.safetensors demo.mp4 v/v.safetensors",
+                "v/v.safetensors",
+                "a.safetensors b.safetensors demo.mp4",
+            ),
+            ("a.safetensors b.safetensors config.json", "b.safetensors", "a.safetensors"),
+            ("a-1-of-2.bin a-2-of-2.bin b.bin", "a-2-of-2.bin", "b.bin"),
+            ("a.nemo b.nemo", "a.nemo", "b.nemo"),
+            (
+                "de/v.onnx de/v.onnx.json en/v.onnx en/v.onnx.json",
+                "en/v.onnx.json",
+                "de/v.onnx de/v.onnx.json",
+            ),
+            ("a/config.json a/m.bin b/config.json b/m.bin", "a/config.json", "b/config.json b/m.bin"),
+            (
+                pipeline,
+                "all.safetensors",
+                "unet/config.json unet/m.safetensors vae/config.json vae/m.safetensors",
+            ),
+            (pipeline, "unet/m.safetensors", ""),
+            (exports, "onnx/encoder.onnx", "m.safetensors onnx/decoder_q4.onnx onnx/encoder_q4.onnx"),
         ] {
             assert_eq!(left_out(RepoKind::Model, files, asked), others, "{asked} of {files}");
         }
