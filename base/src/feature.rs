@@ -167,6 +167,8 @@ features! {
         Logouts,
         /// Each user has a view for each lock file. Jobs take its path to other machines.
         LockedViews,
+        /// The endpoint has an address without a path for clients of the mount. Jobs take it to other machines.
+        BareEndpoint,
     }
 }
 

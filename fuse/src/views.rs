@@ -48,7 +48,7 @@ use crate::request::{Answer, Call, FileSystem, Reply, Request};
 use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::views::{
-    BY_NAME, CALLER, CacheView, ENDPOINT, LOCK_OBSTACLE, LoadControl, Published,
+    BY_NAME, CALLER, CLUSTER_VERSION, CacheView, ENDPOINT, LOCK_OBSTACLE, LoadControl, Published,
 };
 use hfcache_base::seam::{Clock, Meta, MetaView};
 use hfcache_base::{HandoverLog, InodeId, Kind, Result};
@@ -205,6 +205,11 @@ impl UserViews {
                 return Ok(Reply::Value(self.options.endpoint.clone().unwrap_or_default().into()));
             }
             Call::Getxattr { name, .. }
+                if request.ino == InodeId::ROOT && name == CLUSTER_VERSION.as_bytes() =>
+            {
+                return Ok(Reply::Value(vec![self.options.meta.map().version()]));
+            }
+            Call::Getxattr { name, .. }
                 if request.ino == InodeId::ROOT && name == LOCK_OBSTACLE.as_bytes() =>
             {
                 let obstacle =
@@ -258,6 +263,10 @@ impl UserViews {
             // The kernel then copies by itself.
             Call::Copy { .. } => Err(Kind::NotSupported.into()),
             Call::Statfs if scratch::has_number(id) => self.ask(caller, InodeId::ROOT, call).await,
+            Call::Lock { .. } if scratch::has_number(id) => {
+                Box::pin(self.await_download(caller, pid, id)).await;
+                self.serve_scratch(caller, id, &call).await
+            }
             _ if scratch::has_number(id) => self.serve_scratch(caller, id, &call).await,
             _ => self.serve_node(caller, id, call).await,
         }

@@ -4,7 +4,7 @@ use crate::accounts::{ACCOUNTS, Database};
 use crate::data::DataDir;
 use crate::data::config::hub::{DEFAULT_LISTEN, HubConfig};
 use crate::intercept::certificate;
-use crate::socket::{bind_for_all, listen_tcp};
+use crate::socket::{bind_for_all, listen_tcp, tcp_address, unix_path};
 use crate::units;
 use anyhow::{Context, Result};
 use hfcache_base::access::User;
@@ -14,8 +14,10 @@ use hfcache_cache::{AccountCertainty, AccountNames, CacheSpace, ClusterCache, En
 use hfcache_endpoint::{Hub, TcpAccess, Tls};
 use hfcache_fuse::export::Ids;
 use hfcache_gateway::{GatewayClient, GatewayService, INTERCEPT_ADDRESS};
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -73,26 +75,30 @@ pub struct Listeners {
 
 impl Listeners {
     /// An address in use is only an error if it is not the default one, because several nodes of a machine have
-    /// the same default.
-    pub fn bind(config: &HubConfig, data: &DataDir) -> Result<Self> {
+    /// the same default. Of the sockets that were `held` for this process, it keeps those that it needs.
+    pub fn bind(config: &HubConfig, data: &DataDir, mut held: Vec<OwnedFd>) -> Result<Self> {
         let mut listeners = Self { tcp: Err("off".into()), intercept: None, unix: Vec::new() };
         let Some(address) = config.address()? else { return Ok(listeners) };
         for (socket, is_read_only) in
             [(data.path().join(&config.socket), false), (data.path().join(READERS_SOCKET), true)]
         {
-            match bind_for_all(&socket).and_then(|listener| listener.into_std()) {
+            match unix_listener(&socket, &mut held) {
                 Ok(listener) => listeners.unix.push((listener, is_read_only)),
                 Err(e) => {
                     warn!(error = %e, socket = %socket.display(), "the Hub endpoint has no Unix socket")
                 }
             }
         }
+        // The others could be in the way.
+        held.retain(|socket| {
+            tcp_address(socket).is_some_and(|old| old == address || old == INTERCEPT_ADDRESS)
+        });
         if config.intercept {
-            let listener = listen_tcp(INTERCEPT_ADDRESS, false).context("listen for hub.intercept")?;
-            listeners.intercept = Some(listener.into_std()?);
+            let listener = tcp_listener(INTERCEPT_ADDRESS, &mut held);
+            listeners.intercept = Some(listener.context("listen for hub.intercept")?);
         }
-        listeners.tcp = match listen_tcp(address, false) {
-            Ok(listener) => Ok(listener.into_std()?),
+        listeners.tcp = match tcp_listener(address, &mut held) {
+            Ok(listener) => Ok(listener),
             Err(e) if config.listen == DEFAULT_LISTEN => {
                 warn!(error = %e, %address, "the Hub endpoint is not available; choose another address with hub.listen");
                 Err(format!("not available: {address}: {e}"))
@@ -100,6 +106,27 @@ impl Listeners {
             Err(e) => return Err(e).with_context(|| format!("listen on hub.listen = {address}")),
         };
         Ok(listeners)
+    }
+
+    /// Copies of all, for the next process.
+    pub fn sockets(&self) -> std::io::Result<Vec<OwnedFd>> {
+        let tcp = self.tcp.iter().chain(&self.intercept).map(AsFd::as_fd);
+        let unix = self.unix.iter().map(|(listener, _)| listener.as_fd());
+        tcp.chain(unix).map(|socket| socket.try_clone_to_owned()).collect()
+    }
+}
+
+fn tcp_listener(address: SocketAddr, held: &mut Vec<OwnedFd>) -> std::io::Result<TcpListener> {
+    match held.iter().position(|socket| tcp_address(socket) == Some(address)) {
+        Some(at) => Ok(held.swap_remove(at).into()),
+        None => listen_tcp(address, false)?.into_std(),
+    }
+}
+
+fn unix_listener(path: &Path, held: &mut Vec<OwnedFd>) -> std::io::Result<UnixListener> {
+    match held.iter().position(|socket| unix_path(socket).as_deref() == Some(path)) {
+        Some(at) => Ok(held.swap_remove(at).into()),
+        None => bind_for_all(path)?.into_std(),
     }
 }
 

@@ -1,5 +1,8 @@
 //! Listening sockets. For Unix sockets: paths of any length, and permissions.
 
+pub(crate) mod descriptors;
+pub mod holder;
+
 use std::fs::{File, Permissions, remove_file, set_permissions};
 use std::io::Result;
 use std::net::SocketAddr;
@@ -26,6 +29,17 @@ pub fn short_path(data: &Path, socket: &str) -> Result<(OwnedFd, PathBuf)> {
     let dir = File::options().read(true).custom_flags(libc::O_DIRECTORY | libc::O_PATH).open(data)?;
     let path = PathBuf::from(format!("/proc/self/fd/{}/{socket}", dir.as_raw_fd()));
     Ok((dir.into(), path))
+}
+
+/// `None` unless this is a TCP socket.
+pub fn tcp_address(socket: &OwnedFd) -> Option<SocketAddr> {
+    std::net::TcpListener::from(socket.try_clone().ok()?).local_addr().ok()
+}
+
+/// `None` unless this is a Unix socket whose file still exists.
+pub fn unix_path(socket: &OwnedFd) -> Option<PathBuf> {
+    let address = std::os::unix::net::UnixListener::from(socket.try_clone().ok()?).local_addr().ok()?;
+    address.as_pathname().filter(|path| path.exists()).map(Path::to_owned)
 }
 
 /// With `is_shared`, the next process can listen before this one ends.

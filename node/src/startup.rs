@@ -29,6 +29,8 @@ pub struct Occupied<'a> {
     pub running: Option<&'a Config>,
     /// Its mount may also be waiting for the next process.
     pub mount: Option<&'a Path>,
+    /// Those of the sockets that the last process has left.
+    pub ports: &'a [u16],
 }
 
 /// Changes nothing. Blocks.
@@ -37,7 +39,7 @@ pub fn check_machine(data: &DataDir, config: &Config, occupied: Occupied<'_>) ->
     if occupied.mount != Some(&config.mount.point) {
         point::is_missing(&config.mount.point)?;
     }
-    check_addresses(config, occupied.running)?;
+    check_addresses(config, occupied)?;
     check_disks(data, config)?;
     // The endpoint starts after the mount, so its files may be there.
     let can_read = |file: &Path| occupied.running.is_some() || !file.starts_with(&config.mount.point);
@@ -57,13 +59,13 @@ pub fn check_machine(data: &DataDir, config: &Config, occupied: Occupied<'_>) ->
     Ok(())
 }
 
-fn check_addresses(config: &Config, running: Option<&Config>) -> Result<()> {
-    let own = running.into_iter().flat_map(|running| {
+fn check_addresses(config: &Config, occupied: Occupied<'_>) -> Result<()> {
+    let own = occupied.running.into_iter().flat_map(|running| {
         let hub = running.hub.address().ok().flatten().map(|hub| hub.port());
         let intercept = running.hub.intercept.then_some(INTERCEPT_ADDRESS.port());
         [running.listen.port(), running.listen.port() + 1].into_iter().chain(hub).chain(intercept)
     });
-    let own: Vec<u16> = own.collect();
+    let own: Vec<u16> = own.chain(occupied.ports.iter().copied()).collect();
     // If the node has the port itself, only the address can be tried.
     let bind = |address: SocketAddr, is_own| {
         TcpListener::bind((address.ip(), if is_own { 0 } else { address.port() }))

@@ -20,6 +20,8 @@ pub const CALLER: &str = "user.hfcache.caller";
 pub const ENDPOINT: &str = "user.hfcache.endpoint";
 /// Another one: why the node could not follow a lock file for whoever asks. It is empty if the node can.
 pub const LOCK_OBSTACLE: &str = "user.hfcache.lock-obstacle";
+/// Another one: the cluster version, as one byte.
+pub const CLUSTER_VERSION: &str = "user.hfcache.cluster-version";
 /// In the directory of a user: what they have written beside models, see [`private_name`].
 pub const PRIVATE: &str = ".snapshots";
 /// In the directory of a user in [`ASSETS`]: their lock files, each named by its [`LockId`].
@@ -56,6 +58,10 @@ pub trait Published: Send + Sync + 'static {
     async fn can_return(&self, file: &Attr, uid: u32) -> Result<bool>;
     /// Waits until an absent file has its bytes.
     async fn fetch(&self, user: &User, thread: u32, file: InodeId) -> Result<()>;
+    /// Waits until a blob that a client is about to download into a view is in the cache, or cannot come.
+    async fn await_blob(&self, user: &User, thread: u32, repo: &str, etag: &str) -> Result<()>;
+    /// Whether that wait has just failed. The endpoint then tells the client why.
+    async fn has_failed(&self, uid: u32, repo: &str, etag: &str) -> Result<bool>;
     /// Those of these entries that listings leave out, so that programs which walk the cache fetch nothing.
     async fn unlisted(&self, dir: InodeId, entries: Vec<(Vec<u8>, InodeId)>) -> Result<Vec<InodeId>>;
     /// Empties a directory if it only has such entries. Returns whether it has.

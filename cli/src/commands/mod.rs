@@ -160,6 +160,9 @@ enum Command {
     /// Unmount when the node dies; started by the node itself
     #[command(hide = true)]
     Guard(guard::Watch),
+    /// Keep the sockets of the endpoint during a restart; started by the node itself
+    #[command(hide = true)]
+    HoldSockets(hfcache_node::socket::holder::HoldSockets),
 }
 
 #[derive(Debug, Subcommand)]
@@ -271,6 +274,7 @@ impl Cli {
             Command::Completions(c) => c.run(Self::command()),
             Command::Man(c) => c.run(Self::command()),
             Command::Guard(c) => c.run(),
+            Command::HoldSockets(c) => c.run(),
         };
         match result {
             Ok(code) => ExitCode::from(code),

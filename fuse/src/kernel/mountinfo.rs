@@ -14,12 +14,18 @@ pub struct MountEntry {
     /// File system type with subtype, such as `fuse.hfcache`.
     pub kind: String,
     pub source: String,
+    pub is_read_only: bool,
 }
 
 /// All mounts that this process sees. Of several at one path, the last one is visible.
 pub fn mounts() -> Result<Vec<MountEntry>> {
-    let path = "/proc/self/mountinfo";
-    let text = std::fs::read(path).map_err(|e| Error::io(e).context(format!("read {path}")))?;
+    mounts_of("self")
+}
+
+/// Like [`mounts`], for the process with this name in `/proc`.
+pub fn mounts_of(process: &str) -> Result<Vec<MountEntry>> {
+    let path = format!("/proc/{process}/mountinfo");
+    let text = std::fs::read(&path).map_err(|e| Error::io(e).context(format!("read {path}")))?;
     Ok(text.split(|b| *b == b'\n').filter_map(parse).collect())
 }
 
@@ -38,6 +44,7 @@ fn parse(line: &[u8]) -> Option<MountEntry> {
         point: PathBuf::from(OsString::from_vec(unescape(fields.get(4)?))),
         kind: text(dash + 1)?,
         source: text(dash + 2)?,
+        is_read_only: text(5)?.split(',').any(|option| option == "ro"),
     })
 }
 

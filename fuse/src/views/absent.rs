@@ -3,7 +3,7 @@
 //!
 //! Opening such a file waits until it is back. Nobody waits in a lookup, during which the kernel locks the directory.
 
-use super::UserViews;
+use super::{UserViews, rules};
 use crate::request::{Answer, Call, Reply, Request};
 use hfcache_base::access::User;
 use hfcache_base::meta::{Attr, FileKind};
@@ -79,6 +79,15 @@ impl UserViews {
     async fn fetch(&self, caller: Caller, thread: u32, file: InodeId) -> Result<()> {
         let user = self.in_cluster(caller, self.with_groups(caller).await.gids);
         self.options.published.fetch(&user, thread, file).await
+    }
+
+    /// A client locks a blob before it downloads it, and looks again once it has the lock. So this is where it waits
+    /// for the cluster's download. After a failure, it goes on to ask the endpoint, which gives the reason.
+    pub(super) async fn await_download(&self, caller: Caller, thread: u32, lock_file: InodeId) {
+        let Some(node) = self.scratch.lock().node(lock_file) else { return };
+        let Some((repo, etag)) = rules::locked_blob(&node.path) else { return };
+        let user = self.in_cluster(caller, self.with_groups(caller).await.gids);
+        let _told_later = self.options.published.await_blob(&user, thread, repo, etag).await;
     }
 
     fn in_cluster(&self, caller: Caller, groups: Vec<u32>) -> User {

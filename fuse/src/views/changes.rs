@@ -197,13 +197,25 @@ impl UserViews {
         Ok(self.scratch.lock().unlink(dir, name)?)
     }
 
+    /// Whether this file begins a download for which the client has waited in vain. It never becomes a blob.
+    async fn follows_failure(&self, caller: Caller, path: &[Vec<u8>], blob: &[u8]) -> Result<bool> {
+        let (repo, etag) = (String::from_utf8_lossy(&path[0]), String::from_utf8_lossy(blob));
+        let uid = self.opener(caller, 0).uid;
+        Ok(rules::is_download(path) && self.options.published.has_failed(uid, &repo, &etag).await?)
+    }
+
     async fn require_allowed(&self, caller: Caller, dir: &Node, name: &[u8], kind: FileKind) -> Result<()> {
         if name.len() > NAME_MAX {
             return Err(Kind::NameTooLong.into());
         }
-        let is_allowed = match rules::addition(&dir.path_of(name), kind) {
+        let path = dir.path_of(name);
+        let is_allowed = match rules::addition(&path, kind) {
             Addition::Small => true,
-            Addition::ForBlob(blob) => !blob.is_empty() && self.published(caller, dir, blob).await?.is_some(),
+            Addition::ForBlob([]) => false,
+            Addition::ForBlob(blob) => {
+                self.published(caller, dir, blob).await?.is_some()
+                    || self.follows_failure(caller, &path, blob).await?
+            }
             // A file that only happens to have the name of a temporary one would lose its content.
             Addition::Temporary | Addition::Refused => false,
         };

@@ -46,6 +46,15 @@ pub(super) fn addition(path: &[Vec<u8>], kind: FileKind) -> Addition<'_> {
     }
 }
 
+/// The repository and the blob for which `huggingface_hub` locks this file.
+pub(super) fn locked_blob(path: &[Vec<u8>]) -> Option<(&str, &str)> {
+    let [top, repo, name] = path else { return None };
+    if top != LOCKS.as_bytes() {
+        return None;
+    }
+    Some((str::from_utf8(repo).ok()?, str::from_utf8(name).ok()?.strip_suffix(".lock")?))
+}
+
 /// Whether Python's `tempfile` could have chosen this name.
 fn is_temporary(name: &[u8]) -> bool {
     let is_random = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_');

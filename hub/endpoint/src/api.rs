@@ -31,6 +31,7 @@ mod upstream_access;
 mod waiting;
 mod wanted;
 
+use crate::server::closing::Closing;
 use crate::upload::body::{BodyLimit, RequestBody, Sent};
 use crate::upload::{self, Push};
 use bytes::Bytes;
@@ -64,6 +65,7 @@ use hfcache_gateway::http::route::{HubRoute, UrlQuery};
 use hfcache_gateway::http::{audit, describe, limits, refusal, signed_url};
 use hfcache_gateway::load::FileLoader;
 use hfcache_layout::card::{self, CardFault};
+use hfcache_layout::repo_id::RepoId;
 use http_body_util::BodyExt;
 use hyper::body::Body;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, RANGE};
@@ -77,6 +79,7 @@ use resolve::Revisions;
 use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use upstream::UpstreamHub;
 use waiting::Waits;
 use wanted::Wishes;
@@ -100,6 +103,8 @@ pub struct Hub {
     files: Arc<FileSender>,
     mount_clients: MountClients,
     ollama: Ollama,
+    /// Tells its listeners and connections to end.
+    closing: watch::Sender<bool>,
 }
 
 pub struct HubOptions {
@@ -203,7 +208,31 @@ impl Hub {
             files,
             mount_clients,
             ollama,
+            closing: watch::Sender::default(),
         })
+    }
+
+    async fn file(&self, context: RequestContext<'_>, id: &RepoId, revision: &str, path: &str) -> ApiResult {
+        let (repo, commit) = self.revisions.revision(context, id.clone(), revision).await?;
+        match self.files.file(&repo, &commit, path, context).await {
+            // The upstream Hub has lost that commit, and the gateway has checked the branch again.
+            Err(error) if Cause::of_response(&error) == Cause::NoRevision && commit != revision => {
+                let (repo, commit) = Box::pin(self.revisions.revision(context, id.clone(), revision)).await?;
+                Box::pin(self.files.file(&repo, &commit, path, context)).await
+            }
+            sent => sent,
+        }
+    }
+
+    pub(crate) fn closing(&self) -> Closing {
+        Closing(self.closing.subscribe())
+    }
+
+    /// Accepts no more connections, and returns when the others have ended. Clients that are waiting for an answer
+    /// are told to ask again.
+    pub async fn close(&self) {
+        self.closing.send_replace(true);
+        self.closing.closed().await;
     }
 
     /// The mount gets its absent files in the same way as the endpoint.
@@ -324,16 +353,17 @@ impl Hub {
                 return self.mount_clients.head(context, repo, &revision, &path).await;
             }
             HubRoute::File { repo, revision, path } => {
-                let (found, commit) = self.revisions.revision(context, repo.clone(), &revision).await?;
-                return match self.files.file(&found, &commit, &path, context).await {
-                    // The upstream Hub has lost that commit, and the gateway has checked the branch again.
-                    Err(error) if Cause::of_response(&error) == Cause::NoRevision && commit != revision => {
-                        let (found, commit) =
-                            Box::pin(self.revisions.revision(context, repo, &revision)).await?;
-                        Box::pin(self.files.file(&found, &commit, &path, context)).await
+                // A job does not ask again after this error, which a restart of the gateway can cause.
+                let is_job = head.method == Method::GET && Mounted::of(head).is_some();
+                let mut retry = self.files.waits.retry();
+                loop {
+                    match Box::pin(self.file(context, &repo, &revision, &path)).await {
+                        Err(error) if is_job && Cause::of_response(&error) == Cause::GatewayDown => {
+                            retry.after(error.into()).await?;
+                        }
+                        sent => return sent,
                     }
-                    sent => sent,
-                };
+                }
             }
             HubRoute::Raw { repo, revision, path } => {
                 let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;

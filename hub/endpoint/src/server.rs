@@ -3,6 +3,7 @@
 //! The public functions return boxed futures, because an `async fn` is compiled in each crate that awaits it.
 
 pub(crate) mod admission;
+pub(crate) mod closing;
 mod intercept;
 mod interim;
 mod keep_alive;
@@ -12,6 +13,7 @@ pub(crate) mod tls;
 
 use crate::api::Hub;
 use admission::Gate;
+use closing::Closing;
 use futures::future::{BoxFuture, ready};
 use hfcache_base::access::User;
 use hfcache_cache::budget::ClientId;
@@ -20,6 +22,7 @@ use hfcache_cache::cache::cluster::memory::programs::ClientProcess;
 use hfcache_cache::threads::compute;
 use hfcache_gateway::http::connection::Connection;
 use hfcache_gateway::http::mounted::Mounted;
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Version};
@@ -183,15 +186,37 @@ struct Clients {
     tls: Option<Arc<Tls>>,
     table: ConnectionTable,
     connections: JoinSet<()>,
+    /// `None` once it accepts no more.
+    closing: Option<Closing>,
 }
 
 impl Clients {
     fn new(hub: Arc<Hub>, gate: Gate, tls: Option<Arc<Tls>>) -> Self {
         let table = ConnectionTable::new(CONNECTIONS_MAX);
-        Self { hub, gate: Arc::new(gate), tls, table, connections: JoinSet::new() }
+        Self {
+            closing: Some(hub.closing()),
+            hub,
+            gate: Arc::new(gate),
+            tls,
+            table,
+            connections: JoinSet::new(),
+        }
     }
 
+    /// Never returns once the endpoint is closing.
     async fn accept<T, F: Future<Output = Result<T>>>(&mut self, accept: impl Fn() -> F) -> T {
+        if let Some(closing) = self.closing.clone() {
+            tokio::select! {
+                biased;
+                () = closing.begun() => {}
+                accepted = self.next(accept) => return accepted,
+            }
+        }
+        self.closing = None;
+        std::future::pending().await
+    }
+
+    async fn next<T, F: Future<Output = Result<T>>>(&mut self, accept: impl Fn() -> F) -> T {
         while self.connections.try_join_next().is_some() {}
         self.table.ready().await;
         loop {
@@ -214,7 +239,9 @@ impl Clients {
         let hub = Arc::clone(&self.hub);
         let gate = Arc::clone(&self.gate);
         let tls = self.tls.clone();
+        let closing = hub.closing();
         self.connections.spawn(async move {
+            let _open = closing;
             if !slot.admitted().await {
                 if tls.is_none() {
                     slot.refuse(stream);
@@ -248,8 +275,10 @@ async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
 ) {
     let first_request = Notify::new();
     let (stream, interim) = SharedStream::pair(stream);
+    let closing = hub.closing();
     let answer = async |mut request: Request<TrackedBody>| {
         first_request.notify_one();
+        let (uri, is_read) = (request.uri().clone(), matches!(*request.method(), Method::HEAD | Method::GET));
         let mut mounted = Mounted::take(&mut request);
         let mut is_proven =
             mounted.as_ref().zip(peer.secret.as_ref()).is_some_and(|(url, secret)| url.proves(secret));
@@ -266,11 +295,20 @@ async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         request
             .extensions_mut()
             .insert(Connection { has_token: connection.has_token && !is_proven, ..connection });
-        let may_wait = mounted.is_some()
-            && request.version() == Version::HTTP_11
-            && matches!(*request.method(), Method::HEAD | Method::GET);
-        let response = hub.answer(peer.user.as_ref().filter(|_| !peer.is_root || is_proven), request);
-        if may_wait { interim.keep_waiting(response).await } else { response.await }
+        let may_wait = is_read && mounted.is_some() && request.version() == Version::HTTP_11;
+        let answered = hub.answer(peer.user.as_ref().filter(|_| !peer.is_root || is_proven), request);
+        let answered = async {
+            tokio::select! {
+                biased;
+                response = answered => response,
+                () = closing.grace_is_over(), if is_read => closing::ask_again(&uri),
+            }
+        };
+        let mut response = if may_wait { interim.keep_waiting(answered).await } else { answered.await };
+        if closing.has_begun() {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        response
     };
     let service = service_fn(async |request| Ok::<_, Infallible>(close_if_unread(request, &answer).await));
     let served = http1::Builder::new()
@@ -285,10 +323,16 @@ async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         let _silent = tokio::time::timeout(CROWDED_IDLE_MAX, first_request.notified()).await;
         slot.crowded().await;
     };
+    let unwanted = async {
+        tokio::select! {
+            () = crowded => {}
+            () = closing.grace_is_over() => {}
+        }
+    };
     let served = tokio::select! {
         biased;
         served = &mut served => served,
-        () = crowded => {
+        () = unwanted => {
             // A request that is under way still gets its response.
             served.as_mut().graceful_shutdown();
             served.await

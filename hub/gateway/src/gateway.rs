@@ -28,6 +28,7 @@ pub mod message;
 mod passing;
 pub mod pieces;
 pub mod progress;
+pub mod publishers;
 mod redirects;
 pub mod relay;
 mod renames;

@@ -30,7 +30,7 @@ pub use gateway::upstream::transport::{Transport, TransportError, TransportFailu
 pub use gateway::visibility::HubRevisions;
 pub use http::hub_names::{HUB_NAMES, INTERCEPT_ADDRESS};
 pub use http::json::parse_json;
-pub use http::mounted::{locked_url, mounted_url};
+pub use http::mounted::{bare_url, is_mounted_url, locked_url, mounted_url};
 pub use http::pages::{NoPage, Page, PageRequest, Pages};
 pub use http::response::HubBody;
 pub use http::route::RequestScope;

@@ -4,13 +4,16 @@
 //! published  what the mount asks about the cache       lost    marks and repairs lost files
 //! former     converts what release 0.4.0 has evicted   absent  gets a file that is only known by its inode
 //! sources    finds bytes elsewhere in the cluster      lists   asks which files a commit has
+//! promised   lets a job wait at the lock of a blob
 //! ```
 
 mod absent;
 mod former;
 mod lists;
 pub(crate) mod lost;
+mod promised;
 pub(crate) mod published;
+mod remembered;
 mod sources;
 
 use crate::ahead::downloads::Demands;
@@ -48,6 +51,7 @@ pub struct FileLoader {
     pub wanted: Arc<Recorder>,
     pub budgets: Budgets,
     users: absent::Users,
+    promises: promised::Promises,
 }
 
 /// Where a file is.
@@ -107,6 +111,7 @@ impl FileLoader {
             demands: Demands::new(),
             budgets: Budgets::default(),
             users: absent::Users::default(),
+            promises: promised::Promises::default(),
         }
     }
 

@@ -40,6 +40,11 @@ pub(super) fn pattern(path: &str) -> Option<String> {
     has_count.then(|| format!("{before}*{after}"))
 }
 
+/// The number of shards that a path such as `model-1-of-2.bin` names.
+pub(super) fn count(path: &str) -> Option<u64> {
+    split_last(path).1.rsplit_once(OF)?.1.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+}
+
 /// All shards of the set that this file belongs to. Their numbers begin at 0 or 1 and have no gaps.
 pub fn set_of<'a>(tree: &'a Tree, path: &str) -> Option<Vec<&'a RepoFile>> {
     let (pattern, _) = split(path)?;

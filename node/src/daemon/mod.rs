@@ -5,7 +5,8 @@
 //! stop    mount → dirty files → chunk store → metadata → network → admin socket → lock
 //! ```
 //!
-//! If a guard has kept the mount of the last process, this one continues with it.
+//! If a guard has kept the mount of the last process, this one continues with it. The same holds for the sockets of
+//! the endpoint.
 //!
 //! Stopping begins with the mount, so that nothing new is written while dirty files are saved. A write(2)
 //! that has returned is in the file; one that was interrupted has failed for its caller.
@@ -29,6 +30,7 @@ use crate::mount::guard::{self, FoundMount};
 use crate::mount::point;
 use crate::process;
 use crate::running::stop::{End, Stop};
+use crate::socket::{holder, tcp_address};
 use crate::startup::{self, Occupied};
 use crate::system::RealClock;
 use anyhow::{Context, Result, anyhow};
@@ -57,6 +59,7 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
     let _ = rustix::thread::set_name(c"hfcache");
     superseded::refuse_superseded(data)?;
     data.check_state()?;
+    let sockets = holder::take(data);
     let lock = data.lock()?;
     private::start();
     private::close(data.path())?;
@@ -65,7 +68,8 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
     let identity = Identity::load(&data.identity())?;
     mount_method()?;
     let mount = found.is_some().then_some(config.mount.point.as_path());
-    startup::check_machine(data, &config, Occupied { running: None, mount })?;
+    let ports: Vec<u16> = sockets.iter().filter_map(tcp_address).map(|address| address.port()).collect();
+    startup::check_machine(data, &config, Occupied { running: None, mount, ports: &ports })?;
     if found.is_none() {
         point::check(&config.mount.point)?;
     }
@@ -93,7 +97,8 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
         .build()
         .context("start runtime")?;
     data.record_failure(None);
-    let result = runtime.block_on(live(data, config, identity, found, registration.clone()));
+    let result =
+        runtime.block_on(live(data, config, identity, found, Parts::new(sockets), registration.clone()));
     // A task that hangs on a disk must not keep the process alive.
     runtime.shutdown_timeout(RUNTIME_TIMEOUT);
     registration.lock().withdraw();
@@ -116,11 +121,11 @@ async fn live(
     config: Config,
     identity: Identity,
     found: Option<FoundMount>,
+    mut parts: Parts,
     registration: Arc<Mutex<Registration>>,
 ) -> Result<AfterStop> {
     let stop = Stop::default();
     listen_for_signals(&stop)?;
-    let mut parts = Parts::default();
     watchdog::start(Handle::current(), parts.tree.clone(), config.mount.point.clone());
     let started = tokio::select! {
         started = parts.start(data, config, identity, found, registration, &stop) => started,
@@ -147,6 +152,9 @@ async fn live(
         End::Broken(_) => BROKEN_TIMEOUT,
     };
     let continues = matches!(end, End::Replaced | End::Restart(_));
+    if continues {
+        parts.leave_endpoint(data).await;
+    }
     let stopped = tokio::time::timeout(deadline, parts.stop(continues)).await;
     let clean = match stopped {
         Ok(stopped) => stopped.context("stop"),

@@ -24,6 +24,7 @@ use crate::running::light_traffic::LightTraffic;
 use crate::running::metadata::Metadata;
 use crate::running::stop::Stop;
 use crate::running::{Leaving, RunningNode, orders, twins};
+use crate::socket::holder;
 use crate::startup;
 use crate::system::{RealClock, RealRng};
 use crate::workers::announce::{AnnounceCapacity, AnnounceDomain, RetireKey, announce};
@@ -48,6 +49,7 @@ use anyhow::{Context, Result};
 use hfcache_base::HandoverLog;
 use hfcache_base::placement::mix;
 use hfcache_base::seam::{Clock, Disk, Net, Rng, ServiceId};
+use hfcache_endpoint::Hub;
 use hfcache_files::Files;
 use hfcache_net::identity::next_run;
 use hfcache_net::{Identity, NetConfig, Network};
@@ -55,6 +57,7 @@ use hfcache_raft::consensus::{Consensus, disk_space};
 use hfcache_raft::light::Light;
 use hfcache_storage::{RealDisk, Store, StoreOptions};
 use parking_lot::Mutex;
+use std::os::fd::OwnedFd;
 use std::sync::atomic::AtomicI64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -68,6 +71,9 @@ const KERNEL_CACHE_TTL: Duration = Duration::from_millis(750);
 /// How long a node that stops looks for the commits of the last files that were opened.
 const LAST_SORT_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How long a planned restart waits for the transfers of the endpoint. New clients wait meanwhile.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(8);
+
 /// Parts that have not started are `None`.
 #[derive(Default)]
 pub(super) struct Parts {
@@ -78,6 +84,9 @@ pub(super) struct Parts {
     pub(super) tree: NodeMount,
     /// The last process has left a mount.
     continues: bool,
+    endpoint: Option<Arc<Hub>>,
+    /// Those of the endpoint. Until it has started, they are those of the last process.
+    sockets: Vec<OwnedFd>,
     tasks: JoinSet<()>,
 }
 
@@ -93,6 +102,27 @@ struct Startup {
 }
 
 impl Parts {
+    pub(super) fn new(sockets: Vec<OwnedFd>) -> Self {
+        Self { sockets, ..Self::default() }
+    }
+
+    /// Lets the requests of the endpoint end, and leaves its sockets to the next process.
+    pub(super) async fn leave_endpoint(&mut self, data: &DataDir) {
+        if let Some(endpoint) = self.endpoint.take()
+            && tokio::time::timeout(TRANSFER_TIMEOUT, endpoint.close()).await.is_err()
+        {
+            info!("breaking the transfers of the Hub endpoint that are still under way");
+        }
+        if !self.sockets.is_empty()
+            && let Err(e) = holder::leave(data, &self.sockets)
+        {
+            warn!(
+                error = format!("{e:#}"),
+                "the Hub endpoint refuses clients until the next process has started"
+            );
+        }
+    }
+
     /// Starts all parts. Returns when the mount is ready.
     pub(super) async fn start(
         &mut self,

@@ -239,7 +239,13 @@ mod tests {
 
     fn mount(point: &Path) -> MountEntry {
         let point = point.canonicalize().unwrap();
-        MountEntry { device: "0:1".into(), point, kind: "ext4".into(), source: "disk".into() }
+        MountEntry {
+            device: "0:1".into(),
+            point,
+            kind: "ext4".into(),
+            source: "disk".into(),
+            is_read_only: false,
+        }
     }
 
     #[test]

@@ -67,7 +67,8 @@ impl AdminRequest for CheckStart {
         }
         let node = Arc::clone(node);
         blocking::run(move || {
-            let occupied = Occupied { running: Some(&node.config), mount: Some(&node.config.mount.point) };
+            let occupied =
+                Occupied { running: Some(&node.config), mount: Some(&node.config.mount.point), ports: &[] };
             startup::check_machine(&node.data, &config, occupied).map_err(invalid)
         })
         .await

@@ -21,6 +21,7 @@
 
 use crate::data::DataDir;
 use crate::data::config::MountConfig;
+use crate::socket::descriptors::{MESSAGE_MAX, read, send};
 use crate::socket::short_path;
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -29,14 +30,10 @@ use hfcache_fuse::kernel::{Mount, MountParameters, Orphan, relay};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::net::sockopt::socket_peercred;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, recv, recvmsg, sendmsg,
-};
+use rustix::net::{RecvFlags, recv};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
-use std::io::{ErrorKind, IoSlice, IoSliceMut, Read, Write};
-use std::mem::MaybeUninit;
+use std::io::{ErrorKind, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
@@ -45,7 +42,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-const TAKE_OVER_SECONDS: u64 = 30;
+pub(crate) const TAKE_OVER_SECONDS: u64 = 30;
 /// How long to wait for the kernel to notice that the node is gone.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -55,9 +52,6 @@ const MOUNT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const THREAD_TIMEOUT: Duration = Duration::from_millis(200);
 /// How often to check whether the process is stuck.
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest message, and most descriptors in it.
-const MESSAGE_MAX: usize = 4_096;
-const DESCRIPTORS_MAX: usize = 128;
 /// Names the socket of a keeper, if the node has one.
 pub const KEEPER_VARIABLE: &str = "HFCACHE_KEEPER";
 /// In the data directory.
@@ -262,16 +256,6 @@ fn pass<'a>(
     send(socket, &serde_json::to_vec(&kept)?, &descriptors)
 }
 
-fn send(socket: &UnixStream, text: &[u8], descriptors: &[BorrowedFd<'_>]) -> Result<()> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    if text.len() > MESSAGE_MAX || !control.push(SendAncillaryMessage::ScmRights(descriptors)) {
-        bail!("too much for one message");
-    }
-    sendmsg(socket, &[IoSlice::new(text)], &mut control, SendFlags::NOSIGNAL).context("pass on the mount")?;
-    Ok(())
-}
-
 /// Receives what [`pass`] has sent. `None` if the other side has closed the socket.
 fn receive(socket: &UnixStream) -> Result<Option<Received>> {
     let mut text = [0; MESSAGE_MAX];
@@ -284,20 +268,6 @@ fn receive(socket: &UnixStream) -> Result<Option<Received>> {
     let (relay, unfinished) =
         last(kept.relay).zip(last(kept.unfinished)).context("descriptors are missing")?;
     Ok(Some(Received { kept, queues, unfinished, relay }))
-}
-
-/// Returns the length of the text, and the descriptors that came with it.
-fn read(socket: &UnixStream, text: &mut [u8]) -> std::io::Result<(usize, Vec<OwnedFd>)> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let received = recvmsg(socket, &mut [IoSliceMut::new(text)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
-    let mut all = Vec::new();
-    for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(descriptors) = message {
-            all.extend(descriptors);
-        }
-    }
-    Ok((received.bytes, all))
 }
 
 fn lock_file(data: &DataDir) -> PathBuf {

@@ -8,12 +8,14 @@ use hfcache_base::seam::views::{CacheView, LockId};
 use hfcache_base::seam::{Clock, MonotonicTime};
 use hfcache_base::{Error, Kind, Result, blocking};
 use hfcache_cache::{ClientProcess, Loader, Loaders, job_with_id};
+use hfcache_fuse::kernel::{mount_point, mountinfo};
 use hfcache_layout::{LockFile, git_oid};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -170,6 +172,21 @@ fn find_socket(owner: u32, wanted: u64) -> Sockets {
         }
     }
     sockets
+}
+
+/// See [`hfcache_cache::Programs::can_wait_at_lock`]. The process behind a Unix socket may only pass on the requests of
+/// a pod, and root has no view.
+pub(crate) fn can_wait_at_lock(process: ClientProcess) -> bool {
+    let ClientProcess::Socket { owner: owner @ 1.., inode } = process else { return false };
+    let Some(pid) = find_socket(owner, inode).remove(&inode) else { return false };
+    let (Some(environment), Ok(mounts)) = (Environment::of(pid), mountinfo::mounts_of(&pid.to_string()))
+    else {
+        return false;
+    };
+    let cache = PathBuf::from(environment.get("HF_HUB_CACHE").unwrap_or_default());
+    let is_view = CacheView::at(&cache).is_some();
+    let mut ours = mounts.iter().filter(|mount| mount.kind == mount_point::TYPE);
+    ours.all(|mount| !mount.is_read_only && (is_view || !cache.starts_with(&mount.point)))
 }
 
 /// What is known about the connections of one user.

@@ -112,6 +112,10 @@ impl Programs for NodePrograms {
         blocking::run(move || Ok(crate::mount::token::token_of(thread))).await.ok()?
     }
 
+    async fn can_wait_at_lock(&self, process: ClientProcess) -> bool {
+        blocking::run(move || Ok(crate::mount::loaders::can_wait_at_lock(process))).await.unwrap_or(false)
+    }
+
     async fn open_elsewhere(&self, repo: InodeId) -> Result<BTreeSet<InodeId>> {
         let mut sessions = self.meta.read_known(|view| view.sessions()).await?;
         sessions.retain(|session| session.node != self.net.me());

@@ -73,7 +73,7 @@ fn wait_until_slurm_says(one: &Machine, state: &str) {
 fn in_a_managed_cache(one: &Machine) {
     one.ok("hfcache managed on");
     let show = "echo $HF_ENDPOINT $HF_DATASETS_CACHE ${TRANSFORMERS_CACHE:-none} ${no_proxy%,*}";
-    let wanted = "http://127.0.0.1:8610/-/mounted /hf/datasets/uid-5 none example.org,127.0.0.1";
+    let wanted = "http://0.0.0.0:8610 /hf/datasets/uid-5 none example.org,127.0.0.1";
     let before = "export TRANSFORMERS_CACHE=/old no_proxy=example.org";
     let srun = format!("cd /; {before} SLURM_CONF={SLURM_CONF}; {USER} srun --quiet sh -c '{show}'");
     assert_eq!(one.ok(&srun), wanted);
@@ -146,7 +146,7 @@ fn programs_find_their_node_in_any_namespace(one: &Machine) {
         let show = "eval \"$(hfcache env)\"; echo ${HF_ENDPOINT:-offline=$HF_HUB_OFFLINE}";
         one.ok(&format!("unshare {namespaces} sh -euc '{prepare} exec {USER} sh -c \"$0\"' '{show}'"))
     };
-    let wanted = "http://127.0.0.1:8610/-/mounted";
+    let wanted = "http://0.0.0.0:8610";
     assert_eq!(endpoint("--pid --fork --mount-proc --propagation unchanged", ""), wanted);
     let hide = "mount -t tmpfs empty /run;";
     assert_eq!(endpoint("--mount --propagation unchanged", hide), wanted);

@@ -3,9 +3,9 @@
 use super::{Variable, set};
 use crate::client::user_dirs;
 use crate::commands::prelude::*;
-use hfcache_base::InodeId;
-use hfcache_base::seam::views::{CacheView, ENDPOINT};
-use hfcache_gateway::mounted_url;
+use hfcache_base::seam::views::{CLUSTER_VERSION, CacheView, ENDPOINT};
+use hfcache_base::{Feature, InodeId};
+use hfcache_gateway::{bare_url, mounted_url};
 use hfcache_layout::HUB;
 use hfcache_node::data::DataDir;
 use hfcache_node::data::registry::RegisteredNode;
@@ -57,7 +57,7 @@ pub(super) fn variables(
         all.push((variable, dir.as_deref().map(text)));
     }
     match node.map_or_else(|| endpoint_of(mount), endpoint) {
-        Some(url) => all.extend(endpoint_variables(url)),
+        Some(url) => all.extend(endpoint_variables(url, mount)),
         None => {
             eprintln!(
                 "hfcache: no Hub endpoint was found for {}, so only what is in the cache loads",
@@ -85,10 +85,20 @@ fn cache(mount: &Path) -> PathBuf {
     if uid != 0 && view.symlink_metadata().is_ok_and(is_own) { view } else { mount.join(HUB) }
 }
 
-pub(super) fn endpoint_variables(url: String) -> Vec<Variable> {
-    let mut all = super::without_proxy(&url, |name| std::env::var(name).ok());
-    all.extend([set("HF_ENDPOINT", url), set("HF_HUB_ETAG_TIMEOUT", CLIENT_TIMEOUT_SECONDS)]);
+pub(super) fn endpoint_variables(url: String, mount: &Path) -> Vec<Variable> {
+    let bare = bare_url(&url).filter(|_| cluster_has(mount, Feature::BareEndpoint));
+    let urls: Vec<&str> = [&url].into_iter().chain(&bare).map(String::as_str).collect();
+    let mut all = super::without_proxy(&urls, |name| std::env::var(name).ok());
+    all.push(set("HF_ENDPOINT", bare.unwrap_or(url)));
+    all.extend(
+        ["HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"].map(|name| set(name, CLIENT_TIMEOUT_SECONDS)),
+    );
     all
+}
+
+fn cluster_has(mount: &Path, feature: Feature) -> bool {
+    let mut version = [0];
+    getxattr(mount, CLUSTER_VERSION, &mut version).is_ok() && feature.is_in(version[0])
 }
 
 /// `None` if it is off.

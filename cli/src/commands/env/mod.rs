@@ -336,9 +336,11 @@ impl Env {
                 .is_some_and(|cache| outside_view(cache.as_ref()) == node.mount.join(HUB))
                 && is_managed(&node.mount).is_ok_and(|is_managed| is_managed)
         };
-        if let Some(url) = node.iter().flatten().find(is_cache).and_then(managed::endpoint) {
+        if let Some(node) = node.iter().flatten().find(is_cache)
+            && let Some(url) = managed::endpoint(node)
+        {
             let url = inherited_lock().map_or_else(|| url.clone(), |lock| locked_url(&url, &lock));
-            return self.print(managed::endpoint_variables(url), None);
+            return self.print(managed::endpoint_variables(url, &node.mount), None);
         }
         if inherited_lock().is_some() {
             return self.refuse_endpoint(Vec::new());
@@ -362,7 +364,8 @@ impl Env {
         if self.data.is_some() {
             return Ok(Config::load(&registry::resolve(self.data.as_deref())?)?.mount.point);
         }
-        if !registry::is_visible() {
+        // A container may not see the node, and during a restart, only its mount is there.
+        if registry::running().is_empty() {
             let mut mounts = mountinfo::mounts().unwrap_or_default();
             mounts.retain(|mount| mount.kind == mount_point::TYPE && mount.point.join(HUB).is_dir());
             mounts.dedup_by(|one, other| one.point == other.point);
@@ -433,7 +436,7 @@ fn bound(mount: &Path, before: Option<String>) -> String {
 
 /// Xet stays on, because Python clients cannot load files above 50 GB otherwise.
 fn endpoint_variables(url: String) -> Vec<Variable> {
-    let exempt = without_proxy(&url, |name| std::env::var(name).ok());
+    let exempt = without_proxy(&[&url], |name| std::env::var(name).ok());
     let all = [
         set("HF_ENDPOINT", url),
         set("HF_HUB_DISABLE_TELEMETRY", "1"),
@@ -457,12 +460,12 @@ const NO_PROXY: [&str; 2] = ["no_proxy", "NO_PROXY"];
 
 /// Adds the endpoint to the hosts that clients reach without a proxy. Some read one of the variables, and
 /// some the other.
-fn without_proxy(url: &str, variable: impl Fn(&str) -> Option<String>) -> Vec<Variable> {
-    let Some(host) = Url::parse(url).ok().and_then(|url| url.host_str().map(str::to_owned)) else {
-        return Vec::new();
-    };
+fn without_proxy(urls: &[&str], variable: impl Fn(&str) -> Option<String>) -> Vec<Variable> {
+    let hosts = urls.iter().filter_map(|url| Some(Url::parse(url).ok()?.host_str()?.to_owned()));
     // `datasets` asks such a host about each dataset.
-    let own = [host.trim_matches(['[', ']']).to_owned(), format!("datasets-server.{host}")];
+    let own: Vec<String> = hosts
+        .flat_map(|host| [host.trim_matches(['[', ']']).to_owned(), format!("datasets-server.{host}")])
+        .collect();
     exempt_from_proxy(&own, variable)
 }
 
@@ -546,7 +549,7 @@ mod tests {
     fn the_endpoint_is_added_to_the_hosts_without_a_proxy() {
         let hosts = |url: &str, lower: &'static str, upper: &'static str| {
             let found =
-                without_proxy(url, |name| Some(if name == "no_proxy" { lower } else { upper }.to_owned()));
+                without_proxy(&[url], |name| Some(if name == "no_proxy" { lower } else { upper }.to_owned()));
             assert_eq!(found[0].1, found[1].1);
             found[0].1.clone().unwrap()
         };

@@ -22,7 +22,7 @@ case ${SLURM_SCRIPT_CONTEXT-} in
     elif [ ! -d "$mount/hub" ]; then
       # This container has no cache, so take back what the task has inherited from an earlier step of its job.
       for name in ${HFCACHE_VARIABLES-}; do
-        case $(eval "echo \"\${$name-}\"") in "$mount"/* | */-/mounted* | [0-9]*) echo "unset $name" ;; esac
+        case $(eval "echo \"\${$name-}\"") in "$mount"/* | */-/mounted* | http://0.0.0.0:* | [0-9]*) echo "unset $name" ;; esac
       done
     fi
     ;;

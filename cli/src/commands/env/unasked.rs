@@ -3,7 +3,7 @@
 
 use super::files::{APPTAINER, for_apptainer};
 use super::{NO_PROXY, NOWHERE, Variable, bound, trust};
-use hfcache_gateway::mounted_url;
+use hfcache_gateway::is_mounted_url;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -34,7 +34,7 @@ impl Inherited<'_> {
         let fits = |value: String| {
             Path::new(&value).starts_with(self.mount)
                 || value.ends_with(&format!("={mount}"))
-                || value.contains(&mounted_url("", None))
+                || is_mounted_url(&value)
                 || value.parse::<u64>().is_ok()
         };
         self.get(MARK).is_some_and(|set| set.split(' ').any(|one| one == name))

@@ -176,7 +176,7 @@ fn check_start(client: &Client, data: &DataDir, saved: &Config, config: &Config)
     startup::check_machine(
         data,
         config,
-        Occupied { running, mount: is_mounted.then_some(&saved.mount.point) },
+        Occupied { running, mount: is_mounted.then_some(&saved.mount.point), ports: &[] },
     )
 }
 

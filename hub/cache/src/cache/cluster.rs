@@ -37,6 +37,7 @@ use hfcache_layout::etag::is_etag;
 use hfcache_layout::paths::{BLOBS, LINKS_MAX};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::tree::RepoFile;
+use hfcache_layout::weights::{Format, WeightSet};
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Deref;
 use store::{CONCURRENCY, Store};
@@ -237,6 +238,21 @@ impl ExistingRepo {
         }
         let attr = self.store.readable(entry.content.map(|content| content.stat)).await?;
         Ok(attr.map(|attr| Blob { attr, etag: entry.etag }))
+    }
+
+    /// Whether a model has one set of its weights here with all shards, so that a job can load it.
+    pub async fn has_weights(&self, commit: &str) -> Result<bool> {
+        if self.id.kind != RepoKind::Model {
+            return Ok(false);
+        }
+        let known = self.known_files(commit).await?;
+        let weights: Vec<&RepoFile> =
+            known.files.iter().filter(|file| Format::of(&file.path).is_some()).collect();
+        let etags: Vec<&str> = weights.iter().map(|file| file.etag()).collect();
+        let here = self.blobs_among(&etags).await?;
+        let files =
+            weights.iter().map(|file| (file.path.as_str(), file.size, here.contains_key(file.etag())));
+        Ok(WeightSet::all(files).iter().any(WeightSet::is_whole))
     }
 
     /// Whether one file is not worth reading the list of a commit, because its snapshot has been compared with it.

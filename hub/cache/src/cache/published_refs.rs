@@ -1,5 +1,5 @@
-//! All branches and tags that a repository had on the Hub, whether their commits are here or not. Bundles
-//! carry them, because programs choose a revision from this list.
+//! All branches and tags that a repository had on the Hub, whether their commits are here or not. Programs
+//! choose a revision from this list, so bundles carry it, and gateways store it for the next outage.
 
 use super::repo::Repo;
 use hfcache_base::meta::Timestamp;
@@ -61,6 +61,20 @@ impl Repo {
             Err(e) if matches!(e.kind(), Kind::TooLarge | Kind::AccessDenied) => Ok(None),
             json => Ok(json?.and_then(|json| serde_json::from_slice(&json).ok())),
         }
+    }
+
+    /// Stores the Hub's answer to `refs`. If that has left out the pull requests, the known ones stay.
+    pub async fn keep_refs_answer(&self, answer: &Value, time: Timestamp) -> Result<()> {
+        let Some(mut new) = PublishedRefs::of(answer, time) else { return Ok(()) };
+        if !answer["pullRequests"].is_array()
+            && let Some(old) = self.published_refs().await?
+        {
+            new.refs.extend(old.refs.into_iter().filter(|(name, _)| name.starts_with("refs/pr/")));
+        }
+        if self.has_commits().await? {
+            self.put_published_refs(&new).await?;
+        }
+        Ok(())
     }
 
     /// Keeps the newer list. Returns the path if it has changed.

@@ -3,7 +3,7 @@
 use super::asker;
 use super::recent::Recent;
 use super::resolve::admission::count;
-use super::waiting::Waits;
+use super::waiting::{Waits, gave_up};
 use super::wanted::Wishes;
 use bytes::Bytes;
 use hfcache_base::Feature;
@@ -168,6 +168,18 @@ impl FileSender {
             }
         };
         let hash = relay.wanted.file.hash();
+        // Its job has waited for it in a view, which can give no reasons.
+        if let Some(user) = context.user.filter(|_| head.method == Method::GET && Mounted::of(head).is_some())
+            && let Some(error) = self.loader.broken_promise(&repo.id, user.uid, &hash.name)
+        {
+            let failure = LoadError::NotStored { is_large: hash.kind.is_large(), error };
+            let refusal = self.refusal(context, &repo.id, commit, path, failure);
+            return Err(if refusal.is_transient() {
+                gave_up(&repo.id, self.waits.timeout, refusal)
+            } else {
+                refusal
+            });
+        }
         let commit = relay.wanted.file.commit.clone();
         let part = self.part_to_send(context, &repo.id, &hash.name, relay.wanted.file.size).await?;
         let (mut response, range) = describe_file(&commit, &hash, relay.wanted.file.size, part, head);

@@ -15,6 +15,7 @@ use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::catalogue::add_task;
 use hfcache_gateway::gateway::message::UpstreamQuery;
 use hfcache_gateway::gateway::upstream::repos::too_many_files;
+use hfcache_gateway::http::client::HubClient;
 use hfcache_gateway::http::connection::{RequestContext, endpoint};
 use hfcache_gateway::http::describe::repository;
 use hfcache_gateway::http::error::ApiError;
@@ -112,6 +113,14 @@ impl Descriptions {
         if let Some(tree) = &tree {
             info["siblings"] = siblings(tree);
         }
+        let is_partial = info["siblings"].is_null();
+        // Version 0 keeps no lists, and does not fall back on its cache if it gets none.
+        if is_partial
+            && matches!(HubClient::of(context.head).python, Some((0, _)))
+            && repo.has_weights(&commit).await?
+        {
+            info["siblings"] = siblings(&*repo.known_files(&commit).await?);
+        }
         self.describe_gate(repo.dir(), &mut info).await?;
         info["sha"] = commit.into();
         // For `hfcache pull`.
@@ -126,7 +135,7 @@ impl Descriptions {
             warn_if_behind(&repo, revision, &mut response).await;
         }
         // Most clients only need the commit. The others ask for the tree if there are no siblings.
-        if info["siblings"].is_null() {
+        if is_partial {
             warn(
                 &mut response,
                 "unlisted",
@@ -152,10 +161,12 @@ impl Descriptions {
         commit: &str,
         is_whole: bool,
     ) -> Result<Arc<Tree>, ApiError> {
-        self.upstream.loader.complete_tree(&asker(context), repo, commit).await?.map_err(|_| {
-            self.wishes.record_wanted(context.user, &repo.id, commit, None);
-            ApiError::unlisted(&repo.id, is_whole)
-        })
+        if let Ok(tree) = self.upstream.loader.complete_tree(&asker(context), repo, commit).await? {
+            return Ok(tree);
+        }
+        self.wishes.record_wanted(context.user, &repo.id, commit, None);
+        // With its weights, a model loads as it does from a private cache without a network.
+        Err(ApiError::unlisted(&repo.id, is_whole && !repo.has_weights(commit).await?))
     }
 
     pub(super) async fn tree(

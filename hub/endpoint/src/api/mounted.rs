@@ -1,6 +1,9 @@
 //! Clients whose cache is the mount. If the file that they ask about is in its snapshot when they get the
 //! answer, they use it, and neither lock nor download anything. In a managed cache they cannot write, so
 //! everything that they would write is there, too.
+//!
+//! With `cache_dir` or `local_dir`, a job sends the same requests, but stores its files itself. So if a file takes long
+//! or does not fit, the answer comes early, and a job whose cache is a view waits there.
 
 use super::asker;
 use super::files::FileSender;
@@ -12,24 +15,32 @@ use hfcache_base::Result;
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_gateway::gateway::error::Cause;
+use hfcache_gateway::gateway::relay::Relay;
 use hfcache_gateway::gateway::retry::Retry;
-use hfcache_gateway::http::client::HubClient;
-use hfcache_gateway::http::connection::RequestContext;
+use hfcache_gateway::http::client::{HubClient, Version};
+use hfcache_gateway::http::connection::{Connection, RequestContext};
 use hfcache_gateway::http::error::{ApiError, NO_ENTRY};
 use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{ApiResult, HubBody, text, warn};
 use hfcache_gateway::http::route::UrlQuery;
-use hfcache_gateway::load::LoadError;
+use hfcache_gateway::load::{FileLocation, LoadError};
 use hfcache_layout::paths::split_last;
 use hfcache_layout::repo_id::{RepoId, is_commit, split_path};
+use hfcache_layout::weights::Format;
 use hyper::header::ACCEPT_ENCODING;
 use hyper::{Method, Response};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// How often a branch may move while one request waits.
 const MOVES_MAX: usize = 3;
 /// Most marks of nonexistent files in a directory. Everybody can cause them.
 const MARKS_MAX: u64 = 200;
+/// How long a fault holds up a job that has its weights, and may not need the file. Python clients try for 23 seconds
+/// to get a file that their private cache lacks.
+const SMALL_FILE_WAIT: Duration = Duration::from_secs(25);
+/// Earlier versions of `huggingface_hub` have their locks elsewhere.
+const LOCKS_SINCE: Version = (0, 20);
 
 pub(super) struct MountClients {
     pub(super) store: Store,
@@ -61,7 +72,41 @@ impl MountClients {
             biased;
             answered = answered => answered,
             Some(redirect) = awaited.redirect().boxed() => Ok(redirect),
+            Some(early) = self.once_it_flows(&awaited).boxed() => Ok(early),
         }
+    }
+
+    async fn once_it_flows(&self, awaited: &Awaited<'_>) -> Option<Response<HubBody>> {
+        let Awaited { context, repo: name, revision, path, .. } = *awaited;
+        let notice = awaited.flow().await;
+        let (repo, commit) = self.revisions.try_revision(context, name, revision).await.ok()?;
+        let mut response = self.answer_early(context, &repo, &commit, path).await?;
+        notice.add_to(&mut response, name);
+        warn_if_behind(&repo, revision, &mut response).await;
+        Some(response)
+    }
+
+    /// Describes a file that is not in the cache. `None` unless the client is certain to cope with that.
+    async fn answer_early(
+        &self,
+        context: RequestContext<'_>,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+    ) -> Option<Response<HubBody>> {
+        let (uid, process) = (context.user?.uid, Connection::of(context.head).process?);
+        let programs = &self.store.files.memory.open.programs;
+        if HubClient::of(context.head).python < Some(LOCKS_SINCE) || !programs.can_wait_at_lock(process).await
+        {
+            return None;
+        }
+        let located = self.files.locate(repo, commit, path, context).await.ok()?;
+        let FileLocation::Upstream(Relay { wanted, .. }) = &located else { return None };
+        if wanted.file.size > self.files.plain_max {
+            return None;
+        }
+        self.files.loader.promise(&repo.id, uid, &wanted.file).await;
+        self.files.send(repo, commit, path, located, context).await.ok()
     }
 
     /// `@huggingface/hub` asks about a file in this way before it looks for it in its cache. If it had to download
@@ -135,7 +180,25 @@ impl MountClients {
                     // With the commit, clients would try to write the mark themselves, and print an error.
                     return Err(ApiError::no_entry(&repo.id, path));
                 }
-                Err(error) => return Err(self.files.refusal(context, &repo.id, &commit, path, error)),
+                Err(error) => {
+                    let cause = if let LoadError::NotStored { error, .. } = &error {
+                        Some(error.cause)
+                    } else {
+                        None
+                    };
+                    if cause == Some(Cause::CacheFull)
+                        && let Some(early) = self.answer_early(context, &repo, &commit, path).boxed().await
+                    {
+                        return Ok(early);
+                    }
+                    if cause.is_some_and(Cause::is_transient)
+                        && Format::of(path).is_none()
+                        && repo.has_weights(&commit).await?
+                    {
+                        retry.shorten(SMALL_FILE_WAIT);
+                    }
+                    return Err(self.files.refusal(context, &repo.id, &commit, path, error));
+                }
             }
         }
     }

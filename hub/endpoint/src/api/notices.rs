@@ -28,6 +28,8 @@ const TICK: Duration = Duration::from_millis(250);
 /// Small files and faults are only worth a line after this time.
 const QUIET_TIME: Duration = Duration::from_secs(3);
 const SMALL_FILE_MAX: u64 = 1 << 20;
+/// How long a download is watched before a job is told about a file that is not complete yet.
+const FLOW_TIME: Duration = Duration::from_secs(2);
 /// Until the first line with the progress. It doubles with each one.
 const PROGRESS_PAUSE: Duration = Duration::from_secs(10);
 
@@ -56,11 +58,18 @@ impl SentNotices {
     }
 }
 
-struct Notice {
+pub(super) struct Notice {
     kind: char,
     /// A process prints one message for each topic, however many of its threads wait.
     topic: String,
     message: String,
+}
+
+impl Notice {
+    pub(super) fn add_to(&self, response: &mut Response<HubBody>, repo: &RepoId) {
+        let topic = format!("waiting-{}-{repo}-{}", self.kind, self.topic.replace(';', ""));
+        warn(response, &topic, &format!("hfcache: {}", self.message));
+    }
 }
 
 /// Version 0 prints no warnings, and calls that accept compression follow no redirects.
@@ -86,18 +95,18 @@ impl Awaited<'_> {
         if !prints_notices(head) || sent.len() >= NOTICES_MAX {
             return None;
         }
-        let Notice { kind, topic, message } = tokio::select! {
+        let notice = tokio::select! {
             notice = self.size(), if !sent.contains(SIZE) => notice,
             notice = self.advance(sent.matches(PROGRESS).count()), if sent.contains(SIZE) => notice,
             // The next request has a new deadline, so another fault needs progress first.
             notice = self.stall(), if !sent.trim_end_matches(SIZE).ends_with(FAULT) => notice,
         };
-        let location = format!("{}{PREFIX}{sent}{kind}{}", Mounted::of(head)?.prefix(), head.uri.path());
+        let location =
+            format!("{}{PREFIX}{sent}{}{}", Mounted::of(head)?.prefix(), notice.kind, head.uri.path());
         let mut response = Response::new(HubBody::Left(Default::default()));
         *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
         response.headers_mut().insert(LOCATION, value(&location));
-        let topic = format!("waiting-{kind}-{}-{}", self.repo, topic.replace(';', ""));
-        warn(&mut response, &topic, &format!("hfcache: {message}"));
+        notice.add_to(&mut response, self.repo);
         Some(response)
     }
 
@@ -121,26 +130,35 @@ impl Awaited<'_> {
     }
 
     async fn advance(&self, earlier_lines: usize) -> Notice {
+        self.measure(QUIET_TIME, PROGRESS_PAUSE * (1 << earlier_lines) - QUIET_TIME, false).await
+    }
+
+    /// Returns once a part of the file has arrived, unless the rest follows in a moment.
+    pub(super) async fn flow(&self) -> Notice {
+        self.measure(FLOW_TIME / 2, FLOW_TIME, true).await
+    }
+
+    /// Returns after the first interval of this length in which bytes have arrived, or before it if they
+    /// `count_earlier`. Most files arrive during the `delay`, so that the gateways need not be asked.
+    async fn measure(&self, delay: Duration, interval: Duration, count_earlier: bool) -> Notice {
         let clock = &self.revisions.waits.clock;
-        // Most files arrive before the gateways need to be asked.
-        clock.sleep(QUIET_TIME).await;
+        clock.sleep(delay).await;
         loop {
             let before = self.progress(true).await;
             let start = clock.now();
-            clock.sleep(PROGRESS_PAUSE * (1 << earlier_lines) - QUIET_TIME).await;
+            clock.sleep(interval).await;
             let Some((before, now)) = before.zip(self.progress(true).await) else { continue };
-            if now.done <= before.done || self.recent_fault().is_some() {
+            let arrived = now.done.saturating_sub(before.done);
+            if (if count_earlier { now.done } else { arrived }) == 0 || self.recent_fault().is_some() {
                 continue;
             }
-            let speed = (now.done - before.done) as f64 / clock.now().since(start).as_secs_f64();
             let percent = (100.0 * now.done as f64 / now.size as f64) as u64;
-            let left = rough(((now.size - now.done) as f64 / speed).ceil() as u64);
-            let message = format!(
-                "{}: {percent}% of {}, {}/s, about {left} left",
-                now.name(),
-                bytes(now.size),
-                bytes(speed as u64)
-            );
+            let mut message = format!("{}: {percent}% of {}", now.name(), bytes(now.size));
+            if arrived > 0 {
+                let speed = arrived as f64 / clock.now().since(start).as_secs_f64();
+                let left = rough(((now.size - now.done) as f64 / speed).ceil() as u64);
+                message += &format!(", {}/s, about {left} left", bytes(speed as u64));
+            }
             return Notice { kind: PROGRESS, topic: format!("{}-{}", now.path, percent / 5), message };
         }
     }
@@ -148,17 +166,17 @@ impl Awaited<'_> {
     async fn stall(&self) -> Notice {
         loop {
             self.revisions.waits.clock.sleep(QUIET_TIME).await;
-            if let Some(reason) = self.recent_fault() {
-                let limit = rough(self.revisions.waits.timeout.as_secs());
+            if let Some((reason, limit)) = self.recent_fault() {
+                let limit = rough(limit.as_secs());
                 let message = format!("waiting up to {limit} for {}, because {reason}", self.repo);
                 return Notice { kind: FAULT, topic: reason, message };
             }
         }
     }
 
-    fn recent_fault(&self) -> Option<String> {
-        let (time, reason) = self.fault.lock().clone()?;
-        (self.revisions.waits.clock.now().since(time) <= QUIET_TIME).then_some(reason)
+    fn recent_fault(&self) -> Option<(String, Duration)> {
+        let (time, reason, limit) = self.fault.lock().clone()?;
+        (self.revisions.waits.clock.now().since(time) <= QUIET_TIME).then_some((reason, limit))
     }
 
     /// `None` unless the file is known to be missing, and the user may read it.

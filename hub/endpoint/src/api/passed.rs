@@ -13,9 +13,12 @@ use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{ApiResult, HubBody, json_response, warn};
 use hfcache_gateway::http::route::UrlQuery;
 use hfcache_layout::branch::BY_NAME;
-use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hyper::{Response, StatusCode};
 use serde_json::Value;
+
+/// Most versions of a kernel whose branches are stored.
+const VERSIONS_MAX: usize = 16;
 
 impl Descriptions {
     pub(super) async fn refs(&self, context: RequestContext<'_>, id: RepoId, with_prs: bool) -> ApiResult {
@@ -30,7 +33,7 @@ impl Descriptions {
         Ok(json_response(StatusCode::OK, &lists))
     }
 
-    /// The branches and tags of an upload, or those of the upstream Hub, or else those that a bundle has listed.
+    /// The branches and tags of an upload, or those of the upstream Hub, or else those that it had last.
     async fn all_refs(
         &self,
         context: RequestContext<'_>,
@@ -48,11 +51,13 @@ impl Descriptions {
             let published = repo.published_refs().await?;
             return Ok(published.map(|published| with_held(published.lists(with_prs), here, with_prs)));
         };
-        // llama.cpp only names commits from now on, and relies on the ref that it writes for offline runs.
-        if Mounted::of(context.head).is_some()
-            && let Err(error) = self.revisions.try_revision(context, id, DEFAULT_BRANCH).await
-        {
-            tracing::debug!(repo = %id, error = error.message, "update the default branch");
+        // llama.cpp and `kernels` only name commits from now on, and rely on the refs that they write for offline runs.
+        if Mounted::of(context.head).is_some() {
+            for branch in chosen_branches(id, &upstream) {
+                if let Err(error) = self.revisions.try_revision(context, id, branch).await {
+                    tracing::debug!(repo = %id, branch, error = error.message, "update a branch");
+                }
+            }
         }
         let pins = repo.pins().await?;
         here.retain(|(name, _)| pins.hold(name) || name == BY_NAME);
@@ -78,6 +83,17 @@ impl Descriptions {
         }
         Ok(answer.map(|answer| passed_page(context, &answer)))
     }
+}
+
+/// The branches among which the clients of this kind of repository choose.
+fn chosen_branches<'a>(id: &RepoId, lists: &'a Value) -> Vec<&'a str> {
+    if id.kind != RepoKind::Kernel {
+        return vec![DEFAULT_BRANCH];
+    }
+    let is_version = |name: &&str| name.strip_prefix('v').is_some_and(|number| number.parse::<u32>().is_ok());
+    let names =
+        lists["branches"].as_array().into_iter().flatten().filter_map(|branch| branch["name"].as_str());
+    names.filter(is_version).take(VERSIONS_MAX).chain([DEFAULT_BRANCH]).collect()
 }
 
 /// The response with a list that the cache has made. It warns if the Hub's list may be longer.

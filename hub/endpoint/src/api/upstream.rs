@@ -9,6 +9,7 @@ use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_gateway::gateway::GatewayClient;
 use hfcache_gateway::gateway::error::Cause;
 use hfcache_gateway::gateway::message::UpstreamQuery;
+use hfcache_gateway::gateway::publishers;
 use hfcache_gateway::http::connection::{RequestContext, endpoint};
 use hfcache_gateway::http::credentials::{HubToken, LoginStep};
 use hfcache_gateway::http::error::ApiError;
@@ -89,13 +90,21 @@ impl UpstreamHub {
         }))
     }
 
-    /// `kernels` only runs the code of publishers that the Hub trusts. Without the Hub, it trusts none.
+    /// `kernels` only runs the code of publishers that the Hub trusts. Without a gateway, it trusts none.
     pub(super) async fn organization(&self, context: RequestContext<'_>, name: String) -> Value {
-        let unknown = json!({ "name": name, "fullname": name });
+        let mut unknown = json!({ "name": name, "fullname": name });
         let Some(gateways) = self.gateways().await else { return unknown };
         let mut asker = asker(context);
         asker.token = gateways.token_for(&asker, false);
-        gateways.pass_on(&asker, UpstreamQuery::Organization(name), self.recheck).await.unwrap_or(unknown)
+        if let Ok(answer) =
+            gateways.pass_on(&asker, UpstreamQuery::Organization(name.clone()), self.recheck).await
+        {
+            return answer;
+        }
+        if matches!(publishers::was_trusted(&self.loader.store, &name).await, Ok(true)) {
+            unknown[publishers::TRUSTED] = true.into();
+        }
+        unknown
     }
 }
 

@@ -50,8 +50,8 @@ impl Waits {
     }
 }
 
-/// When an attempt has last failed, and why.
-pub(super) type LastFault = Arc<Mutex<Option<(MonotonicTime, String)>>>;
+/// When an attempt has last failed, why, and for how long it is repeated.
+pub(super) type LastFault = Arc<Mutex<Option<(MonotonicTime, String, Duration)>>>;
 
 pub(super) struct Wait<'a> {
     waits: &'a Waits,
@@ -74,7 +74,8 @@ impl Wait<'_> {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
-            *self.fault.lock() = Some((self.waits.clock.now(), error.message.clone()));
+            *self.fault.lock() =
+                Some((self.waits.clock.now(), error.message.clone(), self.retry.job_timeout()));
             self.pause(error).await?;
         }
     }
@@ -86,16 +87,20 @@ impl Wait<'_> {
             return Err(error);
         }
         self.waits.timed_out.add(&self.repo.directory(), self.uid);
-        let message = format!(
-            "gave up on {} after {} s without progress, because {}. Start the job again later; the download will \
-             continue",
-            self.repo,
-            self.waits.timeout.as_secs(),
-            error.message
-        );
-        // After a status from 500, clients would ask again and again.
-        Err(ApiError { status: StatusCode::FAILED_DEPENDENCY, message, ..error }
-            .caused_by(Cause::Other)
-            .shown())
+        // Without a timeout of its own, it follows a request that has waited in vain.
+        let waited = Some(self.retry.job_timeout()).filter(|timeout| !timeout.is_zero());
+        Err(gave_up(self.repo, waited.unwrap_or(self.waits.timeout), error))
     }
+}
+
+/// What to tell a job that has waited in vain for the end of a fault.
+pub(super) fn gave_up(repo: &RepoId, waited: Duration, fault: ApiError) -> ApiError {
+    let message = format!(
+        "gave up on {repo} after {} s without progress, because {}. Start the job again later; the download will \
+         continue",
+        waited.as_secs(),
+        fault.message
+    );
+    // After a status from 500, clients would ask again and again.
+    ApiError { status: StatusCode::FAILED_DEPENDENCY, message, ..fault }.caused_by(Cause::Other).shown()
 }

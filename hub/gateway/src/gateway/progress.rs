@@ -32,10 +32,15 @@ fn together<'a>(id: &RepoId, tree: &'a Tree, path: &str) -> Vec<&'a RepoFile> {
 }
 
 impl DownloadProgress {
-    /// `None` if the commit does not list this file.
+    /// `None` if the commit does not list this file, and no gateway is downloading it.
     pub async fn of(repo: &Repo, commit: &str, path: &str, running: &[Running]) -> Result<Option<Self>> {
         let tree = repo.tree(commit).await?.unwrap_or_default();
-        let files = together(&repo.id, &tree, path);
+        let is_it = |one: &&Running| one.file.commit == commit && one.file.path == path;
+        let unlisted = running.iter().find(is_it).map(|one| one.file.listed());
+        let mut files = together(&repo.id, &tree, path);
+        if files.is_empty() {
+            files.extend(&unlisted);
+        }
         let Some(first) = files.first() else { return Ok(None) };
         let mut progress = Self {
             repo: repo.id.to_string(),

@@ -89,6 +89,18 @@ impl Retry {
         Self { clock: Arc::clone(clock), retried, failing_since: None, counted: 0, done: 0 }
     }
 
+    /// How long a job waits without progress.
+    pub const fn job_timeout(&self) -> Duration {
+        if let Retried::Job(timeout) = self.retried { timeout } else { Duration::ZERO }
+    }
+
+    /// Lets a job give up after this time, unless it does so earlier.
+    pub fn shorten(&mut self, limit: Duration) {
+        if let Retried::Job(timeout) = &mut self.retried {
+            *timeout = limit.min(*timeout);
+        }
+    }
+
     /// So many bytes have arrived. Those that arrive a second time are no progress.
     pub fn advance(&mut self, done: u64) {
         if done > self.done {

@@ -41,7 +41,7 @@ pub fn endpoint(head: &Parts) -> String {
 /// The page of a repository. Below a prefix, clients of version 0 take the name before the namespace for its
 /// kind.
 pub fn repo_url(head: &Parts, repo: &RepoId) -> String {
-    match Mounted::of(head) {
+    match Mounted::of(head).filter(|mounted| !mounted.prefix().is_empty()) {
         Some(_) => format!("{}/{}/{}", endpoint(head), repo.kind.plural(), repo.name),
         None => format!("{}/{repo}", endpoint(head)),
     }

@@ -149,14 +149,14 @@ impl ApiError {
         Self::unusable(message, is_optional || path == README).recorded()
     }
 
-    /// Nobody knows all files of the commit. After other codes, `snapshot_download` would return those that
+    /// Nobody knows all files of the commit. Unless the error `is_final`, `snapshot_download` returns those that
     /// are in its cache.
-    pub fn unlisted(repo: &RepoId, is_whole: bool) -> Self {
+    pub fn unlisted(repo: &RepoId, is_final: bool) -> Self {
         let message = format!(
             "this cluster does not know which files {} has; HF_HUB_OFFLINE=1 uses those that are in the mount",
             repo.name
         );
-        Self { code: is_whole.then_some(NO_REVISION), ..Self::new(StatusCode::NOT_FOUND, message) }.recorded()
+        Self { code: is_final.then_some(NO_REVISION), ..Self::new(StatusCode::NOT_FOUND, message) }.recorded()
     }
 
     /// Says what to do about something that no gateway can download.

@@ -1,14 +1,17 @@
 //! The address for clients whose cache is the mount. It has the same routes, below a prefix that no
-//! repository can have.
+//! repository can have. Some scripts count the parts of each path, so there is also a form without the prefix.
 
 use hfcache_base::seam::views::LockId;
 use hfcache_layout::etag::hex;
 use hfcache_layout::lock_file::LockFile;
+use hyper::header::HOST;
 use hyper::http::request::Parts;
 use hyper::{Request, Uri};
 use ring::hmac;
 
 const PREFIX: &str = "/-/mounted";
+/// Linux connects this address to 127.0.0.1, but clients still name it in their requests.
+const BARE_HOST: &str = "0.0.0.0:";
 /// Comes before the digest of a lock file, at the end of the prefix.
 const LOCK_MARK: char = '.';
 
@@ -21,8 +24,14 @@ impl Mounted {
         head.extensions.get()
     }
 
-    /// Removes the prefix from a request, if it has one.
+    /// Removes the prefix from a request, if it has one. `None` for a request to the plain address.
     pub fn take<B>(request: &mut Request<B>) -> Option<Self> {
+        let is_bare =
+            request.headers().get(HOST).is_some_and(|host| host.as_bytes().starts_with(BARE_HOST.as_bytes()));
+        Self::take_prefix(request).or_else(|| is_bare.then(|| Self::assume(request)))
+    }
+
+    fn take_prefix<B>(request: &mut Request<B>) -> Option<Self> {
         let whole = request.uri().path_and_query()?.as_str();
         let after = whole.strip_prefix(PREFIX).filter(|after| after.starts_with(['/', '-', LOCK_MARK]))?;
         let (prefix, rest) = whole.split_at(PREFIX.len() + after.find('/')?);
@@ -68,9 +77,21 @@ pub fn mounted_url(endpoint: &str, secret: Option<&str>) -> String {
     format!("{}{PREFIX}{key}", endpoint.trim_end_matches('/'))
 }
 
-/// An address from [`mounted_url`], for a job with a lock file.
+/// The same as an address from [`mounted_url`], without a path. `None` unless that is on 127.0.0.1, and has no secret.
+pub fn bare_url(mounted: &str) -> Option<String> {
+    let port: u16 = mounted.strip_prefix("http://127.0.0.1:")?.strip_suffix(PREFIX)?.parse().ok()?;
+    Some(format!("http://{BARE_HOST}{port}"))
+}
+
+/// Whether an address is one for clients of the mount.
+pub fn is_mounted_url(url: &str) -> bool {
+    url.contains(PREFIX) || url.starts_with(&format!("http://{BARE_HOST}"))
+}
+
+/// An address from [`mounted_url`] or [`bare_url`], for a job with a lock file.
 pub fn locked_url(mounted: &str, lock: &LockFile) -> String {
-    format!("{mounted}{LOCK_MARK}{}", lock.id())
+    let prefix = if mounted.contains(PREFIX) { "" } else { PREFIX };
+    format!("{mounted}{prefix}{LOCK_MARK}{}", lock.id())
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Gets absent files for callers that name no commit and send no token: programs that open a path, pins and repairs.
 
+use super::remembered::Remembered;
 use super::{FileLoader, LoadError};
 use crate::gateway::Asker;
 use crate::gateway::error::{Cause, DownloadError};
@@ -9,7 +10,6 @@ use crate::http::credentials::HubToken;
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_base::access::{User, is_private};
 use hfcache_base::meta::{Attr, Presence};
-use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_cache::budget::ClientId;
 use hfcache_cache::cache::cluster::ExistingRepo;
@@ -19,49 +19,22 @@ use hfcache_cache::wanted::record::Wanted;
 use hfcache_layout::paths::{BLOBS, SNAPSHOTS};
 use hfcache_layout::pins::Pinned;
 use hfcache_layout::repo_id::RepoId;
-use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::time::Duration;
 
 /// How long the token with which a user has asked for a repository also serves for its paths.
 const TOKEN_AGE_MAX: Duration = Duration::from_secs(86_400);
 /// After a failure, loaders open other files within this time. They do not wait all over again.
-const FAILURE_WINDOW: Duration = Duration::from_secs(5);
-const REMEMBERED_MAX: usize = 10_000;
+pub(super) const FAILURE_WINDOW: Duration = Duration::from_secs(5);
 /// Most commits through which one blob is tried.
 const PLACES_MAX: usize = 4;
 const CONCURRENT_FILES: usize = 8;
 
-/// By repository and user, with its time.
-struct Remembered<T>(Mutex<HashMap<(RepoId, u32), (MonotonicTime, T)>>);
-
-impl<T> Default for Remembered<T> {
-    fn default() -> Self {
-        Self(Mutex::default())
-    }
-}
-
-impl<T: Clone> Remembered<T> {
-    fn put(&self, id: &RepoId, uid: u32, now: MonotonicTime, value: T) {
-        let mut all = self.0.lock();
-        if all.len() >= REMEMBERED_MAX {
-            all.clear();
-        }
-        all.insert((id.clone(), uid), (now, value));
-    }
-
-    fn get(&self, id: &RepoId, uid: u32, now: MonotonicTime, age_max: Duration) -> Option<T> {
-        let (time, value) = self.0.lock().get(&(id.clone(), uid)).cloned()?;
-        (now.since(time) < age_max).then_some(value)
-    }
-}
-
 /// What this node remembers about its users. It is only in memory.
 #[derive(Default)]
 pub(super) struct Users {
-    tokens: Remembered<HubToken>,
+    tokens: Remembered<(RepoId, u32), HubToken>,
     /// Why the last file has not come.
-    failures: Remembered<DownloadError>,
+    failures: Remembered<(RepoId, u32), DownloadError>,
 }
 
 /// Who wants an absent file.
@@ -100,11 +73,11 @@ const fn kind_of(cause: Cause) -> Kind {
 impl FileLoader {
     /// A client that finds the path of a file asks no further, so its token has to last until it opens that.
     pub fn remember_token(&self, id: &RepoId, uid: u32, token: HubToken) {
-        self.users.tokens.put(id, uid, self.store.files.clock().now(), token);
+        self.users.tokens.put((id.clone(), uid), self.store.files.clock().now(), token);
     }
 
     pub(super) fn last_failure(&self, id: &RepoId, uid: u32, age_max: Duration) -> Option<DownloadError> {
-        self.users.failures.get(id, uid, self.store.files.clock().now(), age_max)
+        self.users.failures.get(&(id.clone(), uid), self.store.files.clock().now(), age_max)
     }
 
     pub(super) const fn job<'a>(&self, user: &'a User, thread: u32) -> Wisher<'a> {
@@ -215,7 +188,7 @@ impl FileLoader {
                 break error;
             }
         };
-        self.users.failures.put(id, uid, clock.now(), error.clone());
+        self.users.failures.put((id.clone(), uid), clock.now(), error.clone());
         if if_found(repo.commit(commit).await)?.flatten().is_some() {
             self.want(uid, id, commit, path);
         }
@@ -247,7 +220,8 @@ impl FileLoader {
         let files = &self.store.files;
         let own =
             files.memory.open.programs.token_of(wisher.thread).await.and_then(|text| HubToken::new(&text));
-        let sent = self.users.tokens.get(&repo.id, wisher.user.uid, files.clock().now(), TOKEN_AGE_MAX);
+        let sent =
+            self.users.tokens.get(&(repo.id.clone(), wisher.user.uid), files.clock().now(), TOKEN_AGE_MAX);
         let mut tokens: Vec<HubToken> = own.into_iter().chain(sent).collect();
         tokens.dedup();
         tokens

@@ -159,6 +159,18 @@ impl Published for PublishedCache {
         self.loader.get_inode(self.loader.job(user, thread), file).await
     }
 
+    async fn await_blob(&self, user: &User, thread: u32, repo: &str, etag: &str) -> Result<()> {
+        let Some(name) = RepoId::from_directory(repo.as_bytes()).filter(|_| is_etag(etag)) else {
+            return Ok(());
+        };
+        self.loader.await_blob(self.loader.job(user, thread), &name, etag).await
+    }
+
+    async fn has_failed(&self, uid: u32, repo: &str, etag: &str) -> Result<bool> {
+        let Some(name) = RepoId::from_directory(repo.as_bytes()) else { return Ok(false) };
+        Ok(self.loader.broken_promise(&self.store.stored_name(&name).await?, uid, etag).is_some())
+    }
+
     async fn unlisted(&self, dir: InodeId, entries: Vec<(Vec<u8>, InodeId)>) -> Result<Vec<InodeId>> {
         let Some(names) = self.names_to(dir).await? else { return Ok(Vec::new()) };
         if names.len() > 2 && names[1] != REFS || names.len() == 1 {

@@ -43,7 +43,8 @@ impl Parts {
         let RunningNode { config, data, meta, net, .. } = node.as_ref();
         node.root.get_or_init(|| root);
         let ids = config.mount.ids()?.limited_to(meta.map().rights_of(net.me()).users);
-        let listeners = hub::Listeners::bind(&config.hub, data)?;
+        let listeners = hub::Listeners::bind(&config.hub, data, std::mem::take(&mut self.sockets))?;
+        self.sockets = listeners.sockets().context("keep the sockets of the Hub endpoint")?;
         let (files, cluster) =
             self.mount(node, ExportOptions { root, ids: ids.clone() }, handover, found, is_starting).await?;
         let account = Arc::downgrade(&cluster.space);
@@ -58,6 +59,7 @@ impl Parts {
         if let Err(e) = data.create_root_secret(&RealRng::default()) {
             warn!(error = format!("{e:#}"), "the Hub endpoint cannot identify root");
         }
+        self.endpoint = Some(Arc::clone(&cluster.hub));
         let endpoint = hub::start(&config.hub, listeners, ids, data, cluster, &mut self.tasks).await?;
         let _only_once = node.hub.set(endpoint);
         info!(mount = %config.mount.point.display(), listen = %config.listen, "ready");

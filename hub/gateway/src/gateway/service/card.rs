@@ -1,4 +1,5 @@
-//! Fetches the card of a model for the catalogue, because no job asks for it.
+//! Fetches the card, the licence and similar files of a model, which no loader asks for by name. The catalogue shows
+//! them, and a program that takes all small files must find them during an outage.
 
 use super::GatewayService;
 use crate::gateway::error::DownloadError;
@@ -12,6 +13,14 @@ use std::sync::Arc;
 
 /// Most snapshots to remember.
 const ASKED_MAX: usize = 100_000;
+/// Most such files of a commit, besides its card.
+const PAPERS_MAX: usize = 8;
+
+fn is_paper(path: &str) -> bool {
+    let name = path.to_ascii_uppercase();
+    let is_legal = ["LICENSE", "LICENCE", "NOTICE", "COPYING"].iter().any(|start| name.starts_with(start));
+    !path.contains('/') && path != README && (is_legal || name.ends_with(".MD") || path == ".gitattributes")
+}
 
 impl GatewayService {
     /// Call this when a file of the commit is stored: offline clients would take a snapshot with nothing but
@@ -42,13 +51,22 @@ impl GatewayService {
         commit: &str,
     ) -> Result<(), DownloadError> {
         let repo = self.store.repo(id);
-        let tree = repo.tree(commit).await?.unwrap_or_default();
-        let Some(card) = tree.file(README).filter(|card| card.size <= README_MAX) else { return Ok(()) };
         let Some(snapshot) = self.store.find(&id.snapshot_path(commit)).await? else { return Ok(()) };
-        if self.is_first_attempt(snapshot.ino) && !repo.has_file(commit, README).await? {
-            let file = WantedFile::new(id, commit, card);
-            self.join(&Source { upstream, repo: id.clone(), file, is_background: true }).await?;
+        if !self.is_first_attempt(snapshot.ino) {
+            return Ok(());
         }
-        Ok(())
+        let tree = repo.tree(commit).await?.unwrap_or_default();
+        let papers = tree.files.iter().filter(|file| is_paper(&file.path)).take(PAPERS_MAX);
+        let mut result = Ok(());
+        for file in tree.file(README).into_iter().chain(papers).filter(|file| file.size <= README_MAX) {
+            if !repo.has_file(commit, &file.path).await? {
+                let file = WantedFile::new(id, commit, file);
+                let source =
+                    Source { upstream: Arc::clone(&upstream), repo: id.clone(), file, is_background: true };
+                // A rule of the site may only forbid this one.
+                result = result.and(self.join(&source).await.map(drop));
+            }
+        }
+        result
     }
 }

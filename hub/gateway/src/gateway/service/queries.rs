@@ -3,7 +3,10 @@
 use super::GatewayService;
 use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::message::UpstreamQuery;
+use crate::gateway::publishers;
 use crate::gateway::upstream::Upstream;
+use hfcache_base::Result;
+use hfcache_layout::repo_id::RepoId;
 use serde_json::Value;
 
 impl GatewayService {
@@ -14,26 +17,40 @@ impl GatewayService {
         what: &str,
         query: &UpstreamQuery,
     ) -> Result<String, DownloadError> {
-        let answer = self.in_time(upstream, what, upstream.answer(query)).await.map(|json| json.to_string());
-        match &answer {
-            // There can be millions of these, and the file itself is stored next.
-            Ok(_) if matches!(query, UpstreamQuery::File { .. }) => {}
-            Ok(json) => self.keep_answer(query, json).await,
-            Err(error) if error.cause == Cause::NoFile => {
-                self.keep_answer(query, &Value::Null.to_string()).await
+        let answer = self.in_time(upstream, what, upstream.answer(query)).await;
+        let kept = match &answer {
+            Ok(answer) => answer,
+            Err(error) if matches!(error.cause, Cause::NoFile | Cause::NoRoute | Cause::NoRepo) => {
+                &Value::Null
             }
-            Err(_) => {}
+            Err(error) => return Err(error.clone()),
+        };
+        let is_missing_file = answer.as_ref().is_err_and(|error| error.cause == Cause::NoFile);
+        // The job gets its answer even if this fails.
+        if let Some(Err(error)) =
+            self.store.files.unless_outage(self.keep_answer(query, kept, is_missing_file)).await
+        {
+            tracing::debug!(what, %error, "store an answer of the upstream Hub");
         }
-        answer
+        answer.map(|answer| answer.to_string())
     }
 
-    /// The job gets its answer even if this fails.
-    async fn keep_answer(&self, query: &UpstreamQuery, json: &str) {
-        let Some((id, commit)) = query.commit() else { return };
-        let (repo, question) = (self.store.repo(&id), query.key());
-        let stored = self.store.files.unless_outage(repo.store_answer(commit, &question, json.as_bytes()));
-        if let Some(Err(error)) = stored.await {
-            tracing::debug!(repo = %id, %error, "store an answer of the upstream Hub");
+    /// The answer is `null` if the Hub does not know what was asked for.
+    async fn keep_answer(&self, query: &UpstreamQuery, answer: &Value, is_missing_file: bool) -> Result<()> {
+        match (query, query.commit()) {
+            (UpstreamQuery::Organization(name), _) => {
+                publishers::keep_answer(&self.store, name, answer).await
+            }
+            (UpstreamQuery::Refs { repo, .. }, _) => match RepoId::from_directory(repo.as_bytes()) {
+                Some(id) => self.store.repo(&id).keep_refs_answer(answer, self.store.now()).await,
+                None => Ok(()),
+            },
+            // There can be millions of these, and the file itself is stored next.
+            (UpstreamQuery::File { .. }, _) if !is_missing_file => Ok(()),
+            (_, Some((id, commit))) if is_missing_file || !answer.is_null() => {
+                self.store.repo(&id).store_answer(commit, &query.key(), answer.to_string().as_bytes()).await
+            }
+            _ => Ok(()),
         }
     }
 }

@@ -36,6 +36,12 @@ pub trait Programs: Send + Sync {
         None
     }
 
+    /// Whether it is certain that this process could lock a file in its cache, and that the lock would reach a view if
+    /// that cache is in the mount.
+    async fn can_wait_at_lock(&self, _process: ClientProcess) -> bool {
+        false
+    }
+
     /// The answers of all other nodes to [`crate::ClusterCache::open_files_in`]. Fails if a node that runs gives none.
     async fn open_elsewhere(&self, _repo: InodeId) -> Result<BTreeSet<InodeId>> {
         Ok(BTreeSet::new())
