@@ -123,8 +123,8 @@ release_cluster_for_longer() {
 }
 
 daily_clients() {
-  build_tests
-  python_clients libraries0 libraries1 libraries2 polars olah jupyter
+  build_tests openmpi-bin openssh-server pdsh
+  python_clients libraries0 libraries1 libraries2 polars olah jupyter deepspeed vllm
   # A mirror may answer under the name of the Hub.
   if curl -sI --max-time 20 https://huggingface.co/api/models/openai-community/gpt2 | grep -qi '^x-powered-by: huggingface'; then
     run_tests --level daily-clients

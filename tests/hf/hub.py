@@ -17,7 +17,7 @@ without Xet. Tests control it with GET requests:
                                             of the bot that converts weights
   /_pace?bytes=N                            limits each download to N bytes per second; 0: no limit. With repo=NAME, only its files
   /_down?kind=K                             fails all requests, which "DOWN" counts: K is `status503` and the like, `drop` (closes the
-                                            connection) or `page` (a web page with status 200). Without a kind, it works again
+                                            connection), `silent` or `page` (a web page with status 200). Without a kind, it works again
   /_stall?on=1                              sends no more content, and no response for unknown repositories, until on=0; "STALLED"
                                             is the number of connections that wait
   /_stall?on=1&after=1                      sends this many bytes of each response with content before it stalls
@@ -265,7 +265,9 @@ class Hub(BaseHTTPRequestHandler):
         if down := self.down:
             self.count("DOWN")
             self.close_connection = True
-            if down != "drop":
+            while self.down == "silent":
+                time.sleep(0.2)
+            if down not in ("drop", "silent"):
                 status = 200 if down == "page" else int(down[6:])
                 self.answer(status, {"Content-Type": "text/html", "Connection": "close"}, b"<p>Back soon")
             return

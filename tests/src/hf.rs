@@ -60,6 +60,8 @@ pub enum Pins {
     Vllm,
     /// Besides [`Self::Hub2`].
     Ray,
+    /// Besides [`Self::Torch`].
+    DeepSpeed,
     Lmdb,
     Polars,
     /// Not a client, but `ansible-core`.
@@ -89,6 +91,7 @@ impl Pins {
             Self::Libraries0 => "libraries0.txt",
             Self::Vllm => "vllm.txt",
             Self::Ray => "ray.txt",
+            Self::DeepSpeed => "deepspeed.txt",
             Self::Lmdb => "lmdb.txt",
             Self::Polars => "polars.txt",
             Self::Ansible => "ansible.txt",

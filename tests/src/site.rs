@@ -47,7 +47,21 @@ impl Site {
     /// machines.
     pub fn new(name: &str, size: usize, publish: impl FnOnce(&Path)) -> Option<Self> {
         require!(Namespaces);
-        let lab = Lab::new(name);
+        Some(Self::in_lab(Lab::new(name), size, publish))
+    }
+
+    /// Like [`Site::new`], for a test that takes long.
+    pub fn with_timeout(
+        name: &str,
+        size: usize,
+        timeout: Duration,
+        publish: impl FnOnce(&Path),
+    ) -> Option<Self> {
+        require!(Namespaces);
+        Some(Self::in_lab(Lab::with_timeout(name, timeout), size, publish))
+    }
+
+    fn in_lab(lab: Lab, size: usize, publish: impl FnOnce(&Path)) -> Self {
         let mut network = Network::new("s");
         let machines: Vec<Machine> =
             (1..=size).map(|number| Machine::new(&lab, &mut network, &format!("node{number}"))).collect();
@@ -57,7 +71,7 @@ impl Site {
         let repos = lab.dir("upstream").join("repos");
         publish(&repos);
         let hub = Hub::start_in(&repos, Some(machines[0].namespace()));
-        Some(Self { hub, machines, network, lab })
+        Self { hub, machines, network, lab }
     }
 
     /// Creates the cluster with these options of `node init`, in which `$HUB` is the address of the Hub.

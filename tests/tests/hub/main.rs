@@ -14,6 +14,7 @@ mod notices;
 mod overload;
 mod oversight;
 mod owners;
+mod private_cache;
 mod read_ahead;
 mod uploads;
 mod upstream;

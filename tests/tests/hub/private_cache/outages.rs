@@ -1,0 +1,68 @@
+//! What is here starts while the Hub is away.
+
+use super::{WEIGHTS, model, python};
+use hfcache_tests::hf::{Hub, Pins};
+use hfcache_tests::pattern::Pattern;
+use hfcache_tests::site::Site;
+
+/// The requests of `kernels.get_kernel("acme/fast", version=1)`.
+const KERNEL: &str = r#"api = HfApi()
+assert api.get_organization_overview("acme").trustedKernelPublisher
+[commit] = [ref.target_commit for ref in api.list_repo_refs("acme/fast", repo_type="kernel").branches if ref.name == "v1"]
+print(open(snapshot_download("acme/fast", repo_type="kernel", revision=commit) + "/fast.py").read())"#;
+/// Those of vLLM.
+const SERVER: &str = r#"repo = "acme/model"
+try: snapshot_download(repo, ignore_patterns="*.safetensors")
+except OSError as error: print("goes on after", error)
+print("loads", snapshot_download(repo, allow_patterns="*.safetensors"))"#;
+
+#[test]
+fn servers_and_kernels_start_on_a_node_that_has_never_asked_for_them() {
+    let Some(site) = Site::new("starts", 2, |repos| {
+        Hub::put(repos, "acme/model", &model(1, 100_000));
+        let others = ["LICENSE", ".gitattributes", "results.json"];
+        Hub::put(repos, "acme/model", &others.map(|path| (path, Pattern::new(path.len() as u64, 9))));
+        std::fs::create_dir_all(repos.join("kernels/acme/fast")).expect("create a kernel");
+        std::fs::write(repos.join("kernels/acme/fast/fast.py"), "ANSWER = 42").expect("write a kernel");
+    }) else {
+        return;
+    };
+    site.hub.get("/_ref?repo=kernels/acme/fast&ref=refs/heads/v1&from=kernels/acme/fast");
+    site.start("--managed --upstream $HUB");
+    let alice = site.login("alice", 0).job(Pins::Hub2);
+    alice.fetches(&format!("acme/model --file config.json --file {WEIGHTS}"), &model(1, 100_000));
+    alice.sees(&python(KERNEL), "42");
+    site.settle();
+    site.hub.get("/_down?kind=drop");
+
+    let bob = site.login("bob", 1).job(Pins::Hub2);
+    bob.sees(&python(KERNEL), "42");
+    bob.ok("test -s $HF_HUB_CACHE/kernels--acme--fast/refs/v1");
+    bob.ok(&python("snapshot_download(\"acme/model\", ignore_patterns=\"results.json\")"));
+    let log = bob.ok(&python(SERVER));
+    assert!(log.contains("gave up on acme/model after 25 s") && log.contains("loads /hf/hub"), "{log}");
+}
+
+#[test]
+fn a_cache_without_lists_serves_patterns_after_its_import() {
+    let shards = [
+        ("m-1-of-2.safetensors", Pattern::new(2, 100_000)),
+        ("m-2-of-2.safetensors", Pattern::new(3, 100_000)),
+    ];
+    let Some(site) = Site::new("no-lists", 1, |repos| {
+        Hub::put(repos, "acme/model", &model(1, 100_000));
+        Hub::put(repos, "acme/half", &shards);
+    }) else {
+        return;
+    };
+    site.start("--managed");
+    let outside = site.login("carol", 0).outside(Pins::Hub2);
+    outside.fetches(&format!("acme/model --file config.json --file {WEIGHTS}"), &model(1, 100_000));
+    outside.fetches("acme/half --file m-1-of-2.safetensors", &shards[..1]);
+    site.login("root", 0).ok("hfcache import /var/home/carol/.cache/huggingface/hub");
+    for pins in [Pins::Hub0, Pins::Hub2] {
+        let bob = site.login("bob", 0).job(pins);
+        bob.sees(&python(SERVER), "loads /hf/hub");
+        bob.refused(&python("snapshot_download(\"acme/half\")"), "does not know which files");
+    }
+}
