@@ -27,7 +27,10 @@ jobs:
 
   # This job has no cache, so that nothing from another run gets into the program that we ship.
   packages:
-    runs-on: ubuntu-24.04
+    strategy:
+      matrix:
+        machine: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.machine }}
     timeout-minutes: 60
     container: rust:1.95-bookworm
     steps:
@@ -38,9 +41,10 @@ jobs:
       - name: Let root use the runner's checkout
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - run: scripts/release.sh build "$GITHUB_REF_NAME" target/packages
+      - run: mv target/packages/SHA256SUMS "target/packages/SHA256SUMS-$(uname -m)"
       - uses: actions/upload-artifact@v7
         with:
-          name: packages
+          name: packages-${{ matrix.machine }}
           path: target/packages
           if-no-files-found: error
 
@@ -58,8 +62,15 @@ jobs:
           persist-credentials: false
       - uses: actions/download-artifact@v8
         with:
-          name: packages
+          pattern: packages-*
+          merge-multiple: true
           path: target/packages
+      - name: Join the checksums of both architectures
+        working-directory: target/packages
+        run: |
+          sort --unique --key 2 SHA256SUMS-* >SHA256SUMS
+          rm SHA256SUMS-*
+          sha256sum --check SHA256SUMS
       - run: scripts/release.sh sign target/packages
         env:
           MINISIGN_KEY: ${{ secrets.MINISIGN_KEY }}
