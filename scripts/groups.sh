@@ -254,6 +254,21 @@ release_platforms_on_old_kernels() {
   done
 }
 
+release_platforms_as_on_rhel() {
+  local posix faults
+  build_program
+  posix=$(test_program posix --test posix)
+  faults=$(test_program faults --test faults)
+  for rhel in 8.9 9.5; do
+    limited tests/machine/as_on_rhel.py "$rhel" sh -euc "
+      $HFCACHE_BIN doctor
+      $HFCACHE_BIN demo
+      $faults restarts_need_nothing
+      HFCACHE_CHECK=map_ $posix bytes_are_the_same
+      $posix --skip local_file_system names_are_the_same locks_exclude appends_and_holes::"
+  done
+}
+
 release_platforms_on_arm64() {
   local target=aarch64-unknown-linux-gnu rust=$TARGET/tools/arm64 hub net
   local options=(--exclude hfcache-fuzz --profile sim --target "$target")

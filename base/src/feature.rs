@@ -169,6 +169,8 @@ features! {
         LockedViews,
         /// The endpoint has an address without a path for clients of the mount. Jobs take it to other machines.
         BareEndpoint,
+        /// Nodes bring files from directories that were imported in place.
+        InPlace,
     }
 }
 

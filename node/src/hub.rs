@@ -10,6 +10,7 @@ use anyhow::{Context, Result};
 use hfcache_base::access::User;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::{Net, ServiceId};
+use hfcache_cache::DiskFiles;
 use hfcache_cache::{AccountCertainty, AccountNames, CacheSpace, ClusterCache, EndpointThreads};
 use hfcache_endpoint::{Hub, TcpAccess, Tls};
 use hfcache_fuse::export::Ids;
@@ -165,8 +166,14 @@ fn serve(
     if let Some(upstream) = &upstream {
         info!(url = upstream.url, "this node is a gateway to another Hub");
     }
-    let gateway = GatewayService::new(upstream, &cache, Arc::clone(&space), Arc::clone(&names))
-        .context("set up hub.upstream")?;
+    let gateway = GatewayService::new(
+        upstream,
+        Arc::new(DiskFiles::default()),
+        &cache,
+        Arc::clone(&space),
+        Arc::clone(&names),
+    )
+    .context("set up hub.upstream")?;
     net.serve(ServiceId::Hub, threads.service(gateway.clone()));
     let is_gateway = !config.upstream.is_empty();
     tokio::spawn(Arc::clone(&gateways).register(is_gateway));

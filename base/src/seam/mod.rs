@@ -9,6 +9,7 @@ pub mod meta;
 pub mod net;
 pub mod rng;
 pub mod roll_call;
+pub mod site_files;
 mod trash;
 pub mod views;
 

@@ -46,7 +46,7 @@ pub struct Client {
 fn data_directory() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().map(|dir| {
         let absolute = std::path::absolute(&dir).ok();
-        let node = registry::running().into_iter().find(|node| Some(&node.mount) == absolute.as_ref());
+        let node = registry::all_running().into_iter().find(|node| Some(&node.mount) == absolute.as_ref());
         node.map_or(dir, |node| node.data)
     })
 }
@@ -69,7 +69,7 @@ impl NodeChoice {
                     .canonicalize()
                     .is_ok_and(|data| node.data.canonicalize().is_ok_and(|other| other == data))
         };
-        let found = registry::running().into_iter().find(is_it);
+        let found = registry::all_running().into_iter().find(is_it);
         found.with_context(|| {
             format!("{} is neither the data directory nor the mount point of a running node", data.display())
         })

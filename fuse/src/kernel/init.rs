@@ -49,8 +49,16 @@ const WANTED: u64 = cap::ASYNC_READ
 /// attributes.
 const WANTED_TO_CHECK: u64 = cap::POSIX_ACL;
 
-/// The protocol version and the capabilities of Linux 5.10.
-const OF_5_10: (u32, u64) = (32, cap::HANDLE_KILLPRIV_V2 - 1);
+/// The protocol version and the capabilities of an older kernel.
+#[derive(Clone, Copy, Debug)]
+pub struct OlderKernel(u32, u64);
+
+impl OlderKernel {
+    pub const LINUX_5_10: Self = Self(32, cap::HANDLE_KILLPRIV_V2 - 1);
+    /// As the headers of these releases have them.
+    pub const RHEL_8_9: Self = Self(34, 0xffff_ffff | cap::HAS_EXPIRE_ONLY);
+    pub const RHEL_9_5: Self = Self(36, 0x5_ffff_ffff | cap::HAS_EXPIRE_ONLY);
+}
 
 /// The kernel may have at least so many background requests, such as read-ahead.
 const BACKGROUND_MIN: u16 = 64;
@@ -70,9 +78,9 @@ pub(super) const fn buffer_len() -> usize {
     FUSE_IO_MAX as usize + REQUEST_EXTRA
 }
 
-/// Reads the kernel's INIT and replies. `checks`: the kernel checks permissions. `as_on_5_10`: ignores what
-/// is newer.
-pub(super) fn negotiate(device: &Device, checks: bool, as_on_5_10: bool) -> Result<Negotiated> {
+/// Reads the kernel's INIT and replies. `checks`: the kernel checks permissions. `as_on`: ignores what
+/// that kernel lacks.
+pub(super) fn negotiate(device: &Device, checks: bool, as_on: Option<OlderKernel>) -> Result<Negotiated> {
     let mut buf = vec![0; buffer_len()];
     loop {
         match device.wait_ready(&INIT_TIMEOUT) {
@@ -99,9 +107,9 @@ pub(super) fn negotiate(device: &Device, checks: bool, as_on_5_10: bool) -> Resu
             send(device, header.unique, 0, &out)?;
             continue;
         }
-        if as_on_5_10 {
-            offer.minor = offer.minor.min(OF_5_10.0);
-            offer.flags &= OF_5_10.1;
+        if let Some(OlderKernel(minor, flags)) = as_on {
+            offer.minor = offer.minor.min(minor);
+            offer.flags &= flags;
         }
         return match agree(&offer, checks) {
             Ok((negotiated, out)) => {

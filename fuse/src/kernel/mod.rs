@@ -35,5 +35,6 @@ mod take_over;
 mod wake;
 
 pub use features::Features;
+pub use init::OlderKernel;
 pub use mount::{Mount, MountMethod, MountOptions, mount_method, probe};
 pub use take_over::{MountParameters, Orphan};

@@ -52,8 +52,8 @@ pub struct MountOptions {
     /// Rate limits.
     pub gate: Option<Arc<dyn Gate>>,
     pub device: PathBuf,
-    /// Uses no feature that Linux 5.10 lacks.
-    pub as_on_5_10: bool,
+    /// Uses no feature that this kernel lacks.
+    pub as_on: Option<init::OlderKernel>,
 }
 
 impl MountOptions {
@@ -69,7 +69,7 @@ impl MountOptions {
             runtime,
             gate: None,
             device: PathBuf::from("/dev/fuse"),
-            as_on_5_10: false,
+            as_on: None,
         }
     }
 
@@ -143,7 +143,7 @@ impl Mount {
         fs: Arc<dyn FileSystem>,
     ) -> Result<Self> {
         let device = Arc::new(device);
-        let negotiated = init::negotiate(&device, options.kernel_checks, options.as_on_5_10)?;
+        let negotiated = init::negotiate(&device, options.kernel_checks, options.as_on)?;
         let mounted = mountinfo::top(point)?.filter(|mounted| mounted.kind == TYPE);
         let number = mounted
             .map(|mounted| mounted.device)
@@ -338,7 +338,7 @@ fn needs_helper() -> bool {
 /// Asks the kernel what it can do, by mounting at an empty directory for a moment.
 pub fn probe(options: &MountOptions) -> Result<Features> {
     let device = mount(&options.point, options)?;
-    let negotiated = init::negotiate(&device, false, options.as_on_5_10);
+    let negotiated = init::negotiate(&device, false, options.as_on);
     drop(device);
     detach(&options.point)?;
     negotiated.map(Features::from)

@@ -15,6 +15,8 @@ pub struct MountEntry {
     pub kind: String,
     pub source: String,
     pub is_read_only: bool,
+    /// Who has mounted it, if it is FUSE.
+    pub owner: Option<u32>,
 }
 
 /// All mounts that this process sees. Of several at one path, the last one is visible.
@@ -45,6 +47,8 @@ fn parse(line: &[u8]) -> Option<MountEntry> {
         kind: text(dash + 1)?,
         source: text(dash + 2)?,
         is_read_only: text(5)?.split(',').any(|option| option == "ro"),
+        owner: text(dash + 3)
+            .and_then(|all| all.split(',').find_map(|one| one.strip_prefix("user_id=")?.parse().ok())),
     })
 }
 

@@ -72,17 +72,18 @@ impl UserViews {
         if let Backing::Published(snapshots) = dir.backing
             && rules::has_snapshots(&dir.path)
             && let Some(hidden) = self.find(caller, snapshots, &name).await?
+            && self.is_offline(pid).await
         {
-            // It is hidden so that loaders go on to ask the Hub, which this one would not.
-            let is_offline = self.options.is_offline;
-            if self.options.files.runtime().spawn_blocking(move || is_offline(pid)).await.unwrap_or(false) {
-                return self
-                    .as_published(caller, dir, &name, Entry { name_ttl: Duration::ZERO, ..hidden })
-                    .await;
-            }
+            return self.as_published(caller, dir, &name, Entry { name_ttl: Duration::ZERO, ..hidden }).await;
         }
         self.add_locked_ref(caller, pid, dir, &name).await?;
         self.added_for(caller, dir, &name).await
+    }
+
+    /// Snapshots are hidden so that loaders go on to ask the Hub, which such a thread would not.
+    async fn is_offline(&self, pid: u32) -> bool {
+        let is_offline = self.options.is_offline;
+        self.options.files.runtime().spawn_blocking(move || is_offline(pid)).await.unwrap_or(false)
     }
 
     async fn as_published(&self, caller: Caller, dir: &Node, name: &[u8], entry: Entry) -> Result<Entry> {
@@ -201,7 +202,8 @@ impl UserViews {
             }
             for row in std::mem::take(&mut rows) {
                 let is_shown = !rules::has_snapshots(&dir.path)
-                    || self.shows(dir.owner, &dir.path[0], Some(&row.name)).await?;
+                    || self.shows(dir.owner, &dir.path[0], Some(&row.name)).await?
+                    || self.is_offline(pid).await;
                 if is_shown && !self.is_locked_out(caller, pid, dir, &row.name).await? {
                     rows.push(row);
                 }

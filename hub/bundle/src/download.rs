@@ -138,6 +138,7 @@ impl Downloader {
         let aliases = vec![remote.asked.id.clone()];
         let addition = Addition {
             continues: false,
+            stamps: Default::default(),
             commits: vec![commit],
             refs: Vec::new(),
             keeps_refs: false,

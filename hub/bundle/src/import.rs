@@ -499,6 +499,7 @@ impl<'a> BundleImport<'a> {
             origin: origin(source.clone()),
             claims: self.sessions.claims.get(id).cloned().unwrap_or_default(),
             continues: false,
+            stamps: Default::default(),
         };
         let session = self.sessions.of(id)?;
         let outcome = session.finish(&addition).doing(|| name.clone())?;

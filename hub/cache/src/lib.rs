@@ -37,9 +37,10 @@ pub use cache::cluster::stored::{
     MissingRepo, StoredRepo, hash_stored, is_immutable, is_in_managed_cache, is_pinned, missing_repos,
     repo_above, stored_repos,
 };
-pub use cache::directory::found::{FoundCache, FoundRepo, FoundTree};
+pub use cache::directory::found::{FolderReading, FoundCache, FoundRepo, FoundTree, PartKind, TreePart};
 pub use cache::directory::import::{ImportOptions, Imported, PlainImport, Refused};
 pub use cache::directory::import_session::{ImportGuard, ImportSink};
+pub use cache::directory::site_files::DiskFiles;
 pub use cache::directory::verify::{StoredHash, Verification, Verified};
 pub use cache::directory::{PlainCache, PlainRepo};
 pub use cache::evict::{Decision, EvictionRules, EvictionVerdict, plan_eviction};

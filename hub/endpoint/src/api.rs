@@ -31,7 +31,6 @@ mod upstream_access;
 mod waiting;
 mod wanted;
 
-use crate::server::closing::Closing;
 use crate::upload::body::{BodyLimit, RequestBody, Sent};
 use crate::upload::{self, Push};
 use bytes::Bytes;
@@ -224,8 +223,8 @@ impl Hub {
         }
     }
 
-    pub(crate) fn closing(&self) -> Closing {
-        Closing(self.closing.subscribe())
+    pub(crate) fn closing(&self) -> watch::Receiver<bool> {
+        self.closing.subscribe()
     }
 
     /// Accepts no more connections, and returns when the others have ended. Clients that are waiting for an answer

@@ -3,7 +3,7 @@
 //! The public functions return boxed futures, because an `async fn` is compiled in each crate that awaits it.
 
 pub(crate) mod admission;
-pub(crate) mod closing;
+mod closing;
 mod intercept;
 mod interim;
 mod keep_alive;
@@ -194,7 +194,7 @@ impl Clients {
     fn new(hub: Arc<Hub>, gate: Gate, tls: Option<Arc<Tls>>) -> Self {
         let table = ConnectionTable::new(CONNECTIONS_MAX);
         Self {
-            closing: Some(hub.closing()),
+            closing: Some(Closing(hub.closing())),
             hub,
             gate: Arc::new(gate),
             tls,
@@ -239,7 +239,7 @@ impl Clients {
         let hub = Arc::clone(&self.hub);
         let gate = Arc::clone(&self.gate);
         let tls = self.tls.clone();
-        let closing = hub.closing();
+        let closing = Closing(hub.closing());
         self.connections.spawn(async move {
             let _open = closing;
             if !slot.admitted().await {
@@ -275,7 +275,7 @@ async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
 ) {
     let first_request = Notify::new();
     let (stream, interim) = SharedStream::pair(stream);
-    let closing = hub.closing();
+    let closing = Closing(hub.closing());
     let answer = async |mut request: Request<TrackedBody>| {
         first_request.notify_one();
         let (uri, is_read) = (request.uri().clone(), matches!(*request.method(), Method::HEAD | Method::GET));

@@ -240,6 +240,7 @@ impl<'a> Push<'a> {
     fn addition(&self, branch: &str, commit: &str, tree: Tree) -> Addition {
         Addition {
             continues: false,
+            stamps: Default::default(),
             aliases: Vec::new(),
             commits: vec![NewCommit::complete(commit, tree)],
             refs: vec![(branch.to_owned(), commit.to_owned())],

@@ -23,6 +23,7 @@ mod commits;
 mod download;
 pub mod error;
 pub(crate) mod fetch;
+mod in_place;
 pub(crate) mod interest;
 pub mod message;
 mod passing;
@@ -45,6 +46,7 @@ use bytes::Bytes;
 use error::{Cause, DownloadError};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
+use hfcache_base::NodeId;
 use hfcache_base::pending::PendingWork;
 use hfcache_base::seam::{Clock, Meta, MonotonicTime, Net};
 use hfcache_base::{Error, Feature, Kind, Result, wire};
@@ -54,6 +56,7 @@ use hfcache_cache::threads::compute;
 use hfcache_layout::record::Offer;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::tree::{Tree, parse_tree};
+use message::InPlaceRequest;
 use message::{HubRequester, Reply, Request, UpstreamQuery, WantedFile};
 use parking_lot::Mutex;
 use retry::{Retried, Retry};
@@ -132,6 +135,8 @@ pub struct FileRequest {
     pub file: WantedFile,
     /// The user's own token for the upstream Hub.
     pub token: Option<HubToken>,
+    /// The node that brings it from a directory of the site. Without one, a gateway downloads it.
+    pub holder: Option<NodeId>,
 }
 
 /// What a gateway says about a file.
@@ -394,6 +399,12 @@ impl GatewayClient {
 
     /// Bytes of a file straight from the upstream Hub, at most `max`. Without any, it only checks the rules.
     pub async fn range(&self, wanted: &FileRequest, offset: u64, max: u32) -> Result<Bytes, DownloadError> {
+        if wanted.holder.is_some() {
+            return Err(DownloadError::new(
+                Cause::NoRoute,
+                "a part of a file in a directory cannot be checked",
+            ));
+        }
         if !self.has(if max == 0 { Feature::Streams } else { Feature::Previews }) {
             let reason = "this works once all nodes are upgraded; see `hfcache status`";
             return Err(DownloadError::new(Cause::NoRoute, reason));
@@ -405,8 +416,17 @@ impl GatewayClient {
         }
     }
 
-    /// To whom the upstream Hub offers all that the cache has of a commit. Fails if it cannot be asked.
+    /// For whom all that the cache has of a commit could come back. Fails if nobody knows.
     pub async fn offer(&self, repo: &RepoId, commit: &str) -> Result<Offer> {
+        let record = self.router.store.repo(repo).records().of(commit).await?;
+        if record.in_place().is_some() {
+            let has_no_hub = record.is_upload() || !self.exist().await;
+            match Box::pin(self.is_in_place(repo, commit)).await {
+                Ok(true) => return Ok(Offer::Site),
+                lacks if has_no_hub => return lacks.map(|_| Offer::Nobody),
+                _ => {}
+            }
+        }
         let request = if self.router.has(Feature::DownloadChecks) {
             Request::Check { repo: repo.directory(), revision: commit.to_owned() }
         } else {
@@ -442,17 +462,27 @@ impl GatewayClient {
 
     /// Like [`GatewayClient::store`], behind all files that somebody waits for. It waits out faults.
     pub(crate) async fn store_ahead(&self, wanted: &FileRequest) -> Result<(), DownloadError> {
-        let request = Request::FetchAhead { token: wanted.token.clone(), file: wanted.file.clone() };
+        let file = wanted.file.clone();
+        let request = match wanted.holder {
+            Some(_) => Request::InPlace(InPlaceRequest::Fetch { file, damages: None, offset: 0, max: 0 }),
+            None => Request::FetchAhead { token: wanted.token.clone(), file },
+        };
         // It ends with the clients for whom it reads ahead.
         let mut retry = Retry::new(&self.clock, Retried::Job(Duration::MAX));
         loop {
-            match self.ask_part(wanted.requester, wanted.file.etag(), &request).await {
+            match self.ask_part(wanted, &request).await {
                 // Whoever needs a damaged file gets the second attempt.
                 Ok(Arrival::Stored | Arrival::Damaged) => return Ok(()),
                 Ok(Arrival::Some { .. }) => self.clock.sleep(POLL_PAUSE).await,
                 Err(error) => retry.after(error).await?,
             }
         }
+    }
+
+    /// Tells a gateway that somebody uses a file that is in the cache.
+    pub(crate) async fn announce(&self, wanted: &FileRequest) -> Result<(), DownloadError> {
+        let request = Request::Fetch { file: wanted.file.clone(), damages: None, offset: 0, max: 0 };
+        self.ask_part(wanted, &request).await.map(drop)
     }
 
     /// Starts the download of a file if necessary, and says how far it is.
@@ -470,9 +500,9 @@ impl GatewayClient {
         offset: u64,
         max: u32,
     ) -> Result<Arrival, DownloadError> {
-        let FileRequest { requester, file, token } = wanted.clone();
-        let etag = file.etag().to_owned();
+        let FileRequest { requester, file, token, holder } = wanted.clone();
         let request = match token {
+            _ if holder.is_some() => Request::InPlace(InPlaceRequest::Fetch { file, damages, offset, max }),
             Some(token) => Request::FetchWith { token, file, damages, offset, max },
             None => Request::Fetch { file, damages, offset, max },
         };
@@ -484,8 +514,8 @@ impl GatewayClient {
             {
                 Some(running) => running,
                 None => {
-                    let me = Arc::clone(self);
-                    let new = async move { me.ask_part(requester, &etag, &request).await }.boxed().shared();
+                    let (me, wanted) = (Arc::clone(self), wanted.clone());
+                    let new = async move { me.ask_part(&wanted, &request).await }.boxed().shared();
                     fetching.retain(|_, running| running.upgrade().is_some());
                     fetching.extend(new.downgrade().map(|running| (key, running)));
                     new
@@ -495,13 +525,12 @@ impl GatewayClient {
         running.await
     }
 
-    async fn ask_part(
-        &self,
-        requester: HubRequester,
-        etag: &str,
-        request: &Request,
-    ) -> Result<Arrival, DownloadError> {
-        match self.router.ask(requester, etag, request).await? {
+    async fn ask_part(&self, wanted: &FileRequest, request: &Request) -> Result<Arrival, DownloadError> {
+        let answer = match wanted.holder {
+            Some(node) => self.router.ask_node(node, wanted.requester, request).await?,
+            None => self.router.ask(wanted.requester, wanted.file.etag(), request).await?,
+        };
+        match answer {
             (Reply::Arrived { done, damages }, next) => Ok(Arrival::Some { done, damages, next }),
             (Reply::Stored, _) => Ok(Arrival::Stored),
             (Reply::Damaged, _) => Ok(Arrival::Damaged),

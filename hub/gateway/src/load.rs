@@ -182,7 +182,13 @@ impl FileLoader {
         {
             return Ok(here);
         }
-        let (file, is_upload) = self.listed_file(repo, commit, path, asker).await?;
+        let in_place = Box::pin(self.in_place(door, repo, commit, path, asker)).await;
+        let (file, is_upload) = match in_place {
+            Ok(Some(relay)) => return Ok(FileLocation::Upstream(relay)),
+            // While a directory hangs, the Hub may have the file.
+            Err(error) if !self.may_be_on_hub(repo, commit).await? => return Err(error),
+            _ => self.listed_file(repo, commit, path, asker).await?,
+        };
         let permit = door.let_out(&repo.id, path, file.etag())?;
         let cluster = self.store.repo(&repo.id);
         if let Some(Ok(true)) = files.unless_outage(cluster.writer().link_if_here(commit, &file)).await
@@ -232,6 +238,7 @@ impl FileLoader {
             requester: asker.requester,
             file: WantedFile::new(&repo.id, commit, file),
             token: gateways.token_for(asker, is_private(repo.dir())),
+            holder: None,
         };
         Relay { gateways: Arc::clone(gateways), store: self.store.clone(), wanted, permit }
     }

@@ -1,7 +1,7 @@
 //! The managed cache. Everything in it belongs to root, and nobody else may write there, so that the mount
 //! needs no rules of its own. Users ask the node for changes, and it decides by the name of the repository.
 
-mod adopt;
+pub(crate) mod adopt;
 pub mod backup;
 pub(crate) mod convert;
 mod entry;

@@ -1,5 +1,6 @@
 //! Where a commit has come from.
 
+use crate::in_place::InPlace;
 use hfcache_base::meta::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +30,9 @@ pub struct Origin {
     /// It has come another way, and was then compared with the list of the upstream Hub.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub confirmed: bool,
+    /// Where root has left its files, however it has come first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_place: Option<InPlace>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,7 +63,7 @@ fn is_zero(number: &u64) -> bool {
 
 impl Origin {
     pub fn new(source: CommitSource, uid: Option<u32>, now: Timestamp) -> Self {
-        Self { source, uid, time: unix_seconds(now), unchecked: 0, confirmed: false }
+        Self { source, uid, time: unix_seconds(now), unchecked: 0, confirmed: false, in_place: None }
     }
 
     pub const fn is_download(&self) -> bool {
@@ -68,6 +72,12 @@ impl Origin {
 
     pub const fn is_private_download(&self) -> bool {
         self.is_download() && self.uid.is_some()
+    }
+
+    /// Whether root has now copied the directory that was imported in place before, and so may delete it.
+    pub fn moves_in(&self, first: &Self) -> bool {
+        let is_same = |path: &String| first.in_place.as_ref().is_some_and(|source| source.dir() == *path);
+        self.uid == Some(0) && matches!(&self.source, CommitSource::Import { path } if is_same(path))
     }
 
     pub fn timestamp(&self) -> Timestamp {
@@ -94,6 +104,7 @@ mod tests {
             r#"{"source":"upstream","url":"https://huggingface.co/","time":5}"#,
             r#"{"source":"bundle","manifest":"ab","key":"RW1","uid":0,"time":5}"#,
             r#"{"source":"import","path":"/home/a/hub","uid":7,"time":5}"#,
+            r#"{"source":"import","path":"/m/a","uid":0,"time":5,"in_place":{"tree":"/m","path":"a"}}"#,
             r#"{"source":"upload","uid":7,"time":5}"#,
             r#"{"source":"unmanaged","uid":7,"time":5}"#,
         ] {

@@ -29,11 +29,15 @@ pub const WANTED: &str = ".wanted";
 /// The attribute of a link whose name the Hub has redirected. A link without it may be a person's alias.
 pub const REDIRECT: &[u8] = b"trusted.hfcache.redirect";
 pub use hfcache_base::seam::views::NOTES;
-/// These four are in [`NOTES`], which only root may enter and which the mount does not list.
+/// These six are in [`NOTES`], which only root may enter and which the mount does not list.
 pub const USAGE: &str = ".usage";
 pub const WITHDRAWN: &str = ".withdrawn";
 pub const PIN_ENDS: &str = ".pin-ends";
 pub const PUBLISHERS: &str = ".publishers";
+/// What imports have seen in the directories of the site.
+pub const SOURCES: &str = ".sources";
+/// Has a file for each of these that no longer has all its files.
+pub const CHANGED_SOURCES: &str = ".changed-sources";
 /// Has a file for each lost file, named by its inode number.
 pub const LOST: &str = ".lost";
 pub const LOST_LOCK: &str = ".locks/lost.lock";

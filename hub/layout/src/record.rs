@@ -2,6 +2,7 @@
 //! docs/formats/cache.md describes how it is stored.
 
 use super::card::{self, README};
+use super::in_place::InPlace;
 use super::origin::{CommitSource, Origin};
 use super::tree::Tree;
 use super::weights::WeightSet;
@@ -131,6 +132,16 @@ impl CommitRecord {
             || self.origin.as_ref().is_some_and(|origin| origin.source == CommitSource::Upload);
         // Its list may be lost.
         !self.is_download() && self.list.as_ref().map_or_else(came_as_upload, |list| list.is_local)
+    }
+
+    /// The directory of the site that can bring its files.
+    pub fn in_place(&self) -> Option<&InPlace> {
+        self.origin.as_ref()?.in_place.as_ref()
+    }
+
+    /// Whether nothing outside of the cluster has it.
+    pub fn is_only_here(&self) -> bool {
+        self.is_upload() && self.in_place().is_none()
     }
 
     /// Whether its list has come straight from the Hub.

@@ -245,6 +245,7 @@ mod tests {
             kind: "ext4".into(),
             source: "disk".into(),
             is_read_only: false,
+            owner: None,
         }
     }
 

@@ -1,9 +1,10 @@
 //! The running nodes of this machine, so that `--data` is optional if there is only one. Each node has a file
-//! in `/run/hfcache` (root) or `$XDG_RUNTIME_DIR/hfcache`. It keeps that file locked, which programs
+//! in `/run/hfcache` (root) or `/tmp/hfcache-UID`, where colleagues find it. It keeps that file locked, which programs
 //! see whatever their namespaces. So the files of nodes that were killed do no harm.
 
 use super::{DEFAULT_DIR, DataDir};
 use anyhow::{Result, bail};
+use hfcache_fuse::kernel::{mount_point, mountinfo};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use serde::{Deserialize, Serialize};
@@ -53,7 +54,14 @@ pub struct Registration {
 impl Registration {
     /// Adds this node. If that fails, commands just need `--data`.
     pub fn new(entry: RegisteredNode) -> Self {
-        Self::in_first_of(directories(), entry)
+        let mut all = directories();
+        let uid = rustix::process::geteuid().as_raw();
+        let own = directory_of(uid);
+        // Somebody else may have taken that name.
+        if uid != 0 && (is_owned(&own, uid) || own.symlink_metadata().is_err()) {
+            all.insert(1, own);
+        }
+        Self::in_first_of(all, entry)
     }
 
     fn in_first_of(directories: Vec<PathBuf>, entry: RegisteredNode) -> Self {
@@ -114,6 +122,9 @@ fn is_intact(path: &Path, file: &File, content: &[u8]) -> bool {
 fn write(dir: &Path, pid: u32, content: &[u8]) -> std::io::Result<(PathBuf, File)> {
     // All users may see the running nodes, whatever the umask.
     std::fs::create_dir_all(dir)?;
+    if !is_owned(dir, rustix::process::geteuid().as_raw()) {
+        return Err(ErrorKind::PermissionDenied.into());
+    }
     std::fs::set_permissions(dir, Permissions::from_mode(DIRECTORY_MODE))?;
     let mut path = dir.join(format!("{pid}.json"));
     let mut others = 0;
@@ -134,11 +145,21 @@ fn write(dir: &Path, pid: u32, content: &[u8]) -> std::io::Result<(PathBuf, File
 
 /// Where the running node of a data directory listens for all users.
 pub fn socket(data: &Path) -> Option<PathBuf> {
-    let mut all = directories().into_iter().flat_map(|dir| entries(&dir).collect::<Vec<_>>());
-    let (file, _) = all.find(|(file, entry)| entry.data == data && is_running(file))?;
+    let own = directories().into_iter().flat_map(|dir| entries(&dir).collect::<Vec<_>>());
+    let (file, _) =
+        own.chain(of_users(|_| true)).find(|(file, entry)| entry.data == data && is_running(file))?;
     Some(file.with_extension(SOCKET))
 }
 
+fn is_owned(dir: &Path, uid: u32) -> bool {
+    dir.symlink_metadata().is_ok_and(|about| about.is_dir() && about.uid() == uid)
+}
+
+fn directory_of(uid: u32) -> PathBuf {
+    format!("/tmp/hfcache-{uid}").into()
+}
+
+/// Those of root, and of this user in releases up to 0.4.0.
 fn directories() -> Vec<PathBuf> {
     let mut all = vec![PathBuf::from(OF_ROOT)];
     if let Some(dir) = std::env::var_os("XDG_RUNTIME_DIR").filter(|d| !d.is_empty()) {
@@ -147,14 +168,51 @@ fn directories() -> Vec<PathBuf> {
     all
 }
 
-/// Whether this process can see the list at all. A container has a `/run` of its own.
-pub fn is_visible() -> bool {
-    directories().iter().any(|dir| dir.is_dir())
+/// The nodes of users other than root. Anybody can write to `/tmp`, so an entry only counts if the kernel says that its
+/// author has made its mount.
+fn of_users(is_wanted: impl Fn(u32) -> bool) -> Vec<(PathBuf, RegisteredNode)> {
+    let mut found = Vec::new();
+    for mount in
+        mountinfo::mounts().unwrap_or_default().into_iter().filter(|mount| mount.kind == mount_point::TYPE)
+    {
+        let Some(owner) =
+            mount.owner.filter(|owner| is_wanted(*owner) && is_owned(&directory_of(*owner), *owner))
+        else {
+            continue;
+        };
+        let is_it =
+            |(file, entry): &(PathBuf, RegisteredNode)| entry.mount == mount.point && is_running(file);
+        found.extend(entries(&directory_of(owner)).filter(is_it));
+    }
+    found
 }
 
-/// The running nodes that this user can see.
+/// Whether this process can see the list at all. A container has a `/run` of its own.
+pub fn is_visible() -> bool {
+    directories().iter().any(|dir| dir.is_dir()) || !of_users(|_| true).is_empty()
+}
+
+/// The running nodes that a command uses without being told. Those of colleagues only count if there is no other,
+/// and never for root.
 pub fn running() -> Vec<RegisteredNode> {
-    running_in(&directories())
+    let me = rustix::process::geteuid().as_raw();
+    let own = running_with(|uid| uid == me);
+    if own.is_empty() && me != 0 { all_running() } else { own }
+}
+
+/// All running nodes that this user can name.
+pub fn all_running() -> Vec<RegisteredNode> {
+    running_with(|_| true)
+}
+
+fn running_with(is_wanted: impl Fn(u32) -> bool) -> Vec<RegisteredNode> {
+    let mut found = running_in(&directories());
+    for (_, entry) in of_users(is_wanted) {
+        if !found.contains(&entry) {
+            found.push(entry);
+        }
+    }
+    found
 }
 
 fn running_in(directories: &[PathBuf]) -> Vec<RegisteredNode> {

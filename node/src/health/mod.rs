@@ -62,6 +62,13 @@ pub async fn collect(node: &Arc<RunningNode>) -> Result<Status> {
         }
         status.problems.extend(quorum::moved(&status, node.config.listen));
         status.notes.extend(node.eviction_problem().map(|problem| format!("{problem}; see `hfcache space`")));
+        if let Ok(cache) = node.cache()
+            && !cache.requests.files.is_in_outage()
+            && let Ok(Ok(changes)) =
+                tokio::time::timeout(INFO_TIMEOUT, cache.requests.sources().changes()).await
+        {
+            status.notes.extend(changes);
+        }
         status.notes.extend(dates::old_backup(node.last_cache_backup(), node.clock.wall()));
         let view = node.meta.read_stale();
         let running = view.sessions()?.iter().filter(|session| session.node.is_light()).count() as u64;

@@ -15,6 +15,7 @@ use crate::units::count;
 use anyhow::{Context, Result, bail};
 use guard::Guard;
 use hfcache_files::Files;
+use hfcache_fuse::kernel::OlderKernel;
 use hfcache_fuse::kernel::{Mount, MountOptions};
 use parking_lot::Mutex;
 use std::path::Path;
@@ -27,10 +28,18 @@ use tracing::error;
 /// Set to 1, the mount uses no feature that Linux 5.10 lacks: to see how it works there, or to avoid a faulty
 /// backport.
 const AS_ON_5_10: &str = "HFCACHE_AS_ON_LINUX_5_10";
+/// The same for `8.9` or `9.5`.
+const AS_ON_RHEL: &str = "HFCACHE_AS_ON_RHEL";
 
 pub fn default_options(point: &Path, runtime: Handle) -> MountOptions {
-    let as_on_5_10 = std::env::var_os(AS_ON_5_10).is_some_and(|value| value == "1");
-    MountOptions { as_on_5_10, ..MountOptions::new(point, runtime) }
+    let value = |name| std::env::var(name).unwrap_or_default();
+    let as_on = match (value(AS_ON_5_10).as_str(), value(AS_ON_RHEL).as_str()) {
+        ("1", _) => Some(OlderKernel::LINUX_5_10),
+        (_, "8.9") => Some(OlderKernel::RHEL_8_9),
+        (_, "9.5") => Some(OlderKernel::RHEL_9_5),
+        _ => None,
+    };
+    MountOptions { as_on, ..MountOptions::new(point, runtime) }
 }
 
 /// Shared by all parts that may have to unmount. Empty until the node has mounted.

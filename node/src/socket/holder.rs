@@ -6,7 +6,6 @@
 use super::descriptors::{read, send};
 use super::short_path;
 use crate::data::DataDir;
-use crate::mount::guard::TAKE_OVER_SECONDS;
 use anyhow::{Context, Result};
 use clap::Args;
 use std::io::Read;
@@ -19,7 +18,8 @@ use std::time::{Duration, Instant};
 
 /// In the data directory: where the next process asks.
 const SOCKET: &str = "endpoint.sock";
-const HOLD_TIME: Duration = Duration::from_secs(TAKE_OVER_SECONDS);
+/// As long as the guard keeps the mount.
+const HOLD_TIME: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Starts a holder for these sockets.

@@ -7,6 +7,7 @@ import doctest
 import hashlib
 import json
 import os
+import re
 import shutil
 import signal
 import statistics
@@ -25,8 +26,7 @@ GATEWAY = 0
 STORAGE_NODES = 3
 # The storage node is frozen for longer than its session lasts, which fails calls on its own mount. So it has no users.
 FROZEN = {"storage": 2, "light": 4}
-# Neither has the gateway: a restart fails requests to its own endpoint (docs/limits.md).
-NODE_OF_USER = [3, 1, 4] * 4
+NODE_OF_USER = [3, 1, 4, GATEWAY] * 3
 TRAINERS = [0, 1]
 # Stands for the default of an hour.
 UNUSED_FOR = "10s"
@@ -93,6 +93,8 @@ class Day:
             self.shrink_disks()
         else:
             self.hfcache("quota", "set", self.mounts[GATEWAY] / "hub", "--bytes", self.plan["cache"])
+        if self.site["is_in_place"]:
+            self.hfcache("import", self.folder / "repos", "--in-place", "--quiet")
         self.upstream("cdn")
         # A shard takes half a second, so that kills and faults interrupt downloads.
         self.upstream(f"pace?bytes={self.plan['cache'] // 12}")
@@ -135,6 +137,14 @@ class Day:
         print(time.strftime("%T", time.gmtime()), "fault:", fault["of"], file=sys.stderr)
         if fault["of"] == "gateway":
             ask_harness("restart", GATEWAY)
+        elif fault["of"] == "upstream" and self.site["is_in_place"]:
+            # Nobody answers for this mount, so each call hangs.
+            with open("/dev/fuse", "r+b", buffering=0) as device:
+                options = f"fd={device.fileno()},rootmode=40000,user_id=0,group_id=0,allow_other"
+                mount = ["mount", "--internal-only", "--no-canonicalize", "-t", "fuse", "-o", options, "hangs"]
+                subprocess.run([*mount, self.folder / "repos"], pass_fds=[device.fileno()], check=True)
+                time.sleep(fault["seconds"])
+                subprocess.run(["umount", "--lazy", "--no-canonicalize", self.folder / "repos"], check=True)
         elif fault["of"] == "upstream":
             for kind in ("status503", "drop"):
                 self.upstream(f"down?kind={kind}")
@@ -204,6 +214,11 @@ def check_uploads(day):
 def check_traffic(day):
     plan = day.plan
     counts = day.upstream("counts")
+    if day.site["is_in_place"]:
+        logs = "".join(Path(node["log"]).read_text() for node in day.site["nodes"])
+        for repo, path, size in re.findall(r'downloaded file repo="models--(.*?)" path="(.*?)" bytes=(\d+)', logs):
+            name = f"BYTES {repo.replace('--', '/')}/{path}"
+            counts[name] = counts.get(name, 0) + int(size)
     if any(name.startswith(f"BYTES {OVERSIZED}/model") for name in counts):
         yield "weights were downloaded for the model that cannot fit"
     requests = [

@@ -10,6 +10,7 @@ use hfcache_model::play;
 use hfcache_model::real::RealSite;
 use hfcache_model::search::{Search, simulate};
 use hfcache_model::sim::SimSite;
+use hfcache_model::sim::tree::play_with_trees;
 use hfcache_model::steps::Step;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -63,6 +64,9 @@ struct Options {
     /// The Python that has huggingface_hub, for real nodes
     #[arg(long, requires = "real")]
     python: Option<PathBuf>,
+    /// Play the history of --seed on trees that were imported in place
+    #[arg(long, requires = "seed", conflicts_with = "real")]
+    trees: bool,
     /// Play the history that comes as JSON on the standard input
     #[arg(long, hide = true)]
     play: bool,
@@ -115,6 +119,15 @@ fn main() -> Result<()> {
     if let Some(name) = &options.plant {
         let bug: RepoBug = serde_json::from_value(name.as_str().into())?;
         ensure!(bug.plant(), "only builds with debug assertions have planted bugs; use the profile sim");
+    }
+    if let Some(seed) = options.seed.filter(|_| options.trees) {
+        entropy::set_seed(1);
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?;
+        let played = runtime.block_on(Box::pin(play_with_trees(seed, options.length)));
+        // Its tasks need not end.
+        std::mem::forget(runtime);
+        return played;
     }
     if options.play {
         return play(&options);

@@ -7,6 +7,7 @@
 //! commands   what a node does for commands
 //! node       wires the parts, as a node does
 //! mount      stands in for the kernel
+//! tree       directories that were imported in place, with histories of their own
 //! ```
 
 mod client;
@@ -14,6 +15,7 @@ mod commands;
 mod mount;
 mod node;
 mod open_files;
+pub mod tree;
 
 use crate::listing::{Found, Mounted, list};
 use crate::mock_hub::{MockHub, SLOWNESS};
@@ -51,6 +53,7 @@ pub struct SimSite {
     world: Arc<World>,
     hub: Arc<MockHub>,
     has_gateway: bool,
+    trees: Arc<tree::SimTrees>,
     accounts: Arc<Accounts>,
     settings: Mutex<ManagedSettings>,
     nodes: Mutex<BTreeMap<usize, Arc<Parts>>>,
@@ -85,6 +88,7 @@ impl SimSite {
             settings: Mutex::new(settings.clone()),
             world,
             hub: Arc::default(),
+            trees: Arc::default(),
             has_gateway: has_gateway(history),
             accounts: Arc::default(),
             nodes: Mutex::default(),
@@ -125,8 +129,14 @@ impl SimSite {
             }
             match machine.running() {
                 Some(running) => {
-                    let parts =
-                        Parts::start(machine, running, is_gateway.then_some(&self.hub), &self.accounts)?;
+                    let trees = if machine.id.is_light() { Arc::default() } else { self.trees.clone() };
+                    let parts = Parts::start(
+                        machine,
+                        running,
+                        is_gateway.then_some(&self.hub),
+                        trees,
+                        &self.accounts,
+                    )?;
                     self.nodes.lock().insert(at, parts);
                 }
                 None => sleep(Duration::from_millis(100)).await,

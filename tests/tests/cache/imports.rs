@@ -1,6 +1,7 @@
 //! What people bring to a cluster without internet access: caches that were copied badly, folders, clones,
 //! and bundles of what was wanted.
 
+use hfcache_tests::eventually;
 use hfcache_tests::hf::{self, Hub, Pins};
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::site::{Login, Site};
@@ -59,6 +60,10 @@ fn what_cannot_be_right_is_refused(site: &Site) {
     }
     root.ok("test ! -e /hf/hub/models--acme--bad/refs/main");
     root.sees("cp -a $S $B; mkdir bad/buckets--a--b; hfcache import bad --dry-run", "skipped buckets--a--b");
+    root.refused(
+        "cp -a $S $B; echo 1 >bad/model.gguf; hfcache import bad --dry-run",
+        "keep the source: bad/model.gguf",
+    );
     root.sees(
         "cp -a $S $B; mkdir bad/models--a--b; hfcache import bad --dry-run",
         "skipped a/b, which has no files",
@@ -69,8 +74,13 @@ fn folders_and_clones_are_imported(site: &Site) {
     let published = root(site).ok("cat $S/refs/main");
     let main = |name: &str| root(site).ok(&format!("cat /hf/hub/models--acme--{name}/refs/main"));
     site.login("root", 0).outside(Pins::Hub2).ok("hf download acme/model --local-dir local");
-    arrives(site, "local", "echo notes >$D/notes.txt");
+    arrives(site, "local", "touch $D/.DS_Store");
     assert_eq!(main("local"), published);
+    root(site)
+        .ok("echo notes >local/notes.txt; echo {} >local/config.json; hfcache import local --as acme/local");
+    eventually("the path has the changes", || {
+        root(site).run("diff -r -x '.*' local /hf/hub/.by-name/acme/local/").status.success()
+    });
 
     arrives(site, "plain", "cp -rL $S/snapshots/* $D; touch $D/Thumbs.db");
     root(site).sees("hfcache import plain --as acme/plain", "3 files have no known hash");

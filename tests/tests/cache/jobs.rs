@@ -72,7 +72,7 @@ fn wait_until_slurm_says(one: &Machine, state: &str) {
 /// The variables then depend on the user.
 fn in_a_managed_cache(one: &Machine) {
     one.ok("hfcache managed on");
-    let show = "echo $HF_ENDPOINT $HF_DATASETS_CACHE ${TRANSFORMERS_CACHE:-none} ${no_proxy%,*}";
+    let show = "echo $HF_ENDPOINT $HF_DATASETS_CACHE ${TRANSFORMERS_CACHE:-none} ${no_proxy%%,datasets*}";
     let wanted = "http://0.0.0.0:8610 /hf/datasets/uid-5 none example.org,127.0.0.1";
     let before = "export TRANSFORMERS_CACHE=/old no_proxy=example.org";
     let srun = format!("cd /; {before} SLURM_CONF={SLURM_CONF}; {USER} srun --quiet sh -c '{show}'");

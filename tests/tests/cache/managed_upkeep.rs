@@ -121,18 +121,22 @@ fn live_without_a_gateway(clients: &[Pins]) {
 
     // An old client has left no list of files, and has not downloaded all.
     let laptop = root.outside(Pins::Hub0).after("export HF_HUB_CACHE=/var/laptop");
-    laptop.ok("hf download acme/m1 config.json model.bin; hf download acme/m2");
-    root.ok("hfcache import /var/laptop acme/m1; hfcache import /var/laptop acme/m2 --complete");
+    laptop.ok(
+        "hf download acme/m1 config.json model.bin; hf download acme/m2; hf download acme/m3 config.json",
+    );
+    root.ok("hfcache import /var/laptop acme/m1 acme/m3; hfcache import /var/laptop acme/m2 --complete");
     for &pins in clients {
         let job = bob.job(pins);
         job.fetches("acme/m1 --file model.bin", &model(1)[1..2]);
-        job.refused("python $TESTS/fetch.py acme/m1", "does not know which files");
+        job.sees("python $TESTS/fetch.py acme/m1", "model.bin");
+        job.refused("python $TESTS/fetch.py acme/m3", "does not know which files");
         job.refused(
             "python $TESTS/fetch.py acme/m1 --file modules.json",
             "does not know if modules.json exists",
         );
         job.fetches("acme/m2", &model(2));
     }
+    root.ok("hfcache rm acme/m3 --yes --force; hfcache trash empty --yes");
     site.settle();
     root.sees("hfcache wanted", "acme/m1");
 

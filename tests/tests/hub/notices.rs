@@ -78,7 +78,8 @@ fn logs_and_the_command_show_the_progress_on_any_node() {
     site.hub.get("/_stall?on=0");
     let elsewhere = site.login("carol", 0);
     comes(&elsewhere, "hfcache downloads --json", "\"files\": 2");
-    let terminal = elsewhere.start("TERM=xterm script -qec 'hfcache downloads' /dev/null");
+    let terminal = elsewhere.start("TERM=xterm script -qfec 'hfcache downloads' screen");
+    comes(&elsewhere, "cat screen", " left");
     logs_say("% of 32.0 MiB, ");
     site.hub.get("/_pace?bytes=0");
     for (user, job) in users.iter().zip(jobs) {

@@ -150,7 +150,7 @@ impl EvictCommand {
                 "what cannot be downloaded again stays; --uploads or `hfcache managed set --evict imports` lets it go",
             );
         } else if !removals.is_empty() && has_no_gateway() {
-            note("this cluster has no gateway, so it cannot download again what you remove");
+            note("this cluster has no gateway, so it can only get again what was imported in place");
         }
         let status = if self.dry_run && !self.options.quiet {
             self.explain(&decisions, freed)?

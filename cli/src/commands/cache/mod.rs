@@ -155,7 +155,7 @@ pub const fn describe_not_moved(reason: NotMovedReason) -> &'static str {
 
 /// The running node in whose mount a path is. Its links must be resolved.
 fn node_of(path: &Path) -> Option<RegisteredNode> {
-    let nodes = registry::running();
+    let nodes = registry::all_running();
     // Resolving a mount point waits for its node, so other nodes are only touched if that is necessary.
     let is_behind_link =
         |node: &&RegisteredNode| node.mount.canonicalize().is_ok_and(|at| path.starts_with(at));
@@ -197,7 +197,9 @@ fn select_stored(cache: &PlainCache, wanted: &[RepoAt]) -> Result<Vec<PlainRepo>
         let repo = cache.find(&at.id).with_context(|| format!("look up {}", at.id))?;
         let commit = at.revision.as_ref().map(|revision| require_commit(&repo, at, revision)).transpose()?;
         if repo.is_absent(commit.as_deref()) {
-            bail!("{at} is not in the cache, because it was evicted; `hfcache pull {at}` gets it again");
+            bail!(
+                "{at} is not in the cache, because it was evicted or imported in place; `hfcache pull {at}` gets it"
+            );
         }
     }
     Ok(found)

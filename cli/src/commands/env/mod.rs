@@ -366,8 +366,10 @@ impl Env {
         }
         // A container may not see the node, and during a restart, only its mount is there.
         if registry::running().is_empty() {
+            let is_root = rustix::process::geteuid().is_root();
             let mut mounts = mountinfo::mounts().unwrap_or_default();
-            mounts.retain(|mount| mount.kind == mount_point::TYPE && mount.point.join(HUB).is_dir());
+            mounts.retain(|mount| mount.kind == mount_point::TYPE && (mount.owner == Some(0) || !is_root));
+            mounts.retain(|mount| mount.point.join(HUB).is_dir());
             mounts.dedup_by(|one, other| one.point == other.point);
             if let [only] = mounts.as_slice() {
                 return Ok(only.point.clone());
@@ -400,7 +402,7 @@ fn is_managed(mount: &Path) -> Result<bool> {
 
 /// The running node that has mounted this directory.
 fn node_at(mount: &Path) -> Option<RegisteredNode> {
-    let nodes = registry::running();
+    let nodes = registry::all_running();
     let is_same = |node: &&RegisteredNode| node.mount.canonicalize().ok() == mount.canonicalize().ok();
     nodes.iter().find(|node| node.mount == mount).or_else(|| nodes.iter().find(is_same)).cloned()
 }

@@ -1,6 +1,7 @@
 //! `hfcache node init`: creates a cluster with one node. The first start of that node completes it.
 
 use super::token;
+use crate::commands::diagnose::doctor::require_fit;
 use crate::commands::prelude::*;
 use crate::commands::space::trash;
 use hfcache_fuse::kernel::fusermount::user_allow_other;
@@ -116,7 +117,9 @@ impl NewNodeArgs {
             log: config::LogConfig::default(),
         };
         // Runs the checks of `node run` before anything is created.
-        Config::parse(&toml::to_string(&config)?)
+        let config = Config::parse(&toml::to_string(&config)?)?;
+        require_fit(&self.data_dir()?, &config, !self.no_run)?;
+        Ok(config)
     }
 
     pub fn data_dir(&self) -> Result<DataDir> {

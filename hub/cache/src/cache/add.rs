@@ -11,6 +11,7 @@ use super::repo::{Repo, require_path};
 use futures::FutureExt;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_layout::etag::is_etag;
+use hfcache_layout::in_place::Stamps;
 use hfcache_layout::origin::{CommitSource, Origin};
 use hfcache_layout::paths::{BLOBS, RECORD_MAX, TREE_MAX, link_target};
 use hfcache_layout::pins::{Pin, Pinned};
@@ -39,6 +40,9 @@ pub struct Addition {
     /// Whether more commits follow, whose blobs are stored already.
     #[serde(default)]
     pub continues: bool,
+    /// Of the files in the directory of the source. They only count in an import of root.
+    #[serde(default)]
+    pub stamps: Stamps,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -48,7 +52,7 @@ pub struct NewCommit {
     /// Paths with the names of their blobs.
     pub files: Vec<(String, String)>,
     pub absent: Vec<String>,
-    /// The files that get their names without their content. Only a backup has them.
+    /// The files that get their names without their content. Only a backup and an import in place have them.
     #[serde(default)]
     pub left_out: FileSizes,
     /// See [`Origin::unchecked`].
@@ -145,10 +149,14 @@ impl Addition {
                 origin: self.origin.clone(),
                 claims,
                 continues: true,
+                stamps: Stamps::new(),
             }
         };
         let mut steps = Vec::from_iter(commits.split_inclusive(is_last).map(step));
-        steps.last_mut().into_iter().for_each(|last| last.continues = false);
+        if let Some(last) = steps.last_mut() {
+            last.continues = false;
+            last.stamps.clone_from(&self.stamps);
+        }
         steps
     }
 
@@ -321,6 +329,13 @@ impl RepoWriter<'_> {
         }
         let content_check = self.admit(new).await?;
         self.record_origin(commit, &Origin { unchecked: *unchecked, ..origin.clone() }).await?;
+        if let Some(first) = self.repo.origin(commit).await?
+            && first.in_place != origin.in_place
+            && (origin.in_place.is_some() || origin.moves_in(&first))
+        {
+            let moved = Origin { in_place: origin.in_place.clone(), ..first };
+            self.repo.records().replace_origin(commit, &moved).await?;
+        }
         // Before the files, so that nobody takes the first ones for all.
         if let Some(tree) = tree
             && self.repo.tree(commit).await?.is_none()

@@ -113,7 +113,9 @@ impl Branches<'_> {
             if let Some(tree) = self.repo.tree(commit).await? {
                 self.repo.writer().link_all_here(commit, tree.files.iter().collect()).await?;
             }
-            if !self.lacking(name, old, commit).await?.is_empty() {
+            // The files of a commit in place are as good as here.
+            let is_in_place = self.repo.records().of(commit).await?.in_place().is_some();
+            if !is_in_place && !self.lacking(name, old, commit).await?.is_empty() {
                 return Ok(Some(NotMovedReason::Incomplete));
             }
             self.carry_absent(name, old, commit).await?;

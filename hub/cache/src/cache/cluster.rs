@@ -249,7 +249,9 @@ impl ExistingRepo {
         let weights: Vec<&RepoFile> =
             known.files.iter().filter(|file| Format::of(&file.path).is_some()).collect();
         let etags: Vec<&str> = weights.iter().map(|file| file.etag()).collect();
-        let here = self.blobs_among(&etags).await?;
+        let is_in_place = self.records().of(commit).await?.in_place().is_some();
+        let here =
+            if is_in_place { self.named_blobs(&etags).await? } else { self.blobs_among(&etags).await? };
         let files =
             weights.iter().map(|file| (file.path.as_str(), file.size, here.contains_key(file.etag())));
         Ok(WeightSet::all(files).iter().any(WeightSet::is_whole))

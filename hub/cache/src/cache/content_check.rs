@@ -54,7 +54,8 @@ impl Repo {
     pub async fn lists(&self, commit: &str, path: &str, etag: &str) -> Result<bool> {
         match self.tree(commit).await? {
             Some(list) => Ok(list.file(path).is_some_and(|file| file.etag() == etag)),
-            None => self.is_unlisted_download(commit).await,
+            None if self.is_unlisted_download(commit).await? => Ok(true),
+            None => Ok(self.entry(commit, path.to_owned()).await?.etag.as_deref() == Some(etag)),
         }
     }
 }

@@ -206,14 +206,21 @@ impl Repo {
         Ok(files.into_values().collect())
     }
 
-    /// The list of a commit's files. Older clients store none, and then it has the files that are here.
+    /// The list of a commit's files. Older clients store none, and then it has the files of its snapshot.
     pub async fn known_files(&self, commit: &str) -> Result<Arc<Tree>> {
         if let Some(tree) = self.tree(commit).await? {
             return Ok(tree);
         }
-        let file =
-            |entry: SnapshotEntry| Some(RepoFile::of_blob(entry.path, entry.etag?, entry.content?.stat.size));
-        Ok(Arc::new(Tree::of(self.snapshot(commit).await?.into_iter().filter_map(file).collect())))
+        let mut files = Vec::new();
+        for SnapshotEntry { path, etag, content, presence } in self.snapshot(commit).await? {
+            let Some(etag) = etag else { continue };
+            let stat = match content {
+                None if presence == Presence::Dropped => self.io.stat(&self.id.blob_path(&etag)).await?,
+                content => content.map(|content| content.stat),
+            };
+            files.extend(stat.map(|stat| RepoFile::of_blob(path, etag, stat.size)));
+        }
+        Ok(Arc::new(Tree::of(files)))
     }
 
     /// The paths of a commit whose content is here.

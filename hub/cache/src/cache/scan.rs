@@ -232,7 +232,7 @@ impl Scanner<'_> {
             behind.extend(self.repo.branches().behind(name).await?);
         }
         let record = self.repo.records().of_listed(&commit, tree.as_deref()).await?;
-        let (used, is_upload) = (records_use.then_some(record.used), record.is_upload());
+        let (used, is_upload) = (records_use.then_some(record.used), record.is_only_here());
         let origin = record.origin;
         Ok(CachedRevision {
             commit,

@@ -84,12 +84,13 @@ fn addition(commit: NewCommit, source: CommitSource) -> Addition {
     let refs = vec![("main".into(), commit.commit.clone())];
     Addition {
         continues: false,
+        stamps: Default::default(),
         claims: Default::default(),
         commits: vec![commit],
         refs,
         keeps_refs: false,
         aliases: Vec::new(),
-        origin: Origin { source, uid: Some(7), time: 5, unchecked: 0, confirmed: false },
+        origin: Origin { source, uid: Some(7), time: 5, unchecked: 0, confirmed: false, in_place: None },
     }
 }
 

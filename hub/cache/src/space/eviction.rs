@@ -200,7 +200,7 @@ impl CacheSpace {
 
     async fn replacement(&self, victim: &Victim) -> Replacement {
         let Victim { repo, inventory, .. } = victim;
-        if inventory.is_upload || !self.host.has_gateway().await {
+        if inventory.is_upload || !(inventory.is_in_place || self.host.has_gateway().await) {
             return Replacement::Unavailable;
         }
         let commit = &inventory.commit;

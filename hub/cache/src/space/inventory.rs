@@ -388,7 +388,9 @@ impl CacheSpace {
             let state = CommitState {
                 is_pinned: is_ordered || pins.keep(&inventory.commit),
                 is_upload: inventory.is_upload,
-                replacement: if !all.has_gateway || doubt == Some(SpaceReason::Kept) {
+                replacement: if !(all.has_gateway || inventory.is_in_place)
+                    || doubt == Some(SpaceReason::Kept)
+                {
                     Replacement::Unavailable
                 } else {
                     Replacement::Downloadable
@@ -455,7 +457,8 @@ fn commit_inventory(commit: String, record: CommitRecord) -> CommitInventory {
         used: record.used,
         free_in: None,
         answer: record.answer,
-        is_upload: record.is_upload(),
+        is_upload: record.is_only_here(),
+        is_in_place: record.in_place().is_some(),
         owner: record.origin.and_then(|origin| origin.uid),
     }
 }

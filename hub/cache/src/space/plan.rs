@@ -106,6 +106,8 @@ pub(super) struct CommitInventory {
     pub(super) free_in: Option<Duration>,
     pub(super) answer: Option<HubAnswer>,
     pub(super) is_upload: bool,
+    /// A directory of the site may have it.
+    pub(super) is_in_place: bool,
     /// Who has uploaded or imported it.
     pub(super) owner: Option<u32>,
 }
@@ -302,6 +304,7 @@ mod tests {
             free_in: (*reason == InUse).then_some(Duration::from_secs(5)),
             answer: None,
             is_upload: false,
+            is_in_place: false,
             owner: None,
         };
         RepoInventory {

@@ -187,7 +187,7 @@ impl Awaited<'_> {
         if repo.has_file(&commit, self.path).await.ok()? {
             return None;
         }
-        let gateways = self.revisions.upstream.gateways().await?;
+        let gateways = self.revisions.upstream.loader.client.as_ref()?;
         let requester = HubRequester::of(self.context.user);
         let running = if asks_gateways { gateways.running(requester).await.ok()? } else { Vec::new() };
         DownloadProgress::of(&repo, &commit, self.path, &running).await.ok()?

@@ -16,11 +16,13 @@ use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::cluster::{ExistingRepo, is_only_rule};
 use hfcache_cache::space::CacheSpace;
 use hfcache_gateway::gateway::Lookup;
+use hfcache_gateway::gateway::error::Cause;
 use hfcache_gateway::gateway::updates::{Update, Updates};
 use hfcache_gateway::http::connection::RequestContext;
 use hfcache_gateway::http::describe::HEADS;
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::mounted::Mounted;
+use hfcache_layout::branch::BY_NAME;
 use hfcache_layout::repo_id::{RepoId, is_commit};
 use hfcache_layout::tree::Tree;
 use std::sync::Arc;
@@ -152,7 +154,19 @@ impl Revisions {
         let mut is_confirmed = true;
         let (repo, commit) = match self.existing_revision(context.user, &id, revision).await? {
             None => {
-                self.resolve(context, &id, revision, false).await?;
+                if let Err(error) = self.resolve(context, &id, revision, false).await {
+                    // While the Hub cannot be asked, its name loads a folder that was imported under it.
+                    let is_away = revision == DEFAULT_BRANCH && Cause::of_response(&error).is_cut_off();
+                    let folder = self.existing_revision(context.user, &id, BY_NAME).await.ok().flatten();
+                    let (repo, commit) = folder.filter(|_| is_away).ok_or(error)?;
+                    if is_mounted {
+                        self.store
+                            .files
+                            .unless_outage(self.prepare_mount(&repo, name, spelled, &commit))
+                            .await;
+                    }
+                    return Ok((repo, commit));
+                }
                 match self.existing_revision(context.user, &id, revision).await? {
                     Some(stored) => stored,
                     // An import has taken the name while the gateway followed a redirect of the Hub.

@@ -13,7 +13,7 @@ const GRACE: Duration = Duration::from_secs(1);
 
 /// Held by each listener and connection, until it has ended.
 #[derive(Clone)]
-pub(crate) struct Closing(pub(crate) watch::Receiver<bool>);
+pub(super) struct Closing(pub(super) watch::Receiver<bool>);
 
 impl Closing {
     pub(super) fn has_begun(&self) -> bool {

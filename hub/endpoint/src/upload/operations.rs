@@ -3,6 +3,7 @@
 use data_encoding::BASE64;
 use hfcache_layout::etag::{ContentHash, HashKind, git_oid};
 use hfcache_layout::repo_id::split_path;
+use hfcache_layout::secrets::has_token;
 use hfcache_layout::tree::RepoFile;
 use serde::Deserialize;
 use std::collections::{BTreeMap, HashMap};
@@ -56,7 +57,14 @@ impl SmallFile {
     pub(super) fn decoded(&self) -> Result<Vec<u8>, String> {
         let is_base64 = self.encoding.as_ref().is_none_or(|encoding| encoding == "base64");
         let content = BASE64.decode(self.content.as_bytes()).ok().filter(|_| is_base64);
-        content.ok_or_else(|| format!("the content of {} is not in base64", self.path))
+        let content = content.ok_or_else(|| format!("the content of {} is not in base64", self.path))?;
+        if has_token(&content) {
+            return Err(format!(
+                "{} contains an access token; take that out, or leave the file out",
+                self.path
+            ));
+        }
+        Ok(content)
     }
 }
 

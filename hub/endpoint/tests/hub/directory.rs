@@ -86,7 +86,7 @@ fn import(from: &PlainRepo, to: &PlainRepo, update_refs: bool) -> Imported {
     let plan = FoundRepo::in_folder(from.dir(), None)
         .and_then(|from| PlainImport::plan(from, to))
         .expect("read the source");
-    plan.run(ImportOptions { update_refs }, &|_| ()).expect("import")
+    plan.run(ImportOptions { update_refs, in_place: false }, &|_| ()).expect("import")
 }
 
 fn read(repo: &PlainRepo, commit: &str, path: &str) -> String {

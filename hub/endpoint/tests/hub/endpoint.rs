@@ -287,7 +287,8 @@ async fn what_is_missing_is_refused_so_that_clients_draw_the_right_conclusion() 
     assert_eq!(fixture.refused(None, &file("README.md")).await, (404, None, None));
     // Nor that the files here are all.
     assert_eq!(fixture.json("/api/models/acme/tiny").await.get("siblings"), None);
-    assert_eq!(fixture.refused(None, "/api/models/acme/tiny/tree/main").await, none("RevisionNotFound"));
+    // Its weights are here, so the error has no code that would keep a client from using its cache.
+    assert_eq!(fixture.refused(None, "/api/models/acme/tiny/tree/main").await, (404, None, None));
     fixture.put(&format!("hub/models--acme--tiny/.no_exist/{COMMIT}/README.md"), b"").await;
     let sure = (404, Some("EntryNotFound".to_owned()), some);
     assert_eq!(fixture.refused(None, &file("README.md")).await, sure);

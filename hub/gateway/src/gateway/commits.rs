@@ -6,7 +6,6 @@ use super::download::FetchError;
 use super::error::{Cause, DownloadError};
 use super::interest::Interest;
 use super::message::WantedFile;
-use super::pieces::Source;
 use super::upstream::Upstream;
 use super::upstream::repos::{Description, Listing, named_in, too_many_files};
 use super::{redirects, renames};
@@ -47,11 +46,10 @@ pub(super) struct Commits {
 /// for the revision again.
 pub(super) async fn while_listed(
     store: &Store,
-    source: &Source,
+    (id, file): (&RepoId, &WantedFile),
     download: impl Future<Output = Result<(), FetchError>>,
 ) -> Result<(), FetchError> {
-    let repo = store.repo(&source.repo);
-    let file = &source.file;
+    let repo = store.repo(id);
     if repo.lists(&file.commit, &file.path, file.etag()).await? {
         let end = download.await;
         if end.is_ok() || repo.lists(&file.commit, &file.path, file.etag()).await? {

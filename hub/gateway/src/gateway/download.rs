@@ -1,11 +1,12 @@
 //! Downloads one file into the cache. It gets its name after its hash was checked.
 
 use super::error::{Cause, DownloadError};
+use super::fetch::supplier::{Supplier, Supply};
 use super::message::WantedFile;
-use super::pieces::{Pieces, Source};
 use super::retry::{Retried, Retry};
 use crate::http::error::ApiError;
 use bytes::Bytes;
+use futures::TryStreamExt;
 use futures::future::try_join;
 use hfcache_base::limits::CHUNK_TARGET;
 use hfcache_base::meta::Presence;
@@ -65,32 +66,26 @@ impl From<Error> for FetchError {
     }
 }
 
-impl Source {
-    /// For the metrics and the record of use.
-    pub(super) fn count(&self, store: &Store, bytes: u64) {
-        store.files.memory.downloaded.add(&self.repo, &self.file.commit, self.upstream.uid, bytes);
-    }
-}
-
 /// Reserves the space before the first byte.
 pub(super) async fn download(
     store: &Store,
     space: &Arc<CacheSpace>,
     accounts: &Arc<dyn AccountNames>,
-    source: &Arc<Source>,
+    source: &Arc<impl Supplier>,
     report: &watch::Sender<Progress>,
 ) -> Result<(), FetchError> {
-    let WantedFile { commit, size, .. } = &source.file;
-    let etag = source.file.etag();
-    let uid = if store.repo(&source.repo).blob(etag).await?.is_none() { source.upstream.uid } else { None };
-    let store = &store.billing().for_download(&source.repo, commit, *size, uid, accounts).await?;
+    let (id, wanted) = source.wanted();
+    let WantedFile { commit, size, .. } = wanted;
+    let etag = wanted.etag();
+    let uid = if store.repo(id).blob(etag).await?.is_none() { source.uid() } else { None };
+    let store = &store.billing().for_download(id, commit, *size, uid, accounts).await?;
     let mut retry = Retry::new(store.files.clock(), Retried::Storing);
-    let file = source.file.listed();
+    let file = wanted.listed();
     loop {
-        let reserved = space.reserve_file(&source.repo, commit, &file, source.is_background).await;
+        let reserved = space.reserve_file(id, commit, &file, source.is_background()).await;
         let _room = reserved.map_err(|error| DownloadError::from(ApiError::of_space(error)))?;
         let error = match store_file(store, source, report).await {
-            Ok(()) => return Ok(store.billing().charge_pins_of(&source.repo, Some(etag), accounts).await?),
+            Ok(()) => return Ok(store.billing().charge_pins_of(id, Some(etag), accounts).await?),
             Err(FetchError::Refused(error)) if error.cause == Cause::CacheFull => error,
             failed => return failed,
         };
@@ -107,23 +102,23 @@ pub(super) async fn download(
 
 async fn store_file(
     store: &Store,
-    source: &Arc<Source>,
+    source: &Arc<impl Supplier>,
     report: &watch::Sender<Progress>,
 ) -> Result<(), FetchError> {
-    let repo = store.repo(&source.repo);
-    let etag = source.file.etag();
+    let (id, wanted) = source.wanted();
+    let repo = store.repo(id);
+    let etag = wanted.etag();
     if repo.blob(etag).await?.is_none() {
-        let permit =
-            store.door().await?.let_in(&repo.id, &source.file.path, etag).map_err(DownloadError::from)?;
+        let permit = store.door().await?.let_in(&repo.id, &wanted.path, etag).map_err(DownloadError::from)?;
         let _lock = repo.lock(RepoLock::Download(etag)).await?;
         let _of_clients = if store.policy().await?.users_write() {
-            wait_for_client(&source.upstream.clock, &repo, etag).await?
+            wait_for_client(store.files.clock(), &repo, etag).await?
         } else {
             None
         };
         // A list of files proves nothing, so content is only taken from where everybody may read it.
         if repo.blob(etag).await?.is_none()
-            && !store.blobs().copy_duplicate(&store.as_user(None), &permit, source.file.size).await?
+            && !store.blobs().copy_duplicate(&store.as_user(None), &permit, wanted.size).await?
         {
             // Otherwise no inventory would find what an interrupted download leaves.
             store.absence().mark(&repo.id.directory(), Presence::Present).await?;
@@ -140,8 +135,8 @@ async fn store_file(
             store.blobs().keep_blob(draft, &permit).await?;
         }
     }
-    let linked = link(&repo, &source.file).await;
-    store.removals().tidy_after_download(&repo.id, &source.file.commit, &source.file.path, etag).await?;
+    let linked = link(&repo, wanted).await;
+    store.removals().tidy_after_download(&repo.id, &wanted.commit, &wanted.path, etag).await?;
     Ok(linked?)
 }
 
@@ -179,17 +174,18 @@ async fn wait_for_client(clock: &Arc<dyn Clock>, repo: &Repo, etag: &str) -> Res
 async fn download_and_check(
     store: &Store,
     draft: &mut Draft,
-    source: &Arc<Source>,
+    source: &Arc<impl Supplier>,
     report: &watch::Sender<Progress>,
 ) -> Result<bool, FetchError> {
-    let size = source.file.size;
-    let etag = source.file.etag();
-    let mut hash = source.file.hash().kind.hash(size);
+    let (_, wanted) = source.wanted();
+    let size = wanted.size;
+    let etag = wanted.etag();
+    let mut hash = wanted.hash().kind.hash(size);
     if draft.len() > size {
         return Ok(false);
     }
     // First, so that the saved part is not hashed at each attempt during an outage.
-    let pieces = Pieces::start(Arc::clone(source), draft.len()..size).await?;
+    let pieces = Arc::clone(source).supply(draft.len()).await?;
     let content = draft.content();
     let mut hashed = 0;
     while hashed < draft.len() {
@@ -206,7 +202,7 @@ async fn download_and_check(
         progress.done = hashed;
         progress.content = Some(Arc::clone(&content));
     });
-    let clock = &source.upstream.clock;
+    let clock = store.files.clock();
     let hash = tokio::select! {
         hash = receive(clock, pieces, draft, hash, size, report, |len| source.count(store, len)) => hash?,
         Err(error) = save_behind(clock, &content, report.subscribe()) => return Err(error.into()),
@@ -217,7 +213,7 @@ async fn download_and_check(
 /// Hashes and writes the rest of the file.
 async fn receive(
     clock: &Arc<dyn Clock>,
-    mut pieces: Pieces,
+    mut pieces: Supply,
     draft: &mut Draft,
     mut hash: BlobHash,
     size: u64,
@@ -228,7 +224,7 @@ async fn receive(
     let resumed_at = draft.len();
     loop {
         let asked = clock.now();
-        let batch = pieces.next().await?;
+        let batch = pieces.try_next().await?.unwrap_or_default();
         let len = batch.len() as u64;
         if len == 0 {
             return Ok(hash);

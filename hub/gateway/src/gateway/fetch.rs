@@ -1,10 +1,12 @@
 //! A download that many clients share. However many ask for a file, it is downloaded once.
 
+pub(crate) mod supplier;
+
 use super::commits::while_listed;
 use super::download::{FetchError, Progress, download};
 use super::error::DownloadError;
 use super::interest::Interest;
-use super::message::{Reply, WantedFile};
+use super::message::{Reply, Running, WantedFile};
 use super::pieces::Source;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -19,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use supplier::Supplier;
 use tokio::sync::watch;
 
 /// How long a call waits for bytes. Shorter than the timeout of clients.
@@ -38,8 +41,8 @@ pub struct Download {
 }
 
 /// A download in progress. If it ends because nobody waits, the next one continues it.
-pub(crate) struct Fetch {
-    pub(super) source: Arc<Source>,
+pub(crate) struct Fetch<S = Source> {
+    pub(super) source: Arc<S>,
     /// Who has asked for it, in order. Empty while it is only read ahead.
     users: watch::Sender<Vec<Uid>>,
     progress: watch::Receiver<Progress>,
@@ -49,20 +52,20 @@ pub(crate) struct Fetch {
     marked: tokio::sync::Mutex<Vec<(Uid, InodeId)>>,
 }
 
-impl Fetch {
+impl<S: Supplier> Fetch<S> {
     /// Starts a download as soon as one of its users gets a slot, or at once with a slot for read-ahead.
     /// `over` is called at its end.
     pub(crate) fn start(
         store: Store,
         space: Arc<CacheSpace>,
         accounts: Arc<dyn AccountNames>,
-        source: Source,
+        source: S,
         slots: Slots,
         ahead: Option<Slot>,
         over: impl FnOnce(&Result<(), FetchError>) + Send + 'static,
     ) -> Self {
         let (report, progress) = watch::channel(Progress::default());
-        let interest = Interest::new(&source.upstream.clock);
+        let interest = Interest::new(store.files.clock());
         let (users, asking) = watch::channel(Vec::new());
         let source = Arc::new(source);
         let fetch = Self {
@@ -80,7 +83,7 @@ impl Fetch {
                 let store = store.for_one_task();
                 let mut work = pin!(while_listed(
                     &store,
-                    &source,
+                    source.wanted(),
                     download(&store, &space, &accounts, &source, &report)
                 ));
                 let _slot = tokio::select! {
@@ -91,13 +94,13 @@ impl Fetch {
                 work.await
             };
             let end = interest.run(in_turn).await;
-            let WantedFile { repo, path, size, .. } = &source.file;
+            let (id, WantedFile { repo, path, size, .. }) = source.wanted();
             match &end {
                 Ok(()) => tracing::info!(repo, path, bytes = size, "downloaded file"),
                 Err(FetchError::Damaged) => {
                     tracing::warn!(repo, path, "downloaded file has a wrong hash; it was removed")
                 }
-                Err(FetchError::Refused(error)) if !source.upstream.window.is_awaited() => {
+                Err(FetchError::Refused(error)) if !source.is_awaited() => {
                     tracing::info!(repo, path, reason = error.message, "stopped reading ahead")
                 }
                 Err(FetchError::Refused(error)) => {
@@ -105,7 +108,7 @@ impl Fetch {
                 }
             }
             if end.is_err() {
-                let _may_fail = store.absence().settle(&source.repo).await;
+                let _may_fail = store.absence().settle(id).await;
             }
             over(&end);
             report.send_modify(|progress| progress.end = Some(end));
@@ -116,7 +119,7 @@ impl Fetch {
     pub(super) fn add_user(&self, uid: Uid) {
         if !self.has_user(uid) {
             self.users.send_modify(|users| users.push(uid));
-            self.source.upstream.window.set_awaited();
+            self.source.set_awaited();
         }
     }
 
@@ -125,12 +128,19 @@ impl Fetch {
     }
 
     pub(crate) fn download(&self) -> Download {
+        let (repo, file) = self.source.wanted();
         Download {
-            repo: self.source.repo.clone(),
-            path: self.source.file.path.clone(),
+            repo: repo.clone(),
+            path: file.path.clone(),
             done: self.progress.borrow().done,
-            size: self.source.file.size,
+            size: file.size,
         }
+    }
+
+    /// For the list of a user's downloads.
+    pub(super) fn running(&self, uid: Uid) -> Running {
+        let (file, done) = (self.source.wanted().1.clone(), self.progress.borrow().done);
+        Running { file, done, is_own: uid == Some(0) || self.has_user(uid) }
     }
 
     /// Waits for bytes after `offset` and returns at most `max` of them.
@@ -158,7 +168,7 @@ impl Fetch {
         max: u32,
         damages: u32,
     ) -> Result<(Reply, Bytes), DownloadError> {
-        let size = self.source.file.size;
+        let size = self.source.wanted().1.size;
         // The last byte has to wait until the hash is checked, so that nobody takes a damaged file for
         // complete.
         let readable = |progress: &Progress| progress.done.min(size.saturating_sub(1));
@@ -171,7 +181,7 @@ impl Fetch {
                 .is_err();
         };
         // A timeout only means that there is nothing new.
-        self.source.upstream.clock.within(if max > 0 { WAIT_MAX } else { WAIT_MAX / 4 }, news).await;
+        self.store.files.clock().within(if max > 0 { WAIT_MAX } else { WAIT_MAX / 4 }, news).await;
         let now = self.progress.borrow().clone();
         Ok(match (now.end.clone(), &now.content) {
             (Some(Ok(())), _) => (Reply::Stored, Bytes::new()),
@@ -195,7 +205,7 @@ impl Fetch {
     async fn mark(&self, uid: Uid, download: InodeId) -> bool {
         let mut marked = self.marked.lock().await;
         if !marked.contains(&(uid, download)) {
-            let Source { repo, file, .. } = self.source.as_ref();
+            let (repo, file) = self.source.wanted();
             if let Err(error) = self.store.unchecked().mark_unchecked(repo, file.etag(), uid, download).await
             {
                 tracing::debug!(%repo, %error, "record who receives unchecked bytes");

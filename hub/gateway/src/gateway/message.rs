@@ -59,6 +59,21 @@ pub enum Request {
     /// Send a form to the Hub. The body of the reply has its status and answer, as a JSON array. The form is as secret as
     /// a token.
     LogIn { step: LoginStep, form: HubToken },
+    /// For any storage node, whether it is a gateway or not.
+    InPlace(InPlaceRequest),
+}
+
+/// About directories that were imported in place. A node that lacks what is asked for refuses with `NoFile`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum InPlaceRequest {
+    /// Does this node see the directory with this absolute path?
+    Tree(String),
+    /// Can it bring this file?
+    File(WantedFile),
+    /// Does the directory of a commit have all that the cache has stored of it?
+    Commit { repo: String, commit: String },
+    /// Like [`Request::Fetch`].
+    Fetch { file: WantedFile, damages: Option<u32>, offset: u64, max: u32 },
 }
 
 impl Request {
@@ -66,6 +81,7 @@ impl Request {
     pub(crate) const fn bytes_max(&self) -> u32 {
         match self {
             Self::Fetch { max, .. } | Self::FetchWith { max, .. } | Self::Range { max, .. } => *max,
+            Self::InPlace(InPlaceRequest::Fetch { max, .. }) => *max,
             _ => 0,
         }
     }
@@ -338,6 +354,10 @@ mod tests {
             pass_on(UpstreamQuery::OllamaSettings { repo: "a".into(), tag: "b".into() }),
             pass_on(UpstreamQuery::Verdict { repo: "a".into(), commit: "b".into() }),
             Request::LogIn { step: LoginStep::Token, form: HubToken::of_any_form("hf_a") },
+            Request::InPlace(InPlaceRequest::Tree("/a".into())),
+            Request::InPlace(InPlaceRequest::File(file())),
+            Request::InPlace(InPlaceRequest::Commit { repo: "a".into(), commit: "b".into() }),
+            Request::InPlace(InPlaceRequest::Fetch { file: file(), damages: None, offset: 5, max: 100 }),
         ];
         golden.writes("requester", &HubRequester { uid: Some(7), is_background: true });
         assert!(!format!("{requests:?}").contains("hf_a"), "tokens are never logged");

@@ -82,8 +82,13 @@ impl GatewayClient {
         }
         let gateway_list = self.router.gateway_list().await;
         let request = Request::Downloads;
-        let calls =
-            Vec::from_iter(gateway_list.up.iter().map(|node| self.router.call(*node, requester, &request)));
+        // Any storage node may be reading from a directory of the site.
+        let mut nodes = gateway_list.up.clone();
+        if self.has(Feature::InPlace) && self.router.store.sources().exist().await? {
+            nodes = self.router.storage_nodes("");
+        }
+        let calls: Vec<_> =
+            nodes.iter().map(|node| self.router.ask_node(*node, requester, &request)).collect();
         let mut lists: Vec<Vec<Running>> = Vec::new();
         for answer in join_all(calls).await {
             if let Ok((Reply::Answered, json)) = answer {

@@ -216,6 +216,32 @@ impl Router {
         }
     }
 
+    /// In the order in which all nodes ask them about `key`.
+    pub(super) fn storage_nodes(&self, key: &str) -> Vec<NodeId> {
+        let mut nodes: Vec<NodeId> = self.meta.map().nodes.keys().copied().collect();
+        nodes.sort_by_key(|node| rank(key, *node));
+        nodes
+    }
+
+    /// Asks one node, which need not be a gateway.
+    pub(super) async fn ask_node(
+        &self,
+        node: NodeId,
+        requester: HubRequester,
+        request: &Request,
+    ) -> Result<(Reply, Bytes), DownloadError> {
+        let silent =
+            || DownloadError::new(Cause::GatewayDown, format!("{} does not respond", self.name(node)));
+        if node != self.net.me() && self.net.health(node) == Health::Suspect {
+            return Err(silent());
+        }
+        match self.call(node, requester, request).await {
+            Ok((Reply::Refused(sent), body)) => Err(sent.into_error(&body)),
+            Ok(reply) => Ok(reply),
+            Err(_) => Err(silent()),
+        }
+    }
+
     fn substitute(&self, key: &str, node: NodeId) {
         let mut substitutes = self.substitutes.lock();
         if substitutes.len() >= SUBSTITUTES_MAX {

@@ -11,8 +11,9 @@ use super::behind;
 use super::commits::Commits;
 use super::error::{Cause, DownloadError};
 use super::fetch::{Download, Fetch};
+use super::in_place::service::InPlaceService;
 use super::interest::Interest;
-use super::message::{HubRequester, Reply, Request, Running, refusal};
+use super::message::{HubRequester, Reply, Request, refusal};
 use super::upstream::check::{Sample, UpstreamCheck};
 use super::upstream::faults::UpstreamFault;
 use super::upstream::repos::{Listing, too_many_files};
@@ -25,6 +26,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use hfcache_base::limits::CALL_BODY_MAX;
+use hfcache_base::seam::site_files::SiteFiles;
 use hfcache_base::seam::{Answer, Clock, MonotonicTime, Service};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result, wire};
 use hfcache_cache::accounts::AccountNames;
@@ -72,6 +74,7 @@ pub struct GatewayService {
     me: Weak<Self>,
     /// `None` if this node cannot download anything.
     upstream: Option<Upstream>,
+    in_place: InPlaceService,
     rules: Arc<Rules>,
     /// The cluster itself owns what it downloads.
     store: Store,
@@ -92,9 +95,10 @@ pub struct GatewayService {
 }
 
 impl GatewayService {
-    /// Without `upstream`, it only says that this node is no gateway.
+    /// Without `upstream`, it only brings files from the directories of the site.
     pub fn new(
         upstream: Option<UpstreamOptions>,
+        site_files: Arc<dyn SiteFiles>,
         cache: &ClusterCache,
         space: Arc<CacheSpace>,
         accounts: Arc<dyn AccountNames>,
@@ -109,6 +113,12 @@ impl GatewayService {
         Ok(Arc::new_cyclic(|me| Self {
             me: me.clone(),
             upstream,
+            in_place: InPlaceService::new(
+                site_files,
+                store.clone(),
+                Arc::clone(&space),
+                Arc::clone(&accounts),
+            ),
             commits: Commits::new(store.clone(), rules.clone(), access),
             rules,
             store,
@@ -162,13 +172,9 @@ impl GatewayService {
 
     /// Lists downloads for a user. Those of others count, too, because they may be shards of the same model.
     fn running(&self, uid: Uid) -> Answer {
-        let describe = |fetch: &Arc<Fetch>| Running {
-            file: fetch.source.file.clone(),
-            done: fetch.download().done,
-            is_own: uid == Some(0) || fetch.has_user(uid),
-        };
-        let is_listed = |one: &Running| one.is_own || one.done > 0;
-        let mut running = Vec::from_iter(self.fetches.lock().values().map(describe).filter(is_listed));
+        let mut running = self.in_place.running(uid);
+        running.extend(self.fetches.lock().values().map(|fetch| fetch.running(uid)));
+        running.retain(|one| one.is_own || one.done > 0);
         running.sort_by_key(|one| Reverse(one.done));
         running.truncate(LISTED_MAX);
         Answer { body: serde_json::json!(running).to_string().into(), ..answer(&Reply::Answered) }
@@ -261,8 +267,9 @@ impl GatewayService {
         let found = |commit| answer(&Reply::Commit(commit));
         let what = "its answer";
         match request {
-            Request::Hello => Ok(answer(&Reply::Hello { gateway: true })),
-            Request::Downloads => Ok(self.running(uid)),
+            Request::Hello | Request::Downloads | Request::InPlace(_) => {
+                Ok(answer(&Reply::Hello { gateway: true }))
+            }
             Request::Resolve { repo, revision } => {
                 self.resolve(&with(None), &repo_id(&repo)?, &revision, Listing::Complete).await.map(found)
             }
@@ -324,11 +331,22 @@ fn answer(reply: &Reply) -> Answer {
 impl Service for GatewayService {
     async fn serve(&self, _from: NodeId, head: Bytes, body: Bytes) -> Result<Answer> {
         let request = wire::decode(&head)?;
-        let Some(upstream) = &self.upstream else { return Ok(answer(&Reply::Hello { gateway: false })) };
         let requester: Option<HubRequester> = if body.is_empty() { None } else { Some(wire::decode(&body)?) };
-        let topic = Topic::of(&request);
-        let answered = self.answer(upstream, requester, request).await;
-        self.record_answer(topic, answered.as_ref().err()).await;
+        let uid = requester.unwrap_or_default().uid;
+        let answered = match (request, &self.upstream) {
+            (Request::Downloads, _) => Ok(self.running(uid)),
+            (Request::InPlace(request), _) => {
+                let answered = Box::pin(self.in_place.answer(uid, request)).await;
+                answered.map(|(reply, body)| Answer { body, ..answer(&reply) })
+            }
+            (_, None) => Ok(answer(&Reply::Hello { gateway: false })),
+            (request, Some(upstream)) => {
+                let topic = Topic::of(&request);
+                let answered = self.answer(upstream, requester, request).await;
+                self.record_answer(topic, answered.as_ref().err()).await;
+                answered
+            }
+        };
         Ok(answered.unwrap_or_else(|mut error| {
             if error.cause.needs_contact() {
                 add_contact(&mut error.message, self.rules.contact());

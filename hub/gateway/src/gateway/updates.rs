@@ -112,7 +112,7 @@ impl Update {
 
     async fn store(&self, file: WantedFile, report: &watch::Sender<Stage>) -> Result<(), DownloadError> {
         let token = self.gateways.token_for(&self.asker, self.is_private);
-        let wanted = FileRequest { requester: self.asker.requester, file, token };
+        let wanted = FileRequest { requester: self.asker.requester, file, token, holder: None };
         let mut retry = Retry::new(&self.gateways.clock, Retried::Job(self.timeout));
         while let Err(error) = self.gateways.store(&wanted, &mut retry).await {
             let WantedFile { commit, path, .. } = &wanted.file;

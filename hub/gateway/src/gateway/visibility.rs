@@ -9,7 +9,6 @@ use hfcache_layout::record::is_restricted;
 use hfcache_layout::repo_id::{RepoId, is_commit};
 use hfcache_layout::rules::imported::HubVisibility;
 use hfcache_layout::tree::PublishedFiles;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,18 +16,8 @@ use std::time::Duration;
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(30);
 const VERDICT_AGE_MAX: Duration = Duration::from_secs(600);
 const REFS_MAX: usize = 5_000;
-/// Each commit with which a folder is compared costs requests to the Hub.
 const CANDIDATES_MAX: usize = 12;
 const FILES_MAX: usize = 10_000;
-
-/// What the upstream Hub has of a repository.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct HubRevisions {
-    /// The commits of its branches and tags.
-    pub refs: BTreeMap<String, String>,
-    /// Those of which a folder may be a copy, the most likely first.
-    pub commits: Vec<String>,
-}
 
 impl GatewayClient {
     async fn describe_main(&self, asker: &Asker, repo: &RepoId) -> Result<Value, DownloadError> {
@@ -71,33 +60,33 @@ impl GatewayClient {
         }
     }
 
-    /// As far as the Hub tells the site.
-    pub async fn revisions(&self, repo: &RepoId, with_history: bool) -> HubRevisions {
+    /// Some commits of a repository, as far as the Hub tells the site.
+    pub(crate) async fn recent_commits(&self, repo: &RepoId) -> Vec<String> {
         let site = Asker { requester: HubRequester::default(), token: None };
         let ask = async |query| self.pass_on(&site, query, Duration::ZERO).await.unwrap_or_default();
         let commit = |value: &Value| value.as_str().filter(|commit| is_commit(commit)).map(str::to_owned);
-        let mut found = HubRevisions::default();
+        let (mut refs, mut commits) = (BTreeMap::new(), Vec::new());
         let lists = ask(UpstreamQuery::Refs { repo: repo.directory(), with_prs: false }).await;
         for entry in
             ["branches", "tags"].iter().filter_map(|list| lists[list].as_array()).flatten().take(REFS_MAX)
         {
-            found.refs.extend(entry["name"].as_str().map(str::to_owned).zip(commit(&entry["targetCommit"])));
+            refs.extend(entry["name"].as_str().map(str::to_owned).zip(commit(&entry["targetCommit"])));
         }
-        if !found.refs.contains_key(MAIN) {
+        if !refs.contains_key(MAIN) {
             let about = self.describe_main(&site, repo).await.unwrap_or_default();
-            found.refs.extend(commit(&about["sha"]).map(|commit| (MAIN.to_owned(), commit)));
+            refs.extend(commit(&about["sha"]).map(|commit| (MAIN.to_owned(), commit)));
         }
-        let Some(main) = found.refs.get(MAIN).filter(|_| with_history).cloned() else { return found };
+        let Some(main) = refs.get(MAIN).cloned() else { return commits };
         let list = RepoList::Commits(main.clone());
         let history = ask(UpstreamQuery::Page { repo: repo.directory(), list, query: String::new() }).await;
         let older = history["page"].as_array().into_iter().flatten().filter_map(|entry| commit(&entry["id"]));
-        let named = found.refs.values().take(CANDIDATES_MAX / 2).cloned();
+        let named = refs.values().take(CANDIDATES_MAX / 2).cloned();
         for commit in [main].into_iter().chain(named).chain(older) {
-            if found.commits.len() < CANDIDATES_MAX && !found.commits.contains(&commit) {
-                found.commits.push(commit);
+            if commits.len() < CANDIDATES_MAX && !commits.contains(&commit) {
+                commits.push(commit);
             }
         }
-        found
+        commits
     }
 
     /// Empty if the Hub does not show them to the site, or if there are very many.

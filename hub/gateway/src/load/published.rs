@@ -76,6 +76,12 @@ impl PublishedCache {
         };
         let commit = commit.or(repo.commits().await?.pop_first()).unwrap_or_default();
         let record = repo.records().of(&commit).await?;
+        if let Some(source) = record.in_place() {
+            let failure = self.loader.last_failure(&id, user.uid, FAILURE_SHOWN);
+            let failure = failure.map(|error| format!(". Your last attempt has failed: {}", error.message));
+            let (dir, failure) = (source.dir(), failure.unwrap_or_default());
+            return Ok(format!("is not stored. It is read from {dir} as soon as a program uses it{failure}"));
+        }
         let advice = match self.loader.last_failure(&id, user.uid, FAILURE_SHOWN) {
             _ if record.is_upload() => {
                 "No Hub has it, so it has to come from a backup or be uploaded again".into()
@@ -143,6 +149,7 @@ impl Published for PublishedCache {
             return Ok(false);
         }
         if self.loader.gateways().await.is_some()
+            || !self.store.sources().of_blob(&id, name).await?.is_empty()
             || self.store.blobs().find_duplicate(name, file.size, false).await?.is_some()
         {
             return Ok(true);

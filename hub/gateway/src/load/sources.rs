@@ -1,6 +1,9 @@
-//! Finds the bytes of an absent file without a gateway: in another repository, or in the local copy of this node.
+//! Finds the bytes of an absent file without a gateway: in another repository, in the local copy of this node, or in
+//! a directory of the site.
 
-use super::FileLoader;
+use super::{FileLoader, LoadError};
+use crate::gateway::Asker;
+use crate::gateway::relay::Relay;
 use hfcache_base::meta::{Attr, Presence};
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::access::door::Door;
@@ -56,6 +59,38 @@ impl FileLoader {
             None => None,
         };
         store.blobs().copy_duplicate(&repo.store, &permit, blob.size).await
+    }
+
+    /// `None` unless a node can bring the file from a directory that was imported in place.
+    pub(super) async fn in_place(
+        &self,
+        door: &Door,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+        asker: &Asker,
+    ) -> Result<Option<Relay>, LoadError> {
+        let Some(gateways) = &self.client else { return Ok(None) };
+        let listed = repo.tree(commit).await?.and_then(|tree| tree.file(path).cloned());
+        let etag = match &listed {
+            Some(file) => Some(file.etag().to_owned()),
+            None => repo.entry(commit, path.to_owned()).await?.etag,
+        };
+        let Some(etag) = etag else { return Ok(None) };
+        let Some(blob) = self.store.find(&repo.id.blob_path(&etag)).await?.filter(Attr::is_absent) else {
+            return Ok(None);
+        };
+        let file = listed.unwrap_or_else(|| RepoFile::of_blob(path.to_owned(), etag, blob.size));
+        let mut relay =
+            self.relay(gateways, repo, commit, &file, asker, door.let_out(&repo.id, path, file.etag())?);
+        let holder = gateways.holder(&repo.id, &relay.wanted.file).await;
+        relay.wanted.holder =
+            holder.map_err(|error| LoadError::NotStored { is_large: file.is_large(), error })?;
+        Ok(relay.wanted.holder.map(|_| relay))
+    }
+
+    pub(super) async fn may_be_on_hub(&self, repo: &ExistingRepo, commit: &str) -> Result<bool> {
+        Ok(self.gateways().await.is_some() && !repo.records().of(commit).await?.is_upload())
     }
 }
 

@@ -3,24 +3,25 @@
 
 use super::guests::Importer;
 use super::{ManagedWriter, rights};
-use crate::gateway::message::HubRequester;
-use crate::gateway::{Asker, GatewayClient};
+use crate::gateway::message::{HubRequester, WantedFile};
+use crate::gateway::{Asker, FileRequest, GatewayClient};
 use futures::{StreamExt, stream};
 use hfcache_base::access::User;
 use hfcache_base::meta::{FileKind, NewNode, SetAttr, SetTime, Timestamp, Usage};
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::access::door::Door;
 use hfcache_cache::access::{OWN_WORK, for_restore};
-use hfcache_cache::cache::add::{Addition, ImportOutcome, NotMoved, Unpublished};
+use hfcache_cache::cache::add::{Addition, ImportOutcome, NewCommit, NotMoved, Unpublished};
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::io::CacheIo;
 use hfcache_cache::cache::repo::Repo;
 use hfcache_cache::threads::compute;
+use hfcache_layout::in_place::InPlace;
 use hfcache_layout::origin::{CommitSource, Origin};
 use hfcache_layout::paths::{ADDITION, INBOXES, RepoLock, TREE_MAX};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::imported::Author;
-use hfcache_layout::tree::folder_commit;
+use hfcache_layout::tree::{RepoFile, folder_commit};
 use std::time::Duration;
 
 /// Largest description of an import. It has each file twice.
@@ -65,6 +66,40 @@ async fn conform(
         }
     }
     Ok(unpublished)
+}
+
+/// Loaders ask for the card and the licence, also during an outage. A gateway gets those in the background as soon as
+/// somebody has asked it for any file of their commit.
+async fn ask_for_cards(gateways: &GatewayClient, user: &User, id: &RepoId, addition: &Addition) {
+    for new in addition.commits.iter().filter(|new| new.is_from_hub) {
+        let Some(list) = new.tree.as_ref().filter(|list| list.files.len() > new.files.len()) else {
+            continue;
+        };
+        let Some(here) = new.files.first().and_then(|(path, _)| list.file(path)) else { continue };
+        let file = WantedFile::new(id, &new.commit, here);
+        let wanted = FileRequest { requester: HubRequester::of(Some(user)), file, token: None, holder: None };
+        let _may_fail = gateways.clock.within(LIST_TIMEOUT, gateways.announce(&wanted)).await;
+    }
+}
+
+/// The nodes read the directory with their own rights.
+pub fn require_root_in_place(user: &User) -> Result<()> {
+    if user.uid == 0 { Ok(()) } else { Err(Error::new(Kind::NotPermitted, "only root may import in place")) }
+}
+
+/// Takes the files out of an import in place, once they have passed all rules. It has their sizes in `left_out`.
+fn leave_in_place(addition: &mut Addition) -> Vec<(String, Vec<RepoFile>)> {
+    if addition.origin.in_place.is_none() {
+        return Vec::new();
+    }
+    let take = |new: &mut NewCommit| {
+        let sizes = std::mem::take(&mut new.left_out);
+        let file = |(path, etag): (String, String)| {
+            sizes.get(&path).map(|size| RepoFile::of_blob(path, etag, *size))
+        };
+        (new.commit.clone(), std::mem::take(&mut new.files).into_iter().filter_map(file).collect())
+    };
+    addition.commits.iter_mut().map(take).collect()
 }
 
 impl ManagedWriter {
@@ -152,11 +187,15 @@ impl ManagedWriter {
         let mut addition =
             addition.map_err(|e| Error::new(Kind::Invalid, "parse the import").with_source(e))?;
         addition.check()?;
+        let in_place = addition.origin.in_place.take();
+        if in_place.is_some() {
+            require_root_in_place(user)?;
+        }
         let source = match addition.origin.source {
             source @ (CommitSource::Import { .. } | CommitSource::Bundle { .. }) => source,
             _ => return Err(Error::new(Kind::Invalid, "an import must come from a cache or a bundle")),
         };
-        addition.origin = Origin::new(source, Some(user.uid), now);
+        addition.origin = Origin { in_place, ..Origin::new(source, Some(user.uid), now) };
         if user.uid != 0 {
             addition.claims.records.limit_to(Author::Anybody);
             addition.commits.iter_mut().for_each(|new| new.left_out.clear());
@@ -217,6 +256,7 @@ impl ManagedWriter {
             // From here on, this task only writes to that very directory.
             self.require_within(user, id, &dir, restriction).await?;
         }
+        let absent = leave_in_place(&mut addition);
         let owner = self.store.dir(&inbox(user)).await?.uid;
         let staged_inodes = theirs.trash().inodes_below(&staged(sent.directory())).await?;
         let blobs: Vec<String> = addition.blobs().into_iter().map(str::to_owned).collect();
@@ -232,7 +272,23 @@ impl ManagedWriter {
         for new in &addition.commits {
             known.extend(repo.commit(&new.commit).await?);
         }
-        let mut stayed = repo.writer().add(&repo.lock(RepoLock::Commit).await?, &addition).await?;
+        let lock = repo.lock(RepoLock::Commit).await?;
+        // First, so that no branch leads to a commit without its files.
+        for (commit, files) in &absent {
+            self.store.absence().add(id, commit, &files.iter().collect::<Vec<_>>()).await?;
+        }
+        let mut stayed = repo.writer().add(&lock, &addition).await?;
+        for (commit, _) in &absent {
+            self.store.absence().settle_commit(id, commit).await?;
+        }
+        drop(lock);
+        if let CommitSource::Import { path } = &addition.origin.source
+            && user.uid == 0
+            && !addition.stamps.is_empty()
+        {
+            let dir = addition.origin.in_place.as_ref().map_or_else(|| path.clone(), InPlace::dir);
+            self.store.sources().put_stamps(&dir, &addition.stamps).await?;
+        }
         stayed.extend(unconfirmed);
         if addition.claims.records.payers.is_some() {
             Box::pin(self.finish_restore(id, &addition)).await?;
@@ -244,6 +300,9 @@ impl ManagedWriter {
             if matches!(addition.origin.source, CommitSource::Import { .. }) && !known.contains(&new.commit) {
                 self.store.forget_use(id, &new.commit).await?;
             }
+        }
+        if let Some(gateways) = gateways {
+            Box::pin(ask_for_cards(gateways, user, id, &addition)).await;
         }
         if addition.continues {
             theirs.remove(&staged(sent.path(ADDITION))).await?;

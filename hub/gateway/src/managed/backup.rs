@@ -131,21 +131,36 @@ impl ManagedWriter {
         Ok(later.into_iter().take(NAMES_MAX / 2).collect())
     }
 
-    /// Without a gateway, nothing can be left out.
-    pub fn names<'a>(&'a self, id: &'a RepoId, has_gateway: bool) -> BoxFuture<'a, Result<RepoNames>> {
+    /// It leaves out what the Hub has offered, and what a directory of the site has now.
+    pub fn names<'a>(
+        &'a self,
+        id: &'a RepoId,
+        gateways: Option<&'a GatewayClient>,
+    ) -> BoxFuture<'a, Result<RepoNames>> {
         Box::pin(async move {
             let repo = self.store.repo(id);
             // First, so that their commits are complete.
             let refs = repo.refs().await?.into_iter().take(NAMES_MAX).collect();
             let candidates = self.candidates(id).await?;
+            // A gateway that is only away changes nothing.
+            let has_gateway = match gateways {
+                Some(gateways) => gateways.exist().await,
+                None => false,
+            };
             let is_offered = |record: &CommitRecord| {
                 has_gateway && record.last_answer().is_some_and(|answer| answer.offer == Offer::Site)
             };
-            let judge = |commit: String| {
-                let is_left_out = candidates.get(&commit).is_some_and(is_offered);
-                (commit, is_left_out)
-            };
-            let commits = repo.commits().await?.into_iter().take(NAMES_MAX).map(judge).collect();
+            let (records, pins) = (repo.records().all().await?, repo.pins().await?);
+            let mut commits = BTreeMap::new();
+            for commit in repo.commits().await?.into_iter().take(NAMES_MAX) {
+                let mut is_left_out = candidates.get(&commit).is_some_and(is_offered);
+                if let Some(gateways) = gateways.filter(|_| !is_left_out && !pins.keep(&commit))
+                    && records.get(&commit).is_some_and(|record| record.in_place().is_some())
+                {
+                    is_left_out = gateways.is_in_place(id, &commit).await.unwrap_or(false);
+                }
+                commits.insert(commit, is_left_out);
+            }
             Ok(RepoNames { commits, refs, folders: folders(&repo).await? })
         })
     }

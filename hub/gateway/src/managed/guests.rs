@@ -91,7 +91,7 @@ impl ManagedWriter {
             unpublished.extend(new.conform(list.as_ref().clone()));
             for file in new.files.iter().filter_map(|(path, _)| list.file(path)) {
                 let file = WantedFile::new(id, &new.commit, file);
-                let wanted = FileRequest { requester: asker.requester, file, token: None };
+                let wanted = FileRequest { requester: asker.requester, file, token: None, holder: None };
                 gateways.range(&wanted, 0, 0).await.map_err(refused)?;
             }
             // The list tells which files do not exist.

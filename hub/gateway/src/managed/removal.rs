@@ -273,10 +273,11 @@ impl ManagedWriter {
         for commit in request.commits.iter().filter(|commit| is_commit(commit)) {
             let record = repo.records().of(commit).await?;
             let may_be_upstream = record.is_download() || is_eviction && !record.is_upload();
+            let is_in_place = is_eviction && record.in_place().is_some();
             let replacement = match gateways {
                 // It has no bytes that could be lost.
                 _ if absent.contains(commit) && record.is_download() => Replacement::Downloadable,
-                Some(gateways) if may_be_upstream && gateways.exist().await => {
+                Some(gateways) if is_in_place || may_be_upstream && gateways.exist().await => {
                     if has_failed || kept.contains_key(commit) {
                         Replacement::Unanswered
                     } else {

@@ -180,8 +180,7 @@ impl ManagedWriter {
             && self.may_be_of_hub(id).await?
             && let Ok(Some(present)) = gateways.present_name(id).await.inspect_err(|_| is_partial = true)
         {
-            let mut candidates =
-                self.with_commits(id, &gateways.revisions(&present, true).await.commits).await?;
+            let mut candidates = self.with_commits(id, &gateways.recent_commits(&present).await).await?;
             candidates.extend(with_weights.values().cloned());
             candidates.retain(|other| other != id && other.kind == id.kind);
             candidates.truncate(CANDIDATES_MAX);

@@ -25,7 +25,9 @@ impl Author {
     pub fn may_state(self, origin: &Origin) -> bool {
         match self {
             Self::Root => true,
-            Self::User(uid) => origin.uid == Some(uid) && origin.source == CommitSource::Upload,
+            Self::User(uid) => {
+                origin.uid == Some(uid) && origin.source == CommitSource::Upload && origin.in_place.is_none()
+            }
             Self::Anybody => false,
         }
     }

@@ -157,11 +157,6 @@ impl BackupQuestion {
     }
 }
 
-/// A gateway that is only away changes nothing.
 async fn names(node: &RunningNode, repo: &RepoId) -> Result<RepoNames> {
-    let has_gateway = match node.gateway_client().await {
-        Some(gateways) => gateways.exist().await,
-        None => false,
-    };
-    node.managed_writer()?.names(repo, has_gateway).await
+    node.managed_writer()?.names(repo, node.gateway_client().await.map(Arc::as_ref)).await
 }

@@ -4,10 +4,13 @@ use crate::handlers::prelude::*;
 use crate::hub::in_cluster;
 use hfcache_base::Feature;
 use hfcache_cache::ImportOutcome;
-use hfcache_gateway::{HubRevisions, RemovalPreview, Removed, Remover, Sharing};
-use hfcache_layout::{HubVisibility, KeepReason, Pinned, PublishedFiles, ReaderList, RepoId, Restriction};
+use hfcache_gateway::{RemovalPreview, Removed, Remover, Sharing, require_root_in_place};
+use hfcache_layout::{HubVisibility, KeepReason, Pinned, ReaderList, RepoId, Restriction, Stamps};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+
+/// So many fit into a reply.
+const STAMPS_MAX: usize = 5_000;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -22,12 +25,13 @@ pub enum Action {
     Restrict(Restriction),
     /// Only ask what the upstream Hub has under its name. This also works in a shared directory.
     AskHub,
-    /// Only ask which revisions it has there. This also works in a shared directory.
-    AskRevisions {
-        with_history: bool,
+    /// Only ask whether the user may import the tree with this absolute path in place.
+    CheckInPlace(String),
+    /// Only ask what the last import has seen in a directory, after so many of its files.
+    AskStamps {
+        dir: String,
+        skip: usize,
     },
-    /// Only ask which files one of these commits has.
-    AskFiles(String),
     /// Change its readers. This also works in a shared directory.
     Share {
         change: Sharing,
@@ -79,8 +83,8 @@ pub struct CacheChanged {
     pub reader_list: Option<ReaderList>,
     /// `None` without a gateway.
     pub on_hub: Option<HubVisibility>,
-    pub revisions: HubRevisions,
-    pub files: PublishedFiles,
+    /// Empty after the last ones.
+    pub stamps: Stamps,
     #[serde(flatten)]
     pub delivered: ImportOutcome,
     pub kept: BTreeMap<String, KeepReason>,
@@ -127,16 +131,15 @@ impl ChangeRepo {
                 let _role =
                     managed_writer.importer(user, repo, node.gateways().await.map(Arc::as_ref)).await?;
             }
-            Action::AskRevisions { with_history } => {
-                if let Some(gateways) = gateways {
-                    outcome.revisions = Box::pin(gateways.revisions(repo, with_history)).await;
-                }
+            Action::CheckInPlace(tree) => {
+                require_root_in_place(user)?;
+                gateways.ok_or(Kind::Unavailable)?.require_visible(&tree).await?;
             }
-            Action::AskFiles(commit) => {
-                if let Some(gateways) = gateways {
-                    outcome.files = Box::pin(gateways.files(repo, &commit)).await;
-                }
+            Action::AskStamps { dir, skip } if user.uid == 0 => {
+                let all = node.cache()?.requests.sources().stamps(&dir).await?;
+                outcome.stamps = all.into_iter().skip(skip).take(STAMPS_MAX).collect();
             }
+            Action::AskStamps { .. } => {}
             Action::Restrict(restriction) => {
                 outcome.readers = managed_writer.restrict_import(user, repo, &restriction).await?;
             }

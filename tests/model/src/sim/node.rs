@@ -197,6 +197,7 @@ impl Parts {
         machine: &Machine,
         running: Running,
         upstream: Option<&Arc<MockHub>>,
+        trees: Arc<super::tree::SimTrees>,
         accounts: &Arc<Accounts>,
     ) -> Result<Arc<Self>> {
         let Running { power, meta, net, files, store, .. } = running.clone();
@@ -237,7 +238,10 @@ impl Parts {
             transport: Some(upstream.clone()),
             ..UpstreamOptions::default()
         });
-        net.serve(ServiceId::Hub, GatewayService::new(upstream, &cache, space.clone(), accounts.clone())?);
+        net.serve(
+            ServiceId::Hub,
+            GatewayService::new(upstream, trees, &cache, space.clone(), accounts.clone())?,
+        );
         let options = HubOptions {
             accounts: accounts.clone(),
             gateways: Some(gateways.clone()),

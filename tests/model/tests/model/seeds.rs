@@ -18,6 +18,14 @@ fn fixed_seeds_show_no_violation() {
 }
 
 #[test]
+fn trees_in_place_change_vanish_and_hang() {
+    for seed in ["1", "2", "3"] {
+        let (text, is_good) = search(&["--trees", "--seed", seed]);
+        assert!(is_good, "seed {seed}: {text}");
+    }
+}
+
+#[test]
 fn a_search_that_checks_too_little_fails() {
     let (text, is_good) = search(&["--seed", "1", "--length", "2", "--at-least", "1000"]);
     assert!(!is_good && text.contains("fewer than 1000 steps"), "{text}");

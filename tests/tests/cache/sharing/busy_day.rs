@@ -20,10 +20,17 @@ enum Limit {
     Disks,
 }
 
-/// Three storage nodes, of which the first is the gateway, and two light members.
-fn start_cluster(lab: &Arc<Lab>, upstream: &str, limit: Limit) -> Cluster {
+/// Where the models come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Hub,
+    Tree,
+}
+
+/// Three storage nodes, of which the first is the gateway if there is one, and two light members.
+fn start_cluster(lab: &Arc<Lab>, upstream: Option<&str>, limit: Limit) -> Cluster {
     let mut cluster = Cluster::empty(lab, "", None);
-    let gateway = ["--managed", "--upstream", upstream];
+    let gateway = upstream.map_or_else(|| vec!["--managed"], |url| vec!["--managed", "--upstream", url]);
     for index in 0..3 {
         let data = (limit == Limit::Disks).then(|| {
             let disk = lab.dir(&format!("disk{index}"));
@@ -66,7 +73,7 @@ fn serve(cluster: &mut Cluster, mut workload: Command) {
     assert!(child.wait().expect("wait for the workload").success(), "the workload has failed; see above");
 }
 
-fn run(name: &str, seconds: u64, limit: Limit, seed: u64) {
+fn run(name: &str, seconds: u64, limit: Limit, source: Source, seed: u64) {
     require!(Root);
     println!("  {name}: seed {seed}");
     let python = Pins::Hub2.program("python");
@@ -80,7 +87,7 @@ fn run(name: &str, seconds: u64, limit: Limit, seed: u64) {
     let planned = script("busy_day/plan.py").arg(seed.to_string()).arg(seconds.to_string()).output();
     hf::successful_output(&planned.expect("plan the day"));
     let hub = Hub::start(&dir.join("repos"));
-    let mut cluster = start_cluster(&lab, &hub.endpoint(), limit);
+    let mut cluster = start_cluster(&lab, (source == Source::Hub).then_some(&hub.endpoint()), limit);
     let nodes = (0..cluster.len()).map(|index| cluster.node(index));
     let nodes = Vec::from_iter(
         nodes.map(|node| json!({"mount": node.mount(), "data": node.data(), "log": node.log()})),
@@ -91,6 +98,7 @@ fn run(name: &str, seconds: u64, limit: Limit, seed: u64) {
         "upstream": hub.endpoint(),
         "nodes": nodes,
         "has_small_disks": limit == Limit::Disks,
+        "is_in_place": source == Source::Tree,
     });
     let mut workload = script("busy_day/run.py");
     workload.arg(site.to_string());
@@ -99,17 +107,29 @@ fn run(name: &str, seconds: u64, limit: Limit, seed: u64) {
 
 #[test]
 fn a_busy_minute() {
-    run("busy-minute", 60, Limit::Quota, 1);
+    run("busy-minute", 60, Limit::Quota, Source::Hub, 1);
 }
 
 #[test]
 #[ignore = "release cluster: takes 15 minutes"]
 fn a_busy_day_within_a_quota() {
-    run("busy-day", 900, Limit::Quota, conformance::seed());
+    run("busy-day", 900, Limit::Quota, Source::Hub, conformance::seed());
 }
 
 #[test]
 #[ignore = "release cluster: takes 15 minutes"]
 fn a_busy_day_on_full_disks() {
-    run("busy-disks", 900, Limit::Disks, conformance::seed());
+    run("busy-disks", 900, Limit::Disks, Source::Hub, conformance::seed());
+}
+
+#[test]
+#[ignore = "daily cluster: takes as long as the busy minute"]
+fn a_busy_minute_on_a_tree_in_place() {
+    run("busy-minute-tree", 60, Limit::Quota, Source::Tree, 1);
+}
+
+#[test]
+#[ignore = "release cluster: takes 15 minutes"]
+fn a_busy_day_on_a_tree_in_place() {
+    run("busy-tree", 900, Limit::Quota, Source::Tree, conformance::seed());
 }

@@ -98,11 +98,10 @@ fn one_command_and_one_link_move_a_site(site: &Site) {
     root.ok("mkdir -p old/lab/first old/lab/second/sub old/datasets/lab/texts old/lab/scripts
              echo 1 >old/lab/first/config.json; echo 2 >old/lab/second/model.gguf; echo 3 >old/lab/second/sub/x
              echo 4 >old/datasets/lab/texts/train.csv; echo 5 >old/lab/scripts/run.sh; echo 6 >old/README");
-    let said = root.ok("hfcache import old --quiet 2>&1 | sort");
-    assert!(said.contains("skipped lab/scripts") && said.contains("skipped README"), "{said}");
+    root.ok("hfcache import old; diff -r old /hf/imported/run/old");
     root.ok(&format!("ln -s {TOP} models; for repo in lab/first lab/second datasets/lab/texts; do diff -r old/$repo models/$repo/; done"));
     assert_eq!(root.ok("hfcache import old lab/second --quiet"), "lab/second");
-    root.refused("hfcache import old lab/first lab/third", "it has no folder lab/third");
+    root.refused("hfcache import old lab/first lab/third", "has no folder lab/third");
     // A single model with subdirectories is no tree.
     root.ok("echo {} >old/config.json");
     root.refused("hfcache import old", "--as ORG/NAME");

@@ -97,7 +97,7 @@ fn a_source_is_read_with_the_rights_of_its_owner(site: &Site) {
               git init -qb main clone; cd clone; echo cloned >a; git add a; git -c user.name=a -c user.email=a@example.org commit -qm Add");
     root.ok("hfcache import $A; hfcache import /var/home/alice/clone --as alice/clone");
     assert_eq!(
-        root.ok("cat $H/*--ours/snapshots/*/* $H/*--mine/snapshots/*/* $H/*--clone/snapshots/*/*"),
+        root.ok("cat $H/*--ours/snapshots/*/* $H/*--mine/snapshots/*/* $H/.by-name/alice/clone/*"),
         "ours\nmine\ncloned"
     );
 }
@@ -115,7 +115,7 @@ fn a_bundle_gets_no_restricted_content_by_its_hash(site: &Site) {
 fn an_import_adds_nothing_to_a_published_commit(site: &Site) {
     let plant = "echo planted >$R/snapshots/$C/generation_config.json; echo planted | add $R model.py";
     let root = root_with(site, "first");
-    root.sees(&format!("hfcache pull acme/first; download first; {plant}; hfcache import $R"), "model.py");
+    root.refused(&format!("hfcache pull acme/first; download first; {plant}; hfcache import $R"), "model.py");
     root.refused(
         "hfcache bundle create --folder $R -o first; hfcache bundle import first --unsigned",
         "would gain",

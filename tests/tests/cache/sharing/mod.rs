@@ -13,4 +13,6 @@ mod readers;
 mod records;
 mod space;
 mod tools;
+mod trees;
+mod trial;
 mod views;

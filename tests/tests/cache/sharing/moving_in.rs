@@ -45,9 +45,6 @@ fn the_page_moves_a_site_in(site: &Site) {
 fn folders_neither_hide_nor_move_the_hub(site: &Site) {
     let bob = site.login("bob", 0).job(Pins::Hub2);
     for name in ["model", "copied"] {
-        let old = bob.ok(&format!("basename $(realpath /srv/models/org/{name})"));
-        let known = site.hub.get(&format!("/api/models/org/{name}/revision/{old}"));
-        assert!(known.contains(&old), "the folder has become a commit of the Hub: {known}");
         bob.fetches(&format!("org/{name}"), &files(name, 2));
         has_weights(site, &format!("/srv/models/org/{name}"), files(name, 1)[1].1);
     }
@@ -57,10 +54,9 @@ fn folders_neither_hide_nor_move_the_hub(site: &Site) {
 
 fn an_imported_path_keeps_its_content_through_an_eviction(site: &Site) {
     let root = site.login("root", 0);
-    eventually("it is evicted", || {
-        !root
-            .ok("hfcache evict --unused-for 1s --yes >/dev/null 2>&1 || true; hfcache ls --quiet")
-            .contains("org/model")
+    eventually("the Hub's commit is evicted", || {
+        root.ok("hfcache evict --unused-for 1s --yes >/dev/null 2>&1 || true");
+        !root.run("hfcache ls org/model@main").status.success()
     });
     site.login("bob", 0).job(Pins::Hub2).fetches("org/model", &files("model", 2));
     has_weights(site, "/srv/models/org/model", files("model", 1)[1].1);
@@ -71,7 +67,7 @@ fn an_imported_path_keeps_its_content_through_an_eviction(site: &Site) {
     });
 }
 
-fn a_backup_keeps_the_path_of_an_evicted_folder(site: &Site) {
+fn a_backup_keeps_the_path_of_a_folder(site: &Site) {
     let root = site.login("root", 0);
     root.ok("hfcache bundle create --backup -o backup; hfcache rm org/copied --yes --force");
     eventually("the path is gone", || root.run("test ! -e /srv/models/org/copied").status.success());
@@ -90,22 +86,57 @@ fn a_folder_loads_by_name_until_the_hub_has_answered(site: &Site) {
     root.ok("hfcache pull org/late org/ours");
     assert!(main("late") != folder && main("ours") == folder);
     assert_eq!(
-        root.ok("cat /srv/models/org/late/config.json; ls /hf/hub/models--org--ours/refs"),
+        root.ok("cat /hf/hub/.by-name/org/late/config.json; ls /hf/hub/models--org--ours/refs"),
         "{}\nmain"
     );
 }
 
-fn a_user_only_imports_what_the_hub_has_published(site: &Site) {
+fn a_user_gets_a_name_of_their_own_for_a_folder(site: &Site) {
     let bob = site.login("bob", 0);
     bob.outside(Pins::Hub2).ok("hf download org/guest --local-dir guest");
-    bob.refused(
+    bob.sees(
         "mkdir mine; echo 1 >mine/config.json; hfcache import mine --as org/guest",
-        "has not published",
+        ".by-name/bob/mine_",
     );
     bob.refused("hfcache import mine --as org/absent", "only root and curators");
-    bob.ok("rm -r guest/.cache; hfcache import guest --as org/guest");
+    let imported = bob.json("rm -r guest/.cache; hfcache import guest --as org/guest --json");
+    bob.ok(&format!("diff -r guest {}/", imported[0]["path"].as_str().expect("a path")));
     site.login("carol", 0).job(Pins::Hub2).fetches("org/guest", &files("guest", 1));
     assert_eq!(site.hub.count("START org/guest/model.safetensors"), 1);
+}
+
+fn a_copy_keeps_nobody_from_the_hub(site: &Site) {
+    let root = site.login("root", 0).outside(Pins::Hub2);
+    root.ok(
+        "hf download org/gated --local-dir /srv/more/org/gated; hf download org/public --cache-dir carols",
+    );
+    site.hub.get("/_gate?repo=org/gated&tokens=hf_bob");
+    for name in ["gated", "public"] {
+        site.hub.commit(&format!("org/{name}"), &files(name, 2));
+    }
+    root.ok("hfcache import /srv/more; hfcache import carols --user carol");
+    let bob = site.login("bob", 0).job(Pins::Hub2).after("export HF_TOKEN=hf_bob");
+    bob.fetches("org/gated", &files("gated", 2));
+    bob.ok("hfcache pull org/public");
+    bob.fetches("org/public", &files("public", 2));
+    has_weights(site, "/hf/imported/srv/more/org/gated", files("gated", 1)[1].1);
+}
+
+fn a_folder_loads_by_name_during_an_outage(site: &Site) {
+    let root = site.login("root", 0);
+    root.ok("mkdir spare; echo {} >spare/config.json; hfcache import spare --as org/spare");
+    site.hub.get("/_down?kind=drop");
+    let fetched = site.login("bob", 0).job(Pins::Hub2).json("python $TESTS/fetch.py org/spare");
+    site.hub.get("/_down");
+    assert_eq!(fetched["files"].as_object().map(serde_json::Map::len), Some(1));
+    eventually("the Hub answers again", || {
+        root.run("hfcache pull org/spare; hfcache ls org/spare@main | grep safetensors").status.success()
+    });
+    // A nightly import leaves the Hub's `main` alone, also if it cannot ask the Hub.
+    site.hub.get("/_down?kind=drop");
+    root.ok("hfcache import spare --as org/spare");
+    site.login("bob", 0).job(Pins::Hub2).fetches("org/spare", &files("spare", 1));
+    site.hub.get("/_down");
 }
 
 fn a_stream_passes_a_full_cache_without_flushing_it(site: &Site) {
@@ -135,16 +166,18 @@ const CHECKS: &[Check<Site>] = &[
         "an_imported_path_keeps_its_content_through_an_eviction",
         an_imported_path_keeps_its_content_through_an_eviction,
     ),
-    ("a_backup_keeps_the_path_of_an_evicted_folder", a_backup_keeps_the_path_of_an_evicted_folder),
+    ("a_backup_keeps_the_path_of_a_folder", a_backup_keeps_the_path_of_a_folder),
     ("a_folder_loads_by_name_until_the_hub_has_answered", a_folder_loads_by_name_until_the_hub_has_answered),
-    ("a_user_only_imports_what_the_hub_has_published", a_user_only_imports_what_the_hub_has_published),
+    ("a_user_gets_a_name_of_their_own_for_a_folder", a_user_gets_a_name_of_their_own_for_a_folder),
+    ("a_copy_keeps_nobody_from_the_hub", a_copy_keeps_nobody_from_the_hub),
+    ("a_folder_loads_by_name_during_an_outage", a_folder_loads_by_name_during_an_outage),
     ("a_stream_passes_a_full_cache_without_flushing_it", a_stream_passes_a_full_cache_without_flushing_it),
 ];
 
 #[test]
 fn a_site_moves_in() {
     let publish = |repos: &Path| {
-        for name in ["model", "copied", "changed", "own", "guest", "late"] {
+        for name in ["model", "copied", "changed", "own", "guest", "late", "gated", "public", "spare"] {
             Hub::put(repos, &format!("org/{name}"), &files(name, 1));
         }
         for (path, content) in (0..SHARDS).map(shard) {

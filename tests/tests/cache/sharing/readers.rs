@@ -128,7 +128,7 @@ fn an_import_keeps_closed_what_the_hub_does(site: &Site) {
         "mkdir own; echo {} >own/config.json; hfcache import own --as alice/other --dry-run",
         "`main` is left to the Hub",
     );
-    root.sees("hfcache import own --as alice/other --user alice --dry-run", "this hides the Hub");
+    root.sees("hfcache import own --as alice/other --user alice --dry-run", "it is not alice/other");
 }
 
 fn an_import_keeps_the_readers_of_closed_folders(site: &Site) {
@@ -142,12 +142,12 @@ fn an_import_keeps_the_readers_of_closed_folders(site: &Site) {
         printf -- '---\nextra_gated_prompt: Agree\n---\n' >tree/org/llama/README.md");
     root.sees(
         "hfcache import tree --dry-run",
-        "would be able to read 1 repository. Nothing shows whether one is private",
+        "would be able to read 2 repositories. Nothing shows whether one is private",
     );
-    root.sees("hfcache import tree", "org/llama: it stays closed, because its card shows that it is gated");
+    root.ok("hfcache import tree");
     let found = ["org/open", "org/licensed", "org/weights", "org/llama", "closed/all"];
     let found = found.map(|repo| readers(site, repo, "model.bin"));
-    assert_eq!(found, ["alice bob carol", "alice carol", "bob", "", "carol"]);
+    assert_eq!(found, ["alice bob carol", "alice carol", "bob", "alice bob carol", "carol"]);
     root.sees("hfcache import tree --dry-run", "not everybody can read /var/home/tree/org/weights/model.bin");
     root.sees("hfcache share repo closed/all --user bob; hfcache import tree", "Imported 5 repositories");
 
@@ -160,6 +160,10 @@ fn an_import_keeps_the_readers_of_closed_folders(site: &Site) {
         root.ok(&format!("hfcache import tree/org/{name} --as copy/{name} {options}"));
         assert_eq!(readers(site, &format!("copy/{name}"), "model.bin"), wanted, "{name}");
     }
+    root.ok(
+        "cp -a tree/org/llama bob/llama; chown -R bob bob/llama; hfcache import bob/llama --as copy/gated",
+    );
+    assert_eq!(readers(site, "copy/gated", "model.bin"), "bob");
     root.refused(
         "hfcache import tree/org/open --as org/open --user bob --dry-run",
         "everybody may read org/open here",

@@ -66,3 +66,32 @@ fn a_cache_without_lists_serves_patterns_after_its_import() {
         bob.refused(&python("snapshot_download(\"acme/half\")"), "does not know which files");
     }
 }
+
+/// `transformers` lists the snapshots before it looks for a file.
+#[test]
+fn an_offline_job_finds_the_configuration_that_another_has_loaded() {
+    let Some(site) = Site::new("listed", 1, |repos| Hub::put(repos, "acme/model", &model(1, 100_000))) else {
+        return;
+    };
+    site.start("--managed --upstream $HUB");
+    site.login("bob", 0).job(Pins::Hub2).fetches("acme/model --file config.json", &model(1, 100_000)[..1]);
+    let offline = site.login("alice", 0).job(Pins::Hub0).after("export HF_HUB_OFFLINE=1");
+    offline.ok(&python("assert try_to_load_from_cache(\"acme/model\", \"config.json\")"));
+}
+
+#[test]
+fn an_import_gets_the_card_and_the_licence_that_loaders_ask_for() {
+    let Some(site) = Site::new("papers", 1, |repos| {
+        Hub::put(repos, "acme/model", &model(1, 100_000));
+        Hub::put(repos, "acme/model", &[("LICENSE", Pattern::new(5, 9))]);
+    }) else {
+        return;
+    };
+    site.start("--managed --upstream $HUB");
+    let outside = site.login("carol", 0).outside(Pins::Hub0);
+    outside.fetches(&format!("acme/model --file config.json --file {WEIGHTS}"), &model(1, 100_000));
+    site.login("root", 0).ok("hfcache import /var/home/carol/.cache/huggingface/hub");
+    site.settle();
+    let offline = site.login("bob", 0).job(Pins::Hub2).after("export HF_HUB_OFFLINE=1");
+    offline.sees("python $TESTS/fetch.py acme/model", "LICENSE");
+}

@@ -101,7 +101,7 @@ fn a_job_with_a_read_only_mount_waits_for_its_answer(site: &Site) {
 }
 
 fn a_folder_gets_a_file_that_does_not_fit(site: &Site) {
-    site.login("root", 0).ok("hfcache quota set /hf/hub --bytes 90MiB");
+    site.login("root", 0).ok("hfcache quota set /hf/hub --bytes 120MiB");
     let bob = site.login("bob", 0).job(Pins::Hub2);
     bob.refused(&download("large", ""), "acme/large needs");
     gets(bob.start(&download("large", "local_dir=\"large\"")), "large");

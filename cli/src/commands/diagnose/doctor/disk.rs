@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 const FREE_WANTED: u64 = 10 << 30;
 const FREE_LEAST: u64 = 64 << 20;
+pub(super) const FULL: &str = "this disk is full: delete files in the mount, or free space on the disk";
 const SYNCS: usize = 9;
 const SYNC_SLOW: Duration = Duration::from_millis(20);
 
@@ -38,11 +39,7 @@ fn one(what: &str, path: &Path) -> Vec<Finding> {
     let (name, fitness) = file_system(stat.f_type as u64);
     let found = format!("{shown}: {} free of {}, {name}", bytes(free), bytes(total));
     let mut all = vec![match fitness {
-        Fitness::Good if free < FREE_LEAST => Finding::fail(
-            what,
-            found,
-            "this disk is full: delete files in the mount, or free space on the disk",
-        ),
+        Fitness::Good if free < FREE_LEAST => Finding::fail(what, found, FULL),
         Fitness::Good if free < FREE_WANTED => {
             Finding::warn(what, found, "models are large; use a disk with more space")
         }
@@ -63,7 +60,9 @@ fn one(what: &str, path: &Path) -> Vec<Finding> {
             "every small change waits for a sync; disks with power-loss protection need less than 1 ms",
         ),
         Ok(t) => Finding::ok("sync", format!("{shown}: {:.2} ms", t.as_secs_f64() * 1e3)),
-        Err(e) => Finding::fail("sync", format!("{shown}: {e}"), "make the directory writable for this user"),
+        Err(e) => {
+            Finding::fail("sync", format!("{shown}: {e}"), "choose a directory that this user may write to")
+        }
     });
     all
 }

@@ -97,6 +97,35 @@ impl Finding {
     }
 }
 
+/// Fails if a node that is about to be created could not work here. An image that is only being prepared needs no
+/// FUSE, and a node that stores no data risks none, so these only get warnings.
+pub fn require_fit(data: &DataDir, config: &Config, runs_now: bool) -> anyhow::Result<()> {
+    let machine = machine::examine().into_iter().map(|finding| (finding, runs_now));
+    let disks = disk::examine(&disks(data, config)).into_iter().map(|finding| {
+        // Space can be made later.
+        let is_fatal = config.storage && finding.fix.as_deref() != Some(disk::FULL);
+        (finding, is_fatal)
+    });
+    let mut fatal = Vec::new();
+    for (finding, is_fatal) in machine.chain(disks).filter(|(finding, _)| finding.level == Level::Fail) {
+        let problem = format!("{}; {}", finding.found, finding.fix.unwrap_or_default());
+        if is_fatal {
+            fatal.push(problem);
+        } else {
+            note(&format!("warning: {problem}"));
+        }
+    }
+    if fatal.is_empty() {
+        return Ok(());
+    }
+    anyhow::bail!("{}\nNothing was created. `hfcache doctor` shows all checks.", fatal.join("\n"))
+}
+
+fn disks(data: &DataDir, config: &Config) -> Vec<(String, PathBuf)> {
+    let shards = config.shard_dirs(data).into_iter().map(|dir| ("shards".to_owned(), dir));
+    [("data".to_owned(), data.path().to_path_buf())].into_iter().chain(shards).collect()
+}
+
 /// Without a node, checks only the machine.
 fn examine(data: Option<&DataDir>) -> Vec<Finding> {
     let mut found = machine::examine();
@@ -137,9 +166,7 @@ fn examine(data: Option<&DataDir>) -> Vec<Finding> {
         let fix = "when you are content with the upgrade, run `hfcache node hold --release`";
         found.push(Finding::warn("version", "this node holds the cluster version", fix));
     }
-    let mut disks = vec![("data".to_owned(), data.path().to_path_buf())];
-    disks.extend(config.shard_dirs(data).into_iter().map(|d| ("shards".to_owned(), d)));
-    found.extend(disk::examine(&disks));
+    found.extend(disk::examine(&disks(data, &config)));
     found.push(node::endpoint(&config.hub));
     found.extend(intercept::examine(data, &config.hub));
     found.extend(upstream::examine(data, &config.hub));

@@ -2,6 +2,7 @@
 //! directories that have nothing stored any more, so that listings and inventories can pass over them.
 
 pub mod former;
+pub mod sources;
 
 use super::entries::{ancestors, if_found};
 use super::index::repo_view::{RepoView, entries};
@@ -222,7 +223,7 @@ impl Absence<'_> {
         self.mark(&id.snapshot_path(commit), Presence::Present).await
     }
 
-    /// Removes the commits that were evicted more than five years ago.
+    /// Removes the commits that were evicted more than five years ago, unless a directory of the site has them.
     pub async fn expire(self, id: &RepoId) -> Result<()> {
         let store = self.store;
         let expired = async || {
@@ -231,7 +232,13 @@ impl Absence<'_> {
                 .into_iter()
                 .flatten()
                 .filter(|(_, dir)| dir.is_absent() && store.age(dir.ctime) > AGE_MAX);
-            Ok::<BTreeSet<String>, Error>(old.map(|(commit, _)| commit).collect())
+            let mut commits = BTreeSet::new();
+            for (commit, _) in old {
+                if store.repo(id).records().of(&commit).await?.in_place().is_none() {
+                    commits.insert(commit);
+                }
+            }
+            Ok::<_, Error>(commits)
         };
         if !expired().await?.is_empty() {
             let repo = store.repo(id);

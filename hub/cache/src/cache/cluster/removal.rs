@@ -121,7 +121,7 @@ impl<'a> Removals<'a> {
             let record = repo.records().of(commit).await?;
             let state = CommitState {
                 is_pinned: pins.on(commit).any(request.pins),
-                is_upload: record.is_upload(),
+                is_upload: record.is_only_here(),
                 replacement: request.replacements.get(commit).copied().unwrap_or_default(),
                 idle: records_use.then(|| self.store.age(record.used)),
                 is_unread: record.is_unclaimed(),

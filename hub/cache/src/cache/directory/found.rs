@@ -3,23 +3,28 @@
 
 mod audience;
 mod cache;
+mod claim;
 mod folder;
 mod git;
-mod published;
 mod records;
 mod tree;
 
-pub use tree::FoundTree;
+pub use folder::FolderReading;
+pub use tree::{FoundTree, PartKind, TreePart};
 
 use super::hashing::true_kind;
 use super::place::DiskPlace;
 use super::readers::closed_among_neighbours;
 use super::{PlainCache, invalid, wait};
 use crate::cache::records::RepoRecords;
+use hfcache_base::seam::site_files::FileStamp;
 use hfcache_layout::etag::{ContentHash, is_etag};
-use hfcache_layout::paths::{BLOBS, NO_EXIST, PINS, REFS, SHARED_BLOBS, SNAPSHOTS, TREES, UNFINISHED};
+use hfcache_layout::paths::{
+    BLOBS, INCOMPLETE, NO_EXIST, PINS, REFS, SHARED_BLOBS, SNAPSHOTS, TREES, UNFINISHED,
+};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::imported::Restriction;
+use hfcache_layout::secrets::{SEARCHED_MAX, has_token};
 use hfcache_layout::tree::{FileSizes, Tree};
 use std::collections::BTreeMap;
 use std::io::Result;
@@ -39,6 +44,8 @@ pub struct FoundRepo {
     pub aliases: Vec<RepoId>,
     /// Files that do not belong to it.
     pub skipped: Vec<String>,
+    /// Files that contain an access token.
+    pub with_tokens: Vec<String>,
     /// `None` if it is public.
     pub restriction: Option<Restriction>,
     /// The file or folder whose permissions have led to that, unless the source is a cache.
@@ -71,6 +78,7 @@ pub struct FoundContent {
     /// The hash that it must have, if anything tells.
     pub etag: Option<String>,
     pub inode: (u64, u64),
+    pub stamp: FileStamp,
 }
 
 impl FoundCommit {
@@ -110,13 +118,18 @@ impl FoundContent {
             return Err(invalid("this is not a regular file"));
         }
         let inode = (about.dev(), about.ino());
-        Ok(Self { place: place.clone(), size: about.size(), accessed: about.accessed()?, etag, inode })
+        let stamp = FileStamp::from(&about);
+        Ok(Self { place: place.clone(), size: about.size(), accessed: about.accessed()?, etag, inode, stamp })
+    }
+
+    fn has_token(&self) -> bool {
+        self.place.read(SEARCHED_MAX).is_ok_and(|content| has_token(&content))
     }
 }
 
-/// What operating systems and tools leave behind.
+/// What operating systems, tools and downloaders leave behind. Some of them keep the user's token there.
 fn is_stray(path: &str) -> bool {
-    const NAMES: [&str; 7] = [
+    const NAMES: [&str; 17] = [
         ".DS_Store",
         "Thumbs.db",
         "desktop.ini",
@@ -124,9 +137,31 @@ fn is_stray(path: &str) -> bool {
         "__pycache__",
         ".ipynb_checkpoints",
         "lost+found",
+        ".git",
+        ".git-credentials",
+        ".netrc",
+        // huggingface_hub
+        ".cache",
+        ".huggingface",
+        ".locks",
+        // hfd.sh, and ModelScope
+        ".hfd",
+        ".mdl",
+        ".msc",
+        ".mv",
     ];
-    path.split('/')
-        .any(|name| NAMES.contains(&name) || name.starts_with("._") || name.ends_with(":Zone.Identifier"))
+    const ENDINGS: [&str; 3] = [":Zone.Identifier", ".aria2", INCOMPLETE];
+    path.split('/').any(|name| {
+        NAMES.contains(&name) || name.starts_with("._") || ENDINGS.iter().any(|end| name.ends_with(end))
+    })
+}
+
+/// Whether clients keep something of their own under this name in a cache.
+fn belongs_to_clients(name: &str) -> bool {
+    name.starts_with('.')
+        || is_stray(name)
+        || [SHARED_BLOBS, "CACHEDIR.TAG"].contains(&name)
+        || name.starts_with("version") && name.ends_with(".txt")
 }
 
 impl PlainCache {
@@ -138,15 +173,17 @@ impl PlainCache {
 
     /// The names in a cache that are neither repositories nor what clients keep there.
     pub fn others(&self) -> Result<Vec<String>> {
-        let is_known = |name: &str| {
-            RepoId::from_directory(name.as_bytes()).is_some()
-                || name.starts_with('.')
-                || is_stray(name)
-                || [SHARED_BLOBS, "CACHEDIR.TAG"].contains(&name)
-                || name.starts_with("version") && name.ends_with(".txt")
-        };
+        let is_known =
+            |name: &str| RepoId::from_directory(name.as_bytes()).is_some() || belongs_to_clients(name);
         Ok(wait(self.io().names(""))?.into_iter().filter(|name| !is_known(name)).collect())
     }
+}
+
+enum Reading<'a> {
+    /// See [`FoundCache::repo_with`].
+    Cache(Option<&'a BTreeMap<String, bool>>),
+    /// Maybe with the only files to take.
+    Folder(&'a FolderReading<'a>, Option<&'a [String]>),
 }
 
 /// A cache to read repositories from.
@@ -170,7 +207,10 @@ impl FoundCache {
     pub fn repo_with(&self, id: &RepoId, known: Option<&BTreeMap<String, bool>>) -> Result<FoundRepo> {
         let aliases =
             self.aliases.iter().filter(|(_, of)| of == id).map(|(alias, _)| alias.clone()).collect();
-        Ok(FoundRepo { aliases, ..FoundRepo::at(self.place.join(id.directory()), Some(id.clone()), known)? })
+        Ok(FoundRepo {
+            aliases,
+            ..FoundRepo::at(self.place.join(id.directory()), Some(id.clone()), Reading::Cache(known))?
+        })
     }
 }
 
@@ -193,10 +233,24 @@ impl FoundRepo {
 
     /// A directory with one repository. Without `name`, that of the directory or its git remote must tell.
     pub fn in_folder(dir: &Path, name: Option<RepoId>) -> Result<Self> {
-        Self::at(DiskPlace::new(dir)?, name, None)
+        Self::read_folder(dir, name, &FolderReading::default())
     }
 
-    fn at(place: DiskPlace, name: Option<RepoId>, known: Option<&BTreeMap<String, bool>>) -> Result<Self> {
+    pub fn read_folder(dir: &Path, name: Option<RepoId>, reading: &FolderReading<'_>) -> Result<Self> {
+        Self::at(DiskPlace::new(dir)?, name, Reading::Folder(reading, None))
+    }
+
+    /// Whether the source was a folder or a clone, which scripts have loaded by its path.
+    pub const fn is_folder(&self) -> bool {
+        self.is_folder
+    }
+
+    fn at(place: DiskPlace, name: Option<RepoId>, reading: Reading<'_>) -> Result<Self> {
+        let usual = FolderReading::default();
+        let (known, reading, only) = match reading {
+            Reading::Cache(known) => (known, &usual, None),
+            Reading::Folder(reading, only) => (None, reading, only),
+        };
         let dir = place.resolved()?;
         let names = place.names()?;
         let has = |wanted: &str| names.iter().any(|name| name == wanted);
@@ -225,12 +279,13 @@ impl FoundRepo {
             refs,
             aliases,
             skipped,
+            with_tokens: Vec::new(),
             restriction,
             closed_path,
             records,
             is_folder,
         };
-        let is_cached = has_layout_of_cache(&repo);
+        let is_cached = only.is_none() && has_layout_of_cache(&repo);
         repo.is_folder = !is_cached;
         // A snapshot or folder has the readers of the repository that it is in.
         let is_repo = |dir: &Path| {
@@ -243,18 +298,17 @@ impl FoundRepo {
         let before = top.as_ref().map(records::read).transpose()?;
         if is_cached {
             cache::read(&mut repo, known)?;
-        } else if is_clone {
-            git::read(&mut repo)?;
+            repo.commits.iter_mut().for_each(FoundCommit::replace_ids_of_pointers);
+            repo.leave_out_tokens();
         } else {
             let dir = repo.place.clone();
-            let commit = folder::read(&mut repo, &dir)?;
-            repo.refs.push(("main".into(), commit));
+            let branch = folder::read(&mut repo, &dir, reading, only)?;
+            repo.refs.push(branch);
             if repo.is_empty() {
                 repo.commits.clear();
                 repo.refs.clear();
             }
         }
-        repo.commits.iter_mut().for_each(FoundCommit::replace_ids_of_pointers);
         if let Some((top, (before, _))) = top.zip(before) {
             (repo.restriction, repo.records) = records::read(&top)?;
             // It may have been opened after a secret was removed, or closed before one was added.
@@ -269,6 +323,16 @@ impl FoundRepo {
             repo.records.origins.clear();
         }
         Ok(repo)
+    }
+
+    /// Only what somebody has put into a snapshot has no hash.
+    fn leave_out_tokens(&mut self) {
+        for found in &mut self.commits {
+            let taken = found.files.extract_if(.., |(_, content)| {
+                content.as_ref().is_ok_and(|content| content.etag.is_none() && content.has_token())
+            });
+            self.with_tokens.extend(taken.map(|(path, _)| path));
+        }
     }
 }
 

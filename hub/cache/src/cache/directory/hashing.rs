@@ -14,6 +14,7 @@ const PIECE: usize = 1 << 20;
 /// What the Hub most likely uses for a file with this content.
 pub fn guess(file: &File) -> Result<HashKind> {
     let mut start = Vec::new();
+    (&*file).rewind()?;
     file.take(TEXT_PROBE).read_to_end(&mut start)?;
     (&*file).rewind()?;
     Ok(HashKind::guess(file.metadata()?.size(), &start))

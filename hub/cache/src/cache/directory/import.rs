@@ -10,18 +10,24 @@ use super::{PlainRepo, invalid, wait};
 use crate::cache::add::{Addition, ImportOutcome, NewCommit, Unpublished};
 use crate::cache::branches::NotMovedReason;
 use crate::cache::records::Claims;
+use hfcache_layout::card::README;
 use hfcache_layout::etag::ContentHash;
+use hfcache_layout::in_place::{InPlace, Stamps};
 use hfcache_layout::origin::CommitSource;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::tree::{RepoFile, Tree};
 use std::collections::BTreeMap;
 use std::fs::FileTimes;
-use std::io::{Error, ErrorKind, Result, Seek};
+use std::io::{Error, ErrorKind, Result};
+
+const HAS_TOKEN: &str = "contains an access token; take that out, and repeat the import";
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ImportOptions {
     /// Also move branches that exist already.
     pub update_refs: bool,
+    /// Only store names and hashes, and leave the content where it is.
+    pub in_place: bool,
 }
 
 /// A file that was not imported.
@@ -54,7 +60,11 @@ pub struct Imported {
     pub unchecked: u64,
     /// Files that do not belong to the repository.
     pub skipped: Vec<String>,
+    /// Those of them that no tool has left behind.
+    pub left_out: Vec<String>,
     pub refused: Vec<Refused>,
+    /// Their commit is complete without them.
+    pub with_tokens: Vec<Refused>,
     /// What else the user should know.
     pub notes: Vec<String>,
 }
@@ -63,8 +73,8 @@ pub struct Imported {
 struct PlannedFile {
     commit: String,
     path: String,
-    /// The index of its source, or why there is none.
-    source: std::result::Result<usize, String>,
+    /// The index of its source and its own content, or why there is none.
+    source: std::result::Result<(usize, FoundContent), String>,
 }
 
 /// Branches with their new commits, and those to leave alone.
@@ -118,19 +128,25 @@ impl PlainImport {
                         .try_for_each(|etag| content_check.admit_file(&path, etag))
                         .map_err(|e| e.to_string())?;
                     let content = FoundContent { etag: content.etag.or(listed), ..content };
-                    Ok(*known.entry(content.etag.clone().ok_or(content.inode)).or_insert_with(|| {
-                        let held = content.etag.as_ref().is_some_and(|etag| to.has_blob(etag, content.size));
-                        let listed = content_check
-                            .list()
-                            .and_then(|list| list.file(&path))
-                            .map(|file| file.hash.clone());
-                        let hash = listed.or_else(|| content.etag.as_deref().map(ContentHash::of_name));
-                        sources.push(Source { content, hash, held });
-                        sources.len() - 1
-                    }))
+                    let index =
+                        *known.entry(content.etag.clone().ok_or(content.inode)).or_insert_with(|| {
+                            let held =
+                                content.etag.as_ref().is_some_and(|etag| to.has_blob(etag, content.size));
+                            let listed = content_check
+                                .list()
+                                .and_then(|list| list.file(&path))
+                                .map(|file| file.hash.clone());
+                            let hash = listed.or_else(|| content.etag.as_deref().map(ContentHash::of_name));
+                            sources.push(Source { content: content.clone(), hash, held });
+                            sources.len() - 1
+                        });
+                    Ok((index, content))
                 });
                 files.push(PlannedFile { commit: found.commit.clone(), path, source });
             }
+        }
+        if let Some(path) = from.with_tokens.first().filter(|_| files.is_empty()) {
+            return Err(invalid(format!("{path} in {} {HAS_TOKEN}", from.dir.display())));
         }
         if files.is_empty() {
             return Err(invalid(format!(
@@ -140,7 +156,7 @@ impl PlainImport {
         }
         // A repeated import brings nothing that those could read with whom it was shared since.
         if from.restriction.is_some()
-            && sources.iter().all(|source| source.held)
+            && (from.is_folder() || sources.iter().all(|source| source.held))
             && !from.commits.iter().any(|found| found.is_new_in(to))
             && to.readers()?.is_some_and(|readers| readers.list().is_some())
         {
@@ -152,7 +168,18 @@ impl PlainImport {
     /// What is known before anything is copied.
     fn outcome(&self) -> Imported {
         let unchecked = self.from.commits.iter().map(|found| found.unchecked).sum();
-        Imported { unchecked, skipped: self.from.skipped.clone(), ..Imported::default() }
+        let token = |path: &String| Refused {
+            commit: self.from.commits.first().map(|found| found.commit.clone()).unwrap_or_default(),
+            path: path.clone(),
+            reason: format!("it {HAS_TOKEN}"),
+        };
+        Imported {
+            unchecked,
+            skipped: self.from.skipped.clone(),
+            left_out: self.from.added_files().cloned().collect(),
+            with_tokens: self.from.with_tokens.iter().map(token).collect(),
+            ..Imported::default()
+        }
     }
 
     /// How many files there are to copy.
@@ -187,7 +214,10 @@ impl PlainImport {
     /// What [`PlainImport::run`] would do if all content is right.
     pub fn preview(&self, options: ImportOptions) -> Result<Imported> {
         let refs = self.refs(options)?;
-        let mut imported = Imported { copied: self.files(), bytes: self.bytes(), ..self.outcome() };
+        let mut imported = self.outcome();
+        if !options.in_place {
+            (imported.copied, imported.bytes) = (self.files(), self.bytes());
+        }
         for file in &self.files {
             match &file.source {
                 Ok(_) => imported.linked += 1,
@@ -207,8 +237,13 @@ impl PlainImport {
         let is_staged =
             |new: &FoundContent| new.etag.as_ref().is_some_and(|etag| session.has_blob(etag, new.size));
         let missing = self.sources.iter().filter(|source| !source.held && !is_staged(&source.content));
-        session.reserve(missing.map(|source| source.content.size).sum())?;
-        let stored = each(&self.sources, |source| self.store(&session, source, progress));
+        let stored = if options.in_place {
+            self.stage_cards(&session);
+            each(&self.sources, |source| Ok((self.hash_of(source)?, false)))
+        } else {
+            session.reserve(missing.map(|source| source.content.size).sum())?;
+            each(&self.sources, |source| self.store(&session, source, progress))
+        };
         let mut imported = self.outcome();
         for (source, stored) in self.sources.iter().zip(&stored) {
             match stored {
@@ -224,12 +259,20 @@ impl PlainImport {
             }
         }
         let mut files: BTreeMap<&str, Vec<RepoFile>> = BTreeMap::new();
+        let mut stamps = Stamps::new();
         for file in &self.files {
-            let blob = file.source.clone().and_then(|index| match &stored[index] {
-                Ok((hash, _)) => {
-                    Ok(RepoFile::of_hash(file.path.clone(), hash.clone(), self.sources[index].content.size))
+            let blob = file.source.clone().and_then(|(index, content)| {
+                let (hash, _) = stored[index].as_ref().map_err(Error::to_string)?;
+                let place = content.place.below().strip_prefix(self.from.place.below());
+                let place = place.map(|place| place.display().to_string()).unwrap_or_default();
+                if options.in_place && !InPlace::places(&file.commit, &file.path, &hash.name).contains(&place)
+                {
+                    return Err("its content is not at its path; import it without --in-place".to_owned());
                 }
-                Err(e) => Err(e.to_string()),
+                if options.in_place || self.from.is_folder() {
+                    stamps.insert(place, (content.stamp, hash.name.clone()));
+                }
+                Ok(RepoFile::of_hash(file.path.clone(), hash.clone(), content.size))
             });
             match blob {
                 Ok(blob) => files.entry(&file.commit).or_default().push(blob),
@@ -245,15 +288,30 @@ impl PlainImport {
             let FoundCommit { commit, tree, is_whole, absent, unchecked, .. } = found.clone();
             let is_whole = is_whole && imported.refused.iter().all(|file| file.commit != commit);
             let links = files.iter().map(|file| (file.path.clone(), file.etag().to_owned())).collect();
+            let sizes = files.iter().filter(|_| options.in_place).map(|file| (file.path.clone(), file.size));
+            let left_out = sizes.collect();
             let tree = tree.or(is_whole.then(|| Tree::of(files)));
-            imported.unlisted.extend(tree.is_none().then(|| commit.clone()));
-            commits.push(NewCommit { commit, tree, files: links, absent, unchecked, ..NewCommit::default() });
+            imported.unlisted.extend((tree.is_none() && !self.from.is_folder()).then(|| commit.clone()));
+            commits.push(NewCommit {
+                commit,
+                tree,
+                files: links,
+                absent,
+                left_out,
+                unchecked,
+                is_from_hub: false,
+            });
         }
         let refs = imported.sort_refs(self.refs(options)?);
-        let origin = origin(CommitSource::Import { path: self.from.dir.display().to_string() });
+        let mut origin = origin(CommitSource::Import { path: self.from.place.shown() });
+        origin.in_place = options.in_place.then(|| InPlace {
+            tree: self.from.place.top().display().to_string(),
+            path: self.from.place.below().components().as_path().display().to_string(),
+        });
         let claims = Claims::new(self.from.restriction.clone(), self.from.records.clone());
         let outcome = session.finish(&Addition {
             continues: false,
+            stamps,
             commits,
             refs,
             keeps_refs: !options.update_refs,
@@ -277,10 +335,33 @@ impl PlainImport {
                     reason: denial.unwrap_or_else(|| "the Hub has published other content".into()),
                 });
             } else {
+                imported.left_out.push(path.clone());
                 imported.skipped.push(path);
             }
         }
         Ok(imported)
+    }
+
+    /// Only reads content of which nothing tells the hash.
+    fn hash_of(&self, source: &Source) -> Result<ContentHash> {
+        if let Some(hash) = &source.hash {
+            return Ok(hash.clone());
+        }
+        let from = source.content.place.open().map_err(of_source)?;
+        require_inside(&from, &self.from.dir).map_err(of_source)?;
+        let kind = guess(&from).map_err(of_source)?;
+        Ok(ContentHash::new(kind, hash(&from, kind, &|_| ())?.name))
+    }
+
+    /// Shows the node the cards of new commits, because the rules of the site may ask for their licence.
+    fn stage_cards(&self, session: &ImportSession) {
+        let is_new = |commit: &str| !matches!(self.to.commit(commit), Ok(Some(_)));
+        for file in self.files.iter().filter(|file| file.path == README && is_new(&file.commit)) {
+            if let Ok((index, _)) = &file.source {
+                // Without it, the licence is unknown.
+                let _may_fail = self.store(session, &self.sources[*index], &|_| ());
+            }
+        }
     }
 
     /// Copies a blob unless it is there. Returns its hash, and whether it was copied.
@@ -294,18 +375,8 @@ impl PlainImport {
         if let Some(hash) = source.hash.as_ref().filter(|_| source.held) {
             return Ok((hash.clone(), false));
         }
-        let of_source = |e: Error| Error::new(ErrorKind::InvalidData, e.to_string());
+        let wanted = self.hash_of(source)?;
         let from = place.open().map_err(of_source)?;
-        let wanted = match &source.hash {
-            Some(hash) => hash.clone(),
-            None => {
-                require_inside(&from, &self.from.dir).map_err(of_source)?;
-                let kind = guess(&from).map_err(of_source)?;
-                let name = hash(&from, kind, &|_| ())?.name;
-                (&from).rewind()?;
-                ContentHash::new(kind, name)
-            }
-        };
         if session.has_blob(&wanted.name, *size) {
             progress(*size);
             return Ok((wanted, false));
@@ -320,6 +391,10 @@ impl PlainImport {
         })?;
         Ok((ContentHash { kind, ..wanted }, true))
     }
+}
+
+fn of_source(e: Error) -> Error {
+    Error::new(ErrorKind::InvalidData, e.to_string())
 }
 
 /// Whether an error only concerns the file that was to be imported.

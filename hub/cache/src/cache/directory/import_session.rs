@@ -53,7 +53,14 @@ pub struct ImportSession {
 /// For what this user adds now.
 pub fn origin(source: CommitSource) -> Origin {
     let time = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-    Origin { source, uid: Some(rustix::process::geteuid().as_raw()), time, unchecked: 0, confirmed: false }
+    Origin {
+        source,
+        uid: Some(rustix::process::geteuid().as_raw()),
+        time,
+        unchecked: 0,
+        confirmed: false,
+        in_place: None,
+    }
 }
 
 impl Claims {

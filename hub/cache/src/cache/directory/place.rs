@@ -20,7 +20,7 @@ use rustix::fs::{CWD, Mode, OFlags, openat, readlinkat};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File, FileType, Metadata};
 use std::io::{Error, ErrorKind, Read, Result};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::ffi::OsStrExt;
@@ -185,6 +185,16 @@ impl DiskPlace {
         Self { source: Arc::clone(&self.source), below: self.below.join(path) }
     }
 
+    /// The directory that was typed, without links.
+    pub fn top(&self) -> &Path {
+        &self.source.path
+    }
+
+    /// Its path below that.
+    pub fn below(&self) -> &Path {
+        &self.below
+    }
+
     /// Only for messages.
     pub fn shown(&self) -> String {
         self.source.path.join(&self.below).components().as_path().display().to_string()
@@ -274,9 +284,9 @@ impl DiskPlace {
         }
     }
 
-    /// Names with whether they are directories; none if this is no directory. Leaves out names that are not
-    /// UTF-8.
-    fn entries(&self) -> Result<BTreeMap<String, bool>> {
+    /// Names with their types; none if this is no directory. A name that is not UTF-8 leads nowhere, so that
+    /// whoever opens it reports it.
+    pub(super) fn entries(&self) -> Result<BTreeMap<String, FileType>> {
         let mut found = BTreeMap::new();
         let dir = match self.walk(&self.below, READ) {
             Ok(dir) if dir.about.is_dir() => dir,
@@ -287,8 +297,7 @@ impl DiskPlace {
         };
         for entry in std::fs::read_dir(dir.handle())? {
             let entry = entry?;
-            let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
-            found.extend(entry.file_name().into_string().ok().map(|name| (name, is_dir)));
+            found.insert(entry.file_name().to_string_lossy().into_owned(), entry.file_type()?);
         }
         Ok(found)
     }
@@ -300,11 +309,16 @@ impl DiskPlace {
 
     /// The paths of all files and links below a directory, sorted.
     pub fn names_below(&self) -> Result<Vec<String>> {
+        self.names_except(|_| false)
+    }
+
+    /// Like [`Self::names_below`]. Gives the paths of the directories that it `skips` instead of their files.
+    pub(super) fn names_except(&self, skips: impl Fn(&str) -> bool) -> Result<Vec<String>> {
         let mut found = Vec::new();
         let mut todo = vec![String::new()];
         while let Some(prefix) = todo.pop() {
-            for (name, is_dir) in self.join(&prefix).entries()? {
-                if is_dir {
+            for (name, kind) in self.join(&prefix).entries()? {
+                if kind.is_dir() && !skips(&name) {
                     todo.push(format!("{prefix}{name}/"));
                 } else {
                     found.push(format!("{prefix}{name}"));

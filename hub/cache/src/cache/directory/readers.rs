@@ -12,6 +12,7 @@ use rustix::io::Errno;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{Error, ErrorKind, Result};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::Path;
 
 /// What tells that a cluster has had a repository.
 #[derive(Clone, Copy)]
@@ -80,9 +81,25 @@ pub(super) fn closed_among_neighbours(dir: &DiskPlace) -> Option<Restriction> {
 
 /// Who can read a file or a directory, as a rule for a repository.
 fn plain_readers(place: &DiskPlace) -> Result<Readers> {
+    readers_with(place, if place.is_dir() { READ | SEARCH } else { READ })
+}
+
+/// The restrictions of the directories through which a path leads.
+pub(super) fn closed_on_way(path: &Path) -> Result<Vec<(Restriction, String)>> {
+    let mut found = Vec::new();
+    for dir in path.ancestors() {
+        let place = DiskPlace::new(dir)?;
+        let readers = readers_with(&place, SEARCH)?;
+        if readers != Readers::Everybody {
+            found.push((Restriction { readers, author: place.author()? }, place.shown()));
+        }
+    }
+    Ok(found)
+}
+
+fn readers_with(place: &DiskPlace, want: u32) -> Result<Readers> {
     let (about, acl) = (place.metadata()?, place.xattr(ACCESS)?);
     let list = acl.as_deref().and_then(|acl| Acl::parse(acl).ok().flatten());
-    let want = if about.is_dir() { READ | SEARCH } else { READ };
     let dir = Ownership::from(&about);
     let reads = |uid, gids| may(Some(&User { uid, gids }), dir, list.as_ref(), want);
     let named = Vec::from_iter(list.iter().flat_map(|list| list.entries()).map(|(tag, _)| *tag));

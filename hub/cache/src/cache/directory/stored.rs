@@ -27,3 +27,10 @@ pub(super) fn stored_metadata(path: &Path) -> io::Result<Metadata> {
     }
     Ok(about)
 }
+
+/// Whether a file is in a mount of hfcache. Such a file is no copy outside of the cluster.
+pub(super) fn is_in_mount(about: &Metadata) -> bool {
+    let device = format!("{}:{}", rustix::fs::major(about.dev()), rustix::fs::minor(about.dev()));
+    let is_it = |line: &str| line.split(' ').nth(2) == Some(&device) && line.contains(" - fuse.hfcache ");
+    fs::read("/proc/self/mountinfo").is_ok_and(|table| String::from_utf8_lossy(&table).lines().any(is_it))
+}

@@ -60,7 +60,7 @@ impl Topic {
             Request::PassOn { query, .. } => {
                 query.commit().and_then(|(id, commit)| Self::new(&id.directory(), commit, About::Other))
             }
-            Request::Hello | Request::Downloads | Request::LogIn { .. } => None,
+            Request::Hello | Request::Downloads | Request::InPlace(_) | Request::LogIn { .. } => None,
         }
     }
 }

@@ -26,7 +26,10 @@ impl GatewayService {
     /// Call this when a file of the commit is stored: offline clients would take a snapshot with nothing but
     /// the card for the model. Nobody waits for it.
     pub(super) fn fetch_card(&self, upstream: &Upstream, id: RepoId, commit: String) {
-        let Some(me) = self.me.upgrade().filter(|_| id.kind == RepoKind::Model) else { return };
+        let Some(me) = self.me.upgrade().filter(|_| matches!(id.kind, RepoKind::Model | RepoKind::Dataset))
+        else {
+            return;
+        };
         // It counts for the share of no user.
         let upstream = Arc::new(upstream.for_user(None, upstream.user_token.clone()));
         tokio::spawn(self.store.files.pending().track(async move {
@@ -58,7 +61,9 @@ impl GatewayService {
         let tree = repo.tree(commit).await?.unwrap_or_default();
         let papers = tree.files.iter().filter(|file| is_paper(&file.path)).take(PAPERS_MAX);
         let mut result = Ok(());
-        for file in tree.file(README).into_iter().chain(papers).filter(|file| file.size <= README_MAX) {
+        // Loaders of a dataset begin with its card.
+        let card = tree.file(README).filter(|_| id.kind == RepoKind::Model);
+        for file in card.into_iter().chain(papers).filter(|file| file.size <= README_MAX) {
             if !repo.has_file(commit, &file.path).await? {
                 let file = WantedFile::new(id, commit, file);
                 let source =

@@ -4,6 +4,7 @@ use super::answers::Topic;
 use super::{GatewayService, answer};
 use crate::gateway::download::{FetchError, link};
 use crate::gateway::error::{Cause, DownloadError};
+use crate::gateway::fetch::supplier::Supplier;
 use crate::gateway::fetch::{Fetch, key};
 use crate::gateway::message::{HubRequester, Reply, WantedFile};
 use crate::gateway::pieces::Source;

@@ -351,9 +351,13 @@ impl Upstream {
 
     /// For a response that is no success. Passes on what clients understand.
     pub(super) fn error(&self, response: &Response) -> DownloadError {
-        let status = response.status();
+        // Nexus answers like this where it has no route. The Hub always gives a reason.
+        let lacks_route =
+            response.status() == StatusCode::BAD_REQUEST && header(response, "x-error-message").is_none();
+        let status = if lacks_route { StatusCode::NOT_FOUND } else { response.status() };
         let host = response.url().host_str().unwrap_or_default();
-        let said = header(response, "x-error-message").or(status.canonical_reason()).unwrap_or_default();
+        let said =
+            header(response, "x-error-message").or(response.status().canonical_reason()).unwrap_or_default();
         let mut message = match Cause::of_upstream(status, code(response)) {
             Cause::Busy => format!("{host} is overloaded ({status})"),
             Cause::RefusedByProxy => proxy_login(host),

@@ -176,7 +176,12 @@ impl Upstream {
                 Err(error)
                     if number == 0 && !error.cause.is_transient() && error.cause != Cause::WrongResponse =>
                 {
-                    return self.siblings(repo, commit).await.map_err(|_| error);
+                    let is_clearer =
+                        |other: &DownloadError| other.cause.is_transient() || other.cause.is_refusal();
+                    let siblings = self.siblings(repo, commit).await;
+                    return siblings.map_err(|other| {
+                        if error.cause == Cause::NoRoute && is_clearer(&other) { other } else { error }
+                    });
                 }
                 page => page?,
             };
@@ -204,10 +209,16 @@ impl Upstream {
         let mut url = self.api(repo, &["revision", commit]);
         url.query_pairs_mut().append_pair("blobs", "true");
         let (about, _) = self.page(&url).await?;
-        let siblings = about["siblings"].as_array().ok_or_else(|| self.invalid_list())?.iter();
-        let files =
-            siblings.map(|file| file_of(file, &file["rfilename"], &file["blobId"], &file["lfs"]["sha256"]));
-        files.collect::<Option<_>>().ok_or_else(|| self.invalid_list())
+        let mut files = Vec::new();
+        for sibling in about["siblings"].as_array().ok_or_else(|| self.invalid_list())? {
+            let file = match sibling["rfilename"].as_str().filter(|path| split_path(path).is_some()) {
+                // A repository manager ignores the query, but describes each file as clients need it.
+                Some(path) if sibling["blobId"].is_null() => Some(self.file(repo, commit, path).await?),
+                _ => file_of(sibling, &sibling["rfilename"], &sibling["blobId"], &sibling["lfs"]["sha256"]),
+            };
+            files.push(file.ok_or_else(|| self.invalid_list())?);
+        }
+        Ok(files)
     }
 }
 

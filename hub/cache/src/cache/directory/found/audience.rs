@@ -3,7 +3,7 @@
 use super::{FoundCommit, FoundRepo};
 use crate::cache::directory::PlainRepo;
 use crate::cache::directory::place::{DiskPlace, user};
-use crate::cache::directory::readers::{closed_unlike, readers_of};
+use crate::cache::directory::readers::{closed_on_way, closed_unlike, readers_of};
 use hfcache_base::access::User;
 use hfcache_layout::card::{self, README};
 use hfcache_layout::rules::imported::{Author, HubVisibility, ImportFor, Restriction, Signs};
@@ -37,41 +37,52 @@ impl FoundCommit {
 }
 
 impl FoundRepo {
-    /// Keeps the readers of a folder that is closed, unlike the tree that it is in at this path.
-    pub fn keep_readers_in(&mut self, tree: &Path, path: &Path) -> Result<()> {
-        let top = DiskPlace::new(tree)?;
-        let mut ways = Vec::from_iter(path.ancestors().map(Path::to_owned));
+    /// Keeps the readers of the directories on this path, and maybe of its files, that are closed unlike the tree.
+    pub(super) fn keep_readers_in(&mut self, top: &DiskPlace, path: &Path, with_files: bool) -> Result<()> {
+        let mut ways: Vec<_> = path.ancestors().map(Path::to_owned).collect();
         ways.pop();
-        for (file, _) in self.commits.iter().flat_map(|commit| &commit.files).filter(|(_, file)| file.is_ok())
-        {
+        let files = self.commits.iter().flat_map(|commit| &commit.files);
+        for (file, _) in files.filter(|(_, file)| with_files && file.is_ok()) {
             let below = Path::new(file).ancestors().filter(|part| !part.as_os_str().is_empty());
             ways.extend(below.map(|part| path.join(part)));
         }
         ways.sort();
         ways.dedup();
-        let mut found: Option<Restriction> = None;
         for way in ways {
-            let closed = match closed_unlike(&top.join(&way), &top) {
-                // The file is in the layout of a cache or of git.
-                Err(e) if e.kind() == ErrorKind::NotFound => None,
-                closed => closed?,
-            };
-            let Some(closed) = closed else { continue };
-            if found.as_ref().is_some_and(|outer| outer.readers.is_within(&closed.readers)) {
-                continue;
+            match closed_unlike(&top.join(&way), top) {
+                Ok(Some(closed)) => self.narrow(closed, top.join(way).shown())?,
+                // The file is in the layout of a cache.
+                Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
+                _ => {}
             }
-            self.closed_path = Some(top.join(way).shown());
-            found = Some(match found {
-                // Nobody knows who is among both.
-                Some(outer) if !closed.readers.is_within(&outer.readers) => {
-                    let owner = self.place.metadata()?.uid();
-                    Restriction { readers: Readers::Gate(RepoGate::private([owner].into())), ..outer }
-                }
-                _ => closed,
-            });
         }
-        self.restriction = found.or(self.restriction.take());
         Ok(())
+    }
+
+    /// Keeps it to those who can reach its old path, also where everything around it is just as closed.
+    pub fn keep_old_readers(&mut self) -> Result<()> {
+        closed_on_way(&self.dir)?.into_iter().try_for_each(|(closed, path)| self.narrow(closed, path))
+    }
+
+    fn narrow(&mut self, closed: Restriction, path: String) -> Result<()> {
+        self.restriction = Some(match self.restriction.take() {
+            Some(outer) if outer.readers.is_within(&closed.readers) => outer,
+            // Nobody knows who is among both.
+            Some(outer) if !closed.readers.is_within(&outer.readers) => {
+                let owner = self.place.metadata()?.uid();
+                Restriction { readers: Readers::Gate(RepoGate::private([owner].into())), ..outer }
+            }
+            _ => {
+                self.closed_path = Some(path);
+                closed
+            }
+        });
+        Ok(())
+    }
+
+    /// Whether the card of a commit that is not there yet shows a gate.
+    pub fn has_new_gated_card(&self, to: &PlainRepo) -> bool {
+        self.commits.iter().any(|found| found.is_new_in(to) && found.has_gated_card())
     }
 
     /// Replaces whatever the source says about the readers.
@@ -84,11 +95,6 @@ impl FoundRepo {
     /// The file or folder of the source that keeps people out.
     pub fn closed_path(&self) -> Option<&str> {
         self.closed_path.as_deref()
-    }
-
-    /// Whether it has a commit that is not there yet, and of which no Hub knows.
-    pub fn has_new_folder(&self, to: &PlainRepo) -> bool {
-        self.commits.iter().any(|found| !found.is_download() && found.is_new_in(to))
     }
 
     /// Closes it if the Hub or its card shows that it is not for everybody, and returns why. `ask_hub` gives

@@ -1,7 +1,7 @@
 //! A repository in the layout of a cache. Copying may have replaced its links by their content or their text,
 //! or left them out.
 
-use super::{FoundCommit, FoundContent, FoundRepo, folder, is_stray};
+use super::{FolderReading, FoundCommit, FoundContent, FoundRepo, folder, is_stray};
 use crate::cache::directory::hashing::hash;
 use crate::cache::directory::place::DiskPlace;
 use hfcache_base::meta::Presence;
@@ -52,9 +52,10 @@ pub(super) fn read(repo: &mut FoundRepo, known: Option<&BTreeMap<String, bool>>)
     for name in snapshots.iter().filter(|name| commit_of_entry(name).is_none() && !is_stray(name)) {
         let snapshot = dir.join(SNAPSHOTS).join(name);
         if snapshot.is_dir() {
-            drop(renamed.insert(name.as_bytes(), folder::read(repo, &snapshot)?))
+            let (_, commit) = folder::read(repo, &snapshot, &FolderReading::default(), None)?;
+            renamed.insert(name.as_bytes(), commit);
         } else {
-            repo.skipped.push(format!("{SNAPSHOTS}/{name}"))
+            repo.skipped.push(format!("{SNAPSHOTS}/{name}"));
         }
     }
     for name in dir.join(REFS).names_below()?.into_iter().filter(|name| !is_stray(name)) {

@@ -1,95 +1,205 @@
-//! A folder with the files themselves. `hf download --local-dir` has recorded their commit and hashes.
-//! Otherwise, they become a commit of this cluster.
+//! A folder with the files themselves, which are the truth. They make a commit of this cluster. The notes of
+//! `hf download --local-dir`, or git, may name a commit of the Hub, which only counts if all files still match.
 
-use super::{FoundCommit, FoundContent, FoundRepo, is_stray};
+use super::claim::{Claim, claim_of_notes};
+use super::{FoundCommit, FoundContent, FoundRepo, git, is_stray};
 use crate::cache::directory::hashing::{guess, hash, require_inside};
 use crate::cache::directory::parallel::each;
 use crate::cache::directory::place::DiskPlace;
+use crate::cache::directory::readers::closed_on_way;
 use hfcache_base::meta::Timestamp;
-use hfcache_layout::etag::is_etag;
-use hfcache_layout::repo_id::is_commit;
+use hfcache_layout::branch::{BY_NAME, MAIN};
+use hfcache_layout::in_place::Stamps;
 use hfcache_layout::tree::{RepoFile, Tree, folder_commit, parse_lfs_pointer};
 use hfcache_layout::units::date;
 use serde_json::json;
-use std::collections::BTreeSet;
-use std::io::Result;
-use std::path::Path;
+use std::io::{Error, ErrorKind, Result};
 use std::time::SystemTime;
 
-const NOTES: &str = ".cache/huggingface";
-const NOTE_MAX: u64 = 1_024;
+const POINTER_MAX: u64 = 1_024;
 
-/// The commit and hash with which a file was downloaded.
-fn note(dir: &DiskPlace, path: &str) -> Option<(String, String)> {
-    let text = dir.join(format!("{NOTES}/download/{path}.metadata")).read(NOTE_MAX).ok()?;
-    let mut lines = std::str::from_utf8(&text).ok()?.lines().map(str::trim);
-    let commit = lines.next()?;
-    let etag = lines.next()?;
-    (is_commit(commit) && is_etag(etag)).then(|| (commit.to_owned(), etag.to_owned()))
+#[derive(Default)]
+pub struct FolderReading<'a> {
+    /// From the last import. Files that still have these stamps are not read.
+    pub stamps: Stamps,
+    /// Gets the number of bytes that there are to read in addition, and that have just been read.
+    pub progress: Option<&'a (dyn Fn(u64, u64) + Sync)>,
 }
 
-/// Adds the files in `dir` as a commit, and returns its name.
-pub(super) fn read(repo: &mut FoundRepo, dir: &DiskPlace) -> Result<String> {
-    let mut paths = dir.names_below()?;
-    paths.retain(|path| !path.starts_with(NOTES) && !path.starts_with(".git/"));
-    let (strays, paths): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| is_stray(path));
-    repo.skipped.extend(strays);
-    let notes: Vec<_> = paths.iter().map(|path| note(dir, path)).collect();
-    let commits: BTreeSet<String> = notes.iter().flatten().map(|(commit, _)| commit.clone()).collect();
-    let mut found = FoundCommit::default();
-    for (path, note) in paths.into_iter().zip(notes) {
-        match note {
-            None if commits.len() == 1 => repo.skipped.push(path),
-            note => found.files.push((path.clone(), content(&dir.join(path), note.map(|(_, etag)| etag)))),
+/// A link to a directory of the folder, as to the best checkpoint, stands for its files.
+fn paths_in(dir: &DiskPlace) -> Result<Vec<String>> {
+    let top = dir.resolved()?;
+    let mut paths = Vec::new();
+    for path in dir.names_except(is_stray)? {
+        let place = dir.join(&path);
+        match place.link_target().map(|_| place.resolved()) {
+            Some(Err(e)) if e.kind() == ErrorKind::NotFound => {}
+            Some(Ok(target)) if target.starts_with(&top) && place.is_dir() => {
+                paths.extend(place.names_except(is_stray)?.iter().map(|below| format!("{path}/{below}")));
+            }
+            _ => paths.push(path),
         }
     }
-    match commits.first().filter(|_| commits.len() == 1) {
-        Some(commit) => {
-            found.commit.clone_from(commit);
-            found.tree = dir.join(format!("{NOTES}/trees/{commit}.json")).read_tree().ok().flatten();
-        }
-        None => make_commit(&mut found, &repo.dir),
+    paths.sort();
+    Ok(paths)
+}
+
+/// Adds the files in `dir`, or `only` these, as a commit. Returns its branch and its name.
+pub(super) fn read(
+    repo: &mut FoundRepo,
+    dir: &DiskPlace,
+    reading: &FolderReading<'_>,
+    only: Option<&[String]>,
+) -> Result<(String, String)> {
+    let paths = match only {
+        Some(paths) => paths.to_vec(),
+        None => paths_in(dir)?,
+    };
+    let is_clone = paths.iter().any(|path| path == ".git");
+    let claim = if is_clone { git::claim(dir).unwrap_or_default() } else { claim_of_notes(dir, &paths) };
+    let (strays, paths): (Vec<_>, Vec<_>) =
+        paths.into_iter().partition(|path| is_stray(path) && !claim.hashes.contains_key(path));
+    repo.skipped.extend(strays.into_iter().filter(|path| ![".git", ".cache"].contains(&path.as_str())));
+
+    let reader = Reader { repo, dir, reading, claim: &claim };
+    let contents: Vec<_> = paths.iter().map(|path| (path, reader.find(path))).collect();
+    let unread =
+        contents.iter().filter_map(|(_, content)| content.as_ref().ok()).filter(|new| new.etag.is_none());
+    reader.report(unread.map(|content| content.size).sum(), 0);
+    let hashed =
+        each(&contents, |(path, content)| reader.hash(path, content.clone()?).map_err(|e| e.to_string()));
+
+    let mut found = FoundCommit::default();
+    for (path, content) in paths.iter().cloned().zip(hashed) {
+        let Some(content) = content.transpose() else {
+            repo.with_tokens.push(path);
+            continue;
+        };
+        found.unchecked += u64::from(content.as_ref().is_ok_and(|content| !claim.confirms(&path, content)));
+        found.files.push((path, content));
+    }
+    let mut branch = MAIN.to_owned();
+    if found.unchecked == 0 && !claim.commit.is_empty() {
+        (found.commit, found.tree) = (claim.commit, claim.tree);
+        branch = claim.branch.unwrap_or(branch);
+    } else {
+        found.name_by_files();
     }
     let commit = found.commit.clone();
     repo.commits.push(found);
-    Ok(commit)
+    Ok((branch, commit))
 }
 
-fn content(place: &DiskPlace, etag: Option<String>) -> std::result::Result<FoundContent, String> {
-    let content = FoundContent::at(place, etag).map_err(|e| e.to_string())?;
-    if content.etag.is_none() && place.read(NOTE_MAX).is_ok_and(|text| parse_lfs_pointer(&text).is_some()) {
-        return Err("it is only a pointer of git LFS; run `git lfs pull`".into());
-    }
-    Ok(content)
+struct Reader<'a> {
+    repo: &'a FoundRepo,
+    dir: &'a DiskPlace,
+    reading: &'a FolderReading<'a>,
+    claim: &'a Claim,
 }
 
-fn make_commit(found: &mut FoundCommit, root: &Path) {
-    let is_unchecked = |content: &&FoundContent| content.etag.is_none();
-    found.unchecked =
-        found.files.iter().filter_map(|(_, content)| content.as_ref().ok()).filter(is_unchecked).count()
-            as u64;
-    let hashed = each(&found.files, |(path, content)| {
-        let mut content = content.clone()?;
-        if content.etag.is_none() {
-            let hashed = content.place.open().and_then(|file| {
-                require_inside(&file, root)?;
-                hash(&file, guess(&file)?, &|_| ())
-            });
-            content.etag = Some(hashed.map_err(|e| e.to_string())?.name);
+impl Reader<'_> {
+    fn report(&self, more: u64, done: u64) {
+        if let Some(progress) = self.reading.progress {
+            progress(more, done);
         }
-        let file = RepoFile::of_blob(path.clone(), content.etag.clone().unwrap_or_default(), content.size);
-        Ok((file, content))
-    });
-    let mut files = Vec::new();
-    for ((_, content), hashed) in found.files.iter_mut().zip(hashed) {
-        *content = hashed.map(|(file, content)| {
-            files.push(file);
-            content
-        });
     }
-    found.commit = folder_commit(&files);
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs() as i64
-        * 1_000_000_000;
-    let about = json!({ "commit": { "title": "Import a folder", "date": date(Timestamp(now)) } });
-    found.tree = (files.len() == found.files.len()).then_some(Tree::new(files, about));
+
+    /// The content only has a hash if the last import has seen it.
+    fn find(&self, path: &str) -> std::result::Result<FoundContent, String> {
+        let mut content = FoundContent::at(&self.dir.join(path), None).map_err(|e| e.to_string())?;
+        if let Some((_, etag)) = self.reading.stamps.get(path).filter(|(stamp, _)| *stamp == content.stamp) {
+            content.etag = Some(etag.clone());
+        } else if let Some((sha256, _)) =
+            content.place.read(POINTER_MAX).ok().and_then(|text| parse_lfs_pointer(&text))
+        {
+            let fetched = format!(".git/lfs/objects/{}/{}/{sha256}", &sha256[..2], &sha256[2..4]);
+            return FoundContent::at(&self.dir.join(fetched), None)
+                .map_err(|_| "it is only a pointer of git LFS; run `git lfs pull`".into());
+        }
+        Ok(content)
+    }
+
+    /// `None` if it contains a token that the Hub has not published.
+    fn hash(&self, path: &str, mut content: FoundContent) -> Result<Option<FoundContent>> {
+        if content.etag.is_some() {
+            return Ok(Some(content));
+        }
+        let file = content.place.open()?;
+        let target = content.place.resolved()?;
+        let is_shared_in_tree = || {
+            target.starts_with(self.dir.top())
+                && target.parent().is_some_and(|dir| closed_on_way(dir).is_ok_and(|closed| closed.is_empty()))
+        };
+        require_inside(&file, &self.repo.dir)
+            .or_else(|e| if is_shared_in_tree() { Ok(()) } else { Err(e) })?;
+        let claimed = self.claim.hashes.get(path);
+        let is_listed = self.claim.tree.as_ref().is_some_and(|tree| tree.file(path).is_some());
+        let kind = match claimed {
+            Some(claimed) if is_listed || !claimed.may_be_of_pointer(content.size) => claimed.kind,
+            _ => guess(&file)?,
+        };
+        let deserved = hash(&file, kind, &|len| self.report(0, len))?;
+        content.etag = Some(match claimed {
+            Some(claimed) if deserved.has(&claimed.name) => claimed.name.clone(),
+            _ if kind == guess(&file)? => deserved.name,
+            _ => hash(&file, guess(&file)?, &|_| ())?.name,
+        });
+        if !self.claim.confirms(path, &content) && content.has_token() {
+            return Ok(None);
+        }
+        if FoundContent::at(&content.place, None)?.stamp != content.stamp {
+            return Err(Error::other("the file changed while it was read"));
+        }
+        Ok(Some(content))
+    }
+}
+
+impl FoundCommit {
+    /// Makes it a commit of this cluster.
+    fn name_by_files(&mut self) {
+        let file = |(path, content): &(String, std::result::Result<FoundContent, String>)| {
+            let content = content.as_ref().ok()?;
+            let etag = content.etag.clone()?;
+            let listed = self.tree.as_ref().and_then(|tree| tree.file(path)).cloned();
+            Some(listed.unwrap_or_else(|| RepoFile::of_blob(path.clone(), etag, content.size)))
+        };
+        let files: Vec<RepoFile> = self.files.iter().filter_map(file).collect();
+        self.commit = folder_commit(&files);
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+        let time = Timestamp(now as i64 * 1_000_000_000);
+        let about = json!({ "commit": { "title": "Import a folder", "date": date(time) } });
+        self.tree = (files.len() == self.files.len()).then_some(Tree::new(files, about));
+    }
+}
+
+impl FoundRepo {
+    /// The commit that has exactly the files of a folder.
+    pub fn own_commit(&self) -> Option<FoundCommit> {
+        let mut own = self.commits.first().filter(|_| self.is_folder)?.clone();
+        own.name_by_files();
+        Some(own)
+    }
+
+    /// Gives a folder the branch that keeps its path on its files. If it `takes_name`, it keeps its other branch, and
+    /// the commit that its notes name.
+    pub fn keep_path(&mut self, takes_name: bool) {
+        let Some(own) = self.own_commit() else { return };
+        if !takes_name {
+            self.refs.clear();
+            self.commits.clear();
+        }
+        self.commits.retain(|other| other.commit != own.commit);
+        if takes_name && self.refs.iter().all(|(name, _)| name != MAIN) {
+            self.refs.push((MAIN.into(), own.commit.clone()));
+        }
+        self.refs.push((BY_NAME.into(), own.commit.clone()));
+        self.commits.push(own);
+    }
+
+    /// Makes a folder `main` of a name that no Hub has, so that nothing else is needed to keep its path.
+    pub fn become_main(&mut self) {
+        let Some(own) = self.own_commit() else { return };
+        self.refs = vec![(MAIN.into(), own.commit.clone())];
+        self.commits = vec![own];
+    }
 }

@@ -1,6 +1,6 @@
 //! A git clone. Git knows the commit and the hashes of all files, also of those in LFS.
 
-use super::{FoundCommit, FoundContent, FoundRepo};
+use super::claim::Claim;
 use crate::cache::directory::invalid;
 use crate::cache::directory::place::DiskPlace;
 use hfcache_base::access::NOBODY;
@@ -62,37 +62,28 @@ pub(super) fn remote(dir: &DiskPlace) -> Option<RepoId> {
     Some(url).filter(|url| url.contains("://"))?.parse::<RepoAt>().ok().map(|at| at.id)
 }
 
-pub(super) fn read(repo: &mut FoundRepo) -> Result<()> {
-    let dir = repo.place.clone();
-    let commit = Some(line(&dir, &["rev-parse", "HEAD"])?).filter(|commit| is_commit(commit));
+/// What git says about the checked-out commit.
+pub(super) fn claim(dir: &DiskPlace) -> Result<Claim> {
+    let commit = Some(line(dir, &["rev-parse", "HEAD"])?).filter(|commit| is_commit(commit));
     let commit = commit.ok_or_else(|| invalid("git names no commit"))?;
-    let mut found = FoundCommit { commit: commit.clone(), ..FoundCommit::default() };
     let mut files = Vec::new();
-    for entry in
-        git(&dir, &["ls-tree", "-rlz", &commit])?.split(|byte| *byte == 0).filter(|entry| !entry.is_empty())
-    {
+    for entry in git(dir, &["ls-tree", "-rlz", &commit])?.split(|byte| *byte == 0) {
         let entry = String::from_utf8_lossy(entry);
         let (about, path) = entry.split_once('\t').unwrap_or_default();
-        let Some(mut file) = regular_file(about, path) else {
-            repo.skipped.push(path.to_owned());
-            continue;
-        };
+        let Some(mut file) = regular_file(about, path) else { continue };
         if POINTER_SIZES.contains(&file.size)
-            && let Some((sha256, size)) = parse_lfs_pointer(&git(&dir, &["cat-file", "blob", &file.oid])?)
+            && let Some((sha256, size)) = parse_lfs_pointer(&git(dir, &["cat-file", "blob", &file.oid])?)
         {
             file.hash = ContentHash::new(HashKind::Sha256, sha256);
             file.size = size;
         }
-        found.files.push((file.path.clone(), content(&dir, &file)));
         files.push(file);
     }
     files.sort_by(|a, b| a.path.cmp(&b.path));
-    found.tree = Some(Tree::of(files));
-    repo.commits.push(found);
     let branch =
-        line(&dir, &["symbolic-ref", "--short", "HEAD"]).ok().filter(|name| split_path(name).is_some());
-    repo.refs.push((branch.unwrap_or_else(|| "main".into()), commit));
-    Ok(())
+        line(dir, &["symbolic-ref", "--short", "HEAD"]).ok().filter(|name| split_path(name).is_some());
+    let hashes = files.iter().map(|file| (file.path.clone(), file.hash.clone())).collect();
+    Ok(Claim { commit, branch, tree: Some(Tree::of(files)), hashes })
 }
 
 /// Parses `MODE TYPE ID SIZE`. `None` for links and submodules.
@@ -102,16 +93,4 @@ fn regular_file(about: &str, path: &str) -> Option<RepoFile> {
     };
     split_path(path).filter(|_| is_git_id(oid))?;
     Some(RepoFile::of_hash(path.to_owned(), ContentHash::of_git_id(oid), size.parse().ok()?))
-}
-
-fn content(dir: &DiskPlace, file: &RepoFile) -> std::result::Result<FoundContent, String> {
-    let at = |place: &DiskPlace| {
-        FoundContent::at(place, Some(file.etag().to_owned())).ok().filter(|found| found.size == file.size)
-    };
-    let fetched =
-        |sha256: &str| at(&dir.join(format!(".git/lfs/objects/{}/{}/{sha256}", &sha256[..2], &sha256[2..4])));
-    at(&dir.join(&file.path)).or_else(|| fetched(file.sha256()?)).ok_or_else(|| match file.sha256() {
-        Some(_) => "its content is not in the clone; run `git lfs pull`".into(),
-        None => "it differs from the commit; commit or restore it".into(),
-    })
 }

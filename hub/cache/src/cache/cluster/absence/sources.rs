@@ -1,0 +1,116 @@
+//! What the cache remembers about the directories of the site from which root has imported.
+
+use crate::cache::cluster::store::Store;
+use crate::cache::io::{CacheIndex, CacheIo};
+use crate::threads::compute;
+use hfcache_base::Result;
+use hfcache_base::access::is_private;
+use hfcache_layout::etag::git_oid;
+use hfcache_layout::in_place::{InPlace, Stamps, stamps_path};
+use hfcache_layout::paths::{CHANGED_SOURCES, NOTES, RECORD_MAX, SOURCES, TREE_MAX};
+use hfcache_layout::repo_id::RepoId;
+use serde_json::json;
+
+/// Most directories that the status names.
+const SOURCES_MAX: usize = 4;
+
+pub struct ImportedSources {
+    store: Store,
+}
+
+impl Store {
+    pub fn sources(&self) -> ImportedSources {
+        ImportedSources { store: self.as_root() }
+    }
+}
+
+fn change_path(dir: &str) -> String {
+    format!("{NOTES}/{CHANGED_SOURCES}/{}", git_oid(dir.as_bytes()))
+}
+
+impl ImportedSources {
+    /// The directory of a commit. Where users write the cache, they could name any directory.
+    pub async fn of_commit(&self, id: &RepoId, commit: &str) -> Result<Option<InPlace>> {
+        let found = self.store.repo(id).records().of(commit).await?.in_place().cloned();
+        Ok(if found.is_none() || self.store.policy().await?.users_write() { None } else { found })
+    }
+
+    /// The commits that have a blob and a directory.
+    pub async fn of_blob(&self, id: &RepoId, etag: &str) -> Result<Vec<(String, InPlace)>> {
+        let indexed = self.store.blob_users(id, &[etag.to_owned()]).await?.remove(etag);
+        let commits = match indexed.filter(|users| users.are_all) {
+            Some(users) => users.commits,
+            None => self.store.repo(id).commits().await?,
+        };
+        let mut found = Vec::new();
+        for commit in commits {
+            found.extend(self.of_commit(id, &commit).await?.map(|source| (commit, source)));
+        }
+        Ok(found)
+    }
+
+    /// Whether root has ever imported a directory.
+    pub async fn exist(&self) -> Result<bool> {
+        Ok(self.store.find(&format!("{NOTES}/{SOURCES}")).await?.is_some())
+    }
+
+    pub async fn stamps(&self, dir: &str) -> Result<Stamps> {
+        let json = self.store.read(&stamps_path(dir), 2 * TREE_MAX).await?.unwrap_or_default();
+        compute(move || serde_json::from_slice(&json).unwrap_or_default()).await
+    }
+
+    /// Call this when an import has taken in all that a directory has.
+    pub async fn put_stamps(&self, dir: &str, stamps: &Stamps) -> Result<()> {
+        self.store.make_notes().await?;
+        self.store.put(&stamps_path(dir), json!(stamps).to_string().as_bytes()).await?;
+        self.store.remove(&change_path(dir)).await.map(drop)
+    }
+
+    /// Lets the status name a file that has changed or gone. After a repeated import, no branch has the old commit,
+    /// and its changes are no news.
+    pub async fn note_change(&self, id: &RepoId, commit: &str, source: &InPlace, path: &str) -> Result<()> {
+        if self.store.repo(id).refs().await?.iter().all(|(_, at)| at != commit) {
+            return Ok(());
+        }
+        let file = format!("{}/{path}", source.dir());
+        tracing::warn!(repo = %id, file, "a file that was imported in place has changed or gone");
+        self.store.make_notes().await?;
+        self.store.put(&change_path(&source.dir()), json!((id, file)).to_string().as_bytes()).await
+    }
+
+    /// For a file that is there again, as after a file system was mounted.
+    pub async fn note_return(&self, source: &InPlace, path: &str) -> Result<()> {
+        let note = change_path(&source.dir());
+        if self.change(&note).await?.is_some_and(|(_, file)| file == format!("{}/{path}", source.dir())) {
+            self.store.remove(&note).await?;
+        }
+        Ok(())
+    }
+
+    async fn change(&self, note: &str) -> Result<Option<(RepoId, String)>> {
+        Ok(self.store.read(note, RECORD_MAX).await?.and_then(|json| serde_json::from_slice(&json).ok()))
+    }
+
+    /// Lines for the status, which everybody can read.
+    pub async fn changes(&self) -> Result<Vec<String>> {
+        let dir = format!("{NOTES}/{CHANGED_SOURCES}");
+        let mut lines = Vec::new();
+        for name in <dyn CacheIo>::names(&self.store, &dir).await? {
+            let Some((id, file)) = self.change(&format!("{dir}/{name}")).await? else { continue };
+            let Some(repo) = self.store.find(&id.directory()).await? else { continue };
+            if lines.len() == SOURCES_MAX {
+                lines.push("more files that were imported in place have changed or gone".to_owned());
+                break;
+            }
+            lines.push(if is_private(&repo) {
+                "a file of a private repository has changed or gone since it was imported in place; the log names it"
+                    .to_owned()
+            } else {
+                format!(
+                    "{file} has changed or gone since it was imported in place; repeat the import, or run `hfcache rm {id}`"
+                )
+            });
+        }
+        Ok(lines)
+    }
+}
