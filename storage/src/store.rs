@@ -449,6 +449,11 @@ impl Store {
         self.holders.local.as_ref().map(|local| local.unusable_disks()).unwrap_or_default()
     }
 
+    /// The disks for shards that have free space, but no inodes left or a quota that is used up.
+    pub fn exhausted_disks(&self) -> Vec<PathBuf> {
+        self.holders.local.as_ref().map(|local| local.files.exhausted()).unwrap_or_default()
+    }
+
     /// Asks for the free space of all nodes, to update [`Chunks::space`].
     pub async fn ask_space(&self) {
         self.free_space.ask(Duration::ZERO).await;

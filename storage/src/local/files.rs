@@ -221,6 +221,14 @@ impl ShardFiles {
         disk.is_exhausted.store(is_refused && has_space(), Ordering::Relaxed);
     }
 
+    /// The disks that have free space, but refuse new files. Does not block.
+    pub(crate) fn exhausted(&self) -> Vec<PathBuf> {
+        let disks = self.disks.read();
+        let exhausted =
+            disks.iter().filter(|disk| disk.is_writable() && disk.is_exhausted.load(Ordering::Relaxed));
+        exhausted.map(|disk| disk.root.clone()).collect()
+    }
+
     pub(crate) fn failed_writes(&self) -> u64 {
         self.failed_writes.load(Ordering::Relaxed)
     }
