@@ -197,6 +197,11 @@ impl Error {
     pub fn errno(&self) -> i32 {
         self.kind.errno()
     }
+
+    /// The errno of the system call that has failed, if that is the direct cause.
+    pub fn raw_os_error(&self) -> Option<i32> {
+        self.source.as_ref()?.downcast_ref::<std::io::Error>()?.raw_os_error()
+    }
 }
 
 impl fmt::Display for Error {
@@ -220,8 +225,9 @@ impl fmt::Debug for Error {
 }
 
 impl std::error::Error for Error {
+    /// Skips the direct cause. The message contains it already, so a printed chain would have it twice.
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        self.source.as_ref().map(|s| s.as_ref() as _)
+        self.source.as_ref()?.source()
     }
 }
 

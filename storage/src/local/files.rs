@@ -515,6 +515,5 @@ pub(crate) fn no_disk() -> Error {
 
 /// Whether this process lacks descriptors or memory, which says nothing about the disk.
 pub(crate) fn is_our_shortage(e: &Error) -> bool {
-    let cause = std::error::Error::source(e).and_then(|cause| cause.downcast_ref::<std::io::Error>());
-    matches!(cause.and_then(std::io::Error::raw_os_error), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
+    matches!(e.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }
