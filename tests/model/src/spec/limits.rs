@@ -1,11 +1,9 @@
-//! All that may go wrong for a user who asks for something sensible. Each limit quotes the sentence of the users'
-//! manual that states it, and a test looks for that sentence. What users could not live with is no limit, but a
-//! fault.
+//! All that may go wrong for a user who asks for something sensible. Each limit quotes the sentence of
+//! `docs/rare-cases.md` that states it, and a test looks for that sentence. Anything that users could not live with is
+//! a fault, and must not be listed here.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limit {
-    /// A file in `docs`.
-    pub page: &'static str,
     pub sentence: &'static str,
 }
 
@@ -21,85 +19,85 @@ impl Limit {
 }
 
 macro_rules! limits {
-    ($($name:ident $page:literal $sentence:literal)*) => {
-        $(pub(super) const $name: Limit = Limit { page: $page, sentence: $sentence };)*
+    ($($name:ident $sentence:literal)*) => {
+        $(pub(super) const $name: Limit = Limit { sentence: $sentence };)*
         pub const LIMITS: &[Limit] = &[$($name),*];
     };
 }
 
 limits! {
     // Faults, and calls that meet.
-    RESTART "limits.md" "After a crash, a job on the same machine that is just asking for a model, or uploading one, can fail."
-    NO_MAJORITY "limits.md" "Without one, nothing can be written"
-    CRASHED_MOVE "limits.md" "If a node crashes in the middle of a move, an old name may no longer lead to the repository"
-    CRASHED_DELETE "limits.md" "If a node crashes during `delete_repo`, a private or gated name may stay restricted"
-    CRASHED_REMOVAL "limits.md" "If a removal was interrupted and repeated, a restore may bring back only a part of it."
-    FAILED_CREATE "limits.md" "If the creation of a private repository fails, its name may stay private."
-    CHANGED_MEANWHILE "limits.md" "A call can fail if somebody removes commits of its repository, or changes its name or its readers, before the call has ended."
+    RESTART "After a node has crashed, a job on the same machine can fail if it was asking for a model or uploading one at that moment."
+    NO_MAJORITY "While the cluster has no majority of its voters, nothing can be written."
+    CRASHED_MOVE "If a node crashes while a repository is being renamed, an old name may no longer lead to the repository."
+    CRASHED_DELETE "If a node crashes during `delete_repo`, the name can stay private or gated, even if you repeat the call."
+    CRASHED_REMOVAL "If a removal was interrupted and then repeated, a restore may bring back only some of the removed commits."
+    FAILED_CREATE "If the creation of a private repository fails, its name can stay private."
+    CHANGED_MEANWHILE "An operation can fail if, while it runs, somebody renames its repository, changes who may read it, or removes commits from it."
 
     // The Hub.
-    RATE_LIMIT "gateway.md" "They fail with the reason once there has been no progress for `hub.timeout`."
-    DAMAGED_ONCE "limits.md" "A client that receives a file while it arrives damaged gets an error, and has to ask again."
-    DAMAGED_TWICE "gateway.md" "If it arrives damaged twice, the gateway refuses it for ten minutes before it tries again."
-    DENIED_FILE "gateway.md" "Programs that need a denied file fail"
-    NEW_AT_ONCE "gateway.md" "Clients with a cache of their own get the new commit at once."
-    RECHECKED "gateway.md" "A branch such as `main` is checked again when somebody uses it after `hub.recheck`."
-    HUB_DECIDES "limits.md" "A download that the Hub restricts is only for users whom the Hub admits with a valid token."
-    OTHER_READERS "gateway.md" "So if other users here can read it, you only get it back once the Hub has refused them, too."
-    NEW_PRIVATE "gateway.md" "Other readers get the new files of a private repository when they next load it by name, if the Hub still admits them."
-    OTHERS_HISTORY "gateway.md" "While the cluster has a private commit that the Hub no longer offers, the repository stays closed to new readers."
-    FIRST_PRIVATE "limits.md" "When a private commit arrives in a download that was gated, or that an earlier release has closed, its other readers have to ask for it again."
-    RESTORED_READERS "limits.md" "After a restore, so do those who were not admitted at the time of the removal."
-    STAYS_OPEN "limits.md" "A repository that is open here because somebody has imported or opened it gets no files that the Hub restricts."
-    HUB_HAS_NAME "uploads.md" "With a gateway, you cannot create a repository under a name that the Hub has, nor move one there."
-    UPLOAD_HIDES "gateway.md" "Uploaded repositories stay as they are, even if the Hub has one of the same name."
-    OLD_LINK "limits.md" "An old name that an earlier release has added only follows the Hub if somebody uses it while the Hub still redirects it."
-    ALIAS_AS_ON_HUB "limits.md" "An alias that agrees with a redirect of the Hub follows the Hub from then on, too."
+    RATE_LIMIT "A job waits through rate limits and outages of the Hub, but it fails once its download has made no progress for the time in `hub.timeout`."
+    DAMAGED_ONCE "If a file arrives damaged from the Hub, a client that is already receiving it gets an error and has to ask again."
+    DAMAGED_TWICE "If a file arrives damaged twice, the gateway waits for ten minutes before it downloads that file again."
+    DENIED_FILE "A program fails if it needs a file that the rules deny, even if the rest of the repository is allowed."
+    NEW_AT_ONCE "When a branch moves on the Hub, clients with a cache of their own get the new commit at once, even if its files are not in the cluster yet."
+    RECHECKED "A branch such as `main` can be behind the Hub, because the gateway only checks it when somebody uses it and the last check is older than `hub.recheck`."
+    HUB_DECIDES "If a repository is private or gated on the Hub, you can only load it here if the Hub accepts your token and gives you access."
+    OTHER_READERS "If a private repository disappears from the Hub and several users here can read it, you can only load your copy again after the Hub has refused the other users, too."
+    NEW_PRIVATE "When one user downloads new files of a private repository, its other readers only get them when they next load it by name, and only if the Hub still gives them access."
+    OTHERS_HISTORY "While the cluster has a private commit that the Hub no longer offers, no new user gets access to that repository."
+    FIRST_PRIVATE "When the first private commit arrives in a repository that was gated, or that was already private or gated before an upgrade of hfcache, its other readers have to load it by name again."
+    RESTORED_READERS "After a downloaded repository is restored from the trash, users who had no access to it when it was removed have to load it by name again."
+    STAYS_OPEN "If somebody has made a repository public here, by importing or sharing it, the cluster adds no files to it that are private or gated on the Hub."
+    HUB_HAS_NAME "In a cluster with a gateway, you cannot give a new or renamed repository a name that exists on the Hub."
+    UPLOAD_HIDES "An uploaded repository is never updated from the Hub, even if the Hub has a repository of the same name."
+    OLD_LINK "Such an alias only starts to follow the Hub if somebody uses it while the Hub still redirects that name."
+    ALIAS_AS_ON_HUB "If you add an alias that agrees with a redirect on the Hub, the alias follows later changes of that redirect."
 
     // Bans.
-    WITHDRAWN "withdrawing.md" "Its weights are closed under every other name, too."
-    RULES "withdrawing.md" "The rules hold for downloads, imports, uploads and bundles alike."
+    WITHDRAWN "When a model is withdrawn, the same weights are refused in every other repository, too."
+    RULES "The rules of the site apply to imports, uploads and bundles as well as to downloads."
 
     // Paths.
-    NO_SOURCE "limits.md" "An evicted or lost file only comes back while the Hub, or another repository that you may read, has the same content."
-    PATH_WITHOUT_TOKEN "limits.md" "What the Hub restricts also needs your token: the one that your program would use, or one that you have sent to this node for that repository within a day."
-    LOST_WHILE_OPEN "limits.md" "A program that has it open does not keep its commit from being removed or evicted."
-    UNPAID_REPAIR "limits.md" "If its payer is over their quota by then, the replacement counts for nobody."
-    GUEST_IMPORT "limits.md" "Without the right to change a repository, users can only import what the Hub confirms to be public."
+    NO_SOURCE "An evicted or lost file only comes back if the Hub, or another repository that you may read, still has the same content."
+    PATH_WITHOUT_TOKEN "To bring back a private or gated file, the node needs your token: either the one that your program would use, or one that you have sent to this node for that repository within the last day."
+    LOST_WHILE_OPEN "A program that has a lost file open does not protect its commit from removal or eviction."
+    UNPAID_REPAIR "When a lost file is replaced, and the user or group that it counted for is over quota, the new file counts towards no quota."
+    GUEST_IMPORT "If you may not change a repository, you can only import it if the Hub confirms that it is public."
 
     // Space.
-    NO_ROOM "space.md" "Otherwise they fail, and nothing is evicted"
-    BRIMFUL "limits.md" "While the cache is completely full, as after its quota was lowered, any change but a removal can fail until eviction has made room."
-    RESTORE_ROOM "users.md" "If the cache has no room for a commit, it stays in the trash, and you can repeat the command later."
-    RESERVED "limits.md" "The space that a transfer has reserved and not used stays taken for up to a minute, and its repository is not evicted meanwhile."
-    IMPORT_TWICE "limits.md" "An import counts twice for quotas until it is complete."
-    XET_LATE "space.md" "An upload with Xet can fail late, too."
-    XET_PARTS "space.md" "If it does not fit, it says why, and all of that user's unfinished parts in the repository are removed."
-    PASSED_OVER "limits.md" "Eviction passes over a revision for ten minutes after the Hub has refused it."
-    SLOW_CHECK "limits.md" "`hfcache evict` keeps a revision if the Hub takes more than 5 seconds to confirm it."
-    QUOTA "users.md" "Writing beyond a limit fails with \"Disk quota exceeded\"."
-    OWN_TRASH "users.md" "your oldest trash is deleted when you need the space"
-    UNPAID_PIN "operations.md" "If a later file fits the quota of none of these users, it counts for nobody"
+    NO_ROOM "A download, import or upload fails if eviction cannot free enough space for it, and in that case nothing is evicted."
+    BRIMFUL "While the cache is completely full, for example after its quota was lowered, every change except a removal can fail until eviction has freed some space."
+    RESTORE_ROOM "If the cache has no space for a commit that you restore, the commit stays in the trash, and you can try again later."
+    RESERVED "Space that a transfer has reserved but not used stays reserved for up to a minute, and its repository is not evicted during that time."
+    IMPORT_TWICE "Until an import is complete, it counts twice towards quotas."
+    XET_LATE "An upload with Xet can run out of space after it has begun, because it counts twice until its parts are joined, and may not have reserved its space."
+    XET_PARTS "If an upload with Xet does not fit, all unfinished parts of that user in that repository are removed."
+    PASSED_OVER "After the Hub has refused a revision, eviction skips that revision for ten minutes."
+    SLOW_CHECK "`hfcache evict` keeps a revision if the Hub takes more than 5 seconds to confirm that it still has it."
+    QUOTA "A write or upload that would exceed your quota fails with \"Disk quota exceeded\"."
+    OWN_TRASH "When your quota is full, your oldest files in the trash are deleted early."
+    UNPAID_PIN "If a new file arrives in a pinned repository and fits the quota of none of the users who pin it, it counts towards no quota."
 
     // Use.
-    SHARED_USE "limits.md" "Revisions share files, so the use of one can keep all revisions of its repository, and a file can seem open for a few seconds after it was closed."
-    COPY_IS_USE "limits.md" "An upload counts as a use of each repository from which the cluster copies one of its files."
-    HOLD "users.md" "`hfcache pin --hold` also keeps the branch at its commit, for everybody."
+    SHARED_USE "Revisions share files, so a job that uses one revision can protect all revisions of its repository, and a file can count as open for a few seconds after it was closed."
+    COPY_IS_USE "If an upload contains a file that the cluster can copy from another repository, that counts as a use of the other repository."
+    HOLD "If somebody has run `hfcache pin --hold`, the branch stays at its commit for all users."
 
     // Names and rights.
-    UNKNOWN_USER "users.md" "If it has not seen a user in that time, changes that need their name or their groups fail until the service is back."
-    NOT_IN_VIEW "tools.md" "A model of which no weights are here is only in the views of those who have asked for one of its files."
-    TEMPORARY_NAME "tools.md" "Only Python's `tempfile` may create a name of `tmp` and eight characters at the top"
-    RESTRICTED_NAME "security.md" "So `hfcache rm` and eviction keep the empty directory, and the model is restricted again when it returns."
-    EMPTY_DIRECTORY "limits.md" "A failed download can leave an empty directory, whose name no move or alias can take until root deletes it."
-    ONLY_READERS "limits.md" "Not even a curator can change a repository that they may not read."
-    ONLY_RM "limits.md" "Without the right to change a repository, users can only remove its private downloads, with `hfcache rm`."
-    PARTIAL_DOWNLOAD "limits.md" "A download only accepts uploads if all its files are in the cluster, and `permanently_delete_lfs_files` only rewrites uploads."
-    TAG_FIRST "limits.md" "If a tag and a branch have one name, it means the tag, and the branch is `refs/heads/NAME`."
-    SHORT_OFFLINE "limits.md" "With `HF_HUB_OFFLINE=1`, any other branch is only found by its short name."
+    UNKNOWN_USER "If the node has not seen you in that time, changes that depend on your name or your groups fail until the service is back."
+    NOT_IN_VIEW "If the cache has no weights of a model, the model only appears in the views of the users who have asked for one of its files."
+    TEMPORARY_NAME "At the top of a view, names that consist of `tmp` and eight more characters are reserved for Python's `tempfile`."
+    RESTRICTED_NAME "When a private or gated repository is removed or evicted, its empty directory stays, so that it has the same readers when it returns."
+    EMPTY_DIRECTORY "A failed download can leave an empty directory behind, and until root deletes it, its name cannot be used for an alias or a renamed repository."
+    ONLY_READERS "Nobody can change a repository that they may not read, not even a curator."
+    ONLY_RM "If you may not change a repository, you can only remove your private downloads from it, and only with `hfcache rm`."
+    PARTIAL_DOWNLOAD "You can only upload to a downloaded repository if all of its files are in the cluster, and `permanently_delete_lfs_files` only works on uploaded commits."
+    TAG_FIRST "If a tag and a branch have the same name, that name means the tag, and you have to call the branch `refs/heads/NAME`."
+    SHORT_OFFLINE "With `HF_HUB_OFFLINE=1`, all other branches are only found by their short name, without `refs/heads/`."
 
     // The trash.
-    NEW_READERS "limits.md" "A restore can be refused if the readers of the repository have changed since the removal."
-    MOVED_TRASH "limits.md" "Commits that were removed before a move cannot be restored under the new name."
-    LEFT_OUT "bundles.md" "if the Hub had them at its last answer"
+    NEW_READERS "A restore can be refused if the readers of the repository have changed since the removal."
+    MOVED_TRASH "Commits that were removed before their repository was renamed cannot be restored under the new name."
+    LEFT_OUT "A backup leaves out the content of public commits that are not pinned, if the Hub still had them when it was last asked."
 }
