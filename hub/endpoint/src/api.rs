@@ -393,10 +393,7 @@ impl Hub {
                 self.files.pull(&repo, &commit, &path, context).await?
             }
             HubRoute::Info { repo, revision } => {
-                return self
-                    .descriptions
-                    .info(context, repo, revision.as_deref().unwrap_or(DEFAULT_BRANCH), &query)
-                    .await;
+                return self.descriptions.info(context, repo, revision.as_deref(), &query).await;
             }
             HubRoute::Tree { repo, revision, path } => {
                 let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;

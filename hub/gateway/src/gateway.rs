@@ -68,7 +68,7 @@ use std::time::Duration;
 
 /// How long to wait for the upstream Hub if the cluster has an answer of its own. Most clients wait for 10
 /// seconds.
-const OPTIONAL_WAIT: Duration = Duration::from_secs(5);
+pub const OPTIONAL_WAIT: Duration = Duration::from_secs(5);
 /// How long to believe what a gateway says about a revision.
 const ANSWER_AGE_MAX: Duration = Duration::from_secs(10);
 /// How long to believe that a gateway has a fault. It is short, so that waiting jobs soon notice its end.

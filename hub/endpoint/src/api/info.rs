@@ -1,12 +1,12 @@
 //! Answers questions about repositories, commits and their lists of files.
 
-use super::asker;
 use super::history::last_commits;
 use super::mounted::warn_if_behind;
 use super::resolve::Revisions;
 use super::unlisted::is_passed;
 use super::upstream::UpstreamHub;
 use super::wanted::Wishes;
+use super::{DEFAULT_BRANCH, asker};
 use hfcache_base::access::is_private;
 use hfcache_base::meta::Attr;
 use hfcache_base::{Feature, Result};
@@ -48,9 +48,10 @@ impl Descriptions {
         &self,
         context: RequestContext<'_>,
         id: RepoId,
-        revision: &str,
+        named: Option<&str>,
         query: &UrlQuery,
     ) -> ApiResult {
+        let revision = named.unwrap_or(DEFAULT_BRANCH);
         let siblings = |tree: &Tree| {
             tree.files.iter().map(|file| file.sibling(query.is_set("blobs"))).collect::<Value>()
         };
@@ -65,6 +66,9 @@ impl Descriptions {
         }
         let (repo, commit, unchecked) = if query.is_set("fresh") {
             Box::pin(self.revisions.newest_revision(context, id, revision)).await?
+        } else if named.is_none() {
+            let (repo, commit) = Box::pin(self.revisions.unnamed_revision(context, id)).await?;
+            (repo, commit, None)
         } else {
             let (repo, commit) = self.revisions.revision(context, id, revision).await?;
             (repo, commit, None)

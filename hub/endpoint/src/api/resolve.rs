@@ -15,9 +15,9 @@ use hfcache_cache::access::programs::AccessControl;
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::cluster::{ExistingRepo, is_only_rule};
 use hfcache_cache::space::CacheSpace;
-use hfcache_gateway::gateway::Lookup;
 use hfcache_gateway::gateway::error::Cause;
 use hfcache_gateway::gateway::updates::{Update, Updates};
+use hfcache_gateway::gateway::{Lookup, OPTIONAL_WAIT};
 use hfcache_gateway::http::connection::RequestContext;
 use hfcache_gateway::http::describe::HEADS;
 use hfcache_gateway::http::error::ApiError;
@@ -101,6 +101,20 @@ impl Revisions {
         revision: &str,
     ) -> Result<(ExistingRepo, String), ApiError> {
         self.waits.begin(context, &name).run(|_| self.try_revision(context, &name, revision).boxed()).await
+    }
+
+    /// The default branch, for a client that has named no revision. Libraries ask like this while they load a
+    /// tag, and go on without an answer. So a job only waits briefly if the cache has the repository.
+    pub(super) async fn unnamed_revision(
+        &self,
+        context: RequestContext<'_>,
+        name: RepoId,
+    ) -> Result<(ExistingRepo, String), ApiError> {
+        let mut wait = self.waits.begin(context, &name);
+        if matches!(self.existing_repo(context.user, &name).await, Ok(Some(_))) {
+            wait.retry.shorten(OPTIONAL_WAIT);
+        }
+        wait.run(|_| self.try_revision(context, &name, DEFAULT_BRANCH).boxed()).await
     }
 
     /// Like [`Self::revision`], but does not wait for the end of a fault.

@@ -43,6 +43,22 @@ fn servers_and_kernels_start_on_a_node_that_has_never_asked_for_them() {
     assert!(log.contains("gave up on acme/model after 25 s") && log.contains("loads /hf/hub"), "{log}");
 }
 
+/// `sentence-transformers` asks about the default branch for its model card, whichever revision it loads.
+#[test]
+fn a_job_that_loads_a_tag_goes_on_without_the_default_branch() {
+    let Some(site) = Site::new("tagged", 1, |repos| Hub::put(repos, "acme/model", &model(1, 100_000))) else {
+        return;
+    };
+    site.hub.get("/_ref?repo=acme/model&ref=refs/tags/v1&from=acme/model");
+    site.start("--managed --upstream $HUB");
+    let alice = site.login("alice", 0).job(Pins::Hub2);
+    let load = python("snapshot_download(\"acme/model\", revision=\"v1\")");
+    alice.ok(&load);
+    site.hub.get("/_down?kind=drop");
+    alice.refused(&python("HfApi().model_info(\"acme/model\")"), "gave up on acme/model after 5 s");
+    alice.ok(&load);
+}
+
 #[test]
 fn a_cache_without_lists_serves_patterns_after_its_import() {
     let shards = [
