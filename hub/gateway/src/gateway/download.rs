@@ -33,11 +33,6 @@ const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(200);
 const HASHED_IN_PLACE_MAX: usize = 128 << 10;
 /// How long a client that has the lock of a blob may write nothing. Shorter than the timeout of clients.
 const CLIENT_SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Each batch costs a write, and a call for each client. So a download with fewer bytes per second than this,
-/// which had to wait for its last batch, lets the next one grow.
-const SLOW_RATE: u64 = 32 << 10;
-const SLOW_WAIT: Duration = Duration::from_millis(5);
-const SLOW_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Default)]
 pub(super) struct Progress {
@@ -204,7 +199,7 @@ async fn download_and_check(
     });
     let clock = store.files.clock();
     let hash = tokio::select! {
-        hash = receive(clock, pieces, draft, hash, size, report, |len| source.count(store, len)) => hash?,
+        hash = receive(pieces, draft, hash, report, |len| source.count(store, len)) => hash?,
         Err(error) = save_behind(clock, &content, report.subscribe()) => return Err(error.into()),
     };
     Ok(draft.len() == size && hash.finish().has(etag))
@@ -212,31 +207,22 @@ async fn download_and_check(
 
 /// Hashes and writes the rest of the file.
 async fn receive(
-    clock: &Arc<dyn Clock>,
     mut pieces: Supply,
     draft: &mut Draft,
     mut hash: BlobHash,
-    size: u64,
     report: &watch::Sender<Progress>,
     count: impl Fn(u64),
 ) -> Result<BlobHash, FetchError> {
-    let began = clock.now();
-    let resumed_at = draft.len();
     loop {
-        let asked = clock.now();
         let batch = pieces.try_next().await?.unwrap_or_default();
         let len = batch.len() as u64;
         if len == 0 {
             return Ok(hash);
         }
-        let is_trickle = clock.now().since(asked) > SLOW_WAIT && len < SLOW_RATE / 8;
         (hash, ()) = try_join(add_to_hash(hash, batch.clone()), draft.append_bytes(batch)).await?;
         let done = draft.len();
         report.send_modify(|progress| progress.done = done);
         count(len);
-        if is_trickle && done < size && done - resumed_at < clock.now().since(began).as_secs() * SLOW_RATE {
-            clock.sleep(SLOW_PAUSE).await;
-        }
     }
 }
 

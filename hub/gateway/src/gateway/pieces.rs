@@ -7,12 +7,13 @@ use super::upstream::Upstream;
 use super::upstream::content::Opened;
 use super::upstream::window::{PIECE_MAX, WindowShare, window_size};
 use bytes::Bytes;
-use hfcache_base::buffer::join;
+use hfcache_base::buffer::Buffer;
 use hfcache_cache::budget::slots::Slot;
 use hfcache_layout::repo_id::RepoId;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::task::JoinSet;
@@ -24,9 +25,10 @@ const PIECE_MIN: u64 = 4 << 20;
 const IN_FLIGHT_FRACTION: u64 = 4;
 /// Reads from the network that may wait for the writer, if a range has no slot for its memory.
 const BACKLOG: usize = 2;
-/// Batches end at multiples of this if enough has arrived. A local copy then gets their checksums without
-/// reading.
+/// Batches end at multiples of this. A local copy then gets their checksums without reading.
 const BATCH: u64 = 1 << 20;
+/// Each batch costs a write, and a call for each client. So it may take this long to fill one.
+const GATHER_MAX: Duration = Duration::from_millis(500);
 
 type Arrived = Result<Bytes, DownloadError>;
 
@@ -52,9 +54,9 @@ pub struct Pieces {
     /// What nobody downloads yet.
     left: Range<u64>,
     piece: u64,
-    /// Where the next batch begins, and the bytes that the last one has left for it.
+    /// Where the next batch begins, and what the last one has left for it.
     offset: u64,
-    rest: Bytes,
+    rest: Arrived,
     running: VecDeque<Running>,
     tasks: JoinSet<()>,
 }
@@ -66,7 +68,7 @@ impl Pieces {
         let mut pieces = Self {
             source,
             offset: range.start,
-            rest: Bytes::new(),
+            rest: Ok(Bytes::new()),
             left: range,
             piece,
             running: VecDeque::new(),
@@ -140,30 +142,50 @@ impl Pieces {
 
     /// The next bytes. They are empty at the end.
     pub async fn next(&mut self) -> Result<Bytes, DownloadError> {
+        let mut part = std::mem::replace(&mut self.rest, Ok(Bytes::new()))?;
+        if part.is_empty() {
+            part = self.receive().await?;
+        }
+        let room = (BATCH - self.offset % BATCH).min(self.left.end - self.offset) as usize;
+        // Each part is copied at once, so that the connection can use its memory again.
+        let mut batch = Buffer::take(room);
+        let mut len = 0;
+        let clock = Arc::clone(&self.source.upstream.clock);
+        let mut overdue = clock.sleep(GATHER_MAX);
+        while !part.is_empty() {
+            self.source.upstream.set_stall(None);
+            let taken = part.len().min(room - len);
+            batch[len..len + taken].copy_from_slice(&part.split_to(taken));
+            len += taken;
+            if len == room {
+                self.rest = Ok(part);
+                break;
+            }
+            let received = tokio::select! {
+                biased;
+                () = &mut overdue => break,
+                received = self.receive() => received,
+            };
+            match received {
+                Ok(next) => part = next,
+                // The bytes before a fault are kept.
+                Err(error) => self.rest = Err(error),
+            }
+        }
+        self.offset += len as u64;
+        batch.truncate(len);
+        Ok(batch.into_bytes())
+    }
+
+    /// What a connection has read next. Nothing is lost if this is cancelled.
+    async fn receive(&mut self) -> Arrived {
         loop {
             self.launch_more().await;
             let Some(first) = self.running.front_mut() else { return Ok(Bytes::new()) };
-            if self.rest.is_empty() {
-                let Some(part) = first.arrived.recv().await else {
-                    self.running.pop_front();
-                    continue;
-                };
-                self.rest = part?;
+            if let Some(part) = first.arrived.recv().await {
+                return part;
             }
-            let room = (BATCH - self.offset % BATCH) as usize;
-            let mut parts = Vec::new();
-            let mut len = 0;
-            while len < room && !self.rest.is_empty() {
-                let part = self.rest.split_to(self.rest.len().min(room - len));
-                len += part.len();
-                parts.push(part);
-                if self.rest.is_empty() {
-                    self.rest = first.arrived.try_recv().ok().transpose()?.unwrap_or_default();
-                }
-            }
-            self.offset += len as u64;
-            self.source.upstream.set_stall(None);
-            return Ok(join(&parts));
+            self.running.pop_front();
         }
     }
 }
