@@ -61,6 +61,8 @@ pub(crate) struct OpenFile {
     no_set_id: AtomicBool,
     /// Somebody has opened it for more than a backup.
     in_use: AtomicBool,
+    /// A program on this node will read the staging file when it is complete.
+    is_awaited: AtomicBool,
     usage: Mutex<passthrough::Usage>,
     readahead: Mutex<Readahead>,
     pub(crate) lock_owners: LockOwners,
@@ -145,6 +147,7 @@ impl OpenFile {
             progress: Notify::new(),
             slots: Semaphore::new(puts_per_file()),
             saving_late: AtomicBool::new(false),
+            is_awaited: AtomicBool::new(false),
             no_set_id: AtomicBool::new(false),
             in_use: AtomicBool::new(false),
             usage: Mutex::default(),

@@ -312,7 +312,9 @@ impl Files {
     pub async fn save_chunks(&self, handle: &Handle) -> Result<()> {
         self.report_failure(handle)?;
         handle.file.save_windows().await?;
-        self.fsync_names(handle.ino()).await
+        self.fsync_names(handle.ino()).await?;
+        handle.file.release_stage().await;
+        Ok(())
     }
 
     /// Makes all changes of names and attributes by this node durable. Fails once if changes of `ino`, or in

@@ -87,6 +87,8 @@ pub trait LocalFile: Any + Send + Sync {
     /// Gives a staging file the CRC-32C of each MiB that a writer has written to, by offset. From now on, these
     /// bytes are missing until they pass [`LocalFile::check`].
     fn expect_checksums(&self, _checksums: BTreeMap<u64, u32>) {}
+    /// See [`super::DiskFile::release`].
+    fn release(&self, _end: u64) {}
     /// For [`Chunks::staged`].
     fn name(&self) -> Option<String> {
         None

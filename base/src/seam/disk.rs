@@ -60,6 +60,9 @@ pub trait DiskFile: Send + Sync {
     /// Frees the space of a range, which then reads as zeros. [`crate::Kind::NotSupported`] if the file
     /// system cannot.
     fn punch(&self, offset: u64, len: u64) -> Result<()>;
+    /// Says that the bytes before `end` are not read soon. The page cache may write them out, and drop them at
+    /// a later call. The content stays the same.
+    fn release(&self, _end: u64) {}
     /// The descriptor, if it is a real file.
     fn as_fd(&self) -> Option<BorrowedFd<'_>> {
         None

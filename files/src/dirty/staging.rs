@@ -42,6 +42,10 @@ impl StagingFile {
         self.file.name()
     }
 
+    pub(crate) fn release(&self, end: u64) {
+        self.file.release(end);
+    }
+
     pub(super) fn runs(&self, range: &Range<u64>) -> Vec<Run> {
         self.checksums.lock().overlapping(range)
     }

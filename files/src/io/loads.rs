@@ -34,7 +34,8 @@ impl Files {
     pub async fn follow(self: &Arc<Self>, ino: InodeId, heir: InodeId, len: u64) -> Result<()> {
         let size = self.wait_for_size(ino, heir, 1).await?;
         // The staging file of a writer on this node becomes the copy.
-        if self.table.is_open(ino) {
+        if let Some(written) = self.table.file(ino) {
+            written.mark_awaited();
             return Ok(());
         }
         if size < len || ino != heir {

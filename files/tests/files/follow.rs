@@ -113,6 +113,19 @@ async fn the_copy_grows_with_the_file_and_each_cell_comes_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn saved_bytes_leave_the_page_cache_until_a_program_on_that_node_waits_for_them() {
+    let file = Download::new().await;
+    let released = || file.writer.chunks.last_stage.lock().upgrade().expect("a staging file").released();
+    file.write(0..CHUNK + 5).await;
+    file.save_chunks().await;
+    assert_eq!(released(), CHUNK);
+    file.follow(&file.writer).await.expect("join").expect("follow");
+    file.write(CHUNK + 5..2 * CHUNK + 5).await;
+    file.save_chunks().await;
+    assert_eq!(released(), CHUNK);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_slow_writer_that_merges_its_chunks_is_followed() {
     let file = Download::new().await;
     let follower = file.follow(&file.reader);

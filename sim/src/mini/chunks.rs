@@ -39,6 +39,7 @@ pub struct MemChunks {
     pub get_fails: Mutex<(usize, Option<Kind>)>,
     /// How many of the next staging files cannot be created, and why.
     pub stage_fails: Mutex<(usize, Option<Kind>)>,
+    pub last_stage: Mutex<std::sync::Weak<MemFile>>,
     pub get_delay_ms: AtomicU64,
     pub put_delay_ms: AtomicU64,
     pub gets: AtomicUsize,
@@ -58,6 +59,7 @@ impl MemChunks {
             store: Arc::clone(store),
             copies: Mutex::default(),
             copy_store: OnceLock::new(),
+            last_stage: Mutex::default(),
             put_fails: Mutex::new((0, None)),
             get_fails: Mutex::new((0, None)),
             stage_fails: Mutex::new((0, None)),
@@ -177,7 +179,11 @@ impl Chunks for MemChunks {
         fault(&self.stage_fails)?;
         match self.copy_store.get() {
             Some(copy_store) => Ok(copy_store.stage()?),
-            None => Ok(Arc::new(MemFile::new(0))),
+            None => {
+                let file = Arc::new(MemFile::new(0));
+                *self.last_stage.lock() = Arc::downgrade(&file);
+                Ok(file)
+            }
         }
     }
 
@@ -230,6 +236,7 @@ struct Bytewise {
     present: IntervalSet,
     is_stalled: bool,
     bytes_read: u64,
+    released: u64,
 }
 
 /// A sparse file.
@@ -244,6 +251,11 @@ impl MemFile {
         self.0.lock().bytes_read
     }
 
+    /// Up to where the page cache may drop it.
+    pub fn released(&self) -> u64 {
+        self.0.lock().released
+    }
+
     /// Meanwhile, threads that fill it block, as on a busy disk.
     pub fn set_stalled(&self, is_stalled: bool) {
         self.0.lock().is_stalled = is_stalled;
@@ -251,6 +263,10 @@ impl MemFile {
 }
 
 impl LocalFile for MemFile {
+    fn release(&self, end: u64) {
+        self.0.lock().released = end;
+    }
+
     fn missing(&self, range: Range<u64>) -> Vec<Range<u64>> {
         self.0.lock().present.gaps(&range)
     }

@@ -504,6 +504,10 @@ impl LocalFile for SparseFile {
         Some(self.sparse.name())
     }
 
+    fn release(&self, end: u64) {
+        self.file.release(end);
+    }
+
     fn missing(&self, range: Range<u64>) -> Vec<Range<u64>> {
         self.sparse.blocks.lock().present.gaps(&range)
     }

@@ -6,10 +6,11 @@ use hfcache_base::error::Context;
 use hfcache_base::limits::MIB;
 use hfcache_base::seam::{Disk, DiskFile, Space};
 use hfcache_base::{Error, Kind, Result};
-use rustix::fs::FallocateFlags;
+use rustix::fs::{Advice, FallocateFlags};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::ErrorKind;
+use std::num::NonZero;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -111,6 +112,13 @@ impl DiskFile for RealFile {
             Ok(()) => Ok(()),
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => Err(Kind::NotSupported.into()),
             Err(e) => Err(Error::io(e.into())),
+        }
+    }
+
+    fn release(&self, end: u64) {
+        // Without a length, the advice would be for the whole file.
+        if let Some(len) = NonZero::new(end) {
+            let _only_advice = rustix::fs::fadvise(&self.0, 0, Some(len), Advice::DontNeed);
         }
     }
 
