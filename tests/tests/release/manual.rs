@@ -82,6 +82,7 @@ fn put_caches(cache: &Path) {
     put_repo(cache, "models--org--name", &one, "main", &weights);
     put_repo(cache, "models--org--name", &two, "refs/pr/1", &weights[..1]);
     put_repo(cache, "models--org--model", &one, "main", &weights);
+    put_repo(cache, "models--timm--resnet18.a1_in1k", &one, "main", &weights);
     put_repo(cache, "datasets--org--name", &three, "main", &[("data.csv", Pattern::new(3, 90_000))]);
     put_repo(cache, "datasets--org--data", &three, "main", &[("data.csv", Pattern::new(4, 90_000))]);
 }
