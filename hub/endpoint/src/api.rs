@@ -343,6 +343,7 @@ impl Hub {
             HubRoute::PathsInfo { .. } => read_form(head, sent).await?,
             _ => UrlQuery::parse(head.uri.query().unwrap_or_default().as_bytes()),
         };
+        let is_unnamed = matches!(route, HubRoute::Info { revision: None, .. });
         let locked = Box::pin(self.revisions.admit(context, &mut route)).await?;
         let main = locked.as_ref().and_then(|lines| lines.commit(DEFAULT_BRANCH)).unwrap_or(DEFAULT_BRANCH);
         let answer = match route {
@@ -393,7 +394,9 @@ impl Hub {
                 self.files.pull(&repo, &commit, &path, context).await?
             }
             HubRoute::Info { repo, revision } => {
-                return self.descriptions.info(context, repo, revision.as_deref(), &query).await;
+                // A lock file names the revision in the client's place.
+                let named = if is_unnamed && locked.is_none() { None } else { revision.as_deref() };
+                return self.descriptions.info(context, repo, named, &query).await;
             }
             HubRoute::Tree { repo, revision, path } => {
                 let (repo, commit) = self.revisions.revision(context, repo, &revision).await?;
