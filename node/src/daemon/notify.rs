@@ -82,6 +82,8 @@ fn describe(node: &RunningNode) -> String {
         format!("degraded: no response from {}", list(silent))
     } else if !node.store.unusable_disks().is_empty() {
         "degraded: this node cannot use all of its disks".into()
+    } else if node.space.lock().shards_full && !node.exhausted_disks().is_empty() {
+        "degraded: a disk of this node has no free inodes or quota".into()
     } else if node.space.lock().shards_full {
         "degraded: the disks of this node are full".into()
     } else if missing > 0 {

@@ -15,6 +15,8 @@ use hfcache_storage::CheckMount;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 /// Shard directories and the mount points they are in.
@@ -94,6 +96,9 @@ pub fn examine(
     let mut examined = Examined::default();
     for dir in dirs.iter().cloned() {
         let problem = match missing.get(&dir) {
+            Some(point) if is_wiped(&dir, point, &mountinfo::mounts()?) => {
+                Some(format!("it does not exist, although a disk is mounted at {}", point.display()))
+            }
             Some(point) => Some(format!("no disk is mounted at {}", point.display())),
             None if dir == data.path() => None,
             // In a pod, each directory of the machine is a mount point, with or without a disk.
@@ -140,7 +145,8 @@ fn unmounted(data: &DataDir, dirs: &[PathBuf]) -> Result<Mounts> {
 }
 
 /// Keeps copies off the disk below a mount point: one that a directory in `dirs` had before, or that
-/// `/etc/fstab` names. A machine without a disk for its data directory remembers nothing.
+/// `/etc/fstab` names. A machine without a disk for its data directory remembers nothing. Creates a
+/// directory again that was deleted from its disk, as epilogs do with scratch space.
 pub fn check_for_copies(data: DataDir, dirs: Vec<PathBuf>) -> CheckMount {
     let unmounted = Mutex::new(Mounts::new());
     Box::new(move |copies| {
@@ -152,20 +158,29 @@ pub fn check_for_copies(data: DataDir, dirs: Vec<PathBuf>) -> CheckMount {
             Ok(now) => *unmounted = now,
             Err(e) => tracing::debug!(error = format!("{e:#}"), "record mounts"),
         }
-        let before = copies.parent().and_then(|dir| unmounted.get(dir).cloned());
+        let dir = copies.parent().unwrap_or(copies);
         let mounts = mountinfo::mounts()?;
+        let before = unmounted.get(dir).cloned();
+        let was_wiped = before.as_ref().is_some_and(|point| is_wiped(dir, point, &mounts));
         let table = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
         let is_missing = |point: &PathBuf| {
             copies.starts_with(point)
                 && point.canonicalize().is_ok_and(|real| mounts.iter().all(|m| m.point != real))
         };
-        match before.or_else(|| listed_points(&table).find(is_missing)) {
+        match before.filter(|_| !was_wiped).or_else(|| listed_points(&table).find(is_missing)) {
             Some(point) => {
                 Err(Error::new(Kind::NotFound, format!("no disk is mounted at {}", point.display())))
             }
+            None if was_wiped => Ok(DirBuilder::new().recursive(true).mode(0o755).create(dir)?),
             None => Ok(()),
         }
     })
+}
+
+/// Whether a directory is gone from a disk that is still mounted at `point`.
+fn is_wiped(dir: &Path, point: &Path, mounts: &[MountEntry]) -> bool {
+    let nearest = dir.ancestors().find(|above| above.symlink_metadata().is_ok());
+    nearest.is_some_and(|above| above != dir && mount_point_of(above, mounts).as_deref() == Some(point))
 }
 
 /// The mount points in `/etc/fstab`, without the root, which a container may not list as mounted.
@@ -209,13 +224,14 @@ pub fn set_drained(data: &DataDir, dir: &Path, drained: bool) -> Result<()> {
     Ok(())
 }
 
+fn mount_point_of(dir: &Path, mounts: &[MountEntry]) -> Option<PathBuf> {
+    let real = dir.canonicalize().ok()?;
+    let points = mounts.iter().map(|m| &m.point).filter(|point| real.starts_with(point));
+    points.max_by_key(|point| point.components().count()).cloned()
+}
+
 fn found(dirs: &[PathBuf], mounts: &[MountEntry]) -> Mounts {
-    let above = |dir: &Path| {
-        let real = dir.canonicalize().ok()?;
-        let points = mounts.iter().map(|m| &m.point).filter(|point| real.starts_with(point));
-        points.max_by_key(|point| point.components().count()).cloned()
-    };
-    dirs.iter().filter_map(|dir| Some((dir.clone(), above(dir)?))).collect()
+    dirs.iter().filter_map(|dir| Some((dir.clone(), mount_point_of(dir, mounts)?))).collect()
 }
 
 /// Finds disks that are no longer below their recorded mount points.
@@ -282,6 +298,9 @@ mod tests {
         assert_eq!(first(missing(&Mounts::new(), &disks, &one)), None);
         // The directory is gone, too.
         std::fs::remove_dir_all(&disks[1]).unwrap();
+        let point = &both[&disks[1]];
+        assert!(is_wiped(&disks[1], point, &[root.clone(), mount(point)]));
+        assert!(!is_wiped(&disks[1], point, std::slice::from_ref(&root)));
         assert_eq!(missing(&both, &disks, &found(&disks, &[root])).len(), 2);
     }
 }

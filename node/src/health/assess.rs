@@ -183,6 +183,7 @@ pub fn assess(input: HealthInput) -> Status {
             .chain(domains::notes(&input.map))
             .chain(mounts::note(&nodes))
             .chain(nodes.iter().filter_map(disks::note))
+            .chain(nodes.iter().filter_map(disks::partly_exhausted))
             .chain(nodes.iter().flat_map(disks::without_copies))
             .chain(nodes.iter().flat_map(dates::notes))
             .chain(dates::tokens(&nodes))

@@ -2,13 +2,17 @@
 
 use super::report::NodeStatus;
 use crate::running::member_names::argument;
-use crate::units::count;
+use crate::running::node_info::NodeInfo;
+use crate::units::{count, list};
 use hfcache_base::{ClusterMap, Scheme};
 use std::path::PathBuf;
 
 /// Describes full disks of a node that affect the cluster. `has_space`: other nodes can store new data.
 pub fn problem(node: &NodeStatus, has_space: bool) -> Option<String> {
     let info = node.facts.as_ref()?;
+    if node.is_only_exhausted() {
+        return exhausted(&node.name, info);
+    }
     let missing = node.shards().map_or(0, |shards| shards.missing);
     let what = match () {
         () if node.stops_growth() => {
@@ -30,6 +34,21 @@ pub fn problem(node: &NodeStatus, has_space: bool) -> Option<String> {
         () => return None,
     };
     Some(format!("{}: disk is full, {what}", node.name))
+}
+
+/// Describes disks that have free space but take no new files. Making space would not help there.
+pub fn exhausted(name: &str, info: &NodeInfo) -> Option<String> {
+    let dir = info.exhausted_disks.first()?.display();
+    let dirs = list(info.exhausted_disks.iter().map(|dir| dir.display()));
+    Some(format!(
+        "{name}: no files can be created in {dirs}, although there is free space. The file system has run out of \
+         inodes, or one of its quotas is used up. Run `df -i {dir}` there, and delete files that do not belong to hfcache"
+    ))
+}
+
+/// Describes such disks on a node that still has another one for new data, or stores none.
+pub fn partly_exhausted(node: &NodeStatus) -> Option<String> {
+    if node.is_only_exhausted() { None } else { exhausted(&node.name, node.facts.as_ref()?) }
 }
 
 /// Describes disks that cannot be used.

@@ -23,6 +23,7 @@ pub mod versions;
 pub mod writes;
 
 use crate::data::members::FirstMembers;
+use crate::handlers::members::stranded;
 use crate::running::RunningNode;
 use crate::running::call::{StatusRequest, ask_for};
 use crate::running::node_info::{NodeInfo, ask_all};
@@ -36,7 +37,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-const INFO_TIMEOUT: Duration = Duration::from_millis(1_500);
+pub(crate) const INFO_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Timeout for confirming that there is a leader with a quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How often to ask again while nodes are still checking their shards, and the delay in between.
@@ -70,6 +71,9 @@ pub async fn collect(node: &Arc<RunningNode>) -> Result<Status> {
             status.notes.extend(changes);
         }
         status.notes.extend(dates::old_backup(node.last_cache_backup(), node.clock.wall()));
+        if status.quorum {
+            status.notes.extend(stranded::notes(node).await?);
+        }
         let view = node.meta.read_stale();
         let running = view.sessions()?.iter().filter(|session| session.node.is_light()).count() as u64;
         let off = (view.light_members()?.len() as u64).saturating_sub(running);

@@ -128,6 +128,7 @@ pub fn add_to(status: &mut Status, node: &RunningNode, home: NodeId, info: NodeI
     status.healthy &= problems.is_empty();
     status.checking &= problems.is_empty();
     status.problems.splice(..0, problems);
+    status.notes.extend(disks::partly_exhausted(&own));
     status.notes.extend(disks::without_copies(&own).chain(dates::notes(&own)));
     status.notes.extend(slow::notes(&status.nodes, std::slice::from_ref(&own)));
     // The serving replica has named a difference among the replicas already.

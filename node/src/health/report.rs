@@ -158,6 +158,12 @@ impl NodeStatus {
         self.shards().is_some_and(|shards| shards.full)
     }
 
+    /// Whether it takes no new data although it has free space; see [`NodeInfo::exhausted_disks`].
+    pub fn is_only_exhausted(&self) -> bool {
+        let is_exhausted = self.facts.as_ref().is_some_and(|info| !info.exhausted_disks.is_empty());
+        is_exhausted && self.shards_full() && !self.stops_growth()
+    }
+
     /// Whether the disk with its metadata is so full that nothing can be created in the cluster.
     pub fn stops_growth(&self) -> bool {
         self.votes() && self.facts.as_ref().is_some_and(|info| info.disk_full)

@@ -30,6 +30,9 @@ pub fn problems(nodes: &[NodeStatus], me: NodeId, has_space: bool, quotas: &[Cac
     let make_room = format!("{EVICT}, delete files, or {}", room::advice(&capacities));
     if !has_space && !nodes.iter().any(NodeStatus::shards_full) {
         problems.push("writes fail: no node has a usable disk".into());
+    } else if !has_space && nodes.iter().filter(|node| node.shards_full()).all(NodeStatus::is_only_exhausted)
+    {
+        problems.push("writes fail until new files can be created on the disks again".into());
     } else if !has_space || nodes.iter().any(NodeStatus::stops_growth) {
         problems.push(format!("writes fail: the disks are too full for new data. {make_room}"));
     } else if !members.is_empty() {

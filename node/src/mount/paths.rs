@@ -7,6 +7,7 @@ use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::MetaView;
 use hfcache_base::seam::views::outside_view;
 use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_layout::{HUB, RepoId};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
@@ -41,7 +42,7 @@ impl MountPaths {
     /// Looks up a path on this machine without following symbolic links.
     pub fn find(&self, view: &dyn MetaView, path: &Path) -> Result<Attr> {
         look_up(view, &self.names(path)?).map_err(|e| match e.kind() {
-            kind @ Kind::NotFound => Error::new(kind, format!("{} does not exist", path.display())),
+            kind @ Kind::NotFound => does_not_exist(kind, path),
             kind @ Kind::NotDirectory => Error::new(kind, format!("{} is below a file", path.display())),
             _ => e,
         })
@@ -60,9 +61,7 @@ impl MountPaths {
             kind @ Kind::AccessDenied => {
                 Error::new(kind, format!("you do not have permission to read {}", path.display()))
             }
-            kind @ (Kind::NotFound | Kind::NotDirectory) => {
-                Error::new(kind, format!("{} does not exist", path.display()))
-            }
+            kind @ (Kind::NotFound | Kind::NotDirectory) => does_not_exist(kind, path),
             _ => e,
         })
     }
@@ -93,6 +92,17 @@ impl MountPaths {
             None => format!("(tree)/{}", OsStr::from_bytes(path).display()),
         }
     }
+}
+
+fn does_not_exist(kind: Kind, path: &Path) -> Error {
+    Error::new(kind, uncached(path).unwrap_or_else(|| format!("{} does not exist", path.display())))
+}
+
+/// What to say if the directory of a repository is missing. Commands take its name, so the user may not know the path.
+pub fn uncached(path: &Path) -> Option<String> {
+    let id = RepoId::from_directory(path.file_name()?.as_bytes())?;
+    let is_in_cache = path.parent()?.ends_with(HUB);
+    is_in_cache.then(|| format!("{id} is not in the cache: {} does not exist", path.display()))
 }
 
 /// Fails if the user may not do all of `want` with an inode.

@@ -30,6 +30,9 @@ pub struct StatusRequest {
     pub compress: Option<CompressOrder>,
     /// Send [`FileUse`](super::file_use::FileUse) of this file.
     pub file_use: Option<InodeId>,
+    /// If that is a directory: the files whose local copies count.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub files_below: Vec<InodeId>,
     /// Send the programs that use files in these directories of repositories.
     pub programs_in: Option<Vec<InodeId>>,
     /// Store these rows of the record of use for the caller, and then send `true`.

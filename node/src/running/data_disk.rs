@@ -4,6 +4,7 @@ use crate::data::DataDir;
 use hfcache_base::seam::{Clock, MonotonicTime};
 use parking_lot::Mutex;
 use std::io::ErrorKind;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ struct Probes {
     /// When the one began that has not returned yet.
     running: Option<MonotonicTime>,
     error: Option<String>,
+    lacks_inodes: bool,
 }
 
 #[derive(Clone, Default)]
@@ -38,8 +40,10 @@ impl DataDisk {
         let write = move || {
             // A full disk is reported elsewhere.
             let error = data.rewrite_pid().err().filter(|e| e.kind() != ErrorKind::StorageFull);
+            let lacks_inodes = lacks_inodes(data.path());
             let mut probes = probes.lock();
             probes.running = None;
+            probes.lacks_inodes = lacks_inodes;
             probes.report(error.map(|e| e.to_string()));
         };
         let _slow = clock.within(Duration::from_millis(100), tokio::task::spawn_blocking(write)).await;
@@ -48,6 +52,15 @@ impl DataDisk {
     pub fn fault(&self) -> Option<String> {
         self.0.lock().error.clone()
     }
+
+    pub fn lacks_inodes(&self) -> bool {
+        self.0.lock().lacks_inodes
+    }
+}
+
+/// Whether the file system of a directory has free space, but no free inodes. Some file systems do not count them.
+pub fn lacks_inodes(dir: &Path) -> bool {
+    rustix::fs::statvfs(dir).is_ok_and(|disk| disk.f_files > 0 && disk.f_favail == 0 && disk.f_bavail > 0)
 }
 
 impl Probes {

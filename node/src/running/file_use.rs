@@ -8,11 +8,11 @@ use futures::future::{join_all, try_join_all};
 use hfcache_base::meta::Session;
 use hfcache_base::seam::roll_call::{SILENCE_MAX, answer_of};
 use hfcache_base::seam::{Clock, LocalKey, Meta, MetaView, Net};
-use hfcache_base::{Error, InodeId, NodeId, Result, blocking};
+use hfcache_base::{Error, InodeId, Kind, NodeId, Result, blocking};
 use hfcache_cache::{ClientProcess, Programs};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -47,8 +47,9 @@ pub struct Program {
 }
 
 /// Asks another node.
-pub async fn ask(net: &dyn Net, node: NodeId, ino: InodeId) -> Result<FileUse> {
-    let request = StatusRequest { file_use: Some(ino), ..StatusRequest::default() };
+pub async fn ask(net: &dyn Net, node: NodeId, ino: InodeId, below: &[InodeId]) -> Result<FileUse> {
+    let request =
+        StatusRequest { file_use: Some(ino), files_below: below.to_vec(), ..StatusRequest::default() };
     ask_for(net, node, &request, REPLY_TIMEOUT).await
 }
 
@@ -163,12 +164,28 @@ impl RunningNode {
         self.meta.read_known(find).await
     }
 
-    pub async fn file_use(&self, ino: InodeId) -> Result<FileUse> {
+    /// The bytes of these files in local copies. Files with the same content share one.
+    async fn copied_bytes(&self, files: &[InodeId]) -> Result<u64> {
+        let read = |view: &dyn MetaView| {
+            let mut sizes = BTreeMap::new();
+            for file in files {
+                match view.content(*file) {
+                    Ok((attr, content)) => _ = sizes.insert(LocalKey::of(&attr, &content), attr.size),
+                    Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => {}
+                    Err(e) => return Err(e),
+                }
+            }
+            Ok(sizes)
+        };
+        let sizes = self.meta.read_known(read).await?;
+        Ok(sizes.into_iter().map(|(key, size)| self.store.copy_store().bytes_of(key, size)).sum())
+    }
+
+    /// `below` are the files of a directory, and empty for a file.
+    pub async fn file_use(&self, ino: InodeId, below: &[InodeId]) -> Result<FileUse> {
         let (opens, unsaved) = self.mount.files().map(|files| files.in_use(ino)).unwrap_or_default();
-        let content = self.meta.read_known(|view| view.content(ino)).await;
-        let hot_bytes = content.map_or(0, |(attr, content)| {
-            self.store.copy_store().bytes_of(LocalKey::of(&attr, &content), attr.size)
-        });
+        let files = if below.is_empty() { std::slice::from_ref(&ino) } else { below };
+        let hot_bytes = self.copied_bytes(files).await.unwrap_or(0);
         let mount = self.paths.mount.clone();
         let programs = match opens {
             0 => Vec::new(),

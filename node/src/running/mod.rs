@@ -49,7 +49,7 @@ use metadata::Metadata;
 use node_info::{LeaveProgress, NodeInfo, ShardStatus, ask_traffic};
 use orders::KeptStatus;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::sync::{Arc, OnceLock};
@@ -135,6 +135,9 @@ impl RunningNode {
             Ok(space_status) => {
                 let before = std::mem::replace(&mut *self.space.lock(), space_status);
                 match (before.shards_full, space_status.shards_full) {
+                    (false, true) if !self.exhausted_disks().is_empty() => tracing::warn!(
+                        "a disk has free space, but no free inodes or quota. `hfcache status` names it"
+                    ),
                     (false, true) => tracing::warn!(
                         "the disks are full. Free space with `hfcache evict`, or delete files. `hfcache status` says how to add space"
                     ),
@@ -144,6 +147,12 @@ impl RunningNode {
             }
             Err(e) => tracing::debug!(error = %e, "check free disk space"),
         }
+    }
+
+    /// See [`NodeInfo::exhausted_disks`].
+    pub fn exhausted_disks(&self) -> BTreeSet<PathBuf> {
+        let data = self.data_disk.lacks_inodes().then(|| self.data.path().to_owned());
+        self.store.exhausted_disks().into_iter().chain(data).collect()
     }
 
     /// Like [`RunningNode::info`], with the space that is free right now.
@@ -355,6 +364,7 @@ impl RunningNode {
             staging_full: space_status.staging_full && !self.config.mount.read_only,
             metadata_differs: raft.differs,
             unusable_disks: self.store.unusable_disks(),
+            exhausted_disks: self.exhausted_disks(),
             hub: hub.map(|hub| hub.url.clone()).unwrap_or_default(),
             certificate_expires: hub.and_then(|hub| hub.tls.iter().filter_map(|tls| tls.expires()).min()),
             token_in_use: self
@@ -416,7 +426,9 @@ impl Service for RunningNode {
             StatusRequest { read_small: Some(files), .. } => {
                 serde_json::to_vec(&self.read_small(&files).await?)
             }
-            StatusRequest { file_use: Some(ino), .. } => serde_json::to_vec(&self.file_use(ino).await?),
+            StatusRequest { file_use: Some(ino), files_below, .. } => {
+                serde_json::to_vec(&self.file_use(ino, &files_below).await?)
+            }
             StatusRequest { programs_in: Some(repos), .. } => {
                 // `withdraw` asks this, and takes the answer for a sign that this node keeps the repository closed.
                 self.access_control()?.confirm_withdrawals().await?;

@@ -14,7 +14,7 @@ use hfcache_base::{Epoch, NodeId, Result, SessionId};
 use hfcache_gateway::UpstreamFault;
 use hfcache_storage::{ScrubProgress, SpaceStatus, Store};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -62,6 +62,9 @@ pub struct NodeInfo {
     pub metadata_differs: bool,
     /// Disks for stored data that cannot be used, and why.
     pub unusable_disks: BTreeMap<PathBuf, String>,
+    /// Its directories whose disks have free space but take no new files, mostly for lack of inodes.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub exhausted_disks: BTreeSet<PathBuf>,
     /// Directories for local copies that cannot be used, and why.
     pub unusable_copy_dirs: BTreeMap<PathBuf, String>,
     /// Whether the kernel reads its local copies by itself; `None` while it has not mounted.

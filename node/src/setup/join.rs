@@ -69,7 +69,8 @@ fn explain(token: &JoinToken, e: anyhow::Error) -> anyhow::Error {
             "\nAccording to this machine's clock, the token has expired. Create a new one: `hfcache token create`."
         }
         Kind::Unavailable | Kind::TimedOut => {
-            "\nCheck that the node is running and that no firewall blocks UDP."
+            "\nCheck that one of these nodes is running and that no firewall blocks UDP. If they have been reinstalled or \
+             replaced, the token no longer works; create a new one with `hfcache token create`."
         }
         _ => "",
     };

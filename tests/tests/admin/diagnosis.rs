@@ -54,6 +54,18 @@ fn the_reason_is_named() {
         "{found}"
     );
 
+    // A repository and a snapshot have the local copies of their files, and only these files count.
+    fs::create_dir(repo.join("refs"))
+        .and_then(|()| fs::write(repo.join("refs/main"), "main"))
+        .expect("write");
+    fs::read(cluster.path(1, BLOB)).expect("read");
+    for (node, dir) in [(0, ""), (1, "snapshots/main")] {
+        let dir = cluster.path(node, "hub/models--org--name").join(dir);
+        let report = || ask(&cluster, node, &["why", dir.to_str().expect("a UTF-8 path")]).1;
+        eventually("why sees the copy", || report()["nodes"][1]["hot_bytes"] == 6 << 20);
+        assert_eq!(report()["files"], 1);
+    }
+
     // Locked by this process, on the second node.
     let open = File::open(cluster.path(1, BLOB)).expect("open");
     open.lock().expect("lock");

@@ -85,7 +85,9 @@ fn the_disk_for_copies_only_helps_and_a_dead_data_disk_keeps_jobs_away() {
         sys::mount_ext4(disk, 1 << 30).expect("mount a disk");
     }
     let light = cluster.add_node_at(Some(system.join("data")), &["--light"]);
-    cluster.node(light).set(&format!("copies.dirs=[{nvme:?}]"));
+    let scratch = nvme.join("hf");
+    fs::create_dir(&scratch).expect("create a directory");
+    cluster.node(light).set(&format!("copies.dirs=[{scratch:?}]"));
     cluster.configure(light, &[]);
     for name in ["a", "b", "c"] {
         MODEL.write(&cluster.path(0, name)).expect("write");
@@ -105,6 +107,16 @@ fn the_disk_for_copies_only_helps_and_a_dead_data_disk_keeps_jobs_away() {
     assert!(takes_jobs(cluster.node(light)));
     drop(frozen);
     eventually("the old copy has stayed, and the others follow", || copies(&cluster) == 3);
+
+    // As an epilog does.
+    fs::remove_dir_all(&scratch).expect("wipe the disk");
+    MODEL.write(&cluster.path(0, "d")).expect("write");
+    eventually("it keeps copies again", || {
+        read(&cluster, "d");
+        let notes = cluster.status(light)["notes"].to_string();
+        assert!(!notes.contains("no disk is mounted"), "{notes}");
+        scratch.exists() && !notes.contains("no local copies") && copies(&cluster) > 0
+    });
 
     cluster.node_mut(light).stop();
     sys::umount_lazy(&nvme).expect("unmount the disk");

@@ -3,6 +3,7 @@
 use hfcache_tests::pattern::Pattern;
 use hfcache_tests::{Cluster, Lab, eventually, measure, require, sys, wait};
 use std::fs;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -110,6 +111,19 @@ fn a_small_disk_stops_no_write_and_no_node_leaves_without_room() {
     model(7).check(&cluster.path(1, "7")).expect("read");
     let (code, _, refusal) = cluster.node(2).tell(&["node", "leave", "--force"]);
     assert!(code == Some(1) && refusal.contains("would not fit"), "{refusal}");
+
+    // Other files use up the inodes of a disk that has plenty of space.
+    let disk = cluster.node(1).data().parent().expect("a disk").to_owned();
+    let (total, free) = sys::inodes(&disk).expect("count the inodes");
+    let limit = format!("remount,nr_inodes={}", total - free + 50);
+    assert!(Command::new("mount").args(["-o", &limit]).arg(&disk).status().expect("run mount").success());
+    let mut others = (0..).map(|number| disk.join(format!("other{number}")));
+    let blamed = format!("{}: no files can be created", cluster.node(1).name());
+    eventually("status and doctor name the inodes", || {
+        while others.next().is_some_and(|file| fs::write(file, "").is_ok()) {}
+        cluster.status(0)["problems"].to_string().contains(&blamed)
+            && cluster.node(1).tell(&["doctor"]).1.contains("no free inodes")
+    });
 }
 
 #[test]

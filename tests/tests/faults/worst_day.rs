@@ -220,6 +220,13 @@ fn the_last_old_node_names_the_tokens_and_members_that_only_know_it() {
     cluster.node_mut(light).start();
     MODEL.check(&cluster.path(light, "model")).expect("read");
 
+    let notes = |cluster: &Cluster| cluster.status(new)["notes"].to_string();
+    let id = token["id"].as_str().expect("an id");
+    assert!(notes(&cluster).contains(&format!("token {id} no longer works")), "{}", notes(&cluster));
+    assert!(cluster.node(new).json(&["token", "list"]).to_string().contains("outdated"));
+    assert!(notes(&cluster).contains("none of today's storage nodes: gpu2."), "{}", notes(&cluster));
+    cluster.node(new).json(&["token", "revoke", id]);
+
     // The other member has been off all the time.
     cluster.node_mut(missed).spawn();
     eventually("it names the way back", || cluster.node(missed).log_text().contains("hfcache node join"));
@@ -229,4 +236,5 @@ fn the_last_old_node_names_the_tokens_and_members_that_only_know_it() {
     cluster.node_mut(missed).start();
     MODEL.check(&cluster.path(missed, "model")).expect("read");
     assert_eq!(cluster.status(new)["light_members"], serde_json::json!({ "running": 2, "off": 0 }));
+    assert!(!notes(&cluster).contains("token"), "{}", notes(&cluster));
 }

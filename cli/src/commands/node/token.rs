@@ -13,6 +13,7 @@ pub enum TokenCommand {
     #[command(
         after_help = "Keep the token secret: anyone who has it can join the cluster until it is used up, expires or is \
         revoked.\n\n\
+        A token names up to three nodes, and only works while one of them is left. `hfcache status` warns before that ends.\n\n\
         EXAMPLES:\n  \
         hfcache token create --uses 3 --ttl 2h\n  \
         hfcache token create | ssh node2 hfcache node join - --data /var/lib/hfcache --mount /hf\n  \

@@ -41,7 +41,8 @@ fn amount(text: &str, total: u64) -> Result<u64> {
 /// The size of the file system as `df` counts it, and whether it is in memory.
 fn disk_of(dir: &Path) -> (u64, bool) {
     const RAMFS: u32 = 0x8584_58f6;
-    let Ok(disk) = rustix::fs::statfs(dir) else { return (0, false) };
+    // A directory that was wiped is created again later.
+    let Some(disk) = dir.ancestors().find_map(|dir| rustix::fs::statfs(dir).ok()) else { return (0, false) };
     let blocks = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail);
     (
         blocks.saturating_mul(disk.f_bsize as u64),

@@ -1,7 +1,10 @@
 //! Tells where the space of a managed cache is, and what must stay.
 
 use crate::handlers::prelude::*;
+use crate::health::{INFO_TIMEOUT, disks};
 use crate::running::file_use::open_repos;
+use crate::running::node_info::ask_all;
+use hfcache_base::NodeId;
 use hfcache_cache::SpaceReport;
 use hfcache_layout::RepoId;
 
@@ -14,6 +17,14 @@ pub async fn shown_to(node: &RunningNode, report: SpaceReport, user: Option<&Use
             owner.uid.and_then(|uid| names.get(&uid).cloned()).unwrap_or_else(|| "(the cache)".into());
     }
     Ok(report)
+}
+
+/// Such disks count as full, so the report alone would blame the content of the cache.
+async fn exhausted_disks(node: &RunningNode) -> Option<String> {
+    let map = node.meta.map();
+    let ids: Vec<NodeId> = map.storage_nodes().map(|member| member.id).collect();
+    let answers = ask_all(node.net.as_ref(), ids, INFO_TIMEOUT).await;
+    answers.into_iter().find_map(|(id, info)| disks::exhausted(&map.nodes.get(&id)?.name, &info.ok()?))
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -32,7 +43,10 @@ impl AdminRequest for GetSpace {
     }
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<SpaceReport> {
-        let report = progress.during(node.cache_space()?.report()).await?;
+        let mut report = progress.during(node.cache_space()?.report()).await?;
+        if report.room == 0 {
+            report.problem = exhausted_disks(node).await.or(report.problem);
+        }
         shown_to(node, report, Some(&self.user.unwrap_or(User::SUPERUSER))).await
     }
 }

@@ -24,6 +24,22 @@ pub struct ListedMember {
     pub silent_seconds: Option<u64>,
 }
 
+/// The last contact of any replica with each light member.
+pub(super) async fn contacts(this: &RunningNode) -> BTreeMap<NodeId, Contact> {
+    let net = this.net.as_ref();
+    let replicas: Vec<NodeId> = this.meta.map().nodes.keys().copied().collect();
+    let request = StatusRequest { contacts: true, ..StatusRequest::default() };
+    let asked =
+        replicas.iter().map(|replica| ask_for::<BTreeMap<NodeId, Contact>>(net, *replica, &request, TIMEOUT));
+    let answers = futures::future::join_all(asked).await;
+    let mut reports: Vec<(NodeId, Contact)> = answers.into_iter().flatten().flatten().collect();
+    // The newest contact with a member wins.
+    reports.sort_by_key(|(_, contact)| contact.time);
+    let mut contacts = BTreeMap::new();
+    contacts.extend(reports);
+    contacts
+}
+
 #[derive(Serialize, Deserialize)]
 pub struct ListMembers {}
 
@@ -38,17 +54,7 @@ impl AdminRequest for ListMembers {
     async fn handle(self, this: &Arc<RunningNode>, _: &Progress) -> Result<Vec<ListedMember>> {
         let net = this.net.as_ref();
         let replicas = Vec::from_iter(this.meta.map().nodes.keys().copied());
-        let request = StatusRequest { contacts: true, ..StatusRequest::default() };
-        let asked = replicas
-            .iter()
-            .map(|replica| ask_for::<BTreeMap<NodeId, Contact>>(net, *replica, &request, TIMEOUT));
-        let (reports, infos) =
-            tokio::join!(futures::future::join_all(asked), ask_all(net, replicas.clone(), TIMEOUT));
-        let mut reports = Vec::from_iter(reports.into_iter().flatten().flatten());
-        // The newest contact with a member wins.
-        reports.sort_by_key(|(_, contact)| contact.time);
-        let mut contacts = BTreeMap::new();
-        contacts.extend(reports);
+        let (mut contacts, infos) = tokio::join!(contacts(this), ask_all(net, replicas, TIMEOUT));
         let now = this.clock.wall();
         for (replica, info) in &infos {
             let answered =

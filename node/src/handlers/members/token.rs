@@ -1,10 +1,11 @@
 //! Creates, lists and revokes join tokens.
 
+use super::stranded::{LASTING, id_with_fingerprints, named_nodes};
 use crate::handlers::prelude::*;
 use crate::units::{later, utc};
 use hfcache_base::meta::{Op, Timestamp, Token};
 use hfcache_base::seam::MetaView;
-use hfcache_base::{Allowed, Rights};
+use hfcache_base::{Allowed, ClusterMap, Rights};
 use hfcache_net::{JoinToken, Seed};
 
 /// Number of addresses in a token.
@@ -31,7 +32,10 @@ impl AdminRequest for Create {
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<CreatedToken> {
         let expires = later(node.clock.wall(), Duration::from_secs(self.ttl_seconds));
-        let token = JoinToken::new(node.identity.cluster(), seeds(node), expires)?;
+        let mut token = JoinToken::new(node.identity.cluster(), seeds(node), expires)?;
+        if self.ttl_seconds > LASTING.as_secs() {
+            token.id = id_with_fingerprints(&token.id, &token.seeds);
+        }
         let record = token.record(self.uses);
         let rights = self.rights;
         let create = if rights == Rights::default() {
@@ -76,19 +80,21 @@ impl AdminRequest for List {
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Vec<ListedToken>> {
         let now = node.clock.wall();
+        let map = node.meta.map();
         let list = |view: &dyn MetaView| {
             let tokens = view.tokens()?.into_iter();
-            tokens.map(|token| Ok(describe(view.token_rights(&token.id)?, token, now))).collect()
+            tokens.map(|token| Ok(describe(view.token_rights(&token.id)?, token, &map, now))).collect()
         };
         node.meta.read(QUORUM_TIMEOUT, list).await
     }
 }
 
-fn describe(rights: Rights, token: Token, now: Timestamp) -> ListedToken {
+fn describe(rights: Rights, token: Token, map: &ClusterMap, now: Timestamp) -> ListedToken {
     let state = match (token.revoked, token.uses, token.expires <= now) {
         (true, ..) => "revoked",
         (_, 0, _) => "used",
         (.., true) => "expired",
+        _ if named_nodes(&token.id, map).is_some_and(|(_, left)| left.is_empty()) => "outdated",
         _ => "valid",
     };
     let users = rights.users.map(|users| users.to_string());
@@ -136,7 +142,8 @@ mod tests {
         let expires = Timestamp(10);
         let mut token = Token { id, secret_hash, expires, uses: 2, revoked: false };
         let text = |token: &Token, now| {
-            serde_json::to_value(describe(Rights::default(), token.clone(), Timestamp(now))).unwrap()
+            let listed = describe(Rights::default(), token.clone(), &ClusterMap::default(), Timestamp(now));
+            serde_json::to_value(listed).unwrap()
         };
         assert_eq!(text(&token, 9)["state"], "valid");
         assert_eq!(text(&token, 9)["uses"], 2);

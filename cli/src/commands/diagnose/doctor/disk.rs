@@ -3,8 +3,10 @@
 use super::Finding;
 use crate::commands::prelude::*;
 use hfcache_base::seam::Rng;
+use hfcache_node::running::data_disk::lacks_inodes;
 use hfcache_node::system::RealRng;
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
@@ -38,6 +40,10 @@ fn one(what: &str, path: &Path) -> Vec<Finding> {
     let total = stat.f_blocks.saturating_mul(size);
     let (name, fitness) = file_system(stat.f_type as u64);
     let found = format!("{shown}: {} free of {}, {name}", bytes(free), bytes(total));
+    if lacks_inodes(path) {
+        let fix = "delete files that do not belong to hfcache from this disk; `df -i` shows the free inodes";
+        return vec![Finding::fail(what, format!("{found}, but no free inodes"), fix)];
+    }
     let mut all = vec![match fitness {
         Fitness::Good if free < FREE_LEAST => Finding::fail(what, found, FULL),
         Fitness::Good if free < FREE_WANTED => {
@@ -60,6 +66,9 @@ fn one(what: &str, path: &Path) -> Vec<Finding> {
             "every small change waits for a sync; disks with power-loss protection need less than 1 ms",
         ),
         Ok(t) => Finding::ok("sync", format!("{shown}: {:.2} ms", t.as_secs_f64() * 1e3)),
+        Err(e) if matches!(e.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+            Finding::fail("sync", format!("{shown}: {e}"), "free space on this disk, or raise its quota")
+        }
         Err(e) => {
             Finding::fail("sync", format!("{shown}: {e}"), "choose a directory that this user may write to")
         }

@@ -16,8 +16,8 @@ pub enum State {
     Unavailable,
 }
 
-/// Picks the most important reason. `me` is the node that was asked.
-pub fn explain(report: &Report, me: NodeId, has_quorum: bool) -> (State, String) {
+/// Picks the most important reason. `absent` files have no content in the cluster. `me` is the node that was asked.
+pub fn explain(report: &Report, absent: u64, me: NodeId, has_quorum: bool) -> (State, String) {
     if !has_quorum {
         let reason = "This node cannot reach a majority of the cluster, so no file can be opened here: see `hfcache status`.";
         return (State::Unavailable, reason.into());
@@ -60,15 +60,26 @@ pub fn explain(report: &Report, me: NodeId, has_quorum: bool) -> (State, String)
         return (State::Slow, reason);
     }
     let here = report.nodes.iter().find(|node| node.node == me);
-    let is_hot = here.is_some_and(|node| node.hot_bytes > 0);
-    let reason = match (report.chunks, is_hot) {
-        (0, _) => "Nothing is wrong. It is so small that every node has it.",
-        (_, true) => "Nothing is wrong, and this node has a local copy.",
-        (_, false) => {
-            "Nothing is wrong. The first read on this node gets the data from the disks of the cluster; later ones are faster."
-        }
+    let copied = here.map_or(0, |node| node.hot_bytes);
+    let percent = copied.saturating_mul(100).div_ceil(report.bytes.max(1));
+    let reason = if absent > 0 {
+        format!(
+            "Nothing is wrong. The cluster does not store {} of it at the moment, and fetches such files when a \
+             program uses them. `hfcache why FILE` says from where.",
+            count(absent, "file", "files")
+        )
+    } else if report.chunks == 0 {
+        "Nothing is wrong. It is so small that every node has it.".into()
+    } else if percent >= 100 {
+        "Nothing is wrong, and this node has a local copy.".into()
+    } else if percent > 0 {
+        format!(
+            "Nothing is wrong. This node has a local copy of {percent}% of it, and reads the rest from the disks of the cluster."
+        )
+    } else {
+        "Nothing is wrong. The first read on this node gets the data from the disks of the cluster; later ones are faster.".into()
     };
-    (State::Fine, reason.into())
+    (State::Fine, reason)
 }
 
 #[cfg(test)]
@@ -98,9 +109,10 @@ mod tests {
             locks: Vec::new(),
             origins: Default::default(),
         };
-        let text = |report: &Report, me, has_quorum| explain(report, NodeId(me), has_quorum);
+        let text = |report: &Report, me, has_quorum| explain(report, 0, NodeId(me), has_quorum);
         assert!(text(&report, 1, true).1.contains("The first read on this node"));
-        assert!(text(&report, 2, true).1.contains("local copy"));
+        assert!(text(&report, 2, true).1.contains("a local copy of 50% of it"));
+        assert!(explain(&report, 2, NodeId(2), true).1.contains("does not store 2 files"));
         report.incomplete_chunks = 2;
         assert!(text(&report, 1, true).1.contains("redundancy is reduced for 2 chunks"));
         report.nodes[0].missing = 2;

@@ -1,31 +1,30 @@
 //! Finds out why a file or directory is slow or unavailable.
 
 pub mod explain;
+mod parts;
 
 use crate::accounts::Database;
 use crate::handlers::prelude::*;
 use crate::handlers::trash::{TrashPages, describe};
-use crate::mount::paths::{MountPaths, require};
+use crate::mount::paths::{MountPaths, require, uncached};
 use crate::running::file_use::{FileUse, Program, ask};
 use crate::units::{count, escape, utc};
 use explain::State;
 use futures::future::join_all;
 use hfcache_base::access::{READ, SEARCH};
-use hfcache_base::limits::READDIR_PAGE;
-use hfcache_base::meta::{Attr, ChunkRef, FileKind, Lock, LockKind, Timestamp};
+use hfcache_base::meta::{Attr, FileKind, Lock, LockKind, Timestamp};
 use hfcache_base::seam::MetaView;
-use hfcache_base::{ChunkId, InodeId, NodeId};
+use hfcache_base::{InodeId, NodeId};
 use hfcache_cache::CatalogueReader;
 use hfcache_gateway::PublishedCache;
 use hfcache_layout::{HUB, LockFile, Origin, RepoId, is_commit};
 use hfcache_storage::{Held, Located, locate};
+use parts::Parts;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// Most files of a directory to look at.
-const FILES_MAX: usize = 10_000;
 /// Most symbolic links to follow, as on Linux.
 const LINKS_MAX: usize = 40;
 /// Most commits whose origin is shown.
@@ -67,8 +66,9 @@ pub struct NodeReport {
     pub missing: u64,
     /// When it last finished to check its data.
     pub scrubbed: Option<String>,
-    /// The following is only known of files.
+    /// In its local copies.
     pub hot_bytes: u64,
+    /// The following is only known of files.
     opens: u64,
     unsaved: bool,
     programs: Vec<Program>,
@@ -155,13 +155,18 @@ impl AdminRequest for Why {
                 self.refusal(node, &asked, &names).await?.unwrap_or(reason),
             ));
         }
-        let parts = node.meta.read_known(|view| parts(view, &attr)).await?;
+        let parts = node
+            .meta
+            .read_known(|view| Parts::of(view, &node.paths, &names, &attr, self.user.as_ref()))
+            .await?;
         let mut map = node.map_with_light_members(true).await?;
         map.nodes.retain(|id, _| !id.is_light() || *id == node.net.me());
         let located = progress.during(locate(node.net.as_ref(), &map, &parts.chunks)).await?;
         let is_file = attr.kind == FileKind::File;
         let members = map.nodes.values().map(|member| member.id);
-        let uses = join_all(members.map(|id| async move { (id, file_use(node, id, attr.ino).await) })).await;
+        let below = if is_file { &[] } else { parts.chunked.as_slice() };
+        let uses =
+            join_all(members.map(|id| async move { (id, file_use(node, id, attr.ino, below).await) })).await;
         let locks = if is_file && has_quorum { locks(node, attr.ino).await } else { Vec::new() };
         let nodes = uses.into_iter().filter_map(|(id, found)| {
             let Held { shards, missing } = located.holders.get(&id).copied().unwrap_or_default();
@@ -197,7 +202,7 @@ impl AdminRequest for Why {
         };
         (report.state, report.why) = match self.refusal(node, &asked, &names).await? {
             Some(reason) => (State::Unavailable, reason),
-            None => explain::explain(&report, node.net.me(), has_quorum),
+            None => explain::explain(&report, parts.absent, node.net.me(), has_quorum),
         };
         Ok(report)
     }
@@ -264,7 +269,9 @@ impl Why {
             Some(at) => {
                 format!("{shown} was deleted at {}. To restore it: hfcache trash restore {shown}", utc(at))
             }
-            None => format!("{shown} does not exist, or is a link to something that does not exist"),
+            None => uncached(&self.path).unwrap_or_else(|| {
+                format!("{shown} does not exist, or is a link to something that does not exist")
+            }),
         };
         Ok(Error::new(Kind::NotFound, reason))
     }
@@ -335,55 +342,12 @@ fn follow(
     Ok((done.into_iter().map(|(name, _)| name).collect(), attr))
 }
 
-/// What a file or directory consists of.
-#[derive(Default)]
-struct Parts {
-    files: u64,
-    bytes: u64,
-    chunks: BTreeMap<ChunkId, ChunkRef>,
-}
-
-impl Parts {
-    fn add(&mut self, view: &dyn MetaView, file: &Attr) -> Result<()> {
-        self.files += 1;
-        self.bytes += file.size;
-        let (_, content) = view.content(file.ino)?;
-        self.chunks.extend(content.extents.into_iter().map(|extent| (extent.chunk.id, extent.chunk)));
-        Ok(())
+async fn file_use(node: &RunningNode, of: NodeId, ino: InodeId, below: &[InodeId]) -> Result<FileUse> {
+    if of == node.net.me() {
+        node.file_use(ino, below).await
+    } else {
+        ask(node.net.as_ref(), of, ino, below).await
     }
-}
-
-fn parts(view: &dyn MetaView, attr: &Attr) -> Result<Parts> {
-    let mut parts = Parts::default();
-    if attr.kind == FileKind::File {
-        parts.add(view, attr)?;
-    }
-    let mut todo = if attr.kind == FileKind::Directory { vec![(attr.ino, 0)] } else { Vec::new() };
-    while let Some((directory, after)) = todo.pop() {
-        let rows = match view.readdir(directory, after, READDIR_PAGE) {
-            // Just deleted.
-            Err(e) if e.kind() == Kind::NotFound => continue,
-            rows => rows?,
-        };
-        if let Some(last) = rows.last() {
-            todo.push((directory, last.cookie));
-        }
-        for row in rows {
-            match row.attr.kind {
-                FileKind::Directory => todo.push((row.attr.ino, 0)),
-                FileKind::File => parts.add(view, &row.attr)?,
-                _ => {}
-            }
-            if parts.files >= FILES_MAX as u64 {
-                return Ok(parts);
-            }
-        }
-    }
-    Ok(parts)
-}
-
-async fn file_use(node: &RunningNode, of: NodeId, ino: InodeId) -> Result<FileUse> {
-    if of == node.net.me() { node.file_use(ino).await } else { ask(node.net.as_ref(), of, ino).await }
 }
 
 /// One lock of each kind, if there is any: the one that others wait for.
