@@ -96,6 +96,10 @@ fn slips_get_an_answer_in_the_words_of_the_user() {
     for (args, answer) in [
         (&["download", "gpt2"][..], "`hfcache pull`"),
         (&["join", "token"], "`hfcache node join`"),
+        (&["version"], "`hfcache --version`"),
+        (&["node", "stop"], "`systemctl stop hfcache`"),
+        (&["managed", "set"], "Usage: hfcache managed set [OPTIONS]\n"),
+        (&["unpin", "acme/Small-135M", "--cache", &cache], "hfcache: acme/Small-135M is not pinned"),
         (&["pull", "a/b", "--revision", "v1"], "ORG/NAME@REVISION"),
         (&["pull", "a/b", "--repo-type=dataset"], "datasets/ORG/NAME"),
         (&["ls", "small", "--cache", &cache], "it has acme/Small-135M"),
@@ -111,7 +115,9 @@ fn slips_get_an_answer_in_the_words_of_the_user() {
     ] {
         let output = hfcache(args);
         assert!(!output.status.success() && text(&output.stderr).contains(answer), "{args:?}: {output:?}");
+        assert!(text(&output.stderr).lines().all(|line| line.trim() != "tip:"), "{args:?}: {output:?}");
     }
+    assert!(!text(&hfcache(&["scrub", "stop"]).stderr).contains("systemctl"));
     assert!(
         ["k.other", "new.pub"].iter().all(|key| !dir.path().join(key).exists()),
         "a refusal has left a key"
@@ -158,6 +164,7 @@ fn a_node_is_made_once_and_knows_itself() {
     let output = text(&out.stdout);
     assert!(output.contains("echo hfc2.") && output.contains("| hfcache node join - --data"), "{output}");
     assert!(dir.0.path().join("mnt").is_dir());
+    assert!(text(&out.stderr).contains("without --managed"), "{}", text(&out.stderr));
 
     let again = dir.init();
     assert_eq!(again.status.code(), Some(1));

@@ -4,6 +4,7 @@ use anyhow::{Context, Result, bail};
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_cache::FileChoice;
 use hfcache_endpoint::TIMEOUT_HEADER;
+use hfcache_gateway::http::error::ASK_ADMINISTRATOR;
 use hfcache_gateway::{DOWNLOAD_TIMEOUT, http_client};
 use hfcache_layout::{ContentHash, RepoAt, RepoFile, RepoKind};
 use hfcache_node::data::registry::RegisteredNode;
@@ -18,6 +19,8 @@ use std::time::{Duration, Instant};
 /// Files downloaded at a time. A gateway downloads several ranges of each.
 const CONCURRENT_FILES: usize = 8;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const WITHOUT_GATEWAY: &str = "No node can download it. On a node with internet access, run `hfcache config set \
+    hub.upstream=https://huggingface.co` and restart it, or bring the repository with `hfcache bundle`";
 
 /// The endpoint of a node.
 pub struct HubEndpoint {
@@ -30,6 +33,8 @@ pub struct HubEndpoint {
     pub outlasts_outages: bool,
     /// Whether the upstream Hub must be asked about a branch, however recently that was done.
     pub wants_newest: bool,
+    /// Whether errors should say what an administrator can do, instead of whom to ask.
+    pub is_administrator: bool,
     /// Is told why the client waits.
     pub on_wait: fn(&str),
     waiting: Mutex<Waiting>,
@@ -74,6 +79,7 @@ impl HubEndpoint {
             token,
             outlasts_outages: false,
             wants_newest: false,
+            is_administrator: false,
             on_wait: |reason| tracing::info!("{reason}"),
             waiting: Mutex::default(),
         }
@@ -132,7 +138,10 @@ impl HubEndpoint {
         self.waiting.lock().limit = Some(limit.map_or(DOWNLOAD_TIMEOUT, Duration::from_secs));
         let status = response.status();
         if !status.is_success() {
-            let message = header("x-error-message").map_or_else(|| status.to_string(), str::to_owned);
+            let mut message = header("x-error-message").map_or_else(|| status.to_string(), str::to_owned);
+            if self.is_administrator {
+                message = message.replace(ASK_ADMINISTRATOR, WITHOUT_GATEWAY);
+            }
             bail!(EndpointError { status, message });
         }
         response.json().await.context("read the response of the Hub endpoint")

@@ -55,8 +55,9 @@ fn of_group(top: &Path, group: &str) -> Result<PathBuf> {
     let about = fs::symlink_metadata(&dir);
     if !about.is_ok_and(|about| about.is_dir() && about.gid() == gid && about.mode() & 0o002 == 0) {
         bail!(
-            "{0} is not a directory of group {group}; as root: mkdir -p {0} && hfcache share set {0} --group {group}",
-            dir.display()
+            "the group {group} has no directory in {1} yet. An administrator creates it with: mkdir -p {0} && hfcache share set {0} --group {group}",
+            dir.display(),
+            top.display()
         );
     }
     Ok(dir)

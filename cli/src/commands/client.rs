@@ -62,7 +62,7 @@ pub struct NodeChoice {
 impl NodeChoice {
     /// Users cannot read the configuration of a node, but what it has registered.
     pub fn running(&self) -> Result<RegisteredNode> {
-        let Some(data) = &self.data else { return registry::only("--mount", |node| node.mount.clone()) };
+        let Some(data) = &self.data else { return registry::only() };
         let is_it = |node: &RegisteredNode| {
             node.data == *data
                 || data
@@ -82,7 +82,7 @@ impl NodeChoice {
                 let reason = "no running node found on this machine; start it or use --cache DIR";
                 Err(hfcache_node::admin::client::RequestError::Unreachable(reason.into()).into())
             }
-            None => registry::only("--cache", |node| node.mount.join(HUB)),
+            None => registry::only(),
         }
         .map(|node| node.mount.join(HUB))
     }
@@ -93,11 +93,25 @@ impl Client {
         registry::resolve(self.data.as_deref())
     }
 
+    /// The mount point of the node.
+    pub fn mount(&self) -> Result<PathBuf, RequestError> {
+        let node = NodeChoice { data: self.data.clone() }.running();
+        node.map(|node| node.mount).map_err(|e| RequestError::Unreachable(format!("{e:#}")))
+    }
+
+    /// Chooses the node in whose mount an absolute path is, unless the user has chosen one.
+    pub fn choose_by_path(&mut self, path: &Path) {
+        if self.data.is_none() {
+            let node = registry::all_running().into_iter().find(|node| path.starts_with(&node.mount));
+            self.data = node.map(|node| node.data);
+        }
+    }
+
     /// Takes a name such as `org/name` for the directory of that repository, unless it is a path in the mount.
     pub fn path_or_repo(&self, typed: &Path) -> PathBuf {
         let repo = || {
             let RepoAt { id, .. } = typed.to_str()?.parse().ok()?;
-            let mount = NodeChoice { data: self.data.clone() }.running().ok()?.mount;
+            let mount = self.mount().ok()?;
             let here = std::env::current_dir().ok()?;
             let is_path = here.join(typed).starts_with(&mount) || typed.symlink_metadata().is_ok();
             (typed.is_relative() && !is_path).then(|| mount.join(HUB).join(id.directory()))

@@ -1,25 +1,40 @@
 //! Answers the slips of people who know `hf`, or who leave out `node`. clap would suggest something else.
 
 use clap::error::{ContextKind, ContextValue, Error};
+use std::ffi::OsStr;
 
 /// What was typed, and the tip for it.
-const TIPS: [(&str, &str); 8] = [
+const TIPS: [(&str, &str); 14] = [
     ("download", "to download a repository, use `hfcache pull`"),
     ("upload", "use `hf upload`, or `hfcache import DIR --as ORG/NAME`"),
     ("init", "use `hfcache node init`"),
     ("join", "use `hfcache node join`"),
     ("leave", "use `hfcache node leave`"),
+    (
+        "search",
+        "`hfcache ls` lists the cached repositories, and `hfcache ls WORD` suggests names with that word",
+    ),
+    ("info", "`hfcache ls ORG/NAME` describes a repository, and `hfcache status` the cluster"),
+    ("version", "use `hfcache --version`"),
+    ("start", "use `systemctl start hfcache`, or `hfcache node run --data DIR` in a terminal"),
+    ("stop", "use `systemctl stop hfcache`, or press Ctrl-C in the terminal in which the node runs"),
+    ("restart", "use `systemctl restart hfcache`; programs keep their open files"),
     ("--revision", "add the revision to the name: ORG/NAME@REVISION"),
     ("--repo-type", "add the type to the name: datasets/ORG/NAME or spaces/ORG/NAME"),
     ("--local-dir", "`hfcache folder ORG/NAME` prints a folder with the files"),
 ];
 
-pub fn with_tip(mut error: Error) -> Error {
+/// `first` is the first argument of the program.
+pub fn with_tip(mut error: Error, first: &OsStr) -> Error {
     let typed = error.get(ContextKind::InvalidSubcommand).or_else(|| error.get(ContextKind::InvalidArg));
     let Some(ContextValue::String(typed)) = typed else { return error };
+    // Below other commands, the same words mean something else, as in `scrub stop`.
+    if !typed.starts_with('-') && first != typed.as_str() && first != "node" {
+        return error;
+    }
     if let Some((_, tip)) = TIPS.iter().find(|(slip, _)| slip == typed) {
-        error.insert(ContextKind::SuggestedSubcommand, ContextValue::None);
-        error.insert(ContextKind::SuggestedArg, ContextValue::None);
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![(*tip).into()]));
     }
     error

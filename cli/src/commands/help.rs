@@ -2,23 +2,17 @@
 
 use clap::Command;
 
-/// What most users need comes first.
-pub(super) const GROUPS: [(&str, &[&str]); 6] = [
-    (
-        "Use models",
-        &["env", "ls", "pull", "downloads", "folder", "warm", "pin", "unpin", "log", "usage", "du", "trash"],
-    ),
-    (
-        "Manage the cache",
-        &[
-            "import", "bundle", "wanted", "alias", "verify", "space", "rm", "prune", "evict", "withdraw",
-            "managed",
-        ],
-    ),
-    ("Set limits and permissions", &["quota", "rate", "share"]),
-    ("Run the cluster", &["node", "token", "disk", "config", "compress"]),
-    ("Diagnose and repair", &["status", "top", "doctor", "why", "fsck", "scrub", "meta", "recover"]),
-    ("Other", &["demo", "completions"]),
+/// What nearly everybody needs comes first. Commands that are easy to confuse stand next to each other.
+pub(super) const GROUPS: [(&str, &[&str]); 9] = [
+    ("Everyday commands", &["env", "ls", "pull", "status"]),
+    ("Set up a cluster", &["demo", "doctor", "node", "token", "import"]),
+    ("Work with models", &["downloads", "warm", "pin", "unpin", "folder", "log", "share", "alias"]),
+    ("Work without internet access", &["wanted", "bundle"]),
+    ("See what is used, and set limits", &["du", "space", "usage", "top", "quota", "rate"]),
+    ("Remove models", &["rm", "prune", "evict", "withdraw", "trash"]),
+    ("Find and repair damage", &["why", "verify", "fsck", "scrub", "meta", "recover"]),
+    ("Change settings", &["managed", "config", "disk", "compress"]),
+    ("Other", &["completions"]),
 ];
 
 pub(super) fn with_groups(program: Command) -> Command {
@@ -64,7 +58,7 @@ mod tests {
         let help = with_groups(Cli::command()).render_help().to_string();
         let (_, list) = help.split_once("<COMMAND>\n\n").unwrap();
         let (list, _) = list.split_once("Options:").unwrap();
-        assert!(list.starts_with("Use models:\n  env  "), "{list}");
+        assert!(list.starts_with("Everyday commands:\n  env  "), "{list}");
         assert!(list.lines().all(|line| line.len() <= 80), "{list}");
     }
 }

@@ -37,17 +37,15 @@ use std::process::ExitCode;
     name = "hfcache",
     version = hfcache_node::version::line(),
     about = "A shared Hugging Face cache for isolated clusters",
-    long_about = "A shared Hugging Face cache for isolated clusters. Every node mounts the same files. Data is \
-                  erasure-coded across the nodes' disks and survives the loss of a node.",
     arg_required_else_help = true,
     max_term_width = 110,
     after_help = "`hfcache help COMMAND` explains a command.\n\n\
         Exit status: 0 success, 1 failure, 2 wrong usage, 3 the node on this machine cannot be reached.\n\n\
         EXAMPLES:\n  \
-        hfcache demo                              try a three-node cluster on this machine\n  \
-        hfcache node init --managed --data DIR --mount /hf\n  \
-        \x20                                         create a cluster and print the join command\n  \
-        eval \"$(hfcache env)\"                     use the cache in this shell"
+        eval \"$(hfcache env)\"      use the cache in this shell or job\n  \
+        hfcache pull org/model     download a model before a job needs it\n  \
+        hfcache node init --managed --data /var/lib/hfcache --mount /hf\n  \
+        \x20                          create a cluster"
 )]
 pub struct Cli {
     #[command(subcommand)]
@@ -62,44 +60,44 @@ enum Command {
     /// Create, list or revoke join tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
-    /// List the repositories in the cache
+    /// List the models and datasets in the cache
     #[command(visible_alias = "list")]
     Ls(ls::LsCommand),
-    /// Download repositories from the upstream Hub into the cache
+    /// Download models or datasets from the Hub into the cache
     Pull(pull::PullCommand),
     /// Show the progress of the downloads that your jobs wait for
     Downloads(downloads::DownloadsCommand),
-    /// Print the path of a folder with one commit as plain files
+    /// Print the path of a folder that has a model as plain files
     Folder(folder::FolderCommand),
     /// Copy repositories or directories to nodes before a job starts
     Warm(warm::WarmCommand),
     /// List what users asked for and the cluster does not have
     Wanted(wanted::WantedCommand),
-    /// Find damaged and missing files in the cache
+    /// Compare the files of repositories with their published hashes
     Verify(verify::VerifyCommand),
-    /// Copy an existing cache, or a folder with a model, into this cache
+    /// Bring existing caches and folders with models into the cache
     Import(import::ImportCommand),
     /// List or change other names of repositories
     Alias(alias::AliasCommand),
-    /// Remove repositories or revisions from the cache
+    /// Remove the repositories or revisions that you name
     Rm(rm::RmCommand),
     /// List the commits of a repository, newest first
     Log(history::LogCommand),
-    /// Remove old commits of an uploaded repository
+    /// Remove the old commits of one uploaded repository
     Prune(history::PruneCommand),
-    /// Show who has loaded which models, or write the lock file of a job
+    /// Show who has loaded which models, and in which jobs
     Usage(cache::usage::UsageCommand),
-    /// Close a repository and its weights on all nodes, or undo that
+    /// Block a harmful repository for everybody, without deleting it
     Withdraw(cache::withdraw::WithdrawCommand),
-    /// Protect repositories or revisions from `hfcache evict`
+    /// Protect repositories or revisions from eviction
     Pin(pin::PinCommand),
     /// Undo `hfcache pin`
     Unpin(pin::UnpinCommand),
-    /// Show what takes the space of the cache, and what would go next
+    /// Show what fills the cache, and what would be evicted next
     Space(space::report::SpaceCommand),
-    /// Free space by removing the least recently used revisions
+    /// Free space by removing whatever has been unused the longest
     Evict(evict::EvictCommand),
-    /// Let the cluster own the cache, so no model changes by accident
+    /// Set the rules of a managed cache, or convert a cache into one
     #[command(subcommand)]
     Managed(managed::ManagedCommand),
     /// Share repositories and directories between users
@@ -119,13 +117,13 @@ enum Command {
     /// Carry repositories to a cluster without internet access
     #[command(subcommand)]
     Bundle(bundle::BundleCommand),
-    /// Show disk usage instantly
+    /// Show the size of a repository or directory
     Du(quota::DuCommand),
     /// Show cluster health
     Status(status::StatusCommand),
     /// Explain why a file or directory is slow or unavailable
     Why(why::WhyCommand),
-    /// Find files whose data is missing
+    /// List the files whose data no node has, without reading them
     Fsck(fsck::FsckCommand),
     /// Add, replace or remove disks of this node while it runs
     #[command(subcommand)]
@@ -141,7 +139,7 @@ enum Command {
     Recover(recover::Recover),
     /// Run a three-node demo on this machine
     Demo(demo::Demo),
-    /// Print environment variables for Hugging Face clients
+    /// Print the environment variables that make programs use the cache
     Env(env::Env),
     /// Check this machine and suggest fixes
     Doctor(doctor::Doctor),
@@ -209,7 +207,8 @@ impl Cli {
     pub fn from_args() -> Self {
         let mut program = help::with_groups(Self::command());
         let matches = program.try_get_matches_from_mut(std::env::args_os());
-        let mut matches = matches.unwrap_or_else(|e| habits::with_tip(e).exit());
+        let first = std::env::args_os().nth(1).unwrap_or_default();
+        let mut matches = matches.unwrap_or_else(|e| habits::with_tip(e, &first).exit());
         Self::from_arg_matches_mut(&mut matches).unwrap_or_else(|e| e.format(&mut program).exit())
     }
 
@@ -324,6 +323,35 @@ mod tests {
                 assert!(arg.get_help().is_some(), "{path} {}", arg.get_id());
             }
         });
+    }
+
+    /// clap spreads out the whole help of a command if anything in it has a longer text.
+    #[test]
+    fn every_help_has_the_compact_layout() {
+        each(&Cli::command(), "", &mut |command, path| {
+            let help = command.clone().term_width(usize::MAX).render_help().to_string();
+            assert!(!help.contains("see more with"), "{path}");
+        });
+    }
+
+    /// clap drops the last dot of a help text, also if it was meant as a word.
+    #[test]
+    fn no_help_breaks_off() {
+        each(&Cli::command(), "", &mut |command, path| {
+            for help in command.get_arguments().filter_map(clap::Arg::get_help).map(ToString::to_string) {
+                assert!(
+                    ![" or", " and", " with"].iter().any(|end| help.trim_end().ends_with(end)),
+                    "{path}: {help}"
+                );
+            }
+        });
+    }
+
+    #[test]
+    fn the_cause_of_an_error_is_printed_once() {
+        let cause = std::io::Error::other("the cause");
+        let error = anyhow::Error::from(hfcache_base::Error::io(cause).context("open")).context("mount");
+        assert_eq!(format!("{error:#}"), "mount: open: the cause");
     }
 
     #[test]

@@ -155,7 +155,7 @@ fn claims(
     let author = bundle.author;
     // Going on would lose its payers and origins for good.
     if manifest.backup_of.is_some() && author != Author::Root && rustix::process::geteuid().is_root() {
-        let what = "a backup names readers and payers, so it must be in a directory that only root can change; if you \
+        let what = "a backup names readers and owners, so it must be in a directory that only root can change; if you \
                     trust it, run `chown -R root DIR; chmod 600 DIR/*` and import DIR";
         return Err(Error::new(Kind::NotPermitted, what));
     }

@@ -302,6 +302,15 @@ pub(crate) fn is_guarded(backup_of: Option<&str>, records: &[BundledRecords]) ->
 }
 
 impl Manifest {
+    /// The directories that were imported in place, and have content that this backup leaves out.
+    pub fn trees_in_place(&self) -> BTreeSet<&str> {
+        let partial = self.repositories.iter().filter(|repo| !repo.left_out.is_empty());
+        let commits: BTreeSet<&String> = partial.map(|repo| &repo.commit).collect();
+        let origins = self.records.iter().flat_map(|repo| &repo.records.origins);
+        let left_out = origins.filter(|(commit, _)| commits.contains(commit));
+        left_out.filter_map(|(_, origin)| Some(origin.in_place.as_ref()?.tree.as_str())).collect()
+    }
+
     pub(crate) fn new(
         created: String,
         backup_of: Option<String>,

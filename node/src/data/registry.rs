@@ -3,7 +3,7 @@
 //! see whatever their namespaces. So the files of nodes that were killed do no harm.
 
 use super::{DEFAULT_DIR, DataDir};
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow, bail};
 use hfcache_fuse::kernel::{mount_point, mountinfo};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
@@ -266,27 +266,24 @@ pub fn resolve(data: Option<&Path>) -> Result<DataDir> {
             "no running node found on this machine.\n\
              Start it with `hfcache node run --data DIR`, or specify its directory with --data."
         ),
-        several => {
-            let list: Vec<String> =
-                several.iter().map(|e| format!("  --data {}  ({})", e.data.display(), e.name)).collect();
-            bail!("several nodes are running on this machine; choose one with --data:\n{}", list.join("\n"))
-        }
+        several => Err(choose_among(several)),
     }
 }
 
+/// All commands that look for a node accept this option.
+fn choose_among(nodes: &[RegisteredNode]) -> anyhow::Error {
+    let list: Vec<String> =
+        nodes.iter().map(|node| format!("  --mount {}  ({})", node.mount.display(), node.name)).collect();
+    anyhow!("several nodes are running on this machine; choose one with --mount:\n{}", list.join("\n"))
+}
+
 /// The only running node. Users cannot read the data directory of root's node, but they can read this list.
-/// If it is not clear which node is meant, the error suggests an option with the directory that `choose`
-/// finds for a node.
-pub fn only(option: &str, choose: impl Fn(&RegisteredNode) -> PathBuf) -> Result<RegisteredNode> {
+pub fn only() -> Result<RegisteredNode> {
     let mut nodes = running();
     match nodes.len() {
         1 => Ok(nodes.remove(0)),
-        0 => bail!("no running node found on this machine; start it or use {option} DIR"),
-        _ => {
-            let list: Vec<String> =
-                nodes.iter().map(|node| format!("  {option} {}", choose(node).display())).collect();
-            bail!("several nodes are running on this machine; choose one with {option}:\n{}", list.join("\n"))
-        }
+        0 => bail!("no running node found on this machine; start it or use --mount DIR"),
+        _ => Err(choose_among(&nodes)),
     }
 }
 

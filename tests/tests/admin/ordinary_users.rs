@@ -34,11 +34,13 @@ fn shared_directories_are_listed_where_users_can_find_them(one: &Machine) {
 
 fn usage_is_shown_of_what_users_can_read(one: &Machine) {
     one.ok(&format!("{ALICE} dd if=/dev/zero of=/hf/hub/zeros bs=1M count=3 status=none"));
-    for command in ["quota get --uid 1001", "quota get /hf/hub", "du /hf/hub/zeros"] {
+    for command in ["quota get", "quota get --uid 1001", "quota get /hf/hub", "du", "du /hf/hub/zeros"] {
         let output = one.ok(&format!("{ALICE} hfcache {command}"));
         assert!(output.contains("3.0 MiB"), "{command}: {output}");
     }
     one.ok(&format!("{BOB} hfcache quota get --gid 3000"));
+    assert!(one.ok("hfcache quota get").contains("/hf/hub"));
+    refused(one, ALICE, "hfcache config show", "Use sudo");
     refused(one, ALICE, "hfcache quota get --uid 1002", "other users");
     refused(one, ALICE, "hfcache quota get --gid 3000", "other users");
     assert!(one.ok(&format!("{ALICE} hfcache why /hf/hub/zeros")).starts_with("Nothing is wrong"));

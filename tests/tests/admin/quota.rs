@@ -220,8 +220,8 @@ fn wrong_use_is_explained(w: &World, two: &Two) {
         (vec!["quota", "set", "--uid", "1"], 2, "--bytes"),
         (vec!["quota", "set", "--uid", "1", "--gid", "1", "--inodes", "1"], 2, "cannot be used with"),
         (vec!["quota", "set", "--uid", "1", "--bytes", "much"], 2, "use 4096, 500MB"),
-        (vec!["quota", "get"], 2, "--uid"),
-        (vec!["du"], 2, "PATH"),
+        (vec!["quota", "clear"], 2, "--uid"),
+        (vec!["du", "org/absent"], 1, "org/absent is not in the cache"),
         (vec!["du", "/nowhere"], 1, "not in this node's mount"),
     ] {
         let (status, _, err) = w.cluster.node(0).tell(&args);

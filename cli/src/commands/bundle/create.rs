@@ -42,7 +42,7 @@ pub struct CreateBundle {
     /// Pack all branches and tags of all repositories
     #[arg(long, conflicts_with_all = ["repos", "lock"])]
     all: bool,
-    /// Save everything that cannot be downloaded again, with history, readers and payers. Repeat it with the
+    /// Save everything that cannot be downloaded again, with its history, readers and owners. Repeat it with the
     /// same directory to bring that up to date
     #[arg(long, conflicts_with_all = ["repos", "lock", "all", "folder", "downloads", "since", "have", "partial", "complete"])]
     backup: bool,
@@ -75,7 +75,7 @@ pub struct CreateBundle {
     /// Keep all files of the bundle smaller than this, such as 4GiB for FAT32
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     split: Option<u64>,
-    /// Compress the parts; bf16 weights shrink by a third. Neither tar nor hfcache 0.1.0 can read them
+    /// Compress the parts; bf16 weights shrink by a third. Only hfcache can unpack them then
     #[arg(long)]
     compress: bool,
     /// Accept repositories of which files are missing in the cache
@@ -202,6 +202,11 @@ impl CreateBundle {
         if unnamed > 0 {
             note(&format!(
                 "the backup has no room for the names of {unnamed} of the commits that the Hub has"
+            ));
+        }
+        for tree in manifest.trees_in_place() {
+            note(&format!(
+                "the backup leaves out the models that were imported in place from {tree}; back up that directory, too"
             ));
         }
         replaced.iter().for_each(|part| {

@@ -20,9 +20,9 @@ use std::io::{IsTerminal, copy, sink, stdin};
 #[derive(Debug, Args)]
 #[command(
     after_help = "Each file is checked before it appears in the cache, and branches change last. If the command is \
-    interrupted, repeat it to continue. Private and gated repositories stay closed.\n\n\
-    Of a backup, all that is sound comes back, with payers, origins and pins. The rest is named, and the exit status is 1. What \
-    somebody has removed since the backup only comes back if you name its repository.\n\n\
+    interrupted, repeat it to continue. Private and gated repositories keep their readers.\n\n\
+    From a backup, everything that is undamaged is restored, with its owners and pins. The command lists the rest, and then \
+    exits with status 1. A repository that somebody has removed since the backup is only restored if you name it.\n\n\
     EXAMPLES:\n  \
     hfcache bundle import /media/usb/models --key hfcache-bundle.pub\n  \
     hfcache bundle import /media/usb/models --unsigned --dry-run\n  \
@@ -87,7 +87,7 @@ fn warn_of_gated(summary: &Summary, cache: &PlainCache) {
         let readers = name.parse().ok().and_then(|RepoAt { id, .. }| cache.repo(id).readers().ok()?);
         if readers.is_none_or(|readers| readers.list().is_none()) {
             note(&format!(
-                "{name} is gated on the Hub, but open to everybody here; `hfcache share repo {name} --public --remove` closes it"
+                "{name} is gated on the Hub, but open to everybody here; `hfcache share repo {name} --public --remove` makes it private"
             ));
         }
     }
@@ -189,7 +189,7 @@ impl ImportBundle {
         for id in named.intersection(&removed).filter(|id| !closed.contains(id)) {
             if !cache.find(id)?.exists()? {
                 note(&format!(
-                    "{id} was public at the time of the backup, so everybody can read it again; `hfcache share repo {id} --public --remove` closes it"
+                    "{id} was public at the time of the backup, so everybody can read it again; `hfcache share repo {id} --public --remove` makes it private"
                 ));
             }
         }

@@ -2,6 +2,7 @@
 
 use super::{CacheOptions, select};
 use crate::commands::prelude::*;
+use anyhow::anyhow;
 use hfcache_layout::RepoAt;
 use serde_json::json;
 
@@ -35,12 +36,19 @@ impl AliasCommand {
             bail!("{at}: an alias means a whole repository; leave out @REVISION");
         }
         if let Some(RepoAt { id: name, .. }) = &self.name {
-            let doing = || format!("change the alias {name}");
+            let explain = |error: std::io::Error| match error.kind() {
+                std::io::ErrorKind::PermissionDenied => {
+                    anyhow!(
+                        "only root may change the aliases of this cache. Use sudo, or ask an administrator"
+                    )
+                }
+                _ => anyhow!(error).context(format!("change the alias {name}")),
+            };
             match select(&cache, self.repo.as_slice())?.first().filter(|_| !self.remove) {
-                Some(repo) if !repo.add_alias(name).with_context(doing)? => {
+                Some(repo) if !repo.add_alias(name).map_err(explain)? => {
                     bail!("{name} exists already; remove it first")
                 }
-                None if !cache.remove_alias(name).with_context(doing)? => bail!("{name} is no alias"),
+                None if !cache.remove_alias(name).map_err(explain)? => bail!("{name} is not an alias"),
                 _ => {}
             }
         }

@@ -6,6 +6,7 @@ use super::{CacheOptions, ago, copies, node_with_cache, now, readable, require_c
 use crate::commands::prelude::*;
 use clap::ValueEnum;
 use hfcache_base::meta::Timestamp;
+use hfcache_base::seam::views::BY_NAME;
 use hfcache_cache::{CachedPart, CachedRepo, CachedRevision, PlainCache, PlainRepo, RepoSummary};
 use hfcache_layout::{Origin, ReaderList, RepoAt, RepoId, WeightSet};
 use hfcache_node::describe::{describe_origin, describe_pin};
@@ -18,20 +19,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Sort {
-    /// By name
     Name,
-    /// Largest first
     Size,
-    /// Least recently used first
     Used,
 }
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Content that several revisions share counts once. Jobs fetch only the files that they load, \
-    so STATE says how many files of main are here, and which formats. It also names the readers of a private one. If it says damaged, run `hfcache verify`. \
-    Access times are accurate to a \
-    day.\n\n\
+    after_help = "Jobs only download the files that they load, so the column STATE says how many files of the branch main \
+    are in the cache, and in which formats. It also names the readers of a private repository. If it says \"damaged\", run \
+    `hfcache verify`. Content that several revisions share counts once, and access times are accurate to a day.\n\n\
     For a repository with more than 100 files or many revisions, the table relies on counters and samples, and does not show \
     downloads. Name the repository or add --json to look at every file.\n\n\
     EXAMPLES:\n  \
@@ -46,7 +43,7 @@ pub struct LsCommand {
     /// only one
     #[arg(value_name = "REPO")]
     repos: Vec<RepoAt>,
-    /// Order of the repositories
+    /// Sort by name, with the largest first, or with the least recently used first
     #[arg(long, value_enum, default_value_t = Sort::Name)]
     sort: Sort,
     /// Show which nodes have the repositories on their own disks, and how much of them
@@ -136,6 +133,7 @@ impl LsCommand {
             return match copies.filter(|_| !repos.is_empty()) {
                 Some(copies) => repos.iter().try_for_each(|(id, of)| print_copies(id, of.size, &copies)),
                 None if self.options.quiet => repos.iter().try_for_each(|(id, _)| print(id)),
+                None if repos.is_empty() => print(describe_empty(&cache)),
                 None => print_table(&repos, &withdrawn),
             }
             .map(|()| 0);
@@ -296,10 +294,19 @@ fn state(repo: &RepoSummary, names: &ReaderNames) -> String {
     state.join(", ")
 }
 
-fn print_table(repos: &[(RepoId, RepoSummary)], withdrawn: &Withdrawn) -> Result<()> {
-    if repos.is_empty() {
-        return print("the cache is empty; `hfcache import DIR` copies an existing one");
+fn describe_empty(cache: &PlainCache) -> String {
+    let by_name = cache.path().join(BY_NAME);
+    if by_name.read_dir().is_ok_and(|mut names| names.next().is_some()) {
+        return format!(
+            "The cache stores nothing at the moment. Models that were imported in place or evicted are fetched when a \
+             job uses them; `ls {}/*` lists them.",
+            by_name.display()
+        );
     }
+    "The cache is empty. `hfcache pull ORG/NAME` downloads a model, and `hfcache import DIR` copies existing ones.".into()
+}
+
+fn print_table(repos: &[(RepoId, RepoSummary)], withdrawn: &Withdrawn) -> Result<()> {
     let names = ReaderNames::of(repos.iter().map(|(_, repo)| &repo.readers));
     let row = |(id, repo): &(RepoId, RepoSummary)| {
         let origins = if repo.origins.is_empty() { "-".into() } else { list(&repo.origins) };

@@ -197,9 +197,15 @@ fn select_stored(cache: &PlainCache, wanted: &[RepoAt]) -> Result<Vec<PlainRepo>
         let repo = cache.find(&at.id).with_context(|| format!("look up {}", at.id))?;
         let commit = at.revision.as_ref().map(|revision| require_commit(&repo, at, revision)).transpose()?;
         if repo.is_absent(commit.as_deref()) {
-            bail!(
-                "{at} is not in the cache, because it was evicted or imported in place; `hfcache pull {at}` gets it"
-            );
+            match repo.imported_from(commit) {
+                Some(dir) => bail!(
+                    "{at} was imported in place, and its files are only in {dir}. Jobs can load it, and `hfcache warm \
+                     {at}` copies it into the cluster now"
+                ),
+                None => bail!(
+                    "{at} is not in the cache, because it was evicted; `hfcache pull {at}` gets it again"
+                ),
+            }
         }
     }
     Ok(found)

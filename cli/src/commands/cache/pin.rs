@@ -88,16 +88,17 @@ impl PinCommand {
                     Some(branch) if self.hold => Pinned::Branch(branch.clone()),
                     _ => commit.map_or(Pinned::All, |commit| Pinned::Commit(commit.to_owned())),
                 };
-                match (node, until) {
+                let pinned = match (node, until) {
                     (Some(node), None) => node.ask(&repo.id, Action::Pin(what)).map(drop),
                     (Some(node), Some(until)) => {
                         node.ask(&repo.id, Action::PinUntil(what, unix_seconds(until))).map(drop)
                     }
-                    (None, None) => Ok(repo.pin(what)?),
+                    (None, None) => repo.pin(what).map_err(Into::into),
                     (None, Some(_)) => {
                         bail!("only a managed cache can end a pin; leave out --for and --until")
                     }
-                }
+                };
+                pinned.with_context(|| format!("pin {at}"))
             },
         )
     }
@@ -110,10 +111,10 @@ impl UnpinCommand {
         each(&self.repos, &self.options, "no longer pinned", |node, repo, at, commit| {
             let action = Action::Unpin { commit: commit.map(str::to_owned), all_users: self.all_users };
             let was_pinned = match node {
-                Some(node) => node.ask(&repo.id, action)?.was_pinned,
-                None => repo.unpin(commit, self.all_users)?,
+                Some(node) => node.ask(&repo.id, action).map(|changed| changed.was_pinned),
+                None => repo.unpin(commit, self.all_users).map_err(Into::into),
             };
-            if !was_pinned {
+            if !was_pinned.with_context(|| format!("unpin {at}"))? {
                 bail!("{at} is not pinned");
             }
             // In a managed cache, the others may be those of other users.
@@ -145,8 +146,7 @@ fn each(
             } else {
                 revision.map(|revision| require_commit(&repo, at, revision)).transpose()?
             };
-            change(node.as_ref(), &repo, at, commit.as_deref())
-                .with_context(|| format!("change the pins of {}", repo.id))?;
+            change(node.as_ref(), &repo, at, commit.as_deref())?;
             let name = commit.map_or_else(|| repo.id.to_string(), |commit| format!("{}@{commit}", repo.id));
             if !options.json {
                 print(if options.quiet { name.clone() } else { format!("{name} is {done}") })?;

@@ -134,6 +134,7 @@ impl PullCommand {
         };
         endpoint.on_wait = note;
         endpoint.wants_newest = true;
+        endpoint.is_administrator = rustix::process::geteuid().is_root();
         endpoint.outlasts_outages = !self.dry_run;
         let is_wanted = self.patterns.matcher()?;
         let mut failures = Failures { is_list: self.repos.len() > 1, count: 0 };

@@ -16,11 +16,8 @@ const CELL_NAMES: usize = 2;
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum By {
-    /// A row for each repository
     Model,
-    /// A row for each user
     User,
-    /// A row for each job and commit, the latest first
     Job,
 }
 
@@ -39,7 +36,7 @@ pub struct UsageCommand {
     /// Only these repositories: org/name, datasets/org/name
     #[arg(value_name = "REPO")]
     repos: Vec<RepoAt>,
-    /// What a row stands for [default: model; user with REPO; job with --job]
+    /// Print one row for each model, user or job [default: model; user with REPO; job with --job]
     #[arg(long, value_enum)]
     by: Option<By>,
     /// Only this user, by name or ID

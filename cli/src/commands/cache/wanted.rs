@@ -3,6 +3,7 @@
 use super::{CacheOptions, ago, now};
 use crate::commands::prelude::*;
 use crate::commands::terminal::confirm;
+use hfcache_base::access::NOBODY;
 use hfcache_cache::{WantedRepo, clear_wanted, dismiss_wanted, read_wanted};
 use hfcache_layout::{RepoAt, from_unix_seconds};
 use hfcache_node::accounts::Database;
@@ -70,6 +71,11 @@ fn files(requests: &[&WantedRepo]) -> String {
     }
 }
 
+/// The endpoint cannot identify clients on other machines, nor root, which may be a proxy for them.
+fn user_name(uid: u32) -> String {
+    if uid == NOBODY { "(root or remote)".into() } else { Database::Passwd.name(uid) }
+}
+
 /// A table with one row for each revision and user, the newest first.
 fn describe(wanted: &[WantedRepo]) -> String {
     let mut groups: BTreeMap<(String, u32), Vec<&WantedRepo>> = BTreeMap::new();
@@ -80,7 +86,7 @@ fn describe(wanted: &[WantedRepo]) -> String {
     groups.sort_by_key(|(_, requests)| Reverse(requests[0].time));
     let mut users = HashMap::new();
     let rows = groups.into_iter().map(|((name, uid), requests)| {
-        let user = users.entry(uid).or_insert_with(|| Database::Passwd.name(uid));
+        let user = users.entry(uid).or_insert_with(|| user_name(uid));
         let asked = from_unix_seconds(requests[0].time);
         [escape(&name), escape(user), ago(now(), asked), files(&requests)]
     });

@@ -36,8 +36,8 @@ const FILES_MAX: usize = 100_000;
     hfcache warm --list"
 )]
 pub struct WarmCommand {
-    /// Repositories (org/name, datasets/org/name, with @REVISION), or paths in the mount that begin with / or
-    /// .
+    /// Repositories (org/name, datasets/org/name, with @REVISION), or paths in the mount, which must begin with a
+    /// slash or a dot
     #[arg(value_name = "REPO|PATH", required_unless_present_any = ["list", "lock"])]
     targets: Vec<Target>,
     #[command(flatten)]
@@ -110,8 +110,12 @@ impl WarmCommand {
 
     fn cache(&self) -> Result<PlainCache> {
         let mount = match self.client.data {
-            Some(_) => Config::load(&self.client.data_dir()?)?.mount.point,
-            None => registry::only("--data", |node| node.data.clone())?.mount,
+            // Only root can read the configuration.
+            Some(_) => match self.client.mount() {
+                Ok(mount) => mount,
+                Err(_) => Config::load(&self.client.data_dir()?)?.mount.point,
+            },
+            None => registry::only()?.mount,
         };
         Ok(PlainCache::new(mount.join(HUB)))
     }

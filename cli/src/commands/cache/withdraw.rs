@@ -14,7 +14,7 @@ const PATHS_SHOWN: usize = 20;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Within seconds, nobody can open the repository on any node, whatever pins or local copies it has. \
-    Its weights stay out under all other names, too. Nothing is deleted, and programs that have it open go on. Users see the \
+    Its weights are blocked under all other names, too. Nothing is deleted, and programs that have it open go on. Users see the \
     reason. Only root and curators may withdraw. Without REPO, the command lists what is withdrawn.\n\n\
     EXAMPLES:\n  \
     hfcache withdraw org/model --reason 'runs malicious code' --dry-run\n  \
@@ -28,13 +28,13 @@ pub struct WithdrawCommand {
     /// What users are told when they ask for it
     #[arg(long, value_name = "TEXT", group = "action", requires = "repo")]
     reason: Option<String>,
-    /// Open it again
+    /// Make it available again
     #[arg(long, group = "action", requires = "repo")]
     undo: bool,
-    /// Leave these files open in other repositories, such as a copy of its base model; can be repeated, and holds until --undo
+    /// Do not block these files in other repositories, such as a copy of its base model; can be repeated
     #[arg(long, value_name = "PATTERN", requires = "reason")]
     exclude: Vec<String>,
-    /// Only show what would be closed, and who has used it
+    /// Only show what would be withdrawn, and who has used it
     #[arg(long, requires = "repo")]
     dry_run: bool,
     #[command(flatten)]
@@ -75,22 +75,22 @@ fn describe(outcome: &WithdrawOutcome) -> String {
     } = outcome;
     let is = if outcome.dry_run { "would be" } else { "is" };
     if outcome.undone {
-        return format!("{repo} {is} open again, unless another withdrawal has the same weights.");
+        return format!("{repo} {is} available again, unless another withdrawal has the same weights.");
     }
     let mut lines = vec![format!("{repo} {is} withdrawn.")];
     if !outcome.other_names.is_empty() {
         lines.push(format!("The Hub has renamed it, so that includes {}.", list(&outcome.other_names)));
     }
     if outcome.partial {
-        lines.push("The Hub does not answer, so its other names and weights may stay open. Repeat this when it is back.".into());
+        lines.push("The Hub does not answer, so its other names and weights may stay available. Repeat this when it is back.".into());
     }
     if !outcome.cached {
         lines.push("It is not in the cache; check its name, unless you only want to keep it out.".into());
     }
     lines.push(match outcome.closed_files {
-        0 => "Only its name is closed, because no weights of it are known, or all are excluded.".into(),
+        0 => "Only its name is blocked, because no weights of it are known, or all are excluded.".into(),
         files => format!(
-            "The content of {} {is} closed in all other repositories, too:",
+            "The content of {} {is} blocked in all other repositories, too:",
             count(files, "file", "files")
         ),
     });
@@ -99,11 +99,11 @@ fn describe(outcome: &WithdrawOutcome) -> String {
         lines.push("  and more, which --json lists".into());
     }
     if !outcome.excluded.is_empty() {
-        lines.push(format!("These files stay open there: {}.", escape(&list(&outcome.excluded))));
+        lines.push(format!("These files stay available there: {}.", escape(&list(&outcome.excluded))));
     }
     if !same_weights.is_empty() {
         lines.push(format!(
-            "That also affects {}. With --exclude, a file stays open there.",
+            "That also affects {}. With --exclude, a file stays available there.",
             list(same_weights)
         ));
     }

@@ -7,8 +7,8 @@ use hfcache_storage::ScrubOrder;
 
 #[derive(Debug, Subcommand)]
 #[command(
-    about = "Check all stored data for damage",
-    long_about = "Check all stored data for damage.\n\nEach node does so by itself every 30 days, or as often as `scrub` in its \
+    about = "Read the disks of all nodes, and rebuild what is damaged",
+    after_help = "Each node does so by itself every 30 days, or as often as `scrub` in its \
     hfcache.toml says, and slowly enough that nobody notices. Damaged data is rebuilt from the other nodes. These commands apply to all \
     nodes."
 )]

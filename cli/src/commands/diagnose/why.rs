@@ -8,6 +8,7 @@ use hfcache_node::describe::describe_origin;
 use hfcache_node::handlers::diagnose::why::explain::State;
 use hfcache_node::handlers::diagnose::why::{LockReport, Report, Why};
 use std::fmt::Write;
+use std::io::ErrorKind;
 
 fn describe(report: &Report) -> String {
     let mut text = format!(
@@ -61,7 +62,7 @@ fn is_in_snapshot(path: &Path) -> bool {
     hfcache why /hf/datasets/train.arrow --json"
 )]
 pub struct WhyCommand {
-    /// File or directory in the mount, or a repository
+    /// A repository such as org/name, or a file or directory in the mount
     #[arg(value_name = "PATH")]
     path: PathBuf,
     #[command(flatten)]
@@ -69,7 +70,7 @@ pub struct WhyCommand {
 }
 
 impl WhyCommand {
-    pub fn run(self) -> anyhow::Result<u8> {
+    pub fn run(mut self) -> anyhow::Result<u8> {
         // Without looking at the mount, which may not respond.
         let mut path = std::path::absolute(self.client.path_or_repo(&self.path))?;
         // But only the mount knows where these paths lead.
@@ -79,9 +80,16 @@ impl WhyCommand {
             let found = path
                 .canonicalize()
                 .or_else(|error| in_parent().filter(|found| is_in_snapshot(found)).ok_or(error));
+            if found.as_ref().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
+                bail!(
+                    "you do not have permission to read {}; its repository is private, gated or withdrawn",
+                    path.display()
+                );
+            }
             path = found.with_context(|| format!("open {}", path.display()))?;
         }
         let path = outside_view(&path);
+        self.client.choose_by_path(&path);
         let lock = inherited_lock().map(|lock| lock.to_variable());
         let reply = self.client.ask_json(Why { path, lock, user: None }, |_| ())?;
         let report: Report = parse(reply.clone())?;

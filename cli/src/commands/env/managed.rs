@@ -13,6 +13,7 @@ use hfcache_node::handlers::space::share::DERIVED;
 use reqwest::Url;
 use rustix::fs::{Access, StatVfsMountFlags, access, getxattr, statvfs};
 use rustix::io::Errno;
+use std::collections::BTreeSet;
 use std::fs::Metadata;
 use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
@@ -45,6 +46,14 @@ pub(super) fn variables(
     let mut all = vec![set("HF_HUB_CACHE", text(&cache(mount)))];
     let is_read_only =
         !has_majority || statvfs(mount).is_ok_and(|about| about.f_flag.contains(StatVfsMountFlags::RDONLY));
+    if group.is_some() && !is_read_only {
+        // All at once, so that the user has to ask only once.
+        let errors = DERIVED.into_iter().filter_map(|name| user_dirs::directory(mount, name, group).err());
+        let errors: BTreeSet<String> = errors.map(|error| format!("{error:#}")).collect();
+        if !errors.is_empty() {
+            bail!(errors.into_iter().collect::<Vec<_>>().join("\n"));
+        }
+    }
     for (variable, name) in ["HF_DATASETS_CACHE", "HF_ASSETS_CACHE"].into_iter().zip(DERIVED) {
         let dir = match (!is_read_only).then(|| user_dirs::directory(mount, name, group)).transpose() {
             // Models load without it.

@@ -36,12 +36,9 @@ use unasked::Inherited;
 /// The syntax for setting variables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Shell {
-    /// sh, bash, dash, ksh or zsh
     #[value(aliases = ["sh", "dash", "ksh", "zsh"])]
     Bash,
-    /// fish
     Fish,
-    /// csh or tcsh
     #[value(alias = "tcsh")]
     Csh,
     /// For the file from --module
@@ -116,7 +113,7 @@ pub struct Env {
     /// Print Python code that sets the variables instead, for the configuration of Jupyter or IPython
     #[arg(long, conflicts_with_all = ["endpoint", "jit", "apptainer", "json", "shell", "module", "slurm"])]
     python: bool,
-    /// Shell syntax
+    /// Shell syntax; bash also suits sh, ksh and zsh, and csh suits tcsh
     #[arg(long, value_enum, default_value_t = Shell::Bash)]
     shell: Shell,
 }
@@ -375,7 +372,7 @@ impl Env {
                 return Ok(only.point.clone());
             }
         }
-        Ok(registry::only("--mount", |node| node.mount.clone())?.mount)
+        Ok(registry::only()?.mount)
     }
 }
 

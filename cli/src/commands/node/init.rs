@@ -16,71 +16,78 @@ use hfcache_node::units::quote;
 use hfcache_node::{address, process};
 use std::net::SocketAddr;
 
+const LESS_COMMON: &str = "Less common options";
+const WITHOUT_MANAGED: &str = "without --managed, the cache is a shared directory: every user can change or delete any model, \
+    and jobs download into it by themselves. Most sites want a managed cache; `hfcache managed on` converts this one once the \
+    node runs";
+
 #[derive(Debug, Args)]
-#[command(after_help = "Prints the join command for other nodes, then runs in the foreground.\n\n\
+#[command(
+    after_help = "Prints the command with which other nodes join, and then runs the node in the foreground.\n\n\
+    Most sites want --managed. Without it, the cache is a shared directory in which every user can change or delete any \
+    model.\n\n\
     EXAMPLES:\n  \
     hfcache node init --managed --data /var/lib/hfcache --mount /hf --upstream https://huggingface.co\n  \
-    hfcache node init --data /var/lib/hfcache --mount /hf\n  \
-    hfcache node init --data /var/lib/hfcache --mount /hf --listen 10.0.0.1:7946 --no-run\n  \
-    hfcache node init --data /var/lib/hfcache --mount /hf --trash 1d")]
+    hfcache node init --managed --data /var/lib/hfcache --mount /hf --listen 10.0.0.1 --no-run"
+)]
 pub struct Init {
-    #[command(flatten)]
-    node: NewNodeArgs,
     /// Let the cluster own the cache: it downloads for users, and nobody can change a model by accident
     #[arg(long, conflicts_with_all = ["read_only", "subdir"])]
     managed: bool,
     /// How long to keep deleted files: 12h, 7d; or off [default: off; with --managed, 7d]
-    #[arg(long, value_name = "DURATION", value_parser = trash::parse_retention)]
+    #[arg(long, value_name = "DURATION", value_parser = trash::parse_retention, help_heading = LESS_COMMON)]
     trash: Option<u64>,
     /// How many nodes can join with the printed token
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = token::uses())]
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = token::uses(), help_heading = LESS_COMMON)]
     uses: u32,
+    #[command(flatten)]
+    node: NewNodeArgs,
 }
 
 /// Options of new nodes.
 #[derive(Clone, Debug, Args)]
 pub struct NewNodeArgs {
-    /// Data directory; created if missing
+    /// Data directory, on a local disk; created if missing
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
     /// Mount point; created if missing, must be empty
     #[arg(long, value_name = "DIR")]
     mount: PathBuf,
+    /// Make this node a gateway, which downloads from this Hub for the whole cluster
+    #[arg(long, value_name = "URL")]
+    upstream: Option<String>,
     /// Where other nodes reach this one: an IP address, host name, interface or subnet, with or without :PORT;
-    /// gossip uses the next port [default: detected IP, port 7946]
+    /// the next port is used, too [default: detected IP, port 7946]
     #[arg(long, value_name = "ADDRESS", value_parser = address::parse_listen)]
     listen: Option<SocketAddr>,
-    /// Address of the Hub endpoint, or "off"
-    #[arg(long, value_name = "IP:PORT", default_value = hub::DEFAULT_LISTEN)]
-    http: String,
-    /// Display name [default: host name]
-    #[arg(long, value_name = "NAME")]
-    name: Option<String>,
-    /// Failure domain, such as a rack or room
-    #[arg(long, value_name = "NAME", default_value = "")]
-    domain: String,
     /// Directory for stored data, one per disk; can be repeated [default: DATA/shards]
     #[arg(long, value_name = "DIR")]
     disk: Vec<PathBuf>,
-    /// Mount read-only
-    #[arg(long)]
-    read_only: bool,
-    /// Mount only this directory of the tree; it must exist
-    #[arg(long, value_name = "PATH")]
-    subdir: Option<PathBuf>,
-    /// Download missing files from this Hub for the whole cluster (see hub.upstream in `hfcache config show`)
-    #[arg(long, value_name = "URL")]
-    upstream: Option<String>,
-    /// Users to map to anonymous (mount.anon_uid)
-    #[arg(long, value_name = "USERS", value_enum, default_value_t)]
-    squash: config::SquashMode,
-    /// Create without starting
+    /// Create the node without starting it, so that systemd can do that
     #[arg(long)]
     no_run: bool,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
-    #[command(flatten)]
+    /// Address of the Hub endpoint, or "off"
+    #[arg(long, value_name = "IP:PORT", default_value = hub::DEFAULT_LISTEN, help_heading = LESS_COMMON)]
+    http: String,
+    /// Display name [default: host name]
+    #[arg(long, value_name = "NAME", help_heading = LESS_COMMON)]
+    name: Option<String>,
+    /// Failure domain, such as a rack or room
+    #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true, help_heading = LESS_COMMON)]
+    domain: String,
+    /// Mount read-only
+    #[arg(long, help_heading = LESS_COMMON)]
+    read_only: bool,
+    /// Mount only this directory of the file system; it must exist
+    #[arg(long, value_name = "PATH", help_heading = LESS_COMMON)]
+    subdir: Option<PathBuf>,
+    /// Users to map to anonymous (mount.anon_uid)
+    #[arg(long, value_name = "USERS", value_enum, default_value_t, help_heading = LESS_COMMON)]
+    squash: config::SquashMode,
+    #[command(flatten, next_help_heading = LESS_COMMON)]
     log: LogOptions,
 }
 
@@ -178,6 +185,9 @@ impl Init {
             print(
                 "Other machines cannot reach 127.0.0.1. For a cluster of several machines, use --listen IP:PORT.\n",
             )?;
+        }
+        if !self.managed {
+            note(WITHOUT_MANAGED);
         }
         if let Some(start) = self.node.start_command(&data) {
             print(start)?;

@@ -23,15 +23,14 @@ use std::net::SocketAddr;
 pub struct Join {
     #[command(flatten)]
     token: TokenArgs,
-    #[command(flatten)]
-    node: NewNodeArgs,
-    /// Mount only; store nothing here
-    #[arg(long, conflicts_with = "disk")]
-    no_storage: bool,
-    /// Store nothing and keep no copy of the metadata: for compute nodes, which may be many and may be
-    /// switched off
+    /// Join as a light member, which stores nothing and may be switched off at any time; for compute nodes
     #[arg(long, conflicts_with_all = ["disk", "upstream"])]
     light: bool,
+    /// Store no data, but keep a copy of the metadata; for a gateway without disks
+    #[arg(long, conflicts_with = "disk")]
+    no_storage: bool,
+    #[command(flatten)]
+    node: NewNodeArgs,
 }
 
 /// Sources for a join token. An argument is the worst of them, because all users of the machine can see it in

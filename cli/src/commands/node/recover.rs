@@ -131,7 +131,7 @@ fn report(plan: &RecoveryPlan) -> String {
         let members = count(plan.light_members, "light member", "light members");
         let _ = write!(text, "\n{members} must join again, with an empty data directory.");
     }
-    text += "\nWhat was removed, closed or revoked after that time is back, so repeat such changes.";
+    text += "\nWhat was removed, made private, withdrawn or revoked after that time is back, so repeat such changes.";
     if !plan.valid_tokens.is_empty() {
         let _ = write!(text, " These tokens are valid: {}.", list(&plan.valid_tokens));
     }

@@ -1,9 +1,11 @@
 //! `hfcache quota` and `hfcache du`.
 
 use super::limits::{owner, owner_name, parse_number};
+use crate::client::user_dirs::uid_in;
 use crate::commands::prelude::*;
 use hfcache_base::Result;
 use hfcache_base::meta::Subject;
+use hfcache_layout::HUB;
 use hfcache_node::handlers::space::limits::LimitChange;
 use hfcache_node::handlers::space::quota::{Du, Get, LimitedUsage, List, ListedQuota, Set, Target};
 use hfcache_node::mount::paths::resolve;
@@ -41,8 +43,15 @@ pub enum QuotaCommand {
         #[command(flatten)]
         client: Client,
     },
-    /// Show usage and limits of a directory, user or group
-    #[command(after_help = "EXAMPLES:\n  hfcache quota get /hf/hub\n  hfcache quota get --uid alice --json")]
+    /// Show your usage and limits, or those of a directory, user or group
+    #[command(
+        mut_group("TargetArgs", |group| group.required(false)),
+        after_help = "Without an argument, users see their own quota, and root sees that of the cache.\n\n\
+        EXAMPLES:\n  \
+        hfcache quota get\n  \
+        hfcache quota get /hf/hub\n  \
+        hfcache quota get --uid alice --json"
+    )]
     Get {
         #[command(flatten)]
         target: TargetArgs,
@@ -81,10 +90,21 @@ pub struct TargetArgs {
 }
 
 impl TargetArgs {
-    fn target(&self) -> anyhow::Result<Target> {
+    fn target(&self, client: &mut Client) -> anyhow::Result<Target> {
         Ok(match &self.path {
-            Some(path) => Target::Path(resolve(path)?),
+            Some(path) => {
+                let path = resolve(path)?;
+                client.choose_by_path(&path);
+                Target::Path(path)
+            }
             None if self.default => Target::Owner(Subject::DEFAULT_USER),
+            None if self.uid.is_none() && self.gid.is_none() => {
+                let mount = client.mount()?;
+                match uid_in(&mount) {
+                    0 => Target::Path(resolve(&mount.join(HUB))?),
+                    uid => Target::Owner(Subject::User(uid)),
+                }
+            }
             None => Target::Owner(owner(self.uid.as_deref(), self.gid.as_deref())?),
         })
     }
@@ -101,25 +121,25 @@ fn inodes_change(text: &str) -> Result<LimitChange, String> {
 impl QuotaCommand {
     pub fn run(self) -> anyhow::Result<u8> {
         match self {
-            Self::Set { target, bytes, inodes, dry_run, client } => {
+            Self::Set { target, bytes, inodes, dry_run, mut client } => {
+                let target = target.target(&mut client)?;
                 let bytes = bytes.unwrap_or_default();
                 let inodes = inodes.unwrap_or_default();
-                client.show(Set { target: target.target()?, bytes, inodes, dry_run }, |set| {
-                    match (dry_run, set.changed) {
-                        (false, _) => listing(vec![set.quota]),
-                        (true, true) => format!("would be changed to:\n{}", listing(vec![set.quota])),
-                        (true, false) => "nothing would change".into(),
-                    }
+                client.show(Set { target, bytes, inodes, dry_run }, |set| match (dry_run, set.changed) {
+                    (false, _) => listing(vec![set.quota]),
+                    (true, true) => format!("would be changed to:\n{}", listing(vec![set.quota])),
+                    (true, false) => "nothing would change".into(),
                 })
             }
-            Self::Clear { target, client } => {
-                let target = target.target()?;
+            Self::Clear { target, mut client } => {
+                let target = target.target(&mut client)?;
                 let none = LimitChange::Remove;
                 let set = Set { target, bytes: none, inodes: none, dry_run: false };
                 client.show(set, |set| listing(vec![set.quota]))
             }
-            Self::Get { target, client } => {
-                client.show(Get { target: target.target()?, user: None }, |quota| match quota.trash_bytes {
+            Self::Get { target, mut client } => {
+                let target = target.target(&mut client)?;
+                client.show(Get { target, user: None }, |quota| match quota.trash_bytes {
                     Some(trash @ 1..) => format!(
                         "{}\n{} of that is in the trash, which makes room when it is needed.",
                         listing(vec![quota]),
@@ -151,15 +171,16 @@ fn listing(quotas: Vec<ListedQuota>) -> String {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Reads counters instead of walking directories. Shows allocated space, without holes and without data \
-    that was not closed or synced yet.\n\n\
+    after_help = "Answers at once, however large the directory is. Data that a program is still writing may not be \
+    counted yet. To see what fills the cache and how to free it, use `hfcache space`.\n\n\
     EXAMPLES:\n  \
-    hfcache du /hf/hub\n  \
+    hfcache du\n  \
+    hfcache du org/model\n  \
     hfcache du /hf/hub/* --bytes | sort -n"
 )]
 pub struct DuCommand {
-    /// Files and directories in the mount, or repositories
-    #[arg(value_name = "PATH", required = true)]
+    /// Repositories, or files and directories in the mount [default: the cache]
+    #[arg(value_name = "PATH")]
     paths: Vec<PathBuf>,
     /// Show sizes in bytes
     #[arg(long, short)]
@@ -169,9 +190,13 @@ pub struct DuCommand {
 }
 
 impl DuCommand {
-    pub fn run(self) -> anyhow::Result<u8> {
+    pub fn run(mut self) -> anyhow::Result<u8> {
+        if self.paths.is_empty() {
+            self.paths.push(self.client.mount()?.join(HUB));
+        }
         let paths = self.paths.iter().map(|path| resolve(&self.client.path_or_repo(path)));
-        let paths = paths.collect::<anyhow::Result<_>>()?;
+        let paths: Vec<PathBuf> = paths.collect::<anyhow::Result<_>>()?;
+        self.client.choose_by_path(&paths[0]);
         self.client.show(Du { paths, user: None }, |all| {
             let rows = self.paths.iter().zip(all).map(|(typed, used)| {
                 let bytes = if self.bytes { used.bytes.to_string() } else { human(used.bytes) };

@@ -139,7 +139,7 @@ impl Withdrawals {
             ..first.without_weights()
         })
         .await?;
-        tracing::info!(target: "hfcache_audit", repo = %name, %withdrawn, "closed another name of a withdrawn repository");
+        tracing::info!(target: "hfcache_audit", repo = %name, %withdrawn, "blocked another name of a withdrawn repository");
         Ok(())
     }
 

@@ -164,6 +164,12 @@ impl PlainRepo {
         stored::presence(&self.cache.path().join(path)) != Presence::Present
     }
 
+    /// The directory from which a commit, by default that of `main`, was imported in place.
+    pub fn imported_from(&self, commit: Option<String>) -> Option<String> {
+        let commit = commit.or_else(|| self.commit(MAIN).ok()?)?;
+        Some(wait(self.repo.origin(&commit)).ok()??.in_place?.dir())
+    }
+
     /// The files of a commit that are absent, each with its place. Opening it brings the file back.
     pub fn absent_files(&self, commit: &str) -> Result<Vec<(String, PathBuf)>> {
         let absent =

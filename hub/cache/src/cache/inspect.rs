@@ -147,7 +147,9 @@ impl Inspector<'_> {
                 defect,
                 blob: None,
             };
-            found.unknown += self.repo.origin(&commit).await?.map_or(0, |origin| origin.unchecked);
+            let origin = self.repo.origin(&commit).await?;
+            found.unknown += origin.as_ref().map_or(0, |origin| origin.unchecked);
+            let is_in_place = origin.is_some_and(|origin| origin.in_place.is_some());
             let tree = self.repo.tree(&commit).await?;
             let mut expected: BTreeMap<&str, &RepoFile> =
                 tree.iter().flat_map(|tree| &tree.files).map(|file| (file.path.as_str(), file)).collect();
@@ -164,6 +166,8 @@ impl Inspector<'_> {
                             Presence::Lost => {
                                 Defect::Unreadable("its data is lost; see `hfcache why`".into())
                             }
+                            // Its directory has it, until a program needs it.
+                            Presence::Dropped if is_in_place => continue,
                             Presence::Dropped => Defect::Missing,
                         };
                         found.defective.push(defective(&path, defect));

@@ -236,7 +236,7 @@ impl Access {
         let _lock = repo.lock(RepoLock::Commit).await?;
         let Some(dir) = self.public_download(&repo).await? else { return Ok(()) };
         self.store.permissions().set_readers(&dir, &Readers::Upstream(BTreeSet::new())).await?;
-        tracing::info!(target: "hfcache_audit", repo = %id, "closed, because the upstream Hub has restricted it");
+        tracing::info!(target: "hfcache_audit", repo = %id, "restricted, because the upstream Hub has made it private or gated");
         record_restriction(&repo, about).await
     }
 
@@ -372,8 +372,8 @@ impl Access {
 
 fn withheld(id: &RepoId, commit: &str, user: Option<u32>) -> DownloadError {
     let state = match user {
-        None => "is public on the Hub now, but stays closed in this cluster",
-        Some(_) => "stays closed to you in this cluster",
+        None => "is public on the Hub now, but stays private in this cluster",
+        Some(_) => "is not available to you in this cluster",
     };
     let message = format!(
         "{id} {state}, because it has a commit that the Hub does not offer. An administrator can remove that with \

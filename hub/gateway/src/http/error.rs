@@ -34,6 +34,9 @@ pub struct ApiError {
     pub is_in_status_line: bool,
 }
 
+/// The advice for users about something that no gateway can download.
+pub const ASK_ADMINISTRATOR: &str =
+    "Ask an administrator to import it; `hfcache wanted` shows them your request";
 /// What clients act on.
 const CODES: [&str; 5] = [NO_REPO, NO_REVISION, NO_ENTRY, GATED, "EgressLimitReached"];
 /// When clients should try again if nobody knows better.
@@ -161,8 +164,7 @@ impl ApiError {
 
     /// Says what to do about something that no gateway can download.
     pub fn recorded(self) -> Self {
-        let advice = "Ask an administrator to import it; `hfcache wanted` shows them your request";
-        Self { message: format!("{}. {advice}", self.message), ..self }.shown()
+        Self { message: format!("{}. {ASK_ADMINISTRATOR}", self.message), ..self }.shown()
     }
 
     pub fn shown(self) -> Self {
@@ -182,8 +184,8 @@ impl From<Error> for ApiError {
     fn from(error: Error) -> Self {
         let (cause, status, message) = match error.kind() {
             Kind::AccessDenied => {
-                let message = "only some users of this cluster may read this repository; if you have access to it on the Hub, \
-                               set HF_TOKEN to your token";
+                let message = "only some users of this cluster may read this repository. If it was uploaded here, ask its owner \
+                               to share it. If it comes from the Hub and you have access there, set HF_TOKEN to your token";
                 (Cause::Gated, StatusCode::FORBIDDEN, message.into())
             }
             kind if kind.is_transient() || kind == Kind::Fenced => (

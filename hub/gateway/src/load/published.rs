@@ -80,7 +80,9 @@ impl PublishedCache {
             let failure = self.loader.last_failure(&id, user.uid, FAILURE_SHOWN);
             let failure = failure.map(|error| format!(". Your last attempt has failed: {}", error.message));
             let (dir, failure) = (source.dir(), failure.unwrap_or_default());
-            return Ok(format!("is not stored. It is read from {dir} as soon as a program uses it{failure}"));
+            return Ok(format!(
+                "was imported in place. The cluster copies it from {dir} as soon as a program uses it{failure}"
+            ));
         }
         let advice = match self.loader.last_failure(&id, user.uid, FAILURE_SHOWN) {
             _ if record.is_upload() => {

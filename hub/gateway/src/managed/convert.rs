@@ -112,7 +112,7 @@ impl ManagedWriter {
         }
         if let Some(Withdrawal { repo, .. }) = self.store.withdrawals().all().await?.all().next() {
             let reason = format!(
-                "a shared directory could not keep {repo} closed; see `hfcache withdraw`, and undo what it lists"
+                "a shared directory could not keep {repo} withdrawn; see `hfcache withdraw`, and undo what it lists"
             );
             return Err(Error::new(Kind::NotPermitted, reason));
         }

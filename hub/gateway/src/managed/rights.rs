@@ -34,8 +34,10 @@ pub async fn authorize(
         return Err(accounts::no_answer());
     }
     let own = accounts::namespace(accounts, user.uid).await;
+    let owner =
+        id.namespace().map(|name| format!("apart from the user or group {name}, ")).unwrap_or_default();
     refuse(format!(
-        "only root and curators may change {id}; you may use names that start with {own}/ or with the name of one of your groups"
+        "{owner}only root and curators may change {id}; you may use names that start with {own}/ or with the name of one of your groups"
     ))
 }
 

@@ -170,12 +170,9 @@ pub enum Atime {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum SquashMode {
-    /// No users
     #[default]
     None,
-    /// Only root
     Root,
-    /// All users
     All,
 }
 
@@ -230,10 +227,8 @@ impl Default for LogConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// Human-readable
     #[default]
     Text,
-    /// One JSON object per line
     Json,
 }
 
@@ -282,6 +277,10 @@ impl Config {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => bail!(
                 "{} is missing: this is not the data directory of a node, or it was damaged.\n\
                  Create a node with `hfcache node init` or `hfcache node join`, or restore the file from a backup.",
+                path.display()
+            ),
+            Err(e) if e.kind() == std::io::ErrorKind::PermissionDenied => bail!(
+                "you may not read {}, because it can contain tokens. Use sudo, or ask an administrator of this machine",
                 path.display()
             ),
             Err(e) => return Err(e).with_context(|| format!("read {}", path.display())),

@@ -118,7 +118,7 @@ impl ManagedStatus {
             None => return Vec::new(),
             Some(0) => "No cached repository breaks these rules.".into(),
             Some(all) => format!(
-                "{} these rules. What is cached still loads, unless you close it with `hfcache withdraw`:",
+                "{} these rules. What is cached still loads, unless you block it with `hfcache withdraw`:",
                 count(all, "cached repository breaks", "cached repositories break")
             ),
         };

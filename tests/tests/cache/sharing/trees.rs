@@ -61,6 +61,9 @@ fn a_light_member_loads_by_name_and_by_the_old_path(site: &Site) {
         .refused("mkdir -p /var/only; hfcache import /var/only --in-place", "no storage node can read");
     root.sees("hfcache import /srv/models --in-place", "Imported 5 repositories in place");
     assert_eq!(root.ok("find /hf/hub/models--lab--*/blobs -type f 2>/dev/null | wc -l"), "0");
+    root.sees("hfcache ls", "imported in place");
+    root.refused("hfcache ls lab/named", "its files are only in /srv/models/lab/named");
+    root.refused("hfcache why lab/named", "The cluster copies it from /srv/models/lab/named");
 
     site.login("root", 1).ok("ln -s /hf/imported/srv/models /srv/models");
     let bob = site.login("bob", 1);
@@ -69,6 +72,7 @@ fn a_light_member_loads_by_name_and_by_the_old_path(site: &Site) {
         assert_eq!(hf::successful_output(&hf::end(job)).trim(), hash(&root, "/srv/models/lab/opened"));
     }
     assert_eq!(reads_of(site, "opened"), 1);
+    root.sees("hfcache verify", "Everything is right");
     let loaded = bob.job(Pins::Hub2).json("python $TESTS/fetch.py lab/named");
     let weights = loaded["files"]["model.safetensors"].as_str().expect("a hash");
     assert!(hash(&root, "/srv/models/lab/named").starts_with(weights));
@@ -99,7 +103,10 @@ fn no_job_gets_other_bytes(site: &Site) {
 fn eviction_and_backups_only_count_on_what_is_still_there(site: &Site) {
     let (root, bob) = (site.login("root", 0), site.login("bob", 1));
     let kept = hash(&bob, "/srv/models/lab/named");
-    root.ok("rm /srv/models/lab/named/model.safetensors; hfcache bundle create --backup -o backup");
+    root.sees(
+        "rm /srv/models/lab/named/model.safetensors; hfcache bundle create --backup -o backup 2>&1",
+        "imported in place from /srv/models; back up that directory",
+    );
     let saved: u64 = root.ok("du -sb backup | cut -f1").parse().expect("a number");
     assert!((SIZE..2 * SIZE).contains(&saved), "the backup has {saved} bytes");
     eventually("what the tree has is evicted", || {

@@ -113,7 +113,7 @@ impl Placer {
         let is_public = placed.readers.is_none();
         if let Some(path) = found.closed_path() {
             let advice = "`hfcache share repo` lets others in";
-            placed.notes.push(format!("it stays closed, because not everybody can read {path}; {advice}"));
+            placed.notes.push(format!("it stays private, because not everybody can read {path}; {advice}"));
         }
         if self.chosen == Some(ImportFor::Everybody) && !is_public {
             placed
@@ -242,7 +242,7 @@ impl Placer {
                         Readers::Upstream(_) => "others get in with a token that has access there",
                         _ => "`hfcache share repo` lets others in",
                     };
-                    placed.notes.push(format!("it stays closed, because {reason}; {advice}"));
+                    placed.notes.push(format!("only some users can read it, because {reason}; {advice}"));
                 }
             }
         }
@@ -297,7 +297,9 @@ impl Placer {
             (true, true) => {
                 " Nothing shows whether one is private; --user or --group imports for fewer readers."
             }
-            (true, false) => " If one is private, `hfcache share repo REPO --public --remove` closes it.",
+            (true, false) => {
+                " If one is private, `hfcache share repo REPO --public --remove` makes it private here, too."
+            }
         };
         Some(format!(
             "Everybody in the cluster {verb} read {}.{advice}",

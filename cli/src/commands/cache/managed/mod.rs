@@ -37,9 +37,13 @@ pub enum ManagedCommand {
     Status(Client),
     /// Choose the curators, the rules, and what is evicted when
     #[command(
+        override_usage = "hfcache managed set [OPTIONS]",
+        arg_required_else_help = true,
         after_help = "Settings apply to the whole cluster at once. The rules hold for downloads, imports, uploads and \
         bundles. Each option for a rule replaces its list: repeat the option or use commas for several entries, and `none` to \
         empty it. In patterns, * also matches slashes.\n\n\
+        With --evict downloads, the cluster only removes what a gateway can download again. With imports, it removes \
+        everything except uploads, even if that cannot be downloaded again. With all, it also removes uploads.\n\n\
         EXAMPLES:\n  \
         hfcache managed set --curators ml-admins\n  \
         hfcache managed set --licenses mit,apache-2.0 --deny-files '*.pkl' --dry-run\n  \
@@ -55,13 +59,9 @@ pub enum ManagedCommand {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Evict {
-    /// Never remove anything
     Nothing,
-    /// What a gateway can download again
     Downloads,
-    /// Everything except uploads, even if it cannot be downloaded again
     Imports,
-    /// Also uploads
     All,
 }
 

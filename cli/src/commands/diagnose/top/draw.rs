@@ -192,7 +192,7 @@ fn traffic(overview: &Overview) -> Vec<Line> {
     if read > 0 {
         let hot = percent(overview.traffic.per_second.hit_rate());
         sources = format!(
-            "  from hot copies {hot}, own disks {}, other nodes {}",
+            "  from local copies {hot}, own disks {}, other nodes {}",
             share(from_disk),
             share(from_nodes)
         );
@@ -252,7 +252,7 @@ fn places(overview: &Overview) -> Table<6> {
         (Style::Plain, cells)
     });
     Table {
-        head: ["REPOSITORY OR DIRECTORY", "READ/S", "WRITTEN/S", "HIT", "SIZE", "HOT"],
+        head: ["REPOSITORY OR DIRECTORY", "READ/S", "WRITTEN/S", "HIT", "SIZE", "COPIES"],
         rows: rows.collect(),
     }
 }

@@ -23,7 +23,7 @@ const PAPER: (usize, usize) = (100, 60);
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "HIT is the share of what was read that was already in a hot copy. HOT is the size of the hot copies on all \
+    after_help = "HIT is the share of the reads that came from local copies. COPIES is the size of the local copies on all \
     nodes. Press q to quit.\n\n\
     EXAMPLES:\n  \
     hfcache top\n  \

@@ -27,7 +27,7 @@ fn describe(list: &BackupList) -> String {
 #[derive(Debug, Subcommand)]
 #[command(
     about = "Back up the metadata, and restore directories from it",
-    long_about = "Back up the metadata, and restore directories from it.\n\nEach storage node saves a backup every hour, or as often as \
+    after_help = "Each storage node saves a backup every hour, or as often as \
     `backup` in its hfcache.toml says. It has all names, permissions and links, and the content of files up to 4 KiB. The data of larger \
     files is not copied: the trash keeps it after they are deleted, if it is on (`hfcache trash retention`)."
 )]
