@@ -1,5 +1,7 @@
 //! Describes a repository for people who look for a model.
 
+pub mod parameters;
+
 use crate::cache::cluster::ExistingRepo;
 use crate::cache::cluster::index::aliases_of;
 use crate::cache::cluster::node_cache::ClusterCache;
@@ -9,7 +11,7 @@ use crate::cache::scan::CachedRepo;
 use crate::cache::summary::RepoSummary;
 use crate::threads::parse_in_place;
 use futures::future::{BoxFuture, join_all};
-use hfcache_base::access::User;
+use hfcache_base::access::{READ, SEARCH, User};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_layout::card::{self, README};
 use hfcache_layout::record::word;
@@ -32,6 +34,8 @@ pub struct CatalogueEntry {
     /// Such as `awq`, which the names of the files do not tell.
     pub quantisation: Option<String>,
     pub base_model: Option<String>,
+    /// The commit that its path below `.by-name` shows.
+    pub commit_by_name: Option<String>,
     /// By commit, files that are not in the cache.
     pub uncached: BTreeMap<String, Vec<RepoFile>>,
     /// What users are told if it is withdrawn.
@@ -55,6 +59,12 @@ impl CatalogueReader {
         repos.retain(|(id, _)| after.is_none_or(|after| id > after));
         repos.sort_by(|(a, _), (b, _)| a.cmp(b));
         Ok(repos.into_iter().map(StoredRepo::new).collect())
+    }
+
+    /// Whether this user may read a repository, even if all of it was evicted.
+    pub async fn may_read(&self, id: &RepoId) -> bool {
+        let Ok(Some(repo)) = self.0.existing(id).await else { return false };
+        self.0.require(repo.dir(), READ | SEARCH).await.is_ok()
     }
 
     /// For each of these repositories. A light member asks about all of them at once, so pass a few dozen.
@@ -165,6 +175,7 @@ async fn describe(store: &Store, name: &RepoId) -> Result<Option<CatalogueEntry>
         architecture: word(config["architectures"][0].as_str().or(adapter["task_type"].as_str())),
         quantisation: word(config["quantization_config"]["quant_method"].as_str()),
         base_model: word(adapter["base_model_name_or_path"].as_str()),
+        commit_by_name: store.as_root().commit_by_name(&held.id).await?,
         uncached,
         withdrawn: CatalogueReader(store.clone()).withdrawal(&held.id, None).await?,
     }))

@@ -48,6 +48,7 @@ pub use cache::history::{LoggedCommit, PruneRule, Pruned};
 pub use cache::inspect::{Defect, DefectiveFile};
 pub use cache::scan::{CachedFile, CachedRepo, CachedRevision, Unfinished};
 pub use cache::summary::{CachedPart, RepoSummary};
+pub use catalogue::parameters::ParameterCounts;
 pub use catalogue::{CatalogueEntry, CatalogueReader};
 pub use space::ledger::eviction_problem;
 pub use space::plan::{BytesByReason, SpaceReason, reasons_text};

@@ -32,6 +32,7 @@ use hfcache_layout::tree::{
     RepoFile, Tree, directories_above, entries_at, lfs_pointer, parse_lfs_pointer, parse_tree, tree,
     tree_file,
 };
+use hfcache_layout::weights::parameters::{Parameters, TensorCounts};
 use hfcache_layout::xet::plan::XetPlan;
 use hfcache_layout::xet::{shard, xorb};
 use hyper::Request;
@@ -146,6 +147,11 @@ pub fn about(bytes: &[u8]) {
         assert_eq!(parse_tree(&tree_file(&tree)).map(|again| again.files), Some(tree.files));
     }
     let _ = parse_ref(bytes);
+    for path in ["model.safetensors", "model.gguf"] {
+        let mut counts = TensorCounts::default();
+        let _ = counts.add_file(path, bytes);
+        assert!(counts.parameters(SIZE).is_none_or(|found| found.count <= 8 * SIZE));
+    }
     if let Ok(text) = std::str::from_utf8(bytes) {
         let _ = card::info(text);
         if let Ok(url) = Url::parse("https://hub.example/api/models/a/b/tree/c0?recursive=true") {
@@ -154,6 +160,7 @@ pub fn about(bytes: &[u8]) {
         }
     }
     if let Ok(entry) = serde_json::from_slice::<Value>(bytes) {
+        let _ = Parameters::described(&entry);
         let file = file_of(&entry, &entry["path"], &entry["oid"], &entry["lfs"]["oid"]);
         assert!(file.is_none_or(|file| split_path(&file.path).is_some()));
     }

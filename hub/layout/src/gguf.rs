@@ -1,4 +1,4 @@
-//! Finds the chat template among the keys at the start of a GGUF file. Pure.
+//! Reads the chat template and the number of parameters from the start of a GGUF file. Pure.
 
 const MAGIC: &[u8] = b"GGUF";
 const CHAT_TEMPLATE: &[u8] = b"tokenizer.chat_template";
@@ -7,7 +7,7 @@ const ARRAY: u64 = 9;
 /// Most arrays within arrays.
 const DEPTH_MAX: usize = 4;
 
-/// The bytes end before the keys do.
+/// The bytes end before the header does.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Truncated;
 
@@ -75,6 +75,33 @@ pub fn chat_template(start: &[u8]) -> Result<Option<String>, Truncated> {
     Ok(None)
 }
 
+/// The sum of the sizes of its tensors. `None` if the file is not in version 2 or 3 of the format.
+pub fn parameter_count(start: &[u8]) -> Result<Option<u64>, Truncated> {
+    let mut keys = Keys(start);
+    if keys.take(4)? != MAGIC || !matches!(keys.number(4)?, 2 | 3) {
+        return Ok(None);
+    }
+    let tensors = keys.number(8)?;
+    for _ in 0..keys.number(8)? {
+        let _name = keys.string()?;
+        let kind = keys.number(4)?;
+        if !keys.skip(kind, 1, 0)? {
+            return Ok(None);
+        }
+    }
+    let mut count = 0_u64;
+    for _ in 0..tensors {
+        let _name = keys.string()?;
+        let mut size = 1_u64;
+        for _ in 0..keys.number(4)? {
+            size = size.saturating_mul(keys.number(8)?);
+        }
+        let _type_and_offset = keys.take(4 + 8)?;
+        count = count.saturating_add(size);
+    }
+    Ok(Some(count))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -98,5 +125,16 @@ mod tests {
         assert!((0..file.len()).all(|len| chat_template(&file[..len]) == Err(Truncated)));
         assert_eq!(chat_template(&[head(2), tokens, layers].concat()), Ok(None));
         assert_eq!(chat_template(b"not a model"), Ok(None));
+    }
+
+    #[test]
+    fn the_tensors_are_counted_behind_the_keys() {
+        let numbers = |all: &[u64]| all.iter().flat_map(|number| number.to_le_bytes()).collect::<Vec<_>>();
+        let key = [&numbers(&[1])[..], b"k\x04\0\0\0\x20\0\0\0"].concat();
+        let tensor = [&numbers(&[1])[..], b"t\x02\0\0\0", &numbers(&[6, 7]), &[0; 12]].concat();
+        let file = [b"GGUF\x03\0\0\0", &numbers(&[2, 1])[..], &key, &tensor, &tensor].concat();
+        assert_eq!(parameter_count(&file), Ok(Some(84)));
+        assert!((0..file.len()).all(|len| parameter_count(&file[..len]) == Err(Truncated)));
+        assert_eq!(parameter_count(b"not a model"), Ok(None));
     }
 }

@@ -1,5 +1,7 @@
 //! Tells the formats and quantisations of a model from the names of its files. Pure.
 
+pub mod parameters;
+
 use super::paths::split_last;
 use super::shards;
 use serde::Serialize;

@@ -12,7 +12,7 @@ use hfcache_base::meta::Quota;
 use hfcache_base::meta::{Subject, Usage};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, Result};
-use hfcache_cache::{StoredRepo, missing_repos, stored_repos};
+use hfcache_cache::{CatalogueReader, StoredRepo, missing_repos, stored_repos};
 use hfcache_gateway::Download;
 use hfcache_layout::HUB;
 use serde::{Deserialize, Serialize};
@@ -140,11 +140,12 @@ impl Collected {
         let sees_all = user.is_some_and(|user| user.uid == 0);
         let list = async {
             let cache = node.cache()?;
-            Ok((stored_repos(cache, user).await?, missing_repos(cache, user).await?))
+            let downloads = self.downloads_for(&CatalogueReader::new(cache, user)).await;
+            Ok((stored_repos(cache, user).await?, missing_repos(cache, user).await?, downloads))
         };
         let listed = node.look(list).await;
         let is_listed = listed.is_ok();
-        let (repos, missing) = listed.unwrap_or_else(|e| {
+        let (repos, missing, downloads) = listed.unwrap_or_else(|e| {
             tracing::debug!(error = %e, "list repositories");
             Default::default()
         });
@@ -162,7 +163,11 @@ impl Collected {
                 for place in busiest(others, |place: &PlaceStatus| (place.busy, place.hot)) {
                     // It may have been deleted.
                     let Ok(path) = view.path(place.directory) else { continue };
-                    places.push(self.place(view, place.directory, node.paths.describe(&path), false));
+                    let name = node.paths.describe(&path);
+                    // The cache keeps its own records in hidden directories.
+                    if !name.contains(&format!("/{HUB}/.")) {
+                        places.push(self.place(view, place.directory, name, false));
+                    }
                 }
             }
             Ok(places)
@@ -175,14 +180,6 @@ impl Collected {
             users: repo.users,
             last_asked: utc(repo.time),
         });
-        let downloads =
-            self.downloads.iter().filter(|download| repos.iter().any(|repo| repo.id == download.repo));
-        let downloads = downloads.map(|Download { repo, path, done, size }| DownloadOverview {
-            repo: repo.to_string(),
-            path: path.clone(),
-            done: *done,
-            size: *size,
-        });
         Ok(Overview {
             quota_left: node
                 .look(quota_left(node))
@@ -190,7 +187,7 @@ impl Collected {
                 .ok()
                 .flatten()
                 .filter(|left| *left < self.status.totals.free),
-            downloads: downloads.collect(),
+            downloads,
             status: self.status.clone(),
             traffic: self.sum.busy,
             history: self.sum.history.clone(),
@@ -200,6 +197,22 @@ impl Collected {
             users: busiest(users, |user: &UserStatus| (user.busy, 0)),
             missing: missing.collect(),
         })
+    }
+
+    /// The list of repositories cannot tell which ones a user may see, because it lacks those that were evicted.
+    async fn downloads_for(&self, reader: &CatalogueReader) -> Vec<DownloadOverview> {
+        let mut shown = Vec::new();
+        for Download { repo, path, done, size } in &self.downloads {
+            if reader.may_read(repo).await {
+                shown.push(DownloadOverview {
+                    repo: repo.to_string(),
+                    path: path.clone(),
+                    done: *done,
+                    size: *size,
+                });
+            }
+        }
+        shown
     }
 
     /// The repositories that may be among the rows. A light member has to ask for the size of each one, so it

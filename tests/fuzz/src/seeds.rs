@@ -380,9 +380,16 @@ pub fn of(target: &str) -> Vec<Vec<u8>> {
         "preupload" => texts([
             r##"{"files":[{"path":"a/b.log","size":5,"sample":"aGk="}],"gitIgnore":"# x\n*.log\n!/a/**/[b-c]?\n"}"##,
         ]),
-        "about" => {
-            texts([TREE, ENTRY, CARD, "</x?a=b>; rel=\"next\"", "0123456789012345678901234567890123456789\n"])
-        }
+        "about" => texts([
+            TREE,
+            ENTRY,
+            CARD,
+            "</x?a=b>; rel=\"next\"",
+            "0123456789012345678901234567890123456789\n",
+            r#"{"safetensors":{"total":6,"parameters":{"BF16":6}},"gguf":{"total":6}}"#,
+            "\x23\0\0\0\0\0\0\0{\"a\":{\"dtype\":\"F16\",\"shape\":[2,3]}}",
+            "GGUF\x03\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0",
+        ]),
         "xorb" => xorbs(),
         "xet_shard" => vec![xet_shard(), vec![5, 0, 0, 0, 9, 0, 0, 0, 2, 0, 0, 0]],
         "gateway_message" => for_types(2, golden(HUB_MESSAGES, "")),

@@ -7,8 +7,16 @@ use std::fs::{self, File, FileTimes};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+/// The start of a file with 10 parameters of one type and 2 of another. The first byte is the length of the header.
+const SAFETENSORS: &str =
+    "\x44\0\0\0\0\0\0\0{\"a\":{\"dtype\":\"BF16\",\"shape\":[2,5]},\"b\":{\"dtype\":\"F32\",\"shape\":[2]}}";
+/// The start of a file with no key, and one tensor that has 7 parameters.
+const GGUF: &str = concat!(
+    "GGUF\x03\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0",
+    "\x01\0\0\0\0\0\0\0t\x01\0\0\0\x07\0\0\0\0\0\0\0\x08\0\0\0\0\0\0\0\0\0\0\0"
+);
 /// The files of the Hub with their content, and whether a job has fetched them.
-const FILES: [(&str, &str, &str, bool); 16] = [
+const FILES: [(&str, &str, &str, bool); 17] = [
     (
         "chat",
         "README.md",
@@ -16,14 +24,14 @@ const FILES: [(&str, &str, &str, bool); 16] = [
         false,
     ),
     ("chat", "config.json", r#"{"architectures": ["LlamaForCausalLM"]}"#, true),
-    ("chat", "model.safetensors", "1", true),
+    ("chat", "model.safetensors", SAFETENSORS, true),
     ("chat", "onnx/model_int8.onnx", "2", false),
     ("chat", "pytorch_model.bin", "3", false),
     ("gguf", "README.md", "---\nlicense: apache-2.0\n---\nSmall.", false),
     ("gguf", "Qwen3-BF16-00001-of-00002.gguf", "4", true),
     ("gguf", "Qwen3-BF16-00002-of-00002.gguf", "5", false),
     ("gguf", "Qwen3.Q4_K_M.gguf", "6", false),
-    ("gguf", "it's-q8_0.gguf", "7", true),
+    ("gguf", "it's-q8_0.gguf", GGUF, true),
     ("gguf", "mmproj-F16.gguf", "8", true),
     (
         "lora",
@@ -35,6 +43,7 @@ const FILES: [(&str, &str, &str, bool); 16] = [
     ("lora", "adapter_model.safetensors", "9", true),
     ("lora", "training_args.bin", "10", true),
     ("seen", "README.md", "Nobody has loaded it.", false),
+    ("seen", "model.safetensors", SAFETENSORS, false),
 ];
 /// Each line tries to run or to load something. `/loaded` is an address of the node itself.
 const HARMFUL_CARD: &str = r#"
@@ -88,6 +97,8 @@ impl World {
 const CHECKS: &[Check<World>] = &[
     ("ls", ls),
     ("filters", filters),
+    ("parameters", parameters),
+    ("lines to copy", lines_to_copy),
     ("pages", pages),
     ("a harmful card", a_harmful_card),
     ("a long list", a_long_list),
@@ -124,6 +135,9 @@ fn people_find_what_jobs_have_fetched() {
     assert_eq!(hub.count("START acme/seen/README.md"), 0);
     Checks::run_all(&World { browser, cluster }, CHECKS);
     assert_eq!(hub.count("RESOLVE acme/lora/README.md"), 1, "a card that fails is not asked for again");
+    for file in ["seen/model.safetensors", "gguf/Qwen3.Q4_K_M.gguf"] {
+        assert_eq!(hub.count(&format!("RESOLVE acme/{file}")), 0, "no page downloads {file} for its header");
+    }
 }
 
 fn ls(world: &World) {
@@ -169,8 +183,53 @@ fn filters(world: &World) {
     assert!(world.listed().starts_with("seen gguf "), "{}", world.listed());
 }
 
+fn parameters(world: &World) {
+    // Those of an adapter, and of a model without weights in the cache, are unknown.
+    world.open(
+        "/catalogue",
+        &[
+            "safetensors\n\t12\tBF16\t",
+            "GGUF Q8_0\n\t7\tQ8_0\t",
+            "safetensors\n\t\t\t",
+            "in the cache\n\t\t\t",
+        ],
+    );
+    world.choose("sort", "fewest parameters");
+    assert!(world.listed().starts_with("gguf chat "), "{}", world.listed());
+    world.open("/acme/chat", &["Parameters\n12\nData type\nBF16"]);
+    world.open("/acme/seen", &["Licence"]);
+    assert!(!world.text().contains("Parameters") && !world.text().contains("Data type"), "{}", world.text());
+}
+
+fn lines_to_copy(world: &World) {
+    // A script may not use the real clipboard.
+    let copied = |button: &str| {
+        world.browser.run(&format!(
+            "navigator.clipboard.writeText = async (text) => {{ window.copied = text }};
+             document.querySelector({button:?}).click();
+             return window.copied"
+        ))
+    };
+    world.open("/catalogue", &["acme/chat"]);
+    assert_eq!(copied("#repositories button"), "acme/chat");
+    world.open("/acme/chat", &["Load it in a job"]);
+    assert_eq!(copied("#vllm + button"), "vllm serve acme/chat");
+    assert!(
+        copied("#python + button").as_str().is_some_and(|code| code.starts_with("from transformers import "))
+    );
+    let folder = copied("#path + button");
+    assert_eq!(folder, json!(world.cluster.path(0, "hub/.by-name/acme/chat")));
+    let weights = fs::read_to_string(format!("{}/model.safetensors", folder.as_str().expect("a path")));
+    assert_eq!(weights.expect("read the weights"), SAFETENSORS);
+    for repo in ["lora", "seen"] {
+        world.open(&format!("/acme/{repo}"), &["Load it in a job"]);
+        assert!(!world.text().contains("vllm"), "{}", world.text());
+    }
+    assert!(!world.text().contains(".by-name"), "its folder has no weights");
+}
+
 fn pages(world: &World) {
-    world.open("/", &["(gateway)"]);
+    world.open("/", &["(gateway)", "only known for a managed cache"]);
     world.open(
         "/acme/chat",
         &["It talks.", "3 of 5 files", "ONNX INT8", "AutoModelForCausalLM.from_pretrained(\"acme/chat\")"],

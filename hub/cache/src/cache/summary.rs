@@ -39,6 +39,9 @@ pub struct RepoSummary {
     pub license: Option<String>,
     /// `None` is everybody.
     pub readers: Option<ReaderList>,
+    /// The commit of that one revision.
+    #[serde(skip)]
+    pub commit: Option<String>,
 }
 
 /// How much of a revision is not in the cache.
@@ -72,6 +75,7 @@ impl RepoSummary {
             behind: revisions.iter().flat_map(|revision| revision.behind.clone()).collect(),
             part: repo.shown().and_then(CachedPart::of),
             formats: repo.shown().map(|shown| WeightSet::cached_formats(&shown.weights)).unwrap_or_default(),
+            commit: repo.shown().map(|shown| shown.commit.clone()),
             ..Self::default()
         };
         let mut refs = Vec::new();

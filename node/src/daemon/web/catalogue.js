@@ -5,6 +5,7 @@ const ROWS = 200;
 /** The largest file whose content can be viewed. */
 const VIEWED_MAX = 2 ** 20;
 const GIB = 2 ** 30;
+const SETUP = 'eval "$(hfcache env)" || exit 1';
 
 const query = new URLSearchParams(location.search);
 const time = (repo) => (repo.used ? Date.parse(repo.used) : 0);
@@ -12,6 +13,36 @@ const age = (repo) => (Date.now() - time(repo)) / DAY;
 const day = (repo) => (repo.used ? new Date(repo.used).toLocaleDateString(undefined, { dateStyle: "medium" }) : "–");
 
 const SIZE = ["Size", "", (row) => bytes(row.bytes)];
+
+/** Such as 135M or 7.2B, and nothing if the number is unknown. */
+const parameters = (repo) => (repo.parameters ? repo.parameters.toLocaleString("en", { notation: "compact" }) : "");
+
+/** Browsers only offer `navigator.clipboard` to pages from localhost or with TLS. */
+async function copy(text) {
+  if (navigator.clipboard) return navigator.clipboard.writeText(text);
+  const box = Object.assign(create("textarea", "unseen"), { value: text });
+  document.body.append(box);
+  box.select();
+  const isCopied = document.execCommand("copy");
+  box.remove();
+  if (!isCopied) throw new Error("the browser has refused to copy");
+}
+
+function copyButton(label, text) {
+  const button = Object.assign(create("button", "copy", label), { type: "button" });
+  button.onclick = async () => {
+    button.textContent = await copy(text).then(() => "Copied", () => "Not copied");
+    setTimeout(() => button.replaceChildren(label), 2000);
+  };
+  return button;
+}
+
+/** Shows lines to copy, without those that have no text. Each has an ID, a caption and its text. */
+function snippets(id, all) {
+  const snippet = ([id, caption, text]) =>
+    create("div", "snippet", create("p", "quiet", caption), Object.assign(create("pre", "", text), { id }), copyButton("Copy", text));
+  byId(id).replaceChildren(...all.filter(([, , text]) => text).map(snippet));
+}
 
 /** Filters whose choices come from the repositories: the values that one has. */
 const VALUES = {
@@ -43,6 +74,8 @@ const ORDERS = {
   licence: byText("license"),
   largest: (a, b) => b.bytes - a.bytes,
   smallest: (a, b) => a.bytes - b.bytes,
+  "most parameters": (a, b) => b.parameters - a.parameters,
+  "fewest parameters": (a, b) => !a.parameters - !b.parameters || a.parameters - b.parameters,
   "latest use": (a, b) => time(b) - time(a),
   "oldest use": (a, b) => time(a) - time(b),
 };
@@ -61,7 +94,7 @@ function offerFilters(all) {
 }
 
 function matches(repo) {
-  const text = [repo.name, repo.task, ...repo.formats].join(" ").toLowerCase();
+  const text = [repo.name, repo.task, repo.data_type, ...repo.formats].join(" ").toLowerCase();
   return (
     byId("search").value.toLowerCase().split(/\s+/).every((word) => text.includes(word)) &&
     Object.entries(VALUES).every(([id, values]) => ["", ...values(repo)].includes(byId(id).value)) &&
@@ -69,19 +102,21 @@ function matches(repo) {
   );
 }
 
-function formats(repo) {
+function tags(repo) {
   const lacksWeights = repo.kind === "model" && !repo.pending && repo.formats.length === 0;
-  return lacksWeights ? "no weights are here" : repo.formats.join(", ");
+  return [repo.task, lacksWeights ? "no weights in the cache" : repo.formats.join(", ")].filter(Boolean).join(" · ");
 }
 
 function showRows(all, limit) {
   const found = all.filter(matches).sort(ORDERS[byId("sort").value]);
   const columns = [
-    ["Name", "", (repo) => create("span", "", link(repo), create("span", "tags", formats(repo)))],
-    ["Task", "words wide", (repo) => repo.task ?? "–"],
+    ["Name", "", (repo) => create("span", "", link(repo), create("span", "tags", tags(repo)))],
+    ["Parameters", "", parameters],
+    ["Data type", "words wide", (repo) => repo.data_type ?? ""],
     ["Licence", "words wide", (repo) => repo.license ?? "–"],
     ["Last used", "wide", day],
     SIZE,
+    ["", "wide", (repo) => copyButton("Copy name", repo.id)],
   ];
   table("repositories", columns, found.slice(0, limit));
   let note = plural(found.length, "repository", "repositories");
@@ -94,6 +129,7 @@ function showRows(all, limit) {
 
 async function showList(all) {
   let limit = ROWS;
+  snippets("setup", [["setup-line", "After this line, a job loads any of these repositories by its name.", SETUP]]);
   byId("search").value = query.get("search") ?? "";
   for (const control of document.querySelectorAll("#list input, #list select")) {
     control.addEventListener("input", () => {
@@ -112,9 +148,17 @@ async function showList(all) {
   for (;;) {
     offerFilters(all);
     showRows(all, limit);
-    if (!all.some((repo) => repo.pending)) return;
+    if (!all.some((repo) => repo.pending)) break;
     await new Promise((done) => setTimeout(done, 500));
     all = await load();
+  }
+  // The node counts the parameters of some more models for each request. Those that it cannot read stay uncounted.
+  const uncounted = () => all.filter((repo) => repo.uncounted).length;
+  let before = Infinity;
+  while (uncounted() > 0 && uncounted() < before) {
+    before = uncounted();
+    all = await load("?count=1");
+    showRows(all, limit);
   }
 }
 
@@ -125,10 +169,10 @@ function facts(id, pairs) {
 }
 
 function cachedPart({ file_count: here, missing, dangling }) {
-  if (dangling > 0) return `damaged: ${plural(dangling, "file has", "files have")} no content. Run hfcache verify`;
-  if (missing === null) return `${plural(here, "file", "files")}; nobody has stored the list of all`;
+  if (dangling > 0) return `${plural(dangling, "file is", "files are")} damaged. Run hfcache verify.`;
+  if (missing === null) return `${plural(here, "file", "files")}. The repository may have more.`;
   if (missing === 0) return "all files";
-  return `${number(here)} of ${plural(here + missing, "file", "files")}. Jobs fetch only what they load`;
+  return `${number(here)} of ${plural(here + missing, "file", "files")}. Only the files that somebody asks for are fetched.`;
 }
 
 function availability({ cached, files }) {
@@ -184,8 +228,23 @@ function python(repo, { commit, refs, files, uncached }, gguf) {
   return [`from transformers import ${parts.map(([, item]) => item).join(", ")}`, ...lines].join("\n");
 }
 
+/** Nothing unless it is a whole model that generates text. */
+function vllm(repo, { commit, refs, files, uncached }) {
+  const has = (path) => [...files, ...uncached].some((file) => file.name === path);
+  const generatesText = ["ForCausalLM", "ForImageTextToText"].includes(modelHead(repo));
+  if (repo.kind !== "model" || !generatesText || !has("config.json") || has("adapter_config.json")) return "";
+  return `vllm serve ${repo.id}${refs.includes("main") ? "" : ` --revision ${commit}`}`;
+}
+
+const isHere = (set) => set.cached === set.files;
+
+/** The folder shows one commit, and only has the files that are in the cache. */
+function folder(repo, { commit, missing, weights }) {
+  const isUsable = weights.length > 0 ? weights.some(isHere) : !missing;
+  return commit === repo.path_commit && isUsable ? repo.path : "";
+}
+
 function showLines(repo, revision) {
-  const isHere = (set) => set.cached === set.files;
   const rank = (set) => 4 * isHere(set) + 2 * (set.format !== "GGUF") + (set.quantisation === "Q4_K_M");
   const sets = revision.weights.filter((set) => !/mmproj|imatrix/.test(set.first)).sort((a, b) => rank(b) - rank(a));
   // All other formats have the same lines.
@@ -196,11 +255,15 @@ function showLines(repo, revision) {
   choice.hidden = choices.length < 2;
   choice.oninput = () => {
     const gguf = choices[choice.selectedIndex];
-    const lines = ['eval "$(hfcache env)" || exit 1'];
     // llama.cpp knows no other revision.
-    if (gguf && revision.refs.includes("main")) lines.push(`llama-cli -hf ${repo.id} --hf-file ${forShell(gguf.first)}`);
-    byId("shell").textContent = lines.join("\n");
-    byId("python").textContent = python(repo, revision, gguf);
+    const llama = gguf && revision.refs.includes("main") && `llama-cli -hf ${repo.id} --hf-file ${forShell(gguf.first)}`;
+    snippets("lines", [
+      ["shell", "First, in your shell or job script", SETUP],
+      ["python", "In Python", python(repo, revision, gguf)],
+      ["vllm", "With vLLM", !gguf && vllm(repo, revision)],
+      ["llama", "With llama.cpp", llama],
+      ["path", "For programs that need a folder", folder(repo, revision)],
+    ]);
   };
   choice.oninput();
 }
@@ -291,8 +354,10 @@ function fileName(repo, revision, file) {
 function showMissing(wanted) {
   document.title = `${wanted} · hfcache`;
   byId("missing-name").replaceChildren(name({ name: wanted }));
-  byId("pull").textContent = `hfcache pull ${forShell(wanted)}`;
-  byId("bundle").textContent = `hfcache bundle create ${forShell(wanted)} --download --output DIR`;
+  snippets("remedies", [
+    ["pull", "To download it now, run this on any node", `hfcache pull ${forShell(wanted)}`],
+    ["bundle", "To make a bundle, run this on a machine with internet access", `hfcache bundle create ${forShell(wanted)} --download --output DIR`],
+  ]);
 }
 
 function showRepository(repo) {
@@ -300,7 +365,10 @@ function showRepository(repo) {
   byId("title").replaceChildren(name(repo));
   byId("withdrawn").hidden = !repo.withdrawn;
   byId("withdrawn").textContent = repo.withdrawn ? `${repo.withdrawn}.` : "";
+  byId("loading").hidden = Boolean(repo.withdrawn) || repo.revisions.length === 0;
   facts("about", [
+    ["Parameters", parameters(repo)],
+    ["Data type", repo.data_type],
     ["Size", bytes(repo.bytes)],
     ["Task", repo.task],
     ["Licence", repo.license ?? "unknown"],
@@ -333,8 +401,8 @@ function say(text) {
 
 const fail = (error) => say(`No answer from this node: ${error.message}`);
 
-async function load() {
-  const response = await fetch(`/catalogue.json${location.search}`, { cache: "no-store" });
+async function load(search = location.search) {
+  const response = await fetch(`/catalogue.json${search}`, { cache: "no-store" });
   if (!response.ok) throw new Error(await response.text());
   return response.json();
 }

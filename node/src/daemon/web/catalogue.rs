@@ -5,17 +5,17 @@ use crate::handlers::cache::questions::SUMMARY_BATCH;
 use crate::running::RunningNode;
 use crate::running::activity::TrafficSum;
 use crate::units::{count, utc};
-use hfcache_gateway::PageRequest;
-use hfcache_layout::{can_run_code, is_commit};
-use std::iter::repeat_with;
-
+use futures::future::join_all;
 use hfcache_base::access::User;
+use hfcache_base::seam::views::BY_NAME;
 use hfcache_base::{Kind, Result};
-use hfcache_cache::{CachedRevision, CatalogueEntry, CatalogueReader};
-use hfcache_layout::RepoAt;
-
+use hfcache_cache::{CachedRevision, CatalogueEntry, CatalogueReader, ParameterCounts, RepoSummary};
+use hfcache_gateway::PageRequest;
+use hfcache_layout::weights::parameters::Parameters;
+use hfcache_layout::{HUB, RepoAt, RepoId, can_run_code, is_commit};
 use serde_json::{Value, json};
-
+use std::iter::repeat_with;
+use std::path::Path;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -24,12 +24,26 @@ const FILES_MAX: usize = 1_000;
 /// How long a request reads summaries. That takes long while records are missing, and the page then asks again.
 const LIST_TIME: Duration = Duration::from_secs(20);
 const REPO_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a request counts parameters.
+const COUNT_TIME: Duration = Duration::from_secs(5);
 
-pub(super) async fn list(node: &RunningNode, user: Option<&User>) -> Result<Value> {
-    let reader = CatalogueReader::new(node.cache()?, user);
+struct Listed {
+    id: RepoId,
+    summary: RepoSummary,
+    /// Whether there was no time to read its summary.
+    is_pending: bool,
+}
+
+/// Counting parameters would hold up the list. So the page asks for that afterwards, with `count`.
+pub(super) async fn list(
+    node: &RunningNode,
+    counts: &ParameterCounts,
+    request: &PageRequest<'_>,
+) -> Result<Value> {
+    let reader = CatalogueReader::new(node.cache()?, request.user);
     let repos = timeout(REPO_TIMEOUT, reader.repos(None)).await.map_err(|_| Kind::TimedOut)??;
     let began = node.clock.now();
-    let mut rows = Vec::new();
+    let mut listed = Vec::new();
     for some in repos.chunks(SUMMARY_BATCH) {
         let is_pending = node.clock.now().since(began) > LIST_TIME;
         let read = if is_pending { None } else { timeout(REPO_TIMEOUT, reader.summaries(some)).await.ok() };
@@ -37,28 +51,77 @@ pub(super) async fn list(node: &RunningNode, user: Option<&User>) -> Result<Valu
         let summaries =
             read.into_iter().flatten().map(Result::unwrap_or_default).chain(repeat_with(Default::default));
         for (repo, summary) in some.iter().zip(summaries) {
-            rows.push(json!({
-                "name": repo.id.to_string(),
-                "kind": repo.id.kind,
-                "bytes": summary.bytes,
-                "task": summary.task,
-                "license": summary.license,
-                "formats": summary.formats,
-                "used": summary.used.map(utc),
-                "pending": is_pending,
-            }));
+            listed.push(Listed { id: repo.id.clone(), summary, is_pending });
         }
     }
-    Ok(rows.into())
+    if request.parameter("count").is_some() {
+        count_some(node, counts, &reader, &listed).await;
+    }
+    let row = |Listed { id, summary, is_pending }: Listed| {
+        let parameters = counts.get(&id, &summary);
+        json!({
+            "name": id.to_string(),
+            "id": id.name,
+            "kind": id.kind,
+            "bytes": summary.bytes,
+            "task": summary.task,
+            "license": summary.license,
+            "formats": summary.formats,
+            "parameters": parameters.as_ref().map(|parameters| parameters.count),
+            "data_type": data_type(&summary, parameters),
+            "used": summary.used.map(utc),
+            "pending": is_pending,
+            "uncounted": counts.is_uncounted(&id, &summary),
+        })
+    };
+    Ok(listed.into_iter().map(row).collect())
+}
+
+async fn count_some(
+    node: &RunningNode,
+    counts: &ParameterCounts,
+    reader: &CatalogueReader,
+    listed: &[Listed],
+) {
+    let began = node.clock.now();
+    let uncounted: Vec<&Listed> =
+        listed.iter().filter(|repo| counts.is_uncounted(&repo.id, &repo.summary)).collect();
+    for some in uncounted.chunks(ParameterCounts::CONCURRENCY) {
+        let mut counting = Vec::new();
+        for repo in some {
+            counting.push(timeout(REPO_TIMEOUT, counts.count(reader, &repo.id, &repo.summary)));
+        }
+        join_all(counting).await;
+        if node.clock.now().since(began) > COUNT_TIME {
+            return;
+        }
+    }
+}
+
+/// If the cache only has GGUF files of a model, their names tell it.
+fn data_type(summary: &RepoSummary, parameters: Option<Parameters>) -> Option<String> {
+    let quantisations: Vec<&str> =
+        summary.formats.iter().filter_map(|format| format.strip_prefix("GGUF ")).collect();
+    if quantisations.is_empty() || summary.formats.contains("safetensors") {
+        return parameters?.data_type;
+    }
+    Some(quantisations.join(", "))
 }
 
 /// `null` if there is no such repository for this user.
-pub(super) async fn repository(node: &RunningNode, user: Option<&User>, name: &str) -> Result<Value> {
+pub(super) async fn repository(
+    node: &RunningNode,
+    counts: &ParameterCounts,
+    user: Option<&User>,
+    name: &str,
+) -> Result<Value> {
     let Ok(RepoAt { id, .. }) = name.parse() else { return Ok(Value::Null) };
-    let found = timeout(REPO_TIMEOUT, CatalogueReader::new(node.cache()?, user).entry(&id))
-        .await
-        .map_err(|_| Kind::TimedOut)??;
+    let reader = CatalogueReader::new(node.cache()?, user);
+    let found = timeout(REPO_TIMEOUT, reader.entry(&id)).await.map_err(|_| Kind::TimedOut)??;
     let Some(entry) = found else { return Ok(Value::Null) };
+    let _may_fail = timeout(COUNT_TIME, counts.count(&reader, &entry.repo.id, &entry.summary)).await;
+    let parameters = counts.get(&entry.repo.id, &entry.summary);
+    let path = node.paths.mount.join(HUB).join(BY_NAME).join(entry.repo.id.to_string());
     let map = node.meta.map();
     let mut copies = Vec::new();
     let mut light = TrafficSum::default();
@@ -78,7 +141,7 @@ pub(super) async fn repository(node: &RunningNode, user: Option<&User>, name: &s
         );
     }
     // Looking up the names of users and rendering the card may take long.
-    let described = tokio::task::spawn_blocking(move || describe(&entry, copies)).await;
+    let described = tokio::task::spawn_blocking(move || describe(&entry, copies, parameters, &path)).await;
     Ok(described.map_err(|_| Kind::Canceled)?)
 }
 
@@ -95,7 +158,12 @@ pub(super) async fn verdict(node: &RunningNode, request: &PageRequest<'_>) -> Re
     Ok(gateways.verdict(&id, &commit).await)
 }
 
-fn describe(entry: &CatalogueEntry, copies: Vec<Value>) -> Value {
+fn describe(
+    entry: &CatalogueEntry,
+    copies: Vec<Value>,
+    parameters: Option<Parameters>,
+    path: &Path,
+) -> Value {
     let CatalogueEntry { repo, aliases, card, summary, .. } = entry;
     json!({
         "name": repo.id.to_string(),
@@ -108,6 +176,10 @@ fn describe(entry: &CatalogueEntry, copies: Vec<Value>) -> Value {
         "card_html": card.as_deref().map(super::card::to_html),
         "license": summary.license,
         "task": summary.task,
+        "parameters": parameters.as_ref().map(|parameters| parameters.count),
+        "data_type": data_type(summary, parameters),
+        "path": path.to_string_lossy(),
+        "path_commit": entry.commit_by_name,
         "architecture": entry.architecture,
         "quantisation": entry.quantisation,
         "base_model": entry.base_model,
@@ -130,11 +202,11 @@ fn revision(entry: &CatalogueEntry, revision: &CachedRevision) -> Value {
         "missing": revision.missing,
         "dangling": revision.dangling,
         "uncached": uncached.collect::<Value>(),
-        "weights": Vec::from_iter(revision.weights.iter().take(FILES_MAX)),
+        "weights": revision.weights.iter().take(FILES_MAX).collect::<Vec<_>>(),
         "used": revision.accessed().map(utc),
         "origin": revision.origin.as_ref().map(describe_origin),
         "pins": pins.collect::<Value>(),
-        "code_files": Vec::from_iter(code.take(FILES_MAX)),
+        "code_files": code.take(FILES_MAX).collect::<Vec<_>>(),
         "file_count": revision.files.len(),
         "files": files.collect::<Value>(),
     })

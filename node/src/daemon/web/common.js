@@ -26,6 +26,9 @@ const number = (count) => count.toLocaleString("en");
 
 const plural = (count, one, many) => `${number(count)} ${count === 1 ? one : many}`;
 
+/** What the cache has saved. Downloads that no job has loaded yet can outweigh the loads. */
+const savedBytes = ({ loaded_bytes: loaded, downloaded_bytes: downloaded }) => Math.max(loaded - downloaded, 0);
+
 /** A name that wraps after slashes. */
 const name = ({ name: text }) => create("span", "", ...text.split(/(?<=\/)/).flatMap((part) => [part, create("wbr")]));
 

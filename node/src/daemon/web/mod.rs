@@ -3,6 +3,7 @@
 
 mod card;
 pub mod catalogue;
+mod saving;
 
 use crate::handlers::cache::space::shown_to;
 use crate::health::overview::{Collected, Viewer};
@@ -10,10 +11,10 @@ use crate::running::RunningNode;
 use async_trait::async_trait;
 use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{Error, Kind, Result};
-use hfcache_cache::SpaceReport;
-use hfcache_cache::{UsageGrouping, UsageQuery};
+use hfcache_cache::{ParameterCounts, SpaceReport, UsageGrouping, UsageQuery};
 use hfcache_gateway::{NoPage, Page, PageRequest, Pages};
 use hfcache_layout::RepoAt;
+use saving::Saving;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -30,11 +31,19 @@ pub struct Web {
     node: Arc<RunningNode>,
     collected: Mutex<Option<(MonotonicTime, Arc<Collected>)>>,
     space: Mutex<Option<(MonotonicTime, SpaceReport)>>,
+    saving: Saving,
+    parameters: ParameterCounts,
 }
 
 impl Web {
     pub fn new(node: Arc<RunningNode>) -> Arc<Self> {
-        Arc::new(Self { node, collected: Mutex::default(), space: Mutex::default() })
+        Arc::new(Self {
+            node,
+            collected: Mutex::default(),
+            space: Mutex::default(),
+            saving: Saving::default(),
+            parameters: ParameterCounts::default(),
+        })
     }
 
     async fn collected(&self) -> Result<Arc<Collected>> {
@@ -113,13 +122,20 @@ impl Pages for Web {
                 })?;
                 Page { content_type: "application/json", body: overview.into() }
             }
+            "/saving.json" => {
+                let saving =
+                    self.saving.totals(&self.node).await.map_err(|e| NoPage::Failed(e.to_string()))?;
+                Page { content_type: "application/json", body: saving.to_string().into() }
+            }
             "/common.js" => fixed("text/javascript; charset=utf-8", include_str!("common.js")),
             "/catalogue" => fixed("text/html; charset=utf-8", include_str!("catalogue.html")),
             "/catalogue.js" => fixed("text/javascript; charset=utf-8", include_str!("catalogue.js")),
             "/catalogue.json" => {
                 let found = match request.parameter("name") {
-                    Some(name) => catalogue::repository(&self.node, request.user, name).await,
-                    None => catalogue::list(&self.node, request.user).await,
+                    Some(name) => {
+                        catalogue::repository(&self.node, &self.parameters, request.user, name).await
+                    }
+                    None => catalogue::list(&self.node, &self.parameters, &request).await,
                 };
                 let found = found.map_err(|e| NoPage::Failed(format!("read the cache: {e}")))?;
                 Page { content_type: "application/json", body: found.to_string().into() }

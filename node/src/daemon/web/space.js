@@ -5,16 +5,16 @@ const ROWS = 25;
 
 /** For each reason its label, what it means, and the command that helps. */
 const REASONS = {
-  pinned: ["Pinned", "Pins, volumes and standing orders", "hfcache unpin"],
-  uploads: ["Uploads", "Exist nowhere else", "hfcache prune"],
+  pinned: ["Pinned", "Held by a pin, a volume or a standing order", "hfcache unpin"],
+  uploads: ["Uploads", "Uploaded to this cluster, and stored nowhere else", "hfcache prune"],
   kept: ["Kept", "Cannot be downloaded again, or eviction is off", "hfcache rm"],
-  in_use: ["In use", "Jobs use it, or did so recently"],
-  skipped: ["Skipped", "Eviction has failed, and tries again soon"],
-  evictable: ["Evictable", "Goes when the space is needed"],
-  unfinished: ["Unfinished", "Goes if nobody continues it"],
-  reserved: ["Reserved", "For transfers that are running"],
-  trash: ["Trash", "Can still be restored", "hfcache trash empty"],
-  other: ["Other files", "Outside of repositories", "hfcache du"],
+  in_use: ["In use", "Used by jobs now, or a short time ago"],
+  skipped: ["Skipped", "Could not be evicted, and will be tried again soon"],
+  evictable: ["Evictable", "Evicted when the space is needed"],
+  unfinished: ["Unfinished", "Deleted unless somebody continues the transfer"],
+  reserved: ["Reserved", "Set aside for transfers that are running"],
+  trash: ["Trash", "Deleted, but can still be restored", "hfcache trash empty"],
+  other: ["Other files", "Not part of any repository", "hfcache du"],
 };
 
 const present = (reasons) => Object.keys(REASONS).filter((reason) => reasons[reason] > 0);
@@ -46,8 +46,8 @@ function section(id, columns, rows) {
 function showTotals({ size, free, room, logical, stored, is_quota: isQuota, evict_above: level, reasons, problem }) {
   byId("problem").hidden = !problem;
   byId("problem").textContent = problem ? `Warning: ${problem}.` : "";
-  byId("headline").textContent = `${bytes(size - free)} of ${bytes(size)} taken`;
-  byId("summary").textContent = `There is room for a download of ${bytes(room)}. The size is that of the ${isQuota ? "quota" : "disks"}.`;
+  byId("headline").textContent = `${bytes(size - free)} of ${bytes(size)} used`;
+  byId("summary").textContent = `There is room for a download of ${bytes(room)}. The limit is ${isQuota ? "the quota of the cache" : "the size of the disks"}.`;
   if (stored < logical) byId("summary").append(` ${bytes(logical)} of files are stored as ${bytes(stored)}.`);
   const mark = create("span", "level quiet", `eviction above ${level}%`);
   mark.style.width = `${level}%`;

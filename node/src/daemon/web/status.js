@@ -2,6 +2,8 @@
 
 /** Milliseconds between two updates. */
 const EVERY = 2000;
+/** The same for what the cache has saved, which takes longer to find out. */
+const SAVING_EVERY = 10_000;
 /** Most rows of a table until the user filters. */
 const ROWS = 25;
 /** Most nodes to list. Those with problems come first. */
@@ -37,13 +39,11 @@ function sentence(text) {
   return parts.map((part) => (isCommand(part) ? create("code", "", part) : part));
 }
 
-/** Where reads come from, now or, if nothing is read, since the nodes started. */
-function sources({ per_second: now, total }) {
-  const flow = now.read > 0 ? now : total;
-  if (flow.read === 0) return null;
-  const fetched = Math.min(flow.from_disk + flow.from_nodes, flow.read);
-  const part = (count) => (fetched === 0 ? 0 : (count / (flow.from_disk + flow.from_nodes)) * (fetched / flow.read));
-  return { hot: 1 - fetched / flow.read, disk: part(flow.from_disk), nodes: part(flow.from_nodes), isNow: now.read > 0 };
+/** A small bar for a table, with its percentage. */
+function meter(share, className) {
+  const bar = fill(create("span", "bar"), [[share, className]]);
+  bar.setAttribute("aria-hidden", "true");
+  return create("span", "", bar, percent(share));
 }
 
 function showHealth({ status }) {
@@ -54,50 +54,51 @@ function showHealth({ status }) {
   byId("headline").textContent = isFine ? "Healthy" : status.quorum ? "Needs attention" : "No quorum: nothing can be written";
   document.title = `${isFine ? "" : "⚠ "}hfcache`;
   const { running } = status.light_members;
-  const light = running > 0 ? `, and ${plural(running, "light member", "light members")}` : "";
-  const nodes = `${up} of ${plural(status.nodes.length, "node", "nodes")} up${light}`;
-  byId("summary").textContent = isFine ? `${nodes}. There is nothing to do.` : nodes;
+  const light = running > 0 ? `, and ${plural(running, "light member is", "light members are")} running` : "";
+  byId("summary").textContent = `${up} of ${plural(status.nodes.length, "node", "nodes")} ${up === 1 ? "is" : "are"} up${light}.`;
   const lines = [...(isFine ? [] : status.problems), ...status.notes];
   byId("problems").replaceChildren(...lines.map((text) => create("li", "", ...sentence(text))));
 }
 
-function showFigures({ status, traffic, repositories, quota_left: left }) {
-  const { totals, redundancy } = status;
-  byId("stored").textContent = bytes(totals.bytes);
-  const used = totals.capacity > 0 ? 1 - totals.free / totals.capacity : 0;
-  fill(byId("stored-bar"), [[used, used > 0.9 ? "full" : ""]]);
-  const compressed = totals.saved > 0 ? [`compressed to ${bytes(totals.bytes - totals.saved)}`] : [];
-  const free = typeof left === "number" ? `${bytes(left)} left of the quota` : `${bytes(totals.free)} free`;
-  byId("stored-note").textContent = [...compressed, free, ...(repositories ? [plural(repositories, "repository", "repositories")] : [])].join(", ");
+function showSaving(saving) {
+  byId("saved-title").textContent = saving ? `Downloads saved in ${plural(saving.days, "day", "days")}` : "Downloads saved";
+  byId("saved").textContent = saving ? bytes(savedBytes(saving)) : "–";
+  byId("saved-note").textContent = saving
+    ? `Jobs loaded ${bytes(saving.loaded_bytes)}, and the cluster downloaded ${bytes(saving.downloaded_bytes)}.`
+    : "This is only known for a managed cache that keeps a record of use.";
+}
 
+function showStored({ status: { totals }, quota_left: left }) {
+  byId("stored").textContent = bytes(totals.bytes);
+  const hasQuota = typeof left === "number";
+  const [free, size] = hasQuota ? [left, totals.bytes + left] : [totals.free, totals.capacity];
+  const used = size > 0 ? 1 - free / size : 0;
+  fill(byId("stored-bar"), [[used, used > 0.9 ? "full" : ""]]);
+  const compressed = totals.saved > 0 ? `Compressed, it takes ${bytes(totals.bytes - totals.saved)}. ` : "";
+  byId("stored-note").textContent = `${compressed}${bytes(free)} ${hasQuota ? "of the quota is left" : "is free"}.`;
+}
+
+function showRedundancy({ status }) {
+  const { redundancy } = status;
   // A serving replica with an older program only tells the parity.
   const off = redundancy.may_be_off ?? redundancy.tolerates;
   const lost = redundancy.may_be_lost ?? redundancy.tolerates;
-  const none = redundancy.tolerates === 0 ? "None" : "No more nodes may be off";
+  const none = redundancy.tolerates === 0 ? "None" : "No node may fail";
   const losses = [none, "Any node may fail"][off] ?? `Any ${off} nodes may fail`;
   const isFull = redundancy.full || status.checking;
-  let note = `No data is lost with ${plural(lost, "node", "nodes")}. New data is stored as ${redundancy.scheme}.`;
+  const survives = lost > 0 ? `The data survives the loss of ${plural(lost, "node", "nodes")}. ` : "";
+  let note = `${survives}New data is stored as ${redundancy.scheme}.`;
+  if (off < lost) note = `Jobs would be interrupted if ${plural(off + 1, "more node", "more nodes")} failed. ${note}`;
   if (redundancy.tolerates === 0) note = "Add nodes to protect the data.";
   if (redundancy.missing_bytes > 0) {
     const { missing_bytes: missing, repair_bytes_per_second: speed, repair_seconds_left: left } = redundancy;
     // The speed is unknown at first.
-    note = `${bytes(missing)} left${speed > 0 ? `, ${rate(speed)}` : ""}${left === null ? "" : `, about ${duration(left)}`}`;
+    note = `${bytes(missing)} is left to rebuild${speed > 0 ? `, at ${rate(speed)}` : ""}.${left === null ? "" : ` This takes about ${duration(left)}.`}`;
   } else if (!isFull) {
-    note = redundancy.at_risk_bytes > 0 ? `About ${bytes(redundancy.at_risk_bytes)} are on unreachable nodes.` : "See above.";
+    note = redundancy.at_risk_bytes > 0 ? `About ${bytes(redundancy.at_risk_bytes)} is on unreachable nodes.` : "The messages above say why.";
   }
   byId("redundancy").textContent = isFull ? losses : redundancy.missing_bytes > 0 ? "Rebuilding" : "Reduced";
   byId("redundancy-note").textContent = note;
-
-  const from = sources(traffic);
-  byId("hits").textContent = from ? percent(from.hot) : "–";
-  fill(byId("sources-bar"), from ? [[from.hot, ""], [from.disk, "near"], [from.nodes, "far"]] : []);
-  const key = (className, text) => create("span", `key ${className}`, text);
-  byId("sources").replaceChildren(
-    ...(from
-      ? [key("near", `own disks ${percent(from.disk)}`), key("far", `other nodes ${percent(from.nodes)}`)]
-      : ["Nothing was read yet."]),
-    from && !from.isNow ? "since the start" : "",
-  );
 }
 
 function line(points, top) {
@@ -105,8 +106,8 @@ function line(points, top) {
   return points.map((value, i) => `${i === 0 ? "M" : "L"}${(i * step).toFixed(1)} ${(118 - (value / top) * 112).toFixed(1)}`).join("");
 }
 
-function showTraffic({ history, history_step_seconds: step }) {
-  const [read, written] = history.at(-1) ?? [0, 0];
+function showTraffic({ traffic, history, history_step_seconds: step }) {
+  const { read, written } = traffic.per_second;
   byId("read").textContent = rate(read);
   byId("written").textContent = rate(written);
   const top = Math.max(1024 * 1024, ...history.flat());
@@ -126,38 +127,53 @@ function showTraffic({ history, history_step_seconds: step }) {
   byId("chart").setAttribute("aria-label", `Now ${rate(read)} read and ${rate(written)} written; the highest value is ${rate(top)}.`);
   byId("chart-start").textContent = `${duration(Math.max(history.length - 1, 0) * step)} ago`;
   byId("chart-top").textContent = rate(top);
+  byId("chart-middle").textContent = rate(top / 2);
 }
 
 const orNone = (count, text) => (count > 0 ? text(count) : "–");
 
-function showPlaces({ places, repositories }) {
+/** The rate of a repository is an average that lags behind. It is scaled so that the rows do not exceed the total. */
+function rateOfPlace(places, traffic, direction) {
+  const sum = places.reduce((before, place) => before + place.per_second[direction], 0);
+  const scale = Math.min(traffic.per_second[direction] / Math.max(sum, 1), 1);
+  return (place) => orNone(Math.round(place.per_second[direction] * scale), rate);
+}
+
+function showPlaces({ status, traffic, places, repositories }) {
   const wanted = byId("filter").value.trim().toLowerCase();
   const found = places.filter((place) => place.name.toLowerCase().includes(wanted));
   const shown = found.slice(0, wanted ? found.length : ROWS);
   const columns = [
     ["Name", "", (place) => (place.is_repository ? link(place) : name(place))],
-    ["Read now", "", (place) => orNone(place.per_second.read, rate)],
-    ["Written now", "wide", (place) => orNone(place.per_second.written, rate)],
-    ["Hits", "wide", (place) => { const from = sources(place); return from ? percent(from.hot) : "–"; }],
-    ["Copies on", "wide", (place) => orNone(place.hot_nodes, (count) => plural(count, "node", "nodes"))],
+    ["Read now", "", rateOfPlace(places, traffic, "read")],
+    ["Written now", "wide", rateOfPlace(places, traffic, "written")],
+    ["Local copies", "wide", (place) => orNone(place.hot_nodes, (count) => `${bytes(place.hot)} on ${plural(count, "node", "nodes")}`)],
     ["Size", "", (place) => bytes(place.bytes)],
   ];
   table("places", columns, shown);
   const all = Math.max(repositories, places.length);
-  let note = all > shown.length ? `${shown.length} of ${all.toLocaleString("en")}, the busiest and largest first` : "";
+  let note = all > shown.length ? `This shows ${shown.length} of ${plural(all, "repository", "repositories")}. The catalogue has all of them.` : "";
   if (all === 0) note = "There are no repositories that you may read.";
-  if (repositories === null) note = "Repositories can only be listed with a quorum.";
+  if (repositories === null) {
+    note = status.quorum ? "Listing the repositories takes too long at the moment." : "Repositories can only be listed with a quorum.";
+  }
   byId("places-note").textContent = note;
 }
 
-function showDownloads({ downloads }) {
-  byId("downloads-card").hidden = downloads.length === 0;
+function showDownloads({ status, downloads, repositories }) {
+  const hasGateway = status.nodes.some((node) => node.facts?.gateway);
+  // Without the list of repositories, the node cannot tell which downloads this visitor may see.
+  byId("downloads-card").hidden = downloads.length === 0 && (!hasGateway || repositories === null);
   const columns = [
-    ["File", "", (file) => name({ name: `${file.repo}/${file.path}` })],
-    ["Done", "", (file) => percent(file.size > 0 ? file.done / file.size : 0)],
+    ["Repository", "", (file) => create("span", "", link({ name: file.repo }), create("span", "tags", name({ name: file.path })))],
+    ["Progress", "", (file) => meter(file.size > 0 ? file.done / file.size : 0, "")],
     ["Size", "", (file) => bytes(file.size)],
   ];
   table("downloads", columns, downloads.slice(0, ROWS));
+  byId("downloads").hidden = downloads.length === 0;
+  let note = downloads.length > ROWS ? `These are the ${ROWS} largest of ${number(downloads.length)} files.` : "";
+  if (downloads.length === 0) note = "None of the repositories that you may read is being downloaded.";
+  byId("downloads-note").textContent = note;
 }
 
 function showMissing({ missing }) {
@@ -170,15 +186,25 @@ function showMissing({ missing }) {
   table("missing", columns, missing.slice(0, ROWS));
 }
 
-function showNodes({ status }) {
-  const flow = (node) => node.facts?.traffic ?? { read: 0, written: 0 };
+const flow = (node) => node.facts?.traffic ?? { read: 0, written: 0 };
+
+/** One row for all light members. Their traffic is the part of the total that the other nodes do not have. */
+function lightMembers({ status, traffic }) {
+  const rest = (direction) => status.nodes.reduce((left, node) => left - flow(node)[direction], traffic.per_second[direction]);
+  return {
+    name: plural(status.light_members.running, "light member", "light members"),
+    state: "up",
+    role: "–",
+    facts: { version: "–", traffic: { read: rest("read"), written: rest("written") } },
+  };
+}
+
+function showNodes({ status, traffic }) {
   const disk = (node) => {
     if (!node.storage) return "mount only";
     if (!node.facts || node.capacity === 0) return "–";
     const used = 1 - node.facts.free / node.capacity;
-    const bar = fill(create("span", "bar"), [[used, used > 0.9 ? "full" : ""]]);
-    bar.setAttribute("aria-hidden", "true");
-    return create("span", "", bar, percent(used));
+    return meter(used, used > 0.9 ? "full" : "");
   };
   const state = (node) => create("span", node.state === "up" ? "state" : "state bad", node.state);
   const version = ({ facts }) => (facts?.commit ? `${facts.version} (${facts.commit})` : (facts?.version ?? ""));
@@ -195,16 +221,17 @@ function showNodes({ status }) {
   const rank = (node) => (node.state === "up" ? flow(node).read + flow(node).written : Infinity);
   // Infinity - Infinity is not a number, and falsy.
   const sorted = [...status.nodes].sort((a, b) => rank(b) - rank(a) || a.id - b.id);
-  table("nodes", columns, sorted.length > NODES ? sorted.slice(0, NODES) : status.nodes);
-  const shown = sorted.length > NODES ? `; ${NODES} of ${sorted.length} nodes, the busiest first` : "";
-  byId("nodes-note").textContent = `Cluster version ${status.cluster_version}${shown}`;
+  const rows = sorted.length > NODES ? sorted.slice(0, NODES) : status.nodes;
+  table("nodes", columns, status.light_members.running > 0 ? [...rows, lightMembers({ status, traffic })] : rows);
+  const shown = sorted.length > NODES ? ` This shows ${NODES} of ${sorted.length} nodes: those with problems, and the busiest.` : "";
+  byId("nodes-note").textContent = `Cluster version ${status.cluster_version}.${shown}`;
 }
 
 let newest = null;
 let newestTime = 0;
 
 function show() {
-  [showHealth, showFigures, showTraffic, showDownloads, showPlaces, showMissing, showNodes].forEach((part) => part(newest));
+  [showHealth, showStored, showRedundancy, showTraffic, showDownloads, showPlaces, showMissing, showNodes].forEach((part) => part(newest));
   byId("main").hidden = false;
 }
 
@@ -217,18 +244,31 @@ async function update() {
     show();
     byId("updated").textContent = `Live, from ${newest.status.nodes.find((node) => node.id === newest.status.node)?.name ?? "this node"}`;
   } catch (error) {
-    const age = newest ? `, facts are ${duration(Math.round((Date.now() - newestTime) / 1000))} old` : "";
+    const age = newest ? ` for ${duration(Math.round((Date.now() - newestTime) / 1000))}` : "";
     byId("updated").textContent = `No answer from this node${age}`;
     console.error(error);
   }
 }
 
+async function updateSaving() {
+  try {
+    const response = await fetch("/saving.json", { cache: "no-store" });
+    if (!response.ok) throw new Error(await response.text());
+    showSaving(await response.json());
+  } catch (error) {
+    byId("saved").textContent = "–";
+    byId("saved-note").textContent = "The record of use cannot be read at the moment.";
+    console.error(error);
+  }
+}
+
 /** Rests while nobody looks. */
-async function run() {
-  if (!document.hidden) await update();
-  setTimeout(run, EVERY);
+async function repeat(work, pause) {
+  if (!document.hidden) await work();
+  setTimeout(repeat, pause, work, pause);
 }
 
 byId("filter").addEventListener("input", () => newest && showPlaces(newest));
 document.addEventListener("visibilitychange", () => document.hidden || update());
-run();
+repeat(update, EVERY);
+repeat(updateSaving, SAVING_EVERY);

@@ -72,9 +72,11 @@ function columns(by) {
 
 function show(report, since) {
   const { total, rows, omitted, silent_nodes: silent, unreadable } = report;
-  byId("headline").textContent = `${bytes(total.loaded_bytes)} loaded, ${bytes(total.downloaded_bytes)} downloaded`;
+  const traffic = `${bytes(total.loaded_bytes)} loaded, ${bytes(total.downloaded_bytes)} downloaded`;
+  // Downloads belong to no job, so all that one job has loaded would seem to be saved.
+  byId("headline").textContent = byId("job").value.trim() ? `${bytes(total.loaded_bytes)} loaded` : `${bytes(savedBytes(total))} saved: ${traffic}`;
   const who = report.is_own ? "yours" : plural(total.users, "user", "users");
-  byId("summary").textContent = `${plural(total.repos, "repository", "repositories")} in ${plural(total.jobs, "job", "jobs")} of ${who}.`;
+  byId("summary").textContent = `${plural(total.jobs, "job", "jobs")} of ${who} loaded ${plural(total.repos, "repository", "repositories")}.`;
   showChart(report.days, since);
   table("rows", columns(report.by), rows);
   const notes = [

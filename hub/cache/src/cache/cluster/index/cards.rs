@@ -1,4 +1,4 @@
-//! Reads the start of a card or configuration.
+//! Reads the start of a card, a configuration or weights.
 
 use crate::cache::cluster::store::Store;
 use crate::threads::compute;
@@ -13,9 +13,14 @@ const TEXT_MAX: u32 = 256 << 10;
 
 impl Store {
     /// The start of a file. It is read from the shards, which does not count as a use for eviction.
-    pub(crate) async fn start_of(&self, file: &Attr) -> Result<String> {
+    pub(crate) async fn first_bytes(&self, file: &Attr, size: u32) -> Result<Vec<u8>> {
         let file = self.files.open(Caller::default(), file.ino).await?;
-        Ok(String::from_utf8_lossy(&self.files.read_stored(&file, 0, TEXT_MAX).await?.bytes).into_owned())
+        Ok(self.files.read_stored(&file, 0, size).await?.bytes)
+    }
+
+    /// Like [`Self::first_bytes`], for text.
+    pub(crate) async fn start_of(&self, file: &Attr) -> Result<String> {
+        Ok(String::from_utf8_lossy(&self.first_bytes(file, TEXT_MAX).await?).into_owned())
     }
 
     /// What the Hub would tell about a repository with this card.

@@ -129,6 +129,7 @@ impl Glance {
 
         let shown = main.and_then(|main| commits.get_key_value(&main)).or(commits.first_key_value());
         let Some((commit, files)) = shown else { return Ok(glance) };
+        glance.summary.commit = Some(commit.clone());
         let Some(record) = glance.add_record(repo, files)? else { return Ok(glance) };
         for (_, other) in commits.iter().filter(|(other, _)| *other != commit).take(SAMPLE / 4) {
             glance.add_record(repo, other)?;
