@@ -1,5 +1,5 @@
 //! Metrics of this node. All crates emit them through the facade `metrics`; this module collects them. Their
-//! names are explained in docs/monitoring.md.
+//! names are explained in docs/reference/metrics.md.
 
 use anyhow::{Context, Result};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};

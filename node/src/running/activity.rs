@@ -57,7 +57,7 @@ impl Flow {
         }
     }
 
-    /// From the metrics of a node; see docs/monitoring.md.
+    /// From the metrics of a node; see docs/reference/metrics.md.
     pub fn of_counters(counters: &BTreeMap<String, u64>) -> Self {
         let counter = |name: &str| counters.get(name).copied().unwrap_or_default();
         Self {

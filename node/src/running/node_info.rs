@@ -93,7 +93,7 @@ pub struct NodeInfo {
     pub scrub: Option<ScrubProgress>,
     /// Traffic of the last seconds.
     pub traffic: Flow,
-    /// Counters since the start, by the names in docs/monitoring.md.
+    /// Counters since the start, by the names in docs/reference/metrics.md.
     pub counters: BTreeMap<String, u64>,
     pub workers: Vec<WorkerStatus>,
 }

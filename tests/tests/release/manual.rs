@@ -126,8 +126,9 @@ fn the_installation_works() {
 #[test]
 fn a_compute_node_is_added() {
     let Some(world) = World::new("compute", 2, Machine::new) else { return };
-    world.machines[0]
-        .ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
+    world.machines[0].ok(
+        "hfcache node init --managed --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache",
+    );
     world.follow(&Procedure::page("compute-nodes.md"));
 }
 
@@ -148,7 +149,9 @@ fn users_and_administrators_can_do_what_their_pages_say() {
     );
     one.ok(&format!("mkdir /media/usb; hfcache import --complete {}/.cache/huggingface/hub", home(false)));
     let mut checks = Checks::default();
+    // The first page makes the cache a managed one, which all others assume.
     for page in [
+        "shared-directory.md",
         "managed.md",
         "space.md",
         "users.md",
@@ -157,6 +160,9 @@ fn users_and_administrators_can_do_what_their_pages_say() {
         "slurm.md",
         "cache.md",
         "bundles.md",
+        "copies.md",
+        "usage.md",
+        "withdrawing.md",
     ] {
         checks.run(page, || world.follow(&Procedure::page(page)));
     }

@@ -125,7 +125,7 @@ fn text(path: &str) -> String {
 /// `tidy.rs` keeps the page equal to the code, which emits some metrics only after rare events.
 #[test]
 fn metrics_are_kept() {
-    let page = text("docs/monitoring.md");
+    let page = text("docs/reference/metrics.md");
     let names = page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
     released::check("metrics", &names.filter(|name| name.starts_with("hfcache_")).map(Into::into).collect());
 }

@@ -450,13 +450,13 @@ fn metrics_are_documented() {
             emitted.insert(name);
         }
     }
-    let page = text(&workspace().join("docs/monitoring.md"));
+    let page = text(&workspace().join("docs/reference/metrics.md"));
     let documented: BTreeSet<&str> =
         page.lines().filter_map(|line| line.strip_prefix("| `hfcache_")?.split('`').next()).collect();
     let emitted: BTreeSet<&str> = emitted.iter().filter_map(|name| name.strip_prefix("hfcache_")).collect();
     assert!(!emitted.is_empty());
     let differing: Vec<_> = documented.symmetric_difference(&emitted).collect();
-    assert!(differing.is_empty(), "only in docs/monitoring.md or only in the code: {differing:?}");
+    assert!(differing.is_empty(), "only in docs/reference/metrics.md or only in the code: {differing:?}");
 }
 
 /// The cells of each row of the table in a section of a page.
