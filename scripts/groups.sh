@@ -103,7 +103,7 @@ python_clients() { for pins; do scripts/venv.sh "tests/hf/pins/$pins.txt" >/dev/
 daily_lints() { scripts/lint.sh --daily; }
 
 daily_cluster() {
-  build_tests
+  build_tests openssh-server
   run_tests --level daily-cluster
 }
 

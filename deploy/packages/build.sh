@@ -36,7 +36,8 @@ files() {
     "$repository/SECURITY.md" "$work/THIRD_PARTY_LICENSES"
   # With the files that its pages link to, at the same relative paths.
   (cd "$repository" && find docs deploy/monitoring deploy/recipes deploy/systemd deploy/helm/values.yaml \
-    deploy/ansible/roles/hfcache/meta -type f ! -name '*_test.yml' -exec install -D -m 644 {} "$share/doc/hfcache/{}" \;)
+    deploy/ansible/roles/hfcache/meta scripts/measure-site.py -type f ! -name '*_test.yml' \
+    -exec install -D -m 644 {} "$share/doc/hfcache/{}" \;)
   mkdir -p "$share/bash-completion/completions" "$share/zsh/$2" "$share/fish/vendor_completions.d"
   "$binary" completions bash >"$share/bash-completion/completions/hfcache"
   "$binary" completions zsh >"$share/zsh/$2/_hfcache"

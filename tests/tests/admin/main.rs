@@ -8,6 +8,7 @@ mod disks;
 mod health;
 mod maintenance;
 mod many_nodes;
+mod measuring;
 mod monitoring;
 mod operations;
 mod ordinary_users;
