@@ -258,7 +258,7 @@ function showLines(repo, revision) {
     // llama.cpp knows no other revision.
     const llama = gguf && revision.refs.includes("main") && `llama-cli -hf ${repo.id} --hf-file ${forShell(gguf.first)}`;
     snippets("lines", [
-      ["shell", "First, in your shell or job script", SETUP],
+      ["shell", "At the start of your job script", SETUP],
       ["python", "In Python", python(repo, revision, gguf)],
       ["vllm", "With vLLM", !gguf && vllm(repo, revision)],
       ["llama", "With llama.cpp", llama],
@@ -375,7 +375,7 @@ function showRepository(repo) {
     ["Quantisation", repo.quantisation],
     ["Adapter for", repo.base_model && link({ name: repo.base_model })],
     ["Also called", repo.aliases.join(", ")],
-    ["Local copies", repo.copies.map((copy) => `${copy.name} (${bytes(copy.bytes)}, ${copy.percent}%)`).join(", ") || "on no node"],
+    ["Local copies", repo.copies.map((copy) => `${copy.percent}% on ${copy.name}`).join(", ") || "on no node"],
   ]);
   showCard(repo);
   const rank = ({ refs }) => (refs.includes("main") ? 2 : Math.min(refs.length, 1));

@@ -134,7 +134,7 @@ pub(super) async fn repository(
         }
     }
     if let Some((place, nodes @ 1..)) = light.places.get(&entry.directory) {
-        let name = format!("{}, on average", count(*nodes, "light member", "light members"));
+        let name = count(*nodes, "light member", "light members (on average)");
         let bytes = place.hot / nodes;
         copies.push(
             json!({ "name": name, "bytes": bytes, "percent": node.share_of(place.directory, bytes).await }),

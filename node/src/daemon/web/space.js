@@ -6,7 +6,7 @@ const ROWS = 25;
 /** For each reason its label, what it means, and the command that helps. */
 const REASONS = {
   pinned: ["Pinned", "Held by a pin, a volume or a standing order", "hfcache unpin"],
-  uploads: ["Uploads", "Uploaded to this cluster, and stored nowhere else", "hfcache prune"],
+  uploads: ["Uploads", "Uploaded or imported, and stored nowhere else", "hfcache prune"],
   kept: ["Kept", "Cannot be downloaded again, or eviction is off", "hfcache rm"],
   in_use: ["In use", "Used by jobs now, or a short time ago"],
   skipped: ["Skipped", "Could not be evicted, and will be tried again soon"],

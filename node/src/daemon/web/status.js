@@ -74,8 +74,8 @@ function showStored({ status: { totals }, quota_left: left }) {
   const [free, size] = hasQuota ? [left, totals.bytes + left] : [totals.free, totals.capacity];
   const used = size > 0 ? 1 - free / size : 0;
   fill(byId("stored-bar"), [[used, used > 0.9 ? "full" : ""]]);
-  const compressed = totals.saved > 0 ? `Compressed, it takes ${bytes(totals.bytes - totals.saved)}. ` : "";
-  byId("stored-note").textContent = `${compressed}${bytes(free)} ${hasQuota ? "of the quota is left" : "is free"}.`;
+  const compressed = totals.saved > 0 ? ` The data is compressed to ${bytes(totals.bytes - totals.saved)}.` : "";
+  byId("stored-note").textContent = `${bytes(free)} ${hasQuota ? "of the quota is left" : "is free"}.${compressed}`;
 }
 
 function showRedundancy({ status }) {
