@@ -2,11 +2,15 @@
 # Makes the pictures of the manual: it draws the diagrams in docs/pictures, and takes screenshots of a small cluster
 # that has downloaded three models. Needs root and access to the Hub. HFCACHE_BIN names the program, by default the release build.
 set -euo pipefail
+# With mounts of its own, the script can give the first node a short path, which the page of a model shows.
+[ -n "${HAS_OWN_MOUNTS-}" ] || HAS_OWN_MOUNTS=1 exec unshare --mount "$0"
 . "$(dirname "$0")/setup.sh"
 
 PICTURES=docs/pictures
 PAGES=127.0.0.1:18610
 MODELS=(HuggingFaceTB/SmolLM2-135M-Instruct sentence-transformers/all-MiniLM-L6-v2 timm/resnet18.a1_in1k)
+# The status page shows this one while it is being downloaded.
+LARGE_MODEL=facebook/bart-large-cnn
 
 need_packages graphviz chromium
 for diagram in "$PICTURES"/*.dot; do
@@ -33,14 +37,18 @@ trap clean_up EXIT
 
 # start NAME PORT ARGUMENT...: runs `hfcache node` with these arguments, and waits for the node.
 start() {
-  local name=$1 port=$2
+  local name=$1 port=$2 mount=$work/$1/hf
   shift 2
   mkdir "$work/$name"
-  "$hfcache" node "$@" --name "$name" --data "$work/$name/data" --mount "$work/$name/hf" --listen "127.0.0.1:$port" \
+  if [ "$name" = node1 ]; then
+    mount --bind "$work/$name" /mnt
+    mount=/mnt/hf
+  fi
+  "$hfcache" node "$@" --name "$name" --data "$work/$name/data" --mount "$mount" --listen "127.0.0.1:$port" \
     >"$work/$name/log" 2>&1 &
   nodes=($! "${nodes[@]}")
   for _ in {1..60}; do
-    mountpoint -q "$work/$name/hf" && return
+    mountpoint -q "$mount" && return
     sleep 1
   done
   fail "$name has not started:" "$(cat "$work/$name/log")"
@@ -54,9 +62,9 @@ start node3 17950 join --token-file "$work/token" --http 127.0.0.1:18612
 start gpu1 17952 join --token-file "$work/token" --http 127.0.0.1:18613 --light
 "$hfcache" status --data "$data" --wait 2m >/dev/null
 "$hfcache" pull --data "$data" --include '*.json' --include model.safetensors --include README.md "${MODELS[@]}"
-# Gives the status page some traffic to show.
+# Gives the status page some traffic and a saving to show.
 for name in node2 node3 gpu1; do
-  cat "$work/$name"/hf/hub/models--*/snapshots/*/model.safetensors >/dev/null
+  HFCACHE_JOB=$name cat "$work/$name"/hf/hub/models--*/snapshots/*/model.safetensors >/dev/null
 done
 "$hfcache" status --data "$data" --wait 2m >/dev/null
 
@@ -65,6 +73,9 @@ screenshot() {
   chromium --headless --no-sandbox --hide-scrollbars --user-data-dir="$work/browser" --window-size="1000,$3" \
     --virtual-time-budget=5000 --screenshot="$PICTURES/$1.png" "http://$PAGES$2" 2>/dev/null
 }
-screenshot status / 1100
-screenshot catalogue /catalogue 510
-screenshot model "/${MODELS[0]}" 797
+screenshot catalogue /catalogue 525
+screenshot model "/${MODELS[0]}" 715
+"$hfcache" pull --data "$data" --include model.safetensors "$LARGE_MODEL" >/dev/null 2>&1 &
+nodes=($! "${nodes[@]}")
+sleep 5
+screenshot status / 1370
