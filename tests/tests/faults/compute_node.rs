@@ -89,7 +89,7 @@ fn the_disk_for_copies_only_helps_and_a_dead_data_disk_keeps_jobs_away() {
     fs::create_dir(&scratch).expect("create a directory");
     cluster.node(light).set(&format!("copies.dirs=[{scratch:?}]"));
     cluster.configure(light, &[]);
-    for name in ["a", "b", "c"] {
+    for name in ["a", "b", "c", "d", "e"] {
         MODEL.write(&cluster.path(0, name)).expect("write");
     }
     let read = |cluster: &Cluster, name| {
@@ -110,13 +110,14 @@ fn the_disk_for_copies_only_helps_and_a_dead_data_disk_keeps_jobs_away() {
 
     // As an epilog does.
     fs::remove_dir_all(&scratch).expect("wipe the disk");
-    MODEL.write(&cluster.path(0, "d")).expect("write");
-    eventually("it keeps copies again", || {
-        read(&cluster, "d");
+    read(&cluster, "d");
+    eventually("the directory is back", || {
         let notes = cluster.status(light)["notes"].to_string();
         assert!(!notes.contains("no disk is mounted"), "{notes}");
-        scratch.exists() && !notes.contains("no local copies") && copies(&cluster) > 0
+        scratch.exists() && !notes.contains("no local copies")
     });
+    read(&cluster, "e");
+    eventually("it keeps copies again", || copies(&cluster) > 0);
 
     cluster.node_mut(light).stop();
     sys::umount_lazy(&nvme).expect("unmount the disk");

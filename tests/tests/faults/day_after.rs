@@ -118,7 +118,7 @@ fn a_small_disk_stops_no_write_and_no_node_leaves_without_room() {
     let limit = format!("remount,nr_inodes={}", total - free + 50);
     assert!(Command::new("mount").args(["-o", &limit]).arg(&disk).status().expect("run mount").success());
     let mut others = (0..).map(|number| disk.join(format!("other{number}")));
-    let blamed = format!("{}: no files can be created", cluster.node(1).name());
+    let blamed = format!("no files can be created in {}", cluster.node(1).data().display());
     eventually("status and doctor name the inodes", || {
         while others.next().is_some_and(|file| fs::write(file, "").is_ok()) {}
         cluster.status(0)["problems"].to_string().contains(&blamed)
