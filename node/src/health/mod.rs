@@ -18,12 +18,12 @@ pub mod room;
 mod simulated;
 pub mod slow;
 pub mod spare;
+pub mod stranded;
 mod text;
 pub mod versions;
 pub mod writes;
 
 use crate::data::members::FirstMembers;
-use crate::handlers::members::stranded;
 use crate::running::RunningNode;
 use crate::running::call::{StatusRequest, ask_for};
 use crate::running::node_info::{NodeInfo, ask_all};

@@ -1,7 +1,9 @@
 //! Light members tell their serving replica what they read and write, so that `top` and the web page need not
 //! ask each.
 
+use super::RunningNode;
 use super::activity::{STEP, TrafficSum};
+use super::call::{StatusRequest, ask_for};
 use hfcache_base::NodeId;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::MonotonicTime;
@@ -13,6 +15,7 @@ use std::time::Duration;
 /// How often a member reports while it has traffic, and otherwise.
 pub const BUSY_INTERVAL: Duration = Duration::from_secs(4);
 pub const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+const CONTACTS_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The last report of a light member.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -20,6 +23,23 @@ pub struct Contact {
     pub time: Timestamp,
     /// Older programs do not tell their version.
     pub program: Option<String>,
+}
+
+/// The last contact of any replica with each light member.
+pub async fn contacts(this: &RunningNode) -> BTreeMap<NodeId, Contact> {
+    let net = this.net.as_ref();
+    let replicas: Vec<NodeId> = this.meta.map().nodes.keys().copied().collect();
+    let request = StatusRequest { contacts: true, ..StatusRequest::default() };
+    let asked = replicas
+        .iter()
+        .map(|replica| ask_for::<BTreeMap<NodeId, Contact>>(net, *replica, &request, CONTACTS_TIMEOUT));
+    let answers = futures::future::join_all(asked).await;
+    let mut reports: Vec<(NodeId, Contact)> = answers.into_iter().flatten().flatten().collect();
+    // The newest contact with a member wins.
+    reports.sort_by_key(|(_, contact)| contact.time);
+    let mut contacts = BTreeMap::new();
+    contacts.extend(reports);
+    contacts
 }
 
 #[derive(Default)]

@@ -1,12 +1,10 @@
 //! Lists all members, also the light ones, which `status` only counts.
 
 use crate::handlers::prelude::*;
-use crate::running::call::{StatusRequest, ask_for};
-use crate::running::light_traffic::Contact;
+use crate::running::light_traffic::{Contact, contacts};
 use crate::running::node_info::ask_all;
 use crate::units::{earlier, utc};
 use hfcache_base::{NodeId, NodeState};
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 const TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -22,22 +20,6 @@ pub struct ListedMember {
     pub version: Option<String>,
     pub last_contact: Option<String>,
     pub silent_seconds: Option<u64>,
-}
-
-/// The last contact of any replica with each light member.
-pub(super) async fn contacts(this: &RunningNode) -> BTreeMap<NodeId, Contact> {
-    let net = this.net.as_ref();
-    let replicas: Vec<NodeId> = this.meta.map().nodes.keys().copied().collect();
-    let request = StatusRequest { contacts: true, ..StatusRequest::default() };
-    let asked =
-        replicas.iter().map(|replica| ask_for::<BTreeMap<NodeId, Contact>>(net, *replica, &request, TIMEOUT));
-    let answers = futures::future::join_all(asked).await;
-    let mut reports: Vec<(NodeId, Contact)> = answers.into_iter().flatten().flatten().collect();
-    // The newest contact with a member wins.
-    reports.sort_by_key(|(_, contact)| contact.time);
-    let mut contacts = BTreeMap::new();
-    contacts.extend(reports);
-    contacts
 }
 
 #[derive(Serialize, Deserialize)]

@@ -8,5 +8,5 @@ pub mod list;
 pub mod maintenance;
 pub mod remove;
 pub mod rotate_key;
-pub(crate) mod stranded;
+mod stranded;
 pub mod token;

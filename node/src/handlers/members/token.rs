@@ -1,7 +1,7 @@
 //! Creates, lists and revokes join tokens.
 
-use super::stranded::{LASTING, id_with_fingerprints, named_nodes};
 use crate::handlers::prelude::*;
+use crate::health::stranded::{LASTING, id_with_fingerprints, named_nodes};
 use crate::units::{later, utc};
 use hfcache_base::meta::{Op, Timestamp, Token};
 use hfcache_base::seam::MetaView;
