@@ -52,7 +52,7 @@ pub struct CreateBundle {
     /// The name of that repository
     #[arg(long = "as", value_name = "REPO", requires = "folder")]
     name: Option<RepoAt>,
-    /// The cache has all files of each revision, also where it has no list of them
+    /// Assume that each revision has all its files, even if the cache has no list of them
     #[arg(long)]
     complete: bool,
     /// Directory to create

@@ -19,8 +19,8 @@ const UNUSED_FOR: Duration = Duration::from_secs(2 * 86_400);
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Removes whole revisions, the least recently used first. Keeps what is pinned, uploads, and repositories that somebody \
-    downloads from or has open. A managed cache also keeps what no gateway can download again, unless its --evict allows more. With --free, stops as soon as enough space is free; the exit status is 1 if that was not possible.\n\n\
+    after_help = "Removes whole revisions, the least recently used first. It keeps pinned revisions, uploads, and repositories that are in use. A managed cache also keeps whatever \
+    no gateway can download again, unless you allow more with `hfcache managed set --evict`. With --free, stops as soon as enough space is free; the exit status is 1 if that was not possible.\n\n\
     A managed cache knows the last use to a minute; elsewhere, access times are accurate to a day. \
     On a file system without them (`noatime`), the time of the download counts.\n\n\
     EXAMPLES:\n  \

@@ -83,7 +83,8 @@ fn to_row(entry: &LoggedCommit) -> [String; 7] {
     after_help = "Commits stay if they have a branch, a tag or a pin, or if a job uses them in a managed cache. \
     With both --keep and --older-than, a commit stays if either keeps it. Also removes files that were uploaded \
     more than an hour ago and never committed.\n\n\
-    In a managed cache, everything goes to the trash, which makes room when your quota is full.\n\n\
+    In a managed cache, the commits go to the trash. If your quota is full, your oldest files there are \
+    deleted early.\n\n\
     EXAMPLES:\n  \
     hfcache prune alice/thesis --keep 3 --yes\n  \
     hfcache prune alice/thesis --older-than 30d --dry-run"

@@ -68,7 +68,7 @@ impl CacheOptions {
 /// The option of commands that take repositories, and those of a lock file, too.
 #[derive(Clone, Debug, Args)]
 pub struct LockOption {
-    /// Also take the commits in this lock file
+    /// Also include the commits in this lock file
     #[arg(long, value_name = "FILE")]
     lock: Option<PathBuf>,
 }

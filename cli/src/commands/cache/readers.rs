@@ -17,7 +17,7 @@ const SHOWN_MAX: usize = 4;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Without an option, it shows who can read the repository. Whoever may change a repository may \
-    share it. Pins of users who can no longer read it end.\n\n\
+    share it. Users who can no longer read it lose their pins on it.\n\n\
     EXAMPLES:\n  \
     hfcache share repo alice/thesis --user bob --group lab\n  \
     hfcache share repo alice/thesis --user bob --remove\n  \
@@ -36,7 +36,7 @@ pub struct ShareRepoCommand {
     /// Everybody may read it
     #[arg(long, conflicts_with_all = ["user", "group"])]
     public: bool,
-    /// Take that back
+    /// Remove these readers instead; with --public, make the repository private
     #[arg(long)]
     remove: bool,
     /// Only show who could read it afterwards

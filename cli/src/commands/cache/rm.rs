@@ -21,12 +21,11 @@ use std::time::Duration;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Removes revisions with their branches, and the content that no other revision needs. Without @REVISION, \
-    removes all revisions. Programs that have a file open can still read it. Removes pinned revisions, too, and \
-    ends the paths of evicted ones.\n\n\
+    removes all revisions. Programs that have a file open can still read it. Pinned revisions are removed, too. Unlike after an eviction, the paths of a removed revision stop \
+    working.\n\n\
     In a managed cache, you can remove your own repositories, those of your groups, and your private downloads, unless somebody else \
     has pinned them or a program has one of their files open. \
-    They go to the trash, unless they were downloaded and the Hub says that it still has them. A repository that only some users \
-    may read keeps its empty directory, and so has the same readers when it comes back.\n\n\
+    They go to the trash, unless they were downloaded and the Hub says that it still has them. If you add a private or gated repository again later, it has the same readers as before.\n\n\
     EXAMPLES:\n  \
     hfcache rm org/name --dry-run\n  \
     hfcache rm org/name@refs/pr/1 datasets/org/name --yes"

@@ -24,8 +24,8 @@ enum By {
 #[derive(Debug, Args)]
 #[command(
     after_help = "Covers loads by name, by path and offline, on all nodes. You see your own loads; root and curators \
-    see all. A job has the names that Slurm, PBS or LSF shows for it, or the name in HFCACHE_JOB. Otherwise it is a command of a \
-    shell.\n\n\
+    see all. A job is identified by its ID in Slurm, PBS or LSF, or by HFCACHE_JOB. Outside of these, each command \
+    that you start in a shell counts as one job.\n\n\
     EXAMPLES:\n  \
     hfcache usage --since 30d\n  \
     hfcache usage org/model                      who has loaded it\n  \

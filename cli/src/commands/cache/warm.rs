@@ -27,7 +27,7 @@ const FILES_MAX: usize = 100_000;
     With --keep, the command returns at once, and leaves a standing order: these nodes fetch everything in the directory or \
     repository, also later files, and evict none of it for other copies. New and replaced nodes whose names match catch up by \
     themselves.\n\n\
-    The cluster must know the repositories; `hfcache pull` downloads new ones. Without --keep, evicted files come back. Links in directories are not followed.\n\n\
+    The cluster must know the repositories; `hfcache pull` downloads new ones. Without --keep, files that were evicted are downloaded again. Links in directories are not followed.\n\n\
     EXAMPLES:\n  \
     hfcache warm org/model                           on this node\n  \
     hfcache warm org/model@v1.0 --nodes node1,node2 --include '*.safetensors'\n  \
@@ -45,7 +45,7 @@ pub struct WarmCommand {
     /// Names, IDs or patterns of nodes, or `all` [default: this node]
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     nodes: Vec<String>,
-    /// Leave a standing order, or replace its nodes
+    /// Keep the copies on these nodes up to date, with a standing order
     #[arg(long, group = "orders", conflicts_with_all = ["include", "exclude", "lock"])]
     keep: bool,
     /// End a standing order; the copies stay until their space is needed

@@ -109,7 +109,7 @@ fn describe(outcome: &WithdrawOutcome) -> String {
     }
     lines.push(match &outcome.users {
         None => "\nThe record of use cannot tell who has loaded it; see `hfcache usage`.".into(),
-        Some(users) if users.is_empty() => "\nThe record has nobody who has loaded it.".into(),
+        Some(users) if users.is_empty() => "\nAccording to the record of use, nobody has loaded it.".into(),
         Some(users) => {
             let repos = Vec::from_iter(
                 [repo].into_iter().chain(&outcome.other_names).chain(same_weights).map(String::as_str),

@@ -82,7 +82,7 @@ impl WhyCommand {
                 .or_else(|error| in_parent().filter(|found| is_in_snapshot(found)).ok_or(error));
             if found.as_ref().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
                 bail!(
-                    "you do not have permission to read {}; its repository is private, gated or withdrawn",
+                    "you do not have permission to read {}; its repository is private or gated",
                     path.display()
                 );
             }

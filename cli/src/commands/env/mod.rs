@@ -92,7 +92,7 @@ pub struct Env {
     /// In a managed cache, share prepared datasets and assets with this group
     #[arg(long, value_name = "GROUP", conflicts_with_all = ["endpoint", "module", "slurm", "python"])]
     group: Option<String>,
-    /// Let each name mean its commit in this lock file, and refuse other models; see `hfcache usage`
+    /// Load the commits in this lock file, and refuse other models; see `hfcache usage`
     #[arg(long, value_name = "FILE", conflicts_with_all = ["module", "slurm", "python"])]
     lock: Option<PathBuf>,
     /// Does nothing. The output of release 0.4.0 calls it

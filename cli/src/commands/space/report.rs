@@ -11,7 +11,8 @@ const BAR_WIDTH: u128 = 20;
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Shows a managed cache by reason, owner and repository, and what eviction would remove next. \
+    after_help = "Shows how much of a managed cache each owner and repository takes, why it is kept, and what eviction \
+    would remove next. \
     Ordinary users see the totals, their own share, and the repositories that they may read.\n\n\
     EXAMPLES:\n  \
     hfcache space\n  \

@@ -23,11 +23,12 @@ use session::Session;
 #[derive(Debug, Args)]
 #[command(
     after_help = "DIR is a cache, a folder or a git clone with the files of a repository, or a tree that has these at any depth. \
-    It may be in use, and is not changed. A folder keeps exactly its files, at a path in hub/.by-name, and a tree gets a tree of links in \
-    the directory `imported` of the mount. If anything of value is left out, the exit status is 1. You can repeat an import: \
+    It may be in use, and is not changed. Each folder appears with the same files below hub/.by-name. For a tree, the directory `imported` of the \
+    mount gets links that have the old paths. If anything of value is left out, the exit status is 1. You can repeat an import: \
     it continues where it was interrupted, and takes in what has changed.\n\n\
-    Everybody can read what you import, except what has fewer readers than its neighbours, and downloads that are private or gated on \
-    the Hub. Without a gateway, nothing shows that a model is private. The summary and --dry-run say who can read each repository.\n\n\
+    Everybody can read what you import, with two exceptions: a repository stays private if its permissions \
+    are stricter than those of the others in DIR, or if a gateway finds that it is private or gated on the \
+    Hub. The summary and --dry-run say who can read each repository.\n\n\
     With --in-place, only names and hashes are stored. The first job that opens a file brings it into the cluster, through a storage node that \
     sees DIR.\n\n\
     EXAMPLES:\n  \
@@ -53,7 +54,7 @@ pub struct ImportCommand {
     /// Move branches that exist in this cache, too
     #[arg(long)]
     update_refs: bool,
-    /// The other cache has all files of each revision, also where it has no list of them
+    /// Assume that each revision has all its files, even if DIR has no list of them
     #[arg(long)]
     complete: bool,
     /// Only you and this user may read the new repositories (name or ID)

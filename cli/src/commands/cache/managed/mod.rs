@@ -23,7 +23,7 @@ pub enum ManagedCommand {
         hfcache managed on"
     )]
     On {
-        /// Only list what is not right
+        /// Only list the problems that it would find
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
@@ -86,16 +86,16 @@ pub struct SettingsArgs {
     /// How long to keep the record of who has loaded what: 90d; `off` also deletes it
     #[arg(long, value_name = "DURATION", value_parser = parse_retention)]
     keep_usage: Option<Duration>,
-    /// Only let in these repositories: org/*, datasets/org/name
+    /// Only allow these repositories: org/*, datasets/org/name
     #[arg(long, value_name = "PATTERNS")]
     allow: Option<Vec<String>>,
-    /// Keep these repositories out
+    /// Refuse these repositories
     #[arg(long, value_name = "PATTERNS")]
     deny: Option<Vec<String>>,
-    /// Only let in repositories with these licenses; `unknown` stands for none
+    /// Only allow repositories with these licenses; `unknown` allows those without one
     #[arg(long, value_name = "LICENSES")]
     licenses: Option<Vec<String>>,
-    /// Keep these files out: *.pkl
+    /// Refuse these files: *.pkl
     #[arg(long, value_name = "PATTERNS")]
     deny_files: Option<Vec<String>>,
     /// Whom users should ask if something is refused; or none

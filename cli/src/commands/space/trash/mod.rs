@@ -63,8 +63,8 @@ pub enum TrashCommand {
     /// Permanently delete files in the trash
     #[command(
         after_help = "This cannot be undone, so it requires --yes or --dry-run. Disk space is freed about ten seconds \
-        later. Ordinary users delete their own files and uploads; with the directory of a repository that \
-        they may change, all that was removed from it.\n\n\
+        later. Ordinary users can only delete their own files and uploads, and whatever was removed from a repository \
+    that they may change.\n\n\
         EXAMPLES:\n  \
         hfcache trash empty --dry-run\n  \
         hfcache trash empty /hf/hub/models--gpt2 --yes\n  \
