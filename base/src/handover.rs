@@ -326,8 +326,11 @@ impl HandoverLog {
 
     pub fn change(&self, changes: &Changes) {
         let (state, copy) = &mut *self.state.lock();
+        let Some(copy) = copy else { return };
         // An empty record would end the file.
-        let Some(copy) = copy.as_mut().filter(|_| !changes.0.is_empty()) else { return };
+        if changes.0.is_empty() {
+            return;
+        }
         // `Changes` only makes well-formed ones.
         let _ = state.apply(&changes.0);
         copy.append(&changes.0, state);

@@ -166,7 +166,8 @@ impl Committed {
 
     /// The local file, if what is fetched belongs there.
     fn local_to_fill(&self, env: &Env) -> Option<&Arc<dyn LocalFile>> {
-        self.local(env).filter(|_| self.wants_copy.load(Ordering::Relaxed))
+        let local = self.local(env);
+        if self.wants_copy.load(Ordering::Relaxed) { local } else { None }
     }
 
     /// Whether it is certain that there will be no local file to fill.

@@ -193,7 +193,10 @@ impl Env {
         &self,
         read: impl FnOnce(&dyn MetaView, Lease) -> Result<T>,
     ) -> Option<Result<T>> {
-        let seen = Some(self.seen()).filter(|_| !self.outage.is_starting())?;
+        let seen = self.seen();
+        if self.outage.is_starting() {
+            return None;
+        }
         self.meta.read_now(|view, until| read(view, Lease { until: Some(until), seen }))
     }
 

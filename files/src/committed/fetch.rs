@@ -70,7 +70,8 @@ impl Drop for Prefetch {
 fn wanted(content: Weak<Committed>, cell: Cell, run: Weak<()>) -> Wanted {
     Box::new(move |env| {
         let prefetch = Prefetch { env: Arc::clone(env), took: None };
-        if let Some(content) = content.upgrade().filter(|_| run.strong_count() > 0)
+        if let Some(content) = content.upgrade()
+            && run.strong_count() > 0
             && !content.has(env, &cell)
         {
             content.pending_fetch(env, cell, Reason::Ahead(prefetch));
@@ -105,8 +106,11 @@ impl Committed {
     /// where that will happen.
     pub(crate) fn prefetch(self: &Arc<Self>, env: &Arc<Env>, ahead: &Ahead, offset: u64) -> u64 {
         let is_in_memory = self.local_to_fill(env).is_none() || env.unwritten.has_cells_of(self.attr.ino);
-        let room = is_in_memory
-            .then(|| Tuning::get().ahead_in_memory(env.unwritten.readers(), ahead.spread > 0) as u64);
+        let room = if is_in_memory {
+            Some(Tuning::get().ahead_in_memory(env.unwritten.readers(), ahead.spread > 0) as u64)
+        } else {
+            None
+        };
         let spread = ahead.spread_in(self.size(), room);
         let is_by_chunk = ahead.is_by_chunk(self.size(), room);
         let mut end = ahead.range.end.min(self.size());
@@ -226,7 +230,11 @@ impl Committed {
             tokio::select! {
                 biased;
                 _ = gone => {}
-                () = env.clock.sleep(READY_TTL) => content.upgrade().iter().for_each(|file| file.ready.remove(at)),
+                () = env.clock.sleep(READY_TTL) => {
+                    if let Some(file) = content.upgrade() {
+                        file.ready.remove(at);
+                    }
+                }
             }
         };
         futures::future::join(write, expire).await;

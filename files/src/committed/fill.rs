@@ -53,7 +53,7 @@ impl Committed {
         self.lay_plain(env, &range);
         let at_once = Tuning::get().in_background();
         let cells = self.cells(env, &range);
-        let chunks = Vec::from_iter(cells.chunk_by(|a, b| a.chunk.id == b.chunk.id));
+        let chunks: Vec<_> = cells.chunk_by(|a, b| a.chunk.id == b.chunk.id).collect();
         let mut running = FuturesUnordered::new();
         for cells in chunks {
             announce_whole(env, cells);

@@ -65,7 +65,10 @@ impl OpenFile {
     async fn next_append(self: &Arc<Self>, until: u64, may_inline: bool) -> Result<Option<Append>> {
         let (inline, version, mtime) = {
             let state = self.state.lock();
-            let Some(dirty) = state.dirty.as_ref().filter(|_| state.is_append()) else { return Ok(None) };
+            let Some(dirty) = &state.dirty else { return Ok(None) };
+            if !state.is_append() {
+                return Ok(None);
+            }
             let Some(run) = dirty.data.iter().next().filter(|run| run.start < until) else {
                 return Ok(None);
             };

@@ -292,10 +292,16 @@ impl OpenFile {
     fn complete_copy(&self) -> Option<(u64, Arc<dyn LocalFile>)> {
         let committed = {
             let state = self.state.lock();
-            state.dirty.is_none().then(|| Arc::clone(&state.committed))?
+            if state.dirty.is_some() {
+                return None;
+            }
+            Arc::clone(&state.committed)
         };
         let copy = committed.local(&self.env)?;
-        copy.missing(0..committed.size()).is_empty().then(|| (committed.version(), Arc::clone(copy)))
+        if !copy.missing(0..committed.size()).is_empty() {
+            return None;
+        }
+        Some((committed.version(), Arc::clone(copy)))
     }
 
     /// Gives the kernel a copy.

@@ -239,7 +239,7 @@ impl OpenFile {
                 Err(e) if backoff.again(&e).await => {}
                 result => {
                     if result.is_err() {
-                        env.forget(Vec::from_iter(id));
+                        env.forget(id.into_iter().collect());
                     }
                     return result;
                 }

@@ -118,7 +118,8 @@ impl Mount {
     /// orphan after an error ends the mount: open files then fail with ENOTCONN.
     pub fn take_over(options: &MountOptions, fs: Arc<dyn FileSystem>, mut orphan: Orphan) -> Result<Self> {
         let point = orphan.check(&options.point)?;
-        let devices = |fds: Vec<OwnedFd>| Vec::from_iter(fds.into_iter().map(Device::from_fd).map(Arc::new));
+        let devices =
+            |fds: Vec<OwnedFd>| fds.into_iter().map(Device::from_fd).map(Arc::new).collect::<Vec<_>>();
         let requests = unpack(&mut orphan.unfinished)?;
         let kept = devices(orphan.queues);
         let first = kept.first().ok_or(Kind::NoDevice)?;

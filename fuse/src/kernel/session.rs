@@ -387,7 +387,7 @@ impl Drop for Answer {
             error!(unique = self.unique, "a request was not answered, probably because of a panic");
             self.channel.error(self.unique, libc::EIO);
         }
-        if let Some(request) = self.once.filter(|_| !left) {
+        if !left && let Some(request) = self.once {
             session.fs.answered(request);
         }
         histogram!("hfcache_request_seconds", "call" => self.name).record(self.began.elapsed());

@@ -267,7 +267,8 @@ impl UserViews {
     ) -> Result<Vec<Row>> {
         let row = |name, ino, kind, cookie| Row { name, ino, kind, cookie, entry: None };
         let dots = [(&b"."[..], 1), (b"..", 2)].into_iter().filter(|(_, cookie)| *cookie > after);
-        let mut rows = Vec::from_iter(dots.map(|(name, at)| row(name.to_vec(), id, FileKind::Directory, at)));
+        let mut rows: Vec<_> =
+            dots.map(|(name, at)| row(name.to_vec(), id, FileKind::Directory, at)).collect();
         let hub = self.hub(caller).await?.ino;
         let mut children = BTreeMap::<(u64, Vec<u8>), Vec<(Named, Vec<u8>)>>::new();
         let mut visit = |repo: &[u8]| {

@@ -130,7 +130,7 @@ impl UserViews {
 
     /// The directory to which something is renamed. With [`Kind::CrossDevice`], programs copy instead.
     fn destination(&self, from: &Node, id: InodeId) -> Result<Arc<Node>> {
-        let to = is_in_view(id).then(|| self.node(id)).transpose()?;
+        let to = if is_in_view(id) { Some(self.node(id)?) } else { None };
         // In `.by-name`, all users have the same number for a directory.
         let to = to.map(|to| {
             if to.owner == NOBODY && to.backing == from.backing { Arc::new(from.clone()) } else { to }

@@ -62,11 +62,11 @@ impl UserViews {
 
     /// In a view, root acts as its owner.
     pub(super) async fn acting(&self, caller: Caller, id: InodeId, call: &Call) -> Caller {
-        let owner = || {
-            let of_directory = self.node(id).ok().map(|node| node.owner);
-            of_directory.or_else(|| self.scratch.lock().owner(id))
-        };
-        let Some(uid) = (caller.uid == 0).then(owner).flatten() else { return caller };
+        if caller.uid != 0 {
+            return caller;
+        }
+        let of_directory = self.node(id).ok().map(|node| node.owner);
+        let Some(uid) = of_directory.or_else(|| self.scratch.lock().owner(id)) else { return caller };
         let owner = Caller { uid, ..caller };
         if !matches!(call, Call::Make { .. } | Call::Create { .. }) {
             return owner;

@@ -140,9 +140,10 @@ impl UserViews {
         dir: &Node,
         name: &[u8],
     ) -> Result<()> {
-        let Some((repo, wanted)) = ref_at(&dir.path_of(name)).filter(|_| caller.uid == dir.owner) else {
+        if caller.uid != dir.owner {
             return Ok(());
-        };
+        }
+        let Some((repo, wanted)) = ref_at(&dir.path_of(name)) else { return Ok(()) };
         let names = self.options.loads.locked_names(self.opener_in(dir, caller, thread), &repo).await?;
         let is_above = |name: &String| wanted.is_empty() || name.starts_with(&format!("{wanted}/"));
         let (kind, mode, data) = if names.contains(&wanted) {

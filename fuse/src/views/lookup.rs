@@ -55,9 +55,10 @@ impl UserViews {
     /// Whether a view has the snapshot of a commit, or without a commit, any snapshot of the repository.
     pub(super) async fn shows(&self, owner: u32, repo: &[u8], commit: Option<&[u8]>) -> Result<bool> {
         let ids = &self.options.export.ids;
-        let Some(uid) = ids.users.to_cluster(owner).filter(|_| !ids.is_squashed(owner)) else {
+        if ids.is_squashed(owner) {
             return Ok(true);
-        };
+        }
+        let Some(uid) = ids.users.to_cluster(owner) else { return Ok(true) };
         let commit = commit.map(String::from_utf8_lossy);
         self.options.published.is_shown(&String::from_utf8_lossy(repo), commit.as_deref(), uid).await
     }
@@ -194,7 +195,8 @@ impl UserViews {
             let mut rows = self.published_rows(caller, dir, page(cookie)).await?;
             let added = self.added_rows(caller, dir, cookie).await?;
             // Beyond the end of one page, names of that side could be missing.
-            let ends = [rows.last(), added.last().filter(|_| added.len() >= PAGE || rows.is_empty())];
+            let last_added = if added.len() >= PAGE || rows.is_empty() { added.last() } else { None };
+            let ends = [rows.last(), last_added];
             let Some(end) = ends.into_iter().flatten().map(|row| row.cookie).min() else { return Ok(rows) };
             rows.retain(|row| row.cookie <= end && !rules::is_hidden(&dir.path, row.kind));
             if let ([], Backing::Published(hub)) = (dir.path.as_slice(), dir.backing) {

@@ -140,10 +140,8 @@ impl UserViews {
             repo = self.entry(caller, repo, Call::Lookup { name: b"..".to_vec() }).await?.attr.ino;
         }
         let is_same_repo = self.nodes.lock().has(repo, NOBODY);
-        let Some(blobs) = self.find(caller, repo, BLOBS.as_bytes()).await?.filter(|_| is_same_repo) else {
-            return Ok(None);
-        };
-        if blobs.attr.kind != FileKind::Directory || !may(None, &blobs.attr, None, SEARCH) {
+        let Some(blobs) = self.find(caller, repo, BLOBS.as_bytes()).await? else { return Ok(None) };
+        if !is_same_repo || blobs.attr.kind != FileKind::Directory || !may(None, &blobs.attr, None, SEARCH) {
             return Ok(None);
         }
         Ok(self.find(caller, blobs.attr.ino, etag).await?.filter(|blob| blob.attr.kind == FileKind::File))
@@ -174,7 +172,9 @@ impl UserViews {
         };
         let locked = self.options.loads.locked_path(self.opener(caller, pid), repo, usual.as_deref()).await?;
         let target = format!("{SNAPSHOTS}/{}", locked.as_ref().or(usual.as_ref()).ok_or(Kind::NotFound)?);
-        if let Some(commit) = usual.filter(|_| locked.is_none()) {
+        if locked.is_none()
+            && let Some(commit) = usual
+        {
             self.held.lock().hold(caller.uid, job, repo, commit, now);
         }
         // The kernel has one name for all jobs, so it must ask each time.

@@ -242,7 +242,8 @@ impl Scratch {
     }
 
     pub(super) fn directory(&self, id: InodeId) -> Option<Node> {
-        self.node(id).filter(|_| self.items[&id].naming != Naming::Removed)
+        let node = self.node(id)?;
+        if self.items[&id].naming == Naming::Removed { None } else { Some(node) }
     }
 
     pub(super) fn lookup(&mut self, dir: &Node, name: &[u8]) -> Result<Entry, Kind> {

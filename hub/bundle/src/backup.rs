@@ -205,15 +205,19 @@ impl CacheBackup<'_> {
         let mut scan = Scan::for_backup(surveyed.iter().map(|repo| &repo.found), last, unreadable.clone());
         for Surveyed { found, left_out, records } in surveyed {
             scan.add_all(&found, &left_out, records);
-            for path in found.added_files().filter(|_| self.node.is_some()) {
-                scan.failed.push(format!(
-                    "{path} of {}: it is no file of its commit; import it as a folder",
-                    found.id
-                ));
+            if self.node.is_some() {
+                for path in found.added_files() {
+                    scan.failed.push(format!(
+                        "{path} of {}: it is no file of its commit; import it as a folder",
+                        found.id
+                    ));
+                }
             }
         }
         let mut failed = std::mem::take(&mut scan.failed);
-        last.iter().for_each(|last| scan.keep_lost_files(last));
+        if let Some(last) = &last {
+            scan.keep_lost_files(last);
+        }
         for (id, error) in broken {
             failed.push(format!("{id}: {error}"));
             let Some(last) = last else { continue };
@@ -235,7 +239,7 @@ impl CacheBackup<'_> {
         let names = self.node.map(|node| node.names(&repo.id)).transpose()?;
         // Branches move last, so the commits of these are complete when they are read.
         let refs = repo.refs()?;
-        let commits = BTreeSet::from_iter(repo.commits()?);
+        let commits: BTreeSet<_> = repo.commits()?.into_iter().collect();
         let mut found = source.repo_with(&repo.id, names.as_ref().map(|names| &names.commits))?;
         let mut names = names.unwrap_or_default();
         let left_out = names.left_out();
@@ -261,7 +265,7 @@ impl CacheBackup<'_> {
         let has_content =
             found.commits.iter().any(|found| !found.files.is_empty() || !left_out.contains(&found.commit));
         let payers = if has_content { self.payers(repo)? } else { Payers::default() };
-        if !commits.is_subset(&BTreeSet::from_iter(repo.commits()?)) {
+        if !commits.is_subset(&repo.commits()?.into_iter().collect()) {
             return Err(changed());
         }
         records.payers = Some(payers);
@@ -272,7 +276,7 @@ impl CacheBackup<'_> {
     fn payers(&self, repo: &PlainRepo) -> Result<Payers> {
         let Some(node) = self.node else { return Ok(Payers::default()) };
         let mut payers = BTreeMap::new();
-        for blobs in Vec::from_iter(wait(repo.repo.blobs())?).chunks(QUESTION_MAX) {
+        for blobs in wait(repo.repo.blobs())?.into_iter().collect::<Vec<_>>().chunks(QUESTION_MAX) {
             payers.extend(blobs.iter().cloned().zip(node.payers(&repo.id, blobs)?));
         }
         Ok(Payers::new(payers))
@@ -291,7 +295,9 @@ impl CacheBackup<'_> {
         let first = numbers.max().map_or(0, |number| number + 1);
         let manifests = 2 * scan.listed_size();
         let mut plan = BundlePlan::continuing(scan, self.source.clone(), kept, first, self.part_max)?;
-        last.iter().for_each(|last| plan.take_checksums(last));
+        if let Some(last) = &last {
+            plan.take_checksums(last);
+        }
         // Nobody knows yet how much compressed parts will take.
         let free = if self.compress { u64::MAX } else { free_space(old.dir)?.saturating_sub(manifests) };
         let left_out = plan.fit_into(free);

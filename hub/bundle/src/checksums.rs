@@ -48,11 +48,12 @@ impl BlobChecksum {
         let Self { wanted, sha256, other, .. } = self;
         let sha256 = sha256.finish();
         let is_right = other.map_or_else(|| sha256.clone(), BlobHash::finish).has(&wanted.name);
-        let kind = is_right.then_some(wanted.kind).or_else(|| {
+        let kind_by_content = || {
             let file = reopen()?;
             let kind = true_kind(&file, &wanted, &|_| ()).ok()??;
             (hash(&file, HashKind::Sha256, &|_| ()).ok()? == sha256).then_some(kind)
-        });
+        };
+        let kind = if is_right { Some(wanted.kind) } else { kind_by_content() };
         let damaged = || Error::new(Kind::Corrupt, format!("the content of blob {} is damaged", wanted.name));
         Ok(RightBlob { kind: kind.ok_or_else(damaged)?, sha256: sha256.name })
     }

@@ -245,12 +245,14 @@ impl BundlePlan {
         let packed: HashSet<&str> =
             parts.iter().flat_map(|part| &part.entries).filter(|entry| !entry.unused).map(etag_of).collect();
         let Scan { mut repositories, records, .. } = self.scan;
-        for repo in repositories.iter_mut().filter(|_| self.backup_of.is_some()) {
-            let has_no_room = |file: &&BundledFile| {
-                !file.missing && !packed.contains(file.etag()) && !is_lost.contains(file.etag())
-            };
-            repo.left_out
-                .extend(repo.files.iter().filter(has_no_room).map(|file| (file.path.clone(), file.size)));
+        if self.backup_of.is_some() {
+            for repo in &mut repositories {
+                let has_no_room = |file: &&BundledFile| {
+                    !file.missing && !packed.contains(file.etag()) && !is_lost.contains(file.etag())
+                };
+                repo.left_out
+                    .extend(repo.files.iter().filter(has_no_room).map(|file| (file.path.clone(), file.size)));
+            }
         }
         for file in repositories.iter_mut().flat_map(|repo| &mut repo.files).filter(|file| !file.missing) {
             // A backup continues no other bundle.

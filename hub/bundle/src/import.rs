@@ -260,15 +260,17 @@ impl<'a> BundleImport<'a> {
         for bundled in &commits {
             futures::executor::block_on(repo.repo.writer().admit(&new_commit(bundled, &BTreeSet::new())))?;
         }
-        for bundled in commits.iter().filter(|_| !is_repair) {
-            for name in &bundled.refs {
-                let old = wait(repo.repo.read_ref(name))?;
-                if old.as_ref() == Some(&bundled.commit) {
-                    continue;
+        if !is_repair {
+            for bundled in &commits {
+                for name in &bundled.refs {
+                    let old = wait(repo.repo.read_ref(name))?;
+                    if old.as_ref() == Some(&bundled.commit) {
+                        continue;
+                    }
+                    let kept = old.is_some() && !self.update_refs;
+                    let (repository, name, new) = (id.to_string(), name.clone(), bundled.commit.clone());
+                    self.refs.push(RefChange { repository, name, old, new, kept, reason: None });
                 }
-                let kept = old.is_some() && !self.update_refs;
-                let (repository, name, new) = (id.to_string(), name.clone(), bundled.commit.clone());
-                self.refs.push(RefChange { repository, name, old, new, kept, reason: None });
             }
         }
         // A repository without commits may still have a rule.
@@ -357,10 +359,9 @@ impl<'a> BundleImport<'a> {
                 .into_iter()
                 .flat_map(|planned| &planned.commits)
                 .flat_map(|bundled| bundled.present());
-            let paths = BTreeSet::from_iter(
-                files.filter(|file| blobs.contains(file.etag())).map(|file| file.path.as_str()),
-            );
-            let named = Vec::from_iter(paths.iter().copied().take(NAMES_MAX)).join(", ");
+            let paths: BTreeSet<_> =
+                files.filter(|file| blobs.contains(file.etag())).map(|file| file.path.as_str()).collect();
+            let named = paths.iter().copied().take(NAMES_MAX).collect::<Vec<_>>().join(", ");
             let more = paths.len().checked_sub(NAMES_MAX + 1).map(|more| format!(" and {} more", more + 1));
             failed.entry(id.clone()).or_insert_with(|| {
                 format!("the backup has no sound copy of {named}{}", more.unwrap_or_default())
@@ -382,17 +383,19 @@ impl<'a> BundleImport<'a> {
     /// Returns what is wrong with the parts that it needs, as far as that shows without reading them.
     pub fn open_parts(&mut self) -> Vec<Error> {
         let jobs = self.repos.values().flat_map(|planned| &planned.jobs);
-        let numbers = BTreeSet::from_iter(jobs.flat_map(Job::parts));
+        let numbers: BTreeSet<_> = jobs.flat_map(Job::parts).collect();
         numbers.into_iter().filter_map(|number| self.contents.open_part(number).err()).collect()
     }
 
     /// Continues where an interrupted import has stopped. Returns when everything is durable.
     pub fn run(&mut self, source: CommitSource, progress: BundleProgress<'_>) -> Result<()> {
         // What is left of a part in a backup may still be sound.
-        if let Some(error) = self.open_parts().into_iter().next().filter(|_| !self.is_backup()) {
+        if let Some(error) = self.open_parts().into_iter().next()
+            && !self.is_backup()
+        {
             return Err(error);
         }
-        let ids = Vec::from_iter(self.repos.keys().cloned());
+        let ids: Vec<_> = self.repos.keys().cloned().collect();
         for some in ids.chunks(if self.is_backup() { OPEN_MAX } else { usize::MAX }) {
             self.store_blobs(some, progress)?;
             self.finish(some, &source)?;
@@ -407,7 +410,7 @@ impl<'a> BundleImport<'a> {
         source: &CommitSource,
         progress: BundleProgress<'_>,
     ) -> Result<()> {
-        let ids = Vec::from_iter(self.repos.keys().cloned());
+        let ids: Vec<_> = self.repos.keys().cloned().collect();
         let mut jobs = self.reserve(&ids, progress)?;
         jobs.sort_by_key(|job| job.info.pieces.first().map(|piece| (piece.part, piece.offset)));
         let is_compressed = self.contents.manifest.is_compressed();
@@ -427,7 +430,9 @@ impl<'a> BundleImport<'a> {
                         parts.read_range(part, is_compressed, piece.offset, BLOCK + piece.size, take)
                     }),
                 })?;
-                first = first.or(Some(&job.repo).filter(|_| !self.losses.lock().has(job)));
+                if !self.losses.lock().has(job) {
+                    first = first.or(Some(&job.repo));
+                }
             }
         }
         self.finish(&ids, source)
@@ -489,8 +494,8 @@ impl<'a> BundleImport<'a> {
                 aliases.extend(bundled.alias_ids()?.into_iter().chain([bundled.id()?]));
             }
         }
-        let changes =
-            Vec::from_iter(self.refs.iter_mut().filter(|change| change.repository == name && !change.kept));
+        let changes: Vec<_> =
+            self.refs.iter_mut().filter(|change| change.repository == name && !change.kept).collect();
         let addition = Addition {
             commits,
             refs: changes.iter().map(|change| (change.name.clone(), change.new.clone())).collect(),
@@ -510,11 +515,14 @@ impl<'a> BundleImport<'a> {
             change.reason = stayed.get(&change.name).copied();
             change.kept = change.reason.is_some();
         }
-        match self.restored.as_ref().zip(self.repos[id].commits.first()).filter(|_| has_all_names) {
+        if has_all_names
+            && let Some(restored) = &self.restored
+            && let Some(bundled) = self.repos[id].commits.first()
+        {
             // Another run of the same backup has other commits.
-            Some((restored, bundled)) => restored.add(&(&self.contents.manifest.created, bundled.id()?)),
-            None => Ok(()),
+            restored.add(&(&self.contents.manifest.created, bundled.id()?))?;
         }
+        Ok(())
     }
 
     /// Makes space for the blobs that no earlier attempt has stored, and returns those.

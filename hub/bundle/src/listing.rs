@@ -32,8 +32,8 @@ impl Scan {
             }
             if let Err(error) = self.add(repo, commit, true) {
                 self.failed.push(format!("{}@{}: {error}", repo.id, commit.commit));
-            } else if let Some(added) =
-                self.repositories.last().filter(|_| commit.tree.is_none() || !commit.is_download())
+            } else if let Some(added) = self.repositories.last()
+                && (commit.tree.is_none() || !commit.is_download())
             {
                 self.indispensable.extend(added.present().map(|file| file.etag().to_owned()));
             }
@@ -49,7 +49,10 @@ impl Scan {
         for new in &mut self.repositories {
             let Ok(id) = new.id() else { continue };
             let is_left_out = self.left_out.contains(&(id.clone(), new.commit.clone()));
-            let Some(old) = old.get(&(Some(id), &new.commit)).filter(|_| !is_left_out) else { continue };
+            if is_left_out {
+                continue;
+            }
+            let Some(old) = old.get(&(Some(id), &new.commit)) else { continue };
             if old.complete_list && !new.complete_list {
                 (new.files, new.about, new.complete_list) = (old.files.clone(), old.about.clone(), true);
             }
@@ -78,11 +81,13 @@ impl Scan {
                 && commit.id().is_ok_and(|id| self.left_out.contains(&(id, commit.commit.clone())))
         };
         let named = self.repositories.iter().enumerate().filter(|(_, commit)| is_only_named(commit));
-        let mut named =
-            Vec::from_iter(named.map(|(at, commit)| (commit.refs.is_empty(), listed_size(commit), at)));
+        let mut named: Vec<_> =
+            named.map(|(at, commit)| (commit.refs.is_empty(), listed_size(commit), at)).collect();
         named.sort_unstable();
         let mut dropped = HashSet::new();
-        while let Some((_, size, at)) = named.pop().filter(|_| excess > 0) {
+        while excess > 0
+            && let Some((_, size, at)) = named.pop()
+        {
             excess = excess.saturating_sub(size);
             dropped.insert(at);
         }

@@ -181,7 +181,7 @@ impl BundledFile {
     }
 
     pub(crate) fn content_hash(&self) -> ContentHash {
-        let sha256 = self.sha256.as_deref().filter(|_| self.lfs);
+        let sha256 = if self.lfs { self.sha256.as_deref() } else { None };
         self.hash.clone().unwrap_or_else(|| ContentHash::of_fields(&self.oid, sha256, None))
     }
 
@@ -189,7 +189,8 @@ impl BundledFile {
     pub fn etag(&self) -> &str {
         match &self.hash {
             Some(hash) => &hash.name,
-            None => self.sha256.as_deref().filter(|_| self.lfs).unwrap_or(&self.oid),
+            None if self.lfs => self.sha256.as_deref().unwrap_or(&self.oid),
+            None => &self.oid,
         }
     }
 

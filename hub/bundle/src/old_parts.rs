@@ -42,7 +42,7 @@ impl<'a> OldParts<'a> {
         let run = parts.iter().filter_map(|part| part.checked).max().unwrap_or(0).saturating_add(1);
         let mut old = Self { dir, run, unread: BTreeSet::new(), damaged: BTreeSet::new() };
         let mut left = READ_MIN.max(parts.iter().map(|part| part.size).sum::<u64>() / RUNS_PER_ROUND);
-        let mut parts = Vec::from_iter(parts);
+        let mut parts: Vec<_> = parts.into_iter().collect();
         parts.sort_by_key(|part| part.checked);
         for part in parts {
             let is_sound = || {
@@ -66,7 +66,7 @@ impl<'a> OldParts<'a> {
     /// Records which parts this run has found sound, or has written.
     pub(crate) fn number(&self, manifest: &mut Manifest) {
         for part in manifest.parts.iter_mut().filter(|part| !self.unread.contains(&part.name)) {
-            part.checked = Some(self.run).filter(|_| !self.damaged.contains(&part.name));
+            part.checked = if self.damaged.contains(&part.name) { None } else { Some(self.run) };
         }
     }
 
@@ -108,7 +108,7 @@ impl<'a> OldParts<'a> {
                 let can_go = used(part).all(|entry| scan.sources.contains_key(etag(entry)));
                 is_wasteful && can_go || matches!(self.dir.join(&part.name).try_exists(), Ok(false))
             };
-            let spent = Vec::from_iter(parts.extract_if(.., is_spent));
+            let spent: Vec<_> = parts.extract_if(.., is_spent).collect();
             if spent.is_empty() {
                 return Ok(parts);
             }

@@ -163,7 +163,7 @@ fn shared<'a>(
 ) -> HashSet<String> {
     let mut first: HashMap<&String, &RepoId> = HashMap::new();
     let mut shared = HashSet::new();
-    let mut all = Vec::from_iter(more.iter().map(|(id, etag, _)| (id, etag)));
+    let mut all: Vec<_> = more.iter().map(|(id, etag, _)| (id, etag)).collect();
     for repo in repos {
         let files = repo.commits.iter().flat_map(|commit| &commit.files);
         all.extend(files.filter_map(|(_, content)| Some((&repo.id, content.as_ref().ok()?.etag.as_ref()?))));
@@ -293,7 +293,7 @@ impl Scan {
                 held.iter().map(|(path, content)| described(repo, path, content)).collect::<Result<_>>()?
             }
         };
-        let mut files = Vec::from_iter(listed.into_iter().map(|file| self.file(repo, file, &mut held)));
+        let mut files: Vec<_> = listed.into_iter().map(|file| self.file(repo, file, &mut held)).collect();
         // The list has all that a manifest says about a large file, so it need not be here.
         for file in files
             .iter_mut()

@@ -79,7 +79,7 @@ impl CatalogueReader {
                 }
                 Ok(summary)
             };
-            join_all(Vec::from_iter(repos.iter().map(one))).await
+            join_all(repos.iter().map(one).collect::<Vec<_>>()).await
         })
     }
 
@@ -137,7 +137,9 @@ pub async fn add_task(held: &ExistingRepo, commit: &str, info: &mut Value) -> Re
     let task = card["pipeline_tag"].as_str().or_else(|| card::task_of_class(class?));
     let library = card["library_name"].as_str().or(class.map(|_| "transformers"));
     for (name, found) in [("pipeline_tag", task), ("library_name", library)] {
-        if let Some(found) = found.filter(|_| info.get(name).is_none_or(Value::is_null)) {
+        if let Some(found) = found
+            && info.get(name).is_none_or(Value::is_null)
+        {
             info[name] = found.into();
         }
     }

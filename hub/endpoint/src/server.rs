@@ -296,7 +296,8 @@ async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
             .extensions_mut()
             .insert(Connection { has_token: connection.has_token && !is_proven, ..connection });
         let may_wait = is_read && mounted.is_some() && request.version() == Version::HTTP_11;
-        let answered = hub.answer(peer.user.as_ref().filter(|_| !peer.is_root || is_proven), request);
+        let user = if peer.is_root && !is_proven { None } else { peer.user.as_ref() };
+        let answered = hub.answer(user, request);
         let answered = async {
             tokio::select! {
                 biased;

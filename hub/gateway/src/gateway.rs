@@ -214,7 +214,8 @@ impl GatewayClient {
     /// The token to send with a call about a repository that is in the cache. An older gateway would use it
     /// without asking whether the repository is still public.
     pub fn token_for(&self, asker: &Asker, is_private: bool) -> Option<HubToken> {
-        asker.token.clone().filter(|_| is_private || self.has(Feature::UserTokens))
+        let token = asker.token.as_ref()?;
+        if is_private || self.has(Feature::UserTokens) { Some(token.clone()) } else { None }
     }
 
     /// Stores the commit of a revision in the cache. The asker gets the permissions here that they have on the
@@ -360,14 +361,16 @@ impl GatewayClient {
             Err(error) if error.cause.is_transient() => return known.map(|(_, answer)| answer).ok_or(error),
             json => json?,
         };
-        let key = Some(key).filter(|_| json.len() <= PASSED_BYTES_MAX);
+        let is_small = json.len() <= PASSED_BYTES_MAX;
         let answer: Value =
             compute(move || serde_json::from_slice(&json).ok()).await?.ok_or_else(unexpected)?;
         let mut passed = self.passed.lock();
         if passed.len() >= PASSED_MAX {
             passed.clear();
         }
-        passed.extend(key.map(|key| (key, (self.clock.now(), answer.clone()))));
+        if is_small {
+            passed.insert(key, (self.clock.now(), answer.clone()));
+        }
         Ok(answer)
     }
 

@@ -105,7 +105,7 @@ impl ManagedWriter {
     /// Where commits have come from, as far as that is known: those among `names`, or else any `most` of them.
     pub async fn origins(&self, id: &RepoId, names: &[String], most: usize) -> Result<Vec<(String, Origin)>> {
         let repo = self.store.repo(id);
-        let mut commits = BTreeSet::from_iter(names.iter().filter(|name| is_commit(name)).cloned());
+        let mut commits: BTreeSet<_> = names.iter().filter(|name| is_commit(name)).cloned().collect();
         if commits.is_empty() {
             commits = self.store.some_commits(id, most).await?;
         }

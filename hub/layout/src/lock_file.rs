@@ -133,7 +133,10 @@ impl LockFile {
         let line = |text: &str| {
             let [directory, revision, commit] = text.split('@').collect::<Vec<_>>()[..] else { return None };
             let revision = percent_decode_str(revision).decode_utf8().ok()?.into_owned();
-            let id = RepoId::from_directory(directory.as_bytes()).filter(|_| is_commit(commit))?;
+            if !is_commit(commit) {
+                return None;
+            }
+            let id = RepoId::from_directory(directory.as_bytes())?;
             let name = RepoAt { id, revision: Some(revision).filter(|revision| !revision.is_empty()) };
             Some(LockLine { name, commit: commit.to_owned() })
         };
@@ -164,7 +167,7 @@ impl FromStr for LockFile {
     fn from_str(text: &str) -> Result<Self, String> {
         let mut lock = Self::default();
         for (number, line) in (1..).zip(text.lines().flat_map(|line| line.split('\r'))) {
-            let words = Vec::from_iter(line.split_whitespace().take_while(|word| !word.starts_with('#')));
+            let words: Vec<_> = line.split_whitespace().take_while(|word| !word.starts_with('#')).collect();
             let line = words.join(" ");
             if line.eq_ignore_ascii_case(ALLOW_OTHERS) {
                 lock.allows_others = true;
@@ -194,8 +197,11 @@ impl FromStr for LockFile {
 
 impl fmt::Display for LockFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let others = self.allows_others.then(|| ALLOW_OTHERS.to_owned());
-        f.write_str(&Vec::from_iter(self.lines.iter().map(LockLine::to_string).chain(others)).join("\n"))
+        let mut lines: Vec<_> = self.lines.iter().map(LockLine::to_string).collect();
+        if self.allows_others {
+            lines.push(ALLOW_OTHERS.to_owned());
+        }
+        f.write_str(&lines.join("\n"))
     }
 }
 
@@ -250,8 +256,8 @@ impl RepoLines {
         let by_hash = || self.commits().find(|commit| is_hash && commit.starts_with(revision));
         // A job that has loaded by path is often repeated by name, and the other way round.
         let is_default = |name: &str| [MAIN, BY_NAME].contains(&short_name(name));
-        let only = || self.commits().next().filter(|_| matches!(self.lines[..], [(None, _)]));
-        let default = || named(&is_default).or_else(only).filter(|_| is_default(revision));
+        let only = || if matches!(self.lines[..], [(None, _)]) { self.commits().next() } else { None };
+        let default = || if is_default(revision) { named(&is_default).or_else(only) } else { None };
         named(&|name| name == revision)
             .or_else(|| named(&|name| short_name(name) == revision || name == short_name(revision)))
             .or_else(by_hash)

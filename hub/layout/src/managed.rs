@@ -93,8 +93,8 @@ impl ManagedSettings {
     /// How many bytes to evict; `None` below the upper level.
     pub fn excess(&self, total: u64, used: u64) -> Option<u64> {
         let level = |percent: u8| total / 100 * u64::from(percent.min(100));
-        (self.evict != Evictable::Nothing && total > 0 && used > level(self.evict_above))
-            .then(|| used.saturating_sub(level(self.evict_to)))
+        let is_full = self.evict != Evictable::Nothing && total > 0 && used > level(self.evict_above);
+        if is_full { Some(used.saturating_sub(level(self.evict_to))) } else { None }
     }
 }
 

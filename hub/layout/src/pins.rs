@@ -54,9 +54,11 @@ impl PinningPod {
 
     /// Names that differ stay different.
     pub fn shorten(name: &str) -> String {
-        match name.get(..POD_NAME_MAX - 9).filter(|_| name.len() > POD_NAME_MAX) {
-            Some(start) => format!("{start}-{}", &blake3::hash(name.as_bytes()).to_hex()[..8]),
-            None => name.to_owned(),
+        match name.get(..POD_NAME_MAX - 9) {
+            Some(start) if name.len() > POD_NAME_MAX => {
+                format!("{start}-{}", &blake3::hash(name.as_bytes()).to_hex()[..8])
+            }
+            _ => name.to_owned(),
         }
     }
 }

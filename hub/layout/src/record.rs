@@ -172,7 +172,7 @@ impl CommitRecord {
         } else {
             self.has_hub_list() && self.list.as_ref().is_some_and(|list| !list.is_restricted)
         };
-        let arrival = self.origin.as_ref().filter(|_| is_open);
+        let arrival = if is_open { self.origin.as_ref() } else { None };
         self.answer.or(arrival.map(|origin| HubAnswer { offer: Offer::Site, time: origin.timestamp() }))
     }
 }

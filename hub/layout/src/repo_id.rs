@@ -168,8 +168,10 @@ impl FromStr for RepoAt {
             },
             None => (RepoKind::Model, name),
         };
-        let id =
-            RepoId::new(kind, name).filter(|_| RepoKind::from_plural(name).is_none()).ok_or_else(wrong)?;
+        if RepoKind::from_plural(name).is_some() {
+            return Err(wrong());
+        }
+        let id = RepoId::new(kind, name).ok_or_else(wrong)?;
         let decode = |revision: &str| match url {
             // Slashes are encoded there.
             Some(_) => percent_decode_str(revision).decode_utf8().map(Into::into).map_err(|_| wrong()),

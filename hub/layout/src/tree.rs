@@ -60,7 +60,7 @@ impl Tree {
     /// The files with this content.
     pub fn with_blob<'a>(&'a self, etag: &'a str) -> impl Iterator<Item = &'a RepoFile> {
         let sorted = self.by_blob.get_or_init(|| {
-            let mut indexes = Vec::from_iter(0..self.files.len());
+            let mut indexes: Vec<_> = (0..self.files.len()).collect();
             indexes.sort_by_key(|at| self.files[*at].etag());
             indexes
         });

@@ -48,7 +48,7 @@ impl Withdrawal {
     /// Several with the same facts, each with some of the weights.
     pub fn parts(&self) -> Vec<Self> {
         let empty = self.without_weights();
-        let weights = Vec::from_iter(self.weights.clone());
+        let weights: Vec<_> = self.weights.clone().into_iter().collect();
         let part = |some: &[(String, u64)]| Self { weights: some.iter().cloned().collect(), ..empty.clone() };
         if weights.is_empty() { vec![empty] } else { weights.chunks(PART_WEIGHTS).map(part).collect() }
     }

@@ -98,7 +98,7 @@ impl CopyStore {
     fn free_unwritten(&self) {
         let large = self.large.lock();
         let unused = large.open.iter().filter(|(key, file)| !large.is_used(key) && file.has_unwritten());
-        let unused = Vec::from_iter(unused.map(|(_, file)| file.clone()));
+        let unused: Vec<_> = unused.map(|(_, file)| file.clone()).collect();
         drop(large);
         unused.iter().for_each(|file| file.free_unwritten());
     }
@@ -126,7 +126,7 @@ impl CopyStore {
         let mut large = self.large.lock();
         let mut closed = Vec::new();
         let mut empty = Vec::new();
-        for key in Vec::from_iter(large.open.keys().copied()) {
+        for key in large.open.keys().copied().collect::<Vec<_>>() {
             let is_used = large.is_used(&key);
             let Some(copy) = large.copies.get_mut(&key) else { continue };
             if is_used {

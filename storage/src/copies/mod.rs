@@ -192,10 +192,10 @@ impl CopyStore {
     fn find_copies(&self, cache_dir: &Arc<CacheDir>) -> Result<BTreeSet<String>> {
         let names = cache_dir.list()?;
         let used = self.clock.now();
-        let mut rest = BTreeSet::from_iter(names.iter().cloned());
+        let mut rest: BTreeSet<_> = names.iter().cloned().collect();
         cache_dir.measure(used)?;
         let mut large = self.large.lock();
-        for name in BTreeSet::from_iter(names) {
+        for name in names.into_iter().collect::<BTreeSet<_>>() {
             let Some(number) = number_of(&name).filter(|number| *number < u64::MAX / 2) else { continue };
             self.next.fetch_max(number + 1, Relaxed);
             let pair = packs::names(number);
@@ -245,7 +245,8 @@ impl CopyStore {
         if len > SMALL_COPY_MAX {
             return Ok(self.large(self.salted(key), len)?);
         }
-        let copy_store = self.myself.upgrade().filter(|_| self.in_memory.load(Relaxed) < IN_MEMORY_MAX);
+        let copy_store =
+            if self.in_memory.load(Relaxed) < IN_MEMORY_MAX { self.myself.upgrade() } else { None };
         let copy_store = copy_store.ok_or_else(|| Error::new(Kind::Busy, "too many small files are open"))?;
         Ok(Arc::new(SmallCopy::open(copy_store, self.salted(key), len)))
     }
@@ -375,11 +376,16 @@ impl CopyStore {
 
     /// See [`hfcache_base::seam::Chunks::staged`].
     pub fn staged(&self, name: &str, present: &IntervalSet) -> Result<Arc<SparseFile>> {
-        let number = number_of(name).filter(|_| self.left.lock().remove(name));
-        let unknown =
-            || Error::new(Kind::Invalid, format!("{name} is not a staging file of the last process"));
-        SparseState::staging(self.primary(), number.ok_or_else(unknown)?, present.clone(), present.end())
-            .open(&self.myself, false)
+        let number = match number_of(name) {
+            Some(number) if self.left.lock().remove(name) => number,
+            _ => {
+                return Err(Error::new(
+                    Kind::Invalid,
+                    format!("{name} is not a staging file of the last process"),
+                ));
+            }
+        };
+        SparseState::staging(self.primary(), number, present.clone(), present.end()).open(&self.myself, false)
     }
 
     /// See [`hfcache_base::seam::Chunks::remove_left`].

@@ -108,7 +108,10 @@ impl SparseState {
         let [ino, version, print, len, bytes] = fields[..] else { return None };
         let key = LocalKey { ino: InodeId(ino), version, print };
         let saved = Some(name.to_owned());
-        let number = number_of(name).filter(|_| bytes <= len && len <= FILE_SIZE_MAX)?;
+        if bytes > len || len > FILE_SIZE_MAX {
+            return None;
+        }
+        let number = number_of(name)?;
         let blocks =
             Blocks { key: Some(key), is_copy: true, len, saved, is_unread: true, bytes, ..Blocks::default() };
         Some((key, Self::new(cache_dir, number, blocks)))
@@ -194,7 +197,8 @@ impl SparseState {
         if create && blocks.len > 0 {
             file.set_len(blocks.len)?;
         }
-        if let Some(name) = blocks.saved.clone().filter(|_| blocks.is_unread)
+        if blocks.is_unread
+            && let Some(name) = blocks.saved.clone()
             && let Some(key) = blocks.key
         {
             // The kernel takes the size from this file.
@@ -250,7 +254,9 @@ impl SparseFile {
         let len = data.len() as u64;
         let reserved = if need == SpaceUse::Data { 0 } else { len };
         let counting = self.sparse.counting.lock();
-        copy_store.iter().try_for_each(|copy_store| copy_store.charge(cache_dir, len, need))?;
+        if let Some(copy_store) = &copy_store {
+            copy_store.charge(cache_dir, len, need)?;
+        }
         cache_dir.count(0, reserved);
         drop(counting);
         let write =
@@ -280,8 +286,10 @@ impl SparseFile {
         let range = offset..offset + data.len() as u64;
         let whole: Vec<_> = self.sparse.blocks.lock().within(range.clone()).collect();
         for block in whole {
-            let checksum =
-                crc.filter(|_| block == range).unwrap_or_else(|| crc32c::crc32c(part(data, offset, &block)));
+            let checksum = match crc {
+                Some(crc) if block == range => crc,
+                _ => crc32c::crc32c(part(data, offset, &block)),
+            };
             let mut blocks = self.sparse.blocks.lock();
             if blocks.present.contains(&block) {
                 blocks.checksums.insert(block.start, checksum);
@@ -299,7 +307,8 @@ impl SparseFile {
                 self.allocate_from(gap.start);
             }
             self.write(bytes, gap.start, self.need(), direct && is_block)?;
-            self.add_checksums(bytes, gap.start, crc.filter(|_| gap == range));
+            let crc = if gap == range { crc } else { None };
+            self.add_checksums(bytes, gap.start, crc);
         }
         Ok(())
     }
@@ -433,7 +442,9 @@ impl SparseFile {
                 Ok(found) if found == checksum => self.sparse.blocks.lock().present.insert(block),
                 Err(e) if is_overdue(&e) => return,
                 _ => {
-                    key.into_iter().for_each(super::count_damage);
+                    if let Some(key) = key {
+                        super::count_damage(key);
+                    }
                     self.lose(&block, false);
                 }
             }
@@ -480,7 +491,11 @@ impl SparseFile {
         let file = cache_dir.disk.open(&cache_dir.path(&name), true)?;
         let old = self.sparse.blocks.lock().saved.replace(name.clone());
         let written = file.write_at(&content, 0);
-        old.iter().filter(|old| **old != name).for_each(|old| cache_dir.remove(old));
+        if let Some(old) = old
+            && old != name
+        {
+            cache_dir.remove(&old);
+        }
         written
     }
 }

@@ -139,7 +139,7 @@ impl ChunkWriter {
             let map = self.holders.map()?;
             let nodes = || map.storage_nodes().map(|n| n.id);
             let find_live = |out: &BTreeSet<NodeId>| {
-                Vec::from_iter(nodes().filter(|n| self.holders.alive(*n) && !out.contains(n)))
+                nodes().filter(|n| self.holders.alive(*n) && !out.contains(n)).collect::<Vec<_>>()
             };
             let mut live = find_live(&learned.out);
             // One lost connection must not cost a chunk its parity, or fail the write.
@@ -155,7 +155,7 @@ impl ChunkWriter {
             out_of_reach.retain(|node| !live.contains(node));
             let Some(scheme) = scheme_for(live.len() + out_of_reach.len(), usable.len(), len) else {
                 if scheme_for(live.len(), usable.len(), len).is_some() {
-                    let nodes = Vec::from_iter(out_of_reach.iter().map(NodeId::to_string)).join(", ");
+                    let nodes = out_of_reach.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
                     let reason =
                         format!("the data would lack parity, because this node cannot reach {nodes}");
                     return Err(Error::new(Kind::Unavailable, reason));

@@ -80,7 +80,7 @@ impl Repairer {
         }
         let found = self.locate(ask, None).await;
         let has = |node, key| found.get(&key).is_some_and(|nodes| nodes.contains(&node));
-        let mut order = Vec::from_iter(missing.into_iter().map(|chunk| (margin(map, chunk, has), chunk)));
+        let mut order: Vec<_> = missing.into_iter().map(|chunk| (margin(map, chunk, has), chunk)).collect();
         order.sort_by_key(|(margin, _)| *margin);
         order.extend(others.into_iter().map(|chunk| (i32::MAX, chunk)));
         order

@@ -176,7 +176,7 @@ impl AccessControl {
         }
         let stored = self.store.stored_name(name).await?;
         let mut aliases = BTreeSet::new();
-        for other in BTreeSet::from_iter(lock.lines().iter().map(|line| line.name.id.clone())) {
+        for other in lock.lines().iter().map(|line| line.name.id.clone()).collect::<BTreeSet<_>>() {
             if other.kind == name.kind
                 && (other.is_spelled_like(name)
                     || self.store.stored_name(&other).await?.is_spelled_like(&stored))

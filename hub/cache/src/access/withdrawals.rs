@@ -31,7 +31,7 @@ fn read_stored(view: &dyn MetaView, root: InodeId, known: Option<Version>) -> Re
     files.retain(|(name, _)| !name.ends_with(INCOMPLETE));
     files.sort_by(|a, b| a.0.cmp(&b.0));
     // All at once, so that a light member needs one round trip for them.
-    let parts = Vec::from_iter(files.iter().map(|(_, file)| view.xattr(file.ino, RECORD)));
+    let parts: Vec<_> = files.iter().map(|(_, file)| view.xattr(file.ino, RECORD)).collect();
     Ok(Some((version(&dir), Some(parts.into_iter().filter_map(Result::transpose).collect::<Result<_>>()?))))
 }
 
@@ -52,7 +52,8 @@ impl Store {
 
     /// Whether a file has withdrawn weights, whatever its name.
     pub async fn has_withdrawn_hash(&self, withdrawn: &Withdrawn, file: &Attr) -> Result<bool> {
-        for (etag, _) in Vec::from_iter(withdrawn.blobs_of_size(file.size)) {
+        let candidates: Vec<_> = withdrawn.blobs_of_size(file.size).collect();
+        for (etag, _) in candidates {
             if self.files.deserves(file, etag).await? {
                 return Ok(true);
             }
@@ -96,7 +97,10 @@ impl Withdrawals {
             (None, _) => (None, Vec::new()),
         };
         // Without a majority, this state may be older than what the node has known before.
-        let kept = last.filter(|_| is_cut_off).map(|last| last.all).unwrap_or_default();
+        let kept = match last {
+            Some(last) if is_cut_off => last.all,
+            _ => Arc::default(),
+        };
         let parts = parts.into_iter().filter_map(|json| serde_json::from_slice(&json).ok());
         let all = Arc::new(compute(move || Withdrawn::of_parts(parts.chain(kept.parts()))).await?);
         let known = KnownWithdrawals { version, all: Arc::clone(&all), is_confirmed: !is_cut_off };

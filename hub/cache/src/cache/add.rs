@@ -125,8 +125,8 @@ impl Addition {
 
     /// Divides it into additions of about so many bytes of JSON, or of one commit. Those with branches come last.
     pub(crate) fn in_steps(&self, size_max: usize) -> Vec<Self> {
-        let mut commits = Vec::from_iter(&self.commits);
-        let named = BTreeSet::from_iter(self.refs.iter().map(|(_, commit)| commit));
+        let mut commits: Vec<_> = self.commits.iter().collect();
+        let named: BTreeSet<_> = self.refs.iter().map(|(_, commit)| commit).collect();
         commits.sort_by_key(|new| named.contains(&new.commit));
         let mut size = 0;
         let is_last = |new: &&NewCommit| {
@@ -138,7 +138,7 @@ impl Addition {
             size >= size_max
         };
         let step = |commits: &[&NewCommit]| {
-            let names = BTreeSet::from_iter(commits.iter().map(|new| &new.commit));
+            let names: BTreeSet<_> = commits.iter().map(|new| &new.commit).collect();
             let mut claims = self.claims.clone();
             claims.records.origins.retain(|commit, _| names.contains(commit));
             Self {
@@ -152,7 +152,7 @@ impl Addition {
                 stamps: Stamps::new(),
             }
         };
-        let mut steps = Vec::from_iter(commits.split_inclusive(is_last).map(step));
+        let mut steps: Vec<_> = commits.split_inclusive(is_last).map(step).collect();
         if let Some(last) = steps.last_mut() {
             last.continues = false;
             last.stamps.clone_from(&self.stamps);
@@ -168,8 +168,8 @@ impl Addition {
             let named = |etag: &str| Some((etag.to_owned(), Charge::Named(payers.of(etag)?)));
             return self.blobs().into_iter().filter_map(named).collect();
         }
-        let mut commits =
-            Vec::from_iter(self.commits.iter().map(|new| (records.origins.get(&new.commit), new)));
+        let mut commits: Vec<_> =
+            self.commits.iter().map(|new| (records.origins.get(&new.commit), new)).collect();
         commits.sort_by_key(|(origin, _)| origin.map(|origin| origin.time));
         let mut first = BTreeMap::new();
         for (origin, new) in commits {
@@ -284,7 +284,9 @@ impl RepoWriter<'_> {
     /// Fails if a commit contradicts the cache. Changes nothing.
     pub async fn admit(self, new: &NewCommit) -> Result<ContentCheck> {
         let mut content_check = self.repo.content_check(&new.commit).await?;
-        new.tree.iter().try_for_each(|tree| content_check.admit_list(tree))?;
+        if let Some(tree) = &new.tree {
+            content_check.admit_list(tree)?;
+        }
         new.files.iter().try_for_each(|(path, etag)| content_check.admit_file(path, etag))?;
         Ok(content_check)
     }
@@ -324,7 +326,7 @@ impl RepoWriter<'_> {
 
     async fn add_commit(self, lock: &Locked, new: &NewCommit, origin: &Origin) -> Result<()> {
         let NewCommit { commit, tree, files, absent, left_out, unchecked, is_from_hub } = new;
-        if let Some(list) = tree.as_ref().filter(|_| *is_from_hub) {
+        if *is_from_hub && let Some(list) = tree {
             self.put_hub_list(lock, commit, list, origin).await?;
         }
         let content_check = self.admit(new).await?;
@@ -351,7 +353,9 @@ impl RepoWriter<'_> {
         if !files.is_empty() {
             self.mark_stored(commit).await?;
         }
-        if let Some(index) = self.repo.io.index().filter(|_| !left_out.is_empty()) {
+        if !left_out.is_empty()
+            && let Some(index) = self.repo.io.index()
+        {
             index.add_left_out(&self.repo.id, commit, left_out).await?;
         }
         let linked: BTreeSet<&String> = files.iter().map(|(path, _)| path).collect();
@@ -361,8 +365,11 @@ impl RepoWriter<'_> {
         self.repo.io.all(marks.iter().map(|mark| self.repo.io.mark(mark)).collect()).await?;
         let others =
             [self.repo.id.blob_path(""), self.repo.id.tree_path(commit), self.repo.id.origin_path(commit)];
-        let named = linked.into_iter().chain(left_out.keys().filter(|_| self.repo.io.index().is_some()));
-        let paths = Vec::from_iter(named.map(|path| self.repo.id.file_path(commit, path)));
+        let mut named: Vec<_> = linked.into_iter().collect();
+        if self.repo.io.index().is_some() {
+            named.extend(left_out.keys());
+        }
+        let paths: Vec<_> = named.into_iter().map(|path| self.repo.id.file_path(commit, path)).collect();
         self.sync(paths.into_iter().chain(marks).chain(others)).await
     }
 

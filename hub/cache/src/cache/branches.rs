@@ -69,7 +69,9 @@ impl Branches<'_> {
         }
         let mut dirs = vec![top];
         let mut listed = 0;
-        while let Some(dir) = dirs.get(listed).filter(|_| dirs.len() <= FILES_MAX).cloned() {
+        while dirs.len() <= FILES_MAX
+            && let Some(dir) = dirs.get(listed).cloned()
+        {
             listed += 1;
             let below =
                 self.repo.io.list(&dir).await?.into_iter().filter(|(_, kind)| *kind == FileKind::Directory);
@@ -239,7 +241,8 @@ impl Branches<'_> {
 
     /// Like [`Self::behind`], for all branches.
     pub(crate) async fn all_behind(self) -> Result<Vec<String>> {
-        let mut names = BTreeSet::from_iter(self.repo.io.names_below(&self.repo.id.path(UPSTREAM)).await?);
+        let mut names: BTreeSet<_> =
+            self.repo.io.names_below(&self.repo.id.path(UPSTREAM)).await?.into_iter().collect();
         names.extend(self.repo.io.names_below(&self.repo.id.path(BEHIND)).await?);
         let mut reasons = Vec::new();
         for name in names {
@@ -283,7 +286,10 @@ impl Branches<'_> {
             && self.repo.tree(new).await?.is_some()
             && !self.repo.pins().await?.hold(name);
         let path = fields.next().filter(|path| split_path(path).is_some());
-        Ok(may_move.then(|| ((old, new.to_owned()), path.map(str::to_owned))))
+        if !may_move {
+            return Ok(None);
+        }
+        Ok(Some(((old, new.to_owned()), path.map(str::to_owned))))
     }
 
     /// Moves the branches that have only waited for files of this commit. This follows each download, so a

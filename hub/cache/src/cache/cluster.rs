@@ -187,13 +187,13 @@ impl ExistingRepo {
         if files.len() <= INDEXED_FILES_MAX {
             let files = files.clone();
             let find = move |view: &dyn MetaView| {
-                let names = Vec::from_iter(files.iter().map(|file| view.hash_names(*file)));
+                let names: Vec<_> = files.iter().map(|file| view.hash_names(*file)).collect();
                 names.into_iter().collect::<Result<Option<Vec<_>>>>()
             };
             names = self.store.files.view(find).await?.map(|names| names.concat());
         }
         let mut blobs = match names {
-            Some(names) => self.named_blobs(&Vec::from_iter(names.iter().map(String::as_str))).await?,
+            Some(names) => self.named_blobs(&names.iter().map(String::as_str).collect::<Vec<_>>()).await?,
             None => self.blob_attrs().await?,
         };
         blobs.retain(|_, blob| files.contains(&blob.ino));

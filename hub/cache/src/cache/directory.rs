@@ -209,9 +209,10 @@ impl PlainRepo {
     fn holder(&self, branch: &str) -> Result<Option<PathHolder>> {
         let Some(commit) = self.commit(branch)? else { return Ok(None) };
         let is_local = wait(self.repo.tree(&commit))?.is_some_and(|tree| tree.is_local());
-        let Some(origin) = wait(self.repo.origin(&commit))?.filter(|_| is_local || branch == BY_NAME) else {
+        let Some(origin) = wait(self.repo.origin(&commit))? else { return Ok(None) };
+        if !is_local && branch != BY_NAME {
             return Ok(None);
-        };
+        }
         let is_in_place = origin.in_place.is_some();
         let dir = match (origin.in_place, origin.source) {
             (Some(in_place), _) => in_place.dir(),
@@ -233,7 +234,7 @@ impl PlainRepo {
 
     /// All commits of which something is in the cache, sorted.
     pub fn commits(&self) -> Result<Vec<String>> {
-        wait(self.repo.commits()).map(Vec::from_iter)
+        Ok(wait(self.repo.commits())?.into_iter().collect())
     }
 
     /// The files of a commit that are in the cache, sorted by path. Links that lead nowhere are left out.

@@ -118,9 +118,8 @@ impl History<'_> {
         let mut log = Vec::new();
         for (commit, record) in self.repo.records().all().await? {
             let refs = names.remove(&commit).unwrap_or_default();
-            let tags = Vec::from_iter(
-                refs.iter().filter_map(|name| name.strip_prefix(TAG_PREFIX)).map(str::to_owned),
-            );
+            let tags: Vec<_> =
+                refs.iter().filter_map(|name| name.strip_prefix(TAG_PREFIX)).map(str::to_owned).collect();
             let is_branch = |name: &String| !name.starts_with(TAG_PREFIX) && !tags.contains(name);
             let time = match record.time() {
                 Some(time) => Some(time),
@@ -152,9 +151,8 @@ impl History<'_> {
             let tree = self.repo.tree(&entry.commit).await?.unwrap_or_default();
             let text = |name: &str| tree.about["commit"][name].as_str().map(str::to_owned);
             (entry.author, entry.title) = (text("author"), text("title"));
-            let files = Vec::from_iter(
-                self.repo.snapshot(&entry.commit).await?.into_iter().filter_map(CachedFile::of),
-            );
+            let files: Vec<_> =
+                self.repo.snapshot(&entry.commit).await?.into_iter().filter_map(CachedFile::of).collect();
             let of_commit = contents(&files);
             for inode in of_commit.keys() {
                 *references.entry(*inode).or_default() += 1;

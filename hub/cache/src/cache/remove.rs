@@ -139,9 +139,12 @@ impl RepoRemover<'_> {
         // Most files are the same in all commits.
         blobs = &blobs - &self.linked_blobs(&self.repo.id.snapshot_path(&other)).await?;
         let mut unused = BTreeSet::new();
-        if let Some(index) = self.repo.io.index().filter(|_| !blobs.is_empty()) {
+        if !blobs.is_empty()
+            && let Some(index) = self.repo.io.index()
+        {
             index.catch_up().await?;
-            for (etag, users) in index.blob_users(&self.repo.id, &Vec::from_iter(blobs.clone())).await? {
+            let etags: Vec<_> = blobs.iter().cloned().collect();
+            for (etag, users) in index.blob_users(&self.repo.id, &etags).await? {
                 if !users.commits.is_subset(go) {
                     blobs.remove(&etag);
                 } else if users.are_all {

@@ -167,7 +167,7 @@ impl Repo {
         // Old clients write absolute links, which lead nowhere after the cache was moved or copied.
         let blob = etag.map(|etag| self.id.blob_path(etag));
         // Clients only write links to blobs. Others may lead to files that are not for everybody.
-        let name = Some(name).filter(|_| target.is_none() || etag.is_some());
+        let name = if target.is_none() || etag.is_some() { Some(name) } else { None };
         let mut content = None;
         for place in [blob, name].into_iter().flatten() {
             if let Some((resolved, stat)) = self.io.file_behind(&place).await? {

@@ -103,7 +103,7 @@ impl RepoSummary {
 
     /// Takes names with their commits.
     pub(crate) fn set_refs(&mut self, refs: &[(String, String)], commits: usize, are_all: bool) {
-        let named = BTreeSet::from_iter(refs.iter().map(|(_, commit)| commit));
+        let named: BTreeSet<_> = refs.iter().map(|(_, commit)| commit).collect();
         self.unnamed = are_all.then_some(commits.saturating_sub(named.len()) as u64);
         self.refs = refs.iter().map(|(name, _)| name.clone()).collect();
         self.refs.sort_by_cached_key(|name| (name != "main", name.clone()));

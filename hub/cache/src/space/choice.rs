@@ -97,11 +97,11 @@ impl CacheSpace {
         for some in dirs.chunks(BATCH) {
             consume_budget().await;
             let read = |view: &dyn MetaView| {
-                Ok(Vec::from_iter(some.iter().map(|(_, dir)| earliest_use(view, dir.ino))))
+                Ok(some.iter().map(|(_, dir)| earliest_use(view, dir.ino)).collect::<Vec<_>>())
             };
             uses.extend(self.meta.read_known(read).await?);
         }
-        let mut sorted = Vec::from_iter(uses.into_iter().zip(dirs));
+        let mut sorted: Vec<_> = uses.into_iter().zip(dirs).collect();
         sorted.sort_by_key(|(used, _)| *used);
         Ok(sorted.into_iter().unzip())
     }

@@ -30,7 +30,7 @@ impl Saving {
     /// Judges by a few files, which it picks at even distances in their bytes. Exact if there are only a few.
     pub(super) fn estimate(view: &dyn MetaView, files: &[&Attr]) -> Result<Self> {
         let mut saving = Self::default();
-        for (at, weight) in samples(&Vec::from_iter(files.iter().map(|file| file.allocated))) {
+        for (at, weight) in samples(&files.iter().map(|file| file.allocated).collect::<Vec<_>>()) {
             let Some((attr, content)) = if_found(view.content(files[at].ino))? else { continue };
             let saved =
                 content.extents.iter().map(|it| u64::from(it.len).saturating_sub(it.stored_len())).sum();

@@ -181,7 +181,7 @@ impl CacheSpace {
                 if has_failed { inventory.plan(Amounts::both(u64::MAX), reach) } else { plan }.victims;
             batch.retain(|victim| !replacements.contains_key(&key(victim)));
             batch.truncate(CONCURRENT_CHECKS);
-            let checks = Vec::from_iter(batch.iter().map(|victim| self.replacement(victim)));
+            let checks: Vec<_> = batch.iter().map(|victim| self.replacement(victim)).collect();
             let answers = join_all(checks).await;
             for (victim, answer) in batch.iter().zip(answers) {
                 replacements.insert(key(victim), answer);
@@ -205,12 +205,12 @@ impl CacheSpace {
         }
         let commit = &inventory.commit;
         let is_late = self.skipped.lock().get(&key(victim)).is_some_and(|skip| skip.is_answered(inventory));
-        let found = match inventory.answer.filter(|_| is_late) {
+        let found = match inventory.answer {
             // Asking again would take just as long.
-            Some(answer) => {
+            Some(answer) if is_late => {
                 replacement(&self.store, repo, commit, answer.offer).await.map(Replacement::earlier)
             }
-            None => ask_upstream(&self.store, repo, commit, self.host.offer(repo, commit)).await,
+            _ => ask_upstream(&self.store, repo, commit, self.host.offer(repo, commit)).await,
         };
         found.unwrap_or(Replacement::Unanswered)
     }
@@ -257,10 +257,9 @@ impl CacheSpace {
         for victim in &plan.victims {
             repos.entry(&victim.repo).or_default().push(victim);
         }
-        for some in Vec::from_iter(repos.into_values()).chunks(CONCURRENT_REPOS) {
-            let evictions = Vec::from_iter(
-                some.iter().map(|victims| self.evict_together(victims, replacements, has_trash)),
-            );
+        for some in repos.into_values().collect::<Vec<_>>().chunks(CONCURRENT_REPOS) {
+            let evictions: Vec<_> =
+                some.iter().map(|victims| self.evict_together(victims, replacements, has_trash)).collect();
             deleted += join_all(evictions).await.into_iter().sum::<u64>();
         }
         self.meta.recorded().await?;

@@ -111,7 +111,7 @@ impl Survey {
         }
         let are_few = repo.part(BLOBS)?.is_none_or(|blobs| blobs.size < BLOBS_MAX as u64);
         let blobs =
-            if are_few { Some(HashMap::from_iter(repo.some_entries(BLOBS, BLOBS_MAX)?)) } else { None };
+            if are_few { Some(repo.some_entries(BLOBS, BLOBS_MAX)?.into_iter().collect()) } else { None };
         Ok(Self {
             usage: repo.view.usage(Subject::Tree(repo.dir))?,
             changed: repo.view.attr(repo.dir)?.ctime,
@@ -185,7 +185,7 @@ impl CacheSpace {
         let now = self.clock.now();
         self.skipped.lock().retain(|_, skip| now.since(skip.since) < ANSWER_AGE_MAX);
         let dirs = self.store.repos(None).await?;
-        let present = HashSet::<InodeId>::from_iter(dirs.iter().map(|(_, dir)| dir.ino));
+        let present: HashSet<InodeId> = dirs.iter().map(|(_, dir)| dir.ino).collect();
         let is_recent = |scan: &RepoScan| totals.saved == 0 || now.since(scan.made) < SCAN_AGE_MAX;
         self.scans.lock().retain(|dir, scan| present.contains(dir) && is_recent(scan));
         Ok((all, dirs))
@@ -247,13 +247,13 @@ impl CacheSpace {
         all: &ScanContext<'_>,
     ) -> Result<Vec<Result<RepoInventory>>> {
         consume_budget().await;
-        let scans = Vec::from_iter(repos.iter().map(|(_, dir)| self.scans.lock().get(&dir.ino).cloned()));
+        let scans: Vec<_> = repos.iter().map(|(_, dir)| self.scans.lock().get(&dir.ino).cloned()).collect();
         let update = |view: &dyn MetaView| {
             let one = |((id, dir), scan): (&(RepoId, Attr), &Option<Arc<RepoScan>>)| {
                 let scan = scan.as_ref()?;
                 scan.updated(view, id, dir.ino).ok()?.map(|inventory| (inventory, scan.has_pins))
             };
-            Ok(Vec::from_iter(repos.iter().zip(&scans).map(one)))
+            Ok(repos.iter().zip(&scans).map(one).collect::<Vec<_>>())
         };
         let known = self.meta.read_known(update).await?;
         let mut found = Vec::new();
@@ -318,7 +318,7 @@ impl CacheSpace {
         // The usual case needs no list of files.
         let mut users = HashMap::new();
         if !is_one_download {
-            let names = Vec::from_iter(commits.iter().map(|commit| commit.commit.clone()));
+            let names: Vec<_> = commits.iter().map(|commit| commit.commit.clone()).collect();
             users = Box::pin(async { existing().await?.commits_with(&names, &blobs).await }).await?;
         }
         // A crash can leave bytes that only absent commits have.
@@ -344,7 +344,7 @@ impl CacheSpace {
         let names = usage.bytes.saturating_sub(unfinished + survey.blob_bytes + added + lists);
         let mut saving = Saving::default();
         if all.saving.saved > 0 {
-            let mut files = Vec::from_iter(blobs.values());
+            let mut files: Vec<_> = blobs.values().collect();
             files.sort_unstable_by_key(|file| (file.allocated, file.ino));
             saving = self.meta.read_known(|view| Saving::estimate(view, &files)).await?;
         }

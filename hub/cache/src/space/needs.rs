@@ -216,7 +216,10 @@ impl CacheSpace {
 
     /// Refuses files that cannot fit. An announcement alone costs others nothing.
     pub async fn announce_upload(self: &Arc<Self>, uid: u32, id: &RepoId, bytes: u64) -> Result<()> {
-        let Some(settings) = self.settings().await?.filter(|_| bytes > 0) else { return Ok(()) };
+        let Some(settings) = self.settings().await? else { return Ok(()) };
+        if bytes == 0 {
+            return Ok(());
+        }
         let me = Arc::clone(self);
         let need = SpaceRequest::new(id, Purpose::Upload, bytes);
         run_on(self.files.runtime(), async move { me.check(&settings, &need).await }).await?;

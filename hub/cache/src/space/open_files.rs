@@ -33,10 +33,10 @@ impl CacheSpace {
         let blobs = repo.blobs_with_inodes(files).await?;
         let mut users = HashMap::new();
         if blobs.len() <= INDEXED_FILES_MAX {
-            users = self.store.blob_users(&repo.id, &Vec::from_iter(blobs.keys().cloned())).await?;
+            users = self.store.blob_users(&repo.id, &blobs.keys().cloned().collect::<Vec<_>>()).await?;
         }
         // Files of a single commit come first, because they tell which commits are used.
-        let mut groups = Vec::from_iter(users.into_iter().filter(|(_, users)| users.are_all));
+        let mut groups: Vec<_> = users.into_iter().filter(|(_, users)| users.are_all).collect();
         groups.sort_by_key(|(_, users)| users.commits.len());
         let mut others = blobs.clone();
         for (etag, users) in groups {
@@ -51,8 +51,8 @@ impl CacheSpace {
         if others.is_empty() {
             return Ok(());
         }
-        let commits = Vec::from_iter(repo.commits().await?);
-        let mut groups = Vec::from_iter(repo.commits_with(&commits, &others).await?);
+        let commits: Vec<_> = repo.commits().await?.into_iter().collect();
+        let mut groups: Vec<_> = repo.commits_with(&commits, &others).await?.into_iter().collect();
         groups.sort_by_key(|(_, users)| users.len());
         for (etag, users) in groups {
             self.record_users(repo, &others[&etag], users.iter().map(|at| commits[*at].clone()).collect())
@@ -79,7 +79,7 @@ impl CacheSpace {
 
     /// Whether a file that very many commits have was only read for one that this node is known to use.
     async fn is_small_part_of_known(&self, repo: &ExistingRepo, etag: &str, blob: &Attr) -> Result<bool> {
-        let known = Vec::from_iter(self.uses.lock().known.keys().filter(|(id, _)| *id == repo.id).cloned());
+        let known: Vec<_> = self.uses.lock().known.keys().filter(|(id, _)| *id == repo.id).cloned().collect();
         let mut is_explained = false;
         for (id, commit) in known {
             if repo.tree(&commit).await?.is_some_and(|tree| tree.with_blob(etag).next().is_some()) {
@@ -104,7 +104,10 @@ async fn only_download(repo: &ExistingRepo) -> Result<Option<String>> {
         }
     }
     let mut commits = repo.commits().await?;
-    let Some(only) = commits.pop_first().filter(|_| commits.is_empty()) else { return Ok(None) };
+    let Some(only) = commits.pop_first() else { return Ok(None) };
+    if !commits.is_empty() {
+        return Ok(None);
+    }
     Ok(repo.records().of(&only).await?.is_download().then_some(only))
 }
 

@@ -91,9 +91,11 @@ pub(super) fn add(sums: &mut BytesByReason, reason: SpaceReason, bytes: u64) {
 
 /// `20.0 GiB pinned, 1.5 GiB in use`, the largest first.
 pub fn reasons_text(sums: &BytesByReason) -> String {
-    let mut all = Vec::from_iter(sums);
+    let mut all: Vec<_> = sums.into_iter().collect();
     all.sort_by_key(|(_, bytes)| std::cmp::Reverse(**bytes));
-    Vec::from_iter(all.iter().map(|(reason, bytes)| format!("{} {}", units::bytes(**bytes), reason.label())))
+    all.iter()
+        .map(|(reason, bytes)| format!("{} {}", units::bytes(**bytes), reason.label()))
+        .collect::<Vec<_>>()
         .join(", ")
 }
 
@@ -239,9 +241,8 @@ impl EvictionPlan {
 impl Inventory {
     pub(super) fn plan(&self, wanted: Amounts, reach: EvictionScope) -> EvictionPlan {
         let mut plan = EvictionPlan { unmet: wanted, ..EvictionPlan::default() };
-        let mut leftovers = Vec::from_iter(
-            self.repos.iter().flat_map(|repo| repo.leftovers.iter().map(move |file| (repo, file))),
-        );
+        let mut leftovers: Vec<_> =
+            self.repos.iter().flat_map(|repo| repo.leftovers.iter().map(move |file| (repo, file))).collect();
         leftovers.sort_by_key(|(_, file)| file.modified);
         for (repo, file) in leftovers {
             if plan.unmet.most() > 0 {

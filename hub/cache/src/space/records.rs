@@ -16,9 +16,9 @@ impl CacheSpace {
             let began = self.clock.now();
             let mut made = 0;
             for some in self.store.repos(None).await?.chunks(CONCURRENT_REPOS) {
-                let repos = Vec::from_iter(some.iter().map(|(id, _)| self.store.repo(id)));
+                let repos: Vec<_> = some.iter().map(|(id, _)| self.store.repo(id)).collect();
                 let counts =
-                    join_all(Vec::from_iter(repos.iter().map(|repo| repo.records().make_all()))).await;
+                    join_all(repos.iter().map(|repo| repo.records().make_all()).collect::<Vec<_>>()).await;
                 for (repo, count) in repos.iter().zip(counts) {
                     match count {
                         Ok(count) => made += count,

@@ -130,7 +130,7 @@ impl CacheSpace {
             return Ok(report);
         }
         let readable = self.store.as_user(user).repos(None).await?;
-        let readable = BTreeSet::from_iter(readable.iter().map(|(id, _)| id.to_string()));
+        let readable: BTreeSet<_> = readable.iter().map(|(id, _)| id.to_string()).collect();
         report.viewer = uid;
         report.repos.retain(|repo| readable.contains(&repo.repo));
         report.next.retain(|next| readable.contains(&next.repo));

@@ -269,10 +269,12 @@ impl CacheSpace {
                     if forecast.as_ref().is_some_and(|it| it.needs_skipped || it.is_behind_others) {
                         stalled = self.clock.now();
                     }
-                    let Some(forecast) = forecast.filter(|_| self.clock.now().since(stalled) <= stall_max)
-                    else {
-                        reservation.refuse_waiting(&reason);
-                        return Err(error(reason));
+                    let forecast = match forecast {
+                        Some(forecast) if self.clock.now().since(stalled) <= stall_max => forecast,
+                        _ => {
+                            reservation.refuse_waiting(&reason);
+                            return Err(error(reason));
+                        }
                     };
                     if !std::mem::replace(&mut is_logged, true) {
                         tracing::info!(repo = %need.repo, seconds = forecast.wait.as_secs(), "waiting for room");
@@ -397,10 +399,13 @@ impl CacheSpace {
         }
         let (inventory, approved) = self.choose(&settings, &ledger, need, wanted).await?;
         let unmet = approved.plan.unmet.most();
-        if let Some(turn) = turn.filter(|_| unmet == 0) {
+        if unmet == 0
+            && let Some(turn) = turn
+        {
             self.announce(reservation, waiting).await?;
             return self.carry_out(turn, approved).await.map(|()| Availability::Coming);
         }
+        drop(turn);
         ledger.records.remove(&reservation.name);
         let forecast = inventory.forecast(&ledger, &need.dir, wanted, settings.protection());
         let wait = forecast.as_ref().map(|forecast| forecast.wait);
@@ -457,7 +462,7 @@ impl CacheSpace {
             if is_held || has_grown {
                 request.active = now;
             }
-            if let Some(commit) = request.need.commit.as_ref().filter(|_| is_held) {
+            if is_held && let Some(commit) = &request.need.commit {
                 self.queue_use(&request.need.repo, commit);
             }
             is_held || request.is_granted && now.since(request.active) < request.need.linger.min(linger_max)

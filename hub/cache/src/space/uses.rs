@@ -205,7 +205,7 @@ impl CacheSpace {
             self.uses.lock().known.retain(|_, used| self.clock.now().since(*used) < settings.protection());
             // One repository that fails must not cost the others their protection.
             let mut outcome = self.sort_files().await;
-            let dirs = Vec::from_iter(self.uses.lock().repos.keys().copied());
+            let dirs: Vec<_> = self.uses.lock().repos.keys().copied().collect();
             for dir in dirs {
                 outcome = outcome.and(self.check_repo(dir, &settings).await);
             }
@@ -235,7 +235,7 @@ impl CacheSpace {
     /// Finds the repositories of the files.
     async fn sort_files(&self) -> Result<()> {
         let hub = self.store.dir("").await?.ino;
-        let files = Vec::from_iter(self.uses.lock().files.iter().copied());
+        let files: Vec<_> = self.uses.lock().files.iter().copied().collect();
         for batch in files.chunks(BATCH) {
             let find = |view: &dyn MetaView| batch.iter().map(|file| repo_of(view, hub, *file)).collect();
             let dirs: Vec<Option<InodeId>> = self.meta.read_known(find).await?;

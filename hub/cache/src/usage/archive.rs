@@ -56,7 +56,7 @@ impl Archive {
 
     async fn write(&self, sheet: UsageSheet, suffix: &str) -> Result<()> {
         let encode = move || {
-            Vec::from_iter(sheet.parts(ROWS_MAX).map(|part| (part.rows[0].day(), wire::encode(&part))))
+            sheet.parts(ROWS_MAX).map(|part| (part.rows[0].day(), wire::encode(&part))).collect::<Vec<_>>()
         };
         self.0.make_notes().await?;
         for (day, bytes) in compute(encode).await? {
@@ -70,7 +70,9 @@ impl Archive {
     pub(super) async fn days(&self) -> Result<BTreeMap<u64, Vec<String>>> {
         let mut days: BTreeMap<u64, Vec<String>> = BTreeMap::new();
         for (name, _) in self.0.list(&path_of("")).await? {
-            if let Some(day) = day_of(&name).filter(|_| !name.ends_with(INCOMPLETE)) {
+            if let Some(day) = day_of(&name)
+                && !name.ends_with(INCOMPLETE)
+            {
                 days.entry(day).or_default().push(name);
             }
         }

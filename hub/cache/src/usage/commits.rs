@@ -28,11 +28,11 @@ pub(super) async fn of_files(
         main => main,
     };
     let unknown = FileFacts { commits: usual.into_iter().collect(), ..FileFacts::default() };
-    let mut facts = BTreeMap::from_iter(files.iter().map(|file| (*file, unknown.clone())));
+    let mut facts: BTreeMap<_, _> = files.iter().map(|file| (*file, unknown.clone())).collect();
     let mut paths = HashMap::new();
-    for some in Vec::from_iter(files.iter().copied()).chunks(INDEXED_FILES_MAX) {
+    for some in files.iter().copied().collect::<Vec<_>>().chunks(INDEXED_FILES_MAX) {
         let blobs = repo.blobs_with_inodes(&some.iter().copied().collect()).await?;
-        let mut users = store.blob_users(&repo.id, &Vec::from_iter(blobs.keys().cloned())).await?;
+        let mut users = store.blob_users(&repo.id, &blobs.keys().cloned().collect::<Vec<_>>()).await?;
         for (etag, blob) in blobs {
             let mut file = unknown.clone();
             if let Some(users) =
@@ -72,8 +72,9 @@ async fn paths_of(repo: &ExistingRepo, commit: &str) -> Result<HashMap<String, S
 }
 
 pub(super) async fn of_commit(store: &Store, id: &RepoId, commit: &str) -> Result<CommitFacts> {
-    let Some(repo) = store.existing(id).await?.filter(|_| is_commit(commit)) else {
-        return Ok(CommitFacts::default());
+    let repo = match store.existing(id).await? {
+        Some(repo) if is_commit(commit) => repo,
+        _ => return Ok(CommitFacts::default()),
     };
     let list = repo.records().of(commit).await?.list;
     let mut facts = CommitFacts {

@@ -46,7 +46,9 @@ impl Unsaved {
 
     fn merged(&mut self) -> UsageSheet {
         let all = UsageSheet::merged(std::mem::take(&mut self.sheets).into_values());
-        self.sheets.extend((!all.is_empty()).then(|| (self.newest, all.clone())));
+        if !all.is_empty() {
+            self.sheets.insert(self.newest, all.clone());
+        }
         all
     }
 }
@@ -83,7 +85,8 @@ impl Use {
     /// For a revision of the repository `stored`, which the job has called `asked`.
     pub fn named(stored: &RepoId, asked: &RepoId, revision: &str, commit: &str, is_load: bool) -> Self {
         let id = if asked.is_spelled_like(stored) { stored } else { asked };
-        let name = match (!is_commit(revision)).then(|| revision.to_owned()) {
+        let revision = if is_commit(revision) { None } else { Some(revision.to_owned()) };
+        let name = match revision {
             None if id == stored => String::new(),
             revision => RepoAt { id: id.clone(), revision }.to_string(),
         };
@@ -298,7 +301,8 @@ impl UsageRecord {
         let last_day = query.until.unwrap_or(u64::MAX) / DAY;
         let archive = Archive(self.store.clone());
         let recent = compute(|| UsageSheet::merged(recent)).await?;
-        let mut recent = BTreeMap::from_iter(recent.parts(usize::MAX).map(|part| (part.rows[0].day(), part)));
+        let mut recent: BTreeMap<_, _> =
+            recent.parts(usize::MAX).map(|part| (part.rows[0].day(), part)).collect();
         let mut days = archive.days().await?;
         for day in recent.keys() {
             days.entry(*day).or_default();

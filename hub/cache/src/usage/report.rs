@@ -113,7 +113,7 @@ impl UsageReport {
 
     /// For a report by job.
     pub fn lock_file(&self) -> LockFile {
-        let mut rows = Vec::from_iter(&self.rows);
+        let mut rows: Vec<_> = self.rows.iter().collect();
         rows.sort_by_key(|row| &row.first);
         let mut lines = Vec::new();
         for row in rows {
@@ -251,7 +251,7 @@ impl Summation {
         if is_by_job && self.groups.len() < self.query.limit {
             rows.sort_by_key(|row| Reverse(row.last()));
         }
-        let mut numbers: Vec<Option<Numbers>> = Vec::from_iter(loaded.iter().map(|_| None));
+        let mut numbers: Vec<Option<Numbers>> = loaded.iter().map(|_| None).collect();
         let before = (self.total.row.loaded_bytes, self.total.row.downloaded_bytes);
         for row in &rows {
             let of = &loaded[row.loaded as usize];
@@ -323,7 +323,7 @@ impl Summation {
     pub(super) fn finish(mut self) -> UsageReport {
         let UsageQuery { by, limit, is_own, .. } = self.query;
         let groups = std::mem::take(&mut self.groups);
-        let mut rows = Vec::from_iter(groups.into_values().map(|group| self.row_of(group)));
+        let mut rows: Vec<_> = groups.into_values().map(|group| self.row_of(group)).collect();
         rows.sort_by(|a, b| (&a.job, &a.repo, a.uid).cmp(&(&b.job, &b.repo, b.uid)));
         match by {
             UsageGrouping::Job => rows.sort_by(|a, b| b.last.cmp(&a.last)),

@@ -121,11 +121,17 @@ impl UsageSheet {
                 }
                 index as u32
             };
-            let moved = Vec::from_iter(loaded.into_iter().map(&mut add));
+            let moved: Vec<_> = loaded.into_iter().map(&mut add).collect();
             all.rows.extend(rows.into_iter().map(|row| Row { loaded: moved[row.loaded as usize], ..row }));
         }
         all.rows.sort_by(|a, b| a.key().cmp(&b.key()));
-        all.rows.dedup_by(|later, kept| (later.key() == kept.key()).then(|| kept.merge(later)).is_some());
+        all.rows.dedup_by(|later, kept| {
+            let is_same = later.key() == kept.key();
+            if is_same {
+                kept.merge(later);
+            }
+            is_same
+        });
         all
     }
 

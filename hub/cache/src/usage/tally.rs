@@ -117,7 +117,7 @@ impl Entry {
 
     /// It has one of these commits, the likeliest of which comes first.
     fn narrow(&mut self, commits: &[String]) {
-        let left = Vec::from_iter(commits.iter().filter(|commit| self.may_be(commit)).cloned());
+        let left: Vec<_> = commits.iter().filter(|commit| self.may_be(commit)).cloned().collect();
         let Some(best) = left.first() else { return };
         if !left.contains(&self.commit) {
             (self.commit, self.facts) = (best.clone(), None);
@@ -195,8 +195,8 @@ impl Visit {
 
     /// The entries that are loads, or further names of a commit that was loaded.
     fn loads(&mut self) -> impl Iterator<Item = &mut Entry> {
-        let loaded =
-            BTreeSet::from_iter(self.entries.iter().filter(|of| of.is_load).map(|of| of.commit.clone()));
+        let loaded: BTreeSet<_> =
+            self.entries.iter().filter(|of| of.is_load).map(|of| of.commit.clone()).collect();
         self.entries.iter_mut().filter(move |entry| loaded.contains(&entry.commit))
     }
 }
@@ -321,7 +321,7 @@ impl Tally {
 
     pub(super) fn sort(&mut self, repo: &RepoId, facts: &BTreeMap<InodeId, FileFacts>) {
         for (.., visit) in self.visits().filter(|(.., of, _)| *of == repo) {
-            let mut files = Vec::from_iter(visit.unsorted.keys().copied());
+            let mut files: Vec<_> = visit.unsorted.keys().copied().collect();
             // Those that tell most come first.
             files.sort_by_key(|file| {
                 facts.get(file).map_or((true, usize::MAX), |of| (!of.are_all, of.commits.len()))
@@ -389,9 +389,10 @@ impl Tally {
         };
         for (uid, job, repo, visit) in self.visits() {
             if taking == Taking::All {
-                Vec::from_iter(visit.unsorted.keys().copied())
-                    .into_iter()
-                    .for_each(|file| visit.sort(file, &FileFacts::default()));
+                let files: Vec<_> = visit.unsorted.keys().copied().collect();
+                for file in files {
+                    visit.sort(file, &FileFacts::default());
+                }
             }
             if visit.entries.iter().any(|entry| entry.is_changed) {
                 visit.loads().for_each(|entry| add(uid, job, repo, entry, false));

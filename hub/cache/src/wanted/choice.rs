@@ -27,7 +27,7 @@ fn format_implied_by(path: &str) -> Option<Format> {
 }
 
 fn format_of_weights(file: &RepoFile) -> Option<Format> {
-    Format::of(&file.path).filter(|_| file.is_large())
+    if file.is_large() { Format::of(&file.path) } else { None }
 }
 
 pub fn is_gguf(path: &str) -> bool {
@@ -82,11 +82,11 @@ impl FileChoice {
 
     /// Keeps those of `files` that are needed, and returns the others. `all` is the whole commit, sorted.
     pub fn narrow(&self, kind: RepoKind, all: &[RepoFile], files: &mut Vec<RepoFile>) -> Vec<RepoFile> {
-        let kept = BTreeSet::from_iter(files.iter().map(|file| &file.path));
+        let kept: BTreeSet<_> = files.iter().map(|file| &file.path).collect();
         // Also the configurations that patterns have left out tell which parts a model has.
         let counts = |file: &&RepoFile| kept.contains(&file.path) || is_configuration(&file.path);
         let offered = Tree::of(all.iter().filter(counts).cloned().collect());
-        let needed = BTreeSet::from_iter(self.pick(kind, &offered).into_iter().map(|file| &file.path));
+        let needed: BTreeSet<_> = self.pick(kind, &offered).into_iter().map(|file| &file.path).collect();
         files.extract_if(.., |file| !needed.contains(&file.path)).collect()
     }
 

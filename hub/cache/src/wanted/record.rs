@@ -85,7 +85,7 @@ impl Record {
 
     fn parse(json: &[u8], modified: Timestamp) -> Self {
         let Ok(Stored { newest, requests }) = serde_json::from_slice(json) else { return Self::default() };
-        let mut requests = BTreeMap::from_iter(requests.into_iter().take(REQUESTS_MAX));
+        let mut requests: BTreeMap<_, _> = requests.into_iter().take(REQUESTS_MAX).collect();
         requests.entry(newest).or_insert(unix_seconds(modified));
         requests.retain(|wanted, _| wanted.is_valid());
         Self { requests }
@@ -94,7 +94,7 @@ impl Record {
     /// `None` if it is empty.
     pub(super) fn into_json(self) -> Option<Vec<u8>> {
         let newest = self.requests.iter().max_by_key(|(_, time)| **time)?.0.clone();
-        serde_json::to_vec(&Stored { newest, requests: Vec::from_iter(self.requests) }).ok()
+        serde_json::to_vec(&Stored { newest, requests: self.requests.into_iter().collect() }).ok()
     }
 
     pub(super) fn has_recent(&self, wanted: &Wanted, now: Timestamp) -> bool {

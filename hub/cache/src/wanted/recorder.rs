@@ -78,7 +78,7 @@ impl Recorder {
         let mut queues = self.queues.lock();
         let queue = queues.remove(&uid).filter(|queue| !queue.is_empty())?;
         queues.insert(uid, Queue::new());
-        Some(Vec::from_iter(queue))
+        Some(queue.into_iter().collect())
     }
 
     async fn write(&self, uid: u32, repo: &RepoId, requests: &[(RepoId, Wanted)]) -> Result<()> {

@@ -29,7 +29,7 @@ impl FileSender {
         let head = context.head;
         let uid = context.user.map(|user| user.uid);
         let is_same = text(head, IF_RANGE).is_none_or(|known| known == format!("\"{etag}\""));
-        let asked = text(head, RANGE).filter(|_| is_same);
+        let asked = if is_same { text(head, RANGE) } else { None };
         let part = part(asked, size);
         let is_rest = matches!(&part, WantedPart::Range(range) if range.start > 0 && range.end == size);
         if head.method == Method::HEAD || !is_rest {

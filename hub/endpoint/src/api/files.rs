@@ -135,8 +135,8 @@ impl FileSender {
                 audit::downloaded(context, &repo.id, commit, path);
             }
         };
-        if let Some(access) =
-            self.access.as_ref().filter(|_| head.method == Method::GET || Mounted::of(head).is_none())
+        if let Some(access) = &self.access
+            && (head.method == Method::GET || Mounted::of(head).is_none())
         {
             let size = match &located {
                 FileLocation::Here(blob, _) => blob.attr.size,
@@ -169,7 +169,9 @@ impl FileSender {
         };
         let hash = relay.wanted.file.hash();
         // Its job has waited for it in a view, which can give no reasons.
-        if let Some(user) = context.user.filter(|_| head.method == Method::GET && Mounted::of(head).is_some())
+        if let Some(user) = context.user
+            && head.method == Method::GET
+            && Mounted::of(head).is_some()
             && let Some(error) = self.loader.broken_promise(&repo.id, user.uid, &hash.name)
         {
             let failure = LoadError::NotStored { is_large: hash.kind.is_large(), error };

@@ -54,10 +54,12 @@ fn html(text: &str) -> String {
 pub(super) async fn commits(repo: &ExistingRepo, head: String, query: &UrlQuery) -> Result<Value, ApiError> {
     let mut commits = Vec::new();
     let mut next = Some(KnownCommit::read(repo, head).await?);
-    while let Some(commit) = next.filter(|_| commits.len() < COMMITS_MAX) {
+    while commits.len() < COMMITS_MAX
+        && let Some(commit) = next
+    {
         let title = commit.text("title").unwrap_or_default();
         let message = commit.text("message").unwrap_or_default();
-        let authors = Vec::from_iter(commit.text("author").map(|name| json!({ "user": name })));
+        let authors: Vec<_> = commit.text("author").into_iter().map(|name| json!({ "user": name })).collect();
         let date = commit.date(repo).await?;
         let mut described =
             json!({ "id": commit.id, "title": title, "message": message, "authors": authors, "date": date });
@@ -77,7 +79,7 @@ pub(super) async fn last_commits(
     entries: &[RepoEntry<'_>],
 ) -> Result<Vec<Value>, ApiError> {
     let mut found = vec![Value::Null; entries.len()];
-    let mut open = Vec::from_iter(0..entries.len());
+    let mut open: Vec<_> = (0..entries.len()).collect();
     let mut commit = KnownCommit::read(repo, head.to_owned()).await?;
     let mut searched = 0;
     for depth in 1.. {
@@ -96,7 +98,10 @@ pub(super) async fn last_commits(
             tokio::task::coop::consume_budget().await;
         }
         open = older;
-        let Some(parent) = parent.filter(|_| !open.is_empty()) else { break };
+        let Some(parent) = parent else { break };
+        if open.is_empty() {
+            break;
+        }
         commit = parent;
     }
     Ok(found)

@@ -204,7 +204,7 @@ impl Descriptions {
         commit: &str,
         query: &UrlQuery,
     ) -> Result<Value, ApiError> {
-        let paths = Vec::from_iter(query.all("paths").take(PASSED_PATHS_MAX + 1).map(str::to_owned));
+        let paths: Vec<_> = query.all("paths").take(PASSED_PATHS_MAX + 1).map(str::to_owned).collect();
         let mut described = if paths.len() <= PASSED_PATHS_MAX
             && self.upstream.loader.is_unlisted(repo, commit).await?
         {

@@ -30,8 +30,10 @@ fn page_at(path: &str) -> Option<(RepoId, Option<String>)> {
 
 impl Hub {
     pub(super) async fn redirect_to_catalogue(&self, head: &Parts) -> ApiResult {
-        let page = page_at(head.uri.path()).filter(|_| matches!(head.method, Method::GET | Method::HEAD));
-        let (id, revision) = page.filter(|_| self.options.pages.is_some()).ok_or_else(ApiError::no_page)?;
+        if !matches!(head.method, Method::GET | Method::HEAD) || self.options.pages.is_none() {
+            return Err(ApiError::no_page());
+        }
+        let (id, revision) = page_at(head.uri.path()).ok_or_else(ApiError::no_page)?;
         // The page tells people how to get what is missing. Programs need the error.
         if !text(head, ACCEPT).is_some_and(|types| types.contains("text/html")) {
             self.store.existing(&self.store.stored_name(&id).await?).await?.ok_or_else(ApiError::no_page)?;

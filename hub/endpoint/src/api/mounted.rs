@@ -121,7 +121,7 @@ impl MountClients {
         let RequestContext { user, head } = context;
         let is_other = HubClient::of(head).is_hub_library();
         let is_download = Mounted::of(head).is_some() && !is_other && query.is_set("expand");
-        let paths = Vec::from_iter(query.all("paths").take(2));
+        let paths: Vec<_> = query.all("paths").take(2).collect();
         let ([path], true) = (paths.as_slice(), is_download) else { return Ok(()) };
         if split_path(path).is_none() {
             return Ok(());

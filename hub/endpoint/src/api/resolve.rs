@@ -140,7 +140,9 @@ impl Revisions {
             (repo, commit) = Box::pin(self.find_revision(context, name, revision, checked)).await?;
         }
         self.count_revision(context, name, revision, &repo.id, &commit);
-        if let Some(credentials) = context.credentials().filter(|_| is_private(repo.dir())) {
+        if let Some(credentials) = context.credentials()
+            && is_private(repo.dir())
+        {
             self.upstream.loader.remember_token(&repo.id, credentials.uid, credentials.token);
         }
         Ok((repo, commit))
@@ -172,7 +174,10 @@ impl Revisions {
                     // While the Hub cannot be asked, its name loads a folder that was imported under it.
                     let is_away = revision == DEFAULT_BRANCH && Cause::of_response(&error).is_cut_off();
                     let folder = self.existing_revision(context.user, &id, BY_NAME).await.ok().flatten();
-                    let (repo, commit) = folder.filter(|_| is_away).ok_or(error)?;
+                    let (repo, commit) = match folder {
+                        Some(folder) if is_away => folder,
+                        _ => return Err(error),
+                    };
                     if is_mounted {
                         self.store
                             .files

@@ -16,7 +16,7 @@ pub(super) fn explain(head: &Parts) -> Option<ApiResult> {
         let query = UrlQuery::parse(head.uri.query().unwrap_or_default().as_bytes());
         return Some(Ok(refuse_git(&id, query.get("service") == Some("git-receive-pack"))));
     }
-    let advice = advice(&Vec::from_iter(path.split('/')))?;
+    let advice = advice(&path.split('/').collect::<Vec<_>>())?;
     Some(Err(ApiError::new(StatusCode::NOT_FOUND, format!("hfcache {advice}")).shown()))
 }
 

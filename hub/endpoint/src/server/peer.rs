@@ -130,7 +130,8 @@ pub fn socket_in(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<(
 /// The inode of the established connection from `local`, wherever it leads, unless there are several.
 pub fn only_socket_from(table: &str, local: SocketAddr) -> Option<u64> {
     let mut all = sockets_from(table, local);
-    all.next().filter(|_| all.next().is_none()).map(|(_, (_, inode))| inode)
+    let (_, (_, inode)) = all.next()?;
+    if all.next().is_some() { None } else { Some(inode) }
 }
 
 /// Each with its remote address, owner and inode.
@@ -140,7 +141,10 @@ fn sockets_from(table: &str, local: SocketAddr) -> impl Iterator<Item = (&str, (
         let [_, from, to, state, _, _, _, uid, _, inode, ..] = fields[..] else { return None };
         // A socket that its process has closed has no inode, and seems to belong to root.
         let is_open = state == "01" && inode != "0";
-        (is_open && is_address(from, local)).then(|| Some((to, (uid.parse().ok()?, inode.parse().ok()?))))?
+        if !is_open || !is_address(from, local) {
+            return None;
+        }
+        Some((to, (uid.parse().ok()?, inode.parse().ok()?)))
     })
 }
 

@@ -36,8 +36,11 @@ pub(crate) fn is_ignored(rules: &Gitignore, path: &str) -> bool {
 
 /// The file of a new repository.
 pub(super) fn initial(is_dataset: bool) -> String {
-    let endings = LARGE.split(' ').chain(MEDIA.split(' ').filter(|_| is_dataset));
-    endings.map(|ending| format!("*.{ending} filter=lfs diff=lfs merge=lfs -text\n")).collect()
+    let mut endings: Vec<_> = LARGE.split(' ').collect();
+    if is_dataset {
+        endings.extend(MEDIA.split(' '));
+    }
+    endings.iter().map(|ending| format!("*.{ending} filter=lfs diff=lfs merge=lfs -text\n")).collect()
 }
 
 /// Matches the files in LFS. The patterns are those of `.gitignore`, and the last one counts.

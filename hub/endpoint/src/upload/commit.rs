@@ -131,7 +131,8 @@ impl Push<'_> {
             door.check_file(&file.path)?;
         }
         let warning = self.admit_candidates(&repo, &tree, &wanted).await?;
-        let mut response = json_response(StatusCode::OK, &Value::from_iter([("files", files)]));
+        let body: Value = [("files", files)].into_iter().collect();
+        let mut response = json_response(StatusCode::OK, &body);
         if let Some(warning) = warning {
             warn(&mut response, &format!("quota-{}", repo.id), &warning);
         }
@@ -208,7 +209,8 @@ impl Push<'_> {
             None => Vec::new(),
         };
         let named = operations.iter().filter_map(Operation::blob).chain(before.iter().map(RepoFile::etag));
-        let blobs = repo.blobs_among(&Vec::from_iter(named)).await?;
+        let named: Vec<_> = named.collect();
+        let blobs = repo.blobs_among(&named).await?;
         let size_of =
             |sha256: &str| blobs.get(sha256).filter(|attr| attr.kind == FileKind::File).map(|attr| attr.size);
         let unprocessable = |error| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, error);
@@ -274,9 +276,9 @@ impl Push<'_> {
         before: &[RepoFile],
         files: &[RepoFile],
     ) -> Result<(), ApiError> {
-        let old = HashSet::<_>::from_iter(before.iter().map(|file| (file.path.as_str(), file.etag())));
-        let new =
-            Vec::from_iter(files.iter().filter(|file| !old.contains(&(file.path.as_str(), file.etag()))));
+        let old: HashSet<_> = before.iter().map(|file| (file.path.as_str(), file.etag())).collect();
+        let new: Vec<_> =
+            files.iter().filter(|file| !old.contains(&(file.path.as_str(), file.etag()))).collect();
         if new.is_empty() {
             return Ok(());
         }

@@ -37,7 +37,7 @@ impl Push<'_> {
     pub(super) async fn duplicate(&self, id: &RepoId, asked: &Duplication) -> Result<Value, ApiError> {
         let from = self.existing(id).await?;
         let to = self.writable(&repo_id(Some(&asked.target.kind), &asked.target.name)?).await?;
-        let mut missing = Vec::from_iter(asked.files.iter().map(|file| file.sha256.as_str()));
+        let mut missing: Vec<_> = asked.files.iter().map(|file| file.sha256.as_str()).collect();
         let held = to.blobs_among(&missing).await?;
         missing.retain(|sha256| !held.contains_key(*sha256));
         let door = self.door(&to.id).await?;

@@ -49,8 +49,9 @@ impl Push<'_> {
             return Err(ApiError::too_large(PATHS_MAX, "files"));
         }
         let repo = self.writable(id).await?;
-        let blobs =
-            repo.blobs_among(&Vec::from_iter(batch.objects.iter().map(|object| object.oid.as_str()))).await?;
+        let blobs = repo
+            .blobs_among(&batch.objects.iter().map(|object| object.oid.as_str()).collect::<Vec<_>>())
+            .await?;
         let mut new: BTreeMap<&str, u64> =
             batch.objects.iter().map(|object| (object.oid.as_str(), object.size)).collect();
         new.retain(|oid, _| !blobs.contains_key(*oid));
@@ -91,7 +92,7 @@ impl Push<'_> {
         };
         let transfer = if by_xet { "xet" } else { "basic" };
         let objects: Value = batch.objects.iter().map(answer).collect();
-        Ok(Value::from_iter([("transfer", transfer.into()), ("objects", objects)]))
+        Ok([("transfer", transfer.into()), ("objects", objects)].into_iter().collect())
     }
 
     pub(super) async fn pass(&self, repo: &ExistingRepo) -> Result<TransferToken, ApiError> {

@@ -56,7 +56,7 @@ pub(crate) struct SmallFile {
 impl SmallFile {
     pub(super) fn decoded(&self) -> Result<Vec<u8>, String> {
         let is_base64 = self.encoding.as_ref().is_none_or(|encoding| encoding == "base64");
-        let content = BASE64.decode(self.content.as_bytes()).ok().filter(|_| is_base64);
+        let content = if is_base64 { BASE64.decode(self.content.as_bytes()).ok() } else { None };
         let content = content.ok_or_else(|| format!("the content of {} is not in base64", self.path))?;
         if has_token(&content) {
             return Err(format!(
@@ -217,10 +217,10 @@ fn checked(path: &str) -> Result<String, String> {
     }
     // On Windows, it would lead out of the repository.
     let leads_up = path.starts_with("..\\");
-    split_path(path)
-        .filter(|_| !leads_up)
-        .map(|_| path.to_owned())
-        .ok_or_else(|| format!("{path:?} is not a path in a repository"))
+    if leads_up || split_path(path).is_none() {
+        return Err(format!("{path:?} is not a path in a repository"));
+    }
+    Ok(path.to_owned())
 }
 
 pub(crate) fn not_uploaded(path: &str) -> String {

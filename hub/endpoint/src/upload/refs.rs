@@ -158,7 +158,7 @@ impl Push<'_> {
         let start = if RepoBug::WrongStart.is_planted() { "main" } else { start };
         let commit = repo.commit(start).await?.ok_or_else(|| ApiError::no_revision(&repo.id, start))?;
         let stored = new_ref(name, &repo.refs().await?, is_tag)?;
-        let names = is_tag.then(|| format!("{TAGS}{name}")).into_iter().chain([stored]).collect();
+        let names = if is_tag { vec![format!("{TAGS}{name}"), stored] } else { vec![stored] };
         self.store_refs(lock, &repo.id, names, commit).await?;
         self.note(&repo.id, "created branch or tag", Some(name));
         Ok(json!({}))

@@ -136,7 +136,7 @@ impl Push<'_> {
         let repo = self.writable(id).await?;
         let mut refs = repo.refs().await?;
         refs.sort_by_key(|(name, _)| name != "main");
-        let mut commits = Vec::from_iter(refs.into_iter().map(|(name, commit)| (Some(name), commit)));
+        let mut commits: Vec<_> = refs.into_iter().map(|(name, commit)| (Some(name), commit)).collect();
         commits.extend(repo.commits().await?.into_iter().map(|commit| (None, commit)));
         let mut blobs = repo.blob_attrs().await?;
         let mut found = Vec::new();
@@ -215,7 +215,7 @@ async fn rewrite(repo: &Repo, lock: &Locked, affected: &[LoggedCommit], deletion
     let mut replaced: BTreeMap<String, String> = BTreeMap::new();
     for entry in affected {
         let old = repo.tree(&entry.commit).await?.ok_or(Kind::Changed)?;
-        let files = Vec::from_iter(old.files.iter().filter(|file| !deletions.contain(file)).cloned());
+        let files: Vec<_> = old.files.iter().filter(|file| !deletions.contain(file)).cloned().collect();
         let parent = entry.parent.as_ref().map(|parent| replaced.get(parent).unwrap_or(parent).as_str());
         let commit = commit_id(parent, &files, &entry.commit);
         let mut about = old.about.clone();

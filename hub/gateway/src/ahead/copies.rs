@@ -128,8 +128,8 @@ impl NextShards {
 
 /// Commits that may have a file.
 async fn candidates(repo: &ExistingRepo, ino: InodeId) -> Result<BTreeSet<String>> {
-    let etags = Vec::from_iter(repo.blobs_with_inodes(&[ino].into()).await?.into_keys());
+    let etags: Vec<_> = repo.blobs_with_inodes(&[ino].into()).await?.into_keys().collect();
     let users = repo.store.blob_users(&repo.id, &etags).await?;
-    let linked = BTreeSet::from_iter(users.into_values().flat_map(|users| users.commits));
+    let linked: BTreeSet<_> = users.into_values().flat_map(|users| users.commits).collect();
     if linked.is_empty() { repo.commits().await } else { Ok(linked) }
 }

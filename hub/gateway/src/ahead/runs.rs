@@ -41,7 +41,7 @@ pub(crate) struct Runs(Mutex<HashMap<(Uid, String), Weak<Run>>>);
 
 /// The place of the last file, if the job has asked for nearly all before it.
 fn front(asked: &BTreeSet<usize>) -> Option<usize> {
-    asked.last().copied().filter(|_| asked.len() >= DENSE)
+    if asked.len() >= DENSE { asked.last().copied() } else { None }
 }
 
 impl Runs {

@@ -311,7 +311,7 @@ impl Access {
             if admitted.is_none_or(|(_, users)| user.is_some_and(|uid| uid == 0 || users.contains(&uid))) {
                 return Ok(lock);
             }
-            let mut unseen = Vec::from_iter(repo.records().all().await?);
+            let mut unseen: Vec<_> = repo.records().all().await?.into_iter().collect();
             // A gate is no secret: whoever passes it now would have got the earlier commits, too.
             unseen.retain(|(commit, record)| {
                 !(record.intake.audience.includes(user)
@@ -326,9 +326,9 @@ impl Access {
             unseen.sort_by_key(|(_, record)| record.time());
             for some in unseen.chunks(CONCURRENT_QUESTIONS) {
                 let ask = |(commit, record)| self.is_offered(upstream, id, described, commit, record, user);
-                let answers = try_join_all(Vec::from_iter(
-                    some.iter().map(|(commit, record)| (commit, record)).map(ask),
-                ))
+                let answers = try_join_all(
+                    some.iter().map(|(commit, record)| (commit, record)).map(ask).collect::<Vec<_>>(),
+                )
                 .await?;
                 if let Some(((commit, _), _)) = some.iter().zip(answers).find(|(_, is_offered)| !is_offered) {
                     return Err(withheld(id, commit, user));

@@ -36,7 +36,7 @@ pub(super) async fn checked(
         let Some(Forbidden(reason)) = largest.and_then(|file| rules.check_file(&file.path).err()) else {
             return Ok(());
         };
-        let paths = Vec::from_iter(denied.into_iter().map(|file| file.path));
+        let paths: Vec<_> = denied.into_iter().map(|file| file.path).collect();
         repo.branches().give_up(branch, &paths, &reason).await
     };
     log(record.await);
@@ -56,7 +56,7 @@ pub(super) async fn refused(repo: &Repo, file: &WantedFile, error: &DownloadErro
     // A small file that is damaged or has no space will come later, and jobs would miss it.
     let is_lasting = file.hash().kind.is_large()
         || !matches!(cause, Cause::WrongResponse | Cause::CacheFull | Cause::Other);
-    let paths = Vec::from_iter(is_lasting.then(|| file.path.clone()));
+    let paths = if is_lasting { vec![file.path.clone()] } else { Vec::new() };
     let mut reason = error.message.clone();
     if !reason.contains(&file.path) {
         reason = format!("{}: {reason}", file.path);

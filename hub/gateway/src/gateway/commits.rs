@@ -207,7 +207,7 @@ impl Commits {
                 .existing(id)
                 .await?
                 .ok_or_else(|| DownloadError::busy(format!("{id} was removed")))?;
-            let blobs = held.blobs_among(&Vec::from_iter(list.files.iter().map(RepoFile::etag))).await?;
+            let blobs = held.blobs_among(&list.files.iter().map(RepoFile::etag).collect::<Vec<_>>()).await?;
             present.extend(list.files.iter().filter(|file| blobs.contains_key(file.etag())).cloned());
         } else {
             present.extend(repo.snapshot(commit).await?.into_iter().filter_map(|entry| {
@@ -353,7 +353,8 @@ impl Commits {
             let owner = match recipient {
                 // Everybody gets the description of a gated repository, so a gateway can check that before
                 // eviction.
-                Recipient::User(uid) => Some(*uid).filter(|_| about["private"] == true),
+                Recipient::User(uid) if about["private"] == true => Some(*uid),
+                Recipient::User(_) => None,
                 Recipient::Everybody => store.ensure_repo(id).await.map(|_| None)?,
             };
             if let Some(uid) = owner {
@@ -366,7 +367,9 @@ impl Commits {
             };
             match stored {
                 Err(error) if error.kind() == Kind::TooLarge => {
-                    list.iter().for_each(|_| self.set_too_large(commit));
+                    if list.is_some() {
+                        self.set_too_large(commit);
+                    }
                     repo.writer().put_unlisted(&lock, commit, &carried, &origin).await?;
                 }
                 stored => stored?,

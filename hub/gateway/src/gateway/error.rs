@@ -97,7 +97,8 @@ impl DownloadError {
     /// A response of the upstream Hub. Clients get its refusals as they are.
     pub(super) fn of_upstream(status: StatusCode, code: Option<&'static str>, message: String) -> Self {
         let cause = Cause::of_upstream(status, code);
-        let status = Some((status, code)).filter(|_| !cause.is_transient() && !cause.is_wrong_set_up());
+        let status =
+            if cause.is_transient() || cause.is_wrong_set_up() { None } else { Some((status, code)) };
         Self { status, ..Self::new(cause, message) }
     }
 

@@ -254,7 +254,8 @@ impl WantedFile {
 
     pub fn hash(&self) -> ContentHash {
         let xet = self.large.as_deref().and_then(|large| large.strip_prefix(XET));
-        ContentHash::of_fields(&self.oid, self.large.as_deref().filter(|_| xet.is_none()), xet)
+        let sha256 = if xet.is_none() { self.large.as_deref() } else { None };
+        ContentHash::of_fields(&self.oid, sha256, xet)
     }
 
     /// The name of its blob.
@@ -268,7 +269,7 @@ impl WantedFile {
             && split_path(&self.path).is_some()
             && is_git_id(&self.oid)
             && self.hash().is_valid();
-        let repo = RepoId::from_directory(self.repo.as_bytes()).filter(|_| valid);
+        let repo = if valid { RepoId::from_directory(self.repo.as_bytes()) } else { None };
         repo.ok_or_else(|| Error::new(Kind::Protocol, "invalid name of a file"))
     }
 }

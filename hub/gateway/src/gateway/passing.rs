@@ -73,7 +73,9 @@ impl Passing {
             let bytes = bytes.map_err(|error| Error::new(Kind::Unavailable, error.message))?;
             let hashed = bytes.clone();
             hash = compute(move || {
-                hash.iter_mut().for_each(|hash| hash.update(&hashed));
+                if let Some(hash) = &mut hash {
+                    hash.update(&hashed);
+                }
                 hash
             })
             .await?;

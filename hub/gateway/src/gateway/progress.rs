@@ -28,7 +28,7 @@ pub struct DownloadProgress {
 /// The files that a job needs if it needs this one. Jobs often read only a few shards of a dataset.
 fn together<'a>(id: &RepoId, tree: &'a Tree, path: &str) -> Vec<&'a RepoFile> {
     let set = if id.kind == RepoKind::Model { set_of(tree, path) } else { None };
-    set.filter(|set| set.len() <= SHARDS_MAX).unwrap_or_else(|| Vec::from_iter(tree.file(path)))
+    set.filter(|set| set.len() <= SHARDS_MAX).unwrap_or_else(|| tree.file(path).into_iter().collect())
 }
 
 impl DownloadProgress {

@@ -106,8 +106,8 @@ impl Router {
         });
         let nodes = join_all(asked).await;
         let had_gateway = !gateway_list.up.is_empty();
-        gateway_list.up = nodes.iter().filter_map(|(node, is_up, _)| is_up.then_some(*node)).collect();
-        gateway_list.away = nodes.iter().filter_map(|(node, _, is_away)| is_away.then_some(*node)).collect();
+        gateway_list.up = nodes.iter().filter(|(_, is_up, _)| *is_up).map(|(node, ..)| *node).collect();
+        gateway_list.away = nodes.iter().filter(|(.., is_away)| *is_away).map(|(node, ..)| *node).collect();
         if had_gateway && gateway_list.up.is_empty() {
             gateway_list.lost = Some(self.clock.now());
         }

@@ -100,7 +100,7 @@ impl Update {
             return self.check().await;
         }
         // The gateway moves the branch with the last one.
-        let files = Vec::from_iter(lacking.iter().map(|file| WantedFile::new(&self.repo.id, &new, file)));
+        let files: Vec<_> = lacking.iter().map(|file| WantedFile::new(&self.repo.id, &new, file)).collect();
         let stored = stream::iter(files).map(|file| self.store(file, report));
         stored.buffer_unordered(CONCURRENT_FILES).try_collect().await
     }

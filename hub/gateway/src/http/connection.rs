@@ -63,7 +63,10 @@ pub struct RequestContext<'a> {
 impl RequestContext<'_> {
     /// The client's own token for the upstream Hub.
     pub fn token(&self) -> Option<HubToken> {
-        bearer(self.head).filter(|_| !Connection::of(self.head).has_token).and_then(HubToken::new)
+        if Connection::of(self.head).has_token {
+            return None;
+        }
+        bearer(self.head).and_then(HubToken::new)
     }
 
     /// `None` if the other Hub cannot tell what they may use.

@@ -243,7 +243,10 @@ pub enum RequestScope {
 impl RequestScope {
     pub fn of(method: &Method, path: &str) -> Self {
         // The server would remove such a prefix, and find another route.
-        match HubRoute::find(method, path).filter(|_| !path.starts_with("/-/")) {
+        if path.starts_with("/-/") {
+            return Self::Anything;
+        }
+        match HubRoute::find(method, path) {
             None | Some(HubRoute::List(_) | HubRoute::Organization(_)) => Self::Anything,
             Some(mut route) => route.target().map_or(Self::Nothing, |(repo, _)| Self::Repo(repo.clone())),
         }

@@ -147,7 +147,9 @@ impl FileLoader {
         }
         ranked.sort_unstable();
         let mut found = Vec::new();
-        while let Some((.., commit)) = ranked.pop().filter(|_| found.len() < PLACES_MAX) {
+        while found.len() < PLACES_MAX
+            && let Some((.., commit)) = ranked.pop()
+        {
             let path = match repo.tree(&commit).await? {
                 Some(tree) => tree.with_blob(etag).next().map(|file| file.path.clone()),
                 None => {

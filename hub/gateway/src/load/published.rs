@@ -115,9 +115,10 @@ impl PublishedCache {
 #[async_trait]
 impl Published for PublishedCache {
     async fn listed(&self, repo: &str, commit: &str, path: &str) -> Result<Listed> {
-        let Some(id) = RepoId::from_directory(repo.as_bytes()).filter(|_| is_commit(commit)) else {
+        if !is_commit(commit) {
             return Ok(Listed::Nothing);
-        };
+        }
+        let Some(id) = RepoId::from_directory(repo.as_bytes()) else { return Ok(Listed::Nothing) };
         let Some(tree) = self.store.repo(&id).tree(commit).await? else { return Ok(Listed::Nothing) };
         if let Some(file) = tree.file(path) {
             return Ok(Listed::File(link_target(path, file.etag()).into_bytes()));
@@ -129,8 +130,10 @@ impl Published for PublishedCache {
     }
 
     async fn is_shown(&self, repo: &str, commit: Option<&str>, uid: u32) -> Result<bool> {
-        let id = RepoId::from_directory(repo.as_bytes()).filter(|_| commit.is_none_or(is_commit));
-        let Some(id) = id else { return Ok(true) };
+        if !commit.is_none_or(is_commit) {
+            return Ok(true);
+        }
+        let Some(id) = RepoId::from_directory(repo.as_bytes()) else { return Ok(true) };
         // Without a majority, nothing could be downloaded instead.
         self.store
             .files
@@ -169,9 +172,10 @@ impl Published for PublishedCache {
     }
 
     async fn await_blob(&self, user: &User, thread: u32, repo: &str, etag: &str) -> Result<()> {
-        let Some(name) = RepoId::from_directory(repo.as_bytes()).filter(|_| is_etag(etag)) else {
+        if !is_etag(etag) {
             return Ok(());
-        };
+        }
+        let Some(name) = RepoId::from_directory(repo.as_bytes()) else { return Ok(()) };
         self.loader.await_blob(self.loader.job(user, thread), &name, etag).await
     }
 

@@ -165,7 +165,7 @@ impl ManagedWriter {
         let importer = self.importer(user, id, gateways).await?;
         let payer = rights::payer(&self.require_managed().await?, &self.accounts, user, id).await;
         // Like a download, what a guest brings counts for nobody.
-        let payer = payer.filter(|_| importer == Importer::Owner);
+        let payer = if importer == Importer::Owner { payer } else { None };
         let task = Self { store: self.store.for_one_task().paid_by(payer), ..self.clone() };
         task.take_import(user, importer, sent, id, now, gateways).await
     }

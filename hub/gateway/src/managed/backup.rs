@@ -154,7 +154,9 @@ impl ManagedWriter {
             let mut commits = BTreeMap::new();
             for commit in repo.commits().await?.into_iter().take(NAMES_MAX) {
                 let mut is_left_out = candidates.get(&commit).is_some_and(is_offered);
-                if let Some(gateways) = gateways.filter(|_| !is_left_out && !pins.keep(&commit))
+                if let Some(gateways) = gateways
+                    && !is_left_out
+                    && !pins.keep(&commit)
                     && records.get(&commit).is_some_and(|record| record.in_place().is_some())
                 {
                     is_left_out = gateways.is_in_place(id, &commit).await.unwrap_or(false);

@@ -170,7 +170,9 @@ impl Conversion<'_> {
                 }
             }
             for commit in repo.commits().await? {
-                found.unlisted.extend(repo.tree(&commit).await?.is_none().then(|| (id.clone(), commit)));
+                if repo.tree(&commit).await?.is_none() {
+                    found.unlisted.push((id.clone(), commit));
+                }
             }
         }
         found.defective.sort_by(|a, b| (&a.repo, &a.commit, &a.path).cmp(&(&b.repo, &b.commit, &b.path)));

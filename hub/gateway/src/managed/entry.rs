@@ -99,9 +99,10 @@ impl ManagedWriter {
         if door.check_name(id).is_err() {
             return Ok(Some("its name".into()));
         }
-        let Some(repo) = self.store.existing(id).await?.filter(|_| has_files || door.has_licenses()) else {
+        let Some(repo) = self.store.existing(id).await? else { return Ok(None) };
+        if !has_files && !door.has_licenses() {
             return Ok(None);
-        };
+        }
         for commit in repo.stored_commits().await? {
             if door.has_licenses() {
                 let mut about =

@@ -82,7 +82,7 @@ impl ManagedWriter {
                 ));
             }
             let is_published = is_published && repo.records().of(&new.commit).await?.has_hub_list();
-            let Some(list) = repo.tree(&new.commit).await?.filter(|_| is_published) else {
+            let (Some(list), true) = (repo.tree(&new.commit).await?, is_published) else {
                 let other =
                     |(path, _)| Unpublished { commit: new.commit.clone(), path, differs: true, denial: None };
                 unpublished.extend(std::mem::take(&mut new.files).into_iter().map(other));

@@ -120,7 +120,7 @@ impl ManagedWriter {
         }
         let settings = self.require_managed().await?;
         let mut bringers = BTreeMap::new();
-        let uids = BTreeSet::from_iter(addition.claims.records.origins.values().filter_map(bringer));
+        let uids: BTreeSet<_> = addition.claims.records.origins.values().filter_map(bringer).collect();
         for uid in uids {
             let user = accounts::absent_user(&self.accounts, uid).await;
             bringers.insert(uid, rights::payer(&settings, &self.accounts, &user, id).await);
@@ -129,7 +129,7 @@ impl ManagedWriter {
             Charge::Named(payer) => Some((etag, payer)),
             Charge::BroughtBy(uid) => Some((etag, (*bringers.get(&uid)?)?)),
         };
-        let charges = Vec::from_iter(addition.charges().into_iter().filter_map(payer));
+        let charges: Vec<_> = addition.charges().into_iter().filter_map(payer).collect();
         let charged =
             stream::iter(charges).map(|(etag, payer)| self.charge_other(id.blob_path(&etag), payer));
         let charged: Vec<bool> = charged.buffer_unordered(CONCURRENT_CHARGES).try_collect().await?;

@@ -40,7 +40,8 @@ impl ManagedWriter {
 
     /// Also for pins that have come back from the trash or a backup.
     pub(super) async fn note_ends(&self, id: &RepoId) -> Result<()> {
-        for until in Vec::from_iter(self.store.repo(id).pins().await?.iter().filter_map(|pin| pin.until)) {
+        for until in self.store.repo(id).pins().await?.iter().filter_map(|pin| pin.until).collect::<Vec<_>>()
+        {
             self.note_end(id, until).await?;
         }
         Ok(())

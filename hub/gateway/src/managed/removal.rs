@@ -143,7 +143,7 @@ impl ManagedWriter {
             for (group, skips_trash) in [(downloadable, true), (others, false)] {
                 // A larger mark would hold up the jobs of all commits.
                 for some in group.chunks(MARKED_MAX) {
-                    let commits = BTreeSet::from_iter(some.iter().cloned());
+                    let commits: BTreeSet<_> = some.iter().cloned().collect();
                     let request = RemovalRequest {
                         replacements: victims.clone(),
                         ..RemovalRequest::new(id, &commits, rules)

@@ -68,7 +68,7 @@ pub async fn owners(accounts: &Arc<dyn AccountNames>, user: Option<&User>, id: &
     }
     // Many sites have a group with the name of each user, to which they may add others.
     owners.is_member = namesake != Some(user.uid) && group.is_some_and(|group| user.gids.contains(&group));
-    owners.group = group.filter(|_| owners.is_member || namesake.is_none());
+    owners.group = if owners.is_member || namesake.is_none() { group } else { None };
     if user.uid != NOBODY {
         owners.users.extend(namesake.into_iter().chain([user.uid]));
     }

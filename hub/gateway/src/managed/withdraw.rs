@@ -76,7 +76,7 @@ impl ManagedWriter {
     ) -> BoxFuture<'a, Result<WithdrawalReach>> {
         Box::pin(async move {
             self.require_curator(user).await?;
-            let reason = Vec::from_iter(options.reason.split_whitespace()).join(" ");
+            let reason = options.reason.split_whitespace().collect::<Vec<_>>().join(" ");
             if !(1..=TEXT_MAX).contains(&reason.chars().count()) {
                 return Err(Error::new(
                     Kind::Invalid,
@@ -134,7 +134,7 @@ impl ManagedWriter {
         }
         // The name is closed at once, because finding the weights may take a while.
         self.put_withdrawal(&withdrawal, dry_run).await?;
-        if let Some(repo) = repo.as_ref().filter(|_| !dry_run) {
+        if !dry_run && let Some(repo) = &repo {
             if_found(repo.pin(&EVIDENCE).await)?;
         }
         for source in [None].into_iter().chain(gateways.map(Some)) {
@@ -147,7 +147,9 @@ impl ManagedWriter {
             for (number, file) in files.iter().filter(|file| is_closed_everywhere(id.kind, file)).enumerate()
             {
                 let mut names = vec![file.etag().to_owned()];
-                if let Some(repo) = repo.as_ref().filter(|_| number < EXAMINED_MAX) {
+                if number < EXAMINED_MAX
+                    && let Some(repo) = &repo
+                {
                     names.extend(other_hash(repo, file).await?);
                 }
                 if excluded.is_match(&file.path) || RepoBug::OpenWeights.is_planted() {
@@ -238,7 +240,7 @@ impl ManagedWriter {
     async fn published_files(&self, gateways: &GatewayClient, id: &RepoId) -> Result<Vec<RepoFile>> {
         let mut files = Vec::new();
         let evicted = self.store.former().commits(id).await?.into_iter().take(ASKED_MAX);
-        let revisions = Vec::from_iter([MAIN.to_owned()].into_iter().chain(evicted));
+        let revisions: Vec<_> = [MAIN.to_owned()].into_iter().chain(evicted).collect();
         for listed in
             futures::future::join_all(revisions.iter().map(|revision| gateways.files(id, revision))).await
         {
@@ -248,7 +250,7 @@ impl ManagedWriter {
     }
 
     async fn holders_of(&self, withdrawal: &Withdrawal) -> Result<BTreeMap<InodeId, RepoId>> {
-        let mut weights = Vec::from_iter(&withdrawal.weights);
+        let mut weights: Vec<_> = withdrawal.weights.iter().collect();
         weights.sort_by_key(|(_, size)| Reverse(**size));
         let mut holders = BTreeSet::from([withdrawal.repo.clone()]);
         for (etag, _) in weights.into_iter().take(EXAMINED_MAX) {
@@ -302,7 +304,7 @@ impl ManagedWriter {
         let is_curator = self.require_managed().await?.is_curator(user);
         let mut found = Vec::new();
         for withdrawal in
-            Vec::from_iter(self.store.withdrawals().all().await?.all().map(Withdrawal::without_weights))
+            self.store.withdrawals().all().await?.all().map(Withdrawal::without_weights).collect::<Vec<_>>()
         {
             if is_curator || self.store.as_user(Some(user)).existing(&withdrawal.repo).await.is_ok() {
                 found.push(withdrawal);

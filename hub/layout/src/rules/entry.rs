@@ -38,7 +38,7 @@ pub fn globs(patterns: &[String]) -> Result<GlobSet> {
 
 /// The Hub calls "Apache 2.0" `apache-2.0`.
 fn license_id(name: &str) -> String {
-    Vec::from_iter(name.split_whitespace()).join("-").to_lowercase()
+    name.split_whitespace().collect::<Vec<_>>().join("-").to_lowercase()
 }
 
 impl SiteRules {

@@ -193,7 +193,7 @@ pub fn describe(readers: &Readers) -> String {
         Readers::Gate(gate) => {
             let users = gate.owners.union(&gate.guests.users).map(|uid| format!("user {uid}"));
             let groups = [&gate.group].into_iter().filter(|gid| **gid != 0).chain(&gate.guests.groups);
-            let named = Vec::from_iter(users.chain(groups.map(|gid| format!("group {gid}")))).join(", ");
+            let named = users.chain(groups.map(|gid| format!("group {gid}"))).collect::<Vec<_>>().join(", ");
             let named = if named.is_empty() { "root".into() } else { named };
             format!("{named}{}", if gate.private { "" } else { " and accepted users" })
         }

@@ -49,7 +49,10 @@ pub fn commit_of_entry(name: &str) -> Option<&str> {
 /// The commit with this full or abbreviated name. `None` if there is none, or if it is not clear which one.
 pub fn find_commit<'a>(revision: &str, commits: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let mut matching = commits.into_iter().filter(|commit| commit.starts_with(revision));
-    let found = matching.next().filter(|_| Meaning::of(revision).may_be_commit)?;
+    let found = matching.next()?;
+    if !Meaning::of(revision).may_be_commit {
+        return None;
+    }
     matching.all(|other| other == found).then_some(found)
 }
 

@@ -166,7 +166,7 @@ impl RepoGate {
 
     pub fn admitted(&self) -> impl Iterator<Item = u32> {
         let known = self.owners.iter().chain(&self.guests.users).chain(self.requests.keys());
-        BTreeSet::from_iter(known.copied().filter(|uid| self.admits(*uid))).into_iter()
+        known.copied().filter(|uid| self.admits(*uid)).collect::<BTreeSet<_>>().into_iter()
     }
 
     /// The named entries that the access control list of its directory must have.
@@ -263,7 +263,8 @@ impl Readers {
     fn granted(&self, wish: Wish, owners: &Owners) -> Result<Self, ReadersRefusal> {
         let (was_private, old_approval) = match self {
             Self::Everybody => (false, None),
-            Self::Gate(gate) => (gate.private, Some(gate.approval).filter(|_| !gate.is_only_private)),
+            Self::Gate(gate) if gate.is_only_private => (gate.private, None),
+            Self::Gate(gate) => (gate.private, Some(gate.approval)),
             Self::Group(_) | Self::Upstream(_) => (true, None),
             Self::Custom { mode, uid, gid, .. } => {
                 (is_private(Ownership { mode: *mode, uid: *uid, gid: *gid }), None)

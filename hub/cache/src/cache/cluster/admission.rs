@@ -55,7 +55,10 @@ impl Store {
 
     /// The directory `blobs` of a closed download, if this user cannot read what is added to it.
     pub async fn closed_to(&self, id: &RepoId, uid: u32) -> Result<Option<Attr>> {
-        let Some(blobs) = self.find(&id.path(BLOBS)).await?.filter(|_| uid != 0) else { return Ok(None) };
+        let Some(blobs) = self.find(&id.path(BLOBS)).await? else { return Ok(None) };
+        if uid == 0 {
+            return Ok(None);
+        }
         let inherited = self.files.xattr(blobs.ino, DEFAULT).await?;
         let inherited = inherited.map(|list| Acl::parse(&list)).transpose()?.flatten();
         let is_closed = |list: Acl| list.mode() & READ == 0 && list.permissions(Tag::User(uid)).is_none();

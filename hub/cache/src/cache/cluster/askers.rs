@@ -54,8 +54,8 @@ impl SnapshotAskers<'_> {
             return Ok(false);
         }
         let tree = repo.tree(commit).await?.unwrap_or_default();
-        let weights = Vec::from_iter(tree.files.iter().filter(|file| Format::of(&file.path).is_some()));
-        let blobs = repo.named_blobs(&Vec::from_iter(weights.iter().map(|file| file.etag()))).await?;
+        let weights: Vec<_> = tree.files.iter().filter(|file| Format::of(&file.path).is_some()).collect();
+        let blobs = repo.named_blobs(&weights.iter().map(|file| file.etag()).collect::<Vec<_>>()).await?;
         let sets = WeightSet::all(
             weights.iter().map(|file| (file.path.as_str(), file.size, blobs.contains_key(file.etag()))),
         );

@@ -174,7 +174,7 @@ impl BlobStore<'_> {
         let (hub, etag) = (self.store.dir("").await?.ino, etag.to_owned());
         let find = move |view: &dyn MetaView| {
             let Some(dirs) = view.dirs_with_file(&etag, after, CANDIDATES)? else { return Ok(None) };
-            let repos = Vec::from_iter(dirs.iter().map(|dir| if_found(repo_of_blobs(view, hub, *dir))));
+            let repos: Vec<_> = dirs.iter().map(|dir| if_found(repo_of_blobs(view, hub, *dir))).collect();
             let repos = repos.into_iter().collect::<Result<Vec<_>>>()?.into_iter().flatten().flatten();
             Ok(Some((repos.collect(), dirs.get(CANDIDATES - 1).copied())))
         };

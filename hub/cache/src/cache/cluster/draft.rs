@@ -205,7 +205,10 @@ impl Draft {
     }
 
     fn start_removal(&mut self) -> Option<JoinHandle<()>> {
-        let temporary = self.temporary.take().filter(|_| !self.is_kept)?;
+        let temporary = self.temporary.take()?;
+        if self.is_kept {
+            return None;
+        }
         let files = Arc::clone(&self.store.files);
         let caller = self.store.caller();
         let dir = self.dir;

@@ -67,7 +67,9 @@ impl Store {
             return Ok(CachePolicy::Managed(settings));
         }
         let policy = CachePolicy::read(&root).await?;
-        policy.settings().into_iter().for_each(|settings| self.files.memory.settings.put(&file, settings));
+        if let Some(settings) = policy.settings() {
+            self.files.memory.settings.put(&file, settings);
+        }
         Ok(policy)
     }
 
@@ -218,7 +220,9 @@ impl CacheIo for Store {
             parse_tree(&json)
         };
         let tree = tree.map(Arc::new);
-        tree.iter().for_each(|tree| self.files.memory.trees.put(&file, tree));
+        if let Some(tree) = &tree {
+            self.files.memory.trees.put(&file, tree);
+        }
         Ok(tree)
     }
 
@@ -236,9 +240,9 @@ impl CacheIo for Store {
     }
 
     async fn make_dir(&self, path: &str) -> Result<()> {
-        match RepoId::from_directory(path.as_bytes()).filter(|_| !path.contains('/')) {
-            Some(id) => self.ensure_repo(&id).await.map(drop),
-            None => self.dir(path).await.map(drop),
+        match RepoId::from_directory(path.as_bytes()) {
+            Some(id) if !path.contains('/') => self.ensure_repo(&id).await.map(drop),
+            _ => self.dir(path).await.map(drop),
         }
     }
 

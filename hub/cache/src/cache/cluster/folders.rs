@@ -49,7 +49,7 @@ impl Folders<'_> {
             let reason = format!("nobody knows all files of {id}@{commit}; import it again with --complete");
             Error::new(Kind::NotFound, reason)
         })?;
-        let mut files = Vec::from_iter(&tree.files);
+        let mut files: Vec<_> = tree.files.iter().collect();
         if let Some(marks) = marks {
             if marks.len() != files.len() {
                 return Err(Error::new(Kind::Invalid, format!("the selection is not one of {id}@{commit}")));

@@ -133,12 +133,12 @@ impl CacheIndex for Store {
             let batch = batch.to_vec();
             let find = move |view: &dyn MetaView| {
                 // All at once, so that a light member needs one round trip for them.
-                let links = Vec::from_iter(batch.iter().map(|etag| view.dirs_with_link(etag, LINKS_MAX)));
+                let links: Vec<_> = batch.iter().map(|etag| view.dirs_with_link(etag, LINKS_MAX)).collect();
                 let mut users = Vec::new();
                 for (etag, dirs) in batch.iter().zip(links) {
                     let Some(dirs) = dirs? else { return Ok(None) };
-                    let above =
-                        Vec::from_iter(dirs.iter().map(|dir| commit_above(view, snapshots.ino, *dir)));
+                    let above: Vec<_> =
+                        dirs.iter().map(|dir| commit_above(view, snapshots.ino, *dir)).collect();
                     let commits = above.into_iter().filter_map(Result::transpose).collect::<Result<_>>()?;
                     users.push((etag.clone(), BlobUsers { commits, are_all: dirs.len() < LINKS_MAX }));
                 }
@@ -192,7 +192,7 @@ impl CacheIndex for Store {
         let Some(tree) = repo.tree(commit).await? else { return self.former().add(id, commit, files).await };
         let named = repo.io.names_below(&id.snapshot_path(commit)).await?;
         let new = files.keys().filter(|path| named.binary_search(path).is_err());
-        self.absence().add(id, commit, &Vec::from_iter(new.filter_map(|path| tree.file(path)))).await
+        self.absence().add(id, commit, &new.filter_map(|path| tree.file(path)).collect::<Vec<_>>()).await
     }
 
     async fn mark_stored(&self, id: &RepoId, commit: &str) -> Result<()> {

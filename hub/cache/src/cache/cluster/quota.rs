@@ -31,7 +31,7 @@ impl Store {
     /// Nobody pays until all members of the cluster know payers.
     pub fn paid_by(&self, payer: Option<Payer>) -> Self {
         let mut store = self.clone();
-        store.payer = payer.filter(|_| self.files.has_payers());
+        store.payer = if payer.is_some() && self.files.has_payers() { payer } else { None };
         store
     }
 }
@@ -58,7 +58,10 @@ impl Billing<'_> {
     }
 
     async fn require_quota_or(self, repo: &RepoId, growth: Usage, advice: &str) -> Result<()> {
-        let Some(payer) = self.store.payer.filter(|_| growth != Usage::default()) else { return Ok(()) };
+        let Some(payer) = self.store.payer else { return Ok(()) };
+        if growth == Usage::default() {
+            return Ok(());
+        }
         match self.store.files.exceeded_quota(payer, growth).await? {
             Some(quota) => Err(over_quota(repo, &quota, growth, advice)),
             None => Ok(()),
@@ -150,10 +153,10 @@ impl Billing<'_> {
         etag: Option<&str>,
         accounts: &Arc<dyn AccountNames>,
     ) -> Result<()> {
-        let Some(settings) = self.store.policy().await?.settings().filter(|_| self.store.files.has_payers())
-        else {
+        let Some(settings) = self.store.policy().await?.settings() else { return Ok(()) };
+        if !self.store.files.has_payers() {
             return Ok(());
-        };
+        }
         let pins = self.store.repo(id).pins().await?;
         let mut payers = BTreeMap::new();
         for uid in pins.owners() {
@@ -215,7 +218,9 @@ impl Billing<'_> {
             }
         }
         for (etag, users) in repo.commits_with(&others, &paid).await? {
-            own.extend(users.iter().filter(|_| paid.contains_key(&etag)).map(|at| others[*at].clone()));
+            if paid.contains_key(&etag) {
+                own.extend(users.iter().map(|at| others[*at].clone()));
+            }
         }
         Ok(own)
     }
@@ -262,7 +267,7 @@ impl Billing<'_> {
         commits: BTreeSet<String>,
         mut blobs: HashMap<String, Attr>,
     ) -> Result<Vec<(Attr, Vec<String>)>> {
-        let commits = Vec::from_iter(commits);
+        let commits: Vec<_> = commits.into_iter().collect();
         let mut are_public = Vec::new();
         for commit in &commits {
             are_public.push(repo.records().of(commit).await?.is_public_download());

@@ -130,7 +130,7 @@ impl RepoPermissions<'_> {
         let dir = &self.store.files.attr(dir.ino).await?.attr;
         let is_managed = !self.store.policy().await?.users_write();
         // Nobody has more access than the record says: they lose it before, and get it afterwards.
-        let mut listed = Vec::from_iter(self.acl(dir, ACCESS).await?.entries().iter().map(|(tag, _)| *tag));
+        let mut listed: Vec<_> = self.acl(dir, ACCESS).await?.entries().iter().map(|(tag, _)| *tag).collect();
         listed.retain(|tag| matches!(tag, Tag::User(_) | Tag::Group(_)));
         let wanted = gate.entries();
         for tag in listed.iter().filter(|tag| !wanted.contains(tag)) {

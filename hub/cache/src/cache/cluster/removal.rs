@@ -304,7 +304,9 @@ impl RemovalClaim<'_> {
             if !others.is_empty() {
                 self.remove(&others).await?;
             }
-            if let Some(dir) = store.find(&id.directory()).await?.filter(|_| !named.is_empty()) {
+            if let Some(dir) = store.find(&id.directory()).await?
+                && !named.is_empty()
+            {
                 // From now on, a restore of the repository undoes this, and no earlier removal.
                 unless_full(id, store.put_attribute(dir.ino, LAST_REMOVAL, &dir.ctime).await)?;
             }

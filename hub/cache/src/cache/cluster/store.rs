@@ -81,9 +81,11 @@ impl Store {
 
     /// The first directory that this task has found under a name at the top.
     fn first_seen(&self, name: &str, found: &Attr) -> InodeId {
-        match self.seen.as_ref().filter(|_| found.kind == FileKind::Directory) {
-            Some(seen) => *seen.lock().entry(name.to_owned()).or_insert(found.ino),
-            None => found.ino,
+        match &self.seen {
+            Some(seen) if found.kind == FileKind::Directory => {
+                *seen.lock().entry(name.to_owned()).or_insert(found.ino)
+            }
+            _ => found.ino,
         }
     }
 

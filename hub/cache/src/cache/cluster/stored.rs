@@ -80,7 +80,7 @@ pub fn is_immutable(path: &[u8], attr: &Attr) -> bool {
     let Ok(path) = std::str::from_utf8(path) else { return false };
     let is_directory = attr.kind == FileKind::Directory;
     let is_public = attr.mode & 0o004 != 0 && (!is_directory || attr.mode & 0o001 != 0);
-    let is_published = match Vec::from_iter(path.split('/').skip(1))[..] {
+    let is_published = match path.split('/').skip(1).collect::<Vec<_>>()[..] {
         [] => return is_public,
         [HUB] | [HUB, _, BLOBS | SNAPSHOTS | FOLDERS] => is_directory,
         [HUB, repo] => is_directory && RepoId::from_directory(repo.as_bytes()).is_some(),

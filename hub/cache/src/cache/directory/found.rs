@@ -262,7 +262,7 @@ impl FoundRepo {
         }
         let is_clone = has(".git");
         let own = || RepoId::from_directory(dir.file_name()?.as_encoded_bytes());
-        let id = name.or_else(own).or_else(|| is_clone.then(|| git::remote(&place))?);
+        let id = name.or_else(own).or_else(|| if is_clone { git::remote(&place) } else { None });
         let id = id.ok_or_else(|| {
             invalid(
                 "there are no repositories here, such as `models--org--name`; if these are the files of one, name it with \
@@ -291,9 +291,10 @@ impl FoundRepo {
         let is_repo = |dir: &Path| {
             dir.file_name().is_some_and(|name| RepoId::from_directory(name.as_encoded_bytes()).is_some())
         };
-        let top = match repo.dir.ancestors().position(is_repo).filter(|_| !is_cached) {
-            Some(depth) => Some(repo.place.join("../".repeat(depth))),
-            None => is_cached.then(|| repo.place.clone()),
+        let top = if is_cached {
+            Some(repo.place.clone())
+        } else {
+            repo.dir.ancestors().position(is_repo).map(|depth| repo.place.join("../".repeat(depth)))
         };
         let before = top.as_ref().map(records::read).transpose()?;
         if is_cached {

@@ -111,7 +111,9 @@ impl PlainImport {
         for found in &mut from.commits {
             let mut content_check = wait(to.repo.content_check(&found.commit))?;
             let is_listed = found.tree.is_some();
-            found.tree.iter().try_for_each(|tree| content_check.admit_list(tree)).map_err(Error::other)?;
+            if let Some(tree) = &found.tree {
+                content_check.admit_list(tree).map_err(Error::other)?;
+            }
             found.tree = content_check.list().cloned();
             for (path, content) in std::mem::take(&mut found.files) {
                 if content_check.lacks(&path) && !is_listed {
@@ -122,11 +124,9 @@ impl PlainImport {
                 }
                 let listed = content_check.blob_at(&path).map(str::to_owned);
                 let source = content.and_then(|content| {
-                    content
-                        .etag
-                        .iter()
-                        .try_for_each(|etag| content_check.admit_file(&path, etag))
-                        .map_err(|e| e.to_string())?;
+                    if let Some(etag) = &content.etag {
+                        content_check.admit_file(&path, etag).map_err(|e| e.to_string())?;
+                    }
                     let content = FoundContent { etag: content.etag.or(listed), ..content };
                     let index =
                         *known.entry(content.etag.clone().ok_or(content.inode)).or_insert_with(|| {
@@ -145,7 +145,9 @@ impl PlainImport {
                 files.push(PlannedFile { commit: found.commit.clone(), path, source });
             }
         }
-        if let Some(path) = from.with_tokens.first().filter(|_| files.is_empty()) {
+        if files.is_empty()
+            && let Some(path) = from.with_tokens.first()
+        {
             return Err(invalid(format!("{path} in {} {HAS_TOKEN}", from.dir.display())));
         }
         if files.is_empty() {
@@ -282,16 +284,20 @@ impl PlainImport {
         imported.linked = (self.files.len() - imported.refused.len()) as u64;
         let mut commits = Vec::new();
         for found in &self.from.commits {
-            let Some(files) = files.remove(found.commit.as_str()).or(found.is_empty().then(Vec::new)) else {
-                continue;
+            let files = match files.remove(found.commit.as_str()) {
+                Some(files) => files,
+                None if found.is_empty() => Vec::new(),
+                None => continue,
             };
             let FoundCommit { commit, tree, is_whole, absent, unchecked, .. } = found.clone();
             let is_whole = is_whole && imported.refused.iter().all(|file| file.commit != commit);
             let links = files.iter().map(|file| (file.path.clone(), file.etag().to_owned())).collect();
-            let sizes = files.iter().filter(|_| options.in_place).map(|file| (file.path.clone(), file.size));
-            let left_out = sizes.collect();
-            let tree = tree.or(is_whole.then(|| Tree::of(files)));
-            imported.unlisted.extend((tree.is_none() && !self.from.is_folder()).then(|| commit.clone()));
+            let sizes = files.iter().map(|file| (file.path.clone(), file.size));
+            let left_out = if options.in_place { sizes.collect() } else { BTreeMap::new() };
+            let tree = if tree.is_none() && is_whole { Some(Tree::of(files)) } else { tree };
+            if tree.is_none() && !self.from.is_folder() {
+                imported.unlisted.push(commit.clone());
+            }
             commits.push(NewCommit {
                 commit,
                 tree,
@@ -372,7 +378,9 @@ impl PlainImport {
         progress: &(dyn Fn(u64) + Sync),
     ) -> Result<(ContentHash, bool)> {
         let FoundContent { place, size, accessed, .. } = &source.content;
-        if let Some(hash) = source.hash.as_ref().filter(|_| source.held) {
+        if source.held
+            && let Some(hash) = &source.hash
+        {
             return Ok((hash.clone(), false));
         }
         let wanted = self.hash_of(source)?;

@@ -67,7 +67,10 @@ pub(super) fn restriction(dir: &DiskPlace, traces: Traces) -> Result<Option<Rest
 pub(super) fn closed_unlike(place: &DiskPlace, above: &DiskPlace) -> Result<Option<Restriction>> {
     let readers = plain_readers(place)?;
     let is_closed = readers != Readers::Everybody && !plain_readers(above)?.is_within(&readers);
-    is_closed.then(|| Ok(Restriction { readers, author: place.author()? })).transpose()
+    if !is_closed {
+        return Ok(None);
+    }
+    Ok(Some(Restriction { readers, author: place.author()? }))
 }
 
 /// In a directory such as `/tmp`, each user's folders are closed as a matter of course.
@@ -102,7 +105,7 @@ fn readers_with(place: &DiskPlace, want: u32) -> Result<Readers> {
     let list = acl.as_deref().and_then(|acl| Acl::parse(acl).ok().flatten());
     let dir = Ownership::from(&about);
     let reads = |uid, gids| may(Some(&User { uid, gids }), dir, list.as_ref(), want);
-    let named = Vec::from_iter(list.iter().flat_map(|list| list.entries()).map(|(tag, _)| *tag));
+    let named: Vec<_> = list.iter().flat_map(|list| list.entries()).map(|(tag, _)| *tag).collect();
     let mut gate = RepoGate::private([dir.uid].into_iter().filter(|uid| *uid != 0).collect());
     let mut are_all = reads(u32::MAX, Vec::new());
     for tag in named.into_iter().chain([Tag::Group(dir.gid)]) {

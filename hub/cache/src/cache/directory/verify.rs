@@ -37,9 +37,10 @@ impl Shards {
     fn confirm(&mut self, path: &Path, kind: HashKind, read: Result<Deserved>) -> Result<Deserved> {
         let is_absent =
             |e: &std::io::Error| matches!(e.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied);
-        let Some(ask) = self.ask.as_ref().filter(|_| !read.as_ref().is_err_and(is_absent)) else {
+        let Some(ask) = &self.ask else { return read };
+        if read.as_ref().is_err_and(is_absent) {
             return read;
-        };
+        }
         let stored = ask(path, kind);
         let stored = stored
             .map_err(|e| invalid(format!("cannot compare it with what the cluster has stored: {e}")))?;

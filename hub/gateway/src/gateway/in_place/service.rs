@@ -117,7 +117,7 @@ impl InPlaceService {
             InPlaceRequest::Tree(tree) => drop(self.stamp(&tree, "").await?.ok_or_else(|| lacks(""))?),
             InPlaceRequest::File(file) => drop(self.find(uid, file).await?),
             InPlaceRequest::Commit { repo, commit } => {
-                let id = RepoId::from_directory(repo.as_bytes()).filter(|_| is_commit(&commit));
+                let id = if is_commit(&commit) { RepoId::from_directory(repo.as_bytes()) } else { None };
                 self.check(&id.ok_or(Error::from(Kind::Protocol))?, &commit).await?;
             }
             InPlaceRequest::Fetch { file, damages, offset, max } => {
@@ -175,9 +175,10 @@ impl InPlaceService {
         let mut checks = Vec::new();
         for entry in self.store.repo(id).snapshot(commit).await? {
             let is_empty = entry.content.is_some_and(|content| content.stat.size == 0);
-            let Some(etag) = entry.etag.filter(|_| entry.presence != Presence::Dropped && !is_empty) else {
+            let Some(etag) = entry.etag else { continue };
+            if entry.presence == Presence::Dropped || is_empty {
                 continue;
-            };
+            }
             // A file that has come from elsewhere is no change.
             let (place, stamp) = *by_blob.get(etag.as_str()).ok_or_else(|| lacks(""))?;
             checks.push(async move {

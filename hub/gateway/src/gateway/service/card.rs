@@ -26,10 +26,10 @@ impl GatewayService {
     /// Call this when a file of the commit is stored: offline clients would take a snapshot with nothing but
     /// the card for the model. Nobody waits for it.
     pub(super) fn fetch_card(&self, upstream: &Upstream, id: RepoId, commit: String) {
-        let Some(me) = self.me.upgrade().filter(|_| matches!(id.kind, RepoKind::Model | RepoKind::Dataset))
-        else {
+        if !matches!(id.kind, RepoKind::Model | RepoKind::Dataset) {
             return;
-        };
+        }
+        let Some(me) = self.me.upgrade() else { return };
         // It counts for the share of no user.
         let upstream = Arc::new(upstream.for_user(None, upstream.user_token.clone()));
         tokio::spawn(self.store.files.pending().track(async move {
@@ -62,7 +62,7 @@ impl GatewayService {
         let papers = tree.files.iter().filter(|file| is_paper(&file.path)).take(PAPERS_MAX);
         let mut result = Ok(());
         // Loaders of a dataset begin with its card.
-        let card = tree.file(README).filter(|_| id.kind == RepoKind::Model);
+        let card = if id.kind == RepoKind::Model { tree.file(README) } else { None };
         for file in card.into_iter().chain(papers).filter(|file| file.size <= README_MAX) {
             if !repo.has_file(commit, &file.path).await? {
                 let file = WantedFile::new(id, commit, file);

@@ -182,7 +182,9 @@ impl GatewayService {
                     upstream.file(id, &commit, &file.path).await.ok().filter(|new| new.etag() == file.etag())
                 }
             };
-            if let Some(same) = same.filter(|_| commit != file.commit) {
+            if let Some(same) = same
+                && commit != file.commit
+            {
                 return Ok(Some(WantedFile::new(id, &commit, &same)));
             }
         }

@@ -78,7 +78,7 @@ impl Upstream {
         let etag = header(&response, "x-linked-etag").or_else(|| header(&response, "etag"));
         let etag =
             etag.map(|etag| etag.trim_start_matches("W/").trim_matches('"')).filter(|etag| is_etag(etag));
-        let length = header(&response, "content-length").filter(|_| response.status().is_success());
+        let length = if response.status().is_success() { header(&response, "content-length") } else { None };
         let size = header(&response, "x-linked-size").or(length).and_then(|size| size.parse().ok());
         let (etag, size) = etag.zip(size).ok_or_else(|| self.wrong(&format!("no hash or size of {path}")))?;
         let mut file = RepoFile::of_blob(path.to_owned(), etag.to_owned(), size);
@@ -98,7 +98,7 @@ impl Upstream {
     }
 
     fn file_address(&self, repo: &RepoId, commit: &str, path: &str) -> Url {
-        let kind = Some(repo.kind.plural()).filter(|_| repo.kind != RepoKind::Model);
+        let kind = if repo.kind == RepoKind::Model { None } else { Some(repo.kind.plural()) };
         let names = kind.into_iter().chain(repo.name.split('/')).chain(["resolve", commit]);
         self.address(names.chain(path.split('/')))
     }
@@ -216,7 +216,10 @@ fn from_content_server(error: DownloadError) -> DownloadError {
 }
 
 fn redirect(response: &Response) -> Option<Url> {
-    let location = response.headers().get(LOCATION).filter(|_| response.status().is_redirection())?;
+    if !response.status().is_redirection() {
+        return None;
+    }
+    let location = response.headers().get(LOCATION)?;
     response.url().join(str::from_utf8(location.as_bytes()).ok()?).ok()
 }
 

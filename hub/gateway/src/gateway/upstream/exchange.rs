@@ -100,9 +100,12 @@ fn copy(request: &Request) -> Request {
 impl Upstream {
     /// In the order in which they are tried.
     fn senders(&self) -> Vec<Sender<'_>> {
-        let user = self.user_token.as_ref().map(Sender::User);
-        let site = [self.site_token.as_ref().map(Sender::Site), Some(Sender::Anonymous)];
-        user.into_iter().chain(site.into_iter().flatten().filter(|_| self.may_ask_as_site)).collect()
+        let mut senders: Vec<_> = self.user_token.iter().map(Sender::User).collect();
+        if self.may_ask_as_site {
+            senders.extend(self.site_token.as_ref().map(Sender::Site));
+            senders.push(Sender::Anonymous);
+        }
+        senders
     }
 
     fn is_passed_over(&self, sender: Sender<'_>) -> bool {
@@ -196,7 +199,9 @@ impl Upstream {
             self.faults.clear(&Subject::Token);
         }
         for other in unknown {
-            other.token().into_iter().for_each(|token| self.memory.set_invalid(token));
+            if let Some(token) = other.token() {
+                self.memory.set_invalid(token);
+            }
             if matches!(other, Sender::Site(_)) {
                 self.faults.record(Subject::Token, &self.invalid_site_token());
             }
@@ -240,7 +245,7 @@ impl Upstream {
         if response.status() == StatusCode::TOO_MANY_REQUESTS
             && let Some(pause) = asked_pause(response.headers())
         {
-            let uid = self.uid.filter(|_| matches!(sender, Sender::User(_)));
+            let uid = if matches!(sender, Sender::User(_)) { self.uid } else { None };
             tracing::info!(
                 host = self.host(),
                 uid,
@@ -375,7 +380,7 @@ impl Upstream {
             message += &format!(" (it does not accept {})", tokens.join(" or "));
         }
         let mut error = DownloadError::of_upstream(status, code(response), message);
-        error.pause = asked_pause(response.headers()).filter(|_| error.cause == Cause::Busy);
+        error.pause = if error.cause == Cause::Busy { asked_pause(response.headers()) } else { None };
         error
     }
 

@@ -112,8 +112,9 @@ impl Upstream {
 
     /// A client with the one token that may download from a repository. Others get its hashes masked.
     pub async fn with_access(&self, repo: &RepoId, described: &Description) -> Result<Self, DownloadError> {
-        let Some(user) = self.as_user().filter(|_| is_restricted(&described.about)) else {
-            return self.check_gate(repo, described).await.map(|()| self.clone());
+        let user = match self.as_user() {
+            Some(user) if is_restricted(&described.about) => user,
+            _ => return self.check_gate(repo, described).await.map(|()| self.clone()),
         };
         let refusal = match user.check_gate(repo, described).await {
             Err(error) if error.cause.is_refusal() => error,

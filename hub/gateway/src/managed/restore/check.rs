@@ -66,7 +66,10 @@ impl RestoreCheck {
             }
             _ => true,
         };
-        Ok((!is_there).then(|| "what it refers to is not in the cache; restore the whole repository".into()))
+        if is_there {
+            return Ok(None);
+        }
+        Ok(Some("what it refers to is not in the cache; restore the whole repository".into()))
     }
 
     pub(super) async fn admit(&mut self, path: &str, entry: &Attr) -> Result<()> {

@@ -38,7 +38,7 @@ impl Refill<'_> {
                 kept.extend(wanted.get(name.trim_end_matches(EVICTED)).map(|etag| (etag.as_str(), entry)));
             }
         }
-        for (etag, blob) in repo.named_blobs(&Vec::from_iter(kept.keys().copied())).await? {
+        for (etag, blob) in repo.named_blobs(&kept.keys().copied().collect::<Vec<_>>()).await? {
             let entry = kept[etag.as_str()];
             if !blob.is_absent() || blob.size != entry.attr.size {
                 continue;

@@ -81,10 +81,10 @@ pub(super) async fn find_removal(
     let mut noted = BTreeSet::new();
     for entry in entries {
         let (dir, name) = split_last(&entry.path);
-        let Some(commit) = commit_of_entry(name).filter(|_| [SNAPSHOTS, TREES, ORIGINS].contains(&dir))
-        else {
+        if ![SNAPSHOTS, TREES, ORIGINS].contains(&dir) {
             continue;
-        };
+        }
+        let Some(commit) = commit_of_entry(name) else { continue };
         let note = if dir == ORIGINS { store.attribute(entry.id.ino, NOTE).await? } else { None };
         if note.is_some() {
             noted.insert(commit);
@@ -104,7 +104,7 @@ pub(super) async fn find_removal(
     }
     // The records of a commit also go to the trash when they are replaced.
     let snapshots = entries.iter().filter(|entry| is_in(&entry.path, SNAPSHOTS));
-    let removed = BTreeSet::from_iter(snapshots.filter_map(|entry| commit_of(&entry.path)));
+    let removed: BTreeSet<_> = snapshots.filter_map(|entry| commit_of(&entry.path)).collect();
     commits.retain(|commit, trashed| trashed.note.is_some() || removed.contains(commit.as_str()));
     for commit in store.repo(id).commits().await? {
         if commits.get(&commit).is_some_and(|trashed| trashed.note.is_none())

@@ -191,7 +191,10 @@ impl<'a> Undo<'a> {
 
     /// The target of a link in a snapshot.
     fn target_of(&self, entry: &TrashEntry) -> Option<String> {
-        let copy = self.copies.get(&entry.id.ino).filter(|_| entry.attr.kind == FileKind::Symlink)?;
+        if entry.attr.kind != FileKind::Symlink {
+            return None;
+        }
+        let copy = self.copies.get(&entry.id.ino)?;
         Some(String::from_utf8_lossy(copy).into_owned())
     }
 
@@ -203,7 +206,8 @@ impl<'a> Undo<'a> {
             None => self.check.admit(&path, &entry.attr).await,
         };
         match if_found(admitted) {
-            Ok(admitted) => Ok(admitted.is_none().then(|| LOST.into())),
+            Ok(Some(_)) => Ok(None),
+            Ok(None) => Ok(Some(LOST.into())),
             Err(e) if e.kind().is_transient() => Err(e),
             Err(e) => Ok(Some(e.to_string())),
         }
@@ -334,7 +338,7 @@ impl<'a> Undo<'a> {
             let list = removed.get_key_value(list_of(commit).as_str()).map(|(path, list)| (*path, *list));
             if !has_room {
                 self.fail(&format!("{SNAPSHOTS}/{commit}"), NO_SPACE);
-            } else if self.put_back_for(commit, &Newest::from_iter(list), 0).await? {
+            } else if self.put_back_for(commit, &list.into_iter().collect(), 0).await? {
                 commits.insert(commit.clone());
             }
         }
@@ -364,7 +368,7 @@ impl<'a> Undo<'a> {
         whole: &BTreeMap<String, Newest<'a>>,
         back: &BTreeSet<String>,
     ) -> Result<()> {
-        let mut unused = Newest::from_iter(whole.values().flatten().map(|(path, blob)| (*path, *blob)));
+        let mut unused: Newest = whole.values().flatten().map(|(path, blob)| (*path, *blob)).collect();
         for path in back.iter().flat_map(|commit| whole[commit].keys()) {
             unused.remove(path);
         }

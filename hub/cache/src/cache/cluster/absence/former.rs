@@ -103,7 +103,10 @@ impl Former {
     /// The evicted commit that `.by-name` shows, unless `main` has got all of its files.
     pub async fn commit_by_name(&self, id: &RepoId, main: Option<&str>) -> Result<Option<String>> {
         let Some(NamedCommit { commit, is_kept }) = self.named(id).await? else { return Ok(None) };
-        let Some(main) = main.filter(|_| !is_kept) else { return Ok(Some(commit)) };
+        if is_kept {
+            return Ok(Some(commit));
+        }
+        let Some(main) = main else { return Ok(Some(commit)) };
         for file in self.successors(id, &commit, main).await? {
             if !self.0.repo(id).has_file(main, &file.path).await? {
                 return Ok(Some(commit));

@@ -171,7 +171,7 @@ impl Glance {
 
     /// Returns the blobs that it has looked at.
     fn add_blobs(&mut self, repo: &RepoView<'_>) -> Result<BTreeMap<String, Attr>> {
-        let mut blobs = BTreeMap::from_iter(repo.some_entries(BLOBS, SAMPLE)?);
+        let mut blobs: BTreeMap<_, _> = repo.some_entries(BLOBS, SAMPLE)?.into_iter().collect();
         let is_sample = blobs.len() >= SAMPLE;
         self.has_unfinished_files = !is_sample && !blobs.keys().all(|name| is_etag(name));
         blobs.retain(|name, blob| is_etag(name) && !blob.is_absent());

@@ -107,7 +107,7 @@ impl FoundRepo {
         // A cluster has decided about what has origins.
         let is_new =
             |found: &&FoundCommit| !self.records.origins.contains_key(&found.commit) && found.is_new_in(to);
-        let new = Vec::from_iter(self.commits.iter().filter(is_new));
+        let new: Vec<_> = self.commits.iter().filter(is_new).collect();
         if self.restriction.is_some() || new.is_empty() {
             return Ok(None);
         }

@@ -36,7 +36,9 @@ pub(super) fn claim_of_notes(dir: &DiskPlace, paths: &[String]) -> Claim {
         claim.hashes.insert(path.clone(), ContentHash::of_name(&etag));
         commits.insert(commit);
     }
-    if let Some(commit) = commits.first().filter(|_| commits.len() == 1) {
+    if commits.len() == 1
+        && let Some(commit) = commits.first()
+    {
         claim.commit.clone_from(commit);
         claim.tree = dir.join(format!("{NOTES}/trees/{commit}.json")).read_tree().ok().flatten();
     }

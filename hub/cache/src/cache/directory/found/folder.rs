@@ -175,7 +175,10 @@ impl FoundCommit {
 impl FoundRepo {
     /// The commit that has exactly the files of a folder.
     pub fn own_commit(&self) -> Option<FoundCommit> {
-        let mut own = self.commits.first().filter(|_| self.is_folder)?.clone();
+        if !self.is_folder {
+            return None;
+        }
+        let mut own = self.commits.first()?.clone();
         own.name_by_files();
         Some(own)
     }

@@ -17,8 +17,9 @@ const POINTER_SIZES: Range<u64> = 120..160;
 /// A clone can name objects anywhere, so root runs git as its owner. For other users, git itself refuses a
 /// foreign clone.
 fn git_of_owner(dir: &DiskPlace) -> Result<Command> {
-    let Some(owner) = dir.join(".git").owner()?.filter(|_| rustix::process::geteuid().is_root()) else {
-        return Ok(Command::new("git"));
+    let owner = match dir.join(".git").owner()? {
+        Some(owner) if rustix::process::geteuid().is_root() => owner,
+        _ => return Ok(Command::new("git")),
     };
     let gids = if owner.gids.is_empty() { vec![NOBODY] } else { owner.gids };
     let gids: Vec<String> = gids.iter().map(u32::to_string).collect();
@@ -91,6 +92,8 @@ fn regular_file(about: &str, path: &str) -> Option<RepoFile> {
     let ["100644" | "100755", _, oid, size] = about.split_whitespace().collect::<Vec<_>>()[..] else {
         return None;
     };
-    split_path(path).filter(|_| is_git_id(oid))?;
+    if split_path(path).is_none() || !is_git_id(oid) {
+        return None;
+    }
     Some(RepoFile::of_hash(path.to_owned(), ContentHash::of_git_id(oid), size.parse().ok()?))
 }

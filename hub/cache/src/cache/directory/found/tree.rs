@@ -219,7 +219,7 @@ impl FoundTree {
                 };
             }
         };
-        let name = dir.name().filter(|_| kind != PartKind::Other);
+        let name = if kind == PartKind::Other { None } else { dir.name() };
         self.parts.push(TreePart { path: dir.path, name, kind });
     }
 
