@@ -1,7 +1,9 @@
 //! All limits and timeouts, checked against each other at compile time.
 
+mod bounded_map;
 mod tuning;
 
+pub use bounded_map::BoundedMap;
 pub use tuning::Tuning;
 
 use std::time::Duration;

@@ -3,6 +3,7 @@
 
 use crate::units::escape;
 use anyhow::{Context, Result, bail};
+use hfcache_base::limits::BoundedMap;
 use hfcache_cache::AccountCertainty;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -160,7 +161,7 @@ pub struct Accounts {
     getent: Getent,
     last: Mutex<Arc<LastAnswers>>,
     /// How each question has ended, and until when that holds.
-    asked: Mutex<HashMap<String, (AccountCertainty, Instant)>>,
+    asked: Mutex<BoundedMap<String, (AccountCertainty, Instant), ENTRIES_MAX>>,
 }
 
 fn today() -> u64 {
@@ -226,11 +227,7 @@ impl Accounts {
                 "the directory service has no answer; check `getent`"
             );
         }
-        let mut asked = self.asked.lock();
-        if asked.len() >= ENTRIES_MAX {
-            asked.clear();
-        }
-        asked.insert(question.clone(), (certainty, Instant::now() + age));
+        self.asked.lock().insert(question.clone(), (certainty, Instant::now() + age));
         (self.remembered(&question), certainty)
     }
 

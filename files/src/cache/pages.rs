@@ -1,23 +1,19 @@
 //! Which version of each file the pages in the page cache belong to, also while the file is closed.
 
 use hfcache_base::InodeId;
+use hfcache_base::limits::BoundedMap;
 use parking_lot::Mutex;
-use std::collections::HashMap;
 
 /// Most inodes to remember; beyond that, cached pages are dropped when a file is opened.
 const INODES_MAX: usize = 1 << 20;
 
 #[derive(Default)]
-pub(crate) struct PageVersions(Mutex<HashMap<InodeId, u64>>);
+pub(crate) struct PageVersions(Mutex<BoundedMap<InodeId, u64, INODES_MAX>>);
 
 impl PageVersions {
     /// An open will show this version. Returns whether the cached pages are of the same one.
     pub(crate) fn opened(&self, ino: InodeId, version: u64) -> bool {
-        let mut versions = self.0.lock();
-        if versions.len() >= INODES_MAX {
-            versions.clear();
-        }
-        versions.insert(ino, version) == Some(version)
+        self.0.lock().insert(ino, version) == Some(version)
     }
 
     /// This node's own change led from one version to the next, and the cached pages already include it.

@@ -47,6 +47,7 @@ use error::{Cause, DownloadError};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
 use hfcache_base::NodeId;
+use hfcache_base::limits::BoundedMap;
 use hfcache_base::pending::PendingWork;
 use hfcache_base::seam::{Clock, Meta, MonotonicTime, Net};
 use hfcache_base::{Error, Feature, Kind, Result, wire};
@@ -102,9 +103,9 @@ pub struct GatewayClient {
     pub clock: Arc<dyn Clock>,
     pub(crate) pending: PendingWork,
     /// What was found out about revisions a moment ago.
-    answers: Mutex<HashMap<ResolveKey, Resolved>>,
+    answers: Mutex<BoundedMap<ResolveKey, Resolved, ANSWERS_MAX>>,
     /// The upstream Hub's answers to other questions.
-    passed: Mutex<HashMap<PassedKey, (MonotonicTime, Value)>>,
+    passed: Mutex<BoundedMap<PassedKey, (MonotonicTime, Value), PASSED_MAX>>,
     /// Why the upstream Hub could not be asked last time.
     failure: Mutex<Option<(MonotonicTime, String)>>,
     /// Requests for parts of files that clients wait for.
@@ -256,11 +257,7 @@ impl GatewayClient {
             Err(error) if error.cause.is_transient() => {}
             _ => *self.failure.lock() = None,
         }
-        let mut answers = self.answers.lock();
-        if answers.len() >= ANSWERS_MAX {
-            answers.clear();
-        }
-        answers.insert(key, (now, answer.clone()));
+        self.answers.lock().insert(key, (now, answer.clone()));
         answer
     }
 
@@ -364,12 +361,8 @@ impl GatewayClient {
         let is_small = json.len() <= PASSED_BYTES_MAX;
         let answer: Value =
             compute(move || serde_json::from_slice(&json).ok()).await?.ok_or_else(unexpected)?;
-        let mut passed = self.passed.lock();
-        if passed.len() >= PASSED_MAX {
-            passed.clear();
-        }
         if is_small {
-            passed.insert(key, (self.clock.now(), answer.clone()));
+            self.passed.lock().insert(key, (self.clock.now(), answer.clone()));
         }
         Ok(answer)
     }

@@ -4,6 +4,7 @@ use super::environment::{DEPTH_MAX, Environment, Stat};
 use super::jobs::slurm_job;
 use super::programs::{descriptors, processes};
 use async_trait::async_trait;
+use hfcache_base::limits::BoundedMap;
 use hfcache_base::seam::views::{CacheView, LockId};
 use hfcache_base::seam::{Clock, MonotonicTime};
 use hfcache_base::{Error, Kind, Result, blocking};
@@ -32,13 +33,6 @@ const AGE_MAX: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Most process groups and jobs to remember, and most connections of one user.
 const REMEMBERED_MAX: usize = 4_096;
-
-fn remember<K: Eq + Hash, V>(map: &mut HashMap<K, V>, key: K, value: V) {
-    if map.len() >= REMEMBERED_MAX {
-        map.clear();
-    }
-    map.insert(key, value);
-}
 
 /// What the batch system shows for the job.
 fn batch_name(environment: &Environment) -> Option<String> {
@@ -88,9 +82,9 @@ struct Machine {
     name: String,
     boot: String,
     /// When the leader of each process group has started. It may end before the others.
-    groups: Mutex<HashMap<u32, u64>>,
+    groups: Mutex<BoundedMap<u32, u64, REMEMBERED_MAX>>,
     /// The job that the last program from each source has named.
-    jobs: Mutex<HashMap<Source, String>>,
+    jobs: Mutex<BoundedMap<Source, String, REMEMBERED_MAX>>,
 }
 
 impl Machine {
@@ -116,7 +110,7 @@ impl Machine {
         let mut jobs = self.jobs.lock();
         match &name {
             _ if environment.of_parent.is_some() => return jobs.get(&source).cloned().or(name),
-            Some(name) => remember(&mut jobs, source, name.clone()),
+            Some(name) => drop(jobs.insert(source, name.clone())),
             None => drop(jobs.remove(&source)),
         }
         name
@@ -129,7 +123,7 @@ impl Machine {
         let Some(id) = slurm_job(&groups) else { return name };
         let mut jobs = self.jobs.lock();
         if let Some(name) = name {
-            remember(&mut jobs, Source::Slurm(id), name);
+            jobs.insert(Source::Slurm(id), name);
         }
         Some(jobs.get(&Source::Slurm(id)).cloned().unwrap_or_else(|| id.to_string()))
     }
@@ -146,7 +140,7 @@ impl Machine {
         let leader = Stat::of(stat.group).map(|leader| leader.start);
         let mut groups = self.groups.lock();
         let start = leader.or_else(|| groups.get(&stat.group).copied()).unwrap_or(stat.start);
-        remember(&mut groups, stat.group, start);
+        groups.insert(stat.group, start);
         let hash = git_oid(format!("{} {start}", self.boot).as_bytes());
         Some(format!("{}:{}-{}", self.name, stat.group, &hash[..6]))
     }
@@ -193,7 +187,7 @@ pub(crate) fn can_wait_at_lock(process: ClientProcess) -> bool {
 #[derive(Default)]
 struct Connections {
     last_search: Sockets,
-    loaders: HashMap<u64, Loader>,
+    loaders: BoundedMap<u64, Loader, REMEMBERED_MAX>,
 }
 
 pub struct MachineLoaders {
@@ -252,7 +246,7 @@ impl Loaders for MachineLoaders {
             Some(pid) => self.of_thread(*pid, true).await?,
             None => Loader::default(),
         };
-        remember(&mut known.loaders, inode, loader.clone());
+        known.loaders.insert(inode, loader.clone());
         Ok(loader)
     }
 }

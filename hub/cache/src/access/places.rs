@@ -36,13 +36,17 @@ fn repo_in(
     dir: InodeId,
     known: &Found<InodeId, RepoId>,
 ) -> Result<Option<RepoId>> {
-    if let Some(id) = known.get(&dir)
+    let last = known.lock().get(&dir).cloned();
+    if let Some(id) = last
         && is_named(view, hub, &id.directory(), dir)?
     {
         return Ok(Some(id));
     }
     let id = RepoId::from_directory(name_of(view, dir)?.as_bytes());
-    Ok(id.inspect(|id| known.put(dir, id.clone())))
+    if let Some(id) = &id {
+        known.lock().insert(dir, id.clone());
+    }
+    Ok(id)
 }
 
 pub(super) fn place_of(

@@ -64,7 +64,8 @@ impl AccessControl {
         withdrawn: &Withdrawn,
     ) -> Result<Option<RepoId>> {
         let key = (prepared.name.clone(), prepared.commit.clone());
-        if let Some(known) = self.datasets.get(&key) {
+        let known = self.datasets.lock().get(&key).cloned();
+        if let Some(known) = known {
             return self.store.stored_name(&known).await.map(Some);
         }
         let mut candidates = Vec::new();
@@ -83,7 +84,7 @@ impl AccessControl {
         }
         for id in &candidates {
             if self.store.repo(id).commit(&prepared.commit).await?.is_some() {
-                self.datasets.put(key, id.clone());
+                self.datasets.lock().insert(key, id.clone());
                 return Ok(Some(id.clone()));
             }
         }

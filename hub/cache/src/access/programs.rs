@@ -11,6 +11,7 @@ use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
 use crate::usage::record::{UsageRecord, Use};
 use async_trait::async_trait;
+use hfcache_base::limits::BoundedMap;
 use hfcache_base::meta::FileKind;
 use hfcache_base::seam::views::{ASSETS, LOCK_FILES, LockId, Opener, user_directory};
 use hfcache_base::{InodeId, Result};
@@ -18,8 +19,7 @@ use hfcache_layout::lock_file::{LockFile, RepoLines, VARIABLE_MAX};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::withdrawal::Withdrawal;
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, HashMap};
-use std::hash::Hash;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -50,29 +50,8 @@ pub trait Loaders: Send + Sync {
     async fn of_client(&self, process: ClientProcess) -> Result<Loader>;
 }
 
-/// What is slow to find out. It is all forgotten when there is too much.
-pub(super) struct Found<K, V> {
-    all: Mutex<HashMap<K, V>>,
-    most: usize,
-}
-
-impl<K: Eq + Hash, V: Clone> Found<K, V> {
-    fn new(most: usize) -> Self {
-        Self { all: Mutex::default(), most }
-    }
-
-    pub(super) fn get(&self, key: &K) -> Option<V> {
-        self.all.lock().get(key).cloned()
-    }
-
-    pub(super) fn put(&self, key: K, value: V) {
-        let mut all = self.all.lock();
-        if all.len() >= self.most {
-            all.clear();
-        }
-        all.insert(key, value);
-    }
-}
+/// What is slow to find out.
+pub(super) type Found<K, V> = Mutex<BoundedMap<K, V, NAMES_MAX>>;
 
 /// Decides about the loads of the programs on one node.
 pub struct AccessControl {
@@ -81,7 +60,7 @@ pub struct AccessControl {
     loaders: Arc<dyn Loaders>,
     /// The name of this node.
     machine: String,
-    locks: Found<LockId, Arc<LockFile>>,
+    locks: Mutex<BoundedMap<LockId, Arc<LockFile>, LOCKS_MAX>>,
     lookups: Arc<Semaphore>,
     /// The repositories by their directories, and datasets by the commits from which data was prepared.
     pub(super) repos: Arc<Found<InodeId, RepoId>>,
@@ -95,10 +74,10 @@ impl AccessControl {
             store: cache.requests.clone(),
             loaders,
             machine: machine.to_owned(),
-            locks: Found::new(LOCKS_MAX),
+            locks: Mutex::default(),
             lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
-            repos: Arc::new(Found::new(NAMES_MAX)),
-            datasets: Found::new(NAMES_MAX),
+            repos: Arc::default(),
+            datasets: Mutex::default(),
         })
     }
 
@@ -120,12 +99,12 @@ impl AccessControl {
 
     /// Lets the node know a lock file by its digest.
     pub fn remember(&self, lock: &Arc<LockFile>) {
-        self.locks.put(lock.id(), Arc::clone(lock));
+        self.locks.lock().insert(lock.id(), Arc::clone(lock));
     }
 
     fn learn_from(&self, loader: Loader) -> Loader {
         if let Some((id, lock)) = loader.lock_file.clone() {
-            self.locks.put(id, lock);
+            self.locks.lock().insert(id, lock);
         }
         loader
     }
@@ -139,12 +118,13 @@ impl AccessControl {
     }
 
     pub fn knows_lock(&self, id: LockId) -> bool {
-        self.locks.get(&id).is_some()
+        self.locks.lock().contains_key(&id)
     }
 
     /// `None` if neither this node nor the directory of this user has it.
     pub async fn lock_file(&self, id: LockId, owner: u32) -> Result<Option<Arc<LockFile>>> {
-        if let Some(known) = self.locks.get(&id) {
+        let known = self.locks.lock().get(&id).cloned();
+        if let Some(known) = known {
             return Ok(Some(known));
         }
         let store = &self.store;

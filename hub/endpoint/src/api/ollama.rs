@@ -6,6 +6,7 @@ mod templates;
 use super::DEFAULT_QUANTIZATION;
 use super::files::FileSender;
 use super::upstream::UpstreamHub;
+use hfcache_base::limits::BoundedMap;
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::threads::compute;
 use hfcache_gateway::gateway::message::UpstreamQuery;
@@ -25,7 +26,7 @@ use hyper::{Method, Response, StatusCode};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use templates::{ChatFormat, FORMATS};
 
@@ -42,7 +43,7 @@ pub(super) struct Ollama {
     upstream: Arc<UpstreamHub>,
     /// The settings that the upstream Hub has made, by their sha256. Ollama asks for them right after the
     /// manifest.
-    small_layers: Mutex<HashMap<(RepoId, String), Vec<u8>>>,
+    small_layers: Mutex<BoundedMap<(RepoId, String), Vec<u8>, LAYERS_MAX>>,
 }
 
 /// Whether the name of a GGUF file ends with this quantization, or is this name.
@@ -196,11 +197,8 @@ impl Ollama {
             .into_iter()
             .filter_map(|kind| Some((kind, answer[kind].as_str()?.into())))
             .collect();
-        let mut layers = self.small_layers.lock();
-        if layers.len() >= LAYERS_MAX {
-            layers.clear();
-        }
-        layers.extend(made.values().map(|content| ((repo.id.clone(), sha256(content)), content.clone())));
+        let layers = made.values().map(|content| ((repo.id.clone(), sha256(content)), content.clone()));
+        self.small_layers.lock().insert_all(layers);
         made
     }
 

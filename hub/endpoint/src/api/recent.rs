@@ -1,8 +1,8 @@
 //! Remembers when a user has last done something with a repository or a file.
 
+use hfcache_base::limits::BoundedMap;
 use hfcache_base::seam::{Clock, MonotonicTime};
 use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ const ENTRIES_MAX: usize = 100_000;
 
 pub(super) struct Recent {
     clock: Arc<dyn Clock>,
-    times: Mutex<HashMap<(String, u32), MonotonicTime>>,
+    times: Mutex<BoundedMap<(String, u32), MonotonicTime, ENTRIES_MAX>>,
 }
 
 impl Recent {
@@ -19,11 +19,7 @@ impl Recent {
     }
 
     pub(super) fn add(&self, name: &str, uid: u32) {
-        let mut all = self.times.lock();
-        if all.len() >= ENTRIES_MAX {
-            all.clear();
-        }
-        all.insert((name.to_owned(), uid), self.clock.now());
+        self.times.lock().insert((name.to_owned(), uid), self.clock.now());
     }
 
     pub(super) fn is_recent(&self, name: &str, uid: u32, time: Duration) -> bool {

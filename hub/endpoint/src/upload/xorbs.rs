@@ -6,6 +6,7 @@ use super::UNNAMED_FILE;
 use super::body::invalid;
 use futures::future::try_join_all;
 use hfcache_base::interval::IntervalSet;
+use hfcache_base::limits::BoundedMap;
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::{InodeId, Result};
 use hfcache_cache::access::OWN_WORK;
@@ -78,7 +79,7 @@ pub(super) struct Xorbs<'a> {
     upload: Arc<()>,
     repo: &'a RepoId,
     dir: Attr,
-    open: HashMap<Hash, Arc<Xorb>>,
+    open: BoundedMap<Hash, Arc<Xorb>, OPEN_MAX>,
     /// Where the files of this shard have their bytes.
     used: HashMap<Hash, XorbIndex>,
 }
@@ -95,7 +96,7 @@ fn gone() -> ApiError {
 
 impl<'a> Xorbs<'a> {
     pub(super) fn new(store: &'a Store, repo: &'a RepoId, dir: Attr) -> Self {
-        Self { store, upload: Arc::new(()), repo, dir, open: HashMap::new(), used: HashMap::new() }
+        Self { store, upload: Arc::new(()), repo, dir, open: BoundedMap::default(), used: HashMap::new() }
     }
 
     /// Opens a xorb or an index. Returns the table of chunks at its end, and the length before that.
@@ -137,9 +138,6 @@ impl<'a> Xorbs<'a> {
             Some(xorb) => xorb,
             None => Arc::new(self.load(&part.xorb).await?.ok_or_else(gone)?),
         };
-        if self.open.len() >= OPEN_MAX {
-            self.open.clear();
-        }
         self.open.insert(part.xorb, Arc::clone(&xorb));
         self.used.entry(part.xorb).or_default();
         let range =

@@ -6,6 +6,7 @@ use super::upstream::Upstream;
 use super::upstream::repos::{Description, named_in};
 use futures::future::try_join_all;
 use hfcache_base::access::is_private;
+use hfcache_base::limits::BoundedMap;
 use hfcache_base::meta::Attr;
 use hfcache_base::seam::MonotonicTime;
 use hfcache_cache::accounts::AccountNames;
@@ -20,7 +21,7 @@ use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::readers::Readers;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,7 +47,7 @@ pub(super) struct Access {
     store: Store,
     accounts: Arc<dyn AccountNames>,
     recheck: Duration,
-    remembered: Mutex<HashMap<RepoId, Remembered>>,
+    remembered: Mutex<BoundedMap<RepoId, Remembered, REMEMBERED_MAX>>,
 }
 
 /// What access and the rules of the site depend on.
@@ -63,11 +64,7 @@ impl Access {
     }
 
     fn remembered(&self, id: &RepoId) -> Remembered {
-        let mut all = self.remembered.lock();
-        if all.len() >= REMEMBERED_MAX {
-            all.clear();
-        }
-        Arc::clone(all.entry(id.clone()).or_default())
+        Arc::clone(self.remembered.lock().entry(id.clone()).or_default())
     }
 
     /// A mirror may show a repository to one user only, and not call it private. So before something becomes

@@ -12,6 +12,7 @@ use super::{redirects, renames};
 use crate::http::error::ApiError;
 use hfcache_base::Kind;
 use hfcache_base::access::is_private;
+use hfcache_base::limits::BoundedMap;
 use hfcache_base::meta::FileKind;
 use hfcache_cache::access::door::Door;
 use hfcache_cache::cache::cluster::store::Store;
@@ -27,7 +28,6 @@ use hfcache_layout::rules::entry::Rules;
 use hfcache_layout::tree::{RepoFile, Tree, folder_commit};
 use parking_lot::Mutex;
 use serde_json::Value;
-use std::collections::HashSet;
 use std::sync::Arc;
 
 /// With more files in the cache, a branch gets the whole list of its next commit.
@@ -39,7 +39,7 @@ pub(super) struct Commits {
     rules: Arc<Rules>,
     pub(super) access: Access,
     /// The commits whose list cannot be stored. Finding that out takes hundreds of requests.
-    too_large: Mutex<HashSet<String>>,
+    too_large: Mutex<BoundedMap<String, (), TOO_LARGE_MAX>>,
 }
 
 /// Runs a download if the cache lists its file. If the commit is removed, the error tells the caller to ask
@@ -125,7 +125,7 @@ impl Commits {
         described: &Description,
         listing: Listing,
     ) -> Result<Tree, DownloadError> {
-        if self.too_large.lock().contains(&described.commit) {
+        if self.too_large.lock().contains_key(&described.commit) {
             return Err(too_many_files(id));
         }
         let tree = upstream.tree(id, described, listing).await;
@@ -138,11 +138,7 @@ impl Commits {
     }
 
     fn set_too_large(&self, commit: &str) {
-        let mut all = self.too_large.lock();
-        if all.len() >= TOO_LARGE_MAX {
-            all.clear();
-        }
-        all.insert(commit.to_owned());
+        self.too_large.lock().insert(commit.to_owned(), ());
     }
 
     /// Fails unless the rules of the site allow the download of a file.

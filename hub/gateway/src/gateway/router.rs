@@ -5,7 +5,7 @@ use super::message::{HubRequester, Reply, Request};
 use super::retry::{CLIENT_TIME, Retried, Retry};
 use bytes::Bytes;
 use futures::future::join_all;
-use hfcache_base::limits::{BULK_FROM, CALLS_PER_PEER_MAX};
+use hfcache_base::limits::{BULK_FROM, BoundedMap, CALLS_PER_PEER_MAX};
 use hfcache_base::seam::{Call, Clock, Health, Meta, MonotonicTime, Net, ServiceId};
 use hfcache_base::{Error, Feature, Kind, NodeId, Result, wire};
 use hfcache_cache::budget::slots::Slots;
@@ -53,7 +53,7 @@ pub(super) struct Router {
     /// What nodes have said about themselves. Gateways of version 0.1.0 do not register.
     said: Mutex<HashMap<NodeId, bool>>,
     /// The gateways that have taken over a key from the usual one.
-    substitutes: Mutex<HashMap<String, NodeId>>,
+    substitutes: Mutex<BoundedMap<String, NodeId, SUBSTITUTES_MAX>>,
 }
 
 impl Router {
@@ -204,7 +204,7 @@ impl Router {
                     continue;
                 }
                 if *node != up[0] {
-                    self.substitute(key, *node);
+                    self.substitutes.lock().insert(key.to_owned(), *node);
                 }
                 return answer;
             }
@@ -240,14 +240,6 @@ impl Router {
             Ok(reply) => Ok(reply),
             Err(_) => Err(silent()),
         }
-    }
-
-    fn substitute(&self, key: &str, node: NodeId) {
-        let mut substitutes = self.substitutes.lock();
-        if substitutes.len() >= SUBSTITUTES_MAX {
-            substitutes.clear();
-        }
-        substitutes.insert(key.to_owned(), node);
     }
 
     pub(super) async fn call(

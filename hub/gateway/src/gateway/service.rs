@@ -25,7 +25,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
-use hfcache_base::limits::CALL_BODY_MAX;
+use hfcache_base::limits::{BoundedMap, CALL_BODY_MAX};
 use hfcache_base::seam::site_files::SiteFiles;
 use hfcache_base::seam::{Answer, Clock, MonotonicTime, Service};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result, wire};
@@ -40,7 +40,7 @@ use hfcache_layout::rules::entry::Rules;
 use hfcache_layout::tree::tree_file;
 use parking_lot::Mutex;
 use std::cmp::Reverse;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -89,7 +89,7 @@ pub struct GatewayService {
     checks: Mutex<checks::Checks>,
     space: Arc<CacheSpace>,
     /// The snapshots whose card was asked for.
-    cards: Mutex<HashSet<InodeId>>,
+    cards: Mutex<BoundedMap<InodeId, (), { card::ASKED_MAX }>>,
     /// How often each blob was damaged, and when last.
     damaged: Mutex<HashMap<String, (u32, MonotonicTime)>>,
 }

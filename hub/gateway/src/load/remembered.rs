@@ -1,14 +1,14 @@
 //! A small table in memory, whose entries age.
 
+use hfcache_base::limits::BoundedMap;
 use hfcache_base::seam::MonotonicTime;
 use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::hash::Hash;
 use std::time::Duration;
 
 const ENTRIES_MAX: usize = 10_000;
 
-pub(super) struct Remembered<K, T>(Mutex<HashMap<K, (MonotonicTime, T)>>);
+pub(super) struct Remembered<K, T>(Mutex<BoundedMap<K, (MonotonicTime, T), ENTRIES_MAX>>);
 
 impl<K, T> Default for Remembered<K, T> {
     fn default() -> Self {
@@ -18,11 +18,7 @@ impl<K, T> Default for Remembered<K, T> {
 
 impl<K: Eq + Hash, T: Clone> Remembered<K, T> {
     pub(super) fn put(&self, key: K, now: MonotonicTime, value: T) {
-        let mut all = self.0.lock();
-        if all.len() >= ENTRIES_MAX {
-            all.clear();
-        }
-        all.insert(key, (now, value));
+        self.0.lock().insert(key, (now, value));
     }
 
     pub(super) fn get(&self, key: &K, now: MonotonicTime, age_max: Duration) -> Option<T> {

@@ -5,6 +5,7 @@ pub mod programs;
 use crate::budget::slots::Uid;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use hfcache_base::limits::BoundedMap;
 use hfcache_base::meta::{Attr, Timestamp};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_layout::etag::{Deserved, HashKind};
@@ -16,7 +17,7 @@ use hfcache_layout::tree::Tree;
 use hfcache_layout::withdrawal::Withdrawn;
 use parking_lot::Mutex;
 use programs::OpenFiles;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -124,19 +125,15 @@ impl LastSettings {
 
 /// Who has asked this node for files of which commit, by the directory of its list.
 #[derive(Default)]
-pub(crate) struct Askers(Mutex<HashSet<(InodeId, String, Uid)>>);
+pub(crate) struct Askers(Mutex<BoundedMap<(InodeId, String, Uid), (), ASKERS_MAX>>);
 
 impl Askers {
     pub(super) fn contains(&self, dir: InodeId, commit: &str, uid: Uid) -> bool {
-        self.0.lock().contains(&(dir, commit.to_owned(), uid))
+        self.0.lock().contains_key(&(dir, commit.to_owned(), uid))
     }
 
     pub(super) fn insert(&self, dir: InodeId, commit: &str, uid: Uid) {
-        let mut all = self.0.lock();
-        if all.len() >= ASKERS_MAX {
-            all.clear();
-        }
-        all.insert((dir, commit.to_owned(), uid));
+        self.0.lock().insert((dir, commit.to_owned(), uid), ());
     }
 }
 
@@ -164,7 +161,7 @@ const fn hash_key(file: &Attr, kind: HashKind) -> HashKey {
 }
 
 #[derive(Default)]
-pub(crate) struct Hashes(Mutex<HashMap<HashKey, Started>>);
+pub(crate) struct Hashes(Mutex<BoundedMap<HashKey, Started, HASHES_MAX>>);
 
 impl Hashes {
     pub(super) fn get_or_start(
@@ -177,9 +174,6 @@ impl Hashes {
         let key = hash_key(file, kind);
         if let Some(started) = all.get(&key).filter(|started| is_same_content(file, &started.file)) {
             return started.hashing.clone();
-        }
-        if all.len() >= HASHES_MAX {
-            all.clear();
         }
         let hashing = start().shared();
         all.insert(key, Started { since: Instant::now(), file: file.clone(), hashing: hashing.clone() });

@@ -6,13 +6,12 @@ use crate::gateway::error::DownloadError;
 use crate::gateway::message::WantedFile;
 use crate::gateway::pieces::Source;
 use crate::gateway::upstream::Upstream;
-use hfcache_base::InodeId;
 use hfcache_layout::card::{README, README_MAX};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use std::sync::Arc;
 
 /// Most snapshots to remember.
-const ASKED_MAX: usize = 100_000;
+pub(super) const ASKED_MAX: usize = 100_000;
 /// Most such files of a commit, besides its card.
 const PAPERS_MAX: usize = 8;
 
@@ -39,14 +38,6 @@ impl GatewayService {
         }));
     }
 
-    fn is_first_attempt(&self, snapshot: InodeId) -> bool {
-        let mut asked = self.cards.lock();
-        if asked.len() >= ASKED_MAX {
-            asked.clear();
-        }
-        asked.insert(snapshot)
-    }
-
     async fn start_card(
         &self,
         upstream: Arc<Upstream>,
@@ -55,7 +46,7 @@ impl GatewayService {
     ) -> Result<(), DownloadError> {
         let repo = self.store.repo(id);
         let Some(snapshot) = self.store.find(&id.snapshot_path(commit)).await? else { return Ok(()) };
-        if !self.is_first_attempt(snapshot.ino) {
+        if self.cards.lock().insert(snapshot.ino, ()).is_some() {
             return Ok(());
         }
         let tree = repo.tree(commit).await?.unwrap_or_default();

@@ -1,11 +1,11 @@
 //! What has last gone wrong between a gateway and its upstream Hub, for `status` and the metrics.
 
 use crate::gateway::error::DownloadError;
+use hfcache_base::limits::BoundedMap;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::{Clock, MonotonicTime};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ pub(super) enum Subject {
 
 pub(super) struct Faults {
     clock: Arc<dyn Clock>,
-    last: Mutex<HashMap<Subject, (MonotonicTime, UpstreamFault)>>,
+    last: Mutex<BoundedMap<Subject, (MonotonicTime, UpstreamFault), SUBJECTS_MAX>>,
 }
 
 impl Faults {
@@ -49,9 +49,6 @@ impl Faults {
         all.retain(|_, (at, _)| now.since(*at) < AGE_MAX);
         if !all.contains_key(&subject) {
             tracing::warn!(error = message, "ask the upstream Hub");
-            if all.len() >= SUBJECTS_MAX {
-                all.clear();
-            }
         }
         all.insert(subject, (now, UpstreamFault { message, time: self.clock.wall() }));
     }

@@ -2,6 +2,7 @@
 //! invalid, and where the content of files is. It only keeps the hashes of tokens.
 
 use crate::http::credentials::{HubToken, TokenHash};
+use hfcache_base::limits::BoundedMap;
 use hfcache_base::seam::{Clock, MonotonicTime};
 use hfcache_layout::tree::RepoFile;
 use parking_lot::Mutex;
@@ -49,18 +50,11 @@ type Asked = (Option<TokenHash>, Url);
 pub(super) struct Memory {
     clock: Arc<dyn Clock>,
     pauses: Mutex<HashMap<Budget, MonotonicTime>>,
-    invalid: Mutex<HashMap<TokenHash, MonotonicTime>>,
-    addresses: Mutex<HashMap<Asked, Address>>,
-    pages: Mutex<HashMap<Asked, (MonotonicTime, SharedPage)>>,
+    invalid: Mutex<BoundedMap<TokenHash, MonotonicTime, ENTRIES_MAX>>,
+    addresses: Mutex<BoundedMap<Asked, Address, ENTRIES_MAX>>,
+    pages: Mutex<BoundedMap<Asked, (MonotonicTime, SharedPage), PAGES_MAX>>,
     /// Files of commits that have no list, by their address.
-    files: Mutex<HashMap<Url, RepoFile>>,
-}
-
-fn with_room<K: Eq + Hash, V>(map: &mut HashMap<K, V>, max: usize) -> &mut HashMap<K, V> {
-    if map.len() >= max {
-        map.clear();
-    }
-    map
+    files: Mutex<BoundedMap<Url, RepoFile, ENTRIES_MAX>>,
 }
 
 impl Memory {
@@ -86,22 +80,20 @@ impl Memory {
     }
 
     pub(super) fn set_invalid(&self, token: &HubToken) {
-        with_room(&mut self.invalid.lock(), ENTRIES_MAX).insert(token.hash(), self.clock.now());
+        self.invalid.lock().insert(token.hash(), self.clock.now());
     }
 
     pub(super) fn page(&self, token: Option<&HubToken>, url: &Url) -> SharedPage {
         let now = self.clock.now();
         let mut all = self.pages.lock();
         all.retain(|_, (asked, _)| now.since(*asked) < PAGE_AGE_MAX);
-        let entry = with_room(&mut all, PAGES_MAX).entry((token.map(HubToken::hash), url.clone()));
+        let entry = all.entry((token.map(HubToken::hash), url.clone()));
         Arc::clone(&entry.or_insert_with(|| (now, Arc::default())).1)
     }
 
     pub(super) fn address(&self, token: Option<&HubToken>, file: &Url) -> Address {
         let mut all = self.addresses.lock();
-        Arc::clone(
-            with_room(&mut all, ENTRIES_MAX).entry((token.map(HubToken::hash), file.clone())).or_default(),
-        )
+        Arc::clone(all.entry((token.map(HubToken::hash), file.clone())).or_default())
     }
 
     pub(super) fn file(&self, url: &Url) -> Option<RepoFile> {
@@ -109,7 +101,7 @@ impl Memory {
     }
 
     pub(super) fn put_file(&self, url: Url, file: RepoFile) {
-        with_room(&mut self.files.lock(), ENTRIES_MAX).insert(url, file);
+        self.files.lock().insert(url, file);
     }
 }
 
