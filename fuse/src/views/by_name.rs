@@ -4,7 +4,6 @@
 //! through the directory of the repository, and checks who may read it.
 
 use super::UserViews;
-use super::rules::MAIN;
 use crate::request::{Call, Opened, Reply};
 use hfcache_base::handover::{HandoverLog, Topic};
 use hfcache_base::limits::OPERATION_TIMEOUT;
@@ -14,6 +13,7 @@ use hfcache_base::seam::views::NOTES;
 use hfcache_base::{InodeId, Kind, Result, versioned};
 use hfcache_files::{Caller, Entry, Row};
 use hfcache_layout::HUB;
+use hfcache_layout::branch::MAIN;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -5,12 +5,12 @@
 use super::UserViews;
 use super::by_name::TOP;
 use super::nodes::{Backing, NOBODY, Node};
-use super::rules::MAIN;
 use crate::request::{Call, Reply};
 use hfcache_base::access::{SEARCH, may};
 use hfcache_base::meta::FileKind;
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::paths::{BLOBS, SNAPSHOTS};
 use hfcache_layout::{RepoId, RepoKind};
 use std::time::Duration;
@@ -130,7 +130,7 @@ impl UserViews {
     async fn blob(&self, caller: Caller, dir: &Node, ino: InodeId, link: InodeId) -> Result<Option<Entry>> {
         let Reply::Value(target) = self.ask(caller, link, Call::Readlink).await? else { return Ok(None) };
         let depth = dir.path.len() - 1;
-        let way = "../".repeat(depth) + "blobs/";
+        let way = "../".repeat(depth) + BLOBS + "/";
         let Some(etag) = target.strip_prefix(way.as_bytes()).filter(|etag| !etag.contains(&b'/')) else {
             return Ok(None);
         };

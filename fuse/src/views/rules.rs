@@ -5,8 +5,6 @@ use hfcache_base::acl::ACCESS;
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_layout::paths::{BLOBS, FOLDERS, LOCKS, REFS, SNAPSHOTS};
 
-/// The link in a repository of `hub/.by-name` that leads to its snapshot.
-pub(super) const MAIN: &str = "main";
 /// Larger files among the refs are shown like any other published file.
 const REF_MAX: u64 = 4_096;
 /// How the downloads of `huggingface_hub`, llama.cpp and the crate `hf-hub` end until they are complete.

@@ -17,6 +17,7 @@ use hfcache_gateway::gateway::retry::{DOWNLOAD_TIMEOUT, Retried, Retry};
 use hfcache_gateway::gateway::upstream::repos::{Listing, named_in};
 use hfcache_gateway::gateway::upstream::{Upstream, UpstreamOptions};
 use hfcache_gateway::http::credentials::HubToken;
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::origin::CommitSource;
 use hfcache_layout::paths::{BLOBS, INCOMPLETE, RepoLock};
 use hfcache_layout::repo_id::{RepoAt, RepoId, RepoKind, is_commit};
@@ -96,8 +97,7 @@ impl Downloader {
     }
 
     async fn try_look_up(&self, asked: &RepoAt) -> Result<Remote, DownloadError> {
-        let described =
-            self.upstream.describe(&asked.id, asked.revision.as_deref().unwrap_or("main")).await?;
+        let described = self.upstream.describe(&asked.id, asked.revision.as_deref().unwrap_or(MAIN)).await?;
         let id = named_in(&asked.id, &described.about);
         let upstream = self.upstream.with_access(&id, &described).await?;
         let refs = match upstream.answer(&UpstreamQuery::Refs { repo: id.directory(), with_prs: true }).await
@@ -150,7 +150,7 @@ impl Downloader {
             },
         };
         repo.repo.writer().add(&repo.repo.lock(RepoLock::Commit).await?, &addition).await?;
-        match remote.asked.revision.as_deref().unwrap_or("main") {
+        match remote.asked.revision.as_deref().unwrap_or(MAIN) {
             commit if is_commit(commit) => Ok(()),
             // As clients do, whatever files the old commit had.
             branch => repo.repo.branches().set_ref(branch, &remote.commit).await,

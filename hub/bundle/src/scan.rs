@@ -8,6 +8,7 @@ use hfcache_cache::cache::directory::found::{FoundCache, FoundCommit, FoundConte
 use hfcache_cache::cache::directory::hashing::{guess, hash, require_inside, true_kind};
 use hfcache_cache::cache::directory::place::DiskPlace;
 use hfcache_cache::cache::records::{RepoRecords, bringer};
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::card;
 use hfcache_layout::etag::ContentHash;
 use hfcache_layout::repo_id::{RepoAt, RepoId};
@@ -119,7 +120,7 @@ impl Chosen {
 
 /// The commit of a revision, or of the default branch.
 fn resolve(repo: &FoundRepo, at: &RepoAt) -> Result<String> {
-    let revision = at.revision.as_deref().unwrap_or("main");
+    let revision = at.revision.as_deref().unwrap_or(MAIN);
     let commits = || repo.commits.iter().map(|found| found.commit.as_str());
     let of_ref = |name| repo.refs.iter().find(|(other, _)| other == name).map(|(_, commit)| commit.as_str());
     let commit = Meaning::of(revision)

@@ -63,6 +63,7 @@ use hfcache_gateway::http::response::{
 use hfcache_gateway::http::route::{HubRoute, UrlQuery};
 use hfcache_gateway::http::{audit, describe, limits, refusal, signed_url};
 use hfcache_gateway::load::FileLoader;
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::card::{self, CardFault};
 use hfcache_layout::repo_id::RepoId;
 use http_body_util::BodyExt;
@@ -85,8 +86,6 @@ use wanted::Wishes;
 
 /// Tells `hfcache pull` for how many seconds to ask again.
 pub const TIMEOUT_HEADER: &str = "x-hfcache-timeout";
-/// The branch that clients mean if they do not name one.
-const DEFAULT_BRANCH: &str = "main";
 /// What the Hub chooses for Ollama without a tag.
 const DEFAULT_QUANTIZATION: &str = "Q4_K_M";
 
@@ -345,7 +344,7 @@ impl Hub {
         };
         let is_unnamed = matches!(route, HubRoute::Info { revision: None, .. });
         let locked = Box::pin(self.revisions.admit(context, &mut route)).await?;
-        let main = locked.as_ref().and_then(|lines| lines.commit(DEFAULT_BRANCH)).unwrap_or(DEFAULT_BRANCH);
+        let main = locked.as_ref().and_then(|lines| lines.commit(MAIN)).unwrap_or(MAIN);
         let answer = match route {
             HubRoute::File { repo, revision, path }
                 if precedes_download(head) && Mounted::of(head).is_some() =>

@@ -4,9 +4,17 @@ use super::tree::{RepoFile, Tree};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
+/// The branch that clients mean if they do not name one.
 pub const MAIN: &str = "main";
 /// The branch that `.by-name` prefers to `main`. Imported folders get it, and no Hub moves it.
 pub const BY_NAME: &str = "by-name";
+
+/// Where the cache has a branch whose short name belongs to a tag.
+pub const HEADS: &str = "refs/heads/";
+/// Where it has tags, in addition to the name that clients look for.
+pub const TAGS: &str = "refs/tags/";
+/// Where it has pull requests.
+pub const PULL_REFS: &str = "refs/pr/";
 
 /// What keeps a branch from following the upstream Hub.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,8 +66,8 @@ fn ending(path: &str) -> &str {
 }
 
 /// A branch or tag without `refs/heads/` or `refs/tags/`.
-pub(crate) fn short_name(revision: &str) -> &str {
-    ["refs/heads/", "refs/tags/"].iter().find_map(|prefix| revision.strip_prefix(prefix)).unwrap_or(revision)
+pub fn short_name(revision: &str) -> &str {
+    [HEADS, TAGS].iter().find_map(|prefix| revision.strip_prefix(prefix)).unwrap_or(revision)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use super::repo::Repo;
 use super::scan::{CachedFile, contents};
 use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
-use hfcache_layout::branch::{BY_NAME, MAIN};
+use hfcache_layout::branch::{BY_NAME, MAIN, TAGS};
 use hfcache_layout::rules::keep::{CommitState, KeepReason, KeepRules, keep_reason};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -14,8 +14,6 @@ use std::time::Duration;
 
 /// Content that no commit has for so long is left over from an upload that has failed.
 const UNCOMMITTED_AGE: i64 = 3_600 * 1_000_000_000;
-/// A tag has a second name that starts like this.
-const TAG_PREFIX: &str = "refs/tags/";
 
 #[derive(Clone, Debug, Default)]
 pub struct LoggedCommit {
@@ -119,8 +117,8 @@ impl History<'_> {
         for (commit, record) in self.repo.records().all().await? {
             let refs = names.remove(&commit).unwrap_or_default();
             let tags: Vec<_> =
-                refs.iter().filter_map(|name| name.strip_prefix(TAG_PREFIX)).map(str::to_owned).collect();
-            let is_branch = |name: &String| !name.starts_with(TAG_PREFIX) && !tags.contains(name);
+                refs.iter().filter_map(|name| name.strip_prefix(TAGS)).map(str::to_owned).collect();
+            let is_branch = |name: &String| !name.starts_with(TAGS) && !tags.contains(name);
             let time = match record.time() {
                 Some(time) => Some(time),
                 None => {

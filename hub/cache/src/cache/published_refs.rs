@@ -4,6 +4,7 @@
 use super::repo::Repo;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{Kind, Result};
+use hfcache_layout::branch::{HEADS, PULL_REFS, TAGS};
 use hfcache_layout::paths::{PUBLISHED_REFS, PUBLISHED_REFS_MAX};
 use hfcache_layout::repo_id::{is_commit, split_path};
 use serde::{Deserialize, Serialize};
@@ -11,12 +12,8 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 /// The lists in the Hub's answer, and how the full names in each begin.
-const LISTS: [(&str, &str); 4] = [
-    ("branches", "refs/heads/"),
-    ("tags", "refs/tags/"),
-    ("converts", "refs/convert/"),
-    ("pullRequests", "refs/pr/"),
-];
+const LISTS: [(&str, &str); 4] =
+    [("branches", HEADS), ("tags", TAGS), ("converts", "refs/convert/"), ("pullRequests", PULL_REFS)];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishedRefs {
@@ -69,7 +66,7 @@ impl Repo {
         if !answer["pullRequests"].is_array()
             && let Some(old) = self.published_refs().await?
         {
-            new.refs.extend(old.refs.into_iter().filter(|(name, _)| name.starts_with("refs/pr/")));
+            new.refs.extend(old.refs.into_iter().filter(|(name, _)| name.starts_with(PULL_REFS)));
         }
         if self.has_commits().await? {
             self.put_published_refs(&new).await?;

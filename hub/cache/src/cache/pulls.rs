@@ -3,11 +3,11 @@
 use super::io::Locked;
 use super::repo::Repo;
 use hfcache_base::Result;
+use hfcache_layout::branch::PULL_REFS;
 use hfcache_layout::paths::PULLS;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-const PREFIX: &str = "refs/pr/";
 /// Most characters of a title, so that a list stays small.
 pub const TITLE_MAX: usize = 256;
 
@@ -21,7 +21,7 @@ pub struct PullRequest {
 }
 
 pub fn pull_ref(number: u64) -> String {
-    format!("{PREFIX}{number}")
+    format!("{PULL_REFS}{number}")
 }
 
 /// The pull requests of one repository.
@@ -39,7 +39,7 @@ impl Repo {
 impl PullRequests<'_> {
     /// Newest first.
     pub async fn pull_numbers(self) -> Result<Vec<u64>> {
-        let names = self.repo.io.names(&self.repo.id.ref_path(PREFIX)).await?;
+        let names = self.repo.io.names(&self.repo.id.ref_path(PULL_REFS)).await?;
         let mut numbers: Vec<u64> = names.iter().filter_map(|name| name.parse().ok()).collect();
         numbers.sort_unstable_by(|a, b| b.cmp(a));
         Ok(numbers)

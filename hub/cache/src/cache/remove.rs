@@ -7,6 +7,7 @@ use super::repo::Repo;
 use super::scan::CachedFile;
 use futures::FutureExt;
 use hfcache_base::Result;
+use hfcache_layout::branch::{HEADS, TAGS};
 use hfcache_layout::paths::{
     FOLDERS, INCOMPLETE, REMOVED, RepoLock, UNFINISHED, blob_of_link, commit_of_folder,
 };
@@ -101,8 +102,8 @@ impl RepoRemover<'_> {
         // A branch that had to leave its short name to a tag gets it. The tag goes afterwards, so that a
         // removal that is repeated still finds this work.
         for (long, commit) in &others {
-            if let Some(name) = long.strip_prefix("refs/heads/")
-                && gone.contains_key(&format!("refs/tags/{name}"))
+            if let Some(name) = long.strip_prefix(HEADS)
+                && gone.contains_key(&format!("{TAGS}{name}"))
             {
                 gone.remove(name);
                 self.repo.branches().set_ref(name, commit).await?;

@@ -4,6 +4,7 @@ use super::policy::CachePolicy;
 use super::repo::{Repo, SnapshotEntry};
 use hfcache_base::Result;
 use hfcache_base::meta::{Presence, Timestamp};
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::etag::is_etag;
 use hfcache_layout::origin::Origin;
 use hfcache_layout::paths::{BLOBS, INCOMPLETE, RepoLock};
@@ -137,7 +138,7 @@ impl CachedRepo {
 
     /// The revision of `main`, or else the first.
     pub fn shown(&self) -> Option<&CachedRevision> {
-        let is_main = |revision: &&CachedRevision| revision.refs.iter().any(|name| name == "main");
+        let is_main = |revision: &&CachedRevision| revision.refs.iter().any(|name| name == MAIN);
         self.revisions.iter().find(is_main).or(self.revisions.first())
     }
 

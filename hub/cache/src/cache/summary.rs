@@ -2,6 +2,7 @@
 
 use super::scan::{CachedRepo, CachedRevision};
 use hfcache_base::meta::Timestamp;
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::origin::{CommitSource, Origin};
 use hfcache_layout::rules::readers::ReaderList;
 use hfcache_layout::weights::WeightSet;
@@ -83,7 +84,7 @@ impl RepoSummary {
             summary.add_origin(revision.origin.as_ref());
             refs.extend(revision.refs.iter().map(|name| (name.clone(), revision.commit.clone())));
         }
-        refs.sort_by_key(|(name, _)| name != "main");
+        refs.sort_by_key(|(name, _)| name != MAIN);
         let are_all = refs.len() <= REFS_SHOWN;
         refs.truncate(REFS_SHOWN);
         summary.set_refs(&refs, revisions.len(), are_all);
@@ -106,6 +107,6 @@ impl RepoSummary {
         let named: BTreeSet<_> = refs.iter().map(|(_, commit)| commit).collect();
         self.unnamed = are_all.then_some(commits.saturating_sub(named.len()) as u64);
         self.refs = refs.iter().map(|(name, _)| name.clone()).collect();
-        self.refs.sort_by_cached_key(|name| (name != "main", name.clone()));
+        self.refs.sort_by_cached_key(|name| (name != MAIN, name.clone()));
     }
 }

@@ -6,6 +6,7 @@
 
 use super::choice::decides;
 use super::record::Wanted;
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::repo_id::{RepoAt, RepoId};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
@@ -17,7 +18,7 @@ impl Wanted {
     pub fn name(&self, repo: &RepoId) -> String {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "._/+-=".contains(c);
         match self.revision.as_str() {
-            "main" => repo.to_string(),
+            MAIN => repo.to_string(),
             plain if plain.chars().all(is_plain) => format!("{repo}@{plain}"),
             other => format!("hf://{repo}@{}", utf8_percent_encode(other, IN_REVISION)),
         }
@@ -51,7 +52,7 @@ impl Wanted {
         }
         let RepoAt { id, revision } = text.parse()?;
         let mut wanted =
-            Self { revision: revision.unwrap_or_else(|| "main".into()), path: None, all: false, refs: false };
+            Self { revision: revision.unwrap_or_else(|| MAIN.into()), path: None, all: false, refs: false };
         let address = text.split(['?', '#']).next().unwrap_or_default();
         let page = |name: &str| Some(address.split_once(&format!("/{}/{name}/", id.name))?.1);
         match page("blob").or_else(|| page("resolve")).and_then(|rest| rest.split_once('/')) {

@@ -12,8 +12,8 @@ use hfcache_gateway::gateway::Lookup;
 use hfcache_gateway::gateway::error::DownloadError;
 use hfcache_gateway::gateway::retry::{Retried, Retry};
 use hfcache_gateway::http::connection::RequestContext;
-use hfcache_gateway::http::describe::{HEADS, TAGS};
 use hfcache_gateway::http::error::ApiError;
+use hfcache_layout::branch::short_name;
 use hfcache_layout::repo_id::{RepoId, is_commit};
 
 impl Revisions {
@@ -124,7 +124,7 @@ impl Revisions {
         };
         let is_id = is_commit(revision)
             || commit.starts_with(revision) && repo.branches().branch_time(revision).await?.is_none();
-        let short = revision.strip_prefix(HEADS).or_else(|| revision.strip_prefix(TAGS)).unwrap_or(revision);
+        let short = short_name(revision);
         let pins = repo.pins().await?;
         let is_fixed =
             is_id || pins.hold(revision) || pins.hold(short) || self.is_upload(&id, revision).await?;

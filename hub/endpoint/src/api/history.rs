@@ -4,6 +4,7 @@ use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::pulls::{PullRequest, TITLE_MAX};
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::route::UrlQuery;
+use hfcache_layout::branch::HEADS;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::tree::{RepoEntry, Tree, below};
 use hfcache_layout::units::date;
@@ -148,7 +149,7 @@ fn describe_pull(id: &RepoId, number: u64, pull: &PullRequest) -> Value {
         "status": "open",
         "isPullRequest": true,
         "repo": { "name": id.name, "type": id.kind },
-        "changes": { "base": pull.base.as_ref().map(|base| format!("refs/heads/{base}")) },
+        "changes": { "base": pull.base.as_ref().map(|base| format!("{HEADS}{base}")) },
         "filesWithConflicts": null,
         "events": [],
     })

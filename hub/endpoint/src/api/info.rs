@@ -1,12 +1,12 @@
 //! Answers questions about repositories, commits and their lists of files.
 
+use super::asker;
 use super::history::last_commits;
 use super::mounted::warn_if_behind;
 use super::resolve::Revisions;
 use super::unlisted::is_passed;
 use super::upstream::UpstreamHub;
 use super::wanted::Wishes;
-use super::{DEFAULT_BRANCH, asker};
 use hfcache_base::access::is_private;
 use hfcache_base::meta::Attr;
 use hfcache_base::{Feature, Result};
@@ -22,6 +22,7 @@ use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{ApiResult, HubBody, json_response, value, warn};
 use hfcache_gateway::http::route::UrlQuery;
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::tree::{RepoEntry, Tree, entries_at, tree};
 use hyper::header::LINK;
@@ -51,7 +52,7 @@ impl Descriptions {
         named: Option<&str>,
         query: &UrlQuery,
     ) -> ApiResult {
-        let revision = named.unwrap_or(DEFAULT_BRANCH);
+        let revision = named.unwrap_or(MAIN);
         let siblings = |tree: &Tree| {
             tree.files.iter().map(|file| file.sibling(query.is_set("blobs"))).collect::<Value>()
         };

@@ -1,7 +1,6 @@
 //! Questions about what the cache cannot know: all branches, commits and pull requests of a repository.
 //! Loaders choose files by the answers, so these must not depend on what is cached.
 
-use super::DEFAULT_BRANCH;
 use super::info::Descriptions;
 use super::upstream::{passed_page, query_to_pass_on};
 use hfcache_cache::cache::cluster::ExistingRepo;
@@ -12,7 +11,7 @@ use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{ApiResult, HubBody, json_response, warn};
 use hfcache_gateway::http::route::UrlQuery;
-use hfcache_layout::branch::BY_NAME;
+use hfcache_layout::branch::{BY_NAME, MAIN};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hyper::{Response, StatusCode};
 use serde_json::Value;
@@ -88,12 +87,12 @@ impl Descriptions {
 /// The branches among which the clients of this kind of repository choose.
 fn chosen_branches<'a>(id: &RepoId, lists: &'a Value) -> Vec<&'a str> {
     if id.kind != RepoKind::Kernel {
-        return vec![DEFAULT_BRANCH];
+        return vec![MAIN];
     }
     let is_version = |name: &&str| name.strip_prefix('v').is_some_and(|number| number.parse::<u32>().is_ok());
     let names =
         lists["branches"].as_array().into_iter().flatten().filter_map(|branch| branch["name"].as_str());
-    names.filter(is_version).take(VERSIONS_MAX).chain([DEFAULT_BRANCH]).collect()
+    names.filter(is_version).take(VERSIONS_MAX).chain([MAIN]).collect()
 }
 
 /// The response with a list that the cache has made. It warns if the Hub's list may be longer.

@@ -3,11 +3,11 @@
 
 pub(super) mod admission;
 
+use super::asker;
 use super::recent::Recent;
 use super::upstream::UpstreamHub;
 use super::waiting::Waits;
 use super::wanted::Wishes;
-use super::{DEFAULT_BRANCH, asker};
 use futures::FutureExt;
 use hfcache_base::access::{User, is_private};
 use hfcache_base::meta::Timestamp;
@@ -19,10 +19,9 @@ use hfcache_gateway::gateway::error::Cause;
 use hfcache_gateway::gateway::updates::{Update, Updates};
 use hfcache_gateway::gateway::{Lookup, OPTIONAL_WAIT};
 use hfcache_gateway::http::connection::RequestContext;
-use hfcache_gateway::http::describe::HEADS;
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::mounted::Mounted;
-use hfcache_layout::branch::BY_NAME;
+use hfcache_layout::branch::{BY_NAME, HEADS, MAIN};
 use hfcache_layout::repo_id::{RepoId, is_commit};
 use hfcache_layout::tree::Tree;
 use std::sync::Arc;
@@ -66,12 +65,12 @@ impl Revisions {
     }
 
     async fn try_repo(&self, context: RequestContext<'_>, name: &RepoId) -> Result<ExistingRepo, ApiError> {
-        let id = self.current_name(context, name, DEFAULT_BRANCH).await?;
-        self.check_in(context, &id, DEFAULT_BRANCH).await?;
+        let id = self.current_name(context, name, MAIN).await?;
+        self.check_in(context, &id, MAIN).await?;
         if let Some(found) = self.existing_repo(context.user, &id).await? {
             return Ok(found);
         }
-        self.resolve(context, &id, DEFAULT_BRANCH, false).await?;
+        self.resolve(context, &id, MAIN, false).await?;
         self.existing_repo(context.user, &id).await?.ok_or_else(|| ApiError::no_repo(&id))
     }
 
@@ -114,7 +113,7 @@ impl Revisions {
         if matches!(self.existing_repo(context.user, &name).await, Ok(Some(_))) {
             wait.retry.shorten(OPTIONAL_WAIT);
         }
-        wait.run(|_| self.try_revision(context, &name, DEFAULT_BRANCH).boxed()).await
+        wait.run(|_| self.try_revision(context, &name, MAIN).boxed()).await
     }
 
     /// Like [`Self::revision`], but does not wait for the end of a fault.
@@ -172,7 +171,7 @@ impl Revisions {
             None => {
                 if let Err(error) = self.resolve(context, &id, revision, false).await {
                     // While the Hub cannot be asked, its name loads a folder that was imported under it.
-                    let is_away = revision == DEFAULT_BRANCH && Cause::of_response(&error).is_cut_off();
+                    let is_away = revision == MAIN && Cause::of_response(&error).is_cut_off();
                     let folder = self.existing_revision(context.user, &id, BY_NAME).await.ok().flatten();
                     let (repo, commit) = match folder {
                         Some(folder) if is_away => folder,
@@ -233,9 +232,9 @@ impl Revisions {
         id: &RepoId,
         revision: &'a str,
     ) -> hfcache_base::Result<&'a str> {
-        let is_default = revision.strip_prefix(HEADS) == Some(DEFAULT_BRANCH)
+        let is_default = revision.strip_prefix(HEADS) == Some(MAIN)
             && self.store.repo(id).read_ref(revision).await?.is_none();
-        Ok(if is_default { DEFAULT_BRANCH } else { revision })
+        Ok(if is_default { MAIN } else { revision })
     }
 
     /// Lets a gateway store the commit of a revision. Records it if that is not possible.

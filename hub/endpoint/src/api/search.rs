@@ -1,6 +1,5 @@
 //! Lists repositories. It only looks at as many as the client's page needs.
 
-use super::DEFAULT_BRANCH;
 use super::info::{Descriptions, json_page, page, page_range};
 use hfcache_base::access::{READ, SEARCH, User};
 use hfcache_base::meta::{Attr, FileKind};
@@ -10,6 +9,7 @@ use hfcache_gateway::http::describe::{has_tags, is_found, repository, wanted_tag
 use hfcache_gateway::http::error::{ApiError, GATED};
 use hfcache_gateway::http::response::ApiResult;
 use hfcache_gateway::http::route::UrlQuery;
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 
 /// Repositories per page.
@@ -96,7 +96,7 @@ impl Descriptions {
         if tags.is_empty() {
             return Ok(true);
         }
-        match self.revisions.existing_revision(user, id, DEFAULT_BRANCH).await {
+        match self.revisions.existing_revision(user, id, MAIN).await {
             Ok(Some((repo, commit))) => {
                 Ok(repo.tree(&commit).await?.is_some_and(|tree| has_tags(&tree.about["info"], tags)))
             }

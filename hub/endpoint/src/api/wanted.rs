@@ -1,7 +1,7 @@
 //! Tells from a request what its client is after, for `hfcache wanted`.
 
+use super::DEFAULT_QUANTIZATION;
 use super::recent::Recent;
-use super::{DEFAULT_BRANCH, DEFAULT_QUANTIZATION};
 use hfcache_base::access::{NOBODY, User};
 use hfcache_base::seam::Clock;
 use hfcache_cache::wanted::choice::is_gguf;
@@ -10,6 +10,7 @@ use hfcache_cache::wanted::recorder::Recorder;
 use hfcache_gateway::http::client::HubClient;
 use hfcache_gateway::http::connection::RequestContext;
 use hfcache_gateway::http::route::HubRoute;
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +56,7 @@ impl Wishes {
 
     /// Records that a client has got only those branches and tags that are here.
     pub(super) fn record_refs(&self, context: RequestContext<'_>, repo: &RepoId) {
-        let wanted = Wanted { revision: DEFAULT_BRANCH.into(), refs: true, ..Wanted::default() };
+        let wanted = Wanted { revision: MAIN.into(), refs: true, ..Wanted::default() };
         self.recorder.note(uid(context.user), repo, wanted);
     }
 

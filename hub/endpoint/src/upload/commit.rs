@@ -7,6 +7,7 @@ use super::operations::{
     ApplyError, Header, LfsFile, Line, Lines, Operation, SmallFile, apply, commit_id, not_uploaded,
 };
 use hfcache_cache::access::OWN_WORK;
+use hfcache_layout::branch::{HEADS, MAIN, TAGS, short_name};
 use hfcache_layout::rules::names::is_ref;
 
 use data_encoding::BASE64;
@@ -16,7 +17,6 @@ use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::pulls::pull_ref;
 use hfcache_cache::threads::parse_in_place;
 use hfcache_gateway::http::connection::repo_url;
-use hfcache_gateway::http::describe::{HEADS, TAGS};
 use hfcache_gateway::http::error::{ApiError, NO_ENTRY};
 use hfcache_gateway::http::json::parse_json;
 use hfcache_gateway::http::response::{ApiResult, json_response, warn};
@@ -399,7 +399,7 @@ fn never_downloaded(path: &str, repo: &RepoId) -> String {
 /// The name under which a branch is stored, however it was spelled, and its newest commit. A repository without
 /// any branch has none.
 pub(super) async fn head(repo: &ExistingRepo, spelled: &str) -> Result<(String, Option<String>), ApiError> {
-    let name = [HEADS, TAGS].iter().find_map(|prefix| spelled.strip_prefix(prefix)).unwrap_or(spelled);
+    let name = short_name(spelled);
     let has_tag = repo.read_ref(&format!("{TAGS}{name}")).await?.is_some();
     let branch = match spelled.starts_with(HEADS) {
         false if has_tag => {
@@ -414,7 +414,7 @@ pub(super) async fn head(repo: &ExistingRepo, spelled: &str) -> Result<(String, 
             message: format!("{branch} is a commit; commits need a branch"),
             ..ApiError::no_revision(&repo.id, branch)
         }),
-        None if branch == "main" && repo.refs().await?.is_empty() => Ok((branch.to_owned(), None)),
+        None if branch == MAIN && repo.refs().await?.is_empty() => Ok((branch.to_owned(), None)),
         None => Err(ApiError::no_revision(&repo.id, branch)),
     }
 }

@@ -6,6 +6,7 @@ use hfcache_gateway::gateway::message::HubRequester;
 use hfcache_gateway::http::connection::RequestContext;
 use hfcache_gateway::http::error::{ApiError, NO_REPO};
 use hfcache_gateway::http::response::{HubBody, warn};
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::repo_id::RepoId;
 use hyper::{Response, StatusCode};
 
@@ -37,7 +38,7 @@ impl Push<'_> {
             let head = repo.commit(branch).await.ok()??;
             Some(repo.records().of(&head).await.ok()?.is_download())
         };
-        branch == "main" && Box::pin(is_download).await == Some(true)
+        branch == MAIN && Box::pin(is_download).await == Some(true)
     }
 
     /// `None` if the Hub does not answer. Without a gateway, no upload can hide anything.

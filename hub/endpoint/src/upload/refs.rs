@@ -8,8 +8,8 @@ use super::operations::commit_id;
 use hfcache_cache::cache::io::Locked;
 use hfcache_cache::cache::pulls::{PullRequest, TITLE_MAX, pull_ref};
 use hfcache_cache::threads::task_failed;
-use hfcache_gateway::http::describe::{HEADS, TAGS};
 use hfcache_gateway::http::error::ApiError;
+use hfcache_layout::branch::{HEADS, MAIN, TAGS};
 use hfcache_layout::repo_id::{RepoId, split_path};
 use hfcache_layout::rules::names::{Meaning, are_nested};
 use hfcache_layout::rules::planted::RepoBug;
@@ -103,7 +103,7 @@ impl Push<'_> {
         name: &str,
         wanted: &NewBranch,
     ) -> Result<Value, ApiError> {
-        let start = wanted.starting_point.as_deref().unwrap_or("main");
+        let start = wanted.starting_point.as_deref().unwrap_or(MAIN);
         let created = if wanted.empty_branch == Some(true) {
             self.create_empty_branch(id, name).await
         } else {
@@ -139,9 +139,9 @@ impl Push<'_> {
         wanted: &NewTag,
     ) -> Result<Value, ApiError> {
         // On the Hub, every repository has this branch. Here a gateway may bring it later.
-        if wanted.tag == "main" {
+        if wanted.tag == MAIN {
             self.writable(id).await?;
-            return Err(taken("main", false));
+            return Err(taken(MAIN, false));
         }
         self.create_ref(id, &wanted.tag, revision, true).await
     }
@@ -155,7 +155,7 @@ impl Push<'_> {
     ) -> Result<Value, ApiError> {
         let repo = self.writable(id).await?;
         let lock = self.lock(&repo).await?;
-        let start = if RepoBug::WrongStart.is_planted() { "main" } else { start };
+        let start = if RepoBug::WrongStart.is_planted() { MAIN } else { start };
         let commit = repo.commit(start).await?.ok_or_else(|| ApiError::no_revision(&repo.id, start))?;
         let stored = new_ref(name, &repo.refs().await?, is_tag)?;
         let names = if is_tag { vec![format!("{TAGS}{name}"), stored] } else { vec![stored] };
@@ -193,8 +193,8 @@ impl Push<'_> {
         }
         let repo = self.writable(id).await?;
         let lock = self.lock(&repo).await?;
-        let commit = repo.commit("main").await?.ok_or_else(|| ApiError::no_revision(&repo.id, "main"))?;
-        let number = self.record_pull(&lock, &repo.id, &wanted.title, "main").await?;
+        let commit = repo.commit(MAIN).await?.ok_or_else(|| ApiError::no_revision(&repo.id, MAIN))?;
+        let number = self.record_pull(&lock, &repo.id, &wanted.title, MAIN).await?;
         self.store_refs(lock, &repo.id, vec![pull_ref(number)], commit).await?;
         self.note(&repo.id, "created branch or tag", Some(&pull_ref(number)));
         Ok(json!({ "num": number }))
@@ -217,7 +217,7 @@ impl Push<'_> {
     }
 
     pub(super) async fn delete_branch(&self, id: &RepoId, name: &str) -> Result<Value, ApiError> {
-        if name == "main" {
+        if name == MAIN {
             return Err(ApiError::new(StatusCode::FORBIDDEN, "Cannot delete refs/heads/main"));
         }
         self.delete_ref(id, name, false).await

@@ -23,6 +23,7 @@ use hfcache_gateway::http::connection::{Connection, repo_url};
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::response::{ApiResult, json_response, warn};
 use hfcache_gateway::managed::rights;
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::card::{self, README};
 use hfcache_layout::etag::git_oid;
 use hfcache_layout::paths::{RepoLock, STAGED_PREFIX};
@@ -127,7 +128,7 @@ impl Push<'_> {
         }
         self.authorize(&repo).await?;
         // Most ranks of a job need not wait for the lock.
-        if self.store.as_root().repo(&repo).read_ref("main").await?.is_some() {
+        if self.store.as_root().repo(&repo).read_ref(MAIN).await?.is_some() {
             return self.exists(&repo);
         }
         let first =
@@ -206,7 +207,7 @@ impl Push<'_> {
             store = self.paying(id).await;
         }
         let FirstCommit { commit, files, contents } = first;
-        let addition = self.addition("main", &commit, Tree::new(files, about));
+        let addition = self.addition(MAIN, &commit, Tree::new(files, about));
         let new = NewRepo { id: id.clone(), lock, readers, contents, addition };
         // Also if the client goes away.
         let created = tokio::spawn(async move {

@@ -14,6 +14,7 @@ use hfcache_cache::cache::io::Locked;
 use hfcache_cache::cache::repo::Repo;
 use hfcache_cache::threads::task_failed;
 use hfcache_gateway::http::error::ApiError;
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::origin::{CommitSource, Origin};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::keep::{KeepReason, KeepRules};
@@ -135,7 +136,7 @@ impl Push<'_> {
     pub(super) async fn lfs_files(&self, id: &RepoId) -> Result<Value, ApiError> {
         let repo = self.writable(id).await?;
         let mut refs = repo.refs().await?;
-        refs.sort_by_key(|(name, _)| name != "main");
+        refs.sort_by_key(|(name, _)| name != MAIN);
         let mut commits: Vec<_> = refs.into_iter().map(|(name, commit)| (Some(name), commit)).collect();
         commits.extend(repo.commits().await?.into_iter().map(|commit| (None, commit)));
         let mut blobs = repo.blob_attrs().await?;

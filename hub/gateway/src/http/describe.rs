@@ -3,15 +3,11 @@
 use crate::http::route::UrlQuery;
 use hfcache_base::access::is_private;
 use hfcache_base::meta::Attr;
+use hfcache_layout::branch::{HEADS, PULL_REFS, TAGS};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::units::date;
 use serde_json::{Value, json};
 use std::collections::HashSet;
-
-/// Where the cache has tags, in addition to the name that clients look for.
-pub const TAGS: &str = "refs/tags/";
-/// Where it has a branch whose short name belongs to a tag.
-pub const HEADS: &str = "refs/heads/";
 
 /// A repository whose newest known change is that of a directory. The cache knows no likes, downloads or
 /// tags.
@@ -75,7 +71,7 @@ pub fn refs(refs: &[(String, String)], with_pull_requests: bool) -> Value {
         "tags": of(TAGS, TAGS),
     });
     if with_pull_requests {
-        all["pullRequests"] = of("refs/pr/", "refs/pr/").into();
+        all["pullRequests"] = of(PULL_REFS, PULL_REFS).into();
     }
     all
 }

@@ -1,7 +1,6 @@
 //! Refuses requests for what is withdrawn, and puts the commits of a job's lock file in place of its revisions.
 
 use super::Revisions;
-use crate::api::DEFAULT_BRANCH;
 use hfcache_base::access::NOBODY;
 use hfcache_cache::access::programs::AccessControl;
 use hfcache_cache::usage::record::Use;
@@ -9,6 +8,7 @@ use hfcache_gateway::http::connection::{Connection, RequestContext};
 use hfcache_gateway::http::error::ApiError;
 use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::route::HubRoute;
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::lock_file::{LockFile, LockLine, RepoLines};
 use hfcache_layout::repo_id::{RepoAt, RepoId, is_commit};
 use hfcache_layout::rules::entry::Forbidden;
@@ -66,7 +66,7 @@ impl Revisions {
         let Some(access) = &self.access else { return Ok(None) };
         let Some(lock) = lock_of(access, context).await? else { return Ok(None) };
         let lines = access.lines(&lock, name).await?;
-        let asked = revision.as_deref().map_or(DEFAULT_BRANCH, String::as_str).to_owned();
+        let asked = revision.as_deref().map_or(MAIN, String::as_str).to_owned();
         match (lines.commit(&asked), revision) {
             _ if lines.is_free() => return Ok(None),
             (Some(commit), Some(revision)) => {

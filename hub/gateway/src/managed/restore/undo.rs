@@ -20,6 +20,7 @@ use hfcache_cache::cache::cluster::removal::{LAST_REMOVAL, NOTE};
 use hfcache_cache::cache::cluster::store::{CONCURRENCY, Store};
 use hfcache_cache::cache::cluster::trash::TrashEntry;
 use hfcache_cache::cache::io::CacheIo;
+use hfcache_layout::branch::TAGS;
 use hfcache_layout::paths::{BLOBS, FOLDERS, ORIGINS, RECORD_MAX, REFS, SNAPSHOTS, TREES, split_last};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::names::{are_nested, parse_ref};
@@ -478,7 +479,7 @@ impl<'a> Undo<'a> {
         let present = repo.all_refs().await?;
         for (name, (commit, entry)) in refs {
             // A tag has two names, and must not turn a new branch of its name into a tag.
-            let short = name.strip_prefix("refs/tags/").unwrap_or(&name);
+            let short = name.strip_prefix(TAGS).unwrap_or(&name);
             let is_in_the_way = |(other, at): &(String, String)| {
                 (*other == name || other == short) && *at != commit || are_nested(other, short)
             };

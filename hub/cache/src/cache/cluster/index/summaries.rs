@@ -9,6 +9,7 @@ use crate::cache::summary::{CachedPart, REFS_SHOWN, RepoSummary};
 use crate::threads::parse_in_place;
 use hfcache_base::meta::{Attr, FileKind, Subject};
 use hfcache_base::{InodeId, Result};
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::card;
 use hfcache_layout::etag::is_etag;
 use hfcache_layout::paths::{BEHIND, BLOBS, PINS, REFS, UPSTREAM, split_last};
@@ -158,15 +159,15 @@ impl Glance {
         commits: &BTreeMap<String, CommitFiles>,
     ) -> Result<Option<String>> {
         let (mut files, are_all) = repo.files_in(REFS, REFS_SHOWN)?;
-        if !are_all && files.iter().all(|(name, _)| name != "main") {
-            files.extend(repo.find(REFS, "main")?.map(|file| ("main".to_owned(), file)));
+        if !are_all && files.iter().all(|(name, _)| name != MAIN) {
+            files.extend(repo.find(REFS, MAIN)?.map(|file| (MAIN.to_owned(), file)));
         }
         let refs = repo.refs_among(&files)?;
         self.is_unusual |= refs.is_none();
         let mut refs = refs.unwrap_or_default();
         refs.retain(|(name, commit)| is_ref(name, commit) && commits.contains_key(commit));
         self.summary.set_refs(&refs, commits.len(), are_all);
-        Ok(refs.into_iter().find(|(name, _)| name == "main").map(|(_, commit)| commit))
+        Ok(refs.into_iter().find(|(name, _)| name == MAIN).map(|(_, commit)| commit))
     }
 
     /// Returns the blobs that it has looked at.
