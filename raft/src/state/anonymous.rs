@@ -3,7 +3,7 @@
 use super::executor::{Executor, Step};
 use super::key::{self, Item};
 use super::record::{Body, Inode, Orphan, Xattrs};
-use crate::kv::Table;
+use crate::kv::{Table, Write as _};
 use hfcache_base::meta::{Attr, FileKind, Reply, SET_GID};
 use hfcache_base::{InodeId, Result, SessionId};
 
@@ -17,7 +17,7 @@ impl Executor<'_> {
     ) -> Step {
         let dir = self.directory(parent)?;
         let inherits = dir.attr.mode & SET_GID != 0;
-        let (mode, lists) = self.new_mode(&dir, FileKind::File, mode, umask)?;
+        let (mode, lists) = self.xattrs().new_mode(&dir, FileKind::File, mode, umask)?;
         let ino = self.next_inode();
         let now = self.now();
         let attr = Attr {
@@ -37,34 +37,34 @@ impl Executor<'_> {
         };
         let body = Body::File { inline: Default::default() };
         let mut inode = Inode { attr, body, home: parent, xattrs: Xattrs::default() };
-        self.give_lists(&mut inode, &lists)?;
-        if let Some(share) = self.share_over(parent)? {
+        self.xattrs().give_lists(&mut inode, &lists)?;
+        if let Some(share) = self.shared_trees().share_over(parent)? {
             self.open(&mut inode, share)?;
         }
         self.put_inode(&inode)?;
         let orphan = Orphan { since: now, holders: vec![self.session] };
-        self.put(Table::Orphan, &key::inode(ino), &orphan)?;
-        self.set_item(self.session, ino, Item::Hold, true)?;
+        self.txn.save(Table::Orphan, &key::inode(ino), &orphan)?;
+        self.txn.set_item(self.session, ino, Item::Hold, true)?;
         if !anonymous {
-            self.set_item(self.session, ino, Item::Linkable, true)?;
+            self.txn.set_item(self.session, ino, Item::Linkable, true)?;
         }
         Ok(Reply::Entry { attr: inode.attr, created: true })
     }
 
     /// Whether this session may give an anonymous inode its first name.
     pub fn is_linkable(&self, session: SessionId, ino: InodeId) -> Result<bool> {
-        self.has(Table::SessionItem, &key::item(session, ino, Item::Linkable))
+        self.txn.has(Table::SessionItem, &key::item(session, ino, Item::Linkable))
     }
 
     /// An anonymous inode gets a name, so it needs no holders any more.
     pub fn adopt_orphan(&mut self, ino: InodeId) -> Result<()> {
-        if let Some(orphan) = self.orphan(ino)? {
+        if let Some(orphan) = self.txn.orphan(ino)? {
             for holder in orphan.holders {
-                self.set_item(holder, ino, Item::Hold, false)?;
+                self.txn.set_item(holder, ino, Item::Hold, false)?;
             }
-            self.delete(Table::Orphan, &key::inode(ino))?;
+            self.txn.delete(Table::Orphan, &key::inode(ino))?;
         }
-        self.set_item(self.session, ino, Item::Linkable, false)?;
+        self.txn.set_item(self.session, ino, Item::Linkable, false)?;
         self.counters.totals.inodes += 1;
         Ok(())
     }

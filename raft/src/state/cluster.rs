@@ -1,6 +1,7 @@
 use super::executor::{Executor, Step};
 use super::key;
-use super::record::{Maintenance, NextKeys, encode_map, map};
+use super::record::{Counters, Maintenance, NextKeys, encode_map, map};
+use super::transaction::Transaction;
 use crate::kv::{Table, Write as _};
 use hfcache_base::limits::NAME_MAX;
 use hfcache_base::meta::{Change, Reply, Timestamp, Token, TokenUse};
@@ -25,7 +26,70 @@ pub(crate) struct UpdateNode {
     pub state: Option<NodeState>,
 }
 
-impl Executor<'_> {
+/// The join tokens.
+pub(crate) struct Tokens<'t, 'a> {
+    now: Timestamp,
+    txn: &'t mut Transaction<'a>,
+}
+
+impl Tokens<'_, '_> {
+    pub fn create_token(&mut self, token: &Token) -> Step {
+        if token.id.is_empty() || token.id.len() > NAME_MAX {
+            return Err(Kind::Invalid.into());
+        }
+        match self.txn.load::<Token>(Table::Token, token.id.as_bytes())? {
+            None => self.txn.save(Table::Token, token.id.as_bytes(), token)?,
+            // A retry. It may have admitted nodes since.
+            Some(there) if there.secret_hash == token.secret_hash => {}
+            Some(_) => return Err(Kind::Exists.into()),
+        }
+        Ok(Reply::Done)
+    }
+
+    pub fn create_limited_token(&mut self, token: &Token, rights: &Rights) -> Step {
+        if !rights.are_consistent() {
+            return Err(Kind::Invalid.into());
+        }
+        let reply = self.create_token(token)?;
+        self.txn.save(Table::Single, &key::token_rights(&token.id), rights)?;
+        Ok(reply)
+    }
+
+    pub fn revoke_token(&mut self, id: &str) -> Step {
+        let mut token: Token = self.txn.load(Table::Token, id.as_bytes())?.ok_or(Kind::NotFound)?;
+        token.revoked = true;
+        self.txn.save(Table::Token, id.as_bytes(), &token)?;
+        Ok(Reply::Done)
+    }
+
+    pub fn valid_token(&self, used: &TokenUse) -> Step<Token> {
+        let token: Option<Token> = self.txn.load(Table::Token, used.id.as_bytes())?;
+        let valid = token.filter(|token| {
+            // Constant-time comparison, so that timing reveals nothing about the hash.
+            let apart = token.secret_hash.iter().zip(&used.secret_hash).fold(0, |d, (a, b)| d | (a ^ b));
+            apart == 0 && !token.revoked && token.uses > 0 && self.now < token.expires
+        });
+        valid.ok_or_else(|| Kind::Unauthorized.into())
+    }
+
+    pub fn token_rights(&self, id: &str) -> Result<Rights> {
+        Ok(self.txn.load(Table::Single, &key::token_rights(id))?.unwrap_or_default())
+    }
+}
+
+/// Changes the cluster map, and what else is recorded about its nodes.
+pub(crate) struct MapEditor<'t, 'a> {
+    now: Timestamp,
+    txn: &'t mut Transaction<'a>,
+    counters: &'t mut Counters,
+    changes: &'t mut Vec<Change>,
+}
+
+impl<'a> MapEditor<'_, 'a> {
+    fn tokens(&mut self) -> Tokens<'_, 'a> {
+        Tokens { now: self.now, txn: self.txn }
+    }
+
     pub fn add_node(&mut self, ask: &AddNode<'_>) -> Step {
         let mut map = map(&*self.txn)?;
         if let Some(node) = map.nodes.values().find(|n| n.key == *ask.key) {
@@ -33,7 +97,7 @@ impl Executor<'_> {
             return Ok(Reply::Node(Box::new(node.clone())));
         }
         let token = match ask.token {
-            Some(used) => Some(self.valid_token(used)?),
+            Some(used) => Some(self.tokens().valid_token(used)?),
             // The first node of a cluster needs no token.
             None if map.nodes.is_empty() => None,
             None => return Err(Kind::Unauthorized.into()),
@@ -43,7 +107,7 @@ impl Executor<'_> {
             return Err(Kind::Invalid.into());
         }
         let rights = match &token {
-            Some(token) => self.token_rights(&token.id)?,
+            Some(token) => self.tokens().token_rights(&token.id)?,
             None => Rights::default(),
         };
         if ask.storage && rights.allowed < Allowed::Store {
@@ -51,7 +115,7 @@ impl Executor<'_> {
         }
         if let Some(token) = token {
             let left = Token { uses: token.uses - 1, ..token };
-            self.put(Table::Token, left.id.as_bytes(), &left)?;
+            self.txn.save(Table::Token, left.id.as_bytes(), &left)?;
         }
         let id = NodeId(self.counters.next_node);
         self.counters.next_node += 1;
@@ -75,13 +139,9 @@ impl Executor<'_> {
         Ok(Reply::Node(Box::new(node)))
     }
 
-    pub fn token_rights(&self, id: &str) -> Result<Rights> {
-        Ok(self.get(Table::Single, &key::token_rights(id))?.unwrap_or_default())
-    }
-
     fn put_rights(&mut self, node: NodeId, rights: &Rights) -> Result<()> {
         if *rights != Rights::default() {
-            self.put(Table::Single, &key::rights(node), rights)?;
+            self.txn.save(Table::Single, &key::rights(node), rights)?;
         }
         Ok(())
     }
@@ -117,14 +177,14 @@ impl Executor<'_> {
             map.next_keys.insert(id, *new);
             self.outdate_gossip_key(&map)?;
         }
-        self.put(Table::Single, key::NEXT_KEYS, &NextKeys(map.next_keys.clone()))?;
+        self.txn.save(Table::Single, key::NEXT_KEYS, &NextKeys(map.next_keys.clone()))?;
         self.put_map(map, false)?;
         Ok(Reply::Done)
     }
 
     pub fn set_gossip_key(&mut self, key: Secret) -> Step {
-        self.put(Table::Single, key::GOSSIP_KEY, &GossipKey { key: Some(key), is_outdated: false })?;
-        self.changed(Change::Map);
+        self.txn.save(Table::Single, key::GOSSIP_KEY, &GossipKey { key: Some(key), is_outdated: false })?;
+        self.changes.push(Change::Map);
         Ok(Reply::Done)
     }
 
@@ -133,17 +193,7 @@ impl Executor<'_> {
         if !map.has(Feature::KeyRotation) {
             return Ok(());
         }
-        self.put(Table::Single, key::GOSSIP_KEY, &GossipKey { is_outdated: true, ..map.gossip_key })
-    }
-
-    pub fn valid_token(&self, used: &TokenUse) -> Step<Token> {
-        let token: Option<Token> = self.get(Table::Token, used.id.as_bytes())?;
-        let valid = token.filter(|token| {
-            // Constant-time comparison, so that timing reveals nothing about the hash.
-            let apart = token.secret_hash.iter().zip(&used.secret_hash).fold(0, |d, (a, b)| d | (a ^ b));
-            apart == 0 && !token.revoked && token.uses > 0 && self.now() < token.expires
-        });
-        valid.ok_or_else(|| Kind::Unauthorized.into())
+        self.txn.save(Table::Single, key::GOSSIP_KEY, &GossipKey { is_outdated: true, ..map.gossip_key })
     }
 
     pub fn update_node(&mut self, id: NodeId, ask: &UpdateNode) -> Step {
@@ -173,23 +223,6 @@ impl Executor<'_> {
         Ok(Reply::Done)
     }
 
-    pub fn remove_node(&mut self, id: NodeId) -> Step {
-        let mut map = map(&*self.txn)?;
-        let node = map.nodes.remove(&id).ok_or(Kind::NotFound)?;
-        map.versions.remove(&id);
-        if map.rights.contains_key(&id) {
-            self.delete(Table::Single, &key::rights(id))?;
-        }
-        if map.next_keys.remove(&id).is_some() {
-            self.put(Table::Single, key::NEXT_KEYS, &NextKeys(map.next_keys.clone()))?;
-        }
-        self.outdate_gossip_key(&map)?;
-        self.forget_sessions_of(id)?;
-        self.plan_absence(id, None)?;
-        self.put_map(map, node.takes_shards())?;
-        Ok(Reply::Done)
-    }
-
     pub fn set_maintenance(&mut self, node: NodeId, until: Option<Timestamp>) -> Step {
         if !map(&*self.txn)?.nodes.contains_key(&node) {
             return Err(Kind::NotFound.into());
@@ -199,17 +232,17 @@ impl Executor<'_> {
     }
 
     fn plan_absence(&mut self, node: NodeId, until: Option<Timestamp>) -> Result<()> {
-        let before: Option<Maintenance> = self.get(Table::Single, key::MAINTENANCE)?;
+        let before: Option<Maintenance> = self.txn.load(Table::Single, key::MAINTENANCE)?;
         let was_empty = before.is_none();
         let mut planned = before.unwrap_or_default();
         planned.0.remove(&node);
         planned.0.extend(until.map(|until| (node, until)));
         if !planned.0.is_empty() {
-            self.put(Table::Single, key::MAINTENANCE, &planned)
+            self.txn.save(Table::Single, key::MAINTENANCE, &planned)
         } else if was_empty {
             Ok(())
         } else {
-            self.delete(Table::Single, key::MAINTENANCE)
+            self.txn.delete(Table::Single, key::MAINTENANCE)
         }
     }
 
@@ -225,7 +258,7 @@ impl Executor<'_> {
 
     fn store_map(&mut self, map: ClusterMap) -> Result<()> {
         self.txn.put(Table::Single, key::MAP, &encode_map(map))?;
-        self.changed(Change::Map);
+        self.changes.push(Change::Map);
         Ok(())
     }
 
@@ -242,33 +275,31 @@ impl Executor<'_> {
         }
         Ok(Reply::Done)
     }
+}
 
-    pub fn create_token(&mut self, token: &Token) -> Step {
-        if token.id.is_empty() || token.id.len() > NAME_MAX {
-            return Err(Kind::Invalid.into());
-        }
-        match self.get::<Token>(Table::Token, token.id.as_bytes())? {
-            None => self.put(Table::Token, token.id.as_bytes(), token)?,
-            // A retry. It may have admitted nodes since.
-            Some(there) if there.secret_hash == token.secret_hash => {}
-            Some(_) => return Err(Kind::Exists.into()),
-        }
-        Ok(Reply::Done)
+impl<'a> Executor<'a> {
+    pub fn tokens(&mut self) -> Tokens<'_, 'a> {
+        Tokens { now: self.now(), txn: self.txn }
     }
 
-    pub fn create_limited_token(&mut self, token: &Token, rights: &Rights) -> Step {
-        if !rights.are_consistent() {
-            return Err(Kind::Invalid.into());
-        }
-        let reply = self.create_token(token)?;
-        self.put(Table::Single, &key::token_rights(&token.id), rights)?;
-        Ok(reply)
+    pub fn map_editor(&mut self) -> MapEditor<'_, 'a> {
+        MapEditor { now: self.now(), txn: self.txn, counters: &mut self.counters, changes: &mut self.changes }
     }
 
-    pub fn revoke_token(&mut self, id: &str) -> Step {
-        let mut token: Token = self.get(Table::Token, id.as_bytes())?.ok_or(Kind::NotFound)?;
-        token.revoked = true;
-        self.put(Table::Token, id.as_bytes(), &token)?;
+    pub fn remove_node(&mut self, id: NodeId) -> Step {
+        let mut map = map(&*self.txn)?;
+        let node = map.nodes.remove(&id).ok_or(Kind::NotFound)?;
+        map.versions.remove(&id);
+        if map.rights.contains_key(&id) {
+            self.txn.delete(Table::Single, &key::rights(id))?;
+        }
+        if map.next_keys.remove(&id).is_some() {
+            self.txn.save(Table::Single, key::NEXT_KEYS, &NextKeys(map.next_keys.clone()))?;
+        }
+        self.map_editor().outdate_gossip_key(&map)?;
+        self.forget_sessions_of(id)?;
+        self.map_editor().plan_absence(id, None)?;
+        self.map_editor().put_map(map, node.takes_shards())?;
         Ok(Reply::Done)
     }
 }

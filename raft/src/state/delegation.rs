@@ -13,7 +13,7 @@ use super::transaction::{Ledger, Transaction};
 use crate::kv::{Read, Table, Write};
 use hfcache_base::limits::{DELEGATE_MAX, INLINE_MAX, JOURNAL_MAX, LATE_BYTES_MAX, RECOVERY_GRACE};
 use hfcache_base::meta::{
-    Change, Journal, JournalEntry, Op, OpEffect, RenameMode, Reply, Subject, Totals, Usage,
+    Change, Journal, JournalEntry, Op, OpEffect, RenameMode, Reply, Subject, Timestamp, Totals, Usage,
 };
 use hfcache_base::{InodeId, Kind, Result, SessionId, wire};
 use std::collections::BTreeSet;
@@ -173,13 +173,13 @@ pub fn decide(txn: &mut dyn Write, session: SessionId, decision: &JournalEntry) 
         changes: Vec::new(),
         ledger: Ledger::default(),
     };
-    let allowed = executor.check_rights(&decision.op);
+    let allowed = executor.rights().check_rights(&decision.op);
     let reply = match allowed.and_then(|()| executor.run(&decision.op)) {
         Ok(reply) => Ok(reply),
         Err(Fail::Kind(kind)) => Err(kind),
         Err(Fail::Store(error)) => return Err(error),
     };
-    let growth = if reply.is_ok() { executor.limited_growth()? } else { Vec::new() };
+    let growth = if reply.is_ok() { executor.accounts().limited_growth()? } else { Vec::new() };
     Ok(Some(Decided { reply, changes: executor.changes, growth }))
 }
 
@@ -213,10 +213,18 @@ pub(crate) fn journaled<R: Read + ?Sized>(store: &R, session: SessionId) -> Resu
     Ok(record.map(|record| record.done))
 }
 
-impl Executor<'_> {
+/// Delegates directories, and takes them back.
+pub(crate) struct Delegations<'t, 'a> {
+    now: Timestamp,
+    txn: &'t mut Transaction<'a>,
+    changes: &'t mut Vec<Change>,
+    session: SessionId,
+}
+
+impl Delegations<'_, '_> {
     /// Fails with [`Kind::Delegated`] if another session decides about this.
     pub fn check_delegations(&self, op: &Op) -> Step<()> {
-        if !self.any(Table::Delegation)? {
+        if !self.txn.any(Table::Delegation)? {
             return Ok(());
         }
         for dir in directories_of(&*self.txn, op)? {
@@ -234,7 +242,7 @@ impl Executor<'_> {
         let mut count = 0;
         for dir in dirs {
             let is_there =
-                self.inode(*dir)?.is_some_and(|inode| inode.is_directory() && inode.attr.nlink > 0);
+                self.txn.inode(*dir)?.is_some_and(|inode| inode.is_directory() && inode.attr.nlink > 0);
             if is_there && session_of(&*self.txn, *dir)?.is_none() {
                 self.delegate(*dir, false)?;
                 count += 1;
@@ -246,25 +254,25 @@ impl Executor<'_> {
     /// Delegates a directory to the session.
     pub fn delegate(&mut self, dir: InodeId, is_new: bool) -> Result<()> {
         let session = self.session;
-        self.put(Table::Delegation, &key::inode(dir), &session.0)?;
+        self.txn.save(Table::Delegation, &key::inode(dir), &session.0)?;
         self.txn.put(Table::Delegated, &key::delegated(session, dir), &[])?;
-        if !self.has(Table::Journal, &key::session(session))? {
-            let node = self.session_record(session)?.map(|record| record.node).unwrap_or_default();
-            self.put(Table::Journal, &key::session(session), &JournalRecord { node, done: 0 })?;
+        if !self.txn.has(Table::Journal, &key::session(session))? {
+            let node = self.txn.session_record(session)?.map(|record| record.node).unwrap_or_default();
+            self.txn.save(Table::Journal, &key::session(session), &JournalRecord { node, done: 0 })?;
         }
-        self.changed(Change::DirectoryDelegated { session, dir, is_new, time: self.now() });
+        self.changes.push(Change::DirectoryDelegated { session, dir, is_new, time: self.now });
         Ok(())
     }
 
     /// Ends the delegation of a directory, if there is one.
     pub fn return_directory(&mut self, dir: InodeId) -> Result<()> {
         let Some(session) = session_of(&*self.txn, dir)? else { return Ok(()) };
-        self.delete(Table::Delegation, &key::inode(dir))?;
-        self.delete(Table::Delegated, &key::delegated(session, dir))?;
-        self.end_reservations(dir)?;
-        self.changed(Change::DirectoryReturned(dir));
-        if !self.is_alive(session)? && !self.has_directories(session)? {
-            self.forget_session(session)?;
+        self.txn.delete(Table::Delegation, &key::inode(dir))?;
+        self.txn.delete(Table::Delegated, &key::delegated(session, dir))?;
+        self.txn.end_reservations(dir)?;
+        self.changes.push(Change::DirectoryReturned(dir));
+        if !self.txn.is_alive(session)? && !self.has_directories(session)? {
+            self.txn.forget_session(session)?;
         }
         Ok(())
     }
@@ -276,8 +284,8 @@ impl Executor<'_> {
     pub fn recall_directories(&mut self, dirs: &[InodeId]) -> Step {
         for dir in dirs {
             let Some(session) = session_of(&*self.txn, *dir)? else { continue };
-            if self.is_alive(session)? {
-                self.changed(Change::DirectoryRecalled { session, dir: *dir });
+            if self.txn.is_alive(session)? {
+                self.changes.push(Change::DirectoryRecalled { session, dir: *dir });
                 continue;
             }
             if self.may_recover(session)? {
@@ -296,10 +304,16 @@ impl Executor<'_> {
     /// decisions.
     fn may_recover(&self, session: SessionId) -> Result<bool> {
         let grace = i64::try_from(RECOVERY_GRACE.as_nanos()).unwrap_or(i64::MAX);
-        let record: Option<JournalRecord> = self.get(Table::Journal, &key::session(session))?;
+        let record: Option<JournalRecord> = self.txn.load(Table::Journal, &key::session(session))?;
         let Some(JournalRecord { node, .. }) = record else { return Ok(false) };
-        let now = self.now().0;
-        Ok(self.sessions_of(node)?.iter().any(|(_, next)| now.saturating_sub(next.opened.0) < grace))
+        let now = self.now.0;
+        Ok(self.txn.sessions_of(node)?.iter().any(|(_, next)| now.saturating_sub(next.opened.0) < grace))
+    }
+}
+
+impl<'a> Executor<'a> {
+    pub fn delegations(&mut self) -> Delegations<'_, 'a> {
+        Delegations { now: self.now(), txn: self.txn, changes: &mut self.changes, session: self.session }
     }
 
     /// Applies the decisions of a session that are not in the log yet.
@@ -307,7 +321,7 @@ impl Executor<'_> {
         let Journal { session, first, decisions, returned } = journal;
         // Nothing is delegated to it any more.
         let at = key::session(*session);
-        let JournalRecord { node, done } = self.get(Table::Journal, &at)?.ok_or(Kind::Fenced)?;
+        let JournalRecord { node, done } = self.txn.load(Table::Journal, &at)?.ok_or(Kind::Fenced)?;
         if *first > done || decisions.len() > JOURNAL_MAX {
             return Err(Kind::Protocol.into());
         }
@@ -328,12 +342,12 @@ impl Executor<'_> {
             }
         }
         let next = done.max(first + decisions.len() as u64);
-        if self.is_alive(*session)? || self.has_directories(*session)? {
-            self.put(Table::Journal, &at, &JournalRecord { node, done: next })?;
+        if self.txn.is_alive(*session)? || self.delegations().has_directories(*session)? {
+            self.txn.save(Table::Journal, &at, &JournalRecord { node, done: next })?;
         }
         for dir in returned {
             if session_of(&*self.txn, *dir)? == Some(*session) {
-                self.return_directory(*dir)?;
+                self.delegations().return_directory(*dir)?;
             }
         }
         self.changed(Change::Journaled { session: *session, next, refused });
@@ -348,7 +362,7 @@ impl Executor<'_> {
             return Err(Kind::Protocol.into());
         }
         let creates = matches!(op, Op::Create { .. });
-        if creates && (!ino.is_of_session(self.session) || self.has(Table::Inode, &key::inode(ino))?) {
+        if creates && (!ino.is_of_session(self.session) || self.txn.has(Table::Inode, &key::inode(ino))?) {
             return Err(Kind::Protocol.into());
         }
         for dir in directories_of(&*self.txn, &op)? {
@@ -356,7 +370,7 @@ impl Executor<'_> {
                 return Err(Kind::Delegated.into());
             }
         }
-        self.check_rights(&op)?;
+        self.rights().check_rights(&op)?;
         let time = time.min(self.counters.time);
         self.given = Some(Given { time, ino, inline_max: INLINE_MAX });
         self.run(&op).map(drop)

@@ -1,11 +1,9 @@
-//! The context of one command: transaction, counters, changes, and typed access to records.
+//! The context of one command: its transaction, counters and changes. A job that needs only some of
+//! these has a type of its own, which borrows them.
 
-use super::key;
-use super::record::{self, Counters, Inode, InodeHead, Orphan, damaged};
+use super::record::Counters;
 use super::transaction::{Ledger, Transaction};
-use crate::kv::{Read as _, Table, Write as _};
-use hfcache_base::meta::{Attr, Change, Reply, Timestamp};
-use hfcache_base::wire::{self, Versioned};
+use hfcache_base::meta::{Change, Reply, Timestamp};
 use hfcache_base::{Error, InodeId, Kind, Result, SessionId};
 
 /// Why a command failed: an error for its caller, or a broken store, which stops the node.
@@ -65,18 +63,6 @@ impl Executor<'_> {
         InodeId(self.counters.next_inode - 1)
     }
 
-    pub fn get<T: Versioned>(&self, table: Table, at: &[u8]) -> Result<Option<T>> {
-        record::get(&*self.txn, table, at)
-    }
-
-    pub fn put<T: Versioned>(&mut self, table: Table, at: &[u8], value: &T) -> Result<()> {
-        self.txn.put(table, at, &wire::encode(value))
-    }
-
-    pub fn delete(&mut self, table: Table, at: &[u8]) -> Result<()> {
-        self.txn.delete(table, at)
-    }
-
     pub fn changed(&mut self, change: Change) {
         self.changes.push(change);
     }
@@ -89,46 +75,5 @@ impl Executor<'_> {
         }
         self.counters.version = self.counters.version.max(old) + 1;
         self.counters.version
-    }
-
-    pub fn inode(&self, ino: InodeId) -> Result<Option<Inode>> {
-        self.get(Table::Inode, &key::inode(ino))
-    }
-
-    /// An inode that something references, so it must exist.
-    pub fn known_inode(&self, ino: InodeId) -> Result<Inode> {
-        self.inode(ino)?.ok_or_else(|| damaged("name without inode"))
-    }
-
-    /// Like [`Executor::known_inode`], without copying the bytes of a small file.
-    pub fn known_attr(&self, ino: InodeId) -> Result<Attr> {
-        let inode: Option<InodeHead> = self.get(Table::Inode, &key::inode(ino))?;
-        inode.map(|inode| inode.attr).ok_or_else(|| damaged("name without inode"))
-    }
-
-    pub fn orphan(&self, ino: InodeId) -> Result<Option<Orphan>> {
-        self.get(Table::Orphan, &key::inode(ino))
-    }
-
-    pub fn set_item(&mut self, session: SessionId, ino: InodeId, what: key::Item, there: bool) -> Result<()> {
-        let at = key::item(session, ino, what);
-        if there {
-            self.txn.put(Table::SessionItem, &at, &[])
-        } else {
-            self.txn.delete(Table::SessionItem, &at)
-        }
-    }
-
-    pub fn keys(&self, table: Table, prefix: &[u8]) -> Result<Vec<Vec<u8>>> {
-        let mut keys = Vec::new();
-        record::scan_prefix(&*self.txn, table, prefix, &mut |at, _| {
-            keys.push(at.to_vec());
-            true
-        })?;
-        Ok(keys)
-    }
-
-    pub fn has(&self, table: Table, at: &[u8]) -> Result<bool> {
-        Ok(self.txn.get(table, at)?.is_some())
     }
 }

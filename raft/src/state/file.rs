@@ -8,8 +8,9 @@ pub(crate) use attrs::has_attr;
 
 use super::executor::{Executor, Step};
 use super::key;
-use super::record::{Body, ExtentRecord, Inode, batch_of, decode};
-use crate::kv::{Read, Table};
+use super::record::{Body, Counters, ExtentRecord, Inode, batch_of, decode};
+use super::transaction::Transaction;
+use crate::kv::{Read, Table, Write as _};
 use hfcache_base::limits::{
     CHUNK_MAX, CLONE_EXTENTS_MAX, COMMIT_PIECES_MAX, FILE_SIZE_MAX, INLINE_MAX, PARTITION_WIDTH_MAX,
 };
@@ -41,86 +42,13 @@ impl Delta {
     }
 }
 
-impl Executor<'_> {
-    pub fn file(&self, ino: InodeId) -> Step<Inode> {
-        let inode = self.inode(ino)?.ok_or(Kind::Stale)?;
-        match inode.attr.kind {
-            FileKind::File => Ok(inode),
-            FileKind::Directory => Err(Kind::IsDirectory.into()),
-            _ => Err(Kind::Invalid.into()),
-        }
-    }
+/// Where the bytes of files are: in their extents, or inline. The caller writes the inode.
+struct Extents<'t, 'a> {
+    txn: &'t mut Transaction<'a>,
+    counters: &'t mut Counters,
+}
 
-    fn present_file(&self, ino: InodeId) -> Step<Inode> {
-        let inode = self.file(ino)?;
-        if inode.attr.is_absent() { Err(Kind::NoData.into()) } else { Ok(inode) }
-    }
-
-    pub fn commit(&mut self, ino: InodeId, ask: &Commit<'_>) -> Step {
-        let mut inode = self.present_file(ino)?;
-        let inline_max = self.given.map_or(INLINE_MAX, |given| given.inline_max);
-        let end = check_pieces(ask.pieces, ask.size, inline_max)?;
-        let fresh = self.check_chunks(ask.pieces)?;
-        if inline_max > INLINE_MAX && matches!(ask.pieces, [Piece::Inline(_)]) && ask.size < inode.attr.size {
-            // It may be a chunk when it is recorded, and chunks do not make a file shorter.
-            return Err(Kind::Changed.into());
-        }
-        if ask.base.is_some_and(|version| version != inode.attr.data_version) {
-            return Err(Kind::Changed.into());
-        }
-        let mut delta = Delta { fresh, ..Delta::default() };
-        self.write_pieces(&mut inode, ask.pieces, 0, &mut delta)?;
-        self.count_refs(delta)?;
-        let inline = matches!(ask.pieces, [Piece::Inline(_)]);
-        let new_size = if inline { ask.size } else { inode.attr.size.max(end) };
-        let data = !ask.pieces.is_empty() || new_size != inode.attr.size;
-        self.written(&mut inode, new_size, ask.mtime, data)
-    }
-
-    pub fn commit_with_attr(&mut self, ino: InodeId, ask: &Commit<'_>, set: &SetAttr) -> Step {
-        // Checked first, because nothing may fail after the commit.
-        if set.size.is_some() || set.uid == Some(u32::MAX) || set.gid == Some(u32::MAX) {
-            return Err(Kind::Invalid.into());
-        }
-        self.commit(ino, ask)?;
-        self.set_attr(ino, set)
-    }
-
-    pub fn append(&mut self, ino: InodeId, token: ChunkId, ask: &Commit<'_>) -> Step {
-        let mut inode = self.present_file(ino)?;
-        let start = inode.attr.size;
-        let len = ask.size;
-        if len == 0 || check_pieces(ask.pieces, len, INLINE_MAX)? != len {
-            return Err(Kind::Invalid.into());
-        }
-        let end = start.checked_add(len).filter(|end| *end <= FILE_SIZE_MAX).ok_or(Kind::TooLarge)?;
-        let fresh = self.check_chunks(ask.pieces)?;
-        match batch_of(&*self.txn, token)? {
-            Some((last, batch)) if batch.session == self.session => {
-                if batch.is_used(last, token) != Some(false) {
-                    return Err(Kind::Exists.into());
-                }
-            }
-            _ => return Err(Kind::Stale.into()),
-        }
-        let mut delta = Delta { fresh, ..Delta::default() };
-        if let [Piece::Inline(bytes)] = ask.pieces {
-            if bytes.len() as u64 != len {
-                return Err(Kind::Invalid.into());
-            }
-            if end > INLINE_MAX as u64 || !self.extents_over(ino, &(0..u64::MAX), 1)?.is_empty() {
-                return Err(Kind::Changed.into());
-            }
-            self.spend(token)?;
-            self.put_inline(&mut inode, start, bytes);
-        } else {
-            self.spend(token)?;
-            self.write_pieces(&mut inode, ask.pieces, start, &mut delta)?;
-        }
-        self.count_refs(delta)?;
-        self.written(&mut inode, end, ask.mtime, true)
-    }
-
+impl Extents<'_, '_> {
     /// Writes pieces into a file, shifted by `shift` bytes.
     fn write_pieces(
         &mut self,
@@ -150,7 +78,7 @@ impl Executor<'_> {
     }
 
     /// Writes inline bytes, after zeros if the existing ones are too short.
-    pub fn put_inline(&mut self, inode: &mut Inode, offset: u64, bytes: &[u8]) {
+    fn put_inline(&mut self, inode: &mut Inode, offset: u64, bytes: &[u8]) {
         let Body::File { inline } = &mut inode.body else { return };
         let from = offset as usize;
         let to = offset as usize + bytes.len();
@@ -164,77 +92,10 @@ impl Executor<'_> {
         self.counters.totals.bytes += more;
     }
 
-    /// Updates the inode after its data changed.
-    fn written(&mut self, inode: &mut Inode, size: u64, mtime: Option<Timestamp>, data: bool) -> Step {
-        inode.attr.size = size;
-        inode.attr.ctime = self.now();
-        if let Some(mtime) = mtime {
-            inode.attr.mtime = mtime;
-        }
-        if data {
-            inode.attr.data_version = self.next_version(inode.attr.data_version);
-            self.kill_capability(inode)?;
-        }
-        self.put_inode(inode)?;
-        self.changed(Change::Inode { ino: inode.attr.ino, data });
-        Ok(Reply::Attr(inode.attr.clone()))
-    }
-
-    /// Makes a range of `to` reference the chunks and inline bytes of a range of `from`.
-    pub fn clone_range(&mut self, from: (InodeId, u64), to: (InodeId, u64), len: u64) -> Step {
-        let source = self.present_file(from.0)?;
-        let mut target = self.present_file(to.0)?;
-        let len = len.min(source.attr.size.saturating_sub(from.1));
-        if len == 0 {
-            return Ok(Reply::Count(0));
-        }
-        let to_end = to.1.checked_add(len).filter(|end| *end <= FILE_SIZE_MAX).ok_or(Kind::TooLarge)?;
-        if from.0 == to.0 && from.1 < to_end && to.1 < from.1 + len {
-            return Err(Kind::Invalid.into());
-        }
-        let mut wanted = from.1..from.1 + len;
-        let mut extents = self.extents_over(from.0, &wanted, CLONE_EXTENTS_MAX + 1)?;
-        if extents.len() > CLONE_EXTENTS_MAX
-            && let Some(next) = extents.pop()
-        {
-            wanted.end = next.offset;
-        }
-        let place = |at: u64| to.1 + (at - wanted.start);
-        let inline: &[u8] = if let Body::File { inline } = &source.body { inline } else { &[] };
-        let held = inline.len() as u64;
-        let inline = &inline[wanted.start.min(held) as usize..wanted.end.min(held) as usize];
-        if !inline.is_empty() && to.1 + inline.len() as u64 > INLINE_MAX as u64 {
-            return Err(Kind::NotSupported.into());
-        }
-        let end = place(wanted.end);
-        let mut delta = Delta::default();
-        self.clear(&mut target, to.1..end, &mut delta)?;
-        if !inline.is_empty() {
-            self.put_inline(&mut target, to.1, inline);
-        }
-        for extent in extents {
-            let start = extent.offset.max(wanted.start);
-            let stop = extent.end().min(wanted.end);
-            let cut = (start - extent.offset) as u32;
-            let part = ExtentRecord {
-                offset: place(start),
-                len: (stop - start) as u32,
-                chunk_offset: extent.chunk_offset + cut,
-                chunk: extent.chunk,
-            };
-            self.add_extent(&mut target, part, &mut delta)?;
-        }
-        self.count_refs(delta)?;
-        let size = target.attr.size.max(end);
-        let now = self.now();
-        self.written(&mut target, size, Some(now), true)?;
-        Ok(Reply::Count(wanted.end - wanted.start))
-    }
-
     /// Turns a range into zeros: cuts it out of extents and inline bytes.
     fn clear(&mut self, inode: &mut Inode, range: Range<u64>, delta: &mut Delta) -> Result<()> {
         for old in self.extents_over(inode.attr.ino, &range, usize::MAX)? {
-            self.delete(Table::Extent, &key::extent(inode.attr.ino, old.end()))?;
+            self.txn.delete(Table::Extent, &key::extent(inode.attr.ino, old.end()))?;
             inode.attr.allocated -= u64::from(old.len);
             delta.count(old.chunk, -1);
             if old.offset < range.start {
@@ -270,7 +131,7 @@ impl Executor<'_> {
     fn add_extent(&mut self, inode: &mut Inode, extent: ExtentRecord, delta: &mut Delta) -> Result<()> {
         inode.attr.allocated += u64::from(extent.len);
         delta.count(extent.chunk, 1);
-        self.put(Table::Extent, &key::extent(inode.attr.ino, extent.end()), &extent)
+        self.txn.save(Table::Extent, &key::extent(inode.attr.ino, extent.end()), &extent)
     }
 
     /// The first extents that overlap a range, at most `most`.
@@ -292,18 +153,170 @@ impl Executor<'_> {
         )?;
         found.into_iter().collect()
     }
+}
+
+impl<'a> Executor<'a> {
+    fn extents(&mut self) -> Extents<'_, 'a> {
+        Extents { txn: self.txn, counters: &mut self.counters }
+    }
+
+    pub fn file(&self, ino: InodeId) -> Step<Inode> {
+        let inode = self.txn.inode(ino)?.ok_or(Kind::Stale)?;
+        match inode.attr.kind {
+            FileKind::File => Ok(inode),
+            FileKind::Directory => Err(Kind::IsDirectory.into()),
+            _ => Err(Kind::Invalid.into()),
+        }
+    }
+
+    fn present_file(&self, ino: InodeId) -> Step<Inode> {
+        let inode = self.file(ino)?;
+        if inode.attr.is_absent() { Err(Kind::NoData.into()) } else { Ok(inode) }
+    }
+
+    pub fn commit(&mut self, ino: InodeId, ask: &Commit<'_>) -> Step {
+        let mut inode = self.present_file(ino)?;
+        let inline_max = self.given.map_or(INLINE_MAX, |given| given.inline_max);
+        let end = check_pieces(ask.pieces, ask.size, inline_max)?;
+        let fresh = self.chunks().check_chunks(ask.pieces)?;
+        if inline_max > INLINE_MAX && matches!(ask.pieces, [Piece::Inline(_)]) && ask.size < inode.attr.size {
+            // It may be a chunk when it is recorded, and chunks do not make a file shorter.
+            return Err(Kind::Changed.into());
+        }
+        if ask.base.is_some_and(|version| version != inode.attr.data_version) {
+            return Err(Kind::Changed.into());
+        }
+        let mut delta = Delta { fresh, ..Delta::default() };
+        self.extents().write_pieces(&mut inode, ask.pieces, 0, &mut delta)?;
+        self.chunks().count_refs(delta)?;
+        let inline = matches!(ask.pieces, [Piece::Inline(_)]);
+        let new_size = if inline { ask.size } else { inode.attr.size.max(end) };
+        let data = !ask.pieces.is_empty() || new_size != inode.attr.size;
+        self.written(&mut inode, new_size, ask.mtime, data)
+    }
+
+    pub fn commit_with_attr(&mut self, ino: InodeId, ask: &Commit<'_>, set: &SetAttr) -> Step {
+        // Checked first, because nothing may fail after the commit.
+        if set.size.is_some() || set.uid == Some(u32::MAX) || set.gid == Some(u32::MAX) {
+            return Err(Kind::Invalid.into());
+        }
+        self.commit(ino, ask)?;
+        self.set_attr(ino, set)
+    }
+
+    pub fn append(&mut self, ino: InodeId, token: ChunkId, ask: &Commit<'_>) -> Step {
+        let mut inode = self.present_file(ino)?;
+        let start = inode.attr.size;
+        let len = ask.size;
+        if len == 0 || check_pieces(ask.pieces, len, INLINE_MAX)? != len {
+            return Err(Kind::Invalid.into());
+        }
+        let end = start.checked_add(len).filter(|end| *end <= FILE_SIZE_MAX).ok_or(Kind::TooLarge)?;
+        let fresh = self.chunks().check_chunks(ask.pieces)?;
+        match batch_of(&*self.txn, token)? {
+            Some((last, batch)) if batch.session == self.session => {
+                if batch.is_used(last, token) != Some(false) {
+                    return Err(Kind::Exists.into());
+                }
+            }
+            _ => return Err(Kind::Stale.into()),
+        }
+        let mut delta = Delta { fresh, ..Delta::default() };
+        if let [Piece::Inline(bytes)] = ask.pieces {
+            if bytes.len() as u64 != len {
+                return Err(Kind::Invalid.into());
+            }
+            if end > INLINE_MAX as u64 || !self.extents().extents_over(ino, &(0..u64::MAX), 1)?.is_empty() {
+                return Err(Kind::Changed.into());
+            }
+            self.chunks().spend(token)?;
+            self.extents().put_inline(&mut inode, start, bytes);
+        } else {
+            self.chunks().spend(token)?;
+            self.extents().write_pieces(&mut inode, ask.pieces, start, &mut delta)?;
+        }
+        self.chunks().count_refs(delta)?;
+        self.written(&mut inode, end, ask.mtime, true)
+    }
+
+    /// Updates the inode after its data changed.
+    fn written(&mut self, inode: &mut Inode, size: u64, mtime: Option<Timestamp>, data: bool) -> Step {
+        inode.attr.size = size;
+        inode.attr.ctime = self.now();
+        if let Some(mtime) = mtime {
+            inode.attr.mtime = mtime;
+        }
+        if data {
+            inode.attr.data_version = self.next_version(inode.attr.data_version);
+            self.xattrs().kill_capability(inode)?;
+        }
+        self.put_inode(inode)?;
+        self.changed(Change::Inode { ino: inode.attr.ino, data });
+        Ok(Reply::Attr(inode.attr.clone()))
+    }
+
+    /// Makes a range of `to` reference the chunks and inline bytes of a range of `from`.
+    pub fn clone_range(&mut self, from: (InodeId, u64), to: (InodeId, u64), len: u64) -> Step {
+        let source = self.present_file(from.0)?;
+        let mut target = self.present_file(to.0)?;
+        let len = len.min(source.attr.size.saturating_sub(from.1));
+        if len == 0 {
+            return Ok(Reply::Count(0));
+        }
+        let to_end = to.1.checked_add(len).filter(|end| *end <= FILE_SIZE_MAX).ok_or(Kind::TooLarge)?;
+        if from.0 == to.0 && from.1 < to_end && to.1 < from.1 + len {
+            return Err(Kind::Invalid.into());
+        }
+        let mut wanted = from.1..from.1 + len;
+        let mut extents = self.extents().extents_over(from.0, &wanted, CLONE_EXTENTS_MAX + 1)?;
+        if extents.len() > CLONE_EXTENTS_MAX
+            && let Some(next) = extents.pop()
+        {
+            wanted.end = next.offset;
+        }
+        let place = |at: u64| to.1 + (at - wanted.start);
+        let inline: &[u8] = if let Body::File { inline } = &source.body { inline } else { &[] };
+        let held = inline.len() as u64;
+        let inline = &inline[wanted.start.min(held) as usize..wanted.end.min(held) as usize];
+        if !inline.is_empty() && to.1 + inline.len() as u64 > INLINE_MAX as u64 {
+            return Err(Kind::NotSupported.into());
+        }
+        let end = place(wanted.end);
+        let mut delta = Delta::default();
+        self.extents().clear(&mut target, to.1..end, &mut delta)?;
+        if !inline.is_empty() {
+            self.extents().put_inline(&mut target, to.1, inline);
+        }
+        for extent in extents {
+            let start = extent.offset.max(wanted.start);
+            let stop = extent.end().min(wanted.end);
+            let cut = (start - extent.offset) as u32;
+            let part = ExtentRecord {
+                offset: place(start),
+                len: (stop - start) as u32,
+                chunk_offset: extent.chunk_offset + cut,
+                chunk: extent.chunk,
+            };
+            self.extents().add_extent(&mut target, part, &mut delta)?;
+        }
+        self.chunks().count_refs(delta)?;
+        let size = target.attr.size.max(end);
+        let now = self.now();
+        self.written(&mut target, size, Some(now), true)?;
+        Ok(Reply::Count(wanted.end - wanted.start))
+    }
 
     /// Deletes an inode that nothing references, and its data.
     pub fn free(&mut self, mut inode: Inode) -> Result<()> {
         let ino = inode.attr.ino;
         let mut delta = Delta::default();
-        self.clear(&mut inode, 0..u64::MAX, &mut delta)?;
-        self.count_refs(delta)?;
+        self.extents().clear(&mut inode, 0..u64::MAX, &mut delta)?;
+        self.chunks().count_refs(delta)?;
         // In this order, because an attribute may name its payer.
         self.delete_inode(ino)?;
-        self.free_xattrs(&inode)?;
+        self.xattrs().free_xattrs(&inode)?;
         if inode.is_directory() {
-            self.forget_share(ino)?;
+            self.shared_trees().forget_share(ino)?;
         }
         self.changed(Change::Reaped(ino));
         Ok(())

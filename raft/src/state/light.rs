@@ -53,13 +53,13 @@ impl Executor<'_> {
             // A retry: the first reply may have been lost.
             return Ok(Reply::Count(light.member.id.0));
         }
-        let token = self.valid_token(token)?;
+        let token = self.tokens().valid_token(token)?;
         if name.is_empty() || !is_plain(name) || !is_plain(domain) {
             return Err(Kind::Invalid.into());
         }
-        let rights = self.token_rights(&token.id)?;
+        let rights = self.tokens().token_rights(&token.id)?;
         let left = Token { uses: token.uses - 1, ..token };
-        self.put(Table::Token, left.id.as_bytes(), &left)?;
+        self.txn.save(Table::Token, left.id.as_bytes(), &left)?;
         let member = Member { id: NodeId(0), addr, key: *key };
         self.admit_light(LightMember { member, name: name.into(), domain: domain.into(), rights })
     }
@@ -79,11 +79,11 @@ impl Executor<'_> {
 
     /// Gives it an id. A machine without a disk joins at each boot, so its earlier records go.
     fn admit_light(&mut self, mut light: LightMember) -> Step {
-        for at in self.keys(Table::LightPlace, &key::place(light.member.addr, &light.name))? {
+        for at in self.txn.keys(Table::LightPlace, &key::place(light.member.addr, &light.name))? {
             let id = at.last_chunk().map(|id| NodeId(u64::from_be_bytes(*id)));
             let earlier = id.map_or(Ok(None), |id| member(&*self.txn, id))?;
             let earlier = earlier.ok_or_else(|| damaged("place of a light member"))?;
-            if self.sessions_of(earlier.member.id)?.is_empty() {
+            if self.txn.sessions_of(earlier.member.id)?.is_empty() {
                 self.remove_light(&earlier)?;
             }
         }
@@ -112,23 +112,23 @@ impl Executor<'_> {
             }
             _ => return Err(Kind::Invalid.into()),
         }
-        self.delete(Table::LightPlace, &place_of(&before))?;
+        self.txn.delete(Table::LightPlace, &place_of(&before))?;
         self.put_light(&after)?;
         self.changed(Change::Light(id));
         Ok(Reply::Done)
     }
 
     fn put_light(&mut self, light: &LightMember) -> Result<()> {
-        self.put(Table::Light, &key::node(light.member.id), light)?;
-        self.put(Table::LightKey, &light.member.key, &light.member.id.0)?;
+        self.txn.save(Table::Light, &key::node(light.member.id), light)?;
+        self.txn.save(Table::LightKey, &light.member.key, &light.member.id.0)?;
         self.txn.put(Table::LightPlace, &place_of(light), &[])
     }
 
     fn remove_light(&mut self, light: &LightMember) -> Result<()> {
         let Member { id, key, .. } = light.member;
-        self.delete(Table::Light, &key::node(id))?;
-        self.delete(Table::LightKey, &key)?;
-        self.delete(Table::LightPlace, &place_of(light))?;
+        self.txn.delete(Table::Light, &key::node(id))?;
+        self.txn.delete(Table::LightKey, &key)?;
+        self.txn.delete(Table::LightPlace, &place_of(light))?;
         self.changed(Change::Light(id));
         self.forget_sessions_of(id)
     }

@@ -3,13 +3,21 @@
 use super::executor::{Executor, Step};
 use super::key::{self, Item};
 use super::lock_rules::{Event, LockRecord, normal};
-use crate::kv::Table;
+use super::transaction::Transaction;
+use crate::kv::{Table, Write as _};
 use hfcache_base::meta::{Change, Lock, LockHolder, Reply};
 use hfcache_base::{InodeId, Kind, Result, SessionId};
 
-impl Executor<'_> {
+/// The locks on files.
+pub(crate) struct LockRecords<'t, 'a> {
+    txn: &'t mut Transaction<'a>,
+    changes: &'t mut Vec<Change>,
+    session: SessionId,
+}
+
+impl LockRecords<'_, '_> {
     pub fn lock(&mut self, ino: InodeId, lock: Lock, wait: bool) -> Step {
-        if !self.has(Table::Inode, &key::inode(ino))? {
+        if !self.txn.has(Table::Inode, &key::inode(ino))? {
             return Err(Kind::Stale.into());
         }
         let ask = LockHolder { session: self.session, lock: normal(lock)? };
@@ -51,7 +59,7 @@ impl Executor<'_> {
         change: impl FnOnce(&mut LockRecord, &mut Vec<Event>) -> T,
     ) -> Result<T> {
         let at = key::inode(ino);
-        let before: LockRecord = self.get(Table::Lock, &at)?.unwrap_or_default();
+        let before: LockRecord = self.txn.load(Table::Lock, &at)?.unwrap_or_default();
         let mut after = before.clone();
         let mut events = Vec::new();
         let out = change(&mut after, &mut events);
@@ -61,15 +69,15 @@ impl Executor<'_> {
         let old = before.sessions();
         let new = after.sessions();
         for session in old.symmetric_difference(&new) {
-            self.set_item(*session, ino, Item::Lock, new.contains(session))?;
+            self.txn.set_item(*session, ino, Item::Lock, new.contains(session))?;
         }
         if after.is_empty() {
-            self.delete(Table::Lock, &at)?;
+            self.txn.delete(Table::Lock, &at)?;
         } else {
-            self.put(Table::Lock, &at, &after)?;
+            self.txn.save(Table::Lock, &at, &after)?;
         }
         for event in events {
-            self.changed(match event {
+            self.changes.push(match event {
                 Event::Recall(session) => Change::Recall { session, ino },
                 Event::Granted(LockHolder { session, lock }, delegated) => {
                     Change::LockGranted { session, ino, lock, delegated }
@@ -78,5 +86,11 @@ impl Executor<'_> {
             });
         }
         Ok(out)
+    }
+}
+
+impl<'a> Executor<'a> {
+    pub fn locks(&mut self) -> LockRecords<'_, 'a> {
+        LockRecords { txn: self.txn, changes: &mut self.changes, session: self.session }
     }
 }

@@ -91,7 +91,7 @@ pub fn apply(txn: &mut dyn Write, now: Timestamp, command: &Command) -> Result<O
     };
     let remembered = command.session != SessionId(0);
     let admission = if remembered {
-        executor.admit(command.sequence)?
+        executor.replies().admit(command.sequence)?
     } else if without_session(&command.op) {
         Admission::Apply
     } else {
@@ -100,7 +100,10 @@ pub fn apply(txn: &mut dyn Write, now: Timestamp, command: &Command) -> Result<O
     let reply = match admission {
         Admission::Apply => {
             let op = &command.op;
-            let checked = executor.check_rights(op).and_then(|()| executor.check_delegations(op));
+            let checked = executor
+                .rights()
+                .check_rights(op)
+                .and_then(|()| executor.delegations().check_delegations(op));
             checked.and_then(|()| executor.run_counted(op))
         }
         Admission::Replay(reply) => return Ok(outcome(command, reply, Vec::new())),
@@ -109,7 +112,7 @@ pub fn apply(txn: &mut dyn Write, now: Timestamp, command: &Command) -> Result<O
     let reply = match reply {
         Ok(reply) => {
             let counters = executor.counters.clone();
-            executor.put(Table::Single, key::COUNTERS, &counters)?;
+            executor.txn.save(Table::Single, key::COUNTERS, &counters)?;
             Ok(reply)
         }
         // Its only changes are recalls.
@@ -123,6 +126,7 @@ pub fn apply(txn: &mut dyn Write, now: Timestamp, command: &Command) -> Result<O
     };
     if remembered {
         executor
+            .replies()
             .remember(command.sequence, command.acknowledged, reply.clone())
             .doing(|| "remember reply".into())?;
     }
@@ -260,8 +264,8 @@ impl Executor<'_> {
                 delegated: true,
             }),
             Op::Journal(journal) => self.journal(journal),
-            Op::RecallDirectories(dirs) => self.recall_directories(dirs),
-            Op::DelegateDirectories(dirs) => self.delegate_directories(dirs),
+            Op::RecallDirectories(dirs) => self.delegations().recall_directories(dirs),
+            Op::DelegateDirectories(dirs) => self.delegations().delegate_directories(dirs),
             Op::Link { ino, parent, name } => self.link(*ino, *parent, name),
             Op::Unlink { parent, name, hold } => self.unlink(*parent, name, *hold),
             Op::Rmdir { parent, name } => self.rmdir(*parent, name),
@@ -276,16 +280,16 @@ impl Executor<'_> {
             Op::Commit { ino, pieces, size, mtime, base } => {
                 self.commit(*ino, &Commit { pieces, size: *size, mtime: *mtime, base: *base })
             }
-            Op::AllocateChunks { count } => self.allocate_chunks(*count),
+            Op::AllocateChunks { count } => self.chunks().allocate_chunks(*count),
             Op::Hold { ino, hold } => self.hold(*ino, *hold),
             Op::Reap => self.reap(),
             Op::OpenSession { node, nonce } => self.open_session(*node, *nonce),
             Op::CloseSessions(ids) => self.close_sessions(ids),
-            Op::Refuse(sequences) => self.refuse(sequences),
-            Op::Lock { ino, lock, wait } => self.lock(*ino, *lock, *wait),
-            Op::Unlock { ino, lock } => self.unlock(*ino, *lock),
-            Op::ReturnDelegation { ino, held } => self.return_delegation(*ino, held),
-            Op::AddNode { name, addr, domain, storage, key, token } => self.add_node(&AddNode {
+            Op::Refuse(sequences) => self.replies().refuse(sequences),
+            Op::Lock { ino, lock, wait } => self.locks().lock(*ino, *lock, *wait),
+            Op::Unlock { ino, lock } => self.locks().unlock(*ino, *lock),
+            Op::ReturnDelegation { ino, held } => self.locks().return_delegation(*ino, held),
+            Op::AddNode { name, addr, domain, storage, key, token } => self.map_editor().add_node(&AddNode {
                 name,
                 addr: *addr,
                 domain,
@@ -293,15 +297,15 @@ impl Executor<'_> {
                 key,
                 token: token.as_ref(),
             }),
-            Op::UpdateNode { id, addr, capacity, state } => {
-                self.update_node(*id, &UpdateNode { addr: *addr, capacity: *capacity, state: *state })
-            }
+            Op::UpdateNode { id, addr, capacity, state } => self
+                .map_editor()
+                .update_node(*id, &UpdateNode { addr: *addr, capacity: *capacity, state: *state }),
             Op::RemoveNode(id) => self.remove_node(*id),
-            Op::CreateToken(token) => self.create_token(token),
-            Op::RevokeToken(id) => self.revoke_token(id),
-            Op::RaiseParity { chunks, parity } => self.raise_parity(chunks, *parity),
+            Op::CreateToken(token) => self.tokens().create_token(token),
+            Op::RevokeToken(id) => self.tokens().revoke_token(id),
+            Op::RaiseParity { chunks, parity } => self.chunks().raise_parity(chunks, *parity),
             Op::SetQuota { subject, limit } => self.set_quota(*subject, *limit),
-            Op::ReserveQuota { subject, dir } => self.reserve_quota(*subject, *dir),
+            Op::ReserveQuota { subject, dir } => self.accounts().reserve_quota(*subject, *dir),
             Op::SetRate { subject, rate } => self.set_rate(*subject, *rate),
             Op::SetXattr { ino, name, value, mode, kill_sgid } => {
                 self.set_xattr(*ino, &SetXattr { name, value, mode: *mode, kill_sgid: *kill_sgid })
@@ -318,29 +322,29 @@ impl Executor<'_> {
             }
             Op::Touch(reads) => self.touch(reads),
             Op::SetShare { dir, share } => self.set_share(*dir, *share),
-            Op::SetTrash { retention } => self.set_trash(*retention),
+            Op::SetTrash { retention } => self.trash().set_trash(*retention),
             Op::ExpireTrash => self.expire_trash(),
             Op::SetTimeBack(time) => self.set_time_back(*time),
             Op::EmptyTrash(ids) => self.empty_trash(ids),
             Op::Restore { id, parent, name } => self.restore(*id, *parent, name),
-            Op::UpdateVersions(supported) => self.update_versions(supported),
+            Op::UpdateVersions(supported) => self.map_editor().update_versions(supported),
             Op::CommitWithAttr { ino, pieces, size, mtime, base, set } => {
                 let commit = Commit { pieces, size: *size, mtime: *mtime, base: *base };
                 self.commit_with_attr(*ino, &commit, set)
             }
-            Op::SetMaintenance { node, until } => self.set_maintenance(*node, *until),
-            Op::SetDomain { node, domain } => self.set_domain(*node, domain),
-            Op::CreateLimitedToken { token, rights } => self.create_limited_token(token, rights),
-            Op::SetRights { node, rights } => self.set_rights(*node, rights),
-            Op::SetKey { node, key, only } => self.set_key(*node, key, *only),
-            Op::SetGossipKey(key) => self.set_gossip_key(*key),
+            Op::SetMaintenance { node, until } => self.map_editor().set_maintenance(*node, *until),
+            Op::SetDomain { node, domain } => self.map_editor().set_domain(*node, domain),
+            Op::CreateLimitedToken { token, rights } => self.tokens().create_limited_token(token, rights),
+            Op::SetRights { node, rights } => self.map_editor().set_rights(*node, rights),
+            Op::SetKey { node, key, only } => self.map_editor().set_key(*node, key, *only),
+            Op::SetGossipKey(key) => self.map_editor().set_gossip_key(*key),
             Op::Recode { from, to, extents } => self.recode(*from, to, extents),
             Op::AddLight { name, addr, domain, key, token } => {
                 self.add_light(name, *addr, domain, key, token)
             }
             Op::MakeLight(id) => self.make_light(*id),
-            Op::BuildIndex => self.build_index(),
-            Op::CheckIndex => self.check_index(),
+            Op::BuildIndex => self.index_builder().build_index(),
+            Op::CheckIndex => self.index_builder().check_index(),
             Op::SetPresence { inodes, presence } => self.set_presence(inodes, *presence),
             Op::MoveContent { from, to } => self.move_content(*from, *to),
         }

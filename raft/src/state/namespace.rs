@@ -3,7 +3,7 @@
 use super::executor::{Executor, Step};
 use super::key::{self, check_name};
 use super::record::{Body, Inode, Orphan, Xattrs, map};
-use crate::kv::Table;
+use crate::kv::{Table, Write as _};
 use hfcache_base::limits::{LINK_MAX, SYMLINK_MAX};
 use hfcache_base::meta::{Attr, Change, FileKind, NewNode, RenameMode, Reply, SET_GID, Usage};
 use hfcache_base::{Feature, InodeId, Kind, Result};
@@ -32,7 +32,7 @@ pub(crate) struct Rename<'a> {
 impl Executor<'_> {
     /// A directory in which names can be added and removed.
     pub fn directory(&self, ino: InodeId) -> Step<Inode> {
-        let inode = self.inode(ino)?.ok_or(Kind::NotFound)?;
+        let inode = self.txn.inode(ino)?.ok_or(Kind::NotFound)?;
         if inode.attr.kind != FileKind::Directory {
             return Err(Kind::NotDirectory.into());
         }
@@ -43,24 +43,20 @@ impl Executor<'_> {
         Ok(inode)
     }
 
-    pub fn named(&self, parent: InodeId, name: &[u8]) -> Result<Option<InodeId>> {
-        self.get(Table::Dentry, &key::dentry(parent, name))
-    }
-
     /// Adds a name, or gives it to another inode. Both inodes must be stored.
     pub fn put_name(&mut self, parent: InodeId, name: &[u8], ino: InodeId) -> Result<()> {
-        self.index_name(parent, name, Some(ino))?;
-        self.put(Table::Dentry, &key::dentry(parent, name), &ino)
+        self.index().index_name(parent, name, Some(ino))?;
+        self.txn.save(Table::Dentry, &key::dentry(parent, name), &ino)
     }
 
     /// Records the current name of a directory.
     pub fn name_directory(&mut self, dir: InodeId, name: &[u8]) -> Result<()> {
-        self.put(Table::DirName, &key::inode(dir), &name.to_vec())
+        self.txn.save(Table::DirName, &key::inode(dir), &name.to_vec())
     }
 
     /// Changes an inode and reports it.
     pub fn edit(&mut self, ino: InodeId, change: impl FnOnce(&mut Inode)) -> Result<()> {
-        let mut inode = self.known_inode(ino)?;
+        let mut inode = self.txn.known_inode(ino)?;
         change(&mut inode);
         self.put_edited(inode)
     }
@@ -75,12 +71,12 @@ impl Executor<'_> {
     /// Handles the move of an inode's name. If the inode's owner or root moves it into a shared tree, its
     /// permissions are adapted.
     fn edit_home(&mut self, ino: InodeId, from: InodeId, to: InodeId, by: u32) -> Result<()> {
-        let mut now = self.known_inode(ino)?;
-        self.move_home(&mut now, from, to)?;
-        let share = match self.shares()?.get(&ino) {
+        let mut now = self.txn.known_inode(ino)?;
+        self.homes().move_home(&mut now, from, to)?;
+        let share = match self.shared_trees().shares()?.get(&ino) {
             // A directory that is shared with a group of its own stays so.
             Some(own) if map(&*self.txn)?.has(Feature::OwnShare) => Some(*own),
-            _ => self.share_over(to)?,
+            _ => self.shared_trees().share_over(to)?,
         };
         if let Some(share) = share
             && (by == 0 || by == now.attr.uid)
@@ -92,7 +88,7 @@ impl Executor<'_> {
 
     /// Updates a directory after its entries changed.
     pub fn edit_directory(&mut self, ino: InodeId, entries: i64, subdirectories: i32) -> Result<()> {
-        let mut dir = self.known_inode(ino)?;
+        let mut dir = self.txn.known_inode(ino)?;
         let now = self.now();
         dir.attr.size = dir.attr.size.saturating_add_signed(entries);
         dir.attr.nlink = dir.attr.nlink.saturating_add_signed(subdirectories);
@@ -107,8 +103,8 @@ impl Executor<'_> {
     pub fn create(&mut self, ask: &Create<'_>) -> Step {
         let dir = self.directory(ask.parent)?;
         check_name(ask.name)?;
-        if let Some(ino) = self.named(ask.parent, ask.name)? {
-            let attr = self.known_attr(ino)?;
+        if let Some(ino) = self.txn.named(ask.parent, ask.name)? {
+            let attr = self.txn.known_attr(ino)?;
             return match (ask.node, ask.exclusive, attr.kind) {
                 (NewNode::File, false, FileKind::File) => Ok(Reply::Entry { attr, created: false }),
                 (NewNode::File, false, FileKind::Directory) => Err(Kind::IsDirectory.into()),
@@ -124,7 +120,7 @@ impl Executor<'_> {
             return Err(Kind::TooManyLinks.into());
         }
         let inherits = dir.attr.mode & SET_GID != 0;
-        let (mut mode, lists) = self.new_mode(&dir, kind, ask.mode, ask.umask)?;
+        let (mut mode, lists) = self.xattrs().new_mode(&dir, kind, ask.mode, ask.umask)?;
         if is_dir && inherits {
             mode |= SET_GID;
         }
@@ -147,8 +143,8 @@ impl Executor<'_> {
         };
         self.counters.totals.inodes += 1;
         let mut inode = Inode { attr, body, home: ask.parent, xattrs: Xattrs::default() };
-        self.give_lists(&mut inode, &lists)?;
-        if let Some(share) = self.share_over(ask.parent)? {
+        self.xattrs().give_lists(&mut inode, &lists)?;
+        if let Some(share) = self.shared_trees().share_over(ask.parent)? {
             self.open(&mut inode, share)?;
         }
         self.put_inode(&inode)?;
@@ -157,7 +153,7 @@ impl Executor<'_> {
             self.name_directory(ino, ask.name)?;
         }
         if is_dir && ask.delegated {
-            self.delegate(ino, true)?;
+            self.delegations().delegate(ino, true)?;
         }
         self.changed(Change::Entry { parent: ask.parent, name: ask.name.to_vec() });
         self.edit_directory(ask.parent, 1, i32::from(is_dir))?;
@@ -167,10 +163,10 @@ impl Executor<'_> {
     pub fn link(&mut self, ino: InodeId, parent: InodeId, name: &[u8]) -> Step {
         self.directory(parent)?;
         check_name(name)?;
-        if self.named(parent, name)?.is_some() {
+        if self.txn.named(parent, name)?.is_some() {
             return Err(Kind::Exists.into());
         }
-        let mut inode = self.inode(ino)?.ok_or(Kind::NotFound)?;
+        let mut inode = self.txn.inode(ino)?.ok_or(Kind::NotFound)?;
         if inode.attr.kind == FileKind::Directory {
             return Err(Kind::NotPermitted.into());
         }
@@ -185,21 +181,21 @@ impl Executor<'_> {
         }
         self.put_name(parent, name, ino)?;
         self.changed(Change::Entry { parent, name: name.to_vec() });
-        self.add_name(&mut inode, parent)?;
+        self.homes().add_name(&mut inode, parent)?;
         self.edit(ino, |old| {
             old.attr.nlink += 1;
             old.home = inode.home;
         })?;
         self.edit_directory(parent, 1, 0)?;
-        let attr = self.known_attr(ino)?;
+        let attr = self.txn.known_attr(ino)?;
         Ok(Reply::Entry { attr, created: false })
     }
 
     pub fn unlink(&mut self, parent: InodeId, name: &[u8], hold: bool) -> Step {
         self.directory(parent)?;
         check_name(name)?;
-        let ino = self.named(parent, name)?.ok_or(Kind::NotFound)?;
-        if self.known_attr(ino)?.kind == FileKind::Directory {
+        let ino = self.txn.named(parent, name)?.ok_or(Kind::NotFound)?;
+        if self.txn.known_attr(ino)?.kind == FileKind::Directory {
             return Err(Kind::IsDirectory.into());
         }
         self.drop_name(parent, name)?;
@@ -211,8 +207,8 @@ impl Executor<'_> {
     pub fn rmdir(&mut self, parent: InodeId, name: &[u8]) -> Step {
         self.directory(parent)?;
         check_name(name)?;
-        let ino = self.named(parent, name)?.ok_or(Kind::NotFound)?;
-        let attr = self.known_attr(ino)?;
+        let ino = self.txn.named(parent, name)?.ok_or(Kind::NotFound)?;
+        let attr = self.txn.known_attr(ino)?;
         if attr.kind != FileKind::Directory {
             return Err(Kind::NotDirectory.into());
         }
@@ -226,8 +222,8 @@ impl Executor<'_> {
     }
 
     fn drop_name(&mut self, parent: InodeId, name: &[u8]) -> Result<()> {
-        self.index_name(parent, name, None)?;
-        self.delete(Table::Dentry, &key::dentry(parent, name))?;
+        self.index().index_name(parent, name, None)?;
+        self.txn.delete(Table::Dentry, &key::dentry(parent, name))?;
         self.changed(Change::Entry { parent, name: name.to_vec() });
         Ok(())
     }
@@ -235,8 +231,8 @@ impl Executor<'_> {
     /// Removes one name of an inode, or the only name of a directory. If it was the last one, the inode
     /// becomes an orphan and may go to the trash.
     fn drop_link(&mut self, dir: InodeId, name: &[u8], ino: InodeId, hold: bool) -> Result<()> {
-        let mut now = self.known_inode(ino)?;
-        self.remove_name(&mut now, dir)?;
+        let mut now = self.txn.known_inode(ino)?;
+        self.homes().remove_name(&mut now, dir)?;
         let left = if now.is_directory() { 0 } else { now.attr.nlink.saturating_sub(1) };
         self.edit(ino, |inode| {
             inode.attr.nlink = left;
@@ -247,19 +243,19 @@ impl Executor<'_> {
         }
         self.counters.totals.inodes -= 1;
         // A session that has ended would hold it forever.
-        let hold = hold && self.is_alive(self.session)?;
+        let hold = hold && self.txn.is_alive(self.session)?;
         let holders = if hold { vec![self.session] } else { Vec::new() };
         if hold {
-            self.set_item(self.session, ino, key::Item::Hold, true)?;
+            self.txn.set_item(self.session, ino, key::Item::Hold, true)?;
         }
         let orphan = Orphan { since: self.now(), holders };
-        self.put(Table::Orphan, &key::inode(ino), &orphan)?;
+        self.txn.save(Table::Orphan, &key::inode(ino), &orphan)?;
         self.changed(Change::Orphaned(ino));
         if now.is_directory() {
-            self.delete(Table::DirName, &key::inode(ino))?;
-            self.return_directory(ino)?;
+            self.txn.delete(Table::DirName, &key::inode(ino))?;
+            self.delegations().return_directory(ino)?;
         }
-        self.keep(dir, name, ino)
+        self.trash().keep(dir, name, ino)
     }
 
     pub fn rename(&mut self, ask: &Rename<'_>) -> Step {
@@ -270,14 +266,14 @@ impl Executor<'_> {
         check_name(name)?;
         check_name(new_name)?;
         let across = parent != new_parent;
-        let ino = self.named(parent, name)?.ok_or(Kind::NotFound)?;
-        let target = self.named(new_parent, new_name)?;
+        let ino = self.txn.named(parent, name)?.ok_or(Kind::NotFound)?;
+        let target = self.txn.named(new_parent, new_name)?;
         match (ask.mode, target) {
             (RenameMode::NoReplace, Some(_)) => return Err(Kind::Exists.into()),
             (RenameMode::Exchange, None) => return Err(Kind::NotFound.into()),
             _ => {}
         }
-        let is_dir = self.known_attr(ino)?.kind == FileKind::Directory;
+        let is_dir = self.txn.known_attr(ino)?.kind == FileKind::Directory;
         if is_dir && across && self.is_below(new_parent, ino)? {
             return Err(Kind::Invalid.into());
         }
@@ -291,7 +287,7 @@ impl Executor<'_> {
             // Two names of the same inode: POSIX keeps both.
             return Ok(Reply::Done);
         }
-        let there = self.known_attr(target)?;
+        let there = self.txn.known_attr(target)?;
         let target_is_dir = there.kind == FileKind::Directory;
         if ask.mode == RenameMode::Exchange {
             if target_is_dir && across && self.is_below(parent, target)? {
@@ -365,7 +361,7 @@ impl Executor<'_> {
             if at == InodeId::ROOT {
                 return Ok(false);
             }
-            at = self.known_inode(at)?.home;
+            at = self.txn.known_inode(at)?.home;
         }
         Ok(true)
     }

@@ -8,10 +8,11 @@ use super::executor::{Executor, Step};
 use super::key;
 use super::record::{Inode, map};
 use super::session::owner_of;
+use super::transaction::Transaction;
 use crate::kv::Table;
 use hfcache_base::access::{READ, SEARCH, WRITE};
 use hfcache_base::meta::{FileKind, NewNode, Op, SetAttr, Subject, XATTR_CAPABILITY, XattrSpace};
-use hfcache_base::{Allowed, InodeId, Kind, NodeId, Result, Rights, UserRange, acl};
+use hfcache_base::{Allowed, InodeId, Kind, NodeId, Result, Rights, SessionId, UserRange, acl};
 
 const STICKY: u32 = 0o1000;
 const SET_ID: u32 = 0o6000;
@@ -42,7 +43,13 @@ fn require(may: bool, otherwise: Kind) -> Step<()> {
     if may { Ok(()) } else { Err(otherwise.into()) }
 }
 
-impl Executor<'_> {
+/// Checks a command against the rights of the node that has proposed it. It only reads.
+pub(crate) struct RightsCheck<'t, 'a> {
+    txn: &'t Transaction<'a>,
+    session: SessionId,
+}
+
+impl RightsCheck<'_, '_> {
     /// Fails if the node of this session may not do this. The leader checks what is proposed without a
     /// session.
     pub fn check_rights(&self, op: &Op) -> Step<()> {
@@ -50,7 +57,7 @@ impl Executor<'_> {
         let rights = if node.is_light() {
             Some(super::light::member(&*self.txn, node)?.ok_or(Kind::Fenced)?.rights)
         } else {
-            self.get::<Rights>(Table::Single, &key::rights(node))?
+            self.txn.load::<Rights>(Table::Single, &key::rights(node))?
         };
         let Some(rights) = rights else { return Ok(()) };
         if let Op::RemoveNode(old) = op
@@ -74,7 +81,7 @@ impl Executor<'_> {
         let Some(before) = map.nodes.get(&old) else { return Ok(false) };
         let is_same = old < me && before.name == now.name && before.addr == now.addr;
         let is_no_gain = map.rights_of(old).allowed <= map.rights_of(me).allowed;
-        Ok(is_same && is_no_gain && self.sessions_of(old)?.is_empty())
+        Ok(is_same && is_no_gain && self.txn.sessions_of(old)?.is_empty())
     }
 
     fn check_users(&self, users: UserRange, op: &Op) -> Step<()> {
@@ -137,12 +144,12 @@ impl Executor<'_> {
 
     /// An inode that does not exist is reported by the command itself.
     fn owns(&self, users: UserRange, ino: InodeId) -> Step<()> {
-        let inode = self.inode(ino)?;
+        let inode = self.txn.inode(ino)?;
         require(inode.is_none_or(|inode| users.contains(inode.attr.uid)), Kind::NotPermitted)
     }
 
     fn may(&self, users: UserRange, ino: InodeId, want: u32) -> Step<()> {
-        let Some(inode) = self.inode(ino)? else { return Ok(()) };
+        let Some(inode) = self.txn.inode(ino)? else { return Ok(()) };
         require(self.could(users, &inode, want)?, Kind::AccessDenied)
     }
 
@@ -154,7 +161,7 @@ impl Executor<'_> {
             return Ok(true);
         }
         // With an ACL, these bits are the most that it allows anybody.
-        let is_in_group = attr.gid != 0 || self.xattr(inode, acl::ACCESS)?.is_some();
+        let is_in_group = attr.gid != 0 || self.txn.xattr(inode, acl::ACCESS)?.is_some();
         Ok(is_in_group && attr.mode >> 3 & want == want)
     }
 
@@ -166,8 +173,8 @@ impl Executor<'_> {
     fn may_remove(&self, users: UserRange, dir: InodeId, name: &[u8]) -> Step<()> {
         self.may_change_names(users, dir)?;
         let is_sticky = |dir: &Inode| dir.attr.mode & STICKY != 0 && !users.contains(dir.attr.uid);
-        if self.inode(dir)?.is_some_and(|dir| is_sticky(&dir))
-            && let Some(ino) = self.get::<InodeId>(Table::Dentry, &key::dentry(dir, name))?
+        if self.txn.inode(dir)?.is_some_and(|dir| is_sticky(&dir))
+            && let Some(ino) = self.txn.load::<InodeId>(Table::Dentry, &key::dentry(dir, name))?
         {
             self.owns(users, ino)?;
         }
@@ -175,7 +182,7 @@ impl Executor<'_> {
     }
 
     fn may_set(&self, users: UserRange, ino: InodeId, set: &SetAttr) -> Step<()> {
-        let Some(inode) = self.inode(ino)? else { return Ok(()) };
+        let Some(inode) = self.txn.inode(ino)? else { return Ok(()) };
         let attr = &inode.attr;
         // For everyone who writes to a file, the kernel clears its set-id bits.
         let only_clears =
@@ -187,5 +194,11 @@ impl Executor<'_> {
             )?;
         }
         require(self.could(users, &inode, WRITE)?, Kind::AccessDenied)
+    }
+}
+
+impl<'a> Executor<'a> {
+    pub fn rights(&self) -> RightsCheck<'_, 'a> {
+        RightsCheck { txn: self.txn, session: self.session }
     }
 }

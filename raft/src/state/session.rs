@@ -4,7 +4,8 @@ use super::executor::{Executor, Step};
 use super::key::{self, Item};
 use super::lock_rules::LockRecord;
 use super::record::{self, ChunkBatch, JournalRecord, Orphan, ReplyRecord, SessionRecord, decode, map};
-use crate::kv::{Read, Table};
+use super::transaction::Transaction;
+use crate::kv::{Read, Table, Write as _};
 use hfcache_base::limits::ORPHAN_GRACE;
 use hfcache_base::meta::{Change, Reply, Timestamp};
 use hfcache_base::planted::{Bug, planted};
@@ -114,65 +115,9 @@ pub(crate) fn next_reap(store: &dyn Read, now: Timestamp) -> Result<Option<NextR
     Ok(last.map(|last| NextReap { newest, valid_until, last: InodeId(last), is_full: due > REAP_MAX }))
 }
 
-impl Executor<'_> {
-    /// Whether the command with this sequence number may be applied.
-    pub fn admit(&self, sequence: u64) -> Result<Admission> {
-        let Some(session) = self.session_record(self.session)? else {
-            return Ok(Admission::Refuse(Kind::Fenced));
-        };
-        if let Some(ReplyRecord(reply)) = self.get(Table::Reply, &key::reply(self.session, sequence))?
-            && !planted(Bug::ForgottenReply)
-        {
-            return Ok(Admission::Replay(reply));
-        }
-        // Its reply arrived and was dropped: nobody waits for this copy.
-        let forgotten = sequence < session.floor;
-        Ok(if forgotten { Admission::Refuse(Kind::Stale) } else { Admission::Apply })
-    }
-
-    /// Records that these commands failed, unless they were already applied.
-    pub fn refuse(&mut self, sequences: &[u64]) -> Step {
-        let floor = self.session_record(self.session)?.map_or(0, |session| session.floor);
-        let mut refused = 0;
-        for sequence in sequences.iter().filter(|sequence| **sequence >= floor && !planted(Bug::LateCommand))
-        {
-            let at = key::reply(self.session, *sequence);
-            if !self.has(Table::Reply, &at)? {
-                self.put(Table::Reply, &at, &ReplyRecord(Err(Kind::Canceled)))?;
-                refused += 1;
-            }
-        }
-        Ok(Reply::Count(refused))
-    }
-
-    /// Remembers a reply, and drops those that have arrived.
-    pub fn remember(&mut self, sequence: u64, acknowledged: u64, reply: Result<Reply, Kind>) -> Result<()> {
-        // The command may have closed its own session.
-        let Some(mut session) = self.session_record(self.session)? else { return Ok(()) };
-        self.put(Table::Reply, &key::reply(self.session, sequence), &ReplyRecord(reply))?;
-        let floor = acknowledged.min(sequence);
-        if floor >= session.floor.saturating_add(PRUNE_INTERVAL) {
-            let mut old = Vec::new();
-            self.txn.scan(
-                Table::Reply,
-                std::ops::Bound::Included(&key::reply(self.session, 0)),
-                std::ops::Bound::Excluded(&key::reply(self.session, floor)),
-                &mut |at, _| {
-                    old.push(at.to_vec());
-                    true
-                },
-            )?;
-            for at in old {
-                self.delete(Table::Reply, &at)?;
-            }
-            session.floor = floor;
-            self.put(Table::Session, &key::session(self.session), &session)?;
-        }
-        Ok(())
-    }
-
+impl Transaction<'_> {
     pub fn session_record(&self, id: SessionId) -> Result<Option<SessionRecord>> {
-        self.get(Table::Session, &key::session(id))
+        self.load(Table::Session, &key::session(id))
     }
 
     pub fn is_alive(&self, id: SessionId) -> Result<bool> {
@@ -181,7 +126,7 @@ impl Executor<'_> {
 
     pub fn sessions_of(&self, node: NodeId) -> Result<Vec<(SessionId, SessionRecord)>> {
         let mut found = Vec::new();
-        self.txn.scan(Table::Session, Unbounded, Unbounded, &mut |at, value| {
+        self.scan(Table::Session, Unbounded, Unbounded, &mut |at, value| {
             found.push((key::first_number(at), decode::<SessionRecord>(Table::Session, value)));
             true
         })?;
@@ -196,11 +141,97 @@ impl Executor<'_> {
         Ok(sessions)
     }
 
+    /// Drops what a session that has ended needs to record its last decisions.
+    pub fn forget_session(&mut self, id: SessionId) -> Result<()> {
+        self.delete(Table::Journal, &key::session(id))?;
+        let mut batches = Vec::new();
+        self.scan(Table::ChunkBatch, Unbounded, Unbounded, &mut |at, value| {
+            batches.push((at.to_vec(), decode::<ChunkBatch>(Table::ChunkBatch, value)));
+            true
+        })?;
+        for (at, batch) in batches {
+            if batch?.session == id {
+                self.delete(Table::ChunkBatch, &at)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The remembered replies of a session, with which a repeated command is applied only once.
+pub(crate) struct Replies<'t, 'a> {
+    txn: &'t mut Transaction<'a>,
+    session: SessionId,
+}
+
+impl Replies<'_, '_> {
+    /// Whether the command with this sequence number may be applied.
+    pub fn admit(&self, sequence: u64) -> Result<Admission> {
+        let Some(session) = self.txn.session_record(self.session)? else {
+            return Ok(Admission::Refuse(Kind::Fenced));
+        };
+        if let Some(ReplyRecord(reply)) = self.txn.load(Table::Reply, &key::reply(self.session, sequence))?
+            && !planted(Bug::ForgottenReply)
+        {
+            return Ok(Admission::Replay(reply));
+        }
+        // Its reply arrived and was dropped: nobody waits for this copy.
+        let forgotten = sequence < session.floor;
+        Ok(if forgotten { Admission::Refuse(Kind::Stale) } else { Admission::Apply })
+    }
+
+    /// Records that these commands failed, unless they were already applied.
+    pub fn refuse(&mut self, sequences: &[u64]) -> Step {
+        let floor = self.txn.session_record(self.session)?.map_or(0, |session| session.floor);
+        let mut refused = 0;
+        for sequence in sequences.iter().filter(|sequence| **sequence >= floor && !planted(Bug::LateCommand))
+        {
+            let at = key::reply(self.session, *sequence);
+            if !self.txn.has(Table::Reply, &at)? {
+                self.txn.save(Table::Reply, &at, &ReplyRecord(Err(Kind::Canceled)))?;
+                refused += 1;
+            }
+        }
+        Ok(Reply::Count(refused))
+    }
+
+    /// Remembers a reply, and drops those that have arrived.
+    pub fn remember(&mut self, sequence: u64, acknowledged: u64, reply: Result<Reply, Kind>) -> Result<()> {
+        // The command may have closed its own session.
+        let Some(mut session) = self.txn.session_record(self.session)? else { return Ok(()) };
+        self.txn.save(Table::Reply, &key::reply(self.session, sequence), &ReplyRecord(reply))?;
+        let floor = acknowledged.min(sequence);
+        if floor >= session.floor.saturating_add(PRUNE_INTERVAL) {
+            let mut old = Vec::new();
+            self.txn.scan(
+                Table::Reply,
+                std::ops::Bound::Included(&key::reply(self.session, 0)),
+                std::ops::Bound::Excluded(&key::reply(self.session, floor)),
+                &mut |at, _| {
+                    old.push(at.to_vec());
+                    true
+                },
+            )?;
+            for at in old {
+                self.txn.delete(Table::Reply, &at)?;
+            }
+            session.floor = floor;
+            self.txn.save(Table::Session, &key::session(self.session), &session)?;
+        }
+        Ok(())
+    }
+}
+
+impl<'a> Executor<'a> {
+    pub fn replies(&mut self) -> Replies<'_, 'a> {
+        Replies { txn: self.txn, session: self.session }
+    }
+
     pub fn open_session(&mut self, node: NodeId, nonce: u64) -> Step {
-        if !self.has(Table::Light, &key::node(node))? && !map(&*self.txn)?.nodes.contains_key(&node) {
+        if !self.txn.has(Table::Light, &key::node(node))? && !map(&*self.txn)?.nodes.contains_key(&node) {
             return Err(Kind::NotFound.into());
         }
-        let earlier = self.sessions_of(node)?;
+        let earlier = self.txn.sessions_of(node)?;
         if let Some((id, _)) = earlier.iter().find(|(_, s)| s.nonce == nonce) {
             return Ok(Reply::Session(*id));
         }
@@ -216,20 +247,20 @@ impl Executor<'_> {
             nonces.remove(0);
         }
         nonces.push(nonce);
-        self.put(Table::Single, &key::nonces(node), &nonces)?;
+        self.txn.save(Table::Single, &key::nonces(node), &nonces)?;
         let id = SessionId(self.counters.next_session);
         self.counters.next_session += 1;
         let record = SessionRecord { node, nonce, opened: self.now(), floor: 0 };
-        self.put(Table::Session, &key::session(id), &record)?;
+        self.txn.save(Table::Session, &key::session(id), &record)?;
         Ok(Reply::Session(id))
     }
 
     /// The node is no member any more.
     pub fn forget_sessions_of(&mut self, node: NodeId) -> Result<()> {
-        for (session, _) in self.sessions_of(node)? {
+        for (session, _) in self.txn.sessions_of(node)? {
             self.close_session(session)?;
         }
-        self.delete(Table::Single, &key::nonces(node))
+        self.txn.delete(Table::Single, &key::nonces(node))
     }
 
     pub fn close_sessions(&mut self, ids: &[SessionId]) -> Step {
@@ -243,44 +274,28 @@ impl Executor<'_> {
     /// Closes a session and drops everything it had.
     pub fn close_session(&mut self, id: SessionId) -> Result<bool> {
         let at = key::session(id);
-        if !self.has(Table::Session, &at)? {
+        if !self.txn.has(Table::Session, &at)? {
             return Ok(false);
         }
-        self.delete(Table::Session, &at)?;
-        for at in self.keys(Table::Reply, &at)? {
-            self.delete(Table::Reply, &at)?;
+        self.txn.delete(Table::Session, &at)?;
+        for at in self.txn.keys(Table::Reply, &at)? {
+            self.txn.delete(Table::Reply, &at)?;
         }
         self.changed(Change::SessionClosed(id));
-        for at in self.keys(Table::SessionItem, &at)? {
+        for at in self.txn.keys(Table::SessionItem, &at)? {
             let item = key::item_parts(&at).ok_or_else(|| record::damaged("key of a session's item"))?;
             match item {
-                (ino, Item::Lock) => self.drop_locks(id, ino)?,
+                (ino, Item::Lock) => self.locks().drop_locks(id, ino)?,
                 (ino, Item::Hold) => self.release(id, ino)?,
                 (_, Item::Linkable) => {}
             }
-            self.delete(Table::SessionItem, &at)?;
+            self.txn.delete(Table::SessionItem, &at)?;
         }
         // The node may still be back with decisions that refer to chunks.
-        if !self.has_directories(id)? {
-            self.forget_session(id)?;
+        if !self.delegations().has_directories(id)? {
+            self.txn.forget_session(id)?;
         }
         Ok(true)
-    }
-
-    /// Drops what a session that has ended needs to record its last decisions.
-    pub fn forget_session(&mut self, id: SessionId) -> Result<()> {
-        self.delete(Table::Journal, &key::session(id))?;
-        let mut batches = Vec::new();
-        self.txn.scan(Table::ChunkBatch, Unbounded, Unbounded, &mut |at, value| {
-            batches.push((at.to_vec(), decode::<ChunkBatch>(Table::ChunkBatch, value)));
-            true
-        })?;
-        for (at, batch) in batches {
-            if batch?.session == id {
-                self.delete(Table::ChunkBatch, &at)?;
-            }
-        }
-        Ok(())
     }
 
     pub fn hold(&mut self, ino: InodeId, hold: bool) -> Step {
@@ -288,17 +303,17 @@ impl Executor<'_> {
             self.release(self.session, ino)?;
             return Ok(Reply::Done);
         }
-        if !self.has(Table::Inode, &key::inode(ino))? {
+        if !self.txn.has(Table::Inode, &key::inode(ino))? {
             return Err(Kind::Stale.into());
         }
-        match self.orphan(ino)? {
+        match self.txn.orphan(ino)? {
             Some(orphan) if orphan.holders.contains(&self.session) => {}
             Some(mut orphan) => {
                 orphan.holders.push(self.session);
-                self.put(Table::Orphan, &key::inode(ino), &orphan)?;
-                self.set_item(self.session, ino, Item::Hold, true)?;
+                self.txn.save(Table::Orphan, &key::inode(ino), &orphan)?;
+                self.txn.set_item(self.session, ino, Item::Hold, true)?;
             }
-            None if self.is_in_trash(ino)? => self.hold_trashed(ino)?,
+            None if self.txn.is_in_trash(ino)? => self.hold_trashed(ino)?,
             // An inode with a name needs no holders.
             None => {}
         }
@@ -306,13 +321,13 @@ impl Executor<'_> {
     }
 
     fn release(&mut self, session: SessionId, ino: InodeId) -> Result<()> {
-        if let Some(mut orphan) = self.orphan(ino)? {
+        if let Some(mut orphan) = self.txn.orphan(ino)? {
             let before = orphan.holders.len();
             orphan.holders.retain(|h| *h != session);
             if orphan.holders.len() != before {
-                self.put(Table::Orphan, &key::inode(ino), &orphan)?;
-                self.set_item(session, ino, Item::Hold, false)?;
-                self.set_item(session, ino, Item::Linkable, false)?;
+                self.txn.save(Table::Orphan, &key::inode(ino), &orphan)?;
+                self.txn.set_item(session, ino, Item::Hold, false)?;
+                self.txn.set_item(session, ino, Item::Linkable, false)?;
             }
         }
         Ok(())
@@ -321,16 +336,18 @@ impl Executor<'_> {
     /// Sessions and anonymous inodes go back with the time, because delays are measured from theirs.
     pub fn set_time_back(&mut self, time: Timestamp) -> Step {
         self.counters.time = self.counters.time.min(time);
-        for at in self.keys(Table::Session, &[])? {
-            if let Some(session) = self.get::<SessionRecord>(Table::Session, &at)?.filter(|s| s.opened > time)
+        for at in self.txn.keys(Table::Session, &[])? {
+            if let Some(session) =
+                self.txn.load::<SessionRecord>(Table::Session, &at)?.filter(|s| s.opened > time)
             {
-                self.put(Table::Session, &at, &SessionRecord { opened: time, ..session })?;
+                self.txn.save(Table::Session, &at, &SessionRecord { opened: time, ..session })?;
             }
         }
-        for at in self.keys(Table::Orphan, &[])? {
-            if let Some(orphan) = self.get::<Orphan>(Table::Orphan, &at)?.filter(|orphan| orphan.since > time)
+        for at in self.txn.keys(Table::Orphan, &[])? {
+            if let Some(orphan) =
+                self.txn.load::<Orphan>(Table::Orphan, &at)?.filter(|orphan| orphan.since > time)
             {
-                self.put(Table::Orphan, &at, &Orphan { since: time, ..orphan })?;
+                self.txn.save(Table::Orphan, &at, &Orphan { since: time, ..orphan })?;
             }
         }
         Ok(Reply::Done)
@@ -353,16 +370,16 @@ impl Executor<'_> {
         for (ino, orphan) in due {
             orphan?;
             let ino = InodeId(ino.ok_or_else(|| record::damaged("key of an orphan"))?);
-            if self.is_in_trash(ino)? {
+            if self.txn.is_in_trash(ino)? {
                 // It may be restored later, so its locks are kept.
-                self.delete(Table::Orphan, &key::inode(ino))?;
+                self.txn.delete(Table::Orphan, &key::inode(ino))?;
                 continue;
             }
-            if !self.forget_locks(ino)? {
+            if !self.locks().forget_locks(ino)? {
                 continue;
             }
-            self.delete(Table::Orphan, &key::inode(ino))?;
-            let inode = self.known_inode(ino)?;
+            self.txn.delete(Table::Orphan, &key::inode(ino))?;
+            let inode = self.txn.known_inode(ino)?;
             self.free(inode)?;
             reaped += 1;
         }

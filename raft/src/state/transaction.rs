@@ -1,10 +1,12 @@
 //! What one command changes, as far as it matters at its end: overwritten values, to roll back, and
 //! differences of usage.
 
-use super::record::{Inode, damaged};
+use super::key;
+use super::record::{self, Inode, InodeHead, Orphan, damaged};
 use crate::kv::{PairVisitor, Read, Table, Value, Write};
-use hfcache_base::meta::{Limit, Payer, Subject, Usage};
-use hfcache_base::{InodeId, Result};
+use hfcache_base::meta::{Attr, Limit, Payer, Subject, Usage};
+use hfcache_base::wire::{self, Versioned};
+use hfcache_base::{InodeId, Result, SessionId};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -43,6 +45,73 @@ impl<'a> Transaction<'a> {
             old.push((table, at.to_vec(), self.txn.get(table, at)?));
         }
         Ok(())
+    }
+}
+
+/// Typed access to records.
+impl Transaction<'_> {
+    pub fn load<T: Versioned>(&self, table: Table, at: &[u8]) -> Result<Option<T>> {
+        record::get(self, table, at)
+    }
+
+    pub fn save<T: Versioned>(&mut self, table: Table, at: &[u8], value: &T) -> Result<()> {
+        self.put(table, at, &wire::encode(value))
+    }
+
+    pub fn has(&self, table: Table, at: &[u8]) -> Result<bool> {
+        Ok(self.get(table, at)?.is_some())
+    }
+
+    pub fn any(&self, table: Table) -> Result<bool> {
+        record::has_prefix(self, table, &[])
+    }
+
+    pub fn keys(&self, table: Table, prefix: &[u8]) -> Result<Vec<Vec<u8>>> {
+        let mut keys = Vec::new();
+        record::scan_prefix(self, table, prefix, &mut |at, _| {
+            keys.push(at.to_vec());
+            true
+        })?;
+        Ok(keys)
+    }
+
+    pub fn inode(&self, ino: InodeId) -> Result<Option<Inode>> {
+        self.load(Table::Inode, &key::inode(ino))
+    }
+
+    /// An inode that something references, so it must exist.
+    pub fn known_inode(&self, ino: InodeId) -> Result<Inode> {
+        self.inode(ino)?.ok_or_else(|| damaged("name without inode"))
+    }
+
+    /// Like [`Self::known_inode`], without copying the bytes of a small file.
+    pub fn known_attr(&self, ino: InodeId) -> Result<Attr> {
+        let inode: Option<InodeHead> = self.load(Table::Inode, &key::inode(ino))?;
+        inode.map(|inode| inode.attr).ok_or_else(|| damaged("name without inode"))
+    }
+
+    pub fn named(&self, parent: InodeId, name: &[u8]) -> Result<Option<InodeId>> {
+        self.load(Table::Dentry, &key::dentry(parent, name))
+    }
+
+    pub fn orphan(&self, ino: InodeId) -> Result<Option<Orphan>> {
+        self.load(Table::Orphan, &key::inode(ino))
+    }
+
+    pub fn is_in_trash(&self, ino: InodeId) -> Result<bool> {
+        self.has(Table::Trash, &key::inode(ino))
+    }
+
+    pub fn xattr(&self, inode: &Inode, name: &[u8]) -> Result<Option<Vec<u8>>> {
+        if inode.xattrs.is_empty() {
+            return Ok(None);
+        }
+        self.load(Table::Xattr, &key::xattr(inode.attr.ino, name))
+    }
+
+    pub fn set_item(&mut self, session: SessionId, ino: InodeId, what: key::Item, there: bool) -> Result<()> {
+        let at = key::item(session, ino, what);
+        if there { self.put(Table::SessionItem, &at, &[]) } else { self.delete(Table::SessionItem, &at) }
     }
 }
 

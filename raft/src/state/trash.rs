@@ -13,9 +13,10 @@
 //! for its owner, but not for any directory.
 
 use super::executor::{Executor, Step};
-use super::index::Trashing;
+use super::index::{IndexWriter, Trashing};
 use super::key::{self, Item, check_name};
 use super::record::{self, Body, Inode, Orphan, TrashRecord, damaged};
+use super::transaction::Transaction;
 use crate::kv::{Read as _, Table, Write as _};
 use hfcache_base::limits::{TRASH_BATCH_MAX, TRASH_ENTRIES_MAX, TRASH_PATH_MAX, TRASH_RETENTION_MAX};
 use hfcache_base::meta::{Change, Reply, Timestamp, TrashId, Usage};
@@ -35,9 +36,20 @@ pub(crate) fn due(retention: u64, now: Timestamp) -> Timestamp {
     Timestamp(now.0.saturating_sub(nanos))
 }
 
-impl Executor<'_> {
+/// The entries of the trash, without the inodes that they keep.
+pub(crate) struct TrashEntries<'t, 'a> {
+    now: Timestamp,
+    txn: &'t mut Transaction<'a>,
+    is_deciding: bool,
+}
+
+impl<'a> TrashEntries<'_, 'a> {
+    fn index(&mut self) -> IndexWriter<'_, 'a> {
+        IndexWriter { txn: self.txn, is_deciding: self.is_deciding }
+    }
+
     fn trash_retention(&self) -> Result<u64> {
-        Ok(self.get(Table::Single, key::TRASH)?.unwrap_or_default())
+        Ok(self.txn.load(Table::Single, key::TRASH)?.unwrap_or_default())
     }
 
     pub fn set_trash(&mut self, retention: u64) -> Step {
@@ -45,15 +57,11 @@ impl Executor<'_> {
             return Err(Kind::Invalid.into());
         }
         if retention == 0 {
-            self.delete(Table::Single, key::TRASH)?;
+            self.txn.delete(Table::Single, key::TRASH)?;
         } else {
-            self.put(Table::Single, key::TRASH, &retention)?;
+            self.txn.save(Table::Single, key::TRASH, &retention)?;
         }
         Ok(Reply::Done)
-    }
-
-    pub fn is_in_trash(&self, ino: InodeId) -> Result<bool> {
-        self.has(Table::Trash, &key::inode(ino))
     }
 
     /// Puts an inode into the trash after it lost its last name, which was in `dir`, if the trash is enabled.
@@ -69,9 +77,9 @@ impl Executor<'_> {
         if path.len() > TRASH_PATH_MAX {
             return Ok(());
         }
-        let at = Timestamp(self.now().0.max(0));
-        self.put(Table::Trash, &key::inode(ino), &TrashRecord { at, path })?;
-        self.index_trashed(ino, Trashing::Enters)?;
+        let at = Timestamp(self.now.0.max(0));
+        self.txn.save(Table::Trash, &key::inode(ino), &TrashRecord { at, path })?;
+        self.index().index_trashed(ino, Trashing::Enters)?;
         self.count_trash(1)?;
         self.txn.put(Table::TrashOrder, &key::trash_order(TrashId { at, ino }), &[])
     }
@@ -79,46 +87,52 @@ impl Executor<'_> {
     /// Removes an entry; `false` if it does not exist.
     fn take(&mut self, id: TrashId) -> Result<bool> {
         let at = key::inode(id.ino);
-        match self.get::<TrashRecord>(Table::Trash, &at)? {
+        match self.txn.load::<TrashRecord>(Table::Trash, &at)? {
             Some(row) if row.at == id.at => {}
             _ => return Ok(false),
         }
-        self.index_trashed(id.ino, Trashing::Leaves)?;
-        self.delete(Table::Trash, &at)?;
-        self.delete(Table::TrashOrder, &key::trash_order(id))?;
+        self.index().index_trashed(id.ino, Trashing::Leaves)?;
+        self.txn.delete(Table::Trash, &at)?;
+        self.txn.delete(Table::TrashOrder, &key::trash_order(id))?;
         self.count_trash(-1)?;
         Ok(true)
     }
 
     fn trash_entries(&self) -> Result<u64> {
-        Ok(self.get(Table::Single, key::TRASH_ENTRIES)?.unwrap_or_default())
+        Ok(self.txn.load(Table::Single, key::TRASH_ENTRIES)?.unwrap_or_default())
     }
 
     fn count_trash(&mut self, by: i64) -> Result<()> {
         let entries = self.trash_entries()?.checked_add_signed(by);
         match entries.ok_or_else(|| damaged("inconsistent trash"))? {
-            0 => self.delete(Table::Single, key::TRASH_ENTRIES),
-            entries => self.put(Table::Single, key::TRASH_ENTRIES, &entries),
+            0 => self.txn.delete(Table::Single, key::TRASH_ENTRIES),
+            entries => self.txn.save(Table::Single, key::TRASH_ENTRIES, &entries),
         }
+    }
+}
+
+impl<'a> Executor<'a> {
+    pub fn trash(&mut self) -> TrashEntries<'_, 'a> {
+        TrashEntries { now: self.now(), txn: self.txn, is_deciding: self.is_deciding }
     }
 
     /// Deletes an inode that was removed from the trash.
     fn let_go(&mut self, ino: InodeId) -> Result<()> {
-        if self.orphan(ino)?.is_some() {
+        if self.txn.orphan(ino)?.is_some() {
             // Still open or deleted recently: the reaper handles it.
             return Ok(());
         }
-        if self.forget_locks(ino)? {
-            let inode = self.known_inode(ino)?;
+        if self.locks().forget_locks(ino)? {
+            let inode = self.txn.known_inode(ino)?;
             return self.free(inode);
         }
         let orphan = Orphan { since: self.now(), holders: Vec::new() };
-        self.put(Table::Orphan, &key::inode(ino), &orphan)
+        self.txn.save(Table::Orphan, &key::inode(ino), &orphan)
     }
 
     pub fn expire_trash(&mut self) -> Step {
-        let due = due(self.trash_retention()?, self.now());
-        let surplus = self.trash_entries()?.saturating_sub(TRASH_ENTRIES_MAX);
+        let due = due(self.trash().trash_retention()?, self.now());
+        let surplus = self.trash().trash_entries()?.saturating_sub(TRASH_ENTRIES_MAX);
         let mut found = Vec::new();
         self.txn.scan(Table::TrashOrder, Unbounded, Unbounded, &mut |at, _| {
             let id = key::trash_id(at);
@@ -145,7 +159,7 @@ impl Executor<'_> {
             if self.changes.len() >= CHANGES_MAX {
                 break;
             }
-            if self.take(*id)? {
+            if self.trash().take(*id)? {
                 self.let_go(id.ino)?;
             }
             done += 1;
@@ -156,18 +170,18 @@ impl Executor<'_> {
     pub fn restore(&mut self, id: TrashId, parent: InodeId, name: &[u8]) -> Step {
         let dir = self.directory(parent)?;
         check_name(name)?;
-        if self.has(Table::Dentry, &key::dentry(parent, name))? {
+        if self.txn.has(Table::Dentry, &key::dentry(parent, name))? {
             return Err(Kind::Exists.into());
         }
-        match self.get::<TrashRecord>(Table::Trash, &key::inode(id.ino))? {
+        match self.txn.load::<TrashRecord>(Table::Trash, &key::inode(id.ino))? {
             Some(row) if row.at == id.at => {}
             _ => return Err(Kind::NotFound.into()),
         }
-        let old = self.known_inode(id.ino)?;
+        let old = self.txn.known_inode(id.ino)?;
         if old.is_directory() && dir.attr.nlink == u32::MAX {
             return Err(Kind::TooManyLinks.into());
         }
-        self.take(id)?;
+        self.trash().take(id)?;
         if old.is_directory() {
             self.restore_directory(old, parent, name)
         } else {
@@ -185,7 +199,7 @@ impl Executor<'_> {
         })?;
         self.changed(Change::Restored { ino, parent });
         self.edit_directory(parent, 1, 0)?;
-        Ok(Reply::Entry { attr: self.known_inode(ino)?.attr, created: false })
+        Ok(Reply::Entry { attr: self.txn.known_inode(ino)?.attr, created: false })
     }
 
     fn restore_directory(&mut self, old: Inode, parent: InodeId, name: &[u8]) -> Step {
@@ -199,11 +213,11 @@ impl Executor<'_> {
         inode.attr.ctime = self.now();
         inode.attr.data_version = self.next_version(inode.attr.data_version);
         // The old inode's xattrs are deleted with it.
-        for at in self.keys(Table::Xattr, &key::inode(gone))? {
+        for at in self.txn.keys(Table::Xattr, &key::inode(gone))? {
             let Some(value) = self.txn.get(Table::Xattr, &at)? else { continue };
             self.txn.put(Table::Xattr, &key::xattr(ino, at.get(8..).unwrap_or_default()), &value)?;
         }
-        self.pass_share(gone, ino)?;
+        self.shared_trees().pass_share(gone, ino)?;
         self.put_inode(&inode)?;
         self.put_name(parent, name, ino)?;
         self.name_directory(ino, name)?;
@@ -217,7 +231,7 @@ impl Executor<'_> {
     /// Someone opened an inode that only the trash keeps.
     pub fn hold_trashed(&mut self, ino: InodeId) -> Result<()> {
         let orphan = Orphan { since: self.now(), holders: vec![self.session] };
-        self.put(Table::Orphan, &key::inode(ino), &orphan)?;
-        self.set_item(self.session, ino, Item::Hold, true)
+        self.txn.save(Table::Orphan, &key::inode(ino), &orphan)?;
+        self.txn.set_item(self.session, ino, Item::Hold, true)
     }
 }

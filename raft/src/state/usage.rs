@@ -2,7 +2,7 @@
 //!
 //! Every inode counts for its payer (a user and a group), and its home directory with all directories above.
 //! The other parts of `apply` need not care: they write through [`Executor::put_inode`] and
-//! [`Executor::delete_inode`], which record the difference, and [`Executor::sum_usage`] adds up the totals at
+//! [`Executor::delete_inode`], which record the difference, and [`Accounts::sum_usage`] adds up the totals at
 //! the end of the command, once per directory on the way to the root. Only then is it known whether a quota
 //! is exceeded. So while there are any quotas, the transaction keeps what it overwrites (`Transaction`) and
 //! can roll back.
@@ -20,85 +20,32 @@ use super::executor::{Executor, Fail, Step};
 use super::index::Trashing;
 use super::key;
 use super::record::{self, Body, Inode, InodeHead, damaged, decode};
-use super::transaction::UsageDelta;
-use crate::kv::{Read as _, Table};
+use super::transaction::{Ledger, Transaction, UsageDelta};
+use crate::kv::{Read as _, Table, Write as _};
 use hfcache_base::meta::{Change, FileKind, Limit, Op, OpEffect, Rate, Reply, Subject, Usage};
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::{Feature, InodeId, Kind, Result};
+use hfcache_base::{Feature, InodeId, Kind, Result, SessionId};
 use std::collections::BTreeMap;
 
-impl Executor<'_> {
-    /// Runs a command and updates usage.
-    pub fn run_counted(&mut self, op: &Op) -> Step {
-        let can_grow = matches!(op.describe().effect, OpEffect::Adds | OpEffect::Changes);
-        let limited = can_grow && self.any(Table::Limit)?;
-        let counters = limited.then(|| self.counters.clone());
-        if limited {
-            self.txn.record();
-        }
-        let reply = self.run(op)?;
-        let (refusal, contested) = match self.sum_usage(limited) {
-            Ok(contested) if contested.is_empty() => return Ok(reply),
-            Ok(contested) => (Kind::Delegated, contested),
-            Err(Fail::Kind(kind)) => (kind, Vec::new()),
-            Err(fail) => return Err(fail),
-        };
-        if let Some(counters) = counters {
-            self.txn.undo()?;
-            self.counters = counters;
-            self.changes.clear();
-        }
-        for subject in contested {
-            self.recall_reservations(subject)?;
-        }
-        Err(refusal.into())
-    }
+/// Counts usage, and compares it with the quotas and their reservations.
+pub(crate) struct Accounts<'t, 'a> {
+    txn: &'t mut Transaction<'a>,
+    ledger: &'t mut Ledger,
+    session: SessionId,
+}
 
+impl Accounts<'_, '_> {
     /// Adds an inode to the usage, or subtracts it.
     pub fn count_inode<I>(&mut self, inode: &Inode<I>, sign: i128) -> Result<()> {
         self.ledger.count(inode, record::payer(&*self.txn, inode)?, sign);
         Ok(())
     }
 
-    pub fn has_payers(&self) -> Result<bool> {
-        Ok(record::map(&*self.txn)?.has(Feature::Payers))
-    }
-
-    /// Writes an inode and records the change of usage.
-    pub fn put_inode(&mut self, inode: &Inode) -> Result<()> {
-        let ino = inode.attr.ino;
-        if let Some(old) = self.get::<InodeHead>(Table::Inode, &key::inode(ino))? {
-            self.count_inode(&old, -1)?;
-            if let (Body::Directory { tree }, true) = (&old.body, inode.attr.nlink > 0)
-                && old.home != inode.home
-            {
-                self.ledger.moved(old.home, inode.home, *tree);
-            }
-            if inode.is_directory() && inode.attr.nlink == 0 {
-                self.delete(Table::Limit, &key::subject(Subject::Tree(ino)))?;
-            }
-        }
-        self.count_inode(inode, 1)?;
-        self.put(Table::Inode, &key::inode(ino), inode)?;
-        if inode.attr.nlink == 0 {
-            // A file in the trash can still be open, and get another size or payer.
-            self.index_trashed(ino, Trashing::Changes)?;
-        }
-        Ok(())
-    }
-
-    pub fn delete_inode(&mut self, ino: InodeId) -> Result<()> {
-        if let Some(old) = self.get::<InodeHead>(Table::Inode, &key::inode(ino))? {
-            self.count_inode(&old, -1)?;
-        }
-        self.delete(Table::Inode, &key::inode(ino))
-    }
-
     /// Adds up the changes of usage. With `limited`, fails if that exceeds a quota, and returns those of
     /// which it needs a reserved part.
     fn sum_usage(&mut self, limited: bool) -> Step<Vec<Subject>> {
         let mut contested = Vec::new();
-        let ledger = std::mem::take(&mut self.ledger);
+        let ledger = std::mem::take(self.ledger);
         let mut trees: BTreeMap<InodeId, (Inode, UsageDelta)> = BTreeMap::new();
         for (start, delta) in ledger.trees {
             if delta == UsageDelta::default() {
@@ -133,21 +80,21 @@ impl Executor<'_> {
             if limited && self.needs_reserved(Subject::Tree(ino), delta, used)? {
                 contested.push(Subject::Tree(ino));
             }
-            self.put(Table::Inode, &key::inode(ino), &inode)?;
+            self.txn.save(Table::Inode, &key::inode(ino), &inode)?;
         }
         for (owner, delta) in ledger.accounts {
             if delta == UsageDelta::default() {
                 continue;
             }
             let at = key::subject(owner);
-            let used = delta.onto(self.get(Table::Account, &at)?.unwrap_or_default())?;
+            let used = delta.onto(self.txn.load(Table::Account, &at)?.unwrap_or_default())?;
             if limited && self.needs_reserved(owner, delta, used)? {
                 contested.push(owner);
             }
             if used == Usage::default() {
-                self.delete(Table::Account, &at)?;
+                self.txn.delete(Table::Account, &at)?;
             } else {
-                self.put(Table::Account, &at, &used)?;
+                self.txn.save(Table::Account, &at, &used)?;
             }
         }
         Ok(contested)
@@ -156,7 +103,7 @@ impl Executor<'_> {
     /// By how much this command makes the subjects grow that have a quota.
     pub fn limited_growth(&self) -> Result<Vec<(Subject, Usage)>> {
         let mut all = self.ledger.accounts.values().chain(self.ledger.trees.values());
-        if !all.any(|delta| delta.is_growth()) || !self.any(Table::Limit)? {
+        if !all.any(|delta| delta.is_growth()) || !self.txn.any(Table::Limit)? {
             return Ok(Vec::new());
         }
         let mut deltas = self.ledger.accounts.clone();
@@ -167,7 +114,7 @@ impl Executor<'_> {
                 if at == InodeId::ROOT {
                     break;
                 }
-                at = self.known_inode(at)?.home;
+                at = self.txn.known_inode(at)?.home;
             }
         }
         let mut growth = Vec::new();
@@ -192,60 +139,14 @@ impl Executor<'_> {
         let reserved = UsageDelta::of(quota_slices(self.reserved_slices(of)?));
         Ok(delta.is_over(limit, reserved.onto(used)?))
     }
+}
 
-    pub fn any(&self, table: Table) -> Result<bool> {
-        record::has_prefix(&*self.txn, table, &[])
-    }
+/// Chooses the home of an inode with several names.
+pub(crate) struct Homes<'t, 'a> {
+    txn: &'t mut Transaction<'a>,
+}
 
-    pub fn set_quota(&mut self, subject: Subject, limit: Limit) -> Step {
-        let at = key::subject(subject);
-        if limit.is_none() {
-            // Also for subjects that no longer exist.
-            self.delete(Table::Limit, &at)?;
-            return Ok(Reply::Done);
-        }
-        match subject {
-            Subject::Tree(ino) => {
-                let inode = self.inode(ino)?.filter(|i| i.attr.nlink > 0).ok_or(Kind::NotFound)?;
-                if inode.attr.kind != FileKind::Directory {
-                    return Err(Kind::NotDirectory.into());
-                }
-            }
-            Subject::DEFAULT_USER if self.has_payers()? => {}
-            // Root's files keep the machine running.
-            Subject::User(0) | Subject::Group(0) => return Err(Kind::NotPermitted.into()),
-            Subject::User(u32::MAX) | Subject::Group(u32::MAX) => return Err(Kind::Invalid.into()),
-            Subject::User(_) | Subject::Group(_) => {}
-        }
-        self.put(Table::Limit, &at, &limit)?;
-        // They may not fit any more.
-        self.recall_reservations(subject)
-    }
-
-    pub fn set_rate(&mut self, subject: Subject, rate: Rate) -> Step {
-        match subject {
-            Subject::Tree(_) | Subject::User(u32::MAX) | Subject::Group(u32::MAX) => {
-                return Err(Kind::Invalid.into());
-            }
-            Subject::User(0) | Subject::Group(0) => return Err(Kind::NotPermitted.into()),
-            Subject::User(_) | Subject::Group(_) => {}
-        }
-        if [rate.read, rate.write, rate.ops].contains(&Some(0)) {
-            // Requests would wait forever.
-            return Err(Kind::Invalid.into());
-        }
-        let at = key::subject(subject);
-        if rate.is_none() {
-            self.delete(Table::Rate, &at)?;
-        } else {
-            self.put(Table::Rate, &at, &rate)?;
-        }
-        self.changed(Change::Rates);
-        Ok(Reply::Done)
-    }
-
-    // ---- the home of an inode with several names ------------------------------------------------
-
+impl Homes<'_, '_> {
     /// A file gets another name in `dir`. Names are only recorded from the second one on.
     pub fn add_name(&mut self, inode: &mut Inode, dir: InodeId) -> Result<()> {
         match inode.attr.nlink {
@@ -269,14 +170,14 @@ impl Executor<'_> {
         }
         let ino = inode.attr.ino;
         let left = self.count_names(ino, dir, -1)?;
-        let rows = self.keys(Table::Names, &key::inode(ino))?;
+        let rows = self.txn.keys(Table::Names, &key::inode(ino))?;
         if left == 0 && inode.home == dir {
             let first = rows.first().and_then(|at| key::second_inode(at));
             inode.home = first.ok_or_else(|| damaged("inconsistent names"))?;
         }
         if inode.attr.nlink == 2 {
             for at in rows {
-                self.delete(Table::Names, &at)?;
+                self.txn.delete(Table::Names, &at)?;
             }
         }
         Ok(())
@@ -306,10 +207,127 @@ impl Executor<'_> {
         let now =
             old.unwrap_or_default().checked_add_signed(by).ok_or_else(|| damaged("inconsistent names"))?;
         if now == 0 {
-            self.delete(Table::Names, &at)?;
+            self.txn.delete(Table::Names, &at)?;
         } else {
-            self.put(Table::Names, &at, &now)?;
+            self.txn.save(Table::Names, &at, &now)?;
         }
         Ok(now)
+    }
+}
+
+impl<'a> Executor<'a> {
+    pub fn accounts(&mut self) -> Accounts<'_, 'a> {
+        Accounts { txn: self.txn, ledger: &mut self.ledger, session: self.session }
+    }
+
+    pub fn homes(&mut self) -> Homes<'_, 'a> {
+        Homes { txn: self.txn }
+    }
+
+    /// Runs a command and updates usage.
+    pub fn run_counted(&mut self, op: &Op) -> Step {
+        let can_grow = matches!(op.describe().effect, OpEffect::Adds | OpEffect::Changes);
+        let limited = can_grow && self.txn.any(Table::Limit)?;
+        let counters = limited.then(|| self.counters.clone());
+        if limited {
+            self.txn.record();
+        }
+        let reply = self.run(op)?;
+        let (refusal, contested) = match self.accounts().sum_usage(limited) {
+            Ok(contested) if contested.is_empty() => return Ok(reply),
+            Ok(contested) => (Kind::Delegated, contested),
+            Err(Fail::Kind(kind)) => (kind, Vec::new()),
+            Err(fail) => return Err(fail),
+        };
+        if let Some(counters) = counters {
+            self.txn.undo()?;
+            self.counters = counters;
+            self.changes.clear();
+        }
+        for subject in contested {
+            self.recall_reservations(subject)?;
+        }
+        Err(refusal.into())
+    }
+
+    pub fn has_payers(&self) -> Result<bool> {
+        Ok(record::map(&*self.txn)?.has(Feature::Payers))
+    }
+
+    /// Writes an inode and records the change of usage.
+    pub fn put_inode(&mut self, inode: &Inode) -> Result<()> {
+        let ino = inode.attr.ino;
+        if let Some(old) = self.txn.load::<InodeHead>(Table::Inode, &key::inode(ino))? {
+            self.accounts().count_inode(&old, -1)?;
+            if let (Body::Directory { tree }, true) = (&old.body, inode.attr.nlink > 0)
+                && old.home != inode.home
+            {
+                self.ledger.moved(old.home, inode.home, *tree);
+            }
+            if inode.is_directory() && inode.attr.nlink == 0 {
+                self.txn.delete(Table::Limit, &key::subject(Subject::Tree(ino)))?;
+            }
+        }
+        self.accounts().count_inode(inode, 1)?;
+        self.txn.save(Table::Inode, &key::inode(ino), inode)?;
+        if inode.attr.nlink == 0 {
+            // A file in the trash can still be open, and get another size or payer.
+            self.index().index_trashed(ino, Trashing::Changes)?;
+        }
+        Ok(())
+    }
+
+    pub fn delete_inode(&mut self, ino: InodeId) -> Result<()> {
+        if let Some(old) = self.txn.load::<InodeHead>(Table::Inode, &key::inode(ino))? {
+            self.accounts().count_inode(&old, -1)?;
+        }
+        self.txn.delete(Table::Inode, &key::inode(ino))
+    }
+
+    pub fn set_quota(&mut self, subject: Subject, limit: Limit) -> Step {
+        let at = key::subject(subject);
+        if limit.is_none() {
+            // Also for subjects that no longer exist.
+            self.txn.delete(Table::Limit, &at)?;
+            return Ok(Reply::Done);
+        }
+        match subject {
+            Subject::Tree(ino) => {
+                let inode = self.txn.inode(ino)?.filter(|i| i.attr.nlink > 0).ok_or(Kind::NotFound)?;
+                if inode.attr.kind != FileKind::Directory {
+                    return Err(Kind::NotDirectory.into());
+                }
+            }
+            Subject::DEFAULT_USER if self.has_payers()? => {}
+            // Root's files keep the machine running.
+            Subject::User(0) | Subject::Group(0) => return Err(Kind::NotPermitted.into()),
+            Subject::User(u32::MAX) | Subject::Group(u32::MAX) => return Err(Kind::Invalid.into()),
+            Subject::User(_) | Subject::Group(_) => {}
+        }
+        self.txn.save(Table::Limit, &at, &limit)?;
+        // They may not fit any more.
+        self.recall_reservations(subject)
+    }
+
+    pub fn set_rate(&mut self, subject: Subject, rate: Rate) -> Step {
+        match subject {
+            Subject::Tree(_) | Subject::User(u32::MAX) | Subject::Group(u32::MAX) => {
+                return Err(Kind::Invalid.into());
+            }
+            Subject::User(0) | Subject::Group(0) => return Err(Kind::NotPermitted.into()),
+            Subject::User(_) | Subject::Group(_) => {}
+        }
+        if [rate.read, rate.write, rate.ops].contains(&Some(0)) {
+            // Requests would wait forever.
+            return Err(Kind::Invalid.into());
+        }
+        let at = key::subject(subject);
+        if rate.is_none() {
+            self.txn.delete(Table::Rate, &at)?;
+        } else {
+            self.txn.save(Table::Rate, &at, &rate)?;
+        }
+        self.changed(Change::Rates);
+        Ok(Reply::Done)
     }
 }

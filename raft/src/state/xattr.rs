@@ -5,7 +5,8 @@ use super::executor::{Executor, Step};
 use super::key;
 use super::record::{Inode, Xattrs};
 use super::share::share_of;
-use crate::kv::Table;
+use super::transaction::Transaction;
+use crate::kv::{Table, Write as _};
 use hfcache_base::acl::{self, Acl};
 use hfcache_base::limits::{XATTR_INODE_MAX, XATTR_LIST_MAX, XATTR_VALUE_MAX};
 use hfcache_base::meta::{Change, FileKind, Payer, Reply, SET_GID, XATTR_CAPABILITY, XattrMode, XattrSpace};
@@ -35,92 +36,17 @@ fn space(kind: FileKind, name: &[u8]) -> Result<XattrSpace, Kind> {
     }
 }
 
-impl Executor<'_> {
-    pub fn set_xattr(&mut self, ino: InodeId, ask: &SetXattr<'_>) -> Step {
-        let mut inode = self.inode(ino)?.ok_or(Kind::Stale)?;
-        if ask.name == Payer::XATTR && self.has_payers()? {
-            return self.set_payer(inode, ask.value);
-        }
-        let space = space(inode.attr.kind, ask.name)?;
-        if ask.value.len() > XATTR_VALUE_MAX {
-            return Err(Kind::ValueTooLong.into());
-        }
-        if !space.is_acl() {
-            let there = self.xattr(&inode, ask.name)?.is_some();
-            match ask.mode {
-                XattrMode::Create if there => return Err(Kind::Exists.into()),
-                XattrMode::Replace if !there => return Err(Kind::NoData.into()),
-                _ => {}
-            }
-            self.put_xattr(&mut inode, ask.name, ask.value)?;
-            return self.xattr_changed(inode, false);
-        }
-        let list = Acl::parse(ask.value)?;
-        match (space, list) {
-            (XattrSpace::Access, Some(list)) => {
-                self.put_acl(&mut inode, &list)?;
-                let attr = &mut inode.attr;
-                attr.mode = attr.mode & !PERMISSIONS | list.mode();
-                if ask.kill_sgid {
-                    attr.mode &= !SET_GID;
-                }
-            }
-            (_, Some(list)) => self.put_xattr(&mut inode, acl::DEFAULT, &list.to_bytes())?,
-            (_, None) => self.delete_xattr(&mut inode, ask.name)?,
-        }
-        self.xattr_changed(inode, true)
-    }
+/// The stored attributes and ACLs of inodes.
+pub(crate) struct XattrRecords<'t, 'a> {
+    txn: &'t mut Transaction<'a>,
+    changes: &'t mut Vec<Change>,
+}
 
-    fn set_payer(&mut self, mut inode: Inode, value: &[u8]) -> Step {
-        if inode.attr.kind != FileKind::File || inode.attr.uid != 0 || Payer::parse(value).is_none() {
-            return Err(Kind::Invalid.into());
-        }
-        let before = inode.clone();
-        let old_payer = super::record::payer(&*self.txn, &before)?;
-        self.put_xattr(&mut inode, Payer::XATTR, value)?;
-        // Writing the inode subtracts its old record from whoever pays for that now.
-        self.ledger.count(&before, old_payer, -1);
-        self.count_inode(&before, 1)?;
-        self.xattr_changed(inode, false)
-    }
-
-    pub fn remove_xattr(&mut self, ino: InodeId, name: &[u8]) -> Step {
-        let mut inode = self.inode(ino)?.ok_or(Kind::Stale)?;
-        let space = space(inode.attr.kind, name)?;
-        if self.xattr(&inode, name)?.is_none() {
-            // Without an ACL, the permission bits are the list, so removing it succeeds.
-            let gone = space.is_acl();
-            return if gone { Ok(Reply::Attr(inode.attr)) } else { Err(Kind::NoData.into()) };
-        }
-        self.delete_xattr(&mut inode, name)?;
-        self.xattr_changed(inode, space.is_acl())
-    }
-
-    fn xattr_changed(&mut self, mut inode: Inode, acl: bool) -> Step {
-        if acl && let Some(share) = share_of(&*self.txn, &inode)? {
-            self.open(&mut inode, share)?;
-        }
-        inode.attr.ctime = self.now();
-        self.put_inode(&inode)?;
-        let ino = inode.attr.ino;
-        if acl {
-            self.changed(Change::Acl(ino));
-        }
-        self.changed(Change::Inode { ino, data: false });
-        Ok(Reply::Attr(inode.attr))
-    }
-
-    pub fn xattr(&self, inode: &Inode, name: &[u8]) -> Result<Option<Vec<u8>>> {
-        if inode.xattrs.is_empty() {
-            return Ok(None);
-        }
-        self.get(Table::Xattr, &key::xattr(inode.attr.ino, name))
-    }
-
+impl XattrRecords<'_, '_> {
     /// Sets an attribute. The caller writes the inode.
     fn put_xattr(&mut self, inode: &mut Inode, name: &[u8], value: &[u8]) -> Step<()> {
         let mut sums = inode.xattrs;
-        if let Some(old) = self.xattr(inode, name)? {
+        if let Some(old) = self.txn.xattr(inode, name)? {
             sums.take(name, &old);
         }
         sums.add(name, value);
@@ -129,15 +55,15 @@ impl Executor<'_> {
             return Err(Kind::NoSpace.into());
         }
         inode.xattrs = sums;
-        self.put(Table::Xattr, &key::xattr(inode.attr.ino, name), &value.to_vec())?;
+        self.txn.save(Table::Xattr, &key::xattr(inode.attr.ino, name), &value.to_vec())?;
         Ok(())
     }
 
     /// Removes an attribute, if it exists. The caller writes the inode.
     fn delete_xattr(&mut self, inode: &mut Inode, name: &[u8]) -> Result<()> {
-        if let Some(old) = self.xattr(inode, name)? {
+        if let Some(old) = self.txn.xattr(inode, name)? {
             inode.xattrs.take(name, &old);
-            self.delete(Table::Xattr, &key::xattr(inode.attr.ino, name))?;
+            self.txn.delete(Table::Xattr, &key::xattr(inode.attr.ino, name))?;
         }
         Ok(())
     }
@@ -151,7 +77,7 @@ impl Executor<'_> {
     }
 
     fn acl(&self, inode: &Inode, name: &[u8]) -> Result<Option<Acl>> {
-        let Some(value) = self.xattr(inode, name)? else { return Ok(None) };
+        let Some(value) = self.txn.xattr(inode, name)? else { return Ok(None) };
         Acl::parse(&value).map_err(|_| super::record::damaged("invalid access control list"))
     }
 
@@ -160,8 +86,8 @@ impl Executor<'_> {
         let Some(mut list) = self.acl(inode, acl::ACCESS)? else { return Ok(()) };
         list.set_mode(inode.attr.mode);
         // Its size does not change, so it fits.
-        self.put(Table::Xattr, &key::xattr(inode.attr.ino, acl::ACCESS), &list.to_bytes())?;
-        self.changed(Change::Acl(inode.attr.ino));
+        self.txn.save(Table::Xattr, &key::xattr(inode.attr.ino, acl::ACCESS), &list.to_bytes())?;
+        self.changes.push(Change::Acl(inode.attr.ino));
         Ok(())
     }
 
@@ -170,7 +96,7 @@ impl Executor<'_> {
         self.delete_xattr(inode, XATTR_CAPABILITY)
     }
 
-    /// The permission bits and ACLs of a new inode in `dir`, see [`Executor::give_lists`].
+    /// The permission bits and ACLs of a new inode in `dir`, see [`Self::give_lists`].
     pub fn new_mode(&self, dir: &Inode, kind: FileKind, mode: u32, umask: u32) -> Result<(u32, Lists)> {
         if kind == FileKind::Symlink {
             return Ok((PERMISSIONS, Lists::default()));
@@ -192,7 +118,7 @@ impl Executor<'_> {
             let Some(list) = list else { continue };
             let value = list.to_bytes();
             inode.xattrs.add(name, &value);
-            self.put(Table::Xattr, &key::xattr(inode.attr.ino, name), &value)?;
+            self.txn.save(Table::Xattr, &key::xattr(inode.attr.ino, name), &value)?;
         }
         Ok(())
     }
@@ -201,10 +127,90 @@ impl Executor<'_> {
         if inode.xattrs.is_empty() {
             return Ok(());
         }
-        for at in self.keys(Table::Xattr, &key::inode(inode.attr.ino))? {
-            self.delete(Table::Xattr, &at)?;
+        for at in self.txn.keys(Table::Xattr, &key::inode(inode.attr.ino))? {
+            self.txn.delete(Table::Xattr, &at)?;
         }
         Ok(())
+    }
+}
+
+impl<'a> Executor<'a> {
+    pub fn xattrs(&mut self) -> XattrRecords<'_, 'a> {
+        XattrRecords { txn: self.txn, changes: &mut self.changes }
+    }
+
+    pub fn set_xattr(&mut self, ino: InodeId, ask: &SetXattr<'_>) -> Step {
+        let mut inode = self.txn.inode(ino)?.ok_or(Kind::Stale)?;
+        if ask.name == Payer::XATTR && self.has_payers()? {
+            return self.set_payer(inode, ask.value);
+        }
+        let space = space(inode.attr.kind, ask.name)?;
+        if ask.value.len() > XATTR_VALUE_MAX {
+            return Err(Kind::ValueTooLong.into());
+        }
+        if !space.is_acl() {
+            let there = self.txn.xattr(&inode, ask.name)?.is_some();
+            match ask.mode {
+                XattrMode::Create if there => return Err(Kind::Exists.into()),
+                XattrMode::Replace if !there => return Err(Kind::NoData.into()),
+                _ => {}
+            }
+            self.xattrs().put_xattr(&mut inode, ask.name, ask.value)?;
+            return self.xattr_changed(inode, false);
+        }
+        let list = Acl::parse(ask.value)?;
+        match (space, list) {
+            (XattrSpace::Access, Some(list)) => {
+                self.xattrs().put_acl(&mut inode, &list)?;
+                let attr = &mut inode.attr;
+                attr.mode = attr.mode & !PERMISSIONS | list.mode();
+                if ask.kill_sgid {
+                    attr.mode &= !SET_GID;
+                }
+            }
+            (_, Some(list)) => self.xattrs().put_xattr(&mut inode, acl::DEFAULT, &list.to_bytes())?,
+            (_, None) => self.xattrs().delete_xattr(&mut inode, ask.name)?,
+        }
+        self.xattr_changed(inode, true)
+    }
+
+    fn set_payer(&mut self, mut inode: Inode, value: &[u8]) -> Step {
+        if inode.attr.kind != FileKind::File || inode.attr.uid != 0 || Payer::parse(value).is_none() {
+            return Err(Kind::Invalid.into());
+        }
+        let before = inode.clone();
+        let old_payer = super::record::payer(&*self.txn, &before)?;
+        self.xattrs().put_xattr(&mut inode, Payer::XATTR, value)?;
+        // Writing the inode subtracts its old record from whoever pays for that now.
+        self.ledger.count(&before, old_payer, -1);
+        self.accounts().count_inode(&before, 1)?;
+        self.xattr_changed(inode, false)
+    }
+
+    pub fn remove_xattr(&mut self, ino: InodeId, name: &[u8]) -> Step {
+        let mut inode = self.txn.inode(ino)?.ok_or(Kind::Stale)?;
+        let space = space(inode.attr.kind, name)?;
+        if self.txn.xattr(&inode, name)?.is_none() {
+            // Without an ACL, the permission bits are the list, so removing it succeeds.
+            let gone = space.is_acl();
+            return if gone { Ok(Reply::Attr(inode.attr)) } else { Err(Kind::NoData.into()) };
+        }
+        self.xattrs().delete_xattr(&mut inode, name)?;
+        self.xattr_changed(inode, space.is_acl())
+    }
+
+    fn xattr_changed(&mut self, mut inode: Inode, acl: bool) -> Step {
+        if acl && let Some(share) = share_of(&*self.txn, &inode)? {
+            self.open(&mut inode, share)?;
+        }
+        inode.attr.ctime = self.now();
+        self.put_inode(&inode)?;
+        let ino = inode.attr.ino;
+        if acl {
+            self.changed(Change::Acl(ino));
+        }
+        self.changed(Change::Inode { ino, data: false });
+        Ok(Reply::Attr(inode.attr))
     }
 }
 

@@ -20,7 +20,7 @@ fn owners(attr: &Attr) -> (u32, u32, bool) {
 
 impl Executor<'_> {
     pub fn set_attr(&mut self, ino: InodeId, set: &SetAttr) -> Step {
-        let mut inode = self.inode(ino)?.ok_or(Kind::Stale)?;
+        let mut inode = self.txn.inode(ino)?.ok_or(Kind::Stale)?;
         if let Some(size) = set.size {
             match inode.attr.kind {
                 FileKind::File if size > 0 && inode.attr.is_absent() => return Err(Kind::NoData.into()),
@@ -41,16 +41,16 @@ impl Executor<'_> {
         inode.attr.ctime = now;
         let opened = set_permissions(&*self.txn, &mut inode, set)?;
         if set.mode.is_some() || opened {
-            self.chmod_acl(&mut inode)?;
+            self.xattrs().chmod_acl(&mut inode)?;
         }
         if !inode.is_directory() && (sets_owner(set) || set.size.is_some() || set.kill_suid) {
-            self.kill_capability(&mut inode)?;
+            self.xattrs().kill_capability(&mut inode)?;
         }
         let data = set.size.is_some_and(|size| size != inode.attr.size);
         if let (true, Some(size)) = (data, set.size) {
             let mut delta = Delta::default();
-            self.clear(&mut inode, size..u64::MAX, &mut delta)?;
-            self.count_refs(delta)?;
+            self.extents().clear(&mut inode, size..u64::MAX, &mut delta)?;
+            self.chunks().count_refs(delta)?;
             inode.attr.size = size;
             inode.attr.set_presence(Presence::Present);
             inode.attr.mtime = now;
@@ -80,7 +80,7 @@ impl Executor<'_> {
         }
         let mut touched = 0;
         for (ino, read) in reads {
-            let Some(mut inode) = self.inode(*ino)? else { continue };
+            let Some(mut inode) = self.txn.inode(*ino)? else { continue };
             if !inode.attr.atime_due(*read) {
                 continue;
             }

@@ -1,16 +1,27 @@
 //! The chunks that files reference: their ids, reference counts and schemes.
 
 use super::Delta;
-use crate::kv::Table;
+use crate::kv::{Table, Write as _};
 use crate::state::executor::{Executor, Step};
 use crate::state::key;
-use crate::state::record::{ChunkBatch, ChunkRecord, ExtentRecord, batch_of, damaged, map};
+use crate::state::record::{ChunkBatch, ChunkRecord, Counters, ExtentRecord, batch_of, damaged, map};
+use crate::state::transaction::Transaction;
 use hfcache_base::limits::{CHUNK_ID_BATCH, PARTITION_WIDTH_MAX, RECODE_EXTENTS_MAX};
 use hfcache_base::meta::{Change, ChunkRef, Extent, Piece, Reply};
-use hfcache_base::{ChunkId, Feature, InodeId, Kind, Result, Scheme};
+use hfcache_base::{ChunkId, Feature, InodeId, Kind, Result, Scheme, SessionId};
 use std::collections::BTreeMap;
 
-impl Executor<'_> {
+/// Allocates the ids of chunks, and counts the references to them.
+pub(crate) struct ChunkRecords<'t, 'a> {
+    /// Whether the command is a decision of a session.
+    is_decision: bool,
+    txn: &'t mut Transaction<'a>,
+    counters: &'t mut Counters,
+    changes: &'t mut Vec<Change>,
+    session: SessionId,
+}
+
+impl ChunkRecords<'_, '_> {
     /// Returns the chunks that these pieces add to the namespace. Each id must have been allocated to this
     /// session and never have been part of a file, because freed chunks are being deleted.
     pub(super) fn check_chunks(&self, pieces: &[Piece]) -> Step<BTreeMap<ChunkId, ChunkRef>> {
@@ -24,7 +35,7 @@ impl Executor<'_> {
                 }
                 continue;
             }
-            if let Some(known) = self.get::<ChunkRecord>(Table::Chunk, &key::chunk(chunk.id))? {
+            if let Some(known) = self.txn.load::<ChunkRecord>(Table::Chunk, &key::chunk(chunk.id))? {
                 if known.len != chunk.len {
                     return Err(Kind::Invalid.into());
                 }
@@ -39,7 +50,7 @@ impl Executor<'_> {
             match batch_of(&*self.txn, chunk.id)? {
                 // The last decisions of an earlier session of a node are stored by its next one.
                 Some((last, batch))
-                    if (batch.session == self.session || self.given.is_some())
+                    if (batch.session == self.session || self.is_decision)
                         && batch.is_used(last, chunk.id) == Some(false) => {}
                 _ => return Err(Kind::Stale.into()),
             }
@@ -52,7 +63,7 @@ impl Executor<'_> {
     pub(super) fn count_refs(&mut self, delta: Delta) -> Result<()> {
         for (id, by) in delta.refs {
             let at = key::chunk(id);
-            let old = self.get::<ChunkRecord>(Table::Chunk, &at)?;
+            let old = self.txn.load::<ChunkRecord>(Table::Chunk, &at)?;
             let mut record = match (old, delta.fresh.get(&id)) {
                 (Some(record), _) => record,
                 (None, Some(new)) => {
@@ -63,13 +74,13 @@ impl Executor<'_> {
             };
             record.refs = record.refs.saturating_add_signed(by);
             if record.refs == 0 {
-                self.delete(Table::Chunk, &at)?;
+                self.txn.delete(Table::Chunk, &at)?;
                 self.counters.totals.chunks -= 1;
                 self.counters.totals.bytes -= u64::from(record.len);
                 self.counters.totals.saved -= u64::from(record.with_id(id).saved());
-                self.changed(Change::ChunkFreed(id));
+                self.changes.push(Change::ChunkFreed(id));
             } else if by != 0 {
-                self.put(Table::Chunk, &at, &record)?;
+                self.txn.save(Table::Chunk, &at, &record)?;
             }
         }
         Ok(())
@@ -81,7 +92,7 @@ impl Executor<'_> {
         self.counters.totals.chunks += 1;
         self.counters.totals.bytes += u64::from(chunk.len);
         self.counters.totals.saved += u64::from(chunk.saved());
-        self.changed(Change::ChunkAdded(*chunk));
+        self.changes.push(Change::ChunkAdded(*chunk));
         Ok(())
     }
 
@@ -91,9 +102,9 @@ impl Executor<'_> {
             batch.mark(last, id);
             let at = key::chunk(ChunkId(last));
             if batch.is_spent() {
-                self.delete(Table::ChunkBatch, &at)?;
+                self.txn.delete(Table::ChunkBatch, &at)?;
             } else {
-                self.put(Table::ChunkBatch, &at, &batch)?;
+                self.txn.save(Table::ChunkBatch, &at, &batch)?;
             }
         }
         Ok(())
@@ -107,44 +118,8 @@ impl Executor<'_> {
         self.counters.next_chunk += u64::from(count);
         let last = ChunkId(self.counters.next_chunk - 1);
         let batch = ChunkBatch::new(self.session, count);
-        self.put(Table::ChunkBatch, &key::chunk(last), &batch)?;
+        self.txn.save(Table::ChunkBatch, &key::chunk(last), &batch)?;
         Ok(Reply::Chunks { first, count })
-    }
-
-    pub fn recode(&mut self, from: ChunkId, to: &ChunkRef, extents: &[(InodeId, u64)]) -> Step {
-        let are_in_order = extents.windows(2).all(|pair| pair[0] < pair[1]);
-        let whole = Extent { offset: 0, len: to.len, chunk_offset: 0, chunk: *to };
-        let fresh = self.check_chunks(&[Piece::Chunk(whole)])?;
-        if !are_in_order || extents.len() > RECODE_EXTENTS_MAX || fresh.is_empty() {
-            return Err(Kind::Invalid.into());
-        }
-        let old: Option<ChunkRecord> = self.get(Table::Chunk, &key::chunk(from))?;
-        if !old.is_some_and(|old| old.len == to.len && old.refs == extents.len() as u64) {
-            return Err(Kind::Changed.into());
-        }
-        let mut moved = Vec::with_capacity(extents.len());
-        for (ino, end) in extents {
-            let extent: Option<ExtentRecord> = self.get(Table::Extent, &key::extent(*ino, *end))?;
-            let extent = extent.filter(|extent| extent.chunk == from).ok_or(Kind::Changed)?;
-            moved.push((*ino, ExtentRecord { chunk: to.id, ..extent }));
-        }
-        let mut delta = Delta { fresh, ..Delta::default() };
-        for (ino, extent) in &moved {
-            self.put(Table::Extent, &key::extent(*ino, extent.end()), extent)?;
-            delta.count(from, -1);
-            delta.count(to.id, 1);
-        }
-        self.count_refs(delta)?;
-        moved.dedup_by_key(|(ino, _)| *ino);
-        for (ino, _) in moved {
-            // Whoever has the file open must learn where its bytes are now. Nothing else about it has
-            // changed.
-            let mut inode = self.known_inode(ino)?;
-            inode.attr.data_version = self.next_version(inode.attr.data_version);
-            self.put_inode(&inode)?;
-            self.changed(Change::Inode { ino, data: true });
-        }
-        Ok(Reply::Done)
     }
 
     pub fn raise_parity(&mut self, chunks: &[ChunkId], parity: u8) -> Step {
@@ -156,17 +131,65 @@ impl Executor<'_> {
         let mut raised = 0;
         for id in chunks {
             let at = key::chunk(*id);
-            let Some(mut record) = self.get::<ChunkRecord>(Table::Chunk, &at)? else { continue };
+            let Some(mut record) = self.txn.load::<ChunkRecord>(Table::Chunk, &at)? else { continue };
             let Scheme { data, parity: old } = record.scheme;
             let fits = usize::from(data) + usize::from(parity) <= PARTITION_WIDTH_MAX;
             if old >= parity || !fits || (data > 1 && !is_coded) {
                 continue;
             }
             record.scheme.parity = parity;
-            self.put(Table::Chunk, &at, &record)?;
-            self.changed(Change::ChunkAdded(record.with_id(*id)));
+            self.txn.save(Table::Chunk, &at, &record)?;
+            self.changes.push(Change::ChunkAdded(record.with_id(*id)));
             raised += 1;
         }
         Ok(Reply::Count(raised))
+    }
+}
+
+impl<'a> Executor<'a> {
+    pub fn chunks(&mut self) -> ChunkRecords<'_, 'a> {
+        ChunkRecords {
+            is_decision: self.given.is_some(),
+            txn: self.txn,
+            counters: &mut self.counters,
+            changes: &mut self.changes,
+            session: self.session,
+        }
+    }
+
+    pub fn recode(&mut self, from: ChunkId, to: &ChunkRef, extents: &[(InodeId, u64)]) -> Step {
+        let are_in_order = extents.windows(2).all(|pair| pair[0] < pair[1]);
+        let whole = Extent { offset: 0, len: to.len, chunk_offset: 0, chunk: *to };
+        let fresh = self.chunks().check_chunks(&[Piece::Chunk(whole)])?;
+        if !are_in_order || extents.len() > RECODE_EXTENTS_MAX || fresh.is_empty() {
+            return Err(Kind::Invalid.into());
+        }
+        let old: Option<ChunkRecord> = self.txn.load(Table::Chunk, &key::chunk(from))?;
+        if !old.is_some_and(|old| old.len == to.len && old.refs == extents.len() as u64) {
+            return Err(Kind::Changed.into());
+        }
+        let mut moved = Vec::with_capacity(extents.len());
+        for (ino, end) in extents {
+            let extent: Option<ExtentRecord> = self.txn.load(Table::Extent, &key::extent(*ino, *end))?;
+            let extent = extent.filter(|extent| extent.chunk == from).ok_or(Kind::Changed)?;
+            moved.push((*ino, ExtentRecord { chunk: to.id, ..extent }));
+        }
+        let mut delta = Delta { fresh, ..Delta::default() };
+        for (ino, extent) in &moved {
+            self.txn.save(Table::Extent, &key::extent(*ino, extent.end()), extent)?;
+            delta.count(from, -1);
+            delta.count(to.id, 1);
+        }
+        self.chunks().count_refs(delta)?;
+        moved.dedup_by_key(|(ino, _)| *ino);
+        for (ino, _) in moved {
+            // Whoever has the file open must learn where its bytes are now. Nothing else about it has
+            // changed.
+            let mut inode = self.txn.known_inode(ino)?;
+            inode.attr.data_version = self.next_version(inode.attr.data_version);
+            self.put_inode(&inode)?;
+            self.changed(Change::Inode { ino, data: true });
+        }
+        Ok(Reply::Done)
     }
 }

@@ -14,7 +14,7 @@ impl Executor<'_> {
         }
         let mut count = 0;
         for ino in inodes {
-            let Some(mut inode) = self.inode(*ino)? else { continue };
+            let Some(mut inode) = self.txn.inode(*ino)? else { continue };
             let old = inode.attr.presence();
             let may_change = match inode.attr.kind {
                 FileKind::Directory => true,
@@ -26,8 +26,8 @@ impl Executor<'_> {
             }
             if inode.attr.kind == FileKind::File && presence == Presence::Dropped {
                 let mut delta = Delta::default();
-                self.clear(&mut inode, 0..u64::MAX, &mut delta)?;
-                self.count_refs(delta)?;
+                self.extents().clear(&mut inode, 0..u64::MAX, &mut delta)?;
+                self.chunks().count_refs(delta)?;
                 self.put_moved(inode, presence)?;
             } else {
                 inode.attr.set_presence(presence);
@@ -52,16 +52,16 @@ impl Executor<'_> {
             return Err(Kind::Invalid.into());
         }
         let mut delta = Delta::default();
-        self.clear(&mut target, 0..u64::MAX, &mut delta)?;
+        self.extents().clear(&mut target, 0..u64::MAX, &mut delta)?;
         if let Body::File { inline } = &source.body {
-            self.put_inline(&mut target, 0, inline);
+            self.extents().put_inline(&mut target, 0, inline);
         }
-        for extent in self.extents_over(from, &(0..u64::MAX), usize::MAX)? {
-            self.add_extent(&mut target, extent, &mut delta)?;
+        for extent in self.extents().extents_over(from, &(0..u64::MAX), usize::MAX)? {
+            self.extents().add_extent(&mut target, extent, &mut delta)?;
         }
         target.attr.size = source.attr.size;
-        self.clear(&mut source, 0..u64::MAX, &mut delta)?;
-        self.count_refs(delta)?;
+        self.extents().clear(&mut source, 0..u64::MAX, &mut delta)?;
+        self.chunks().count_refs(delta)?;
         self.put_moved(source, Presence::Dropped)?;
         self.put_moved(target, Presence::Present)?;
         Ok(Reply::Done)

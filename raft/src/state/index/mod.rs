@@ -21,6 +21,7 @@ pub(crate) use read::IndexReader;
 
 use super::executor::Executor;
 use super::key;
+use super::transaction::Transaction;
 use crate::kv::{Read as _, Table, Write as _};
 use hfcache_base::meta::Usage;
 use hfcache_base::{InodeId, Result};
@@ -34,10 +35,16 @@ pub(crate) enum Trashing {
     Leaves,
 }
 
-impl Executor<'_> {
+/// Keeps the rows of the index up to date.
+pub(crate) struct IndexWriter<'t, 'a> {
+    pub txn: &'t mut Transaction<'a>,
+    pub is_deciding: bool,
+}
+
+impl IndexWriter<'_, '_> {
     /// Whether the index is complete or being built.
     fn has_index(&self) -> Result<bool> {
-        Ok(self.has(Table::Single, key::INDEX)? || self.has(Table::Single, key::INDEX_PASS)?)
+        Ok(self.txn.has(Table::Single, key::INDEX)? || self.txn.has(Table::Single, key::INDEX_PASS)?)
     }
 
     /// Must be called before a name is added, replaced or removed.
@@ -46,9 +53,9 @@ impl Executor<'_> {
         if !self.is_deciding && !self.has_index()? {
             return Ok(());
         }
-        if let Some(old) = self.named(dir, name)? {
+        if let Some(old) = self.txn.named(dir, name)? {
             for at in rows::of_name(&*self.txn, dir, name, old)? {
-                self.delete(Table::Index, &at)?;
+                self.txn.delete(Table::Index, &at)?;
             }
         }
         if let Some(new) = new {
@@ -67,12 +74,12 @@ impl Executor<'_> {
         }
         let Some((at, charge)) = rows::of_trashed(&*self.txn, ino)? else { return Ok(()) };
         let old = self.txn.get(Table::Index, &at)?.and_then(|value| Charge::parse(&value));
-        let old = old.filter(|_| how != Trashing::Enters);
-        let new = Some(charge).filter(|_| how != Trashing::Leaves);
+        let old = if how == Trashing::Enters { None } else { old };
+        let new = if how == Trashing::Leaves { None } else { Some(charge) };
         match new {
             Some(_) if new == old => return Ok(()),
             Some(new) => self.txn.put(Table::Index, &at, &new.to_bytes())?,
-            None => self.delete(Table::Index, &at)?,
+            None => self.txn.delete(Table::Index, &at)?,
         }
         let mut counting = pass(&*self.txn)?.filter(|pass| pass.has_counted(ino));
         for (charge, sign) in [(old, -1), (new, 1)] {
@@ -85,14 +92,20 @@ impl Executor<'_> {
                 charge.add_to(pass.sums.entry(charge.uid).or_default(), sign);
             }
         }
-        counting.map_or(Ok(()), |pass| self.put(Table::Single, key::INDEX_PASS, &pass))
+        counting.map_or(Ok(()), |pass| self.txn.save(Table::Single, key::INDEX_PASS, &pass))
     }
 
     fn put_trash_sum(&mut self, uid: u32, sum: Usage) -> Result<()> {
         if sum == Usage::default() {
-            self.delete(Table::Index, &rows::sum(uid))
+            self.txn.delete(Table::Index, &rows::sum(uid))
         } else {
             self.txn.put(Table::Index, &rows::sum(uid), &rows::sum_to_bytes(sum))
         }
+    }
+}
+
+impl<'a> Executor<'a> {
+    pub fn index(&mut self) -> IndexWriter<'_, 'a> {
+        IndexWriter { txn: self.txn, is_deciding: self.is_deciding }
     }
 }

@@ -7,6 +7,7 @@ use crate::kv::{Memory, Read, Table, Write};
 use crate::state::executor::{Executor, Step};
 use crate::state::key;
 use crate::state::record::{self, damaged};
+use crate::state::transaction::Transaction;
 use hfcache_base::meta::{Reply, Timestamp, Usage};
 use hfcache_base::{Feature, InodeId, Kind, Result, versioned};
 use serde::{Deserialize, Serialize};
@@ -76,30 +77,66 @@ fn trashed_inode(at: &[u8]) -> Result<InodeId> {
     key::first_number(at).map(InodeId).ok_or_else(|| damaged("key of the trash"))
 }
 
-impl Executor<'_> {
+/// The invariant: a complete index has the rows that a scan of the tree and the trash gives, and no others.
+/// Before its build has begun, it has none.
+pub(crate) fn difference(store: &dyn Read) -> Result<Option<String>> {
+    let mut expected = Memory::new();
+    if store.get(Table::Single, key::INDEX)?.is_some() {
+        for at in keys_after(store, Table::Dentry, None, usize::MAX)? {
+            rows_of_dentry(store, &at)?.iter().try_for_each(|row| expected.put(Table::Index, row, &[]))?;
+        }
+        let mut sums: BTreeMap<u32, Usage> = BTreeMap::new();
+        for at in keys_after(store, Table::Trash, None, usize::MAX)? {
+            let Some((row, charge)) = rows::of_trashed(store, trashed_inode(&at)?)? else { continue };
+            charge.add_to(sums.entry(charge.uid).or_default(), 1);
+            expected.put(Table::Index, &row, &charge.to_bytes())?;
+        }
+        for (uid, sum) in sums {
+            expected.put(Table::Index, &rows::sum(uid), &rows::sum_to_bytes(sum))?;
+        }
+    } else if pass(store)?.is_some() {
+        return Ok(None);
+    }
+    let stored = keys_after(store, Table::Index, None, usize::MAX)?;
+    for at in stored.iter().map(Vec::as_slice).chain(expected.iter().map(|(_, at, _)| at)) {
+        let (is, should_be) = (store.get(Table::Index, at)?, expected.get(Table::Index, at)?);
+        if is != should_be {
+            return Ok(Some(format!("the row {} is {is:?} instead of {should_be:?}", at.escape_ascii())));
+        }
+    }
+    Ok(None)
+}
+
+/// Starts a pass, or does its next batch.
+pub(crate) struct IndexBuilder<'t, 'a> {
+    now: Timestamp,
+    txn: &'t mut Transaction<'a>,
+}
+
+impl IndexBuilder<'_, '_> {
     pub fn check_index(&mut self) -> Step {
-        let mended: u64 = self.get(Table::Single, key::INDEX)?.ok_or(Kind::NotFound)?;
-        self.put(Table::Single, key::INDEX_PASS, &Pass::new(self.now(), Stage::Rows))?;
+        let mended: u64 = self.txn.load(Table::Single, key::INDEX)?.ok_or(Kind::NotFound)?;
+        self.txn.save(Table::Single, key::INDEX_PASS, &Pass::new(self.now, Stage::Rows))?;
         Ok(Reply::Count(mended))
     }
 
     pub fn build_index(&mut self) -> Step {
-        let before: Option<u64> = self.get(Table::Single, key::INDEX)?;
+        let before: Option<u64> = self.txn.load(Table::Single, key::INDEX)?;
         let mut pass = match pass(&*self.txn)? {
             Some(pass) => pass,
             None if before.is_some() => return Ok(Reply::Done),
-            None if record::map(&*self.txn)?.has(Feature::Index) => Pass::new(self.now(), Stage::Names),
+            None if record::map(&*self.txn)?.has(Feature::Index) => Pass::new(self.now, Stage::Names),
             None => return Err(Kind::Version.into()),
         };
         let (mended, has_ended) = self.advance(&mut pass)?;
         if has_ended {
-            self.delete(Table::Single, key::INDEX_PASS)?;
+            self.txn.delete(Table::Single, key::INDEX_PASS)?;
         } else {
-            self.put(Table::Single, key::INDEX_PASS, &pass)?;
+            self.txn.save(Table::Single, key::INDEX_PASS, &pass)?;
         }
         // What the first pass adds was not wrong.
         if let Some(all) = before.map(|before| before + mended).or(has_ended.then_some(0)) {
-            self.put(Table::Single, key::INDEX, &all)?;
+            self.txn.save(Table::Single, key::INDEX, &all)?;
         }
         Ok(Reply::Done)
     }
@@ -146,7 +183,7 @@ impl Executor<'_> {
             Some(Source::Sum(_)) => true,
             None => false,
         };
-        if is_right { Ok(0) } else { self.delete(Table::Index, at).map(|()| 1) }
+        if is_right { Ok(0) } else { self.txn.delete(Table::Index, at).map(|()| 1) }
     }
 
     fn add_rows_of_name(&mut self, at: &[u8]) -> Result<u64> {
@@ -173,8 +210,8 @@ impl Executor<'_> {
         let right: BTreeMap<_, _> =
             sums.map(|(uid, sum)| (rows::sum(*uid), rows::sum_to_bytes(*sum))).collect();
         let mut mended = 0;
-        for at in self.keys(Table::Index, &[rows::SUM])?.iter().filter(|at| !right.contains_key(*at)) {
-            self.delete(Table::Index, at)?;
+        for at in self.txn.keys(Table::Index, &[rows::SUM])?.iter().filter(|at| !right.contains_key(*at)) {
+            self.txn.delete(Table::Index, at)?;
             mended += 1;
         }
         for (at, value) in &right {
@@ -184,32 +221,8 @@ impl Executor<'_> {
     }
 }
 
-/// The invariant: a complete index has the rows that a scan of the tree and the trash gives, and no others.
-/// Before its build has begun, it has none.
-pub(crate) fn difference(store: &dyn Read) -> Result<Option<String>> {
-    let mut expected = Memory::new();
-    if store.get(Table::Single, key::INDEX)?.is_some() {
-        for at in keys_after(store, Table::Dentry, None, usize::MAX)? {
-            rows_of_dentry(store, &at)?.iter().try_for_each(|row| expected.put(Table::Index, row, &[]))?;
-        }
-        let mut sums: BTreeMap<u32, Usage> = BTreeMap::new();
-        for at in keys_after(store, Table::Trash, None, usize::MAX)? {
-            let Some((row, charge)) = rows::of_trashed(store, trashed_inode(&at)?)? else { continue };
-            charge.add_to(sums.entry(charge.uid).or_default(), 1);
-            expected.put(Table::Index, &row, &charge.to_bytes())?;
-        }
-        for (uid, sum) in sums {
-            expected.put(Table::Index, &rows::sum(uid), &rows::sum_to_bytes(sum))?;
-        }
-    } else if pass(store)?.is_some() {
-        return Ok(None);
+impl<'a> Executor<'a> {
+    pub fn index_builder(&mut self) -> IndexBuilder<'_, 'a> {
+        IndexBuilder { now: self.now(), txn: self.txn }
     }
-    let stored = keys_after(store, Table::Index, None, usize::MAX)?;
-    for at in stored.iter().map(Vec::as_slice).chain(expected.iter().map(|(_, at, _)| at)) {
-        let (is, should_be) = (store.get(Table::Index, at)?, expected.get(Table::Index, at)?);
-        if is != should_be {
-            return Ok(Some(format!("the row {} is {is:?} instead of {should_be:?}", at.escape_ascii())));
-        }
-    }
-    Ok(None)
 }

@@ -4,11 +4,13 @@
 //! journal exceeds a quota. A command that only fits without them recalls them, and is tried again. So
 //! nothing is refused too early.
 
+use super::Accounts;
 use crate::kv::{Table, Write as _};
 use crate::state::delegation::session_of;
 use crate::state::executor::{Executor, Step};
 use crate::state::key;
 use crate::state::record::{self, Body, ReservationRecord, decode};
+use crate::state::transaction::Transaction;
 use hfcache_base::meta::{Reply, Subject, Usage};
 use hfcache_base::{InodeId, Result};
 
@@ -24,7 +26,7 @@ fn with_directory(dir: InodeId, reservation: &[u8]) -> Vec<u8> {
     [&key::inode(dir), reservation].concat()
 }
 
-impl Executor<'_> {
+impl Accounts<'_, '_> {
     /// The reservations whose keys have this prefix.
     fn reservations(&self, prefix: &[u8]) -> Result<Vec<ReservationRecord>> {
         let mut found = Vec::new();
@@ -42,11 +44,11 @@ impl Executor<'_> {
     /// 0 without a quota.
     fn free_slices(&self, subject: Subject) -> Result<u64> {
         let used = match subject {
-            Subject::Tree(ino) => match self.inode(ino)?.map(|inode| inode.body) {
+            Subject::Tree(ino) => match self.txn.inode(ino)?.map(|inode| inode.body) {
                 Some(Body::Directory { tree }) => tree,
                 _ => return Ok(0),
             },
-            owner => self.get(Table::Account, &key::subject(owner))?.unwrap_or_default(),
+            owner => self.txn.load(Table::Account, &key::subject(owner))?.unwrap_or_default(),
         };
         let limit = record::limit(&*self.txn, subject)?;
         let bytes = limit.bytes.map(|most| most.saturating_sub(used.bytes) / SLICE.bytes);
@@ -56,9 +58,9 @@ impl Executor<'_> {
 
     pub fn reserve_quota(&mut self, subject: Subject, dir: InodeId) -> Step {
         let at = [key::subject(subject).as_slice(), &key::session(self.session)].concat();
-        if let Some(old) = self.get::<ReservationRecord>(Table::Reservation, &at)? {
-            self.delete(Table::Reservation, &at)?;
-            self.delete(Table::ReservedWith, &with_directory(old.dir, &at))?;
+        if let Some(old) = self.txn.load::<ReservationRecord>(Table::Reservation, &at)? {
+            self.txn.delete(Table::Reservation, &at)?;
+            self.txn.delete(Table::ReservedWith, &with_directory(old.dir, &at))?;
         }
         // Half of what is free stays with the log, so that recalls are rare. Half of the rest is for other
         // nodes.
@@ -67,11 +69,13 @@ impl Executor<'_> {
         if slices == 0 || session_of(&*self.txn, dir)? != Some(self.session) {
             return Ok(Reply::Count(0));
         }
-        self.put(Table::Reservation, &at, &ReservationRecord { dir, slices })?;
+        self.txn.save(Table::Reservation, &at, &ReservationRecord { dir, slices })?;
         self.txn.put(Table::ReservedWith, &with_directory(dir, &at), &[])?;
         Ok(Reply::Count(slices))
     }
+}
 
+impl Transaction<'_> {
     /// A directory is returned.
     pub fn end_reservations(&mut self, dir: InodeId) -> Result<()> {
         let prefix = key::inode(dir);
@@ -81,13 +85,15 @@ impl Executor<'_> {
         }
         Ok(())
     }
+}
 
+impl Executor<'_> {
     /// Recalls the directories with which the reservations of this quota end.
     pub(super) fn recall_reservations(&mut self, subject: Subject) -> Step {
         let at = key::subject(subject);
         // The default applies to all users, whose keys have the same first byte.
         let prefix = if subject == Subject::DEFAULT_USER { &at[..1] } else { &at };
-        let dirs = Vec::from_iter(self.reservations(prefix)?.iter().map(|one| one.dir));
-        self.recall_directories(&dirs)
+        let dirs: Vec<_> = self.accounts().reservations(prefix)?.iter().map(|one| one.dir).collect();
+        self.delegations().recall_directories(&dirs)
     }
 }
