@@ -29,15 +29,18 @@ pub(crate) mod reservations;
 mod upstream;
 mod uses;
 
+pub use inventory::CacheScanner;
 pub use upstream::ask_upstream;
+pub use uses::UseTracker;
 
 use crate::cache::cluster::node_cache::ClusterCache;
 use crate::cache::cluster::store::Store;
+use crate::cache::policy::CachePolicy;
 use async_trait::async_trait;
-use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::{Chunks, Clock, Meta, MonotonicTime};
 use hfcache_base::{InodeId, NodeId, Result};
 use hfcache_files::Files;
+use hfcache_layout::managed::ManagedSettings;
 use hfcache_layout::record::Offer;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::keep::Replacement;
@@ -53,7 +56,7 @@ pub trait SpaceHost: Send + Sync {
     fn may_change(&self) -> bool;
     /// Whether a storage node does not respond, and is still expected back.
     fn is_storage_away(&self) -> bool;
-    /// Calls [`CacheSpace::protect`] on a node that may, or with `is_open` [`CacheSpace::keep_open`].
+    /// Calls [`UseTracker::protect`] on a node that may, or with `is_open` [`UseTracker::keep_open`].
     async fn record_use_elsewhere(&self, repo: &RepoId, commit: &str, is_open: bool) -> Result<()>;
     /// The directories that standing orders name.
     async fn ordered(&self) -> Result<BTreeSet<InodeId>>;
@@ -84,22 +87,20 @@ pub struct SpaceOptions {
 
 /// The account as one node keeps it. It does nothing while the cache is not managed.
 pub struct CacheSpace {
+    pub uses: Arc<UseTracker>,
+    pub scanner: CacheScanner,
+    ledger: ledger::LedgerStore,
+    policy: Arc<uses::RecentPolicy>,
     node: NodeId,
     meta: Arc<dyn Meta>,
-    chunks: Arc<dyn Chunks>,
     clock: Arc<dyn Clock>,
     host: Arc<dyn SpaceHost>,
     timeout: Duration,
     files: Arc<Files>,
     store: Store,
-    uses: Mutex<uses::Uses>,
     reservations: Mutex<reservations::Reservations>,
     announced: Mutex<needs::Announced>,
     fitting: Mutex<needs::FittingSplits>,
-    scans: Mutex<inventory::RepoScans>,
-    /// The largest recent size of the disks, and when it was seen.
-    peak: Mutex<(u64, MonotonicTime)>,
-    skipped: Mutex<inventory::SkippedCommits>,
     /// Until when [`CacheSpace::keep_level`] takes no stock.
     stuck_until: Mutex<MonotonicTime>,
     /// Lets only one task of this node wait for the lock of the cluster.
@@ -107,33 +108,43 @@ pub struct CacheSpace {
 }
 
 impl CacheSpace {
-    /// How often to call [`CacheSpace::renew_uses`] and [`CacheSpace::renew_reservations`].
+    /// How often to call [`UseTracker::renew_uses`] and [`CacheSpace::renew_reservations`].
     pub const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
     pub fn new(cache: &ClusterCache, options: SpaceOptions) -> Arc<Self> {
-        let SpaceOptions { node, meta, chunks, clock, host, timeout } = options;
+        let store = &cache.upkeep;
+        let policy = Arc::new(uses::RecentPolicy::new(store, &options));
+        let uses = Arc::new(UseTracker::new(store, &options, &policy));
+        let scanner = CacheScanner::new(store, &options, &uses);
+        let ledger = ledger::LedgerStore::new(store, &options);
+        let SpaceOptions { node, meta, clock, host, timeout, .. } = options;
         Arc::new(Self {
-            uses: Mutex::new(uses::Uses::new(clock.now())),
+            uses,
+            scanner,
+            ledger,
+            policy,
             node,
             meta,
-            chunks,
             clock,
             host,
             timeout,
-            files: Arc::clone(cache.upkeep.files.unlimited()),
-            store: cache.upkeep.clone(),
+            files: Arc::clone(store.files.unlimited()),
+            store: store.clone(),
             reservations: Mutex::default(),
             announced: Mutex::default(),
             fitting: Mutex::default(),
-            scans: Mutex::default(),
-            peak: Mutex::default(),
-            skipped: Mutex::default(),
             stuck_until: Mutex::default(),
             turn: Arc::default(),
         })
     }
 
-    fn age(&self, time: Timestamp) -> Duration {
-        self.store.age(time)
+    /// The policy as it was a moment ago.
+    pub async fn policy(&self) -> Result<CachePolicy> {
+        self.policy.get().await
+    }
+
+    /// The settings as they were a moment ago; `None` if the cache is not managed.
+    pub async fn settings(&self) -> Result<Option<ManagedSettings>> {
+        Ok(self.policy().await?.settings())
     }
 }

@@ -446,9 +446,9 @@ impl Service for RunningNode {
             StatusRequest { open_repos: true, .. } => serde_json::to_vec(&self.open_places().await?),
             StatusRequest { lease: Some((repo, commit)), is_open, .. } if self.may_change_cache() => {
                 if is_open {
-                    self.cache_space()?.keep_open(&repo, &commit).await?;
+                    self.cache_space()?.uses.keep_open(&repo, &commit).await?;
                 }
-                serde_json::to_vec(&self.cache_space()?.protect(&repo, &commit).await?)
+                serde_json::to_vec(&self.cache_space()?.uses.protect(&repo, &commit).await?)
             }
             StatusRequest { removed_since: Some(epoch), .. } => {
                 let map = self.meta.map();

@@ -37,7 +37,7 @@ impl Worker for RenewUses {
     const NAME: &str = "renew-leases";
 
     async fn step(&mut self) -> Result<Next> {
-        self.0.cache_space()?.renew_uses().await?;
+        self.0.cache_space()?.uses.renew_uses().await?;
         Ok(Next::Every(CacheSpace::RENEW_INTERVAL))
     }
 }
@@ -77,7 +77,7 @@ impl Worker for FindMappings {
         let space = self.node.cache_space()?;
         let now = self.node.clock.now();
         // Each mapping begins with an open file. So an idle node has nothing to look for.
-        if self.last.is_some_and(|(looked, has_found)| !has_found && space.last_open() < looked) {
+        if self.last.is_some_and(|(looked, has_found)| !has_found && space.uses.last_open() < looked) {
             return Ok(Next::Every(CHECK_INTERVAL));
         }
         let Some(settings) = space.settings().await? else {
@@ -88,7 +88,7 @@ impl Worker for FindMappings {
             .last
             .is_none_or(|(looked, _)| now.since(looked) >= settings.protection() / SCANS_PER_PROTECTION)
         {
-            self.last = Some((now, space.record_mappings().await?));
+            self.last = Some((now, space.uses.record_mappings().await?));
         }
         Ok(Next::Every(CHECK_INTERVAL))
     }

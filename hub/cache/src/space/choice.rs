@@ -3,7 +3,7 @@
 
 use super::CacheSpace;
 use super::eviction::Approved;
-use super::inventory::{BATCH, ScanContext};
+use super::inventory::{BATCH, CacheScanner, ScanContext};
 use super::ledger::Ledger;
 use super::plan::{Amounts, EvictionScope, Inventory, SpaceReason};
 use super::reservations::SpaceRequest;
@@ -27,7 +27,7 @@ fn earliest_use(view: &dyn MetaView, repo: InodeId) -> Timestamp {
 
 /// Takes stock of more and more repositories, beginning with those that have gone unused for longest.
 pub(super) struct Stocktaking<'a> {
-    space: &'a CacheSpace,
+    scanner: &'a CacheScanner,
     context: ScanContext<'a>,
     /// With their [`earliest_use`], unless they are few.
     uses: Vec<Timestamp>,
@@ -45,7 +45,7 @@ impl Stocktaking<'_> {
         loop {
             let horizon = self.uses.get(self.count).copied();
             let repos = if horizon.is_some() { &self.repos[..self.count] } else { &self.repos };
-            let mut inventory = self.space.inventory_of(repos, &self.context).await?;
+            let mut inventory = self.scanner.inventory_of(repos, &self.context).await?;
             inventory.keep_for(need);
             let Some(horizon) = horizon else { return Ok((inventory, EvictionScope::Urgent)) };
             self.count *= GROWTH;
@@ -58,7 +58,7 @@ impl Stocktaking<'_> {
     }
 }
 
-impl CacheSpace {
+impl CacheScanner {
     pub(super) async fn take_stock<'a>(
         &'a self,
         settings: &'a ManagedSettings,
@@ -67,25 +67,7 @@ impl CacheSpace {
         let (context, repos) = self.begin_inventory(settings, ledger).await?;
         let (uses, repos) =
             if repos.len() > BATCH { self.by_earliest_use(repos).await? } else { (Vec::new(), repos) };
-        Ok(Stocktaking { space: self, context, uses, repos, count: BATCH })
-    }
-
-    /// The inventory has all repositories if the plan does not free what is `wanted`.
-    pub(super) async fn choose(
-        &self,
-        settings: &ManagedSettings,
-        ledger: &Ledger,
-        need: &SpaceRequest,
-        wanted: Amounts,
-    ) -> Result<(Inventory, Approved)> {
-        let mut stock = self.take_stock(settings, ledger).await?;
-        loop {
-            let (mut inventory, scope) = stock.next(need, wanted).await?;
-            let approved = self.approve(settings, &mut inventory, wanted, scope).await;
-            if approved.plan.unmet.most() == 0 || scope == EvictionScope::Urgent {
-                return Ok((inventory, approved));
-            }
-        }
+        Ok(Stocktaking { scanner: self, context, uses, repos, count: BATCH })
     }
 
     /// Sorts repositories by [`earliest_use`], and also returns those times.
@@ -104,6 +86,26 @@ impl CacheSpace {
         let mut sorted: Vec<_> = uses.into_iter().zip(dirs).collect();
         sorted.sort_by_key(|(used, _)| *used);
         Ok(sorted.into_iter().unzip())
+    }
+}
+
+impl CacheSpace {
+    /// The inventory has all repositories if the plan does not free what is `wanted`.
+    pub(super) async fn choose(
+        &self,
+        settings: &ManagedSettings,
+        ledger: &Ledger,
+        need: &SpaceRequest,
+        wanted: Amounts,
+    ) -> Result<(Inventory, Approved)> {
+        let mut stock = self.scanner.take_stock(settings, ledger).await?;
+        loop {
+            let (mut inventory, scope) = stock.next(need, wanted).await?;
+            let approved = self.approve(settings, &mut inventory, wanted, scope).await;
+            if approved.plan.unmet.most() == 0 || scope == EvictionScope::Urgent {
+                return Ok((inventory, approved));
+            }
+        }
     }
 }
 

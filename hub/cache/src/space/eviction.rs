@@ -61,7 +61,7 @@ impl CacheSpace {
     pub(super) async fn take_turn(&self) -> Result<EvictionLock> {
         let on_node = Arc::clone(&self.turn).lock_owned().await;
         let in_cluster = self.store.lock(EVICTION_LOCK, true).await?;
-        if let Err(error) = self.renew_uses().await {
+        if let Err(error) = self.uses.renew_uses().await {
             tracing::debug!(%error, "renew the records of use before eviction");
         }
         // Usage only shows what is in the log.
@@ -73,10 +73,10 @@ impl CacheSpace {
     pub fn keep_level(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let Some(settings) = self.settings().await? else { return Ok(()) };
-            let ledger = self.ledger().await?;
+            let ledger = self.ledger.read().await?;
             // A node that is still alive writes its reservation again.
             for name in &ledger.expired {
-                self.remove_record(ledger.file, name).await?;
+                self.ledger.remove_record(ledger.file, name).await?;
             }
             let has_work = match excess(&settings, &ledger, 0).most() {
                 0 => ledger.evictions.problem.is_some(),
@@ -88,17 +88,17 @@ impl CacheSpace {
             let turn = self.take_turn().await?;
             // Another node may have had its turn meanwhile.
             let Some(settings) = self.store.policy().await?.settings() else { return Ok(()) };
-            let mut ledger = self.ledger().await?;
+            let mut ledger = self.ledger.read().await?;
             let wanted = excess(&settings, &ledger, 0);
             if wanted.most() == 0 {
                 return self.put_problem(&mut ledger, None).await;
             }
-            let mut inventory = self.inventory(&settings, &ledger).await?;
+            let mut inventory = self.scanner.inventory(&settings, &ledger).await?;
             let approved = self.approve(&settings, &mut inventory, wanted, EvictionScope::Routine).await;
             if !approved.plan.is_empty() {
                 return self.carry_out(turn, approved).await;
             }
-            if !self.are_uses_current(&settings).await? {
+            if !self.uses.are_uses_current(&settings).await? {
                 return Ok(());
             }
             let problem = format!(
@@ -120,7 +120,7 @@ impl CacheSpace {
     pub async fn wait_for_room(&self) -> bool {
         let is_coming = async || {
             let Some(settings) = self.settings().await? else { return Ok(false) };
-            let ledger = self.ledger().await?;
+            let ledger = self.ledger.read().await?;
             let is_due = excess(&settings, &ledger, 0).disks > 0 && ledger.evictions.problem.is_none();
             Result::<bool>::Ok(is_due || ledger.deleted() > 0)
         };
@@ -139,7 +139,7 @@ impl CacheSpace {
             tracing::warn!("{problem}; see `hfcache space`");
         }
         ledger.evictions.problem = problem;
-        self.put_evictions(ledger).await
+        self.ledger.put_evictions(ledger).await
     }
 
     /// Removes old unfinished files.
@@ -147,10 +147,10 @@ impl CacheSpace {
         Box::pin(async move {
             let Some(settings) = self.settings().await? else { return Ok(()) };
             let _turn = self.take_turn().await?;
-            let ledger = self.ledger().await?;
-            for repo in self.inventory(&settings, &ledger).await?.repos {
+            let ledger = self.ledger.read().await?;
+            for repo in self.scanner.inventory(&settings, &ledger).await?.repos {
                 for file in &repo.leftovers {
-                    if self.age(file.modified) > LEFTOVER_AGE_MAX {
+                    if self.store.age(file.modified) > LEFTOVER_AGE_MAX {
                         self.remove_leftover(&repo.id, file).await?;
                     }
                 }
@@ -204,7 +204,8 @@ impl CacheSpace {
             return Replacement::Unavailable;
         }
         let commit = &inventory.commit;
-        let is_late = self.skipped.lock().get(&key(victim)).is_some_and(|skip| skip.is_answered(inventory));
+        let is_late =
+            self.scanner.skipped.lock().get(&key(victim)).is_some_and(|skip| skip.is_answered(inventory));
         let found = match inventory.answer {
             // Asking again would take just as long.
             Some(answer) if is_late => {
@@ -217,7 +218,7 @@ impl CacheSpace {
 
     fn skip(&self, victim: &Victim, reason: SpaceReason) {
         let skip = Skip { reason, since: self.clock.now(), answer: victim.inventory.answer };
-        self.skipped.lock().insert(key(victim), skip);
+        self.scanner.skipped.lock().insert(key(victim), skip);
     }
 
     /// Goes on if the caller gives up, so that no commit is left half removed.
@@ -264,10 +265,10 @@ impl CacheSpace {
         }
         self.meta.recorded().await?;
         // Otherwise the same space would be freed again while the disks catch up.
-        let mut ledger = self.ledger().await?;
+        let mut ledger = self.ledger.read().await?;
         ledger.evictions.freeing.push((self.clock.wall(), deleted));
         ledger.evictions.problem = None;
-        self.put_evictions(&ledger).await
+        self.ledger.put_evictions(&ledger).await
     }
 
     /// Removes victims of one repository. Returns the bytes that this frees on the disks.
@@ -284,7 +285,7 @@ impl CacheSpace {
             victims.iter().map(|victim| (victim.inventory.commit.clone(), replacement(victim))).collect();
         let evicted = async {
             let dir = self.store.find(&repo.directory()).await?;
-            let ordered = self.orders().await?.0;
+            let ordered = self.scanner.orders().await?.0;
             if dir.is_none_or(|dir| ordered.contains(&dir.ino)) {
                 return Ok(BTreeSet::new());
             }

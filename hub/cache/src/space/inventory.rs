@@ -1,30 +1,31 @@
 //! Finds out what takes the space, and why each commit stays. Reads listings and counters, and only a few
 //! files, so that large repositories cost little.
 
-use super::CacheSpace;
 use super::compression::Saving;
 use super::ledger::{Ledger, Purpose};
 use super::plan::{CommitInventory, Inventory, Leftover, RepoInventory, SpaceReason};
+use super::uses::UseTracker;
+use super::{SpaceHost, SpaceOptions};
+use crate::cache::cluster::entries::{ancestors, if_found};
 use crate::cache::cluster::index::repo_view::{CommitFiles, RepoView, answer_in};
+use crate::cache::cluster::store::Store;
 use crate::cache::io::CacheIo;
 use futures::future::join_all;
+use hfcache_base::access::User;
+use hfcache_base::limits::TRASH_SHARE;
 use hfcache_base::meta::{Attr, Presence, Subject, Timestamp, Usage};
+use hfcache_base::seam::{Clock, Meta, MetaView, MonotonicTime};
+use hfcache_base::{Error, Feature, InodeId, Kind, Result};
+use hfcache_layout::etag::is_etag;
+use hfcache_layout::managed::ManagedSettings;
 use hfcache_layout::paths::{BLOBS, DAMAGED, INCOMPLETE, PINS, RESUMABLE, RepoLock, SNAPSHOTS, UNFINISHED};
 use hfcache_layout::pins::Pins;
 use hfcache_layout::record::{CommitRecord, HubAnswer, Offer};
-use std::sync::Arc;
-
-use crate::cache::cluster::entries::{ancestors, if_found};
-use hfcache_layout::etag::is_etag;
-use hfcache_layout::managed::ManagedSettings;
-
-use hfcache_base::access::User;
-use hfcache_base::limits::TRASH_SHARE;
-use hfcache_base::seam::{MetaView, MonotonicTime};
-use hfcache_base::{Error, Feature, InodeId, Kind, Result};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::keep::{CommitState, KeepReason, KeepRules, Replacement, keep_reason};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::consume_budget;
 
@@ -40,9 +41,6 @@ const SCAN_AGE_MAX: Duration = Duration::from_secs(300);
 pub(super) const BATCH: usize = 64;
 /// More blobs are listed in several views.
 const BLOBS_MAX: usize = 256;
-
-/// By the directory of their repository.
-pub(super) type RepoScans = BTreeMap<InodeId, Arc<RepoScan>>;
 
 /// What was found in a repository. It is used again while no file comes or goes, because a full cache takes
 /// stock for almost every download.
@@ -142,8 +140,6 @@ impl Skip {
     }
 }
 
-pub(super) type SkippedCommits = BTreeMap<(RepoId, String), Skip>;
-
 /// What applies to all repositories.
 pub(super) struct ScanContext<'a> {
     settings: &'a ManagedSettings,
@@ -158,7 +154,30 @@ pub(super) struct ScanContext<'a> {
     are_uses_current: bool,
 }
 
-impl CacheSpace {
+/// Makes inventories, and remembers what it has found in each repository.
+pub struct CacheScanner {
+    pub(super) meta: Arc<dyn Meta>,
+    clock: Arc<dyn Clock>,
+    host: Arc<dyn SpaceHost>,
+    store: Store,
+    uses: Arc<UseTracker>,
+    scans: Mutex<BTreeMap<InodeId, Arc<RepoScan>>>,
+    pub(super) skipped: Mutex<BTreeMap<(RepoId, String), Skip>>,
+}
+
+impl CacheScanner {
+    pub(super) fn new(store: &Store, options: &SpaceOptions, uses: &Arc<UseTracker>) -> Self {
+        Self {
+            meta: Arc::clone(&options.meta),
+            clock: Arc::clone(&options.clock),
+            host: Arc::clone(&options.host),
+            store: store.clone(),
+            uses: Arc::clone(uses),
+            scans: Mutex::default(),
+            skipped: Mutex::default(),
+        }
+    }
+
     pub(super) async fn inventory(&self, settings: &ManagedSettings, ledger: &Ledger) -> Result<Inventory> {
         let (all, dirs) = self.begin_inventory(settings, ledger).await?;
         self.inventory_of(&dirs, &all).await
@@ -180,7 +199,7 @@ impl CacheSpace {
             open: self.host.open_on_old_nodes().await?,
             has_gateway: self.host.has_gateway().await,
             saving: Saving { saved: totals.saved, of: totals.bytes },
-            are_uses_current: self.are_uses_current(settings).await?,
+            are_uses_current: self.uses.are_uses_current(settings).await?,
         };
         let now = self.clock.now();
         self.skipped.lock().retain(|_, skip| now.since(skip.since) < ANSWER_AGE_MAX);
@@ -362,10 +381,9 @@ impl CacheSpace {
 
     /// Why a commit is passed over for now, if it is.
     fn doubt(&self, id: &RepoId, commit: &CommitInventory) -> Option<SpaceReason> {
-        if commit
-            .answer
-            .is_some_and(|answer| answer.offer == Offer::Nobody && self.age(answer.time) < ANSWER_AGE_MAX)
-        {
+        if commit.answer.is_some_and(|answer| {
+            answer.offer == Offer::Nobody && self.store.age(answer.time) < ANSWER_AGE_MAX
+        }) {
             return Some(SpaceReason::Kept);
         }
         let skipped = self.skipped.lock();
@@ -384,7 +402,7 @@ impl CacheSpace {
         });
         for inventory in commits {
             let doubt = self.doubt(id, inventory);
-            let idle = self.age(inventory.used);
+            let idle = self.store.age(inventory.used);
             let state = CommitState {
                 is_pinned: is_ordered || pins.keep(&inventory.commit),
                 is_upload: inventory.is_upload,
@@ -435,7 +453,7 @@ impl CacheSpace {
                 Some(etag) => {
                     !is_continued && !self.store.is_locked(&id.lock_path(RepoLock::Download(etag))).await
                 }
-                None => name.ends_with(INCOMPLETE) && self.age(file.mtime) > SILENCE_MAX,
+                None => name.ends_with(INCOMPLETE) && self.store.age(file.mtime) > SILENCE_MAX,
             };
             if is_abandoned {
                 found.push(Leftover {

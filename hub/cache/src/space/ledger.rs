@@ -1,19 +1,22 @@
 //! What all nodes know about space that is promised or about to be free. The records are extended attributes
 //! of the lock file for eviction, because those can be written when the cache is full.
 
-use super::CacheSpace;
 use super::plan::{Amounts, Capacity};
+use super::{SpaceHost, SpaceOptions};
 use crate::cache::cluster::entries::if_found;
+use crate::cache::cluster::store::Store;
 use crate::cache::cluster::stored::is_in_managed_cache;
 use crate::cache::io::CacheIo;
 use hfcache_base::limits::{CALL_TIMEOUT, GIB, MIB, ORPHAN_GRACE};
 use hfcache_base::meta::{Op, Quota, Subject, Timestamp, XattrMode};
-use hfcache_base::seam::MetaView;
+use hfcache_base::seam::{Chunks, Clock, Meta, MetaView, MonotonicTime};
 use hfcache_base::{Error, Feature, InodeId, Kind, Result};
 use hfcache_layout::paths::{EVICTION_LOCK, HUB};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 pub(super) const RECORD_PREFIX: &str = "trusted.hfcache.claim.";
@@ -167,17 +170,39 @@ pub fn eviction_problem(view: &dyn MetaView, root: InodeId) -> Option<String> {
     read_json::<EvictionState>(view, find(view, hub, EVICTION_LOCK).ok()?, NOTES).ok()??.problem
 }
 
-impl CacheSpace {
-    pub(super) async fn ledger_file(&self) -> Result<InodeId> {
+/// Reads and writes the ledger.
+pub(super) struct LedgerStore {
+    meta: Arc<dyn Meta>,
+    chunks: Arc<dyn Chunks>,
+    clock: Arc<dyn Clock>,
+    host: Arc<dyn SpaceHost>,
+    store: Store,
+    /// The largest recent size of the disks, and when it was seen.
+    peak: Mutex<(u64, MonotonicTime)>,
+}
+
+impl LedgerStore {
+    pub(super) fn new(store: &Store, options: &SpaceOptions) -> Self {
+        Self {
+            meta: Arc::clone(&options.meta),
+            chunks: Arc::clone(&options.chunks),
+            clock: Arc::clone(&options.clock),
+            host: Arc::clone(&options.host),
+            store: store.clone(),
+            peak: Mutex::default(),
+        }
+    }
+
+    pub(super) async fn file(&self) -> Result<InodeId> {
         if self.store.find(EVICTION_LOCK).await?.is_none() {
             drop(self.store.lock(EVICTION_LOCK, true).await?);
         }
         Ok(self.store.find(EVICTION_LOCK).await?.ok_or(Kind::NotFound)?.ino)
     }
 
-    pub(super) async fn ledger(&self) -> Result<Ledger> {
+    pub(super) async fn read(&self) -> Result<Ledger> {
         let hub = self.store.dir("").await?.ino;
-        let file = self.ledger_file().await?;
+        let file = self.file().await?;
         self.chunks.refresh_space().await;
         let space = self.chunks.space();
         let disks = Capacity { size: space.total, used: space.total.saturating_sub(space.free) };
@@ -194,7 +219,7 @@ impl CacheSpace {
         let (stored, mut evictions) = self.meta.read(CALL_TIMEOUT, stored).await?;
         let delay = if self.meta.map().has(Feature::PromptFreeing) { Duration::ZERO } else { EARLIER_DELAY };
         evictions.freeing.retain(|(deleted, bytes)| {
-            self.age(*deleted) < FREEING_DELAY + delay + Duration::from_secs(bytes / FREED_PER_SECOND)
+            self.store.age(*deleted) < FREEING_DELAY + delay + Duration::from_secs(bytes / FREED_PER_SECOND)
         });
         // In one view, so that what a reservation has written is either used or still reserved.
         let measure = |view: &dyn MetaView| {
@@ -203,7 +228,8 @@ impl CacheSpace {
             let mut records = BTreeMap::new();
             let mut expired = Vec::new();
             for (name, record) in stored.clone() {
-                let Some(record) = record.filter(|record| self.age(record.renewed) < RECORD_LIFETIME) else {
+                let Some(record) = record.filter(|record| self.store.age(record.renewed) < RECORD_LIFETIME)
+                else {
                     expired.push(name);
                     continue;
                 };

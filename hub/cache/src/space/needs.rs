@@ -120,8 +120,8 @@ impl CacheSpace {
         if self.fitting.lock().get(&key).is_some_and(|at| now.since(*at) < FITTING_AGE_MAX) {
             return Ok(());
         }
-        let ledger = self.ledger().await?;
-        let stored = self.usage(&dir).await?;
+        let ledger = self.ledger.read().await?;
+        let stored = self.ledger.usage(&dir).await?;
         let taken =
             stored.saturating_add(ledger.sum(|record| if record.dir == dir { record.granted } else { 0 }));
         let is_sample = taken <= ledger.tightest().size / SAMPLE_SHARE;
@@ -154,7 +154,7 @@ impl CacheSpace {
         let (me, id, file) = (Arc::clone(self), id.clone(), file.clone());
         let find = async move {
             let Some(settings) = me.settings().await? else { return Ok(false) };
-            let ledger = me.ledger().await?;
+            let ledger = me.ledger.read().await?;
             let dir = id.directory();
             let is_coming =
                 me.store.find(&id.blob_path(&format!("{}{RESUMABLE}", file.etag()))).await?.is_some();
@@ -162,7 +162,7 @@ impl CacheSpace {
                 return Ok(false);
             }
             let granted = ledger.sum(|record| if record.dir == dir { record.granted } else { 0 });
-            let taken = me.usage(&dir).await?.saturating_add(granted).saturating_add(file.size);
+            let taken = me.ledger.usage(&dir).await?.saturating_add(granted).saturating_add(file.size);
             Ok(taken > ledger.tightest().size / SAMPLE_SHARE)
         };
         run_on(self.files.runtime(), find).await.unwrap_or(false)
@@ -170,7 +170,7 @@ impl CacheSpace {
 
     async fn is_pulled(self: &Arc<Self>, id: &RepoId) -> Result<bool> {
         let me = Arc::clone(self);
-        let ledger = run_on(self.files.runtime(), async move { me.ledger().await }).await?;
+        let ledger = run_on(self.files.runtime(), async move { me.ledger.read().await }).await?;
         Ok(ledger.is_pulled(&id.directory()))
     }
 
@@ -253,7 +253,7 @@ impl CacheSpace {
     pub async fn reserve_copy(self: &Arc<Self>, uid: Option<u32>, id: &RepoId) -> Result<ReservationGuard> {
         let me = Arc::clone(self);
         let from = uid.map_or_else(|| id.path(UNFINISHED), |uid| inbox(uid, id));
-        let bytes = run_on(self.files.runtime(), async move { me.usage(&from).await }).await?;
+        let bytes = run_on(self.files.runtime(), async move { me.ledger.usage(&from).await }).await?;
         self.reserve(SpaceRequest::new(id, Purpose::Upload, bytes)).await
     }
 

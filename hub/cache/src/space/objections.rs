@@ -1,13 +1,13 @@
 //! Keeps a node of release 0.4.0 or earlier from removing what is open here. Such a node asks nobody. It waits for a
 //! moment after it has marked the commits, and gives up if the mark has been taken away.
 
-use super::CacheSpace;
+use super::uses::UseTracker;
 use crate::cache::cluster::removal::open::open_here;
 use hfcache_base::{Feature, InodeId, Result};
 use hfcache_layout::managed::ManagedSettings;
 use hfcache_layout::repo_id::RepoId;
 
-impl CacheSpace {
+impl UseTracker {
     pub(super) async fn object_to_removals(&self, settings: &ManagedSettings) -> Result<()> {
         let now = self.clock.now();
         // The node looks for mappings more often than this.

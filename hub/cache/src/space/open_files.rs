@@ -1,7 +1,7 @@
 //! Finds the commits that programs on this node use. The node only sees which blobs they open, and several
 //! commits may have the same one.
 
-use super::CacheSpace;
+use super::uses::UseTracker;
 use crate::cache::cluster::entries::if_found;
 use crate::cache::cluster::{ExistingRepo, INDEXED_FILES_MAX};
 use crate::cache::io::CacheIndex;
@@ -11,7 +11,7 @@ use hfcache_layout::paths::{SNAPSHOTS, TREES};
 use hfcache_layout::repo_id::RepoId;
 use std::collections::{BTreeSet, HashMap};
 
-impl CacheSpace {
+impl UseTracker {
     /// The repository that has this directory now.
     pub(super) async fn repo_in(&self, dir: InodeId) -> Result<Option<ExistingRepo>> {
         let path = if_found(self.meta.read_known(|view| view.path(dir)).await)?.unwrap_or_default();

@@ -149,8 +149,8 @@ impl CacheSpace {
         let settings =
             self.store.policy().await?.settings().ok_or_else(|| Error::new(Kind::Invalid, unmanaged))?;
         self.meta.recorded().await?;
-        let ledger = self.ledger().await?;
-        let inventory = self.inventory(&settings, &ledger).await?;
+        let ledger = self.ledger.read().await?;
+        let inventory = self.scanner.inventory(&settings, &ledger).await?;
         let limit = ledger.tightest();
         let whole = ledger.lack(ledger.reserved().saturating_add(limit.size));
         Ok(SpaceReport {
@@ -163,7 +163,7 @@ impl CacheSpace {
             evict_above: (settings.evict != Evictable::Nothing).then_some(settings.evict_above),
             viewer: None,
             reasons: inventory.reasons(&ledger),
-            trash: self.trash_bytes().await?,
+            trash: self.scanner.trash_bytes().await?,
             repos: self.repos(&inventory),
             owners: self.owners(&inventory).await?,
             next: self.next(&inventory),
@@ -182,7 +182,7 @@ impl CacheSpace {
                 stored: item.saving.stored(reasons.values().sum()),
                 reasons,
                 uids: item.commits.iter().filter_map(|commit| commit.owner).collect(),
-                unused_seconds: item.commits.iter().map(|commit| self.age(commit.used).as_secs()).min(),
+                unused_seconds: item.commits.iter().map(|commit| self.store.age(commit.used).as_secs()).min(),
             });
         }
         repos.sort_by_key(|repo| Reverse(repo.bytes));
@@ -194,7 +194,7 @@ impl CacheSpace {
             repo: repo.to_string(),
             commit,
             bytes,
-            unused_seconds: self.age(used).as_secs(),
+            unused_seconds: self.store.age(used).as_secs(),
         };
         let plan = inventory.plan(Amounts::both(u64::MAX), EvictionScope::Routine);
         let files = plan.leftovers.into_iter().map(|(repo, file)| row(repo, None, file.bytes, file.modified));

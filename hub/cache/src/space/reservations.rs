@@ -168,14 +168,14 @@ impl CacheSpace {
 
     /// Fails if it cannot fit. Reserves and evicts nothing.
     pub(super) async fn check(&self, settings: &ManagedSettings, need: &SpaceRequest) -> Result<()> {
-        let mut ledger = self.ledger().await?;
+        let mut ledger = self.ledger.read().await?;
         ledger.records.retain(|_, record| record.dir != need.dir);
         ledger.records.values_mut().for_each(|record| record.waiting = 0);
         let wanted = ledger.shortage(need.bytes);
         if wanted.most() == 0 {
             return Ok(());
         }
-        let (inventory, _) = self.take_stock(settings, &ledger).await?.next(need, wanted).await?;
+        let (inventory, _) = self.scanner.take_stock(settings, &ledger).await?.next(need, wanted).await?;
         let wait = inventory
             .forecast(&ledger, &need.dir, wanted, settings.protection())
             .map(|forecast| forecast.wait);
@@ -189,7 +189,7 @@ impl CacheSpace {
     async fn book(self: &Arc<Self>, need: Arc<SpaceRequest>) -> Result<ReservationGuard> {
         let guard = ReservationGuard::default();
         if need.bytes < RESERVED_MIN && need.purpose != Purpose::Pull {
-            let ledger = self.ledger().await?;
+            let ledger = self.ledger.read().await?;
             if ledger.lack(ledger.granted().saturating_add(need.bytes)).most() == 0 {
                 return Ok(guard);
             }
@@ -292,7 +292,7 @@ impl CacheSpace {
 
     /// Takes what was written or given up off a reservation. Returns whether something was written.
     async fn settle(&self, reservation: &Reservation, record: &mut ReservationRecord) -> Result<bool> {
-        let usage = self.usage(&record.dir).await?;
+        let usage = self.ledger.usage(&record.dir).await?;
         let left = record.target.saturating_sub(usage);
         let has_grown = left < record.granted;
         record.granted = record.granted.min(left).min(reservation.bytes(true));
@@ -302,7 +302,7 @@ impl CacheSpace {
 
     async fn publish(&self, reservation: &Reservation, record: &mut ReservationRecord) -> Result<()> {
         record.renewed = self.clock.wall();
-        match self.put_record(self.ledger_file().await?, &reservation.name, &*record).await {
+        match self.ledger.put_record(self.ledger.file().await?, &reservation.name, &*record).await {
             Err(e) if e.kind() == Kind::NoSpace => {
                 Err(Error::new(Kind::Busy, "there is no room to record another reservation"))
             }
@@ -336,7 +336,7 @@ impl CacheSpace {
 
     /// Whether there is room. Older requests come first, so that small ones cannot starve a large one.
     async fn fits(&self, reservation: &Reservation, own: &ReservationRecord) -> Result<bool> {
-        let mut ledger = self.ledger().await?;
+        let mut ledger = self.ledger.read().await?;
         ledger.records.remove(&reservation.name);
         let is_covered =
             ledger.records.values().any(|other| other.dir == own.dir && other.target >= own.target);
@@ -355,7 +355,7 @@ impl CacheSpace {
             Purpose::Pull | Purpose::Import | Purpose::Upload => extra(need, &record),
             Purpose::Download => reservation.bytes(false).max(need.bytes),
         };
-        let mut ledger = self.ledger().await?;
+        let mut ledger = self.ledger.read().await?;
         // Those who came later need their space later.
         for later in ledger.records.values_mut().filter(|other| other.since > record.since) {
             later.waiting = 0;
@@ -382,7 +382,7 @@ impl CacheSpace {
         time_left: Duration,
     ) -> Result<Availability> {
         if let Some(commit) = &need.commit {
-            self.queue_use(&need.repo, commit);
+            self.uses.queue_use(&need.repo, commit);
         }
         let (ledger, waiting) = self.ledger_with(reservation, need).await?;
         if ledger.shortage(0).most() == 0 {
@@ -430,7 +430,7 @@ impl CacheSpace {
         if excess(&settings, &ledger, waiting).most() == 0 {
             return Ok(());
         }
-        if self.age(ledger.evictions.updates.0) > UPDATE_PERIOD {
+        if self.store.age(ledger.evictions.updates.0) > UPDATE_PERIOD {
             ledger.evictions.updates = (self.clock.wall(), 0);
         }
         let left = (ledger.tightest().size / UPDATE_SHARE).saturating_sub(ledger.evictions.updates.1);
@@ -449,7 +449,7 @@ impl CacheSpace {
             return Err(Error::new(Kind::NoSpace, reason));
         }
         ledger.evictions.updates.1 += need.bytes;
-        self.put_evictions(&ledger).await
+        self.ledger.put_evictions(&ledger).await
     }
 
     /// Returns whether a request has ended.
@@ -463,7 +463,7 @@ impl CacheSpace {
                 request.active = now;
             }
             if is_held && let Some(commit) = &request.need.commit {
-                self.queue_use(&request.need.repo, commit);
+                self.uses.queue_use(&request.need.repo, commit);
             }
             is_held || request.is_granted && now.since(request.active) < request.need.linger.min(linger_max)
         });
@@ -491,13 +491,13 @@ impl CacheSpace {
             record.waiting = record.waiting.min(reservation.bytes(false));
             let is_idle = reservation.requests.lock().is_empty();
             if is_idle {
-                self.remove_record(self.ledger_file().await?, &reservation.name).await?;
+                self.ledger.remove_record(self.ledger.file().await?, &reservation.name).await?;
                 let mut all = self.reservations.lock();
                 // The map and this loop have it. A third reference is that of a new request.
                 if Arc::strong_count(&reservation) == 2 {
                     all.remove(&key);
                 }
-            } else if has_changed || self.age(record.renewed) > RECORD_LIFETIME / 3 {
+            } else if has_changed || self.store.age(record.renewed) > RECORD_LIFETIME / 3 {
                 self.publish(&reservation, &mut record).await?;
             }
         }

@@ -1,16 +1,19 @@
 //! Records which commits this node uses, so that no node evicts them.
 //! [`crate::cache::cluster::removal`] explains how a use and a removal see each other.
 
-use super::CacheSpace;
+use super::{SpaceHost, SpaceOptions};
 use crate::cache::cluster::removal::open::{BATCH, repo_of};
+use crate::cache::cluster::store::Store;
 use crate::cache::policy::CachePolicy;
 use crate::threads::run_on;
 use futures::future::BoxFuture;
-use hfcache_base::seam::{MetaView, MonotonicTime};
+use hfcache_base::seam::{Clock, Meta, MetaView, MonotonicTime};
 use hfcache_base::{Error, InodeId, Kind, Result};
+use hfcache_files::Files;
 use hfcache_layout::managed::{ManagedSettings, PROTECTION_MIN};
 use hfcache_layout::paths::MANAGED;
 use hfcache_layout::repo_id::{RepoId, is_commit};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +24,6 @@ const SETTINGS_AGE_MAX: Duration = Duration::from_secs(1);
 const RESTS: u32 = 20;
 
 pub(super) struct Uses {
-    settings: Option<(MonotonicTime, ManagedSettings)>,
     /// Uses that are not recorded yet.
     pub(super) due: BTreeSet<(RepoId, String)>,
     /// Commits that are certainly used here, and when last.
@@ -51,9 +53,8 @@ struct OpenRepo {
 }
 
 impl Uses {
-    pub(super) const fn new(now: MonotonicTime) -> Self {
+    const fn new(now: MonotonicTime) -> Self {
         Self {
-            settings: None,
             due: BTreeSet::new(),
             known: BTreeMap::new(),
             files: BTreeSet::new(),
@@ -67,22 +68,52 @@ impl Uses {
     }
 }
 
-impl CacheSpace {
-    /// The settings as they were a moment ago; `None` if the cache is not managed.
-    pub async fn settings(&self) -> Result<Option<ManagedSettings>> {
-        Ok(self.policy().await?.settings())
+/// The policy of the cache as it was a moment ago. Every request needs it.
+pub(super) struct RecentPolicy {
+    store: Store,
+    clock: Arc<dyn Clock>,
+    last: Mutex<Option<(MonotonicTime, ManagedSettings)>>,
+}
+
+impl RecentPolicy {
+    pub(super) fn new(store: &Store, options: &SpaceOptions) -> Self {
+        Self { store: store.clone(), clock: Arc::clone(&options.clock), last: Mutex::default() }
     }
 
-    /// The policy as it was a moment ago.
-    pub async fn policy(&self) -> Result<CachePolicy> {
+    pub(super) async fn get(&self) -> Result<CachePolicy> {
         let now = self.clock.now();
-        let known = self.uses.lock().settings.clone();
+        let known = self.last.lock().clone();
         if let Some((_, settings)) = known.filter(|(read, _)| now.since(*read) < SETTINGS_AGE_MAX) {
             return Ok(CachePolicy::Managed(settings));
         }
         let policy = self.store.policy().await?;
-        self.uses.lock().settings = policy.settings().map(|settings| (now, settings));
+        *self.last.lock() = policy.settings().map(|settings| (now, settings));
         Ok(policy)
+    }
+}
+
+/// Keeps the commits that this node uses from being evicted.
+pub struct UseTracker {
+    pub(super) meta: Arc<dyn Meta>,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) host: Arc<dyn SpaceHost>,
+    pub(super) files: Arc<Files>,
+    pub(super) store: Store,
+    policy: Arc<RecentPolicy>,
+    pub(super) uses: Mutex<Uses>,
+}
+
+impl UseTracker {
+    pub(super) fn new(store: &Store, options: &SpaceOptions, policy: &Arc<RecentPolicy>) -> Self {
+        Self {
+            meta: Arc::clone(&options.meta),
+            clock: Arc::clone(&options.clock),
+            host: Arc::clone(&options.host),
+            files: Arc::clone(store.files.unlimited()),
+            store: store.clone(),
+            policy: Arc::clone(policy),
+            uses: Mutex::new(Uses::new(options.clock.now())),
+        }
     }
 
     /// Keeps a commit that somebody asks for. Returns `false` if it was evicted just now: look it up again.
@@ -91,9 +122,9 @@ impl CacheSpace {
             if !is_commit(commit) {
                 return Err(Error::new(Kind::Invalid, "a record of use needs the full name of a commit"));
             }
-            let Some(settings) = self.settings().await? else { return Ok(true) };
+            let Some(settings) = self.policy.get().await?.settings() else { return Ok(true) };
             let repo = self.store.repo(id);
-            let age = repo.records().last_use(commit).await?.map(|used| self.age(used));
+            let age = repo.records().last_use(commit).await?.map(|used| self.store.age(used));
             if age.is_some() {
                 self.queue_use(id, commit);
             }
@@ -160,7 +191,7 @@ impl CacheSpace {
         let uses = self.uses.lock();
         let (ended, length) = uses.interruption;
         let is_short = |gap: Duration| gap < settings.protection() / 2;
-        Ok(self.age(changed) > PROTECTION_MIN / 2
+        Ok(self.store.age(changed) > PROTECTION_MIN / 2
             && is_short(now.since(uses.connected))
             && (is_short(length) || now.since(ended) > PROTECTION_MIN))
     }
@@ -198,7 +229,7 @@ impl CacheSpace {
                     return Ok(());
                 }
             }
-            let Some(settings) = self.settings().await? else {
+            let Some(settings) = self.policy.get().await?.settings() else {
                 *self.uses.lock() = Uses::new(self.clock.now());
                 return Ok(());
             };
@@ -226,7 +257,7 @@ impl CacheSpace {
     async fn renew(&self, id: &RepoId, commit: &str, settings: &ManagedSettings) -> Result<()> {
         let repo = self.store.repo(id);
         match repo.records().last_use(commit).await? {
-            Some(used) if self.age(used) >= settings.renewal() => self.record_use(id, commit).await,
+            Some(used) if self.store.age(used) >= settings.renewal() => self.record_use(id, commit).await,
             Some(_) if repo.records().of(commit).await?.is_unread() => self.record_use(id, commit).await,
             _ => Ok(()),
         }

@@ -324,7 +324,7 @@ impl Revisions {
     /// Keeps a commit from being evicted. Returns `false` if that has just happened.
     async fn protect(&self, repo: &ExistingRepo, commit: &str) -> Result<bool, ApiError> {
         let Some(space) = &self.space else { return Ok(true) };
-        Ok(space.protect(&repo.id, commit).await?)
+        Ok(space.uses.protect(&repo.id, commit).await?)
     }
 
     /// Clients write the commit to `refs/REVISION` unless it is there, however they have spelled the

@@ -190,7 +190,7 @@ impl Node {
         let id = repo(model);
         let dir = format!("hub/models--m{model}");
         let hash = format!("{model:064}");
-        if !self.space.protect(&id, COMMIT).await? {
+        if !self.space.uses.protect(&id, COMMIT).await? {
             let origin = json!({ "source": "upstream", "url": "", "time": 0 }).to_string();
             self.put(&format!("{dir}/.origins/{COMMIT}.json"), origin.as_bytes()).await?;
             let file = json!({ "size": size, "blob_id": COMMIT, "lfs_sha256": hash });
@@ -248,7 +248,7 @@ impl Node {
 
     async fn renew(&self) {
         tokio::join!(
-            self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_uses()),
+            self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.uses.renew_uses()),
             self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_reservations()),
         );
     }

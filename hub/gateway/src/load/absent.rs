@@ -206,7 +206,7 @@ impl FileLoader {
         retry: &mut Retry,
     ) -> Result<(), LoadError> {
         if let Some(space) = &self.space {
-            space.protect(&repo.id, commit).await?;
+            space.uses.protect(&repo.id, commit).await?;
         }
         if repo.commit(commit).await?.is_none() {
             return Err(LoadError::NoSuchFile);

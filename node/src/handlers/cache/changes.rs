@@ -190,7 +190,7 @@ impl ChangeRepo {
             }
             Action::Remove { mut commits, remover, .. } => {
                 // Commits that jobs on this node have only just opened count as used, too.
-                if let Err(error) = node.cache_space()?.renew_uses().await {
+                if let Err(error) = node.cache_space()?.uses.renew_uses().await {
                     tracing::debug!(%error, "renew the records of use before a removal");
                 }
                 let remover = remover.unwrap_or(Remover::Command);

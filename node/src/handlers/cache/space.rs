@@ -68,6 +68,6 @@ impl AdminRequest for GetReposInUse {
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Vec<RepoId>> {
         let open = open_repos(node).await?;
-        node.cache_space()?.ordered_or_in(&open, &self.user.unwrap_or(User::SUPERUSER)).await
+        node.cache_space()?.scanner.ordered_or_in(&open, &self.user.unwrap_or(User::SUPERUSER)).await
     }
 }

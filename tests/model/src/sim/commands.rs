@@ -41,7 +41,7 @@ impl Parts {
             Op::Remove(_) | Op::Evict(_) => {
                 let evict = Remover::Evict { unused_for: UNUSED_FOR, uploads: false };
                 let remover = if matches!(op, Op::Evict(_)) { evict } else { Remover::Command };
-                let _recorded = self.space.renew_uses().await;
+                let _recorded = self.space.uses.renew_uses().await;
                 let kept = writer.remove(user, id, commits, remover, Some(&self.gateways)).await?.kept;
                 ensure!(kept.is_empty(), "it keeps {kept:?}");
             }

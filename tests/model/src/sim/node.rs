@@ -321,7 +321,7 @@ impl Parts {
             self.repeat(UsageRecord::SAVE_INTERVAL, save),
             self.repeat(HEAR_INTERVAL, || self.access.hear_of_withdrawals()),
             self.gateways.clone().register(is_gateway),
-            self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_uses()),
+            self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.uses.renew_uses()),
             self.repeat(CacheSpace::RENEW_INTERVAL, || self.space.renew_reservations()),
             self.repeat(Duration::from_secs(2), evict),
         );
