@@ -1,7 +1,7 @@
 //! Attributes, including the size of files being written, and free space.
 
 pub(crate) mod atime;
-mod payers;
+pub(crate) mod payers;
 pub(crate) mod xattrs;
 
 use crate::Files;
@@ -39,7 +39,7 @@ impl Files {
         }
         if set.atime.is_some() {
             // An earlier read could seem newer than this change, whose time comes from another clock.
-            self.reads.forget([ino]);
+            self.atimes.forget([ino]);
         }
         if let Some(entry) = self.entry_with(ino, &set) {
             return Ok(entry);
@@ -83,7 +83,7 @@ impl Files {
     pub async fn readlink(&self, ino: InodeId) -> Result<Vec<u8>> {
         let target = self.view_for_load(ino, None, |view, _| {
             let target = view.readlink(ino)?;
-            self.was_read(view, ino);
+            self.atimes.was_read(view, ino);
             Ok(target)
         });
         target.await
@@ -125,7 +125,7 @@ impl Files {
         if let Some(file) = self.table.file(attr.ino) {
             file.overlay(&mut attr);
         }
-        self.reads.overlay(&mut attr);
+        self.atimes.overlay(&mut attr);
         Entry { attr, attr_ttl, name_ttl }
     }
 

@@ -1,7 +1,10 @@
 //! Reacts to changes of the namespace, by this node and by others, before this node reports them as applied.
 
 use crate::Files;
-use crate::env::CHANGE_TIMEOUT;
+use crate::cache::Cache;
+use crate::env::{CHANGE_TIMEOUT, Env};
+use crate::open::table::Table;
+use crate::open::unlinked::UnlinkedFiles;
 use futures::FutureExt;
 use futures::future::join_all;
 use hfcache_base::InodeId;
@@ -21,13 +24,13 @@ pub(crate) struct Sink(pub(crate) Weak<Files>);
 impl ChangeSink for Sink {
     fn announced(&self, batch: &[Applied]) -> Option<Wait> {
         let files = self.0.upgrade()?;
-        files.record_sizes(batch);
+        files.watcher.record_sizes(batch);
         files.cache.announced(batch)
     }
 
     fn applied(&self, batch: &[Applied]) {
         if let Some(files) = self.0.upgrade() {
-            files.applied(batch);
+            files.watcher.applied(batch);
         }
     }
 
@@ -43,13 +46,13 @@ impl ChangeSink for Sink {
             files.cache.state_replaced();
             files.env.count_change();
             files.cache.release_immutable(files.cache.immutable_inodes());
-            files.everything_is_stale();
+            files.watcher.everything_is_stale();
             let anonymous = files
                 .table
                 .files()
                 .into_iter()
-                .filter(|file| !file.is_unlinked() && !files.has_name(file.ino));
-            anonymous.for_each(|file| files.last_name_removed(file.ino));
+                .filter(|file| !file.link.is_unlinked() && !files.unlinked.has_name(file.ino));
+            anonymous.for_each(|file| files.unlinked.last_name_removed(file.ino));
         }
     }
 
@@ -59,7 +62,15 @@ impl ChangeSink for Sink {
     }
 }
 
-impl Files {
+/// Keeps the open files and the caches of the front end in line with the namespace.
+pub(crate) struct ChangeWatcher {
+    pub(crate) env: Arc<Env>,
+    pub(crate) table: Arc<Table>,
+    pub(crate) cache: Arc<Cache>,
+    pub(crate) unlinked: Arc<UnlinkedFiles>,
+}
+
+impl ChangeWatcher {
     /// Remembers how large open files are before these changes.
     fn record_sizes(&self, batch: &[Applied]) {
         for change in batch.iter().flat_map(|applied| &applied.changes) {
@@ -72,7 +83,7 @@ impl Files {
         }
     }
 
-    fn applied(self: &Arc<Self>, batch: &[Applied]) {
+    fn applied(&self, batch: &[Applied]) {
         self.env.count_change();
         self.cache.changes_applied();
         self.cache.check_immutable(batch);
@@ -90,11 +101,11 @@ impl Files {
                     Change::Inode { ino, data } => self.inode_changed(*ino, *data, remote, own_attrs),
                     // ACLs are cached and dropped with the attributes.
                     Change::Acl(ino) => self.cache.attr_changed(*ino, remote),
-                    Change::Orphaned(ino) => self.last_name_removed(*ino),
+                    Change::Orphaned(ino) => self.unlinked.last_name_removed(*ino),
                     Change::Restored { ino, parent } => {
                         // The front end gets no reply about this, even if this node requested it.
                         if let Some(file) = self.table.file(*ino) {
-                            file.named();
+                            file.link.named();
                         }
                         self.cache.attr_changed(*ino, true);
                         self.cache.attr_changed(*parent, true);
@@ -116,7 +127,7 @@ impl Files {
     fn inode_changed(&self, ino: InodeId, data: bool, remote: bool, own_attrs: bool) {
         if let Some(file) = self.table.file(ino) {
             file.attr_changed();
-            file.follow_copy();
+            file.kernel.follow_copy();
             if remote && data {
                 self.cache.bytes_changed(file);
             }
@@ -150,7 +161,7 @@ impl Files {
         self.env.pages.mark_all_stale();
         for file in self.table.files() {
             file.mark_stale();
-            file.follow_copy();
+            file.kernel.follow_copy();
             self.cache.bytes_changed(file);
         }
         self.cache.all_pages_changed();
@@ -180,9 +191,9 @@ impl Files {
 
 /// Watches this node's session.
 pub(crate) fn start(files: &Arc<Files>) {
-    files.check_session();
+    files.watcher.check_session();
     files.every(SESSION_INTERVAL, |files| async move {
-        files.check_session();
+        files.watcher.check_session();
         files.cache.sweep_immutable();
     });
 }

@@ -38,7 +38,7 @@ impl Files {
 
     /// Waits until a range is in the local copy. [`Kind::NoSpace`] if there is no space for it.
     pub async fn keep(&self, handle: &Handle, range: Range<u64>) -> Result<()> {
-        self.was_read(self.env.meta.read_stale().as_ref(), handle.ino());
+        self.atimes.was_read(self.env.meta.read_stale().as_ref(), handle.ino());
         handle.file.committed().keep(&self.env, range).await
     }
 

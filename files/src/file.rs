@@ -36,7 +36,7 @@ use crate::locks::owners::LockOwners;
 use hfcache_base::meta::{Attr, Content, Timestamp};
 use hfcache_base::seam::{MetaView, MonotonicTime};
 use hfcache_base::{InodeId, Kind, Result};
-use link::Link;
+use link::LinkState;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -46,7 +46,7 @@ pub(crate) struct OpenFile {
     pub(crate) ino: InodeId,
     env: Arc<Env>,
     stale: Stale,
-    link: Mutex<Link>,
+    pub(crate) link: LinkState,
     /// Held only for the duration of a local write, never across an `await`.
     state: Mutex<State>,
     /// Serializes commits of size, mtime and content through this file.
@@ -63,7 +63,7 @@ pub(crate) struct OpenFile {
     in_use: AtomicBool,
     /// A program on this node will read the staging file when it is complete.
     is_awaited: AtomicBool,
-    usage: Mutex<passthrough::Usage>,
+    pub(crate) kernel: passthrough::KernelInodes,
     readahead: Mutex<Readahead>,
     pub(crate) lock_owners: LockOwners,
     coverage: Mutex<coverage::Coverage>,
@@ -132,7 +132,8 @@ impl OpenFile {
             ino: committed.attr.ino,
             env: Arc::clone(env),
             stale: Stale::default(),
-            link: Mutex::default(),
+            link: LinkState::default(),
+            kernel: passthrough::KernelInodes::new(env, committed.attr.ino),
             state: Mutex::new(State {
                 end: end::End::new(committed.size()),
                 committed,
@@ -150,7 +151,6 @@ impl OpenFile {
             is_awaited: AtomicBool::new(false),
             no_set_id: AtomicBool::new(false),
             in_use: AtomicBool::new(false),
-            usage: Mutex::default(),
             readahead: Mutex::default(),
             lock_owners: LockOwners::default(),
             coverage: Mutex::default(),

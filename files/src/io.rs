@@ -36,7 +36,7 @@ impl Files {
     pub async fn read(&self, handle: &Handle, offset: u64, size: u32) -> Result<Data> {
         handle.check()?;
         if !handle.read_noted.swap(true, Ordering::Relaxed) {
-            self.was_read(self.env.meta.read_stale().as_ref(), handle.file.ino);
+            self.atimes.was_read(self.env.meta.read_stale().as_ref(), handle.file.ino);
         }
         // Clients of the endpoint say what they want, and keep it themselves.
         let is_load = self.for_cache && handle.file.is_in_use();

@@ -43,6 +43,7 @@ mod traffic;
 mod write_back;
 
 pub use attrs::StatFs;
+pub use attrs::payers::FileQuotas;
 pub use cache::Entry;
 pub use cache::front::FrontCache;
 pub use cache::immutable::IsImmutable;
@@ -57,6 +58,7 @@ pub use env::outage::IsManaged;
 pub use file::{Allocate, Data, Load, is_twin, without_twin};
 pub use handle::{Handle, OpenMode};
 pub use io::{Position, WriteFlags};
+pub use locks::ProgramLocks;
 pub use names::Row;
 pub use open::Opened;
 pub use outage::only_read_by_last_process;
@@ -74,7 +76,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle as Runtime;
-use tokio::sync::{Semaphore, broadcast};
+use tokio::sync::broadcast;
 
 /// How long a shutdown waits for access times to be saved.
 const READS_AT_END: Duration = Duration::from_secs(2);
@@ -126,12 +128,12 @@ pub struct Files {
     env: Arc<env::Env>,
     table: Arc<table::Table>,
     cache: Arc<cache::Cache>,
-    atime: bool,
-    reads: Arc<atime::Reads>,
+    atimes: Arc<atime::AccessTimes>,
+    unlinked: Arc<unlinked::UnlinkedFiles>,
+    watcher: Arc<changes::ChangeWatcher>,
+    handles: lost::HandleLog,
     /// Handles of the last process, by the request that opened them.
     reopened: Arc<Mutex<HashMap<u64, Weak<Handle>>>>,
-    /// Limits background saves.
-    write_backs: Arc<Semaphore>,
     loads: broadcast::Sender<Load>,
     /// Whether the callers are the front end with caches, see [`Files::uncached`].
     for_cache: bool,
@@ -145,14 +147,23 @@ impl Files {
         let saves_early = write_back.is_some();
         let env = Arc::new(env::Env::new(meta, chunks, handover, clock, runtime, read_only, saves_early));
         let table = Arc::<table::Table>::default();
+        let cache = cache::Cache::new(&env, &table)?;
+        let unlinked = Arc::new(unlinked::UnlinkedFiles::new(&env, &table));
+        let watcher = Arc::new(changes::ChangeWatcher {
+            env: Arc::clone(&env),
+            table: Arc::clone(&table),
+            cache: Arc::clone(&cache),
+            unlinked: Arc::clone(&unlinked),
+        });
         let files = Arc::new(Self {
-            cache: cache::Cache::new(&env, &table)?,
+            atimes: Arc::new(atime::AccessTimes::new(&env, atime && !read_only)),
+            handles: lost::HandleLog { handover: Arc::clone(&env.handover) },
             env,
             table,
-            atime: atime && !read_only,
-            reads: Arc::default(),
+            cache,
+            unlinked,
+            watcher,
             reopened: Arc::default(),
-            write_backs: Arc::new(Semaphore::new(write_back::CONCURRENCY_MAX)),
             loads: broadcast::Sender::new(io::loads::BACKLOG),
             for_cache: true,
         });
@@ -171,10 +182,11 @@ impl Files {
             env: Arc::clone(&self.env),
             table: Arc::clone(&self.table),
             cache: Arc::clone(&self.cache),
-            atime: self.atime,
-            reads: Arc::clone(&self.reads),
+            atimes: Arc::clone(&self.atimes),
+            unlinked: Arc::clone(&self.unlinked),
+            watcher: Arc::clone(&self.watcher),
+            handles: self.handles.clone(),
             reopened: Arc::clone(&self.reopened),
-            write_backs: Arc::clone(&self.write_backs),
             loads: self.loads.clone(),
             for_cache: false,
         })
@@ -234,7 +246,7 @@ impl Files {
     pub async fn save_all(&self) -> Vec<UnsavedFile> {
         let mut dirty = Vec::new();
         for file in self.table.files() {
-            if file.is_unlinked() || !file.is_dirty() {
+            if file.link.is_unlinked() || !file.is_dirty() {
                 continue;
             }
             if let Err(error) = file.save().await {
@@ -249,7 +261,7 @@ impl Files {
         let dirty = self.save_all().await;
         // Access times are not worth a long wait.
         tokio::select! {
-            () = self.write_reads() => {}
+            () = self.atimes.write_reads() => {}
             () = self.env.clock.sleep(READS_AT_END) => {}
         }
         self.env.session.over.store(true, Ordering::Relaxed);

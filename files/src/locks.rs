@@ -3,8 +3,11 @@
 pub(crate) mod owners;
 
 use crate::Files;
-use crate::env::{CHANGE_TIMEOUT, CHUNK_TIMEOUT};
+use crate::cache::Cache;
+use crate::env::{CHANGE_TIMEOUT, CHUNK_TIMEOUT, Env};
 use crate::handle::Handle;
+use crate::lost::HandleLog;
+use crate::open::table::Table;
 use hfcache_base::meta::{Lock, LockKind};
 use hfcache_base::seam::Unlocked;
 use hfcache_base::{Backoff, InodeId, Kind, Result};
@@ -14,7 +17,15 @@ use std::time::Duration;
 /// A request that waited for longer than this had been queued, so its failure is a new one.
 const QUEUED: Duration = Duration::from_secs(2);
 
-impl Files {
+/// The locks of this node's programs, see [`Files::locks`].
+pub struct ProgramLocks<'a> {
+    env: &'a Env,
+    table: &'a Table,
+    cache: &'a Cache,
+    handles: &'a HandleLog,
+}
+
+impl ProgramLocks<'_> {
     /// Takes or changes a lock. With `wait`, only the lock ends this, however long it takes; drop the future
     /// to give up. The new holder sees everything that was written under the lock.
     pub async fn lock(&self, ino: InodeId, handle: Option<&Handle>, lock: Lock, wait: bool) -> Result<()> {
@@ -23,7 +34,7 @@ impl Files {
         }
         if let Some(handle) = handle {
             handle.check()?;
-            self.record_lock(handle);
+            self.handles.record_lock(handle);
             if lock.kind == LockKind::Posix {
                 handle.file.lock_owners.take(handle.id, &lock).await;
             }
@@ -60,7 +71,7 @@ impl Files {
 
     /// Releases a range. What was written under the lock is saved first, so that the next holder sees it.
     pub async fn unlock(&self, ino: InodeId, lock: Lock) -> Result<()> {
-        let dirty = self.table.file(ino).filter(|file| file.is_dirty() && !file.is_unlinked());
+        let dirty = self.table.file(ino).filter(|file| file.is_dirty() && !file.link.is_unlinked());
         if let Some(file) = dirty
             && self.env.meta.locks().lock_held(ino, lock.kind, lock.owner)
             && let Err(e) = file.save().await
@@ -87,5 +98,11 @@ impl Files {
             let here = h.session.0 != 0 && h.session.0 == own;
             Lock { pid: if here { h.lock.pid } else { 0 }, ..h.lock }
         }))
+    }
+}
+
+impl Files {
+    pub fn locks(&self) -> ProgramLocks<'_> {
+        ProgramLocks { env: &self.env, table: &self.table, cache: &self.cache, handles: &self.handles }
     }
 }

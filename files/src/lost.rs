@@ -6,13 +6,15 @@
 
 use crate::Files;
 use crate::dirty::DirtyRecord;
-use crate::file::without_twin;
+use crate::file::{Use, without_twin};
 use crate::handle::{Failure, Handle, HandleRecord};
 use hfcache_base::handover::{Changes, Loss, OLD_FILES, Topic};
 use hfcache_base::planted::{Bug, planted};
-use hfcache_base::{Error, InodeId, Kind, Result, versioned};
+use hfcache_base::{Error, HandoverLog, InodeId, Kind, Result, versioned};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// A handle that has failed, and that the kernel still has open.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,14 +35,53 @@ pub(crate) fn fail_handle(changes: &mut Changes, key: &[u8], handle: HandleRecor
     changes.put(Topic::FailedHandle, key, &FailedRecord { handle, why: reason });
 }
 
-impl Files {
+/// What the handover log says about open handles and about lost changes.
+#[derive(Clone)]
+pub(crate) struct HandleLog {
+    pub(crate) handover: Arc<HandoverLog>,
+}
+
+impl HandleLog {
+    pub(crate) fn record_handle(&self, handle: &Handle, no_atime: bool, request: u64) {
+        // Other front ends end with this process.
+        if request != 0 {
+            let Handle { uid, write, bypasses_cache, needs_flush, .. } = *handle;
+            let ino = handle.kernel.as_ref().map_or(handle.ino(), Use::ino);
+            let locked = false;
+            let record =
+                HandleRecord { ino, uid, write, no_atime, bypasses_cache, needs_flush, locked, request };
+            self.handover.put(Topic::Handle, &handle.id.to_be_bytes(), &record);
+        }
+    }
+
+    /// A lock was taken through this handle.
+    pub(crate) fn record_lock(&self, handle: &Handle) {
+        if !handle.locked.swap(true, Ordering::Relaxed)
+            && let Ok(Some(record)) =
+                self.handover.get::<HandleRecord>(Topic::Handle, &handle.id.to_be_bytes())
+        {
+            let record = HandleRecord { locked: true, ..record };
+            self.handover.put(Topic::Handle, &handle.id.to_be_bytes(), &record);
+        }
+    }
+
+    pub(crate) fn forget_handle(&self, handle: &Handle) {
+        let topic = if handle.failure.is_some() { Topic::FailedHandle } else { Topic::Handle };
+        self.handover.remove(topic, &handle.id.to_be_bytes());
+    }
+
     /// The inodes whose changes were lost since the last process served them. Dirty bytes end with their
     /// session.
     pub(crate) fn lost_inodes(&self, session_has_ended: bool) -> Result<BTreeSet<InodeId>> {
-        let handover = &self.env.handover;
+        let handover = &self.handover;
         let mut lost = BTreeSet::new();
         for (key, loss) in handover.all::<Loss>(Topic::Lost)? {
-            lost.extend(inode_of(&key).filter(|_| loss == Loss::New && !planted(Bug::SilentLoss)));
+            if let Some(ino) = inode_of(&key)
+                && loss == Loss::New
+                && !planted(Bug::SilentLoss)
+            {
+                lost.insert(ino);
+            }
         }
         if session_has_ended {
             let dirty = handover.all::<DirtyRecord>(Topic::Dirty)?;
@@ -58,7 +99,7 @@ impl Files {
     /// too.
     pub(crate) fn fail_handles(&self, lost: &BTreeSet<InodeId>, session_has_ended: bool) -> Result<()> {
         let mut changes = Changes::default();
-        for (key, handle) in self.env.handover.all::<HandleRecord>(Topic::Handle)? {
+        for (key, handle) in self.handover.all::<HandleRecord>(Topic::Handle)? {
             if lost.contains(&without_twin(handle.ino)) {
                 fail_handle(&mut changes, &key, handle, Failure::LostChanges);
             } else if session_has_ended && handle.locked {
@@ -71,7 +112,7 @@ impl Files {
             changes.put(Topic::Lost, &key, &Loss::Unreported);
         }
         changes.remove(Topic::Session, OLD_FILES);
-        self.env.handover.change(&changes);
+        self.handover.change(&changes);
         Ok(())
     }
 
@@ -84,22 +125,24 @@ impl Files {
         handle.check()
     }
 
-    /// Fails once if changes of this inode were lost and nobody was told.
-    pub(crate) fn report_loss(&self, ino: InodeId) -> Result<()> {
-        // Other front ends have no writers from before the loss.
-        if !self.for_cache || !self.take_loss(ino)? {
-            return Ok(());
-        }
-        Err(Error::new(Kind::Io, format!("the last changes of {ino} were lost; make them again")))
-    }
-
     /// Whether there is a loss to report. From then on, there is none.
     pub(crate) fn take_loss(&self, ino: InodeId) -> Result<bool> {
         let key = ino.0.to_be_bytes();
-        let is_unreported = self.env.handover.get(Topic::Lost, &key)? == Some(Loss::Unreported);
+        let is_unreported = self.handover.get(Topic::Lost, &key)? == Some(Loss::Unreported);
         if is_unreported {
-            self.env.handover.remove(Topic::Lost, &key);
+            self.handover.remove(Topic::Lost, &key);
         }
         Ok(is_unreported)
+    }
+}
+
+impl Files {
+    /// Fails once if changes of this inode were lost and nobody was told.
+    pub(crate) fn report_loss(&self, ino: InodeId) -> Result<()> {
+        // Other front ends have no writers from before the loss.
+        if !self.for_cache || !self.handles.take_loss(ino)? {
+            return Ok(());
+        }
+        Err(Error::new(Kind::Io, format!("the last changes of {ino} were lost; make them again")))
     }
 }

@@ -72,7 +72,7 @@ impl Files {
         name: &[u8],
     ) -> Result<Entry> {
         let op = Op::Link { ino, parent, name: name.to_vec() };
-        let anonymous = self.table.file(ino).filter(|file| file.is_unlinked());
+        let anonymous = self.table.file(ino).filter(|file| file.link.is_unlinked());
         if let Some(file) = &anonymous {
             // Created without a name (O_TMPFILE): save the bytes first, so that whoever finds the name finds
             // them. This may take a while.
@@ -83,17 +83,17 @@ impl Files {
         let reply = self.change_names(caller.request, op).await?;
         let attr = self.env.attr_of(reply, ino).await?;
         if let Some(file) = anonymous {
-            self.named(&file);
+            self.unlinked.named(&file);
         }
         Ok(self.entry_after(attr))
     }
 
     /// Removes a name of anything but a directory.
     pub async fn unlink(self: &Arc<Self>, caller: Caller, parent: InodeId, name: &[u8]) -> Result<()> {
-        let target = self.before_removal(parent, name);
+        let target = self.unlinked.before_removal(parent, name);
         let op = Op::Unlink { parent, name: name.to_vec(), hold: target.is_some() };
         let done = self.change_names(caller.request, op).await;
-        self.after_removal(target);
+        self.unlinked.after_removal(target);
         done.map(drop)
     }
 
@@ -109,7 +109,7 @@ impl Files {
         mode: RenameMode,
     ) -> Result<()> {
         let target = match mode {
-            RenameMode::Replace => self.before_removal(new_parent, new_name),
+            RenameMode::Replace => self.unlinked.before_removal(new_parent, new_name),
             RenameMode::NoReplace | RenameMode::Exchange => None,
         };
         let op = Op::Rename {
@@ -122,7 +122,7 @@ impl Files {
             uid: caller.uid,
         };
         let done = self.change_names(caller.request, op).await;
-        self.after_removal(target);
+        self.unlinked.after_removal(target);
         done.map(drop)
     }
 
@@ -157,7 +157,7 @@ impl Files {
                 Err(e) if e.kind() == Kind::NotFound => Ok(Vec::new()),
                 rows => {
                     if !no_atime && cookie == 0 && rows.is_ok() {
-                        self.was_read(view, dir);
+                        self.atimes.was_read(view, dir);
                     }
                     rows
                 }

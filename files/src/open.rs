@@ -97,7 +97,7 @@ impl Files {
     /// Registers an open by a handle that has failed. Its inode may not exist.
     pub(crate) fn attach_unread(&self, ino: InodeId) -> Result<Arc<OpenFile>> {
         let committed = Arc::new(Committed::unread(ino));
-        let unlinked = !self.has_name(ino);
+        let unlinked = !self.unlinked.has_name(ino);
         let file = self.attach(Found { committed, unlinked, seen: self.env.seen() }, OpenMode::default())?;
         file.mark_stale();
         Ok(file)
@@ -147,14 +147,14 @@ impl Files {
             file.mark_in_use();
         }
         if unlinked {
-            file.unlinked();
+            file.link.unlinked();
         }
         if self.env.seen() != seen {
             // Changes from before the file was in the table may have been missed.
             file.mark_stale();
         }
-        if file.is_stale() && !self.has_name(file.ino) {
-            file.unlinked();
+        if file.is_stale() && !self.unlinked.has_name(file.ino) {
+            file.link.unlinked();
         }
         Ok(file)
     }
@@ -170,7 +170,7 @@ impl Files {
             && !mode.twin
             && self.env.pages.opened(file.ino, file.committed().version());
         if (keep_cache || has_copy) && !mode.write && !mode.no_atime {
-            self.may_be_read(file.ino);
+            self.atimes.may_be_read(file.ino);
         }
         if self.for_cache && !has_copy && self.next_open(&file) != NextOpen::Same {
             self.cache.expire_names_of(file.ino);
@@ -201,7 +201,7 @@ impl Files {
             kernel,
             file,
         });
-        self.record_handle(&handle, mode.no_atime, caller.request);
+        self.handles.record_handle(&handle, mode.no_atime, caller.request);
         handle
     }
 
@@ -252,7 +252,7 @@ impl Files {
         let (attr, _) = entry_of(self.env.commit(op).await?)?;
         let opened = self.open_new(caller, &attr, mode)?;
         // Creating the inode has already recorded this node's hold.
-        opened.handle.file.hold();
+        opened.handle.file.link.hold();
         Ok((self.entry_after(attr), opened))
     }
 
@@ -262,11 +262,11 @@ impl Files {
             self.attach(Found { committed, unlinked: attr.nlink == 0, seen: self.env.seen() }, mode)?;
         // Changes from before the file was in the table were missed.
         match self.env.meta.read_stale().attr(attr.ino) {
-            Ok(now) if now.nlink == 0 && attr.nlink > 0 => self.last_name_removed(attr.ino),
+            Ok(now) if now.nlink == 0 && attr.nlink > 0 => self.unlinked.last_name_removed(attr.ino),
             Ok(now) if now.data_version != attr.data_version => file.mark_stale(),
             Ok(_) => {}
             Err(e) if e.kind() == Kind::Uncached => file.mark_stale(),
-            Err(_) => self.last_name_removed(attr.ino),
+            Err(_) => self.unlinked.last_name_removed(attr.ino),
         }
         let kernel =
             if self.for_cache { Some(file.used(&self.cache.front, false, true, false)?) } else { None };
@@ -280,7 +280,7 @@ impl Files {
         let locked = self.env.meta.locks().lock_held(file.ino, LockKind::Posix, lock_owner);
         file.lock_owners.flushed(lock_owner);
         // An unlinked file is only read through handles on this node, which use the staging file.
-        let saved = if file.is_dirty() && !file.is_unlinked() {
+        let saved = if file.is_dirty() && !file.link.is_unlinked() {
             file.save().await
         } else {
             file.take_error().map_or(Ok(()), |kind| Err(kind.into()))
@@ -288,7 +288,7 @@ impl Files {
         if locked {
             self.drop_locks(file.ino, whole(LockKind::Posix, lock_owner)).await;
         }
-        self.report_failure(handle).and(saved)?;
+        self.handles.report_failure(handle).and(saved)?;
         let meta = &self.env.meta;
         if handle.write && meta.read_local().is_none() && meta.status().session.is_none() {
             // Without a session, what an earlier flush has left to this node may be lost already.
@@ -299,7 +299,7 @@ impl Files {
 
     /// Makes everything written to the file durable, with its name.
     pub async fn fsync(&self, handle: &Handle) -> Result<()> {
-        self.report_failure(handle)?;
+        self.handles.report_failure(handle)?;
         if handle.file.is_dirty() {
             handle.file.save().await?;
         } else if let Some(kind) = handle.file.take_error() {
@@ -310,7 +310,7 @@ impl Files {
 
     /// Commits the complete chunks behind a sequential writer, which need not pause meanwhile.
     pub async fn save_chunks(&self, handle: &Handle) -> Result<()> {
-        self.report_failure(handle)?;
+        self.handles.report_failure(handle)?;
         handle.file.save_windows().await?;
         self.fsync_names(handle.ino()).await?;
         handle.file.release_stage().await;
@@ -337,7 +337,7 @@ impl Files {
             locks.extend(file.lock_owners.released(OF_LAST_PROCESS));
         }
         let flocked = flocked && self.env.meta.locks().lock_held(ino, LockKind::Flock, handle.id);
-        let saved = if file.is_dirty() && !file.is_unlinked() { file.save().await } else { Ok(()) };
+        let saved = if file.is_dirty() && !file.link.is_unlinked() { file.save().await } else { Ok(()) };
         if flocked {
             self.drop_locks(ino, whole(LockKind::Flock, handle.id)).await;
         }
@@ -363,7 +363,7 @@ impl Files {
             self.pages_are_old(ino);
             self.page_in_soon(&file.committed());
         }
-        self.forget_handle(handle);
+        self.handles.forget_handle(handle);
         drop(closing);
         saved
     }
@@ -374,17 +374,17 @@ impl Files {
             return;
         }
         let lost = file.abandon();
-        if lost > 0 && !file.is_unlinked() {
+        if lost > 0 && !file.link.is_unlinked() {
             tracing::error!(ino = %file.ino, bytes = lost, "written bytes were not saved and are lost");
             self.env.pages.mark_stale(file.ino);
         }
-        if file.release_hold() {
-            self.release(file.ino);
+        if file.link.release_hold() {
+            self.unlinked.release(file.ino);
         }
     }
 
     async fn drop_locks(&self, ino: InodeId, range: Lock) {
-        if let Err(e) = self.release_lock(ino, range).await {
+        if let Err(e) = self.locks().release_lock(ino, range).await {
             tracing::warn!(ino = %ino, error = %e, "drop locks of a closed file");
         }
     }
@@ -434,11 +434,11 @@ impl Opening<'_> {
 
     async fn prepare(&self, caller: Caller, mode: OpenMode) -> Result<()> {
         let Some(file) = &self.file else { return Err(Kind::Internal.into()) };
-        if file.hold() {
+        if file.link.hold() {
             self.files.env.meta.commit(Op::Hold { ino: file.ino, hold: true }).await?;
-            if self.files.has_name(file.ino) {
+            if self.files.unlinked.has_name(file.ino) {
                 // Restored from the trash before the file was in the table.
-                self.files.named(file);
+                self.files.unlinked.named(file);
             }
         }
         if mode.truncate {
@@ -447,7 +447,7 @@ impl Opening<'_> {
             let set = SetAttr { size: Some(0), mtime, kill_suid, ..SetAttr::default() };
             file.set_attr(set).await?;
             // Nothing that it has lost matters any more.
-            self.files.take_loss(file.ino)?;
+            self.files.handles.take_loss(file.ino)?;
         }
         Ok(())
     }

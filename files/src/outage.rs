@@ -18,8 +18,8 @@ impl Files {
 
     pub fn session_opened(&self) -> Result<()> {
         // No handle has a lock or dirty bytes, but the next `fsync` has to report changes that were lost.
-        self.fail_handles(&self.lost_inodes(true)?, true)?;
-        self.check_session();
+        self.handles.fail_handles(&self.handles.lost_inodes(true)?, true)?;
+        self.watcher.check_session();
         self.env.outage.is_starting.store(false, Relaxed);
         Ok(())
     }

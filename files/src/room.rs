@@ -23,9 +23,10 @@ impl Files {
         loop {
             let result = attempt().await;
             let is_full = result.as_ref().is_err_and(|e| e.kind() == Kind::NoSpace);
-            let Some(wait) = self.env.wait_for_room.get().filter(|_| is_full && is_coming) else {
+            if !is_full || !is_coming {
                 return result;
-            };
+            }
+            let Some(wait) = self.env.wait_for_room.get() else { return result };
             let now = self.env.clock.now();
             is_coming = now < *deadline.get_or_insert(now.after(WAIT_MAX)) && wait().await;
         }

@@ -7,34 +7,37 @@
 use crate::Files;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 
 /// Files being saved at a time.
-pub(crate) const CONCURRENCY_MAX: usize = 32;
+const CONCURRENCY_MAX: usize = 32;
 
 /// Saves bytes `limit` after they were written.
 pub(crate) fn start(files: &Arc<Files>, limit: Option<Duration>) {
     let Some(limit) = limit else { return };
+    let places = Arc::new(Semaphore::new(CONCURRENCY_MAX));
     // Saving takes time, too: a file missed by one round is started before four fifths of `limit` are over.
-    files.every(limit / 5, move |files| async move {
-        if !files.env.is_fenced() {
-            files.write_back(limit * 3 / 5);
+    files.every(limit / 5, move |files| {
+        let places = Arc::clone(&places);
+        async move {
+            if !files.env.is_fenced() {
+                write_back(&files, &places, limit * 3 / 5);
+            }
         }
     });
 }
 
-impl Files {
-    /// Starts to save everything written at least `age` ago.
-    fn write_back(self: &Arc<Self>, age: Duration) {
-        for file in self.table.files() {
-            if !file.wants_saving(age) || file.is_unlinked() {
-                continue;
-            }
-            let Some(save) = file.plan_late_save() else { continue };
-            let files = Arc::clone(self);
-            self.env.runtime.spawn(async move {
-                let _place = files.write_backs.acquire().await;
-                save.run().await;
-            });
+/// Starts to save everything written at least `age` ago.
+fn write_back(files: &Files, places: &Arc<Semaphore>, age: Duration) {
+    for file in files.table.files() {
+        if !file.wants_saving(age) || file.link.is_unlinked() {
+            continue;
         }
+        let Some(save) = file.plan_late_save() else { continue };
+        let places = Arc::clone(places);
+        files.env.runtime.spawn(async move {
+            let _place = places.acquire().await;
+            save.run().await;
+        });
     }
 }

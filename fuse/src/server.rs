@@ -192,12 +192,12 @@ async fn serve(files: &Arc<Files>, handles: &Handles, request: Request) -> Resul
             files.xattr(ino, &name).await.and(Err(Kind::Exists.into()))
         }
         Call::Removexattr { name } => files.remove_xattr(ino, &name).await.map(done),
-        Call::TestLock { lock } => files.conflicting_lock(ino, lock).await.map(Reply::Lock),
+        Call::TestLock { lock } => files.locks().conflicting_lock(ino, lock).await.map(Reply::Lock),
         Call::Lock { handle, lock, wait } => {
             let handle = handles.get(ino, handle).ok();
-            files.lock(ino, handle.as_deref(), lock, wait).await.map(done)
+            files.locks().lock(ino, handle.as_deref(), lock, wait).await.map(done)
         }
-        Call::Unlock { lock } => files.unlock(ino, lock).await.map(done),
+        Call::Unlock { lock } => files.locks().unlock(ino, lock).await.map(done),
     }
 }
 

@@ -285,7 +285,7 @@ impl Client {
             end: u64::MAX,
             pid: 1,
         };
-        let taken = node.power.run(node.files.lock(handle.ino(), Some(&handle), lock, false)).await;
+        let taken = node.power.run(node.files.locks().lock(handle.ino(), Some(&handle), lock, false)).await;
         let counted = match taken {
             Some(Ok(())) => self.increment(node).await,
             _ => false,

@@ -5,6 +5,7 @@
 //! read once a day, so that files in use never look abandoned.
 
 use crate::Files;
+use crate::env::Env;
 use hfcache_base::InodeId;
 use hfcache_base::limits::TOUCH_MAX;
 use hfcache_base::meta::{Attr, Op, Timestamp};
@@ -20,15 +21,20 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(2);
 /// Most recorded reads; further ones are dropped while none can be committed.
 const PENDING_MAX: usize = 1 << 16;
 
-/// Reads not committed yet.
-#[derive(Default)]
-pub(crate) struct Reads {
+pub(crate) struct AccessTimes {
+    env: Arc<Env>,
+    is_enabled: bool,
+    /// Reads not committed yet.
     pending: Mutex<BTreeMap<InodeId, Timestamp>>,
     /// Length of `pending`, to check for work without locking.
     count: AtomicUsize,
 }
 
-impl Reads {
+impl AccessTimes {
+    pub(crate) fn new(env: &Arc<Env>, is_enabled: bool) -> Self {
+        Self { env: Arc::clone(env), is_enabled, pending: Mutex::default(), count: AtomicUsize::new(0) }
+    }
+
     fn note(&self, ino: InodeId, read: Timestamp) {
         let mut pending = self.pending.lock();
         if pending.len() < PENDING_MAX {
@@ -65,9 +71,7 @@ impl Reads {
             attr.atime = read;
         }
     }
-}
 
-impl Files {
     /// Data, entries or the target of an inode were just read. The view may be old: the commit checks again
     /// whether an update is due.
     pub(crate) fn was_read(&self, view: &dyn MetaView, ino: InodeId) {
@@ -80,20 +84,20 @@ impl Files {
     }
 
     fn record_read(&self, view: &dyn MetaView, ino: InodeId, due: fn(&Attr, Timestamp) -> bool) {
-        if !self.atime {
+        if !self.is_enabled {
             return;
         }
         let now = self.env.clock.wall();
         if view.attr(ino).is_ok_and(|attr| due(&attr, now)) {
-            self.reads.note(ino, now);
+            self.note(ino, now);
         }
     }
 
     /// Commits recorded reads. Transient failures are retried later.
     pub(crate) async fn write_reads(&self) {
-        let mut more = !self.reads.is_empty();
+        let mut more = !self.is_empty();
         while more {
-            let some = self.reads.some();
+            let some = self.some();
             // What is recorded from now on has time. Else a program that reads many files would cause a
             // commit for every few.
             more = some.len() == TOUCH_MAX;
@@ -103,14 +107,14 @@ impl Files {
                     return;
                 }
             }
-            self.reads.forget(some.into_iter().map(|(ino, _)| ino));
+            self.forget(some.into_iter().map(|(ino, _)| ino));
         }
     }
 }
 
 /// Commits recorded reads periodically.
 pub(crate) fn start(files: &Arc<Files>) {
-    if files.atime {
-        files.every(WRITE_INTERVAL, |files| async move { files.write_reads().await });
+    if files.atimes.is_enabled {
+        files.every(WRITE_INTERVAL, |files| async move { files.atimes.write_reads().await });
     }
 }

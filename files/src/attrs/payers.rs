@@ -1,20 +1,19 @@
 //! Lets files that root keeps for a user count for that user.
 
 use crate::Files;
+use crate::env::Env;
 use hfcache_base::meta::{Op, Payer, Quota, Subject, TrashId, Usage, XattrMode};
 use hfcache_base::{Feature, InodeId, Result};
 
-impl Files {
+/// Answers questions about quotas, see [`Files::quotas`].
+pub struct FileQuotas<'a> {
+    env: &'a Env,
+}
+
+impl FileQuotas<'_> {
     /// Whether all members know payers.
     pub fn has_payers(&self) -> bool {
         self.env.meta.map().has(Feature::Payers)
-    }
-
-    /// Fails with [`hfcache_base::Kind::Quota`] if the file does not fit, even in place of the payer's trash.
-    pub async fn set_payer(&self, ino: InodeId, payer: Payer) -> Result<()> {
-        let name = Payer::XATTR.to_vec();
-        let op = Op::SetXattr { ino, name, value: payer.to_bytes(), mode: XattrMode::Any, kill_sgid: false };
-        self.change_names(0, op).await.map(drop)
     }
 
     pub async fn quota(&self, of: Subject) -> Result<Quota> {
@@ -41,6 +40,19 @@ impl Files {
             }
         }
         Ok(None)
+    }
+}
+
+impl Files {
+    pub fn quotas(&self) -> FileQuotas<'_> {
+        FileQuotas { env: &self.env }
+    }
+
+    /// Fails with [`hfcache_base::Kind::Quota`] if the file does not fit, even in place of the payer's trash.
+    pub async fn set_payer(&self, ino: InodeId, payer: Payer) -> Result<()> {
+        let name = Payer::XATTR.to_vec();
+        let op = Op::SetXattr { ino, name, value: payer.to_bytes(), mode: XattrMode::Any, kill_sgid: false };
+        self.change_names(0, op).await.map(drop)
     }
 
     /// Takes a file that has just lost its last name out of the trash. Whoever has it open can still read it.

@@ -1,10 +1,10 @@
 //! Whether an open inode still has a name. Programs may use a file after its last name was removed, so the
 //! namespace must keep the inode for every node that has it open.
 
-use super::OpenFile;
+use parking_lot::Mutex;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Link {
+enum Link {
     #[default]
     Named,
     /// This node is removing a name. If that was the last one, the namespace keeps the inode for this node.
@@ -15,14 +15,17 @@ pub(super) enum Link {
     Held,
 }
 
-impl OpenFile {
+#[derive(Default)]
+pub(crate) struct LinkState(Mutex<Link>);
+
+impl LinkState {
     pub(crate) fn is_unlinked(&self) -> bool {
-        matches!(*self.link.lock(), Link::Unlinked | Link::Held)
+        matches!(*self.0.lock(), Link::Unlinked | Link::Held)
     }
 
     /// This node is about to remove a name of it, and asks the namespace to keep the inode.
     pub(crate) fn removing_name(&self) {
-        let mut link = self.link.lock();
+        let mut link = self.0.lock();
         *link = match *link {
             Link::Named | Link::Removing => Link::Removing,
             Link::Unlinked | Link::Held => Link::Held,
@@ -31,7 +34,7 @@ impl OpenFile {
 
     /// Its last name is gone.
     pub(crate) fn unlinked(&self) {
-        let mut link = self.link.lock();
+        let mut link = self.0.lock();
         *link = match *link {
             Link::Named | Link::Unlinked => Link::Unlinked,
             Link::Removing | Link::Held => Link::Held,
@@ -40,12 +43,12 @@ impl OpenFile {
 
     /// It has a name, so the namespace need not keep it.
     pub(crate) fn named(&self) {
-        *self.link.lock() = Link::Named;
+        *self.0.lock() = Link::Named;
     }
 
     /// The inode is to be kept for this node. Returns whether the namespace has to be told.
     pub(crate) fn hold(&self) -> bool {
-        let mut link = self.link.lock();
+        let mut link = self.0.lock();
         let tell = *link == Link::Unlinked;
         if tell {
             *link = Link::Held;
@@ -55,7 +58,7 @@ impl OpenFile {
 
     /// The inode is not kept for this node any more. Returns whether it was.
     pub(crate) fn release_hold(&self) -> bool {
-        let mut link = self.link.lock();
+        let mut link = self.0.lock();
         let (next, held) = match *link {
             Link::Removing => (Link::Named, true),
             Link::Held => (Link::Unlinked, true),

@@ -92,7 +92,7 @@ impl OpenFile {
     /// Call this before the last handle is closed. If the stage has the whole file it becomes the local copy,
     /// otherwise its part is copied into one.
     pub(crate) fn make_local_copy(&self) {
-        if !self.is_unlinked()
+        if !self.link.is_unlinked()
             && let Some(copy) = self.take_copy()
         {
             let committed = self.committed();

@@ -12,11 +12,13 @@
 
 use super::OpenFile;
 use crate::cache::front::Front;
+use crate::env::Env;
 use futures::FutureExt;
 use hfcache_base::handover::Topic;
 use hfcache_base::meta::{Attr, Timestamp};
 use hfcache_base::seam::LocalFile;
 use hfcache_base::{Feature, InodeId, Kind, Result, versioned};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +57,7 @@ pub(crate) enum NextOpen {
 
 /// How the kernel uses a file.
 #[derive(Default)]
-pub(super) struct Usage {
+struct Usage {
     first: KernelInode,
     twin: KernelInode,
     /// Since the first inode got its handles. The twin would not show what is written.
@@ -113,13 +115,13 @@ pub(crate) struct Use {
 
 impl Use {
     pub(crate) fn ino(&self) -> InodeId {
-        self.file.kernel_ino(self.twin)
+        self.file.kernel.kernel_ino(self.twin)
     }
 
     /// Call this once, when the kernel has closed the handle. Not when this is dropped: the next process may
     /// continue with it.
     pub(crate) fn end(&self) {
-        let mut usage = self.file.usage.lock();
+        let mut usage = self.file.kernel.usage.lock();
         usage.inode(self.twin).handles -= 1;
         usage.had_writer &= usage.first.handles > 0;
         let inode = usage.inode(self.twin);
@@ -134,6 +136,69 @@ impl Use {
     }
 }
 
+/// The two inodes by which the kernel knows a file, and the copies that it reads for them.
+pub(crate) struct KernelInodes {
+    env: Arc<Env>,
+    ino: InodeId,
+    usage: Mutex<Usage>,
+}
+
+impl KernelInodes {
+    pub(super) fn new(env: &Arc<Env>, ino: InodeId) -> Self {
+        Self { env: Arc::clone(env), ino, usage: Mutex::default() }
+    }
+
+    /// Call this after each change of the inode, so that a later one can be told apart from it.
+    pub(crate) fn follow_copy(&self) {
+        let mut usage = self.usage.lock();
+        for twin in [false, true] {
+            self.copy_is_current(usage.inode(twin), twin);
+        }
+    }
+
+    /// Whether a handle uses the copy with this number.
+    pub(crate) fn is_read_from(&self, number: u32) -> bool {
+        let usage = self.usage.lock();
+        [usage.first.copy, usage.twin.copy].iter().flatten().any(|copy| copy.number == number)
+    }
+
+    /// Whether the kernel has a copy with the newest content. An open has waited until this node knows that.
+    /// Whether the file is stale says nothing here: it only means that it may have changed.
+    fn copy_is_current(&self, inode: &mut KernelInode, twin: bool) -> bool {
+        let Some(copy) = &mut inode.copy else { return false };
+        let Ok(attr) = self.env.meta.read_stale().attr(self.ino) else { return false };
+        if attr.data_version != copy.version {
+            if inode.stamp != Some(stamp_of(&attr)) {
+                inode.stamp = None;
+                return false;
+            }
+            copy.version = attr.data_version;
+            self.record_copy(twin, *copy);
+        }
+        inode.stamp = Some(stamp_of(&attr));
+        true
+    }
+
+    const fn kernel_ino(&self, twin: bool) -> InodeId {
+        if twin { twin_of(self.ino) } else { self.ino }
+    }
+
+    /// Gives the kernel a copy.
+    fn share(&self, front: &Front, twin: bool, version: u64, copy: &dyn LocalFile) -> Option<KernelCopy> {
+        let copy = KernelCopy { number: front.get()?.share(copy)?, version };
+        self.record_copy(twin, copy);
+        Some(copy)
+    }
+
+    fn record_copy(&self, twin: bool, KernelCopy { number, version }: KernelCopy) {
+        self.env.handover.put(
+            Topic::Copy,
+            &number.to_be_bytes(),
+            &CopyRecord { ino: self.kernel_ino(twin), version },
+        );
+    }
+}
+
 impl OpenFile {
     /// For a new handle of the kernel. Fails with [`Kind::InUse`] if it could only be used in another way
     /// than the others. With `waits`, also if the kernel could have a copy once the others are closed.
@@ -144,7 +209,7 @@ impl OpenFile {
         writes: bool,
         waits: bool,
     ) -> Result<Use> {
-        let mut usage = self.usage.lock();
+        let mut usage = self.kernel.usage.lock();
         if writes && usage.twin.handles > 0 {
             return Err(Kind::InUse.into());
         }
@@ -155,7 +220,7 @@ impl OpenFile {
         }
         let inode = usage.inode(twin);
         if inode.copy.is_some() {
-            if writes || self.is_dirty() || !self.copy_is_current(inode, twin) {
+            if writes || self.is_dirty() || !self.kernel.copy_is_current(inode, twin) {
                 return Err(Kind::InUse.into());
             }
         } else if !writes
@@ -166,15 +231,15 @@ impl OpenFile {
             if inode.handles > 0 {
                 return Err(Kind::InUse.into());
             }
-            inode.copy = self.share(front, twin, version, copy.as_ref());
+            inode.copy = self.kernel.share(front, twin, version, copy.as_ref());
             inode.stamp = None;
-            self.copy_is_current(inode, twin);
+            self.kernel.copy_is_current(inode, twin);
         }
         Ok(self.begin_use(&mut usage, front, twin, writes))
     }
 
     pub(crate) fn next_open(&self) -> NextOpen {
-        let usage = self.usage.lock();
+        let usage = self.kernel.usage.lock();
         if usage.twin.copy.is_some() {
             return NextOpen::Twin;
         }
@@ -221,38 +286,7 @@ impl OpenFile {
     /// Whether the next open will use the copy, so that the pages of the mount would only take memory, and
     /// time to discard then.
     pub(crate) fn has_outgrown_pages(&self) -> bool {
-        self.usage.lock().first.handles == 0 && self.is_constant() && self.complete_copy().is_some()
-    }
-
-    /// Call this after each change of the inode, so that a later one can be told apart from it.
-    pub(crate) fn follow_copy(&self) {
-        let mut usage = self.usage.lock();
-        for twin in [false, true] {
-            self.copy_is_current(usage.inode(twin), twin);
-        }
-    }
-
-    /// Whether a handle uses the copy with this number.
-    pub(crate) fn is_read_from(&self, number: u32) -> bool {
-        let usage = self.usage.lock();
-        [usage.first.copy, usage.twin.copy].iter().flatten().any(|copy| copy.number == number)
-    }
-
-    /// Whether the kernel has a copy with the newest content. An open has waited until this node knows that.
-    /// Whether the file is stale says nothing here: it only means that it may have changed.
-    fn copy_is_current(&self, inode: &mut KernelInode, twin: bool) -> bool {
-        let Some(copy) = &mut inode.copy else { return false };
-        let Ok(attr) = self.env.meta.read_stale().attr(self.ino) else { return false };
-        if attr.data_version != copy.version {
-            if inode.stamp != Some(stamp_of(&attr)) {
-                inode.stamp = None;
-                return false;
-            }
-            copy.version = attr.data_version;
-            self.record_copy(twin, *copy);
-        }
-        inode.stamp = Some(stamp_of(&attr));
-        true
+        self.kernel.usage.lock().first.handles == 0 && self.is_constant() && self.complete_copy().is_some()
     }
 
     fn begin_use(self: &Arc<Self>, usage: &mut Usage, front: &Front, twin: bool, writes: bool) -> Use {
@@ -271,21 +305,17 @@ impl OpenFile {
         writes: bool,
         copy: Option<KernelCopy>,
     ) -> Use {
-        let mut usage = self.usage.lock();
+        let mut usage = self.kernel.usage.lock();
         let inode = usage.inode(twin);
         if inode.handles == 0 {
             inode.copy = copy;
-            self.copy_is_current(inode, twin);
+            self.kernel.copy_is_current(inode, twin);
         }
         self.begin_use(&mut usage, front, twin, writes)
     }
 
     fn is_constant(&self) -> bool {
         self.committed().is_constant(&self.env)
-    }
-
-    const fn kernel_ino(&self, twin: bool) -> InodeId {
-        if twin { twin_of(self.ino) } else { self.ino }
     }
 
     /// The copy on this node with its version, if it has all bytes.
@@ -302,20 +332,5 @@ impl OpenFile {
             return None;
         }
         Some((committed.version(), Arc::clone(copy)))
-    }
-
-    /// Gives the kernel a copy.
-    fn share(&self, front: &Front, twin: bool, version: u64, copy: &dyn LocalFile) -> Option<KernelCopy> {
-        let copy = KernelCopy { number: front.get()?.share(copy)?, version };
-        self.record_copy(twin, copy);
-        Some(copy)
-    }
-
-    fn record_copy(&self, twin: bool, KernelCopy { number, version }: KernelCopy) {
-        self.env.handover.put(
-            Topic::Copy,
-            &number.to_be_bytes(),
-            &CopyRecord { ino: self.kernel_ino(twin), version },
-        );
     }
 }

@@ -105,7 +105,7 @@ impl OpenFile {
         let state = self.state.lock();
         let dirty = state.dirty.as_ref().filter(|u| !u.is_clean() && u.append.is_none());
         let are_few = dirty.is_some_and(|u| u.data.bytes() <= WITH_ATTR_MAX);
-        are_few && self.env.saves_early && !self.is_unlinked()
+        are_few && self.env.saves_early && !self.link.is_unlinked()
     }
 
     /// Like [`OpenFile::save`]; the caller holds `commit`.
@@ -141,7 +141,7 @@ impl OpenFile {
         let Ok(_one_at_a_time) = self.commit.try_lock() else { return };
         if let Err(e) = self.save_locked().await {
             // An unlinked file can't be saved anywhere.
-            if self.is_unlinked() {
+            if self.link.is_unlinked() {
                 return;
             }
             log_dirty(self.ino, &e, "written bytes not saved yet; will retry");

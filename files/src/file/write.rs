@@ -123,7 +123,7 @@ impl OpenFile {
                 }
                 Staged::DiskFull(error) => {
                     rounds += 1;
-                    if rounds > ROUNDS_MAX || self.is_unlinked() {
+                    if rounds > ROUNDS_MAX || self.link.is_unlinked() {
                         return Err(error);
                     }
                     // Once saved, the staged bytes are only a copy.

@@ -1,6 +1,7 @@
 //! Lets the Hub cache fill local copies before programs read them.
 
 use crate::Files;
+use crate::env::Env;
 use crate::file::{Follower, Load, holder};
 use hfcache_base::{InodeId, Result};
 use std::sync::Arc;
@@ -14,6 +15,41 @@ const POLL_PAUSE: Duration = Duration::from_millis(25);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// So long after a file is complete, readers get its copy, however far behind that is.
 const PUBLISH_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A file that another node is writing, and the one to which its bytes will move.
+struct GrowingFile<'a> {
+    env: &'a Env,
+    ino: InodeId,
+    heir: InodeId,
+}
+
+impl GrowingFile<'_> {
+    async fn copy_growth(&self, follower: &mut Follower) -> Result<()> {
+        let mut seen = 0;
+        while !follower.is_complete() {
+            let size = self.wait_for_size(seen + 1).await?;
+            match follower.advance().await {
+                Ok(()) => seen = size,
+                Err(e) if e.kind().is_transient() => self.env.clock.sleep(RETRY_PAUSE).await,
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the committed size of a file as soon as it is at least `wanted`.
+    async fn wait_for_size(&self, wanted: u64) -> Result<u64> {
+        loop {
+            let pause = match self.env.view(|view, _| holder(view, self.ino, self.heir)).await {
+                Ok(attr) if attr.size >= wanted => return Ok(attr.size),
+                Ok(_) => POLL_PAUSE,
+                Err(e) if e.kind().is_transient() => RETRY_PAUSE,
+                Err(e) => return Err(e),
+            };
+            self.env.clock.sleep(pause).await;
+        }
+    }
+}
 
 impl Files {
     pub fn loads(&self) -> Receiver<Load> {
@@ -32,7 +68,8 @@ impl Files {
     /// Fills the local copy of a file while another node writes it from front to back, up to `len` bytes.
     /// `heir` is the absent file to which these bytes will move, or else the file itself.
     pub async fn follow(self: &Arc<Self>, ino: InodeId, heir: InodeId, len: u64) -> Result<()> {
-        let size = self.wait_for_size(ino, heir, 1).await?;
+        let growing = GrowingFile { env: &self.env, ino, heir };
+        let size = growing.wait_for_size(1).await?;
         // The staging file of a writer on this node becomes the copy.
         if let Some(written) = self.table.file(ino) {
             written.mark_awaited();
@@ -41,13 +78,13 @@ impl Files {
         if size < len || ino != heir {
             let mut follower = Follower::new(&self.env, ino, heir, len)?;
             let overdue = async {
-                self.wait_for_size(ino, heir, len).await?;
+                growing.wait_for_size(len).await?;
                 self.env.clock.sleep(PUBLISH_TIMEOUT).await;
                 Result::<()>::Ok(())
             };
             tokio::select! {
                 biased;
-                copied = self.copy_growth(ino, heir, &mut follower) => copied?,
+                copied = growing.copy_growth( &mut follower) => copied?,
                 overdue = overdue => overdue?,
             }
             while self.env.view(|view, _| view.attr(heir)).await?.is_absent() {
@@ -56,31 +93,5 @@ impl Files {
             follower.publish().await?;
         }
         self.fill(heir).await
-    }
-
-    async fn copy_growth(&self, ino: InodeId, heir: InodeId, follower: &mut Follower) -> Result<()> {
-        let mut seen = 0;
-        while !follower.is_complete() {
-            let size = self.wait_for_size(ino, heir, seen + 1).await?;
-            match follower.advance().await {
-                Ok(()) => seen = size,
-                Err(e) if e.kind().is_transient() => self.env.clock.sleep(RETRY_PAUSE).await,
-                Err(e) => return Err(e),
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the committed size of a file as soon as it is at least `wanted`.
-    async fn wait_for_size(&self, ino: InodeId, heir: InodeId, wanted: u64) -> Result<u64> {
-        loop {
-            let pause = match self.env.view(|view, _| holder(view, ino, heir)).await {
-                Ok(attr) if attr.size >= wanted => return Ok(attr.size),
-                Ok(_) => POLL_PAUSE,
-                Err(e) if e.kind().is_transient() => RETRY_PAUSE,
-                Err(e) => return Err(e),
-            };
-            self.env.clock.sleep(pause).await;
-        }
     }
 }

@@ -4,7 +4,7 @@
 use super::Opened;
 use crate::dirty::of_last_process;
 use crate::dirty::spent_tokens;
-use crate::file::{CopyRecord, KernelCopy, OpenFile, Use, is_twin, without_twin};
+use crate::file::{CopyRecord, KernelCopy, OpenFile, is_twin, without_twin};
 use crate::handle::{Failure, Handle, HandleRecord};
 use crate::lost::{FailedRecord, fail_handle};
 use crate::{Caller, Files, FrontCache};
@@ -23,34 +23,6 @@ fn key_of<const N: usize>(key: Vec<u8>) -> Result<[u8; N]> {
 }
 
 impl Files {
-    pub(crate) fn record_handle(&self, handle: &Handle, no_atime: bool, request: u64) {
-        // Other front ends end with this process.
-        if request != 0 {
-            let Handle { uid, write, bypasses_cache, needs_flush, .. } = *handle;
-            let ino = handle.kernel.as_ref().map_or(handle.ino(), Use::ino);
-            let locked = false;
-            let record =
-                HandleRecord { ino, uid, write, no_atime, bypasses_cache, needs_flush, locked, request };
-            self.env.handover.put(Topic::Handle, &handle.id.to_be_bytes(), &record);
-        }
-    }
-
-    /// A lock was taken through this handle.
-    pub(crate) fn record_lock(&self, handle: &Handle) {
-        if !handle.locked.swap(true, Ordering::Relaxed)
-            && let Ok(Some(record)) =
-                self.env.handover.get::<HandleRecord>(Topic::Handle, &handle.id.to_be_bytes())
-        {
-            let record = HandleRecord { locked: true, ..record };
-            self.env.handover.put(Topic::Handle, &handle.id.to_be_bytes(), &record);
-        }
-    }
-
-    pub(crate) fn forget_handle(&self, handle: &Handle) {
-        let topic = if handle.failure.is_some() { Topic::FailedHandle } else { Topic::Handle };
-        self.env.handover.remove(topic, &handle.id.to_be_bytes());
-    }
-
     /// Opens all files that the last process had open, with their dirty bytes. Call this before anything else
     /// uses them. It also returns the handles that have failed ([`Handle::check`]): the kernel keeps their
     /// pages or copy until it closes them.
@@ -62,8 +34,8 @@ impl Files {
         let handover = &self.env.handover;
         // The last process may have ended before it came here.
         let has_ended = !is_continued || handover.get(Topic::Session, OLD_FILES)?.unwrap_or(false);
-        let lost = self.lost_inodes(has_ended)?;
-        self.fail_handles(&lost, has_ended)?;
+        let lost = self.handles.lost_inodes(has_ended)?;
+        self.handles.fail_handles(&lost, has_ended)?;
         self.env.session.is_after_loss.store(has_ended || !lost.is_empty(), Ordering::Relaxed);
         let spent = self.env.meta.read_known(|view| spent_tokens(handover, view)).await?;
         let left = of_last_process(handover, self.env.chunks.as_ref(), &spent)?;
@@ -74,7 +46,7 @@ impl Files {
                 unreadable.insert(*ino);
             }
         }
-        self.fail_handles(&unreadable, false)?;
+        self.handles.fail_handles(&unreadable, false)?;
         let handles = self.reopen_all().await?;
         let count = left.len();
         for (ino, left) in left {
@@ -128,7 +100,7 @@ impl Files {
     /// Takes back the copies of files that were closed when the last process ended.
     pub(crate) fn take_back_copies(&self, front: &dyn FrontCache) {
         for (ino, KernelCopy { number, .. }) in self.copies().unwrap_or_default() {
-            if !self.table.file(without_twin(ino)).is_some_and(|file| file.is_read_from(number)) {
+            if !self.table.file(without_twin(ino)).is_some_and(|file| file.kernel.is_read_from(number)) {
                 front.unshare(number);
                 self.env.handover.remove(Topic::Copy, &number.to_be_bytes());
             }

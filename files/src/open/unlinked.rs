@@ -1,6 +1,8 @@
 //! Open files without a name. The namespace keeps their inodes as long as a node holds them.
 
+use super::table::Table;
 use crate::Files;
+use crate::env::Env;
 use crate::file::OpenFile;
 use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::Op;
@@ -21,14 +23,24 @@ pub(crate) fn start(files: &Arc<Files>) {
     files.every(CHECK_INTERVAL, move |files| {
         let before = Arc::clone(&before);
         async move {
-            let now = files.kept_but_not_open().await;
+            let now = files.unlinked.kept_but_not_open().await;
             let before = std::mem::replace(&mut *before.lock(), now.clone());
-            now.intersection(&before).for_each(|ino| files.release(*ino));
+            now.intersection(&before).for_each(|ino| files.unlinked.release(*ino));
         }
     });
 }
 
-impl Files {
+/// Holds the inodes that have lost their last name while they are open here, and releases them.
+pub(crate) struct UnlinkedFiles {
+    env: Arc<Env>,
+    table: Arc<Table>,
+}
+
+impl UnlinkedFiles {
+    pub(crate) fn new(env: &Arc<Env>, table: &Arc<Table>) -> Self {
+        Self { env: Arc::clone(env), table: Arc::clone(table) }
+    }
+
     async fn kept_but_not_open(&self) -> BTreeSet<InodeId> {
         let meta = &self.env.meta;
         let Some(own) = meta.status().session else { return BTreeSet::new() };
@@ -44,50 +56,50 @@ impl Files {
 
     pub(crate) fn last_name_removed(self: &Arc<Self>, ino: InodeId) {
         if let Some(file) = self.table.file(ino) {
-            file.unlinked();
+            file.link.unlinked();
             self.hold(ino);
         }
     }
 
     /// Tells the namespace that an unlinked inode is open here.
     pub(crate) fn hold(self: &Arc<Self>, ino: InodeId) {
-        let files = Arc::clone(self);
+        let this = Arc::clone(self);
         self.env.runtime.spawn(async move {
-            let Some(file) = files.table.file(ino) else { return };
-            if !file.hold() {
+            let Some(file) = this.table.file(ino) else { return };
+            if !file.link.hold() {
                 return;
             }
-            if let Err(e) = files.env.meta.commit(Op::Hold { ino, hold: true }).await {
+            if let Err(e) = this.env.meta.commit(Op::Hold { ino, hold: true }).await {
                 tracing::warn!(ino = %ino, error = %e, "hold unlinked inode");
-                file.release_hold();
+                file.link.release_hold();
             }
             // Closed meanwhile: nobody else will release it.
-            if !files.table.is_open(ino) && file.release_hold() {
-                files.release(ino);
+            if !this.table.is_open(ino) && file.link.release_hold() {
+                this.release(ino);
             }
         });
     }
 
     /// Tells the namespace that an unlinked inode is no longer open here.
     pub(crate) fn release(self: &Arc<Self>, ino: InodeId) {
-        let files = Arc::clone(self);
+        let this = Arc::clone(self);
         self.env.runtime.spawn(async move {
-            match files.env.meta.commit(Op::Hold { ino, hold: false }).await {
+            match this.env.meta.commit(Op::Hold { ino, hold: false }).await {
                 Err(e) if e.kind() != Kind::NotFound && e.kind() != Kind::Stale => {
                     // The end of the session releases it, too.
                     tracing::warn!(ino = %ino, error = %e, "release unlinked inode");
                 }
                 _ => {}
             }
-            if files.table.is_open(ino) {
-                files.hold(ino);
+            if this.table.is_open(ino) {
+                this.hold(ino);
             }
         });
     }
 
     /// A file that counted as unlinked has a name.
     pub(crate) fn named(self: &Arc<Self>, file: &OpenFile) {
-        file.named();
+        file.link.named();
         if !self.has_name(file.ino) {
             // Unlinked again meanwhile, and unnoticed.
             self.last_name_removed(file.ino);
@@ -99,7 +111,7 @@ impl Files {
     pub(crate) fn before_removal(&self, parent: InodeId, name: &[u8]) -> Option<Arc<OpenFile>> {
         let attr = self.env.meta.read_stale().lookup(parent, name).ok()?;
         let file = self.table.file(attr.ino)?;
-        file.removing_name();
+        file.link.removing_name();
         Some(file)
     }
 
@@ -109,7 +121,7 @@ impl Files {
         if self.has_name(file.ino) {
             return self.named(&file);
         }
-        file.unlinked();
+        file.link.unlinked();
         // Closed meanwhile, too early to release the hold.
         if !self.table.is_open(file.ino) {
             self.release(file.ino);

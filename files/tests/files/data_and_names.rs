@@ -470,7 +470,7 @@ async fn a_close_of_a_reader_is_told_only_where_fcntl_locks_are_used() {
     assert!(!first.needs_flush);
     let lock = |owner| Lock { kind: LockKind::Posix, owner, exclusive: false, start: 0, end: 9, pid: 1 };
     for (handle, owner) in [(first.handle, 7), (h, 8)] {
-        a.files.lock(ino, Some(&a.handle(handle)), lock(owner), false).await.expect("lock");
+        a.files.locks().lock(ino, Some(&a.handle(handle)), lock(owner), false).await.expect("lock");
     }
     assert!(a.open(ino, libc::O_RDONLY).await.expect("open").needs_flush, "there are locks now");
     a.close(ino, first.handle).await.expect("close");

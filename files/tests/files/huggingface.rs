@@ -63,7 +63,7 @@ async fn a_blocking_flock_waits_and_can_be_interrupted() {
     tokio::task::yield_now().await;
     a.unlock(ino, flock(1, true)).await.expect("unlock");
     assert_eq!(waiter.await.expect("join"), Ok(()));
-    let test = a.files.conflicting_lock(ino, flock(9, true)).await.expect("test");
+    let test = a.files.locks().conflicting_lock(ino, flock(9, true)).await.expect("test");
     assert_eq!(test.map(|l| (l.owner, l.pid)), Some((3, 0)), "a pid of another node means nothing here");
 }
 

@@ -401,11 +401,11 @@ impl Node {
     }
 
     pub async fn lock(&self, ino: InodeId, lock: Lock, wait: bool) -> Answer<()> {
-        errno(self.files.lock(ino, None, lock, wait).await)
+        errno(self.files.locks().lock(ino, None, lock, wait).await)
     }
 
     pub async fn unlock(&self, ino: InodeId, lock: Lock) -> Answer<()> {
-        errno(self.files.unlock(ino, lock).await)
+        errno(self.files.locks().unlock(ino, lock).await)
     }
 
     /// Writes a new file.

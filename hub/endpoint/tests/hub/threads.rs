@@ -94,7 +94,7 @@ async fn tasks_that_spin_for_ever_leave_the_node_alone() {
         }
         let file = node.put(dir, "file", &noise(1, 3 << 20)).await;
         let lock = Lock { kind: LockKind::Flock, owner: 1, exclusive: true, start: 0, end: u64::MAX, pid: 1 };
-        node.files.lock(file, None, lock, true).await.expect("lock a file");
+        node.files.locks().lock(file, None, lock, true).await.expect("lock a file");
     };
     timeout(TIMEOUT, work).await.expect("the node finishes the change, and goes on");
     // It can stop, too.

@@ -186,7 +186,7 @@ impl NodeFiles {
     }
 
     pub fn has_payers(&self) -> bool {
-        self.files.has_payers()
+        self.files.quotas().has_payers()
     }
 
     /// Takes none of the places for changes, because it may wait for the trash of one user.
@@ -195,15 +195,15 @@ impl NodeFiles {
     }
 
     pub async fn quota(&self, of: Subject) -> Result<Quota> {
-        self.call(async move |files| files.quota(of).await).await
+        self.call(async move |files| files.quotas().quota(of).await).await
     }
 
     pub async fn left_by_quotas(&self, dir: InodeId) -> Result<u64> {
-        self.call(async move |files| files.left_by_quotas(dir).await).await
+        self.call(async move |files| files.quotas().left_by_quotas(dir).await).await
     }
 
     pub(crate) async fn exceeded_quota(&self, payer: Payer, growth: Usage) -> Result<Option<Quota>> {
-        self.call(async move |files| files.exceeded_quota(payer, growth).await).await
+        self.call(async move |files| files.quotas().exceeded_quota(payer, growth).await).await
     }
 
     pub async fn purge(&self, ino: InodeId) -> Result<()> {
@@ -515,12 +515,13 @@ impl NodeFiles {
     pub async fn lock(&self, file: &Arc<OpenHandle>, wait: bool) -> Result<()> {
         let lock = flock(file.handle.id());
         let file = Arc::clone(file);
-        self.call(async move |files| files.lock(file.ino(), Some(&file.handle), lock, wait).await).await
+        self.call(async move |files| files.locks().lock(file.ino(), Some(&file.handle), lock, wait).await)
+            .await
     }
 
     pub async fn is_locked(&self, ino: InodeId) -> Result<bool> {
         // No handle has this number.
-        self.call(async move |files| Ok(files.conflicting_lock(ino, flock(0)).await?.is_some())).await
+        self.call(async move |files| Ok(files.locks().conflicting_lock(ino, flock(0)).await?.is_some())).await
     }
 }
 
