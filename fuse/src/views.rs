@@ -45,18 +45,23 @@ pub use jobs::Job;
 
 use crate::export::ExportOptions;
 use crate::request::{Answer, Call, FileSystem, Reply, Request};
-use hfcache_base::acl::{ACCESS, Acl};
+use absent::StoredTree;
+use by_name::ByName;
+use hfcache_base::access::User;
+use hfcache_base::acl::ACCESS;
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::views::{
-    BY_NAME, CALLER, CLUSTER_VERSION, CacheView, ENDPOINT, LOCK_OBSTACLE, LoadControl, Published,
+    BY_NAME, CALLER, CLUSTER_VERSION, CacheView, ENDPOINT, LOCK_OBSTACLE, LoadControl, Opener, Published,
 };
 use hfcache_base::seam::{Clock, Meta, MetaView};
 use hfcache_base::{HandoverLog, InodeId, Kind, Result};
-use hfcache_files::{Caller, Entry, Files, FrontCache};
+use hfcache_files::{Caller, Files, FrontCache};
 use hfcache_layout::HUB;
 use nodes::{Backing, NOBODY, Node, Nodes};
 use notifications::Notifications;
 use parking_lot::Mutex;
+use private::PrivateFiles;
+use repos::RepoFilter;
 use scratch::Scratch;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -83,13 +88,35 @@ pub struct ViewsOptions {
     pub handover: Arc<HandoverLog>,
 }
 
+impl ViewsOptions {
+    fn opener(&self, caller: Caller, thread: u32) -> Opener {
+        Opener { uid: self.export.ids.identity(caller.uid, caller.gid).uid, thread, view: None }
+    }
+
+    async fn with_groups(&self, caller: Caller) -> User {
+        let groups = Arc::clone(&self.groups);
+        let found = self.files.runtime().spawn_blocking(move || groups(caller.uid));
+        let mut gids = found.await.unwrap_or_default();
+        gids.push(caller.gid);
+        User { uid: caller.uid, gids }
+    }
+
+    fn in_cluster(&self, caller: Caller, groups: Vec<u32>) -> User {
+        let ids = &self.export.ids;
+        let gids = groups.into_iter().map(|gid| ids.identity(caller.uid, gid).gid).collect();
+        User { uid: ids.identity(caller.uid, caller.gid).uid, gids }
+    }
+}
+
 pub struct UserViews {
     me: Weak<Self>,
-    inner: Arc<dyn FileSystem>,
-    options: ViewsOptions,
+    options: Arc<ViewsOptions>,
+    tree: Arc<StoredTree>,
+    private: PrivateFiles,
+    repos: RepoFilter,
+    by_name: ByName,
     nodes: Arc<Mutex<Nodes>>,
     scratch: Mutex<Scratch>,
-    names: Mutex<by_name::NameNumbers>,
     held: Mutex<jobs::HeldCommits>,
     own_refs: Mutex<loads::OwnRefs>,
     notifications: OnceLock<Arc<Notifications>>,
@@ -103,7 +130,7 @@ impl FileSystem for UserViews {
     fn mounted(&self, cache: Arc<dyn FrontCache>) {
         let notifications =
             self.notifications.get_or_init(|| Arc::new(Notifications::new(cache, Arc::clone(&self.nodes))));
-        self.inner.mounted(notifications.clone());
+        self.tree.inner.mounted(notifications.clone());
     }
 
     fn serve(&self, request: Request) -> Answer {
@@ -118,21 +145,21 @@ impl FileSystem for UserViews {
                     Ok(views.without_link_counts(reply).await)
                 })
             }
-            _ => self.pass_on(request),
+            _ => self.tree.pass_on(request),
         }
     }
 
     fn answered(&self, request: u64) {
-        self.inner.answered(request);
+        self.tree.inner.answered(request);
     }
 
     fn delayed(&self, dir: InodeId) {
         let stored = self.nodes.lock().get(dir).and_then(|node| node.backing.ino());
-        self.inner.delayed(stored.unwrap_or(dir));
+        self.tree.inner.delayed(stored.unwrap_or(dir));
     }
 
     fn unmounted(&self) {
-        self.inner.unmounted();
+        self.tree.inner.unmounted();
     }
 }
 
@@ -141,29 +168,24 @@ impl UserViews {
     pub fn new(options: ViewsOptions, inner: Arc<dyn FileSystem>) -> Result<Arc<Self>> {
         let nodes = Arc::new(Mutex::new(Nodes::new(Arc::clone(&options.handover), options.clock.wall())?));
         let scratch = Mutex::new(Scratch::new(Arc::clone(&options.handover), Arc::clone(&options.clock))?);
-        let names = Mutex::new(by_name::NameNumbers::new(Arc::clone(&options.handover))?);
+        let options = Arc::new(options);
+        let tree = Arc::new(StoredTree { inner, options: Arc::clone(&options) });
+        let private = PrivateFiles { tree: Arc::clone(&tree), options: Arc::clone(&options) };
+        let repos = RepoFilter { tree: Arc::clone(&tree), options: Arc::clone(&options) };
+        let by_name = ByName::new(repos.clone())?;
         Ok(Arc::new_cyclic(|me| Self {
             me: me.clone(),
-            inner,
             options,
+            tree,
+            private,
+            repos,
+            by_name,
             nodes,
             scratch,
-            names,
             held: Mutex::default(),
             own_refs: Mutex::default(),
             notifications: OnceLock::new(),
         }))
-    }
-
-    fn ask(&self, caller: Caller, ino: InodeId, call: Call) -> Answer {
-        self.pass_on(Request { caller, pid: 0, ino, call })
-    }
-
-    async fn entry(&self, caller: Caller, ino: InodeId, call: Call) -> Result<Entry> {
-        match self.ask(caller, ino, call).await? {
-            Reply::Entry(entry) | Reply::Attr(entry) => Ok(entry),
-            _ => Err(Kind::Internal.into()),
-        }
     }
 
     /// [`Kind::Stale`] makes the kernel look up the whole path again.
@@ -181,7 +203,7 @@ impl UserViews {
                     return Ok(Reply::Entry(top));
                 }
                 if name == BY_NAME.as_bytes()
-                    && self.find(request.caller, request.ino, name).await?.is_none()
+                    && self.tree.find(request.caller, request.ino, name).await?.is_none()
                     && let Some(top) = Box::pin(self.top(
                         request.caller,
                         request.ino,
@@ -213,7 +235,7 @@ impl UserViews {
                 if request.ino == InodeId::ROOT && name == LOCK_OBSTACLE.as_bytes() =>
             {
                 let obstacle =
-                    self.options.loads.lock_obstacle(self.opener(request.caller, request.pid)).await;
+                    self.options.loads.lock_obstacle(self.options.opener(request.caller, request.pid)).await;
                 return Ok(Reply::Value(obstacle.unwrap_or_default().into()));
             }
             Call::Open { flags } => self.admit(&request, *flags).await?,
@@ -221,7 +243,7 @@ impl UserViews {
         }
         self.guard(&request).await?;
         let changed = notifications::changed_by(&request);
-        let reply = self.pass_on(request).await?;
+        let reply = self.tree.pass_on(request).await?;
         if let Some(notifications) = self.notifications.get() {
             notifications
                 .own_change(changed, self.options.files.runtime(), self.options.clock.as_ref())
@@ -233,7 +255,7 @@ impl UserViews {
     async fn serve_inside(&self, request: Request) -> Result<Reply> {
         let Request { caller, pid, ino: id, call } = request;
         if by_name::has_number(id) {
-            return Box::pin(self.serve_by_name(caller, id, call)).await;
+            return Box::pin(self.by_name.serve(caller, id, call)).await;
         }
         let node = self.nodes.lock().get(id);
         if let Some(dir) = node.filter(|node| node.owner == NOBODY) {
@@ -246,7 +268,7 @@ impl UserViews {
         match call {
             // Some programs append this to the path of any cache that has another name.
             Call::Lookup { name } if name == HUB.as_bytes() && self.node(id)?.path.is_empty() => {
-                Box::pin(self.link_to(caller, b".".to_vec())).await.map(Reply::Entry)
+                Box::pin(self.by_name.link_to(caller, b".".to_vec())).await.map(Reply::Entry)
             }
             Call::Lookup { name } => self.lookup(caller, pid, &*self.node(id)?, name).await.map(Reply::Entry),
             Call::Readdir { handle, cookie, size, plus } => {
@@ -262,7 +284,7 @@ impl UserViews {
             | Call::Rename { .. } => Box::pin(self.change(caller, &*self.node(id)?, call)).await,
             // The kernel then copies by itself.
             Call::Copy { .. } => Err(Kind::NotSupported.into()),
-            Call::Statfs if scratch::has_number(id) => self.ask(caller, InodeId::ROOT, call).await,
+            Call::Statfs if scratch::has_number(id) => self.tree.ask(caller, InodeId::ROOT, call).await,
             Call::Lock { .. } if scratch::has_number(id) => {
                 Box::pin(self.await_download(caller, pid, id)).await;
                 self.serve_scratch(caller, id, &call).await
@@ -295,14 +317,14 @@ impl UserViews {
             }
             Call::Getattr | Call::Setattr { .. } => {
                 let mut entry =
-                    self.entry(caller, ino, if is_private { call } else { Call::Getattr }).await?;
+                    self.tree.entry(caller, ino, if is_private { call } else { Call::Getattr }).await?;
                 self.show(caller, &node, &mut entry.attr).await?;
                 self.renumber(&mut entry, id);
                 Ok(Reply::Attr(entry))
             }
-            _ if is_private => self.ask(caller, ino, call).await,
+            _ if is_private => self.tree.ask(caller, ino, call).await,
             Call::Getxattr { name, .. } if name == ACCESS => {
-                let list = self.acl(caller, ino).await?.ok_or(Kind::NoData)?;
+                let list = self.tree.acl(caller, ino).await?.ok_or(Kind::NoData)?;
                 Ok(Reply::Value(list.writable_for_readers().to_bytes()))
             }
             Call::Open { flags } => self.open_ref(caller, id, &node, flags).await,
@@ -310,11 +332,11 @@ impl UserViews {
                 if let Some(used) = self.nodes.lock().ref_use(id) {
                     used.handles.remove(&handle);
                 }
-                self.ask(caller, ino, call).await
+                self.tree.ask(caller, ino, call).await
             }
             Call::Write { data, .. } => Ok(Reply::Written(data.len() as u32)),
-            Call::Fsyncdir if node.snapshot.is_some() => match self.private_dir(&node).await? {
-                Some(dir) => self.ask(caller, dir, call).await,
+            Call::Fsyncdir if node.snapshot.is_some() => match self.private.dir(&node).await? {
+                Some(dir) => self.tree.ask(caller, dir, call).await,
                 None => Ok(Reply::Done),
             },
             Call::Flush { .. } | Call::Fsync { .. } | Call::Fsyncdir => Ok(Reply::Done),
@@ -325,17 +347,8 @@ impl UserViews {
             | Call::Releasedir
             | Call::Statfs
             | Call::Getxattr { .. }
-            | Call::Listxattr { .. } => self.ask(caller, ino, call).await,
+            | Call::Listxattr { .. } => self.tree.ask(caller, ino, call).await,
             _ => Err(Kind::NotSupported.into()),
-        }
-    }
-
-    async fn acl(&self, caller: Caller, ino: InodeId) -> Result<Option<Acl>> {
-        match self.ask(caller, ino, Call::Getxattr { name: ACCESS.to_vec(), size: 0 }).await {
-            Ok(Reply::Value(value)) => Ok(Acl::parse(&value)?),
-            Ok(_) => Err(Kind::Internal.into()),
-            Err(e) if matches!(e.kind(), Kind::NoData | Kind::NotSupported) => Ok(None),
-            Err(e) => Err(e),
         }
     }
 
@@ -355,7 +368,7 @@ impl UserViews {
     }
 
     async fn hide_links(&self, attr: &mut Attr) {
-        let ViewsOptions { export: ExportOptions { ids, .. }, published, files, meta, .. } = &self.options;
+        let ViewsOptions { export: ExportOptions { ids, .. }, published, files, meta, .. } = &*self.options;
         if attr.kind != FileKind::File || attr.nlink < 2 || attr.uid != ids.users.shown(0, ids.anon.uid) {
             return;
         }

@@ -3,30 +3,69 @@
 //!
 //! Opening such a file waits until it is back. Nobody waits in a lookup, during which the kernel locks the directory.
 
-use super::{UserViews, rules};
-use crate::request::{Answer, Call, Reply, Request};
-use hfcache_base::access::User;
+use super::{UserViews, ViewsOptions, rules};
+use crate::request::{Answer, Call, FileSystem, Reply, Request};
+use hfcache_base::acl::{ACCESS, Acl};
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::views::PRESENCE;
 use hfcache_base::{InodeId, Kind, Result};
-use hfcache_files::Caller;
+use hfcache_files::{Caller, Entry};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// How often a file may be evicted again before the program that has waited for it gets an error.
 const FETCHES_MAX: usize = 3;
 
-impl UserViews {
-    pub(super) fn pass_on(&self, request: Request) -> Answer {
+/// The inner file system, in which absent files come back when they are used.
+pub(super) struct StoredTree {
+    pub(super) inner: Arc<dyn FileSystem>,
+    pub(super) options: Arc<ViewsOptions>,
+}
+
+impl StoredTree {
+    pub(super) fn pass_on(self: &Arc<Self>, request: Request) -> Answer {
         let is_concerned = match &request.call {
             Call::Getxattr { name, .. } => name.starts_with(PRESENCE.as_bytes()),
             Call::Open { .. } | Call::Read { .. } | Call::Copy { .. } => true,
             Call::Lookup { .. } | Call::Getattr | Call::Readdir { .. } | Call::Rmdir { .. } => true,
             _ => false,
         };
-        match self.me.upgrade() {
-            Some(views) if is_concerned => Box::pin(views.serve_absent(request)),
-            _ => self.inner.serve(request),
+        if is_concerned {
+            Box::pin(Arc::clone(self).serve_absent(request))
+        } else {
+            self.inner.serve(request)
+        }
+    }
+
+    pub(super) fn ask(self: &Arc<Self>, caller: Caller, ino: InodeId, call: Call) -> Answer {
+        self.pass_on(Request { caller, pid: 0, ino, call })
+    }
+
+    pub(super) async fn entry(self: &Arc<Self>, caller: Caller, ino: InodeId, call: Call) -> Result<Entry> {
+        match self.ask(caller, ino, call).await? {
+            Reply::Entry(entry) | Reply::Attr(entry) => Ok(entry),
+            _ => Err(Kind::Internal.into()),
+        }
+    }
+
+    pub(super) async fn find(
+        self: &Arc<Self>,
+        caller: Caller,
+        dir: InodeId,
+        name: &[u8],
+    ) -> Result<Option<Entry>> {
+        match self.entry(caller, dir, Call::Lookup { name: name.to_vec() }).await {
+            Err(e) if e.kind() == Kind::NotFound => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    pub(super) async fn acl(self: &Arc<Self>, caller: Caller, ino: InodeId) -> Result<Option<Acl>> {
+        match self.ask(caller, ino, Call::Getxattr { name: ACCESS.to_vec(), size: 0 }).await {
+            Ok(Reply::Value(value)) => Ok(Acl::parse(&value)?),
+            Ok(_) => Err(Kind::Internal.into()),
+            Err(e) if matches!(e.kind(), Kind::NoData | Kind::NotSupported) => Ok(None),
+            Err(e) => Err(e),
         }
     }
 
@@ -40,7 +79,7 @@ impl UserViews {
                 if answer.as_ref().is_err_and(|e| e.kind() == Kind::NotFound)
                     && let Ok(name) = str::from_utf8(name)
                     && published
-                        .revive(&self.in_cluster(caller, vec![caller.gid]), ino, name)
+                        .revive(&self.options.in_cluster(caller, vec![caller.gid]), ino, name)
                         .await
                         .unwrap_or(false)
                 {
@@ -58,7 +97,7 @@ impl UserViews {
                 }
             }
             Call::Rmdir { name } => match ask().await {
-                Err(e) if e.kind() == Kind::NotEmpty && self.opener(caller, pid).uid == 0 => {
+                Err(e) if e.kind() == Kind::NotEmpty && self.options.opener(caller, pid).uid == 0 => {
                     let dir = self.find(caller, ino, name).await?.ok_or(Kind::NotFound)?;
                     if published.remove_unlisted(&dir.attr).await? { ask().await } else { Err(e) }
                 }
@@ -77,23 +116,8 @@ impl UserViews {
     }
 
     async fn fetch(&self, caller: Caller, thread: u32, file: InodeId) -> Result<()> {
-        let user = self.in_cluster(caller, self.with_groups(caller).await.gids);
+        let user = self.options.in_cluster(caller, self.options.with_groups(caller).await.gids);
         self.options.published.fetch(&user, thread, file).await
-    }
-
-    /// A client locks a blob before it downloads it, and looks again once it has the lock. So this is where it waits
-    /// for the cluster's download. After a failure, it goes on to ask the endpoint, which gives the reason.
-    pub(super) async fn await_download(&self, caller: Caller, thread: u32, lock_file: InodeId) {
-        let Some(node) = self.scratch.lock().node(lock_file) else { return };
-        let Some((repo, etag)) = rules::locked_blob(&node.path) else { return };
-        let user = self.in_cluster(caller, self.with_groups(caller).await.gids);
-        let _told_later = self.options.published.await_blob(&user, thread, repo, etag).await;
-    }
-
-    fn in_cluster(&self, caller: Caller, groups: Vec<u32>) -> User {
-        let ids = &self.options.export.ids;
-        let gids = groups.into_iter().map(|gid| ids.identity(caller.uid, gid).gid).collect();
-        User { uid: ids.identity(caller.uid, caller.gid).uid, gids }
     }
 
     /// Clients report a download as done if they find its path. So a file that nothing can bring is not found.
@@ -102,7 +126,8 @@ impl UserViews {
             && is_absent_file(&entry.attr)
         {
             let is_open = self.options.files.in_use(entry.attr.ino).0 > 0;
-            let can_return = self.options.published.can_return(&entry.attr, self.opener(caller, 0).uid);
+            let can_return =
+                self.options.published.can_return(&entry.attr, self.options.opener(caller, 0).uid);
             if !is_open && !can_return.await.unwrap_or(true) {
                 return Err(Kind::NotFound.into());
             }
@@ -140,6 +165,17 @@ impl UserViews {
             }
             tokio::task::yield_now().await;
         }
+    }
+}
+
+impl UserViews {
+    /// A client locks a blob before it downloads it, and looks again once it has the lock. So this is where it waits
+    /// for the cluster's download. After a failure, it goes on to ask the endpoint, which gives the reason.
+    pub(super) async fn await_download(&self, caller: Caller, thread: u32, lock_file: InodeId) {
+        let Some(node) = self.scratch.lock().node(lock_file) else { return };
+        let Some((repo, etag)) = rules::locked_blob(&node.path) else { return };
+        let user = self.options.in_cluster(caller, self.options.with_groups(caller).await.gids);
+        let _told_later = self.options.published.await_blob(&user, thread, repo, etag).await;
     }
 }
 

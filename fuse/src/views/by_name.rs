@@ -3,7 +3,9 @@
 //! `ORG/NAME` is a link to `../models--ORG--NAME/main`, which the module `plain` shows. So the kernel passes
 //! through the directory of the repository, and checks who may read it.
 
-use super::UserViews;
+use super::ViewsOptions;
+use super::absent::StoredTree;
+use super::repos::RepoFilter;
 use crate::request::{Call, Opened, Reply};
 use hfcache_base::handover::{HandoverLog, Topic};
 use hfcache_base::limits::OPERATION_TIMEOUT;
@@ -14,6 +16,8 @@ use hfcache_base::{InodeId, Kind, Result, versioned};
 use hfcache_files::{Caller, Entry, Row};
 use hfcache_layout::HUB;
 use hfcache_layout::branch::MAIN;
+use hfcache_layout::paths::SNAPSHOTS;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -47,7 +51,7 @@ enum Named {
 }
 
 /// What the inode numbers of directories and links stand for.
-pub(super) struct NameNumbers {
+struct NameNumbers {
     known: HashMap<InodeId, Named>,
     /// It has the directories, which may be a program's working directory, or be mounted in a container.
     handover: Arc<HandoverLog>,
@@ -62,7 +66,7 @@ struct DirectoryRecord {
 versioned!(14: DirectoryRecord);
 
 impl NameNumbers {
-    pub(super) fn new(handover: Arc<HandoverLog>) -> Result<Self> {
+    fn new(handover: Arc<HandoverLog>) -> Result<Self> {
         let records = handover.all::<DirectoryRecord>(Topic::Organisation)?.into_iter();
         let known = records.map(|(_, record)| (record.id, Named::Directory(record.beginning))).collect();
         Ok(Self { known, handover })
@@ -129,15 +133,28 @@ fn link(beginning: &[u8], name: &[u8]) -> Named {
     Named::Link([&b"../".repeat(depth), beginning, name, b"/", MAIN.as_bytes()].concat())
 }
 
-impl UserViews {
-    pub(super) async fn serve_by_name(&self, caller: Caller, id: InodeId, call: Call) -> Result<Reply> {
+/// Serves the directories and links.
+pub(super) struct ByName {
+    tree: Arc<StoredTree>,
+    options: Arc<ViewsOptions>,
+    repos: RepoFilter,
+    names: Mutex<NameNumbers>,
+}
+
+impl ByName {
+    pub(super) fn new(repos: RepoFilter) -> Result<Self> {
+        let names = Mutex::new(NameNumbers::new(Arc::clone(&repos.options.handover))?);
+        Ok(Self { tree: Arc::clone(&repos.tree), options: Arc::clone(&repos.options), repos, names })
+    }
+
+    pub(super) async fn serve(&self, caller: Caller, id: InodeId, call: Call) -> Result<Reply> {
         let named = self.names.lock().known.get(&id).cloned().ok_or(Kind::Stale)?;
         match (call, &named) {
             (Call::Lookup { name }, Named::Directory(beginning)) => {
-                self.find_by_name(caller, beginning, &name).await.map(Reply::Entry)
+                self.find(caller, beginning, &name).await.map(Reply::Entry)
             }
             (Call::Readdir { cookie, .. }, Named::Directory(beginning)) => {
-                self.list_by_name(caller, id, beginning, cookie).await.map(Reply::Rows)
+                self.list(caller, id, beginning, cookie).await.map(Reply::Rows)
             }
             (Call::Readlink, Named::Link(target)) => Ok(Reply::Value(target.clone())),
             (Call::Getattr, _) => self.named_entry(caller, &named).await.map(Reply::Attr),
@@ -145,7 +162,7 @@ impl UserViews {
             (Call::Access { .. } | Call::Releasedir | Call::Fsyncdir, _) => Ok(Reply::Done),
             (Call::Getxattr { .. }, _) => Err(Kind::NoData.into()),
             (Call::Listxattr { .. }, _) => Ok(Reply::Names(Vec::new())),
-            (Call::Statfs, _) => self.ask(caller, InodeId::ROOT, Call::Statfs).await,
+            (Call::Statfs, _) => self.tree.ask(caller, InodeId::ROOT, Call::Statfs).await,
             _ => Err(Kind::ReadOnly.into()),
         }
     }
@@ -155,7 +172,7 @@ impl UserViews {
     }
 
     pub(super) async fn hub(&self, caller: Caller) -> Result<Attr> {
-        Ok(self.find(caller, InodeId::ROOT, HUB.as_bytes()).await?.ok_or(Kind::NotFound)?.attr)
+        Ok(self.tree.find(caller, InodeId::ROOT, HUB.as_bytes()).await?.ok_or(Kind::NotFound)?.attr)
     }
 
     async fn named_entry(&self, caller: Caller, named: &Named) -> Result<Entry> {
@@ -233,7 +250,7 @@ impl UserViews {
         // Release 0.4.0 only keeps a record of an evicted repository.
         if !is_found
             && !self.options.files.is_in_outage()
-            && let Some(evicted) = self.find(caller, hub, NOTES.as_bytes()).await?
+            && let Some(evicted) = self.tree.find(caller, hub, NOTES.as_bytes()).await?
         {
             is_found = self.search_hub(evicted.attr.ino, &prefix, FIRST_PAGE, is_in_it).await?;
         }
@@ -241,7 +258,7 @@ impl UserViews {
     }
 
     /// An organisation wins against a repository of the same name that has none.
-    pub(super) async fn find_by_name(&self, caller: Caller, beginning: &[u8], name: &[u8]) -> Result<Entry> {
+    pub(super) async fn find(&self, caller: Caller, beginning: &[u8], name: &[u8]) -> Result<Entry> {
         if separator_in(name).is_some() {
             return Err(Kind::NotFound.into());
         }
@@ -251,14 +268,14 @@ impl UserViews {
             found = self.find_directory(caller, hub, beginning, name).await?;
         }
         let repo = [beginning, name].concat();
-        if found.is_none() && self.find(caller, hub, &repo).await?.is_some() {
+        if found.is_none() && self.tree.find(caller, hub, &repo).await?.is_some() {
             found = Some(link(beginning, name));
         }
         self.named_entry(caller, &found.ok_or(Kind::NotFound)?).await
     }
 
     /// Only lists what leads to a repository that the caller may read, whether its files are here or absent.
-    pub(super) async fn list_by_name(
+    pub(super) async fn list(
         &self,
         caller: Caller,
         id: InodeId,
@@ -303,12 +320,23 @@ impl UserViews {
     }
 
     async fn has_main(&self, caller: Caller, hub: InodeId, repo: &[u8]) -> Result<bool> {
-        if !self.is_listed(caller, &OnceCell::new(), caller.uid, hub, repo).await? {
+        if !self.repos.is_listed(caller, &OnceCell::new(), caller.uid, hub, repo).await? {
             return Ok(false);
         }
         let repo = String::from_utf8_lossy(repo);
         let Some(commit) = self.options.published.commit_by_name(&repo).await? else { return Ok(false) };
         self.has_snapshot(caller, &repo, &commit).await
+    }
+
+    pub(super) async fn has_snapshot(&self, caller: Caller, repo: &str, commit: &str) -> Result<bool> {
+        let mut dir = self.hub(caller).await?.ino;
+        for name in [repo, SNAPSHOTS, commit] {
+            match self.tree.find(caller, dir, name.as_bytes()).await? {
+                Some(next) if next.attr.kind == FileKind::Directory => dir = next.attr.ino,
+                _ => return Ok(false),
+            }
+        }
+        Ok(true)
     }
 }
 

@@ -71,16 +71,16 @@ impl UserViews {
                     return Err(Kind::AccessDenied.into());
                 }
                 self.require_unlisted(&to, new_name, &NewNode::File).await?;
-                *new_parent = self.make_private_dir(caller, &to).await?;
+                *new_parent = self.private.make_dir(caller, &to).await?;
             }
             _ => {}
         }
-        let stored = self.make_private_dir(caller, dir).await?;
+        let stored = self.private.make_dir(caller, dir).await?;
         let reply = match call {
             Call::Create { name, mode, flags } => {
                 self.create_private(caller, stored, name, mode, flags).await?
             }
-            call => self.ask(caller, stored, call).await?,
+            call => self.tree.ask(caller, stored, call).await?,
         };
         Ok(match reply {
             Reply::Entry(entry) => Reply::Entry(self.as_private(caller, dir, &created, entry).await?),
@@ -102,14 +102,14 @@ impl UserViews {
         flags: u32,
     ) -> Result<Reply> {
         let exclusive = flags | libc::O_EXCL as u32;
-        match self.ask(caller, dir, Call::Create { name: name.clone(), mode, flags: exclusive }).await {
+        match self.tree.ask(caller, dir, Call::Create { name: name.clone(), mode, flags: exclusive }).await {
             Err(e) if e.kind() == Kind::Exists && flags != exclusive => {}
             created => return created,
         }
-        let found = self.find(caller, dir, &name).await?;
+        let found = self.tree.find(caller, dir, &name).await?;
         let own = found.filter(|found| found.attr.kind == FileKind::File && found.attr.uid == caller.uid);
         let entry = Entry { attr_ttl: Duration::ZERO, ..own.ok_or(Kind::Stale)? };
-        match self.ask(caller, entry.attr.ino, Call::Open { flags }).await? {
+        match self.tree.ask(caller, entry.attr.ino, Call::Open { flags }).await? {
             Reply::Opened(opened) => Ok(Reply::Created(entry, opened)),
             _ => Err(Kind::Internal.into()),
         }
@@ -200,7 +200,7 @@ impl UserViews {
     /// Whether this file begins a download for which the client has waited in vain. It never becomes a blob.
     async fn follows_failure(&self, caller: Caller, path: &[Vec<u8>], blob: &[u8]) -> Result<bool> {
         let (repo, etag) = (String::from_utf8_lossy(&path[0]), String::from_utf8_lossy(blob));
-        let uid = self.opener(caller, 0).uid;
+        let uid = self.options.opener(caller, 0).uid;
         Ok(rules::is_download(path) && self.options.published.has_failed(uid, &repo, &etag).await?)
     }
 

@@ -52,7 +52,11 @@ impl UserViews {
             return Ok(false);
         }
         for top in SHARED_BY_USER {
-            if self.find(caller, InodeId::ROOT, top.as_bytes()).await?.is_some_and(|top| top.attr.ino == dir)
+            if self
+                .tree
+                .find(caller, InodeId::ROOT, top.as_bytes())
+                .await?
+                .is_some_and(|top| top.attr.ino == dir)
             {
                 return Ok(true);
             }
@@ -71,6 +75,6 @@ impl UserViews {
         if !matches!(call, Call::Make { .. } | Call::Create { .. }) {
             return owner;
         }
-        Caller { gid: self.with_groups(owner).await.gids[0], ..owner }
+        Caller { gid: self.options.with_groups(owner).await.gids[0], ..owner }
     }
 }

@@ -63,17 +63,13 @@ fn ref_at(path: &[Vec<u8>]) -> Option<(String, String)> {
 }
 
 impl UserViews {
-    pub(super) fn opener(&self, caller: Caller, thread: u32) -> Opener {
-        Opener { uid: self.options.export.ids.identity(caller.uid, caller.gid).uid, thread, view: None }
-    }
-
     fn opener_in(&self, node: &Node, caller: Caller, thread: u32) -> Opener {
-        Opener { view: Some(node.view()), ..self.opener(caller, thread) }
+        Opener { view: Some(node.view()), ..self.options.opener(caller, thread) }
     }
 
     /// Backups and checks read as root with `O_NOATIME`. They load nothing, and also save what is withdrawn.
     pub(super) async fn admit(&self, request: &Request, flags: u32) -> Result<()> {
-        let opener = self.opener(request.caller, request.pid);
+        let opener = self.options.opener(request.caller, request.pid);
         if opener.uid == 0 && flags & libc::O_NOATIME as u32 != 0 {
             return Ok(());
         }

@@ -26,7 +26,7 @@ impl UserViews {
             return Ok(None);
         }
         let Some(hub) =
-            self.find(caller, InodeId::ROOT, HUB.as_bytes()).await?.filter(|hub| hub.attr.ino == dir)
+            self.tree.find(caller, InodeId::ROOT, HUB.as_bytes()).await?.filter(|hub| hub.attr.ino == dir)
         else {
             return Ok(None);
         };
@@ -34,33 +34,15 @@ impl UserViews {
         self.numbered(caller, node, hub).await.map(Some)
     }
 
-    pub(super) async fn find(&self, caller: Caller, dir: InodeId, name: &[u8]) -> Result<Option<Entry>> {
-        match self.entry(caller, dir, Call::Lookup { name: name.to_vec() }).await {
-            Err(e) if e.kind() == Kind::NotFound => Ok(None),
-            found => found.map(Some),
-        }
-    }
-
     pub(super) async fn published(&self, caller: Caller, dir: &Node, name: &[u8]) -> Result<Option<Entry>> {
         let Backing::Published(ino) = dir.backing else { return Ok(None) };
-        let found = self.find(caller, ino, name).await?;
+        let found = self.tree.find(caller, ino, name).await?;
         let Some(entry) = found.filter(|entry| !rules::is_hidden(&dir.path, entry.attr.kind)) else {
             return Ok(None);
         };
         let is_shown =
-            !rules::has_snapshots(&dir.path) || self.shows(dir.owner, &dir.path[0], Some(name)).await?;
+            !rules::has_snapshots(&dir.path) || self.repos.shows(dir.owner, &dir.path[0], Some(name)).await?;
         Ok(is_shown.then_some(entry))
-    }
-
-    /// Whether a view has the snapshot of a commit, or without a commit, any snapshot of the repository.
-    pub(super) async fn shows(&self, owner: u32, repo: &[u8], commit: Option<&[u8]>) -> Result<bool> {
-        let ids = &self.options.export.ids;
-        if ids.is_squashed(owner) {
-            return Ok(true);
-        }
-        let Some(uid) = ids.users.to_cluster(owner) else { return Ok(true) };
-        let commit = commit.map(String::from_utf8_lossy);
-        self.options.published.is_shown(&String::from_utf8_lossy(repo), commit.as_deref(), uid).await
     }
 
     pub(super) async fn lookup(&self, caller: Caller, pid: u32, dir: &Node, name: Vec<u8>) -> Result<Entry> {
@@ -72,7 +54,7 @@ impl UserViews {
         }
         if let Backing::Published(snapshots) = dir.backing
             && rules::has_snapshots(&dir.path)
-            && let Some(hidden) = self.find(caller, snapshots, &name).await?
+            && let Some(hidden) = self.tree.find(caller, snapshots, &name).await?
             && self.is_offline(pid).await
         {
             return self.as_published(caller, dir, &name, Entry { name_ttl: Duration::ZERO, ..hidden }).await;
@@ -109,7 +91,7 @@ impl UserViews {
         if dir.snapshot.is_none() {
             return Ok(self.scratch.lock().lookup(dir, name)?);
         }
-        let entry = self.private_entry(Caller { uid: dir.owner, ..caller }, dir, name).await?;
+        let entry = self.private.entry(Caller { uid: dir.owner, ..caller }, dir, name).await?;
         self.as_private(caller, dir, name, entry).await
     }
 
@@ -165,7 +147,7 @@ impl UserViews {
             return Ok(());
         }
         let public = if attr.kind == FileKind::Directory { 0o555 } else { 0o444 };
-        if attr.mode & public == public && self.acl(caller, ino).await?.is_none() {
+        if attr.mode & public == public && self.tree.acl(caller, ino).await?.is_none() {
             // Not by the mode, which copies of the directory would get.
             attr.uid = node.owner;
             attr.mode |= 0o200;
@@ -177,7 +159,7 @@ impl UserViews {
             // Tells programs that the number of subdirectories is unknown.
             attr.nlink = attr.nlink.min(1);
             // Python only finds a new module if this has changed.
-            attr.mtime = attr.mtime.max(self.private_mtime(node).unwrap_or(attr.mtime));
+            attr.mtime = attr.mtime.max(self.private.mtime(node).unwrap_or(attr.mtime));
         }
         Ok(())
     }
@@ -200,11 +182,11 @@ impl UserViews {
             let Some(end) = ends.into_iter().flatten().map(|row| row.cookie).min() else { return Ok(rows) };
             rows.retain(|row| row.cookie <= end && !rules::is_hidden(&dir.path, row.kind));
             if let ([], Backing::Published(hub)) = (dir.path.as_slice(), dir.backing) {
-                rows = self.usable_repos(caller, dir.owner, hub, rows).await?;
+                rows = self.repos.usable_repos(caller, dir.owner, hub, rows).await?;
             }
             for row in std::mem::take(&mut rows) {
                 let is_shown = !rules::has_snapshots(&dir.path)
-                    || self.shows(dir.owner, &dir.path[0], Some(&row.name)).await?
+                    || self.repos.shows(dir.owner, &dir.path[0], Some(&row.name)).await?
                     || self.is_offline(pid).await;
                 if is_shown && !self.is_locked_out(caller, pid, dir, &row.name).await? {
                     rows.push(row);
@@ -226,7 +208,7 @@ impl UserViews {
 
     async fn published_rows(&self, caller: Caller, dir: &Node, page: Call) -> Result<Vec<Row>> {
         let Backing::Published(ino) = dir.backing else { return Ok(Vec::new()) };
-        let Reply::Rows(mut rows) = self.ask(caller, ino, page).await? else {
+        let Reply::Rows(mut rows) = self.tree.ask(caller, ino, page).await? else {
             return Err(Kind::Internal.into());
         };
         for row in &mut rows {
@@ -241,7 +223,7 @@ impl UserViews {
             return Ok(Vec::new());
         }
         if dir.snapshot.is_some() {
-            return self.private_rows(dir, cookie, PAGE).await;
+            return self.private.rows(dir, cookie, PAGE).await;
         }
         Ok(self.scratch.lock().rows(dir, cookie, PAGE))
     }

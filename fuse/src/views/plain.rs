@@ -38,7 +38,7 @@ impl UserViews {
                 self.main_link(caller, pid, &String::from_utf8_lossy(&dir.path[0])).await.map(Reply::Entry)
             }
             Call::Lookup { name } if dir.path.is_empty() && !name.windows(2).any(|pair| pair == b"--") => {
-                self.find_by_name(caller, TOP, &name).await.map(Reply::Entry)
+                self.by_name.find(caller, TOP, &name).await.map(Reply::Entry)
             }
             Call::Lookup { name } => match self.plain_entry(caller, dir, ino, &name).await {
                 Err(e) if e.kind() == Kind::NotFound => self.own_file(caller, dir, &name).await,
@@ -51,14 +51,14 @@ impl UserViews {
                 self.change(caller, &Node { owner: caller.uid, ..dir.clone() }, call).await
             }
             Call::Readdir { cookie, .. } if dir.path.is_empty() => {
-                self.list_by_name(caller, id, TOP, cookie).await.map(Reply::Rows)
+                self.by_name.list(caller, id, TOP, cookie).await.map(Reply::Rows)
             }
             Call::Readdir { handle, cookie, size, .. } => {
                 let page = Call::Readdir { handle, cookie, size, plus: false };
                 self.plain_rows(caller, dir, ino, page).await.map(Reply::Rows)
             }
             Call::Getattr => {
-                let mut entry = self.entry(caller, ino, call).await?;
+                let mut entry = self.tree.entry(caller, ino, call).await?;
                 self.show(caller, dir, &mut entry.attr).await?;
                 self.renumber(&mut entry, id);
                 Ok(Reply::Attr(entry))
@@ -68,7 +68,7 @@ impl UserViews {
             | Call::Releasedir
             | Call::Statfs
             | Call::Getxattr { .. }
-            | Call::Listxattr { .. } => self.ask(caller, ino, call).await,
+            | Call::Listxattr { .. } => self.tree.ask(caller, ino, call).await,
             Call::Fsyncdir => Ok(Reply::Done),
             _ => Err(Kind::ReadOnly.into()),
         }
@@ -78,7 +78,7 @@ impl UserViews {
         let is_dataset = |repo| RepoId::from_directory(repo).is_some_and(|id| id.kind == RepoKind::Dataset);
         match dir.backing {
             Backing::Published(ino) if dir.snapshot.is_some() && is_dataset(&dir.path[0]) => {
-                Ok(self.find(caller, ino, SAVED_STATE).await?.is_some())
+                Ok(self.tree.find(caller, ino, SAVED_STATE).await?.is_some())
             }
             _ => Ok(false),
         }
@@ -87,7 +87,7 @@ impl UserViews {
     /// A file of the caller beside a saved dataset.
     async fn own_file(&self, caller: Caller, dir: &Node, name: &[u8]) -> Result<Entry> {
         if self.is_saved_dataset(caller, dir).await? {
-            let own = self.private_entry(caller, &Node { owner: caller.uid, ..dir.clone() }, name).await?;
+            let own = self.private.entry(caller, &Node { owner: caller.uid, ..dir.clone() }, name).await?;
             if own.attr.kind == FileKind::File {
                 return Ok(Entry { name_ttl: Duration::ZERO, ..own });
             }
@@ -99,7 +99,7 @@ impl UserViews {
         if matches!(name, b"." | b"..") {
             return Err(Kind::NotFound.into());
         }
-        let entry = self.entry(caller, ino, Call::Lookup { name: name.to_vec() }).await?;
+        let entry = self.tree.entry(caller, ino, Call::Lookup { name: name.to_vec() }).await?;
         match entry.attr.kind {
             FileKind::Directory => {
                 self.numbered(caller, dir.published_child(name, entry.attr.ino), entry).await
@@ -114,7 +114,7 @@ impl UserViews {
     }
 
     async fn plain_rows(&self, caller: Caller, dir: &Node, ino: InodeId, page: Call) -> Result<Vec<Row>> {
-        let Reply::Rows(mut rows) = self.ask(caller, ino, page).await? else {
+        let Reply::Rows(mut rows) = self.tree.ask(caller, ino, page).await? else {
             return Err(Kind::Internal.into());
         };
         for row in rows.iter_mut().filter(|row| row.kind == FileKind::Symlink && is_in_snapshot(dir)) {
@@ -128,7 +128,9 @@ impl UserViews {
     /// The blob to which a link in `dir` leads. Any other link is left to the kernel, which checks the
     /// permissions of each directory on the way. So are links into a directory that not everybody may search.
     async fn blob(&self, caller: Caller, dir: &Node, ino: InodeId, link: InodeId) -> Result<Option<Entry>> {
-        let Reply::Value(target) = self.ask(caller, link, Call::Readlink).await? else { return Ok(None) };
+        let Reply::Value(target) = self.tree.ask(caller, link, Call::Readlink).await? else {
+            return Ok(None);
+        };
         let depth = dir.path.len() - 1;
         let way = "../".repeat(depth) + BLOBS + "/";
         let Some(etag) = target.strip_prefix(way.as_bytes()).filter(|etag| !etag.contains(&b'/')) else {
@@ -137,25 +139,18 @@ impl UserViews {
         // By inode, because the name of the repository may belong to another one by now.
         let mut repo = ino;
         for _ in 0..depth {
-            repo = self.entry(caller, repo, Call::Lookup { name: b"..".to_vec() }).await?.attr.ino;
+            repo = self.tree.entry(caller, repo, Call::Lookup { name: b"..".to_vec() }).await?.attr.ino;
         }
         let is_same_repo = self.nodes.lock().has(repo, NOBODY);
-        let Some(blobs) = self.find(caller, repo, BLOBS.as_bytes()).await? else { return Ok(None) };
+        let Some(blobs) = self.tree.find(caller, repo, BLOBS.as_bytes()).await? else { return Ok(None) };
         if !is_same_repo || blobs.attr.kind != FileKind::Directory || !may(None, &blobs.attr, None, SEARCH) {
             return Ok(None);
         }
-        Ok(self.find(caller, blobs.attr.ino, etag).await?.filter(|blob| blob.attr.kind == FileKind::File))
-    }
-
-    pub(super) async fn has_snapshot(&self, caller: Caller, repo: &str, commit: &str) -> Result<bool> {
-        let mut dir = self.hub(caller).await?.ino;
-        for name in [repo, SNAPSHOTS, commit] {
-            match self.find(caller, dir, name.as_bytes()).await? {
-                Some(next) if next.attr.kind == FileKind::Directory => dir = next.attr.ino,
-                _ => return Ok(false),
-            }
-        }
-        Ok(true)
+        Ok(self
+            .tree
+            .find(caller, blobs.attr.ino, etag)
+            .await?
+            .filter(|blob| blob.attr.kind == FileKind::File))
     }
 
     /// The link to the snapshot that a repository has here, to the one with which this job has begun, or to that
@@ -167,10 +162,11 @@ impl UserViews {
         let now = self.options.clock.now();
         let held = self.held.lock().get(caller.uid, job, repo, now);
         let usual = match held {
-            Some(commit) if self.has_snapshot(caller, repo, &commit).await? => Some(commit),
+            Some(commit) if self.by_name.has_snapshot(caller, repo, &commit).await? => Some(commit),
             _ => self.options.published.commit_by_name(repo).await?,
         };
-        let locked = self.options.loads.locked_path(self.opener(caller, pid), repo, usual.as_deref()).await?;
+        let locked =
+            self.options.loads.locked_path(self.options.opener(caller, pid), repo, usual.as_deref()).await?;
         let target = format!("{SNAPSHOTS}/{}", locked.as_ref().or(usual.as_ref()).ok_or(Kind::NotFound)?);
         if locked.is_none()
             && let Some(commit) = usual
@@ -178,6 +174,6 @@ impl UserViews {
             self.held.lock().hold(caller.uid, job, repo, commit, now);
         }
         // The kernel has one name for all jobs, so it must ask each time.
-        Ok(Entry { name_ttl: Duration::ZERO, ..self.link_to(caller, target.into()).await? })
+        Ok(Entry { name_ttl: Duration::ZERO, ..self.by_name.link_to(caller, target.into()).await? })
     }
 }

@@ -1,6 +1,7 @@
 //! Finds what a user has added to a snapshot. It is stored among their assets, outside of the cache.
 
-use super::UserViews;
+use super::ViewsOptions;
+use super::absent::StoredTree;
 use super::nodes::{Backing, Node, Path};
 use crate::request::Call;
 use hfcache_base::limits::OPERATION_TIMEOUT;
@@ -9,6 +10,7 @@ use hfcache_base::seam::MetaView;
 use hfcache_base::seam::views::{ASSETS, PRIVATE, private_name, user_directory};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How often a waiting read checks whether an outage has begun.
@@ -28,8 +30,13 @@ fn is_own(attr: &Attr, uid: u32, level: usize) -> bool {
     attr.kind == FileKind::Directory && attr.uid == uid && (level >= TOP_LEVELS || attr.mode & 0o022 == 0)
 }
 
-impl UserViews {
-    fn find_private(&self, state: &dyn MetaView, dir: &Node) -> Result<Attr> {
+pub(super) struct PrivateFiles {
+    pub(super) tree: Arc<StoredTree>,
+    pub(super) options: Arc<ViewsOptions>,
+}
+
+impl PrivateFiles {
+    fn find_dir(&self, state: &dyn MetaView, dir: &Node) -> Result<Attr> {
         if let Backing::Private(ino) = dir.backing {
             return state.attr(ino);
         }
@@ -46,15 +53,13 @@ impl UserViews {
 
     /// Reads the directory with the additions; `None` if something does not exist. In an outage, it reads the
     /// last known state, because loaders look for many optional files.
-    async fn read_private<T>(
+    async fn read_dir<T>(
         &self,
         dir: &Node,
         read: impl Fn(&dyn MetaView, InodeId) -> Result<T>,
     ) -> Result<Option<T>> {
         let meta = &self.options.meta;
-        let read = |state: &dyn MetaView| match self
-            .find_private(state, dir)
-            .and_then(|dir| read(state, dir.ino))
+        let read = |state: &dyn MetaView| match self.find_dir(state, dir).and_then(|dir| read(state, dir.ino))
         {
             Err(e) if matches!(e.kind(), Kind::NotFound | Kind::NotDirectory | Kind::Uncached) => Ok(None),
             found => found.map(Some),
@@ -74,27 +79,27 @@ impl UserViews {
         }
     }
 
-    pub(super) async fn private_dir(&self, dir: &Node) -> Result<Option<InodeId>> {
-        self.read_private(dir, |_, ino| Ok(ino)).await
+    pub(super) async fn dir(&self, dir: &Node) -> Result<Option<InodeId>> {
+        self.read_dir(dir, |_, ino| Ok(ino)).await
     }
 
     /// Only if this node knows it without asking.
-    pub(super) fn private_mtime(&self, dir: &Node) -> Option<Timestamp> {
+    pub(super) fn mtime(&self, dir: &Node) -> Option<Timestamp> {
         dir.snapshot?;
-        Some(self.options.meta.read_now(|state, _| self.find_private(state, dir))?.ok()?.mtime)
+        Some(self.options.meta.read_now(|state, _| self.find_dir(state, dir))?.ok()?.mtime)
     }
 
-    pub(super) async fn private_entry(&self, caller: Caller, dir: &Node, name: &[u8]) -> Result<Entry> {
-        let found = self.read_private(dir, |state, ino| state.lookup(ino, name).map(|_| ino)).await?;
+    pub(super) async fn entry(&self, caller: Caller, dir: &Node, name: &[u8]) -> Result<Entry> {
+        let found = self.read_dir(dir, |state, ino| state.lookup(ino, name).map(|_| ino)).await?;
         let ino = found.ok_or(Kind::NotFound)?;
         if self.options.files.is_in_outage() {
             return Err(Error::new(Kind::Unavailable, "a user's files beside a model need a majority"));
         }
-        self.entry(caller, ino, Call::Lookup { name: name.to_vec() }).await
+        self.tree.entry(caller, ino, Call::Lookup { name: name.to_vec() }).await
     }
 
-    pub(super) async fn private_rows(&self, dir: &Node, cookie: u64, limit: usize) -> Result<Vec<Row>> {
-        let found = self.read_private(dir, |state, ino| state.readdir(ino, cookie, limit)).await?;
+    pub(super) async fn rows(&self, dir: &Node, cookie: u64, limit: usize) -> Result<Vec<Row>> {
+        let found = self.read_dir(dir, |state, ino| state.readdir(ino, cookie, limit)).await?;
         let rows = found.into_iter().flatten().map(|found| Row {
             name: found.name,
             ino: found.attr.ino,
@@ -106,25 +111,25 @@ impl UserViews {
     }
 
     /// The directory with the additions. Creates what is missing, as the caller.
-    pub(super) async fn make_private_dir(&self, caller: Caller, dir: &Node) -> Result<InodeId> {
-        if let Some(ino) = self.private_dir(dir).await? {
+    pub(super) async fn make_dir(&self, caller: Caller, dir: &Node) -> Result<InodeId> {
+        if let Some(ino) = self.dir(dir).await? {
             return Ok(ino);
         }
         let Backing::Published(_) = dir.backing else { return Err(Kind::NotFound.into()) };
         // The number of the request is for the one change that the kernel has asked for.
         let caller = Caller { request: 0, umask: 0, ..caller };
         let mut at =
-            self.find(caller, InodeId::ROOT, ASSETS.as_bytes()).await?.ok_or(Kind::AccessDenied)?.attr;
+            self.tree.find(caller, InodeId::ROOT, ASSETS.as_bytes()).await?.ok_or(Kind::AccessDenied)?.attr;
         for (level, name) in private_path(dir).ok_or(Kind::Internal)?.into_iter().enumerate() {
             let may_create = level > 0 || at.mode & 0o003 == 0o003;
-            if may_create && self.find(caller, at.ino, &name).await?.is_none() {
+            if may_create && self.tree.find(caller, at.ino, &name).await?.is_none() {
                 let make = Call::Make { name: name.clone(), node: NewNode::Directory, mode: 0o700 };
-                match self.ask(caller, at.ino, make).await {
+                match self.tree.ask(caller, at.ino, make).await {
                     Err(e) if e.kind() != Kind::Exists => return Err(e),
                     _ => {}
                 }
             }
-            let found = self.find(caller, at.ino, &name).await?;
+            let found = self.tree.find(caller, at.ino, &name).await?;
             at = found.filter(|found| is_own(&found.attr, caller.uid, level)).ok_or(Kind::AccessDenied)?.attr;
         }
         Ok(at.ino)

@@ -34,8 +34,9 @@ impl UserViews {
             }
         }
         let ino = node.backing.ino().ok_or(Kind::Stale)?;
-        let version = self.entry(caller, ino, Call::Getattr).await?.attr.data_version;
-        let Reply::Opened(stored) = self.ask(caller, ino, Call::Open { flags: flags & !WRITING }).await?
+        let version = self.tree.entry(caller, ino, Call::Getattr).await?.attr.data_version;
+        let Reply::Opened(stored) =
+            self.tree.ask(caller, ino, Call::Open { flags: flags & !WRITING }).await?
         else {
             return Err(Kind::Internal.into());
         };

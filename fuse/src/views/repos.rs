@@ -1,7 +1,8 @@
 //! Which names the top of a view lists. `hf cache ls` and llama.cpp look into each of them, and fail at the
 //! first that they may not open. Lookups find the others, too.
 
-use super::UserViews;
+use super::ViewsOptions;
+use super::absent::StoredTree;
 use crate::request::{Call, Reply};
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_base::access::{READ, SEARCH, User, may};
@@ -16,7 +17,14 @@ use tokio::sync::OnceCell;
 /// A light member may have to ask another node about each repository.
 const CONCURRENT_CHECKS: usize = 16;
 
-impl UserViews {
+/// Decides which repositories and snapshots a user is shown.
+#[derive(Clone)]
+pub(super) struct RepoFilter {
+    pub(super) tree: Arc<StoredTree>,
+    pub(super) options: Arc<ViewsOptions>,
+}
+
+impl RepoFilter {
     /// Keeps the rows of `hub` that are repositories with files which the caller may read.
     pub(super) async fn usable_repos(
         &self,
@@ -61,35 +69,38 @@ impl UserViews {
         }
         let Some(repo) = self.repo_dir(caller, hub, name).await? else { return Ok(false) };
         Ok(self.may_enter(caller, user, &repo).await?
-            && self.find(caller, repo.ino, SNAPSHOTS.as_bytes()).await?.is_some()
+            && self.tree.find(caller, repo.ino, SNAPSHOTS.as_bytes()).await?.is_some()
             && self.shows(owner, name, None).await?)
+    }
+
+    /// Whether a view has the snapshot of a commit, or without a commit, any snapshot of the repository.
+    pub(super) async fn shows(&self, owner: u32, repo: &[u8], commit: Option<&[u8]>) -> Result<bool> {
+        let ids = &self.options.export.ids;
+        if ids.is_squashed(owner) {
+            return Ok(true);
+        }
+        let Some(uid) = ids.users.to_cluster(owner) else { return Ok(true) };
+        let commit = commit.map(String::from_utf8_lossy);
+        self.options.published.is_shown(&String::from_utf8_lossy(repo), commit.as_deref(), uid).await
     }
 
     pub(super) async fn may_enter(&self, caller: Caller, user: &OnceCell<User>, repo: &Attr) -> Result<bool> {
         if may(None, repo, None, READ | SEARCH) {
             return Ok(true);
         }
-        let user = user.get_or_init(|| self.with_groups(caller)).await;
-        Ok(may(Some(user), repo, self.acl(caller, repo.ino).await?.as_ref(), READ | SEARCH))
+        let user = user.get_or_init(|| self.options.with_groups(caller)).await;
+        Ok(may(Some(user), repo, self.tree.acl(caller, repo.ino).await?.as_ref(), READ | SEARCH))
     }
 
     /// Follows the link of another spelling.
     async fn repo_dir(&self, caller: Caller, hub: InodeId, name: &[u8]) -> Result<Option<Attr>> {
-        let mut attr = self.entry(caller, hub, Call::Lookup { name: name.to_vec() }).await?.attr;
+        let mut attr = self.tree.entry(caller, hub, Call::Lookup { name: name.to_vec() }).await?.attr;
         if attr.kind == FileKind::Symlink
-            && let Reply::Value(target) = self.ask(caller, attr.ino, Call::Readlink).await?
+            && let Reply::Value(target) = self.tree.ask(caller, attr.ino, Call::Readlink).await?
             && !target.contains(&b'/')
         {
-            attr = self.entry(caller, hub, Call::Lookup { name: target }).await?.attr;
+            attr = self.tree.entry(caller, hub, Call::Lookup { name: target }).await?.attr;
         }
         Ok((attr.kind == FileKind::Directory).then_some(attr))
-    }
-
-    pub(super) async fn with_groups(&self, caller: Caller) -> User {
-        let groups = Arc::clone(&self.options.groups);
-        let found = self.options.files.runtime().spawn_blocking(move || groups(caller.uid));
-        let mut gids = found.await.unwrap_or_default();
-        gids.push(caller.gid);
-        User { uid: caller.uid, gids }
     }
 }
