@@ -80,8 +80,7 @@ impl ManagedWriter {
     }
 
     pub async fn require_managed(&self) -> Result<ManagedSettings> {
-        let not = || Error::new(Kind::Invalid, "the cache is not managed; `hfcache managed on` converts it");
-        self.settings().await?.ok_or_else(not)
+        require_managed(&self.store).await
     }
 
     /// Fails unless this user may add to a repository and remove from it.
@@ -181,4 +180,9 @@ impl ManagedWriter {
             .await?;
         self.store.permissions().unpin_outsiders(id, &self.accounts).await
     }
+}
+
+async fn require_managed(store: &Store) -> Result<ManagedSettings> {
+    let not = || Error::new(Kind::Invalid, "the cache is not managed; `hfcache managed on` converts it");
+    store.policy().await?.settings().ok_or_else(not)
 }

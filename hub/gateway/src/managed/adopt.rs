@@ -206,7 +206,7 @@ impl ManagedWriter {
                 addition.aliases.push(alias);
             }
         }
-        let denied = match Box::pin(self.admit_addition(
+        let denied = match Box::pin(self.entry_check().admit_addition(
             id,
             &mut addition,
             &theirs,
@@ -291,7 +291,7 @@ impl ManagedWriter {
         }
         stayed.extend(unconfirmed);
         if addition.claims.records.payers.is_some() {
-            Box::pin(self.finish_restore(id, &addition)).await?;
+            Box::pin(self.backups().finish_restore(id, &addition)).await?;
         }
         if !addition.claims.records.pins.is_empty() {
             self.note_ends(id).await?;

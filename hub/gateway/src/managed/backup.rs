@@ -7,6 +7,7 @@ use futures::future::BoxFuture;
 use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
 use hfcache_cache::cache::add::Addition;
+use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::records::Folder;
 use hfcache_cache::cache::repo::Repo;
 use hfcache_layout::paths::{FOLDERS, commit_of_folder};
@@ -84,7 +85,18 @@ async fn folders(repo: &Repo) -> Result<Vec<Folder>> {
     Ok(found)
 }
 
+/// What a backup and its restore need from a node.
+pub struct BackupSupport<'a> {
+    store: &'a Store,
+}
+
 impl ManagedWriter {
+    pub fn backups(&self) -> BackupSupport<'_> {
+        BackupSupport { store: &self.store }
+    }
+}
+
+impl BackupSupport<'_> {
     /// From now on, the cache remembers removals.
     pub async fn begin_backup(&self) -> Result<()> {
         self.store.backup_notes().begin().await

@@ -15,7 +15,18 @@ use hfcache_layout::rules::entry::{Forbidden, Rules};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
+/// Compares names and files with the rules of the site.
+pub struct EntryCheck<'a> {
+    store: &'a Store,
+}
+
 impl ManagedWriter {
+    pub fn entry_check(&self) -> EntryCheck<'_> {
+        EntryCheck { store: &self.store }
+    }
+}
+
+impl EntryCheck<'_> {
     /// Fails if nothing may be imported under a name, so that no content is copied in vain.
     pub async fn admit_name(&self, id: &RepoId) -> Result<()> {
         self.admit_name_at(&self.store.door().await?, id).await

@@ -1,6 +1,6 @@
 //! Withdraws a repository, and undoes that. Nothing of it is removed: every door asks what is withdrawn.
 
-use super::ManagedWriter;
+use super::{ManagedWriter, require_managed};
 use crate::gateway::GatewayClient;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
@@ -9,6 +9,7 @@ use hfcache_base::{Error, Feature, InodeId, Kind, Result};
 use hfcache_cache::access::OWN_WORK;
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::cluster::entries::if_found;
+use hfcache_cache::cache::cluster::store::Store;
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::etag::{GIT_MAX, HashKind};
 use hfcache_layout::pins::{Pin, Pinned};
@@ -54,9 +55,20 @@ pub struct WithdrawalReach {
     pub repos: BTreeMap<InodeId, RepoId>,
 }
 
+/// Withdraws repositories, and reinstates them.
+pub struct Curator<'a> {
+    store: &'a Store,
+}
+
 impl ManagedWriter {
+    pub fn curator(&self) -> Curator<'_> {
+        Curator { store: &self.store }
+    }
+}
+
+impl Curator<'_> {
     async fn require_curator(&self, user: &User) -> Result<()> {
-        if !self.require_managed().await?.is_curator(user) {
+        if !require_managed(self.store).await?.is_curator(user) {
             return Err(Error::new(
                 Kind::NotPermitted,
                 "only root and curators may withdraw a repository, or undo that",
@@ -301,7 +313,7 @@ impl ManagedWriter {
 
     /// Without their weights. Other users only learn of the repositories that they could read.
     pub async fn withdrawals(&self, user: &User) -> Result<Vec<Withdrawal>> {
-        let is_curator = self.require_managed().await?.is_curator(user);
+        let is_curator = require_managed(self.store).await?.is_curator(user);
         let mut found = Vec::new();
         for withdrawal in
             self.store.withdrawals().all().await?.all().map(Withdrawal::without_weights).collect::<Vec<_>>()

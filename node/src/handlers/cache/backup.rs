@@ -99,40 +99,43 @@ impl BackupQuestion {
                 answer.cluster = node.identity.cluster().to_string();
                 answer.generation = Some(node.identity.generation());
             }
-            Self::Done => node.managed_writer()?.end_backup().await?,
-            Self::RemovedAfter { time } => answer.repos = node.managed_writer()?.removed_after(time).await?,
+            Self::Done => node.managed_writer()?.backups().end_backup().await?,
+            Self::RemovedAfter { time } => {
+                answer.repos = node.managed_writer()?.backups().removed_after(time).await?
+            }
             Self::Readers { repo } => answer.restriction = node.managed_writer()?.restriction(&repo).await?,
             Self::Payers { repo, blobs } => {
                 answer.payers = node.managed_writer()?.payers(&repo, &blobs).await?
             }
             Self::RenewAnswers => {
                 // A node that may not write, or a full cache, must not keep a backup from being made.
-                if let Err(error) = node.managed_writer()?.begin_backup().await {
+                if let Err(error) = node.managed_writer()?.backups().begin_backup().await {
                     tracing::debug!(%error, "begin to record removals");
                 }
                 if let Some(gateways) = node.gateways().await {
-                    node.managed_writer()?.renew_answers(gateways).await?;
+                    node.managed_writer()?.backups().renew_answers(gateways).await?;
                 }
             }
             Self::AbsentRepos(after) => {
-                answer.repos = node.managed_writer()?.absent_repos(after.as_ref()).await?
+                answer.repos = node.managed_writer()?.backups().absent_repos(after.as_ref()).await?
             }
             Self::Names { repo } => answer.names = names(node, &repo).await?,
             Self::Settings(skipped) => {
                 let some = Setting::all(node).await?.into_iter().skip(skipped).take(SETTINGS_MAX);
                 answer.settings = some.map(|setting| json!(setting)).collect();
             }
-            Self::BeginRestore => node.authorized_writer()?.begin_backup().await?,
+            Self::BeginRestore => node.authorized_writer()?.backups().begin_backup().await?,
             Self::RestoreSetting(setting) => answer.is_restored = Box::pin(setting.restore(node)).await?,
             Self::Bans(skipped) => {
                 let writer = node.managed_writer()?;
                 let rules = writer.settings().await?.unwrap_or_default().rules;
-                answer.bans = Bans { rules, withdrawals: writer.withdrawal_parts(skipped, BAN_PARTS).await? };
+                answer.bans =
+                    Bans { rules, withdrawals: writer.curator().withdrawal_parts(skipped, BAN_PARTS).await? };
             }
             Self::RestoreBans(Bans { mut rules, withdrawals }) => {
                 let writer = node.authorized_writer()?;
                 for part in withdrawals {
-                    writer.restore_withdrawal(part).await?;
+                    writer.curator().restore_withdrawal(part).await?;
                 }
                 let settings = writer.require_managed().await?;
                 // A contact alone is no rule.
@@ -158,5 +161,5 @@ impl BackupQuestion {
 }
 
 async fn names(node: &RunningNode, repo: &RepoId) -> Result<RepoNames> {
-    node.managed_writer()?.names(repo, node.gateway_client().await.map(Arc::as_ref)).await
+    node.managed_writer()?.backups().names(repo, node.gateway_client().await.map(Arc::as_ref)).await
 }

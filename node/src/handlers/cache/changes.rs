@@ -125,9 +125,9 @@ impl ChangeRepo {
         let gateways = node.gateway_client().await.map(Arc::as_ref);
         match self.action {
             Action::Check => managed_writer.authorize(user, repo).await?,
-            Action::CheckName => managed_writer.admit_name(repo).await?,
+            Action::CheckName => managed_writer.entry_check().admit_name(repo).await?,
             Action::CheckImport => {
-                managed_writer.admit_name(repo).await?;
+                managed_writer.entry_check().admit_name(repo).await?;
                 let _role =
                     managed_writer.importer(user, repo, node.gateways().await.map(Arc::as_ref)).await?;
             }

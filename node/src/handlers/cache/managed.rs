@@ -213,7 +213,7 @@ impl AdminRequest for SetManaged {
         }
         let mut status = ManagedStatus { dry_run: self.dry_run, ..ManagedStatus::of(node).await? };
         if names_rules || self.dry_run {
-            let found = progress.during(managed_writer.violations(&new.rules)).await?;
+            let found = progress.during(managed_writer.entry_check().violations(&new.rules)).await?;
             status.violation_count = Some(found.len() as u64);
             let listed =
                 found.into_iter().map(|(repo, reason)| RuleViolation { repo: repo.to_string(), reason });

@@ -110,7 +110,7 @@ impl Withdraw {
         let undone = reason.is_none();
         let WithdrawalReach { withdrawal, other_names, is_partial, files, repos } = match reason {
             None => {
-                let withdrawal = writer.reinstate(user, &repo, dry_run).await?;
+                let withdrawal = writer.curator().reinstate(user, &repo, dry_run).await?;
                 WithdrawalReach {
                     withdrawal,
                     other_names: Vec::new(),
@@ -122,7 +122,10 @@ impl Withdraw {
             Some(reason) => {
                 let options =
                     WithdrawOptions { reason, contact: node.config.hub.contact.clone(), exclude, dry_run };
-                writer.withdraw(user, &repo, &options, node.gateways().await.map(Arc::as_ref)).await?
+                writer
+                    .curator()
+                    .withdraw(user, &repo, &options, node.gateways().await.map(Arc::as_ref))
+                    .await?
             }
         };
         let names: Vec<RepoId> = [withdrawal.repo.clone()].into_iter().chain(other_names.clone()).collect();
@@ -209,6 +212,10 @@ impl AdminRequest for ListWithdrawals {
     }
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Vec<ListedWithdrawal>> {
-        listed(node, node.managed_writer()?.withdrawals(&self.user.unwrap_or(User::SUPERUSER)).await?).await
+        listed(
+            node,
+            node.managed_writer()?.curator().withdrawals(&self.user.unwrap_or(User::SUPERUSER)).await?,
+        )
+        .await
     }
 }

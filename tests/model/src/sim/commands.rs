@@ -83,10 +83,10 @@ impl Parts {
             Op::Withdraw => {
                 let options =
                     WithdrawOptions { reason: "it runs malicious code".into(), ..Default::default() };
-                writer.withdraw(user, id, &options, Some(&self.gateways)).await?;
+                writer.curator().withdraw(user, id, &options, Some(&self.gateways)).await?;
             }
             Op::Reinstate => {
-                writer.reinstate(user, id, false).await?;
+                writer.curator().reinstate(user, id, false).await?;
                 self.clock.sleep(NOTICE).await;
             }
             Op::Unpin => drop(writer.unpin(user, id, None, false).await?),
@@ -110,7 +110,7 @@ impl Parts {
         let stored = format!("hub/{}", name.directory());
         let gateways = Some(self.gateways.as_ref());
         let mut restriction = Value::Null;
-        writer.admit_name(id).await?;
+        writer.entry_check().admit_name(id).await?;
         if let Op::MoveIn(_, Some(reader)) = op {
             let gate = json!({
                 "approval": "manual", "private": true, "owners": [reader.uid()], "group": 0, "requests": {}, "is_only_private": true,
