@@ -100,7 +100,9 @@ async fn serve(files: &Arc<Files>, handles: &Handles, request: Request) -> Resul
         Call::Lookup { name } => files.lookup(ino, &name).await.map(Reply::Entry),
         Call::Getattr => files.attr(ino).await.map(Reply::Attr),
         Call::Setattr { set, handle } => {
-            if let Some(handle) = handle.filter(|_| set.size.is_some()) {
+            if set.size.is_some()
+                && let Some(handle) = handle
+            {
                 handles.get(ino, handle)?.check()?;
             }
             files.set_attr(ino, set).await.map(Reply::Attr)

@@ -80,7 +80,7 @@ impl Database {
     pub fn names(self, ids: &[u32]) -> HashMap<u32, String> {
         let mut names = HashMap::new();
         for some in ids.chunks(KEYS_MAX) {
-            let keys = Vec::from_iter(some.iter().map(u32::to_string));
+            let keys: Vec<_> = some.iter().map(u32::to_string).collect();
             // After a failure, each further question would wait just as long.
             let Ok(entries) = Getent::default().ask_all(self.file(), &keys) else { break };
             names.extend(entries.lines().filter_map(|entry| {
@@ -208,11 +208,10 @@ impl Accounts {
         let (certainty, age) = match (self.getent.ask(database, key), self.remembered(&question)) {
             (Ok(Some(line)), _) => {
                 // Whoever has asked for an ID may later need the name, and the other way round.
-                for other in [0, 2]
-                    .into_iter()
-                    .filter_map(|number| field(&line, number).filter(|_| database != "initgroups"))
-                {
-                    self.remember(&format!("{database} {other}"), line.clone());
+                if database != "initgroups" {
+                    for other in [0, 2].into_iter().filter_map(|number| field(&line, number)) {
+                        self.remember(&format!("{database} {other}"), line.clone());
+                    }
                 }
                 self.remember(&question, line);
                 (AccountCertainty::Current, ANSWER_AGE_MAX)

@@ -87,9 +87,10 @@ fn check_addresses(config: &Config, occupied: Occupied<'_>) -> Result<()> {
         })?;
     }
     // A node starts without its endpoint if the default address is in use.
-    let Some(hub) = config.hub.address()?.filter(|_| config.hub.listen != DEFAULT_LISTEN) else {
+    let Some(hub) = config.hub.address()? else { return Ok(()) };
+    if config.hub.listen == DEFAULT_LISTEN {
         return Ok(());
-    };
+    }
     if hub.port() == listen.port() && (hub.ip() == listen.ip() || hub.ip().is_unspecified()) {
         bail!("hub.listen = {hub} has the same port as listen; choose another one");
     }

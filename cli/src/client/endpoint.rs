@@ -271,7 +271,7 @@ pub async fn select(
         all.push(RepoFile { path: path.to_owned(), size, oid, hash });
     }
     all.sort_by(|a, b| a.path.cmp(&b.path));
-    let files = Vec::from_iter(all.iter().filter(|file| is_wanted(&file.path)).cloned());
+    let files: Vec<_> = all.iter().filter(|file| is_wanted(&file.path)).cloned().collect();
     if files.is_empty() {
         bail!("no file matches");
     }

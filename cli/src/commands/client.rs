@@ -145,7 +145,11 @@ impl Client {
         bar: &ProgressBar,
         update: impl Fn(P),
     ) -> Result<Value> {
-        let reply = self.ask_json(request, |progress| parse(progress).into_iter().for_each(&update));
+        let reply = self.ask_json(request, |progress| {
+            if let Ok(progress) = parse(progress) {
+                update(progress);
+            }
+        });
         bar.finish_and_clear();
         Ok(reply?)
     }

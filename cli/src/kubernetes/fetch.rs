@@ -110,7 +110,10 @@ impl Fetches {
         timeout: Duration,
     ) -> Result<FetchedCommit, Status> {
         permissions.require_repo(&at.id, false)?;
-        let token = token.filter(|_| permissions.has_private(&at.id)).map(|token| token.trim().to_owned());
+        let token = match token {
+            Some(token) if permissions.has_private(&at.id) => Some(token.trim().to_owned()),
+            _ => None,
+        };
         let key = format!("{at} {files:?} {token:?}");
         let fetched = self
             .commits

@@ -206,7 +206,7 @@ impl OpenFile {
         let committed = Arc::clone(&state.committed);
         let mtime = state.mtime;
         let Some(dirty) = state.dirty.as_mut().filter(|u| !u.is_clean()) else { return Ok(None) };
-        let limit = dirty.open_window().filter(|_| scope == Scope::Windows);
+        let limit = if scope == Scope::Windows { dirty.open_window() } else { None };
         if limit.is_some_and(|limit| dirty.data.within(&(0..limit)).is_empty()) {
             return Ok(None);
         }
@@ -336,7 +336,8 @@ impl OpenFile {
                 dirty.try_commit(&ids);
             }
             let size = if done { start.size.max(end) } else { end };
-            saved.attr = Some(self.commit(batch, size, start.mtime, None, set.filter(|_| done)).await?);
+            let set = if done { set } else { None };
+            saved.attr = Some(self.commit(batch, size, start.mtime, None, set).await?);
             saved.pieces.extend(ids);
             saved.chunks.extend(chunks);
             saved.holes.extend_from_slice(now);

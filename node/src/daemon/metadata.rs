@@ -34,7 +34,7 @@ impl Metadata {
     ) -> Result<Self> {
         if config.light {
             let FirstMembers { epoch, members, .. } = FirstMembers::load(data)?;
-            let seeds = Vec::from_iter(members.iter().map(|member| member.id));
+            let seeds: Vec<_> = members.iter().map(|member| member.id).collect();
             net.set_members(epoch, members);
             twins::refuse(net.as_ref(), clock.as_ref(), seeds.clone(), config.listen, data).await?;
             return Ok(Self::Light(Light::start(LightOptions {

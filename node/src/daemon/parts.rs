@@ -304,7 +304,9 @@ impl Parts {
                 reached.await?
             }
         };
-        if let Some(found) = found.as_mut().filter(|_| !session.is_continued) {
+        if !session.is_continued
+            && let Some(found) = found.as_mut()
+        {
             found.has_session = false;
             warn!("the session of the last process has ended: open files with locks or unsaved bytes fail");
         }
@@ -385,7 +387,7 @@ impl Parts {
     /// the mount.
     pub(super) async fn stop(&mut self, replaced: bool) -> Result<()> {
         let node = self.node.take();
-        if let Some(node) = node.as_ref().filter(|_| !replaced) {
+        if !replaced && let Some(node) = node.as_ref() {
             node.save_last_usage().await;
         }
         // If this process has not come to the mount of the last one, that stays for the next one, too.

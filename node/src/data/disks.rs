@@ -167,7 +167,8 @@ pub fn check_for_copies(data: DataDir, dirs: Vec<PathBuf>) -> CheckMount {
             copies.starts_with(point)
                 && point.canonicalize().is_ok_and(|real| mounts.iter().all(|m| m.point != real))
         };
-        match before.filter(|_| !was_wiped).or_else(|| listed_points(&table).find(is_missing)) {
+        let before = if was_wiped { None } else { before };
+        match before.or_else(|| listed_points(&table).find(is_missing)) {
             Some(point) => {
                 Err(Error::new(Kind::NotFound, format!("no disk is mounted at {}", point.display())))
             }

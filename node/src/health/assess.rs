@@ -104,8 +104,10 @@ pub fn assess(input: HealthInput) -> Status {
     let serves = |n: &&NodeStatus| n.facts.as_ref().is_none_or(|f| f.mounted && f.session.is_some());
     let idle: Vec<_> = nodes.iter().filter(|n| n.storage && !serves(n)).collect();
     // Without a majority, no node has a session.
-    for node in idle.iter().filter(|_| input.quorum) {
-        problems.push(format!("{} ({}) is starting; its mount is not ready yet", node.name, node.addr));
+    if input.quorum {
+        for node in &idle {
+            problems.push(format!("{} ({}) is starting; its mount is not ready yet", node.name, node.addr));
+        }
     }
     let few_voters = quorum::few_voters(&nodes, input.raft.changing_voters);
     problems.extend(few_voters.clone());

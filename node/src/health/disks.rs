@@ -90,7 +90,10 @@ pub fn data_problem(node: &NodeStatus) -> Option<String> {
 
 /// Describes a full disk that affects only the node itself.
 pub fn note(node: &NodeStatus) -> Option<String> {
-    let info = node.facts.as_ref().filter(|_| problem(node, true).is_none())?;
+    let info = node.facts.as_ref()?;
+    if problem(node, true).is_some() {
+        return None;
+    }
     let what = match () {
         () if info.disk_full => "its mount may stop working",
         () if info.staging_full => "programs there cannot write",

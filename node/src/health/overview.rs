@@ -226,7 +226,7 @@ impl Collected {
             return Ok(repos.iter().collect());
         }
         let now = node.clock.now();
-        let mut unknown = Vec::from_iter(repos.iter().map(|repo| repo.directory));
+        let mut unknown: Vec<_> = repos.iter().map(|repo| repo.directory).collect();
         {
             let mut sizes = node.repo_sizes.lock();
             sizes.retain(|_, (learned, _)| now.since(*learned) < SIZE_AGE_MAX);
@@ -234,7 +234,7 @@ impl Collected {
         }
         let ask = |view: &dyn MetaView| {
             let size = |directory| view.usage(Subject::Tree(directory)).unwrap_or_default().bytes;
-            Ok(Vec::from_iter(unknown.iter().map(|directory| (*directory, (now, size(*directory))))))
+            Ok(unknown.iter().map(|directory| (*directory, (now, size(*directory)))).collect::<Vec<_>>())
         };
         let learned = node.meta.read_known(ask).await?;
         let mut sizes = node.repo_sizes.lock();

@@ -43,8 +43,8 @@ impl Routes {
 /// Whether nothing comes back from any storage node, not even the news that its program does not run.
 async fn is_cut_off(node: &RunningNode) -> bool {
     let map = node.meta.map();
-    let others =
-        Vec::from_iter(map.nodes.values().filter(|other| other.storage && other.id != node.net.me()));
+    let others: Vec<_> =
+        map.nodes.values().filter(|other| other.storage && other.id != node.net.me()).collect();
     let refuses = async |addr: SocketAddr| {
         let socket = UdpSocket::bind((if addr.is_ipv4() { "0.0.0.0" } else { "::" }, 0)).await?;
         socket.connect(addr).await?;
@@ -62,7 +62,7 @@ async fn is_cut_off(node: &RunningNode) -> bool {
     }
     let (routes, machines) = tokio::join!(
         Routes::test(node),
-        join_all(Vec::from_iter(others.iter().map(|other| is_there(other.addr))))
+        join_all(others.iter().map(|other| is_there(other.addr)).collect::<Vec<_>>())
     );
     routes.silent.len() == others.len() && !machines.contains(&true)
 }
@@ -110,11 +110,11 @@ pub fn add_to(status: &mut Status, node: &RunningNode, home: NodeId, info: NodeI
         facts: Some(info.clone()),
     };
     let is_out_of_reach = |other: &&NodeStatus| other.facts.is_some() && routes.silent.contains(&other.id);
-    let out_of_reach = Vec::from_iter(status.nodes.iter().filter(is_out_of_reach));
+    let out_of_reach: Vec<_> = status.nodes.iter().filter(is_out_of_reach).collect();
     let unreachable = out_of_reach.iter().map(|other| other.id).collect();
-    let mut problems = Vec::from_iter(out_of_reach.iter().map(|NodeStatus { name, addr, .. }| {
+    let mut problems: Vec<_> = out_of_reach.iter().map(|NodeStatus { name, addr, .. }| {
         format!("{name} ({addr}) is unreachable from this node, but not from others. Check the routes and firewalls")
-    }));
+    }).collect();
     let cannot_write = disks::data_problem(&own).or_else(|| {
         let name = &own.name;
         info.staging_full

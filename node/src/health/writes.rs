@@ -26,7 +26,7 @@ pub fn problems(nodes: &[NodeStatus], me: NodeId, has_space: bool, quotas: &[Cac
     let mut problems = Vec::new();
     let cannot_stage = |n: &&NodeStatus| n.facts.as_ref().is_some_and(|f| f.staging_full);
     let (members, others): (Vec<_>, Vec<_>) = nodes.iter().filter(cannot_stage).partition(|n| n.storage);
-    let capacities = Vec::from_iter(nodes.iter().filter(|n| n.storage).map(|n| n.capacity));
+    let capacities: Vec<_> = nodes.iter().filter(|n| n.storage).map(|n| n.capacity).collect();
     let make_room = format!("{EVICT}, delete files, or {}", room::advice(&capacities));
     if !has_space && !nodes.iter().any(NodeStatus::shards_full) {
         problems.push("writes fail: no node has a usable disk".into());

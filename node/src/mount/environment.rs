@@ -17,7 +17,7 @@ impl Stat {
 
     /// The name of the program may contain anything.
     fn parse(text: &str) -> Option<Self> {
-        let fields = Vec::from_iter(text.rsplit_once(')')?.1.split_whitespace());
+        let fields: Vec<_> = text.rsplit_once(')')?.1.split_whitespace().collect();
         Some(Self {
             parent: fields.get(1)?.parse().ok()?,
             group: fields.get(2)?.parse().ok()?,
@@ -44,7 +44,8 @@ impl Environment {
         let mut pid = thread;
         for _ in 0..DEPTH_MAX {
             let bytes = std::fs::read(format!("/proc/{pid}/environ")).ok()?;
-            match is_overwritten(&bytes).then(|| Stat::of(pid)).flatten() {
+            let stat = if is_overwritten(&bytes) { Stat::of(pid) } else { None };
+            match stat {
                 Some(stat) if stat.parent > 1 => pid = stat.parent,
                 _ => return Some(Self { bytes, of_parent: (pid != thread).then_some(pid) }),
             }

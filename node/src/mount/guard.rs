@@ -131,7 +131,7 @@ impl Guard {
     /// Makes the guard keep these for the next process, instead of earlier ones.
     pub fn keep_unfinished(&self, unfinished: &[OwnedFd]) -> Result<()> {
         let socket = self.socket.as_ref().context("the guard has ended")?;
-        send(socket, &[UNFINISHED], &Vec::from_iter(unfinished.iter().map(AsFd::as_fd)))
+        send(socket, &[UNFINISHED], &unfinished.iter().map(AsFd::as_fd).collect::<Vec<_>>())
     }
 
     /// Makes the guard of an earlier process remove its mount.

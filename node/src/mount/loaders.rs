@@ -133,8 +133,11 @@ impl Machine {
         let mut stat = Stat::of(pid)?;
         for _ in 0..DEPTH_MAX {
             let is_rank = RANK_VARIABLES.iter().any(|name| environment.get(name).is_some());
+            if !is_rank || stat.parent <= 1 {
+                break;
+            }
             let parent = || Some((Environment::of(stat.parent)?, Stat::of(stat.parent)?));
-            let Some(parent) = (is_rank && stat.parent > 1).then(parent).flatten() else { break };
+            let Some(parent) = parent() else { break };
             (environment, stat) = parent;
         }
         let leader = Stat::of(stat.group).map(|leader| leader.start);
@@ -151,7 +154,7 @@ type Sockets = HashMap<u64, u32>;
 
 /// Looks at the processes of a user, the newest first, until one has this socket.
 fn find_socket(owner: u32, wanted: u64) -> Sockets {
-    let mut all = Vec::from_iter(processes());
+    let mut all: Vec<_> = processes().collect();
     all.sort_by_key(|(pid, _)| std::cmp::Reverse(*pid));
     let mut sockets = Sockets::new();
     for (pid, dir) in

@@ -273,7 +273,9 @@ impl Activity {
             place.busy += busy;
             place.hot += hot;
         };
-        for (directory, busy) in most_busy(Vec::from_iter(directories), 2 * rows, |(_, busy)| (*busy, 0)) {
+        for (directory, busy) in
+            most_busy(directories.into_iter().collect(), 2 * rows, |(_, busy)| (*busy, 0))
+        {
             add(directory, busy, 0);
         }
         hot.iter().for_each(|(directory, bytes)| add(*directory, Busy::default(), *bytes));

@@ -151,9 +151,8 @@ impl RunningNode {
             let mut places = self.places(view);
             let mut found = Vec::new();
             for (program, files) in &holders {
-                let used = BTreeSet::from_iter(
-                    files.iter().filter_map(|file| places.repo_of(view.directory_of(*file).ok()?)),
-                );
+                let used: BTreeSet<_> =
+                    files.iter().filter_map(|file| places.repo_of(view.directory_of(*file).ok()?)).collect();
                 found.extend(
                     used.into_iter().filter(|dir| repos.contains(dir)).map(|dir| (dir, program.clone())),
                 );
@@ -241,7 +240,7 @@ fn files_of(process: &Path, (major, minor, _): Identity) -> impl Iterator<Item =
 fn holders(mount: &Path) -> Vec<(Program, BTreeSet<InodeId>)> {
     let Some(mount) = identity(mount) else { return Vec::new() };
     let holder = |(pid, dir): (u32, PathBuf)| {
-        let files = Some(BTreeSet::from_iter(files_of(&dir, mount))).filter(|files| !files.is_empty())?;
+        let files = Some(files_of(&dir, mount).collect::<BTreeSet<_>>()).filter(|files| !files.is_empty())?;
         Some((program(pid, &dir)?, files))
     };
     processes().filter_map(holder).collect()

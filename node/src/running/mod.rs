@@ -255,7 +255,7 @@ impl RunningNode {
     pub fn cache_writers(&self) -> Vec<NodeId> {
         let map = self.meta.map();
         let serving_replica = self.meta.status().serving_replica;
-        let mut others = Vec::from_iter(map.nodes.keys().copied().filter(|id| map.trusts(*id)));
+        let mut others: Vec<_> = map.nodes.keys().copied().filter(|id| map.trusts(*id)).collect();
         others.sort_by_key(|id| (self.net.health(*id) == Health::Suspect, Some(*id) != serving_replica));
         others
     }

@@ -72,7 +72,9 @@ pub fn add(all: &mut Vec<Part>, ino: InodeId, size: u64) {
 pub async fn walk(meta: &dyn Meta, top: InodeId, mut visit: impl FnMut(&Attr)) -> Result<()> {
     let attr = meta.read_known(|view| view.attr(top)).await?;
     if attr.kind != FileKind::Directory {
-        (attr.kind == FileKind::File).then(|| visit(&attr));
+        if attr.kind == FileKind::File {
+            visit(&attr);
+        }
         return Ok(());
     }
     let mut todo = vec![(top, 0)];
@@ -97,7 +99,7 @@ pub async fn walk(meta: &dyn Meta, top: InodeId, mut visit: impl FnMut(&Attr)) -
 
 /// Waits until a node has copies of all parts. `done` gets the bytes of each.
 pub async fn warm(net: &dyn Net, node: NodeId, parts: &[Part], done: &(dyn Fn(u64) + Sync)) -> Result<()> {
-    let mut order = Vec::from_iter(0..parts.len());
+    let mut order: Vec<_> = (0..parts.len()).collect();
     order.sort_by_key(|at| turn_of(*at as u64, PARTS_SPREAD, node.0));
     let mut reads =
         stream::iter(order).map(|at| ask(net, node, &parts[at])).buffer_unordered(CONCURRENT_PARTS);

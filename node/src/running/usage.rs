@@ -50,7 +50,7 @@ impl RunningNode {
             return record.save().await;
         }
         let send_all = async |sheet: UsageSheet| {
-            let parts = Vec::from_iter(sheet.parts(ROWS_MAX));
+            let parts: Vec<_> = sheet.parts(ROWS_MAX).collect();
             join_all(parts.into_iter().map(|part| self.send_usage(part))).await.into_iter().collect()
         };
         record.save_with(send_all).await
@@ -106,10 +106,10 @@ impl RunningNode {
         request: &StatusRequest,
     ) -> Result<(Vec<(NodeId, String, T)>, Vec<String>)> {
         let map = self.map_with_light_members(true).await?;
-        let others = Vec::from_iter(map.nodes.values().filter(|node| node.id != self.net.me()));
+        let others: Vec<_> = map.nodes.values().filter(|node| node.id != self.net.me()).collect();
         let asked = others.iter().map(|node| ask_for::<T>(self.net.as_ref(), node.id, request, ASK_TIMEOUT));
         let (mut answers, mut silent) = (Vec::new(), Vec::new());
-        for (node, answer) in others.iter().zip(join_all(Vec::from_iter(asked)).await) {
+        for (node, answer) in others.iter().zip(join_all(asked.collect::<Vec<_>>()).await) {
             match answer {
                 Ok(answer) => answers.push((node.id, node.name.clone(), answer)),
                 Err(_) => silent.push(node.name.clone()),
@@ -141,7 +141,7 @@ impl RunningNode {
         let ids = self.config.mount.ids().map_err(failed)?;
         blocking::run(move || {
             let names = Database::Passwd
-                .names(&Vec::from_iter(uids.iter().filter_map(|uid| ids.users.to_local(*uid))));
+                .names(&uids.iter().filter_map(|uid| ids.users.to_local(*uid)).collect::<Vec<_>>());
             let name = |uid| {
                 ids.users
                     .to_local(uid)

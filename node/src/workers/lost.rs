@@ -93,7 +93,9 @@ impl Worker for MendLost {
         if count > before || count < before && exist || is_due {
             self.noticed = Some(node.clock.wall());
         }
-        if let Some(noticed) = self.noticed.filter(|_| node.clock.now() >= self.next_search) {
+        if let Some(noticed) = self.noticed
+            && node.clock.now() >= self.next_search
+        {
             self.next_search = node.clock.now().after(PAUSE_MIN);
             self.search(&lost, noticed).await?;
         }

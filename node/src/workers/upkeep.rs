@@ -34,7 +34,7 @@ struct Choice {
 
 /// The replicas that have their turn before this one: the leader, the voters, and then the others.
 fn ahead_of(me: NodeId, status: &RaftStatus) -> Vec<NodeId> {
-    let mut others = Vec::from_iter(status.voters.iter().chain(&status.learners).copied());
+    let mut others: Vec<_> = status.voters.iter().chain(&status.learners).copied().collect();
     others.retain(|node| Some(*node) != status.leader);
     others.sort_by_key(|node| (!status.voters.contains(node), *node));
     status.leader.into_iter().chain(others).take_while(|node| *node != me).collect()
@@ -53,7 +53,10 @@ impl Caretaker {
     pub async fn is_me(&self) -> bool {
         let node = &self.node;
         let status = node.meta.status();
-        let Some(leader) = status.leader.filter(|_| node.may_change_cache()) else { return false };
+        let Some(leader) = status.leader else { return false };
+        if !node.may_change_cache() {
+            return false;
+        }
         // Held while asking: other workers wait for the same answer.
         let mut last = self.last.lock().await;
         if let Some(choice) = last.as_ref()

@@ -105,8 +105,10 @@ impl ShardDisk {
 
     fn state(&self) -> DiskUse {
         let how = self.how.lock().clone();
-        let fault = self.fault().filter(|_| how != DiskUse::Removed);
-        fault.map_or(how, |fault| DiskUse::Unusable(fault.to_string()))
+        match self.fault() {
+            Some(fault) if how != DiskUse::Removed => DiskUse::Unusable(fault.to_string()),
+            _ => how,
+        }
     }
 
     fn is_writable(&self) -> bool {
@@ -256,9 +258,8 @@ impl ShardFiles {
 
     /// Counts what lies next to the directories of the partitions.
     pub fn unknown_files(&self) -> u64 {
-        let known = Vec::from_iter(
-            (0..PARTITIONS).map(|partition| OsString::from(directory_of(Partition(partition)))),
-        );
+        let known: Vec<_> =
+            (0..PARTITIONS).map(|partition| OsString::from(directory_of(Partition(partition)))).collect();
         let all = self.readable().into_iter().flat_map(|(_, disk)| self.disk.list(&disk.root.join("shards")));
         let is_known =
             |path: &PathBuf| known.binary_search_by_key(&path.file_name(), |name| Some(name)).is_ok();

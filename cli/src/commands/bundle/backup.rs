@@ -60,7 +60,9 @@ impl Takeover<'_> {
         let Bans { rules, withdrawals } = &self.manifest.bans;
         let mut new = Bans::default();
         for part in withdrawals {
-            new.withdrawals.extend((!self.restored.has(part)?).then(|| part.clone()));
+            if !self.restored.has(part)? {
+                new.withdrawals.push(part.clone());
+            }
         }
         if !self.restored.has(rules)? {
             new.rules = rules.clone();

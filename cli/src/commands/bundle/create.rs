@@ -106,7 +106,7 @@ impl CreateBundle {
         self.repos.extend(locked);
         let key = self.sign.as_deref().map(|path| read_text(path, KEY_MAX)).transpose()?;
         let signer = key.as_deref().map(BundleSigner::new).transpose()?;
-        let dir = self.dir.as_deref().filter(|_| !self.dry_run);
+        let dir = if self.dry_run { None } else { self.dir.as_deref() };
         if let Some(dir) = dir {
             if self.backup {
                 return self.back_up(dir, signer.as_ref());
@@ -212,7 +212,9 @@ impl CreateBundle {
         replaced.iter().for_each(|part| {
             note(&format!("{part} was damaged or missing, and is replaced; check the disk of the backup"))
         });
-        if let Some(node) = node.filter(|_| failed.is_empty()) {
+        if failed.is_empty()
+            && let Some(node) = node
+        {
             node.note_success();
         }
         failed.iter().for_each(|what| note(&format!("could not save {what}")));
@@ -295,7 +297,7 @@ pub struct ListBlobs {
 impl ListBlobs {
     pub fn run(self) -> Result<u8> {
         let blobs = blobs_of(&source(self.cache.as_deref(), &self.node)?)?;
-        let list = || Vec::from_iter(blobs.iter().map(String::as_str)).join("\n");
+        let list = || blobs.iter().map(String::as_str).collect::<Vec<_>>().join("\n");
         Output { json: self.json, quiet: false }.show(&blobs, list)?;
         Ok(0)
     }

@@ -83,7 +83,7 @@ fn describe(change: &RefChange) -> String {
 
 /// A bundle is how an isolated cluster gets gated models, so they are not closed.
 fn warn_of_gated(summary: &Summary, cache: &PlainCache) {
-    for name in BTreeSet::from_iter(summary.repositories.iter().filter_map(InspectedRepo::if_gated)) {
+    for name in summary.repositories.iter().filter_map(InspectedRepo::if_gated).collect::<BTreeSet<_>>() {
         let readers = name.parse().ok().and_then(|RepoAt { id, .. }| cache.repo(id).readers().ok()?);
         if readers.is_none_or(|readers| readers.list().is_none()) {
             note(&format!(
@@ -183,9 +183,12 @@ impl ImportBundle {
             scope.is_repair = !self.update_refs;
             return Ok(ImportScope { removed, ..scope });
         };
-        let closed = BTreeSet::from_iter(
-            manifest.records.iter().filter(|repo| repo.readers().is_some()).filter_map(|repo| repo.id().ok()),
-        );
+        let closed: BTreeSet<_> = manifest
+            .records
+            .iter()
+            .filter(|repo| repo.readers().is_some())
+            .filter_map(|repo| repo.id().ok())
+            .collect();
         for id in named.intersection(&removed).filter(|id| !closed.contains(id)) {
             if !cache.find(id)?.exists()? {
                 note(&format!(
@@ -207,7 +210,7 @@ impl ImportBundle {
             let (bundle, parts) = archive.open(tempfile::tempfile().context("create a file in TMPDIR")?)?;
             (bundle, Some(parts))
         };
-        let key = (!self.unsigned).then(|| self.trust.require(&bundle)).transpose()?;
+        let key = if self.unsigned { None } else { Some(self.trust.require(&bundle)?) };
         let manifest = bundle.manifest()?;
         let (cache, node) = self.target()?;
         if bundle.uses_copy {
@@ -235,9 +238,12 @@ impl ImportBundle {
                 manifest: &manifest,
                 restored,
             });
-            takeover.iter().try_for_each(Takeover::begin)?;
-            let settings = |first| {
-                takeover.as_ref().filter(|_| scope.named.is_none()).map_or(Ok(0), |all| all.settings(first))
+            if let Some(takeover) = &takeover {
+                takeover.begin()?;
+            }
+            let settings = |first| match &takeover {
+                Some(all) if scope.named.is_none() => all.settings(first),
+                _ => Ok(0),
             };
             let first = settings(true)?;
             let bar = self.output.bar(import.bytes(), "importing")?;

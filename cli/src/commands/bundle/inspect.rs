@@ -139,7 +139,7 @@ impl Summary {
     }
 
     pub fn describe_size(&self) -> String {
-        let names = BTreeSet::from_iter(self.repositories.iter().map(|repo| &repo.repository));
+        let names: BTreeSet<_> = self.repositories.iter().map(|repo| &repo.repository).collect();
         let repos = count(names.len() as u64, "repository", "repositories");
         let mut text =
             format!("{repos}, {} in {}", bytes(self.bytes), count(self.parts.len() as u64, "part", "parts"));

@@ -44,7 +44,9 @@ impl AliasCommand {
                 }
                 _ => anyhow!(error).context(format!("change the alias {name}")),
             };
-            match select(&cache, self.repo.as_slice())?.first().filter(|_| !self.remove) {
+            let selected = select(&cache, self.repo.as_slice())?;
+            let target = if self.remove { None } else { selected.first() };
+            match target {
                 Some(repo) if !repo.add_alias(name).map_err(explain)? => {
                     bail!("{name} exists already; remove it first")
                 }

@@ -63,7 +63,7 @@ impl Samples {
     /// Asks the node. Downloads that wait for their turn come last.
     fn look(&mut self, client: &Client) -> Result<Vec<Measured>> {
         let now = client.ask(GetDownloads::default())?;
-        let mut measured = Vec::from_iter(now.iter().map(|progress| self.measure(progress)));
+        let mut measured: Vec<_> = now.iter().map(|progress| self.measure(progress)).collect();
         measured.sort_by_key(|one| one.progress.done == 0);
         if self.0.len() == SAMPLES_MAX {
             self.0.pop_front();
@@ -90,7 +90,7 @@ fn describe(downloads: &[Measured], max: usize) -> String {
     if downloads.is_empty() {
         return "Nothing is being downloaded for you.".into();
     }
-    let mut lines = Vec::from_iter(downloads.iter().take(max).map(Measured::describe));
+    let mut lines: Vec<_> = downloads.iter().take(max).map(Measured::describe).collect();
     if downloads.len() > max {
         lines.push(format!("and {} more; --once lists all", downloads.len() - max));
     }

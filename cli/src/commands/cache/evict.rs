@@ -94,7 +94,10 @@ fn decide(
                 chosen.entry(repo).or_default().insert(commit.clone());
             }
         }
-        let Some(node) = node.filter(|_| !chosen.is_empty()) else { return decisions };
+        let Some(node) = node else { return decisions };
+        if chosen.is_empty() {
+            return decisions;
+        }
         for (repo, commits) in chosen {
             // The removal itself reports a refusal.
             let planned = node.ask(repo, Action::PlanRemoval { commits, remover }).unwrap_or_default();

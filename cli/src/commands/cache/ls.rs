@@ -122,19 +122,21 @@ impl LsCommand {
         let cache = self.options.open()?;
         let detailed = !self.repos.is_empty();
         if self.options.quiet && !detailed && self.sort == Sort::Name {
-            let names = BTreeSet::from_iter(readable(&cache)?.into_iter().map(|repo| repo.id));
+            let names: BTreeSet<_> = readable(&cache)?.into_iter().map(|repo| repo.id).collect();
             return names.into_iter().try_for_each(print).map(|()| 0);
         }
         let withdrawn = Withdrawn::ask(&cache);
-        let copies = self.copies.then(|| copies::ask(&cache)).transpose()?;
+        let copies = if self.copies { Some(copies::ask(&cache)?) } else { None };
         if !detailed && !self.options.json {
             let mut repos = summarize(&cache)?;
             self.sort(&mut repos, |(id, summary)| (id.clone(), summary.size, summary.used));
-            return match copies.filter(|_| !repos.is_empty()) {
-                Some(copies) => repos.iter().try_for_each(|(id, of)| print_copies(id, of.size, &copies)),
-                None if self.options.quiet => repos.iter().try_for_each(|(id, _)| print(id)),
-                None if repos.is_empty() => print(describe_empty(&cache)),
-                None => print_table(&repos, &withdrawn),
+            return match copies {
+                Some(copies) if !repos.is_empty() => {
+                    repos.iter().try_for_each(|(id, of)| print_copies(id, of.size, &copies))
+                }
+                _ if self.options.quiet => repos.iter().try_for_each(|(id, _)| print(id)),
+                _ if repos.is_empty() => print(describe_empty(&cache)),
+                _ => print_table(&repos, &withdrawn),
             }
             .map(|()| 0);
         }
@@ -148,10 +150,13 @@ impl LsCommand {
         self.sort(&mut repos, |repo| (repo.id.clone(), repo.size(), repo.accessed()));
         let readers = |repo: &CachedRepo| readers::of(&cache.repo(repo.id.clone()));
         if self.options.json {
-            let all = Vec::from_iter(repos.iter().map(|repo| ListedRepo {
-                withdrawn: withdrawn.reason(&repo.id),
-                ..listed(repo, readers(repo), detailed, copies.as_ref())
-            }));
+            let all: Vec<_> = repos
+                .iter()
+                .map(|repo| ListedRepo {
+                    withdrawn: withdrawn.reason(&repo.id),
+                    ..listed(repo, readers(repo), detailed, copies.as_ref())
+                })
+                .collect();
             return print_json(&all).map(|()| 0);
         }
         for repo in &repos {
@@ -264,7 +269,7 @@ fn cached_part(part: CachedPart, formats: &BTreeSet<String>) -> String {
         Some(all) => format!("{} of {}", all.saturating_sub(part.missing), count(all, "file", "files")),
         None => "some files".into(),
     };
-    match Vec::from_iter(formats.iter().map(String::as_str)).join(", ") {
+    match formats.iter().map(String::as_str).collect::<Vec<_>>().join(", ") {
         _ if !part.has_weights => files,
         formats if formats.is_empty() => format!("{files} (weights missing)"),
         formats => format!("{files} ({})", escape(&formats)),
@@ -343,7 +348,9 @@ fn print_copies(id: &RepoId, size: u64, all: &LocalCopies) -> Result<()> {
 
 fn print_repo(repo: &CachedRepo, readers: &Option<ReaderList>, withdrawn: Option<String>) -> Result<()> {
     print(format!("{}  {} in {}", repo.id, bytes(repo.size()), count(repo.files(), "file", "files")))?;
-    withdrawn.iter().try_for_each(|reason| print(format!("  withdrawn: {}", escape(reason))))?;
+    if let Some(reason) = &withdrawn {
+        print(format!("  withdrawn: {}", escape(reason)))?;
+    }
     if readers.is_some() {
         print(format!("  only for {}", ReaderNames::of([readers]).all(readers)))?;
     }
@@ -365,7 +372,9 @@ fn print_repo(repo: &CachedRepo, readers: &Option<ReaderList>, withdrawn: Option
             format!(" ({})", escape(&revision.refs.join(", ")))
         };
         print(format!("  {}{refs}  {}", revision.commit, details.join(", ")))?;
-        revision.origin.iter().try_for_each(|origin| print(format!("    {}", describe_origin(origin))))?;
+        if let Some(origin) = &revision.origin {
+            print(format!("    {}", describe_origin(origin)))?;
+        }
         revision.behind.iter().try_for_each(|reason| print(format!("    {}", escape(reason))))?;
         for file in &revision.files {
             print(format!("    {:>10}  {}", bytes(file.size), escape(&file.path)))?;

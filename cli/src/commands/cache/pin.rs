@@ -66,10 +66,11 @@ fn follow_lock(repos: &mut [RepoAt]) {
 
 impl PinCommand {
     pub fn run(mut self) -> Result<u8> {
-        for at in self.repos.iter_mut().filter(|_| self.hold) {
-            at.revision.get_or_insert_with(|| "main".into());
-        }
-        if !self.hold {
+        if self.hold {
+            for at in &mut self.repos {
+                at.revision.get_or_insert_with(|| "main".into());
+            }
+        } else {
             follow_lock(&mut self.repos);
         }
         self.repos.extend(self.lock.cached_targets(|| self.options.open())?);

@@ -121,8 +121,8 @@ impl ReaderNames {
             groups.extend(list.groups.iter().copied());
         }
         Self {
-            users: Database::Passwd.names(&Vec::from_iter(users)),
-            groups: Database::Group.names(&Vec::from_iter(groups)),
+            users: Database::Passwd.names(&users.into_iter().collect::<Vec<_>>()),
+            groups: Database::Group.names(&groups.into_iter().collect::<Vec<_>>()),
         }
     }
 

@@ -81,7 +81,7 @@ impl Removal {
         let what = if *is_all {
             self.id.to_string()
         } else {
-            Vec::from_iter(commits.iter().map(|commit| super::short(&self.id, commit))).join("  ")
+            commits.iter().map(|commit| super::short(&self.id, commit)).collect::<Vec<_>>().join("  ")
         };
         format!("{:>10}  {what}{}", bytes(*size), if *is_pinned { "  (pinned)" } else { "" })
     }
@@ -148,17 +148,20 @@ pub fn remove(
     };
     let outcomes = removals.chunks(width).flat_map(|some| {
         std::thread::scope(|scope| {
-            let running = Vec::from_iter(some.iter().map(|removal| scope.spawn(|| remove_one(removal))));
-            Vec::from_iter(
-                running.into_iter().map(|one| one.join().unwrap_or_else(|panic| resume_unwind(panic))),
-            )
+            let running: Vec<_> = some.iter().map(|removal| scope.spawn(|| remove_one(removal))).collect();
+            running
+                .into_iter()
+                .map(|one| one.join().unwrap_or_else(|panic| resume_unwind(panic)))
+                .collect::<Vec<_>>()
         })
     });
     for (Removal { id, preview, scanned }, removed) in removals.iter().zip(outcomes) {
         let mut commits = preview.commits.clone();
         match &removed {
             Ok(changed) => {
-                in_trash.extend(changed.is_in_trash.then(|| cache.repo(id.clone())));
+                if changed.is_in_trash {
+                    in_trash.push(cache.repo(id.clone()));
+                }
                 for (commit, reason) in &changed.kept {
                     note(&format!("{} stays after all: {}", super::short(id, commit), reason.label()));
                     commits.remove(commit);
@@ -234,7 +237,7 @@ impl RmCommand {
         }
         for plain in repos {
             let is_named = |at: &&RepoAt| cache.find(&at.id).is_ok_and(|named| named.id == plain.id);
-            let named = Vec::from_iter(self.repos.iter().filter(is_named));
+            let named: Vec<_> = self.repos.iter().filter(is_named).collect();
             let revisions = named.iter().map(|at| at.revision.clone()).collect();
             match node.as_ref().map(|node| node.ask(&plain.id, Action::PreviewRemoval(revisions))) {
                 Some(Ok(changed)) => {

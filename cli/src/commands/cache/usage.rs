@@ -68,10 +68,11 @@ impl UsageCommand {
         let mut failure = None;
         // Other progress only shows that the node is alive.
         let reply = self.client.ask_json(request, |some| {
-            match some.is_array().then(|| parse::<Vec<UsageRow>>(some)) {
-                Some(Ok(some)) => rows.extend(some),
-                Some(Err(error)) => failure = Some(error),
-                None => {}
+            if some.is_array() {
+                match parse::<Vec<UsageRow>>(some) {
+                    Ok(some) => rows.extend(some),
+                    Err(error) => failure = Some(error),
+                }
             }
         })?;
         failure.map_or(Ok(()), Err)?;
@@ -131,7 +132,7 @@ impl UsageCommand {
 
     fn print_lock(&self, report: &UsageReport) -> Result<()> {
         let job = escape(self.job.as_deref().unwrap_or_default());
-        let users = BTreeSet::from_iter(report.rows.iter().filter_map(|row| row.user.as_deref()));
+        let users: BTreeSet<_> = report.rows.iter().filter_map(|row| row.user.as_deref()).collect();
         if users.len() > 1 {
             bail!("{} have a job {job}; choose one with --user", escape(&list(users)));
         }
@@ -206,8 +207,8 @@ fn rows_table(by: UsageGrouping, rows: &[UsageRow]) -> String {
     let of_job = |of: &UsageRow| {
         let commit = of.commit.as_deref().map_or("-", |commit| commit.get(..8).unwrap_or(commit));
         let own = format!("{}@", of.repo.as_deref().unwrap_or_default());
-        let names =
-            Vec::from_iter(of.names.iter().map(|name| name.strip_prefix(&own).unwrap_or(name).to_owned()));
+        let names: Vec<_> =
+            of.names.iter().map(|name| name.strip_prefix(&own).unwrap_or(name).to_owned()).collect();
         let [names, licenses, code] = [&names, &of.licenses, &of.code_files].map(|names| some(names));
         [
             text(&of.job),
@@ -252,10 +253,9 @@ fn describe(report: &UsageReport) -> String {
         return format!("The record has no such loads{whose}. It goes back up to {}.", span(*keep_seconds));
     }
     let mut lines = vec![rows_table(*by, rows)];
-    lines.extend(
-        (*omitted > 0)
-            .then(|| format!("{} not shown; see --limit.", count(*omitted, "more row is", "more rows are"))),
-    );
+    if *omitted > 0 {
+        lines.push(format!("{} not shown; see --limit.", count(*omitted, "more row is", "more rows are")));
+    }
     let who = if *is_own { "yours".into() } else { count(total.users, "user", "users") };
     let downloaded = if *by == UsageGrouping::Job {
         String::new()

@@ -106,7 +106,8 @@ impl WantedCommand {
         let wanted = read_wanted(&cache).context("read the list of requests")?;
         let names: BTreeSet<String> = wanted.iter().map(name).collect();
         if let Some(file) = &self.export {
-            let lines = BTreeSet::from_iter(wanted.iter().map(|request| request.wanted.line(&request.repo)));
+            let lines: BTreeSet<_> =
+                wanted.iter().map(|request| request.wanted.line(&request.repo)).collect();
             let text: String = lines.into_iter().map(|line| line + "\n").collect();
             std::fs::write(file, text).with_context(|| format!("write {}", file.display()))?;
         }

@@ -95,10 +95,15 @@ impl WarmCommand {
             print_json(&reply)?;
         }
         for WarmedNode { node, name, error, .. } in &warmed {
-            error.iter().for_each(|error| note(&format!("{name} ({node}): {error}")));
+            if let Some(error) = error {
+                note(&format!("{name} ({node}): {error}"));
+            }
         }
         let complete: Vec<_> = warmed.iter().filter(|node| node.error.is_none()).collect();
-        if let Some(first) = complete.first().filter(|_| !self.client.json && !self.quiet) {
+        if !self.client.json
+            && !self.quiet
+            && let Some(first) = complete.first()
+        {
             print(format!(
                 "{} are on the disks of {}.",
                 bytes(first.bytes),

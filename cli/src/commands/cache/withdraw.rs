@@ -111,10 +111,13 @@ fn describe(outcome: &WithdrawOutcome) -> String {
         None => "\nThe record of use cannot tell who has loaded it; see `hfcache usage`.".into(),
         Some(users) if users.is_empty() => "\nAccording to the record of use, nobody has loaded it.".into(),
         Some(users) => {
-            let repos = Vec::from_iter(
-                [repo].into_iter().chain(&outcome.other_names).chain(same_weights).map(String::as_str),
-            )
-            .join(" ");
+            let repos = [repo]
+                .into_iter()
+                .chain(&outcome.other_names)
+                .chain(same_weights)
+                .map(String::as_str)
+                .collect::<Vec<_>>()
+                .join(" ");
             format!(
                 "\nThese users have loaded it; `hfcache usage {repos} --by job` lists their jobs:\n{}",
                 users_table(users)
@@ -135,6 +138,8 @@ fn describe(outcome: &WithdrawOutcome) -> String {
         let nodes = escape(&list(silent_nodes));
         lines.push(format!("There was no answer from {nodes}. A node only learns of a withdrawal once it reaches the cluster."));
     }
-    lines.extend(outcome.dry_run.then(|| "Nothing was changed.".into()));
+    if outcome.dry_run {
+        lines.push("Nothing was changed.".into());
+    }
     lines.join("\n")
 }

@@ -55,7 +55,8 @@ pub(super) fn variables(
         }
     }
     for (variable, name) in ["HF_DATASETS_CACHE", "HF_ASSETS_CACHE"].into_iter().zip(DERIVED) {
-        let dir = match (!is_read_only).then(|| user_dirs::directory(mount, name, group)).transpose() {
+        let made = if is_read_only { Ok(None) } else { user_dirs::directory(mount, name, group).map(Some) };
+        let dir = match made {
             // Models load without it.
             Err(error) if group.is_none() => {
                 note(&escape(&format!("{variable} stays in your home: {error:#}")));
@@ -95,7 +96,10 @@ fn cache(mount: &Path) -> PathBuf {
 }
 
 pub(super) fn endpoint_variables(url: String, mount: &Path) -> Vec<Variable> {
-    let bare = bare_url(&url).filter(|_| cluster_has(mount, Feature::BareEndpoint));
+    let bare = match bare_url(&url) {
+        Some(bare) if cluster_has(mount, Feature::BareEndpoint) => Some(bare),
+        _ => None,
+    };
     let urls: Vec<&str> = [&url].into_iter().chain(&bare).map(String::as_str).collect();
     let mut all = super::without_proxy(&urls, |name| std::env::var(name).ok());
     all.push(set("HF_ENDPOINT", bare.unwrap_or(url)));
@@ -112,13 +116,13 @@ fn cluster_has(mount: &Path, feature: Feature) -> bool {
 
 /// `None` if it is off.
 pub(super) fn endpoint(node: &RegisteredNode) -> Option<String> {
-    let secret = rustix::process::geteuid()
-        .is_root()
-        .then(|| std::fs::read_to_string(DataDir::new(&node.data).root_secret()));
-    match (secret, &node.hub) {
-        (Some(Ok(secret)), Some(url)) => Some(mounted_url(url, Some(&secret))),
-        _ => node.mounted.clone(),
+    if rustix::process::geteuid().is_root()
+        && let Ok(secret) = std::fs::read_to_string(DataDir::new(&node.data).root_secret())
+        && let Some(url) = &node.hub
+    {
+        return Some(mounted_url(url, Some(&secret)));
     }
+    node.mounted.clone()
 }
 
 /// Asks the mount, because this process cannot see the node. A container may have a network of its own, too.
@@ -127,8 +131,7 @@ fn endpoint_of(mount: &Path) -> Option<String> {
     let len = getxattr(mount, ENDPOINT, &mut value).ok()?;
     let url = std::str::from_utf8(&value[..len]).ok()?;
     let addresses = Url::parse(url).ok()?.socket_addrs(|| None).ok()?;
-    addresses
-        .iter()
-        .any(|address| TcpStream::connect_timeout(address, CONNECT_TIMEOUT).is_ok())
-        .then(|| url.into())
+    let is_reachable =
+        addresses.iter().any(|address| TcpStream::connect_timeout(address, CONNECT_TIMEOUT).is_ok());
+    if is_reachable { Some(url.into()) } else { None }
 }

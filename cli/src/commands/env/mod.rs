@@ -176,9 +176,11 @@ impl Env {
             |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
         let inherited =
             Inherited { variables: std::env::vars_os().filter_map(text).collect(), mount: &mount };
-        let usual = (!inherited.has_own_cache(|cache| has_models(cache, &mount)))
-            .then(|| require_mounted(&mount).and_then(|()| self.variables(&mount)))
-            .transpose();
+        let usual = if inherited.has_own_cache(|cache| has_models(cache, &mount)) {
+            Ok(None)
+        } else {
+            require_mounted(&mount).and_then(|()| self.variables(&mount)).map(Some)
+        };
         let all = match &usual {
             Ok(Some(usual)) => {
                 let mut usual = usual.clone();
@@ -235,7 +237,9 @@ impl Env {
 
     fn unlocked_variables(&self, mount: &Path) -> Result<Vec<Variable>> {
         let node = node_at(mount);
-        node.iter().try_for_each(|node| require_awake(&DataDir::new(&node.data)))?;
+        if let Some(node) = &node {
+            require_awake(&DataDir::new(&node.data))?;
+        }
         if !is_managed(mount)? {
             if self.group.is_some() {
                 bail!("--group needs a managed cache; in this one, all users share prepared datasets");
@@ -282,8 +286,8 @@ impl Env {
         if let Some(node) = self.intercepting_node() {
             add_intercept_variables(&mut variables, &node);
         }
-        let mut variables =
-            Vec::from_iter(variables.into_iter().map(|(name, value)| (name.to_owned(), value)));
+        let mut variables: Vec<_> =
+            variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
         let cache =
             variables.iter().find(|(name, _)| name == "HF_HUB_CACHE").and_then(|(_, cache)| cache.clone());
         // Containers would otherwise get the variables of an earlier call, or of the site.
@@ -294,8 +298,8 @@ impl Env {
             });
         if self.apptainer || has_containers || matches!(self.shell, Shell::Tcl) {
             let passed = variables.iter().filter(|(name, _)| name != files::APPTAINER);
-            let passed =
-                Vec::from_iter(passed.map(|(name, value)| (files::for_apptainer(name), value.clone())));
+            let passed: Vec<_> =
+                passed.map(|(name, value)| (files::for_apptainer(name), value.clone())).collect();
             variables.extend(passed);
         }
         if self.json {
@@ -307,7 +311,9 @@ impl Env {
                 print(line(self.shell, name, value.as_deref()))?;
             }
             // A failure must not end the lock of a shell.
-            if let Some(cache) = cache.filter(|_| failure.is_none() || self.lock.is_some()) {
+            if let Some(cache) = cache
+                && (failure.is_none() || self.lock.is_some())
+            {
                 lock::holding_command(self.shell, cache.as_ref()).map_or(Ok(()), print)?;
             }
             if failure.is_some() && self.shell != Shell::Tcl {

@@ -56,7 +56,7 @@ fn bundle(sources: &[PathBuf], needed: &BTreeSet<String>) -> Result<PathBuf> {
     let all: BTreeSet<&str> = contents.iter().flatten().chain(needed).map(String::as_str).collect();
     match sources.first().zip(contents.first()) {
         Some((first, content)) if content.len() == all.len() => Ok(first.clone()),
-        _ => save(&String::from_iter(all)),
+        _ => save(&all.into_iter().collect::<String>()),
     }
 }
 
@@ -85,7 +85,7 @@ fn read_file(path: &Path) -> Result<BTreeSet<String>> {
 fn certificates(text: &str) -> BTreeSet<String> {
     let certificate = |block: &str| {
         let (label, rest) = block.split_once("-----").filter(|(label, _)| label.ends_with("CERTIFICATE"))?;
-        let lines = Vec::from_iter(rest.split_once("-----END ")?.0.split_whitespace()).join("\n");
+        let lines = rest.split_once("-----END ")?.0.split_whitespace().collect::<Vec<_>>().join("\n");
         Some(format!("-----BEGIN {label}-----\n{lines}\n-----END {label}-----\n"))
     };
     text.split("-----BEGIN ").skip(1).filter_map(certificate).collect()

@@ -70,17 +70,19 @@ impl Inherited<'_> {
         mut usual: Vec<Variable>,
         paths: &[&Path],
     ) -> Vec<(String, Option<String>)> {
-        let chosen = Vec::from_iter(PLACES.into_iter().filter(|name| self.has_chosen(name)));
+        let chosen: Vec<_> = PLACES.into_iter().filter(|name| self.has_chosen(name)).collect();
         usual.retain(|(name, _)| !chosen.contains(name));
         // These include values of the user, and do no harm without the cache.
         let stays = |name: &str| NO_PROXY.contains(&name) || trust::VARIABLES.contains(&name);
         let passed = chosen.into_iter().map(for_apptainer);
-        let mut all = Vec::from_iter(passed.filter(|name| self.is_ours(name)).map(|name| (name, None)));
+        let mut all: Vec<_> = passed.filter(|name| self.is_ours(name)).map(|name| (name, None)).collect();
         let mut marked = Vec::new();
         for (usual, value) in usual {
             let passed = Some(for_apptainer(usual)).filter(|name| !self.has_chosen(name));
             for name in passed.into_iter().chain([usual.to_owned()]) {
-                marked.extend((value.is_some() && !stays(usual)).then(|| name.clone()));
+                if value.is_some() && !stays(usual) {
+                    marked.push(name.clone());
+                }
                 all.push((name, value.clone()));
             }
         }

@@ -65,7 +65,7 @@ fn describe(report: &SpaceReport, rows: usize) -> String {
     }
     parts.extend(report.problem.as_ref().map(|problem| format!("Warning: {problem}.")));
     parts.push(by_reason(&report.reasons, report.size));
-    let mut repos = Vec::from_iter(&report.repos);
+    let mut repos: Vec<_> = report.repos.iter().collect();
     match report.owners.iter().find(|owner| report.viewer.is_some() && owner.uid == report.viewer) {
         Some(own) => {
             let limit =

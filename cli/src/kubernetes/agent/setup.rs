@@ -144,12 +144,15 @@ impl Setup {
         let mut secret =
             JoinSecret::read(api, if self.light { secrets::LIGHT } else { secrets::STORAGE }).await?;
         let mut config = self.config(None)?;
-        if let Some(label) = self.domain_label.as_ref().filter(|_| config.domain.is_empty()) {
+        if config.domain.is_empty()
+            && let Some(label) = &self.domain_label
+        {
             let machine = api.get(&format!("/api/v1/nodes/{}", self.name)).await?;
             config.domain = machine["metadata"]["labels"][label].as_str().unwrap_or_default().to_owned();
         }
         let own = || {
-            Some(Identity::load(&data.identity()).ok()?.cluster().to_string()).filter(|_| data.holds_node())
+            let identity = Identity::load(&data.identity()).ok()?;
+            if data.holds_node() { Some(identity.cluster().to_string()) } else { None }
         };
         if let Some(cluster) = secret.get(secrets::CLUSTER) {
             if own().is_some_and(|own| own == cluster) {
@@ -161,7 +164,9 @@ impl Setup {
             }
             let token: JoinToken =
                 secret.get(secrets::TOKEN).context("the cluster has no token yet")?.parse()?;
-            if let Some(seed) = token.seeds.first().filter(|_| self.port.is_none()) {
+            if self.port.is_none()
+                && let Some(seed) = token.seeds.first()
+            {
                 config.listen.set_port(seed.addr.port());
             }
             let data = data.clone();

@@ -132,7 +132,10 @@ fn find_socket(process: &Path, from: SocketAddr, to: SocketAddr) -> std::io::Res
     let is_shared = ["/proc/1/ns/net", "/proc/self/ns/net"]
         .iter()
         .any(|of| read_link(of).is_ok_and(|other| other == network));
-    Ok(only_socket_from(&table, from).filter(|_| !is_shared && !from.ip().to_canonical().is_loopback()))
+    if is_shared || from.ip().to_canonical().is_loopback() {
+        return Ok(None);
+    }
+    Ok(only_socket_from(&table, from))
 }
 
 /// Pods in the network of the machine all see the same connections, so the descriptor decides.
@@ -162,9 +165,9 @@ pub async fn connect(node: LocalNode, user: User, may_write: bool) -> Result<tok
 /// Makes this thread the user for good.
 fn connect_as(node: &LocalNode, user: &User, may_write: bool) -> Result<UnixStream> {
     let (_dir, path) = node.hub_socket(!may_write)?;
-    let writable = may_write.then(|| node.mount().ok()).flatten();
+    let writable = if may_write { node.mount().ok() } else { None };
     let uid = Uid::from_raw(user.uid);
-    let groups = Vec::from_iter(user.gids.iter().copied().map(Gid::from_raw));
+    let groups: Vec<_> = user.gids.iter().copied().map(Gid::from_raw).collect();
     let gid = *groups.first().context("the user has no group")?;
     let began = Instant::now();
     // Changing the user keeps the capabilities, to get through the private directory of the socket.
@@ -178,7 +181,8 @@ fn connect_as(node: &LocalNode, user: &User, may_write: bool) -> Result<UnixStre
             connected => break connected.context("the hfcache node of this machine does not answer")?,
         }
     };
-    if let Some(mount) = writable.filter(|_| PREPARED.lock().insert(user.uid)) {
+    let is_first = writable.is_some() && PREPARED.lock().insert(user.uid);
+    if is_first && let Some(mount) = writable {
         // As `hfcache env` does. Clients would create them for everybody to read.
         for error in DERIVED.iter().filter_map(|name| user_dirs::directory(&mount.here, name, None).err()) {
             tracing::warn!(uid = user.uid, error = format!("{error:#}"), "create the directories of a user");

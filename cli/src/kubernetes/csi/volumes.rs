@@ -71,9 +71,10 @@ impl Volumes {
 
     pub fn turn(&self, target: &Path) -> Result<TargetLock<'_>, Status> {
         let is_free = self.busy.lock().insert(target.to_owned());
-        is_free
-            .then(|| TargetLock(self, target.to_owned()))
-            .ok_or_else(|| Status::aborted("an earlier call for this volume goes on"))
+        if !is_free {
+            return Err(Status::aborted("an earlier call for this volume goes on"));
+        }
+        Ok(TargetLock(self, target.to_owned()))
     }
 
     pub async fn publish(self: Arc<Self>, request: NodePublishVolumeRequest) -> Result<NoFields, Status> {

@@ -50,9 +50,10 @@ impl ParameterCounts {
 
     /// Whether [`Self::count`] may find out something new.
     pub fn is_uncounted(&self, id: &RepoId, summary: &RepoSummary) -> bool {
-        let Some(commit) = summary.commit.as_ref().filter(|_| id.kind == RepoKind::Model) else {
+        if id.kind != RepoKind::Model {
             return false;
-        };
+        }
+        let Some(commit) = &summary.commit else { return false };
         self.known.lock().get(id).is_none_or(|counted| {
             counted.commit != *commit || counted.parameters.is_none() && counted.size != summary.size
         })

@@ -130,7 +130,7 @@ impl Published for PublishedCache {
     }
 
     async fn is_shown(&self, repo: &str, commit: Option<&str>, uid: u32) -> Result<bool> {
-        if !commit.is_none_or(is_commit) {
+        if commit.is_some_and(|commit| !is_commit(commit)) {
             return Ok(true);
         }
         let Some(id) = RepoId::from_directory(repo.as_bytes()) else { return Ok(true) };

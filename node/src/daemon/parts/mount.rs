@@ -106,7 +106,7 @@ impl Parts {
             None => Vec::new(),
         };
         if found.as_ref().is_some_and(|found| found.has_session) {
-            let handles = Vec::from_iter(open.iter().map(|handle| handle.id()));
+            let handles: Vec<_> = open.iter().map(|handle| handle.id()).collect();
             node.metadata.member().release_flocks_except(&handles).await.context("release old locks")?;
         }
         let server = Server::new(files.clone(), runtime, open);

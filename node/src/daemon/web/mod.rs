@@ -93,7 +93,9 @@ impl Web {
             limit: USAGE_ROWS,
             ..UsageQuery::default()
         };
-        if let Some(name) = request.parameter("user").filter(|_| request.user.is_some()) {
+        if request.user.is_some()
+            && let Some(name) = request.parameter("user")
+        {
             query.uid = Some(self.node.user_id(name.to_owned()).await?);
         }
         serde_json::to_vec(&self.node.usage_report(query, request.user).await?)

@@ -109,7 +109,9 @@ impl ManagedStatus {
                 .map(|(title, text)| format!("{title:<9} {}", escape(&text))),
         );
         lines.extend(self.describe_violations());
-        lines.extend(self.dry_run.then(|| "Nothing was changed.".into()));
+        if self.dry_run {
+            lines.push("Nothing was changed.".into());
+        }
         lines.join("\n")
     }
 
@@ -175,7 +177,7 @@ impl AdminRequest for SetManaged {
         if names_rules || self.contact.is_some() || self.keep_usage_seconds.is_some() {
             node.meta.map().require(Feature::SiteRules)?;
         }
-        let typed = Vec::from_iter(self.allow.iter().chain(&self.deny).flatten());
+        let typed: Vec<_> = self.allow.iter().chain(&self.deny).flatten().collect();
         if let Some((name, revision)) = typed.iter().find_map(|pattern| pattern.split_once('@')) {
             let reason = format!("a rule holds for whole repositories; write {name} without @{revision}");
             return Err(Error::new(Kind::Invalid, reason));

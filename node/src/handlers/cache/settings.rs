@@ -40,7 +40,7 @@ pub enum Setting {
 
 fn find(view: &dyn MetaView, path: &str) -> Result<InodeId> {
     let names = path.split('/').filter(|name| !name.is_empty());
-    Ok(look_up(view, &Vec::from_iter(names.map(|name| name.as_bytes().to_vec())))?.ino)
+    Ok(look_up(view, &names.map(|name| name.as_bytes().to_vec()).collect::<Vec<_>>())?.ino)
 }
 
 /// `own`, unless that is the default.

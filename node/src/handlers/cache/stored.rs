@@ -36,7 +36,9 @@ impl AdminRequest for HashStored {
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<StoredHash> {
         let file = node.meta.read(crate::admin::QUORUM_TIMEOUT, |view| {
             let file = node.paths.find_for(view, &self.path, self.user.as_ref())?;
-            self.user.iter().try_for_each(|user| require(view, user, &file, READ))?;
+            if let Some(user) = &self.user {
+                require(view, user, &file, READ)?;
+            }
             Ok(file)
         });
         let file = file.await?;

@@ -201,8 +201,8 @@ impl AdminRequest for Orders {
         let orders = node.meta.read(QUORUM_TIMEOUT, Order::all).await?;
         map.nodes
             .retain(|_, member| !is_off(member) && orders.iter().any(|order| order.is_for(&member.name)));
-        let info =
-            BTreeMap::from_iter(ask_all(node.net.as_ref(), map.nodes.keys().copied(), INFO_TIMEOUT).await);
+        let info: BTreeMap<_, _> =
+            ask_all(node.net.as_ref(), map.nodes.keys().copied(), INFO_TIMEOUT).await.into_iter().collect();
         let listed = |view: &dyn MetaView, order: Order| {
             let keeping = map.nodes.values().filter(|member| order.is_for(&member.name)).map(|member| {
                 let info = info.get(&member.id).and_then(|info| info.as_ref().ok());

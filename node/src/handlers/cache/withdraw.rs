@@ -159,7 +159,8 @@ impl Withdraw {
         let report = report.ok().filter(|report| report.keep_seconds > 0);
         let (programs, silent) = programs.unwrap_or_else(|_| (Vec::new(), vec![node.config.name.clone()]));
         let silent = report.iter().flat_map(|report| report.silent_nodes.clone()).chain(silent);
-        outcome.silent_nodes = Vec::from_iter(BTreeSet::from_iter(silent));
+        let silent: BTreeSet<_> = silent.collect();
+        outcome.silent_nodes = silent.into_iter().collect();
         outcome.users = report.map(|report| report.rows.into_iter().filter(|row| row.jobs > 0).collect());
         outcome.programs = programs;
         Ok(outcome)
@@ -171,7 +172,7 @@ async fn open_programs(
     node: &RunningNode,
     repos: &BTreeMap<InodeId, RepoId>,
 ) -> Result<(Vec<OpenProgram>, Vec<String>)> {
-    let dirs = Vec::from_iter(repos.keys().copied());
+    let dirs: Vec<_> = repos.keys().copied().collect();
     node.access_control()?.confirm_withdrawals().await?;
     let own = node.programs_in(&dirs).await?;
     let request = StatusRequest { programs_in: Some(dirs), ..StatusRequest::default() };
@@ -189,7 +190,8 @@ async fn open_programs(
         }));
     }
     programs.truncate(10 * LISTED_MAX);
-    let uids = Vec::from_iter(BTreeSet::from_iter(programs.iter().map(|open| open.program.uid)));
+    let uids: BTreeSet<_> = programs.iter().map(|open| open.program.uid).collect();
+    let uids: Vec<_> = uids.into_iter().collect();
     let names = blocking::run(move || Ok(Database::Passwd.names(&uids))).await?;
     for open in &mut programs {
         open.user = names.get(&open.program.uid).cloned().unwrap_or_else(|| open.program.uid.to_string());

@@ -35,7 +35,7 @@ impl AdminRequest for ListMembers {
 
     async fn handle(self, this: &Arc<RunningNode>, _: &Progress) -> Result<Vec<ListedMember>> {
         let net = this.net.as_ref();
-        let replicas = Vec::from_iter(this.meta.map().nodes.keys().copied());
+        let replicas: Vec<_> = this.meta.map().nodes.keys().copied().collect();
         let (mut contacts, infos) = tokio::join!(contacts(this), ask_all(net, replicas, TIMEOUT));
         let now = this.clock.wall();
         for (replica, info) in &infos {

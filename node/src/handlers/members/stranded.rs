@@ -14,7 +14,7 @@ pub async fn stranded_without(this: &RunningNode, node: NodeId) -> Result<Vec<St
     let soon = later(this.clock.wall(), LASTING);
     let tokens = this.meta.read(QUORUM_TIMEOUT, |view| view.tokens()).await?;
     let lasting = tokens.iter().filter(|token| is_valid_at(token, soon));
-    let ids = Vec::from_iter(lasting.map(|token| &token.id));
+    let ids: Vec<_> = lasting.map(|token| &token.id).collect();
     if !ids.is_empty() {
         warnings.push(format!(
             "These tokens only work while one of the three nodes that they name is left: {}. If one is in a boot \

@@ -99,7 +99,7 @@ impl AdminRequest for Restore {
         }
         let cache = writer.entry_restore(cache_path(paths), options).await?;
         let is_own = to.is_none() && is_in_own_repo(node, user.as_ref(), &from).await;
-        let user = user.filter(|_| !is_own);
+        let user = if is_own { None } else { user };
         let shown = |entry: &Trashed| {
             if is_own { is_read_only(entry) } else { is_shown(entry, paths, user.as_ref()) }
         };

@@ -86,7 +86,10 @@ impl Placer {
     }
 
     fn importer(&self, id: &RepoId) -> std::io::Result<Importer> {
-        let Some(node) = self.node.as_ref().filter(|_| self.is_managed) else { return Ok(Importer::Owner) };
+        if !self.is_managed {
+            return Ok(Importer::Owner);
+        }
+        let Some(node) = &self.node else { return Ok(Importer::Owner) };
         // Older nodes only know the first question.
         match node.ask(id, Action::Check) {
             Ok(_) => Ok(Importer::Owner),
@@ -101,7 +104,9 @@ impl Placer {
         let mut placed =
             Placement { target, readers: None, notes: Vec::new(), is_on_hub: false, is_repeated: false };
         let hub = if !self.is_cluster() {
-            self.chosen.into_iter().for_each(|chosen| found.import_for(chosen));
+            if let Some(chosen) = self.chosen {
+                found.import_for(chosen);
+            }
             None
         } else if found.is_folder() {
             self.place_folder(found, &mut placed, importer, is_named)?
@@ -120,7 +125,7 @@ impl Placer {
                 .notes
                 .push("its name keeps its readers here; `hfcache share repo --public` opens it".into());
         }
-        if let Some(HubVisibility::Unanswered(reason)) = hub.as_ref().filter(|_| is_public) {
+        if is_public && let Some(HubVisibility::Unanswered(reason)) = &hub {
             placed.notes.push(format!("nobody has checked whether the Hub has a gate for it: {reason}"));
         }
         placed.is_on_hub = hub == Some(HubVisibility::Open);

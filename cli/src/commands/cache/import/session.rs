@@ -52,7 +52,10 @@ impl Session<'_> {
         let has_folders = tree.iter().flat_map(|tree| &tree.parts).any(|part| part.kind == PartKind::Folder);
         if let Some(cache) = cache.filter(|cache| !has_folders || cache.path() == from) {
             self.import_cache(&cache).with_context(doing)?;
-            if let Some(tree) = tree.filter(|_| rustix::process::geteuid().is_root() && repos.is_empty()) {
+            if let Some(tree) = tree
+                && rustix::process::geteuid().is_root()
+                && repos.is_empty()
+            {
                 self.link_cache(&tree);
             }
             return Ok(());
@@ -131,9 +134,11 @@ impl Session<'_> {
                 _ => links.add(part.path.clone(), target),
             }
         }
-        for (path, error) in tree.failures.iter().filter(|_| wanted.is_empty()) {
-            let error = std::io::Error::other(error.to_string());
-            self.done.push(ImportedRepo::new(&tree.path().join(path).display(), Err(error)));
+        if wanted.is_empty() {
+            for (path, error) in &tree.failures {
+                let error = std::io::Error::other(error.to_string());
+                self.done.push(ImportedRepo::new(&tree.path().join(path).display(), Err(error)));
+            }
         }
         self.write_links(&links, is_complete);
         Ok(())
@@ -143,8 +148,9 @@ impl Session<'_> {
     fn link_cache(&mut self, tree: &FoundTree) {
         let mut links = LinkTree::new(tree, self.to.path());
         for part in tree.parts.iter().filter(|part| part.kind == PartKind::Cached) {
-            let target = part.name.as_ref().and_then(|id| self.targets.get(id));
-            target.into_iter().for_each(|target| links.add(part.path.clone(), target.clone()));
+            if let Some(target) = part.name.as_ref().and_then(|id| self.targets.get(id)) {
+                links.add(part.path.clone(), target.clone());
+            }
         }
         self.write_links(&links, self.done.iter().all(|repo| !repo.failed()));
     }
@@ -224,7 +230,7 @@ impl Session<'_> {
             plan.run(options, &|n| self.bar.inc(n))
         };
         let mut imported = ImportedRepo::new(&id, result);
-        let stored = self.to.repo(id).readers().ok().flatten().filter(|_| !dry_run);
+        let stored = if dry_run { None } else { self.to.repo(id).readers().ok().flatten() };
         imported.readers = stored.map_or(placed.readers, |readers| readers.list());
         if imported.error.is_some() {
             return Ok(imported);

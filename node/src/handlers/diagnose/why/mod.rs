@@ -224,9 +224,10 @@ impl Why {
         let Some([hub, directory, rest @ ..]) = found.strip_prefix(node.paths.subdir.as_slice()) else {
             return Ok(None);
         };
-        let (Some(id), Ok(watch)) =
-            (RepoId::from_directory(directory).filter(|_| hub == HUB.as_bytes()), node.access_control())
-        else {
+        if hub != HUB.as_bytes() {
+            return Ok(None);
+        }
+        let (Some(id), Ok(watch)) = (RepoId::from_directory(directory), node.access_control()) else {
             return Ok(None);
         };
         let blob = rest.last().and_then(|name| str::from_utf8(name).ok());
@@ -282,13 +283,16 @@ async fn origins(node: &RunningNode, asked: &[Vec<u8>], found: &[Vec<u8>]) -> BT
     let Some([hub, directory, ..]) = found.strip_prefix(node.paths.subdir.as_slice()) else {
         return BTreeMap::new();
     };
-    let Some(id) = RepoId::from_directory(directory).filter(|_| hub == HUB.as_bytes()) else {
+    if hub != HUB.as_bytes() {
+        return BTreeMap::new();
+    }
+    let Some(id) = RepoId::from_directory(directory) else {
         return BTreeMap::new();
     };
     let Ok(managed_writer) = node.managed_writer() else {
         return BTreeMap::new();
     };
-    let names = Vec::from_iter(asked.iter().map(|name| String::from_utf8_lossy(name).into_owned()));
+    let names: Vec<_> = asked.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
     managed_writer.origins(&id, &names, ORIGINS_MAX).await.unwrap_or_default().into_iter().collect()
 }
 
@@ -316,7 +320,9 @@ fn follow(
         }
         let directory = done.last().map_or(&root, |(_, attr)| attr);
         // The directories above the mount are not visible.
-        if let Some(user) = user.filter(|_| done.len() >= paths.subdir.len()) {
+        if done.len() >= paths.subdir.len()
+            && let Some(user) = user
+        {
             require(view, user, directory, SEARCH)?;
         }
         let attr = view.lookup(directory.ino, &name)?;
