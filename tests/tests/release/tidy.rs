@@ -46,6 +46,10 @@ const SHARED_NAMES: [(&str, &str); 5] = [
     ("Reader", "fuse: reads a request; raft: reads the state"),
 ];
 
+/// What is hard to read, how often the product still has it, and what to write instead. Only lower the numbers.
+const IDIOMS: [(&str, usize, &str); 2] =
+    [("::from_iter", 39, "end the iterator with `collect`"), (".filter(|_|", 56, "write an `if`")];
+
 /// All files in the repository with one of these extensions, except build output and hidden files.
 pub fn files(extensions: &[&str]) -> Vec<PathBuf> {
     let mut found = Vec::new();
@@ -518,6 +522,16 @@ fn source_files_are_short() {
         }
     }
     fail_with(wrong);
+}
+
+#[test]
+fn compressed_idioms_do_not_spread() {
+    let sources: Vec<String> = crates().iter().flat_map(|name| modules(name).into_values()).collect();
+    assert!(!sources.is_empty());
+    for (idiom, most, advice) in IDIOMS {
+        let count: usize = sources.iter().map(|source| source.matches(idiom).count()).sum();
+        assert!(count <= most, "the product has `{idiom}` {count} times instead of {most}; {advice}");
+    }
 }
 
 #[test]
