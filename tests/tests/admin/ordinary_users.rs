@@ -41,6 +41,7 @@ fn usage_is_shown_of_what_users_can_read(one: &Machine) {
     one.ok(&format!("{BOB} hfcache quota get --gid 3000"));
     assert!(one.ok("hfcache quota get").contains("/hf/hub"));
     refused(one, ALICE, "hfcache config show", "Use sudo");
+    assert!(one.ok(&format!("{ALICE} hfcache env --data /var/lib/hfcache")).contains("/hf/hub"));
     refused(one, ALICE, "hfcache quota get --uid 1002", "other users");
     refused(one, ALICE, "hfcache quota get --gid 3000", "other users");
     assert!(one.ok(&format!("{ALICE} hfcache why /hf/hub/zeros")).starts_with("Nothing is wrong"));

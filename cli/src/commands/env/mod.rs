@@ -348,8 +348,8 @@ impl Env {
         if inherited_lock().is_some() {
             return self.refuse_endpoint(Vec::new());
         }
-        let url = if self.data.is_some() {
-            Config::load(&registry::resolve(self.data.as_deref())?)?.hub.url().ok_or_else(|| anyhow!(off))
+        let url = if let Some(data) = &self.data {
+            mount_and_endpoint(data)?.1.ok_or_else(|| anyhow!(off))
         } else {
             node.and_then(|node| node.and_then(|node| node.hub).ok_or_else(|| anyhow!(off)))
         };
@@ -364,8 +364,8 @@ impl Env {
         if let Some(mount) = &self.mount {
             return absolute(mount);
         }
-        if self.data.is_some() {
-            return Ok(Config::load(&registry::resolve(self.data.as_deref())?)?.mount.point);
+        if let Some(data) = &self.data {
+            return Ok(mount_and_endpoint(data)?.0);
         }
         // A container may not see the node, and during a restart, only its mount is there.
         if registry::running().is_empty() {
@@ -401,6 +401,18 @@ fn is_managed(mount: &Path) -> Result<bool> {
     Ok(managed
         .with_context(|| format!("read {}; `hfcache status` tells why that fails", mount.display()))?
         .is_some())
+}
+
+/// Those of the node with this data directory. Users may not read its configuration, but they can see running nodes.
+fn mount_and_endpoint(data: &Path) -> Result<(PathBuf, Option<String>)> {
+    let data = absolute(data)?;
+    match Config::load(&DataDir::new(&data)) {
+        Ok(config) => Ok((config.mount.point, config.hub.url())),
+        Err(error) => {
+            let node = registry::all_running().into_iter().find(|node| node.data == data).ok_or(error)?;
+            Ok((node.mount, node.hub))
+        }
+    }
 }
 
 /// The running node that has mounted this directory.
