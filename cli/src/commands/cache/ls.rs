@@ -28,7 +28,7 @@ enum Sort {
 #[command(
     after_help = "Jobs only download the files that they load, so the column STATE says how many files of the branch main \
     are in the cache, and in which formats. It also names the readers of a private repository. If it says \"damaged\", run \
-    `hfcache verify`. Content that several revisions share counts once, and access times are accurate to a day.\n\n\
+    `hfcache verify`. Content that several revisions share counts once.\n\n\
     For a repository with more than 100 files or many revisions, the table relies on counters and samples, and does not show \
     downloads. Name the repository or add --json to look at every file.\n\n\
     EXAMPLES:\n  \

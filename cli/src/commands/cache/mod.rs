@@ -199,8 +199,8 @@ fn select_stored(cache: &PlainCache, wanted: &[RepoAt]) -> Result<Vec<PlainRepo>
         if repo.is_absent(commit.as_deref()) {
             match repo.imported_from(commit) {
                 Some(dir) => bail!(
-                    "{at} was imported in place, and its files are only in {dir}. Jobs can load it, and `hfcache warm \
-                     {at}` copies it into the cluster now"
+                    "{at} was imported in place, and its files are only in {dir}. The first load copies them into \
+                     the cluster, and so does `hfcache warm {at}`"
                 ),
                 None => bail!(
                     "{at} is not in the cache, because it was evicted; `hfcache pull {at}` gets it again"

@@ -42,7 +42,7 @@ pub struct WarmCommand {
     targets: Vec<Target>,
     #[command(flatten)]
     lock: LockOption,
-    /// Names, IDs or patterns of nodes, or `all` [default: this node]
+    /// Names, IDs or patterns of nodes, or `all`; only for root [default: this node]
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     nodes: Vec<String>,
     /// Keep the copies on these nodes up to date, with a standing order

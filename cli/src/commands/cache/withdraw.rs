@@ -75,7 +75,9 @@ fn describe(outcome: &WithdrawOutcome) -> String {
     } = outcome;
     let is = if outcome.dry_run { "would be" } else { "is" };
     if outcome.undone {
-        return format!("{repo} {is} available again, unless another withdrawal has the same weights.");
+        return format!(
+            "{repo} {is} available again. Weights that also belong to another withdrawn repository stay blocked."
+        );
     }
     let mut lines = vec![format!("{repo} {is} withdrawn.")];
     if !outcome.other_names.is_empty() {
@@ -99,7 +101,10 @@ fn describe(outcome: &WithdrawOutcome) -> String {
         lines.push("  and more, which --json lists".into());
     }
     if !outcome.excluded.is_empty() {
-        lines.push(format!("These files stay available there: {}.", escape(&list(&outcome.excluded))));
+        lines.push(format!(
+            "These files stay available in other repositories: {}.",
+            escape(&list(&outcome.excluded))
+        ));
     }
     if !same_weights.is_empty() {
         lines.push(format!(

@@ -56,7 +56,7 @@ fn is_in_snapshot(path: &Path) -> bool {
 #[derive(Debug, Args)]
 #[command(
     after_help = "Shows which nodes have the data of PATH, what is missing, and for a file also who has it open or locked. The exit \
-    status is 1 if it cannot be read. In large directories, only the first 10,000 files are considered.\n\n\
+    status is 1 if it cannot be read, or if the cluster stores none of it. In large directories, only the first 10,000 files are considered.\n\n\
     EXAMPLES:\n  \
     hfcache why org/name\n  \
     hfcache why /hf/datasets/train.arrow --json"

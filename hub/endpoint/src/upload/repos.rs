@@ -153,8 +153,9 @@ impl Push<'_> {
         let answer = json!({ "url": repo_url(self.head, &repo), "name": repo.name, "id": id });
         let mut response = json_response(StatusCode::OK, &answer);
         if is_on_hub.is_none() {
-            let warning =
-                format!("The Hub does not answer. If it has {repo}, this upload hides that in the cluster.");
+            let warning = format!(
+                "The Hub does not answer. If it also has a {repo}, users of the cluster will get this upload instead."
+            );
             warn(&mut response, &format!("hides-{repo}"), &warning);
         }
         Ok(response)

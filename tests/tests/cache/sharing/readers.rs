@@ -118,7 +118,10 @@ fn an_import_keeps_closed_what_the_hub_does(site: &Site) {
             (2, 1),
             "{said}"
         );
-        assert!(said.contains("read 1 repository.") && said.contains("the Hub has a gate for it"), "{said}");
+        assert!(
+            said.contains("read 1 repository.") && said.contains("not said whether it is gated"),
+            "{said}"
+        );
     }
     let found = ["open", "gated", "private"].map(|name| readers(site, &format!("acme/{name}"), "a.json"));
     assert_eq!(found, ["alice bob carol", "carol", "carol"]);
@@ -142,7 +145,7 @@ fn an_import_keeps_the_readers_of_closed_folders(site: &Site) {
         printf -- '---\nextra_gated_prompt: Agree\n---\n' >tree/org/llama/README.md");
     root.sees(
         "hfcache import tree --dry-run",
-        "would be able to read 2 repositories. Nothing shows whether one is private",
+        "would be able to read 2 repositories. If some of them should be private",
     );
     root.ok("hfcache import tree");
     let found = ["org/open", "org/licensed", "org/weights", "org/llama", "closed/all"];

@@ -126,7 +126,9 @@ impl Placer {
                 .push("its name keeps its readers here; `hfcache share repo --public` opens it".into());
         }
         if is_public && let Some(HubVisibility::Unanswered(reason)) = &hub {
-            placed.notes.push(format!("nobody has checked whether the Hub has a gate for it: {reason}"));
+            placed.notes.push(format!(
+                "everybody can read it, although the Hub has not said whether it is gated: {reason}"
+            ));
         }
         placed.is_on_hub = hub == Some(HubVisibility::Open);
         self.has_doubts |= is_public && self.chosen.is_none() && !placed.is_on_hub;
@@ -300,7 +302,7 @@ impl Placer {
         let advice = match (self.has_doubts, is_dry_run) {
             (false, _) => "",
             (true, true) => {
-                " Nothing shows whether one is private; --user or --group imports for fewer readers."
+                " If some of them should be private, choose their readers with --user or --group."
             }
             (true, false) => {
                 " If one is private, `hfcache share repo REPO --public --remove` makes it private here, too."

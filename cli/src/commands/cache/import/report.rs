@@ -99,7 +99,10 @@ impl ImportedRepo {
         }
         if self.unchecked > 0 {
             let files = count(self.unchecked, "file has", "files have");
-            note(&format!("{}: {files} no known hash, so earlier damage was not checked for", self.repo));
+            note(&format!(
+                "{}: {files} no known hash, so the import cannot tell whether the source is damaged",
+                self.repo
+            ));
         }
         if !self.kept_refs.is_empty() {
             let refs = list(&self.kept_refs);

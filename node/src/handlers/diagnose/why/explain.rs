@@ -64,7 +64,7 @@ pub fn explain(report: &Report, absent: u64, me: NodeId, has_quorum: bool) -> (S
     let percent = copied.saturating_mul(100).div_ceil(report.bytes.max(1));
     let reason = if absent > 0 {
         format!(
-            "Nothing is wrong. The cluster does not store {} of it at the moment, and fetches such files when a \
+            "A load may have to wait. The cluster does not store {} of it at the moment, and fetches such files when a \
              program uses them. `hfcache why FILE` says from where.",
             count(absent, "file", "files")
         )
