@@ -60,7 +60,7 @@ impl Device {
             .with_source(std::io::Error::from(e))),
             Err(e @ (Errno::ACCESS | Errno::PERM)) => Err(Error::new(
                 Kind::NotPermitted,
-                format!("no permission to open {shown}: run as root, or add the device to the container"),
+                format!("no permission to open {shown}: ask an administrator to allow that, or in a container, add the device"),
             )
             .with_source(std::io::Error::from(e))),
             Err(e) => Err(Error::io(e.into()).context(format!("open {shown}"))),

@@ -98,7 +98,7 @@ fn all_names_lead_to_one_copy(site: &Site) {
             assert_eq!(bob.ok(&format!("python -c '{HASH_WEIGHTS}' {names}")), wanted, "{pins:?}");
         }
     }
-    site.login("bob", 1).refused("hfcache alias short acme/new", "Permission denied");
+    site.login("bob", 1).refused("hfcache alias short acme/new", "only root may change the aliases");
     root.sees("hfcache alias short ACME/NEW", "short -> acme/new");
     root.refused("hfcache alias acme/new acme/mixed-case", "exists already");
     site.login("bob", 1).job(Pins::Hub2).fetches("short", &model("new"));

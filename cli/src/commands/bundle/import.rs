@@ -256,7 +256,7 @@ impl ImportBundle {
             done?;
             if first + settings(false)? > 0 {
                 note(
-                    "the settings, quotas and limits of the backup hold here, too, unless this cluster has its own",
+                    "this also restores the settings, quotas and limits of the backup, unless the cluster has its own",
                 );
             } else if !is_restore && !manifest.settings.is_empty() {
                 note(

@@ -148,7 +148,7 @@ impl Summary {
         }
         if !self.left_out.is_empty() {
             text += &format!(
-                ", and names without content in {}",
+                ", and the names of files that it leaves out in {}",
                 count(self.left_out.len() as u64, "repository", "repositories")
             );
         }

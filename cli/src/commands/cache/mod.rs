@@ -177,7 +177,7 @@ fn select(cache: &PlainCache, wanted: &[RepoAt]) -> Result<Vec<PlainRepo>> {
         if !repo.exists().unwrap_or(false) || repo.is_only_rule() {
             let near = near_names(cache, &at.id);
             let tip = if near.is_empty() {
-                "`hfcache ls` lists what is".into()
+                "`hfcache ls` shows what the cache has".into()
             } else {
                 format!("it has {}", hfcache_node::units::list(near))
             };

@@ -118,10 +118,7 @@ fn an_import_keeps_closed_what_the_hub_does(site: &Site) {
             (2, 1),
             "{said}"
         );
-        assert!(
-            said.contains("read 1 repository.") && said.contains("not said whether it is gated"),
-            "{said}"
-        );
+        assert!(said.contains("read 1 repository.") && said.contains("the Hub has a gate for it"), "{said}");
     }
     let found = ["open", "gated", "private"].map(|name| readers(site, &format!("acme/{name}"), "a.json"));
     assert_eq!(found, ["alice bob carol", "carol", "carol"]);
