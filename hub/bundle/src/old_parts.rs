@@ -42,7 +42,7 @@ impl<'a> OldParts<'a> {
         let run = parts.iter().filter_map(|part| part.checked).max().unwrap_or(0).saturating_add(1);
         let mut old = Self { dir, run, unread: BTreeSet::new(), damaged: BTreeSet::new() };
         let mut left = READ_MIN.max(parts.iter().map(|part| part.size).sum::<u64>() / RUNS_PER_ROUND);
-        let mut parts: Vec<_> = parts.into_iter().collect();
+        let mut parts: Vec<_> = parts.iter().collect();
         parts.sort_by_key(|part| part.checked);
         for part in parts {
             let is_sound = || {

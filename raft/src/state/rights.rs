@@ -53,9 +53,9 @@ impl RightsCheck<'_, '_> {
     /// Fails if the node of this session may not do this. The leader checks what is proposed without a
     /// session.
     pub fn check_rights(&self, op: &Op) -> Step<()> {
-        let Some(node) = owner_of(&*self.txn, self.session)? else { return Ok(()) };
+        let Some(node) = owner_of(self.txn, self.session)? else { return Ok(()) };
         let rights = if node.is_light() {
-            Some(super::light::member(&*self.txn, node)?.ok_or(Kind::Fenced)?.rights)
+            Some(super::light::member(self.txn, node)?.ok_or(Kind::Fenced)?.rights)
         } else {
             self.txn.load::<Rights>(Table::Single, &key::rights(node))?
         };
@@ -76,7 +76,7 @@ impl RightsCheck<'_, '_> {
     /// Whether a node is a former membership of `me`: a machine that has lost its disk, or has none, joins as
     /// a new node, and removes the old one.
     fn replaces(&self, me: NodeId, old: NodeId) -> Result<bool> {
-        let map = map(&*self.txn)?;
+        let map = map(self.txn)?;
         let Some(now) = map.nodes.get(&me) else { return Ok(false) };
         let Some(before) = map.nodes.get(&old) else { return Ok(false) };
         let is_same = old < me && before.name == now.name && before.addr == now.addr;

@@ -91,7 +91,7 @@ pub(super) fn add(sums: &mut BytesByReason, reason: SpaceReason, bytes: u64) {
 
 /// `20.0 GiB pinned, 1.5 GiB in use`, the largest first.
 pub fn reasons_text(sums: &BytesByReason) -> String {
-    let mut all: Vec<_> = sums.into_iter().collect();
+    let mut all: Vec<_> = sums.iter().collect();
     all.sort_by_key(|(_, bytes)| std::cmp::Reverse(**bytes));
     all.iter()
         .map(|(reason, bytes)| format!("{} {}", units::bytes(**bytes), reason.label()))
