@@ -4,6 +4,7 @@ Prints events as lines of JSON. After "ready", it reads the time at which the da
 importing the client costs more than loading a small model.
 """
 
+import errno
 import gc
 import hashlib
 import json
@@ -81,6 +82,14 @@ def load_offline(job, hashes):
         check(hf_hub_download(job["repo"], name, local_files_only=True), sha256)
 
 
+def explanation(error):
+    """A file that was imported in place is refused when it is opened. That gives no reason, so a user asks `why`."""
+    if not isinstance(error, OSError) or error.errno != errno.ENOSPC or not error.filename:
+        return ""
+    command = ["hfcache", "why", error.filename, "--mount", Path(os.environ["HF_HUB_CACHE"]).parents[1]]
+    return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False).stdout
+
+
 def run_job(job, hashes):
     """Returns its exit status."""
     if child := os.fork():
@@ -91,8 +100,8 @@ def run_job(job, hashes):
         report("began", **job, uid=os.getuid(), group=os.getpid())
         loaders = {"snapshot": load_snapshot, "files": load_files, "killed": load_files, "offline": load_offline}
         loaders.get(job["kind"], load_saved)(job, hashes)
-    except Exception:
-        report("error", number=job["number"], text=traceback.format_exc(limit=-2))
+    except Exception as error:
+        report("error", number=job["number"], text=traceback.format_exc(limit=-2) + explanation(error))
         os._exit(1)
     os._exit(0)
 
