@@ -3,7 +3,7 @@
 
 Needs root, a Python with huggingface_hub, and olah-cli for the row `unlimited`. The rows `small-model`,
 `transformers` and `vllm` need these packages, and only run if they are named. HFCACHE_BIN is the hfcache to measure,
-by default the one in PATH. With --previous, each row compares it with the program in HFCACHE_PREVIOUS.
+by default the one in PATH. With --previous, each row also measures the program in HFCACHE_PREVIOUS.
 """
 
 import argparse
@@ -111,8 +111,8 @@ class PreviousSite(Site):
 
 
 def measure(sites, row, arguments):
-    """Returns the cells of a row. Both systems get the same new model in each round."""
-    times = {"hfcache": [], row.rival: []}
+    """Returns the cells of a row. All systems get the same new model in each round."""
+    times = {system: [] for system in [*sites, row.rival]}
     cpu = {system: [] for system in sites}
     requests = {}
     models = sites["hfcache"].root / "models"
@@ -133,10 +133,13 @@ def measure(sites, row, arguments):
             time.sleep(2)
             requests[system] = str(log.stat().st_size)
         shutil.rmtree(models)
-    ours, theirs = map(statistics.median, times.values())
+    medians = {system: statistics.median(seconds) for system, seconds in times.items()}
+    ours = medians.pop("hfcache")
+    theirs = ", ".join(f"{system}: {seconds:.2f} s" for system, seconds in medians.items())
+    ratios = ", ".join(f"{ours / seconds:.2f}" for seconds in medians.values())
     peaks = [f"{sites['hfcache'].peak_bytes(node) // MIB} MiB" for node in ["server1", "reader"]]
     used = ", ".join(f"{system}: {statistics.median(seconds):.2f} s" for system, seconds in cpu.items())
-    return [f"{ours:.2f} s", f"{row.rival}: {theirs:.2f} s", f"{ours / theirs:.2f}", *requests.values(), *peaks, used]
+    return [f"{ours:.2f} s", theirs, ratios, requests["hfcache"], requests[row.rival], *peaks, used]
 
 
 def main():
@@ -147,7 +150,7 @@ def main():
     parser.add_argument("--rounds", type=int, default=3, help="the table shows their median (default: 3)")
     parser.add_argument("--mib", type=int, default=1024, help="the size of the model (default: 1024)")
     parser.add_argument("--dir", default="/var/tmp", help="where all nodes keep their data (default: /var/tmp)")
-    parser.add_argument("--previous", action="store_true", help="compare with the program in HFCACHE_PREVIOUS")
+    parser.add_argument("--previous", action="store_true", help="also measure the program in HFCACHE_PREVIOUS")
     parser.add_argument("--job", nargs=2, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.job:
@@ -158,7 +161,6 @@ def main():
     rows = {name: ROWS[name] for name in arguments.rows}
     if arguments.previous:
         kinds["previous"] = PreviousSite
-        rows = {name: row._replace(rival="previous") for name, row in rows.items()}
     programs = [kind.binary for kind in kinds.values()]
     if any(row.rival == "olah" for row in rows.values()):
         programs.append("olah-cli")
