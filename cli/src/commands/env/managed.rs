@@ -46,24 +46,20 @@ pub(super) fn variables(
     let mut all = vec![set("HF_HUB_CACHE", text(&cache(mount)))];
     let is_read_only =
         !has_majority || statvfs(mount).is_ok_and(|about| about.f_flag.contains(StatVfsMountFlags::RDONLY));
-    if group.is_some() && !is_read_only {
+    let dirs = DERIVED
+        .map(|name| if is_read_only { Ok(None) } else { user_dirs::directory(mount, name, group).map(Some) });
+    let errors: BTreeSet<String> =
+        dirs.iter().filter_map(|dir| dir.as_ref().err()).map(|error| format!("{error:#}")).collect();
+    if group.is_some() && !errors.is_empty() {
         // All at once, so that the user has to ask only once.
-        let errors = DERIVED.into_iter().filter_map(|name| user_dirs::directory(mount, name, group).err());
-        let errors: BTreeSet<String> = errors.map(|error| format!("{error:#}")).collect();
-        if !errors.is_empty() {
-            bail!(errors.into_iter().collect::<Vec<_>>().join("\n"));
-        }
+        bail!(errors.into_iter().collect::<Vec<_>>().join("\n"));
     }
-    for (variable, name) in ["HF_DATASETS_CACHE", "HF_ASSETS_CACHE"].into_iter().zip(DERIVED) {
-        let made = if is_read_only { Ok(None) } else { user_dirs::directory(mount, name, group).map(Some) };
-        let dir = match made {
-            // Models load without it.
-            Err(error) if group.is_none() => {
-                note(&escape(&format!("{variable} stays in your home: {error:#}")));
-                None
-            }
-            dir => dir?,
-        };
+    for (variable, dir) in ["HF_DATASETS_CACHE", "HF_ASSETS_CACHE"].into_iter().zip(dirs) {
+        // Models load without it.
+        let dir = dir.unwrap_or_else(|error| {
+            note(&escape(&format!("{variable} stays in your home: {error:#}")));
+            None
+        });
         all.push((variable, dir.as_deref().map(text)));
     }
     match node.map_or_else(|| endpoint_of(mount), endpoint) {
