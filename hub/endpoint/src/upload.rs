@@ -21,6 +21,7 @@ mod xorbs;
 pub(crate) use route::Route;
 
 use body::Sent;
+use first_commit::FirstCommit;
 use hfcache_base::access::User;
 use hfcache_base::meta::{Timestamp, Usage};
 use hfcache_base::{Error, Kind};
@@ -199,9 +200,22 @@ impl<'a> Push<'a> {
 
     /// Refuses new content that cannot be stored, before it is sent.
     async fn admit(&self, id: &RepoId, bytes: u64) -> Result<(), ApiError> {
-        self.paying(id).await.billing().require_quota(id, Usage::of_bytes(bytes)).await?;
+        match self.paying(id).await.billing().require_quota(id, Usage::of_bytes(bytes)).await {
+            // The client has created it with a request of its own, which a later one must not undo.
+            Err(error) if error.kind() == Kind::NotPermitted && self.is_empty(id).await? => {
+                let reason = format!("{error}. The repository stays empty; `hfcache rm {id}` removes it");
+                return Err(Error::new(error.kind(), reason).into());
+            }
+            checked => checked?,
+        }
         let Some(space) = self.space else { return Ok(()) };
         space.announce_upload(self.uid(), id, bytes).await.map_err(ApiError::of_space)
+    }
+
+    /// Whether a repository only has the commit that every new one gets.
+    async fn is_empty(&self, id: &RepoId) -> Result<bool, ApiError> {
+        let commits = self.store.repo(id).commits().await?;
+        Ok(FirstCommit::new(id, None, &[]).is_ok_and(|first| commits.iter().eq([&first.commit])))
     }
 
     /// Makes space for what was admitted.

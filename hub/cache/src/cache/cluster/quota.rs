@@ -16,6 +16,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 const UNPIN: &str = "Downloads count for you while you pin them. Remove a pin with `hfcache unpin`";
+const REMOVE: &str = "`hfcache space` shows what you store. Remove a repository with `hfcache rm` or its old commits with \
+    `hfcache prune`";
 
 /// Checks and charges the quotas of payers.
 #[derive(Clone, Copy)]
@@ -49,12 +51,7 @@ impl Billing<'_> {
 
     /// Fails unless the payer has space for this, if necessary in place of their trash.
     pub async fn require_quota(self, repo: &RepoId, growth: Usage) -> Result<()> {
-        self.require_quota_or(
-            repo,
-            growth,
-            &format!("Remove old commits with `hfcache prune {repo} --keep 1`"),
-        )
-        .await
+        self.require_quota_or(repo, growth, REMOVE).await
     }
 
     async fn require_quota_or(self, repo: &RepoId, growth: Usage, advice: &str) -> Result<()> {
@@ -295,8 +292,10 @@ fn over_quota(repo: &RepoId, quota: &Quota, growth: Usage, advice: &str) -> Erro
     } else {
         format!("{who} {} of {} files", used.inodes, limit.inodes.unwrap_or(0))
     };
-    Error::new(
-        Kind::NotPermitted,
-        format!("Disk quota exceeded: {figures}. {advice}, or ask for a larger quota"),
-    )
+    let advice = if limit.bytes.is_some_and(|limit| growth.bytes > limit) {
+        "That is more than the whole quota, so ask for a larger one".into()
+    } else {
+        format!("{advice}, or ask for a larger quota")
+    };
+    Error::new(Kind::NotPermitted, format!("Disk quota exceeded: {figures}. {advice}"))
 }
