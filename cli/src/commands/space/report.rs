@@ -95,6 +95,9 @@ fn describe(report: &SpaceReport, rows: usize) -> String {
         [escape(&name), bytes(next.bytes), rough(next.unused_seconds)]
     });
     parts.push(first(rows, ["NEXT TO GO", ">SIZE", "UNUSED FOR"], next.collect()));
+    if report.repos.len() > 1 {
+        parts.push("Content that several repositories share is stored once, but the tables and quotas count it for each of them.".into());
+    }
     parts.retain(|part| !part.is_empty());
     parts.join("\n\n")
 }

@@ -33,7 +33,8 @@ pub struct SpaceReport {
     pub evict_above: Option<u8>,
     /// The ordinary user whom it is for.
     pub viewer: Option<u32>,
-    /// Adds up to what is not free. So these are stored bytes, unless the size is a quota.
+    /// Adds up to what is not free, or to more if repositories share content. These are stored bytes, unless the size
+    /// is a quota.
     pub reasons: BytesByReason,
     pub trash: u64,
     /// Why eviction does not reach its goal.
@@ -63,6 +64,7 @@ pub struct OwnerSpace {
     pub uid: Option<u32>,
     /// Filled in by who knows the names of users.
     pub name: String,
+    /// If there is a limit, this is what counts towards it. The reasons also include what counts for no quota.
     pub bytes: u64,
     pub limit: Option<u64>,
     pub reasons: BytesByReason,
@@ -222,20 +224,20 @@ impl CacheSpace {
         for (uid, reasons) in shares {
             owners.push(self.owner(uid, reasons).await?);
         }
-        owners.retain(|owner| owner.bytes > 0);
+        owners.retain(|owner| !owner.reasons.is_empty());
         owners.sort_by_key(|owner| Reverse(owner.bytes));
         Ok(owners)
     }
 
     /// Adds what else counts for a user's quota. Root's also has all downloads, so it says nothing.
     async fn owner(&self, uid: Option<u32>, mut reasons: BytesByReason) -> Result<OwnerSpace> {
-        let mut limit = None;
+        let (mut limit, mut bytes) = (None, reasons.values().sum());
         if let Some(uid) = uid.filter(|uid| *uid != 0) {
             let quota = self.meta.read_known(|view| view.quota(Subject::User(uid))).await?;
-            let other = quota.used.bytes.saturating_sub(reasons.values().sum());
-            add(&mut reasons, SpaceReason::Other, other);
+            add(&mut reasons, SpaceReason::Other, quota.used.bytes.saturating_sub(bytes));
             limit = quota.limit.bytes;
+            bytes = if limit.is_some() { quota.used.bytes } else { reasons.values().sum() };
         }
-        Ok(OwnerSpace { uid, name: String::new(), bytes: reasons.values().sum(), limit, reasons })
+        Ok(OwnerSpace { uid, name: String::new(), bytes, limit, reasons })
     }
 }

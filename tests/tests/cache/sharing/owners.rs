@@ -32,6 +32,18 @@ fn checkpoints_go_on_within_a_limit(site: &Site) {
     alice.refused(&format!("{with_xet} alice/run 2 3"), figures);
     alice.refused(&format!("{PUSH} alice/run 2 3"), figures);
     alice.refused(&format!("{with_xet} lab/other 2 3"), figures);
+    alice.refused(
+        &format!("{PUSH} alice/run 2 3"),
+        "old commits with `hfcache prune`, or ask for a larger quota",
+    );
+    alice.refused(
+        "head -c 6M /dev/urandom >large.bin; hf upload alice/large large.bin",
+        "so ask for a larger one. The repository stays empty; `hfcache rm alice/large` removes it",
+    );
+    assert_eq!(
+        alice.json("hfcache space --json")["owners"][0]["bytes"],
+        alice.json(OWN_QUOTA)["bytes"]["used"]
+    );
     alice.refused("dd if=model.bin of=$HF_ASSETS_CACHE/copy bs=1M conv=fsync", "Disk quota exceeded");
     alice.ok(": >$HF_ASSETS_CACHE/copy");
     assert_eq!(

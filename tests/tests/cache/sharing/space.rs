@@ -89,6 +89,9 @@ fn room_comes_first() {
     checks.run("users see their share, and what they may read", || {
         alice.ok("head -c 512K /dev/urandom >w.bin; hf upload alice/secret w.bin --private");
         alice.sees("hfcache space", "Your share is 51");
+        for command in ["hfcache space", "curl -sSf http://127.0.0.1:8610/space"] {
+            alice.sees(command, "is stored once, but the tables and quotas count it for each");
+        }
         for command in ["hfcache space --all", "curl -sSf http://127.0.0.1:8610/space.json"] {
             alice.sees(command, "alice/secret");
             let output = bob.ok(command);
