@@ -115,6 +115,21 @@ impl Withdrawn {
     fn reason(&self, id: &RepoId) -> Option<String> {
         self.0.get(&id.to_string().to_lowercase()).cloned()
     }
+
+    /// Like [`select_stored`], whose advice on how to get a repository is wrong if that is withdrawn.
+    fn select(&self, cache: &PlainCache, wanted: &[RepoAt]) -> Result<Vec<PlainRepo>> {
+        for at in wanted {
+            if let Some(reason) = self.reason(&at.id)
+                && select_stored(cache, std::slice::from_ref(at)).is_err()
+            {
+                bail!(
+                    "{at} is not stored, and nobody can load it, because it is withdrawn: {}",
+                    escape(&reason)
+                );
+            }
+        }
+        select_stored(cache, wanted)
+    }
 }
 
 impl LsCommand {
@@ -130,6 +145,12 @@ impl LsCommand {
         if !detailed && !self.options.json {
             let mut repos = summarize(&cache)?;
             self.sort(&mut repos, |(id, summary)| (id.clone(), summary.size, summary.used));
+            let shown = repos.iter().filter(|(id, _)| withdrawn.reason(id).is_some()).count();
+            if shown < withdrawn.0.len() && !self.options.quiet {
+                note(
+                    "withdrawn repositories that are not stored are left out; `hfcache withdraw` lists them",
+                );
+            }
             return match copies {
                 Some(copies) if !repos.is_empty() => {
                     repos.iter().try_for_each(|(id, of)| print_copies(id, of.size, &copies))
@@ -141,7 +162,7 @@ impl LsCommand {
             .map(|()| 0);
         }
         let mut repos = Vec::new();
-        for repo in if detailed { select_stored(&cache, &self.repos)? } else { readable(&cache)? } {
+        for repo in if detailed { withdrawn.select(&cache, &self.repos)? } else { readable(&cache)? } {
             match self.named_commits(&cache, &repo)? {
                 Some(commits) => repos.push(scan_some(&cache, &repo, commits)?),
                 None => repos.extend(scan(&[repo])),
@@ -271,6 +292,9 @@ fn cached_part(part: CachedPart, formats: &BTreeSet<String>) -> String {
     };
     match formats.iter().map(String::as_str).collect::<Vec<_>>().join(", ") {
         _ if !part.has_weights => files,
+        formats if formats.is_empty() && part.is_in_place => {
+            format!("{files} (weights in the imported folder)")
+        }
         formats if formats.is_empty() => format!("{files} (weights missing)"),
         formats => format!("{files} ({})", escape(&formats)),
     }

@@ -52,13 +52,22 @@ pub struct CachedPart {
     /// The number of all its files, if `missing` is exact.
     pub listed: Option<u64>,
     pub has_weights: bool,
+    /// Whether it was imported in place, so that its directory supplies the missing files.
+    #[serde(default)]
+    pub is_in_place: bool,
 }
 
 impl CachedPart {
     /// `None` if nothing is known to be missing.
     pub fn of(revision: &CachedRevision) -> Option<Self> {
         let missing = revision.missing.filter(|missing| *missing > 0)?;
-        Some(Self { missing, listed: revision.listed, has_weights: !revision.weights.is_empty() })
+        let is_in_place = revision.origin.as_ref().is_some_and(|origin| origin.in_place.is_some());
+        Some(Self {
+            missing,
+            listed: revision.listed,
+            has_weights: !revision.weights.is_empty(),
+            is_in_place,
+        })
     }
 }
 

@@ -64,6 +64,10 @@ fn a_light_member_loads_by_name_and_by_the_old_path(site: &Site) {
     root.sees("hfcache ls", "imported in place");
     root.refused("hfcache ls lab/named", "its files are only in /srv/models/lab/named");
     root.refused("hfcache why lab/named", "The cluster copies it from /srv/models/lab/named");
+    root.ok("hfcache withdraw lab/gone --reason doubtful");
+    root.refused("hfcache ls lab/gone", "because it is withdrawn: doubtful");
+    root.sees("hfcache ls", "`hfcache withdraw` lists them");
+    root.ok("hfcache withdraw lab/gone --undo");
 
     site.login("root", 1).ok("ln -s /hf/imported/srv/models /srv/models");
     let bob = site.login("bob", 1);
@@ -155,6 +159,19 @@ fn twins_stay_apart_and_follow_their_folders(site: &Site) {
     assert!(is_same("dev") && is_same("prod"));
 }
 
+fn ls_says_where_the_weights_of_a_changed_folder_are(site: &Site) {
+    let root = site.login("root", 0);
+    put(site, "/srv/tuned/lab/tuned");
+    root.ok(&format!(
+        "hfcache import /srv/tuned --in-place; cat /hf/imported/srv/tuned/lab/tuned/* >/dev/null
+         head -c {SIZE} /dev/urandom >/srv/tuned/lab/tuned/model.safetensors; hfcache import /srv/tuned --in-place"
+    ));
+    for command in ["hfcache ls | grep lab/tuned", "hfcache ls lab/tuned"] {
+        root.sees(command, "1 of 2 files (weights in the imported folder)");
+    }
+    assert_eq!(hash(&root, "/hf/imported/srv/tuned/lab/tuned"), hash(&root, "/srv/tuned/lab/tuned"));
+}
+
 fn a_tree_that_has_moved_in_is_backed_up(site: &Site) {
     let root = site.login("root", 0);
     put(site, "/srv/tried/lab/tried");
@@ -196,6 +213,7 @@ const CHECKS: &[Check<Site>] = &[
     ),
     ("a_tree_that_hangs_only_stops_its_own_loads", a_tree_that_hangs_only_stops_its_own_loads),
     ("twins_stay_apart_and_follow_their_folders", twins_stay_apart_and_follow_their_folders),
+    ("ls_says_where_the_weights_of_a_changed_folder_are", ls_says_where_the_weights_of_a_changed_folder_are),
     ("a_tree_that_has_moved_in_is_backed_up", a_tree_that_has_moved_in_is_backed_up),
     ("what_is_left_out_makes_it_fail", what_is_left_out_makes_it_fail),
 ];

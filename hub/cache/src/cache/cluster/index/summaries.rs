@@ -136,7 +136,7 @@ impl Glance {
             glance.add_record(repo, other)?;
         }
         let facts = record.list.clone().unwrap_or_default();
-        glance.add_snapshot(repo, files.snapshot.as_ref(), record.list.as_ref(), &blobs, kind)?;
+        glance.add_snapshot(repo, files.snapshot.as_ref(), &record, &blobs, kind)?;
         if let Some(etag) = &facts.unread_card {
             glance.has_unread_card = repo.find(BLOBS, etag)?.is_some_and(|card| !card.is_absent());
         }
@@ -193,7 +193,7 @@ impl Glance {
         &mut self,
         repo: &RepoView<'_>,
         snapshot: Option<&Attr>,
-        facts: Option<&ListFacts>,
+        record: &CommitRecord,
         blobs: &BTreeMap<String, Attr>,
         kind: RepoKind,
     ) -> Result<()> {
@@ -210,7 +210,7 @@ impl Glance {
             }
         }
         let unlisted = ListFacts::default();
-        let list = facts.unwrap_or(&unlisted);
+        let list = record.list.as_ref().unwrap_or(&unlisted);
         let (missing, listed) = match snapshot {
             Some(dir) if !are_all => {
                 let names = repo.view.usage(Subject::Tree(dir))?.inodes.saturating_sub(1);
@@ -220,7 +220,7 @@ impl Glance {
             _ => (list.files.saturating_sub(held.len() as u64), Some(list.files)),
         };
         let is_model = kind == RepoKind::Model;
-        if is_model && facts.is_some() && missing == 0 {
+        if is_model && record.list.is_some() && missing == 0 {
             self.summary.formats.clone_from(&list.formats);
         } else if is_model {
             if !are_all {
@@ -229,7 +229,8 @@ impl Glance {
             self.summary.formats = list.formats_among(held.iter().map(|(path, _)| path.as_str()));
         }
         let has_weights = is_model && !list.formats.is_empty();
-        self.summary.part = (missing > 0).then_some(CachedPart { missing, listed, has_weights });
+        let is_in_place = record.in_place().is_some();
+        self.summary.part = (missing > 0).then_some(CachedPart { missing, listed, has_weights, is_in_place });
         Ok(())
     }
 }
