@@ -97,6 +97,8 @@ fn slips_get_an_answer_in_the_words_of_the_user() {
         (&["download", "gpt2"][..], "`hfcache pull`"),
         (&["join", "token"], "`hfcache node join`"),
         (&["version"], "`hfcache --version`"),
+        (&["doctor", "--data", "/x", "--mount", "/y"], "give only one of them"),
+        (&["evict", "--free", "1GiB", "--dry-run", "--cache", &cache], "can be freed\n"),
         (&["node", "stop"], "`systemctl stop hfcache`"),
         (&["managed", "set"], "Usage: hfcache managed set [OPTIONS]\n"),
         (&["unpin", "acme/Small-135M", "--cache", &cache], "hfcache: acme/Small-135M is not pinned"),
@@ -164,6 +166,7 @@ fn a_node_is_made_once_and_knows_itself() {
     let output = text(&out.stdout);
     assert!(output.contains("echo hfc2.") && output.contains("| hfcache node join - --data"), "{output}");
     assert!(dir.0.path().join("mnt").is_dir());
+    assert!(output.contains("To let systemd run it"), "{output}");
     assert!(text(&out.stderr).contains("without --managed"), "{}", text(&out.stderr));
 
     let again = dir.init();

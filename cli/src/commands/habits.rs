@@ -28,6 +28,14 @@ const TIPS: [(&str, &str); 14] = [
 pub fn with_tip(mut error: Error, first: &OsStr) -> Error {
     let typed = error.get(ContextKind::InvalidSubcommand).or_else(|| error.get(ContextKind::InvalidArg));
     let Some(ContextValue::String(typed)) = typed else { return error };
+    let is_repeated = error.get(ContextKind::PriorArg) == error.get(ContextKind::InvalidArg);
+    let has_mount = std::env::args_os().any(|arg| arg.as_encoded_bytes().starts_with(b"--mount"));
+    // Only the commands that create a node have two options with these names.
+    let creates_node = std::env::args_os().any(|arg| arg == "init" || arg == "join");
+    if is_repeated && typed == "--data <DIR>" && has_mount && !creates_node {
+        let message = "--data and --mount both choose the node for this command, so give only one of them\n";
+        return Error::raw(error.kind(), message);
+    }
     // Below other commands, the same words mean something else, as in `scrub stop`.
     if !typed.starts_with('-') && first != typed.as_str() && first != "node" {
         return error;

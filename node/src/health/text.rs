@@ -73,11 +73,16 @@ impl fmt::Display for Status {
             }
         )?;
         if let Some((off, lost)) = r.may_be_off.zip(r.may_be_lost).filter(|_| self.nodes.len() > 1) {
-            let [off, lost] = [off, lost].map(|nodes| count(nodes.into(), "more node", "more nodes"));
-            writeln!(
-                f,
-                "margin      {off} may be off while jobs go on; {lost} may be lost without losing a file"
-            )?;
+            let more = |nodes: u8| count(nodes.into(), "more node", "more nodes");
+            let off = match off {
+                0 => "jobs can stop if one more node is off".into(),
+                nodes => format!("{} may be off while jobs go on", more(nodes)),
+            };
+            let lost = match lost {
+                0 => "files can be lost if one more node is lost".into(),
+                nodes => format!("{} may be lost without losing a file", more(nodes)),
+            };
+            writeln!(f, "margin      {off}; {lost}")?;
         }
         if r.damaged > 0 {
             let shards = count(r.damaged, "damaged shard", "damaged shards");

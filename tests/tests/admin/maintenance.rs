@@ -44,6 +44,8 @@ fn a_planned_absence_is_no_problem() {
     assert_eq!(margins(cluster.status(0)), [1, 1]);
     cluster.node(0).json(&away);
     assert_eq!(margins(cluster.status(0)), [0, 1]);
+    let (_, text, _) = cluster.node(0).tell(&["status"]);
+    assert!(text.contains("jobs can stop if one more node is off; 1 more node may be lost"), "{text}");
     let second = cluster.node(0).json(&["node", "maintenance", "n2", "--for", "1h", "--dry-run"]);
     assert!(second["voters_left"] == 1 && second["unavailable_files"].as_u64() > Some(0), "{second}");
     cluster.node_mut(2).stop();

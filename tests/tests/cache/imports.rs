@@ -122,6 +122,7 @@ fn three_commands_cross_the_air_gap(site: &Site) {
     }
     let wanted = || root.ok("hfcache wanted --export wanted.txt >/dev/null; xargs <wanted.txt");
     site.settle();
+    root.sees("hfcache wanted --export wanted.txt", "wrote the list to wanted.txt");
     assert_eq!(wanted(), "acme/typo hf.co/acme/adapter/tree/main kernels/acme/fast old");
 
     let outside = root.after("export HF_ENDPOINT=$HUB");

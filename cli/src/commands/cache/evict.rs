@@ -142,7 +142,8 @@ impl EvictCommand {
         let freed: u64 = removals.iter().map(|removal| removal.preview.bytes).sum();
         let too_little = self.free.filter(|wanted| freed < *wanted);
         if let Some(wanted) = too_little {
-            note(&format!("only {} of {} can be freed; --dry-run shows why", bytes(freed), bytes(wanted)));
+            let tip = if self.dry_run { "" } else { "; --dry-run shows why" };
+            note(&format!("only {} of {} can be freed{tip}", bytes(freed), bytes(wanted)));
         }
         let has_no_gateway =
             || client.is_some_and(|client| client.ask(GetManaged {}).is_ok_and(|status| !status.gateway));

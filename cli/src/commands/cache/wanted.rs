@@ -110,6 +110,9 @@ impl WantedCommand {
                 wanted.iter().map(|request| request.wanted.line(&request.repo)).collect();
             let text: String = lines.into_iter().map(|line| line + "\n").collect();
             std::fs::write(file, text).with_context(|| format!("write {}", file.display()))?;
+            if !self.options.json && !self.options.quiet {
+                note(&format!("wrote the list to {}", file.display()));
+            }
         }
         if self.options.json {
             let report = |wanted: &WantedRepo| Reported {

@@ -5,10 +5,10 @@ use crate::commands::diagnose::doctor::require_fit;
 use crate::commands::prelude::*;
 use crate::commands::space::trash;
 use hfcache_fuse::kernel::fusermount::user_allow_other;
-use hfcache_node::data::DataDir;
 use hfcache_node::data::config::hub::{self, HubConfig};
 use hfcache_node::data::config::{self, Config};
 use hfcache_node::data::service::{has_unit, start_line};
+use hfcache_node::data::{DEFAULT_DIR, DataDir};
 use hfcache_node::handlers::cache::convert;
 use hfcache_node::log::LogOptions;
 use hfcache_node::setup::init::create;
@@ -145,7 +145,17 @@ impl NewNodeArgs {
 
     /// The command that starts the node, unless this process does.
     pub fn start_command(&self, data: &DataDir) -> Option<String> {
-        self.no_run.then(|| format!("Start it:\n\n  {}", start_line(data)))
+        if !self.no_run {
+            return None;
+        }
+        let mut text = format!("Start it:\n\n  {}", start_line(data));
+        if !has_unit(data) {
+            text += &format!(
+                "\n\nThat runs it in the foreground. To let systemd run it instead, install the unit hfcache.service, which \
+                 expects the data in {DEFAULT_DIR}, and run `systemctl enable --now hfcache`."
+            );
+        }
+        Some(text)
     }
 }
 
