@@ -8,7 +8,8 @@ use crate::commands::prelude::*;
 use crate::commands::terminal::confirm;
 use hfcache_cache::{CachedRepo, PlainCache, PlainRepo};
 use hfcache_gateway::RemovalPreview;
-use hfcache_gateway::Remover;
+use hfcache_gateway::{Remover, Sharing};
+use hfcache_layout::Readers;
 use hfcache_layout::RepoAt;
 use hfcache_layout::RepoId;
 use hfcache_node::handlers::cache::changes::{Action, CacheChanged};
@@ -92,6 +93,12 @@ fn totals<'a>(repos: impl Iterator<Item = (&'a BTreeSet<String>, u64)>) -> (Stri
     let (revisions, size) =
         repos.fold((0, 0), |sum, (commits, size)| (sum.0 + commits.len() as u64, sum.1 + size));
     (count(revisions, "revision", "revisions"), bytes(size))
+}
+
+/// Whether this user may make a name public. That is the wrong advice if the Hub decides who may read it.
+fn may_publish(node: &ManagedCache, repo: &PlainRepo) -> bool {
+    !matches!(repo.readers(), Ok(Some(Readers::Upstream(_))))
+        && node.ask(&repo.id, Action::Share { change: Sharing::MakePublic, dry_run: true }).is_ok()
 }
 
 /// Shows what is to be removed, asks, and removes it. Returns the exit status.
@@ -202,11 +209,12 @@ pub fn remove(
         }
         for repo in removals.iter().map(|removal| cache.repo(removal.id.clone())) {
             if repo.is_only_rule() {
-                print(format!(
-                    "{} stays restricted if it comes back. To end that: rmdir {}",
-                    repo.id,
-                    quote(repo.dir())
-                ))?;
+                let end = if node.as_ref().is_some_and(|node| may_publish(node, &repo)) {
+                    format!("run: hfcache share repo {} --public", repo.id)
+                } else {
+                    format!("run as root: rmdir {}", quote(repo.dir()))
+                };
+                print(format!("{} stays restricted if it comes back. To end that, {end}", repo.id))?;
             }
         }
     }

@@ -74,6 +74,19 @@ impl ManagedWriter {
         Ok(new)
     }
 
+    /// The repositories and names that are restricted to one group, as far as this user may read them.
+    pub async fn restricted_to_groups(&self, user: &User) -> Result<Vec<(RepoId, u32)>> {
+        let mut found = Vec::new();
+        for (id, dir) in self.store.as_user(Some(user)).repo_dirs(None).await? {
+            if is_private(&dir)
+                && let Readers::Group(gid) = self.store.permissions().readers(&dir).await?
+            {
+                found.push((id, gid));
+            }
+        }
+        Ok(found)
+    }
+
     /// The private uploads that earlier releases have given to the primary group of their user, with that group.
     pub async fn private_in_name_only(&self) -> Result<Vec<(RepoId, u32)>> {
         let mut found = Vec::new();

@@ -246,6 +246,15 @@ impl AdminRequest for List {
             Ok(found)
         };
         let mut found = node.meta.read(QUORUM_TIMEOUT, read).await?;
+        // In a managed cache, `share set` only changes the permissions of a repository's directory.
+        if let Ok(writer) = node.managed_writer()
+            && writer.settings().await?.is_some()
+        {
+            for (repo, gid) in writer.restricted_to_groups(&self.user.unwrap_or(User::SUPERUSER)).await? {
+                let path = node.paths.mount.join(HUB).join(repo.directory());
+                found.push(SharedDirectory { path: path.display().to_string(), group: Some(gid) });
+            }
+        }
         found.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(found)
     }
@@ -278,6 +287,12 @@ impl AdminRequest for Clear {
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Cleared> {
         let path = self.path;
         let dir = node.meta.read(QUORUM_TIMEOUT, |view| node.paths.find(view, &path)).await?.ino;
+        if let Ok(Some(repo)) = managed_repo(node, &path).await {
+            let reason = format!(
+                "{repo} is in a managed cache; to let everybody read it, run `hfcache share repo {repo} --public`"
+            );
+            return Err(Error::new(Kind::NoData, reason));
+        }
         node.meta.commit(Op::SetShare { dir, share: None }).await.map_err(|e| match e.kind() {
             Kind::NotDirectory => not_a_directory(&path),
             kind @ Kind::NoData => Error::new(

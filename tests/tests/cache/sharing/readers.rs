@@ -39,6 +39,12 @@ fn private_means_only_me(site: &Site, env: &str) {
     let about = alice.json(&format!("curl -f {ENDPOINT}/api/models/alice/thesis"));
     assert_eq!((&about["private"], about["gated"].as_str()), (&json!(true), None));
     alice.sees("hfcache ls", "only for alice");
+    alice.sees("hfcache why alice/thesis", "`hfcache share repo alice/thesis` shows who may read it");
+    for path in
+        ["alice/thesis", "/hf/hub/models--alice--thesis/refs/main", "/hf/hub/models--alice--thesis/none"]
+    {
+        bob.refused(&format!("hfcache why {path}"), "its repository is private or gated");
+    }
     for options in ["", "-q", "--json"] {
         let listed = bob.ok(&format!("hfcache ls {options} 2>&1"));
         assert!(!listed.contains("thesis") && !listed.contains("denied"), "{listed}");
@@ -81,12 +87,24 @@ fn doctor_names_what_is_private_in_name_only(site: &Site) {
     uploader(site, "alice", "").ok("echo a >notes; hf upload alice/old notes");
     // What earlier releases have made of a private upload.
     root.ok("hfcache share set /hf/hub/models--alice--old --group lab");
+    root.sees("hfcache share ls", "group lab    /hf/hub/models--alice--old");
+    assert!(!site.login("bob", 0).ok("hfcache share ls").contains("alice--old"));
+    root.refused("hfcache share clear /hf/hub/models--alice--old", "hfcache share repo alice/old --public");
     root.sees("hfcache doctor || true", "members of group lab can read these private uploads: alice/old\n");
     root.ok("hfcache share repo alice/old --group lab --remove");
     assert_eq!(readers(site, "alice/old", "notes"), "alice");
     assert!(!root.ok("hfcache doctor || true").contains("private uploads"));
     root.ok("hfcache share set /hf/hub/models--alice--old --group lab");
     site.login("alice", 0).sees("hfcache share repo alice/old --public --remove", "readable for alice.");
+}
+
+fn an_owner_can_follow_the_advice_of_rm(site: &Site) {
+    let alice = uploader(site, "alice", "");
+    alice.ok("echo a >notes; hf upload alice/gated notes; hf repos settings alice/gated --gated manual");
+    let advice = "hfcache share repo alice/gated --public";
+    alice.sees("hfcache rm alice/gated --yes", advice);
+    alice.ok(&format!("{advice}; hf upload alice/gated notes"));
+    assert_eq!(readers(site, "alice/gated", "notes"), "alice bob carol");
 }
 
 fn a_push_hides_nothing_of_the_hub(site: &Site) {
@@ -194,6 +212,7 @@ fn with_a_gateway() {
     let mut checks = Checks::default();
     checks.run("private uploads", || private_means_only_me(&site, ""));
     checks.run("doctor", || doctor_names_what_is_private_in_name_only(&site));
+    checks.run("removal", || an_owner_can_follow_the_advice_of_rm(&site));
     checks.run("pushes", || a_push_hides_nothing_of_the_hub(&site));
     checks.run("a user's cache", || an_import_keeps_closed_what_the_hub_does(&site));
     checks.run("as a shared directory", || {

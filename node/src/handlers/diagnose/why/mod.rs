@@ -11,7 +11,7 @@ use crate::running::file_use::{FileUse, Program, ask};
 use crate::units::{count, escape, utc};
 use explain::State;
 use futures::future::join_all;
-use hfcache_base::access::{READ, SEARCH};
+use hfcache_base::access::{READ, SEARCH, is_private};
 use hfcache_base::meta::{Attr, FileKind, Lock, LockKind, Timestamp};
 use hfcache_base::seam::MetaView;
 use hfcache_base::{InodeId, NodeId};
@@ -138,13 +138,15 @@ impl AdminRequest for Why {
         let asked = names;
         let (names, attr) = match found {
             Err(e) if e.kind() == Kind::NotFound => return Err(self.missing(node, &asked).await?),
-            Err(e) if e.kind() == Kind::AccessDenied => return Err(self.forbidden()),
+            Err(e) if e.kind() == Kind::AccessDenied => return Err(self.forbidden(node, &asked).await),
             found => found?,
         };
         if let Some(user) = &self.user {
             let may_read =
                 |view: &dyn MetaView| require(view, user, &node.paths.look_up_for(view, &names, user)?, READ);
-            node.meta.read_known(may_read).await.map_err(|_| self.forbidden())?;
+            if node.meta.read_known(may_read).await.is_err() {
+                return Err(self.forbidden(node, &names).await);
+            }
         }
         if attr.is_absent() {
             let user = self.user.clone().unwrap_or(User::SUPERUSER);
@@ -204,14 +206,34 @@ impl AdminRequest for Why {
             Some(reason) => (State::Unavailable, reason),
             None => explain::explain(&report, parts.absent, node.net.me(), has_quorum),
         };
+        if let Some(id) = self.restricted_repo(node, &names).await {
+            report.why +=
+                &format!(" It is private or gated; `hfcache share repo {id}` shows who may read it.");
+        }
         Ok(report)
     }
 }
 
 impl Why {
-    fn forbidden(&self) -> Error {
-        let reason = format!("you do not have permission to read {}", self.path.display());
+    async fn forbidden(&self, node: &RunningNode, names: &[Vec<u8>]) -> Error {
+        let mut reason = format!("you do not have permission to read {}", self.path.display());
+        if self.restricted_repo(node, names).await.is_some() {
+            reason += "; its repository is private or gated";
+        }
         Error::new(Kind::AccessDenied, reason)
+    }
+
+    /// The repository of a path, if fewer users may read it than the cache. It looks with the rights of the caller, who
+    /// therefore learns no more than `ls -l` shows them.
+    async fn restricted_repo(&self, node: &RunningNode, names: &[Vec<u8>]) -> Option<RepoId> {
+        let (id, rest) = repo_of(node, names)?;
+        let (user, depth) = (self.user.clone().unwrap_or(User::SUPERUSER), names.len() - rest.len());
+        let look = |view: &dyn MetaView| {
+            let dir = |depth: usize| node.paths.look_up_for(view, &names[..depth], &user);
+            let (repo, cache) = (dir(depth)?, dir(depth - 1)?);
+            Ok(repo.kind == FileKind::Directory && is_private(&repo) && !is_private(&cache))
+        };
+        node.meta.read_known(look).await.ok()?.then_some(id)
     }
 
     /// Why the cache keeps the caller from opening a path, which leads to `found`.
@@ -221,13 +243,7 @@ impl Why {
         asked: &[Vec<u8>],
         found: &[Vec<u8>],
     ) -> Result<Option<String>> {
-        let Some([hub, directory, rest @ ..]) = found.strip_prefix(node.paths.subdir.as_slice()) else {
-            return Ok(None);
-        };
-        if hub != HUB.as_bytes() {
-            return Ok(None);
-        }
-        let (Some(id), Ok(watch)) = (RepoId::from_directory(directory), node.access_control()) else {
+        let (Some((id, rest)), Ok(watch)) = (repo_of(node, found), node.access_control()) else {
             return Ok(None);
         };
         let blob = rest.last().and_then(|name| str::from_utf8(name).ok());
@@ -278,18 +294,19 @@ impl Why {
     }
 }
 
+/// The repository that a path is in, and the names below its directory.
+fn repo_of<'a>(node: &RunningNode, names: &'a [Vec<u8>]) -> Option<(RepoId, &'a [Vec<u8>])> {
+    match names.strip_prefix(node.paths.subdir.as_slice())? {
+        [hub, directory, rest @ ..] if hub == HUB.as_bytes() => {
+            Some((RepoId::from_directory(directory)?, rest))
+        }
+        _ => None,
+    }
+}
+
 /// The origins of the repository that a path leads to; only that of one commit if the path names it.
 async fn origins(node: &RunningNode, asked: &[Vec<u8>], found: &[Vec<u8>]) -> BTreeMap<String, Origin> {
-    let Some([hub, directory, ..]) = found.strip_prefix(node.paths.subdir.as_slice()) else {
-        return BTreeMap::new();
-    };
-    if hub != HUB.as_bytes() {
-        return BTreeMap::new();
-    }
-    let Some(id) = RepoId::from_directory(directory) else {
-        return BTreeMap::new();
-    };
-    let Ok(managed_writer) = node.managed_writer() else {
+    let (Some((id, _)), Ok(managed_writer)) = (repo_of(node, found), node.managed_writer()) else {
         return BTreeMap::new();
     };
     let names: Vec<_> = asked.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
