@@ -89,15 +89,21 @@ fn describe(outcome: &WithdrawOutcome) -> String {
     if !outcome.cached {
         lines.push("It is not in the cache; check its name, unless you only want to keep it out.".into());
     }
+    let paths = outcome.closed_paths.len();
     lines.push(match outcome.closed_files {
         0 => "Only its name is blocked, because no weights of it are known, or all are excluded.".into(),
+        // A path can have other content in each commit.
+        versions if (1..=PATHS_SHOWN).contains(&paths) && versions > paths as u64 => format!(
+            "The content of {}, in {versions} versions, {is} blocked in all other repositories, too:",
+            count(paths as u64, "file", "files")
+        ),
         files => format!(
             "The content of {} {is} blocked in all other repositories, too:",
             count(files, "file", "files")
         ),
     });
     lines.extend(outcome.closed_paths.iter().take(PATHS_SHOWN).map(|path| format!("  {}", escape(path))));
-    if outcome.closed_paths.len() > PATHS_SHOWN {
+    if paths > PATHS_SHOWN {
         lines.push("  and more, which --json lists".into());
     }
     if !outcome.excluded.is_empty() {

@@ -142,6 +142,9 @@ fn a_withdrawal_keeps_its_exclusions_and_follows_a_rename() {
     root.ok("hfcache withdraw evil/new --undo");
     assert_eq!(alice.ok("cat /hf/hub/.by-name/evil/old/config.json"), "{}");
 
+    alice.ok("for step in 1 2; do echo $step >w.bin; hf upload alice/run w.bin; done");
+    root.sees("hfcache withdraw alice/run --reason doubtful --dry-run", "of 1 file, in 2 versions, would be");
+
     site.hub.get("/_down?kind=status503");
     root.sees("hfcache withdraw acme/popular --reason doubtful --dry-run", "The Hub does not answer");
 }
