@@ -79,6 +79,7 @@ fn traffic(cluster: &Cluster) {
     let (code, text, _) = cluster.node(0).tell(&["top", "--once"]);
     assert_eq!(code, Some(0));
     assert!(text.starts_with("HEALTHY  3 of 3 nodes up") && text.contains("\nacme/tiny "), "{text}");
+    assert!(text.contains("COPIES") && !text.contains("HIT"), "repeated loads are not counted: {text}");
     let (code, _, output) = cluster.node(0).tell(&["top"]);
     assert!(code == Some(1) && output.contains("--once"), "{output}");
 }

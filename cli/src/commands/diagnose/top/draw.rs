@@ -102,11 +102,6 @@ fn percent(share: Option<f64>) -> String {
     share.map_or_else(|| "-".into(), |share| format!("{:.0}%", share * 100.0))
 }
 
-/// The hit rate now; if nothing is read, that since the start.
-fn hits(busy: &Busy) -> String {
-    percent(busy.per_second.hit_rate().or_else(|| busy.total.hit_rate()))
-}
-
 pub fn draw(overview: &Overview, names: &mut UserNames, (width, height): (usize, usize)) -> Vec<Line> {
     let mut lines = health(&overview.status, width);
     lines.extend(traffic(overview));
@@ -243,18 +238,14 @@ fn nodes(status: &Status) -> Table<6> {
     }
 }
 
-fn places(overview: &Overview) -> Table<6> {
+fn places(overview: &Overview) -> Table<5> {
     let rows = overview.places.iter().map(|place| {
         let Flow { read, written, .. } = place.busy.per_second;
         let hot = if place.hot > 0 { bytes(place.hot) } else { "-".into() };
-        let cells =
-            [escape(&place.name), rate(read), rate(written), hits(&place.busy), bytes(place.bytes), hot];
+        let cells = [escape(&place.name), rate(read), rate(written), bytes(place.bytes), hot];
         (Style::Plain, cells)
     });
-    Table {
-        head: ["REPOSITORY OR DIRECTORY", "READ/S", "WRITTEN/S", "HIT", "SIZE", "COPIES"],
-        rows: rows.collect(),
-    }
+    Table { head: ["REPOSITORY OR DIRECTORY", "READ/S", "WRITTEN/S", "SIZE", "COPIES"], rows: rows.collect() }
 }
 
 fn users(overview: &Overview, names: &mut UserNames) -> Table<5> {

@@ -23,8 +23,8 @@ const PAPER: (usize, usize) = (100, 60);
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "HIT is the share of the reads that came from local copies. COPIES is the size of the local copies on all \
-    nodes. Press q to quit.\n\n\
+    after_help = "COPIES is the size of the local copies on all nodes. Reads that the kernel answers by itself, from its page \
+    cache or straight from a local copy, are not counted. Press q to quit.\n\n\
     EXAMPLES:\n  \
     hfcache top\n  \
     hfcache top --once\n  \
