@@ -5,13 +5,13 @@ use super::CatalogueReader;
 use crate::cache::cluster::ExistingRepo;
 use crate::cache::summary::RepoSummary;
 use crate::threads::parse_in_place;
+use hfcache_base::limits::BoundedMap;
 use hfcache_base::meta::Attr;
 use hfcache_base::{Kind, Result};
 use hfcache_layout::repo_id::{RepoId, RepoKind};
 use hfcache_layout::tree::RepoFile;
 use hfcache_layout::weights::parameters::{Parameters, TensorCounts, whole_models};
 use parking_lot::Mutex;
-use std::collections::HashMap;
 use tokio::sync::Semaphore;
 
 /// How much of a file to read for its header, one size after the other. That of GGUF includes the tokenizer.
@@ -27,7 +27,7 @@ struct Counted {
 }
 
 pub struct ParameterCounts {
-    known: Mutex<HashMap<RepoId, Counted>>,
+    known: Mutex<BoundedMap<RepoId, Counted, KNOWN_MAX>>,
     /// Bounds the memory for headers, however many people look.
     turns: Semaphore,
 }
@@ -68,11 +68,9 @@ impl ParameterCounts {
         }
         let repo = reader.0.existing(id).await?.ok_or(Kind::NotFound)?;
         let parameters = Box::pin(of_commit(&repo, commit)).await?;
-        let mut known = self.known.lock();
-        if known.len() >= KNOWN_MAX {
-            known.clear();
-        }
-        known.insert(id.clone(), Counted { commit: commit.clone(), size: summary.size, parameters });
+        self.known
+            .lock()
+            .insert(id.clone(), Counted { commit: commit.clone(), size: summary.size, parameters });
         Ok(())
     }
 }
