@@ -4,20 +4,20 @@
 mod card;
 pub mod catalogue;
 mod saving;
+mod timed;
 
 use crate::handlers::cache::space::shown_to;
 use crate::health::overview::{Collected, Viewer};
 use crate::running::RunningNode;
 use async_trait::async_trait;
-use hfcache_base::seam::MonotonicTime;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::{ParameterCounts, SpaceReport, UsageGrouping, UsageQuery};
 use hfcache_gateway::{NoPage, Page, PageRequest, Pages};
 use hfcache_layout::RepoAt;
-use saving::Saving;
+use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Mutex;
+use timed::TimedResult;
 
 /// How long all viewers get the same status, so that many of them are no load for the cluster.
 const STATUS_TTL: Duration = Duration::from_secs(1);
@@ -29,9 +29,9 @@ const USAGE_ROWS: usize = 200;
 
 pub struct Web {
     node: Arc<RunningNode>,
-    collected: Mutex<Option<(MonotonicTime, Arc<Collected>)>>,
-    space: Mutex<Option<(MonotonicTime, SpaceReport)>>,
-    saving: Saving,
+    collected: TimedResult<Arc<Collected>>,
+    space: TimedResult<SpaceReport>,
+    saving: TimedResult<Value>,
     parameters: ParameterCounts,
 }
 
@@ -39,37 +39,21 @@ impl Web {
     pub fn new(node: Arc<RunningNode>) -> Arc<Self> {
         Arc::new(Self {
             node,
-            collected: Mutex::default(),
-            space: Mutex::default(),
-            saving: Saving::default(),
+            collected: TimedResult::new(),
+            space: TimedResult::new(),
+            saving: TimedResult::new(),
             parameters: ParameterCounts::default(),
         })
     }
 
     async fn collected(&self) -> Result<Arc<Collected>> {
-        // Held while asking: others wait for the same answer.
-        let mut collected = self.collected.lock().await;
-        if let Some((at, known)) = collected.as_ref()
-            && self.node.clock.now().since(*at) < STATUS_TTL
-        {
-            return Ok(Arc::clone(known));
-        }
-        let new = Arc::new(Collected::new(&self.node).await?);
-        *collected = Some((self.node.clock.now(), Arc::clone(&new)));
-        Ok(new)
+        let find = async { Ok(Arc::new(Collected::new(&self.node).await?)) };
+        self.collected.get(self.node.clock.as_ref(), |_| STATUS_TTL, find).await
     }
 
     async fn space(&self, request: &PageRequest<'_>) -> Result<Vec<u8>> {
-        let mut known = self.space.lock().await;
-        let report = match known.clone().filter(|(at, _)| self.node.clock.now().since(*at) < SPACE_TTL) {
-            Some((_, report)) => report,
-            None => {
-                let report = self.node.cache_space()?.report().await?;
-                *known = Some((self.node.clock.now(), report.clone()));
-                report
-            }
-        };
-        drop(known);
+        let find = async { self.node.cache_space()?.report().await };
+        let report = self.space.get(self.node.clock.as_ref(), |_| SPACE_TTL, find).await?;
         serde_json::to_vec(&shown_to(&self.node, report, request.user).await?)
             .map_err(|e| Error::new(Kind::Internal, "encode report").with_source(e))
     }
@@ -126,7 +110,8 @@ impl Pages for Web {
             }
             "/saving.json" => {
                 let saving =
-                    self.saving.totals(&self.node).await.map_err(|e| NoPage::Failed(e.to_string()))?;
+                    self.saving.get(self.node.clock.as_ref(), saving::ttl, saving::totals(&self.node));
+                let saving = saving.await.map_err(|e| NoPage::Failed(e.to_string()))?;
                 Page { content_type: "application/json", body: saving.to_string().into() }
             }
             "/common.js" => fixed("text/javascript; charset=utf-8", include_str!("common.js")),
