@@ -120,7 +120,10 @@ def measure(sites, row, arguments):
     for number in range(arguments.rounds):
         repo = f"acme/model{number}"
         write_model(models / repo, row.mib or arguments.mib)
-        for system, seconds in times.items():
+        # The system that runs first is slower, because the machine is still busy with the new model.
+        order = collections.deque(times.items())
+        order.rotate(-number)
+        for system, seconds in order:
             site = sites.get(system, sites["hfcache"])
             log = site.root / "requests"
             log.write_bytes(b"")
