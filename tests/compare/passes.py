@@ -32,10 +32,16 @@ PASSES = {
     "erasure code and compression": "galois|hfcache_compress|ZSTD|HUF_|HIST_",
     "copies in the program": "memcpy|memmove|memset",
     "copies in the kernel": "rep_movs|copy_(to|from)_(user|iter)|copy_user|copy_mc",
-    "clearing fresh pages": "clear_page|clear_highpage|kernel_init_pages|rep_stos",
+    "clearing fresh pages": "clear_page|clear_highpage|init_pages|rep_stos",
 }
 KERNEL, PROGRAM = "the rest of the kernel", "the rest of the program"
 TOTAL, THREAD = "in all", "the busiest thread"
+# Work in the kernel that may be limited to one thread at a time, by a function that it passes through.
+STAGES = {
+    "writing files": "sys_pwrite",
+    "polling the sockets": "sys_epoll",
+    "taking requests from FUSE": "fuse_dev_do_read|fuse_dev_read",
+}
 ROLES = {"gateway": ["server1"], "other storage nodes": ["server2", "server3"], "reader": ["reader"]}
 
 Load = tuple[LightHfcache, Callable[[], object]]
@@ -72,21 +78,22 @@ def profile(system: LightHfcache, load: Callable[[], object]) -> collections.Cou
     """The number of samples by role and pass."""
     roles = {pid: role for role, nodes in ROLES.items() for node in nodes for pid in system.processes(node)}
     data = system.root / "perf.data"
-    options = ["--quiet", "--all-cpus", "--event=cpu-clock", f"--freq={SAMPLES_PER_SECOND}", f"--output={data}"]
+    options = ["--quiet", "--all-cpus", "-g", "--event=cpu-clock", f"--freq={SAMPLES_PER_SECOND}", f"--output={data}"]
     with subprocess.Popen(["perf", "record", *options]) as perf:
         time.sleep(1)
         load()
         perf.send_signal(signal.SIGINT)
     found: collections.Counter[tuple[str, str]] = collections.Counter()
     threads: collections.Counter[tuple[str, str]] = collections.Counter()
-    for line in run("perf", "script", f"--input={data}", "--fields=pid,tid,ip,sym").splitlines():
-        ids, address, *name = line.split(maxsplit=2)
+    for sample in run("perf", "script", f"--input={data}", "--fields=pid,tid,ip,sym").strip().split("\n\n"):
+        ids, *frames = map(str.strip, sample.strip().splitlines())
         pid, thread = ids.split("/")
         role = roles.get(int(pid))
-        if role:
-            rest = KERNEL if address.startswith("ffff") else PROGRAM
-            what = next((what for what, pattern in PASSES.items() if re.search(pattern, "".join(name))), rest)
+        if role and frames:
+            rest = KERNEL if frames[0].startswith("ffff") else PROGRAM
+            what = next((what for what, pattern in PASSES.items() if re.search(pattern, frames[0])), rest)
             found.update({(role, what): 1, (role, TOTAL): 1})
+            found.update((role, stage) for stage, pattern in STAGES.items() if re.search(pattern, sample))
             threads[role, thread] += 1
     for (role, _), samples in threads.items():
         found[role, THREAD] = max(found[role, THREAD], samples)
@@ -111,9 +118,9 @@ def main() -> None:
                 profiles[program].append(profile(*next(cluster)))
     for program, rounds in profiles.items():
         print(f"\n| {program} | {' | '.join(ROLES)} |\n{'|---' * (1 + len(ROLES))}|")
-        for what in [*PASSES, KERNEL, PROGRAM, TOTAL, THREAD]:
+        for what in [*PASSES, KERNEL, PROGRAM, TOTAL, THREAD, *STAGES]:
             medians = (statistics.median(one[role, what] for one in rounds) / SAMPLES_PER_SECOND for role in ROLES)
-            print(f"| {what} | {' | '.join(f'{median:.2f}' for median in medians)} |")
+            print(f"| {what} | {' | '.join(f'{median:.3f}' for median in medians)} |")
 
 
 if __name__ == "__main__":
