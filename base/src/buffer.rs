@@ -4,9 +4,8 @@
 use crate::limits::Tuning;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Weak};
 
 /// Every buffer starts at a multiple of this.
 pub const ALIGNMENT: usize = 4_096;
@@ -15,8 +14,6 @@ const SLACK: usize = 2 * ALIGNMENT;
 const CAPACITY_MIN: usize = 64 << 10;
 
 static POOL: Pool = Pool::new();
-/// The buffers behind [`Bytes`], by their address. `Bytes` cannot return its owner.
-static SHARED: Mutex<BTreeMap<usize, Weak<Buffer>>> = Mutex::new(BTreeMap::new());
 
 /// Goes back to the pool when it, or the last [`Bytes`] of it, is dropped.
 pub struct Buffer {
@@ -37,30 +34,35 @@ impl Buffer {
     }
 
     pub fn into_bytes(self) -> Bytes {
-        let buffer = Arc::new(self);
-        SHARED.lock().insert(buffer.as_ptr().addr(), Arc::downgrade(&buffer));
-        Bytes::from_owner(Owner(buffer))
-    }
-
-    /// Makes bytes writable again, if they are the start of a buffer and nobody else has a part of it.
-    pub fn reclaim(bytes: Bytes) -> Result<Self, Bytes> {
-        let shared = SHARED.lock().get(&bytes.as_ptr().addr()).and_then(Weak::upgrade);
-        let Some(shared) = shared else { return Err(bytes) };
-        let len = bytes.len();
-        drop(bytes);
-        let mut buffer =
-            Arc::try_unwrap(shared).map_err(|shared| Bytes::from_owner(Owner(shared)).slice(..len))?;
-        buffer.truncate(len);
-        Ok(buffer)
+        Bytes::from_owner(self)
     }
 }
 
-struct Owner(Arc<Buffer>);
-
-impl AsRef<[u8]> for Owner {
+impl AsRef<[u8]> for Buffer {
     fn as_ref(&self) -> &[u8] {
-        &self.0
+        self
     }
+}
+
+/// Splits bytes that come in parts into runs of `len` bytes, without copying. The last run may be shorter.
+pub fn split(parts: &[Bytes], len: usize) -> impl Iterator<Item = Vec<Bytes>> {
+    let mut parts = parts.iter().cloned();
+    let mut rest = Bytes::new();
+    std::iter::from_fn(move || {
+        let mut run = Vec::with_capacity(1);
+        let mut room = len;
+        while room > 0 {
+            if rest.is_empty() {
+                let Some(next) = parts.next() else { break };
+                rest = next;
+                continue;
+            }
+            let part = rest.split_to(room.min(rest.len()));
+            room -= part.len();
+            run.push(part);
+        }
+        if run.is_empty() { None } else { Some(run) }
+    })
 }
 
 /// The parts in one piece. Copies them unless there is only one.
@@ -98,7 +100,6 @@ impl DerefMut for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        SHARED.lock().remove(&self.as_ptr().addr());
         self.pool.put(std::mem::take(&mut self.memory));
     }
 }
@@ -174,15 +175,12 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_owner_can_reclaim_a_buffer() {
-        let mut buffer = Buffer::take(6);
-        buffer.copy_from_slice(b"abcdef");
-        let mut start = buffer.into_bytes();
-        let end = start.split_off(4);
-        let start = Buffer::reclaim(start).err().expect("the end is still in use");
-        assert_eq!(Buffer::reclaim(end).err().expect("it is not the start"), "ef");
-        assert_eq!(*Buffer::reclaim(start).expect("nobody else has it"), *b"abcd");
-        assert!(Buffer::reclaim(Bytes::from(vec![1; 6])).is_err());
+    fn runs_have_the_same_length_wherever_the_parts_end() {
+        let parts = ["", "abcd", "e", "", "fgh", ""].map(Bytes::from);
+        let runs: Vec<Bytes> = split(&parts, 3).map(|run| join(&run)).collect();
+        assert_eq!(runs, ["abc", "def", "gh"]);
+        assert_eq!(split(&parts, 4).count(), 2);
+        assert_eq!(split(&parts[..1], 4).count(), 0);
     }
 
     #[test]

@@ -104,7 +104,7 @@ pub const BULK_STALL: Duration = Duration::from_secs(8);
 pub const BUFFERS_SHRINK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often to look for some after there were none.
 pub const BUFFERS_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Send once this much is buffered.
+/// Most bytes of records that are sent at once. A short head fits beside a full record.
 pub const BULK_GATHER: usize = limits::BULK_RECORD + 4_096;
 
 pub const GOSSIP_INTERVAL: Duration = Duration::from_secs(3);

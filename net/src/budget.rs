@@ -192,13 +192,9 @@ impl Account {
         acquire(&self.calls, 1).await
     }
 
-    /// Waits until a read of shards may begin, and calls `queued` if that is not at once. First come, first
-    /// served: a member cannot have more than its share in the queue.
-    pub(crate) async fn turn_to_read(&self, queued: impl FnOnce()) -> Result<MemoryPermit<'_>> {
-        if let Some(turn) = self.reads.try_take(1) {
-            return Ok(turn);
-        }
-        queued();
+    /// Waits until a read of shards may begin. First come, first served: a member cannot have more than its
+    /// share in the queue.
+    pub(crate) async fn turn_to_read(&self) -> Result<MemoryPermit<'_>> {
         self.reads.take(1).await
     }
 
@@ -242,14 +238,14 @@ mod tests {
         let mut running = Vec::new();
         let mut waiting = Vec::new();
         for account in greedy.iter().cycle().take(READS.total * 10) {
-            let mut turn = Box::pin(account.turn_to_read(|| ()));
+            let mut turn = Box::pin(account.turn_to_read());
             match turn.as_mut().now_or_never() {
                 Some(turn) => running.push(turn.unwrap()),
                 None => waiting.push(turn),
             }
         }
         assert_eq!(running.len(), READS.total);
-        let mut last = Box::pin(modest.turn_to_read(|| ()));
+        let mut last = Box::pin(modest.turn_to_read());
         assert!(last.as_mut().now_or_never().is_none());
         running.pop();
         assert!(waiting.iter_mut().all(|turn| turn.now_or_never().is_none()));

@@ -3,12 +3,12 @@
 use super::progress::BytesReceived;
 use crate::bounds::{BULK_GATHER, BULK_STALL};
 use crate::frame::{FRAME_LEN, Frame};
-use bytes::{Buf, Bytes};
-use hfcache_base::buffer::Buffer;
+use aws_lc_rs::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use bytes::Bytes;
+use hfcache_base::buffer::{Buffer, join, split};
 use hfcache_base::limits::{BULK_IDLE, BULK_RECORD};
 use hfcache_base::{Error, Kind, Result};
 use metrics::counter;
-use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, Tag, UnboundKey};
 use rustix::net::sockopt;
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -43,13 +43,16 @@ impl Direction {
         Nonce::assume_unique_for_key(nonce)
     }
 
-    /// Encrypts the content of a record. Returns what goes before and after it.
-    fn encrypt(&mut self, content: &mut [u8]) -> Result<([u8; LEN], Tag)> {
+    /// Encrypts `content` into a record at the start of `out`, and returns the length of the record.
+    fn encrypt(&mut self, content: &[u8], out: &mut [u8]) -> Result<usize> {
         assert!(content.len() <= BULK_RECORD, "record too long");
         let len = (content.len() as u32).to_le_bytes();
+        out[..LEN].copy_from_slice(&len);
+        let (ciphertext, tag) = out[LEN..][..content.len() + TAG].split_at_mut(content.len());
         let nonce = self.nonce();
-        let tag = self.key.seal_in_place_separate_tag(nonce, Aad::from(len), content);
-        Ok((len, tag.map_err(|_| Error::new(Kind::Internal, "seal record"))?))
+        let sealed = self.key.seal_out_of_place_scatter(nonce, Aad::from(len), content, ciphertext, &[], tag);
+        sealed.map_err(|_| Error::new(Kind::Internal, "seal record"))?;
+        Ok(LEN + content.len() + TAG)
     }
 }
 
@@ -58,8 +61,6 @@ pub(super) struct BulkConnection {
     stream: TcpStream,
     seal: Direction,
     open: Direction,
-    /// Encrypted records to be sent, after [`SKEW`].
-    out: Vec<u8>,
     /// How long a message may stall while it arrives.
     idle: Duration,
 }
@@ -115,12 +116,7 @@ impl BulkConnection {
         let seal = Direction::new(seal)?;
         let open = Direction::new(open)?;
         let idle = if is_probed { BULK_STALL } else { BULK_IDLE };
-        Ok(Self { stream, seal, open, out: vec![0; SKEW], idle })
-    }
-
-    /// For a connection that waits among thousands.
-    pub(super) fn free_buffer(&mut self) {
-        self.out.shrink_to_fit();
+        Ok(Self { stream, seal, open, idle })
     }
 
     /// The size of the packets that this machine sends.
@@ -154,103 +150,33 @@ impl BulkConnection {
         peeked.map_or_else(broken, |_| Error::new(Kind::Unavailable, "the caller is gone"))
     }
 
-    /// Starts a record in `out`.
-    fn begin(&mut self) -> usize {
-        let at = self.out.len();
-        self.out.extend_from_slice(&[0; LEN]);
-        at
-    }
-
-    /// Encrypts everything added to `out` since [`Self::begin`].
-    fn end(&mut self, at: usize) -> Result<()> {
-        let (len, tag) = self.seal.encrypt(&mut self.out[at + LEN..])?;
-        self.out[at..at + LEN].copy_from_slice(&len);
-        self.out.extend_from_slice(tag.as_ref());
+    /// Each record is encrypted into the same buffer, which stays in the cache of the processor.
+    pub(super) async fn send(&mut self, frame: Frame, head: &[u8], body: &[Bytes]) -> Result<()> {
+        let start = [Bytes::from([&frame.encode()[..], head].concat())];
+        let mut out = Buffer::take(SKEW + BULK_GATHER);
+        let mut end = SKEW;
+        for parts in split(&start, BULK_RECORD).chain(split(body, BULK_RECORD)) {
+            let content = join(&parts);
+            if end + LEN + content.len() + TAG > out.len() {
+                self.write_all(&out[SKEW..end]).await?;
+                end = SKEW;
+            }
+            end += self.seal.encrypt(&content, &mut out[end..])?;
+        }
+        self.write_all(&out[SKEW..end]).await?;
+        counter!("hfcache_sent_bytes_total", "lane" => "bulk").increment(frame.body as u64);
         Ok(())
     }
 
-    async fn flush(&mut self) -> Result<()> {
-        self.flush_with(Bytes::new()).await
-    }
-
-    /// Sends `out`, and `more` behind it.
-    async fn flush_with(&mut self, more: impl Buf) -> Result<()> {
-        let mut unsent = Buf::chain(&self.out[SKEW..], more);
-        while unsent.has_remaining() {
-            match timeout(BULK_STALL, self.stream.write_buf(&mut unsent)).await {
+    async fn write_all(&mut self, mut unsent: &[u8]) -> Result<()> {
+        while !unsent.is_empty() {
+            match timeout(BULK_STALL, self.stream.write(unsent)).await {
                 Ok(Ok(0)) => return Err(broken(ErrorKind::WriteZero.into())),
-                Ok(Ok(_)) => {}
+                Ok(Ok(sent)) => unsent = &unsent[sent..],
                 Ok(Err(e)) => return Err(broken(e)),
                 Err(_) => return Err(idle()),
             }
         }
-        self.out.truncate(SKEW);
-        Ok(())
-    }
-
-    /// Leaves the last record in `out`, to be sent with the body.
-    async fn begin_message(&mut self, frame: &Frame, head: &[u8]) -> Result<()> {
-        let first = head.len().min(BULK_RECORD - FRAME_LEN);
-        let at = self.begin();
-        self.out.extend_from_slice(&frame.encode());
-        self.out.extend_from_slice(&head[..first]);
-        self.end(at)?;
-        for part in head[first..].chunks(BULK_RECORD) {
-            self.flush().await?;
-            let at = self.begin();
-            self.out.extend_from_slice(part);
-            self.end(at)?;
-        }
-        Ok(())
-    }
-
-    /// Encrypts the body where it is if nobody else has it, as with a cell that was just read from a disk.
-    pub(super) async fn send_owned(&mut self, frame: Frame, head: &[u8], body: Bytes) -> Result<()> {
-        let mut body = match Buffer::reclaim(body) {
-            Ok(buffer) => buffer,
-            Err(shared) => return self.send(frame, head, &[shared]).await,
-        };
-        self.begin_message(&frame, head).await?;
-        for content in body.chunks_mut(BULK_RECORD) {
-            let (len, tag) = self.seal.encrypt(content)?;
-            self.out.extend_from_slice(&len);
-            self.flush_with(Buf::chain(&*content, tag.as_ref())).await?;
-        }
-        self.end_message(&frame).await
-    }
-
-    pub(super) async fn send(&mut self, frame: Frame, head: &[u8], body: &[Bytes]) -> Result<()> {
-        self.begin_message(&frame, head).await?;
-        let mut pieces = body.iter();
-        let mut piece: &[u8] = &[];
-        let mut left = frame.body;
-        while left > 0 {
-            if self.out.len() - SKEW >= BULK_GATHER - BULK_RECORD {
-                self.flush().await?;
-            }
-            let at = self.begin();
-            let mut room = left.min(BULK_RECORD);
-            left -= room;
-            while room > 0 {
-                if piece.is_empty() {
-                    piece = pieces
-                        .next()
-                        .ok_or_else(|| Error::new(Kind::Internal, "body is shorter than announced"))?;
-                    continue;
-                }
-                let (now, later) = piece.split_at(room.min(piece.len()));
-                self.out.extend_from_slice(now);
-                room -= now.len();
-                piece = later;
-            }
-            self.end(at)?;
-        }
-        self.end_message(&frame).await
-    }
-
-    async fn end_message(&mut self, frame: &Frame) -> Result<()> {
-        self.flush().await?;
-        counter!("hfcache_sent_bytes_total", "lane" => "bulk").increment(frame.body as u64);
         Ok(())
     }
 

@@ -172,8 +172,7 @@ async fn serve_one(
     };
     let (head, body) = in_time(&frame, arrival).await?;
     let is_read = service == ServiceId::Shards && body.is_empty();
-    let _reading =
-        if is_read { Some(account.turn_to_read(|| connection.free_buffer()).await?) } else { None };
+    let _reading = if is_read { Some(account.turn_to_read().await?) } else { None };
     if is_read && !connection.is_quiet() {
         return Err(Error::new(Kind::Unavailable, "the caller is gone"));
     }
@@ -186,5 +185,5 @@ async fn serve_one(
     drop((permit, turn));
     let (answer, _unsent) = account.reply(answer);
     let (frame, head, body) = reply(answer);
-    connection.send_owned(frame, &head, body).await
+    connection.send(frame, &head, &[body]).await
 }

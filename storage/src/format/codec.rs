@@ -15,7 +15,7 @@
 //! to the cells in place, so nothing is padded and no data cell is copied.
 
 use bytes::Bytes;
-use hfcache_base::buffer::Buffer;
+use hfcache_base::buffer::{Buffer, split};
 use hfcache_base::limits::{CELL, CHUNK_MAX};
 use hfcache_base::{Error, Kind, Result, Scheme};
 use hfcache_galois::Instructions;
@@ -66,39 +66,9 @@ pub fn cell_len(scheme: Scheme, len: u32, index: u8, row: u32) -> u32 {
     scheme.shard_len(len, index).saturating_sub(row.saturating_mul(CELL)).min(CELL)
 }
 
-/// Splits a list of pieces without copying.
-struct Splitter<'a> {
-    pieces: std::slice::Iter<'a, Bytes>,
-    rest: Bytes,
-}
-
-impl<'a> Splitter<'a> {
-    fn new(pieces: &'a [Bytes]) -> Self {
-        Self { pieces: pieces.iter(), rest: Bytes::new() }
-    }
-
-    fn cut(&mut self, mut len: usize) -> Vec<Bytes> {
-        let mut parts = Vec::with_capacity(1);
-        while len > 0 {
-            if self.rest.is_empty() {
-                match self.pieces.next() {
-                    Some(piece) => self.rest = piece.clone(),
-                    None => break,
-                }
-                continue;
-            }
-            let part = self.rest.split_to(len.min(self.rest.len()));
-            len -= part.len();
-            parts.push(part);
-        }
-        parts
-    }
-}
-
 /// Splits a chunk into cells, which share memory with it.
 pub(crate) fn cut(data: &[Bytes]) -> Vec<CellParts> {
-    let mut splitter = Splitter::new(data);
-    (0..total_len(data).div_ceil(CELL as usize)).map(|_| splitter.cut(CELL as usize)).collect()
+    split(data, CELL as usize).collect()
 }
 
 pub(crate) fn total_len<'a>(parts: impl IntoIterator<Item = &'a Bytes>) -> usize {
