@@ -6,8 +6,8 @@ use super::resolve::admission::count;
 use super::waiting::{Waits, gave_up};
 use super::wanted::Wishes;
 use bytes::Bytes;
-use hfcache_base::Feature;
 use hfcache_base::meta::Attr;
+use hfcache_base::{Backoff, Feature};
 use hfcache_cache::access::programs::AccessControl;
 use hfcache_cache::cache::cluster::content::FileReader;
 use hfcache_cache::cache::cluster::store::Store;
@@ -43,9 +43,8 @@ use std::time::Duration;
 
 /// How long HEAD waits for the hash of a file that was never checked. GET waits to the end.
 const HEAD_WAIT: Duration = Duration::from_secs(2);
-/// How often to look whether a file that was just written has been saved, and the pause in between.
-const SAVED_TRIES: usize = 100;
-const SAVED_PAUSE: Duration = Duration::from_millis(50);
+/// How long to wait until a file that was just written has been saved.
+const SAVE_WAIT: Duration = Duration::from_secs(5);
 
 pub(super) struct FileSender {
     pub(super) store: Store,
@@ -275,12 +274,8 @@ impl FileSender {
 
     /// Waits until a file that a program on this node has written has a version.
     async fn saved(&self, file: Attr) -> Result<Attr, ApiError> {
-        for _ in 0..SAVED_TRIES {
-            if !self.store.files.is_dirty(file.ino) {
-                break;
-            }
-            self.waits.clock.sleep(SAVED_PAUSE).await;
-        }
+        let mut backoff = Backoff::new(self.waits.clock.as_ref(), SAVE_WAIT);
+        while self.store.files.is_dirty(file.ino) && backoff.wait().await {}
         let file = self.store.files.attr(file.ino).await?.attr;
         self.store.files.require_unchanged(&file).await?;
         Ok(file)

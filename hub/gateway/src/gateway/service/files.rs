@@ -13,7 +13,7 @@ use crate::gateway::upstream::repos::Listing;
 use crate::gateway::{behind, passing};
 use bytes::Bytes;
 use hfcache_base::seam::Answer;
-use hfcache_base::{Error, Kind, wire};
+use hfcache_base::{Backoff, Error, Kind, wire};
 use hfcache_layout::paths::RepoLock;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +22,8 @@ const SMALL_FILE_MAX: u64 = 16 << 20;
 /// Most downloads including those that wait for their turn. One user gets at most half of what the others
 /// leave.
 const QUEUED_MAX: usize = 10_000;
-const UNLOCK_TRIES: usize = 20;
-const UNLOCK_PAUSE: Duration = Duration::from_millis(100);
+/// A download that has just ended here keeps its lock for a moment.
+const UNLOCK_WAIT: Duration = Duration::from_secs(2);
 /// How many downloads that others have started may fail before one call gives up.
 const JOINS_MAX: usize = 4;
 /// Largest range to pass on in one call.
@@ -199,14 +199,13 @@ impl GatewayService {
                 || fetches.values().any(|fetch| fetch.source.file.etag() == file.etag())
         };
         let lock = repo.lock_path(RepoLock::Download(file.etag()));
-        // A download that has just ended here keeps its lock for a moment.
-        for _ in 0..UNLOCK_TRIES {
-            if is_here() || !self.store.repo(repo).io.is_locked(&lock).await {
-                return false;
+        let mut backoff = Backoff::new(self.clock.as_ref(), UNLOCK_WAIT);
+        while !is_here() && self.store.repo(repo).io.is_locked(&lock).await {
+            if !backoff.wait().await {
+                return true;
             }
-            self.clock.sleep(UNLOCK_PAUSE).await;
         }
-        true
+        false
     }
 
     /// The download of a file, and whether it runs as this user would have started it. Starts one if there is
