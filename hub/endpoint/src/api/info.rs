@@ -15,7 +15,7 @@ use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::catalogue::add_task;
 use hfcache_gateway::gateway::message::UpstreamQuery;
 use hfcache_gateway::gateway::upstream::repos::too_many_files;
-use hfcache_gateway::http::client::HubClient;
+use hfcache_gateway::http::client::{HubClient, Version};
 use hfcache_gateway::http::connection::{RequestContext, endpoint};
 use hfcache_gateway::http::describe::repository;
 use hfcache_gateway::http::error::ApiError;
@@ -36,6 +36,9 @@ use std::sync::Arc;
 const TREE_PAGE: usize = 10_000;
 /// For more paths, a commit without a list gets it.
 const PASSED_PATHS_MAX: usize = 1_000;
+/// Since then, `snapshot_download` uses its cache if it gets no tree. Earlier versions only do so if they get no
+/// description.
+const FALLS_BACK_WITHOUT_TREE_SINCE: Version = (2, 2);
 
 pub(super) struct Descriptions {
     pub(super) store: Store,
@@ -119,12 +122,18 @@ impl Descriptions {
             info["siblings"] = siblings(tree);
         }
         let is_partial = info["siblings"].is_null();
-        // Version 0 keeps no lists, and does not fall back on its cache if it gets none.
+        let unlisted = format!("this cluster does not know which files {} has", repo.id);
         if is_partial
-            && matches!(HubClient::of(context.head).python, Some((0, _)))
+            && let Some(version) = HubClient::of(context.head).python
+            && version < FALLS_BACK_WITHOUT_TREE_SINCE
             && repo.has_weights(&commit).await?
         {
-            info["siblings"] = siblings(&*repo.known_files(&commit).await?);
+            if version < (1, 0) {
+                // It keeps no lists, and does not fall back on its cache if it gets none.
+                info["siblings"] = siblings(&*repo.known_files(&commit).await?);
+            } else if named.is_some() && Mounted::of(context.head).is_some() {
+                return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, unlisted));
+            }
         }
         self.describe_gate(repo.dir(), &mut info).await?;
         info["sha"] = commit.into();
@@ -141,11 +150,7 @@ impl Descriptions {
         }
         // Most clients only need the commit. The others ask for the tree if there are no siblings.
         if is_partial {
-            warn(
-                &mut response,
-                "unlisted",
-                &format!("this cluster does not know which files {} has", repo.id),
-            );
+            warn(&mut response, "unlisted", &unlisted);
         }
         Ok(response)
     }
