@@ -80,6 +80,7 @@ fn logs_and_the_command_show_the_progress_on_any_node() {
     comes(&elsewhere, "hfcache downloads --json", "\"files\": 2");
     let terminal = elsewhere.start("TERM=xterm script -qfec 'hfcache downloads' screen");
     comes(&elsewhere, "cat screen", " left");
+    comes(&elsewhere, "cat screen", "[#");
     logs_say("% of 32.0 MiB, ");
     site.hub.get("/_pace?bytes=0");
     for (user, job) in users.iter().zip(jobs) {
