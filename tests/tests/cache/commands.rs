@@ -110,7 +110,7 @@ fn a_cache_moves_into_a_cluster() {
     // Two nodes run on this machine, so the command cannot know which one is meant.
     let asked = cluster.node(0).call(&["ls"]);
     let reason = String::from_utf8_lossy(&asked.stderr).into_owned();
-    assert!(!asked.status.success() && reason.contains("--cache"), "{reason}");
+    assert!(!asked.status.success() && reason.contains("choose one with --mount"), "{reason}");
 
     let imported = json(0, &hub, &["import", from]);
     assert_eq!(names(&imported), REPOS.map(|(repo, ..)| repo));
