@@ -142,6 +142,13 @@ fn either_version_takes_over_from_a_leader_of_the_other() {
     for node in 0..3 {
         assert!(made.iter().all(|name| cluster.path(node, name).is_dir()), "node {node}");
     }
+    for (node, is_old) in is_old.into_iter().enumerate() {
+        if is_old {
+            cluster.node_mut(node).switch_to(None);
+            cluster.wait_healthy();
+        }
+        cluster.node(node).json(&["node", "hold", "--release"]);
+    }
     cluster.finish_upgrade();
     day::in_cluster(&mut cluster, 0);
     cluster.stop_all();
