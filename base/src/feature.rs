@@ -171,6 +171,8 @@ features! {
         BareEndpoint,
         /// Nodes bring files from directories that were imported in place.
         InPlace,
+        /// A node that restarts leaves the sockets of its endpoint to the next process.
+        HeldSockets,
     }
 }
 

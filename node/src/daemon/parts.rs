@@ -46,9 +46,9 @@ use crate::workers::warm::KeepWarm;
 use crate::workers::watch::{RecordMajority, SaveScrub, WatchActivity, WatchClock, WatchDisks};
 use crate::workers::{self, Worker};
 use anyhow::{Context, Result};
-use hfcache_base::HandoverLog;
 use hfcache_base::placement::mix;
 use hfcache_base::seam::{Clock, Disk, Net, Rng, ServiceId};
+use hfcache_base::{Feature, HandoverLog};
 use hfcache_endpoint::Hub;
 use hfcache_files::Files;
 use hfcache_net::identity::next_run;
@@ -113,7 +113,10 @@ impl Parts {
         {
             info!("breaking the transfers of the Hub endpoint that are still under way");
         }
-        if !self.sockets.is_empty()
+        // With an older cluster version, the next process may be an earlier release, which would find its ports in use.
+        let may_leave = self.node.as_ref().is_some_and(|node| node.meta.map().has(Feature::HeldSockets));
+        if may_leave
+            && !self.sockets.is_empty()
             && let Err(e) = holder::leave(data, &self.sockets)
         {
             warn!(

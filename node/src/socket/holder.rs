@@ -71,9 +71,7 @@ impl HoldSockets {
         next.set_nonblocking(true)?;
         let _ended = node.read(&mut [0]);
         let start = Instant::now();
-        // An earlier release locks the directory without asking, and needs the ports.
-        while start.elapsed() < HOLD_TIME && data.path().join(SOCKET).exists() && data.in_use() != Some(true)
-        {
+        while start.elapsed() < HOLD_TIME && data.path().join(SOCKET).exists() {
             if let Ok((successor, _)) = next.accept() {
                 let all: Vec<BorrowedFd<'_>> = sockets.iter().map(AsFd::as_fd).collect();
                 send(&successor, b"s", &all)?;
