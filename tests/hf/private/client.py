@@ -7,6 +7,7 @@ names the files or values that a program would go on with.
 """
 
 import fnmatch
+import faulthandler
 import hashlib
 import importlib
 import json
@@ -126,6 +127,8 @@ def serve(output, request):
     log = os.open(request["log"], os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(log, 1)
     os.dup2(log, 2)
+    # The log then shows what a call is waiting for.
+    faulthandler.dump_traceback_later(request["deadline"] - 1)
     threading.Timer(request["deadline"], answer, (output, request), {"error": "is still waiting"}).start()
     try:
         answer(output, request, result=globals()[request["call"]](request["name"], **request["options"]))

@@ -158,7 +158,7 @@ class Comparison:
         if case not in self.with_weights and "does not know which files" in shared.get("error", ""):
             return "nobody knows whether the copy is whole"
         print(f"\n{case}\n  private: {private}\n  hfcache: {shared}")
-        print("  " + (HOME / f"shared-{case.seed}.log").read_text()[-1500:].replace("\n", "\n  "))
+        print("  " + (HOME / f"shared-{case.seed}.log").read_text()[-4000:].replace("\n", "\n  "))
         return "DIFFERENT"
 
 
