@@ -24,6 +24,7 @@ use hfcache_gateway::http::mounted::Mounted;
 use hfcache_gateway::http::response::{ApiResult, HubBody, text, warn};
 use hfcache_gateway::http::route::UrlQuery;
 use hfcache_gateway::load::{FileLocation, LoadError};
+use hfcache_layout::branch::MAIN;
 use hfcache_layout::paths::split_last;
 use hfcache_layout::repo_id::{RepoId, is_commit, split_path};
 use hfcache_layout::weights::Format;
@@ -39,6 +40,8 @@ const MARKS_MAX: u64 = 200;
 /// How long a fault holds up a job that has its weights, and may not need the file. Python clients try for 23 seconds
 /// to get a file that their private cache lacks.
 const SMALL_FILE_WAIT: Duration = Duration::from_secs(25);
+/// With `peft`, transformers 4 looks for this file in the default branch, whichever revision it loads.
+const ADAPTER_CONFIG: &str = "adapter_config.json";
 /// Earlier versions of `huggingface_hub` have their locks elsewhere.
 const LOCKS_SINCE: Version = (0, 20);
 
@@ -150,7 +153,11 @@ impl MountClients {
         let (loader, asker) = (&self.files.loader, &asker(context));
         let mut moves = 0;
         loop {
-            let (repo, commit) = self.revisions.try_revision(context, id, revision).await?;
+            let (repo, commit) = if revision == MAIN && path == ADAPTER_CONFIG {
+                self.revisions.try_optional_main(context, id, retry).await?
+            } else {
+                self.revisions.try_revision(context, id, revision).await?
+            };
             self.files.record_asker(context, &repo, &commit).await;
             let located = if is_read_only {
                 loader.locate(&repo, &commit, path, asker).await

@@ -16,6 +16,7 @@ use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::cluster::{ExistingRepo, is_only_rule};
 use hfcache_cache::space::CacheSpace;
 use hfcache_gateway::gateway::error::Cause;
+use hfcache_gateway::gateway::retry::Retry;
 use hfcache_gateway::gateway::updates::{Update, Updates};
 use hfcache_gateway::gateway::{Lookup, OPTIONAL_WAIT};
 use hfcache_gateway::http::connection::RequestContext;
@@ -102,18 +103,29 @@ impl Revisions {
         self.waits.begin(context, &name).run(|_| self.try_revision(context, &name, revision).boxed()).await
     }
 
-    /// The default branch, for a client that has named no revision. Libraries ask like this while they load a
-    /// tag, and go on without an answer. So a job only waits briefly if the cache has the repository.
+    /// The default branch, for a client that has named no revision.
     pub(super) async fn unnamed_revision(
         &self,
         context: RequestContext<'_>,
         name: RepoId,
     ) -> Result<(ExistingRepo, String), ApiError> {
-        let mut wait = self.waits.begin(context, &name);
-        if matches!(self.existing_repo(context.user, &name).await, Ok(Some(_))) {
-            wait.retry.shorten(OPTIONAL_WAIT);
+        let wait = self.waits.begin(context, &name);
+        wait.run(|wait| self.try_optional_main(context, &name, &mut wait.retry).boxed()).await
+    }
+
+    /// Libraries ask about the default branch while they load another revision, and go on without an answer. So
+    /// a job only waits briefly for that if the cache has the repository.
+    pub(super) async fn try_optional_main(
+        &self,
+        context: RequestContext<'_>,
+        name: &RepoId,
+        retry: &mut Retry,
+    ) -> Result<(ExistingRepo, String), ApiError> {
+        let found = self.try_revision(context, name, MAIN).await;
+        if found.is_err() && matches!(self.existing_repo(context.user, name).await, Ok(Some(_))) {
+            retry.shorten(OPTIONAL_WAIT);
         }
-        wait.run(|_| self.try_revision(context, &name, MAIN).boxed()).await
+        found
     }
 
     /// Like [`Self::revision`], but does not wait for the end of a fault.

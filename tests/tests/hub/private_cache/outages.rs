@@ -43,7 +43,8 @@ fn servers_and_kernels_start_on_a_node_that_has_never_asked_for_them() {
     assert!(log.contains("gave up on acme/model after 25 s") && log.contains("loads /hf/hub"), "{log}");
 }
 
-/// `sentence-transformers` asks about the default branch for its model card, whichever revision it loads.
+/// Whichever revision they load, `sentence-transformers` asks about the default branch for its model card, and
+/// transformers 4 looks for an adapter there.
 #[test]
 fn a_job_that_loads_a_tag_goes_on_without_the_default_branch() {
     let Some(site) = Site::new("tagged", 1, |repos| Hub::put(repos, "acme/model", &model(1, 100_000))) else {
@@ -56,6 +57,9 @@ fn a_job_that_loads_a_tag_goes_on_without_the_default_branch() {
     alice.ok(&load);
     site.hub.get("/_down?kind=drop");
     alice.refused(&python("HfApi().model_info(\"acme/model\")"), "gave up on acme/model after 5 s");
+    // Another user, because those who have waited in vain are refused at once.
+    let bob = site.login("bob", 0).job(Pins::Hub0);
+    bob.refused(&python("hf_hub_download(\"acme/model\", \"adapter_config.json\")"), "after 5 s");
     alice.ok(&load);
 }
 
