@@ -188,9 +188,10 @@ impl Access {
     ) -> DownloadError {
         let Some((uid, user)) = upstream.uid.zip(upstream.as_user()) else { return error };
         let may_be_lost = error.cause.is_final() || error.cause == Cause::NoRevision;
-        if !may_be_lost || !matches!(self.store.admitted(id).await, Ok(Some(_))) {
+        if !may_be_lost {
             return error;
         }
+        let Ok(Some((_, users))) = self.store.admitted(id).await else { return error };
         // The error may be that for the site.
         let checked = match user.check_access(id).await {
             Err(unknown) if unknown.cause == Cause::NoRoute => user.describe(id, "main").await.map(drop),
@@ -198,6 +199,8 @@ impl Access {
         };
         match checked {
             Err(own) if own.cause.is_final() => self.refused(id, uid, own).await.unwrap_or_else(|e| e),
+            // A reader whose token has expired keeps what they have, whatever the Hub tells the site.
+            Err(own) if error.cause.is_final() && (uid == 0 || users.contains(&uid)) => own,
             _ => error,
         }
     }

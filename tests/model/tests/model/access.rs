@@ -34,6 +34,24 @@ fn who_is_expelled_reads_no_new_private_commit() {
 }
 
 #[test]
+fn a_reader_whose_token_has_expired_keeps_a_private_download() {
+    for who in [Root, Alice] {
+        let expires = Step(who, Replica, OrgM, Op::Token(hfcache_model::steps::Token::Invalid));
+        let by_commit = Step(who, Light, OrgM, Load(Back(0), Weights, Job));
+        let history = [
+            publish(0),
+            hub(Allow(Hidden(Root, Alice))),
+            load(Alice),
+            hub(Wait(17)),
+            expires,
+            by_commit,
+            load(who),
+        ];
+        loads(&history, &[true, true, true]);
+    }
+}
+
+#[test]
 fn root_removes_a_reader_of_a_download() {
     let admitted = [publish(0), hub(Allow(Hidden(Alice, Bob))), load(Alice), load(Bob)];
     loads(
