@@ -18,6 +18,19 @@ fn a_restore_gives_history_no_new_readers() {
 }
 
 #[test]
+fn a_mere_reader_does_not_undo_an_eviction() {
+    holds(&[
+        Step(Curator, Light, OrgN, Publish(vec![(Weights, Some(0))])),
+        Step(Bob, Light, OrgN, MoveIn(vec![(Weights, Some(3)), (Config, Some(3))], None)),
+        Step(Curator, Light, OrgN, Remove(None)),
+        Step(Bob, Light, OrgN, Load(Named(Main), Weights, Job)),
+        Step(Bob, Light, OrgN, Wait(17)),
+        Step(Curator, Light, OrgN, Evict(Named(Main))),
+        Step(Alice, Light, OrgN, Restore(None)),
+    ]);
+}
+
+#[test]
 fn a_restore_only_undoes_the_last_removal() {
     holds(&[
         Step(Curator, Replica, OrgM, Import(vec![(Weights, Some(0))])),

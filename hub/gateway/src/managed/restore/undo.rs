@@ -63,7 +63,7 @@ impl ManagedWriter {
         };
         let is_old =
             |removal: &Removal| commit.is_none() && last.is_some_and(|last| last > *removal.times.end());
-        if removal.as_ref().is_none_or(is_old) {
+        if removal.as_ref().is_none_or(is_old) && (may_change || store.admitted(id).await?.is_some()) {
             let mut commits = store.repo(id).commits().await?;
             commits.retain(|other| commit.is_none_or(|commit| commit == other));
             let done = Refill { store, id, check: &mut check, dry_run }.run(&entries, &commits).await?;
