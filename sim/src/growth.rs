@@ -11,6 +11,7 @@ use hfcache_base::placement::mix;
 use hfcache_base::seam::Chunks;
 use hfcache_base::{ChunkId, InodeId, Kind, NodeId, NodeState, Result, Scheme};
 use hfcache_files::Caller;
+use hfcache_storage::SHARING;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -215,6 +216,8 @@ impl Growth {
 
     /// In a settled cluster, most reads must not wait for a node whose link is slow.
     pub async fn check_slow_node(&self) {
+        // While other nodes read along, no holder counts as slow.
+        sleep(SHARING).await;
         let running = self.world.running();
         let leader = running.values().find_map(|node| node.meta.status().leader);
         let mut others = running.iter().filter(|(id, _)| Some(**id) != leader);
