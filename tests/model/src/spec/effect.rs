@@ -79,9 +79,13 @@ impl Model {
                 Op::MoveIn(_, Some(reader)) => Readers::Private([reader].into(), [].into()),
                 _ => Readers::private(action.who, action.name),
             };
+            // An empty commit without a branch does not take the name.
+            let repo = self.repo(action.name);
+            let is_vacant =
+                repo.meaning("main").is_none() && repo.commits.values().all(|commit| commit.files.is_empty());
             let may_close = FAILED_CREATE
                 .applies_if(matches!(action.op, Op::Create(Some(true)) | Op::MoveIn(_, Some(_))))
-                && self.repo(action.name).commits.is_empty()
+                && is_vacant
                 && may_change(action.who, action.name);
             return Ok([next].into_iter().chain(may_close.then_some(closed)).collect());
         };

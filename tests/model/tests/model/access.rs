@@ -52,6 +52,26 @@ fn a_reader_whose_token_has_expired_keeps_a_private_download() {
 }
 
 #[test]
+fn a_failed_creation_may_restrict_a_name_that_has_only_its_first_commit() {
+    holds(&[
+        alice(Create(None)),
+        Step(Alice, Light, AliceM, Commit(Main, vec![(Weights, Some(1)), (Secret, Some(3))], Lfs)),
+        Step(Alice, Light, LabM, Create(None)),
+        Step(Bob, Replica, LabM, Commit(Main, vec![(Pickle, Some(0))], Lfs)),
+        Step(Bob, Replica, LabM, Commit(Main, vec![(Weights, Some(0)), (Config, Some(1))], Xet)),
+        Step(
+            Curator,
+            Replica,
+            LabM,
+            Commit(Main, vec![(Weights, Some(1)), (Pickle, Some(2)), (Config, Some(2))], Xet),
+        ),
+        Step(Alice, Light, AliceM, Capacity(Some(3))),
+        Step(Alice, Light, AliceM, Remove(Some(Back(0)))),
+        alice(Create(Some(true))),
+    ]);
+}
+
+#[test]
 fn root_removes_a_reader_of_a_download() {
     let admitted = [publish(0), hub(Allow(Hidden(Alice, Bob))), load(Alice), load(Bob)];
     loads(
