@@ -31,7 +31,7 @@ use assess::{HealthInput, assess};
 use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::meta::RaftStatus;
 use hfcache_base::seam::Chunks;
-use hfcache_base::{Error, Kind, NodeId, Result};
+use hfcache_base::{Backoff, Error, Kind, NodeId, Result};
 use report::{LightCounts, Status};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,6 +40,8 @@ use std::time::Duration;
 pub(crate) const INFO_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Timeout for confirming that there is a leader with a quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long a light member may take to find another serving replica, before its status is an error.
+const FAILOVER_WAIT: Duration = Duration::from_secs(2);
 /// How often to ask again while nodes are still checking their shards, and the delay in between.
 const TRIES: u32 = 6;
 const RETRY_DELAY: Duration = Duration::from_millis(60);
@@ -48,7 +50,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(60);
 /// problem, this asks again before reporting it.
 pub async fn collect(node: &Arc<RunningNode>) -> Result<Status> {
     if node.metadata.is_light() {
-        return ask_serving_replica(node).await;
+        let mut backoff = Backoff::new(node.clock.as_ref(), FAILOVER_WAIT);
+        loop {
+            match ask_serving_replica(node).await {
+                Err(e) if backoff.again(&e).await => {}
+                status => return status,
+            }
+        }
     }
     let mut tries = 0;
     loop {
