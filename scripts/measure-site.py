@@ -184,13 +184,20 @@ def usage(before: Json, after: Json, size: int) -> Json:
 def hfcache(*arguments: str) -> Any:
     if arguments[0] == "status":
         advice, accepted = "Check that hfcache is in the PATH there, and run `hfcache doctor`.", (0, 1)
-        return json.loads(run(["hfcache", *arguments, "--json"], advice, accepted))
+        status = json.loads(run(["hfcache", *arguments, "--json"], advice, accepted))
+        if "error" in status:
+            raise Failure(f"`hfcache status` failed: {status['error']}")
+        return status
     return json.loads(run(["hfcache", *arguments, "--json"], "`hfcache ls` lists the models in the cache."))
 
 
 def own_facts(status: Json) -> Json:
     node = status["light"] or next(node for node in status["nodes"] if node["id"] == status["node"])
     return dict(node["facts"])
+
+
+def fail(error: OSError) -> None:
+    raise error
 
 
 def read_file(path: str) -> int:
@@ -226,7 +233,7 @@ class Agent:
         snapshot = Path(status["mount"]["path"], "hub", folder.replace("/", "--"), "snapshots", revision["commit"])
         if not os.path.isdir(directory):
             raise Failure(f"{directory} is not a directory that you can read. Name one that all nodes have.")
-        walk = os.walk(directory, followlinks=True)
+        walk = os.walk(directory, onerror=fail, followlinks=True)
         theirs = [os.path.relpath(os.path.join(parent, name), directory) for parent, _, names in walk for name in names]
         ours = [file["path"] for file in revision["files"]]
         found = {"id": status["node"]}

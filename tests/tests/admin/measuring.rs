@@ -162,6 +162,7 @@ fn errors_name_the_next_step(site: &Site) {
     alice.refused(&measure, "name the nodes with --ssh");
     alice.refused(&format!("{MEASURE} org/none /var/models/bad --ssh node2"), "`hfcache ls` lists");
     alice.refused(&format!("{MEASURE} org/bad /var/none --ssh node2"), "node2: /var/none is not a directory");
+    alice.refused(&format!("{MEASURE} org/bad /root --ssh node2"), "Check that you can read the model");
     alice.refused(&format!("{measure} --ssh node2 --include '*.gguf'"), "nothing to load");
     let without_key = site.login("bob", 0);
     without_key.refused(&format!("{measure} --ssh node2"), "Check that `ssh node2 python3 --version` works");
