@@ -28,7 +28,7 @@ fn the_figures_of_speed_are_those_of_the_benchmarks() {
     let first = figure(BENCHMARKS, "The first load", "`snapshot_download`", "ratio");
     let job = |row, column| figure(BENCHMARKS, "Jobs, compared with JuiceFS", row, column);
     let loads = |column| [job("cold", column), job("page cache dropped", column)];
-    let ([cold, again], [their_cold, their_again]) = (loads("… on a [light member]"), loads("… tuned"));
+    let ([cold, again], [their_cold, their_again]) = (loads("hfcache"), loads("JuiceFS, tuned"));
     let eight =
         figure(BENCHMARKS, "Loading a model on many nodes at once", "without a disk", "in multiples of size");
     let expected = [
