@@ -6,8 +6,8 @@ Each line of the input is a call as JSON. Each line of the output has its `id`, 
 names the files or values that a program would go on with.
 """
 
-import fnmatch
 import faulthandler
+import fnmatch
 import hashlib
 import importlib
 import json
