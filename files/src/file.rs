@@ -1,7 +1,7 @@
 //! A file that is open on this node, shared by all who have it open: committed content, overlaid with bytes
 //! that were written here and are not saved yet.
 //!
-//! Its bytes are clean, dirty or being saved ([`Dirty`]), and its inode has a name or not ([`Link`]). Only
+//! Its bytes are clean, dirty or being saved ([`Dirty`]), and its inode has a name or not (`Link`). Only
 //! the modules below this one change these states.
 
 mod append;

@@ -64,10 +64,10 @@ pub trait SpaceHost: Send + Sync {
     async fn open_on_old_nodes(&self) -> Result<BTreeSet<InodeId>>;
     /// Whether the cluster has a gateway, also if it is away.
     async fn has_gateway(&self) -> bool;
-    /// See [`crate::GatewayClient::offer`].
+    /// See `GatewayClient::offer`.
     async fn offer(&self, repo: &RepoId, commit: &str) -> Result<Offer>;
 
-    /// See [`crate::ManagedWriter::evict`].
+    /// See `ManagedWriter::evict`.
     async fn remove(
         &self,
         repo: &RepoId,

@@ -38,7 +38,7 @@ pub struct RepoRecords {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Folder {
     pub commit: String,
-    /// See [`crate::folder_name`].
+    /// See `folder_name`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub marks: Option<String>,
 }

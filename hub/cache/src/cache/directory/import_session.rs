@@ -36,7 +36,7 @@ pub trait ImportGuard: Send + Sync {
         None
     }
 
-    /// See [`crate::ManagedWriter::restrict_import`].
+    /// See `ManagedWriter::restrict_import`.
     fn restrict(&self, repo: &RepoId, restriction: &Restriction) -> Result<String>;
 }
 
