@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use std::cmp::Ordering;
 
 /// The newest cluster version that this program supports.
-pub const VERSION: u8 = 14;
+pub const VERSION: u8 = 15;
 /// The oldest cluster version, and the oldest data, that this program can read.
 pub const OLDEST: u8 = 3;
 
