@@ -1,7 +1,7 @@
 //! Random bytes and hashes.
 
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use hfcache_base::{Error, Kind, Result};
-use ring::rand::{SecureRandom, SystemRandom};
 
 pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
     let mut out = [0; N];
@@ -12,7 +12,7 @@ pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
 }
 
 pub(crate) fn sha256(data: &[u8]) -> [u8; 32] {
-    let digest = ring::digest::digest(&ring::digest::SHA256, data);
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, data);
     let mut out = [0; 32];
     out.copy_from_slice(digest.as_ref());
     out

@@ -128,7 +128,8 @@ fn endpoint_config(reset_secret: &[u8]) -> Result<EndpointConfig> {
     // Use the same key after a restart: peers with a connection to the previous run then learn immediately
     // that it is gone, instead of waiting for the idle timeout.
     let key = sha256(&[b"hfcache stateless reset\0", reset_secret].concat());
-    let mut config = EndpointConfig::new(Arc::new(ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &key)));
+    let mut config =
+        EndpointConfig::new(Arc::new(aws_lc_rs::hmac::Key::new(aws_lc_rs::hmac::HMAC_SHA256, &key)));
     // quinn only answers packets whose connection id it recognises as its own. The ids give their key away, so
     // it is another one.
     let [a, b, c, d, e, f, g, h, ..] = sha256(&[b"hfcache connection ids\0", reset_secret].concat());

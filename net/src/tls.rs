@@ -1,4 +1,4 @@
-//! TLS 1.3 only, ring only, with self-signed certificates on both sides.
+//! TLS 1.3 only, with self-signed certificates on both sides.
 //!
 //! A certificate is just a container for a public key. There is no CA, and names and dates are ignored, so a
 //! wrong clock locks nobody out. The handshake proves that the other side has the private key, and the key
@@ -12,7 +12,7 @@ use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use quinn::{Connecting, Endpoint};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption};
-use rustls::crypto::{CryptoProvider, ring as provider, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, aws_lc_rs as provider, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -41,13 +41,8 @@ impl Purpose {
     }
 }
 
-#[expect(deprecated, reason = "ring has no post-quantum key exchange, but is far quicker to build")]
-fn ring_provider() -> CryptoProvider {
-    provider::default_provider()
-}
-
 fn crypto() -> Arc<CryptoProvider> {
-    let mut crypto = ring_provider();
+    let mut crypto = provider::default_provider();
     // Prefer AES-128-GCM: the cheapest cipher with hardware support, and QUIC needs it anyway.
     crypto.cipher_suites.sort_by_key(|s| s.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(crypto)
@@ -150,7 +145,7 @@ macro_rules! verify_signatures {
             certificate: &CertificateDer<'_>,
             signed: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, rustls::Error> {
-            let algorithms = ring_provider().signature_verification_algorithms;
+            let algorithms = provider::default_provider().signature_verification_algorithms;
             verify_tls13_signature(message, certificate, signed, &algorithms)
         }
 

@@ -1,9 +1,9 @@
 //! The system's clocks and random numbers.
 
 use async_trait::async_trait;
+use aws_lc_rs::rand::SecureRandom;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::{Clock, MonotonicTime, Rng};
-use ring::rand::SecureRandom;
 use rustix::time::{ClockId, clock_gettime};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -43,11 +43,11 @@ impl Clock for RealClock {
 }
 
 #[derive(Clone, Debug)]
-pub struct RealRng(ring::rand::SystemRandom);
+pub struct RealRng(aws_lc_rs::rand::SystemRandom);
 
 impl Default for RealRng {
     fn default() -> Self {
-        Self(ring::rand::SystemRandom::new())
+        Self(aws_lc_rs::rand::SystemRandom::new())
     }
 }
 

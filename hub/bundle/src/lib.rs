@@ -47,13 +47,13 @@ pub use scan::Chosen;
 pub use signature::{BundleKey, BundleSigner, generate_key};
 pub use verify::verify;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use hfcache_base::error::Context;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::cache::directory::place::DiskPlace;
 use hfcache_layout::etag::hex;
 use hfcache_layout::origin::CommitSource;
 use hfcache_layout::rules::imported::Author;
-use ring::digest::{SHA256, digest};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 

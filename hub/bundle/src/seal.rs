@@ -1,7 +1,7 @@
 //! The checksum in the manifest of a backup. Without it, one flipped bit could open a private repository. Pure.
 
+use aws_lc_rs::digest::{SHA256, digest};
 use hfcache_layout::etag::hex;
-use ring::digest::{SHA256, digest};
 use serde::de::IgnoredAny;
 
 /// One fault cannot destroy both this and [`END`], so a sealed manifest never passes for one without a checksum.

@@ -2,10 +2,10 @@
 //! while the first one checks blobs.
 
 use super::cells::{CELL, CellIndex, CellWriter, index_size};
+use aws_lc_rs::digest::{Context, SHA256};
 use hfcache_base::error::Context as _;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_layout::etag::hex;
-use ring::digest::{Context, SHA256};
 use rustix::fs::{Advice, fadvise};
 use std::fs::File;
 use std::io::{self, Read, Write};

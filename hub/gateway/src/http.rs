@@ -20,7 +20,6 @@ pub mod route;
 pub mod signed_url;
 
 /// What TLS uses, in both directions.
-#[expect(deprecated, reason = "ring has no post-quantum key exchange, but is far quicker to build")]
 pub fn cryptography() -> rustls::crypto::CryptoProvider {
-    rustls::crypto::ring::default_provider()
+    rustls::crypto::aws_lc_rs::default_provider()
 }

@@ -2,10 +2,9 @@
 
 use super::repo_id::{is_commit, is_hex};
 use super::xet_hash::XetHash;
+use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use data_encoding::HEXLOWER;
-use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
-use sha1::{Digest, Sha1};
 
 /// Largest file that git stores itself.
 pub const GIT_MAX: u64 = 10 << 20;
@@ -62,15 +61,15 @@ impl HashKind {
 
     /// Starts the hash of a blob of this size.
     pub fn hash(self, size: u64) -> BlobHash {
-        let header = || format!("blob {size}\0");
+        let with_header = |algorithm| {
+            let mut hash = Context::new(algorithm);
+            hash.update(format!("blob {size}\0").as_bytes());
+            hash
+        };
         match self {
             Self::Sha256 => BlobHash::Sha256(Context::new(&SHA256)),
-            Self::GitSha1 => BlobHash::GitSha1(Sha1::new_with_prefix(header())),
-            Self::GitSha256 => {
-                let mut git = Context::new(&SHA256);
-                git.update(header().as_bytes());
-                BlobHash::GitSha256(Box::new([git, Context::new(&SHA256)]))
-            }
+            Self::GitSha1 => BlobHash::GitSha1(with_header(&SHA1_FOR_LEGACY_USE_ONLY)),
+            Self::GitSha256 => BlobHash::GitSha256(Box::new([with_header(&SHA256), Context::new(&SHA256)])),
             Self::Xet => BlobHash::Xet(Box::new(XetHash::both())),
         }
     }
@@ -135,7 +134,7 @@ impl ContentHash {
 #[derive(Clone)]
 pub enum BlobHash {
     Sha256(Context),
-    GitSha1(Sha1),
+    GitSha1(Context),
     /// With and without the header of git, because a mirror may list the plain sha256 as the id of a file.
     GitSha256(Box<[Context; 2]>),
     Xet(Box<[XetHash; 2]>),
@@ -144,8 +143,7 @@ pub enum BlobHash {
 impl BlobHash {
     pub fn update(&mut self, data: &[u8]) {
         match self {
-            Self::Sha256(hash) => hash.update(data),
-            Self::GitSha1(hash) => hash.update(data),
+            Self::Sha256(hash) | Self::GitSha1(hash) => hash.update(data),
             Self::GitSha256(hashes) => hashes.iter_mut().for_each(|hash| hash.update(data)),
             Self::Xet(hashes) => hashes.iter_mut().for_each(|hash| hash.update(data)),
         }
@@ -154,8 +152,7 @@ impl BlobHash {
     pub fn finish(self) -> Deserved {
         let both = |[name, other]: [String; 2]| Deserved { name, other: Some(other) };
         match self {
-            Self::Sha256(hash) => Deserved::only(hex(hash.finish())),
-            Self::GitSha1(hash) => Deserved::only(hex(hash.finalize())),
+            Self::Sha256(hash) | Self::GitSha1(hash) => Deserved::only(hex(hash.finish())),
             Self::GitSha256(hashes) => both((*hashes).map(|hash| hex(hash.finish()))),
             Self::Xet(hashes) => both((*hashes).map(XetHash::finish)),
         }

@@ -3,9 +3,9 @@
 use crate::etag::{ContentHash, HashKind, git_oid, hex};
 use crate::paths::split_last;
 use crate::repo_id::{is_hex, split_path};
+use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use sha1::{Digest, Sha1};
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -245,15 +245,15 @@ pub fn directories_above(path: &str) -> impl Iterator<Item = &str> {
 
 /// The directories of a repository, with ids that change with their content, as git's do.
 fn directories(files: &[RepoFile]) -> BTreeMap<&str, String> {
-    let mut found: BTreeMap<&str, Sha1> = BTreeMap::new();
+    let mut found: BTreeMap<&str, Context> = BTreeMap::new();
     for file in files {
         for dir in directories_above(&file.path) {
-            let hash = found.entry(dir).or_default();
-            hash.update(&file.path);
-            hash.update(&file.oid);
+            let hash = found.entry(dir).or_insert_with(|| Context::new(&SHA1_FOR_LEGACY_USE_ONLY));
+            hash.update(file.path.as_bytes());
+            hash.update(file.oid.as_bytes());
         }
     }
-    found.into_iter().map(|(dir, hash)| (dir, hex(hash.finalize()))).collect()
+    found.into_iter().map(|(dir, hash)| (dir, hex(hash.finish()))).collect()
 }
 
 /// What is at a path.

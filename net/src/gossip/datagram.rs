@@ -13,9 +13,9 @@ use super::keys::GossipKeys;
 use crate::bounds::{DATAGRAM_MAX, GOSSIP_SENDERS_MAX};
 use crate::crypto::random;
 use crate::identity::ClusterId;
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use hfcache_base::{Error, Kind, NodeId, Result};
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
-use ring::hkdf::{HKDF_SHA256, Salt};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

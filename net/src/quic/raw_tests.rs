@@ -141,7 +141,7 @@ struct Thief(CertificateDer<'static>, Vec<u8>);
 impl ResolvesClientCert for Thief {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(self.1.clone()));
-        let key = rustls::crypto::ring::sign::any_supported_type(&key).unwrap();
+        let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).unwrap();
         Some(Arc::new(CertifiedKey::new(vec![self.0.clone()], key)))
     }
 

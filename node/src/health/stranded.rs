@@ -3,11 +3,11 @@
 use crate::running::RunningNode;
 use crate::running::light_traffic::contacts;
 use crate::units::list;
+use aws_lc_rs::digest::{SHA256, digest};
 use hfcache_base::meta::{Timestamp, Token};
 use hfcache_base::{ClusterMap, Node, NodeId, NodeState, Result};
 use hfcache_layout::etag::hex;
 use hfcache_net::Seed;
-use ring::digest::{SHA256, digest};
 use std::time::Duration;
 
 /// A token that lasts longer than this may be in a boot image.

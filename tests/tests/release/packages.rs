@@ -231,7 +231,7 @@ fn licences_are_included(packages: &Path, root: &Path) {
 
     let lists = |name: &str| licences.contains(&format!("\n{name} v"));
     // openraft is published without a licence file.
-    for name in ["tokio", "ring", "zstd-sys", "libmimalloc-sys", "openraft"] {
+    for name in ["tokio", "aws-lc-sys", "zstd-sys", "libmimalloc-sys", "openraft"] {
         assert!(lists(name), "{name} is missing");
     }
     // Crates for tests, for builds, for macros and for another platform, and one of our own.
@@ -244,7 +244,7 @@ fn licences_are_included(packages: &Path, root: &Path) {
         ("the standard library", "Copyright notices for The Rust Standard Library"),
         ("the C code of zstd", "For Zstandard software"),
         ("the C code of mimalloc", "Microsoft Corporation, Daan Leijen"),
-        ("the C code of ring", "LICENSE-BoringSSL"),
+        ("the C code of AWS-LC", "BoringSSL"),
         ("the certificate authorities", "Mozilla Public License Version 2.0"),
     ] {
         assert!(licences.contains(words), "the licence of {component} is missing");

@@ -2,8 +2,8 @@
 
 use super::show::Step;
 use anyhow::{Context, Result, bail, ensure};
+use aws_lc_rs::digest::{self, SHA256};
 use hfcache_cache::PlainCache;
-use sha2::{Digest, Sha256};
 use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::Read;
@@ -27,7 +27,7 @@ pub(super) fn find(dir: &Path) -> Result<PathBuf> {
 }
 
 /// The different files of a cache: the path by which programs open each, its size and its sha256.
-pub(super) struct Manifest(Vec<(PathBuf, (u64, [u8; 32]))>);
+pub(super) struct Manifest(Vec<(PathBuf, (u64, Vec<u8>))>);
 
 impl Manifest {
     pub(super) fn of(root: &Path, step: &Step<'_>) -> Result<Self> {
@@ -63,16 +63,16 @@ impl Manifest {
     }
 }
 
-fn hash(path: &Path, step: &Step<'_>) -> Result<(u64, [u8; 32])> {
-    let read = || -> std::io::Result<(u64, [u8; 32])> {
+fn hash(path: &Path, step: &Step<'_>) -> Result<(u64, Vec<u8>)> {
+    let read = || -> std::io::Result<(u64, Vec<u8>)> {
         let mut file = File::open(path)?;
-        let mut hash = Sha256::new();
+        let mut hash = digest::Context::new(&SHA256);
         let mut buf = vec![0; PIECE];
         let mut len = 0;
         loop {
             let n = file.read(&mut buf)?;
             if n == 0 {
-                return Ok((len, hash.finalize().into()));
+                return Ok((len, hash.finish().as_ref().to_vec()));
             }
             hash.update(&buf[..n]);
             len += n as u64;

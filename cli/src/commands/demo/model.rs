@@ -2,12 +2,12 @@
 //! random weights.
 
 use crate::commands::prelude::*;
+use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
 use hfcache_base::placement::mix;
 use hfcache_cache::PlainCache;
 use hfcache_layout::{RepoAt, git_oid};
 use serde_json::{Map, Value, json};
-use sha2::{Digest, Sha256};
 use std::fs;
 
 pub(super) const REPO: &str = "demo/tiny";
@@ -46,7 +46,7 @@ fn repository(dir: &Path, id: &str, files: &[(&str, Vec<u8>, bool)]) -> Result<P
     let commit = git_oid(id.as_bytes());
     fs::create_dir_all(repo.blob(""))?;
     for (path, bytes, is_large) in files {
-        let etag = if *is_large { HEXLOWER.encode(&Sha256::digest(bytes)) } else { git_oid(bytes) };
+        let etag = if *is_large { HEXLOWER.encode(digest(&SHA256, bytes).as_ref()) } else { git_oid(bytes) };
         fs::write(repo.blob(&etag), bytes).with_context(|| format!("write to {}", dir.display()))?;
         repo.link(&commit, path, &etag)?;
     }
@@ -193,7 +193,7 @@ mod tests {
         let snapshot = repo.join("snapshots").join(commit);
         let link = fs::read_link(snapshot.join("model.safetensors")).unwrap();
         let bytes = fs::read(snapshot.join("model.safetensors")).unwrap();
-        assert_eq!(link, Path::new("../../blobs").join(HEXLOWER.encode(&Sha256::digest(bytes))));
+        assert_eq!(link, Path::new("../../blobs").join(HEXLOWER.encode(digest(&SHA256, bytes).as_ref())));
         let tokenizer: Value =
             serde_json::from_slice(&fs::read(snapshot.join("tokenizer.json")).unwrap()).unwrap();
         assert_eq!(tokenizer["model"]["vocab"].as_object().unwrap().len() as u64, VOCABULARY);

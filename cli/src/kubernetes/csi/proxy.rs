@@ -6,6 +6,7 @@ use crate::kubernetes::local::LocalNode;
 use crate::kubernetes::rules::Permissions;
 use crate::kubernetes::source::failed;
 use anyhow::Result;
+use aws_lc_rs::digest::{SHA256, digest};
 use hfcache_base::access::User;
 use hfcache_gateway::RequestScope;
 use hyper::body::Incoming;
@@ -17,7 +18,6 @@ use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use reqwest::Body;
-use sha2::{Digest, Sha256};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -87,7 +87,8 @@ impl Proxy {
 
     /// A user without rights. Each namespace has its own, because the node shares its resources by users.
     fn own_uid(&self) -> u32 {
-        let hash = Sha256::digest(&self.namespace);
+        let hash = digest(&SHA256, self.namespace.as_bytes());
+        let hash = hash.as_ref();
         FIRST_UID + u32::from_le_bytes([hash[0], hash[1], hash[2], 0])
     }
 

@@ -2,11 +2,11 @@
 
 use crate::kubernetes::source::TreePath;
 use anyhow::{Context, Result};
+use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::HEXLOWER;
 use hfcache_layout::{PinningPod, RepoId};
 use hfcache_node::data::DataDir;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
@@ -53,7 +53,7 @@ impl Records {
 
     /// A private path that belongs to a target.
     pub fn place(&self, target: &Path) -> PathBuf {
-        self.0.path().join(HEXLOWER.encode(&Sha256::digest(target.as_os_str().as_bytes())[..16]))
+        self.0.path().join(HEXLOWER.encode(&digest(&SHA256, target.as_os_str().as_bytes()).as_ref()[..16]))
     }
 
     fn file(&self, target: &Path) -> PathBuf {

@@ -1,6 +1,7 @@
 //! What the cache needs from a file system.
 
 use async_trait::async_trait;
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use futures::future::BoxFuture;
 use hfcache_base::meta::{FileKind, Presence, Timestamp, XattrMode};
 use hfcache_base::{Error, Kind, Result};
@@ -8,7 +9,6 @@ use hfcache_layout::paths::FILES_MAX;
 use hfcache_layout::record::{Audience, CommitRecord};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::tree::{FileSizes, RepoFile, Tree};
-use ring::rand::{SecureRandom, SystemRandom};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -2,6 +2,7 @@
 
 use crate::server::intercept;
 use crate::upload;
+use aws_lc_rs::digest::{Digest, SHA256, digest};
 use data_encoding::BASE64;
 use hfcache_gateway::http::audit;
 use hfcache_gateway::http::connection::Connection;
@@ -11,7 +12,6 @@ use hfcache_gateway::http::signed_url::is_admitted;
 use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN, WWW_AUTHENTICATE};
 use hyper::http::uri::Authority;
 use hyper::{Method, Request, Response, StatusCode, Uri};
-use ring::digest::{Digest, SHA256, digest};
 use std::net::IpAddr;
 
 /// Browsers tell here whether a request comes from a page of the same server.

@@ -1,10 +1,10 @@
 //! TLS for clients on other machines. The certificate can be renewed while the node runs.
 
+use aws_lc_rs::digest::{Context, SHA256};
 use hfcache_base::meta::Timestamp;
 use hfcache_base::{Error, Kind, Result};
 use hfcache_gateway::http::cryptography;
 use parking_lot::Mutex;
-use ring::digest::{Context, SHA256};
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject;

@@ -4,6 +4,7 @@
 
 use super::UNNAMED_FILE;
 use super::body::invalid;
+use aws_lc_rs::digest::{Context, SHA256};
 use futures::future::try_join_all;
 use hfcache_base::interval::IntervalSet;
 use hfcache_base::limits::BoundedMap;
@@ -23,7 +24,6 @@ use hfcache_layout::xet::shard::{ShardFile, XetFilePart};
 use hfcache_layout::xet::xorb::XorbChunks;
 use hfcache_layout::xet_hash::{Hash, text};
 use hyper::StatusCode;
-use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::ops::Range;

@@ -4,13 +4,13 @@
 
 mod backup;
 
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use hfcache_bundle::{
     Bundle, BundleArchive, BundleImport, BundlePlan, BundleSigner, Chosen, Manifest, generate_key, verify,
 };
 use hfcache_cache::{PlainCache, PlainRepo};
 use hfcache_layout::{CommitSource, RepoId, RepoKind};
 use hfcache_tests::skip;
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

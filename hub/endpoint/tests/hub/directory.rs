@@ -1,11 +1,11 @@
 //! Caches in ordinary directories, with files as the clients of the Hub write them.
 //! `tests/tests/cache/commands.rs` tests the same with the real clients.
 
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use hfcache_cache::{
     Defect, FoundRepo, ImportOptions, Imported, PlainCache, PlainImport, PlainRepo, Verification, Verified,
 };
 use hfcache_layout::{Pinned, RepoAt};
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};

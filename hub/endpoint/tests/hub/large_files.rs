@@ -1,6 +1,7 @@
 //! Files that are too large for Python clients over plain HTTP. The limit is low here, for the clients and
 //! for the endpoint, which runs in this process on an in-memory cluster.
 
+use aws_lc_rs::digest::{SHA256, digest};
 use hfcache_base::access::User;
 use hfcache_cache::ClusterCache;
 use hfcache_endpoint::{Hub, HubOptions, TcpAccess, Tls, serve_tcp};
@@ -8,7 +9,6 @@ use hfcache_sim::mini::{FastClock, Node, ROOT, World, noise};
 use hfcache_tests::certificates::Authority;
 use hfcache_tests::hf::{self, Client, Pins};
 use hfcache_tests::pattern::hex;
-use ring::digest::{SHA256, digest};
 use serde_json::json;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};

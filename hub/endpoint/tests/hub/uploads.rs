@@ -5,6 +5,7 @@ mod full_disks;
 mod senders;
 mod upkeep;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
 use data_encoding::BASE64;
 use hfcache_base::access::User;
@@ -15,7 +16,6 @@ use hfcache_gateway::HubBody;
 use hfcache_sim::mini::{FastClock, Node, ROOT, World, noise};
 use http_body_util::{BodyExt, Full};
 use hyper::{Request, Response};
-use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use std::sync::Arc;
 

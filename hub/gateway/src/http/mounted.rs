@@ -1,13 +1,13 @@
 //! The address for clients whose cache is the mount. It has the same routes, below a prefix that no
 //! repository can have. Some scripts count the parts of each path, so there is also a form without the prefix.
 
+use aws_lc_rs::hmac;
 use hfcache_base::seam::views::LockId;
 use hfcache_layout::etag::hex;
 use hfcache_layout::lock_file::LockFile;
 use hyper::header::HOST;
 use hyper::http::request::Parts;
 use hyper::{Request, Uri};
-use ring::hmac;
 
 const PREFIX: &str = "/-/mounted";
 /// Linux connects this address to 127.0.0.1, but clients still name it in their requests.

@@ -3,14 +3,14 @@
 
 use crate::http::connection::{bearer, endpoint};
 use crate::http::response::{HubBody, json_response, value};
+use aws_lc_rs::digest::{Digest, SHA256, digest};
+use aws_lc_rs::hmac;
 use data_encoding::HEXLOWER_PERMISSIVE;
 use hfcache_base::InodeId;
 use hfcache_layout::repo_id::RepoId;
 use hyper::header::HeaderName;
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
-use ring::digest::{Digest, SHA256, digest};
-use ring::hmac;
 use serde_json::json;
 use std::time::{Duration, SystemTime};
 

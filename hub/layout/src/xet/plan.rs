@@ -2,8 +2,8 @@
 //! clients ask for is made from it. Pure.
 
 use crate::etag::hex;
+use aws_lc_rs::digest::{SHA256, digest};
 use bytes::Bytes;
-use ring::digest::{SHA256, digest};
 use serde_json::{Map, Value, json};
 use std::ops::Range;
 

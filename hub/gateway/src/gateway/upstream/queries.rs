@@ -8,12 +8,12 @@ use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::message::{RepoList, UpstreamQuery};
 use crate::http::credentials::{HubToken, LoginStep};
 use crate::http::response::{TOTAL_COUNT, value};
+use aws_lc_rs::digest::{SHA256, digest};
 use hfcache_layout::etag::hex;
 use hfcache_layout::repo_id::{RepoId, RepoKind, is_commit, is_hex, split_path};
 use hfcache_layout::tree::RepoEntry;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
 use reqwest::{Method, Request, Url};
-use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
 /// The layers of an image for Ollama that are text, and their largest size.
