@@ -193,7 +193,7 @@ mod tests {
         let snapshot = repo.join("snapshots").join(commit);
         let link = fs::read_link(snapshot.join("model.safetensors")).unwrap();
         let bytes = fs::read(snapshot.join("model.safetensors")).unwrap();
-        assert_eq!(link, Path::new("../../blobs").join(HEXLOWER.encode(digest(&SHA256, bytes).as_ref())));
+        assert_eq!(link, Path::new("../../blobs").join(HEXLOWER.encode(digest(&SHA256, &bytes).as_ref())));
         let tokenizer: Value =
             serde_json::from_slice(&fs::read(snapshot.join("tokenizer.json")).unwrap()).unwrap();
         assert_eq!(tokenizer["model"]["vocab"].as_object().unwrap().len() as u64, VOCABULARY);
