@@ -2,6 +2,7 @@
 //! cluster, its bundles and backups, and the facts that it must show afterwards. `tests/released/samples` has
 //! those of each release, so that CI need not build the older programs.
 
+mod imports;
 mod oversight;
 
 use crate::released::{COMMIT, UPLOADER, curl_as_uploader, put_repository};
@@ -36,7 +37,7 @@ struct Scenario {
     check: fn(&mut Cluster, &Value),
 }
 
-const SCENARIOS: [Scenario; 4] = [
+const SCENARIOS: [Scenario; 5] = [
     Scenario { name: "files", since: 8, init: &[], store: store_files, check: check_files },
     Scenario { name: "managed", since: 11, init: &["--managed"], store: store_upload, check: check_upload },
     Scenario { name: "recovered", since: 12, init: &[], store: store_recovered, check: check_recovered },
@@ -47,6 +48,7 @@ const SCENARIOS: [Scenario; 4] = [
         store: oversight::store,
         check: oversight::check,
     },
+    Scenario { name: "imports", since: 14, init: &["--managed"], store: imports::store, check: imports::check },
 ];
 
 /// Only the samples of the latest release are followed by an ordinary day.
