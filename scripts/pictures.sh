@@ -55,7 +55,7 @@ start() {
 }
 
 data=$work/node1/data
-start node1 17946 init --managed --http $PAGES --upstream https://huggingface.co
+start node1 17946 init --http $PAGES --upstream https://huggingface.co
 "$hfcache" token create --data "$data" --uses 3 >"$work/token"
 start node2 17948 join --token-file "$work/token" --http 127.0.0.1:18611
 start node3 17950 join --token-file "$work/token" --http 127.0.0.1:18612

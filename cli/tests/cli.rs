@@ -167,7 +167,7 @@ fn a_node_is_made_once_and_knows_itself() {
     assert!(output.contains("echo hfc2.") && output.contains("| hfcache node join - --data"), "{output}");
     assert!(dir.0.path().join("mnt").is_dir());
     assert!(output.contains("To let systemd run it"), "{output}");
-    assert!(text(&out.stderr).contains("without --managed"), "{}", text(&out.stderr));
+    assert!(!text(&out.stderr).contains("every user can change"), "{}", text(&out.stderr));
 
     let again = dir.init();
     assert_eq!(again.status.code(), Some(1));

@@ -243,7 +243,8 @@ impl Node {
         serde_json::from_str(&out).expect("the output is JSON")
     }
 
-    /// Creates a cluster with this node, without starting it.
+    /// Creates a cluster with this node, without starting it. Most tests are about files, so its cache is only
+    /// managed with `--managed`.
     pub fn init(&self, extra: &[&str]) {
         let listen = self.addr.to_string();
         let hub = self.hub().to_string();
@@ -254,6 +255,9 @@ impl Node {
             vec!["node", "init", "--data", &data, "--mount", mount, "--listen", &listen, "--no-run"];
         args.extend(["--http", &hub]);
         args.extend(extra);
+        if !extra.contains(&"--managed") && self.call_ok(&["node", "init", "--help"]).contains("--unmanaged") {
+            args.push("--unmanaged");
+        }
         self.call_ok(&args);
         self.allow_copies();
     }

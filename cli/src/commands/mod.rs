@@ -44,7 +44,7 @@ use std::process::ExitCode;
         EXAMPLES:\n  \
         eval \"$(hfcache env)\"      use the cache in this shell or job\n  \
         hfcache pull org/model     download a model before a job needs it\n  \
-        hfcache node init --managed --data /var/lib/hfcache --mount /hf\n  \
+        hfcache node init --data /var/lib/hfcache --mount /hf\n  \
         \x20                          create a cluster"
 )]
 pub struct Cli {

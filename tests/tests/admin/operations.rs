@@ -22,7 +22,7 @@ impl World {
         let machine = |n| Machine::new(&lab, &mut network, &format!("node{n}"));
         let machines: Vec<Machine> = (1..=nodes + spare).map(machine).collect();
         machines[0]
-            .ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
+            .ok("hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
         let mut world = Self { machines, files: Vec::new(), network, lab };
         for new in 1..nodes {
             world.bring_in(new);

@@ -29,7 +29,7 @@ fn cached(site: &Site) -> String {
 #[test]
 fn a_shared_directory_is_converted_and_back() {
     let Some(site) = site("convert") else { return };
-    site.start("--upstream $HUB");
+    site.start("--unmanaged --upstream $HUB");
     let root = site.login("root", 0);
     let alice = site.login("alice", 0);
     let bob = site.login("bob", 0);

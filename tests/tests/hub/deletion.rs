@@ -4,6 +4,19 @@ use hfcache_tests::hf::Pins;
 use hfcache_tests::site::Site;
 
 #[test]
+fn by_default_nobody_changes_the_upload_of_another_user() {
+    let Some(site) = Site::new("deletion-default", 1, |_| ()) else { return };
+    site.start("");
+    let job = |user| site.login(user, 0).job(Pins::Hub2).after("export HF_TOKEN=hf_any");
+    job("alice").ok("echo alice >model.bin; hf upload alice/thesis model.bin");
+    let weights = "/hf/hub/models--alice--thesis/snapshots/*/model.bin";
+    job("bob").run(&format!("for file in {weights}; do rm -f $file || true; echo bob >$file; done"));
+    job("bob").run("HF_HUB_OFFLINE=1 hf cache rm -y model/alice/thesis");
+    assert_eq!(job("alice").ok("cat \"$(hf download -q alice/thesis model.bin)\""), "alice");
+    assert_eq!(site.login("root", 0).json("hfcache trash retention --json")["retention"], 7 * 24 * 3600);
+}
+
+#[test]
 fn only_other_programs_keep_a_repository() {
     let Some(site) = Site::new("deletion", 2, |_| ()) else { return };
     site.start("--managed");

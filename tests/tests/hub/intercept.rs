@@ -219,7 +219,7 @@ fn a_site_has_its_own_certificate_and_a_token() {
     let Some(site) = site("intercept-site", 1, |_| ()) else { return };
     let [root, alice] = ["root", "alice"].map(|user| site.login(user, 0));
     root.ok(FEW_AUTHORITIES);
-    site.start("--upstream $HUB");
+    site.start("--unmanaged --upstream $HUB");
     let authority = Authority::new(&site.dir("authority"));
     let settings = |names| {
         let issued = authority.issue_for("hub", names);
@@ -334,6 +334,7 @@ fn the_role_does_and_undoes_the_steps() {
             "hfcache_hub_intercept": is_on,
             "hfcache_hub_upstream": site.hub.endpoint(),
             "hfcache_discard": true,
+            "hfcache_managed": false,
         });
         play_on(site.machine(0), playbook, &variables)
     };

@@ -14,7 +14,7 @@ fn in_a_managed_cache() {
 
 #[test]
 fn in_a_shared_directory() {
-    owners("owners-shared", "", "--endpoint");
+    owners("owners-shared", "--unmanaged", "--endpoint");
 }
 
 fn owners(name: &str, init: &str, env: &str) {

@@ -1,7 +1,8 @@
 //! Installs, changes, upgrades and shrinks a cluster of bare hosts with the commands of docs/ansible.md.
 
-use hfcache_tests::ansible::{Admin, play_here, release};
+use hfcache_tests::ansible::{Admin, HIDE_INSTALLATION, play_here, play_on, release};
 use hfcache_tests::netns::Network;
+use hfcache_tests::site::Site;
 use hfcache_tests::two::{names, read, write};
 use hfcache_tests::{Cluster, Lab, Machine, Page, binary, day, debian, eventually, measure, require};
 use serde_json::json;
@@ -16,7 +17,7 @@ use std::time::Instant;
 const LOAD: &str = r#"
 echo started
 while [ ! -e /run/stop ]; do
-  { echo data >/hf/hub/$(hostname) && cat /hf/hub/shared >/dev/null; } 2>/dev/null || date +%s.%N
+  { echo data >/hf/$(hostname) && cat /hf/shared >/dev/null; } 2>/dev/null || date +%s.%N
   sleep 0.05
 done
 "#;
@@ -129,6 +130,23 @@ fn removing_a_host_deletes_nothing_through_a_mount() {
     assert_eq!(read(&other.join("file")), b"precious");
 }
 
+#[test]
+#[ignore = "daily cluster: runs five playbooks"]
+fn a_new_cluster_is_managed_and_an_existing_one_is_only_converted_on_request() {
+    let Some(site) = Site::new("ansible-managed", 1, |_| ()) else { return };
+    let root = site.login("root", 0);
+    root.ok(HIDE_INSTALLATION);
+    let is_managed_after = |variables| {
+        play_on(site.machine(0), "site.yml", &variables);
+        root.json("hfcache managed status --json")["managed"] == true
+    };
+    assert!(is_managed_after(json!({})));
+    play_on(site.machine(0), "remove.yml", &json!({ "hfcache_discard": true }));
+    assert!(!is_managed_after(json!({ "hfcache_managed": false })));
+    assert!(!is_managed_after(json!({})));
+    assert!(is_managed_after(json!({ "hfcache_managed": true })));
+}
+
 /// `meta/argument_specs.yml` describes the variables in `defaults/main.yml`, with the same default values.
 #[test]
 fn all_variables_are_described() {
@@ -177,8 +195,8 @@ fn installs_once(world: &World) {
     world.has_nodes(&["node1", "node2", "node3"]);
     world.hosts[0]
         .ok("cd /usr/local/share; test -s man/man1/hfcache.1 -a -s bash-completion/completions/hfcache");
-    world.hosts[0].ok("echo shared >/hf/hub/shared");
-    assert_eq!(world.hosts[2].ok("cat /hf/hub/shared"), "shared");
+    world.hosts[0].ok("echo shared >/hf/shared");
+    assert_eq!(world.hosts[2].ok("cat /hf/shared"), "shared");
     assert_eq!(world.play("site.yml"), 0, "the second run changes nothing");
     assert_eq!(world.play("--check --diff"), 0);
 }
@@ -260,7 +278,7 @@ fn replaces_a_host(world: &mut World) {
     world.hosts[2].destroy();
     world.hosts[2].power_on();
     assert!(world.play("site.yml") > 0);
-    assert_eq!(world.hosts[2].ok("cat /hf/hub/shared"), "shared");
+    assert_eq!(world.hosts[2].ok("cat /hf/shared"), "shared");
     world.has_nodes(&["node1", "node2", "node3"]);
 }
 
@@ -301,7 +319,7 @@ fn adds_a_light_member(world: &World) {
     world.play("site.yml");
     world.has_nodes(&["node1", "node2"]);
     assert_eq!(world.status(2)["light_members"], json!({ "running": 1, "off": 0 }));
-    assert_eq!(world.hosts[2].ok("cat /hf/hub/shared"), "shared");
+    assert_eq!(world.hosts[2].ok("cat /hf/shared"), "shared");
     assert_eq!(world.play("site.yml"), 0);
     assert_eq!(world.play("upgrade.yml"), 0);
 }

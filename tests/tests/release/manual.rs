@@ -127,7 +127,7 @@ fn the_installation_works() {
 fn a_compute_node_is_added() {
     let Some(world) = World::new("compute", 2, Machine::new) else { return };
     world.machines[0].ok(
-        "hfcache node init --managed --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache",
+        "hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache",
     );
     world.follow(&Procedure::page("compute-nodes.md"));
 }
@@ -145,7 +145,7 @@ fn users_and_administrators_can_do_what_their_pages_say() {
          printf '#!/bin/sh\nexec /run/python/bin/python \"$@\"\n' >/programs/python; chmod +x /programs/python"
     ));
     one.ok(
-        "hfcache node init --data /var/lib/hfcache --mount /hf --trash 1d --no-run; systemctl start hfcache",
+        "hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf --trash 1d --no-run; systemctl start hfcache",
     );
     one.ok(&format!("mkdir /media/usb; hfcache import --complete {}/.cache/huggingface/hub", home(false)));
     let mut checks = Checks::default();

@@ -359,7 +359,7 @@ fn commands_print_the_documented_fields() {
     let mut network = Network::new("f");
     let [one, two, light] = ["node1", "node2", "light"].map(|name| Machine::new(&lab, &mut network, name));
     let usual = "--data /var/lib/hfcache --mount /hf --no-run";
-    world.run(&one, &[("node init", usual)]);
+    world.run(&one, &[("node init", &format!("--unmanaged {usual}"))]);
     one.ok("systemctl start hfcache");
     let token = one.ok("hfcache token create");
     world.run(&two, &[("node join", &format!("{token} {usual}"))]);

@@ -68,7 +68,7 @@ fn with_port(kind: &str, ip: &str, port: u16, command: &str) -> String {
 fn a_wrong_address_is_refused_before_anything_is_made(world: &mut World) {
     let one = &world.one;
     let ip = one.address().to_string();
-    let init = "hfcache node init --data /var/lib/hfcache --mount /hf";
+    let init = "hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf";
     let right = format!("--listen {ip}:7946");
     // Only the admin knows which network the other nodes are on.
     refused(one, init, &["several networks", &right, "--listen 172.16.5.1:7946"]);
@@ -303,7 +303,7 @@ fn doctor_knows_when_passthrough_is_off() {
     let one = Machine::new(&lab, &mut network, "node1");
     one.ok("cd /var; mkdir -p lower upper work lib; \
             mount -t overlay overlay -o lowerdir=lower,upperdir=upper,workdir=work lib");
-    one.ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
+    one.ok("hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
     one.ok("head -c 9M /dev/urandom >/hf/weights; chmod 444 /hf/weights; hfcache warm /hf/weights");
     wait::until("doctor warns, and only that", || {
         let report = one.ok("cat /hf/weights >/dev/null; hfcache doctor --json || true");

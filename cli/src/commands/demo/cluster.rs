@@ -145,7 +145,6 @@ impl Cluster {
         let mut args = vec!["node", verb];
         args.extend(["--data", &data, "--mount", &mount, "--listen", &listen, "--http", &http]);
         args.extend(["--name", &name, "--no-run"]);
-        args.extend((verb == "init").then_some("--managed"));
         self.command(&args, token).map(drop)
     }
 

@@ -17,24 +17,25 @@ use hfcache_node::{address, process};
 use std::net::SocketAddr;
 
 const LESS_COMMON: &str = "Less common options";
-const WITHOUT_MANAGED: &str = "without --managed, the cache is a shared directory: every user can change or delete any model, \
-    and jobs download into it by themselves. Most sites want a managed cache; `hfcache managed on` converts this one once the \
-    node runs";
+const UNMANAGED: &str = "with --unmanaged, every user can change or delete any model. `hfcache managed on` converts \
+    the cache once the node runs";
 
 #[derive(Debug, Args)]
 #[command(
     after_help = "Prints the command with which other nodes join, and then runs the node in the foreground.\n\n\
-    Most sites want --managed. Without it, the cache is a shared directory in which every user can change or delete any \
-    model.\n\n\
+    The new cache is managed: the cluster downloads for its users, and nobody can change another user's model.\n\n\
     EXAMPLES:\n  \
-    hfcache node init --managed --data /var/lib/hfcache --mount /hf --upstream https://huggingface.co\n  \
-    hfcache node init --managed --data /var/lib/hfcache --mount /hf --listen 10.0.0.1 --no-run"
+    hfcache node init --data /var/lib/hfcache --mount /hf --upstream https://huggingface.co\n  \
+    hfcache node init --data /var/lib/hfcache --mount /hf --listen 10.0.0.1 --no-run"
 )]
 pub struct Init {
-    /// Let the cluster own the cache: it downloads for users, and nobody can change a model by accident
-    #[arg(long, conflicts_with_all = ["read_only", "subdir"])]
+    /// Create a plain shared directory, in which every user can change or delete any model
+    #[arg(long, help_heading = LESS_COMMON)]
+    unmanaged: bool,
+    /// Create a managed cache, which is the default
+    #[arg(long, conflicts_with = "unmanaged", help_heading = LESS_COMMON)]
     managed: bool,
-    /// How long to keep deleted files: 12h, 7d; or off [default: off; with --managed, 7d]
+    /// How long to keep deleted files: 12h, 7d; or off [default: 7d; with --unmanaged, off]
     #[arg(long, value_name = "DURATION", value_parser = trash::parse_retention, help_heading = LESS_COMMON)]
     trash: Option<u64>,
     /// How many nodes can join with the printed token
@@ -163,8 +164,8 @@ impl Init {
     pub fn run(self) -> Result<u8> {
         let data = self.node.data_dir()?;
         let config = self.node.config(true, address::for_first)?;
-        let trash = self.trash.unwrap_or(if self.managed { convert::TRASH } else { 0 });
-        let (cluster, node, token) = create(&data, &config, trash, self.uses, self.managed)?;
+        let trash = self.trash.unwrap_or(if self.unmanaged { 0 } else { convert::TRASH });
+        let (cluster, node, token) = create(&data, &config, trash, self.uses, !self.unmanaged)?;
         // `echo` is a shell builtin, so the token does not show up in the process list.
         let dir = quote(&self.node.data);
         let mount = quote(&self.node.mount);
@@ -196,8 +197,8 @@ impl Init {
                 "Other machines cannot reach 127.0.0.1. For a cluster of several machines, use --listen IP:PORT.\n",
             )?;
         }
-        if !self.managed {
-            note(WITHOUT_MANAGED);
+        if self.unmanaged {
+            note(UNMANAGED);
         }
         if let Some(start) = self.node.start_command(&data) {
             print(start)?;

@@ -224,7 +224,7 @@ fn with_a_gateway() {
 
 #[test]
 fn in_a_shared_directory_without_a_gateway() {
-    let Some(site) = site("readers-shared", "") else { return };
+    let Some(site) = site("readers-shared", "--unmanaged") else { return };
     let mut checks = Checks::default();
     checks.run("private uploads", || private_means_only_me(&site, "--endpoint"));
     checks.run("as a managed cache", || {

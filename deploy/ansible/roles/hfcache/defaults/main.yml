@@ -19,7 +19,7 @@ hfcache_hub_upstream_token: ""
 hfcache_hub_intercept: false
 hfcache_settings: {}
 
-hfcache_managed: false
+hfcache_managed: null
 hfcache_shares: []
 hfcache_quotas: []
 

@@ -71,9 +71,11 @@ argument_specs:
         choices: [hold, release, unchanged]
         default: unchanged
       hfcache_managed:
-        description: Let the cluster own the cache. Converts an existing cluster; false does not convert it back.
+        description: >-
+          Without a value, a new cluster is managed, and an existing one stays as it is. true also converts an existing
+          cluster. false creates a plain shared directory, but converts nothing back.
         type: bool
-        default: false
+        default: null
       hfcache_shares:
         description: Directories of the cache that all users, or the members of a group, can read and change.
         type: list

@@ -3,7 +3,7 @@
   ansible.builtin.command:
     argv: ["{{ hfcache_program }}", managed, status, --json]
   register: hfcache_management
-  when: hfcache_managed | bool
+  when: hfcache_converts | bool
   changed_when: false
   check_mode: false
 
@@ -11,7 +11,7 @@
   ansible.builtin.command:
     argv: ["{{ hfcache_program }}", managed, "on"]
     removes: "{{ hfcache_data }}/format"
-  when: hfcache_managed | bool and not (hfcache_management.stdout | from_json).managed
+  when: hfcache_converts | bool and not (hfcache_management.stdout | from_json).managed
   changed_when: true
 
 - name: List shared directories

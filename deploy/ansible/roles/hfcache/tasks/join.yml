@@ -31,7 +31,7 @@
 
 - name: Create the cluster
   ansible.builtin.command:
-    argv: "{{ [hfcache_program, 'node', 'init'] + (['--managed'] if hfcache_managed | bool else []) + hfcache_options }}"
+    argv: "{{ [hfcache_program, 'node', 'init'] + hfcache_mode + hfcache_options }}"
     creates: "{{ hfcache_data }}/format"
   when: inventory_hostname == hfcache_first and hfcache_nodes | length == 0
   # The output contains a join token.

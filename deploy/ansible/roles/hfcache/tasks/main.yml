@@ -44,7 +44,7 @@
       tags: hfcache_configure
   when:
     - hfcache_state == 'present'
-    - hfcache_managed | bool or (hfcache_shares + hfcache_quotas) | length > 0
+    - hfcache_converts | bool or (hfcache_shares + hfcache_quotas) | length > 0
     - hfcache_found.stat.exists or not ansible_check_mode
   tags: hfcache_configure
 

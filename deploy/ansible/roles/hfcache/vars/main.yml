@@ -23,6 +23,8 @@ hfcache_options: >-
   {{ ['--no-run', '--data', hfcache_data, '--mount', hfcache_mount, '--name', inventory_hostname,
       '--domain', hfcache_domain]
      + (['--listen', hfcache_listen] if hfcache_listen else []) }}
+hfcache_converts: "{{ hfcache_managed is not none and hfcache_managed | bool }}"
+hfcache_mode: "{{ [] if hfcache_managed is none or hfcache_managed | bool else ['--unmanaged'] }}"
 hfcache_kind: "{{ ['--light'] if hfcache_light | bool else [] if hfcache_storage | bool else ['--no-storage'] }}"
 
 hfcache_toml:
