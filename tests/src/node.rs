@@ -255,7 +255,8 @@ impl Node {
             vec!["node", "init", "--data", &data, "--mount", mount, "--listen", &listen, "--no-run"];
         args.extend(["--http", &hub]);
         args.extend(extra);
-        if !extra.contains(&"--managed") && self.call_ok(&["node", "init", "--help"]).contains("--unmanaged") {
+        if !extra.contains(&"--managed") && self.call_ok(&["node", "init", "--help"]).contains("--unmanaged")
+        {
             args.push("--unmanaged");
         }
         self.call_ok(&args);

@@ -118,7 +118,9 @@ fn ordinary_users_get_answers_about_what_is_theirs() {
     let lab = Lab::new("ordinary-users");
     let mut network = Network::new("u");
     let one = Machine::new(&lab, &mut network, "node1");
-    one.ok("hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
+    one.ok(
+        "hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache",
+    );
     eventually("the new node has checked its disk", || one.sh("hfcache status").status.success());
     let mut checks = Checks::default();
     // Each check continues where the last one ended.

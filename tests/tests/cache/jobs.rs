@@ -194,7 +194,9 @@ fn jobs_find_the_cache() {
     let lab = Lab::new("jobs");
     let mut network = Network::new("j");
     let one = Machine::new(&lab, &mut network, "node1");
-    one.ok("hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
+    one.ok(
+        "hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache",
+    );
     Checks::run_all(
         &one,
         &[

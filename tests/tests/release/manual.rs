@@ -126,9 +126,8 @@ fn the_installation_works() {
 #[test]
 fn a_compute_node_is_added() {
     let Some(world) = World::new("compute", 2, Machine::new) else { return };
-    world.machines[0].ok(
-        "hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache",
-    );
+    world.machines[0]
+        .ok("hfcache node init --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
     world.follow(&Procedure::page("compute-nodes.md"));
 }
 

@@ -48,7 +48,13 @@ const SCENARIOS: [Scenario; 5] = [
         store: oversight::store,
         check: oversight::check,
     },
-    Scenario { name: "imports", since: 14, init: &["--managed"], store: imports::store, check: imports::check },
+    Scenario {
+        name: "imports",
+        since: 14,
+        init: &["--managed"],
+        store: imports::store,
+        check: imports::check,
+    },
 ];
 
 /// Only the samples of the latest release are followed by an ordinary day.

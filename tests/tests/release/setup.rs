@@ -303,7 +303,9 @@ fn doctor_knows_when_passthrough_is_off() {
     let one = Machine::new(&lab, &mut network, "node1");
     one.ok("cd /var; mkdir -p lower upper work lib; \
             mount -t overlay overlay -o lowerdir=lower,upperdir=upper,workdir=work lib");
-    one.ok("hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache");
+    one.ok(
+        "hfcache node init --unmanaged --data /var/lib/hfcache --mount /hf --no-run; systemctl start hfcache",
+    );
     one.ok("head -c 9M /dev/urandom >/hf/weights; chmod 444 /hf/weights; hfcache warm /hf/weights");
     wait::until("doctor warns, and only that", || {
         let report = one.ok("cat /hf/weights >/dev/null; hfcache doctor --json || true");

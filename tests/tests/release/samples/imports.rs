@@ -153,7 +153,9 @@ pub(super) fn check(cluster: &mut Cluster, _: &Value) {
         }
     }
     cluster.node(0).json(&["verify"]);
-    assert!(fs::read(import_elsewhere(cluster, "bundle").join(cached)).expect("read the bundle") == weights(16));
+    assert!(
+        fs::read(import_elsewhere(cluster, "bundle").join(cached)).expect("read the bundle") == weights(16)
+    );
 
     let mut restored = Cluster::empty(cluster.lab(), "restored-", Some(Network::new("o")));
     restored.add_node(&["--managed"]);
