@@ -11,8 +11,8 @@
 //! lookup         finds and lists names: what is published first, then what the user has added
 //! repos          which repositories the top of a view lists
 //! changes        creates, renames and removes names; never published ones
-//! private        additions to snapshots: ordinary files of the cluster
-//! scratch        all other additions: in the memory of this node
+//! private        what users save: ordinary files of the cluster
+//! scratch        the bookkeeping of clients: in the memory of this node
 //! refs           published refs, which accept writes and drop them
 //! loads          what the cache refuses to a program, and what a lock file changes in a view
 //! rules          what may be added where
@@ -335,7 +335,7 @@ impl UserViews {
                 self.tree.ask(caller, ino, call).await
             }
             Call::Write { data, .. } => Ok(Reply::Written(data.len() as u32)),
-            Call::Fsyncdir if node.snapshot.is_some() => match self.private.dir(&node).await? {
+            Call::Fsyncdir if node.stores_any() => match self.private.dir(&node).await? {
                 Some(dir) => self.tree.ask(caller, dir, call).await,
                 None => Ok(Reply::Done),
             },

@@ -47,7 +47,8 @@ def bookkeeping():
     download = BLOB.with_suffix(".downloadInProgress")
     download.write_bytes(bytes(20 << 20))
     fails(errno.ENODATA, download.read_bytes)
-    fails(errno.EDQUOT, download.rename, CACHE / "kept")
+    fails(errno.EDQUOT, download.rename, BLOB.with_suffix(".kept"))
+    fails(errno.EXDEV, download.rename, CACHE / "kept")
     download.rename(BLOB)
     assert BLOB.read_bytes() == published
     assert not download.exists()
@@ -55,7 +56,7 @@ def bookkeeping():
 
 
 def limits():
-    fails(errno.EDQUOT, (CACHE / "tmp_results.pt").write_bytes, bytes(100_000))
+    fails(errno.EDQUOT, (CACHE / "version.txt").write_bytes, bytes(100_000))
     fails(errno.EACCES, (CACHE / "tmp_results").write_bytes, bytes(100_000))
     fails(errno.EDQUOT, BLOB.with_suffix(".old").write_bytes, bytes(100_000))
     with tempfile.NamedTemporaryFile(dir=CACHE) as download:

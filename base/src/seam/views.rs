@@ -3,7 +3,7 @@
 use crate::access::User;
 use crate::meta::Attr;
 use crate::seam::MetaView;
-use crate::{InodeId, Kind, Result};
+use crate::{InodeId, Result};
 use async_trait::async_trait;
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ pub const ENDPOINT: &str = "user.hfcache.endpoint";
 pub const LOCK_OBSTACLE: &str = "user.hfcache.lock-obstacle";
 /// Another one: the cluster version, as one byte.
 pub const CLUSTER_VERSION: &str = "user.hfcache.cluster-version";
-/// In the directory of a user: what they have written beside models, see [`private_name`].
+/// In the directory of a user: what they have saved in their view, see [`private_name`].
 pub const PRIVATE: &str = ".snapshots";
 /// In the directory of a user in [`ASSETS`]: their lock files, each named by its [`LockId`].
 pub const LOCK_FILES: &str = ".locks";
@@ -185,20 +185,4 @@ pub fn outside_view(path: &Path) -> PathBuf {
 /// The directory in [`PRIVATE`] for a snapshot. With the inode, a commit that is fetched again starts empty.
 pub fn private_name(commit: &[u8], snapshot: InodeId) -> Vec<u8> {
     [commit, format!("-{}", snapshot.0).as_bytes()].concat()
-}
-
-/// The reverse of [`private_name`].
-pub fn snapshot_of(name: &[u8]) -> Option<InodeId> {
-    std::str::from_utf8(name).ok()?.rsplit_once('-')?.1.parse().ok().map(InodeId)
-}
-
-/// The snapshot beside which a path is shown, by its names from the top of the mount.
-pub fn snapshot_beside(names: &[Vec<u8>]) -> Option<InodeId> {
-    let [assets, _, private, name, ..] = names else { return None };
-    if assets == ASSETS.as_bytes() && private == PRIVATE.as_bytes() { snapshot_of(name) } else { None }
-}
-
-/// Whether a snapshot was removed, by the result of asking for it. What is beside it is then removed, too.
-pub fn is_gone(snapshot: Result<Attr>) -> bool {
-    snapshot.map_or_else(|e| e.kind() == Kind::NotFound, |attr| attr.nlink == 0)
 }

@@ -42,7 +42,7 @@ impl UserViews {
         if let Call::Make { name, node: NewNode::Directory, .. } = &call {
             check_length(&dir.path_of(name))?;
         }
-        if dir.snapshot.is_some() {
+        if if_published.map_or(dir.stores_all(), |(name, _)| dir.stores(name)) {
             self.change_private(caller, dir, call).await
         } else {
             self.change_scratch(caller, dir, call).await
@@ -65,8 +65,8 @@ impl UserViews {
                 self.require_unlisted(dir, name, node).await?;
                 created.clone_from(name);
             }
-            Call::Rename { new_parent, new_name, .. } => {
-                let to = self.destination(dir, *new_parent)?;
+            Call::Rename { name, new_parent, new_name, .. } => {
+                let to = self.destination((dir, name), (*new_parent, new_name))?;
                 if self.published(caller, &to, new_name).await?.is_some() {
                     return Err(Kind::AccessDenied.into());
                 }
@@ -117,6 +117,9 @@ impl UserViews {
 
     /// Refuses the names of published files that nobody has fetched yet: clients would take what they find.
     async fn require_unlisted(&self, dir: &Node, name: &[u8], node: &NewNode) -> Result<()> {
+        if dir.snapshot.is_none() {
+            return Ok(());
+        }
         let path = dir.path_of(name);
         let path: Vec<_> = path.iter().map(|name| String::from_utf8_lossy(name)).collect();
         let [repo, _, commit, below @ ..] = path.as_slice() else { return Err(Kind::Internal.into()) };
@@ -129,13 +132,18 @@ impl UserViews {
     }
 
     /// The directory to which something is renamed. With [`Kind::CrossDevice`], programs copy instead.
-    fn destination(&self, from: &Node, id: InodeId) -> Result<Arc<Node>> {
+    fn destination(
+        &self,
+        (from, name): (&Node, &[u8]),
+        (id, new_name): (InodeId, &[u8]),
+    ) -> Result<Arc<Node>> {
         let to = if is_in_view(id) { Some(self.node(id)?) } else { None };
         // In `.by-name`, all users have the same number for a directory.
         let to = to.map(|to| {
             if to.owner == NOBODY && to.backing == from.backing { Arc::new(from.clone()) } else { to }
         });
         to.filter(|to| to.view() == from.view() && to.snapshot.is_some() == from.snapshot.is_some())
+            .filter(|to| to.stores(new_name) == from.stores(name))
             .ok_or_else(|| Kind::CrossDevice.into())
     }
 
@@ -165,7 +173,7 @@ impl UserViews {
             }
             Call::Rename { mode: RenameMode::Exchange, .. } => Err(Kind::Invalid.into()),
             Call::Rename { name, new_parent, new_name, .. } => {
-                let to = self.destination(dir, new_parent)?;
+                let to = self.destination((dir, &name), (new_parent, &new_name))?;
                 self.rename_scratch(caller, (dir, &name), (&to, &new_name)).await.map(|()| Reply::Done)
             }
             _ => Err(Kind::NotSupported.into()),

@@ -88,14 +88,14 @@ impl UserViews {
     }
 
     async fn added(&self, caller: Caller, dir: &Node, name: &[u8]) -> Result<Entry> {
-        if dir.snapshot.is_none() {
+        if !dir.stores(name) {
             return Ok(self.scratch.lock().lookup(dir, name)?);
         }
         let entry = self.private.entry(Caller { uid: dir.owner, ..caller }, dir, name).await?;
         self.as_private(caller, dir, name, entry).await
     }
 
-    /// How the view shows what the owner has added to a snapshot.
+    /// How the view shows what the owner has added, and the cluster stores.
     pub(super) async fn as_private(
         &self,
         caller: Caller,
@@ -222,10 +222,14 @@ impl UserViews {
         if caller.uid != dir.owner {
             return Ok(Vec::new());
         }
-        if dir.snapshot.is_some() {
-            return self.private.rows(dir, cookie, PAGE).await;
+        let mut rows =
+            if dir.stores_any() { self.private.rows(dir, cookie, PAGE).await? } else { Vec::new() };
+        if !dir.stores_all() {
+            rows.extend(self.scratch.lock().rows(dir, cookie, PAGE));
+            rows.sort_by_key(|row| row.cookie);
+            rows.truncate(PAGE);
         }
-        Ok(self.scratch.lock().rows(dir, cookie, PAGE))
+        Ok(rows)
     }
 }
 

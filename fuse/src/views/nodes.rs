@@ -1,7 +1,7 @@
 //! What the inode numbers of views stand for. They are recorded, because the kernel keeps them across
 //! restarts.
 
-use super::rules::has_snapshots;
+use super::rules::{has_saved_files, has_snapshots, is_bookkeeping};
 use hfcache_base::handover::Topic;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::views::{CacheView, LockId};
@@ -23,9 +23,9 @@ pub(super) type Path = Vec<Vec<u8>>;
 pub(super) enum Backing {
     /// A directory or ref of the cache.
     Published(InodeId),
-    /// A directory that the user has made in a snapshot.
+    /// A directory that the user has made, and that is stored among their assets.
     Private(InodeId),
-    /// A directory that the user has made elsewhere.
+    /// A directory that a client has made for its bookkeeping.
     Scratch,
 }
 
@@ -71,6 +71,21 @@ impl Node {
 
     pub(super) fn path_of(&self, name: &[u8]) -> Path {
         self.path.iter().cloned().chain([name.to_vec()]).collect()
+    }
+
+    /// Whether the cluster stores all that the owner adds to this directory.
+    pub(super) const fn stores_all(&self) -> bool {
+        self.snapshot.is_some() || matches!(self.backing, Backing::Private(_))
+    }
+
+    /// Whether the cluster stores anything that the owner adds to this directory.
+    pub(super) fn stores_any(&self) -> bool {
+        self.stores_all() || has_saved_files(&self.path)
+    }
+
+    /// Whether the cluster stores what the owner adds under this name. Anything else is scratch.
+    pub(super) fn stores(&self, name: &[u8]) -> bool {
+        self.stores_all() || !is_bookkeeping(&self.path, name)
     }
 
     /// A published directory or ref in this one.

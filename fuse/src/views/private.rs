@@ -1,4 +1,5 @@
-//! Finds what a user has added to a snapshot. It is stored among their assets, outside of the cache.
+//! Finds what a user has saved in their view. It is stored among their assets, outside of the cache, so it stays
+//! whatever becomes of the models.
 
 use super::ViewsOptions;
 use super::absent::StoredTree;
@@ -15,14 +16,19 @@ use std::time::Duration;
 
 /// How often a waiting read checks whether an outage has begun.
 const OUTAGE_CHECK: Duration = Duration::from_millis(100);
-/// The directories of the user, of all their snapshots, and of one snapshot.
+/// The directories of the user, of all their additions, and of those to one snapshot or other place.
 const TOP_LEVELS: usize = 3;
 
-/// Where the additions to a published directory are, below [`ASSETS`].
+/// Where the additions to a directory are, below [`ASSETS`].
 fn private_path(dir: &Node) -> Option<Path> {
-    let snapshot = private_name(dir.path.get(2)?, dir.snapshot?);
-    let top: [_; TOP_LEVELS] = [user_directory(dir.owner).into_bytes(), PRIVATE.into(), snapshot];
-    Some(top.iter().chain(&dir.path[3..]).cloned().collect())
+    let (place, below) = match dir.path.as_slice() {
+        [] => (b"top".to_vec(), &[][..]),
+        [repo] => ([repo.as_slice(), b".files"].concat(), &[][..]),
+        [_, _] => return None,
+        [_, _, commit, below @ ..] => (private_name(commit, dir.snapshot?), below),
+    };
+    let top: [_; TOP_LEVELS] = [user_directory(dir.owner).into_bytes(), PRIVATE.into(), place];
+    Some(top.iter().chain(below).cloned().collect())
 }
 
 /// The kernel does not check this path, and somebody else may have made its first directory.
@@ -93,7 +99,7 @@ impl PrivateFiles {
         let found = self.read_dir(dir, |state, ino| state.lookup(ino, name).map(|_| ino)).await?;
         let ino = found.ok_or(Kind::NotFound)?;
         if self.options.files.is_in_outage() {
-            return Err(Error::new(Kind::Unavailable, "a user's files beside a model need a majority"));
+            return Err(Error::new(Kind::Unavailable, "a user's files in a view need a majority"));
         }
         self.tree.entry(caller, ino, Call::Lookup { name: name.to_vec() }).await
     }
@@ -115,7 +121,9 @@ impl PrivateFiles {
         if let Some(ino) = self.dir(dir).await? {
             return Ok(ino);
         }
-        let Backing::Published(_) = dir.backing else { return Err(Kind::NotFound.into()) };
+        if let Backing::Private(_) = dir.backing {
+            return Err(Kind::NotFound.into());
+        }
         // The number of the request is for the one change that the kernel has asked for.
         let caller = Caller { request: 0, umask: 0, ..caller };
         let mut at =

@@ -3,12 +3,20 @@
 use crate::request::Call;
 use hfcache_base::acl::ACCESS;
 use hfcache_base::meta::{Attr, FileKind};
-use hfcache_layout::paths::{BLOBS, FOLDERS, LOCKS, REFS, SNAPSHOTS};
+use hfcache_layout::RepoId;
+use hfcache_layout::paths::{BLOBS, FOLDERS, LOCKS, NO_EXIST, REFS, SNAPSHOTS, TREES};
 
 /// Larger files among the refs are shown like any other published file.
 const REF_MAX: u64 = 4_096;
 /// How the downloads of `huggingface_hub`, llama.cpp and the crate `hf-hub` end until they are complete.
 const DOWNLOAD_SUFFIXES: [&[u8]; 4] = [b".incomplete", b".tmp", b".downloadInProgress", b".part"];
+/// What clients create at the top of their cache, apart from repositories, locks and temporary files.
+const TOP_NAMES: [&str; 6] =
+    [LOCKS, BLOBS, "tmp", "CACHEDIR.TAG", "version.txt", "version_diffusers_cache.txt"];
+/// The same for the directory of a repository.
+const REPO_NAMES: [&str; 6] = [BLOBS, FOLDERS, NO_EXIST, REFS, SNAPSHOTS, TREES];
+/// The shortest way to write a UUID.
+const UUID_DIGITS: usize = 32;
 
 /// What a new name outside of the published snapshots is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +34,31 @@ pub(super) enum Addition<'a> {
 /// The directory of a repository that a path leads into.
 pub(super) fn part_of(path: &[Vec<u8>]) -> &str {
     path.get(1).and_then(|name| str::from_utf8(name).ok()).unwrap_or_default()
+}
+
+/// Whether users may save files of their own in this directory, although it is outside of the snapshots.
+pub(super) fn has_saved_files(dir: &[Vec<u8>]) -> bool {
+    match dir {
+        [] => true,
+        [repo] => RepoId::from_directory(repo).is_some(),
+        _ => false,
+    }
+}
+
+/// Whether a name outside of the snapshots belongs to the bookkeeping of a client, which nobody misses once it is gone.
+pub(super) fn is_bookkeeping(dir: &[Vec<u8>], name: &[u8]) -> bool {
+    let usual = if dir.is_empty() { TOP_NAMES } else { REPO_NAMES };
+    !has_saved_files(dir)
+        || usual.iter().any(|usual| usual.as_bytes() == name)
+        || dir.is_empty() && RepoId::from_directory(name).is_some()
+        || name.ends_with(b".lock")
+        || is_temporary(name)
+        // `huggingface_hub` finds out the umask with such a file.
+        || name.strip_prefix(b"tmp_").is_some_and(is_uuid)
+}
+
+fn is_uuid(text: &[u8]) -> bool {
+    text.len() >= UUID_DIGITS && text.iter().all(|byte| byte.is_ascii_hexdigit() || *byte == b'-')
 }
 
 pub(super) fn addition(path: &[Vec<u8>], kind: FileKind) -> Addition<'_> {
@@ -111,6 +144,29 @@ pub(super) fn is_hidden(dir: &[Vec<u8>], kind: FileKind) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_that_no_client_uses_is_not_bookkeeping() {
+        let is_dispensable = |path: &str| {
+            let mut dir: Vec<_> = path.split('/').map(Vec::from).collect();
+            let name = dir.pop().unwrap();
+            is_bookkeeping(&dir, &name)
+        };
+        for path in [
+            "version.txt",
+            "models--a--b",
+            ".locks/models--a--b",
+            "tmpa1_b2c3d/dummy_file_src",
+            "models--a--b/refs/v1",
+            "models--a--b/download.lock",
+            "models--a--b/tmp_0f8fad5b-d9cb-469f-a165-70867728950e",
+        ] {
+            assert!(is_dispensable(path), "{path}");
+        }
+        for path in ["scores.json", "tmp_results.pt", ".notes", "refs", "models--a--b/version.txt"] {
+            assert!(!is_dispensable(path), "{path}");
+        }
+    }
 
     #[test]
     fn only_the_downloads_of_clients_lose_their_content() {

@@ -36,7 +36,6 @@ use crate::workers::light::ReportToReplica;
 use crate::workers::listed::StayListed;
 use crate::workers::lost::MendLost;
 use crate::workers::old_members::RemoveOldMembers;
-use crate::workers::private_files::RemovePrivateFiles;
 use crate::workers::search::SearchMembers;
 use crate::workers::small_files::WatchSmallFiles;
 use crate::workers::trim::TrimTrash;
@@ -363,7 +362,6 @@ impl Parts {
         }
         if !node.metadata.is_light() && !node.config.mount.read_only {
             let caretaker = Caretaker::new(node.clone());
-            self.work(&node, RemovePrivateFiles { node: node.clone(), caretaker: caretaker.clone() });
             self.work(&node, Evict { node: node.clone(), caretaker: caretaker.clone() });
             self.work(&node, MendLost::new(node.clone(), caretaker.clone()));
             self.work(&node, EndPins { node: node.clone(), caretaker: caretaker.clone() });

@@ -11,7 +11,6 @@ pub mod light;
 pub mod listed;
 pub mod lost;
 pub mod old_members;
-pub mod private_files;
 pub mod search;
 pub mod small_files;
 pub mod trim;

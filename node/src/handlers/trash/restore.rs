@@ -11,7 +11,6 @@ use hfcache_base::access::{SEARCH, WRITE};
 use hfcache_base::meta::{FileKind, Op, Reply, Trashed};
 use hfcache_base::seam::Meta;
 use hfcache_base::seam::MetaView;
-use hfcache_base::seam::views::{is_gone, snapshot_beside};
 use hfcache_gateway::{EntryRestore, RestoreOptions, RestoredRepo};
 use hfcache_layout::HUB;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -303,21 +302,6 @@ impl Restoring<'_> {
         Ok(Some(directory))
     }
 
-    /// Whether a path is beside a model that is gone, so that it would be deleted again. Reports that.
-    async fn would_not_stay(&mut self, path: &[u8]) -> Result<bool> {
-        let names = names(path);
-        let shown = names.strip_prefix(self.paths.subdir.as_slice());
-        let Some(snapshot) = shown.and_then(snapshot_beside) else { return Ok(false) };
-        if !is_gone(self.meta.read_known(|view| view.attr(snapshot)).await) {
-            return Ok(false);
-        }
-        self.done.failed += 1;
-        let why =
-            "its model was removed, so it would be deleted again; choose another place with --to".into();
-        self.progress.send(Failed { path: describe(self.paths, path), why }).await;
-        Ok(true)
-    }
-
     /// Whether a managed cache refuses an entry at this path. Reports that.
     async fn is_refused(&mut self, entry: &Trashed, path: &[u8]) -> Result<bool> {
         let Some(reason) = self.cache.objection(path, &entry.attr).await? else { return Ok(false) };
@@ -330,7 +314,7 @@ impl Restoring<'_> {
         let path = self.target(&entry.path);
         let (above, name) = split(&path);
         // The root always exists.
-        if name.is_empty() || self.would_not_stay(&path).await? {
+        if name.is_empty() {
             return Ok(());
         }
         let parent = match self.parent(above).await {
@@ -375,9 +359,6 @@ impl Restoring<'_> {
         let mut tries = Vec::new();
         for entry in entries {
             let path = self.target(&entry.path);
-            if self.would_not_stay(&path).await? {
-                continue;
-            }
             let parent = self.place_for(entry, &path).await;
             let name = split(&path).1.to_vec();
             if parent.is_ok() && self.is_refused(entry, &path).await? {

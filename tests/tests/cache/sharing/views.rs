@@ -121,7 +121,7 @@ fn files_beside_the_model_are_private(site: &Site) {
 fn a_visitor_leaves_the_working_directory_alone(site: &Site) {
     pull(site, "plain");
     let alice = job(site, "alice", 1, "plain");
-    for (round, place) in ["$S", "$R"].into_iter().enumerate() {
+    for (round, place) in ["$S", "$R", "$R/refs"].into_iter().enumerate() {
         let dir =
             alice.ok(&format!("mkdir -p {place}/work/deep; cd {place}/work/deep; echo mine >a; pwd -P"));
         let running = alice.start(&format!(
@@ -151,28 +151,36 @@ fn a_file_that_is_not_fetched_yet_cannot_be_replaced(site: &Site) {
     assert_eq!(alice.ok("ls $S/onnx"), "config.json\nmine");
 }
 
-fn they_go_with_their_commit(site: &Site) {
+fn saved_files_outlast_their_model(site: &Site) {
     pull(site, "gone");
-    pull(site, "plain");
-    let kept = job(site, "bob", 1, "plain");
-    kept.ok("touch $S/kept");
-    let bob = job(site, "bob", 1, "gone");
-    bob.ok("mkdir $S/dir; echo mine >$S/dir/leaving");
-    let stored = "find $HF_ASSETS_CACHE -name leaving";
-    let path = bob.ok(stored);
-    assert_ne!(path, "");
-    site.login("root", 0).ok("hfcache rm acme/gone --yes");
+    let [root, bob] = [site.login("root", 0), job(site, "bob", 1, "gone")];
+    let result = bob.ok("mkdir $S/dir; echo mine >$S/dir/result; echo $S/dir/result");
+    root.ok("hfcache rm acme/gone --yes");
     bob.ok("test ! -e $R");
     pull(site, "gone");
-    bob.ok("test -e $S/model.bin; test ! -e $S/dir");
-    // Without `settle`, to see that the worker `remove-private-files` runs by itself.
-    eventually("the files are removed", || bob.run(stored).stdout.is_empty());
-    kept.ok("test -e $S/kept");
-    bob.refused(&format!("hfcache trash restore {path}"), "choose another place with --to");
-    bob.sees(
-        &format!("hfcache trash restore {path} --to $HF_ASSETS_CACHE/back; cat $HF_ASSETS_CACHE/back"),
-        "mine",
-    );
+    bob.ok(&format!("test -e $S/model.bin; test ! -e {result}"));
+    site.settle();
+    assert_eq!(bob.ok("cat $HF_ASSETS_CACHE/.snapshots/${S##*/}-*/dir/result"), "mine");
+}
+
+fn files_outside_of_snapshots_are_stored(site: &Site) {
+    pull(site, "plain");
+    for place in ["$HF_HUB_CACHE", "$R"] {
+        let [here, there, other] = [("bob", 1), ("bob", 0), ("alice", 1)]
+            .map(|(user, machine)| job(site, user, machine, "plain").after(&format!("cd {place}")));
+        here.ok("echo 0.93 >~/scores.json; mv ~/scores.json .; touch run.lock
+             mkdir run; seq 100000 >run/steps.new; mv run/steps.new run/steps");
+        assert_eq!(there.ok("cat scores.json; tail -n 1 run/steps"), "0.93\n100000", "{place}");
+        let list = "echo $(ls | grep -E '^(run|scores)' | LC_ALL=C sort)";
+        assert_eq!(
+            [&here, &there, &other].map(|job| job.ok(list)),
+            ["run run.lock scores.json", "run scores.json", ""]
+        );
+        // `mv` copies the file, because scratch cannot be renamed to a stored name.
+        here.ok("echo 1 >run.lock; mv run.lock state");
+        assert_eq!(there.ok("cat state; rm -r run scores.json state"), "1");
+        assert_eq!(here.ok(list), "");
+    }
 }
 
 fn a_view_gives_no_access(site: &Site, old: Pins) {
@@ -271,7 +279,8 @@ const CHECKS: &[Check<Site>] = &[
     ("files_beside_the_model_are_private", files_beside_the_model_are_private),
     ("a_file_that_is_not_fetched_yet_cannot_be_replaced", a_file_that_is_not_fetched_yet_cannot_be_replaced),
     ("a_visitor_leaves_the_working_directory_alone", a_visitor_leaves_the_working_directory_alone),
-    ("they_go_with_their_commit", they_go_with_their_commit),
+    ("saved_files_outlast_their_model", saved_files_outlast_their_model),
+    ("files_outside_of_snapshots_are_stored", files_outside_of_snapshots_are_stored),
     ("a_view_gives_no_access", |site| a_view_gives_no_access(site, Pins::Hub0)),
     ("a_view_follows_the_cache_at_once", a_view_follows_the_cache_at_once),
     ("a_folder_has_plain_files", a_folder_has_plain_files),
