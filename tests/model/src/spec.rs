@@ -187,6 +187,8 @@ pub struct Repo {
     is_old: bool,
     /// Somebody has opened it although the Hub restricts it.
     was_opened: bool,
+    /// A crash has interrupted `delete_repo` after the last commit of an upload had gone.
+    is_half_deleted: bool,
     /// When anybody last did something that may count as use.
     touched: Option<Duration>,
     /// The same for each commit that was meant. `None` may have been any.
@@ -356,6 +358,10 @@ fn payer(who: Who, name: Name) -> Option<Who> {
 }
 
 impl Repo {
+    fn is_upload(&self) -> bool {
+        !self.commits.is_empty() && self.commits.values().all(|commit| commit.source == Source::Upload)
+    }
+
     /// As in git, a short name that both have means the tag.
     pub fn meaning(&self, revision: &str) -> Option<&String> {
         if let Some(name) = revision.strip_prefix(HEADS) {

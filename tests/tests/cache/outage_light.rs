@@ -122,7 +122,10 @@ fn a_withdrawal_holds_in_an_outage_and_after_a_restart() {
 
     // The only replica that will be left never hears of it.
     cluster.node_mut(2).stop();
-    cluster.node(0).json(&["withdraw", "acme/evil", "--reason", "malicious"]);
+    let (status, said, _) = cluster.node(0).tell(&["withdraw", "acme/evil", "--reason", "malicious"]);
+    assert!(status == Some(1) && said.contains("There was no answer from"), "{status:?}: {said}");
+    let (status, _, noted) = cluster.node(0).tell(&["usage"]);
+    assert!(status == Some(1) && noted.contains("may be missing"), "{status:?}: {noted}");
     // Without `settle`, to see that the worker `keep-last-known` runs by itself.
     let saved = cluster.node(light).data().join("last-known.json");
     eventually("the member has saved it", || {

@@ -26,6 +26,7 @@ enum By {
     after_help = "Covers loads by name, by path and offline, on all nodes. You see your own loads; root and curators \
     see all. A job is identified by its ID in Slurm, PBS or LSF, or by HFCACHE_JOB. Outside of these, each command \
     that you start in a shell counts as one job.\n\n\
+    The exit status is 1 if loads may be missing, or if a lock file would not repeat the job.\n\n\
     EXAMPLES:\n  \
     hfcache usage --since 30d\n  \
     hfcache usage org/model                      who has loaded it\n  \
@@ -77,6 +78,7 @@ impl UsageCommand {
         })?;
         failure.map_or(Ok(()), Err)?;
         let report = UsageReport { rows, ..parse(reply)? };
+        let mut is_complete = report.unreadable == 0 && report.silent_nodes.is_empty();
         if self.client.json {
             print_json(&report)?;
         } else if report.keep_seconds == 0 {
@@ -84,7 +86,7 @@ impl UsageCommand {
                 "this cluster keeps no record of use; root turns it on with `hfcache managed set --keep-usage 365d`"
             );
         } else if self.lock {
-            self.print_lock(&report)?;
+            is_complete &= self.print_lock(&report)?;
         } else {
             print(describe(&report))?;
         }
@@ -100,7 +102,7 @@ impl UsageCommand {
                 count(report.unreadable, "part", "parts")
             ));
         }
-        Ok(u8::from(report.unreadable > 0))
+        Ok(u8::from(!is_complete))
     }
 
     fn query(&self) -> Result<UsageQuery> {
@@ -130,20 +132,21 @@ impl UsageCommand {
         })
     }
 
-    fn print_lock(&self, report: &UsageReport) -> Result<()> {
+    /// Returns whether the lock file names every commit that the job has loaded.
+    fn print_lock(&self, report: &UsageReport) -> Result<bool> {
         let job = escape(self.job.as_deref().unwrap_or_default());
         let users: BTreeSet<_> = report.rows.iter().filter_map(|row| row.user.as_deref()).collect();
         if users.len() > 1 {
             bail!("{} have a job {job}; choose one with --user", escape(&list(users)));
         }
-        if let Some(repo) =
-            report.rows.iter().find(|row| row.commit.is_none()).and_then(|row| row.repo.as_ref())
-        {
+        let unnamed = report.rows.iter().filter(|row| row.commit.is_none()).find_map(|row| row.repo.as_ref());
+        if let Some(repo) = unnamed {
             note(&format!(
                 "a commit of {repo} is left out, because it was removed before the node could name it"
             ));
         }
-        for name in report.moved_names() {
+        let moved = report.moved_names();
+        for name in &moved {
             note(&escape(&format!(
                 "{name} has meant several commits, and gets the first; if the name of the job was used again, choose one run with --since"
             )));
@@ -158,7 +161,8 @@ impl UsageCommand {
         let first = report.total.first.as_deref().unwrap_or_default();
         print(format!(
             "# What job {job} has loaded, from {first} on.\n# Use it with: eval \"$(hfcache env --lock FILE)\"\n{lock}"
-        ))
+        ))?;
+        Ok(unnamed.is_none() && moved.is_empty())
     }
 }
 

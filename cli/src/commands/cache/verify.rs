@@ -1,6 +1,6 @@
 //! `hfcache verify`.
 
-use super::{CacheOptions, node_of, require_commit, select_stored, short, stored};
+use super::{CacheOptions, is_readable, node_of, require_commit, select_stored, short, stored};
 use crate::commands::prelude::*;
 use crate::commands::terminal::{progress_bar, spinner};
 use hfcache_cache::{Defect, DefectiveFile, PlainCache, Verification, Verified};
@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Reads all content and compares it with its hash, which is the name of its blob. Also checks each revision \
-    against the list of its files, if a client has stored one. The exit status is 1 if anything is wrong. Programs often \
-    download only the files they need; --ignore-missing accepts that.\n\n\
+    against the list of its files, if a client has stored one. The exit status is 1 if anything is wrong, or could not be checked. \
+    Programs often download only the files they need; --ignore-missing accepts that.\n\n\
     In the mount, a file only counts as damaged if the cluster has stored it that way. If only the copy on this node is damaged, \
     that is repaired. If root names no repository, the index of the cluster's metadata is checked and mended, too.\n\n\
     Nothing else is changed without --remove, which moves damaged files to the directory `.damaged` of their repository. Clients \
@@ -75,8 +75,9 @@ impl VerifyCommand {
             Ok(_) => {}
             Err(e) => note(&format!("cannot check the cluster's index: {e:#}")),
         }
+        let (verification, has_all) = self.prepare(&cache)?;
+        let has_all = has_all && index.is_ok();
         let mended = index.unwrap_or_default();
-        let verification = self.prepare(&cache)?;
         let size = verification.bytes();
         let bar = progress_bar(size, "verifying")?;
         let mut verified = verification.run(&|n| bar.inc(n));
@@ -88,7 +89,9 @@ impl VerifyCommand {
         for path in &verified.repaired {
             note(&format!("repaired the damaged copy of {} on this node; check its disk", path.display()));
         }
-        let status = u8::from(!verified.defective.is_empty());
+        // Without names, the command is only about what this user may read.
+        let is_complete = has_all && (self.repos.is_empty() || verified.forbidden.is_empty());
+        let status = u8::from(!verified.defective.is_empty() || !is_complete);
         if self.options.json {
             print_json(&report(verified, size, &removed, mended))?;
         } else if self.options.quiet {
@@ -96,7 +99,7 @@ impl VerifyCommand {
                 print(escape(&format!("{}/{}", place(file), file.path)))?;
             }
         } else {
-            print_text(&verified, size, removed.contains(&true))?;
+            print_text(&verified, size, removed.contains(&true), is_complete)?;
         }
         Ok(status)
     }
@@ -119,7 +122,9 @@ impl VerifyCommand {
         checked.map(|checked| checked.mended).or_else(|e| if is_not_offered(&e) { Ok(None) } else { Err(e) })
     }
 
-    fn prepare(&self, cache: &PlainCache) -> Result<Verification> {
+    /// Also returns whether it has every repository that was named, or that this user may read.
+    fn prepare(&self, cache: &PlainCache) -> Result<(Verification, bool)> {
+        let mut has_all = true;
         let data = self.options.node.data.clone();
         let mut verification = Verification::with_node(move |path, kind| {
             stored::ask(data.as_deref(), path, kind).map_err(|e| std::io::Error::other(format!("{e:#}")))
@@ -139,9 +144,10 @@ impl VerifyCommand {
             } else {
                 verification.add(&repo, None)
             };
+            has_all &= added.is_ok() || self.repos.is_empty() && !is_readable(&repo);
             added.unwrap_or_else(|e| note(&format!("left out {}: {e}", repo.id)));
         }
-        Ok(verification)
+        Ok((verification, has_all))
     }
 
     fn take_away(&self, cache: &PlainCache, file: &DefectiveFile) -> bool {
@@ -177,7 +183,7 @@ fn report(verified: Verified, bytes: u64, removed: &[bool], mended: Option<u64>)
     }
 }
 
-fn print_text(verified: &Verified, size: u64, removed: bool) -> Result<()> {
+fn print_text(verified: &Verified, size: u64, removed: bool, is_complete: bool) -> Result<()> {
     // A revision can lack thousands of files.
     let mut missing: BTreeMap<(&RepoId, &Option<String>), Vec<&str>> = BTreeMap::new();
     for file in &verified.defective {
@@ -212,7 +218,8 @@ fn print_text(verified: &Verified, size: u64, removed: bool) -> Result<()> {
     let bad = verified.defective.len() - lost;
     let read = format!("{}, {}", count(verified.files, "file", "files"), bytes(size));
     print(match (bad, lost) {
-        (0, 0) => format!("Verified {read}. Everything is right."),
+        (0, 0) if is_complete => format!("Verified {read}. Everything is right."),
+        (0, 0) => format!("Verified {read}. The rest could not be checked."),
         _ => format!("Verified {read}. Damaged: {bad}. Missing: {lost}."),
     })?;
     let can_go = |file: &DefectiveFile| !matches!(file.defect, Defect::Missing | Defect::Unreadable(_));

@@ -16,6 +16,7 @@ const PATHS_SHOWN: usize = 20;
     after_help = "Within seconds, nobody can open the repository on any node, whatever pins or local copies it has. \
     Its weights are blocked under all other names, too. Nothing is deleted, and programs that have it open go on. Users see the \
     reason. Only root and curators may withdraw. Without REPO, the command lists what is withdrawn.\n\n\
+    The exit status is 1 if the Hub or a node has not answered. The withdrawal then holds as far as it has reached; repeat it later.\n\n\
     EXAMPLES:\n  \
     hfcache withdraw org/model --reason 'runs malicious code' --dry-run\n  \
     hfcache withdraw org/model --reason 'runs malicious code'\n  \
@@ -49,10 +50,13 @@ impl WithdrawCommand {
             Some(RepoAt { id, revision: Some(_) }) => {
                 bail!("only a whole repository can be withdrawn; name it as {id}")
             }
-            Some(RepoAt { id, .. }) => client
-                .show(Withdraw { repo: id, reason, exclude, dry_run, user: None }, |outcome| {
-                    describe(&outcome)
-                }),
+            Some(RepoAt { id, .. }) => {
+                let reply =
+                    client.ask_json(Withdraw { repo: id, reason, exclude, dry_run, user: None }, |_| ())?;
+                let WithdrawOutcome { partial, silent_nodes, .. } = parse(reply.clone())?;
+                client.print(reply, |outcome| describe(&outcome))?;
+                Ok(u8::from(partial || !silent_nodes.is_empty()))
+            }
         }
     }
 }
@@ -139,7 +143,8 @@ fn describe(outcome: &WithdrawOutcome) -> String {
         [escape(node), program.pid.to_string(), escape(user), escape(&program.name), repo.clone()]
     };
     lines.push(match programs.as_slice() {
-        [] => "\nNo program has it open.".into(),
+        [] if silent_nodes.is_empty() => "\nNo program has it open.".into(),
+        [] => "\nNo program has it open on the nodes that have answered.".into(),
         _ => format!(
             "\nThese programs still have it open, and can read it until they end:\n{}",
             table(["NODE", ">PID", "USER", "PROGRAM", "REPOSITORY"], programs.iter().map(row))

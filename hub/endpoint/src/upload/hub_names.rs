@@ -6,6 +6,7 @@ use hfcache_gateway::gateway::message::HubRequester;
 use hfcache_gateway::http::connection::RequestContext;
 use hfcache_gateway::http::error::{ApiError, NO_REPO};
 use hfcache_gateway::http::response::{HubBody, warn};
+use hfcache_gateway::managed::rights;
 use hfcache_layout::branch::MAIN;
 use hfcache_layout::repo_id::RepoId;
 use hyper::{Response, StatusCode};
@@ -42,13 +43,27 @@ impl Push<'_> {
     }
 
     /// `None` if the Hub does not answer. Without a gateway, no upload can hide anything.
-    pub(super) async fn is_on_hub(&self, id: &RepoId) -> Option<bool> {
+    async fn is_on_hub(&self, id: &RepoId) -> Option<bool> {
         let Some(gateways) = self.gateways else { return Some(false) };
         if !gateways.exist().await {
             return Some(false);
         }
         let token = RequestContext { user: self.user, head: self.head }.token();
         Box::pin(gateways.has_name(&Asker { requester: HubRequester::of(self.user), token }, id)).await
+    }
+
+    /// Like [`Self::is_on_hub`], for a name that is about to be taken. Without an answer, only the user or group
+    /// to whom the namespace belongs may take it, so that their jobs can still save their work.
+    pub(super) async fn check_new_name(&self, id: &RepoId) -> Result<Option<bool>, ApiError> {
+        let is_on_hub = self.is_on_hub(id).await;
+        if is_on_hub.is_none() && !rights::is_namesake(self.accounts, self.user, id).await {
+            let reason = format!(
+                "the Hub has not said whether it has {id}, which an upload would hide from everybody here. Try \
+                 again later, or use a name that starts with your own or with that of one of your groups"
+            );
+            return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason));
+        }
+        Ok(is_on_hub)
     }
 
     /// Clients go on after `create_repo` has said that a repository exists, and then do not find it here.

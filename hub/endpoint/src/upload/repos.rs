@@ -12,7 +12,7 @@ use hfcache_cache::accounts::{self, AccountCertainty};
 use hfcache_cache::cache::add::Addition;
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::cluster::memory::programs::ClientProcess;
-use hfcache_cache::cache::cluster::removal::RemovalRequest;
+use hfcache_cache::cache::cluster::removal::{RemovalRequest, unless_full};
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::cache::io::{CacheIo, Locked, random_suffix};
 use hfcache_cache::cache::pins::require_no_pods;
@@ -36,6 +36,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+/// On the directory of an upload: `delete_repo` has begun. After a crash, nothing else may show that it was one.
+const DELETING: &[u8] = b"trusted.hfcache.deleting";
 
 #[derive(Deserialize)]
 pub(crate) struct NamedRepo {
@@ -135,7 +138,7 @@ impl Push<'_> {
             FirstCommit::new(&repo, wanted.license.as_deref(), wanted.files.as_deref().unwrap_or_default());
         let first = first.map_err(invalid)?;
         self.door(&repo).await?;
-        let is_on_hub = self.is_on_hub(&repo).await;
+        let is_on_hub = self.check_new_name(&repo).await?;
         if is_on_hub == Some(true) {
             return self.conflict(&repo, &on_the_hub(&repo));
         }
@@ -280,7 +283,7 @@ impl Push<'_> {
         if to == repo.id || other != repo.id && root.find(&other.directory()).await?.is_some() {
             return Err(taken);
         }
-        if other != repo.id && self.is_on_hub(&to).await == Some(true) {
+        if other != repo.id && self.check_new_name(&to).await? == Some(true) {
             return Err(ApiError::new(StatusCode::CONFLICT, on_the_hub(&to)));
         }
         let old = self.store.permissions().readers(repo.dir()).await?;
@@ -329,7 +332,8 @@ async fn delete(
 ) -> Result<(), ApiError> {
     let repo = store.repo(id);
     let commits = repo.commits().await?;
-    let mut is_upload = !commits.is_empty();
+    let dir = store.find(&id.directory()).await?.ok_or_else(|| ApiError::no_repo(id))?;
+    let mut is_upload = !commits.is_empty() || store.attribute(dir.ino, DELETING).await? == Some(true);
     for commit in &commits {
         is_upload &= repo.records().of(commit).await?.is_upload();
     }
@@ -352,6 +356,9 @@ async fn delete(
             "another program has files of {id} open; wait until it has ended, or run `hfcache rm {id} --force`"
         );
         return Err(ApiError::new(StatusCode::CONFLICT, message));
+    }
+    if is_upload {
+        unless_full(id, store.put_attribute(dir.ino, DELETING, &true).await)?;
     }
     store.former().forget(id, None).await?;
     claim.carry_out().await?;

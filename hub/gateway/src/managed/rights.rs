@@ -41,6 +41,12 @@ pub async fn authorize(
     ))
 }
 
+/// Whether a repository is in the namespace of this user, or in that of one of their groups.
+pub async fn is_namesake(accounts: &Arc<dyn AccountNames>, user: Option<&User>, id: &RepoId) -> bool {
+    let Some(user) = user else { return false };
+    namespace_of(accounts, user, id).await != NameOwner::Other
+}
+
 /// Whose namespace a repository is in, for this user.
 async fn namespace_of(accounts: &Arc<dyn AccountNames>, user: &User, id: &RepoId) -> NameOwner {
     let Some(name) = id.namespace() else { return NameOwner::Other };

@@ -137,6 +137,9 @@ class User:
             # A restore that names what is missing has done the rest.
             if words[:2] == ["trash", "restore"] and '"failed"' in error.output:
                 return json.loads(error.output)
+            # A withdrawal holds, even if the Hub or a node has not answered.
+            if words[0] == "withdraw" and '"silent_nodes"' in error.output:
+                return json.loads(error.output)
             if "it is pinned, but" in str(error):
                 return {"is_incomplete": True}
             raise

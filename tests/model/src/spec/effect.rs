@@ -119,17 +119,19 @@ impl Model {
             (Op::Delete, Ok(_)) if CRASHED_DELETE.applies() => {
                 halfway.push(self.clone());
                 halfway[0].remove(name, &self.repo(name).ids(|_, _| true));
+                halfway[0].repo_mut(name).is_half_deleted = self.repo(name).is_upload();
             }
             _ => {}
         }
         Ok([any_of([self.after(action, outcome, Meanwhile::Crash), finished])?, halfway].concat())
     }
 
-    /// A removal that was interrupted and repeated can be two in the trash.
+    /// A repeated `rm` or `delete_repo` continues the removal that the crash has interrupted. The other calls
+    /// choose their commits anew, so they can leave two removals in the trash.
     pub fn repeat(&mut self, action: &Action) {
-        if CRASHED_REMOVAL
-            .applies_if(action.op.removes() || matches!(action.op, Op::Restore(_)) || self.evicts())
-        {
+        let continues = matches!(action.op, Op::Remove(_) | Op::Delete);
+        let may_differ = action.op.removes() && !continues || matches!(action.op, Op::Restore(_));
+        if CRASHED_REMOVAL.applies_if(may_differ || self.evicts()) {
             self.doubt_trash(&Name::ALL);
         }
     }
@@ -213,8 +215,7 @@ impl Model {
             Op::Move(to) => self.rename(*who, name, *to),
             Op::Delete => {
                 let all = repo.ids(|_, _| true);
-                let is_upload =
-                    !all.is_empty() && repo.commits.values().all(|old| old.source == Source::Upload);
+                let is_upload = std::mem::take(&mut repo.is_half_deleted) || repo.is_upload();
                 self.remove(name, &all);
                 // An upload goes with its readers. Anything else can come back through a gateway.
                 if is_upload {

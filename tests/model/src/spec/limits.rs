@@ -30,8 +30,8 @@ limits! {
     RESTART "After a node has crashed, a job on the same machine can fail if it was asking for a model or uploading one at that moment."
     NO_MAJORITY "While the cluster has no majority of its voters, nothing can be written."
     CRASHED_MOVE "If a node crashes while a repository is being renamed, an old name may no longer lead to the repository."
-    CRASHED_DELETE "If a node crashes during `delete_repo`, the name can stay private or gated, even if you repeat the call."
-    CRASHED_REMOVAL "If a removal was interrupted and then repeated, a restore may bring back only some of the removed commits."
+    CRASHED_DELETE "If a node crashes during `delete_repo`, the name can stay private or gated until you repeat the call."
+    CRASHED_REMOVAL "If an eviction or a change of history was interrupted and then repeated, the trash can have it as two removals, and a restore only undoes the last one."
     FAILED_CREATE "If the creation of a private repository fails, its name can stay private."
     CHANGED_MEANWHILE "An operation can fail if, while it runs, somebody renames its repository, changes who may read it, or removes commits from it."
 
@@ -50,6 +50,7 @@ limits! {
     RESTORED_READERS "After a downloaded repository is restored from the trash, users who had no access to it when it was removed have to load it by name again."
     STAYS_OPEN "If somebody has made a repository public here, by importing or sharing it, the cluster adds no files to it that are private or gated on the Hub."
     HUB_HAS_NAME "In a cluster with a gateway, you cannot give a new or renamed repository a name that exists on the Hub."
+    HUB_UNASKED "While the Hub does not answer, root and curators cannot create a repository under somebody else's name, or move one there."
     UPLOAD_HIDES "An uploaded repository is never updated from the Hub, even if the Hub has a repository of the same name."
     OLD_LINK "Such an alias only starts to follow the Hub if somebody uses it while the Hub still redirects that name."
     ALIAS_AS_ON_HUB "If you add an alias that agrees with a redirect on the Hub, the alias follows later changes of that redirect."
@@ -87,7 +88,6 @@ limits! {
     // Names and rights.
     UNKNOWN_USER "If the node has not seen you in that time, changes that depend on your name or your groups fail until the service is back."
     NOT_IN_VIEW "If the cache has no weights of a model, the model only appears in the views of the users who have asked for one of its files."
-    TEMPORARY_NAME "At the top of a view, names that consist of `tmp` and eight more characters are reserved for Python's `tempfile`."
     RESTRICTED_NAME "When a private or gated repository is removed or evicted, its empty directory stays, so that it has the same readers when it returns."
     EMPTY_DIRECTORY "A failed download can leave an empty directory behind, and until root deletes it, its name cannot be used for an alias or a renamed repository."
     ONLY_READERS "Nobody can change a repository that they may not read, not even a curator."

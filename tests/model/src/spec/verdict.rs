@@ -8,7 +8,9 @@ use super::{
     Action, Commit, Job, Meanwhile, Model, NOTICE, Outcome, Readers, Source, UNUSED_FOR, Violation,
     may_change, require,
 };
-use crate::steps::{Access, Door, File, Files, HEADS, Name, Op, Place, Policy, Ref, TAGS, Via, Who};
+use crate::steps::{
+    Access, CURATORS, Door, File, Files, HEADS, Name, Op, Place, Policy, Ref, TAGS, Via, Who,
+};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -63,6 +65,8 @@ impl Model {
             why.contains("sends damaged content") && self.upstream.may_pause(self.began),
             DAMAGED_TWICE,
         );
+        let is_curator = action.who == Who::Root || action.who.groups().contains(&CURATORS);
+        v.may_fail_if(is_curator && why.contains("has not said whether it has"), HUB_UNASKED);
         let promise = match action.op {
             Op::Private(_) | Op::Gate(_) | Op::Reject(_) | Op::Share(..) => Privacy,
             Op::Restore(_) => Durability,
@@ -142,7 +146,6 @@ impl Model {
                     Privacy,
                     "only readers get into a repository",
                 );
-                v.may_fail_if(*place == Place::Top, TEMPORARY_NAME);
                 v.may_fail_if(
                     repo.commits.get(&action.revision).is_some_and(Commit::may_be_hidden),
                     NOT_IN_VIEW,

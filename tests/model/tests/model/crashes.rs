@@ -31,6 +31,12 @@ fn a_removal_that_was_interrupted_and_repeated_is_undone_alone() {
 }
 
 #[test]
+fn a_repeated_deletion_leaves_no_readers_behind() {
+    let before = [Create(Some(true)), push(Main, 1), Share(Carol, true)];
+    holds_at_each_moment(&before, &Delete, &[Create(None), Private(true)]);
+}
+
+#[test]
 fn a_repository_that_takes_a_restricted_name_gets_its_branch() {
     holds_at_each_moment(&[Create(Some(true)), Remove(None)], &Create(Some(true)), &[push(Main, 1)]);
 }

@@ -6,6 +6,7 @@ mod locks;
 mod pages;
 mod record;
 mod rules;
+mod unfinished;
 mod withdrawals;
 mod workers;
 

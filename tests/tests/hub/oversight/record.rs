@@ -9,8 +9,10 @@ use serde_json::{Value, json};
 /// Job, user, name and commit of each row.
 fn rows(login: &Login<'_>) -> Vec<String> {
     let report = wait::until("all nodes answer", || {
-        let report = login.json("hfcache usage --by job --json");
-        if report["silent_nodes"] == json!([]) { Ok(report) } else { Err(report.to_string()) }
+        let output = login.run("hfcache usage --by job --json");
+        let report: Value = serde_json::from_slice(&output.stdout).expect("a report");
+        assert_eq!(output.status.success(), report["silent_nodes"] == json!([]), "{report}");
+        if output.status.success() { Ok(report) } else { Err(report.to_string()) }
     });
     let row = |row: &Value| {
         let names = Vec::from_iter(row["names"].as_array().into_iter().flatten().filter_map(Value::as_str));

@@ -146,5 +146,6 @@ fn a_withdrawal_keeps_its_exclusions_and_follows_a_rename() {
     root.sees("hfcache withdraw alice/run --reason doubtful --dry-run", "of 1 file, in 2 versions, would be");
 
     site.hub.get("/_down?kind=status503");
-    root.sees("hfcache withdraw acme/popular --reason doubtful --dry-run", "The Hub does not answer");
+    root.refused("hfcache withdraw acme/popular --reason doubtful", "The Hub does not answer");
+    alice.refused("cat /hf/hub/.by-name/acme/popular/model.safetensors", DENIED);
 }

@@ -106,13 +106,18 @@ pub(super) async fn find_removal(
     let snapshots = entries.iter().filter(|entry| is_in(&entry.path, SNAPSHOTS));
     let removed: BTreeSet<_> = snapshots.filter_map(|entry| commit_of(&entry.path)).collect();
     commits.retain(|commit, trashed| trashed.note.is_some() || removed.contains(commit.as_str()));
-    for commit in store.repo(id).commits().await? {
-        if commits.get(&commit).is_some_and(|trashed| trashed.note.is_none())
-            && store.find(&id.origin_path(&commit)).await?.is_some()
-        {
-            commits.remove(&commit);
+    let present = store.repo(id).commits().await?;
+    let mut added_again = BTreeSet::new();
+    for (commit, trashed) in commits.iter_mut().filter(|(_, trashed)| trashed.note.is_none()) {
+        let Some(origin) = store.find(&id.origin_path(commit)).await? else { continue };
+        if present.contains(commit) {
+            added_again.insert(commit.clone());
+        } else {
+            // A removal was interrupted just before the origin, which goes last and has the note.
+            trashed.note = store.attribute(origin.ino, NOTE).await?;
         }
     }
+    commits.retain(|commit, _| !added_again.contains(commit));
     commits.retain(|commit, _| wanted.is_none_or(|wanted| wanted == commit));
     let Some(last) = commits.values().max_by_key(|commit| commit.ended) else { return Ok(None) };
     let began = last.note.as_ref().map(|note| note.began);

@@ -307,6 +307,14 @@ impl<'a> Undo<'a> {
             }
             self.put_back_records(vec![origin]).await?;
         }
+        // An interrupted removal may have left an origin in its place, together with its note.
+        for commit in &commits {
+            if !self.dry_run
+                && let Some(origin) = self.store.find(&self.id.origin_path(commit)).await?
+            {
+                if_found(self.store.files.remove_xattr(origin.ino, NOTE).await)?;
+            }
+        }
         // Absent commits may have kept the names of blobs that these commits need.
         let refill = Refill { store: self.store, id: self.id, check: &mut self.check, dry_run: self.dry_run };
         self.done.add(refill.run(self.entries, &commits).await?);
