@@ -14,19 +14,13 @@ LIMIT=90m
 SIM_SEEDS=${HFCACHE_SIM_SEEDS:-240}
 # CI uses fixed seeds, and these runs use new ones. Tests print the seed.
 export HFCACHE_SEED=${HFCACHE_SEED:-$(date +%s)}
-# Commits with cluster versions 12, 11, 9, 8 and 7, and with data format 2.
-VERSION_12=8b9dbeae
-VERSION_11=41977857
-VERSION_9=c8566619
-VERSION_8=63bd2d5
-VERSION_7=69920f1
+# The releases before the latest one, from the newest, and a commit with data format 2.
+OUTDATED=(e3db0810 8b9dbeae 41977857 c8566619 63bd2d5)
 FORMAT_2=6097a03
 # The tests that do not depend on what only replicas have.
 POSIX_ON_LIGHT=(posix::{appends_and_holes,differential,file_data,fsx,lmdb,locks,names,passthrough,sqlite,xattr}::
   posix::delegations:: posix::conformance::pjdfstest jepsen/jepsen::)
 CLIENTS_ON_LIGHT=(cache::{clients,hf_client,real_model}::)
-# The tests that start with the program in HFCACHE_PREVIOUS.
-UPGRADES=(what_the_release_has_stored a_held_upgrade_is_taken_back during_a_rolling_upgrade what_a_killed_release_has_lost)
 
 limited() { timeout --verbose "$LIMIT" "$@"; }
 
@@ -197,21 +191,16 @@ release_simulation_by_fuzzing() {
 }
 
 daily_upgrades() {
-  local version_12 version_11 older
+  local commit older
   HFCACHE_PREVIOUS=$(program_at "$(release)")
-  version_12=$(program_at $VERSION_12)
-  version_11=$(program_at $VERSION_11)
-  HFCACHE_VERSION_9=$(program_at $VERSION_9)
-  HFCACHE_VERSION_8=$(program_at $VERSION_8)
-  HFCACHE_VERSION_7=$(program_at $VERSION_7)
+  HFCACHE_OUTDATED=$(program_at "${OUTDATED[0]}")
   HFCACHE_FORMAT_2=$(program_at $FORMAT_2)
-  export HFCACHE_PREVIOUS HFCACHE_VERSION_9 HFCACHE_VERSION_8 HFCACHE_VERSION_7 HFCACHE_FORMAT_2
+  export HFCACHE_PREVIOUS HFCACHE_OUTDATED HFCACHE_FORMAT_2
   build_tests jq rsync
   run_tests --level daily-upgrades
-  # Its nodes record no uses.
-  HFCACHE_PREVIOUS=$HFCACHE_VERSION_9 run_tests --include-ignored nodes_of_both_releases shows_its_version
-  for older in "$version_12" "$version_11" "$HFCACHE_VERSION_9" "$HFCACHE_VERSION_8"; do
-    HFCACHE_PREVIOUS=$older run_tests --include-ignored "${UPGRADES[@]}"
+  for commit in "${OUTDATED[@]}"; do
+    older=$(program_at "$commit")
+    HFCACHE_PREVIOUS=$older run_tests --include-ignored what_the_release_has_stored
   done
 }
 

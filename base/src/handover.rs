@@ -65,7 +65,7 @@ pub enum Topic {
     Scratch = 12,
     /// Inodes that the kernel may cache for minutes, with their names.
     Immutable = 13,
-    /// The directories of organisations in `.by-name`, by their inode number. Release 0.4.0 has used topic 14.
+    /// The directories of organisations in `.by-name`, by their inode number. Topic 14 stays unused.
     Organisation = 15,
 }
 

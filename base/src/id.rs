@@ -1,6 +1,5 @@
 //! Typed identifiers, so that they cannot be mixed up.
 
-use crate::Feature;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -85,7 +84,7 @@ impl SessionId {
     /// How many sessions a recovery skips, because a lost majority may have opened them.
     pub const SKIPPED: u64 = 1 << 20;
 
-    /// Up to release 0.3.0, each recovery added 2^32 to the counter of sessions.
+    /// How often 2^32 was added to the counter of sessions, as recoveries in old logs do.
     const fn wide_skips(self) -> u64 {
         self.0 >> 32
     }
@@ -96,18 +95,15 @@ impl SessionId {
         256 + (self.0 & u32::MAX as u64) + self.wide_skips() * Self::SKIPPED
     }
 
-    /// Whether all replicas of a cluster with this version accept the numbers of [`InodeId::of_session`].
-    /// Otherwise, the log has to number the files of this session.
-    pub const fn can_number_inodes(self, cluster_version: u8) -> bool {
-        let fits = self.inode_prefix() < InodeId::FIRST_UNSTORED.0 >> 32;
-        fits && (self.wide_skips() == 0 || Feature::WideSessions.is_in(cluster_version))
+    /// Whether [`InodeId::of_session`] has numbers for this session. Otherwise, the log has to number its files.
+    pub const fn can_number_inodes(self) -> bool {
+        self.inode_prefix() < InodeId::FIRST_UNSTORED.0 >> 32
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire;
 
     #[test]
     fn later_sessions_have_higher_inode_numbers_after_any_recoveries() {
@@ -117,7 +113,7 @@ mod tests {
             for place in 0..6 {
                 let next = SessionId(session.0 + steps[(history / 3_u32.pow(place) % 3) as usize]);
                 let first = InodeId::of_session(next, 0);
-                assert!(next.can_number_inodes(wire::VERSION), "{next}");
+                assert!(next.can_number_inodes(), "{next}");
                 assert!(first > InodeId::of_session(session, u32::MAX), "{next}");
                 assert!(first.is_of_session(next) && !first.is_of_session(session), "{next}");
                 session = next;
@@ -127,12 +123,11 @@ mod tests {
 
     #[test]
     fn a_session_numbers_no_inodes_that_others_would_refuse() {
-        let before = Feature::WideSessions.version() - 1;
         assert_eq!(InodeId::of_session(SessionId(5), 7), InodeId(261 << 32 | 7));
-        assert!(SessionId(5 + SessionId::SKIPPED).can_number_inodes(before));
-        assert!(!SessionId(5 + (1 << 32)).can_number_inodes(before));
+        assert!(SessionId(5 + SessionId::SKIPPED).can_number_inodes());
+        assert!(SessionId(5 + (1 << 32)).can_number_inodes());
         for session in [0x70 << 24, u64::from(u32::MAX), 1 << 44, u64::MAX] {
-            assert!(!SessionId(session).can_number_inodes(wire::VERSION), "{session}");
+            assert!(!SessionId(session).can_number_inodes(), "{session}");
         }
     }
 }

@@ -150,8 +150,6 @@ pub const BULK_FROM: usize = 64 * KIB as usize;
 pub const BULK_RECORD: usize = 256 * KIB as usize;
 /// Default deadline of a call.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// A bulk transfer that makes no progress for this long has failed.
-pub const BULK_IDLE: Duration = Duration::from_millis(1_500);
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// How often each peer is pinged.
 pub const PING_INTERVAL: Duration = Duration::from_millis(300);

@@ -144,14 +144,14 @@ impl ClusterMap {
         supported.min().unwrap_or(wire::OLDEST)
     }
 
+    /// Whether the cluster version is below [`wire::PREVIOUS`], so that it has to be raised before the cluster works.
+    pub fn is_outdated(&self) -> bool {
+        !self.nodes.is_empty() && self.version() < wire::PREVIOUS
+    }
+
     /// Whether the cluster version allows a feature.
     pub fn has(&self, feature: Feature) -> bool {
         feature.is_in(self.version())
-    }
-
-    /// Whether the program of one member has a feature, even if the cluster version does not allow it yet.
-    pub fn member_has(&self, node: NodeId, feature: Feature) -> bool {
-        feature.is_in(self.versions.get(&node).copied().unwrap_or(wire::OLDEST))
     }
 
     /// Fails with [`Kind::Version`] if a member lacks a feature, and names all those members.
@@ -159,7 +159,8 @@ impl ClusterMap {
         if self.has(feature) {
             return Ok(());
         }
-        let is_old = |node: &&Node| !self.member_has(node.id, feature);
+        let is_old =
+            |node: &&Node| self.versions.get(&node.id).is_none_or(|version| !feature.is_in(*version));
         let old: Vec<&str> = self.nodes.values().filter(is_old).map(|node| node.name.as_str()).collect();
         let message = format!(
             "this needs a newer version of hfcache on {}; upgrade it there first, or release its hold",
@@ -179,6 +180,8 @@ impl ClusterMap {
             "this version of hfcache is too old for the cluster: it supports cluster version {version}, but all members \
              use {needed}; install the version that they have"
         );
+        let message =
+            if version < wire::PREVIOUS { format!("{message}. {}", wire::FULL_STOP) } else { message };
         Err(Error::new(Kind::Version, message))
     }
 

@@ -95,8 +95,6 @@ pub const PROBE: usize = 64 << 10;
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 /// Least time between probes.
 pub const PROBE_PAUSE: Duration = Duration::from_secs(1);
-/// How long a dialer that does not probe gets no bulk connections after a stall.
-pub const STALLED_REFUSED: Duration = Duration::from_secs(300);
 /// How long a receiver may accept no data while it still replies to pings, because it may be waiting for its
 /// disks. If it stops replying, its QUIC connection is lost much sooner, and its bulk connections with it.
 pub const BULK_STALL: Duration = Duration::from_secs(8);
@@ -128,6 +126,6 @@ const _: () = {
     // Then the calls of an idle light member keep its connection alive.
     assert!(limits::IDLE_RENEW.as_millis() < LIGHT_CONNECTION_IDLE.as_millis() / 2);
     assert!(UDP_PAYLOAD_MAX as usize * 10 <= DATAGRAM_MAX);
-    // Older peers must read all of a probe before they see its type.
+    // A probe arrives in one record.
     assert!(PROBE < limits::BULK_RECORD / 2);
 };

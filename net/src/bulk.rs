@@ -21,7 +21,6 @@ mod dial;
 mod path;
 mod progress;
 mod server;
-pub(crate) mod stalls;
 
 pub(crate) use client::BulkPool;
 pub(crate) use progress::BytesReceived;
@@ -34,7 +33,7 @@ use quinn::Connection;
 
 const MAGIC: &[u8; 4] = b"hfB1";
 const NONCE: usize = 16;
-/// Nonces start with this if their sender knows probes. Older programs send only random bytes.
+/// Nonces start with this, which tells the previous release that their sender answers probes.
 const PROBES: &[u8; 4] = b"hfP1";
 /// Magic, session key, nonce.
 const HELLO: usize = 4 + 16 + NONCE;

@@ -5,15 +5,15 @@ use crate::frame::{FRAME_LEN, Failure, Frame, Type, decode_error, encode_error};
 use crate::gossip::read_message;
 use crate::identity::Identity;
 use crate::identity::key::key_of;
-use crate::join::{JoinGrant, MessageV9, check_request};
+use crate::join::{JoinGrant, Message, check_request};
 use crate::members::WhoReply;
 use hfcache_base::fuzz::{check, one_of, value};
 use rustls::pki_types::CertificateDer;
 use std::path::Path;
 
 fn join(bytes: &[u8]) {
-    if let Some(message) = value::<MessageV9>(bytes) {
-        let _ = check_request(&message.v4.v3.request);
+    if let Some(message) = value::<Message>(bytes) {
+        let _ = check_request(&message.request);
     }
 }
 

@@ -71,7 +71,12 @@ impl Generation {
             // The caller notices by itself from the reply.
             tracing::info!(op = "greet", node = %from, error = %e, "node belongs to another generation");
         }
-        Ok(Answer { head: self.encode(), body: Bytes::new() })
+        Ok(self.greeting())
+    }
+
+    /// The reply to the first ping.
+    pub(crate) fn greeting(&self) -> Answer {
+        Answer { head: self.encode(), body: Bytes::new() }
     }
 
     /// The reason to send when rejecting a connection.

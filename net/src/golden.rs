@@ -3,7 +3,7 @@
 use crate::frame::{Failure, decode_error, encode_error};
 use crate::identity::{ClusterId, Identity};
 use crate::join::token::{JoinToken, Seed};
-use crate::join::{JoinGrant, JoinRequest, Message, MessageV3, MessageV9};
+use crate::join::{JoinGrant, JoinRequest, Message};
 use crate::members::{Members, WhoReply};
 use hfcache_base::golden::Golden;
 use hfcache_base::meta::Timestamp;
@@ -22,15 +22,9 @@ fn messages_are_written_as_ever() {
     let request = JoinRequest { name, listen: "10.0.0.2:7000".parse().unwrap(), domain, storage: true };
     let cluster = ClusterId([7; 16]);
     let token_id = "ab12".to_owned();
-    let v3 = MessageV3 { cluster, token_id, secret: [8; 32], request };
-    let mut message = Message { v3, version: 3 };
-    golden.reads("join", &message);
-    message.version = 4;
-    golden.writes("join-4", &message);
-    let mut message = MessageV9 { v4: message, is_light: false };
+    let mut message = Message { cluster, token_id, secret: [8; 32], request, version: 4, is_light: false };
     golden.reads("join-4", &message);
-    message.v4.version = 9;
-    message.is_light = true;
+    (message.version, message.is_light) = (9, true);
     golden.writes("join-9", &message);
     let members = vec![member(1, "10.0.0.1:7000"), member(2, "[fd00::2]:7000")];
     let mut known = Members::default();

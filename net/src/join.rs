@@ -11,15 +11,18 @@ use crate::crypto::sha256;
 use crate::frame::Type;
 use crate::gossip::keys::GossipKeys;
 use crate::identity::{ClusterId, Identity, NodeKey};
+use crate::old_programs;
 use crate::quic::limiter::Limiter;
 use crate::quic::{self, rpc};
 use crate::tls::{self, Purpose};
 use async_trait::async_trait;
 use hfcache_base::meta::TokenUse;
+use hfcache_base::seam::Answer;
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{Epoch, Error, Kind, Member, NodeId, Result, versioned};
 use metrics::counter;
 use parking_lot::RwLock;
+use quinn::Connection;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -100,50 +103,33 @@ pub trait JoinHandler: Send + Sync + 'static {
     async fn join(&self, ask: JoinAsk) -> Result<JoinAdmit>;
 }
 
-versioned!(3: JoinGrant, MessageV3);
+versioned!(3: JoinGrant);
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Message {
-    pub(crate) v3: MessageV3,
-    /// The newest cluster version that the new node's program supports.
-    pub(crate) version: u8,
-}
-
-impl Versioned for Message {
-    const VERSION: u8 = 4;
-
-    fn upgrade(old: &[u8]) -> Result<Self> {
-        Ok(Self { v3: wire::decode(old)?, version: wire::OLDEST })
-    }
-}
-
-/// Only light members send this layout, so that others can join through older programs.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct MessageV9 {
-    pub(crate) v4: Message,
-    pub(crate) is_light: bool,
-}
-
-impl Versioned for MessageV9 {
-    const VERSION: u8 = 9;
-
-    fn upgrade(old: &[u8]) -> Result<Self> {
-        Ok(Self { v4: wire::decode(old)?, is_light: false })
-    }
-}
-
-#[derive(Serialize, Deserialize)]
-pub(crate) struct MessageV3 {
     pub(crate) cluster: ClusterId,
     pub(crate) token_id: String,
     pub(crate) secret: [u8; 32],
     pub(crate) request: JoinRequest,
+    /// The newest cluster version that the new node's program supports.
+    pub(crate) version: u8,
+    pub(crate) is_light: bool,
+}
+
+impl Versioned for Message {
+    const VERSION: u8 = 9;
+
+    /// Replicas of the previous release send layout 4, which lacks the last field.
+    fn upgrade(old: &[u8]) -> Result<Self> {
+        let [4, fields @ ..] = old else { return Err(old_programs::mismatch()) };
+        wire::decode(&[&[Self::VERSION], fields, &[0]].concat())
+    }
 }
 
 /// Tries each seed of the token in turn. Save the key before the first attempt ([`NodeKey::load_or_create`]):
 /// a retry with the same key gets the same id.
 pub async fn request_join(token: &JoinToken, request: &JoinRequest, key: &NodeKey) -> Result<JoinGrant> {
-    ask_seeds(token, &wire::encode(&message(token, request)), key, 0).await
+    ask_seeds(token, &message(token, request), key, 0).await
 }
 
 /// Asks to join as a light member. Hundreds of them may boot at once, so each starts with another seed, and
@@ -153,7 +139,7 @@ pub async fn request_light_join(
     request: &JoinRequest,
     key: &NodeKey,
 ) -> Result<JoinGrant> {
-    let message = wire::encode(&MessageV9 { v4: message(token, request), is_light: true });
+    let message = Message { is_light: true, ..message(token, request) };
     let [first, jitter, ..] = key.hash();
     let end = Instant::now() + LIGHT_JOIN_TIMEOUT;
     loop {
@@ -170,10 +156,10 @@ fn message(token: &JoinToken, request: &JoinRequest) -> Message {
     let cluster = token.cluster;
     let token_id = token.id.clone();
     let request = request.clone();
-    Message { v3: MessageV3 { cluster, token_id, secret: token.secret, request }, version: wire::VERSION }
+    Message { cluster, token_id, secret: token.secret, request, version: wire::VERSION, is_light: false }
 }
 
-async fn ask_seeds(token: &JoinToken, message: &[u8], key: &NodeKey, first: usize) -> Result<JoinGrant> {
+async fn ask_seeds(token: &JoinToken, message: &Message, key: &NodeKey, first: usize) -> Result<JoinGrant> {
     let mut failures = Vec::new();
     for seed in token.seeds.iter().cycle().skip(first).take(token.seeds.len()) {
         let at = seed.addr;
@@ -182,9 +168,8 @@ async fn ask_seeds(token: &JoinToken, message: &[u8], key: &NodeKey, first: usiz
                 token.require_cluster(grant.cluster)?;
                 return Ok(grant);
             }
-            // The right cluster rejected the request, and so would the other seeds. (One with an older
-            // program cannot read it, but another one may.)
-            Ok(Err(e)) if matches!(e.kind(), Kind::Unauthorized | Kind::Invalid) => {
+            // The right cluster rejected the request, and so would the other seeds.
+            Ok(Err(e)) if matches!(e.kind(), Kind::Unauthorized | Kind::Invalid | Kind::Version) => {
                 return Err(e.context(format!("join through {at}")));
             }
             Ok(Err(e)) => failures.push(format!("{at}: {e}")),
@@ -195,7 +180,7 @@ async fn ask_seeds(token: &JoinToken, message: &[u8], key: &NodeKey, first: usiz
     Err(Error::new(Kind::Unavailable, message).context("join cluster"))
 }
 
-async fn ask(seed: Seed, message: &[u8], key: &NodeKey) -> Result<JoinGrant> {
+async fn ask(seed: Seed, message: &Message, key: &NodeKey) -> Result<JoinGrant> {
     let any: IpAddr = match seed.addr {
         SocketAddr::V4(_) => IpAddr::from([0; 4]),
         SocketAddr::V6(_) => IpAddr::from([0; 16]),
@@ -211,10 +196,24 @@ async fn ask(seed: Seed, message: &[u8], key: &NodeKey) -> Result<JoinGrant> {
         }
         e => Error::new(Kind::Unavailable, "unreachable").with_source(e),
     })?;
-    let answer =
-        rpc::exchange(&connection, Type::Join, JOIN_TIMEOUT, message.to_vec().into(), Vec::new()).await;
+    let answer = send_unless_outdated(&connection, message).await;
     connection.close(quic::code::BYE, b"");
     wire::decode(&answer?.head).map_err(|e| e.context("read join reply"))
+}
+
+/// An old seed would admit this node, whatever its cluster version is. It names that version when it refuses a program.
+async fn send_unless_outdated(connection: &Connection, message: &Message) -> Result<Answer> {
+    let send = |message| {
+        rpc::exchange(connection, Type::Join, JOIN_TIMEOUT, wire::encode(&message).into(), Vec::new())
+    };
+    if tls::is_old(connection) {
+        match send(Message { version: 0, ..message.clone() }).await {
+            Err(e) if e.kind() != Kind::Version => return Err(e),
+            Err(e) if e.to_string().contains(&format!("members use {};", wire::PREVIOUS)) => {}
+            _ => return Err(old_programs::mismatch()),
+        }
+    }
+    send(message.clone()).await
 }
 
 /// Handles join requests of other nodes.
@@ -241,8 +240,7 @@ impl Joins {
                 "too many attempts to join from this address; try again later",
             ));
         }
-        let MessageV9 { v4: Message { v3, version }, is_light } = wire::decode(head)?;
-        let MessageV3 { cluster, token_id, secret, request } = v3;
+        let Message { cluster, token_id, secret, request, version, is_light } = wire::decode(head)?;
         if cluster != identity.cluster() {
             return Err(Error::new(Kind::Unauthorized, "the token is for another cluster"));
         }

@@ -11,7 +11,7 @@
 //! - `peers` has all other members, with a connection to each (`peer`); `members` says who may connect.
 //! - `bulk` is for large bodies; `services` is what members can call, and `budget` how much memory they get.
 //! - `join` admits new nodes, which need a `token`; `generation` separates a recovered cluster from its old
-//!   members.
+//!   members; `old_programs` keeps older releases out.
 //! - `rpc` makes a call over a QUIC stream; `frame` is what a call looks like.
 //! - `tls` and `quic` open connections; `identity` has the keys of this node.
 
@@ -31,6 +31,7 @@ pub mod identity;
 pub mod join;
 mod members;
 mod network;
+mod old_programs;
 mod peer;
 mod peers;
 mod quic;

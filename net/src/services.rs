@@ -2,7 +2,6 @@
 
 use crate::bounds::CONNECTIONS_FROM_NODE_MAX;
 use crate::budget::{Account, Budget};
-use crate::bulk::stalls::Stalls;
 use crate::quic::code;
 use bytes::Bytes;
 use hfcache_base::seam::{Answer, Service, ServiceId};
@@ -31,7 +30,6 @@ pub(crate) struct Session {
     pub(crate) node: NodeId,
     pub(crate) connection: Connection,
     pub(crate) account: Arc<Account>,
-    pub(crate) stalls: Arc<Stalls>,
 }
 
 #[derive(Default)]
@@ -77,7 +75,7 @@ impl Services {
         }
         let connection = connection.clone();
         let account = caller.account.clone();
-        caller.connections.push((key, Session { node, connection, account, stalls: Arc::default() }));
+        caller.connections.push((key, Session { node, connection, account }));
         caller.account.clone()
     }
 

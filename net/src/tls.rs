@@ -33,10 +33,11 @@ pub(crate) enum Purpose {
 }
 
 impl Purpose {
-    fn protocol(self) -> Vec<u8> {
+    /// The protocol of this program, and that of all programs up to [`hfcache_base::wire::PREVIOUS`].
+    fn protocols(self) -> [Vec<u8>; 2] {
         match self {
-            Self::Member => b"hfcache/2".to_vec(),
-            Self::Join => b"hfcache-join/2".to_vec(),
+            Self::Member => ["hfcache/3", "hfcache/2"].map(Vec::from),
+            Self::Join => ["hfcache-join/3", "hfcache-join/2"].map(Vec::from),
         }
     }
 }
@@ -64,7 +65,7 @@ pub(crate) fn server_config(own: &NodeKey) -> Result<Arc<QuicServerConfig>> {
         .with_client_cert_verifier(Arc::new(AnyKey))
         .with_single_cert(vec![own.certificate().clone()], private(own))
         .map_err(failed)?;
-    config.alpn_protocols = vec![Purpose::Member.protocol(), Purpose::Join.protocol()];
+    config.alpn_protocols = [Purpose::Member.protocols(), Purpose::Join.protocols()].concat();
     config.send_tls13_tickets = 0;
     config.max_early_data_size = 0;
     Ok(Arc::new(QuicServerConfig::try_from(config).map_err(failed)?))
@@ -98,7 +99,7 @@ pub(crate) fn client_config(
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(OneOf(server)))
         .with_client_cert_resolver(own);
-    config.alpn_protocols = vec![purpose.protocol()];
+    config.alpn_protocols = purpose.protocols().into();
     config.resumption = Resumption::disabled();
     Ok(Arc::new(QuicClientConfig::try_from(config).map_err(failed)?))
 }
@@ -109,13 +110,20 @@ pub(crate) fn peer_key(connection: &quinn::Connection) -> Option<[u8; 32]> {
     key_of(chain.first()?).ok()
 }
 
+fn protocol(connection: &quinn::Connection) -> Vec<u8> {
+    let agreed = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
+    agreed.and_then(|data| data.protocol).unwrap_or_default()
+}
+
 /// The purpose for which the client connected.
 pub(crate) fn purpose(connection: &quinn::Connection) -> Purpose {
-    let agreed = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
-    match agreed.and_then(|data| data.protocol) {
-        Some(protocol) if protocol == Purpose::Member.protocol() => Purpose::Member,
-        _ => Purpose::Join,
-    }
+    if Purpose::Member.protocols().contains(&protocol(connection)) { Purpose::Member } else { Purpose::Join }
+}
+
+/// Whether the peer runs an older release.
+pub(crate) fn is_old(connection: &quinn::Connection) -> bool {
+    let [current, _] = purpose(connection).protocols();
+    protocol(connection) != current
 }
 
 /// Only accepts a server with one of these keys.

@@ -11,15 +11,13 @@ use crate::{address, metrics, units};
 pub fn config(text: &str) {
     if let Ok(config) = Config::parse(text) {
         let written = config.to_text().map(|text| Config::parse(&text));
-        // This key is read, but no longer written.
-        let wanted = Config { http: None, ..config };
-        assert!(matches!(&written, Ok(Ok(again)) if *again == wanted), "{written:?} instead of {wanted:?}");
+        assert!(matches!(&written, Ok(Ok(again)) if *again == config), "{written:?} instead of {config:?}");
     }
 }
 
 /// A request to the running node, and JSON files.
 pub fn json(bytes: &[u8]) {
-    if let Ok((op, request)) = server::parse(bytes) {
+    if let Ok((_, op, request)) = server::parse(bytes) {
         assert_eq!(request["op"], op);
     }
     let _ = serde_json::from_slice::<FirstMembers>(bytes);

@@ -234,7 +234,6 @@ impl Store {
             holders: holders.clone(),
             pool: coders,
             compression: options.compression,
-            plain_upto: Mutex::new(ChunkId(0)),
         });
         let pass_on = PassOn { received, pool: pool.clone(), clock: clock.clone() };
         net.serve(ServiceId::Cells, Arc::new(pass_on));

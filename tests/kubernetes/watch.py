@@ -18,7 +18,7 @@ def facts(k, machine):
         with socket.socket(socket.AF_UNIX) as node:
             node.settimeout(30)
             node.connect(f"/proc/self/fd/{folder}/admin.sock")
-            node.sendall(b'{"v":1,"op":"facts"}\n')
+            node.sendall(b'{"v":2,"op":"facts"}\n')
             found = json.loads(node.makefile().readline() or "{}").get("ok")
             return found if found and found["mounted"] else None
     except OSError:

@@ -148,7 +148,7 @@ impl Job {
         let repo = self.repo("downloaded");
         host.run(&["pull", &repo]);
         let_pass(Duration::from_secs(1));
-        // Nodes of older releases cannot be told to settle, and report the end of a use a moment later.
+        // Nodes report the end of a use a moment later.
         eventually("the download is evicted", || {
             host.run(&["evict", "--unused-for", "1s", "--yes"]);
             host.weights_of(&repo).is_none()

@@ -174,14 +174,7 @@ impl Node {
 
     /// Installs an older program on this node, or with `None` the one under test. A running daemon continues.
     pub fn install(&mut self, older: Option<PathBuf>) {
-        let config = std::fs::read_to_string(self.data.join("hfcache.toml")).unwrap_or_default();
         self.older = older;
-        if config.contains("[copies]") && !self.knows_copies() {
-            // The older program would refuse the key; defaults are not written.
-            let older = self.older.take();
-            self.call_ok(&["config", "set", "copies.keep_free=10%", "--data", &self.data_arg()]);
-            self.older = older;
-        }
     }
 
     /// Installs a program as [`Node::install`] does, and lets it take over from the running one.

@@ -34,8 +34,7 @@ impl ChunkRef {
 }
 
 /// Both lengths of a chunk as one number, the compressed one in its upper half. Numbers are encoded with a
-/// variable length, so a plain chunk is written exactly as before
-/// [`Feature::Compression`](crate::Feature::Compression).
+/// variable length, so a plain chunk is written as its length alone.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub struct ChunkLengths(u64);
 

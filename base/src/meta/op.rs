@@ -4,9 +4,7 @@ use super::{
     Attr, ChunkRef, FileKind, Limit, Lock, LockReply, Piece, Presence, Rate, SetAttr, Share, Subject,
     Timestamp, TrashId, XattrMode,
 };
-use crate::{
-    Allowed, ChunkId, Feature, InodeId, Node, NodeId, NodeState, Rights, Secret, SessionId, versioned,
-};
+use crate::{Allowed, ChunkId, InodeId, Node, NodeId, NodeState, Rights, Secret, SessionId, versioned};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use std::collections::BTreeMap;
@@ -35,7 +33,8 @@ pub enum RenameMode {
 /// An operation on the namespace or the cluster. The proposer adds its identity ([`Command`]), the leader the
 /// time.
 ///
-/// Only append variants, with their cluster version in [`Op::describe`].
+/// Only append variants. The leader's `cluster_version::check` must keep a new one out of the log until all members
+/// know it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
     /// Creates a name and an inode. Unless `exclusive`, an existing file is returned instead.
@@ -438,8 +437,6 @@ pub enum OpEffect {
 pub struct OpInfo {
     /// For messages that must not contain file names or tokens.
     pub name: &'static str,
-    /// What the cluster must have before it is proposed, so that all members can read it.
-    pub feature: Feature,
     /// The right to propose it in a session. A member needs none to change its own record.
     pub needs: Allowed,
     pub effect: OpEffect,
@@ -449,65 +446,65 @@ impl Op {
     pub const fn describe(&self) -> OpInfo {
         use Allowed::{All, Mount, Read};
         use OpEffect::{Adds, Changes, Other, Removes};
-        let (name, feature, needs, effect) = match self {
-            Self::Create { .. } => ("create", Feature::Core, Mount, Adds),
-            Self::Link { .. } => ("link", Feature::Core, Mount, Adds),
-            Self::Unlink { .. } => ("unlink", Feature::Core, Mount, Removes),
-            Self::Rmdir { .. } => ("rmdir", Feature::Core, Mount, Removes),
-            Self::Rename { .. } => ("rename", Feature::Core, Mount, Changes),
-            Self::SetAttr { .. } => ("setattr", Feature::Core, Mount, Changes),
-            Self::Commit { .. } => ("commit", Feature::Core, Mount, Adds),
-            Self::AllocateChunks { .. } => ("allocate chunks", Feature::Core, Read, Other),
-            Self::Hold { .. } => ("hold", Feature::Core, Read, Other),
-            Self::Reap => ("reap", Feature::Core, All, Other),
-            Self::OpenSession { .. } => ("open session", Feature::Core, All, Other),
-            Self::CloseSessions(_) => ("close sessions", Feature::Core, All, Other),
-            Self::Refuse(_) => ("refuse", Feature::Core, Read, Other),
-            Self::Lock { .. } => ("lock", Feature::Core, Read, Other),
-            Self::Unlock { .. } => ("unlock", Feature::Core, Read, Other),
-            Self::ReturnDelegation { .. } => ("return delegation", Feature::Core, Read, Other),
-            Self::AddNode { .. } => ("add node", Feature::Core, Read, Other),
-            Self::UpdateNode { .. } => ("update node", Feature::Core, All, Other),
-            Self::RemoveNode(_) => ("remove node", Feature::Core, All, Other),
-            Self::CreateToken(_) => ("create token", Feature::Core, All, Other),
-            Self::RevokeToken(_) => ("revoke token", Feature::Core, All, Other),
-            Self::RaiseParity { .. } => ("raise parity", Feature::Core, All, Other),
-            Self::SetQuota { .. } => ("set quota", Feature::Core, All, Other),
-            Self::SetRate { .. } => ("set rate", Feature::Core, All, Other),
-            Self::SetXattr { .. } => ("set xattr", Feature::Core, Mount, Adds),
-            Self::RemoveXattr { .. } => ("remove xattr", Feature::Core, Mount, Changes),
-            Self::Append { .. } => ("append", Feature::Core, Mount, Adds),
-            Self::Clone { .. } => ("clone", Feature::Core, Mount, Adds),
-            Self::CreateNameless { .. } => ("create nameless", Feature::Core, Mount, Adds),
-            Self::Touch(_) => ("touch", Feature::Core, Mount, Other),
-            Self::SetShare { .. } => ("set share", Feature::Core, All, Changes),
-            Self::SetTrash { .. } => ("set trash", Feature::Core, All, Other),
-            Self::ExpireTrash => ("expire trash", Feature::Core, All, Other),
-            Self::EmptyTrash(_) => ("empty trash", Feature::Core, Mount, Other),
-            Self::Restore { .. } => ("restore", Feature::Core, Mount, Changes),
-            Self::UpdateVersions(_) => ("update versions", Feature::MemberVersions, All, Other),
-            Self::CommitWithAttr { .. } => ("commit with attributes", Feature::CommitWithAttr, Mount, Adds),
-            Self::CreateDelegated { .. } => ("create delegated", Feature::Delegations, Mount, Adds),
-            Self::Journal(_) => ("journal", Feature::Delegations, All, Other),
-            Self::RecallDirectories(_) => ("recall directories", Feature::Delegations, All, Other),
-            Self::DelegateDirectories(_) => ("delegate directories", Feature::Delegations, Mount, Other),
-            Self::SetMaintenance { .. } => ("set maintenance", Feature::Maintenance, All, Other),
-            Self::SetDomain { .. } => ("set failure domain", Feature::FailureDomains, All, Other),
-            Self::CreateLimitedToken { .. } => ("create limited token", Feature::Rights, All, Other),
-            Self::SetRights { .. } => ("set rights", Feature::Rights, All, Other),
-            Self::SetKey { .. } => ("set key", Feature::KeyRotation, All, Other),
-            Self::SetGossipKey(_) => ("set gossip key", Feature::KeyRotation, All, Other),
-            Self::Recode { .. } => ("recode", Feature::Recode, All, Changes),
-            Self::AddLight { .. } => ("add light member", Feature::LightMembers, Read, Other),
-            Self::MakeLight(_) => ("make light member", Feature::LightMembers, All, Other),
-            Self::ReserveQuota { .. } => ("reserve quota", Feature::QuotaReservations, Mount, Other),
-            Self::SetTimeBack(_) => ("set time back", Feature::TimeGoesBack, All, Other),
-            Self::BuildIndex => ("build index", Feature::Index, All, Other),
-            Self::CheckIndex => ("check index", Feature::Index, Mount, Other),
-            Self::SetPresence { .. } => ("set presence", Feature::AbsentFiles, Mount, Removes),
-            Self::MoveContent { .. } => ("move content", Feature::AbsentFiles, Mount, Changes),
+        let (name, needs, effect) = match self {
+            Self::Create { .. } => ("create", Mount, Adds),
+            Self::Link { .. } => ("link", Mount, Adds),
+            Self::Unlink { .. } => ("unlink", Mount, Removes),
+            Self::Rmdir { .. } => ("rmdir", Mount, Removes),
+            Self::Rename { .. } => ("rename", Mount, Changes),
+            Self::SetAttr { .. } => ("setattr", Mount, Changes),
+            Self::Commit { .. } => ("commit", Mount, Adds),
+            Self::AllocateChunks { .. } => ("allocate chunks", Read, Other),
+            Self::Hold { .. } => ("hold", Read, Other),
+            Self::Reap => ("reap", All, Other),
+            Self::OpenSession { .. } => ("open session", All, Other),
+            Self::CloseSessions(_) => ("close sessions", All, Other),
+            Self::Refuse(_) => ("refuse", Read, Other),
+            Self::Lock { .. } => ("lock", Read, Other),
+            Self::Unlock { .. } => ("unlock", Read, Other),
+            Self::ReturnDelegation { .. } => ("return delegation", Read, Other),
+            Self::AddNode { .. } => ("add node", Read, Other),
+            Self::UpdateNode { .. } => ("update node", All, Other),
+            Self::RemoveNode(_) => ("remove node", All, Other),
+            Self::CreateToken(_) => ("create token", All, Other),
+            Self::RevokeToken(_) => ("revoke token", All, Other),
+            Self::RaiseParity { .. } => ("raise parity", All, Other),
+            Self::SetQuota { .. } => ("set quota", All, Other),
+            Self::SetRate { .. } => ("set rate", All, Other),
+            Self::SetXattr { .. } => ("set xattr", Mount, Adds),
+            Self::RemoveXattr { .. } => ("remove xattr", Mount, Changes),
+            Self::Append { .. } => ("append", Mount, Adds),
+            Self::Clone { .. } => ("clone", Mount, Adds),
+            Self::CreateNameless { .. } => ("create nameless", Mount, Adds),
+            Self::Touch(_) => ("touch", Mount, Other),
+            Self::SetShare { .. } => ("set share", All, Changes),
+            Self::SetTrash { .. } => ("set trash", All, Other),
+            Self::ExpireTrash => ("expire trash", All, Other),
+            Self::EmptyTrash(_) => ("empty trash", Mount, Other),
+            Self::Restore { .. } => ("restore", Mount, Changes),
+            Self::UpdateVersions(_) => ("update versions", All, Other),
+            Self::CommitWithAttr { .. } => ("commit with attributes", Mount, Adds),
+            Self::CreateDelegated { .. } => ("create delegated", Mount, Adds),
+            Self::Journal(_) => ("journal", All, Other),
+            Self::RecallDirectories(_) => ("recall directories", All, Other),
+            Self::DelegateDirectories(_) => ("delegate directories", Mount, Other),
+            Self::SetMaintenance { .. } => ("set maintenance", All, Other),
+            Self::SetDomain { .. } => ("set failure domain", All, Other),
+            Self::CreateLimitedToken { .. } => ("create limited token", All, Other),
+            Self::SetRights { .. } => ("set rights", All, Other),
+            Self::SetKey { .. } => ("set key", All, Other),
+            Self::SetGossipKey(_) => ("set gossip key", All, Other),
+            Self::Recode { .. } => ("recode", All, Changes),
+            Self::AddLight { .. } => ("add light member", Read, Other),
+            Self::MakeLight(_) => ("make light member", All, Other),
+            Self::ReserveQuota { .. } => ("reserve quota", Mount, Other),
+            Self::SetTimeBack(_) => ("set time back", All, Other),
+            Self::BuildIndex => ("build index", All, Other),
+            Self::CheckIndex => ("check index", Mount, Other),
+            Self::SetPresence { .. } => ("set presence", Mount, Removes),
+            Self::MoveContent { .. } => ("move content", Mount, Changes),
         };
-        OpInfo { name, feature, needs, effect }
+        OpInfo { name, needs, effect }
     }
 }
 

@@ -18,13 +18,13 @@ pub enum ServiceId {
     Status,
     /// Direct hand-over of locks between nodes.
     Locks,
-    /// Downloads from another Hub. Since cluster version 5.
+    /// Downloads from another Hub.
     Hub,
-    /// Cells of chunks that another node has read. Since cluster version 6.
+    /// Cells of chunks that another node has read.
     Cells,
-    /// Recalls of delegated directories. Since cluster version 8.
+    /// Recalls of delegated directories.
     Recall,
-    /// What a replica does for light members. Since cluster version 9.
+    /// What a replica does for light members.
     Home,
 }
 

@@ -202,8 +202,7 @@ impl Selection {
         !FileChoice::USUAL.narrow(self.repo.id.kind, &self.all, &mut self.files).is_empty()
     }
 
-    /// Fails at once if they cannot all fit. Other errors, as from an earlier release, are left to the
-    /// download.
+    /// Fails at once if they cannot all fit. Other errors are left to the download.
     async fn reserve(&self, endpoint: &HubEndpoint) -> Result<()> {
         let is_full = |error: &EndpointError| error.status == StatusCode::INSUFFICIENT_STORAGE;
         let address = self.api(&["reserve-space", self.commit.as_str()]);

@@ -1,4 +1,5 @@
 # Installs a new version on one node after the other. If a node fails, the others keep the old version.
+# Only the previous release can be upgraded like this. docs/ansible.md says what to do for an older one.
 - name: Upgrade one node at a time
   hosts: "{{ hfcache_group | default('hfcache') }}"
   serial: 1

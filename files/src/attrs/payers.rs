@@ -3,7 +3,7 @@
 use crate::Files;
 use crate::env::Env;
 use hfcache_base::meta::{Op, Payer, Quota, Subject, TrashId, Usage, XattrMode};
-use hfcache_base::{Feature, InodeId, Result};
+use hfcache_base::{InodeId, Result};
 
 /// Answers questions about quotas, see [`Files::quotas`].
 pub struct FileQuotas<'a> {
@@ -11,11 +11,6 @@ pub struct FileQuotas<'a> {
 }
 
 impl FileQuotas<'_> {
-    /// Whether all members know payers.
-    pub fn has_payers(&self) -> bool {
-        self.env.meta.map().has(Feature::Payers)
-    }
-
     pub async fn quota(&self, of: Subject) -> Result<Quota> {
         self.env.view(|view, _| view.quota(of)).await
     }

@@ -12,7 +12,7 @@ use crate::env::Lease;
 use hfcache_base::handover::Topic;
 use hfcache_base::meta::{Applied, Attr, Change};
 use hfcache_base::seam::{MetaView, MonotonicTime};
-use hfcache_base::{Feature, InodeId, Result, versioned};
+use hfcache_base::{InodeId, Result, versioned};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -141,7 +141,6 @@ impl Cache {
         rule(path, attr)
             && !self.env.is_fenced()
             && !self.env.outage.has_begun()
-            && self.env.meta.map().has(Feature::PublishedNames)
             && self.env.may_serve(view, *root, None)
     }
 

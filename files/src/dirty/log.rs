@@ -22,7 +22,7 @@ pub(crate) enum DirtyRecord {
         start: u64,
         end: u64,
         /// The bytes, if they are only in memory. After [`DirtyRecord::Staged`] it has their checksums
-        /// instead, which programs up to 0.4 ignore and do not write.
+        /// instead.
         bytes: Option<ByteBuf>,
         append: bool,
         time: Timestamp,
@@ -232,7 +232,7 @@ fn malformed() -> Error {
 #[derive(Default)]
 struct RecordedChecksums {
     checksums: Checksums,
-    /// Bytes that an older program has written, or that were being overwritten.
+    /// Bytes whose record has no checksums, or that were being overwritten.
     unknown: IntervalSet,
 }
 

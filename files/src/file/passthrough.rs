@@ -17,7 +17,7 @@ use futures::FutureExt;
 use hfcache_base::handover::Topic;
 use hfcache_base::meta::{Attr, Timestamp};
 use hfcache_base::seam::LocalFile;
-use hfcache_base::{Feature, InodeId, Kind, Result, versioned};
+use hfcache_base::{InodeId, Kind, Result, versioned};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -245,7 +245,7 @@ impl OpenFile {
         }
         let is_blocked = usage.first.handles > 0 && usage.first.copy.is_none() && !usage.had_writer;
         drop(usage);
-        if !is_blocked || !self.is_constant() || !self.env.meta.map().has(Feature::Twins) {
+        if !is_blocked || !self.is_constant() {
             return NextOpen::Same;
         }
         // In /proc, the old handles will look deleted. A running program could not find itself any more.

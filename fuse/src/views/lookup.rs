@@ -8,7 +8,7 @@ use crate::request::{Call, Reply};
 use hfcache_base::limits::READ_LEASE;
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::views::CacheView;
-use hfcache_base::{Feature, InodeId, Kind, Result};
+use hfcache_base::{InodeId, Kind, Result};
 use hfcache_files::{Caller, Entry, Row};
 use hfcache_layout::HUB;
 use std::time::Duration;
@@ -22,9 +22,6 @@ impl UserViews {
     /// The top of a view, if this is the directory of the cache.
     pub(super) async fn top(&self, caller: Caller, dir: InodeId, view: CacheView) -> Result<Option<Entry>> {
         let CacheView { owner, lock } = view;
-        if !self.options.meta.map().has(if lock.is_some() { Feature::LockedViews } else { Feature::Views }) {
-            return Ok(None);
-        }
         let Some(hub) =
             self.tree.find(caller, InodeId::ROOT, HUB.as_bytes()).await?.filter(|hub| hub.attr.ino == dir)
         else {

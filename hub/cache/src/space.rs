@@ -60,8 +60,6 @@ pub trait SpaceHost: Send + Sync {
     async fn record_use_elsewhere(&self, repo: &RepoId, commit: &str, is_open: bool) -> Result<()>;
     /// The directories that standing orders name.
     async fn ordered(&self) -> Result<BTreeSet<InodeId>>;
-    /// The directories of repositories that are open on nodes whose release records no uses.
-    async fn open_on_old_nodes(&self) -> Result<BTreeSet<InodeId>>;
     /// Whether the cluster has a gateway, also if it is away.
     async fn has_gateway(&self) -> bool;
     /// See `GatewayClient::offer`.

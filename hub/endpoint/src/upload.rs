@@ -224,11 +224,6 @@ impl<'a> Push<'a> {
         space.reserve_upload(self.uid(), id).await.map_err(ApiError::of_space)
     }
 
-    /// Whether xorbs are removed once they are joined. Nodes from before payers could not do without them.
-    fn releases_xorbs(&self) -> bool {
-        self.policy.releases_xorbs() && self.store.files.has_payers()
-    }
-
     /// To the millisecond, as clients get it.
     fn now(&self) -> Timestamp {
         Timestamp(self.store.now().0 / 1_000_000 * 1_000_000)

@@ -41,7 +41,7 @@ pub mod updates;
 pub mod upstream;
 pub(crate) mod visibility;
 
-use crate::http::credentials::{HubToken, LoginStep, TokenHash, UpstreamCredentials};
+use crate::http::credentials::{HubToken, LoginStep, TokenHash};
 use bytes::Bytes;
 use error::{Cause, DownloadError};
 use futures::FutureExt;
@@ -50,7 +50,7 @@ use hfcache_base::NodeId;
 use hfcache_base::limits::BoundedMap;
 use hfcache_base::pending::PendingWork;
 use hfcache_base::seam::{Clock, Meta, MonotonicTime, Net};
-use hfcache_base::{Error, Feature, Kind, Result, wire};
+use hfcache_base::{Error, Kind, Result, wire};
 use hfcache_cache::budget::slots::Uid;
 use hfcache_cache::cache::cluster::node_cache::ClusterCache;
 use hfcache_cache::threads::compute;
@@ -207,18 +207,6 @@ impl GatewayClient {
         Some(reason)
     }
 
-    /// Whether all gateways have a feature.
-    pub fn has(&self, feature: Feature) -> bool {
-        self.router.has(feature)
-    }
-
-    /// The token to send with a call about a repository that is in the cache. An older gateway would use it
-    /// without asking whether the repository is still public.
-    pub fn token_for(&self, asker: &Asker, is_private: bool) -> Option<HubToken> {
-        let token = asker.token.as_ref()?;
-        if is_private || self.has(Feature::UserTokens) { Some(token.clone()) } else { None }
-    }
-
     /// Stores the commit of a revision in the cache. The asker gets the permissions here that they have on the
     /// upstream Hub.
     pub async fn resolve(
@@ -276,21 +264,7 @@ impl GatewayClient {
         let Asker { requester, token } = asker.clone();
         let repo = id.directory();
         let revision = revision.to_owned();
-        if self.has(Feature::UserTokens) {
-            return self
-                .ask_commit(requester, id, &Request::ResolveWith { repo, revision, token, needs_list })
-                .await;
-        }
-        // An older gateway closes whatever comes with a user's token, so that is the second attempt.
-        let request = Request::Resolve { repo: repo.clone(), revision: revision.clone() };
-        match (self.ask_commit(requester, id, &request).await, requester.uid.zip(token)) {
-            (Err(error), Some((uid, token))) if error.cause.is_refusal() => {
-                let request =
-                    Request::ResolveFor { repo, revision, credentials: UpstreamCredentials { uid, token } };
-                self.ask_commit(requester, id, &request).await
-            }
-            (answer, _) => answer,
-        }
+        self.ask_commit(requester, id, &Request::ResolveWith { repo, revision, token, needs_list }).await
     }
 
     async fn ask_commit(
@@ -314,22 +288,15 @@ impl GatewayClient {
     ) -> Result<(String, Tree), DownloadError> {
         let key = repo.directory();
         let request =
-            |token| Request::Preview { repo: repo.directory(), revision: revision.to_owned(), token };
-        let first = self.token_for(asker, false);
-        let mut answer = self.router.ask(asker.requester, &key, &request(first.clone())).await;
-        if first != asker.token && answer.as_ref().is_err_and(|error| error.cause.is_refusal()) {
-            answer = self.router.ask(asker.requester, &key, &request(asker.token.clone())).await;
-        }
+            Request::Preview { repo: key.clone(), revision: revision.to_owned(), token: asker.token.clone() };
+        let answer = self.router.ask(asker.requester, &key, &request).await;
         let (Reply::Commit(commit), json) = answer? else { return Err(unexpected()) };
         Ok((commit, compute(move || parse_tree(&json)).await?.ok_or_else(unexpected)?))
     }
 
     /// What the upstream Hub says now, as JSON.
     async fn ask_upstream(&self, asker: &Asker, query: UpstreamQuery) -> Result<Bytes, DownloadError> {
-        if !self.has(query.feature()) {
-            return Err(DownloadError::new(Cause::NoRoute, "an older gateway does not know this question"));
-        }
-        let is_optional = query.feature() != Feature::SingleFiles;
+        let is_optional = query.is_optional();
         let request = Request::PassOn { query, token: asker.token.clone() };
         let asked = self.router.ask(asker.requester, "", &request);
         match if is_optional { self.briefly(asked).await } else { asked.await }? {
@@ -367,21 +334,18 @@ impl GatewayClient {
         Ok(answer)
     }
 
-    /// The upstream Hub's status and answer to a step of a login. `None` if the gateways are too old for that.
+    /// The upstream Hub's status and answer to a step of a login.
     pub async fn log_in(
         &self,
         requester: HubRequester,
         step: LoginStep,
         form: HubToken,
-    ) -> Result<Option<(u16, Value)>, DownloadError> {
-        if !self.has(if step == LoginStep::Revoke { Feature::Logouts } else { Feature::Logins }) {
-            return Ok(None);
-        }
+    ) -> Result<(u16, Value), DownloadError> {
         let (Reply::Answered, json) = self.router.ask(requester, "", &Request::LogIn { step, form }).await?
         else {
             return Err(unexpected());
         };
-        Ok(Some(serde_json::from_slice(&json).map_err(|_| unexpected())?))
+        serde_json::from_slice(&json).map_err(|_| unexpected())
     }
 
     /// Limits a question that a client can do without.
@@ -401,10 +365,6 @@ impl GatewayClient {
                 "a part of a file in a directory cannot be checked",
             ));
         }
-        if !self.has(if max == 0 { Feature::Streams } else { Feature::Previews }) {
-            let reason = "this works once all nodes are upgraded; see `hfcache status`";
-            return Err(DownloadError::new(Cause::NoRoute, reason));
-        }
         let request = Request::Range { token: wanted.token.clone(), file: wanted.file.clone(), offset, max };
         match self.router.ask(wanted.requester, wanted.file.etag(), &request).await? {
             (Reply::Arrived { .. }, bytes) if bytes.len() <= max as usize => Ok(bytes),
@@ -423,11 +383,7 @@ impl GatewayClient {
                 _ => {}
             }
         }
-        let request = if self.router.has(Feature::DownloadChecks) {
-            Request::Check { repo: repo.directory(), revision: commit.to_owned() }
-        } else {
-            Request::Preview { repo: repo.directory(), revision: commit.to_owned(), token: None }
-        };
+        let request = Request::Check { repo: repo.directory(), revision: commit.to_owned() };
         let checked = self.ask_commit(HubRequester::default(), repo, &request).await;
         let offer = offer_in(&checked, commit);
         offer.ok_or_else(|| {
@@ -441,16 +397,12 @@ impl GatewayClient {
         wanted: &FileRequest,
         retry: &mut Retry,
     ) -> Result<(), DownloadError> {
-        let mut storing = Retry::new(&self.clock, Retried::Storing);
         loop {
-            match self.progress(wanted).await {
-                Ok(Arrival::Stored) => return Ok(()),
+            match self.progress(wanted).await? {
+                Arrival::Stored => return Ok(()),
                 // A gateway refuses a file that is damaged again.
-                Ok(Arrival::Damaged) => {}
-                Ok(Arrival::Some { done, .. }) => retry.advance(done),
-                // An older gateway only evicts after a download has found the cache full.
-                Err(error) if !self.has(Feature::SpaceReservations) => storing.after(error).await?,
-                Err(error) => return Err(error),
+                Arrival::Damaged => {}
+                Arrival::Some { done, .. } => retry.advance(done),
             }
             self.clock.sleep(POLL_PAUSE).await;
         }

@@ -23,7 +23,6 @@ use crate::gateway::relay::Relay;
 use crate::gateway::retry::Retry;
 use crate::gateway::{Asker, FileRequest, GatewayClient};
 use hfcache_base::Error;
-use hfcache_base::access::is_private;
 use hfcache_cache::access::door::Door;
 use hfcache_cache::accounts::AccountNames;
 use hfcache_cache::budget::Budgets;
@@ -237,7 +236,7 @@ impl FileLoader {
         let wanted = FileRequest {
             requester: asker.requester,
             file: WantedFile::new(&repo.id, commit, file),
-            token: gateways.token_for(asker, is_private(repo.dir())),
+            token: asker.token.clone(),
             holder: None,
         };
         Relay { gateways: Arc::clone(gateways), store: self.store.clone(), wanted, permit }

@@ -92,7 +92,7 @@ impl ContentHash {
     }
 }
 
-/// The Hub, the caches of its clients and earlier releases write hashes without their kind. Only these functions
+/// The Hub, the caches of its clients and old records write hashes without their kind. Only these functions
 /// conclude it from a length or a missing field.
 impl ContentHash {
     /// From the fields that describe a file in a list.

@@ -117,7 +117,7 @@ impl BulkPool {
     /// Makes a call. Returns the call if it was not sent, so that it can go over QUIC.
     pub(crate) async fn call(&self, call: Call, deadline: Duration) -> Result<Result<Answer>, Call> {
         let Ok(_slot) = self.slots.acquire().await else { return Err(call) };
-        if !self.path.carries(&call).await || self.blocked.load(Ordering::Relaxed) {
+        if !self.path.is_open().await || self.blocked.load(Ordering::Relaxed) {
             return Err(call);
         }
         // Calls that were queued for a dead peer must not each try to connect to it.
@@ -200,7 +200,7 @@ impl BulkPool {
             }
         };
         match greet(&self.connection, stream).await {
-            Ok((connection, _)) => Some(connection),
+            Ok(connection) => Some(connection),
             Err(error) => {
                 debug!(op = "bulk_connect", node = %self.peer, %error, "the node is busy; using QUIC");
                 // Not every call should wait that long.

@@ -6,7 +6,7 @@ use crate::frame::{FRAME_LEN, Frame};
 use aws_lc_rs::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use bytes::Bytes;
 use hfcache_base::buffer::{Buffer, join, split};
-use hfcache_base::limits::{BULK_IDLE, BULK_RECORD};
+use hfcache_base::limits::BULK_RECORD;
 use hfcache_base::{Error, Kind, Result};
 use metrics::counter;
 use rustix::net::sockopt;
@@ -61,8 +61,6 @@ pub(super) struct BulkConnection {
     stream: TcpStream,
     seal: Direction,
     open: Direction,
-    /// How long a message may stall while it arrives.
-    idle: Duration,
 }
 
 fn broken(e: std::io::Error) -> Error {
@@ -83,21 +81,16 @@ fn idle() -> Error {
     Error::new(Kind::TimedOut, "bulk connection stalled")
 }
 
-/// Fills `buf`. Fails if no data arrives for `limit`.
-async fn read_exact(stream: &mut TcpStream, limit: Duration, buf: &mut [u8]) -> Result<()> {
-    read_counting(stream, limit, buf, |_| {}).await
+/// Fills `buf`. Fails if no data arrives for [`BULK_STALL`].
+async fn read_exact(stream: &mut TcpStream, buf: &mut [u8]) -> Result<()> {
+    read_counting(stream, buf, |_| {}).await
 }
 
 /// Reports each number of bytes that has arrived.
-async fn read_counting(
-    stream: &mut TcpStream,
-    limit: Duration,
-    buf: &mut [u8],
-    count: impl Fn(usize),
-) -> Result<()> {
+async fn read_counting(stream: &mut TcpStream, buf: &mut [u8], count: impl Fn(usize)) -> Result<()> {
     let mut at = 0;
     while at < buf.len() {
-        match timeout(limit, stream.read(&mut buf[at..])).await {
+        match timeout(BULK_STALL, stream.read(&mut buf[at..])).await {
             Ok(Ok(0)) => return Err(broken(ErrorKind::UnexpectedEof.into())),
             Ok(Ok(n)) => {
                 count(n);
@@ -111,12 +104,10 @@ async fn read_counting(
 }
 
 impl BulkConnection {
-    /// `is_probed`: probes find out if packets are lost, so a stall only means that the sender is busy.
-    pub(super) fn new(stream: TcpStream, seal: &[u8; 16], open: &[u8; 16], is_probed: bool) -> Result<Self> {
+    pub(super) fn new(stream: TcpStream, seal: &[u8; 16], open: &[u8; 16]) -> Result<Self> {
         let seal = Direction::new(seal)?;
         let open = Direction::new(open)?;
-        let idle = if is_probed { BULK_STALL } else { BULK_IDLE };
-        Ok(Self { stream, seal, open, idle })
+        Ok(Self { stream, seal, open })
     }
 
     /// The size of the packets that this machine sends.
@@ -124,11 +115,6 @@ impl BulkConnection {
         let is_v4 = self.stream.peer_addr().map_err(broken)?.is_ipv4();
         let mtu = if is_v4 { sockopt::ip_mtu(&self.stream) } else { sockopt::ipv6_mtu(&self.stream) };
         mtu.map_err(|e| Error::io(e.into()))
-    }
-
-    /// Makes the connection fail with [`Kind::TimedOut`] if sent bytes are not acknowledged in this time.
-    pub(super) fn limit_unacknowledged(&self, time: Duration) -> Result<()> {
-        sockopt::set_tcp_user_timeout(&self.stream, time.as_millis() as u32).map_err(|e| Error::io(e.into()))
     }
 
     /// Closes the connection and discards what is unsent. The other side would not see a normal end behind
@@ -194,7 +180,7 @@ impl BulkConnection {
             0 => return Err(broken(ErrorKind::UnexpectedEof.into())),
             got => got,
         };
-        read_exact(&mut self.stream, self.idle, &mut len[got..]).await?;
+        read_exact(&mut self.stream, &mut len[got..]).await?;
         record_len(u32::from_le_bytes(len) as usize)
     }
 
@@ -228,7 +214,7 @@ impl BulkConnection {
 
     async fn receive_len(&mut self) -> Result<usize> {
         let mut len = [0; LEN];
-        read_exact(&mut self.stream, self.idle, &mut len).await?;
+        read_exact(&mut self.stream, &mut len).await?;
         Ok(u32::from_le_bytes(len) as usize)
     }
 
@@ -236,7 +222,7 @@ impl BulkConnection {
     async fn receive_encrypted(&mut self, len: usize, to: &mut Vec<u8>) -> Result<()> {
         let at = to.len();
         to.resize(at + len + TAG, 0);
-        read_exact(&mut self.stream, self.idle, &mut to[at..]).await?;
+        read_exact(&mut self.stream, &mut to[at..]).await?;
         let nonce = self.open.nonce();
         let opened = self.open.key.open_in_place(nonce, Aad::from((len as u32).to_le_bytes()), &mut to[at..]);
         opened.map_err(|_| protocol("record authentication failed"))?;
@@ -260,7 +246,7 @@ impl BulkConnection {
             let last = at + plain == len;
             // The tag and the next length temporarily occupy the space of the next record, or the slack.
             let end = at + plain + TAG + if last { 0 } else { LEN };
-            read_counting(&mut self.stream, self.idle, &mut buffer[at..end], |n| received.add(n)).await?;
+            read_counting(&mut self.stream, &mut buffer[at..end], |n| received.add(n)).await?;
             if !last {
                 let next = &buffer[end - LEN..end];
                 said = u32::from_le_bytes([next[0], next[1], next[2], next[3]]) as usize;

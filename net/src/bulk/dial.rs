@@ -1,7 +1,7 @@
 //! Opens a bulk connection.
 
 use super::connection::BulkConnection;
-use super::{HELLO, MAGIC, NONCE, PROBES, WELCOME, connection_keys, nonce, session_key};
+use super::{HELLO, MAGIC, NONCE, WELCOME, connection_keys, nonce, session_key};
 use crate::bounds::BULK_GREETING;
 use crate::quic::rpc::ping;
 use hfcache_base::{Error, Kind, Result};
@@ -10,8 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
-/// Returns the connection, and whether the peer knows probes.
-pub(super) async fn dial(connection: &Connection) -> Result<(BulkConnection, bool)> {
+pub(super) async fn dial(connection: &Connection) -> Result<BulkConnection> {
     greet(connection, open(connection).await?).await
 }
 
@@ -21,7 +20,7 @@ pub(super) async fn open(connection: &Connection) -> Result<TcpStream> {
     unless_overtaken(connection, connect).await
 }
 
-pub(super) async fn greet(connection: &Connection, stream: TcpStream) -> Result<(BulkConnection, bool)> {
+pub(super) async fn greet(connection: &Connection, stream: TcpStream) -> Result<BulkConnection> {
     unless_overtaken(connection, exchange_greetings(connection, stream)).await
 }
 
@@ -41,10 +40,7 @@ async fn unless_overtaken<T>(connection: &Connection, work: impl Future<Output =
     }
 }
 
-async fn exchange_greetings(
-    connection: &Connection,
-    mut stream: TcpStream,
-) -> Result<(BulkConnection, bool)> {
+async fn exchange_greetings(connection: &Connection, mut stream: TcpStream) -> Result<BulkConnection> {
     stream.set_nodelay(true).map_err(Error::io)?;
     let mut nonces = [0; 2 * NONCE];
     nonces[..NONCE].copy_from_slice(&nonce()?);
@@ -60,6 +56,5 @@ async fn exchange_greetings(
     }
     nonces[NONCE..].copy_from_slice(&welcome[4..]);
     let (seal, open) = connection_keys(connection, &nonces)?;
-    let probes = welcome[4..].starts_with(PROBES);
-    Ok((BulkConnection::new(stream, &seal, &open, probes)?, probes))
+    BulkConnection::new(stream, &seal, &open)
 }

@@ -8,7 +8,7 @@ use super::connection::BulkConnection;
 use super::dial::dial;
 use crate::bounds::{BULK_RETRY, PROBE, PROBE_PAUSE, PROBE_TIMEOUT, UDP_PAYLOAD_MAX};
 use crate::frame::{Frame, Type};
-use hfcache_base::seam::{Call, MtuFault};
+use hfcache_base::seam::MtuFault;
 use hfcache_base::{Error, Kind, NodeId, Result};
 use metrics::counter;
 use quinn::Connection;
@@ -26,8 +26,6 @@ enum ProbeResult {
     Pending,
     /// Nothing speaks against TCP.
     Open,
-    /// Large packets arrive, but the peer's program is too old to send any back.
-    OneWay,
     /// Packets of this size are lost.
     Narrow(u32),
 }
@@ -51,15 +49,12 @@ impl Path {
         }
     }
 
-    /// Whether TCP can carry this call and its reply. Waits for the first probe.
-    pub(super) async fn carries(&self, call: &Call) -> bool {
+    /// Whether TCP can carry calls. Waits for the first probe.
+    pub(super) async fn is_open(&self) -> bool {
         self.used.notify_one();
-        match self.verdict.subscribe().wait_for(|verdict| *verdict != ProbeResult::Pending).await.as_deref() {
-            Ok(ProbeResult::Open) => true,
-            // Replies to calls with a body are short.
-            Ok(ProbeResult::OneWay) => !call.bulk_answer && !call.body.is_empty(),
-            _ => false,
-        }
+        let mut verdict = self.verdict.subscribe();
+        let known = verdict.wait_for(|verdict| *verdict != ProbeResult::Pending).await;
+        known.is_ok_and(|verdict| *verdict == ProbeResult::Open)
     }
 
     /// Returns when large packets are known to be lost.
@@ -127,13 +122,11 @@ impl Path {
 
 /// Sends [`PROBE`] bytes each way on a connection of its own.
 async fn probe(connection: &Connection) -> Result<ProbeResult> {
-    let (mut bulk, peer_probes) = dial(connection).await?;
+    let mut bulk = dial(connection).await?;
     let mtu = bulk.mtu()?;
     let exchange = async {
         match exchange(&mut bulk).await {
             Ok(()) => Ok(ProbeResult::Open),
-            // An older peer reads the whole record, does not know its type, and closes the connection.
-            Err(e) if e.kind() == Kind::Unavailable && !peer_probes => Ok(ProbeResult::OneWay),
             Err(e) if e.kind() == Kind::TimedOut => std::future::pending().await,
             Err(e) => Err(e),
         }

@@ -3,12 +3,11 @@
 use super::connection::BulkConnection;
 use super::path::send_probe;
 use super::progress::BytesReceived;
-use super::{HELLO, MAGIC, NONCE, PROBES, WELCOME, connection_keys, nonce};
+use super::{HELLO, MAGIC, NONCE, WELCOME, connection_keys, nonce};
 use crate::bounds::{BULK_GREETING, BULK_SERVED_MAX, BULK_STALL, BULK_UNAUTHENTICATED_MAX};
 use crate::budget::in_time;
 use crate::frame::{Type, reply};
 use crate::services::{Services, Session, SessionKey};
-use hfcache_base::limits::BULK_IDLE;
 use hfcache_base::seam::ServiceId;
 use hfcache_base::{Error, Kind, Result};
 use metrics::counter;
@@ -63,8 +62,6 @@ pub(crate) async fn accept(services: Arc<Services>, received: Arc<BytesReceived>
 
 struct Member {
     session: Session,
-    /// Whether it probes its path by itself.
-    probes: bool,
     connection: BulkConnection,
 }
 
@@ -80,10 +77,6 @@ async fn greet(services: &Services, mut stream: TcpStream) -> Result<Member> {
     let session = services.session(&key);
     let session =
         session.ok_or_else(|| Error::new(Kind::Unauthorized, "no QUIC connection with this session key"))?;
-    let probes = hello[20..].starts_with(PROBES);
-    if !probes && session.stalls.is_refused() {
-        return Err(Error::new(Kind::Unavailable, "its transfers have stalled"));
-    }
     let mut nonces = [0; 2 * NONCE];
     nonces[..NONCE].copy_from_slice(&hello[20..]);
     nonces[NONCE..].copy_from_slice(&nonce()?);
@@ -92,33 +85,17 @@ async fn greet(services: &Services, mut stream: TcpStream) -> Result<Member> {
     welcome[4..].copy_from_slice(&nonces[NONCE..]);
     stream.write_all(&welcome).await.map_err(Error::io)?;
     let (open, seal) = connection_keys(&session.connection, &nonces)?;
-    Ok(Member { session, probes, connection: BulkConnection::new(stream, &seal, &open, probes)? })
+    Ok(Member { session, connection: BulkConnection::new(stream, &seal, &open)? })
 }
 
 async fn serve(services: &Services, received: &Arc<BytesReceived>, member: Member) {
-    let Member { session, probes, connection: mut bulk } = member;
-    let Session { node, connection, account, stalls } = &session;
+    let Member { session, connection: mut bulk } = member;
+    let Session { node, connection, account } = &session;
     let Some(_counted) = account.connection() else {
         return counter!("hfcache_rejected_connections_total").increment(1);
     };
-    let work = async {
-        if probes {
-            return serve_calls(services, received, &session, &mut bulk).await;
-        }
-        if !stalls.first_use(async { drop(bulk.disturbed().await) }).await {
-            return Error::new(Kind::TimedOut, "no call arrives");
-        }
-        // A dialer reads its replies at once.
-        if let Err(e) = bulk.limit_unacknowledged(BULK_IDLE) {
-            return e;
-        }
-        tokio::select! {
-            e = serve_calls(services, received, &session, &mut bulk) => e,
-            () = stalls.next() => Error::new(Kind::TimedOut, "another connection has stalled"),
-        }
-    };
     let error = tokio::select! {
-        error = work => error,
+        error = serve_calls(services, received, &session, &mut bulk) => error,
         _ = connection.closed() => return,
     };
     if error.kind() == Kind::Unavailable {
@@ -126,10 +103,6 @@ async fn serve(services: &Services, received: &Arc<BytesReceived>, member: Membe
     }
     debug!(op = "bulk_serve", %node, %error, "closing bulk connection");
     bulk.reset();
-    if error.kind() == Kind::TimedOut && !probes && stalls.note() {
-        counter!("hfcache_bulk_stalled_total").increment(1);
-        warn!(op = "bulk_serve", %node, "transfers of the node stall; they use QUIC and more CPU. Check the MTU of hosts and switches");
-    }
 }
 
 /// Returns why the connection has ended.

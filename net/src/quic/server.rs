@@ -9,6 +9,7 @@ use crate::generation::Generation;
 use crate::identity::Identity;
 use crate::join::Joins;
 use crate::members::WhoReply;
+use crate::old_programs::OldPrograms;
 use crate::peers::Peers;
 use crate::services::Services;
 use crate::tls::{self, Purpose};
@@ -31,6 +32,7 @@ const NO_MEMBER: &str = "not a member of this cluster";
 pub(crate) struct Server {
     pub(crate) identity: Identity,
     pub(crate) generation: Arc<Generation>,
+    pub(crate) old_programs: Arc<OldPrograms>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) services: Arc<Services>,
     pub(crate) joins: Joins,
@@ -44,12 +46,14 @@ impl Server {
     pub(crate) fn new(
         identity: Identity,
         generation: Arc<Generation>,
+        old_programs: Arc<OldPrograms>,
         peers: Arc<Peers>,
         services: Arc<Services>,
     ) -> Self {
         Self {
             identity,
             generation,
+            old_programs,
             peers,
             services,
             joins: Joins::default(),
@@ -110,6 +114,9 @@ impl Server {
             },
         };
         match node.filter(|node| *node != self.identity.node()) {
+            Some(node) if self.old_programs.check(&connection).is_err() => {
+                self.old_programs.turn_away(node, &connection, &self.generation).await;
+            }
             Some(node) => self.serve_member(node, key, connection).await,
             None => {
                 debug!(op = "refuse_node", %from, "unknown key");
@@ -141,10 +148,12 @@ impl Server {
                 tokio::spawn(async move { peer.look_at(from).await });
             }
         }
+        let mut refused = std::pin::pin!(self.old_programs.close_when_refused(&connection));
         // The tasks of its calls end with the connection, because each waits for its stream to be stopped.
         loop {
             let stream = tokio::select! {
                 stream = connection.accept_bi() => stream,
+                () = &mut refused => break,
                 Ok(()) = changed.changed() => {
                     if self.peers.node_of(&key) == Some(node) {
                         continue;

@@ -1,14 +1,12 @@
 //! Client side of the admin socket.
 
-use crate::admin::{
-    AdminRequest, ErrorReply, LINE_MAX, ReplyContent, ReplyLine, RequestLine, SOCKET, VERSION,
-};
+pub use crate::admin::RequestError;
+use crate::admin::{AdminRequest, LINE_MAX, ReplyContent, ReplyLine, RequestLine, SOCKET, VERSION, previous};
 use crate::data::{DataDir, registry};
 use crate::socket::short_path;
 use anyhow::{Context, Result};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use std::fmt;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
@@ -21,26 +19,6 @@ pub fn parse<T: DeserializeOwned>(reply: Value) -> Result<T> {
     serde_json::from_value(reply).context("parse the node's reply")
 }
 
-/// Why a request failed.
-#[derive(Debug)]
-pub enum RequestError {
-    /// There was no valid reply.
-    Unreachable(String),
-    /// The node replied with an error.
-    Refused(ErrorReply),
-}
-
-impl fmt::Display for RequestError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unreachable(reason) => f.write_str(reason),
-            Self::Refused(reply) => f.write_str(&reply.message),
-        }
-    }
-}
-
-impl std::error::Error for RequestError {}
-
 /// Sends a request to the node of a data directory. `timeout` applies to each line of the reply.
 pub fn ask<R: AdminRequest>(
     data: &DataDir,
@@ -48,15 +26,15 @@ pub fn ask<R: AdminRequest>(
     timeout: Duration,
     mut progress: impl FnMut(Value),
 ) -> Result<Value, RequestError> {
-    let text = serde_json::to_string(&RequestLine { v: VERSION, op: R::OP, request })
+    let line = serde_json::to_value(RequestLine { v: VERSION, op: R::OP, request })
         .map_err(|e| RequestError::Unreachable(format!("encode request: {e}")))?;
-    exchange(data, &text, timeout, &mut progress)
+    exchange(data, line, timeout, &mut progress)
 }
 
-/// Sends the line of a request and reads the reply. It is not generic, so that it is compiled only once.
-fn exchange(
+/// Sends the line of a request and reads the reply. Not generic, so that it is compiled only once.
+pub(super) fn exchange(
     data: &DataDir,
-    text: &str,
+    mut request: Value,
     timeout: Duration,
     progress: &mut dyn FnMut(Value),
 ) -> Result<Value, RequestError> {
@@ -72,7 +50,7 @@ fn exchange(
     };
     stream.set_read_timeout(Some(timeout)).map_err(lost)?;
     stream.set_write_timeout(Some(timeout)).map_err(lost)?;
-    match stream.write_all(format!("{text}\n").as_bytes()) {
+    match stream.write_all(format!("{request}\n").as_bytes()) {
         // The node has refused this connection and says why.
         Err(e) if e.kind() == ErrorKind::BrokenPipe => {}
         sent => sent.map_err(lost)?,
@@ -86,7 +64,13 @@ fn exchange(
         }
         let reply: ReplyLine = serde_json::from_slice(&line)
             .map_err(|e| RequestError::Unreachable(format!("the node sent an invalid reply: {e}")))?;
-        if reply.v != VERSION {
+        if reply.v == previous::VERSION && request["v"] == VERSION {
+            // The node has refused the request because of its version.
+            previous::admit_node(|line| exchange(data, line, timeout, &mut |_| ()))?;
+            request["v"] = previous::VERSION.into();
+            return exchange(data, request, timeout, progress);
+        }
+        if request["v"] != reply.v {
             return Err(RequestError::Unreachable(format!(
                 "the node uses version {} of the admin protocol, but this command uses version {VERSION}. Run the same \
                  hfcache version as the node",

@@ -2,16 +2,18 @@
 //! socket for all users of the machine, see [`registry::socket`]. Each line is a JSON object:
 //!
 //! ```text
-//! >  {"v":1,"op":"token-create","ttl_seconds":86400,"uses":1}
-//! <  {"v":1,"progress":{...}}          any number of times
-//! <  {"v":1,"ok":{...}}  or  {"v":1,"error":{"kind":"NotFound","message":"..."}}
+//! >  {"v":2,"op":"token-create","ttl_seconds":86400,"uses":1}
+//! <  {"v":2,"progress":{...}}          any number of times
+//! <  {"v":2,"ok":{...}}  or  {"v":2,"error":{"kind":"NotFound","message":"..."}}
 //! ```
 //!
-//! A connection carries one request. Both sides reject other versions and lines longer than [`LINE_MAX`].
+//! A connection carries one request. Both sides reject lines longer than [`LINE_MAX`], and other versions
+//! except during a rolling upgrade.
 //!
 //! [`registry::socket`]: crate::data::registry::socket
 
 pub mod client;
+mod previous;
 pub mod server;
 pub mod users;
 
@@ -21,11 +23,12 @@ use hfcache_base::{Error, Kind, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 pub const LINE_MAX: usize = 4 << 20;
 /// How long requests wait for a quorum.
 pub const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -122,6 +125,26 @@ pub struct ErrorReply {
     pub message: String,
 }
 
+/// Why a request failed.
+#[derive(Debug)]
+pub enum RequestError {
+    /// There was no valid reply.
+    Unreachable(String),
+    /// The node replied with an error.
+    Refused(ErrorReply),
+}
+
+impl fmt::Display for RequestError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unreachable(reason) => f.write_str(reason),
+            Self::Refused(reply) => f.write_str(&reply.message),
+        }
+    }
+}
+
+impl std::error::Error for RequestError {}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -130,12 +153,12 @@ mod tests {
     #[test]
     fn the_lines_look_as_documented() {
         let request = json!({ "ttl_seconds": 60, "uses": 1 });
-        let line = RequestLine { v: 1, op: "token-create", request: &request };
+        let line = RequestLine { v: 2, op: "token-create", request: &request };
         let text = serde_json::to_string(&line).unwrap();
-        assert_eq!(text, r#"{"v":1,"op":"token-create","ttl_seconds":60,"uses":1}"#);
-        let (op, parsed) = server::parse(format!("{text}\n").as_bytes()).unwrap();
+        assert_eq!(text, r#"{"v":2,"op":"token-create","ttl_seconds":60,"uses":1}"#);
+        let (_, op, parsed) = server::parse(format!("{text}\n").as_bytes()).unwrap();
         assert_eq!((op.as_str(), &parsed["ttl_seconds"]), ("token-create", &request["ttl_seconds"]));
-        let reply = ReplyLine { v: 1, content: ReplyContent::Ok(json!({"a": 1})) };
-        assert_eq!(serde_json::to_string(&reply).unwrap(), r#"{"v":1,"ok":{"a":1}}"#);
+        let reply = ReplyLine { v: 2, content: ReplyContent::Ok(json!({"a": 1})) };
+        assert_eq!(serde_json::to_string(&reply).unwrap(), r#"{"v":2,"ok":{"a":1}}"#);
     }
 }

@@ -1,6 +1,6 @@
 //! Server side of the admin socket.
 
-use super::{ErrorReply, LINE_MAX, Progress, ReplyContent, ReplyLine, SOCKET, VERSION};
+use super::{ErrorReply, LINE_MAX, Progress, ReplyContent, ReplyLine, SOCKET, VERSION, previous};
 use crate::socket::short_path;
 use anyhow::{Context, Result};
 use async_trait::async_trait;
@@ -25,6 +25,8 @@ const PROGRESS_QUEUE: usize = 16;
 
 #[async_trait]
 pub trait Handler: Send + Sync + 'static {
+    fn cluster_version(&self) -> u8;
+
     /// Handles a request. Dropped if the client disconnects.
     async fn handle(&self, op: &str, request: Value, progress: Progress) -> hfcache_base::Result<Value>;
 }
@@ -84,13 +86,18 @@ pub(super) async fn connection(stream: UnixStream, handler: Arc<dyn Handler>) ->
     } else {
         parse(&line)
     };
-    let (op, request) = match parsed {
+    let (v, op, request) = match parsed {
         Ok(parsed) => parsed,
         Err(message) => {
             let error = ErrorReply { kind: "Protocol".into(), message };
-            return send(&mut write, ReplyContent::Error(error)).await;
+            return send(&mut write, VERSION, ReplyContent::Error(error)).await;
         }
     };
+    if v == previous::VERSION
+        && let Err(error) = previous::admit_command(handler.cluster_version())
+    {
+        return send(&mut write, v, ReplyContent::Error(error)).await;
+    }
     let (progress, mut text) = mpsc::channel(PROGRESS_QUEUE);
     let work = handler.handle(&op, request, Progress(progress));
     tokio::pin!(work);
@@ -99,7 +106,7 @@ pub(super) async fn connection(stream: UnixStream, handler: Arc<dyn Handler>) ->
     let result = loop {
         tokio::select! {
             result = &mut work => break result,
-            Some(value) = text.recv() => send(&mut write, ReplyContent::Progress(value)).await?,
+            Some(value) = text.recv() => send(&mut write, v, ReplyContent::Progress(value)).await?,
             // A client that closes only its sending side still waits for the reply. Further bytes stay
             // unread.
             n = read.read(&mut gone), if talking => match n {
@@ -109,39 +116,38 @@ pub(super) async fn connection(stream: UnixStream, handler: Arc<dyn Handler>) ->
         }
     };
     while let Ok(value) = text.try_recv() {
-        send(&mut write, ReplyContent::Progress(value)).await?;
+        send(&mut write, v, ReplyContent::Progress(value)).await?;
     }
     let line = match result {
         Ok(value) => ReplyContent::Ok(value),
         Err(e) => ReplyContent::Error(ErrorReply { kind: format!("{:?}", e.kind()), message: e.to_string() }),
     };
-    send(&mut write, line).await
+    send(&mut write, v, line).await
 }
 
 /// Replies with an error to whatever the client asks.
 pub(super) async fn refuse(mut stream: UnixStream, kind: Kind, message: String) -> std::io::Result<()> {
     let (_, mut write) = stream.split();
-    send(&mut write, ReplyContent::Error(ErrorReply { kind: format!("{kind:?}"), message })).await
+    send(&mut write, VERSION, ReplyContent::Error(ErrorReply { kind: format!("{kind:?}"), message })).await
 }
 
-/// Returns the name of the request, and the whole object.
-pub(crate) fn parse(line: &[u8]) -> Result<(String, Value), String> {
+/// Returns the version of the protocol, the name of the request, and the whole object.
+pub(crate) fn parse(line: &[u8]) -> Result<(u32, String, Value), String> {
     if line.last() != Some(&b'\n') {
         return Err(format!("a request is one line of at most {LINE_MAX} bytes"));
     }
     let value: Value = parse_json(line).map_err(|e| e.to_string())?;
-    match value.get("v").and_then(Value::as_u64) {
-        Some(v) if v == u64::from(VERSION) => {}
-        v => return Err(format!("this node uses version {VERSION} of the admin protocol, not {v:?}")),
-    }
+    let Some(v) = [VERSION, previous::VERSION].into_iter().find(|v| value["v"] == *v) else {
+        return Err(format!("this node uses version {VERSION} of the admin protocol, not {}", value["v"]));
+    };
     match value.get("op").and_then(Value::as_str) {
-        Some(op) => Ok((op.to_owned(), value)),
+        Some(op) => Ok((v, op.to_owned(), value)),
         None => Err("a request needs an \"op\"".into()),
     }
 }
 
-async fn send(write: &mut (impl AsyncWrite + Unpin), content: ReplyContent) -> std::io::Result<()> {
-    let mut text = serde_json::to_vec(&ReplyLine { v: VERSION, content })?;
+async fn send(write: &mut (impl AsyncWrite + Unpin), v: u32, content: ReplyContent) -> std::io::Result<()> {
+    let mut text = serde_json::to_vec(&ReplyLine { v, content })?;
     text.push(b'\n');
     tokio::time::timeout(CLIENT_TIMEOUT, write.write_all(&text))
         .await
@@ -152,7 +158,7 @@ async fn send(write: &mut (impl AsyncWrite + Unpin), content: ReplyContent) -> s
 mod tests {
     use super::*;
     use crate::admin::AdminRequest;
-    use crate::admin::client::{RequestError, ask};
+    use crate::admin::client::{RequestError, ask, exchange};
     use crate::data::DataDir;
     use crate::running::RunningNode;
     use hfcache_base::Error;
@@ -177,6 +183,10 @@ mod tests {
 
     #[async_trait]
     impl Handler for Echo {
+        fn cluster_version(&self) -> u8 {
+            hfcache_base::wire::VERSION
+        }
+
         async fn handle(&self, op: &str, request: Value, progress: Progress) -> hfcache_base::Result<Value> {
             if ![Call::<true>::OP, Call::<false>::OP].contains(&op) {
                 return Err(Error::new(Kind::Protocol, "unknown request"));
@@ -217,6 +227,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn an_old_command_is_told_what_to_do_in_its_own_version() {
+        let dir = TempDir::new().unwrap();
+        let server = tokio::spawn(serve(bind(dir.path()).unwrap(), Arc::new(Echo)));
+        let data = DataDir::new(dir.path().to_owned());
+        let request = serde_json::json!({ "v": 1, "op": "token-list" });
+        let ask = move || exchange(&data, request, Duration::from_secs(20), &mut |_| panic!("it was served"));
+        let refusal = in_thread(ask).await.unwrap_err().to_string();
+        assert!(refusal.contains("older release") && refusal.contains("stop all nodes"), "{refusal}");
+        server.abort();
+    }
+
+    #[tokio::test]
     async fn nonsense_is_answered_and_never_served() {
         let dir = TempDir::new().unwrap();
         let server = tokio::spawn(serve(bind(dir.path()).unwrap(), Arc::new(Echo)));
@@ -226,8 +248,8 @@ mod tests {
                 "\n",
                 "{}\n",
                 "[1,2]\n",
-                "{\"v\":2,\"op\":\"ping\"}\n",
-                "{\"v\":1,\"op\":\"dance\"}\n",
+                "{\"v\":3,\"op\":\"token-list\"}\n",
+                "{\"v\":2,\"op\":\"dance\"}\n",
                 "\u{1}\n",
             ] {
                 let mut stream = std::os::unix::net::UnixStream::connect(&path).unwrap();

@@ -99,8 +99,9 @@ impl Metadata {
         };
         loop {
             match meta.read_point(QUORUM_TIMEOUT).await {
-                Ok(()) if meta.status().session.is_some() => return Ok(session),
-                // A session that was asked for long ago only holds once it was renewed.
+                Ok(()) if meta.status().session.is_some() && !meta.map().is_outdated() => return Ok(session),
+                // A session that was asked for long ago only holds once it was renewed, and the leader first has to
+                // raise an outdated cluster version.
                 Ok(()) => tokio::time::sleep(Duration::from_millis(50)).await,
                 Err(e) if e.kind().is_transient() => warn!(error = %e, "waiting for a quorum"),
                 Err(e) => return Err(e).context("read the metadata"),

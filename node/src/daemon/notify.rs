@@ -3,15 +3,12 @@
 
 use super::systemd;
 use crate::data::members::FirstMembers;
-use crate::health::{self, quorum};
+use crate::health::quorum;
 use crate::running::RunningNode;
-use crate::running::call::StatusRequest;
 use crate::units::{count, list};
-use async_trait::async_trait;
-use bytes::Bytes;
 use hfcache_base::meta::RaftStatus;
-use hfcache_base::seam::{Answer, Health, Meta, Net, Service};
-use hfcache_base::{Error, Kind, NodeId, NodeState, Result};
+use hfcache_base::seam::{Health, Meta, Net};
+use hfcache_base::{NodeId, NodeState};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,25 +19,6 @@ pub fn reaches_majority(meta: &dyn Meta, net: &dyn Net, me: NodeId) -> bool {
     let RaftStatus { voters, replica_has_quorum, .. } = meta.status();
     let heard = voters.iter().filter(|v| **v == me || net.health(**v) == Health::Up).count();
     replica_has_quorum || heard > voters.len() / 2
-}
-
-/// Tells other nodes the status of this one, except while it runs from an old copy of its metadata. Then
-/// neither `status` nor `recover` may count it as a voter that is up.
-pub struct UnlessOldCopy(pub Arc<RunningNode>);
-
-#[async_trait]
-impl Service for UnlessOldCopy {
-    async fn serve(&self, from: NodeId, head: Bytes, body: Bytes) -> Result<Answer> {
-        match self.0.metadata.old_copy() {
-            Some(waiting) => Err(Error::new(Kind::Unavailable, waiting)),
-            None if serde_json::from_slice(&head).is_ok_and(|request: StatusRequest| request.status) => {
-                let status = serde_json::to_vec(&health::collect(&self.0).await?);
-                let head = status.map_err(|e| Error::new(Kind::Internal, "encode reply").with_source(e))?;
-                Ok(Answer { head: head.into(), body })
-            }
-            None => self.0.serve(from, head, body).await,
-        }
-    }
 }
 
 /// Reports changes for as long as the node runs.

@@ -4,8 +4,7 @@ mod mount;
 mod watch;
 
 use super::directory::LightMembers;
-use super::notify::{self, UnlessOldCopy};
-use super::{first_start, outage};
+use super::{first_start, notify, outage};
 use crate::admin::{Requester, server};
 use crate::backups::Backups;
 use crate::data::config::{Config, SmallFiles};
@@ -13,6 +12,7 @@ use crate::data::registry::Registration;
 use crate::data::superseded::StateSummary;
 use crate::data::{DataDir, disks, json_file, shard_dirs};
 use crate::handlers::Requests;
+use crate::handlers::peers::PeerQuestions;
 use crate::mount::NodeMount;
 use crate::mount::guard::FoundMount;
 use crate::mount::paths::MountPaths;
@@ -45,9 +45,9 @@ use crate::workers::warm::KeepWarm;
 use crate::workers::watch::{RecordMajority, SaveScrub, WatchActivity, WatchClock, WatchDisks};
 use crate::workers::{self, Worker};
 use anyhow::{Context, Result};
+use hfcache_base::HandoverLog;
 use hfcache_base::placement::mix;
 use hfcache_base::seam::{Clock, Disk, Net, Rng, ServiceId};
-use hfcache_base::{Feature, HandoverLog};
 use hfcache_endpoint::Hub;
 use hfcache_files::Files;
 use hfcache_net::identity::next_run;
@@ -112,9 +112,7 @@ impl Parts {
         {
             info!("breaking the transfers of the Hub endpoint that are still under way");
         }
-        // With an older cluster version, the next process may be an earlier release, which would find its ports in use.
-        let may_leave = self.node.as_ref().is_some_and(|node| node.meta.map().has(Feature::HeldSockets));
-        if may_leave
+        if self.node.is_some()
             && !self.sockets.is_empty()
             && let Err(e) = holder::leave(data, &self.sockets)
         {
@@ -255,7 +253,7 @@ impl Parts {
 
     /// Answers other nodes and commands, so that they can tell what this node is waiting for.
     fn answer_requests(&mut self, node: &Arc<RunningNode>) -> Result<()> {
-        node.net.serve(ServiceId::Status, Arc::new(UnlessOldCopy(node.clone())));
+        node.net.serve(ServiceId::Status, Arc::new(PeerQuestions(node.clone())));
         let requests = Requests { node: node.clone(), caller: Requester::Owner };
         let socket = server::bind(node.data.path())?;
         let requests = Arc::new(requests);

@@ -375,8 +375,7 @@ impl DataDir {
         self.read_format().map(drop)
     }
 
-    /// Whether this node keeps the cluster version from rising. Not a key of the configuration, which older
-    /// programs would refuse.
+    /// Whether this node keeps the cluster version from rising.
     pub fn holds_version(&self) -> bool {
         self.0.join(HOLD).exists()
     }

@@ -1,10 +1,10 @@
 //! Starts and stops the compression of existing data on all storage nodes, and collects its progress.
 
 use crate::handlers::prelude::*;
-use crate::running::call::{StatusRequest, ask_for};
+use crate::running::call::{Question, ask_for};
 use futures::future::join_all;
+use hfcache_base::NodeId;
 use hfcache_base::limits::CALL_TIMEOUT;
-use hfcache_base::{Feature, NodeId};
 use hfcache_storage::{CompressOrder, CompressProgress};
 
 #[derive(Serialize, Deserialize)]
@@ -34,11 +34,10 @@ impl AdminRequest for Compress {
 
     async fn handle(self, node: &Arc<RunningNode>, _: &Progress) -> Result<Vec<CompressingNode>> {
         let map = node.meta.map();
-        map.require(Feature::Compression)?;
         if self.order != CompressOrder::Status && !map.trusts(node.net.me()) {
             return Err(Error::new(Kind::NotPermitted, "this node may not give orders; run this on a voter"));
         }
-        let request = &StatusRequest { compress: Some(self.order), ..StatusRequest::default() };
+        let request = &Question::Compress(self.order);
         let asked = map.storage_nodes().map(|member| async move {
             let compress = ask_for(node.net.as_ref(), member.id, request, CALL_TIMEOUT).await.ok();
             CompressingNode { node: member.id, name: member.name.clone(), compress }

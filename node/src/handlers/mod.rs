@@ -1,4 +1,4 @@
-//! What the node does for the requests of commands.
+//! What the node does for the requests of commands, and of other nodes.
 
 pub mod cache;
 pub mod chunks_done;
@@ -9,6 +9,7 @@ pub mod disk;
 pub mod exposure;
 pub mod members;
 pub mod meta;
+pub mod peers;
 mod prelude;
 pub mod space;
 pub mod trash;
@@ -94,6 +95,10 @@ pub struct Requests {
 
 #[async_trait]
 impl Handler for Requests {
+    fn cluster_version(&self) -> u8 {
+        self.node.meta.map().version()
+    }
+
     async fn handle(&self, op: &str, request: Value, progress: Progress) -> Result<Value> {
         let on_replicas = [
             entry::<allow::Allow>(),

@@ -219,7 +219,7 @@ pub fn assess(input: HealthInput) -> Status {
         },
         version: crate::version::NUMBER.into(),
         commit: own.commit,
-        cluster_version: Some(input.map.version()),
+        cluster_version: input.map.version(),
     }
 }
 
@@ -286,8 +286,8 @@ fn redundancy(input: &HealthInput, nodes: &[NodeStatus]) -> RedundancyStatus {
         full: false,
         scheme: scheme.to_string(),
         tolerates: scheme.parity,
-        may_be_off: None,
-        may_be_lost: None,
+        may_be_off: 0,
+        may_be_lost: 0,
         missing_shards: shards().map(|s| s.missing).sum(),
         missing_bytes: shards().map(|s| s.repair.missing_bytes).sum(),
         repair_bytes_per_second: shards().map(|s| s.repair.bytes_per_second).sum(),
@@ -303,7 +303,7 @@ fn redundancy(input: &HealthInput, nodes: &[NodeStatus]) -> RedundancyStatus {
         damaged: shards().map(|s| s.damaged).sum(),
     };
     r.full = takes > 0 && unchecked == 0 && r.seems_full();
-    r.may_be_off = Some(margins::may_be_off(nodes, &r));
-    r.may_be_lost = Some(margins::may_be_lost(&r));
+    r.may_be_off = margins::may_be_off(nodes, &r);
+    r.may_be_lost = margins::may_be_lost(&r);
     r
 }

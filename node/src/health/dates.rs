@@ -25,7 +25,7 @@ fn seconds_since(then: Timestamp, now: Timestamp) -> u64 {
 pub fn tokens(nodes: &[NodeStatus]) -> BTreeSet<String> {
     let mut notes = BTreeSet::new();
     for (node, info) in nodes.iter().filter_map(|node| Some((node, node.facts.as_ref()?))) {
-        let now = info.cluster_time.unwrap_or(info.wall);
+        let now = info.cluster_time;
         if let Some(token) = info.token_in_use.as_ref().filter(|token| token.expires < later(now, NOTICE)) {
             notes.insert(format!(
                 "machines join with the token {0}, which {1} at {2}. Give them a new one, and run: hfcache token revoke {0}",
@@ -65,7 +65,7 @@ pub fn jump(nodes: &[NodeStatus]) -> Option<String> {
     let is_typical =
         |node: &&NodeStatus| node.clock_offset_seconds.is_some_and(|off| off.abs() <= CLOCK_OFFSET_MAX);
     let info = nodes.iter().filter(|node| node.votes()).find(is_typical)?.facts.as_ref()?;
-    let time = info.cluster_time.filter(|time| are_apart(*time, info.wall))?;
+    let time = Some(info.cluster_time).filter(|time| are_apart(*time, info.wall))?;
     Some(format!(
         "the clocks of the nodes are {} {} the cluster time. Check the time server. The cluster follows a large \
          jump once it has lasted for {}",

@@ -25,7 +25,7 @@ pub mod writes;
 
 use crate::data::members::FirstMembers;
 use crate::running::RunningNode;
-use crate::running::call::{StatusRequest, ask_for};
+use crate::running::call::{Question, ask_for};
 use crate::running::node_info::{NodeInfo, ask_all};
 use assess::{HealthInput, assess};
 use hfcache_base::limits::CALL_TIMEOUT;
@@ -94,7 +94,7 @@ async fn ask_serving_replica(node: &RunningNode) -> Result<Status> {
     let raft = node.meta.status();
     let reason = || quorum::no_serving_replica(&RaftStatus::default(), &FirstMembers::addresses(&node.data));
     let serving_replica = raft.serving_replica.ok_or_else(|| Error::new(Kind::Unavailable, reason()))?;
-    let request = StatusRequest { status: true, ..StatusRequest::default() };
+    let request = Question::ClusterStatus;
     let status = ask_for::<Status>(node.net.as_ref(), serving_replica, &request, CALL_TIMEOUT);
     let (status, routes) = tokio::join!(status, own::Routes::test(node));
     let mut status = status.map_err(|e| Error::new(e.kind(), format!("{} ({e})", reason())))?;
@@ -105,7 +105,7 @@ async fn ask_serving_replica(node: &RunningNode) -> Result<Status> {
     status.mount.path = info.mount.clone();
     status.mount.session = info.session;
     status.commit = info.commit.clone();
-    status.cluster_version = Some(node.meta.map().version());
+    status.cluster_version = node.meta.map().version();
     status.mount.ready = info.mounted && info.session.is_some();
     own::add_to(&mut status, node, serving_replica, info, &routes);
     Ok(status)

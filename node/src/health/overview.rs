@@ -39,7 +39,6 @@ pub struct Overview {
     /// Number of repositories in the cache; `None` if they cannot be listed, because there is no quorum.
     pub repositories: Option<u64>,
     /// Bytes that the quota of the cache still allows, if that is less than the free space.
-    #[serde(default)]
     pub quota_left: Option<u64>,
     /// Repositories, and other directories that are in use, the busiest first.
     pub places: Vec<PlaceOverview>,
@@ -47,7 +46,6 @@ pub struct Overview {
     /// Repositories that users have asked for and the cache does not have.
     pub missing: Vec<MissingOverview>,
     /// Files that gateways are downloading, the largest first.
-    #[serde(default)]
     pub downloads: Vec<DownloadOverview>,
 }
 

@@ -4,7 +4,7 @@ use super::report::{NodeStatus, State, Status};
 use crate::units::{count, list};
 use hfcache_base::meta::RaftStatus;
 use hfcache_base::seam::Health;
-use hfcache_base::{Allowed, ClusterMap, NodeId};
+use hfcache_base::{Allowed, ClusterMap, NodeId, wire};
 use std::net::SocketAddr;
 
 /// Error for a removed node that is started again.
@@ -32,11 +32,12 @@ pub fn missing(raft: &RaftStatus, map: &ClusterMap, health: impl Fn(NodeId) -> H
     if silent.len() * 2 < voters {
         return "most voters are reachable, but they have not elected a leader yet".into();
     }
-    format!(
-        "{} of {voters} voters unreachable: {}. Start them, or check the network between the nodes",
-        silent.len(),
-        list(&silent)
-    )
+    let advice = if map.is_outdated() {
+        wire::FULL_STOP
+    } else {
+        "Start them, or check the network between the nodes"
+    };
+    format!("{} of {voters} voters unreachable: {}. {advice}", silent.len(), list(&silent))
 }
 
 /// Like [`missing`], for a node that has joined but has no cluster map yet.

@@ -13,16 +13,13 @@ pub struct Status {
     /// work.
     pub healthy: bool,
     /// Nothing is wrong, but nodes are still checking new data, as they do while much is written.
-    #[serde(default)]
     pub checking: bool,
     /// New data is refused on some or all nodes, because disks are full or the quota of the cache is used up.
-    #[serde(default)]
     pub writes_fail: bool,
     /// What is wrong and what to do, in words.
     pub problems: Vec<String>,
     pub cluster: String,
     /// Limitations that do not make the cluster unhealthy.
-    #[serde(default)]
     pub notes: Vec<String>,
     /// The node that created this report.
     pub node: NodeId,
@@ -36,20 +33,16 @@ pub struct Status {
     pub epoch: Epoch,
     /// Without light members.
     pub nodes: Vec<NodeStatus>,
-    #[serde(default)]
     pub light_members: LightCounts,
     /// Set if the reporting node is a light member.
-    #[serde(default)]
     pub light: Option<LightStatus>,
     pub redundancy: RedundancyStatus,
     pub totals: StoredTotals,
     pub mount: MountStatus,
     pub version: String,
-    #[serde(default)]
     pub commit: Option<String>,
-    /// The one in use. Nodes that run 0.1.0 do not report it.
-    #[serde(default)]
-    pub cluster_version: Option<u8>,
+    /// The one in use.
+    pub cluster_version: u8,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,10 +57,8 @@ pub struct LightStatus {
     pub home: NodeId,
     pub facts: NodeInfo,
     /// Storage nodes that its serving replica reaches, but it does not.
-    #[serde(default)]
     pub unreachable: Vec<NodeId>,
     /// How far its clock is ahead of the median of the storage nodes.
-    #[serde(default)]
     pub clock_offset_seconds: Option<f64>,
 }
 
@@ -110,24 +101,19 @@ pub struct NodeStatus {
     pub storage: bool,
     pub state: State,
     /// How long the reporting node has not heard from it, if it does not respond.
-    #[serde(default)]
     pub silent_seconds: Option<u64>,
     pub role: Role,
     /// What it may do, see `hfcache node allow`.
-    #[serde(default)]
     pub allowed: Allowed,
     /// As which users it may change files; `None` for all.
-    #[serde(default)]
     pub users: Option<String>,
     /// Disk capacity in bytes.
     pub capacity: u64,
     /// Bytes used by shards.
     pub used: u64,
     /// How far its clock is ahead of the median of all nodes; negative if it is behind.
-    #[serde(default)]
     pub clock_offset_seconds: Option<f64>,
     /// Until when it is expected to be away, see `hfcache node maintenance`.
-    #[serde(default)]
     pub maintenance_until: Option<String>,
     /// `None` if it does not respond.
     pub facts: Option<NodeInfo>,
@@ -189,19 +175,14 @@ pub struct RedundancyStatus {
     /// How many lost nodes new data survives.
     pub tolerates: u8,
     /// How many more nodes may be off while jobs go on. Nodes in maintenance count as off.
-    #[serde(default)]
-    pub may_be_off: Option<u8>,
+    pub may_be_off: u8,
     /// How many more nodes may be lost for good without the loss of a file.
-    #[serde(default)]
-    pub may_be_lost: Option<u8>,
+    pub may_be_lost: u8,
     pub missing_shards: u64,
-    #[serde(default)]
     pub missing_bytes: u64,
     /// How fast missing data is being rebuilt.
-    #[serde(default)]
     pub repair_bytes_per_second: u64,
     /// Estimated time until nothing is missing; `None` if that is unknown.
-    #[serde(default)]
     pub repair_seconds_left: Option<u64>,
     pub misplaced_shards: u64,
     /// Storage nodes that are still checking which shards they should have.
@@ -217,10 +198,8 @@ pub struct RedundancyStatus {
     pub older_scheme: u64,
     /// Chunks that may not survive the loss of one node: they were written when there were more nodes, and
     /// now some node holds several of their shards.
-    #[serde(default)]
     pub fragile: u64,
     /// Chunks with more shards than there are nodes for them, while nodes have been away for long.
-    #[serde(default)]
     pub too_few_nodes: u64,
     /// Damaged shards found since the nodes started.
     pub damaged: u64,
@@ -249,11 +228,9 @@ pub struct StoredTotals {
     pub inodes: u64,
     pub bytes: u64,
     /// The part of `bytes` that takes no space, because of compression.
-    #[serde(default)]
     pub saved: u64,
     pub chunks: u64,
     /// Entries in the trash. They are included in `bytes` and `chunks`.
-    #[serde(default)]
     pub trash: u64,
     /// Bytes the cluster can hold, net of redundancy.
     pub capacity: u64,

@@ -72,7 +72,8 @@ impl fmt::Display for Status {
                 n => format!("survives the loss of any {n} storage nodes"),
             }
         )?;
-        if let Some((off, lost)) = r.may_be_off.zip(r.may_be_lost).filter(|_| self.nodes.len() > 1) {
+        if self.nodes.len() > 1 {
+            let (off, lost) = (r.may_be_off, r.may_be_lost);
             let more = |nodes: u8| count(nodes.into(), "more node", "more nodes");
             let off = match off {
                 0 => "jobs can stop if one more node is off".into(),
@@ -113,8 +114,13 @@ impl fmt::Display for Status {
         }
         let own = self.nodes.iter().find(|node| node.id == self.node).and_then(|node| node.facts.as_ref());
         let own = own.or(self.light.as_ref().map(|light| &light.facts));
-        if let Some((own, in_use)) = own.zip(self.cluster_version) {
-            writeln!(f, "version     {} on this node; cluster version {in_use}", own.program())?;
+        if let Some(own) = own {
+            writeln!(
+                f,
+                "version     {} on this node; cluster version {}",
+                own.program(),
+                self.cluster_version
+            )?;
         }
         if let Some(hub) = own.map(|info| &info.hub).filter(|hub| !hub.is_empty()) {
             writeln!(f, "endpoint    {hub}")?;

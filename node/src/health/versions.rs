@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 pub fn notes(nodes: &[NodeStatus], cluster_version: u8) -> Vec<String> {
     let mut notes: Vec<String> = mixed(nodes).into_iter().chain(older_light_members(nodes)).collect();
-    let supported = nodes.iter().map(|node| node.facts.as_ref()?.max_cluster_version).min().flatten();
+    let supported = nodes.iter().map(|node| Some(node.facts.as_ref()?.max_cluster_version)).min().flatten();
     if let Some(newer) = supported.filter(|supported| *supported > cluster_version && notes.is_empty()) {
         notes.push(format!(
             "all nodes support cluster version {newer}, but it is not in use yet. If a node holds the old one, \

@@ -1,5 +1,7 @@
-//! Calls that nodes make for the commands of administrators. Encoded as JSON, so that nodes of different
-//! versions understand each other: older ones ignore what they do not know and send their status.
+//! The questions that nodes ask each other, mostly for commands. Questions and answers are JSON, so that an answer can
+//! get new fields.
+
+mod previous;
 
 use super::activity::TrafficSum;
 use hfcache_base::seam::{Call, Net, ServiceId};
@@ -14,52 +16,58 @@ use std::time::Duration;
 
 /// Maximum size of a reply.
 const REPLY_MAX: usize = 1 << 20;
+/// The first byte of a question.
+const LAYOUT: u8 = 15;
 
-/// What a node is asked for; by default, its [`NodeInfo`](super::node_info::NodeInfo).
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct StatusRequest {
-    /// Send [`TrafficStatus`](super::activity::TrafficStatus).
-    pub traffic: bool,
-    /// Read this, and send [`HasRead`](super::read_ahead::HasRead).
-    pub read: Option<FilePart>,
-    /// Read these small files whole.
-    pub read_small: Option<Vec<InodeId>>,
-    pub scrub: Option<ScrubOrder>,
-    /// Follow this order, and send [`CompressProgress`](hfcache_storage::CompressProgress).
-    pub compress: Option<CompressOrder>,
-    /// Send [`FileUse`](super::file_use::FileUse) of this file.
-    pub file_use: Option<InodeId>,
-    /// If that is a directory: the files whose local copies count.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub files_below: Vec<InodeId>,
-    /// Send the programs that use files in these directories of repositories.
-    pub programs_in: Option<Vec<InodeId>>,
-    /// Store these rows of the record of use for the caller, and then send `true`.
-    pub usage: Option<UsageSheet>,
-    /// Send the rows for this report that are not stored yet.
-    pub recent_usage: Option<UsageQuery>,
-    /// Send the files of the repository with this directory that are open or mapped.
-    pub open_files_in: Option<InodeId>,
-    /// Send the directories of the repositories with open files.
-    pub open_repos: bool,
-    /// Record the use of this commit for the caller, which may not write. Send whether it is still there.
-    pub lease: Option<(RepoId, String)>,
-    /// A program of the caller has a file of that commit open, so stop its removal.
-    pub is_open: bool,
-    /// Send whether the caller, which was a member at this epoch of the map, has been removed.
-    pub removed_since: Option<Epoch>,
-    /// Send the [`Status`](crate::health::report::Status) of the cluster, which a light member cannot work
-    /// out.
-    pub status: bool,
-    /// The traffic of the caller, which is a light member.
-    pub light_traffic: Option<TrafficSum>,
-    /// The version of its program, along with its traffic.
-    pub program: Option<String>,
-    /// Send the last [`Contact`](super::light_traffic::Contact) with each light member.
-    pub contacts: bool,
-    /// The caller is starting at this address. Send another one at which it is running already, if any.
-    pub starts_at: Option<SocketAddr>,
+/// Each variant names its answer.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Question {
+    /// [`NodeInfo`](super::node_info::NodeInfo).
+    Info,
+    /// The [`Status`](crate::health::report::Status) of the cluster, which a light member cannot work out.
+    ClusterStatus,
+    /// [`TrafficStatus`](super::activity::TrafficStatus).
+    Traffic,
+    /// The last [`Contact`](super::light_traffic::Contact) with each light member.
+    Contacts,
+    /// A light member reports its traffic and the version of its program. The answer is empty.
+    ReportTraffic { sum: TrafficSum, program: String },
+    /// Reads a part of a file into a local copy, and answers [`HasRead`](super::read_ahead::HasRead).
+    Read(FilePart),
+    /// The same for small files, which are read whole.
+    ReadSmall(Vec<InodeId>),
+    /// Follows the order, and answers like `Info`.
+    Scrub(ScrubOrder),
+    /// Follows the order, and answers [`CompressProgress`](hfcache_storage::CompressProgress).
+    Compress(CompressOrder),
+    /// [`FileUse`](super::file_use::FileUse). For a directory, `below` are the files whose local copies count.
+    FileUse { ino: InodeId, below: Vec<InodeId> },
+    /// The open or mapped files of the repository with this directory.
+    OpenFilesIn(InodeId),
+    /// The directories of the repositories with open or mapped files.
+    OpenRepos,
+    /// Makes sure that withdrawn repositories are closed, and answers with the programs that still use these.
+    ConfirmWithdrawals(Vec<InodeId>),
+    /// Stores rows of the record of use for the caller, and answers `true`.
+    SaveUsage(UsageSheet),
+    /// The rows for this report that are not stored yet.
+    RecentUsage(UsageQuery),
+    /// Records the use of a commit for a caller that may not write, and answers whether the commit is still there.
+    RecordUse { repo: RepoId, commit: String, is_open: bool },
+    /// Whether the caller, which was a member at this epoch of the map, has been removed.
+    RemovedSince(Epoch),
+    /// Another address at which the caller is running already, if any. The caller is starting at this one.
+    FindTwin(SocketAddr),
+}
+
+impl Question {
+    pub fn decode(head: &[u8]) -> Result<Self> {
+        let decoded = match head {
+            [LAYOUT, json @ ..] => serde_json::from_slice(json),
+            _ => previous::decode(head),
+        };
+        decoded.map_err(|e| Error::new(Kind::Protocol, "unknown question").with_source(e))
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,12 +80,17 @@ pub struct FilePart {
 pub async fn ask_for<T: DeserializeOwned>(
     net: &dyn Net,
     node: NodeId,
-    request: &StatusRequest,
+    question: &Question,
     deadline: Duration,
 ) -> Result<T> {
-    let head = serde_json::to_vec(request)
-        .map_err(|e| Error::new(Kind::Internal, "encode request").with_source(e))?;
-    let reply = net.call(node, Call::new(ServiceId::Status, head), deadline).await?;
+    let mut head = vec![LAYOUT];
+    serde_json::to_writer(&mut head, question)
+        .map_err(|e| Error::new(Kind::Internal, "encode question").with_source(e))?;
+    let send = |head: Vec<u8>| net.call(node, Call::new(ServiceId::Status, head), deadline);
+    let reply = match send(head).await {
+        Err(e) if previous::is_refusal(&e) => send(previous::encode(question)).await?,
+        reply => reply?,
+    };
     if reply.head.len() > REPLY_MAX {
         return Err(Error::new(Kind::Protocol, format!("a reply of {} bytes", reply.head.len())));
     }

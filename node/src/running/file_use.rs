@@ -1,8 +1,9 @@
-//! Who uses a file on this node, and how much of it is here.
+//! Finds out which files of the mount are in use, on this node and on others.
 
 use super::RunningNode;
-use super::call::{StatusRequest, ask_for};
-use crate::mount::programs::{descriptors, processes};
+use super::activity::Places;
+use super::call::{Question, ask_for};
+use crate::mount::programs::{self, Program};
 use async_trait::async_trait;
 use futures::future::{join_all, try_join_all};
 use hfcache_base::meta::Session;
@@ -10,26 +11,24 @@ use hfcache_base::seam::roll_call::{SILENCE_MAX, answer_of};
 use hfcache_base::seam::{Clock, LocalKey, Meta, MetaView, Net};
 use hfcache_base::{Error, InodeId, Kind, NodeId, Result, blocking};
 use hfcache_cache::{ClientProcess, Programs};
-use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Timeout for the reply of another node.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Most programs to list.
-const PROGRAMS_MAX: usize = 20;
+/// Most programs that a node names for a set of repositories.
 const HOLDERS_MAX: usize = 1_000;
 
+/// How one node uses a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FileUse {
     /// How often it is open, also by the Hub endpoint and in containers.
     pub opens: u64,
-    /// It has changes that other nodes cannot see yet.
+    /// Whether the file has changes that other nodes cannot see yet.
     pub unsaved: bool,
     /// Bytes of it on the local disk, for fast reads.
     pub hot_bytes: u64,
@@ -39,35 +38,26 @@ pub struct FileUse {
     pub programs: Vec<Program>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Program {
-    pub pid: u32,
-    pub uid: u32,
-    pub name: String,
-}
-
-/// Asks another node.
+/// Asks another node how it uses a file.
 pub async fn ask(net: &dyn Net, node: NodeId, ino: InodeId, below: &[InodeId]) -> Result<FileUse> {
-    let request =
-        StatusRequest { file_use: Some(ino), files_below: below.to_vec(), ..StatusRequest::default() };
-    ask_for(net, node, &request, REPLY_TIMEOUT).await
+    ask_for(net, node, &Question::FileUse { ino, below: below.to_vec() }, REPLY_TIMEOUT).await
 }
 
 /// The directories of the repositories in which a program has a file open, on any node that responds in time.
 pub async fn open_repos(node: &RunningNode) -> Result<BTreeSet<InodeId>> {
     let sessions = node.meta.read_known(|view| view.sessions()).await?;
-    let others: HashSet<NodeId> =
-        sessions.iter().map(|session| session.node).filter(|id| *id != node.net.me()).collect();
-    let request = StatusRequest { open_repos: true, ..StatusRequest::default() };
-    let asked = others
-        .into_iter()
-        .map(|id| ask_for::<HashSet<InodeId>>(node.net.as_ref(), id, &request, REPLY_TIMEOUT));
-    let answers = join_all(asked).await;
-    let own = node.open_places().await?;
-    Ok(answers.into_iter().flatten().flatten().chain(own).collect())
+    let mut others: BTreeSet<NodeId> = sessions.iter().map(|session| session.node).collect();
+    others.remove(&node.net.me());
+    let question = Question::OpenRepos;
+    let ask = |other| ask_for::<BTreeSet<InodeId>>(node.net.as_ref(), other, &question, REPLY_TIMEOUT);
+    let mut open = node.open_repos_here().await?;
+    for answer in join_all(others.into_iter().map(ask)).await {
+        open.extend(answer.unwrap_or_default());
+    }
+    Ok(open)
 }
 
-/// The programs of this machine, and the way to those of the others.
+/// Tells the cache what the programs of this machine, and those of other nodes, have open.
 pub struct NodePrograms {
     mount: PathBuf,
     net: Arc<dyn Net>,
@@ -81,11 +71,10 @@ impl NodePrograms {
         Self { mount: paths.mount.clone(), net: net.clone(), meta: meta.clone(), clock: clock.clone() }
     }
 
+    /// The open files of a repository on the node of a session. Empty if the session ends instead of answering.
     async fn open_on(&self, session: &Session, repo: InodeId) -> Result<BTreeSet<InodeId>> {
-        // An older node ignores the first field, and names whole repositories.
-        let request =
-            StatusRequest { open_files_in: Some(repo), open_repos: true, ..StatusRequest::default() };
-        let ask = |node| ask_for(self.net.as_ref(), node, &request, SILENCE_MAX);
+        let question = Question::OpenFilesIn(repo);
+        let ask = |node| ask_for(self.net.as_ref(), node, &question, SILENCE_MAX);
         let answer = answer_of(session, self.meta.as_ref(), self.clock.as_ref(), ask).await;
         answer.map(Option::unwrap_or_default).map_err(|error| {
             let node = session.node;
@@ -101,12 +90,12 @@ impl NodePrograms {
 impl Programs for NodePrograms {
     async fn mapped_files(&self) -> Result<BTreeSet<InodeId>> {
         let mount = self.mount.clone();
-        blocking::run(move || Ok(mapped_in(&mount))).await
+        blocking::run(move || Ok(programs::mapped_files(&mount))).await
     }
 
     async fn files_only_of(&self, process: ClientProcess) -> Result<BTreeSet<InodeId>> {
         let mount = self.mount.clone();
-        blocking::run(move || Ok(only_of(&mount, process))).await
+        blocking::run(move || Ok(programs::files_only_of(&mount, process))).await
     }
 
     async fn token_of(&self, thread: u32) -> Option<String> {
@@ -126,36 +115,35 @@ impl Programs for NodePrograms {
 }
 
 impl RunningNode {
-    /// A node that starts may continue the open files of its last process, so it cannot tell before it has mounted.
-    pub(super) async fn open_files_in(&self, repo: InodeId) -> Result<BTreeSet<InodeId>> {
+    /// The open or mapped files of a repository. Waits for the mount, because a node that starts may continue the open
+    /// files of its last process.
+    pub(crate) async fn open_files_in(&self, repo: InodeId) -> Result<BTreeSet<InodeId>> {
         self.hub.wait().await;
         self.cache()?.open_files_in(repo).await
     }
 
-    /// The directories of the repositories with open files.
-    pub(super) async fn open_places(&self) -> Result<HashSet<InodeId>> {
-        let mut open = self.mount.files().map(|files| files.open_files()).unwrap_or_default();
-        open.extend(NodePrograms::of(self).mapped_files().await?);
-        let repos = |view: &dyn MetaView| {
-            let mut places = self.places(view);
-            Ok(open.iter().filter_map(|file| places.repo_of(view.directory_of(*file).ok()?)).collect())
-        };
-        self.meta.read_known(repos).await
+    /// The directories of the repositories with open or mapped files on this node.
+    pub(crate) async fn open_repos_here(&self) -> Result<BTreeSet<InodeId>> {
+        let mut open = NodePrograms::of(self).mapped_files().await?;
+        if let Some(files) = self.mount.files() {
+            open.extend(files.open_files());
+        }
+        self.meta.read_known(|view| Ok(repos_of(&open, view, &mut self.places(view)))).await
     }
 
     /// The programs of this machine that have files of these repositories open or mapped.
     pub async fn programs_in(&self, repos: &[InodeId]) -> Result<Vec<(InodeId, Program)>> {
         let mount = self.paths.mount.clone();
-        let holders = blocking::run(move || Ok(holders(&mount))).await?;
+        let holders = blocking::run(move || Ok(programs::with_their_files(&mount))).await?;
         let find = |view: &dyn MetaView| {
             let mut places = self.places(view);
             let mut found = Vec::new();
             for (program, files) in &holders {
-                let used: BTreeSet<_> =
-                    files.iter().filter_map(|file| places.repo_of(view.directory_of(*file).ok()?)).collect();
-                found.extend(
-                    used.into_iter().filter(|dir| repos.contains(dir)).map(|dir| (dir, program.clone())),
-                );
+                for repo in repos_of(files, view, &mut places) {
+                    if repos.contains(&repo) {
+                        found.push((repo, program.clone()));
+                    }
+                }
             }
             found.truncate(HOLDERS_MAX);
             Ok(found)
@@ -180,121 +168,27 @@ impl RunningNode {
         Ok(sizes.into_iter().map(|(key, size)| self.store.copy_store().bytes_of(key, size)).sum())
     }
 
-    /// `below` are the files of a directory, and empty for a file.
+    /// How this node uses a file or directory. `below` are the files of a directory, and empty for a file.
     pub async fn file_use(&self, ino: InodeId, below: &[InodeId]) -> Result<FileUse> {
         let (opens, unsaved) = self.mount.files().map(|files| files.in_use(ino)).unwrap_or_default();
         let files = if below.is_empty() { std::slice::from_ref(&ino) } else { below };
-        let hot_bytes = self.copied_bytes(files).await.unwrap_or(0);
-        let mount = self.paths.mount.clone();
-        let programs = match opens {
-            0 => Vec::new(),
-            _ => blocking::run(move || Ok(programs(&mount, ino))).await?,
-        };
+        let mut programs = Vec::new();
+        if opens > 0 {
+            let mount = self.paths.mount.clone();
+            programs = blocking::run(move || Ok(programs::using(&mount, ino))).await?;
+        }
         Ok(FileUse {
             opens: opens as u64,
             unsaved,
-            hot_bytes,
+            hot_bytes: self.copied_bytes(files).await.unwrap_or(0),
             scrubbed: self.store.scrubbed().map_or(0, |scrub| scrub.ended),
             programs,
         })
     }
 }
 
-/// Device and inode of an open file.
-type Identity = (u32, u32, u64);
-
-/// Does not ask the file system, which may not respond.
-fn identity(path: &Path) -> Option<Identity> {
-    let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
-    Some((found.stx_dev_major, found.stx_dev_minor, found.stx_ino))
-}
-
-fn mapped_in(mount: &Path) -> BTreeSet<InodeId> {
-    let Some((major, minor, _)) = identity(mount) else { return BTreeSet::new() };
-    let all = processes().flat_map(|(_, dir)| mappings(&dir));
-    all.filter(|file| (file.0, file.1) == (major, minor)).map(|file| InodeId(file.2)).collect()
-}
-
-fn programs(mount: &Path, ino: InodeId) -> Vec<Program> {
-    let Some((major, minor, _)) = identity(mount) else { return Vec::new() };
-    let wanted = (major, minor, ino.0);
-    processes()
-        .filter(|(_, dir)| has_open(dir, wanted) || mappings(dir).contains(&wanted))
-        .filter_map(|(pid, dir)| program(pid, &dir))
-        .take(PROGRAMS_MAX)
-        .collect()
-}
-
-fn program(pid: u32, dir: &Path) -> Option<Program> {
-    let name = String::from_utf8_lossy(&std::fs::read(dir.join("comm")).ok()?).trim_end().to_owned();
-    Some(Program { pid, uid: std::fs::metadata(dir).ok()?.uid(), name })
-}
-
-/// What a process has open or mapped on the device of the mount.
-fn files_of(process: &Path, (major, minor, _): Identity) -> impl Iterator<Item = InodeId> {
-    let files = descriptors(process).filter_map(|fd| identity(&fd)).chain(mappings(process));
-    files.filter(move |file| (file.0, file.1) == (major, minor)).map(|file| InodeId(file.2))
-}
-
-/// The programs that use files of the mount, with these.
-fn holders(mount: &Path) -> Vec<(Program, BTreeSet<InodeId>)> {
-    let Some(mount) = identity(mount) else { return Vec::new() };
-    let holder = |(pid, dir): (u32, PathBuf)| {
-        let files = Some(files_of(&dir, mount).collect::<BTreeSet<_>>()).filter(|files| !files.is_empty())?;
-        Some((program(pid, &dir)?, files))
-    };
-    processes().filter_map(holder).collect()
-}
-
-fn only_of(mount: &Path, process: ClientProcess) -> BTreeSet<InodeId> {
-    let Some(mount) = identity(mount) else { return BTreeSet::new() };
-    let socket = match process {
-        ClientProcess::Id(_) => None,
-        ClientProcess::Socket { inode, .. } => Some(PathBuf::from(format!("socket:[{inode}]"))),
-    };
-    let [mut own, mut others] = [BTreeSet::new(), BTreeSet::new()];
-    for (pid, dir) in processes() {
-        let is_it = matches!(process, ClientProcess::Id(id) if id == pid)
-            || socket.is_some() && descriptors(&dir).any(|fd| fd.read_link().ok() == socket);
-        if is_it { &mut own } else { &mut others }.extend(files_of(&dir, mount));
-    }
-    &own - &others
-}
-
-fn has_open(process: &Path, wanted: Identity) -> bool {
-    descriptors(process).any(|fd| identity(&fd) == Some(wanted))
-}
-
-fn mappings(process: &Path) -> Vec<Identity> {
-    let maps = std::fs::read(process.join("maps")).unwrap_or_default();
-    String::from_utf8_lossy(&maps).lines().filter_map(mapped).collect()
-}
-
-/// Parses a line such as `7f00-7f01 r--p 00000000 00:2f 1234   /hf/file`.
-fn mapped(line: &str) -> Option<Identity> {
-    let mut fields = line.split_ascii_whitespace().skip(3);
-    let (major, minor) = fields.next()?.split_once(':')?;
-    let device = |hex| u32::from_str_radix(hex, 16).ok();
-    Some((device(major)?, device(minor)?, fields.next()?.parse().ok()?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn open_and_mapped_files_are_found() {
-        let line = "7f5e4c000000-7f5e4c021000 r--p 00001000 00:2f 1234    /hf/hub/a b";
-        assert_eq!(mapped(line), Some((0, 0x2f, 1234)));
-        assert_eq!(mapped("7ffd1000-7ffd2000 rw-p 00000000 00:00 0   [stack]"), Some((0, 0, 0)));
-        assert_eq!(mapped(""), None);
-        let temporary = tempfile::tempdir().unwrap();
-        let file = temporary.path().join("file");
-        let open = std::fs::File::create(&file).unwrap();
-        let (_, _, ino) = identity(&file).unwrap();
-        let users = || programs(&std::env::temp_dir(), InodeId(ino));
-        assert!(users().iter().any(|program| program.pid == std::process::id()));
-        drop(open);
-        assert!(users().is_empty());
-    }
+/// The directories of the repositories that have these files.
+fn repos_of(files: &BTreeSet<InodeId>, view: &dyn MetaView, places: &mut Places<'_>) -> BTreeSet<InodeId> {
+    let directories = files.iter().filter_map(|file| view.directory_of(*file).ok());
+    directories.filter_map(|directory| places.repo_of(directory)).collect()
 }

@@ -3,7 +3,7 @@
 
 use super::RunningNode;
 use super::activity::{STEP, TrafficSum};
-use super::call::{StatusRequest, ask_for};
+use super::call::{Question, ask_for};
 use hfcache_base::NodeId;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::MonotonicTime;
@@ -21,7 +21,7 @@ const CONTACTS_TIMEOUT: Duration = Duration::from_millis(1_500);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Contact {
     pub time: Timestamp,
-    /// Older programs do not tell their version.
+    /// The version of its program, unless that is too long to be one.
     pub program: Option<String>,
 }
 
@@ -29,7 +29,7 @@ pub struct Contact {
 pub async fn contacts(this: &RunningNode) -> BTreeMap<NodeId, Contact> {
     let net = this.net.as_ref();
     let replicas: Vec<NodeId> = this.meta.map().nodes.keys().copied().collect();
-    let request = StatusRequest { contacts: true, ..StatusRequest::default() };
+    let request = Question::Contacts;
     let asked = replicas
         .iter()
         .map(|replica| ask_for::<BTreeMap<NodeId, Contact>>(net, *replica, &request, CONTACTS_TIMEOUT));

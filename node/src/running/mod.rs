@@ -29,13 +29,10 @@ use crate::mount::NodeMount;
 use crate::mount::paths::{MountPaths, look_up};
 use crate::{metrics, version};
 use activity::{Activity, Places, TrafficStatus};
-use async_trait::async_trait;
-use bytes::Bytes;
-use call::StatusRequest;
 use clocks::ClusterClock;
 use data_disk::DataDisk;
 use hfcache_base::meta::{Subject, Timestamp};
-use hfcache_base::seam::{Answer, Clock, Health, Meta, MetaView, MonotonicTime, Net, Service};
+use hfcache_base::seam::{Clock, Health, Meta, MetaView, MonotonicTime, Net};
 use hfcache_base::{
     Allowed, ClusterMap, Error, InodeId, Kind, LightMember, Member, Node, NodeId, NodeState, Result,
 };
@@ -43,7 +40,7 @@ use hfcache_cache::{AccessControl, CacheSpace, ClusterCache, eviction_problem};
 use hfcache_gateway::{FileLoader, GatewayClient, ManagedWriter};
 use hfcache_layout::HUB;
 use hfcache_net::Identity;
-use hfcache_storage::{CompressOrder, Losses, SpaceStatus, Store, losses};
+use hfcache_storage::{Losses, SpaceStatus, Store, losses};
 use light_traffic::{Contact, LightTraffic};
 use metadata::Metadata;
 use node_info::{LeaveProgress, NodeInfo, ShardStatus, ask_traffic};
@@ -65,8 +62,6 @@ const TRAFFIC_TIMEOUT: Duration = Duration::from_millis(1_500);
 const CHECK_DISKS_TIMEOUT: Duration = Duration::from_millis(300);
 /// Light members may be thousands.
 const OLDER_NAMES_MAX: usize = 3;
-/// The longest version that a light member may report.
-const PROGRAM_MAX: usize = 40;
 
 pub struct RunningNode {
     pub identity: Identity,
@@ -314,7 +309,7 @@ impl RunningNode {
         all
     }
 
-    async fn traffic_with_subscribers(&self) -> TrafficStatus {
+    pub async fn traffic_with_subscribers(&self) -> TrafficStatus {
         TrafficStatus { light: self.light_traffic.sum(self.clock.now()), ..self.traffic().await }
     }
 
@@ -337,7 +332,7 @@ impl RunningNode {
         NodeInfo {
             version: version::NUMBER.into(),
             commit: version::commit().map(String::from),
-            max_cluster_version: Some(hfcache_base::wire::VERSION),
+            max_cluster_version: hfcache_base::wire::VERSION,
             older_light_members: older.len() as u64,
             older_light_names: older.iter().take(OLDER_NAMES_MAX).filter_map(name).collect(),
             pid: std::process::id(),
@@ -355,7 +350,7 @@ impl RunningNode {
                 .is_some_and(|(files, root)| files.is_served_in_outage(*root, None)),
             applied: raft.applied,
             wall: self.cluster_clock.machine_time(),
-            cluster_time: Some(self.cluster_time()),
+            cluster_time: self.cluster_time(),
             data_disk_fault: self.data_disk.fault(),
             capacity: space_status.shards.total,
             free: space_status.shards.free,
@@ -403,73 +398,5 @@ impl RunningNode {
         let map = self.meta.map();
         let view = || self.meta.read_stale();
         losses(self.net.as_ref(), &map, &view, node, answers, away, progress).await
-    }
-}
-
-/// Serves [`hfcache_base::seam::ServiceId::Status`].
-#[async_trait]
-impl Service for RunningNode {
-    async fn serve(&self, from: NodeId, head: Bytes, _body: Bytes) -> Result<Answer> {
-        let request: StatusRequest = serde_json::from_slice(&head)
-            .map_err(|e| Error::new(Kind::Protocol, "decode request").with_source(e))?;
-        let is_order =
-            request.scrub.is_some() || request.compress.is_some_and(|order| order != CompressOrder::Status);
-        if is_order && !self.meta.map().trusts(from) {
-            return Err(Error::new(Kind::Unauthorized, format!("{from} may not give orders")));
-        }
-        if let Some(order) = request.scrub {
-            self.store.scrub(order);
-        }
-        let reply = match request {
-            StatusRequest { compress: Some(order), .. } => serde_json::to_vec(&self.store.compress(order)?),
-            StatusRequest { read: Some(part), .. } => serde_json::to_vec(&self.read_part(part).await?),
-            StatusRequest { read_small: Some(files), .. } => {
-                serde_json::to_vec(&self.read_small(&files).await?)
-            }
-            StatusRequest { file_use: Some(ino), files_below, .. } => {
-                serde_json::to_vec(&self.file_use(ino, &files_below).await?)
-            }
-            StatusRequest { programs_in: Some(repos), .. } => {
-                // `withdraw` asks this, and takes the answer for a sign that this node keeps the repository closed.
-                self.access_control()?.confirm_withdrawals().await?;
-                serde_json::to_vec(&self.programs_in(&repos).await?)
-            }
-            StatusRequest { usage: Some(sheet), .. } => {
-                serde_json::to_vec(&self.save_usage_of(from, sheet).await?)
-            }
-            StatusRequest { recent_usage: Some(query), .. } => {
-                serde_json::to_vec(&self.recent_usage(from, &query).await?)
-            }
-            StatusRequest { open_files_in: Some(repo), .. } => {
-                serde_json::to_vec(&self.open_files_in(repo).await?)
-            }
-            StatusRequest { open_repos: true, .. } => serde_json::to_vec(&self.open_places().await?),
-            StatusRequest { lease: Some((repo, commit)), is_open, .. } if self.may_change_cache() => {
-                if is_open {
-                    self.cache_space()?.uses.keep_open(&repo, &commit).await?;
-                }
-                serde_json::to_vec(&self.cache_space()?.uses.protect(&repo, &commit).await?)
-            }
-            StatusRequest { removed_since: Some(epoch), .. } => {
-                let map = self.meta.map();
-                let is_member =
-                    map.nodes.contains_key(&from) || self.meta.read_stale().light_member(from)?.is_some();
-                serde_json::to_vec(&(map.epoch >= epoch && !is_member))
-            }
-            StatusRequest { traffic: true, .. } => serde_json::to_vec(&self.traffic_with_subscribers().await),
-            StatusRequest { starts_at: Some(addr), .. } => {
-                serde_json::to_vec(&self.find_twin(from, addr).await?)
-            }
-            StatusRequest { contacts: true, .. } => serde_json::to_vec(&self.contacts()),
-            StatusRequest { light_traffic: Some(sum), program, .. } if from.is_light() => {
-                let program = program.filter(|program| program.len() <= PROGRAM_MAX);
-                self.contacts.lock().insert(from, Contact { time: self.clock.wall(), program });
-                self.light_traffic.note(from, sum, self.clock.now());
-                serde_json::to_vec(&())
-            }
-            _ => serde_json::to_vec(&self.fresh_info().await),
-        };
-        let head = reply.map_err(|e| Error::new(Kind::Internal, "encode reply").with_source(e))?;
-        Ok(Answer { head: head.into(), body: Bytes::new() })
     }
 }

@@ -2,7 +2,7 @@
 //! different versions understand each other.
 
 use super::activity::{Flow, TrafficStatus};
-use super::call::{StatusRequest, ask_for};
+use super::call::{Question, ask_for};
 use super::joins::{RefusedJoin, TokenInUse};
 use super::orders::KeptStatus;
 use super::repair_speed::RepairStatus;
@@ -24,7 +24,7 @@ pub struct NodeInfo {
     pub version: String,
     pub commit: Option<String>,
     /// The newest cluster version that its program supports.
-    pub max_cluster_version: Option<u8>,
+    pub max_cluster_version: u8,
     /// How many of the light members that it serves lack its newest cluster version.
     pub older_light_members: u64,
     /// The names of the first of them.
@@ -44,8 +44,8 @@ pub struct NodeInfo {
     pub applied: u64,
     /// Its clock when it replied.
     pub wall: Timestamp,
-    /// The time that it goes by. Older programs go by `wall`.
-    pub cluster_time: Option<Timestamp>,
+    /// The time that it goes by.
+    pub cluster_time: Timestamp,
     /// Why the disk of its data directory takes no writes.
     pub data_disk_fault: Option<String>,
     /// Disk capacity in bytes.
@@ -240,7 +240,7 @@ impl LeaveProgress {
 }
 
 pub async fn ask(net: &dyn Net, node: NodeId, deadline: Duration) -> Result<NodeInfo> {
-    ask_for(net, node, &StatusRequest::default(), deadline).await
+    ask_for(net, node, &Question::Info, deadline).await
 }
 
 /// Asks several nodes at the same time. Leaves out those that do not respond.
@@ -249,7 +249,7 @@ pub async fn ask_traffic(
     nodes: impl IntoIterator<Item = NodeId>,
     deadline: Duration,
 ) -> BTreeMap<NodeId, TrafficStatus> {
-    let request = StatusRequest { traffic: true, ..StatusRequest::default() };
+    let request = Question::Traffic;
     let ask = async |node| Some((node, ask_for(net, node, &request, deadline).await.ok()?));
     let asked = nodes.into_iter().map(ask);
     futures::future::join_all(asked).await.into_iter().flatten().collect()

@@ -1,7 +1,7 @@
 //! Makes nodes read files, so that they have local copies before a job starts there.
 
 use super::RunningNode;
-use super::call::{FilePart, StatusRequest, ask_for};
+use super::call::{FilePart, Question, ask_for};
 use futures::{StreamExt, stream};
 use hfcache_base::limits::{MIB, READDIR_PAGE, SMALL_COPY_MAX};
 use hfcache_base::meta::{Attr, FileKind};
@@ -110,22 +110,11 @@ pub async fn warm(net: &dyn Net, node: NodeId, parts: &[Part], done: &(dyn Fn(u6
 }
 
 async fn ask(net: &dyn Net, node: NodeId, part: &Part) -> Result<u64> {
-    let send = async |request: StatusRequest| ask_for::<HasRead>(net, node, &request, TIMEOUT).await;
-    let read = |part| send(StatusRequest { read: Some(part), ..StatusRequest::default() });
-    match part {
-        Part::Large(part) => _ = read(*part).await?,
-        Part::Small(files, _) => {
-            match send(StatusRequest { read_small: Some(files.clone()), ..StatusRequest::default() }).await {
-                // Before cluster version 9, a node only reads one file at a time.
-                Err(e) if e.kind() == Kind::Protocol => {
-                    for &ino in files {
-                        read(FilePart { ino, offset: 0, len: SMALL_COPY_MAX }).await?;
-                    }
-                }
-                read => _ = read?,
-            }
-        }
-    }
+    let question = match part {
+        Part::Large(part) => Question::Read(*part),
+        Part::Small(files, _) => Question::ReadSmall(files.clone()),
+    };
+    ask_for::<HasRead>(net, node, &question, TIMEOUT).await?;
     Ok(part.bytes())
 }
 
@@ -134,7 +123,7 @@ impl RunningNode {
         self.mount.files().ok_or_else(|| Error::new(Kind::Unavailable, "it has not mounted"))
     }
 
-    pub(super) async fn read_part(&self, part: FilePart) -> Result<HasRead> {
+    pub(crate) async fn read_part(&self, part: FilePart) -> Result<HasRead> {
         let files = self.mounted()?;
         let read = part.len.min(PART_MAX);
         let opened = match files.open(Caller::default(), part.ino, OpenMode::default()).await {
@@ -146,7 +135,7 @@ impl RunningNode {
         kept.map(|()| HasRead { read })
     }
 
-    pub(super) async fn read_small(&self, files: &[InodeId]) -> Result<HasRead> {
+    pub(crate) async fn read_small(&self, files: &[InodeId]) -> Result<HasRead> {
         self.meta.read_point(TIMEOUT).await?;
         self.mounted()?.keep_small(&files[..files.len().min(FILES_MAX)]).await.map(|()| HasRead { read: 0 })
     }

@@ -1,7 +1,7 @@
 //! Refuses a second machine with the identity of a member, such as one that boots from an image of it. The two
 //! would end each other's sessions for ever.
 
-use super::call::{StatusRequest, ask_for};
+use super::call::{Question, ask_for};
 use super::{RunningNode, node_info};
 use crate::data::DataDir;
 use anyhow::bail;
@@ -26,7 +26,7 @@ pub async fn refuse(
     data: &DataDir,
 ) -> anyhow::Result<()> {
     let others: Vec<NodeId> = others.into_iter().filter(|other| *other != net.me()).collect();
-    let request = StatusRequest { starts_at: Some(listen), ..StatusRequest::default() };
+    let request = Question::FindTwin(listen);
     let ask = |other| ask_for(net, other, &request, TIMEOUT * 2);
     // Thousands may boot at once, so each begins with another member.
     let turns = others.iter().copied().cycle().skip(net.me().0 as usize % others.len().max(1));
@@ -60,8 +60,6 @@ async fn look_for_twin<F: Future<Output = Result<Option<SocketAddr>>>>(
     for other in turns {
         match ask(other).await {
             Ok(answer) => return answer.map_or(Twin::None, Twin::At),
-            // An older program sends its status instead.
-            Err(e) if e.kind() == Kind::Protocol => break,
             Err(e) if e.kind() == Kind::Busy => heard = clock.now(),
             Err(e) => tracing::debug!(node = %other, error = %e, "ask for a twin"),
         }
@@ -79,7 +77,7 @@ async fn look_for_twin<F: Future<Output = Result<Option<SocketAddr>>>>(
 impl RunningNode {
     /// Where a member answers that is also starting at `addr`. Fails with [`Kind::Busy`] while it has a session at
     /// its old address, and does not answer there.
-    pub(super) async fn find_twin(&self, member: NodeId, addr: SocketAddr) -> Result<Option<SocketAddr>> {
+    pub(crate) async fn find_twin(&self, member: NodeId, addr: SocketAddr) -> Result<Option<SocketAddr>> {
         let light = self.meta.read_stale().light_member(member)?.map(|light| light.member.addr);
         let known = light.or_else(|| Some(self.meta.map().nodes.get(&member)?.addr));
         if known.is_none_or(|known| known == addr) {

@@ -1,7 +1,7 @@
 //! Brings this node's part of the record of use into the cache, and gathers the parts of all nodes for a report.
 
 use super::RunningNode;
-use super::call::{StatusRequest, ask_for};
+use super::call::{Question, ask_for};
 use crate::accounts::Database;
 use crate::data::json_file;
 use futures::future::join_all;
@@ -57,7 +57,7 @@ impl RunningNode {
     }
 
     async fn send_usage(&self, sheet: UsageSheet) -> Result<()> {
-        let request = StatusRequest { usage: Some(sheet), ..StatusRequest::default() };
+        let request = Question::SaveUsage(sheet);
         for other in self.cache_writers() {
             match ask_for::<bool>(self.net.as_ref(), other, &request, SAVE_TIMEOUT).await {
                 Ok(_) => return Ok(()),
@@ -86,7 +86,7 @@ impl RunningNode {
         sheet.of_users(|uid| users.is_none_or(|users| users.contains(uid)))
     }
 
-    pub(super) async fn save_usage_of(&self, from: NodeId, sheet: UsageSheet) -> Result<bool> {
+    pub(crate) async fn save_usage_of(&self, from: NodeId, sheet: UsageSheet) -> Result<bool> {
         self.authorized_writer()?;
         self.access_control()?
             .record
@@ -95,7 +95,7 @@ impl RunningNode {
             .map(|()| true)
     }
 
-    pub(super) async fn recent_usage(&self, from: NodeId, query: &UsageQuery) -> Result<UsageSheet> {
+    pub(crate) async fn recent_usage(&self, from: NodeId, query: &UsageQuery) -> Result<UsageSheet> {
         let sheet = self.limited_to(from, &self.access_control()?.record.recent(query).await);
         if sheet.len() > ROWS_MAX { Err(Kind::TooLarge.into()) } else { Ok(sheet) }
     }
@@ -103,7 +103,7 @@ impl RunningNode {
     /// Asks all other members that run. Returns the answers, and the names of those that have none.
     pub async fn ask_members<T: DeserializeOwned>(
         &self,
-        request: &StatusRequest,
+        request: &Question,
     ) -> Result<(Vec<(NodeId, String, T)>, Vec<String>)> {
         let map = self.map_with_light_members(true).await?;
         let others: Vec<_> = map.nodes.values().filter(|node| node.id != self.net.me()).collect();
@@ -122,7 +122,7 @@ impl RunningNode {
     pub async fn usage_report(&self, query: UsageQuery, user: Option<&User>) -> Result<UsageReport> {
         let record = &self.access_control()?.record;
         let query = record.prepare(query, user).await?;
-        let request = StatusRequest { recent_usage: Some(query.clone()), ..StatusRequest::default() };
+        let request = Question::RecentUsage(query.clone());
         let (answers, silent_nodes) = self.ask_members::<UsageSheet>(&request).await?;
         let mut recent = vec![record.recent(&query).await];
         recent.extend(

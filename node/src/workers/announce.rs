@@ -1,5 +1,4 @@
-//! Tells the cluster what has changed on this node since its last start. That may have to wait for an upgrade
-//! of others.
+//! Tells the cluster what has changed on this node since its last start.
 
 use super::{Next, Worker};
 use crate::running::RunningNode;

@@ -4,7 +4,7 @@ use super::{Next, Worker};
 use crate::metrics;
 use crate::running::RunningNode;
 use crate::running::activity::{Busy, Flow, TrafficSum};
-use crate::running::call::{StatusRequest, ask_for};
+use crate::running::call::{Question, ask_for};
 use crate::running::light_traffic::{BUSY_INTERVAL, IDLE_INTERVAL};
 use hfcache_base::Result;
 use hfcache_base::seam::MonotonicTime;
@@ -39,11 +39,8 @@ impl Worker for ReportToReplica {
             // This also keeps cached where the local copies belong, which decides what is evicted first.
             let info = node.traffic().await;
             let busy = Busy { per_second, total: Flow::of_counters(&metrics::counters()) };
-            let request = StatusRequest {
-                light_traffic: Some(TrafficSum::of(&info, busy)),
-                program: Some(node.info().program()),
-                ..StatusRequest::default()
-            };
+            let request =
+                Question::ReportTraffic { sum: TrafficSum::of(&info, busy), program: node.info().program() };
             match ask_for(node.net.as_ref(), serving_replica, &request, BUSY_INTERVAL).await {
                 Ok(()) => self.reported = Some((per_second, node.clock.now())),
                 Err(e) => tracing::debug!(error = %e, "report the traffic"),

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 /// How often to check free disk space.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Time until unused shards are deleted, also on nodes of earlier releases.
+/// Time until unused shards are deleted.
 const DELETION_DELAY: Duration = Duration::from_secs(8);
 /// Minimum space to keep free on each node, but at most half of the disks. Must be enough for writes until
 /// deleting takes effect.

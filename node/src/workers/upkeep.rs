@@ -19,8 +19,7 @@ const CHOICE_AGE_MAX: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// The one node that looks after the whole cache: the leader, or else the first replica that may change the
-/// cache. Each node works that out by itself. If nodes disagree for a moment, work is only done twice. So it
-/// is while nodes of older releases run, which do this work without asking.
+/// cache. Each node works that out by itself. If nodes disagree for a moment, work is only done twice.
 pub struct Caretaker {
     node: Arc<RunningNode>,
     last: Mutex<Option<Choice>>,
@@ -132,28 +131,24 @@ impl Worker for KeepUp {
     async fn step(&mut self) -> Result<Next> {
         let node = Arc::clone(&self.node);
         let upkeep = CacheUpkeep::new(node.cache()?);
-        let version = node.meta.map().version();
-        let has_records = version >= CacheUpkeep::CLUSTER_VERSION;
         if node.clock.now().since(self.done) >= UPKEEP_INTERVAL && self.caretaker.is_me().await {
             self.done = node.clock.now();
             let space = node.cache_space()?;
             // A part that fails does not hold up the others.
             let mut results = vec![
                 space.expire().await,
-                upkeep.clean_up(version).await,
+                upkeep.clean_up().await,
                 node.access_control()?.record.tidy().await,
             ];
-            if has_records && space.settings().await?.is_some() {
+            if space.settings().await?.is_some() {
                 results.push(space.make_records().await);
             }
             results.into_iter().collect::<Result<()>>()?;
         }
-        if has_records {
-            match self.make_first_records(&upkeep).await {
-                // Nodes restart and leaders change around the time at which the cluster version rises.
-                Err(error) if error.kind().is_transient() => tracing::debug!(%error, "make records"),
-                made => made?,
-            }
+        match self.make_first_records(&upkeep).await {
+            // Nodes restart and leaders change during an upgrade.
+            Err(error) if error.kind().is_transient() => tracing::debug!(%error, "make records"),
+            made => made?,
         }
         if !self.has_unshared && self.records == Records::Made && self.caretaker.is_me().await {
             node.authorized_writer()?.unshare_blobs().await?;

@@ -72,11 +72,9 @@ impl WatchClock {
         let RaftStatus { leader, serving_replica, .. } = meta.status();
         let time = match (metadata.replica().and_then(|replica| replica.time()), serving_replica.or(leader)) {
             (Some(time), _) => Some(time),
-            // An older program goes by the clock of its machine.
-            (None, Some(source)) => ask(net.as_ref(), source, CLOCK_TIMEOUT)
-                .await
-                .ok()
-                .map(|info| info.cluster_time.unwrap_or_else(|| cluster_clock.machine_time())),
+            (None, Some(source)) => {
+                ask(net.as_ref(), source, CLOCK_TIMEOUT).await.ok().map(|info| info.cluster_time)
+            }
             (None, None) => None,
         };
         let Some(time) = time else { return };

@@ -14,7 +14,7 @@ use async_trait::async_trait;
 use futures::future::join_all;
 use hfcache_base::meta::{Applied, Op};
 use hfcache_base::seam::{Call, ServiceId};
-use hfcache_base::{Feature, InodeId, Kind, Result, SessionId, wire};
+use hfcache_base::{InodeId, Result, SessionId, wire};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,9 +33,6 @@ pub(crate) struct ReplicaHost {
 
 impl ReplicaHost {
     async fn recall_from(&self, session: SessionId, dirs: Vec<InodeId>, deadline: Duration) -> Result<()> {
-        if !self.follower.store.map().has(Feature::DirectRecall) {
-            return Err(Kind::Version.into());
-        }
         let node = StateView::new(self.follower.store.reader()).node_of(session)?;
         let call = Call::new(ServiceId::Recall, wire::encode(&Recall(dirs)));
         self.follower.net.call(node, call, deadline).await.map(drop)
@@ -44,10 +41,6 @@ impl ReplicaHost {
 
 #[async_trait]
 impl DelegationHost for ReplicaHost {
-    fn feature(&self) -> Feature {
-        Feature::Delegations
-    }
-
     fn state(&self) -> Box<dyn DecidedState> {
         Box::new(self.follower.store.decided().0)
     }

@@ -26,7 +26,7 @@ use futures::future::BoxFuture;
 use hfcache_base::limits::{DOWN_OUT, RAFT_ELECTION_MAX, RAFT_ELECTION_MIN, RAFT_HEARTBEAT};
 use hfcache_base::meta::{Op, RaftStatus, Reply, Timestamp};
 use hfcache_base::seam::{Chunks, Clock, Disk, MonotonicTime, Net, Rng, ServiceId};
-use hfcache_base::{Error, Feature, HandoverLog, Kind, NodeId, Result, blocking, wire};
+use hfcache_base::{Error, HandoverLog, Kind, NodeId, Result, blocking, wire};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, EmptyNode, SnapshotPolicy, StepDownPolicy};
 use parking_lot::Mutex;
@@ -198,7 +198,15 @@ impl Consensus {
             .await
             .map_err(|e| Error::new(Kind::Io, e.to_string()).context("start Raft"))?;
 
-        let leader = Leader::new(net.clone(), raft.clone(), store.clone(), clock.clone(), VOTE_LEASE, voters);
+        let leader = Leader::new(
+            net.clone(),
+            raft.clone(),
+            store.clone(),
+            clock.clone(),
+            VOTE_LEASE,
+            options.version,
+            voters,
+        );
         let leader = Arc::new(leader);
         let (follower, reads) = Follower::new(
             me,
@@ -361,11 +369,8 @@ impl Consensus {
                 return Err(Error::new(Kind::Internal, message));
             }
         };
-        if Feature::MemberVersions.is_in(self.version) {
-            // So that all operations work from the start.
-            let supported = [(self.me, self.version)].into();
-            self.member.proposer.commit_for_cluster(Op::UpdateVersions(supported)).await?;
-        }
+        // A cluster without recorded versions counts as outdated.
+        self.member.proposer.commit_for_cluster(Op::UpdateVersions([(self.me, self.version)].into())).await?;
         Ok(node)
     }
 

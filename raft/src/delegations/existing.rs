@@ -6,7 +6,7 @@ use crate::state::StateView;
 use hfcache_base::limits::{DELEGATE_MAX, DIRECTORIES_MAX, RECALL_OPEN_TIMEOUT};
 use hfcache_base::meta::{FileKind, Op};
 use hfcache_base::seam::{MetaView, MonotonicTime};
-use hfcache_base::{Feature, InodeId, Result};
+use hfcache_base::{InodeId, Result};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -104,7 +104,7 @@ impl Delegations {
     /// often, with all that is below them: whoever unpacks or deletes a tree changes little in each
     /// directory.
     pub(super) fn record_changes(self: &Arc<Self>, dirs: &BTreeSet<InodeId>) {
-        if !self.enabled.load(Ordering::Relaxed) || !self.has_version() {
+        if !self.enabled.load(Ordering::Relaxed) {
             return;
         }
         let now = self.clock.now();
@@ -156,9 +156,6 @@ impl Delegations {
 
     /// Asks for a directory and all below it.
     async fn ask(&self, top: InodeId) -> Result<()> {
-        if !self.route.map().has(Feature::ExistingDelegations) {
-            return Ok(());
-        }
         let mut dirs = self.tree(top).await?;
         let now = self.clock.now();
         {

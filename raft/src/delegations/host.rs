@@ -5,7 +5,7 @@ use crate::kv::Read;
 use async_trait::async_trait;
 use futures::future::BoxFuture;
 use hfcache_base::meta::{Applied, Op};
-use hfcache_base::{Feature, InodeId, Result};
+use hfcache_base::{InodeId, Result};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -22,8 +22,6 @@ pub(crate) type PendingChange = Box<dyn FnOnce(&mut PendingRows)>;
 
 #[async_trait]
 pub(crate) trait DelegationHost: Send + Sync + 'static {
-    /// What the cluster must have before such a node gets directories.
-    fn feature(&self) -> Feature;
     fn state(&self) -> Box<dyn DecidedState>;
     /// Whether its result for this operation is the one that the log will have.
     fn can_decide(&self, op: &Op) -> bool;

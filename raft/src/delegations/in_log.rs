@@ -58,9 +58,7 @@ impl Delegations {
         let Some(&dir) = executed.needed.first() else { return };
         for &(subject, growth) in &executed.growth {
             let op = Op::ReserveQuota { subject, dir };
-            if !self.route.map().has(op.describe().feature)
-                || !own.allowances.request(subject, growth, dir, self.clock.now())
-            {
+            if !own.allowances.request(subject, growth, dir, self.clock.now()) {
                 continue;
             }
             let this = self.clone();

@@ -236,17 +236,11 @@ impl Delegations {
         }
     }
 
-    /// Whether the cluster version lets this node have directories.
-    fn has_version(&self) -> bool {
-        self.route.map().has(self.host.feature())
-    }
-
     /// Asks for the delegation of a new directory.
     fn with_delegation(&self, op: Op) -> Op {
-        let is_possible = || self.enabled.load(Ordering::Relaxed) && self.has_version();
         match op {
             Op::Create { parent, name, node: NewNode::Directory, mode, umask, uid, gid, .. }
-                if is_possible() =>
+                if self.enabled.load(Ordering::Relaxed) =>
             {
                 Op::CreateDelegated { parent, name, mode, umask, uid, gid }
             }
@@ -303,7 +297,7 @@ impl Delegations {
             !own.in_log.contains_key(dir)
                 && own.held.get(dir).is_some_and(|held| held.is_ready && self.route.is_settled(held.since))
         };
-        let has_numbers = own.created < u32::MAX && session.can_number_inodes(self.route.map().version());
+        let has_numbers = own.created < u32::MAX && session.can_number_inodes();
         if own.session != Some(session) || !has_numbers || needed.is_empty() || !needed.iter().all(is_held) {
             return Ok(Break(Attempt::Log));
         }

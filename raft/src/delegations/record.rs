@@ -5,7 +5,7 @@ use super::own::{Open, Recording};
 use crate::member::session::session_ended;
 use hfcache_base::limits::{JOURNAL_AFTER, OPERATION_TIMEOUT};
 use hfcache_base::meta::{Journal, Op, Reply};
-use hfcache_base::{Error, Feature, Kind, Result};
+use hfcache_base::{Error, Kind, Result};
 use metrics::{counter, gauge};
 use std::sync::Arc;
 use std::time::Duration;
@@ -140,7 +140,7 @@ impl Delegations {
                 let op = Op::Journal(journal.clone());
                 // Without a sequence number, a late copy could return a directory that was delegated again
                 // meanwhile.
-                if is_own && self.route.map().has(Feature::ExistingDelegations) {
+                if is_own {
                     self.proposer.commit_until_known(op).await
                 } else {
                     self.proposer.commit_for_cluster(op).await

@@ -14,9 +14,6 @@ use hfcache_base::{Result, SessionId, wire};
 impl Delegations {
     /// The answer to [`Query::Delegated`]. Like a node that opens its session, it waits for the cluster.
     async fn rows_of(&self, session: SessionId) -> Result<Memory> {
-        if !self.has_version() {
-            return Ok(Memory::new());
-        }
         let mut tries = 0;
         loop {
             match self.route.session().unless_lost(self.route.query(Query::Delegated(session))).await {
@@ -59,7 +56,7 @@ impl Delegations {
         Ok(())
     }
 
-    /// Records what the decisions in a journal concern, unless the last process has. Earlier versions do not.
+    /// Records what the decisions in a journal concern, unless the last process has.
     async fn complete_records(&self, left: &Recovered) -> Result<()> {
         let done = self.journaled(left.session).await?.unwrap_or_default();
         for (number, decision) in (left.first..=u64::MAX).zip(&left.decisions) {

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use futures::future::{BoxFuture, join_all};
 use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{Applied, Op, Piece};
-use hfcache_base::{Feature, InodeId, Result};
+use hfcache_base::{InodeId, Result};
 use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -47,10 +47,6 @@ pub(super) struct LightHost(pub Arc<CachedState>);
 
 #[async_trait]
 impl DelegationHost for LightHost {
-    fn feature(&self) -> Feature {
-        Feature::LightDelegations
-    }
-
     fn state(&self) -> Box<dyn DecidedState> {
         Box::new(FetchingSnapshot { cached_state: self.0.clone(), snapshot: self.0.snapshot() })
     }

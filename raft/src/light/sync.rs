@@ -20,7 +20,7 @@ use hfcache_base::meta::{Applied, Change};
 use hfcache_base::placement::mix;
 use hfcache_base::planted::{Bug, planted};
 use hfcache_base::seam::{Health, MetaView, MonotonicTime};
-use hfcache_base::{Error, Feature, InodeId, Kind, NodeId, Result, SessionId};
+use hfcache_base::{Error, InodeId, Kind, NodeId, Result, SessionId, wire};
 use std::collections::BTreeSet;
 use std::mem::discriminant;
 use std::sync::Arc;
@@ -59,14 +59,14 @@ pub(super) struct Syncer {
     silent: Option<NodeId>,
 }
 
-/// Asks for large parts where lookups keep missing. Without a `cache`, the replicas may know no others.
-fn sized(wants: &BTreeSet<Want>, cache: Option<&Cache>) -> Vec<Want> {
+/// Asks for large parts where lookups keep missing.
+fn sized(wants: &BTreeSet<Want>, cache: &Cache) -> Vec<Want> {
     let wants = Vec::from_iter(wants.iter().copied());
     let by_inode = wants.chunk_by(|a, b| a.inode() == b.inode() && discriminant(a) == discriminant(b));
     by_inode
         .flat_map(|some| {
             let is_small = matches!(some[0], Want::Entry(dir, _)
-                if cache.is_some_and(|cache| cache.is_rarely_used(dir, some.len() - 1)));
+                if cache.is_rarely_used(dir, some.len() - 1));
             some.iter().map(move |want| if is_small { *want } else { want.widened() })
         })
         .collect()
@@ -179,6 +179,11 @@ impl Syncer {
             known.lease = MonotonicTime::default();
         }
         self.install(cache, &request, &reply)?;
+        if cached_state.map().is_outdated() {
+            let reason =
+                format!("the storage nodes run a release that is too old for this one. {}", wire::FULL_STOP);
+            return Err(Error::new(Kind::Version, reason));
+        }
         let sinks = cached_state.sinks.read().clone();
         sinks.iter().for_each(|sink| sink.replaced());
         self.finish(&request, &reply, sent).await;
@@ -195,7 +200,7 @@ impl Syncer {
     ) -> Result<(Cache, Synced)> {
         let cached_state = &self.cached_state;
         let mut cache = cached_state.cache();
-        if !cached_state.map().has(Feature::LightMoves) || cache.bytes() == 0 {
+        if cache.bytes() == 0 {
             let reply = cached_state
                 .call(serving_replica, &ReplicaCall::Sync(request.clone()), self.attach_timeout)
                 .await?;
@@ -264,7 +269,7 @@ impl Syncer {
             let known = cached_state.known.lock();
             (known.serving_replica.map_or(0, |(_, ticket)| ticket), known.lease)
         };
-        let cache = cached_state.map().has(Feature::SmallParts).then(|| cached_state.cache());
+        let cache = cached_state.cache();
         let _seen = cached_state.requested.notified().now_or_never();
         let mut pending = cached_state.pending.lock();
         if cached_state.session.awake.notified().now_or_never().is_some() {
@@ -289,7 +294,7 @@ impl Syncer {
             session: cached_state.session.state().id,
             wants_lease,
             forgotten: self.forgotten.clone(),
-            wants: sized(&pending.wants, cache.as_ref()),
+            wants: sized(&pending.wants, &cache),
             stays: false,
             timeout,
             awaits: unsettled.into_iter().chain(awaited).min(),

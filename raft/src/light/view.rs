@@ -14,7 +14,7 @@ use hfcache_base::meta::{
 };
 use hfcache_base::seam::index::IndexStatus;
 use hfcache_base::seam::{Fetch, MetaView};
-use hfcache_base::{ChunkId, Feature, InodeId, Kind, LightMember, NodeId, Result, SessionId};
+use hfcache_base::{ChunkId, InodeId, Kind, LightMember, NodeId, Result, SessionId};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -82,15 +82,6 @@ impl LightView {
         let mut accessed = self.snapshot.accessed();
         accessed.settles_at = accessed.settles_at.max(*settles_at);
         read(StateView::new(rows))
-    }
-
-    /// Like `asked`. Before the cluster has the index, a replica may not know the query.
-    fn indexed<T>(
-        &self,
-        query: Query,
-        read: impl FnOnce(StateView<&Memory>) -> Result<Option<T>>,
-    ) -> Result<Option<T>> {
-        if self.cached_state.map().has(Feature::Index) { self.asked(query, read) } else { Ok(None) }
     }
 }
 
@@ -242,7 +233,7 @@ impl MetaView for LightView {
         // The directory may only exist here so far.
         let is_directory = self.parent(dir);
         let query = Query::IndexedNames { dir, prefix: prefix.to_vec(), after: after.map(Vec::from), limit };
-        let names = self.indexed(query, |state| {
+        let names = self.asked(query, |state| {
             // It may have been returned since, but this answer lacks the decisions.
             if state.session_of(dir)?.is_some_and(|session| !self.is_own(session)) {
                 self.recalls.borrow_mut().insert(dir);
@@ -254,23 +245,23 @@ impl MetaView for LightView {
 
     fn dirs_with_file(&self, hash: &str, after: InodeId, limit: usize) -> Result<Option<Vec<InodeId>>> {
         let query = Query::DirsWithFile(hash.to_owned(), after, limit);
-        self.indexed(query, |state| state.dirs_with_file(hash, after, limit))
+        self.asked(query, |state| state.dirs_with_file(hash, after, limit))
     }
 
     fn dirs_with_link(&self, hash: &str, limit: usize) -> Result<Option<Vec<InodeId>>> {
-        self.indexed(Query::DirsWithLink(hash.to_owned(), limit), |state| state.dirs_with_link(hash, limit))
+        self.asked(Query::DirsWithLink(hash.to_owned(), limit), |state| state.dirs_with_link(hash, limit))
     }
 
     fn links_named(&self, dir: InodeId, target: &[u8]) -> Result<Option<Vec<Vec<u8>>>> {
-        self.indexed(Query::LinksNamed(dir, target.to_vec()), |state| state.links_named(dir, target))
+        self.asked(Query::LinksNamed(dir, target.to_vec()), |state| state.links_named(dir, target))
     }
 
     fn hash_names(&self, file: InodeId) -> Result<Option<Vec<String>>> {
-        self.indexed(Query::HashNames(file), |state| state.hash_names(file))
+        self.asked(Query::HashNames(file), |state| state.hash_names(file))
     }
 
     fn trash_usage(&self) -> Result<Option<BTreeMap<u32, Usage>>> {
-        self.indexed(Query::TrashUsage, |state| state.trash_usage())
+        self.asked(Query::TrashUsage, |state| state.trash_usage())
     }
 
     fn indexed_trash(
@@ -281,11 +272,11 @@ impl MetaView for LightView {
     ) -> Result<Option<Vec<Trashed>>> {
         let last = after.map(|(path, ino)| (path.to_vec(), ino));
         let query = Query::IndexedTrash { path: path.to_vec(), after: last, limit };
-        self.indexed(query, |state| state.indexed_trash(path, after, limit))
+        self.asked(query, |state| state.indexed_trash(path, after, limit))
     }
 
     fn index_status(&self) -> Result<Option<IndexStatus>> {
-        self.indexed(Query::IndexStatus, |state| state.index_status())
+        self.asked(Query::IndexStatus, |state| state.index_status())
     }
 
     fn light_member(&self, id: NodeId) -> Result<Option<LightMember>> {

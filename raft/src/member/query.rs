@@ -34,9 +34,9 @@ pub enum Query {
     LightMember(NodeId),
     LightMemberWithKey([u8; 32]),
     LightMembers,
-    /// The directories of a session, and how many of its decisions are recorded. Since cluster version 11.
+    /// The directories of a session, and how many of its decisions are recorded.
     Delegated(SessionId),
-    /// With the delegation of the directory. This and the rest are since cluster version 13.
+    /// With the delegation of the directory.
     IndexedNames {
         dir: InodeId,
         prefix: Vec<u8>,

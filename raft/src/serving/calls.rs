@@ -1,8 +1,8 @@
-//! What light members ask of their serving replica, and its replies. Since cluster version 9.
+//! What light members ask of their serving replica, and its replies.
 
 use crate::kv::{Memory, Table, Write};
 use crate::member::query::Query;
-use hfcache_base::meta::{Applied, Op, Totals};
+use hfcache_base::meta::{Applied, Totals};
 use hfcache_base::{InodeId, NodeId, Result, SessionId, versioned};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -29,14 +29,14 @@ pub enum ReplicaCall {
     Query { query: Query, is_exact: bool },
     /// Ends the delegations of these directories. Returns an index at which they have ended.
     Recall(BTreeSet<InodeId>),
-    /// Ends the delegations that an operation needs. Only programs before version 11 ask this.
-    RecallFor(Op),
+    /// Never sent. Variants are numbered by their position, so it keeps a number free.
+    Unused4,
     /// See [`hfcache_base::seam::Meta::catch_up`]. Returns an index that shows the decisions.
     CatchUp,
     /// From the leader. Returns once the members that have cached one of these inodes have responded, or have
     /// lost their leases.
     Probe { inodes: BTreeSet<InodeId>, except: NodeId },
-    /// A `Sync` that attaches with a cache. Returns [`Moved`]. Since cluster version 11.
+    /// A `Sync` that attaches with a cache. Returns [`Moved`].
     Move(SyncRequest, CachedInodes),
 }
 
@@ -95,7 +95,7 @@ pub enum Want {
     Inode(InodeId),
     /// The entries of a directory around the one with this hash.
     Entries(InodeId, u64),
-    /// The same for a lookup, which needs only few of them. Since cluster version 13.
+    /// The same for a lookup, which needs only few of them.
     Entry(InodeId, u64),
 }
 

@@ -7,9 +7,7 @@ use super::calls::{
 use crate::kv::Table;
 use crate::member::query::Query;
 use hfcache_base::golden::Golden;
-use hfcache_base::meta::{
-    Applied, Change, ChunkRef, Lock, LockKind, Op, Subject, Timestamp, Totals, TrashId,
-};
+use hfcache_base::meta::{Applied, Change, ChunkRef, Lock, LockKind, Subject, Timestamp, Totals, TrashId};
 use hfcache_base::{ChunkId, InodeId, NodeId, Scheme, SessionId, wire};
 use std::time::Duration;
 
@@ -107,7 +105,7 @@ fn messages_are_written_as_ever() {
         ReplicaCall::Leave(u64::MAX),
         ReplicaCall::Query { query: Query::Sessions, is_exact: true },
         ReplicaCall::Recall([INO].into()),
-        ReplicaCall::RecallFor(Op::Reap),
+        ReplicaCall::Unused4,
         ReplicaCall::CatchUp,
         ReplicaCall::Probe { inodes: [INO].into(), except: NODE },
     ];

@@ -20,7 +20,7 @@ use crate::consensus::replica::follower::Follower;
 use crate::consensus::rpc::calls::{MetaCall, SubscriberSession};
 use crate::delegations::Delegations;
 use crate::member::route::Route;
-use crate::state::{self, StateView};
+use crate::state::StateView;
 use async_trait::async_trait;
 use bytes::Bytes;
 use calls::{Attach, CachedInodes, Moved, QueryReply, ReplicaCall, StateRow, SyncRequest, Synced, WANTS_MAX};
@@ -98,10 +98,15 @@ impl ServingReplica {
         let store = &self.follower.store;
         let me = self.follower.me;
         // A member that was just converted still has its old id on a replica that is behind.
-        if !node.is_light() || !store.map().trusts(me) || needs_quorum && !self.follower.is_leased() {
+        let map = store.map();
+        if !node.is_light()
+            || !map.trusts(me)
+            || map.is_outdated()
+            || needs_quorum && !self.follower.is_leased()
+        {
             return Err(Error::new(Kind::Unavailable, "this node cannot be a home now"));
         }
-        store.map().admit(version)?;
+        map.admit(version)?;
         let is_member = || StateView::new(store.reader()).light_member(node).map(|found| found.is_some());
         if !is_member()? {
             self.follower.read_point(READ_LEASE).await?;
@@ -252,11 +257,7 @@ impl Service for ServingReplica {
                 in_body(&QueryReply { rows, settles_at: store.settling().newest().unwrap_or(0) })
             }
             ReplicaCall::Recall(dirs) => in_body(&self.recall(dirs).await?),
-            ReplicaCall::RecallFor(op) => {
-                follower.read_point(CALL_TIMEOUT).await?;
-                let dirs = state::directories_of(&store.reader(), &op)?;
-                in_body(&self.recall(dirs).await?)
-            }
+            ReplicaCall::Unused4 => Err(Error::new(Kind::Protocol, "unknown request")),
             ReplicaCall::CatchUp => {
                 self.delegations.catch_up(CALL_TIMEOUT / 2).await?;
                 in_body(&self.subscribers.index())

@@ -48,6 +48,7 @@ impl Cluster {
             locks: Mutex::default(),
         };
         cluster.join(NodeId(1), true);
+        cluster.run(Op::UpdateVersions([(NodeId(1), hfcache_base::wire::VERSION)].into()));
         cluster.run(Op::CreateToken(token()));
         cluster
     }

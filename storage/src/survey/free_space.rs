@@ -11,9 +11,9 @@ use crate::transfer::holders::Holders;
 use crate::transfer::put::scheme_for;
 use futures::FutureExt;
 use futures::stream::{self, StreamExt};
+use hfcache_base::NodeId;
 use hfcache_base::limits::{CHUNK_TARGET, CONNECT_TIMEOUT, PARTITION_WIDTH_MAX};
 use hfcache_base::placement::mix;
-use hfcache_base::{ClusterMap, Feature, NodeId};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,7 +101,7 @@ impl FreeSpace {
         let Ok(map) = self.holders.map() else { return };
         let nodes: Vec<NodeId> =
             map.storage_nodes().map(|n| n.id).filter(|n| self.holders.alive(*n)).collect();
-        for node in self.sources(&map, &nodes).into_iter().take(SOURCES) {
+        for node in self.sources(&nodes).into_iter().take(SOURCES) {
             match self.holders.free_of_all(node, age_max, CONNECT_TIMEOUT + ROUND_TIMEOUT).await {
                 Ok(all) => {
                     let members = all.into_iter().filter(|(node, _)| map.nodes.contains_key(node));
@@ -127,12 +127,10 @@ impl FreeSpace {
     }
 
     /// The storage nodes among these whose table this node may copy, best first.
-    fn sources(&self, map: &ClusterMap, nodes: &[NodeId]) -> Vec<NodeId> {
+    fn sources(&self, nodes: &[NodeId]) -> Vec<NodeId> {
         let me = self.holders.me();
         let mut sources = nodes.to_vec();
-        if !map.has(Feature::FreeSpaceTables) {
-            sources.clear();
-        } else if self.holders.local.is_none() {
+        if self.holders.local.is_none() {
             sources.sort_by_key(|node| mix(mix(me.0) ^ node.0));
         } else {
             // Only lower ones, so that no two wait for each other.

@@ -1,6 +1,6 @@
 //! The nodes that hold shards, including this one: reads, writes and questions, and which nodes to avoid.
 
-use super::pass_on::{CellId, CellWindow, Received};
+use super::pass_on::{CellId, Received};
 use super::service::{LIST_MAX, Reply, Request};
 use crate::format::codec;
 use crate::format::shard::{CELLS_MAX, Cells, Header, ShardKey};
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use hfcache_base::limits::{BULK_FROM, CALL_TIMEOUT};
 use hfcache_base::meta::{ChunkRef, SharedMap};
 use hfcache_base::seam::{Answer, Call, Clock, Health, MonotonicTime, Net, ServiceId};
-use hfcache_base::{ChunkId, Epoch, Error, Feature, Kind, NodeId, Result, wire};
+use hfcache_base::{ChunkId, Epoch, Error, Kind, NodeId, Result, wire};
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -212,21 +212,22 @@ impl Holders {
             return Some(local.get(key, first, count).await?).filter(is_expected).ok_or_else(bad);
         }
         let bulk = len >= BULK_FROM;
-        let can_share = || purpose == Purpose::User && self.map().is_ok_and(|map| map.has(Feature::PassOn));
-        if let Some(cell) = CellId::of_shard(key, first).filter(|_| count == 1 && bulk && can_share()) {
+        let can_share = count == 1 && bulk && purpose == Purpose::User;
+        if can_share && let Some(cell) = CellId::of_shard(key, first) {
             let has_length = |cells: &Cells| cells.data.len() == len;
             if let Some(node) = self.planned_source(chunk, cell).await
                 && let Some(cells) = self.get_passed_on(node, cell, chunk.len, None).await.filter(has_length)
             {
                 return Ok(cells);
             }
-            let cells = match self.read(from, &Request::share(key, first, self.window()), bulk).await? {
-                (Reply::Elsewhere { node, chunk_len, crc }, _) => {
-                    let cells = self.get_passed_on(node, cell, chunk_len, Some(crc)).await;
-                    cells.filter(|cells| chunk_len == chunk.len && has_length(cells))
-                }
-                reply => intact_cells(reply)?.filter(is_expected),
-            };
+            let cells =
+                match self.read(from, &Request::share(key, first, self.received.window()), bulk).await? {
+                    (Reply::Elsewhere { node, chunk_len, crc }, _) => {
+                        let cells = self.get_passed_on(node, cell, chunk_len, Some(crc)).await;
+                        cells.filter(|cells| chunk_len == chunk.len && has_length(cells))
+                    }
+                    reply => intact_cells(reply)?.filter(is_expected),
+                };
             if let Some(cells) = cells {
                 return Ok(cells);
             }
@@ -234,10 +235,6 @@ impl Holders {
         // Also after a damaged cell: now the holder checks it, and rebuilds its shard if need be.
         let reply = self.read(from, &Request::Get { key, first, count }, bulk).await?;
         intact_cells(reply)?.filter(is_expected).ok_or_else(bad)
-    }
-
-    fn window(&self) -> Option<CellWindow> {
-        self.received.window().filter(|_| self.map().is_ok_and(|map| map.has(Feature::CellWindows)))
     }
 
     /// The reader that has this cell, if others read along and this node reads the whole chunk.
@@ -251,10 +248,10 @@ impl Holders {
     }
 
     async fn ask_for_sources(&self, chunk: ChunkRef) -> Option<Vec<Option<NodeId>>> {
-        let map = self.map().ok().filter(|map| map.has(Feature::ChunkSources))?;
+        let map = self.map().ok()?;
         let holder = map.assigned_nodes(chunk.id).iter().copied().find(|node| self.alive(*node))?;
         self.received.promise(chunk, self.clock.now());
-        let request = Request::sources(chunk.id, chunk.scheme.data, self.window());
+        let request = Request::sources(chunk.id, chunk.scheme.data, self.received.window());
         match self.call(holder, &request, Vec::new(), false, CALL_TIMEOUT).await.ok()?.0 {
             Reply::Sources(sources) if sources.len() <= CELLS_MAX => Some(sources),
             _ => None,

@@ -18,9 +18,8 @@ use hfcache_base::limits::{BULK_FROM, CHUNK_MAX, COPY_MAX};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::placement::mix;
 use hfcache_base::seam::{Health, MonotonicTime};
-use hfcache_base::{ChunkId, ClusterMap, Error, Feature, Kind, NodeId, Result, Scheme};
+use hfcache_base::{ChunkId, ClusterMap, Error, Kind, NodeId, Result, Scheme};
 use metrics::{counter, histogram};
-use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,8 +44,6 @@ pub struct ChunkWriter {
     pub pool: Arc<IoPool>,
     /// Whether to compress new chunks.
     pub compression: bool,
-    /// The highest chunk that was tried before the cluster version allowed compression.
-    pub plain_upto: Mutex<ChunkId>,
 }
 
 /// What was learned while writing a chunk.
@@ -82,23 +79,13 @@ impl ChunkWriter {
             return Err(Error::new(Kind::Invalid, format!("chunk of {len} bytes")));
         }
         let plain = codec::cut(&data);
-        let shrunk = if self.may_compress(id)? { self.compress(&plain, known).await? } else { None };
+        let shrunk = if self.compression { self.compress(&plain, known).await? } else { None };
         let chunk = match shrunk {
             Some(cells) => self.put_cells(id, len as u32, cells, &[]).await?,
             None => self.put_cells(id, len as u32, plain, known).await?,
         };
         histogram!("hfcache_put_seconds").record(self.holders.clock.now().since(began));
         Ok(chunk)
-    }
-
-    /// Whether to compress. Each attempt with this id gets the same answer, because holders may have kept
-    /// shards of an earlier one.
-    fn may_compress(&self, id: ChunkId) -> Result<bool> {
-        let mut plain_upto = self.plain_upto.lock();
-        if !self.holders.map()?.has(Feature::Compression) {
-            *plain_upto = id.max(*plain_upto);
-        }
-        Ok(self.compression && id > *plain_upto)
     }
 
     /// `None` if the chunk is better left plain.

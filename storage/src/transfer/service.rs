@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use hfcache_base::limits::CALL_TIMEOUT;
 use hfcache_base::seam::{Answer, Service};
-use hfcache_base::{ChunkId, Epoch, Error, Feature, Kind, NodeId, Result, versioned, wire};
+use hfcache_base::{ChunkId, Epoch, Error, Kind, NodeId, Result, versioned, wire};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -225,15 +225,11 @@ impl ShardService {
             }
             Request::Share { key, row } | Request::ShareInMemory { key, row, .. } => {
                 self.local.record_read();
-                let map = self.namespace.get().map(|meta| meta.map()).unwrap_or_default();
                 let source = self.with_domains(from, |holder, reader| {
                     let cell = (CellId::of_shard(key, row)?, key.data.into());
                     self.readers.lock().source(cell, holder, (reader, window), self.local.clock.now())
                 });
                 let Some(node) = source else {
-                    if !map.has(Feature::DamageReports) {
-                        return self.local.get(key, row, 1).await.map(send);
-                    }
                     return self.local.get_unverified(key, row).await.map(send);
                 };
                 let (chunk_len, crc) = self.local.checksum(key, row).await?;

@@ -10,7 +10,7 @@ use crate::transfer::holders::Purpose;
 use hfcache_base::limits::{READDIR_PAGE, RECODE_EXTENTS_MAX};
 use hfcache_base::meta::ChunkRef;
 use hfcache_base::seam::Meta;
-use hfcache_base::{ChunkId, Error, Feature, InodeId, Kind, Result, Scheme};
+use hfcache_base::{ChunkId, Error, InodeId, Kind, Result, Scheme};
 use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -56,7 +56,6 @@ impl Recompressor {
     async fn pass(&self, recoder: &Recoder) -> Result<()> {
         let meta = recoder.holders.namespace.get()?;
         let meta = meta.as_ref();
-        meta.map().require(Feature::Compression)?;
         // Counts first, and leaves out what is written later, so that the pass ends.
         let mut last = ChunkId(0);
         while let Some(batch) = next_batch(recoder, meta, &mut last).await? {

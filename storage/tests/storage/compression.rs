@@ -7,7 +7,7 @@ use bytes::Bytes;
 use hfcache_base::limits::CELL;
 use hfcache_base::meta::{ChunkRef, Op};
 use hfcache_base::seam::Chunks;
-use hfcache_base::{Feature, Kind, NodeId, Scheme, wire};
+use hfcache_base::{Kind, NodeId, Scheme};
 use hfcache_storage::{CompressOrder, CompressProgress, ScrubOrder, compressed};
 use hfcache_tests::pattern::Float;
 use std::fs;
@@ -183,23 +183,16 @@ async fn compress_all(cluster: &Cluster) -> Vec<CompressProgress> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn old_data_is_compressed_on_request_once_all_members_can_read_that() {
+async fn plain_data_is_compressed_on_request() {
     let mut cluster = Cluster::new(0).await;
-    cluster.version = Feature::Compression.version() - 1;
     for node in 1..=3 {
-        cluster.join(node).await;
+        let store = cluster.open(node, |options| options.compression = node > 1).await;
+        cluster.attach(node, store, true);
     }
     let data = mixture();
     let old = cluster.put_bytes(1, &data).await;
     let noise = cluster.put(1, 2 * MIB).await;
     assert_eq!(old.compressed, None);
-    assert!(compress_all(&cluster).await.iter().all(|node| node.error.is_some()));
-
-    let id = cluster.chunk_id(1).await;
-    let attempt = || cluster.stores[&1].put(id, vec![text(MIB).into()]);
-    let first = attempt().await.unwrap();
-    cluster.state.run(Op::UpdateVersions((1..=3).map(|node| (NodeId(node), wire::VERSION)).collect()));
-    assert_eq!(attempt().await.unwrap(), first, "a second attempt has the same shards");
 
     let nodes = compress_all(&cluster).await;
     assert!(

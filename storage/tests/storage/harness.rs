@@ -121,8 +121,6 @@ pub struct Cluster {
     pub disks: BTreeMap<u64, Arc<FullableDisk>>,
     /// How long nodes that start from now on keep shards of unknown chunks.
     pub grace: Duration,
-    /// The newest cluster version that they support.
-    pub version: u8,
     dir: TempDir,
 }
 
@@ -137,7 +135,7 @@ impl Cluster {
         let (metas, stores, disks) = Default::default();
         let wires = Wires::reliable();
         let state = Arc::new(meta::Cluster::new(None));
-        let mut cluster = Self { wires, state, metas, stores, disks, grace, version: wire::VERSION, dir };
+        let mut cluster = Self { wires, state, metas, stores, disks, grace, dir };
         for node in 1..=nodes {
             cluster.join(node).await;
         }
@@ -188,7 +186,6 @@ impl Cluster {
         // Only now, so that nobody calls it too early.
         let join = || Arc::new(NodeMeta::new(&self.state, SimClock::exact(), storage));
         let meta: Arc<dyn Meta> = self.metas.entry(node).or_insert_with(join).clone();
-        self.state.run(Op::UpdateVersions([(NodeId(node), self.version)].into()));
         store.attach(&meta);
         self.stores.insert(node, store);
     }

@@ -203,18 +203,15 @@ async fn only_one_of_many_nodes_asks_all_others_for_their_free_space() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_stores_nothing_asks_only_one_once_all_are_upgraded() {
-    for (version, calls) in [(8, 3), (9, 1)] {
-        let mut cluster = Cluster::new(0).await;
-        cluster.version = version;
-        for node in 1..=3 {
-            start(&mut cluster, node, |throttle| throttle.full_pass = HOUR).await;
-        }
-        sleep(Duration::from_secs(1)).await;
-        cluster.wires.script.take_calls(ServiceId::Shards);
-        cluster.start(4, false).await;
-        cluster.stores[&4].refresh_space().await;
-        assert!(cluster.stores[&4].space().free > 0);
-        assert_eq!(cluster.wires.script.take_calls(ServiceId::Shards), calls, "version {version}");
+async fn a_node_that_stores_nothing_asks_only_one() {
+    let mut cluster = Cluster::new(0).await;
+    for node in 1..=3 {
+        start(&mut cluster, node, |throttle| throttle.full_pass = HOUR).await;
     }
+    sleep(Duration::from_secs(1)).await;
+    cluster.wires.script.take_calls(ServiceId::Shards);
+    cluster.start(4, false).await;
+    cluster.stores[&4].refresh_space().await;
+    assert!(cluster.stores[&4].space().free > 0);
+    assert_eq!(cluster.wires.script.take_calls(ServiceId::Shards), 1);
 }

@@ -397,7 +397,7 @@ pub fn of(target: &str) -> Vec<Vec<u8>> {
         "signature" => texts([SIGNATURE, "RWQf6LRCGA9i53mlYecO4IzT51TGPpvWucNSCh1CBM0QTaLn73Y7GFO3"]),
         "config" => texts([CONFIG]),
         "json" => texts([
-            "{\"v\":1,\"op\":\"token-create\",\"uses\":1}\n",
+            "{\"v\":2,\"op\":\"token-create\",\"uses\":1}\n",
             r#"{"epoch":3,"members":[{"id":1,"addr":"10.0.0.1:7000","key":[]}]}"#,
             r#"{"pid":1,"data":"/d","mount":"/m","name":"a"}"#,
         ]),

@@ -162,7 +162,6 @@ fn programs_are_told_what_a_killed_process_has_lost() {
     programs_are_told("lost-process", None, kill_the_process);
 }
 
-/// An older version may have left nothing about its decisions but the journal.
 #[test]
 #[ignore = "daily upgrades: needs the released program"]
 fn programs_are_told_what_a_killed_release_has_lost() {

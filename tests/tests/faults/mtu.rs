@@ -2,9 +2,8 @@
 
 use hfcache_tests::netns::Network;
 use hfcache_tests::pattern::Pattern;
-use hfcache_tests::{Cluster, Lab, binary, day, eventually, require};
+use hfcache_tests::{Cluster, Lab, eventually, require};
 use serde_json::Value;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 struct World {
@@ -13,14 +12,13 @@ struct World {
 }
 
 impl World {
-    /// Two nodes with an MTU of 9000, and a bridge with `mtu`. The first runs `older`. `None` if that is
+    /// Two nodes with an MTU of 9000, and a bridge with `mtu`. `None` if that is
     /// impossible here.
-    fn new(name: &str, mtu: u32, older: Option<PathBuf>) -> Option<Self> {
+    fn new(name: &str, mtu: u32) -> Option<Self> {
         require!(Namespaces);
         let lab = Arc::new(Lab::new(&format!("mtu-{name}")));
         let mut cluster = Cluster::empty(&lab, "", Some(Network::new(name)));
-        for program in [older, None] {
-            cluster.add_with(program);
+        for _ in 0..2 {
             cluster.add_node(&[]);
         }
         cluster.stop_all();
@@ -81,7 +79,7 @@ impl World {
 
 #[test]
 fn a_path_that_is_wrong_from_the_start_carries_files_until_it_is_mended() {
-    let Some(mut w) = World::new("start", 1_500, None) else { return };
+    let Some(mut w) = World::new("start", 1_500) else { return };
     w.transfer(0, 1);
     w.transfer(1, 0);
     w.doctor_names(0, 1);
@@ -97,7 +95,7 @@ fn a_path_that_is_wrong_from_the_start_carries_files_until_it_is_mended() {
 
 #[test]
 fn a_path_that_becomes_wrong_carries_files() {
-    let Some(mut w) = World::new("later", 9_000, None) else { return };
+    let Some(mut w) = World::new("later", 9_000) else { return };
     let reader = w.add_reader();
     w.transfer(0, reader);
     w.transfer(1, 0);
@@ -112,27 +110,4 @@ fn a_path_that_becomes_wrong_carries_files() {
     w.set_mtu(1_500);
     w.transfer(1, reader);
     w.transfer(reader, 0);
-}
-
-#[test]
-#[ignore = "daily upgrades: needs a program from before the probes"]
-fn a_wrong_path_to_the_previous_version_carries_files() {
-    let Some(previous) = binary::older("HFCACHE_VERSION_8") else { return };
-    let Some(mut w) = World::new("older", 9_000, Some(previous.clone())) else { return };
-    let reader = w.add_reader();
-    w.transfer(1, reader);
-    // The older node cannot answer a probe, and its replies are lost.
-    w.cluster.network().set_mtu_towards(w.cluster.node(reader).addr().ip(), 1_500);
-    w.transfer(1, reader);
-    w.set_mtu(1_500);
-    w.transfer(1, reader);
-    w.doctor_names(1, 0);
-    // It does not probe, either, so the other side has to turn it away.
-    w.transfer(0, reader);
-    w.cluster.node_mut(reader).stop();
-    w.cluster.node_mut(reader).install(Some(previous));
-    w.cluster.node_mut(reader).start();
-    w.transfer(1, reader);
-    w.cluster.finish_upgrade();
-    day::in_cluster(&mut w.cluster, 0);
 }

@@ -393,19 +393,8 @@ fn restarts_need_nothing_that_linux_5_10_lacks() {
 #[test]
 #[ignore = "daily upgrades: needs the released program"]
 fn nothing_fails_during_a_rolling_upgrade() {
-    rolling_upgrade(binary::previous(), false);
-}
-
-#[test]
-#[ignore = "daily upgrades: needs another old program"]
-fn an_upgrade_raises_the_cluster_version() {
-    let Some(older) = binary::older("HFCACHE_VERSION_7") else { return };
-    rolling_upgrade(Some(older), true);
-}
-
-/// Without an older program, the nodes are only restarted.
-fn rolling_upgrade(older: Option<PathBuf>, raises_version: bool) {
-    let mut cluster = Cluster::start_older("upgrade", 5, older);
+    let Some(release) = binary::previous() else { return };
+    let mut cluster = Cluster::start_older("upgrade", 5, Some(release));
     let stop = Arc::new(AtomicBool::new(false));
     let pattern = Pattern::new(5, 5 << 20);
     pattern.write(&cluster.path(0, "model")).expect("write");
@@ -434,11 +423,9 @@ fn rolling_upgrade(older: Option<PathBuf>, raises_version: bool) {
             assert!(there.try_lock().is_err(), "after the upgrade of node {node}, lock {held} was free");
         }
     }
-    if raises_version {
-        let raised = |node: usize| cluster.node(node).log_text().contains("members were upgraded");
-        eventually("the cluster uses the new formats", || (0..5).any(raised));
-        thread::sleep(Duration::from_secs(2)); // tidy-allow: lets the programs work with the new formats
-    }
+    let has_risen = |node| cluster.status(node)["cluster_version"] == hfcache_base::wire::VERSION;
+    eventually("the cluster version rises", || (0..5).all(has_risen));
+    thread::sleep(Duration::from_secs(2)); // tidy-allow: lets the programs work with the new formats
     stop.store(true, Ordering::Relaxed);
     for (node, (reading, appending)) in programs.into_iter().enumerate() {
         let rounds = reading.join().expect("reading");

@@ -3,6 +3,7 @@
 
 mod ansible;
 mod ci;
+mod full_stop;
 mod going_back;
 mod manual;
 mod migration;

@@ -7,7 +7,7 @@ mod oversight;
 
 use crate::released::{COMMIT, UPLOADER, curl_as_uploader, put_repository};
 use crate::tidy::table;
-use hfcache_base::{Feature, wire};
+use hfcache_base::wire;
 use hfcache_tests::binary::{self, workspace};
 use hfcache_tests::netns::Network;
 use hfcache_tests::pattern::{Float, Pattern};
@@ -315,7 +315,7 @@ fn facts_of_upload(node: &Node) -> Value {
 
 /// A managed cache with a user's upload in compressed chunks, a compressed bundle of it, and a backup.
 fn store_upload(cluster: &mut Cluster) -> Value {
-    eventually("data is compressed", || Feature::Compression.is_in(version_of(cluster)));
+    eventually("data is compressed", || version_of(cluster) >= 11);
     let (old, repo, weights) = (cluster.node(0), uploaded_repo(), weights(3));
     old.json(&["quota", "set", "--default", "--bytes", "1GiB"]);
     old.json(&["managed", "set", "--evict-above", "80", "--evict-to", "78"]);

@@ -25,7 +25,7 @@ fn each_node_shows_its_version_during_an_upgrade() {
     let Some(release) = binary::previous() else { return };
     let old = version_of(&release).split(' ').nth(1).expect("a number").to_owned();
     assert_ne!(old, NUMBER, "each release needs a version of its own");
-    let mut cluster = Cluster::start_older("versions", 2, Some(release));
+    let mut cluster = Cluster::start_older("versions", 2, Some(release.clone()));
     let light = cluster.add_node(&["--light", "--name", "late"]);
     upgrade(&mut cluster, 0);
     let shown = |cluster: &Cluster| cluster.node(0).tell(&["status"]).1;
@@ -49,6 +49,14 @@ fn each_node_shows_its_version_during_an_upgrade() {
     ] {
         assert!(String::from_utf8_lossy(&metrics).lines().any(|found| found == line), "{line}");
     }
+
+    // The old command may ask an upgraded node, and a new node may join through an old one.
+    cluster.node_mut(0).install(Some(release));
+    assert_eq!(cluster.status(0)["version"], NUMBER);
+    cluster.node_mut(0).install(None);
+    cluster.add_with(None);
+    let token = cluster.node(1).token(&[]);
+    cluster.add_node_with(&token, &["--no-storage"]);
 
     // The new command may ask a node that has not been restarted yet.
     cluster.node_mut(1).install(None);

@@ -114,11 +114,7 @@ impl VerifyCommand {
         let spinner = spinner("checking the index")?;
         let checked = Client { data: Some(data), json: false }.ask(CheckIndex {});
         spinner.finish_and_clear();
-        // A node of an earlier release does not know the request.
-        let is_not_offered = |e: &anyhow::Error| {
-            matches!(e.downcast_ref(), Some(RequestError::Refused(reply))
-                if ["NotPermitted", "Protocol"].contains(&reply.kind.as_str()))
-        };
+        let is_not_offered = |e: &anyhow::Error| matches!(e.downcast_ref(), Some(RequestError::Refused(reply)) if reply.kind == "NotPermitted");
         checked.map(|checked| checked.mended).or_else(|e| if is_not_offered(&e) { Ok(None) } else { Err(e) })
     }
 

@@ -38,7 +38,7 @@ fn mount(client: &Client) -> Result<(String, Option<String>), String> {
         Err(error) if info.serves_in_outage => Some(error),
         judged => judged.map(|()| None)?,
     };
-    // A node with an older program does not know this request.
+    // A node that is slow to test its routes has no known fault.
     let fault = ask(&data, GetOwnFault {}, 2 * TIMEOUT, |_| ()).ok().and_then(|reply| parse(reply).ok());
     if let Some(Some(fault)) = fault {
         return Err(fault);

@@ -49,7 +49,7 @@ fn listing(nodes: &[ScrubbedNode]) -> String {
 }
 
 fn describe(node: &ScrubbedNode) -> String {
-    let Some(scrub) = node.scrub else { return "no reply, or an older version".into() };
+    let Some(scrub) = node.scrub else { return "no reply".into() };
     let since = |then: i64| u64::try_from((node.now.0 - then) / 1_000_000_000).unwrap_or(0);
     let paused = if scrub.paused { ", paused" } else { "" };
     if scrub.is_running() {

@@ -180,7 +180,7 @@ fn check_start(client: &Client, data: &DataDir, saved: &Config, config: &Config)
     )
 }
 
-/// Whether the running version is so old that it does not know a request.
+/// Whether the node cannot read the settings, because it runs the previous release and one of the keys is new.
 fn is_unknown(error: &ErrorReply) -> bool {
     error.kind == format!("{:?}", Kind::Protocol)
 }

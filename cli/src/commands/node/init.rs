@@ -106,7 +106,6 @@ impl NewNodeArgs {
             domain: self.domain.clone(),
             listen: self.listen.map_or_else(listen, Ok)?,
             peers: Vec::new(),
-            http: None,
             storage,
             light: false,
             disks,

@@ -9,7 +9,7 @@ use crate::usage::record::Use;
 use async_trait::async_trait;
 use hfcache_base::seam::MetaView;
 use hfcache_base::seam::views::{LoadControl, Opener, RefMeaning};
-use hfcache_base::{Error, Feature, InodeId, Kind, Result};
+use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_layout::branch::BY_NAME;
 use hfcache_layout::lock_file::RepoLines;
 use hfcache_layout::paths::BLOBS;
@@ -216,9 +216,6 @@ impl LoadControl for AccessControl {
     }
 
     async fn lock_obstacle(&self, opener: Opener) -> Option<String> {
-        if !self.store.files.unlimited().meta().map().has(Feature::Locks) {
-            return Some("lock files work once all nodes are upgraded; see `hfcache status`".into());
-        }
         let is_seen = self.loader(opener, true).await.is_ok_and(|loader| loader.job.is_some());
         let blind = "the node cannot see the environment of this process, so it could not follow a lock file. It has \
                      to run as root, and see all processes of the machine";

@@ -28,20 +28,15 @@ pub struct Addition {
     /// Branches and tags to create or move, with their commits.
     pub refs: Vec<(String, String)>,
     /// Whether they are only created. Somebody else may have done that since the caller has looked.
-    #[serde(default)]
     pub keeps_refs: bool,
     /// Other names, which are added unless they are taken.
-    #[serde(default)]
     pub aliases: Vec<RepoId>,
     /// Of the commits that do not keep their own.
     pub origin: Origin,
-    #[serde(default)]
     pub claims: Claims,
     /// Whether more commits follow, whose blobs are stored already.
-    #[serde(default)]
     pub continues: bool,
     /// Of the files in the directory of the source. They only count in an import of root.
-    #[serde(default)]
     pub stamps: Stamps,
 }
 
@@ -53,10 +48,8 @@ pub struct NewCommit {
     pub files: Vec<(String, String)>,
     pub absent: Vec<String>,
     /// The files that get their names without their content. Only a backup and an import in place have them.
-    #[serde(default)]
     pub left_out: FileSizes,
     /// See [`Origin::unchecked`].
-    #[serde(default)]
     pub unchecked: u64,
     /// Whether `tree` has just come from the Hub. No import can claim that.
     #[serde(skip)]
@@ -84,7 +77,6 @@ pub struct Unpublished {
     /// The Hub has other content at this path.
     pub differs: bool,
     /// Set if it is a rule of the cluster that has left the file out.
-    #[serde(default)]
     pub denial: Option<String>,
 }
 

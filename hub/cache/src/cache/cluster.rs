@@ -228,7 +228,7 @@ impl ExistingRepo {
     /// A file of a commit; `None` if it is not in the cache.
     pub async fn file(&self, commit: &str, path: &str) -> Result<Option<Blob>> {
         let entry = self.entry(commit, path.to_owned()).await?;
-        // Earlier releases have let imports add files.
+        // A snapshot from an old import may have more files than its list.
         if entry.content.is_some()
             && !self.is_long_and_checked(commit).await?
             && self.tree(commit).await?.is_some_and(|list| list.file(path).is_none())

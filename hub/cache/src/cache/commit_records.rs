@@ -1,4 +1,4 @@
-//! Reads and stores the [records of commits](hfcache_layout::record). Earlier releases, root's own changes and
+//! Reads and stores the [records of commits](hfcache_layout::record). Old data, root's own changes and
 //! crashes leave commits without a whole record. Only [`CommitRecords::infer`] guesses what is missing.
 
 use super::io::{CacheIndex, Stat};
@@ -131,7 +131,7 @@ impl CommitRecords<'_> {
         Ok(record)
     }
 
-    /// Whether all that the snapshot has is in the list. Earlier releases have let imports add files.
+    /// Whether all that the snapshot has is in the list. An old import may have added files.
     async fn is_as_listed(self, commit: &str, tree: &Tree) -> Result<bool> {
         let held = self.repo.io.names_below(&self.repo.id.snapshot_path(commit)).await?;
         Ok(held.iter().all(|path| tree.file(path).is_some()))

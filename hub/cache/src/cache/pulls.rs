@@ -62,7 +62,7 @@ impl PullRequests<'_> {
         if let Some(json) = self.repo.record(&self.pull_path(number)).await? {
             return Ok(serde_json::from_slice(&json).ok());
         }
-        // Older nodes and bundles leave no record.
+        // Bundles and old data have no record.
         Ok(self
             .repo
             .tree(&commit)

@@ -53,7 +53,6 @@ pub struct CachedPart {
     pub listed: Option<u64>,
     pub has_weights: bool,
     /// Whether it was imported in place, so that its directory supplies the missing files.
-    #[serde(default)]
     pub is_in_place: bool,
 }
 

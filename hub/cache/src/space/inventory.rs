@@ -15,7 +15,7 @@ use hfcache_base::access::User;
 use hfcache_base::limits::TRASH_SHARE;
 use hfcache_base::meta::{Attr, Presence, Subject, Timestamp, Usage};
 use hfcache_base::seam::{Clock, Meta, MetaView, MonotonicTime};
-use hfcache_base::{Error, Feature, InodeId, Kind, Result};
+use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_layout::etag::is_etag;
 use hfcache_layout::managed::ManagedSettings;
 use hfcache_layout::paths::{BLOBS, DAMAGED, INCOMPLETE, PINS, RESUMABLE, RepoLock, SNAPSHOTS, UNFINISHED};
@@ -147,7 +147,6 @@ pub(super) struct ScanContext<'a> {
     /// Directories that orders name, and all above them.
     ordered: BTreeSet<InodeId>,
     is_all_ordered: bool,
-    open: BTreeSet<InodeId>,
     has_gateway: bool,
     /// What compression saves on all files.
     saving: Saving,
@@ -196,7 +195,6 @@ impl CacheScanner {
             ledger,
             ordered,
             is_all_ordered,
-            open: self.host.open_on_old_nodes().await?,
             has_gateway: self.host.has_gateway().await,
             saving: Saving { saved: totals.saved, of: totals.bytes },
             are_uses_current: self.uses.are_uses_current(settings).await?,
@@ -352,7 +350,7 @@ impl CacheScanner {
             } else {
                 users.remove(name).unwrap_or_default()
             };
-            // Earlier releases only left access times. That of shared content says nothing about one commit.
+            // A commit without a recorded use has only access times. That of shared content says nothing about it.
             if let [only] = users[..] {
                 commits[only].used = commits[only].used.max(blob.atime);
             }
@@ -373,7 +371,7 @@ impl CacheScanner {
         let inventory = RepoInventory { id: id.clone(), commits, shares, names, added, leftovers, saving };
         let scan =
             Arc::new(RepoScan { made: self.clock.now(), usage, changed, use_files, has_pins, inventory });
-        if is_settled && self.meta.map().has(Feature::LastUses) {
+        if is_settled {
             self.scans.lock().insert(dir, Arc::clone(&scan));
         }
         Ok(scan)
@@ -413,7 +411,6 @@ impl CacheScanner {
                 } else {
                     Replacement::Downloadable
                 },
-                is_open: all.open.contains(&ino),
                 is_growing,
                 // After an outage, nodes may not have recorded their uses yet.
                 idle: Some(if all.are_uses_current { idle } else { Duration::ZERO }),

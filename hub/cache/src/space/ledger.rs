@@ -10,7 +10,7 @@ use crate::cache::io::CacheIo;
 use hfcache_base::limits::{CALL_TIMEOUT, GIB, MIB, ORPHAN_GRACE};
 use hfcache_base::meta::{Op, Quota, Subject, Timestamp, XattrMode};
 use hfcache_base::seam::{Chunks, Clock, Meta, MetaView, MonotonicTime};
-use hfcache_base::{Error, Feature, InodeId, Kind, Result};
+use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_layout::paths::{EVICTION_LOCK, HUB};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -29,8 +29,6 @@ const FREEING_DELAY: Duration = ORPHAN_GRACE.saturating_add(Duration::from_secs(
 const FREED_PER_SECOND: u64 = 16 * GIB;
 /// Disks that stay smaller for longer have really shrunk, unless a node is away.
 const DIP_MAX: Duration = Duration::from_secs(30);
-/// How much longer storage nodes take to free space without [`Feature::PromptFreeing`].
-const EARLIER_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -217,9 +215,8 @@ impl LedgerStore {
             Ok((records, read_json::<EvictionState>(view, file, NOTES)?.unwrap_or_default()))
         };
         let (stored, mut evictions) = self.meta.read(CALL_TIMEOUT, stored).await?;
-        let delay = if self.meta.map().has(Feature::PromptFreeing) { Duration::ZERO } else { EARLIER_DELAY };
         evictions.freeing.retain(|(deleted, bytes)| {
-            self.store.age(*deleted) < FREEING_DELAY + delay + Duration::from_secs(bytes / FREED_PER_SECOND)
+            self.store.age(*deleted) < FREEING_DELAY + Duration::from_secs(bytes / FREED_PER_SECOND)
         });
         // In one view, so that what a reservation has written is either used or still reserved.
         let measure = |view: &dyn MetaView| {

@@ -1,7 +1,7 @@
 //! A line of the exported list. Pure.
 //!
 //! A file or a whole revision is named by its address on the Hub. All commands take such an address for its
-//! repository, also those of version 0.1.0. Lists end up in the commands of administrators, so nothing in a
+//! repository. Lists end up in the commands of administrators, so nothing in a
 //! line means anything to a shell.
 
 use super::choice::decides;

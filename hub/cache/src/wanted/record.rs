@@ -48,7 +48,7 @@ impl Wanted {
 
 #[derive(Serialize, Deserialize)]
 struct Stored {
-    /// Version 0.1.0 reads and writes only this one.
+    /// An old record has only this one.
     #[serde(flatten)]
     newest: Wanted,
     #[serde(default)]

@@ -6,8 +6,8 @@ use super::resolve::admission::count;
 use super::waiting::{Waits, gave_up};
 use super::wanted::Wishes;
 use bytes::Bytes;
+use hfcache_base::Backoff;
 use hfcache_base::meta::Attr;
-use hfcache_base::{Backoff, Feature};
 use hfcache_cache::access::programs::AccessControl;
 use hfcache_cache::cache::cluster::content::FileReader;
 use hfcache_cache::cache::cluster::store::Store;
@@ -222,9 +222,6 @@ impl FileSender {
         range: &Range<u64>,
     ) -> Storing {
         let file = &relay.wanted.file;
-        if !relay.gateways.has(Feature::Streams) {
-            return Storing::Always;
-        }
         if self.is_announced(context, file.etag()) {
             // It would put a file together from parts that nobody has checked.
             return if *range == (0..file.size) { Storing::IfItFits } else { Storing::Always };

@@ -7,9 +7,9 @@ use super::resolve::Revisions;
 use super::unlisted::is_passed;
 use super::upstream::UpstreamHub;
 use super::wanted::Wishes;
+use hfcache_base::Result;
 use hfcache_base::access::is_private;
 use hfcache_base::meta::Attr;
-use hfcache_base::{Feature, Result};
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::catalogue::add_task;
@@ -59,9 +59,7 @@ impl Descriptions {
         let siblings = |tree: &Tree| {
             tree.files.iter().map(|file| file.sibling(query.is_set("blobs"))).collect::<Value>()
         };
-        if query.is_set("dry_run")
-            && self.upstream.loader.client.as_ref().is_some_and(|gateways| gateways.has(Feature::Previews))
-        {
+        if query.is_set("dry_run") && self.upstream.loader.client.is_some() {
             let (commit, tree) = self.revisions.preview(context, &id, revision).await?;
             return Ok(json_response(
                 StatusCode::OK,

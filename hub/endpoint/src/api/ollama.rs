@@ -192,7 +192,7 @@ impl Ollama {
         context: RequestContext<'_>,
     ) -> Settings {
         let query = UpstreamQuery::OllamaSettings { repo: repo.id.directory(), tag: tag.to_owned() };
-        let answer = self.upstream.ask(context, repo, query).await.unwrap_or_default();
+        let answer = self.upstream.ask(context, query).await.unwrap_or_default();
         let made: Settings = OLLAMA_SETTINGS
             .into_iter()
             .filter_map(|kind| Some((kind, answer[kind].as_str()?.into())))

@@ -45,7 +45,7 @@ impl Descriptions {
             return Ok(Some(refs(&here, with_prs)));
         }
         let query = UpstreamQuery::Refs { repo: repo.id.directory(), with_prs };
-        let upstream = self.upstream.ask(context, repo, query).await;
+        let upstream = self.upstream.ask(context, query).await;
         let Some(upstream) = upstream.filter(|refs| refs["branches"].is_array()) else {
             let published = repo.published_refs().await?;
             return Ok(published.map(|published| with_held(published.lists(with_prs), here, with_prs)));
@@ -75,7 +75,7 @@ impl Descriptions {
         }
         let query = query_to_pass_on(context)?;
         let upstream_query = UpstreamQuery::Page { repo: repo.id.directory(), list, query: query.to_owned() };
-        let answer = self.upstream.ask(context, repo, upstream_query).await;
+        let answer = self.upstream.ask(context, upstream_query).await;
         // The rest of the Hub's list cannot come from here.
         if answer.is_none() && UrlQuery::parse(query.as_bytes()).get("p").is_some_and(|page| page != "0") {
             return Err(ApiError::busy("the upstream Hub does not continue this list; try again later"));

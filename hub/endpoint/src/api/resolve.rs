@@ -389,7 +389,6 @@ impl Revisions {
             branch: branch.to_owned(),
             is_old,
             asker,
-            is_private: is_private(repo.dir()),
             timeout: self.waits.timeout,
         };
         self.store.files.unless_outage(self.updates.wait_for(update)).await;

@@ -4,7 +4,6 @@ use super::asker;
 use super::waiting::Waits;
 use crate::upload::body::{BodyLimit, Sent};
 use futures::FutureExt;
-use hfcache_base::access::is_private;
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_gateway::gateway::GatewayClient;
 use hfcache_gateway::gateway::error::Cause;
@@ -63,19 +62,12 @@ impl UpstreamHub {
     }
 
     /// `None` if there is no answer in time.
-    pub(super) async fn ask(
-        &self,
-        context: RequestContext<'_>,
-        repo: &ExistingRepo,
-        query: UpstreamQuery,
-    ) -> Option<Value> {
+    pub(super) async fn ask(&self, context: RequestContext<'_>, query: UpstreamQuery) -> Option<Value> {
         let gateways = self.gateways().await?;
-        let mut asker = asker(context);
-        asker.token = gateways.token_for(&asker, is_private(repo.dir()));
-        gateways.pass_on(&asker, query, self.recheck).await.ok()
+        gateways.pass_on(&asker(context), query, self.recheck).await.ok()
     }
 
-    /// Passes on a step of `hf auth login`, or the renewal or revocation of its token. `None` if no gateway can.
+    /// Passes on a step of `hf auth login`, or the renewal or revocation of its token. `None` without a gateway.
     pub(super) async fn log_in(
         &self,
         context: RequestContext<'_>,
@@ -84,18 +76,15 @@ impl UpstreamHub {
     ) -> Result<Option<Response<HubBody>>, ApiError> {
         let form = HubToken::of_any_form(&String::from_utf8_lossy(&sent.read_all(&LOGIN_FORM).await?));
         let Some(gateways) = self.gateways().await else { return Ok(None) };
-        let answered = gateways.log_in(asker(context).requester, step, form).await?;
-        Ok(answered.map(|(status, answer)| {
-            json_response(StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY), &answer)
-        }))
+        let (status, answer) = gateways.log_in(asker(context).requester, step, form).await?;
+        Ok(Some(json_response(StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY), &answer)))
     }
 
     /// `kernels` only runs the code of publishers that the Hub trusts. Without a gateway, it trusts none.
     pub(super) async fn organization(&self, context: RequestContext<'_>, name: String) -> Value {
         let mut unknown = json!({ "name": name, "fullname": name });
         let Some(gateways) = self.gateways().await else { return unknown };
-        let mut asker = asker(context);
-        asker.token = gateways.token_for(&asker, false);
+        let asker = asker(context);
         if let Ok(answer) =
             gateways.pass_on(&asker, UpstreamQuery::Organization(name.clone()), self.recheck).await
         {

@@ -103,7 +103,7 @@ impl Push<'_> {
             today(),
             &token_of(self.head),
         );
-        if self.releases_xorbs() {
+        if self.policy.releases_xorbs() {
             // Creating it later would change the epoch.
             self.unfinished(&repo.id, pass.day).await?;
             pass.epoch = Some(self.store.dir(&repo.id.path(UNFINISHED)).await?.mtime.0.unsigned_abs());

@@ -32,28 +32,22 @@ pub struct CacheUpkeep {
 }
 
 impl CacheUpkeep {
-    /// From this cluster version on, commits have records, and all nodes notice if a lock file is removed
-    /// while they wait for it.
-    pub const CLUSTER_VERSION: u8 = 13;
-
     pub fn new(cache: &ClusterCache) -> Self {
         Self { store: cache.upkeep.clone() }
     }
 
     /// Removes what nobody has used for some time. A part that fails does not hold up the others.
-    pub async fn clean_up(&self, cluster_version: u8) -> Result<()> {
+    pub async fn clean_up(&self) -> Result<()> {
         let store = &self.store;
         let names = ListedNames::read(store).await?;
-        let mut results = vec![
+        let results = [
             remove_unfinished(store).await,
             expiry::expire(store, &names).await,
             remove_dangling_links(store, &names).await,
             remove_locks(store, GATEWAY_LOCKS).await,
+            remove_locks(store, WANTED).await,
+            remove_lock_directories(store).await,
         ];
-        if cluster_version >= Self::CLUSTER_VERSION {
-            results.push(remove_locks(store, WANTED).await);
-            results.push(remove_lock_directories(store).await);
-        }
         results.into_iter().collect()
     }
 

@@ -108,7 +108,7 @@ impl Push<'_> {
     }
 
     async fn mark_xorb(&self, xorb: InodeId) -> hfcache_base::Result<()> {
-        if !self.releases_xorbs() {
+        if !self.policy.releases_xorbs() {
             return Ok(());
         }
         Sender::new(&self.store, self.uid()).mark(xorb).await
@@ -138,7 +138,7 @@ impl Push<'_> {
                 Err(_) => joined,
             };
         }
-        if self.releases_xorbs() {
+        if self.policy.releases_xorbs() {
             let released = match &joined {
                 Ok(()) => xorbs.release().await,
                 // The client tries again.

@@ -95,10 +95,6 @@ impl SpaceHost for Host {
         Ok(BTreeSet::new())
     }
 
-    async fn open_on_old_nodes(&self) -> Result<BTreeSet<InodeId>> {
-        Ok(BTreeSet::new())
-    }
-
     async fn has_gateway(&self) -> bool {
         true
     }

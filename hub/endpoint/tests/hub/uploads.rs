@@ -110,7 +110,7 @@ impl Desk {
 
     async fn clean_up(&self) {
         let upkeep = CacheUpkeep::new(&ClusterCache::new(&self.node.files, ROOT));
-        upkeep.clean_up(CacheUpkeep::CLUSTER_VERSION).await.expect("clean up");
+        upkeep.clean_up().await.expect("clean up");
     }
 
     async fn head(&self) -> String {

@@ -12,7 +12,7 @@ use crate::gateway::{FileRequest, GatewayClient};
 use futures::{StreamExt, TryStreamExt, stream};
 use hfcache_base::limits::MIB;
 use hfcache_base::seam::Clock;
-use hfcache_base::{Feature, InodeId, Result};
+use hfcache_base::{InodeId, Result};
 use hfcache_cache::budget::slots::{Slots, Uid};
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_layout::paths::RESUMABLE;
@@ -80,10 +80,7 @@ impl Demands {
         let group = self.group(relay).await?;
         let demand = Demand { _waiting: group.interest.show(), group: Arc::clone(&group) };
         // Otherwise nothing would evict what nobody needed after all.
-        if group.files.len() > 1
-            && relay.gateways.has(Feature::FetchAhead)
-            && relay.store.policy().await?.reserves_space()
-        {
+        if group.files.len() > 1 && relay.store.policy().await?.reserves_space() {
             let rest = Arc::clone(&group).download_rest(Arc::clone(&relay.gateways), relay.wanted.clone());
             group.start(Task::DownloadRest, rest);
         }

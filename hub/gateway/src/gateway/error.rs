@@ -21,7 +21,7 @@ pub struct DownloadError {
 }
 
 impl Cause {
-    /// What a status means if nothing else is known, as from an older gateway.
+    /// What a status means if nothing else is known.
     fn of(status: StatusCode, code: Option<&str>) -> Self {
         match (status, code) {
             (StatusCode::UNAUTHORIZED, _) => Self::UnknownToken,

@@ -1,11 +1,11 @@
 //! Calls between nodes about files that the cluster does not have yet.
 
 use super::error::{Cause, DownloadError};
-use crate::http::credentials::{HubToken, LoginStep, UpstreamCredentials};
+use crate::http::credentials::{HubToken, LoginStep};
 use crate::http::error::ApiError;
 use bytes::Bytes;
 use hfcache_base::access::User;
-use hfcache_base::{Error, Feature, Kind, Result, versioned};
+use hfcache_base::{Error, Kind, Result, versioned};
 use hfcache_layout::etag::{ContentHash, HashKind, is_git_id};
 use hfcache_layout::repo_id::{RepoId, is_commit, split_path};
 use hfcache_layout::tree::RepoFile;
@@ -13,7 +13,7 @@ use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// For whom a call is made. This is its body, which older gateways ignore.
+/// For whom a call is made. This is its body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct HubRequester {
     /// `None` for unknown users, and for the cluster itself.
@@ -32,16 +32,16 @@ impl HubRequester {
 pub enum Request {
     /// Is this node a gateway?
     Hello,
-    /// Find out which commit a revision is, and store its list of files.
-    Resolve { repo: String, revision: String },
+    /// Never sent. Variants are numbered by their position, so it keeps a number free.
+    Unused1,
     /// Download a file, unless the cluster has it. Return what there is after `offset`, but at most `max`
     /// bytes. `damages` is from the first reply for the same client.
     Fetch { file: WantedFile, damages: Option<u32>, offset: u64, max: u32 },
-    /// Like `Resolve`, for a user who may use the repository if the upstream Hub allows it.
-    ResolveFor { repo: String, revision: String, credentials: UpstreamCredentials },
+    /// Never sent either.
+    Unused3,
     /// Like `Fetch`, with the token of a user.
     FetchWith { token: HubToken, file: WantedFile, damages: Option<u32>, offset: u64, max: u32 },
-    /// Like `Resolve`, but store nothing. The body of the reply has the list of files.
+    /// Like `ResolveWith`, but store nothing. The body of the reply has the list of files.
     Preview { repo: String, revision: String, token: Option<HubToken> },
     /// Get a part of a file from the upstream Hub, and store nothing. The reply is `Arrived`.
     Range { token: Option<HubToken>, file: WantedFile, offset: u64, max: u32 },
@@ -53,8 +53,8 @@ pub enum Request {
     Downloads,
     /// Like `Fetch` without bytes, for a file that nobody waits for yet.
     FetchAhead { token: Option<HubToken>, file: WantedFile },
-    /// Like `ResolveFor`, for the requester, and also for public repositories. Unless it `needs_list`, a commit
-    /// with very many files is stored without its list.
+    /// Find out which commit a revision is, and store its list of files. The requester may use the repository if the
+    /// upstream Hub allows it. Unless it `needs_list`, a commit with very many files is stored without its list.
     ResolveWith { repo: String, revision: String, token: Option<HubToken>, needs_list: bool },
     /// Send a form to the Hub. The body of the reply has its status and answer, as a JSON array. The form is as secret as
     /// a token.
@@ -158,18 +158,15 @@ impl UpstreamQuery {
         serde_json::json!(self).to_string().into_bytes()
     }
 
-    /// What gateways need to understand this query.
-    pub(crate) const fn feature(&self) -> Feature {
-        match self {
-            Self::Refs { .. } | Self::Organization(_) => Feature::Previews,
+    /// Whether a client can do without the answer. It cannot if that stands in for a list of files.
+    pub(crate) const fn is_optional(&self) -> bool {
+        !matches!(
+            self,
             Self::Page { list: RepoList::Tree { .. }, .. }
-            | Self::Description { .. }
-            | Self::File { .. }
-            | Self::Paths { .. } => Feature::SingleFiles,
-            Self::Page { .. } => Feature::UpstreamPages,
-            Self::OllamaSettings { .. } => Feature::OllamaLayers,
-            Self::Verdict { .. } => Feature::Verdicts,
-        }
+                | Self::Description { .. }
+                | Self::File { .. }
+                | Self::Paths { .. }
+        )
     }
 }
 
@@ -190,7 +187,7 @@ pub enum Reply {
     Stored,
     /// The file had a wrong hash since the first reply. What was returned before may be wrong.
     Damaged,
-    /// The body has the [`Details`], unless the gateway is older.
+    /// The body has the [`Details`].
     Refused(ErrorMessage),
     /// To `PassOn` and `Downloads`.
     Answered,
@@ -212,7 +209,7 @@ pub struct WantedFile {
     pub path: String,
     pub size: u64,
     pub oid: String,
-    /// The hash of a large file. A Xet hash follows [`XET`], so that gateways of earlier releases refuse it.
+    /// The hash of a large file. A Xet hash follows [`XET`].
     #[serde(rename = "sha256")]
     large: Option<String>,
 }
@@ -315,16 +312,14 @@ mod tests {
     #[test]
     fn messages_stay_readable() {
         let mut golden = Golden::new(include_str!("../../tests/golden/messages.txt"));
-        let resolve = Request::Resolve { repo: "models--acme--tiny".into(), revision: "main".into() };
         let token = HubToken::new("hf_a").unwrap();
-        let credentials = UpstreamCredentials { uid: 1000, token: token.clone() };
         let page = |list| UpstreamQuery::Page { repo: "a".into(), list, query: "p=1".into() };
         let pass_on = |query| Request::PassOn { query, token: None };
         let requests = [
             Request::Hello,
-            resolve,
+            Request::Unused1,
             Request::Fetch { file: file(), damages: Some(1), offset: 5, max: 100 },
-            Request::ResolveFor { repo: "models--acme--tiny".into(), revision: "main".into(), credentials },
+            Request::Unused3,
             Request::FetchWith { token: token.clone(), file: file(), damages: None, offset: 5, max: 100 },
             Request::Preview {
                 repo: "models--acme--tiny".into(),
@@ -384,7 +379,7 @@ mod tests {
         let (Reply::Refused(sent), body) = refusal(error.clone()) else { panic!("it is no refusal") };
         let arrived = sent.clone().into_error(&body);
         assert_eq!((arrived.cause, arrived.pause), (error.cause, error.pause));
-        assert_eq!(sent.into_error(b"").cause, Cause::Busy, "an older gateway sends no body");
+        assert_eq!(sent.into_error(b"").cause, Cause::Busy, "without details, the status decides");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::GatewayClient;
 use super::message::{HubRequester, Reply, Request, Running};
 use futures::future::join_all;
-use hfcache_base::{Error, Feature, Kind, Result};
+use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::cache::repo::Repo;
 use hfcache_cache::space::needs::SHARDS_MAX;
 use hfcache_layout::repo_id::{RepoId, RepoKind};
@@ -75,16 +75,11 @@ impl DownloadProgress {
 impl GatewayClient {
     /// Asks all gateways. Fails if none of them answers.
     pub async fn running(&self, requester: HubRequester) -> Result<Vec<Running>> {
-        if !self.router.has(Feature::DownloadLists) {
-            let needed = Feature::DownloadLists.version();
-            let what = format!("this needs cluster version {needed}; until then, use `hfcache top`");
-            return Err(Error::new(Kind::Version, what));
-        }
         let gateway_list = self.router.gateway_list().await;
         let request = Request::Downloads;
         // Any storage node may be reading from a directory of the site.
         let mut nodes = gateway_list.up.clone();
-        if self.has(Feature::InPlace) && self.router.store.sources().exist().await? {
+        if self.router.store.sources().exist().await? {
             nodes = self.router.storage_nodes("");
         }
         let calls: Vec<_> =

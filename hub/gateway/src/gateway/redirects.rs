@@ -57,7 +57,7 @@ pub(super) async fn check(
     let links = links(store, name).await?;
     let is_redirect = is_redirect(store, name).await?;
     match meaning(upstream, name).await? {
-        // Earlier releases and imports leave no attribute.
+        // The link has no attribute yet, for example after an import.
         Some(meant) if meant.name.eq_ignore_ascii_case(&known.name) && !is_redirect => {
             note(store, name).await?
         }

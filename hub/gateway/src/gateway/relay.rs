@@ -9,7 +9,7 @@ use crate::http::body::{PieceSender, Pieces};
 use crate::http::content::send_range;
 use bytes::Bytes;
 use futures::FutureExt;
-use hfcache_base::{Error, Feature, InodeId, Kind, Result};
+use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::budget::piece_size;
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::permits::ReadPermit;
@@ -145,7 +145,6 @@ impl Relay {
                 Arrival::Some { done, damages, next } => (done, damages, next),
                 Arrival::Stored => return self.send_stored(sender, range).await,
                 Arrival::Damaged => {
-                    self.mark_for_older_gateway().await;
                     return Err(Error::new(Kind::Corrupt, "the upstream Hub sent damaged content"));
                 }
             };
@@ -178,18 +177,6 @@ impl Relay {
                     Arrival::Some { done, damages, next: Bytes::new() }
                 }
             };
-        }
-    }
-
-    /// An older gateway does not record who has received damaged bytes.
-    async fn mark_for_older_gateway(&self) {
-        let FileRequest { requester, file, .. } = &self.wanted;
-        if !self.gateways.has(Feature::UncheckedMarks)
-            && let Ok(repo) = file.check()
-        {
-            // No download has this inode, so the part counts as lost.
-            let _marked =
-                self.store.unchecked().mark_unchecked(&repo, file.etag(), requester.uid, InodeId::ROOT).await;
         }
     }
 

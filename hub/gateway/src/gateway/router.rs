@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use hfcache_base::limits::{BULK_FROM, BoundedMap, CALLS_PER_PEER_MAX};
 use hfcache_base::seam::{Call, Clock, Health, Meta, MonotonicTime, Net, ServiceId};
-use hfcache_base::{Error, Feature, Kind, NodeId, Result, wire};
+use hfcache_base::{Error, Kind, NodeId, Result, wire};
 use hfcache_cache::budget::slots::Slots;
 use hfcache_cache::cache::cluster::store::Store;
 use hfcache_cache::threads::run_on;
@@ -50,7 +50,7 @@ pub(super) struct Router {
     /// Locked while all nodes are asked.
     gateway_list: tokio::sync::Mutex<GatewayList>,
     gateway_list_expires: Mutex<MonotonicTime>,
-    /// What nodes have said about themselves. Gateways of version 0.1.0 do not register.
+    /// What nodes have said about themselves. It counts while their registration is missing or cannot be read.
     said: Mutex<HashMap<NodeId, bool>>,
     /// The gateways that have taken over a key from the usual one.
     substitutes: Mutex<BoundedMap<String, NodeId, SUBSTITUTES_MAX>>,
@@ -69,10 +69,6 @@ impl Router {
             said: Mutex::default(),
             substitutes: Mutex::default(),
         }
-    }
-
-    pub(super) fn has(&self, feature: Feature) -> bool {
-        self.meta.map().has(feature)
     }
 
     /// Records whether this node is a gateway, so that the others know it while it is away.
@@ -99,8 +95,7 @@ impl Router {
         }
         let map = self.meta.map();
         let asked = map.nodes.keys().map(async |node| {
-            let understands = map.member_has(*node, Feature::Gateways);
-            let may_respond = understands && self.net.health(*node) != Health::Suspect;
+            let may_respond = self.net.health(*node) != Health::Suspect;
             let said = if may_respond || *node == self.net.me() { self.hello(*node).await } else { None };
             (*node, said == Some(true), said.is_none() && self.may_be_gateway(*node).await)
         });

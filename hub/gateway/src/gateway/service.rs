@@ -255,14 +255,13 @@ impl GatewayService {
         Ok(Answer { body: body.into(), ..answer(&Reply::Commit(commit)) })
     }
 
-    /// `requester` is `None` for a node of version 0.1.0.
     async fn answer(
         &self,
         hub: &Upstream,
-        requester: Option<HubRequester>,
+        requester: HubRequester,
         request: Request,
     ) -> Result<Answer, DownloadError> {
-        let uid = requester.unwrap_or_default().uid;
+        let uid = requester.uid;
         let with = |token: Option<HubToken>| hub.for_user(uid, token);
         let found = |commit| answer(&Reply::Commit(commit));
         let what = "its answer";
@@ -270,13 +269,7 @@ impl GatewayService {
             Request::Hello | Request::Downloads | Request::InPlace(_) => {
                 Ok(answer(&Reply::Hello { gateway: true }))
             }
-            Request::Resolve { repo, revision } => {
-                self.resolve(&with(None), &repo_id(&repo)?, &revision, Listing::Complete).await.map(found)
-            }
-            Request::ResolveFor { repo, revision, credentials } => {
-                let upstream = hub.for_user(Some(credentials.uid), Some(credentials.token));
-                self.resolve(&upstream, &repo_id(&repo)?, &revision, Listing::Complete).await.map(found)
-            }
+            Request::Unused1 | Request::Unused3 => Err(Error::new(Kind::Protocol, "unknown request").into()),
             Request::ResolveWith { repo, revision, token, needs_list } => {
                 let listing = if needs_list { Listing::Complete } else { Listing::IfShort };
                 self.resolve(&with(token), &repo_id(&repo)?, &revision, listing).await.map(found)
@@ -331,8 +324,10 @@ fn answer(reply: &Reply) -> Answer {
 impl Service for GatewayService {
     async fn serve(&self, _from: NodeId, head: Bytes, body: Bytes) -> Result<Answer> {
         let request = wire::decode(&head)?;
-        let requester: Option<HubRequester> = if body.is_empty() { None } else { Some(wire::decode(&body)?) };
-        let uid = requester.unwrap_or_default().uid;
+        // A greeting has no body.
+        let requester: HubRequester =
+            if body.is_empty() { HubRequester::default() } else { wire::decode(&body)? };
+        let uid = requester.uid;
         let answered = match (request, &self.upstream) {
             (Request::Downloads, _) => Ok(self.running(uid)),
             (Request::InPlace(request), _) => {

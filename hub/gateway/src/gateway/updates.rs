@@ -44,8 +44,6 @@ pub struct Update {
     /// Whether it is time to ask the upstream Hub again.
     pub is_old: bool,
     pub asker: Asker,
-    /// Whether only some users may read the repository.
-    pub is_private: bool,
     /// How long its downloads may make no progress.
     pub timeout: Duration,
 }
@@ -111,7 +109,7 @@ impl Update {
     }
 
     async fn store(&self, file: WantedFile, report: &watch::Sender<Stage>) -> Result<(), DownloadError> {
-        let token = self.gateways.token_for(&self.asker, self.is_private);
+        let token = self.asker.token.clone();
         let wanted = FileRequest { requester: self.asker.requester, file, token, holder: None };
         let mut retry = Retry::new(&self.gateways.clock, Retried::Job(self.timeout));
         while let Err(error) = self.gateways.store(&wanted, &mut retry).await {

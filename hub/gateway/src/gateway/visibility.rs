@@ -116,7 +116,7 @@ impl GatewayClient {
             match self.describe_main(&site, repo).await {
                 Ok(about) if about["sha"].is_string() && !is_restricted(&about) => Ok(()),
                 Err(error) if error.cause.is_hidden() => Err(error),
-                // This also tries the token of the site, waits out faults, and works with older gateways.
+                // This also tries the token of the site, and waits out faults.
                 described => match self.preview(&site, repo, "main").await {
                     Err(error) if error.cause == Cause::SiteRule && described.is_ok() => {
                         Err(DownloadError::new(Cause::Gated, error.message))

@@ -38,7 +38,7 @@ impl fmt::Debug for HubToken {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UpstreamCredentials {
     /// In the cluster.
     pub uid: u32,

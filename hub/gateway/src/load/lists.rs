@@ -5,7 +5,7 @@ use crate::gateway::error::{Cause, DownloadError};
 use crate::gateway::message::UpstreamQuery;
 use crate::gateway::upstream::repos::file_of;
 use crate::gateway::{Asker, Lookup};
-use hfcache_base::{Error, Feature, Kind, Result};
+use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::threads::compute;
 use hfcache_layout::tree::{RepoFile, Tree};
@@ -64,8 +64,7 @@ impl FileLoader {
 
     /// Whether gateways answer for the files of this commit.
     pub async fn is_unlisted(&self, repo: &ExistingRepo, commit: &str) -> Result<bool> {
-        Ok(repo.is_unlisted_download(commit).await?
-            && self.gateways().await.is_some_and(|gateways| gateways.has(Feature::SingleFiles)))
+        Ok(repo.is_unlisted_download(commit).await? && self.gateways().await.is_some())
     }
 
     /// A commit never changes, so any earlier answer will do. That is `null` if the Hub had no such path.

@@ -115,9 +115,6 @@ impl ManagedWriter {
     /// Lets the blobs that root has imported count for those who had brought them. Returns how many do not fit
     /// into a quota, which must not cost anybody their only copy.
     pub(super) async fn charge_others(&self, id: &RepoId, addition: &Addition) -> Result<u64> {
-        if !self.store.files.has_payers() {
-            return Ok(0);
-        }
         let settings = self.require_managed().await?;
         let mut bringers = BTreeMap::new();
         let uids: BTreeSet<_> = addition.claims.records.origins.values().filter_map(bringer).collect();

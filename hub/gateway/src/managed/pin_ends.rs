@@ -2,7 +2,7 @@
 //! all repositories.
 
 use super::ManagedWriter;
-use hfcache_base::{Feature, Result};
+use hfcache_base::Result;
 use hfcache_cache::cache::io::CacheIo;
 use hfcache_cache::cache::repo::Repo;
 use hfcache_layout::origin::unix_seconds;
@@ -20,7 +20,6 @@ impl ManagedWriter {
         let is_same = |pin: &Pin| (&pin.what, pin.owner) == (&new.what, new.owner);
         let end = |pin: &Pin| pin.until.unwrap_or(u64::MAX);
         if let Some(until) = new.until {
-            self.store.files.unlimited().meta().map().require(Feature::Locks)?;
             if repo.pins().await?.iter().any(|pin| is_same(pin) && end(pin) > until) {
                 return Ok(());
             }

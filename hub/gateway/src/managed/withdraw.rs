@@ -5,7 +5,7 @@ use crate::gateway::GatewayClient;
 use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use hfcache_base::access::User;
-use hfcache_base::{Error, Feature, InodeId, Kind, Result};
+use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_cache::access::OWN_WORK;
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::cache::cluster::entries::if_found;
@@ -74,7 +74,7 @@ impl Curator<'_> {
                 "only root and curators may withdraw a repository, or undo that",
             ));
         }
-        self.store.files.unlimited().meta().map().require(Feature::SiteRules)
+        Ok(())
     }
 
     /// It need not be in the cache. Repeating it replaces the reason, and adds the exclusions, and the weights and

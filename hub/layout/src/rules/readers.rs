@@ -61,8 +61,7 @@ pub struct RepoGate {
     /// Those with whom its owners have shared it.
     #[serde(default, skip_serializing_if = "ReaderList::is_empty")]
     pub guests: ReaderList,
-    /// Nobody has asked for a gate. This only names the readers of a private repository, in a form that earlier
-    /// releases know.
+    /// Nobody has asked for a gate. This only names the readers of a private repository.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_only_private: bool,
 }

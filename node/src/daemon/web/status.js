@@ -80,9 +80,7 @@ function showStored({ status: { totals }, quota_left: left }) {
 
 function showRedundancy({ status }) {
   const { redundancy } = status;
-  // A serving replica with an older program only tells the parity.
-  const off = redundancy.may_be_off ?? redundancy.tolerates;
-  const lost = redundancy.may_be_lost ?? redundancy.tolerates;
+  const { may_be_off: off, may_be_lost: lost } = redundancy;
   const none = redundancy.tolerates === 0 ? "None" : "No node may fail";
   const losses = [none, "Any node may fail"][off] ?? `Any ${off} nodes may fail`;
   const isFull = redundancy.full || status.checking;

@@ -31,9 +31,6 @@ pub struct Config {
     pub listen: SocketAddr,
     #[serde(default)]
     pub peers: Vec<String>,
-    /// Written by earlier versions, which did not use it.
-    #[serde(default, skip_serializing)]
-    pub http: Option<SocketAddr>,
     #[serde(default = "yes")]
     pub storage: bool,
     #[serde(default)]

@@ -2,7 +2,6 @@
 
 use crate::handlers::prelude::*;
 use crate::hub::in_cluster;
-use hfcache_base::Feature;
 use hfcache_cache::ImportOutcome;
 use hfcache_gateway::{RemovalPreview, Removed, Remover, Sharing, require_root_in_place};
 use hfcache_layout::{HubVisibility, KeepReason, Pinned, ReaderList, RepoId, Restriction, Stamps};
@@ -205,10 +204,6 @@ impl ChangeRepo {
                 // There is no end to the selections of a commit, and no quota counts them.
                 if user.uid != 0 {
                     return Err(Error::new(Kind::NotPermitted, "only root may make a folder of some files"));
-                }
-                if !node.meta.map().has(Feature::Selections) {
-                    let reason = "choosing files works once all nodes are upgraded; see `hfcache status`";
-                    return Err(Error::new(Kind::Unavailable, reason));
                 }
                 managed_writer.make_folder(user, repo, &commit, Some(&marks)).await?;
             }

@@ -4,9 +4,9 @@ use crate::handlers::prelude::*;
 use crate::handlers::space::share::{DERIVED, open_below};
 use crate::mount::paths::look_up;
 use crate::units::{bytes, count, list, span};
+use hfcache_base::InodeId;
 use hfcache_base::meta::{Attr, Op, SetAttr, Share, Subject};
 use hfcache_base::seam::MetaView;
-use hfcache_base::{Feature, InodeId};
 use hfcache_gateway::Examination;
 use hfcache_layout::HUB;
 use std::collections::HashSet;
@@ -174,7 +174,6 @@ impl TurnOn {
     async fn convert(self, node: &RunningNode, progress: &Progress) -> Result<Converted> {
         let meta = node.meta.as_ref();
         let managed_writer = node.authorized_writer()?;
-        meta.map().require(Feature::ManagedCache)?;
         let look = |view: &dyn MetaView| {
             let shared: HashSet<InodeId> = view.shares()?.into_iter().map(|(dir, _)| dir).collect();
             check_above(node, view, &shared)?;

@@ -12,7 +12,6 @@ pub struct LocalCopy {
     pub name: String,
     pub bytes: u64,
     /// Of the repository.
-    #[serde(default)]
     pub percent: u64,
 }
 

@@ -4,7 +4,6 @@ use crate::accounts::Database;
 use crate::handlers::prelude::*;
 use crate::units::span;
 use crate::units::{count, escape};
-use hfcache_base::Feature;
 use hfcache_layout::SiteRules;
 use hfcache_layout::{Evictable, ManagedSettings};
 
@@ -15,7 +14,6 @@ pub struct ManagedStatus {
     /// Whether a node can download what is missing.
     pub gateway: bool,
     /// Gateways that do not respond.
-    #[serde(default)]
     gateways_away: Vec<String>,
     settings: Option<ManagedSettings>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -161,7 +159,6 @@ pub struct SetManaged {
     pub licenses: Option<Vec<String>>,
     pub deny_files: Option<Vec<String>>,
     pub contact: Option<String>,
-    #[serde(default)]
     pub dry_run: bool,
 }
 
@@ -174,9 +171,6 @@ impl AdminRequest for SetManaged {
         let old = managed_writer.require_managed().await?;
         let names_rules =
             [&self.allow, &self.deny, &self.licenses, &self.deny_files].iter().any(|list| list.is_some());
-        if names_rules || self.contact.is_some() || self.keep_usage_seconds.is_some() {
-            node.meta.map().require(Feature::SiteRules)?;
-        }
         let typed: Vec<_> = self.allow.iter().chain(&self.deny).flatten().collect();
         if let Some((name, revision)) = typed.iter().find_map(|pattern| pattern.split_once('@')) {
             let reason = format!("a rule holds for whole repositories; write {name} without @{revision}");

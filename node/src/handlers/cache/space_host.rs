@@ -1,12 +1,11 @@
 //! Does for the account of space what needs a whole node.
 
 use crate::running::RunningNode;
-use crate::running::call::{StatusRequest, ask_for};
-use crate::running::file_use::open_repos;
+use crate::running::call::{Question, ask_for};
 use crate::running::orders::Order;
 use async_trait::async_trait;
 use hfcache_base::seam::Health;
-use hfcache_base::{Error, Feature, InodeId, Kind, Result};
+use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_cache::{CacheSpace, ClusterCache, SpaceHost, SpaceOptions};
 use hfcache_gateway::{DOWNLOAD_TIMEOUT, GatewayClient};
 use hfcache_layout::{Offer, Replacement, RepoId};
@@ -54,11 +53,7 @@ impl SpaceHost for NodeSpaceHost {
 
     async fn record_use_elsewhere(&self, repo: &RepoId, commit: &str, is_open: bool) -> Result<()> {
         let node = self.node()?;
-        let request = StatusRequest {
-            lease: Some((repo.clone(), commit.to_owned())),
-            is_open,
-            ..StatusRequest::default()
-        };
+        let request = Question::RecordUse { repo: repo.clone(), commit: commit.to_owned(), is_open };
         for other in node.cache_writers() {
             match ask_for::<bool>(node.net.as_ref(), other, &request, RECORD_TIMEOUT).await {
                 Ok(_) => return Ok(()),
@@ -72,14 +67,6 @@ impl SpaceHost for NodeSpaceHost {
         let node = self.node()?;
         let orders = node.meta.read_known(|view| Order::all(view)).await?;
         Ok(orders.into_iter().map(|order| order.dir).collect())
-    }
-
-    async fn open_on_old_nodes(&self) -> Result<BTreeSet<InodeId>> {
-        let node = self.node()?;
-        if node.meta.map().has(Feature::LastUses) {
-            return Ok(BTreeSet::new());
-        }
-        open_repos(&node).await
     }
 
     async fn has_gateway(&self) -> bool {

@@ -47,7 +47,6 @@ fn members(map: &ClusterMap, typed: &[String]) -> Result<BTreeMap<NodeId, String
 pub struct Warm {
     pub files: Vec<(InodeId, u64)>,
     /// With everything below them.
-    #[serde(default)]
     pub paths: Vec<PathBuf>,
     /// As typed; empty for this node.
     pub nodes: Vec<String>,
@@ -66,7 +65,6 @@ pub struct WarmedNode {
     pub node: NodeId,
     pub name: String,
     /// How much of the files it has.
-    #[serde(default)]
     pub bytes: u64,
     /// Why it does not have all.
     pub error: Option<String>,
@@ -151,7 +149,6 @@ pub struct Orders {
     /// As typed; empty for this node. `None` removes the orders.
     pub nodes: Option<Vec<String>>,
     /// The nodes are names, also of those that have not joined yet.
-    #[serde(default)]
     pub by_name: bool,
 }
 

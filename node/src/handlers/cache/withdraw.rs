@@ -2,8 +2,8 @@
 
 use crate::accounts::Database;
 use crate::handlers::prelude::*;
-use crate::running::call::StatusRequest;
-use crate::running::file_use::Program;
+use crate::mount::programs::Program;
+use crate::running::call::Question;
 use crate::units::utc;
 use hfcache_base::{InodeId, blocking};
 use hfcache_cache::{UsageGrouping, UsageQuery, UsageRow};
@@ -43,16 +43,12 @@ pub struct WithdrawOutcome {
     /// How many files are closed under all names.
     pub closed_files: u64,
     /// Their paths, up to 1,000.
-    #[serde(default)]
     pub closed_paths: Vec<String>,
     /// The patterns for the files that stay open in other repositories.
-    #[serde(default)]
     pub excluded: Vec<String>,
     /// The names that the Hub has or had for it. They are withdrawn, too.
-    #[serde(default)]
     pub other_names: Vec<String>,
     /// The Hub has not answered, so there may be more names and files.
-    #[serde(default)]
     pub partial: bool,
     /// The other repositories that have some of them.
     pub same_weights: Vec<String>,
@@ -175,7 +171,7 @@ async fn open_programs(
     let dirs: Vec<_> = repos.keys().copied().collect();
     node.access_control()?.confirm_withdrawals().await?;
     let own = node.programs_in(&dirs).await?;
-    let request = StatusRequest { programs_in: Some(dirs), ..StatusRequest::default() };
+    let request = Question::ConfirmWithdrawals(dirs);
     let (mut answers, silent) = node.ask_members::<Vec<(InodeId, Program)>>(&request).await?;
     answers.push((node.net.me(), node.config.name.clone(), own));
     let mut programs = Vec::new();

@@ -1,7 +1,7 @@
 //! Starts and stops scrubbing on all nodes, and collects its progress.
 
 use crate::handlers::prelude::*;
-use crate::running::call::{StatusRequest, ask_for};
+use crate::running::call::{Question, ask_for};
 use crate::running::node_info::NodeInfo;
 use futures::future::join_all;
 use hfcache_base::NodeId;
@@ -48,7 +48,7 @@ impl AdminRequest for Scrub {
         let map = node.meta.map();
         let net = node.net.as_ref();
         // Nodes reply with their status after they have followed the order.
-        let request = &StatusRequest { scrub: self.order, ..StatusRequest::default() };
+        let request = &self.order.map_or(Question::Info, Question::Scrub);
         let asked = map.storage_nodes().map(|member| async move {
             let info: NodeInfo = ask_for(net, member.id, request, DEADLINE).await.unwrap_or_default();
             ScrubbedNode {

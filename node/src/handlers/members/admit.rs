@@ -5,7 +5,7 @@ use crate::running::joins::RefusedJoin;
 use crate::units::utc;
 use async_trait::async_trait;
 use hfcache_base::meta::{Op, Reply, Timestamp, Token, TokenUse};
-use hfcache_base::{Error, Feature, Kind, NodeId, Result};
+use hfcache_base::{Error, Kind, NodeId, Result};
 use hfcache_net::{JoinAdmit, JoinAsk, JoinHandler, JoinRequest};
 
 #[async_trait]
@@ -26,7 +26,6 @@ impl JoinHandler for RunningNode {
         let node = match self.meta.commit(op).await {
             Ok(Reply::Node(node)) => node.id,
             Ok(Reply::Count(id)) => NodeId(id),
-            Err(e) if e.kind() == Kind::Version => return Err(Error::new(Kind::Invalid, e.to_string())),
             Ok(other) => return Err(Error::new(Kind::Internal, format!("admit node: {other:?}"))),
             Err(e) if e.kind() == Kind::Unauthorized => {
                 let tokens = self.meta.read_stale().tokens().unwrap_or_default();
@@ -55,7 +54,6 @@ impl JoinHandler for RunningNode {
 
 impl RunningNode {
     pub fn may_become_light(&self, member: NodeId) -> Result<()> {
-        self.meta.map().require(Feature::LightMembers)?;
         if self.meta.status().voters.contains(&member) {
             let reason = "this node votes, so it cannot become a light member. Add storage nodes until they have all votes";
             return Err(Error::new(Kind::Invalid, reason));

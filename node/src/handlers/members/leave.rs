@@ -3,7 +3,7 @@
 use crate::handlers::prelude::*;
 use crate::health::room;
 use crate::mount::point;
-use crate::running::call::{StatusRequest, ask_for};
+use crate::running::call::{Question, ask_for};
 use crate::running::node_info::{LeaveProgress, ask_all, repair_seconds_left};
 use crate::units::{bytes, count, list};
 use hfcache_base::limits::CHUNK_TARGET;
@@ -53,7 +53,6 @@ pub struct LeavePlan {
     /// Unreachable storage nodes, which cannot take over any data.
     pub down: Vec<NodeId>,
     /// Who may not find the cluster without this node.
-    #[serde(default)]
     pub warnings: Vec<String>,
 }
 
@@ -348,7 +347,7 @@ async fn was_removed(node: &RunningNode) -> bool {
         if Instant::now() >= until {
             return false;
         }
-        let request = StatusRequest { removed_since: Some(map.epoch), ..StatusRequest::default() };
+        let request = Question::RemovedSince(map.epoch);
         let others = map.nodes.keys().filter(|other| **other != me);
         let asked = others.map(|other| ask_for::<bool>(node.net.as_ref(), *other, &request, INFO_TIMEOUT));
         if futures::future::join_all(asked).await.iter().any(|removed| matches!(removed, Ok(true))) {

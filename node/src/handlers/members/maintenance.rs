@@ -19,7 +19,6 @@ pub struct PlannedAbsence {
     /// `None` if it has ended.
     pub until: Option<String>,
     /// Other nodes in maintenance. They count as off.
-    #[serde(default)]
     pub also_away: Vec<String>,
     /// Files that cannot be read while the node is away.
     pub unavailable_files: u64,

@@ -26,7 +26,6 @@ pub struct RemovalPlan {
     /// Empty for a node without storage.
     pub losses: Losses,
     /// Who may not find the cluster without this node.
-    #[serde(default)]
     pub warnings: Vec<String>,
 }
 

@@ -15,7 +15,6 @@ const SEEDS: usize = 3;
 pub struct Create {
     pub ttl_seconds: u64,
     pub uses: u32,
-    #[serde(default)]
     pub rights: Rights,
 }
 

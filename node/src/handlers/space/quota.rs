@@ -145,7 +145,6 @@ pub struct Set {
     pub bytes: LimitChange,
     pub inodes: LimitChange,
     /// Change nothing.
-    #[serde(default)]
     pub dry_run: bool,
 }
 
@@ -154,7 +153,6 @@ pub struct SetQuota {
     #[serde(flatten)]
     pub quota: ListedQuota,
     /// Whether the limits were different before.
-    #[serde(default)]
     pub changed: bool,
 }
 
@@ -197,10 +195,6 @@ fn explain(error: Error, target: &Target) -> Error {
                 format!("{path} is not a directory; set the quota on a directory, for example {parent}"),
             )
         }
-        (kind @ Kind::Invalid, Target::Owner(Subject::DEFAULT_USER)) => Error::new(
-            kind,
-            "upgrade all nodes before you set a default quota; `hfcache status` shows their versions",
-        ),
         (kind @ Kind::NotPermitted, _) => Error::new(
             kind,
             "user 0 and group 0 cannot have a quota; set one on a directory instead, which also applies to root",

@@ -48,7 +48,7 @@ pub struct Changed {
     /// Files and directories whose permissions or group changed.
     pub opened: u64,
     /// It is a repository of a managed cache.
-    #[serde(default, rename = "read_only")]
+    #[serde(rename = "read_only")]
     pub is_read_only: bool,
 }
 

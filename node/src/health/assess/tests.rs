@@ -224,7 +224,9 @@ fn shards_that_cannot_be_rebuilt_are_not_said_to_be() {
 fn wrong_clocks_and_old_certificates_are_named_but_no_problem() {
     let mut s = seen(3, 0);
     let minute = 60 * 1_000_000_000;
-    s.facts.values_mut().for_each(|info| info.wall = Timestamp(100 * minute));
+    for info in s.facts.values_mut() {
+        (info.wall, info.cluster_time) = (Timestamp(100 * minute), Timestamp(100 * minute));
+    }
     let info = s.facts.get_mut(&NodeId(2)).unwrap();
     info.wall = Timestamp(95 * minute);
     info.certificate_expires = Some(Timestamp(90 * minute));

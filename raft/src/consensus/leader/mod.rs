@@ -71,6 +71,8 @@ pub struct Leader {
     clock: Arc<dyn Clock>,
     /// How long followers that heard from a leader elect no other.
     vote_lease: Duration,
+    /// The newest cluster version that this program supports.
+    version: u8,
     term: Mutex<Option<Term>>,
     time: Mutex<ClusterTime>,
     /// Signalled whenever a waiting reply may have become possible.
@@ -88,6 +90,7 @@ impl Leader {
         store: Arc<Store>,
         clock: Arc<dyn Clock>,
         vote_lease: Duration,
+        version: u8,
         voters: watch::Sender<BTreeSet<NodeId>>,
     ) -> Self {
         let (moved, _) = watch::channel(());
@@ -100,6 +103,7 @@ impl Leader {
             store,
             clock,
             vote_lease,
+            version,
             term: Mutex::new(None),
             moved,
             founder: AtomicBool::new(false),
@@ -195,6 +199,7 @@ impl Leader {
     /// Appends commands as one entry and returns once all lease holders have applied it. After
     /// [`Kind::Unavailable`] the entry may or may not be committed.
     pub async fn propose(&self, from: NodeId, batch: Batch) -> Result<Proposed> {
+        batch.commands.iter().try_for_each(|command| self.require_raised(&command.op))?;
         self.wait_for_light_members(from, &batch).await;
         let batch = Batch { now: self.time(), ..batch };
         let first = batch.commands.first();

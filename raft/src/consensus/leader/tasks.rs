@@ -79,9 +79,8 @@ impl ChangeSink for NewChunks {
 /// Progress of the scan for chunks with too little parity.
 #[derive(Default)]
 struct ParityScan {
-    /// All chunks before `after` have what is right for this many storage nodes and this cluster version.
+    /// All chunks before `after` have what is right for this many storage nodes.
     nodes: usize,
-    version: u8,
     after: ChunkId,
     done: bool,
 }
@@ -120,6 +119,10 @@ impl LeaderTasks {
             if !is_heard {
                 continue;
             }
+            if let Err(error) = self.leader.raise_outdated().await {
+                log_failure("raise the cluster version", Err(error));
+                continue;
+            }
             log_failure("set the cluster time back", self.set_time_back().await);
             log_failure("close silent sessions", self.close_sessions().await);
             log_failure("update node states", self.update_states().await);
@@ -138,9 +141,6 @@ impl LeaderTasks {
     async fn set_time_back(&self) -> Result<()> {
         // Brings the clock of this node up to date.
         self.leader.time();
-        if !self.store.map().has(Feature::TimeGoesBack) {
-            return Ok(());
-        }
         let Some(time) = self.leader.time.lock().go_back(self.clock.now()) else { return Ok(()) };
         tracing::warn!("setting the cluster time back, because it is far ahead of the clocks");
         self.leader.decide(Op::SetTimeBack(time)).await.map(drop)
@@ -240,7 +240,7 @@ impl LeaderTasks {
         let mut supported = self.leader.supported();
         supported.retain(|id, version| map.nodes.contains_key(id) && map.versions.get(id) != Some(version));
         let op = Op::UpdateVersions(supported.clone());
-        // Impossible until the last member with a program that cannot read this was upgraded.
+        // A report from before the last rise may be too low by now.
         if !supported.is_empty() && cluster_version::check(&map, &op).is_ok() {
             self.leader.decide(op).await?;
             tracing::info!(?supported, cluster_version = self.store.map().version(), "members were upgraded");
@@ -288,14 +288,11 @@ impl LeaderTasks {
 
     /// Raises the parity of new chunks, and goes on with the scan.
     async fn raise_parity(&self, raising: &mut ParityScan) -> Result<()> {
-        let (nodes, version) = {
-            let map = self.store.map();
-            // More nodes than fit into a row change nothing.
-            (map.storage_nodes().count().min(PARTITION_WIDTH_MAX), map.version())
-        };
-        let has_grown = nodes > raising.nodes || version > raising.version;
+        // More nodes than fit into a row change nothing.
+        let nodes = self.store.map().storage_nodes().count().min(PARTITION_WIDTH_MAX);
+        let has_grown = nodes > raising.nodes;
         if self.new_chunks.more.swap(false, Ordering::Relaxed) || has_grown {
-            *raising = ParityScan { nodes, version, ..ParityScan::default() };
+            *raising = ParityScan { nodes, ..ParityScan::default() };
         }
         // What is written while the cluster is smaller needs a scan when it grows again.
         raising.nodes = nodes;

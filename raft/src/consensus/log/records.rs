@@ -189,8 +189,7 @@ pub(crate) enum RaftCall {
     SnapshotEnd {
         id: u64,
     },
-    /// How many commits the caller's log has had, or 0. Returns [`CountReply`]. Older programs do not know
-    /// this call.
+    /// How many commits the caller's log has had, or 0. Returns [`CountReply`].
     Witness {
         count: u64,
     },
@@ -259,7 +258,7 @@ impl From<AppendCall> for AppendEntriesRequest<Types> {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum AppendReply {
     Success,
-    /// Entries up to this one are on disk. No release sends this.
+    /// Entries up to this one are on disk. Never sent.
     PartialSuccess(Option<LogIdRecord>),
     /// The entry before the new ones is missing or another one.
     Conflict,

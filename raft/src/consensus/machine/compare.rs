@@ -4,8 +4,8 @@
 use super::checksums::Comparison;
 use crate::consensus::replica::follower::Follower;
 use crate::consensus::rpc::calls::MetaCall;
+use hfcache_base::Result;
 use hfcache_base::limits::CALL_TIMEOUT;
-use hfcache_base::{Kind, Result};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -28,8 +28,8 @@ impl Follower {
                     compared = Some(applied);
                     self.compared(comparison);
                 }
-                // Expected without a leader, or if it has an older program.
-                Err(e) if e.kind().is_transient() || e.kind() == Kind::Protocol => {
+                // Expected without a leader.
+                Err(e) if e.kind().is_transient() => {
                     tracing::debug!(error = %e, "cannot compare the state with the leader's");
                 }
                 Err(e) => tracing::warn!(error = %e, "cannot compare the state with the leader's"),

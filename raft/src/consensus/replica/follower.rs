@@ -275,7 +275,7 @@ impl Follower {
                     Ok(()) => {}
                     // A hold may have come too late.
                     Err(e) if e.kind() == Kind::Version && version == newest => return e,
-                    // Expected as long as the leader has an older program.
+                    // Expected without a leader.
                     Err(e) => tracing::debug!(error = %e, "cannot report the supported cluster version"),
                 }
             }

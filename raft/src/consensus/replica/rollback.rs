@@ -11,7 +11,7 @@
 //! only elects candidates, that are as new. Once it is as new itself, it is sound again.
 
 use crate::consensus::log::LogStore;
-use crate::consensus::log::records::{CountReply, RaftCall, RollbackRecord, VoteReply};
+use crate::consensus::log::records::{CountReply, RaftCall, RollbackRecord};
 use crate::consensus::machine::Raft;
 use crate::consensus::machine::store::Store;
 use crate::consensus::types::{LogId, Types, Vote};
@@ -20,7 +20,7 @@ use hfcache_base::seam::{Call, Clock, Disk, Health, Net, ServiceId};
 use hfcache_base::wire::{self, Versioned};
 use hfcache_base::{Error, Kind, NodeId, Result, blocking};
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::raft::VoteRequest;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -180,24 +180,18 @@ impl RollbackDetector {
 
     /// Asks a node what it knows. It is only told the count after its first answer, which has to be about
     /// earlier runs.
-    async fn ask(&self, node: NodeId, count: u64) -> Result<Option<CountReply>> {
+    async fn ask(&self, node: NodeId, count: u64) -> Result<CountReply> {
         let count = if self.known.lock().told.contains_key(&node) { count } else { 0 };
-        let reply = match self.call::<CountReply>(node, &RaftCall::Witness { count }).await {
-            // An older program keeps no counts.
-            Err(e) if e.kind() == Kind::Protocol => None,
-            reply => Some(reply?),
-        };
+        let reply: CountReply = self.call(node, &RaftCall::Witness { count }).await?;
         let mut known = self.known.lock();
         let is_first = !known.told.contains_key(&node);
-        if let Some(reply) = &reply {
-            // A virtual machine may also be rolled back with its memory.
-            if reply.known > if is_first { known.at_start } else { self.log.count() } {
-                self.detect(reply.known, node);
-            }
-            let last = reply.last.map(Into::into);
-            if last > known.voters.0 {
-                known.voters = (last, reply.voters.clone());
-            }
+        // A virtual machine may also be rolled back with its memory.
+        if reply.known > if is_first { known.at_start } else { self.log.count() } {
+            self.detect(reply.known, node);
+        }
+        let last = reply.last.map(Into::into);
+        if last > known.voters.0 {
+            known.voters = (last, reply.voters.clone());
         }
         let told = known.told.entry(node).or_default();
         *told = count.max(*told);
@@ -322,14 +316,8 @@ impl RollbackDetector {
 
     /// The vote and the last entry of a voter, and whether it is sound.
     async fn position_of(&self, node: NodeId) -> Result<(Floor, bool)> {
-        if let Some(CountReply { vote, last, is_sound, .. }) = self.ask(node, 0).await? {
-            return Ok((Floor { vote: vote.map(Into::into), last: last.map(Into::into) }, is_sound));
-        }
-        // Older programs tell both when they refuse a vote.
-        let request = VoteRequest::<Types>::new(Vote::new(0, self.net.me().0), None);
-        let reply = self.call::<VoteReply>(node, &RaftCall::PreVote(request.into())).await?;
-        let reply = VoteResponse::<Types>::from(reply);
-        Ok((Floor { vote: Some(reply.vote), last: reply.last_log_id }, true))
+        let CountReply { vote, last, is_sound, .. } = self.ask(node, 0).await?;
+        Ok((Floor { vote: vote.map(Into::into), last: last.map(Into::into) }, is_sound))
     }
 
     fn newest_voters(&self, raft: &Raft) -> Voters {

@@ -30,11 +30,9 @@ pub enum MetaCall {
     /// that is at least `index`.
     Settled { index: u64, applied: u64 },
     /// The newest cluster version that the caller's program supports. Fails with
-    /// [`hfcache_base::Kind::Version`] if that is too old for the cluster. Older leaders do not know this
-    /// call.
+    /// [`hfcache_base::Kind::Version`] if that is too old for the cluster.
     Supports(u8),
-    /// The caller's state at its newest positions. Returns a `Comparison`. Older leaders do not know
-    /// this call.
+    /// The caller's state at its newest positions. Returns a `Comparison`.
     Compare(Vec<StateChecksum>),
     /// Keeps the sessions of the caller's light members alive. Returns the ids of those that have ended.
     RenewGuests {

@@ -31,6 +31,8 @@ pub struct Cluster {
     pub down_out: Duration,
     /// The newest cluster version that nodes opened from now on support.
     pub version: u8,
+    /// Whether they hold the cluster version.
+    pub holds_version: bool,
     /// New processes continue the session of the last one.
     pub continues: bool,
 }
@@ -70,6 +72,7 @@ impl Cluster {
             log_keep: LogRetention::default(),
             down_out: hfcache_base::limits::DOWN_OUT,
             version: wire::VERSION,
+            holds_version: false,
             continues: false,
         }
     }
@@ -115,6 +118,8 @@ impl Cluster {
         options.log_keep = self.log_keep;
         options.down_out = Some(self.down_out);
         options.version = self.version;
+        let holds = self.holds_version;
+        options.holds_version = Arc::new(move || holds);
         if self.continues {
             let disk = self.disk(n);
             disk.create_dir(Path::new(DIR))?;

@@ -68,21 +68,21 @@ async fn an_upgraded_cluster_builds_the_index_and_then_rests() {
     let mut cluster = Cluster::new();
     cluster.version = Feature::Index.version() - 1;
     cluster.found(3).await;
-    let (id, light) = add_light_member(&cluster).await;
     let hub = fill(cluster.node(1).as_ref(), "hub", 1_100).await;
     let wanted = vec![repo(7).into_bytes()];
-    assert_eq!(read(&*light, |view| view.indexed_names(hub, b"", None, 9)).await, None);
-    // An older replica does not know the request for a small part.
-    let find = async { _ = read(&*light, |view| view.lookup(hub, &wanted[0])).await };
-    assert!(cost(&cluster, id, find).await.0 > 10_000);
-    assert_eq!(read(&*light, |view| view.names_like(hub, b"MODELS--org7--", None, 9)).await, wanted);
-    assert_eq!((&*light as &dyn Meta).check_index(&*cluster.clock).await.unwrap(), None);
+    let replica: &dyn Meta = cluster.node(1).as_ref();
+    assert_eq!(read(replica, |view| view.indexed_names(hub, b"", None, 9)).await, None);
+    assert_eq!(read(replica, |view| view.names_like(hub, b"MODELS--org7--", None, 9)).await, wanted);
 
-    cluster.version += 1;
+    cluster.version = hfcache_base::wire::VERSION;
+    cluster.kill_all().await;
     for n in 1..=3 {
-        cluster.kill(NodeId(n)).await;
-        cluster.open(n).await.member.open_session().await.unwrap();
+        cluster.open(n).await;
     }
+    for node in cluster.nodes.values() {
+        node.member.open_session().await.unwrap();
+    }
+    let (_, light) = add_light_member(&cluster).await;
     wait_for_index(&cluster).await;
     cluster.nodes.values().for_each(|node| assert_eq!(node.index_difference().unwrap(), None));
     assert_eq!(read(&*light, |view| view.indexed_names(hub, b"MODELS--org7--", None, 9)).await, Some(wanted));

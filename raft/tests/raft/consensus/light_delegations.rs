@@ -240,16 +240,6 @@ async fn a_crash_loses_nothing_and_a_lost_disk_only_what_was_not_synced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_older_replicas_it_uses_the_log() {
-    let mut cluster = Cluster::new();
-    cluster.version = 10;
-    cluster.found(3).await;
-    let s = Setup::with(cluster).await;
-    assert_eq!(s.add_files(0..30).await, 0);
-    assert!(!s.replica().read_stale().is_elsewhere(s.dir));
-}
-
-#[tokio::test(start_paused = true)]
 async fn decisions_follow_a_new_policy_of_their_tree() {
     let s = Setup::new().await;
     assert_eq!(count(&*s.light, s.dir).await, 0);

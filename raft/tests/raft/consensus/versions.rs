@@ -76,32 +76,52 @@ async fn data_from_before_cluster_versions_is_read_and_upgraded() {
     lookup(&node, "file").await.unwrap();
 }
 
+/// Nobody has reported a newer version for the third replica, and the first holds the old one.
 #[tokio::test(start_paused = true)]
-async fn an_operation_waits_for_the_last_member_to_be_upgraded() {
+async fn an_outdated_cluster_rises_before_anything_else_even_with_a_hold_and_a_replica_down() {
     let mut cluster = Cluster::new();
-    cluster.version = 3;
+    cluster.version = wire::PREVIOUS - 1;
     cluster.found(3).await;
-    cluster.version = 4;
+    cluster.node(1).commit(create("before")).await.unwrap();
+    cluster.kill_all().await;
+
+    (cluster.version, cluster.holds_version) = (wire::VERSION, true);
+    let (first, second) = (cluster.open(1).await, cluster.open(2).await);
+    for node in [first, second] {
+        node.member.open_session().await.unwrap();
+        assert_eq!(node.map().version(), wire::VERSION);
+    }
+    cluster.node(2).commit(create("after")).await.unwrap();
+    cluster.open(3).await.member.open_session().await.unwrap();
+    for name in ["before", "after"] {
+        lookup(cluster.node(3), name).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_previous_version_stays_until_the_last_member_is_upgraded() {
+    let mut cluster = Cluster::new();
+    cluster.version = wire::PREVIOUS;
+    cluster.found(3).await;
+    cluster.version = wire::VERSION;
     for n in [1, 2] {
         cluster.kill(NodeId(n)).await;
         cluster.open(n).await.member.open_session().await.unwrap();
     }
     cluster.node(1).commit(create("during")).await.unwrap();
-    let operation = || Op::UpdateVersions([(NodeId(1), 4)].into());
-    let refused = cluster.node(1).commit_for_cluster(operation()).await.unwrap_err();
-    assert_eq!(refused.kind(), Kind::Version);
-    assert_eq!(cluster.node(1).map().version(), 3);
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    assert_eq!(cluster.node(1).map().version(), wire::PREVIOUS);
     lookup(cluster.node(3), "during").await.unwrap();
 
     cluster.kill(NodeId(3)).await;
     cluster.open(3).await.member.open_session().await.unwrap();
-    cluster.wait("the cluster version", || cluster.nodes.values().all(|n| n.map().version() == 4)).await;
-    cluster.node(1).commit_for_cluster(operation()).await.unwrap();
+    let has_risen = || cluster.nodes.values().all(|n| n.map().version() == wire::VERSION);
+    cluster.wait("the cluster version", has_risen).await;
 
     // Now it is too late to go back to the older program, or to join with it.
-    cluster.version = 3;
+    cluster.version = wire::PREVIOUS;
     // Until then, the new version is only in the log on its disk.
-    tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+    tokio::time::sleep(Duration::from_secs(60)).await;
     cluster.kill(NodeId(3)).await;
     let refused = cluster.try_open(3, cluster.clock.clone()).await.err().unwrap();
     assert!(refused.kind() == Kind::Version && refused.to_string().contains("too old"), "{refused}");

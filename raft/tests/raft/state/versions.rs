@@ -43,11 +43,11 @@ fn one_older_member_holds_the_cluster_back_until_it_is_upgraded_or_removed() {
         world.run(CLUSTER, supports(&[(1, 5), (3, 5)])).unwrap();
         assert_eq!(world.view().map().unwrap().version(), 4);
         assert_eq!(require(&world, Feature::MemberVersions), Ok(()));
-        let error = require(&world, Feature::Gateways).unwrap_err();
+        let error = require(&world, Feature::OwnShare).unwrap_err();
         assert!(error.contains("node2") && !error.contains("node1") && !error.contains("node3"), "{error}");
         let next = if removed { Op::RemoveNode(NodeId(2)) } else { supports(&[(2, 5)]) };
         assert!(world.changes(CLUSTER, next).contains(&Change::Map));
-        assert_eq!(require(&world, Feature::Gateways), Ok(()));
+        assert_eq!(require(&world, Feature::OwnShare), Ok(()));
         assert_eq!(world.view().map().unwrap().version(), 5);
     }
 }

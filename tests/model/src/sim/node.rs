@@ -123,10 +123,6 @@ impl SpaceHost for Host {
         Ok(BTreeSet::new())
     }
 
-    async fn open_on_old_nodes(&self) -> hfcache_base::Result<BTreeSet<InodeId>> {
-        Ok(BTreeSet::new())
-    }
-
     async fn has_gateway(&self) -> bool {
         self.gateways.exist().await
     }

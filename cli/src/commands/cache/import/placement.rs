@@ -90,7 +90,6 @@ impl Placer {
             return Ok(Importer::Owner);
         }
         let Some(node) = &self.node else { return Ok(Importer::Owner) };
-        // Older nodes only know the first question.
         match node.ask(id, Action::Check) {
             Ok(_) => Ok(Importer::Owner),
             Err(_) => node.ask(id, Action::CheckImport).map(|_| Importer::Guest).map_err(Error::other),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 pub(super) fn examine(data: &DataDir) -> Vec<Finding> {
     let reply = match client::ask(data, CheckMtu {}, Duration::from_secs(15), |_| ()) {
-        // The caller is an ordinary user, or the node runs an older version.
+        // The caller is an ordinary user.
         Err(RequestError::Refused(_)) => return Vec::new(),
         reply => reply.map_err(anyhow::Error::from),
     };

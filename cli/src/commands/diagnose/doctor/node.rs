@@ -121,7 +121,8 @@ fn evaluate(status: &Status) -> Vec<Finding> {
     let faults = status.nodes.iter().filter(|n| n.id != status.node).filter_map(gateways::note);
     found.extend(faults.map(|fault| Finding::warn("gateway", fault, "log in to that node")));
     let program = own.or(status.light.as_ref().map(|light| &light.facts)).map(|info| info.program());
-    if let Some((program, in_use)) = program.as_ref().zip(status.cluster_version) {
+    if let Some(program) = &program {
+        let in_use = status.cluster_version;
         found.push(Finding::ok("version", format!("this node runs {program}; cluster version {in_use}")));
     }
     let older = versions::older_light_members(&status.nodes);

@@ -26,7 +26,7 @@ fn try_out(data: &DataDir, config: &HubConfig) -> Result<Vec<UpstreamCheck>> {
     let Some(options) = config.upstream()? else { return Ok(Vec::new()) };
     if data.in_use() == Some(true) {
         match client::ask(data, CheckUpstream {}, Duration::from_secs(45), |_| ()) {
-            // The caller is an ordinary user, or the node runs an older version.
+            // The caller is an ordinary user.
             Err(RequestError::Refused(_)) => {}
             reply => return client::parse(reply?),
         }

@@ -1,13 +1,3 @@
-# Older programs refuse this key, so it is only passed if it matters.
-- name: Look whether the node answers for huggingface.co
-  ansible.builtin.command:
-    argv: [grep, -Eqs, '^\s*intercept\s*=', "{{ hfcache_data }}/hfcache.toml"]
-  register: hfcache_intercept_key
-  changed_when: false
-  failed_when: false
-  check_mode: false
-  tags: hfcache_configure
-
 - name: Compose the settings
   ansible.builtin.command:
     argv: ["{{ hfcache_program }}", config, set, --stdin, --dry-run, --data, "{{ hfcache_data }}"]
@@ -15,9 +5,7 @@
       {% for key, value in (hfcache_toml | combine({'light': true} if hfcache_light | bool else {}, hfcache_settings)).items() %}
       {{ key }}={{ value | to_json }}
       {% endfor %}
-      {% if hfcache_intercepts | bool or hfcache_intercept_key.rc == 0 %}
       hub.intercept={{ hfcache_intercepts | bool | to_json }}
-      {% endif %}
   register: hfcache_composed
   changed_when: false
   check_mode: false

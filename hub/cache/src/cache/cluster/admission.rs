@@ -193,7 +193,7 @@ impl Admission<'_> {
         if let Some(standing) = self.store.attribute(dir.ino, STANDING).await? {
             return Ok(standing);
         }
-        // An earlier release or an import has made the list.
+        // No gateway has recorded a standing, for example after an import.
         let records = self.store.repo(self.id).records().all().await?;
         let members = match self.store.permissions().readers(dir).await? {
             Readers::Upstream(users) if records.values().any(|record| record.private_owner().is_some()) => {

@@ -47,7 +47,7 @@ impl Store {
         if_found(self.files.view(move |view| read(&RepoView::open(view, dir.ino)?)).await)
     }
 
-    /// Records an answer that a gateway has just given, unless that has done so. Those of earlier releases do not.
+    /// Records an answer that a gateway has just given, unless that has done so.
     pub async fn keep_answer(&self, id: &RepoId, commit: &str, offer: Offer) -> Result<()> {
         let repo = self.repo(id);
         let known = repo.records().of(commit).await?.answer;

@@ -185,10 +185,6 @@ impl NodeFiles {
         }
     }
 
-    pub fn has_payers(&self) -> bool {
-        self.files.quotas().has_payers()
-    }
-
     /// Takes none of the places for changes, because it may wait for the trash of one user.
     pub async fn set_payer(&self, ino: InodeId, payer: Payer) -> Result<()> {
         self.call(async move |files| files.set_payer(ino, payer).await).await

@@ -30,10 +30,10 @@ impl Store {
         Billing { store: self }
     }
 
-    /// Nobody pays until all members of the cluster know payers.
+    /// The same store, with new files counting for this payer.
     pub fn paid_by(&self, payer: Option<Payer>) -> Self {
         let mut store = self.clone();
-        store.payer = if payer.is_some() && self.files.has_payers() { payer } else { None };
+        store.payer = payer;
         store
     }
 }
@@ -151,9 +151,6 @@ impl Billing<'_> {
         accounts: &Arc<dyn AccountNames>,
     ) -> Result<()> {
         let Some(settings) = self.store.policy().await?.settings() else { return Ok(()) };
-        if !self.store.files.has_payers() {
-            return Ok(());
-        }
         let pins = self.store.repo(id).pins().await?;
         let mut payers = BTreeMap::new();
         for uid in pins.owners() {
@@ -205,7 +202,7 @@ impl Billing<'_> {
                 None => {}
             }
         }
-        if others.is_empty() || !self.store.files.has_payers() {
+        if others.is_empty() {
             return Ok(own);
         }
         let mut paid = HashMap::new();

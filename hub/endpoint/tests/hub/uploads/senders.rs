@@ -3,7 +3,6 @@
 use super::{Desk, REPO, SHARD_SENT, XORB, XORB_SENT, recorded};
 use hfcache_base::access::User;
 use hfcache_base::meta::{Limit, Op, SetAttr, Subject};
-use hfcache_base::wire;
 use hfcache_cache::{AccountNames, ClusterCache};
 use hfcache_endpoint::{Hub, HubOptions};
 use hfcache_gateway::ManagedWriter;
@@ -33,9 +32,6 @@ impl Desk {
     pub(super) async fn of_lab() -> Self {
         let world = World::empty();
         let node = world.node();
-        // Quotas only count uploads in a cluster that has payers.
-        let versions = world.cluster.map().nodes.keys().map(|id| (*id, wire::VERSION)).collect();
-        world.cluster.run(Op::UpdateVersions(versions));
         let dir = node.mkdir(ROOT, "hub").await.expect("make the cache");
         let set = SetAttr { uid: Some(0), mode: Some(0o755), ..SetAttr::default() };
         node.setattr(dir, set).await.expect("give the cache to root");

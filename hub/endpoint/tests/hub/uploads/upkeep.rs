@@ -92,9 +92,6 @@ async fn locks_go_after_their_repository_unless_somebody_may_need_them() {
         }
     }
     let mut expected = desk.names(locks).await;
-    let upkeep = CacheUpkeep::new(&ClusterCache::new(&desk.node.files, ROOT));
-    upkeep.clean_up(CacheUpkeep::CLUSTER_VERSION - 1).await.expect("clean up");
-    assert_eq!(desk.names(locks).await, expected, "older nodes would not notice the removal");
     desk.clean_up().await;
     expected.retain(|name| name != "models--gone");
     assert_eq!(desk.names(locks).await, expected);

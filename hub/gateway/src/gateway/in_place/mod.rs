@@ -6,7 +6,7 @@ pub(super) mod service;
 use super::GatewayClient;
 use super::error::{Cause, DownloadError};
 use super::message::{HubRequester, InPlaceRequest, Request, WantedFile};
-use hfcache_base::{Error, Feature, Kind, NodeId, Result};
+use hfcache_base::{Error, Kind, NodeId, Result};
 use hfcache_layout::repo_id::RepoId;
 
 impl GatewayClient {
@@ -30,10 +30,6 @@ impl GatewayClient {
 
     /// Fails unless a node could bring the files of this directory.
     pub async fn require_visible(&self, tree: &str) -> Result<()> {
-        if !self.has(Feature::InPlace) {
-            let reason = "--in-place works once all nodes are upgraded; see `hfcache status`";
-            return Err(Error::new(Kind::Version, reason));
-        }
         match self.ask_nodes(tree, InPlaceRequest::Tree(tree.to_owned())).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(Error::new(

@@ -42,9 +42,7 @@ impl Topic {
 
     pub(super) fn of(request: &Request) -> Option<Self> {
         match request {
-            Request::Resolve { repo, revision }
-            | Request::ResolveFor { repo, revision, .. }
-            | Request::ResolveWith { repo, revision, .. } => Self::new(repo, revision, About::Branch),
+            Request::ResolveWith { repo, revision, .. } => Self::new(repo, revision, About::Branch),
             Request::Check { repo, revision }
             | Request::Preview { repo, revision, .. }
             | Request::PassOn { query: UpstreamQuery::Description { repo, commit: revision }, .. } => {
@@ -60,7 +58,12 @@ impl Topic {
             Request::PassOn { query, .. } => {
                 query.commit().and_then(|(id, commit)| Self::new(&id.directory(), commit, About::Other))
             }
-            Request::Hello | Request::Downloads | Request::InPlace(_) | Request::LogIn { .. } => None,
+            Request::Hello
+            | Request::Unused1
+            | Request::Unused3
+            | Request::Downloads
+            | Request::InPlace(_)
+            | Request::LogIn { .. } => None,
         }
     }
 }

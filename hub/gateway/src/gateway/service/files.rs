@@ -39,8 +39,6 @@ struct Wish {
     offset: u64,
     max: u32,
     damages: u32,
-    /// Older nodes soon give up after a fault, so they only see a download that is slow.
-    may_wait: bool,
 }
 
 impl GatewayService {
@@ -72,11 +70,10 @@ impl GatewayService {
         Ok(Answer { body, ..answer(&Reply::Arrived { done: 0, damages: 0 }) })
     }
 
-    /// `requester` is `None` for a node of version 0.1.0.
     pub(super) async fn fetch(
         &self,
         upstream: Upstream,
-        requester: Option<HubRequester>,
+        requester: HubRequester,
         file: WantedFile,
         seen: Option<u32>,
         offset: u64,
@@ -88,8 +85,8 @@ impl GatewayService {
         if seen.is_some_and(|seen| seen != damages) {
             return Ok(answer(&Reply::Damaged));
         }
-        let wish = Wish { offset, max, damages, may_wait: requester.is_some() };
-        let is_background = requester.is_some_and(|requester| requester.is_background);
+        let wish = Wish { offset, max, damages };
+        let is_background = requester.is_background;
         let upstream = Arc::new(upstream);
         let source = Source {
             upstream: Arc::clone(&upstream),
@@ -97,7 +94,7 @@ impl GatewayService {
             file: file.clone(),
             is_background,
         };
-        if wish.may_wait && self.is_downloaded_elsewhere(&source).await {
+        if self.is_downloaded_elsewhere(&source).await {
             let message = format!("another gateway is downloading {}", file.path);
             return Err(DownloadError::new(Cause::GatewayDown, message));
         }
@@ -132,7 +129,7 @@ impl GatewayService {
     /// Waits for the download of a file. One that another user has started has their token, rate limit and
     /// quota. So if it fails, this user's own takes its place.
     async fn read(&self, source: &Source, wish: Wish) -> Result<(Reply, Bytes), DownloadError> {
-        let Wish { offset, max, damages, may_wait } = wish;
+        let Wish { offset, max, damages } = wish;
         let upstream = &source.upstream;
         for _ in 0..JOINS_MAX {
             let (fetch, is_own) = self.in_time(upstream, &source.file.path, self.join(source)).await?;
@@ -141,7 +138,7 @@ impl GatewayService {
             }
             match fetch.read(upstream.uid, offset, max, damages).await {
                 Err(error) if !is_own && !error.cause.is_cut_off() => {}
-                Ok(read @ (Reply::Arrived { .. }, _)) if may_wait && max == 0 => {
+                Ok(read @ (Reply::Arrived { .. }, _)) if max == 0 => {
                     return fetch
                         .source
                         .upstream
@@ -245,7 +242,6 @@ impl GatewayService {
         }
         if fetches.len() + fetches.values().filter(|fetch| fetch.has_user(upstream.uid)).count() >= QUEUED_MAX
         {
-            // Older nodes know this text.
             return Err(DownloadError::busy("too many downloads at a time"));
         }
         self.refuse_damaged(&key, file)?;

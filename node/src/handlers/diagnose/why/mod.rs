@@ -7,7 +7,8 @@ use crate::accounts::Database;
 use crate::handlers::prelude::*;
 use crate::handlers::trash::{TrashPages, describe};
 use crate::mount::paths::{MountPaths, require, uncached};
-use crate::running::file_use::{FileUse, Program, ask};
+use crate::mount::programs::Program;
+use crate::running::file_use::{FileUse, ask};
 use crate::units::{count, escape, utc};
 use explain::State;
 use futures::future::join_all;
@@ -50,7 +51,6 @@ pub struct Report {
     pub nodes: Vec<NodeReport>,
     pub locks: Vec<LockReport>,
     /// In a repository: where its commits have come from.
-    #[serde(default)]
     pub origins: BTreeMap<String, Origin>,
 }
 
