@@ -54,10 +54,6 @@ features! {
         Index,
     }
     14 => {
-        /// A node that removes commits asks the others what is open, so they need not watch for its mark.
-        AskedRemovals,
-        /// A file can keep its inode and its size while its bytes are absent.
-        AbsentFiles,
         /// The endpoint has an address without a path for clients of the mount. Jobs take it to other machines.
         BareEndpoint,
     }

@@ -3,14 +3,9 @@
 use crate::{Files, Handle};
 use hfcache_base::limits::PRESENCE_MAX;
 use hfcache_base::meta::{Op, Presence};
-use hfcache_base::{Feature, InodeId, Result};
+use hfcache_base::{InodeId, Result};
 
 impl Files {
-    /// Whether all members know absent files.
-    pub fn has_absence(&self) -> bool {
-        self.env.meta.map().has(Feature::AbsentFiles)
-    }
-
     /// See [`Op::SetPresence`].
     pub async fn set_presence(&self, inodes: &[InodeId], presence: Presence) -> Result<()> {
         for some in inodes.chunks(PRESENCE_MAX) {

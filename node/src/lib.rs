@@ -8,6 +8,7 @@
 //! workers/    what the node does in the background
 //! daemon/     starts and stops the parts of a node in order; the web page
 //! running/    the running node, as all of the above see it
+//! migrate/    converts what earlier releases have stored
 //! mount/      the mount of a node: its directory, the paths in it, and who keeps it when the node is killed
 //! intercept/  the certificate, hosts file and trust store with which a node answers for huggingface.co
 //! data/       the data directory: its layout, configuration, permissions and disks
@@ -29,6 +30,7 @@ pub mod hub;
 pub mod intercept;
 pub mod log;
 pub mod metrics;
+mod migrate;
 pub mod mount;
 pub mod process;
 pub mod running;

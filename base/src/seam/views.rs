@@ -66,8 +66,6 @@ pub trait Published: Send + Sync + 'static {
     async fn unlisted(&self, dir: InodeId, entries: Vec<(Vec<u8>, InodeId)>) -> Result<Vec<InodeId>>;
     /// Empties a directory if it only has such entries. Returns whether it has.
     async fn remove_unlisted(&self, dir: &Attr) -> Result<bool>;
-    /// Gives a path that release 0.4.0 has evicted its name again. Returns whether a lookup may find it now.
-    async fn revive(&self, user: &User, dir: InodeId, name: &str) -> Result<bool>;
     /// Whether a file is in a managed cache.
     fn is_managed(&self, view: &dyn MetaView, ino: InodeId) -> bool;
     /// Whether it is also a published file, or the list of a commit.

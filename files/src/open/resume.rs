@@ -146,6 +146,14 @@ impl Files {
         Some(Opened { handle, keep_cache: false })
     }
 
+    /// Lets the node itself make changes before it serves requests, for which the refusal after a loss is meant.
+    pub async fn before_serving<T>(&self, work: impl Future<Output = T>) -> T {
+        let is_after_loss = self.env.session.is_after_loss.swap(false, Ordering::Relaxed);
+        let done = work.await;
+        self.env.session.is_after_loss.store(is_after_loss, Ordering::Relaxed);
+        done
+    }
+
     /// Call this when requests are served. Who waited for this node gets an error until then, and a moment
     /// longer.
     pub fn accept_changes_soon(self: &Arc<Self>) {

@@ -74,20 +74,7 @@ impl StoredTree {
         let ask = || self.inner.serve(Request { caller, pid, ino, call: call.clone() });
         let published = &self.options.published;
         match &call {
-            Call::Lookup { name } => {
-                let mut answer = ask().await;
-                if answer.as_ref().is_err_and(|e| e.kind() == Kind::NotFound)
-                    && let Ok(name) = str::from_utf8(name)
-                    && published
-                        .revive(&self.options.in_cluster(caller, vec![caller.gid]), ino, name)
-                        .await
-                        .unwrap_or(false)
-                {
-                    answer = ask().await;
-                }
-                self.unless_hopeless(caller, answer?).await
-            }
-            Call::Getattr => self.unless_hopeless(caller, ask().await?).await,
+            Call::Lookup { .. } | Call::Getattr => self.unless_hopeless(caller, ask().await?).await,
             Call::Readdir { .. } => Box::pin(self.listed_rows(caller, pid, ino, call)).await,
             Call::Getxattr { name, .. } => {
                 let name = name[PRESENCE.len()..].to_vec();
@@ -103,16 +90,26 @@ impl StoredTree {
                 }
                 answer => answer,
             },
-            _ => {
-                for _ in 0..FETCHES_MAX {
-                    match ask().await {
-                        Err(e) if e.kind() == Kind::NoData => Box::pin(self.fetch(caller, pid, ino)).await?,
-                        answer => return answer,
-                    }
-                }
-                Err(Kind::Io.into())
-            }
+            _ => self.with_bytes(caller, pid, ino, ask).await,
         }
+    }
+
+    /// Makes an attempt that may need the bytes of a file. If they are absent, it fetches them, and tries again.
+    pub(super) async fn with_bytes<T, F: Future<Output = Result<T>>>(
+        &self,
+        caller: Caller,
+        thread: u32,
+        file: InodeId,
+        attempt: impl Fn() -> F,
+    ) -> Result<T> {
+        for _ in 0..FETCHES_MAX {
+            match attempt().await {
+                Err(e) if e.kind() == Kind::NoData => {}
+                answer => return answer,
+            }
+            Box::pin(self.fetch(caller, thread, file)).await?;
+        }
+        Err(Kind::Io.into())
     }
 
     async fn fetch(&self, caller: Caller, thread: u32, file: InodeId) -> Result<()> {

@@ -11,7 +11,6 @@ use hfcache_base::handover::{HandoverLog, Topic};
 use hfcache_base::limits::OPERATION_TIMEOUT;
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::MetaView;
-use hfcache_base::seam::views::NOTES;
 use hfcache_base::{InodeId, Kind, Result, versioned};
 use hfcache_files::{Caller, Entry, Row};
 use hfcache_layout::HUB;
@@ -229,13 +228,7 @@ impl ByName {
     }
 
     /// The directory with this name, if a repository is in it.
-    async fn find_directory(
-        &self,
-        caller: Caller,
-        hub: InodeId,
-        beginning: &[u8],
-        name: &[u8],
-    ) -> Result<Option<Named>> {
+    async fn find_directory(&self, hub: InodeId, beginning: &[u8], name: &[u8]) -> Result<Option<Named>> {
         let kind = [name, SEPARATOR].concat();
         let is_kind = beginning == TOP && OTHER_KINDS.contains(&kind.as_slice());
         let prefix = if is_kind { kind } else { [beginning, &kind].concat() };
@@ -246,14 +239,7 @@ impl ByName {
             return Ok(Some(named));
         }
         let is_in_it = |repo: &[u8]| child(beginning, repo).is_some_and(|(_, of_repo)| of_repo == named);
-        let mut is_found = self.search_hub(hub, &prefix, FIRST_PAGE, is_in_it).await?;
-        // Release 0.4.0 only keeps a record of an evicted repository.
-        if !is_found
-            && !self.options.files.is_in_outage()
-            && let Some(evicted) = self.tree.find(caller, hub, NOTES.as_bytes()).await?
-        {
-            is_found = self.search_hub(evicted.attr.ino, &prefix, FIRST_PAGE, is_in_it).await?;
-        }
+        let is_found = self.search_hub(hub, &prefix, FIRST_PAGE, is_in_it).await?;
         Ok(is_found.then_some(named))
     }
 
@@ -265,7 +251,7 @@ impl ByName {
         let hub = self.hub(caller).await?.ino;
         let mut found = None;
         if beginning == TOP || OTHER_KINDS.contains(&beginning) {
-            found = self.find_directory(caller, hub, beginning, name).await?;
+            found = self.find_directory(hub, beginning, name).await?;
         }
         let repo = [beginning, name].concat();
         if found.is_none() && self.tree.find(caller, hub, &repo).await?.is_some() {

@@ -73,7 +73,9 @@ impl UserViews {
         if opener.uid == 0 && flags & libc::O_NOATIME as u32 != 0 {
             return Ok(());
         }
-        self.options.loads.admit(opener, request.ino).await
+        // If a file has no name in `blobs`, only its bytes tell whether it is withdrawn.
+        let admit = || self.options.loads.admit(opener, request.ino);
+        self.tree.with_bytes(request.caller, request.pid, request.ino, admit).await
     }
 
     /// Whether the lock file of a view excludes an entry: a repository, a snapshot or a folder.

@@ -20,7 +20,6 @@ mod forecast;
 pub(crate) mod inventory;
 pub(crate) mod ledger;
 pub mod needs;
-mod objections;
 mod open_files;
 pub(crate) mod plan;
 mod records;
@@ -56,8 +55,8 @@ pub trait SpaceHost: Send + Sync {
     fn may_change(&self) -> bool;
     /// Whether a storage node does not respond, and is still expected back.
     fn is_storage_away(&self) -> bool;
-    /// Calls [`UseTracker::protect`] on a node that may, or with `is_open` [`UseTracker::keep_open`].
-    async fn record_use_elsewhere(&self, repo: &RepoId, commit: &str, is_open: bool) -> Result<()>;
+    /// Calls [`UseTracker::protect`] on a node that may.
+    async fn record_use_elsewhere(&self, repo: &RepoId, commit: &str) -> Result<()>;
     /// The directories that standing orders name.
     async fn ordered(&self) -> Result<BTreeSet<InodeId>>;
     /// Whether the cluster has a gateway, also if it is away.

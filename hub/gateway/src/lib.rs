@@ -39,7 +39,7 @@ pub use load::published::PublishedCache;
 pub use managed::ManagedWriter;
 pub use managed::adopt::require_root_in_place;
 pub use managed::backup::RepoNames;
-pub use managed::convert::{Conversion, Examination};
+pub use managed::convert::{Conversion, Examination, unshare_blobs};
 pub use managed::guests::Importer;
 pub use managed::removal::{RemovalPreview, Removed, Remover};
 pub use managed::restore::outcome::RestoredRepo;

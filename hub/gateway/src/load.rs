@@ -2,13 +2,11 @@
 //!
 //! ```text
 //! published  what the mount asks about the cache       lost    marks and repairs lost files
-//! former     converts what release 0.4.0 has evicted   absent  gets a file that is only known by its inode
+//! promised   lets a job wait at the lock of a blob     absent  gets a file that is only known by its inode
 //! sources    finds bytes elsewhere in the cluster      lists   asks which files a commit has
-//! promised   lets a job wait at the lock of a blob
 //! ```
 
 mod absent;
-mod former;
 mod lists;
 pub(crate) mod lost;
 mod promised;
@@ -172,7 +170,7 @@ impl FileLoader {
         if let Some(here) = self.stored(door, repo, commit, path).await? {
             return Ok(here);
         }
-        Box::pin(self.name_former_files(repo, commit, path, asker)).await?;
+        Box::pin(self.learn_hashes(repo, commit, path, asker)).await?;
         // A node that may not change the cache leaves this to a gateway.
         let files = &self.store.files;
         let recovered = files.unless_outage(Box::pin(self.recover(door, repo, commit, path))).await;

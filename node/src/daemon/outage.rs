@@ -1,5 +1,6 @@
 //! Decides what a node serves without a majority, and for how long.
 
+use crate::migrate;
 use crate::mount::paths::look_up;
 use crate::running::RunningNode;
 use crate::units::later;
@@ -36,7 +37,8 @@ pub async fn is_time_to_mount(node: &RunningNode, handover: &HandoverLog, has_mo
         // Other open files would be lost, while they may survive the wait.
         let is_managed = is_managed(node, root);
         let open = only_read_by_last_process(handover)?;
-        Ok(open.iter().chain([&root]).all(|ino| is_managed(view, *ino, None)).then_some(root))
+        let is_served = open.iter().chain([&root]).all(|ino| is_managed(view, *ino, None));
+        Ok((is_served && migrate::may_mount(view, root)?).then_some(root))
     };
     // A light member needs a replica for this, which may boot later.
     loop {

@@ -35,6 +35,7 @@ use crate::workers::guard::RenewGuard;
 use crate::workers::light::ReportToReplica;
 use crate::workers::listed::StayListed;
 use crate::workers::lost::MendLost;
+use crate::workers::migrate::Migrate;
 use crate::workers::old_members::RemoveOldMembers;
 use crate::workers::search::SearchMembers;
 use crate::workers::small_files::WatchSmallFiles;
@@ -363,6 +364,7 @@ impl Parts {
             self.work(&node, Evict { node: node.clone(), caretaker: caretaker.clone() });
             self.work(&node, MendLost::new(node.clone(), caretaker.clone()));
             self.work(&node, EndPins { node: node.clone(), caretaker: caretaker.clone() });
+            self.work(&node, Migrate { node: node.clone(), caretaker: caretaker.clone() });
             self.work(&node, KeepUp::new(node.clone(), caretaker));
         }
         self.work(&node, KeepWarm::new(node.clone()));

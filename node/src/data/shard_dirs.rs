@@ -25,7 +25,7 @@ fn write(data: &DataDir, dirs: &BTreeSet<PathBuf>) -> Result<()> {
     data.write_atomic(&data.used_disks(), &serde_json::to_vec(&dirs)?, 0o600)
 }
 
-/// The directories that may have shards. Earlier releases kept no list, so their configuration stands in.
+/// The directories that may have shards. If the list is missing or damaged, the saved configuration stands in.
 pub fn remembered(data: &DataDir) -> Result<BTreeSet<PathBuf>> {
     if let Some(dirs) = read(data)? {
         return Ok(dirs);
@@ -55,7 +55,7 @@ fn is_same(a: &Path, b: &Path) -> bool {
     a == b || id(a).is_some_and(|a| Some(a) == id(b))
 }
 
-/// Where an earlier release may have left shards behind.
+/// Where shards may be that are in no list.
 fn unlisted(data: &DataDir) -> Result<Vec<PathBuf>> {
     let mut dirs = Vec::new();
     if read(data)?.is_none() {

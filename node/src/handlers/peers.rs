@@ -60,10 +60,7 @@ impl Service for PeerQuestions {
             Question::RecordUse { .. } if !node.may_change_cache() => {
                 Err(Error::new(Kind::NotPermitted, "this node may not change the cache"))
             }
-            Question::RecordUse { repo, commit, is_open } => {
-                if is_open {
-                    node.cache_space()?.uses.keep_open(&repo, &commit).await?;
-                }
+            Question::RecordUse { repo, commit } => {
                 answer(node.cache_space()?.uses.protect(&repo, &commit).await?)
             }
             Question::RemovedSince(epoch) => {

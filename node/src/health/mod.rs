@@ -24,6 +24,7 @@ pub mod versions;
 pub mod writes;
 
 use crate::data::members::FirstMembers;
+use crate::migrate;
 use crate::running::RunningNode;
 use crate::running::call::{Question, ask_for};
 use crate::running::node_info::{NodeInfo, ask_all};
@@ -83,6 +84,9 @@ pub async fn collect(node: &Arc<RunningNode>) -> Result<Status> {
             status.notes.extend(stranded::notes(node).await?);
         }
         let view = node.meta.read_stale();
+        if let Ok(root) = node.shown_root() {
+            status.notes.extend(migrate::notes(view.as_ref(), root)?);
+        }
         let running = view.sessions()?.iter().filter(|session| session.node.is_light()).count() as u64;
         let off = (view.light_members()?.len() as u64).saturating_sub(running);
         return Ok(Status { light_members: LightCounts { running, off }, ..status });

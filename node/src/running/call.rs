@@ -53,7 +53,7 @@ pub enum Question {
     /// The rows for this report that are not stored yet.
     RecentUsage(UsageQuery),
     /// Records the use of a commit for a caller that may not write, and answers whether the commit is still there.
-    RecordUse { repo: RepoId, commit: String, is_open: bool },
+    RecordUse { repo: RepoId, commit: String },
     /// Whether the caller, which was a member at this epoch of the map, has been removed.
     RemovedSince(Epoch),
     /// Another address at which the caller is running already, if any. The caller is starting at this one.

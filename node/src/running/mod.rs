@@ -36,7 +36,7 @@ use hfcache_base::seam::{Clock, Health, Meta, MetaView, MonotonicTime, Net};
 use hfcache_base::{
     Allowed, ClusterMap, Error, InodeId, Kind, LightMember, Member, Node, NodeId, NodeState, Result,
 };
-use hfcache_cache::{AccessControl, CacheSpace, ClusterCache, eviction_problem};
+use hfcache_cache::{AccessControl, AccountNames, CacheSpace, ClusterCache, eviction_problem};
 use hfcache_gateway::{FileLoader, GatewayClient, ManagedWriter};
 use hfcache_layout::HUB;
 use hfcache_net::Identity;
@@ -226,8 +226,12 @@ impl RunningNode {
 
     /// The cache in the mount of this node.
     pub fn managed_writer(&self) -> Result<ManagedWriter> {
+        Ok(ManagedWriter::new(self.cache()?, self.account_names()?))
+    }
+
+    pub fn account_names(&self) -> Result<Arc<dyn AccountNames>> {
         let ids = self.config.mount.ids().map_err(|e| Error::new(Kind::Invalid, format!("{e:#}")))?;
-        Ok(ManagedWriter::new(self.cache()?, Arc::new(Names(Arc::new(ids)))))
+        Ok(Arc::new(Names(Arc::new(ids))))
     }
 
     pub fn cache(&self) -> Result<&ClusterCache> {

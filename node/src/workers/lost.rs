@@ -3,9 +3,9 @@
 use super::upkeep::Caretaker;
 use super::{Next, Worker};
 use crate::running::RunningNode;
+use hfcache_base::Result;
 use hfcache_base::meta::Timestamp;
 use hfcache_base::seam::MonotonicTime;
-use hfcache_base::{Feature, Result};
 use hfcache_gateway::LostFiles;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,6 @@ pub struct MendLost {
     next_search: MonotonicTime,
     next_mend: MonotonicTime,
     next_download: MonotonicTime,
-    next_conversion: MonotonicTime,
 }
 
 impl MendLost {
@@ -42,7 +41,6 @@ impl MendLost {
             next_search: now,
             next_mend: now,
             next_download: now,
-            next_conversion: now,
         }
     }
 
@@ -71,7 +69,7 @@ impl Worker for MendLost {
 
     fn hurry(&mut self) {
         let now = self.node.clock.now();
-        (self.next_search, self.next_mend, self.next_download, self.next_conversion) = (now, now, now, now);
+        (self.next_search, self.next_mend, self.next_download) = (now, now, now);
     }
 
     async fn step(&mut self) -> Result<Next> {
@@ -79,12 +77,6 @@ impl Worker for MendLost {
         let lost = LostFiles::new(node.loader()?);
         if !node.may_change_cache() {
             return Ok(Next::Every(CHECK_INTERVAL));
-        }
-        if node.meta.map().has(Feature::AbsentFiles) && node.clock.now() >= self.next_conversion {
-            if self.caretaker.is_me().await {
-                lost.convert_evicted().await?;
-            }
-            self.next_conversion = node.clock.now().after(DOWNLOAD_INTERVAL);
         }
         let count = node.store.lost_shards();
         let before = std::mem::replace(&mut self.lost_shards, count);

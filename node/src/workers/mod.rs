@@ -10,6 +10,7 @@ pub mod last_known;
 pub mod light;
 pub mod listed;
 pub mod lost;
+pub mod migrate;
 pub mod old_members;
 pub mod search;
 pub mod small_files;

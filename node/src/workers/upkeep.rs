@@ -78,46 +78,18 @@ impl Caretaker {
     }
 }
 
-/// Does the hourly work, and makes the records of commits as soon as a cache can have them.
+/// Does the hourly work.
 pub struct KeepUp {
     node: Arc<RunningNode>,
     caretaker: Arc<Caretaker>,
     /// When this node has started or last done the hourly work. It goes on counting while another node is
     /// the caretaker, so that a change of leader does not put the work off.
     done: MonotonicTime,
-    records: Records,
-    /// Whether it has looked for shared blobs, which the conversion of an earlier release has left.
-    has_unshared: bool,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Records {
-    /// Only the cache can tell whether they were made.
-    Unknown,
-    /// The cache was not managed, so it may have commits without records, whatever was made before.
-    Missing,
-    Made,
 }
 
 impl KeepUp {
     pub fn new(node: Arc<RunningNode>, caretaker: Arc<Caretaker>) -> Self {
-        Self { done: node.clock.now(), node, caretaker, records: Records::Unknown, has_unshared: false }
-    }
-
-    async fn make_first_records(&mut self, upkeep: &CacheUpkeep) -> Result<()> {
-        let space = self.node.cache_space()?;
-        if space.settings().await?.is_none() {
-            self.records = Records::Missing;
-        } else if self.records == Records::Unknown && upkeep.has_records().await? {
-            self.records = Records::Made;
-        } else if self.records != Records::Made {
-            if self.caretaker.is_me().await {
-                space.make_records().await?;
-                upkeep.note_records().await?;
-            }
-            self.records = Records::Unknown;
-        }
-        Ok(())
+        Self { done: node.clock.now(), node, caretaker }
     }
 }
 
@@ -144,15 +116,6 @@ impl Worker for KeepUp {
                 results.push(space.make_records().await);
             }
             results.into_iter().collect::<Result<()>>()?;
-        }
-        match self.make_first_records(&upkeep).await {
-            // Nodes restart and leaders change during an upgrade.
-            Err(error) if error.kind().is_transient() => tracing::debug!(%error, "make records"),
-            made => made?,
-        }
-        if !self.has_unshared && self.records == Records::Made && self.caretaker.is_me().await {
-            node.authorized_writer()?.unshare_blobs().await?;
-            self.has_unshared = true;
         }
         Ok(Next::Every(CHECK_INTERVAL))
     }

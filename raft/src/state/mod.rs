@@ -12,6 +12,7 @@
 //! index      names, hashes and the trash, for the reverse questions
 //! usage      usage counters, quotas                  view      the state as seen by readers
 //! record, key                                        tables (docs/formats/state.md)
+//! old_logs                                           a layout that only the replay of old logs writes
 //! executor, transaction                              the context of one command, and how it is rolled back
 //! ```
 //!
@@ -32,6 +33,7 @@ pub(crate) mod light;
 pub(crate) mod lock_rules;
 mod locks;
 mod namespace;
+mod old_logs;
 pub(crate) mod record;
 mod rights;
 mod session;

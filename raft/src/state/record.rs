@@ -2,6 +2,7 @@
 //! in `docs/formats/README.md`.
 
 use super::key;
+use super::old_logs::UnversionedMap;
 use crate::kv::{Read, Table};
 use hfcache_base::error::Context as _;
 use hfcache_base::meta::{
@@ -254,7 +255,7 @@ pub(crate) struct NextKeys(pub BTreeMap<NodeId, [u8; 32]>);
 /// The cluster map, without what has records of its own.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct MapRecord {
-    pub map: v3::MapRecord,
+    pub map: UnversionedMap,
     versions: BTreeMap<NodeId, u8>,
 }
 
@@ -266,30 +267,14 @@ impl Versioned for MapRecord {
     }
 }
 
-/// Layouts before cluster version 4.
-pub(crate) mod v3 {
-    use hfcache_base::{Epoch, Node, NodeId, versioned};
-    use serde::{Deserialize, Serialize};
-    use std::collections::BTreeMap;
-
-    versioned!(3: MapRecord);
-
-    #[derive(Serialize, Deserialize)]
-    pub(crate) struct MapRecord {
-        pub epoch: Epoch,
-        pub nodes: BTreeMap<NodeId, Node>,
-        pub table: Vec<Vec<NodeId>>,
-    }
-}
-
 impl From<ClusterMap> for MapRecord {
     fn from(ClusterMap { epoch, nodes, table, versions, .. }: ClusterMap) -> Self {
-        Self { map: v3::MapRecord { epoch, nodes, table }, versions }
+        Self { map: UnversionedMap { epoch, nodes, table }, versions }
     }
 }
 
 impl From<MapRecord> for ClusterMap {
-    fn from(MapRecord { map: v3::MapRecord { epoch, nodes, table }, versions }: MapRecord) -> Self {
+    fn from(MapRecord { map: UnversionedMap { epoch, nodes, table }, versions }: MapRecord) -> Self {
         Self { epoch, nodes, table, versions, ..Self::default() }
     }
 }

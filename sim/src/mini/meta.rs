@@ -189,6 +189,8 @@ pub struct NodeMeta {
     pub commit_takes_ms: AtomicU64,
     /// After this many commits, the next one fails without effect; 0: none fails.
     countdown: AtomicUsize,
+    /// After this many commits in all, the node is fenced, as if it had crashed.
+    pub crashes_after: AtomicUsize,
 }
 
 impl NodeMeta {
@@ -222,6 +224,7 @@ impl NodeMeta {
             commits: AtomicUsize::new(0),
             commit_takes_ms: AtomicU64::new(0),
             countdown: AtomicUsize::new(0),
+            crashes_after: AtomicUsize::new(usize::MAX),
         }
     }
 
@@ -329,10 +332,13 @@ impl Meta for NodeMeta {
     }
 
     async fn commit(&self, op: Op) -> Result<Reply> {
-        self.commits.fetch_add(1, Ordering::SeqCst);
+        let earlier = self.commits.fetch_add(1, Ordering::SeqCst);
         match self.commit_takes_ms.load(Ordering::SeqCst) {
             0 => tokio::task::yield_now().await,
             time => tokio::time::sleep(Duration::from_millis(time)).await,
+        }
+        if earlier >= self.crashes_after.load(Ordering::SeqCst) {
+            self.fenced.store(true, Ordering::SeqCst);
         }
         if !self.has_session() {
             return Err(Kind::Fenced.into());

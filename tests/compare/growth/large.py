@@ -21,7 +21,7 @@ UPGRADE_SECONDS_MAX = 1_800
 # What the storage node logs at the end of each step of an upgrade.
 LOGGED = {
     "the index is complete": "built the index of the metadata",
-    "the records are made": "made the records of commits",
+    "the records are made": "finished making the records of commits",
 }
 
 

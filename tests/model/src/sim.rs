@@ -46,8 +46,8 @@ use tokio::time::sleep;
 
 /// A light member needs this long to find a replica again.
 const RECOVERY: Duration = Duration::from_secs(20);
-/// The attributes that the last release did not write.
-const NEW_ATTRIBUTES: [&str; 5] = ["record", "answer", "redirect", "standing", "records-made"];
+/// The attributes that the first releases did not write.
+const NEW_ATTRIBUTES: [&str; 4] = ["record", "answer", "redirect", "standing"];
 
 pub struct SimSite {
     world: Arc<World>,

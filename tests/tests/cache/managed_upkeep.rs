@@ -69,11 +69,9 @@ fn a_shared_directory_is_converted_and_back() {
     assert_eq!(root.ok(listing), before);
 
     root.ok("hfcache managed on");
-    // Without `settle`, to see that the worker `upkeep` runs by itself.
-    let notes = site.machine(0).path("/hf/hub/.locks/eviction.lock");
-    eventually("the commits get their records", || {
-        xattr::get(&notes, "trusted.hfcache.records-made").is_ok()
-    });
+    for list in root.ok("ls /hf/hub/*/trees/*.json").lines() {
+        xattr::get(&site.machine(0).path(list), "trusted.hfcache.record").expect("the record of a commit");
+    }
     assert_eq!(root.ok("find /hf/hub ! -user root -o ! -type l -perm /022"), "");
     root.ok(&format!("test ! -e {good}/planted.json"));
     alice.refused(&format!("rm {good}/model.bin"), "Permission denied");

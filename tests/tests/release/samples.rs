@@ -4,6 +4,7 @@
 
 mod imports;
 mod oversight;
+mod together;
 
 use crate::released::{COMMIT, UPLOADER, curl_as_uploader, put_repository};
 use crate::tidy::table;
@@ -37,7 +38,7 @@ struct Scenario {
     check: fn(&mut Cluster, &Value),
 }
 
-const SCENARIOS: [Scenario; 5] = [
+const SCENARIOS: [Scenario; 6] = [
     Scenario { name: "files", since: 8, init: &[], store: store_files, check: check_files },
     Scenario { name: "managed", since: 11, init: &["--managed"], store: store_upload, check: check_upload },
     Scenario { name: "recovered", since: 12, init: &[], store: store_recovered, check: check_recovered },
@@ -47,6 +48,13 @@ const SCENARIOS: [Scenario; 5] = [
         init: &["--managed"],
         store: oversight::store,
         check: oversight::check,
+    },
+    Scenario {
+        name: "together",
+        since: 13,
+        init: &["--managed"],
+        store: together::store,
+        check: together::check,
     },
     Scenario {
         name: "imports",

@@ -12,7 +12,7 @@ use hfcache_base::seam::views::{LoadControl, Opener, RefMeaning};
 use hfcache_base::{Error, InodeId, Kind, Result};
 use hfcache_layout::branch::BY_NAME;
 use hfcache_layout::lock_file::RepoLines;
-use hfcache_layout::paths::BLOBS;
+use hfcache_layout::paths::{BLOBS, SNAPSHOTS};
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::withdrawal::Withdrawn;
 use std::sync::Arc;
@@ -85,17 +85,23 @@ impl AccessControl {
         if users.values().any(|users| lines.commits().any(|commit| users.commits.contains(commit))) {
             return Ok(true);
         }
+        // A file without a hash is in its snapshot, and may be absent.
+        if etags.is_empty()
+            && let Some((_, place)) = self.store.place_of(&content.attr).await?
+            && lines.commits().any(|commit| place.starts_with(&format!("{SNAPSHOTS}/{commit}/")))
+        {
+            return Ok(true);
+        }
         // The index does not know all links, and none that were only just made.
         for commit in lines.commits() {
             let has_it = match repo.tree(commit).await? {
                 Some(tree) if !etags.is_empty() => {
                     etags.iter().any(|etag| tree.with_blob(etag).next().is_some())
                 }
-                _ => {
-                    let mut files =
-                        repo.snapshot(commit).await?.into_iter().filter_map(|entry| entry.content);
-                    files.any(|file| file.stat.inode.1 == content.attr.ino.0)
-                }
+                _ => repo.snapshot(commit).await?.into_iter().any(|entry| {
+                    entry.etag.is_some_and(|etag| etags.contains(&etag))
+                        || entry.content.is_some_and(|file| file.stat.inode.1 == content.attr.ino.0)
+                }),
             };
             if has_it {
                 return Ok(true);

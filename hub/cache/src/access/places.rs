@@ -82,6 +82,6 @@ pub(super) fn place_of(
             return Ok(Place::Content(RepoContent { attr, repo, dir: top, is_blob }));
         }
     }
-    // An earlier release has left these when it converted the cache. They are about to be moved.
+    // A client of root may have put blobs there, for any repository.
     Ok(if is_named(view, hub.ino, SHARED_BLOBS, top)? { Place::Unknown } else { Place::Other })
 }

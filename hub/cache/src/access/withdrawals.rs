@@ -50,7 +50,8 @@ impl Store {
         Withdrawals(self.as_root())
     }
 
-    /// Whether a file has withdrawn weights, whatever its name.
+    /// Whether a file has withdrawn weights, whatever its name. Fails with [`Kind::NoData`] if only its bytes could
+    /// tell, and they are absent.
     pub async fn has_withdrawn_hash(&self, withdrawn: &Withdrawn, file: &Attr) -> Result<bool> {
         let candidates: Vec<_> = withdrawn.blobs_of_size(file.size).collect();
         for (etag, _) in candidates {

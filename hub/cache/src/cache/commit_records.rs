@@ -81,7 +81,7 @@ impl CommitRecords<'_> {
     }
 
     /// Like [`Self::make`], for all commits. Returns how many had no whole record.
-    pub(crate) async fn make_all(self) -> Result<u64> {
+    pub async fn make_all(self) -> Result<u64> {
         if self.index.is_some() { Ok(self.all_counting().await?.1) } else { Ok(0) }
     }
 

@@ -1,4 +1,4 @@
-//! Gives each commit its record, after an upgrade or after root has written into the cache.
+//! Gives each commit its record, after the cache has become managed or root has written into it.
 
 use super::CacheSpace;
 use crate::cache::cluster::absence;

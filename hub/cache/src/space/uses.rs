@@ -32,8 +32,6 @@ pub(super) struct Uses {
     files: BTreeSet<InodeId>,
     /// The files that were mapped at the last look.
     pub(super) mapped: BTreeSet<InodeId>,
-    /// The directories of repositories whose files may still be open or mapped, and when one last was.
-    pub(super) watched: BTreeMap<InodeId, MonotonicTime>,
     /// When a file of a repository was last open.
     last_open: MonotonicTime,
     /// By their directory.
@@ -60,7 +58,6 @@ impl Uses {
             files: BTreeSet::new(),
             repos: BTreeMap::new(),
             mapped: BTreeSet::new(),
-            watched: BTreeMap::new(),
             last_open: now,
             connected: now,
             interruption: (now, Duration::MAX),
@@ -173,15 +170,10 @@ impl UseTracker {
         if self.host.may_change() {
             return self.store.repo(id).records().record_use(commit).await;
         }
-        self.record_use_elsewhere(id, commit, false).await
-    }
-
-    pub(super) async fn record_use_elsewhere(&self, id: &RepoId, commit: &str, is_open: bool) -> Result<()> {
         let host = Arc::clone(&self.host);
         let id = id.clone();
         let commit = commit.to_owned();
-        run_on(self.files.runtime(), async move { host.record_use_elsewhere(&id, &commit, is_open).await })
-            .await
+        run_on(self.files.runtime(), async move { host.record_use_elsewhere(&id, &commit).await }).await
     }
 
     /// Whether all nodes have had time to record their uses after an outage, or after the protection became shorter.
@@ -221,11 +213,7 @@ impl UseTracker {
             self.uses.lock().files.extend(used);
             {
                 let uses = self.uses.lock();
-                if uses.files.is_empty()
-                    && uses.due.is_empty()
-                    && uses.repos.is_empty()
-                    && uses.watched.is_empty()
-                {
+                if uses.files.is_empty() && uses.due.is_empty() && uses.repos.is_empty() {
                     return Ok(());
                 }
             }
@@ -240,7 +228,6 @@ impl UseTracker {
             for dir in dirs {
                 outcome = outcome.and(self.check_repo(dir, &settings).await);
             }
-            outcome = outcome.and(self.object_to_removals(&settings).await);
             let due = self.uses.lock().due.clone();
             for key in due {
                 let renewed = self.renew(&key.0, &key.1, &settings).await;
@@ -275,7 +262,6 @@ impl UseTracker {
                 uses.files.remove(file);
                 if let Some(dir) = dir {
                     uses.last_open = self.clock.now();
-                    uses.watched.insert(dir, self.clock.now());
                     uses.repos.entry(dir).or_default().files.insert(*file);
                 }
             }

@@ -360,7 +360,6 @@ async fn delete(
     if is_upload {
         unless_full(id, store.put_attribute(dir.ino, DELETING, &true).await)?;
     }
-    store.former().forget(id, None).await?;
     claim.carry_out().await?;
     if is_upload {
         store.remove_dir(&id.directory()).await?;

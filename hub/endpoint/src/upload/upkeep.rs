@@ -2,8 +2,8 @@
 //! lock files, and links to repositories that are gone.
 
 use super::xorbs::purge_all;
+use hfcache_base::Result;
 use hfcache_base::meta::{FileKind, Timestamp};
-use hfcache_base::{Kind, Result};
 use hfcache_cache::cache::cluster::entries::if_found;
 use hfcache_cache::cache::cluster::node_cache::ClusterCache;
 use hfcache_cache::cache::cluster::store::Store;
@@ -11,8 +11,7 @@ use hfcache_cache::cache::io::CacheIo;
 use hfcache_cache::wanted::{ListedNames, expiry};
 use hfcache_gateway::http::signed_url::{DAY, today};
 use hfcache_layout::paths::{
-    BLOBS, EVICTION_LOCK, GATEWAY_LOCKS, INBOXES, LOCKS, REDIRECT, REMOVED_PREFIX, STAGED_PREFIX, UNFINISHED,
-    WANTED,
+    BLOBS, GATEWAY_LOCKS, INBOXES, LOCKS, REDIRECT, REMOVED_PREFIX, STAGED_PREFIX, UNFINISHED, WANTED,
 };
 use hfcache_layout::repo_id::RepoId;
 use std::time::Duration;
@@ -23,8 +22,6 @@ const IMPORT_DAYS: u32 = 7;
 const LINK_DAYS: u32 = 90;
 /// On an automatic link: when its repository was first found to be gone.
 const DANGLING: &[u8] = b"trusted.hfcache.dangling";
-/// On the lock file for eviction: when the commits that were there before first got their records.
-const RECORDS_MADE: &[u8] = b"trusted.hfcache.records-made";
 
 /// The periodic work on the whole cache. One node does it for the cluster.
 pub struct CacheUpkeep {
@@ -49,21 +46,6 @@ impl CacheUpkeep {
             remove_lock_directories(store).await,
         ];
         results.into_iter().collect()
-    }
-
-    /// Whether any node has called [`Self::note_records`] for this cache.
-    pub async fn has_records(&self) -> Result<bool> {
-        let Some(file) = self.store.find(EVICTION_LOCK).await? else { return Ok(false) };
-        Ok(self.store.attribute::<Timestamp>(file.ino, RECORDS_MADE).await?.is_some())
-    }
-
-    /// Notes that all commits of a managed cache have got their records.
-    pub async fn note_records(&self) -> Result<()> {
-        if self.store.find(EVICTION_LOCK).await?.is_none() {
-            drop(self.store.lock(EVICTION_LOCK, true).await?);
-        }
-        let file = self.store.find(EVICTION_LOCK).await?.ok_or(Kind::NotFound)?;
-        self.store.put_attribute(file.ino, RECORDS_MADE, &self.store.now()).await
     }
 }
 
@@ -115,8 +97,7 @@ async fn remove_dangling_links(store: &Store, names: &ListedNames) -> Result<()>
         }
         let target = names.stored_name(store, &target).await?;
         let is_gone =
-            store.find(&target.directory()).await?.is_none_or(|dir| dir.kind != FileKind::Directory)
-                && !store.former().has(&target).await?;
+            store.find(&target.directory()).await?.is_none_or(|dir| dir.kind != FileKind::Directory);
         let changed = match (is_gone, store.attribute::<Timestamp>(link.ino, DANGLING).await?) {
             (true, None) => store.put_attribute(link.ino, DANGLING, &store.now()).await,
             (true, Some(since)) if store.age(since) > LINK_DAYS * DAY => store.discard(&path).await.map(drop),

@@ -87,7 +87,7 @@ impl SpaceHost for Host {
         false
     }
 
-    async fn record_use_elsewhere(&self, _: &RepoId, _: &str, _: bool) -> Result<()> {
+    async fn record_use_elsewhere(&self, _: &RepoId, _: &str) -> Result<()> {
         Err(Kind::NotSupported.into())
     }
 

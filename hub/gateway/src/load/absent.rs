@@ -122,7 +122,8 @@ impl FileLoader {
         entries.retain(|entry| entry.presence != Presence::Present);
         let repo = &repo;
         let get = |path: String| async move { self.get_path(self.job(user, 0), repo, commit, &path).await };
-        let paths: Vec<String> = entries.into_iter().map(|entry| entry.path).collect();
+        let mut paths: Vec<String> = entries.into_iter().map(|entry| entry.path).collect();
+        paths.extend(self.store.absence().unhashed(id, commit).await?);
         stream::iter(paths).map(get).buffer_unordered(CONCURRENT_FILES).try_collect().await
     }
 

@@ -8,6 +8,7 @@ use crate::gateway::{Asker, Lookup};
 use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::cache::cluster::ExistingRepo;
 use hfcache_cache::threads::compute;
+use hfcache_layout::paths::RepoLock;
 use hfcache_layout::tree::{RepoFile, Tree};
 use serde_json::Value;
 use std::sync::Arc;
@@ -40,6 +41,33 @@ impl FileLoader {
             Some(file) if file.path == path => Ok((file, false)),
             _ => Err(Error::new(Kind::Protocol, "a gateway has described another file").into()),
         }
+    }
+
+    /// If the file at this path is absent and has no hash, asks for that. With a list, all files of the commit get
+    /// theirs.
+    pub(super) async fn learn_hashes(
+        &self,
+        repo: &ExistingRepo,
+        commit: &str,
+        path: &str,
+        asker: &Asker,
+    ) -> Result<(), LoadError> {
+        let (store, id) = (&self.store, &repo.id);
+        if !store.find(&id.file_path(commit, path)).await?.is_some_and(|file| file.is_absent()) {
+            return Ok(());
+        }
+        let files: Vec<RepoFile> = match self.complete_tree(asker, repo, commit).await? {
+            Ok(tree) => tree.files.clone(),
+            Err(Some(error)) if !self.is_unlisted(repo, commit).await? || error.cause.is_transient() => {
+                return Err(LoadError::Unanswered(error));
+            }
+            Err(_) => vec![self.listed_file(repo, commit, path, asker).await?.0],
+        };
+        let _lock = store.repo(id).lock(RepoLock::Commit).await?;
+        for file in &files {
+            store.absence().give_hash(id, commit, file).await?;
+        }
+        Ok(())
     }
 
     /// The complete list of files. Older clients do not store it, but a gateway can. Without a list, the inner

@@ -5,7 +5,7 @@ use super::FileLoader;
 use super::absent::Wisher;
 use crate::gateway::retry::Retried;
 use hfcache_base::access::User;
-use hfcache_base::meta::{Attr, FileKind, Presence, Timestamp};
+use hfcache_base::meta::{Attr, Presence, Timestamp};
 use hfcache_base::{InodeId, Kind, Result};
 use hfcache_cache::cache::cluster::entries::if_found;
 use hfcache_cache::cache::cluster::store::Store;
@@ -61,9 +61,6 @@ impl LostFiles {
     /// Marks the blobs and lists among these files as lost, and the others as present if they can be read again.
     pub async fn set(&self, unreadable: &[InodeId]) -> Result<()> {
         let store = &self.store;
-        if !store.files.has_absence() {
-            return Ok(());
-        }
         let unreadable: BTreeSet<InodeId> = unreadable.iter().copied().collect();
         for file in self.marked().await? {
             if !unreadable.contains(&file.ino) && store.blobs().has_all_shards(&file).await {
@@ -95,28 +92,15 @@ impl LostFiles {
         for name in <dyn CacheIo>::names(store, LOST).await? {
             let Ok(ino) = name.parse().map(InodeId) else { continue };
             match if_found(store.files.attr(ino).await)?.map(|entry| entry.attr) {
-                Some(file) if file.presence() == Presence::Lost && file.nlink > 0 => {
-                    lost.push(file);
-                    continue;
-                }
-                // Release 0.4.0 marks repositories.
-                Some(dir) if dir.kind == FileKind::Directory => {
-                    if let Some((id, _)) = store.place_of(&dir).await? {
-                        self.loader.convert_lost(&id).await?;
-                    }
-                }
-                _ => {}
+                Some(file) if file.presence() == Presence::Lost && file.nlink > 0 => lost.push(file),
+                _ => drop(store.discard(&format!("{LOST}/{name}")).await?),
             }
-            store.discard(&format!("{LOST}/{name}")).await?;
         }
         Ok(lost)
     }
 
     /// Replaces what the cluster still has elsewhere, and if it `may_download`, what a gateway can get.
     pub async fn mend_all(&self, may_download: bool) -> Result<()> {
-        if !self.store.files.has_absence() {
-            return Ok(());
-        }
         for file in self.marked().await? {
             match self.mend(&file, may_download).await {
                 Err(error) if error.kind().is_transient() => return Err(error),
@@ -148,10 +132,5 @@ impl LostFiles {
         } else {
             loader.recover(&store.door().await?, &repo, &commit, &path).await.map(drop)
         }
-    }
-
-    /// Converts what release 0.4.0 has evicted. All nodes must know absent files.
-    pub async fn convert_evicted(&self) -> Result<()> {
-        self.loader.convert_all().await
     }
 }

@@ -223,15 +223,6 @@ impl Published for PublishedCache {
         Ok(true)
     }
 
-    async fn revive(&self, user: &User, dir: InodeId, name: &str) -> Result<bool> {
-        let revived = async {
-            let Some(mut names) = self.names_to(dir).await? else { return Ok(false) };
-            names.push(name.to_owned());
-            self.loader.revive(user, &names).await
-        };
-        self.store.files.unless_outage(revived).await.unwrap_or(Ok(false))
-    }
-
     fn is_managed(&self, view: &dyn MetaView, ino: InodeId) -> bool {
         is_in_managed_cache(view, self.store.root, ino, None)
     }

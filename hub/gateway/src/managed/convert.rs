@@ -54,45 +54,40 @@ pub struct Conversion<'a> {
     progress: &'a (dyn Fn(u64) + Sync),
 }
 
+/// Moves the files that clients have shared between repositories into each of them, so that a managed cache has
+/// one layout. Does nothing if there are none.
+pub async fn unshare_blobs(store: &Store) -> Result<()> {
+    if store.find(SHARED_BLOBS).await?.is_none() {
+        return Ok(());
+    }
+    // By the shared file: the repositories that link to it, with their names for it.
+    let mut links: BTreeMap<String, Vec<(RepoId, String)>> = BTreeMap::new();
+    for (id, _) in store.repo_dirs(None).await? {
+        for (etag, _) in
+            store.list(&id.path(BLOBS)).await?.into_iter().filter(|(_, kind)| *kind == FileKind::Symlink)
+        {
+            let path = id.blob_path(&etag);
+            let target = store.read_link(&path).await?.and_then(|target| follow(&path, &target));
+            if let Some(shared) = target.filter(|target| target.split('/').next() == Some(SHARED_BLOBS)) {
+                links.entry(shared).or_default().push((id.clone(), etag));
+            }
+        }
+    }
+    for (shared, mut links) in links {
+        let file = store.find(&shared).await?.filter(|file| file.kind == FileKind::File);
+        let Some((file, (last, name))) = file.zip(links.pop()) else { continue };
+        for (id, etag) in links {
+            store.copy(&store.open(&file, OWN_WORK).await?, file.size, &id, &etag).await?.publish().await?;
+        }
+        // The last one gets the file itself, which needs no space, and keeps its local copies.
+        store.rename(&shared, &last.blob_path(&name)).await?;
+    }
+    store.remove_all(SHARED_BLOBS).await
+}
+
 impl ManagedWriter {
     pub fn conversion<'a>(&'a self, progress: &'a (dyn Fn(u64) + Sync)) -> Conversion<'a> {
         Conversion { store: &self.store, hashes: Mutex::default(), progress }
-    }
-
-    /// Moves the files that clients have shared between repositories into each of them, so that a managed cache has
-    /// one layout. Does nothing if there are none.
-    pub async fn unshare_blobs(&self) -> Result<()> {
-        let store = &self.store;
-        if store.find(SHARED_BLOBS).await?.is_none() {
-            return Ok(());
-        }
-        // By the shared file: the repositories that link to it, with their names for it.
-        let mut links: BTreeMap<String, Vec<(RepoId, String)>> = BTreeMap::new();
-        for (id, _) in store.repo_dirs(None).await? {
-            for (etag, _) in
-                store.list(&id.path(BLOBS)).await?.into_iter().filter(|(_, kind)| *kind == FileKind::Symlink)
-            {
-                let path = id.blob_path(&etag);
-                let target = store.read_link(&path).await?.and_then(|target| follow(&path, &target));
-                if let Some(shared) = target.filter(|target| target.split('/').next() == Some(SHARED_BLOBS)) {
-                    links.entry(shared).or_default().push((id.clone(), etag));
-                }
-            }
-        }
-        for (shared, mut links) in links {
-            let file = store.find(&shared).await?.filter(|file| file.kind == FileKind::File);
-            let Some((file, (last, name))) = file.zip(links.pop()) else { continue };
-            for (id, etag) in links {
-                store
-                    .copy(&store.open(&file, OWN_WORK).await?, file.size, &id, &etag)
-                    .await?
-                    .publish()
-                    .await?;
-            }
-            // The last one gets the file itself, which needs no space, and keeps its local copies.
-            store.rename(&shared, &last.blob_path(&name)).await?;
-        }
-        store.remove_all(SHARED_BLOBS).await
     }
 
     /// Ends the management. Repositories that only a group may read get a policy for that group. Returns the

@@ -9,13 +9,11 @@ use hfcache_base::{Error, Kind, Result};
 use hfcache_cache::cache::cluster::removal::{MARKED_MAX, RemovalClaim, RemovalRequest, unless_full};
 use hfcache_cache::cache::history::{PruneRule, Pruned};
 use hfcache_cache::space::ask_upstream;
-use hfcache_layout::branch::{BY_NAME, MAIN};
 use hfcache_layout::managed::Evictable;
 use hfcache_layout::paths::ORIGINS;
 use hfcache_layout::pins::Pin;
 use hfcache_layout::repo_id::{RepoId, is_commit};
 use hfcache_layout::rules::keep::{KeepReason, KeepRules, Replacement};
-use hfcache_layout::rules::names::find_commit;
 use hfcache_layout::rules::planted::RepoBug;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -106,11 +104,8 @@ impl ManagedWriter {
             if !kept.is_empty() && claim.commits.is_empty() {
                 return claim.give_up().await.map(|()| Removed { kept, is_in_trash: false });
             }
-            if !is_eviction {
-                if claim.commits.is_empty() {
-                    unless_full(id, self.store.backup_notes().note_removal(id).await)?;
-                }
-                self.store.former().forget(id, Some(commits)).await?;
+            if !is_eviction && claim.commits.is_empty() {
+                unless_full(id, self.store.backup_notes().note_removal(id).await)?;
             }
             let is_replaceable =
                 |commit| request.replacements.get(commit) == Some(&Replacement::Downloadable);
@@ -173,20 +168,9 @@ impl ManagedWriter {
         Box::pin(async move {
             let repo = self.store.repo(id);
             let visible = self.require_visible(user, id).await;
-            let (evicted, named) = match self.authorize(user, id).await {
-                Ok(()) => (
-                    self.store.former().commits(id).await?,
-                    self.store.former().commit_by_name(id, None).await?,
-                ),
-                Err(_) => Default::default(),
-            };
             let mut commits = BTreeSet::new();
             for revision in revisions.into_iter().flatten() {
-                let former = match revision.as_str() {
-                    MAIN | BY_NAME => named.as_deref(),
-                    _ => find_commit(revision, evicted.iter().map(String::as_str)),
-                };
-                let Some(commit) = repo.commit(revision).await?.or(former.map(str::to_owned)) else {
+                let Some(commit) = repo.commit(revision).await? else {
                     let reason =
                         format!("{id}@{revision} is not in the cache; `hfcache ls {id}` lists its revisions");
                     return visible.and(Err(Error::new(Kind::NotFound, reason)));
@@ -195,14 +179,14 @@ impl ManagedWriter {
             }
             if revisions.is_none() {
                 commits = match visible {
-                    Ok(()) => &repo.commits().await? | &evicted,
+                    Ok(()) => repo.commits().await?,
                     Err(_) => self.store.billing().private_commits(id, user.uid).await?,
                 };
             }
             self.authorize_removal(user, id, &commits).await?;
             let pins = repo.pins().await?;
             Ok(RemovalPreview {
-                is_all: repo.other_commit(&commits).await?.is_none() && evicted.is_subset(&commits),
+                is_all: repo.other_commit(&commits).await?.is_none(),
                 is_pinned: commits.iter().any(|commit| pins.keep(commit)),
                 bytes: repo.remover().frees(&commits).await?,
                 commits,
@@ -296,7 +280,7 @@ impl ManagedWriter {
     }
 
     async fn carry_out(&self, id: &RepoId, claim: RemovalClaim<'_>, skips_trash: bool) -> Result<()> {
-        if claim.is_eviction && self.store.files.has_absence() {
+        if claim.is_eviction {
             return claim.evict(!skips_trash).await;
         }
         if !skips_trash {

@@ -3,7 +3,6 @@
 use super::{ManagedWriter, rights};
 use hfcache_base::access::{User, is_private};
 use hfcache_base::{Error, Kind, Result};
-use hfcache_cache::accounts;
 use hfcache_layout::repo_id::RepoId;
 use hfcache_layout::rules::readers::{NAMED_MAX, ReaderList, Readers, ReadersChange, Wish};
 use serde::{Deserialize, Serialize};
@@ -49,7 +48,7 @@ impl ManagedWriter {
             Sharing::Add(named) => old.with(named),
             Sharing::Remove(named) => old.without(named, &owners().await?),
             Sharing::MakePublic => old.after(ReadersChange::Settings(Wish::PUBLIC), &owners().await?),
-            // Earlier releases have called it private for a group that may contain everybody.
+            // The group may contain everybody.
             Sharing::MakePrivate if matches!(old, Readers::Group(_)) => {
                 Readers::Everybody.after(ReadersChange::Settings(Wish::PRIVATE), &owners().await?)
             }
@@ -85,30 +84,5 @@ impl ManagedWriter {
             }
         }
         Ok(found)
-    }
-
-    /// The private uploads that earlier releases have given to the primary group of their user, with that group.
-    pub async fn private_in_name_only(&self) -> Result<Vec<(RepoId, u32)>> {
-        let mut found = Vec::new();
-        for (id, dir) in self.store.repos(None).await?.into_iter().filter(|(_, dir)| is_private(dir)) {
-            let Readers::Group(gid @ 1..) = self.store.permissions().readers(&dir).await? else { continue };
-            let repo = self.store.repo(&id);
-            let Some(main) = repo.commit("main").await? else { continue };
-            let record = repo.records().of(&main).await?;
-            let Some(uid) = record.origin.as_ref().and_then(|origin| origin.uid) else { continue };
-            if record.is_upload() && self.is_unchosen(gid, uid, &id).await {
-                found.push((id, gid));
-            }
-        }
-        Ok(found)
-    }
-
-    /// Whether a group is the primary one of a user, and is named after neither them nor the repository.
-    async fn is_unchosen(&self, gid: u32, uid: u32, id: &RepoId) -> bool {
-        let accounts = &self.accounts;
-        let own = accounts::namespace(accounts, uid).await;
-        accounts::absent_user(accounts, uid).await.gids.first().is_none_or(|primary| *primary == gid)
-            && accounts::group_id(accounts, &own).await != Some(gid)
-            && accounts::group_id(accounts, id.namespace().unwrap_or_default()).await != Some(gid)
     }
 }

@@ -251,8 +251,12 @@ impl Curator<'_> {
     /// What the Hub has at `main`, and at the commits that were evicted without their lists.
     async fn published_files(&self, gateways: &GatewayClient, id: &RepoId) -> Result<Vec<RepoFile>> {
         let mut files = Vec::new();
-        let evicted = self.store.former().commits(id).await?.into_iter().take(ASKED_MAX);
-        let revisions: Vec<_> = [MAIN.to_owned()].into_iter().chain(evicted).collect();
+        let mut revisions = vec![MAIN.to_owned()];
+        for commit in self.store.absence().commits(id).await? {
+            if revisions.len() <= ASKED_MAX && self.store.find(&id.tree_path(&commit)).await?.is_none() {
+                revisions.push(commit);
+            }
+        }
         for listed in
             futures::future::join_all(revisions.iter().map(|revision| gateways.files(id, revision))).await
         {

@@ -8,6 +8,7 @@ use crate::data::DataDir;
 use crate::data::config::{Atime, MountConfig};
 use crate::handlers::cache::space_host::NodeSpaceHost;
 use crate::hub;
+use crate::migrate::Migration;
 use crate::mount::guard::{self, FoundMount, Guard};
 use crate::mount::loaders::MachineLoaders;
 use crate::running::RunningNode;
@@ -109,6 +110,10 @@ impl Parts {
             let handles: Vec<_> = open.iter().map(|handle| handle.id()).collect();
             node.metadata.member().release_flocks_except(&handles).await.context("release old locks")?;
         }
+        let migration = Migration::new(&cache.requests);
+        let is_leader = || meta.status().leader == Some(node.net.me());
+        let converted = Box::pin(migration.before_mount(node.may_change_cache(), is_leader));
+        files.before_serving(converted).await.context("convert the cache of an earlier release")?;
         let server = Server::new(files.clone(), runtime, open);
         let serving: Arc<dyn FileSystem> =
             if export.is_plain() { server } else { Export::new(export.clone(), server, meta.clone()) };

@@ -198,7 +198,7 @@ impl TurnOn {
             tracing::warn!(repo = %file.repo, commit = file.commit, path = file.path, defect = file.defect.name(), "found a wrong file");
         }
         conversion.clean(&found).await?;
-        managed_writer.unshare_blobs().await?;
+        hfcache_gateway::unshare_blobs(&node.cache()?.requests).await?;
         for name in DERIVED {
             let Ok(dir) = top(node, meta.read_stale().as_ref(), name) else { continue };
             if shared.contains(&dir.ino) {
@@ -214,6 +214,7 @@ impl TurnOn {
         }
         managed_writer.put_settings(&old.unwrap_or_default()).await?;
         tracing::info!(target: "hfcache_audit", "the cache is managed now");
+        node.cache_space()?.make_records().await?;
         removed_links.truncate(NAMES_MAX);
         Ok(Converted { removed_links, turned_on_trash, ..Converted::new(&found, false) })
     }

@@ -51,9 +51,9 @@ impl SpaceHost for NodeSpaceHost {
         node.meta.map().storage_nodes().any(|other| node.net.health(other.id) == Health::Suspect)
     }
 
-    async fn record_use_elsewhere(&self, repo: &RepoId, commit: &str, is_open: bool) -> Result<()> {
+    async fn record_use_elsewhere(&self, repo: &RepoId, commit: &str) -> Result<()> {
         let node = self.node()?;
-        let request = Question::RecordUse { repo: repo.clone(), commit: commit.to_owned(), is_open };
+        let request = Question::RecordUse { repo: repo.clone(), commit: commit.to_owned() };
         for other in node.cache_writers() {
             match ask_for::<bool>(node.net.as_ref(), other, &request, RECORD_TIMEOUT).await {
                 Ok(_) => return Ok(()),

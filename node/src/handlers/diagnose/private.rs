@@ -1,6 +1,7 @@
 //! Finds the repositories that more people can read than their owners may think.
 
 use crate::handlers::prelude::*;
+use crate::migrate;
 use hfcache_layout::RepoId;
 
 #[derive(Serialize, Deserialize)]
@@ -13,6 +14,6 @@ impl AdminRequest for FindPrivateInNameOnly {
     type Reply = Vec<(RepoId, u32)>;
 
     async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Self::Reply> {
-        progress.during(node.managed_writer()?.private_in_name_only()).await
+        progress.during(migrate::private::find(&node.cache()?.requests, &node.account_names()?)).await
     }
 }

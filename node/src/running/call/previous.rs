@@ -27,9 +27,7 @@ pub(super) fn encode(question: &Question) -> Vec<u8> {
         Question::ConfirmWithdrawals(repos) => json!({ "programs_in": repos }),
         Question::SaveUsage(sheet) => json!({ "usage": sheet }),
         Question::RecentUsage(query) => json!({ "recent_usage": query }),
-        Question::RecordUse { repo, commit, is_open } => {
-            json!({ "lease": [repo, commit], "is_open": is_open })
-        }
+        Question::RecordUse { repo, commit } => json!({ "lease": [repo, commit] }),
         Question::RemovedSince(epoch) => json!({ "removed_since": epoch }),
         Question::FindTwin(addr) => json!({ "starts_at": addr }),
     };
@@ -41,7 +39,6 @@ pub(super) fn decode(head: &[u8]) -> serde_json::Result<Question> {
     fields.retain(|_, value| !value.is_null() && *value != false);
     let below = fields.remove("files_below").unwrap_or_else(|| json!([]));
     let program = fields.remove("program").unwrap_or_default();
-    let is_open = fields.remove("is_open").is_some();
     if fields.contains_key("open_files_in") {
         fields.remove("open_repos");
     }
@@ -61,7 +58,7 @@ pub(super) fn decode(head: &[u8]) -> serde_json::Result<Question> {
         "programs_in" => Question::ConfirmWithdrawals(from_value(value)?),
         "usage" => Question::SaveUsage(from_value(value)?),
         "recent_usage" => Question::RecentUsage(from_value(value)?),
-        "lease" => from_value(value).map(|(repo, commit)| Question::RecordUse { repo, commit, is_open })?,
+        "lease" => from_value(value).map(|(repo, commit)| Question::RecordUse { repo, commit })?,
         "removed_since" => Question::RemovedSince(from_value(value)?),
         "starts_at" => Question::FindTwin(from_value(value)?),
         _ => return Err(serde::de::Error::unknown_field(&name, &[])),
@@ -96,7 +93,7 @@ mod tests {
             Question::ConfirmWithdrawals(vec![ino]),
             Question::SaveUsage(Default::default()),
             Question::RecentUsage(Default::default()),
-            Question::RecordUse { repo, commit: "c".into(), is_open: false },
+            Question::RecordUse { repo, commit: "c".into() },
             Question::RemovedSince(Epoch(3)),
             Question::FindTwin("10.0.0.1:7946".parse().unwrap()),
         ] {

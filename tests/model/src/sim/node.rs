@@ -115,7 +115,7 @@ impl SpaceHost for Host {
         false
     }
 
-    async fn record_use_elsewhere(&self, _: &RepoId, _: &str, _: bool) -> hfcache_base::Result<()> {
+    async fn record_use_elsewhere(&self, _: &RepoId, _: &str) -> hfcache_base::Result<()> {
         Err(Kind::NotSupported.into())
     }
 

@@ -331,7 +331,7 @@ fn what_the_release_has_evicted_or_lost_keeps_its_path() {
     cluster.node_mut(0).start();
     eventually("the loss is noticed", || {
         cluster.node(0).tell(&["fsck"]);
-        cluster.path(0, "hub/models--lab--own/.damaged").exists()
+        cluster.path(0, "hub/.lost").exists()
     });
 
     cluster.add_node(&["--light"]);

@@ -102,7 +102,7 @@ fn copy(from: &str, to: &str) {
     assert!(Command::new("cp").args(["-a", from, to]).status().expect("run cp").success());
 }
 
-fn read_as(node: &Node, group: u32, path: &str, variables: &Value) -> Output {
+pub(super) fn read_as(node: &Node, group: u32, path: &str, variables: &Value) -> Output {
     let mut cat = node.program(Path::new("setpriv"));
     cat.args([&format!("--reuid={group}"), &format!("--regid={group}"), "--clear-groups", "cat", path]);
     for (name, value) in variables.as_object().expect("variables") {

@@ -1,8 +1,8 @@
 //! Names outlive bytes (ADR 0030). Eviction drops the bytes of blobs, and keeps everything else. It marks the
 //! directories that have nothing stored any more, so that listings and inventories can pass over them.
 
-pub mod former;
 pub mod sources;
+mod unhashed;
 
 use super::entries::{ancestors, if_found};
 use super::index::repo_view::{RepoView, entries};
@@ -38,11 +38,7 @@ impl Store {
     pub async fn commit_by_name(&self, id: &RepoId) -> Result<Option<String>> {
         let repo = self.repo(id);
         let main = repo.read_ref(MAIN).await?;
-        let mut folder = repo.read_ref(BY_NAME).await?;
-        if folder.is_none() {
-            let former = self.files.unless_outage(self.former().commit_by_name(id, main.as_deref())).await;
-            folder = former.transpose()?.flatten();
-        }
+        let folder = repo.read_ref(BY_NAME).await?;
         match (&folder, &main) {
             (Some(_), Some(commit)) if repo.records().of(commit).await?.is_upload() => Ok(main),
             _ => Ok(folder.or(main)),
@@ -204,7 +200,9 @@ impl Absence<'_> {
     /// Marks a commit as absent if it has absent files and no other bytes, and as present otherwise.
     pub async fn settle_commit(self, id: &RepoId, commit: &str) -> Result<()> {
         let entries = self.store.repo(id).snapshot(commit).await?;
-        let is_absent = entries.iter().any(|entry| entry.presence == Presence::Dropped)
+        let has_absent = entries.iter().any(|entry| entry.presence == Presence::Dropped)
+            || !self.unhashed(id, commit).await?.is_empty();
+        let is_absent = has_absent
             && entries.iter().all(|entry| entry.content.as_ref().is_none_or(|of| of.stat.size == 0));
         self.mark(&id.snapshot_path(commit), if is_absent { Presence::Dropped } else { Presence::Present })
             .await?;

@@ -112,7 +112,8 @@ impl Folders<'_> {
         Ok(found)
     }
 
-    async fn hard_link(self, path: &str, blob: InodeId) -> Result<()> {
+    /// Gives a file a name in a folder, in place of whatever has that name.
+    pub async fn hard_link(self, path: &str, blob: InodeId) -> Result<()> {
         self.store.remove(path).await?;
         let (dir, name) = split_last(path);
         let dir = self.store.dir(dir).await?;

@@ -185,11 +185,10 @@ impl CacheIndex for Store {
     }
 
     async fn add_left_out(&self, id: &RepoId, commit: &str, files: &FileSizes) -> Result<()> {
-        if !self.files.has_absence() {
-            return Ok(());
-        }
         let repo = self.repo(id);
-        let Some(tree) = repo.tree(commit).await? else { return self.former().add(id, commit, files).await };
+        let Some(tree) = repo.tree(commit).await? else {
+            return self.absence().add_unhashed(id, commit, files).await;
+        };
         let named = repo.io.names_below(&id.snapshot_path(commit)).await?;
         let new = files.keys().filter(|path| named.binary_search(path).is_err());
         self.absence().add(id, commit, &new.filter_map(|path| tree.file(path)).collect::<Vec<_>>()).await

@@ -465,10 +465,6 @@ impl NodeFiles {
         self.call(async move |files| files.follow(ino, heir, len).await).await
     }
 
-    pub fn has_absence(&self) -> bool {
-        self.files.has_absence()
-    }
-
     pub async fn set_presence(&self, inodes: Vec<InodeId>, presence: Presence) -> Result<()> {
         self.limited(&self.changes, async move |files| files.set_presence(&inodes, presence).await).await
     }

@@ -6,7 +6,6 @@
 
 pub(crate) mod open;
 
-use super::ExistingRepo;
 use super::entries::if_found;
 use super::memory::programs::ClientProcess;
 use super::store::Store;
@@ -156,7 +155,7 @@ impl<'a> Removals<'a> {
             states.iter().filter(|(_, state)| may_be_open(state)).map(|(commit, _)| commit.clone()).collect();
         if dir.is_some() && !doubtful.is_empty() {
             let open = self.open_among(request, &doubtful).await?;
-            // Jobs of the open commits need not wait. Besides, a node of an older release may have taken the mark away.
+            // Jobs of the open commits need not wait.
             self.mark(dir, &(request.commits - &open)).await?;
             states = self.states(request).await?;
             for (commit, state) in &mut states {
@@ -191,16 +190,8 @@ impl<'a> Removals<'a> {
     }
 
     /// Whether a directory has a mark, which a node that has failed may have left.
-    pub(crate) async fn is_marked(self, dir: InodeId) -> Result<bool> {
+    async fn is_marked(self, dir: InodeId) -> Result<bool> {
         Ok(self.store.attribute::<String>(dir, MARK).await?.is_some())
-    }
-
-    /// The commits that a mark names.
-    pub async fn marked(self, repo: &ExistingRepo) -> Result<Vec<String>> {
-        Ok(match self.store.attribute::<String>(repo.dir().ino, MARK).await?.unwrap_or_default().as_str() {
-            ANY => repo.commits().await?.into_iter().collect(),
-            named => named.split(' ').filter(|commit| is_commit(commit)).map(str::to_owned).collect(),
-        })
     }
 
     pub(crate) async fn is_being_removed(self, id: &RepoId, commit: &str) -> Result<bool> {
@@ -210,16 +201,6 @@ impl<'a> Removals<'a> {
         Ok(mark.split(' ').any(|marked| marked == commit || marked == ANY)
             && (self.store.is_locked(&id.lock_path(RepoLock::Commit)).await
                 || self.store.is_locked(EVICTION_LOCK).await))
-    }
-
-    /// Tells the removal of an older release that a file of this commit is open.
-    pub(crate) async fn object(self, id: &RepoId, commit: &str) -> Result<()> {
-        if self.is_being_removed(id, commit).await?
-            && let Some(dir) = self.store.find(&id.directory()).await?
-        {
-            self.store.files.remove_xattr(dir.ino, MARK).await?;
-        }
-        Ok(())
     }
 
     /// A download adds its file without the lock, so a removal can miss the link, or take the blob. This
@@ -352,13 +333,8 @@ impl RemovalClaim<'_> {
     async fn remember(&self, repo: &Repo, commits: &BTreeSet<String>) -> Result<()> {
         let Self { store, id, .. } = *self;
         let Some(dir) = store.find(&id.directory()).await? else { return Ok(()) };
-        if self.is_eviction {
-            for commit in commits {
-                unless_full(id, store.former().keep(id, commit).await)?;
-            }
-        } else {
+        if !self.is_eviction {
             unless_full(id, store.backup_notes().note_removal(id).await)?;
-            store.former().forget(id, Some(commits)).await?;
         }
         if store.files.has_trash().await? { self.write_notes(repo, &dir, commits).await } else { Ok(()) }
     }

@@ -128,12 +128,3 @@ async fn only_automatic_links_go_long_after_their_repository() {
     assert!(desk.node.getxattr(links[1], DANGLING).await.is_err());
     assert_eq!(desk.trashed(), 0);
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_cache_remembers_that_its_records_were_made() {
-    let desk = Desk::new().await;
-    let upkeep = || CacheUpkeep::new(&ClusterCache::new(&desk.node.files, ROOT));
-    assert!(!upkeep().has_records().await.expect("look"));
-    upkeep().note_records().await.expect("note it");
-    assert!(upkeep().has_records().await.expect("look"));
-}

@@ -425,7 +425,7 @@ impl<'a> Undo<'a> {
             for entry in some {
                 let path = self.id.path(&entry.path);
                 if let Some(found) = self.store.find(&path).await? {
-                    // Only a file that release 0.4.0 has evicted gives way to its link.
+                    // Only an absent file without a hash gives way to its link.
                     if !found.is_absent() || entry.attr.kind != FileKind::Symlink {
                         continue;
                     }

@@ -32,7 +32,7 @@ impl ClusterCache {
     }
 }
 
-pub(crate) async fn open_here(store: &Store, repo: InodeId) -> Result<BTreeSet<InodeId>> {
+async fn open_here(store: &Store, repo: InodeId) -> Result<BTreeSet<InodeId>> {
     let (files, open) = (store.files.unlimited(), &store.files.memory.open);
     // In this order, because a program maps a file before it closes it.
     let mut all = files.open_files();
@@ -51,7 +51,7 @@ pub(crate) async fn open_here(store: &Store, repo: InodeId) -> Result<BTreeSet<I
 
 impl ExistingRepo {
     /// Those of these commits that have one of these open files.
-    pub(crate) async fn commits_with_files(
+    async fn commits_with_files(
         &self,
         commits: &[String],
         open: &BTreeSet<InodeId>,
