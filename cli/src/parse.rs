@@ -9,27 +9,26 @@ use hfcache_node::units::{bytes, earlier, parse_span};
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{ToSpan, ZonedDateTime};
+use std::fmt::Display;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-/// Reads a text file as editors save it: also with a byte order mark, or as UTF-16.
 pub fn read_text(path: &Path, max: u64) -> Result<String> {
+    text_of(File::open(path).with_context(|| format!("read {}", path.display()))?, path.display(), max)
+}
+
+/// Reads text as editors save it: also with a byte order mark, or as UTF-16.
+pub fn text_of(source: impl Read, name: impl Display, max: u64) -> Result<String> {
     let mut content = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(max + 1).read_to_end(&mut content));
-    if read.with_context(|| format!("read {}", path.display()))? as u64 > max {
-        bail!("{} is larger than {}, so it cannot be the right file", path.display(), bytes(max));
+    if source.take(max + 1).read_to_end(&mut content).with_context(|| format!("read {name}"))? as u64 > max {
+        bail!("{name} is larger than {}, so it cannot be the right file", bytes(max));
     }
-    let text = match content.strip_prefix(b"\xff\xfe") {
-        Some(wide) => String::from_utf16(
-            &wide.as_chunks().0.iter().copied().map(u16::from_le_bytes).collect::<Vec<_>>(),
-        )
-        .ok(),
-        None => String::from_utf8(content).ok(),
-    };
-    let text = text.with_context(|| format!("{} is not a text file", path.display()))?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    match encoding_rs::UTF_8.decode(&content) {
+        (text, _, false) => Ok(text.into_owned()),
+        (.., true) => bail!("{name} is not a text file, or not saved as UTF-8 or UTF-16"),
+    }
 }
 
 pub fn read_lock(path: &Path) -> Result<LockFile> {
@@ -179,6 +178,7 @@ mod tests {
             read_text(&dir.path().join("file"), 8).map_err(|e| e.to_string())
         };
         assert_eq!((read(b"\xef\xbb\xbfab"), read(b"\xff\xfea\0b\0")), (Ok("ab".into()), Ok("ab".into())));
+        assert_eq!(read(b"\xfe\xff\0a\0b"), Ok("ab".into()));
         assert!(read(b"123456789").unwrap_err().contains("larger than 8 B") && read(b"\xff").is_err());
     }
 }

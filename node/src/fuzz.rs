@@ -10,7 +10,7 @@ use crate::{address, metrics, units};
 /// `hfcache.toml`.
 pub fn config(text: &str) {
     if let Ok(config) = Config::parse(text) {
-        let written = config.to_text().map(|text| Config::parse(&text));
+        let written = config.new_text().map(|text| Config::parse(&text));
         assert!(matches!(&written, Ok(Ok(again)) if *again == config), "{written:?} instead of {config:?}");
     }
 }

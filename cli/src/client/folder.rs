@@ -5,7 +5,8 @@ use anyhow::Result;
 use hfcache_layout::{RepoId, folder_name};
 use hfcache_node::admin::client::{REPLY_TIMEOUT, ask_async};
 use hfcache_node::data::DataDir;
-use hfcache_node::handlers::cache::changes::{Action, ChangeRepo};
+use hfcache_node::handlers::cache::changes::Action;
+use hfcache_node::handlers::cache::on_repo::OnRepo;
 use indicatif::ProgressBar;
 
 /// Downloads what is missing, and returns the path of the folder in the cache. `repo` is the stored name.
@@ -23,7 +24,7 @@ pub async fn make(
             Some(marks) => Action::MakeSelection { commit, marks },
             None => Action::MakeFolder(commit),
         };
-        ask_async(data, ChangeRepo { repo: repo.clone(), action, user: None }, REPLY_TIMEOUT, |_| ())
+        ask_async(data, OnRepo::new(repo, action), REPLY_TIMEOUT, |_| ())
     };
     // Usually, everything is there.
     if make().await.is_err() {

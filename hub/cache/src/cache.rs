@@ -8,7 +8,6 @@ pub mod cluster;
 pub(crate) mod commit_records;
 pub mod content_check;
 pub mod directory;
-pub(crate) mod evict;
 pub mod history;
 pub mod inspect;
 pub mod io;

@@ -13,6 +13,7 @@
 //! Meanwhile, `uses` records the last use of each commit that a job asks for or has open. For a time after
 //! that, its *protection*, the commit is not evicted.
 
+pub(crate) mod by_hand;
 mod choice;
 mod compression;
 mod eviction;

@@ -107,7 +107,7 @@ impl BulkPool {
         loop {
             let idle = self.idle.lock().pop();
             match idle {
-                Some((_, connection)) if connection.is_quiet() => return Some(connection),
+                Some((_, connection)) if connection.is_reusable() => return Some(connection),
                 Some(_) => {}
                 None => return self.connect().await,
             }

@@ -6,7 +6,7 @@ use crate::frame::{FRAME_LEN, Frame};
 use aws_lc_rs::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use bytes::Bytes;
 use hfcache_base::buffer::{Buffer, join, split};
-use hfcache_base::limits::BULK_RECORD;
+use hfcache_base::limits::{BULK_RECORD, GIB};
 use hfcache_base::{Error, Kind, Result};
 use metrics::counter;
 use rustix::net::sockopt;
@@ -22,6 +22,8 @@ const TAG: usize = 16;
 /// processors copy ten times slower if the destination is only a few bytes further into its page than the
 /// source.
 const SKEW: usize = 1_024;
+/// AES-GCM loses its margin of safety beyond about 360 GiB for one key, so no key encrypts 256 GiB.
+const RECORDS_MAX: u64 = 256 * GIB / BULK_RECORD as u64 - 1;
 
 /// The key of one direction and its record counter.
 struct Direction {
@@ -46,6 +48,9 @@ impl Direction {
     /// Encrypts `content` into a record at the start of `out`, and returns the length of the record.
     fn encrypt(&mut self, content: &[u8], out: &mut [u8]) -> Result<usize> {
         assert!(content.len() <= BULK_RECORD, "record too long");
+        if self.records >= RECORDS_MAX {
+            return Err(Error::new(Kind::Unavailable, "the key of a bulk connection is used up"));
+        }
         let len = (content.len() as u32).to_le_bytes();
         out[..LEN].copy_from_slice(&len);
         let (ciphertext, tag) = out[LEN..][..content.len() + TAG].split_at_mut(content.len());
@@ -127,6 +132,11 @@ impl BulkConnection {
     pub(super) fn is_quiet(&self) -> bool {
         let mut byte = [0];
         matches!(self.stream.try_read(&mut byte), Err(e) if e.kind() == ErrorKind::WouldBlock)
+    }
+
+    /// Whether another call may begin. Half of what its keys may encrypt is far more than any call needs.
+    pub(super) fn is_reusable(&self) -> bool {
+        self.seal.records.max(self.open.records) < RECORDS_MAX / 2 && self.is_quiet()
     }
 
     /// Waits until the other side closes the connection or sends something. Returns the error for a call that
@@ -260,5 +270,27 @@ impl BulkConnection {
         counter!("hfcache_received_bytes_total", "lane" => "bulk").increment(len as u64);
         buffer.truncate(len);
         Ok(buffer.into_bytes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::net::TcpListener;
+
+    #[tokio::test]
+    async fn no_key_encrypts_256_gib() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut connection = BulkConnection::new(stream, &[1; 16], &[2; 16], false).unwrap();
+        assert!(connection.is_reusable());
+        let half = 128 * GIB / BULK_RECORD as u64;
+        for records in [(half, 0), (0, half)] {
+            (connection.seal.records, connection.open.records) = records;
+            assert!(!connection.is_reusable());
+        }
+        connection.seal.records = 2 * half - 2;
+        let mut encrypt = || connection.seal.encrypt(b"a", &mut [0; 64]).map_err(|e| e.kind());
+        assert_eq!([encrypt(), encrypt()], [Ok(LEN + 1 + TAG), Err(Kind::Unavailable)]);
     }
 }

@@ -2,12 +2,11 @@
 
 use super::prelude::*;
 use crate::data::config::Config;
-use crate::data::config::keys::KEYS;
+use crate::data::config::file::{difference, table};
 use crate::log;
 use crate::running::metadata::Metadata;
 use crate::startup::{self, Occupied};
 use hfcache_base::blocking;
-use toml::Table;
 
 #[derive(Serialize, Deserialize)]
 pub struct SetLogLevel {
@@ -23,20 +22,6 @@ impl AdminRequest for SetLogLevel {
         tracing::info!(level = self.level, "changed the log level");
         Ok(self)
     }
-}
-
-pub fn table(config: &Config) -> anyhow::Result<Table> {
-    Ok(toml::from_str(&toml::to_string(config)?)?)
-}
-
-/// The names of the keys with different values.
-pub fn difference(old: &Table, new: &Table) -> Vec<String> {
-    let value = |table: &Table, name: &str| match name.split_once('.') {
-        Some((section, key)) => table.get(section).and_then(|section| section.get(key)).cloned(),
-        None => table.get(name).cloned(),
-    };
-    let names = KEYS.iter().map(|(name, ..)| *name);
-    names.filter(|name| value(old, name) != value(new, name)).map(str::to_owned).collect()
 }
 
 #[derive(Serialize, Deserialize)]

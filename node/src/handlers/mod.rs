@@ -18,7 +18,8 @@ use crate::admin::server::Handler;
 use crate::admin::{AdminRequest, Progress, Requester};
 use crate::running::RunningNode;
 use async_trait::async_trait;
-use cache::{changes, convert, copies, downloads, managed, pods, stored, usage, warm};
+use cache::on_repo::OnRepo;
+use cache::{changes, convert, copies, downloads, managed, pods, questions, stored, usage, warm};
 use diagnose::{fsck, mtu, private, scrub, settle, status, upstream, why};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -144,7 +145,13 @@ impl Handler for Requests {
             entry::<leave::Leave>(),
             entry::<managed::GetManaged>(),
             entry::<managed::SetManaged>(),
-            entry::<changes::ChangeRepo>(),
+            entry::<OnRepo<changes::Action>>(),
+            entry::<OnRepo<changes::Adopt>>(),
+            entry::<OnRepo<changes::OpenInbox>>(),
+            entry::<OnRepo<changes::Restrict>>(),
+            entry::<OnRepo<changes::Share>>(),
+            entry::<OnRepo<changes::Unpin>>(),
+            entry::<cache::removal::RemoveRevisions>(),
             entry::<cache::backup::AskForBackup>(),
             entry::<cache::prune::Prune>(),
             entry::<pods::SetPodPins>(),
@@ -175,7 +182,11 @@ impl Handler for Requests {
             entry::<usage::GetUsage>(),
             entry::<cache::withdraw::Withdraw>(),
             entry::<cache::withdraw::ListWithdrawals>(),
-            entry::<cache::questions::AskCache>(),
+            entry::<OnRepo<questions::AskHub>>(),
+            entry::<OnRepo<questions::GetRefs>>(),
+            entry::<OnRepo<questions::GetStoredName>>(),
+            entry::<questions::GetStamps>(),
+            entry::<questions::GetSummaries>(),
             entry::<cache::space::GetReposInUse>(),
             entry::<warm::Warm>(),
             entry::<warm::Orders>(),

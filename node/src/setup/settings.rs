@@ -29,7 +29,7 @@ pub fn set(table: &mut Table, assignment: &str) -> anyhow::Result<()> {
 mod tests {
     use super::*;
     use crate::data::config::Config;
-    use crate::handlers::config::{difference, table};
+    use crate::data::config::file::{difference, table};
 
     #[test]
     fn keys_are_set_with_the_type_they_have() {

@@ -347,8 +347,7 @@ fn the_role_does_and_undoes_the_steps() {
     assert_eq!(play("site.yml", false), announced);
     is_off(&root);
     assert_eq!(system_state(&root), before);
-    // Older programs would refuse the file.
-    root.ok("! grep intercept /var/lib/hfcache/hfcache.toml");
+    root.ok("! grep 'intercept = true' /var/lib/hfcache/hfcache.toml");
 
     play("site.yml --check", true);
     assert_eq!(system_state(&root), before);

@@ -1,17 +1,14 @@
 //! `hfcache evict`.
 
-use super::managed::changes::ManagedCache;
-use super::rm::{Removal, remove};
-use super::{CacheOptions, ago, managed, node_of, now, scan, select, short};
+use super::removal::{Removal, Report};
+use super::{CacheOptions, ago, now, short};
 use crate::commands::prelude::*;
-use hfcache_cache::{CachedRepo, Decision, EvictionRules, EvictionVerdict, plan_eviction};
+use hfcache_cache::{Decision, EvictionVerdict};
 use hfcache_gateway::Remover;
-use hfcache_layout::{KeepReason, RepoId};
-use hfcache_node::handlers::cache::changes::Action;
+use hfcache_layout::KeepReason;
 use hfcache_node::handlers::cache::managed::GetManaged;
-use hfcache_node::handlers::cache::space::GetReposInUse;
+use hfcache_node::handlers::cache::removal::Choice;
 use hfcache_node::units::{parse_size, parse_span, utc};
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// File systems record a read once a day, so a file may have been in use a day after its access time.
@@ -75,94 +72,35 @@ const fn reason(verdict: EvictionVerdict) -> &'static str {
     }
 }
 
-/// Plans, asks the node of a managed cache about the chosen commits, and plans again without those that must
-/// stay.
-fn decide(
-    repos: &[CachedRepo],
-    rules: &EvictionRules,
-    open: &[RepoId],
-    node: Option<&ManagedCache>,
-    remover: Remover,
-) -> Vec<Decision> {
-    let mut asked = BTreeSet::new();
-    let mut kept = BTreeMap::new();
-    loop {
-        let decisions = plan_eviction(repos, rules, open, &kept);
-        let mut chosen: BTreeMap<&RepoId, BTreeSet<String>> = BTreeMap::new();
-        for Decision { repo, commit, verdict, .. } in &decisions {
-            if *verdict == EvictionVerdict::Remove && asked.insert((repo.clone(), commit.clone())) {
-                chosen.entry(repo).or_default().insert(commit.clone());
-            }
-        }
-        let Some(node) = node else { return decisions };
-        if chosen.is_empty() {
-            return decisions;
-        }
-        for (repo, commits) in chosen {
-            // The removal itself reports a refusal.
-            let planned = node.ask(repo, Action::PlanRemoval { commits, remover }).unwrap_or_default();
-            kept.extend(planned.kept.into_iter().map(|(commit, reason)| ((repo.clone(), commit), reason)));
-        }
-    }
-}
-
 impl EvictCommand {
     pub fn run(self) -> Result<u8> {
-        let cache = self.options.open()?;
-        let node = managed(&cache)?;
-        let mut repos = scan(&select(&cache, &[])?);
-        if node.is_some() {
-            // What root has put into a snapshot stays.
-            let revisions = repos.iter_mut().flat_map(|repo| &mut repo.revisions);
-            revisions.for_each(|revision| revision.files.retain(|file| file.etag.is_some()));
-        }
-        let unused_for = self.unused_for.unwrap_or(UNUSED_FOR);
-        let client = node_of(cache.path()).map(|node| Client { data: Some(node.data), json: false });
-        let in_use = match client.as_ref().map(|client| client.ask(GetReposInUse::default())) {
-            Some(Ok(repos)) => repos,
-            Some(Err(e)) => {
-                note(&format!(
-                    "going by access times only, because the node does not say what is open: {e:#}"
-                ));
-                Vec::new()
-            }
-            None => Vec::new(),
-        };
-        let rules = EvictionRules { now: now(), free: self.free, unused_for, uploads: self.uploads };
-        let remover = Remover::Evict { unused_for, uploads: self.uploads };
-        let decisions = decide(&repos, &rules, &in_use, node.as_ref(), remover);
-        let mut removals = Vec::new();
-        for repo in repos {
-            let of_repo =
-                decisions.iter().filter(|d| d.repo == repo.id && d.verdict == EvictionVerdict::Remove);
-            let commits = of_repo.map(|decision| decision.commit.clone()).collect();
-            removals.push(Removal::of(repo, commits));
-        }
-        removals.retain(|removal| !removal.preview.commits.is_empty());
-        let freed: u64 = removals.iter().map(|removal| removal.preview.bytes).sum();
+        let remover =
+            Remover::Evict { unused_for: self.unused_for.unwrap_or(UNUSED_FOR), uploads: self.uploads };
+        let removal = Removal::new(&self.options, remover, self.dry_run, self.yes)?;
+        let Report { decisions, outcomes } = removal.begin(Choice::Unused { free: self.free })?;
+        let freed: u64 = outcomes.iter().map(|outcome| outcome.freed).sum();
         let too_little = self.free.filter(|wanted| freed < *wanted);
         if let Some(wanted) = too_little {
             let tip = if self.dry_run { "" } else { "; --dry-run shows why" };
             note(&format!("only {} of {} can be freed{tip}", bytes(freed), bytes(wanted)));
         }
-        let has_no_gateway =
-            || client.is_some_and(|client| client.ask(GetManaged {}).is_ok_and(|status| !status.gateway));
+        let has_no_gateway = |client: Client| client.ask(GetManaged {}).is_ok_and(|status| !status.gateway);
         let is_irreplaceable =
             |decision: &Decision| decision.verdict == EvictionVerdict::Keep(KeepReason::Irreplaceable);
         if decisions.iter().any(is_irreplaceable) {
             note(
                 "what cannot be downloaded again stays; --uploads or `hfcache managed set --evict imports` lets it go",
             );
-        } else if !removals.is_empty() && has_no_gateway() {
+        } else if !outcomes.is_empty() && removal.client().is_some_and(has_no_gateway) {
             note("this cluster has no gateway, so it can only get again what was imported in place");
         }
         let status = if self.dry_run && !self.options.quiet {
             self.explain(&decisions, freed)?
-        } else if removals.is_empty() && !self.options.json {
+        } else if outcomes.is_empty() && !self.options.json {
             note("there is nothing to remove");
             0
         } else {
-            remove(&cache, &removals, self.dry_run, self.yes || removals.is_empty(), remover, &self.options)?
+            removal.finish(outcomes)?
         };
         Ok(status.max(u8::from(too_little.is_some())))
     }

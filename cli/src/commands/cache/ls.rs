@@ -11,7 +11,7 @@ use hfcache_cache::{CachedPart, CachedRepo, CachedRevision, PlainCache, PlainRep
 use hfcache_layout::{Origin, ReaderList, RepoAt, RepoId, WeightSet};
 use hfcache_node::describe::{describe_origin, describe_pin};
 use hfcache_node::handlers::cache::copies::{LocalCopies, LocalCopy};
-use hfcache_node::handlers::cache::questions::CacheQuestion;
+use hfcache_node::handlers::cache::questions::GetRefs;
 use hfcache_node::handlers::cache::withdraw::ListWithdrawals;
 use hfcache_node::units::{list, utc};
 use std::cmp::Reverse;
@@ -213,9 +213,9 @@ impl LsCommand {
 }
 
 fn scan_some(cache: &PlainCache, repo: &PlainRepo, commits: BTreeSet<String>) -> Result<CachedRepo> {
-    let question = CacheQuestion::Refs { repo: repo.id.clone(), commits: commits.clone() };
-    let known = node_with_cache(cache.path()).and_then(|node| node.look_up(question).ok());
-    let refs = known.map_or_else(|| repo.refs(), |answer| Ok(answer.refs));
+    let known =
+        node_with_cache(cache.path()).and_then(|node| node.ask(&repo.id, GetRefs(commits.clone())).ok());
+    let refs = known.map_or_else(|| repo.refs(), Ok);
     refs.and_then(|refs| repo.scan_some(commits, &refs)).with_context(|| format!("read {}", repo.id))
 }
 

@@ -14,6 +14,7 @@ pub mod managed;
 pub mod pin;
 pub mod pull;
 pub mod readers;
+mod removal;
 pub mod rm;
 pub mod stored;
 pub mod summary;

@@ -8,7 +8,7 @@ use crate::commands::prelude::*;
 use crate::parse::{locked, now, optional_time, parse_end};
 use hfcache_cache::PlainRepo;
 use hfcache_layout::{Pinned, RepoAt, unix_seconds};
-use hfcache_node::handlers::cache::changes::Action;
+use hfcache_node::handlers::cache::changes::{Action, Unpin};
 use hfcache_node::units::{later, parse_span, utc};
 use std::time::Duration;
 
@@ -110,9 +110,9 @@ impl UnpinCommand {
         follow_lock(&mut self.repos);
         self.repos.extend(self.lock.targets()?);
         each(&self.repos, &self.options, "no longer pinned", |node, repo, at, commit| {
-            let action = Action::Unpin { commit: commit.map(str::to_owned), all_users: self.all_users };
+            let unpin = Unpin { commit: commit.map(str::to_owned), all_users: self.all_users };
             let was_pinned = match node {
-                Some(node) => node.ask(&repo.id, action).map(|changed| changed.was_pinned),
+                Some(node) => node.ask(&repo.id, unpin),
                 None => repo.unpin(commit, self.all_users).map_err(Into::into),
             };
             if !was_pinned.with_context(|| format!("unpin {at}"))? {

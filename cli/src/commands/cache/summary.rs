@@ -5,7 +5,7 @@ use super::{node_with_cache, readable, readers, scan};
 use crate::commands::prelude::*;
 use hfcache_cache::{CachedRepo, PlainCache, RepoSummary};
 use hfcache_layout::RepoId;
-use hfcache_node::handlers::cache::questions::CacheQuestion;
+use hfcache_node::handlers::cache::questions::GetSummaries;
 
 /// Asks the node of the cache. Without one, as in a container, it looks at every file.
 pub fn summarize(cache: &PlainCache) -> Result<Vec<(RepoId, RepoSummary)>> {
@@ -23,9 +23,9 @@ fn ask(node: &ManagedCache) -> Result<Vec<(RepoId, RepoSummary)>> {
     let mut found = Vec::new();
     let mut after = None;
     loop {
-        let answer = node.look_up(CacheQuestion::Summaries { after })?;
-        after = answer.summaries.last().map(|(id, _)| id.clone());
-        for (id, summary) in answer.summaries {
+        let answer = node.client.ask(GetSummaries { after, user: None })?;
+        after = answer.repos.last().map(|(id, _)| id.clone());
+        for (id, summary) in answer.repos {
             match summary {
                 Ok(summary) => found.push((id, summary)),
                 Err(reason) => note(&format!("left out {id}: {reason}")),

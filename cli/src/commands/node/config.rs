@@ -2,19 +2,20 @@
 //! node.
 
 use crate::commands::prelude::*;
+use crate::parse::text_of;
 use hfcache_base::Kind;
 use hfcache_fuse::kernel::{mount_point, mountinfo};
 use hfcache_node::admin::ErrorReply;
 use hfcache_node::admin::client::RequestError;
 use hfcache_node::data::DataDir;
 use hfcache_node::data::config::Config;
+use hfcache_node::data::config::file::{difference, table};
 use hfcache_node::data::config::keys::KEYS;
-use hfcache_node::handlers::config::{CheckStart, GetOutdated, Outdated, SetLogLevel, difference, table};
+use hfcache_node::handlers::config::{CheckStart, GetOutdated, Outdated, SetLogLevel};
 use hfcache_node::intercept::system;
 use hfcache_node::setup::settings::set;
 use hfcache_node::startup::{self, Occupied};
 use hfcache_node::units::list;
-use std::io::Read;
 use toml::Value;
 
 /// Maximum size of what `config set` reads from standard input.
@@ -32,7 +33,7 @@ pub enum ConfigCommand {
     /// Change keys in DATA/hfcache.toml
     #[command(
         after_help = "Values with which the node could not start are refused. The node uses the new ones after a restart. \
-        Comments in the file are lost.\n\n\
+        Comments in the file are kept.\n\n\
         EXAMPLES:\n  hfcache config set mount.write_back=10s hub.listen=off\n  \
         hfcache config set 'disks=[\"/disk1\", \"/disk2\"]' --dry-run\n  \
         echo hub.token=SECRET | hfcache config set --stdin"
@@ -118,10 +119,8 @@ impl SetKeys {
         let before = Config::load_unchecked(&data)?;
         let old = table(&before)?;
         let mut new = old.clone();
-        let mut input = String::new();
-        if self.stdin {
-            std::io::stdin().take(INPUT_MAX).read_to_string(&mut input).context("read standard input")?;
-        }
+        let input =
+            if self.stdin { text_of(std::io::stdin(), "standard input", INPUT_MAX)? } else { String::new() };
         let lines = input.lines().map(str::trim).filter(|line| !line.is_empty());
         for assignment in self.keys.iter().map(String::as_str).chain(lines) {
             set(&mut new, assignment)?;
@@ -129,7 +128,7 @@ impl SetKeys {
         let config = Config::parse(&toml::to_string(&new)?)?;
         check_start(&self.client, &data, &before, &config)?;
         if self.dry_run && !self.client.json {
-            return print(config.to_text()?.trim_end());
+            return print(config.text_for(&data)?.trim_end());
         }
         let changed = difference(&old, &new);
         if !self.dry_run && !changed.is_empty() {
@@ -164,7 +163,7 @@ impl SetKeys {
 /// Fails if the node could not start with `config`. `saved` is what its file says.
 fn check_start(client: &Client, data: &DataDir, saved: &Config, config: &Config) -> anyhow::Result<()> {
     // The node knows best: it has its cluster, and may see other files than this command.
-    match client.ask_json(CheckStart { config: config.to_text()? }, |_| ()) {
+    match client.ask_json(CheckStart { config: toml::to_string(config)? }, |_| ()) {
         Ok(_) => return Ok(()),
         Err(RequestError::Refused(e)) if !is_unknown(&e) => bail!(e.message),
         Err(_) => {}

@@ -105,11 +105,6 @@ pub(crate) fn weights(tree: Option<&Tree>, files: &[CachedFile]) -> Vec<WeightSe
 }
 
 impl CachedRevision {
-    /// The inodes of its files, each once.
-    pub(crate) fn inodes(&self) -> BTreeSet<(u64, u64)> {
-        self.files.iter().map(|file| file.inode).collect()
-    }
-
     /// Bytes on disk, also those that other revisions use, too.
     pub fn size(&self) -> u64 {
         contents(&self.files).values().sum()
@@ -132,10 +127,6 @@ impl CachedRevision {
 }
 
 impl CachedRepo {
-    pub(crate) fn owns(&self, file: &CachedFile) -> bool {
-        file.is_in(&self.id)
-    }
-
     /// The revision of `main`, or else the first.
     pub fn shown(&self) -> Option<&CachedRevision> {
         let is_main = |revision: &&CachedRevision| revision.refs.iter().any(|name| name == MAIN);
@@ -160,14 +151,25 @@ impl CachedRepo {
         self.revisions.iter().filter_map(CachedRevision::accessed).max()
     }
 
+    /// The bytes that go with the repository, by the indexes of the revisions that need them.
+    pub(crate) fn shares(&self) -> BTreeMap<Vec<usize>, u64> {
+        let mut users: BTreeMap<_, Vec<usize>> = BTreeMap::new();
+        for (at, revision) in self.revisions.iter().enumerate() {
+            for content in contents(revision.files.iter().filter(|file| file.is_in(&self.id))) {
+                users.entry(content).or_default().push(at);
+            }
+        }
+        let mut shares = BTreeMap::new();
+        for ((_, size), revisions) in users {
+            *shares.entry(revisions).or_default() += size;
+        }
+        shares
+    }
+
     /// How much space it frees to remove these commits.
     pub fn frees(&self, commits: &BTreeSet<String>) -> u64 {
-        let (removed, kept): (Vec<_>, Vec<_>) =
-            self.revisions.iter().partition(|revision| commits.contains(&revision.commit));
-        let kept = contents(kept.into_iter().flat_map(|revision| &revision.files));
-        let removed = removed.into_iter().flat_map(|revision| &revision.files);
-        let removed = contents(removed.filter(|file| self.owns(file)));
-        removed.iter().filter(|(inode, _)| !kept.contains_key(*inode)).map(|(_, size)| size).sum()
+        let goes = |at: &usize| commits.contains(&self.revisions[*at].commit);
+        self.shares().into_iter().filter(|(users, _)| users.iter().all(goes)).map(|(_, bytes)| bytes).sum()
     }
 }
 

@@ -101,7 +101,7 @@ impl CacheSpace {
         let mut stock = self.scanner.take_stock(settings, ledger).await?;
         loop {
             let (mut inventory, scope) = stock.next(need, wanted).await?;
-            let approved = self.approve(settings, &mut inventory, wanted, scope).await;
+            let approved = self.approve(settings.evict, &mut inventory, wanted, scope).await;
             if approved.plan.unmet.most() == 0 || scope == EvictionScope::Urgent {
                 return Ok((inventory, approved));
             }

@@ -94,7 +94,7 @@ impl CacheSpace {
                 return self.put_problem(&mut ledger, None).await;
             }
             let mut inventory = self.scanner.inventory(&settings, &ledger).await?;
-            let approved = self.approve(&settings, &mut inventory, wanted, EvictionScope::Routine).await;
+            let approved = self.approve(settings.evict, &mut inventory, wanted, EvictionScope::Routine).await;
             if !approved.plan.is_empty() {
                 return self.carry_out(turn, approved).await;
             }
@@ -163,7 +163,7 @@ impl CacheSpace {
     /// stay.
     pub(super) async fn approve(
         &self,
-        settings: &ManagedSettings,
+        scope: Evictable,
         inventory: &mut Inventory,
         wanted: Amounts,
         reach: EvictionScope,
@@ -187,7 +187,7 @@ impl CacheSpace {
                 replacements.insert(key(victim), answer);
                 let reason = match answer {
                     Replacement::Downloadable | Replacement::Likely => continue,
-                    _ if settings.evict != Evictable::Downloads => continue,
+                    _ if scope != Evictable::Downloads => continue,
                     Replacement::Unavailable => SpaceReason::Kept,
                     Replacement::Unanswered => SpaceReason::Skipped,
                 };
@@ -200,7 +200,7 @@ impl CacheSpace {
 
     async fn replacement(&self, victim: &Victim) -> Replacement {
         let Victim { repo, inventory, .. } = victim;
-        if inventory.is_upload || !(inventory.is_in_place || self.host.has_gateway().await) {
+        if inventory.state.is_upload || !(inventory.is_in_place || self.host.has_gateway().await) {
             return Replacement::Unavailable;
         }
         let commit = &inventory.commit;

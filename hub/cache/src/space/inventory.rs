@@ -368,7 +368,17 @@ impl CacheScanner {
         let leftovers = self.leftovers(id, &blobs, saving, all.ledger).await;
         // An unfinished file can be given up or completed without a change of the counters.
         let is_settled = blobs.keys().all(|name| is_etag(name));
-        let inventory = RepoInventory { id: id.clone(), commits, shares, names, added, leftovers, saving };
+        let is_downloading = blobs.keys().filter(|name| name.ends_with(INCOMPLETE)).count() > leftovers.len();
+        let inventory = RepoInventory {
+            id: id.clone(),
+            commits,
+            shares,
+            names,
+            added,
+            leftovers,
+            is_downloading,
+            saving,
+        };
         let scan =
             Arc::new(RepoScan { made: self.clock.now(), usage, changed, use_files, has_pins, inventory });
         if is_settled {
@@ -401,9 +411,8 @@ impl CacheScanner {
         for inventory in commits {
             let doubt = self.doubt(id, inventory);
             let idle = self.store.age(inventory.used);
-            let state = CommitState {
+            inventory.state = CommitState {
                 is_pinned: is_ordered || pins.keep(&inventory.commit),
-                is_upload: inventory.is_upload,
                 replacement: if !(all.has_gateway || inventory.is_in_place)
                     || doubt == Some(SpaceReason::Kept)
                 {
@@ -414,23 +423,17 @@ impl CacheScanner {
                 is_growing,
                 // After an outage, nodes may not have recorded their uses yet.
                 idle: Some(if all.are_uses_current { idle } else { Duration::ZERO }),
-                ..CommitState::default()
+                ..inventory.state
             };
             (inventory.reason, inventory.free_in) =
-                match keep_reason(&state, KeepRules::automatic(all.settings)) {
-                    Some(KeepReason::Pinned | KeepReason::Branch | KeepReason::Tag) => {
-                        (SpaceReason::Pinned, None)
-                    }
-                    Some(KeepReason::Upload) => (SpaceReason::Uploads, None),
-                    Some(KeepReason::Irreplaceable | KeepReason::Unanswered) => (SpaceReason::Kept, None),
-                    Some(KeepReason::Open | KeepReason::Growing) => (SpaceReason::InUse, None),
+                match keep_reason(&inventory.state, KeepRules::automatic(all.settings)) {
                     Some(KeepReason::RecentlyUsed) => {
                         (SpaceReason::InUse, Some(all.settings.protection().saturating_sub(idle)))
                     }
                     None if doubt == Some(SpaceReason::Skipped) => {
                         (SpaceReason::Skipped, Some(FAILURE_BACKOFF))
                     }
-                    None => (SpaceReason::Evictable, None),
+                    reason => (SpaceReason::of(reason), None),
                 };
         }
     }
@@ -467,13 +470,10 @@ impl CacheScanner {
 
 fn commit_inventory(commit: String, record: CommitRecord) -> CommitInventory {
     CommitInventory {
-        commit,
-        reason: SpaceReason::Kept,
-        used: record.used,
-        free_in: None,
+        state: CommitState { is_upload: record.is_only_here(), ..CommitState::default() },
         answer: record.answer,
-        is_upload: record.is_only_here(),
         is_in_place: record.in_place().is_some(),
         owner: record.origin.and_then(|origin| origin.uid),
+        ..CommitInventory::new(commit, record.used)
     }
 }

@@ -4,6 +4,7 @@ use super::compression::Saving;
 use hfcache_base::meta::Timestamp;
 use hfcache_layout::record::HubAnswer;
 use hfcache_layout::repo_id::RepoId;
+use hfcache_layout::rules::keep::{CommitState, KeepReason};
 use hfcache_layout::units;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -64,6 +65,16 @@ pub enum SpaceReason {
 }
 
 impl SpaceReason {
+    pub(super) const fn of(reason: Option<KeepReason>) -> Self {
+        match reason {
+            Some(KeepReason::Pinned | KeepReason::Branch | KeepReason::Tag) => Self::Pinned,
+            Some(KeepReason::Upload) => Self::Uploads,
+            Some(KeepReason::Irreplaceable | KeepReason::Unanswered) => Self::Kept,
+            Some(KeepReason::Open | KeepReason::Growing | KeepReason::RecentlyUsed) => Self::InUse,
+            None => Self::Evictable,
+        }
+    }
+
     pub const fn label(self) -> &'static str {
         match self {
             Self::Pinned => "pinned",
@@ -102,16 +113,32 @@ pub fn reasons_text(sums: &BytesByReason) -> String {
 #[derive(Clone, Debug)]
 pub(super) struct CommitInventory {
     pub(super) commit: String,
+    pub(super) state: CommitState,
     pub(super) reason: SpaceReason,
     pub(super) used: Timestamp,
     /// When it becomes evictable, unless it is used again. `None` if time alone does not free it.
     pub(super) free_in: Option<Duration>,
     pub(super) answer: Option<HubAnswer>,
-    pub(super) is_upload: bool,
     /// A directory of the site may have it.
     pub(super) is_in_place: bool,
     /// Who has uploaded or imported it.
     pub(super) owner: Option<u32>,
+}
+
+impl CommitInventory {
+    /// The commit stays until it gets another reason.
+    pub(super) fn new(commit: String, used: Timestamp) -> Self {
+        Self {
+            commit,
+            state: CommitState::default(),
+            reason: SpaceReason::Kept,
+            used,
+            free_in: None,
+            answer: None,
+            is_in_place: false,
+            owner: None,
+        }
+    }
 }
 
 /// An unfinished file that nobody continues.
@@ -134,10 +161,26 @@ pub(super) struct RepoInventory {
     /// So do those of files that root has put into snapshots.
     pub(super) added: u64,
     pub(super) leftovers: Vec<Leftover>,
+    /// Whether it has other unfinished files than these.
+    pub(super) is_downloading: bool,
     pub(super) saving: Saving,
 }
 
 impl RepoInventory {
+    pub(super) fn new(id: RepoId, commits: Vec<CommitInventory>, shares: BTreeMap<Vec<usize>, u64>) -> Self {
+        let (leftovers, saving) = Default::default();
+        Self { id, commits, shares, names: 0, added: 0, leftovers, is_downloading: false, saving }
+    }
+
+    /// The bytes that each commit needs, also those that others need, too.
+    pub(super) fn sizes(&self) -> Vec<u64> {
+        let mut sizes = vec![0; self.commits.len()];
+        for (users, bytes) in &self.shares {
+            users.iter().for_each(|commit| sizes[*commit] += bytes);
+        }
+        sizes
+    }
+
     /// What so many of its bytes take.
     fn amounts(&self, bytes: u64) -> Amounts {
         Amounts { disks: self.saving.stored(bytes), quota: bytes }
@@ -299,24 +342,15 @@ mod tests {
     /// Commits are named after the time of their last use.
     fn repo(commits: &[(i64, SpaceReason)], shares: &[(&[usize], u64)]) -> RepoInventory {
         let inventory = |(used, reason): &(i64, SpaceReason)| CommitInventory {
-            commit: used.to_string(),
             reason: *reason,
-            used: Timestamp(*used),
             free_in: (*reason == InUse).then_some(Duration::from_secs(5)),
-            answer: None,
-            is_upload: false,
-            is_in_place: false,
-            owner: None,
+            ..CommitInventory::new(used.to_string(), Timestamp(*used))
         };
-        RepoInventory {
-            id: RepoId::new(RepoKind::Model, "a").unwrap(),
-            commits: commits.iter().map(inventory).collect(),
-            shares: shares.iter().map(|(users, bytes)| (users.to_vec(), *bytes)).collect(),
-            leftovers: Vec::new(),
-            names: 0,
-            added: 0,
-            saving: Saving::default(),
-        }
+        RepoInventory::new(
+            RepoId::new(RepoKind::Model, "a").unwrap(),
+            commits.iter().map(inventory).collect(),
+            shares.iter().map(|(users, bytes)| (users.to_vec(), *bytes)).collect(),
+        )
     }
 
     fn commits(plan: &EvictionPlan) -> String {

@@ -6,6 +6,7 @@ use crate::gateway::GatewayClient;
 use futures::future::BoxFuture;
 use hfcache_base::access::User;
 use hfcache_base::{Error, Kind, Result};
+use hfcache_cache::cache::cluster::is_only_rule;
 use hfcache_cache::cache::cluster::removal::{MARKED_MAX, RemovalClaim, RemovalRequest, unless_full};
 use hfcache_cache::cache::history::{PruneRule, Pruned};
 use hfcache_cache::space::ask_upstream;
@@ -38,8 +39,9 @@ pub struct Removed {
 }
 
 /// What a removal would take away.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RemovalPreview {
+    pub repo: RepoId,
     pub commits: BTreeSet<String>,
     /// Whether nothing of the repository would be left.
     pub is_all: bool,
@@ -48,25 +50,6 @@ pub struct RemovalPreview {
 }
 
 impl ManagedWriter {
-    /// Fails unless this user may remove commits. Returns those that would stay, and changes nothing.
-    pub fn plan_removal<'a>(
-        &'a self,
-        user: &'a User,
-        id: &'a RepoId,
-        commits: &'a BTreeSet<String>,
-        remover: Remover,
-        gateways: Option<&'a GatewayClient>,
-    ) -> BoxFuture<'a, Result<BTreeMap<String, KeepReason>>> {
-        Box::pin(async move {
-            self.authorize_removal(user, id, commits).await?;
-            let mut request = RemovalRequest::new(id, commits, self.rules_of(remover).await?);
-            if matches!(request.rules, KeepRules::Evict { scope: Evictable::Downloads, .. }) {
-                request.replacements = self.replacements(&request, gateways).await?;
-            }
-            self.store.removals().would_keep(&request).await
-        })
-    }
-
     pub fn remove<'a>(
         &'a self,
         user: &'a User,
@@ -185,13 +168,24 @@ impl ManagedWriter {
             }
             self.authorize_removal(user, id, &commits).await?;
             let pins = repo.pins().await?;
+            if commits.is_empty()
+                && self.store.find(&id.directory()).await?.is_none_or(|dir| is_only_rule(&dir))
+            {
+                return Err(Error::new(Kind::NotFound, format!("{id} is not in the cache")));
+            }
             Ok(RemovalPreview {
+                repo: id.clone(),
                 is_all: repo.other_commit(&commits).await?.is_none(),
                 is_pinned: commits.iter().any(|commit| pins.keep(commit)),
                 bytes: repo.remover().frees(&commits).await?,
                 commits,
             })
         })
+    }
+
+    /// How much space it would free to remove these commits.
+    pub async fn frees(&self, id: &RepoId, commits: &BTreeSet<String>) -> Result<u64> {
+        self.store.repo(id).remover().frees(commits).await
     }
 
     pub fn prune<'a>(
@@ -207,7 +201,8 @@ impl ManagedWriter {
         })
     }
 
-    async fn rules_of(&self, remover: Remover) -> Result<KeepRules> {
+    /// What a command spares.
+    pub async fn rules_of(&self, remover: Remover) -> Result<KeepRules> {
         Ok(match remover {
             Remover::Command => KeepRules::Remove { spares_open: true },
             Remover::Forced => KeepRules::Remove { spares_open: false },
@@ -225,7 +220,12 @@ impl ManagedWriter {
 
     /// Private downloads count for their users, so whoever reads them may remove them, whatever their names
     /// are. The one who pays may also do so without access.
-    async fn authorize_removal(&self, user: &User, id: &RepoId, commits: &BTreeSet<String>) -> Result<()> {
+    pub async fn authorize_removal(
+        &self,
+        user: &User,
+        id: &RepoId,
+        commits: &BTreeSet<String>,
+    ) -> Result<()> {
         let Err(refusal) = self.authorize(user, id).await else { return Ok(()) };
         let repo = self.store.repo(id);
         let mut owners = BTreeSet::new();

@@ -2,6 +2,7 @@
 //! [`keys`] describes all keys.
 
 pub mod copies;
+pub mod file;
 pub mod hub;
 pub mod keys;
 
@@ -341,33 +342,6 @@ impl Config {
         span_or("down_out", &self.down_out, "never")
     }
 
-    /// The content of the file.
-    /// It leaves out the defaults of keys that older programs refuse, so that a node can go back to one.
-    pub fn to_text(&self) -> Result<String> {
-        let defaults = [
-            "peers = []\n".to_owned(),
-            "light = false\n".to_owned(),
-            "compression = true\n".to_owned(),
-            "intercept = false\n".to_owned(),
-            "intercept_certificate = \"\"\nintercept_key = \"\"\n".to_owned(),
-            format!("timeout = {:?}\n", HubConfig::default().timeout),
-            format!("outage = {:?}\n", HubConfig::default().outage),
-            format!("[copies]\n{}\n", toml::to_string(&CopiesConfig::default())?),
-            format!("[tuning]\n{}\n", toml::to_string(&TuningConfig::default())?),
-        ];
-        let full = toml::to_string(self)?;
-        let short = defaults.iter().fold(full.clone(), |text, default| text.replace(default, ""));
-        // A value could contain such a line.
-        let is_same = toml::from_str::<Self>(&short).ok() == toml::from_str::<Self>(&full).ok();
-        let text = if is_same { short } else { full };
-        Ok(format!("# hfcache node; `hfcache config show` explains every key.\n{text}"))
-    }
-
-    /// Writes the file atomically.
-    pub fn save(&self, data: &DataDir) -> Result<()> {
-        data.write_atomic(&data.config(), self.to_text()?.as_bytes(), 0o644)
-    }
-
     /// The directories that have a subdirectory with shards.
     pub fn disk_roots(&self, data: &DataDir) -> Vec<PathBuf> {
         if self.storage && self.disks.is_empty() { vec![data.path().into()] } else { self.shard_dirs(data) }
@@ -471,16 +445,6 @@ mod tests {
         assert_eq!((ids.users.shown(7009, 99), ids.users.stored(7009, 99)), (2009, 99));
         assert_eq!((ids.squash, ids.anon), (export::Squash::Root, Credentials { uid: 99, gid: 65_534 }));
         assert!(Config::parse(GOOD).unwrap().mount.ids().unwrap().is_plain());
-    }
-
-    #[test]
-    fn what_is_saved_is_what_is_loaded() {
-        let dir = tempfile::tempdir().unwrap();
-        let data = DataDir::new(dir.path());
-        let mut config = Config::parse(GOOD).unwrap();
-        config.disks = vec!["/disk1".into()];
-        config.save(&data).unwrap();
-        assert_eq!(Config::load(&data).unwrap(), config);
     }
 
     #[test]

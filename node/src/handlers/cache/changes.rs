@@ -1,16 +1,14 @@
 //! Changes repositories in a managed cache for users.
 
+use super::on_repo::{RepoRequest, Target};
 use crate::handlers::prelude::*;
 use crate::hub::in_cluster;
 use hfcache_cache::ImportOutcome;
-use hfcache_gateway::{RemovalPreview, Removed, Remover, Sharing, require_root_in_place};
-use hfcache_layout::{HubVisibility, KeepReason, Pinned, ReaderList, RepoId, Restriction, Stamps};
-use std::collections::{BTreeMap, BTreeSet};
+use hfcache_gateway::{Sharing, require_root_in_place};
+use hfcache_layout::{Pinned, ReaderList, Restriction};
 use std::path::PathBuf;
 
-/// So many fit into a reply.
-const STAMPS_MAX: usize = 5_000;
-
+/// A request that only succeeds or fails.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Action {
@@ -20,40 +18,10 @@ pub enum Action {
     CheckImport,
     /// Only ask whether the cluster keeps its name out.
     CheckName,
-    /// Close it for an import. This also works in a shared directory.
-    Restrict(Restriction),
-    /// Only ask what the upstream Hub has under its name. This also works in a shared directory.
-    AskHub,
     /// Only ask whether the user may import the tree with this absolute path in place.
     CheckInPlace(String),
-    /// Only ask what the last import has seen in a directory, after so many of its files.
-    AskStamps {
-        dir: String,
-        skip: usize,
-    },
-    /// Change its readers. This also works in a shared directory.
-    Share {
-        change: Sharing,
-        dry_run: bool,
-    },
-    OpenInbox,
     /// Make space for so many more bytes in the inbox.
     Reserve(u64),
-    Adopt,
-    /// Only ask what removing these revisions, or with `None` all, would take away.
-    PreviewRemoval(Option<Vec<String>>),
-    /// Only ask whether the user may remove these commits, and which would stay.
-    PlanRemoval {
-        commits: BTreeSet<String>,
-        remover: Remover,
-    },
-    Remove {
-        commits: BTreeSet<String>,
-        /// Tells a node of version 0.2.0 that the space is needed.
-        evict: bool,
-        /// `None` from a command of version 0.2.0.
-        remover: Option<Remover>,
-    },
     /// Make the folder of this commit. This also works in a shared directory.
     MakeFolder(String),
     /// Make a folder with some files of a commit, see [`hfcache_layout::folder_name`].
@@ -64,173 +32,149 @@ pub enum Action {
     Pin(Pinned),
     /// With its end in seconds since 1970.
     PinUntil(Pinned, u64),
-    Unpin {
-        commit: Option<String>,
-        all_users: bool,
-    },
-}
-
-/// What an [`Action`] has found or done.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct CacheChanged {
-    /// In the cache.
-    pub inbox: PathBuf,
-    /// Who may read the repository, in words.
-    pub readers: String,
-    /// The same as a list; `None` is everybody.
-    pub reader_list: Option<ReaderList>,
-    /// `None` without a gateway.
-    pub on_hub: Option<HubVisibility>,
-    /// Empty after the last ones.
-    pub stamps: Stamps,
-    #[serde(flatten)]
-    pub delivered: ImportOutcome,
-    pub kept: BTreeMap<String, KeepReason>,
-    pub is_in_trash: bool,
-    pub was_pinned: bool,
-    pub preview: RemovalPreview,
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct ChangeRepo {
-    pub repo: RepoId,
-    pub action: Action,
-    #[serde(skip)]
-    pub user: Option<User>,
-}
+pub struct Done {}
 
-impl AdminRequest for ChangeRepo {
+impl RepoRequest for Action {
     const OP: &str = "managed-change";
-    const TAKES_LONG: bool = true;
-    type Reply = CacheChanged;
+    type Reply = Done;
 
-    /// The cache decides what they may do.
-    fn for_user(self, user: &User) -> Result<Self> {
-        Ok(Self { user: Some(user.clone()), ..self })
-    }
-
-    async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<CacheChanged> {
-        progress.during(self.change(node)).await
-    }
-}
-
-impl ChangeRepo {
-    async fn change(self, node: &RunningNode) -> Result<CacheChanged> {
-        let managed_writer = node.authorized_writer()?;
-        let repo = &self.repo;
-        let user = &self.user.clone().unwrap_or(User::SUPERUSER);
-        let mut outcome = CacheChanged::default();
-        let gateways = node.gateway_client().await.map(Arc::as_ref);
-        match self.action {
-            Action::Check => managed_writer.authorize(user, repo).await?,
-            Action::CheckName => managed_writer.entry_check().admit_name(repo).await?,
-            Action::CheckImport => {
-                managed_writer.entry_check().admit_name(repo).await?;
-                let _role =
-                    managed_writer.importer(user, repo, node.gateways().await.map(Arc::as_ref)).await?;
+    async fn handle(self, at: Target<'_>) -> Result<Done> {
+        let Target { node, user, repo, .. } = at;
+        let writer = node.authorized_writer()?;
+        match self {
+            Self::Check => writer.authorize(user, repo).await?,
+            Self::CheckName => writer.entry_check().admit_name(repo).await?,
+            Self::CheckImport => {
+                writer.entry_check().admit_name(repo).await?;
+                let _role = writer.importer(user, repo, node.gateways().await.map(Arc::as_ref)).await?;
             }
-            Action::CheckInPlace(tree) => {
+            Self::CheckInPlace(tree) => {
                 require_root_in_place(user)?;
-                gateways.ok_or(Kind::Unavailable)?.require_visible(&tree).await?;
+                node.gateway_client().await.ok_or(Kind::Unavailable)?.require_visible(&tree).await?;
             }
-            Action::AskStamps { dir, skip } if user.uid == 0 => {
-                let all = node.cache()?.requests.sources().stamps(&dir).await?;
-                outcome.stamps = all.into_iter().skip(skip).take(STAMPS_MAX).collect();
-            }
-            Action::AskStamps { .. } => {}
-            Action::Restrict(restriction) => {
-                outcome.readers = managed_writer.restrict_import(user, repo, &restriction).await?;
-            }
-            Action::AskHub => {
-                if let Some(gateways) = gateways
-                    && gateways.exist().await
-                {
-                    outcome.on_hub = Some(Box::pin(gateways.visibility(repo)).await);
-                }
-            }
-            Action::Share { change, dry_run } => {
-                outcome.reader_list =
-                    Box::pin(managed_writer.share(user, repo, &change, dry_run)).await?.list();
-            }
-            Action::OpenInbox => {
-                // Who runs the node counts as root, but has their own permissions in the mount.
-                let runner = User { uid: rustix::process::geteuid().as_raw(), gids: Vec::new() };
-                let owner = self.user.clone().or_else(|| in_cluster(&node.config.mount.ids().ok()?, &runner));
-                let (owner, gateways) =
-                    (owner.map_or(0, |owner| owner.uid), node.gateways().await.map(Arc::as_ref));
-                outcome.inbox = managed_writer.open_inbox(user, owner, repo, gateways).await?.into();
-            }
-            Action::Reserve(bytes) => {
-                managed_writer
-                    .admit_import(user, repo, bytes, node.gateways().await.map(Arc::as_ref))
-                    .await?;
+            Self::Reserve(bytes) => {
+                writer.admit_import(user, repo, bytes, node.gateways().await.map(Arc::as_ref)).await?;
                 node.cache_space()?.reserve_import(user.uid, repo, bytes).await?;
             }
-            Action::Adopt => {
-                if let Ok(space) = node.cache_space() {
-                    space.finish_import(user.uid, repo).await;
-                }
-                let gateways = node.gateways().await.map(Arc::as_ref);
-                let adopt = || managed_writer.adopt(user, repo, node.clock.wall(), gateways);
-                outcome.delivered = match adopt().await {
-                    Err(e) if e.kind().is_full() => {
-                        let _room = node.cache_space()?.reserve_copy(Some(user.uid), repo).await?;
-                        adopt().await?
-                    }
-                    adopted => adopted?,
-                };
-            }
-            Action::PreviewRemoval(revisions) => {
-                outcome.preview = managed_writer.preview_removal(user, repo, revisions.as_deref()).await?;
-            }
-            Action::PlanRemoval { commits, remover } => {
-                outcome.kept = managed_writer.plan_removal(user, repo, &commits, remover, gateways).await?;
-            }
-            Action::Remove { mut commits, remover, .. } => {
-                // Commits that jobs on this node have only just opened count as used, too.
-                if let Err(error) = node.cache_space()?.uses.renew_uses().await {
-                    tracing::debug!(%error, "renew the records of use before a removal");
-                }
-                let remover = remover.unwrap_or(Remover::Command);
-                let Removed { kept, is_in_trash } =
-                    managed_writer.remove(user, repo, &commits, remover, gateways).await?;
-                commits.retain(|commit| !kept.contains_key(commit));
-                tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, ?commits, "removed");
-                outcome = CacheChanged { kept, is_in_trash, ..outcome };
-            }
-            Action::MakeFolder(commit) => managed_writer.make_folder(user, repo, &commit, None).await?,
-            Action::MakeSelection { commit, marks } => {
+            Self::MakeFolder(commit) => writer.make_folder(user, repo, &commit, None).await?,
+            Self::MakeSelection { commit, marks } => {
                 // There is no end to the selections of a commit, and no quota counts them.
                 if user.uid != 0 {
                     return Err(Error::new(Kind::NotPermitted, "only root may make a folder of some files"));
                 }
-                managed_writer.make_folder(user, repo, &commit, Some(&marks)).await?;
+                writer.make_folder(user, repo, &commit, Some(&marks)).await?;
             }
-            Action::Pin(what) => {
-                managed_writer.pin(user, repo, what.clone(), None).await?;
-                tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, ?what, "pinned");
-                get_pinned(node, user, repo, &what).await?;
-            }
-            Action::PinUntil(what, until) => {
-                managed_writer.pin(user, repo, what.clone(), Some(until)).await?;
-                tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, ?what, until, "pinned");
-                get_pinned(node, user, repo, &what).await?;
-            }
-            Action::Unpin { commit, all_users } => {
-                outcome.was_pinned = managed_writer.unpin(user, repo, commit.as_deref(), all_users).await?;
-                tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, commit, all_users, "unpinned");
-            }
+            Self::Pin(what) => pin(at, what, None).await?,
+            Self::PinUntil(what, until) => pin(at, what, Some(until)).await?,
         }
-        Ok(outcome)
+        Ok(Done {})
     }
 }
 
-async fn get_pinned(node: &RunningNode, user: &User, repo: &RepoId, what: &Pinned) -> Result<()> {
-    Box::pin(node.loader()?.get_pinned(user, repo, what)).await.map_err(|error| {
+async fn pin(Target { node, user, repo, .. }: Target<'_>, what: Pinned, until: Option<u64>) -> Result<()> {
+    node.authorized_writer()?.pin(user, repo, what.clone(), until).await?;
+    tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, ?what, until, "pinned");
+    Box::pin(node.loader()?.get_pinned(user, repo, &what)).await.map_err(|error| {
         let reason = format!(
             "it is pinned, but some of its files are absent: {error}. `hfcache pull {repo}` tries again"
         );
         Error::new(error.kind(), reason)
     })
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct Unpin {
+    pub commit: Option<String>,
+    pub all_users: bool,
+}
+
+impl RepoRequest for Unpin {
+    const OP: &str = "repo-unpin";
+    /// Whether there was a pin.
+    type Reply = bool;
+
+    async fn handle(self, Target { node, user, repo, .. }: Target<'_>) -> Result<bool> {
+        let Self { commit, all_users } = self;
+        let was_pinned = node.authorized_writer()?.unpin(user, repo, commit.as_deref(), all_users).await?;
+        tracing::info!(target: "hfcache_audit", uid = user.uid, %repo, commit, all_users, "unpinned");
+        Ok(was_pinned)
+    }
+}
+
+/// Closes a repository for an import. This also works in a shared directory.
+#[derive(Serialize, Deserialize)]
+pub struct Restrict(pub Restriction);
+
+impl RepoRequest for Restrict {
+    const OP: &str = "repo-restrict";
+    /// Who may read it, in words.
+    type Reply = String;
+
+    async fn handle(self, Target { node, user, repo, .. }: Target<'_>) -> Result<String> {
+        node.authorized_writer()?.restrict_import(user, repo, &self.0).await
+    }
+}
+
+/// Changes the readers of a repository. This also works in a shared directory.
+#[derive(Serialize, Deserialize)]
+pub struct Share {
+    pub change: Sharing,
+    pub dry_run: bool,
+}
+
+impl RepoRequest for Share {
+    const OP: &str = "repo-share";
+    /// `None` is everybody.
+    type Reply = Option<ReaderList>;
+
+    async fn handle(self, Target { node, user, repo, .. }: Target<'_>) -> Result<Self::Reply> {
+        Ok(node.authorized_writer()?.share(user, repo, &self.change, self.dry_run).await?.list())
+    }
+}
+
+/// Makes the directory into which an import writes.
+#[derive(Serialize, Deserialize)]
+pub struct OpenInbox;
+
+impl RepoRequest for OpenInbox {
+    const OP: &str = "repo-open-inbox";
+    /// In the cache.
+    type Reply = PathBuf;
+
+    async fn handle(self, Target { node, user, repo, is_owner }: Target<'_>) -> Result<PathBuf> {
+        // Who runs the node counts as root, but has their own permissions in the mount.
+        let runner = User { uid: rustix::process::geteuid().as_raw(), gids: Vec::new() };
+        let as_runner = || in_cluster(&node.config.mount.ids().ok()?, &runner);
+        let owner = if is_owner { as_runner().map_or(0, |runner| runner.uid) } else { user.uid };
+        let gateways = node.gateways().await.map(Arc::as_ref);
+        Ok(node.authorized_writer()?.open_inbox(user, owner, repo, gateways).await?.into())
+    }
+}
+
+/// Moves what an import has written from the inbox into the repository.
+#[derive(Serialize, Deserialize)]
+pub struct Adopt;
+
+impl RepoRequest for Adopt {
+    const OP: &str = "repo-adopt";
+    type Reply = ImportOutcome;
+
+    async fn handle(self, Target { node, user, repo, .. }: Target<'_>) -> Result<ImportOutcome> {
+        let writer = node.authorized_writer()?;
+        if let Ok(space) = node.cache_space() {
+            space.finish_import(user.uid, repo).await;
+        }
+        let gateways = node.gateways().await.map(Arc::as_ref);
+        let adopt = || writer.adopt(user, repo, node.clock.wall(), gateways);
+        match adopt().await {
+            Err(e) if e.kind().is_full() => {
+                let _room = node.cache_space()?.reserve_copy(Some(user.uid), repo).await?;
+                adopt().await
+            }
+            adopted => adopted,
+        }
+    }
 }

@@ -1,85 +1,127 @@
-//! Tells commands what they could only find out by walking the mount.
+//! Tells commands what they could only find out by walking the mount, or not at all.
 
+use super::on_repo::{RepoRequest, Target};
 use crate::handlers::prelude::*;
 use hfcache_cache::{CatalogueReader, RepoSummary};
-use hfcache_layout::RepoId;
+use hfcache_layout::{HubVisibility, RepoId, Stamps};
 use std::collections::BTreeSet;
 
 /// Repositories to look at together.
 pub const SUMMARY_BATCH: usize = 64;
 /// Most names of repositories, branches and notes in one answer, so that it fits into a line.
 const ANSWER_NAMES_MAX: usize = 12_000;
+/// So many fit into a reply.
+const STAMPS_MAX: usize = 5_000;
 
+/// Asks about the next repositories that the user may read.
 #[derive(Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum CacheQuestion {
-    /// Of the next repositories that the user may read.
-    Summaries { after: Option<RepoId> },
-    /// The branches and tags that mean these commits.
-    Refs { repo: RepoId, commits: BTreeSet<String> },
-    /// The name under which a repository is or would be stored.
-    StoredName(RepoId),
-}
-
-#[derive(Serialize, Deserialize)]
-pub struct AskCache {
-    pub question: CacheQuestion,
+pub struct GetSummaries {
+    pub after: Option<RepoId>,
     #[serde(skip)]
     pub user: Option<User>,
 }
 
-/// Only has the fields that were asked for.
 #[derive(Default, Serialize, Deserialize)]
-pub struct CacheAnswer {
+pub struct Summaries {
     /// Each with its summary, or with why there is none.
-    pub summaries: Vec<(RepoId, std::result::Result<RepoSummary, String>)>,
+    pub repos: Vec<(RepoId, std::result::Result<RepoSummary, String>)>,
     pub has_more: bool,
-    pub refs: Vec<(String, String)>,
-    pub stored_name: Option<RepoId>,
 }
 
-impl AdminRequest for AskCache {
-    const OP: &str = "cache-question";
+impl AdminRequest for GetSummaries {
+    const OP: &str = "summaries";
     const TAKES_LONG: bool = true;
-    type Reply = CacheAnswer;
+    type Reply = Summaries;
 
     /// Users only learn what they could read in the mount.
     fn for_user(self, user: &User) -> Result<Self> {
         Ok(Self { user: Some(user.clone()), ..self })
     }
 
-    async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<CacheAnswer> {
+    async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Summaries> {
         let reader = CatalogueReader::new(node.cache()?, Some(&self.user.unwrap_or(User::SUPERUSER)));
-        progress.during(self.question.answer(&reader)).await
+        progress.during(summaries(&reader, self.after.as_ref())).await
     }
 }
 
-impl CacheQuestion {
-    async fn answer(self, reader: &CatalogueReader) -> Result<CacheAnswer> {
-        let mut answer = CacheAnswer::default();
-        match self {
-            Self::Refs { repo, commits } => answer.refs = reader.refs_of(&repo, &commits).await?,
-            Self::StoredName(repo) => answer.stored_name = Some(reader.stored_name(&repo).await?),
-            Self::Summaries { after } => {
-                let mut names = 0;
-                for some in reader.repos(after.as_ref()).await?.chunks(SUMMARY_BATCH) {
-                    if names > ANSWER_NAMES_MAX {
-                        answer.has_more = true;
-                        break;
-                    }
-                    for (repo, summary) in some.iter().zip(reader.summaries(some).await) {
-                        names += summary.as_ref().map_or(1, |of| 1 + of.refs.len() + of.behind.len());
-                        match summary {
-                            // It has just been removed.
-                            Err(error) if error.kind() == Kind::NotFound => {}
-                            summary => {
-                                answer.summaries.push((repo.id.clone(), summary.map_err(|e| e.to_string())))
-                            }
-                        }
-                    }
-                }
+async fn summaries(reader: &CatalogueReader, after: Option<&RepoId>) -> Result<Summaries> {
+    let mut answer = Summaries::default();
+    let mut names = 0;
+    for some in reader.repos(after).await?.chunks(SUMMARY_BATCH) {
+        if names > ANSWER_NAMES_MAX {
+            answer.has_more = true;
+            break;
+        }
+        for (repo, summary) in some.iter().zip(reader.summaries(some).await) {
+            names += summary.as_ref().map_or(1, |of| 1 + of.refs.len() + of.behind.len());
+            match summary {
+                // It has just been removed.
+                Err(error) if error.kind() == Kind::NotFound => {}
+                summary => answer.repos.push((repo.id.clone(), summary.map_err(|e| e.to_string()))),
             }
         }
-        Ok(answer)
+    }
+    Ok(answer)
+}
+
+/// Asks for the branches and tags that mean these commits.
+#[derive(Serialize, Deserialize)]
+pub struct GetRefs(pub BTreeSet<String>);
+
+impl RepoRequest for GetRefs {
+    const OP: &str = "repo-refs";
+    type Reply = Vec<(String, String)>;
+
+    async fn handle(self, Target { node, user, repo, .. }: Target<'_>) -> Result<Self::Reply> {
+        CatalogueReader::new(node.cache()?, Some(user)).refs_of(repo, &self.0).await
+    }
+}
+
+/// Asks for the name under which a repository is or would be stored.
+#[derive(Serialize, Deserialize)]
+pub struct GetStoredName;
+
+impl RepoRequest for GetStoredName {
+    const OP: &str = "repo-stored-name";
+    type Reply = RepoId;
+
+    async fn handle(self, Target { node, user, repo, .. }: Target<'_>) -> Result<RepoId> {
+        CatalogueReader::new(node.cache()?, Some(user)).stored_name(repo).await
+    }
+}
+
+/// Asks what the upstream Hub has under the name of a repository. This also works in a shared directory.
+#[derive(Serialize, Deserialize)]
+pub struct AskHub;
+
+impl RepoRequest for AskHub {
+    const OP: &str = "repo-ask-hub";
+    /// `None` without a gateway.
+    type Reply = Option<HubVisibility>;
+
+    async fn handle(self, Target { node, repo, .. }: Target<'_>) -> Result<Self::Reply> {
+        node.authorized_writer()?;
+        Ok(match node.gateway_client().await {
+            Some(gateways) if gateways.exist().await => Some(gateways.visibility(repo).await),
+            _ => None,
+        })
+    }
+}
+
+/// Asks what the last import has seen in a directory, after so many of its files.
+#[derive(Serialize, Deserialize)]
+pub struct GetStamps {
+    pub dir: String,
+    pub skip: usize,
+}
+
+impl AdminRequest for GetStamps {
+    const OP: &str = "import-stamps";
+    /// Empty after the last ones.
+    type Reply = Stamps;
+
+    async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<Stamps> {
+        let all = progress.during(node.cache()?.requests.sources().stamps(&self.dir)).await?;
+        Ok(all.into_iter().skip(self.skip).take(STAMPS_MAX).collect())
     }
 }

@@ -10,17 +10,14 @@ use std::path::PathBuf;
 #[derive(Serialize, Deserialize)]
 pub struct HashStored {
     path: PathBuf,
-    /// Earlier releases only send and read `is_sha256`.
-    #[serde(default)]
-    kind: Option<HashKind>,
-    is_sha256: bool,
+    kind: HashKind,
     #[serde(skip)]
     user: Option<User>,
 }
 
 impl HashStored {
-    pub fn new(path: PathBuf, kind: HashKind) -> Self {
-        Self { path, kind: Some(kind), is_sha256: kind == HashKind::Sha256, user: None }
+    pub const fn new(path: PathBuf, kind: HashKind) -> Self {
+        Self { path, kind, user: None }
     }
 }
 
@@ -42,8 +39,7 @@ impl AdminRequest for HashStored {
             Ok(file)
         });
         let file = file.await?;
-        let kind = self.kind.unwrap_or(if self.is_sha256 { HashKind::Sha256 } else { HashKind::GitSha1 });
-        let stored = progress.during(hash_stored(node.cache()?, &file, kind)).await?;
+        let stored = progress.during(hash_stored(node.cache()?, &file, self.kind)).await?;
         if stored.repaired {
             tracing::warn!(path = %self.path.display(), "repaired a damaged local copy; check the disk of the data directory");
         }

@@ -115,6 +115,13 @@ fn weights_of(node: &Node, folder: &Folder, variables: &Value) -> Vec<u8> {
     read_as(node, TEAM, &mounted(node, &format!("{}/model.safetensors", folder.by_name())), variables).stdout
 }
 
+/// Where the link for an old path leads, from the top of the mount. The sample was mounted elsewhere when it was made.
+fn behind_link(node: &Node, old_path: &str) -> String {
+    let target = fs::read_link(node.path(&format!("imported{old_path}"))).expect("read the link");
+    let target = target.display().to_string();
+    target.split_once("/mnt/").expect("a path in the mount").1.to_owned()
+}
+
 pub(super) fn store(cluster: &mut Cluster) -> Value {
     let _site = Site::take();
     let old = cluster.node(0);
@@ -142,11 +149,13 @@ pub(super) fn check(cluster: &mut Cluster, _: &Value) {
     let cached = format!("models--org--model/snapshots/{COMMIT}/model.gguf");
     for node in (0..NODES).map(|node| cluster.node(node)) {
         for folder in &FOLDERS {
-            folder.check(node, &[folder.by_name(), format!("imported{}", folder.source())]);
+            folder.check(node, &[folder.by_name(), behind_link(node, &folder.source())]);
         }
-        for cache in ["hub".to_owned(), format!("imported{SITE}/moved/cache")] {
-            assert!(fs::read(node.path(&cache).join(&cached)).expect("read the import") == weights(16));
-        }
+        assert_eq!(
+            behind_link(node, &format!("{SITE}/moved/cache/models--org--model")),
+            "hub/models--org--model"
+        );
+        assert!(fs::read(node.path("hub").join(&cached)).expect("read the import") == weights(16));
         let locked = node.json(&["env", "--lock", &outside(cluster, LOCK_FILE)]);
         for folder in [&FOLDERS[0], &FOLDERS[2]] {
             assert!(weights_of(node, folder, &locked) == weights(folder.seed), "{}", folder.name);

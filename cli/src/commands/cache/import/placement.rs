@@ -10,6 +10,7 @@ use hfcache_layout::{
 };
 use hfcache_node::accounts::Database;
 use hfcache_node::handlers::cache::changes::Action;
+use hfcache_node::handlers::cache::questions::AskHub;
 use std::io::Error;
 
 /// The namespace of root's copies.
@@ -77,8 +78,8 @@ impl Placer {
     /// `None` without a gateway.
     fn ask_hub(&mut self, id: &RepoId) -> Option<HubVisibility> {
         let node = self.node.as_ref()?;
-        let answer = self.failure.clone().or_else(|| match node.ask(id, Action::AskHub) {
-            Ok(answer) => answer.on_hub,
+        let answer = self.failure.clone().or_else(|| match node.ask(id, AskHub) {
+            Ok(answer) => answer,
             Err(error) => Some(HubVisibility::Unanswered(format!("{error:#}"))),
         });
         self.failure = answer.clone().filter(|answer| matches!(answer, HubVisibility::Unanswered(_)));

@@ -14,7 +14,7 @@ use hfcache_cache::{
     TreePart,
 };
 use hfcache_layout::{RepoId, RepoKind, Stamps};
-use hfcache_node::handlers::cache::changes::Action;
+use hfcache_node::handlers::cache::questions::GetStamps;
 use indicatif::ProgressBar;
 use std::collections::BTreeMap;
 
@@ -187,12 +187,12 @@ impl Session<'_> {
     }
 
     fn stamps(&self, dir: &Path) -> Option<Stamps> {
-        let (node, any) = (self.node.as_ref()?, own_name(RepoKind::Model, "").ok()?);
+        let node = self.node.as_ref()?;
         let mut all = Stamps::new();
         loop {
-            let asked = Action::AskStamps { dir: dir.display().to_string(), skip: all.len() };
+            let asked = GetStamps { dir: dir.display().to_string(), skip: all.len() };
             let before = all.len();
-            all.extend(node.ask(&any, asked).ok()?.stamps);
+            all.extend(node.client.ask(asked).ok()?);
             if all.len() == before {
                 return Some(all);
             }

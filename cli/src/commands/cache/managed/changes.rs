@@ -4,8 +4,9 @@ use crate::commands::client::Client;
 use hfcache_cache::{ImportGuard, ImportOutcome, ImportSink};
 use hfcache_layout::{RepoId, Restriction};
 use hfcache_node::admin::client::RequestError;
-use hfcache_node::handlers::cache::changes::{Action, CacheChanged, ChangeRepo};
-use hfcache_node::handlers::cache::questions::{AskCache, CacheAnswer, CacheQuestion};
+use hfcache_node::handlers::cache::changes::{Action, Adopt, OpenInbox, Restrict};
+use hfcache_node::handlers::cache::on_repo::{OnRepo, RepoRequest};
+use hfcache_node::handlers::cache::questions::GetStoredName;
 use std::io;
 use std::path::PathBuf;
 
@@ -17,16 +18,12 @@ pub struct ManagedCache {
 }
 
 impl ManagedCache {
-    pub fn ask(&self, repo: &RepoId, action: Action) -> anyhow::Result<CacheChanged> {
-        self.client.ask(ChangeRepo { repo: repo.clone(), action, user: None })
+    pub fn ask<R: RepoRequest>(&self, repo: &RepoId, request: R) -> anyhow::Result<R::Reply> {
+        self.client.ask(OnRepo::new(repo, request))
     }
 
-    pub fn look_up(&self, question: CacheQuestion) -> anyhow::Result<CacheAnswer> {
-        self.client.ask(AskCache { question, user: None })
-    }
-
-    fn ask_io(&self, repo: &RepoId, action: Action) -> io::Result<CacheChanged> {
-        self.ask(repo, action).map_err(|e| match e.downcast_ref() {
+    fn ask_io<R: RepoRequest>(&self, repo: &RepoId, request: R) -> io::Result<R::Reply> {
+        self.ask(repo, request).map_err(|e| match e.downcast_ref() {
             Some(RequestError::Unreachable(reason)) => {
                 io::Error::new(io::ErrorKind::NotConnected, reason.clone())
             }
@@ -37,17 +34,17 @@ impl ManagedCache {
 
 impl ImportGuard for ManagedCache {
     fn stored_name(&self, repo: &RepoId) -> Option<RepoId> {
-        self.look_up(CacheQuestion::StoredName(repo.clone())).ok()?.stored_name
+        self.ask(repo, GetStoredName).ok()
     }
 
     fn restrict(&self, repo: &RepoId, restriction: &Restriction) -> io::Result<String> {
-        Ok(self.ask_io(repo, Action::Restrict(restriction.clone()))?.readers)
+        self.ask_io(repo, Restrict(restriction.clone()))
     }
 }
 
 impl ImportSink for ManagedCache {
     fn open(&self, repo: &RepoId) -> io::Result<PathBuf> {
-        Ok(self.path.join(self.ask_io(repo, Action::OpenInbox)?.inbox))
+        Ok(self.path.join(self.ask_io(repo, OpenInbox)?))
     }
 
     fn reserve(&self, repo: &RepoId, bytes: u64) -> io::Result<()> {
@@ -55,6 +52,6 @@ impl ImportSink for ManagedCache {
     }
 
     fn deliver(&self, repo: &RepoId) -> io::Result<ImportOutcome> {
-        Ok(self.ask_io(repo, Action::Adopt)?.delivered)
+        self.ask_io(repo, Adopt)
     }
 }

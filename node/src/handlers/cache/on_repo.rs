@@ -1,0 +1,55 @@
+//! What all requests about one repository have in common.
+
+use crate::handlers::prelude::*;
+use hfcache_layout::RepoId;
+use serde::de::DeserializeOwned;
+
+/// Who asks which node about which repository.
+#[derive(Clone, Copy)]
+pub struct Target<'a> {
+    pub node: &'a RunningNode,
+    pub repo: &'a RepoId,
+    pub user: &'a User,
+    /// Whether root asks, or the user who runs the node. Both count as the superuser.
+    pub is_owner: bool,
+}
+
+/// Every user may send such a request, and the cache decides what they may see and do.
+pub trait RepoRequest: Serialize + DeserializeOwned + Send + 'static {
+    /// Identifies the request in the protocol.
+    const OP: &'static str;
+    type Reply: Serialize + DeserializeOwned + Send;
+
+    fn handle(self, target: Target<'_>) -> impl Future<Output = Result<Self::Reply>> + Send;
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct OnRepo<R> {
+    repo: RepoId,
+    action: R,
+    #[serde(skip)]
+    user: Option<User>,
+}
+
+impl<R> OnRepo<R> {
+    pub fn new(repo: &RepoId, action: R) -> Self {
+        Self { repo: repo.clone(), action, user: None }
+    }
+}
+
+impl<R: RepoRequest> AdminRequest for OnRepo<R> {
+    const OP: &'static str = R::OP;
+    const TAKES_LONG: bool = true;
+    type Reply = R::Reply;
+
+    fn for_user(self, user: &User) -> Result<Self> {
+        Ok(Self { user: Some(user.clone()), ..self })
+    }
+
+    async fn handle(self, node: &Arc<RunningNode>, progress: &Progress) -> Result<R::Reply> {
+        let is_owner = self.user.is_none();
+        let user = &self.user.unwrap_or(User::SUPERUSER);
+        let target = Target { node, repo: &self.repo, user, is_owner };
+        progress.during(Box::pin(self.action.handle(target))).await
+    }
+}
