@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 fn hfcache(args: &[&str]) -> Output {
     // Hides the running nodes of this machine.
-    Command::new(env!("CARGO_BIN_EXE_hfcache")).args(args).env_remove("XDG_RUNTIME_DIR").output().unwrap()
+    Command::new(env!("CARGO_BIN_EXE_hfcache")).args(args).output().unwrap()
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -179,9 +179,9 @@ fn a_node_is_made_once_and_knows_itself() {
     assert!(text(&json.stdout).contains(&format!("\"listen\": \"{}\"", dir.listen())));
 
     let env = hfcache(&["env", "--data", &dir.at("data")]);
-    assert!(text(&env.stdout).contains(&format!("export HF_HUB_CACHE='{}/hub'", dir.at("mnt"))));
-    let env = hfcache(&["env", "--mount", "/hf", "--json"]);
-    assert!(text(&env.stdout).contains("\"HF_HUB_CACHE\": \"/hf/hub\""));
+    assert!(text(&env.stderr).contains(&format!("nothing is mounted at {}", dir.at("mnt"))));
+    let env = hfcache(&["env", "--data", &dir.at("data"), "--endpoint", "--json"]);
+    assert!(text(&env.stdout).contains("\"HF_ENDPOINT\": \"hfcache-env-failed.no-running-node"));
 }
 
 #[test]

@@ -51,7 +51,7 @@ use hfcache_base::access::User;
 use hfcache_base::acl::ACCESS;
 use hfcache_base::meta::{Attr, FileKind};
 use hfcache_base::seam::views::{
-    BY_NAME, CALLER, CLUSTER_VERSION, CacheView, ENDPOINT, LOCK_OBSTACLE, LoadControl, Opener, Published,
+    BY_NAME, CALLER, CacheView, ENDPOINT, LOCK_OBSTACLE, LoadControl, Opener, Published,
 };
 use hfcache_base::seam::{Clock, Meta, MetaView};
 use hfcache_base::{HandoverLog, InodeId, Kind, Result};
@@ -80,8 +80,8 @@ pub struct ViewsOptions {
     pub job_of: fn(u32) -> Job,
     /// Whether a thread of this machine may have been told not to ask the Hub. It may block.
     pub is_offline: fn(u32) -> bool,
-    /// See [`ENDPOINT`]; `None` if it is off.
-    pub endpoint: Option<String>,
+    /// The value of [`ENDPOINT`].
+    pub endpoint: Box<dyn Fn() -> String + Send + Sync>,
     pub files: Arc<Files>,
     pub meta: Arc<dyn Meta>,
     pub clock: Arc<dyn Clock>,
@@ -224,12 +224,7 @@ impl UserViews {
                 return Ok(Reply::Value(request.caller.uid.to_string().into()));
             }
             Call::Getxattr { name, .. } if request.ino == InodeId::ROOT && name == ENDPOINT.as_bytes() => {
-                return Ok(Reply::Value(self.options.endpoint.clone().unwrap_or_default().into()));
-            }
-            Call::Getxattr { name, .. }
-                if request.ino == InodeId::ROOT && name == CLUSTER_VERSION.as_bytes() =>
-            {
-                return Ok(Reply::Value(vec![self.options.meta.map().version()]));
+                return Ok(Reply::Value((self.options.endpoint)().into()));
             }
             Call::Getxattr { name, .. }
                 if request.ino == InodeId::ROOT && name == LOCK_OBSTACLE.as_bytes() =>

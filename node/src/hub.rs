@@ -1,10 +1,12 @@
 //! Starts the Hub endpoint and the gateway.
 
+pub mod port;
+
 use crate::accounts::{ACCOUNTS, Database};
 use crate::data::DataDir;
 use crate::data::config::hub::{DEFAULT_LISTEN, HubConfig};
 use crate::intercept::certificate;
-use crate::socket::{bind_for_all, listen_tcp, tcp_address, unix_path};
+use crate::socket::{bind_for_all, tcp_address, unix_path};
 use crate::units;
 use anyhow::{Context, Result};
 use hfcache_base::access::User;
@@ -15,7 +17,8 @@ use hfcache_cache::{AccountCertainty, AccountNames, CacheSpace, ClusterCache, En
 use hfcache_endpoint::{Hub, TcpAccess, Tls};
 use hfcache_fuse::export::Ids;
 use hfcache_gateway::{GatewayClient, GatewayService, INTERCEPT_ADDRESS};
-use std::net::{SocketAddr, TcpListener};
+use port::{EndpointPort, tcp_listener};
+use std::net::TcpListener;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
@@ -50,10 +53,8 @@ pub fn expiry(expires: Timestamp, now: Timestamp) -> Option<String> {
 }
 
 /// A running endpoint.
-#[derive(Default)]
 pub struct Endpoint {
-    /// Or why there is none.
-    pub url: String,
+    pub port: Arc<EndpointPort>,
     /// The certificates of its listeners.
     pub tls: Vec<Arc<Tls>>,
     /// Whether this node has an upstream Hub.
@@ -67,18 +68,24 @@ pub struct Endpoint {
 /// The sockets of the endpoint. They are bound before the mount appears, so that a job which has waited for the
 /// mount is not refused. The endpoint itself starts afterwards, because its certificates may be in the mount.
 pub struct Listeners {
-    /// Or why there is none.
-    tcp: Result<TcpListener, String>,
+    port: Arc<EndpointPort>,
+    /// `None` if the endpoint is off, or its address is in use.
+    tcp: Option<TcpListener>,
     intercept: Option<TcpListener>,
     /// Each with whether it refuses all changes.
     unix: Vec<(UnixListener, bool)>,
 }
 
 impl Listeners {
-    /// An address in use is only an error if it is not the default one, because several nodes of a machine have
-    /// the same default. Of the sockets that were `held` for this process, it keeps those that it needs.
-    pub fn bind(config: &HubConfig, data: &DataDir, mut held: Vec<OwnedFd>) -> Result<Self> {
-        let mut listeners = Self { tcp: Err("off".into()), intercept: None, unix: Vec::new() };
+    /// An address in use is only an error if it is not the default one, because any user can take that, and must not
+    /// keep the node from storing data. Of the sockets that were `held` for this process, it keeps those that it needs.
+    pub fn bind(
+        config: &HubConfig,
+        port: Arc<EndpointPort>,
+        data: &DataDir,
+        mut held: Vec<OwnedFd>,
+    ) -> Result<Self> {
+        let mut listeners = Self { port, tcp: None, intercept: None, unix: Vec::new() };
         let Some(address) = config.address()? else { return Ok(listeners) };
         for (socket, is_read_only) in
             [(data.path().join(&config.socket), false), (data.path().join(READERS_SOCKET), true)]
@@ -98,29 +105,22 @@ impl Listeners {
             let listener = tcp_listener(INTERCEPT_ADDRESS, &mut held);
             listeners.intercept = Some(listener.context("listen for hub.intercept")?);
         }
-        listeners.tcp = match tcp_listener(address, &mut held) {
-            Ok(listener) => Ok(listener),
+        listeners.tcp = match listeners.port.bind(address, &mut held) {
+            Ok(listener) => Some(listener),
             Err(e) if config.listen == DEFAULT_LISTEN => {
-                warn!(error = %e, %address, "the Hub endpoint is not available; choose another address with hub.listen");
-                Err(format!("not available: {address}: {e}"))
+                warn!(error = %e, %address, "the Hub endpoint waits for its port; free it, or change hub.listen");
+                None
             }
             Err(e) => return Err(e).with_context(|| format!("listen on hub.listen = {address}")),
         };
         Ok(listeners)
     }
 
-    /// Copies of all, for the next process.
+    /// Copies for the next process, of all but the one that [`EndpointPort`] keeps.
     pub fn sockets(&self) -> std::io::Result<Vec<OwnedFd>> {
-        let tcp = self.tcp.iter().chain(&self.intercept).map(AsFd::as_fd);
+        let tcp = self.intercept.iter().map(AsFd::as_fd);
         let unix = self.unix.iter().map(|(listener, _)| listener.as_fd());
         tcp.chain(unix).map(|socket| socket.try_clone_to_owned()).collect()
-    }
-}
-
-fn tcp_listener(address: SocketAddr, held: &mut Vec<OwnedFd>) -> std::io::Result<TcpListener> {
-    match held.iter().position(|socket| tcp_address(socket) == Some(address)) {
-        Some(at) => Ok(held.swap_remove(at).into()),
-        None => listen_tcp(address, false)?.into_std(),
     }
 }
 
@@ -178,15 +178,16 @@ fn serve(
     let is_gateway = !config.upstream.is_empty();
     tokio::spawn(Arc::clone(&gateways).register(is_gateway));
     tokio::spawn(hfcache_gateway::copy_next_shards(&cache));
-    let endpoint = |url, tls| Endpoint {
-        url,
+    let port = listeners.port;
+    let endpoint = |tls| Endpoint {
+        port: Arc::clone(&port),
         tls,
         is_gateway,
         gateway: Some(gateway),
         gateways: Some(Arc::clone(&gateways)),
     };
     let (Some(address), Some(url)) = (config.address()?, config.url()) else {
-        return Ok(endpoint("off".into(), Vec::new()));
+        return Ok(endpoint(Vec::new()));
     };
     let tls = config.tls()?.map(Arc::new);
     for (listener, is_read_only) in listeners.unix {
@@ -200,33 +201,45 @@ fn serve(
         ));
     }
     let identify = Arc::new(move |uid| in_cluster(&ids, &User { uid, gids: ACCOUNTS.groups(uid) }));
-    let serve_tcp = |listener, tls: Option<Arc<Tls>>, is_intercepted| {
+    let access = |tls: Option<Arc<Tls>>, is_intercepted| {
         if let Some(tls) = tls.clone() {
             tokio::spawn(tls.watch());
         }
         let token = Some(config.token.clone()).filter(|token| !token.is_empty());
-        let access =
-            TcpAccess { token, url: url.clone(), tls, root_secret: data.root_secret(), is_intercepted };
-        tokio::spawn(hfcache_endpoint::serve_tcp(Arc::clone(&hub), listener, access, identify.clone()));
+        TcpAccess { token, url: url.clone(), tls, root_secret: data.root_secret(), is_intercepted }
     };
     let mut certificates = Vec::new();
     if let Some(listener) = listeners.intercept {
         let tls = Arc::new(certificate::load(data, config)?);
         info!(address = %INTERCEPT_ADDRESS, "answering for huggingface.co and hf.co");
         certificates.push(Arc::clone(&tls));
-        serve_tcp(listener.try_into()?, Some(tls), true);
+        let access = access(Some(tls), true);
+        tokio::spawn(hfcache_endpoint::serve_tcp(
+            Arc::clone(&hub),
+            listener.try_into()?,
+            access,
+            identify.clone(),
+        ));
     }
-    let listener = match listeners.tcp {
-        Ok(listener) => listener.try_into()?,
-        Err(reason) => return Ok(endpoint(reason, certificates)),
-    };
-    info!(url, "serving the Hub endpoint");
     if config.is_exposed() {
         warn!(%address, "the Hub endpoint sends files and tokens unencrypted; set hub.certificate and hub.key");
     }
     certificates.extend(tls.clone());
-    serve_tcp(listener, tls, false);
-    Ok(endpoint(url, certificates))
+    let (access, bound, endpoint) = (access(tls, false), listeners.tcp, endpoint(certificates));
+    tokio::spawn(async move {
+        let listener = match bound {
+            Some(listener) => listener,
+            None => port.bind_when_free(address).await,
+        };
+        match listener.try_into() {
+            Ok(listener) => {
+                info!(url, "serving the Hub endpoint");
+                hfcache_endpoint::serve_tcp(hub, listener, access, identify).await;
+            }
+            Err(e) => warn!(error = %e, "serve the Hub endpoint"),
+        }
+    });
+    Ok(endpoint)
 }
 
 /// The names of users and groups on this machine, by their IDs in the cluster.

@@ -86,7 +86,7 @@ fn check_addresses(config: &Config, occupied: Occupied<'_>) -> Result<()> {
             )
         })?;
     }
-    // A node starts without its endpoint if the default address is in use.
+    // If the default address is in use, a node starts, and takes it once it is free.
     let Some(hub) = config.hub.address()? else { return Ok(()) };
     if config.hub.listen == DEFAULT_LISTEN {
         return Ok(());

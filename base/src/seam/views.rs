@@ -16,12 +16,10 @@ pub const SHARED_BY_USER: [&str; 3] = ["datasets", ASSETS, "jit"];
 /// user namespace, they have another one.
 pub const CALLER: &str = "user.hfcache.caller";
 /// Another such attribute: `HF_ENDPOINT` for programs whose cache is the mount. A container may see nothing else of
-/// the node.
+/// the node. The value is empty if the endpoint is off, and tells the reason if the node cannot have its port.
 pub const ENDPOINT: &str = "user.hfcache.endpoint";
 /// Another one: why the node could not follow a lock file for whoever asks. It is empty if the node can.
 pub const LOCK_OBSTACLE: &str = "user.hfcache.lock-obstacle";
-/// Another one: the cluster version, as one byte.
-pub const CLUSTER_VERSION: &str = "user.hfcache.cluster-version";
 /// In the directory of a user: what they have saved in their view, see [`private_name`].
 pub const PRIVATE: &str = ".snapshots";
 /// In the directory of a user in [`ASSETS`]: their lock files, each named by its [`LockId`].

@@ -90,11 +90,7 @@ impl HubEndpoint {
     }
 
     pub fn of(node: &RegisteredNode, token: Option<String>) -> Result<Self> {
-        let url = node
-            .hub
-            .as_ref()
-            .context("the Hub endpoint of this node is off; see hub.listen in `hfcache config show`")?;
-        Self::at(url.parse().context("the node has no valid endpoint")?, token)
+        Self::at(node.endpoint_url()?.parse().context("the node has no valid endpoint")?, token)
     }
 
     pub fn at_socket(path: &Path, token: Option<String>) -> Result<Self> {

@@ -208,7 +208,10 @@ impl Cli {
         let mut program = help::with_groups(Self::command());
         let matches = program.try_get_matches_from_mut(std::env::args_os());
         let first = std::env::args_os().nth(1).unwrap_or_default();
-        let mut matches = matches.unwrap_or_else(|e| habits::with_tip(e, &first).exit());
+        let mut matches = matches.unwrap_or_else(|e| {
+            env::misuse::refuse(&e);
+            habits::with_tip(e, &first).exit()
+        });
         Self::from_arg_matches_mut(&mut matches).unwrap_or_else(|e| e.format(&mut program).exit())
     }
 

@@ -36,6 +36,9 @@ impl FromStr for BundleKey {
 
     /// Parses a public key as text, or the content of its file.
     fn from_str(text: &str) -> Result<Self> {
+        if lines(text).filter(|line| line.starts_with("RW")).count() > 1 {
+            return Err(invalid("this has several keys; give each one by itself"));
+        }
         let key = PublicKey::from_base64(lines(text).last().unwrap_or_default());
         key.map(Self).map_err(|_| invalid("this is not a public key of minisign, which starts with RW"))
     }
@@ -121,6 +124,10 @@ mod tests {
         let (_, other) = generate_key().unwrap();
         assert_eq!(key.to_string().parse::<BundleKey>().unwrap(), key);
         assert_eq!(key.to_file().parse::<BundleKey>().unwrap(), key);
+        assert!(
+            (key.to_file() + &other.to_file()).parse::<BundleKey>().is_err(),
+            "one of them would be ignored"
+        );
         assert!("RWx".parse::<BundleKey>().is_err() && BundleSigner::new("x").is_err());
         let signature = BundleSigner::new(&secret).unwrap().sign(b"{}").unwrap();
         let check = |manifest: &str, signature: Option<&str>, keys: &[BundleKey]| {

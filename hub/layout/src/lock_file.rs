@@ -30,19 +30,50 @@ pub struct LockFile {
     allows_others: bool,
 }
 
+/// Whether a revision can only have this character in encoded form. Git does not allow it, or nobody can see it.
+fn needs_encoding(c: char) -> bool {
+    c.is_whitespace() || c.is_control() || "~^:?*[\\\u{200b}\u{200c}\u{200d}\u{2060}\u{feff}".contains(c)
+}
+
 impl LockLine {
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(words: &[&str]) -> Result<Self, String> {
         let wrong = || {
             "it must have a name and a commit with 40 or 64 digits, as in `org/model@main 0123…`".to_owned()
         };
-        let (name, commit) = text.rsplit_once(char::is_whitespace).ok_or_else(wrong)?;
+        let [name, commit] = words else {
+            return Err(match words.len() {
+                count @ 3.. => format!(
+                    "it has {count} words instead of a name and a commit. If two lines were joined, put a line \
+                     break between them"
+                ),
+                _ => wrong(),
+            });
+        };
         let commit =
             Some(commit.to_ascii_lowercase()).filter(|commit| is_commit(commit)).ok_or_else(wrong)?;
+        let revision = name.split_once('@').unwrap_or_default().1;
+        if let Some(character) = revision.chars().find(|c| needs_encoding(*c)) {
+            return Err(format!("no branch or tag can have the character {character:?}"));
+        }
         let mut name: RepoAt = name.parse()?;
         if name.revision.take_if(|revision| is_commit(revision)).is_some_and(|named| named != commit) {
             return Err("a commit cannot mean another one".into());
         }
         Ok(Self { name, commit })
+    }
+
+    /// The entry at the end of a comment, which may have been the first line of another file. `is_alone` says that
+    /// the comment has a line to itself.
+    fn swallowed_by(comment: &[&str], is_alone: bool) -> Option<Self> {
+        let [before @ .., name, commit] = comment else { return None };
+        let is_commented_out = is_alone && before.iter().all(|word| word.trim_matches('#').is_empty());
+        // The last word of the comment and the name have become one word.
+        let name = name.rsplit(|c: char| !c.is_ascii_alphanumeric() && !"_-./@".contains(c)).next()?;
+        let could_be_name = name.contains(['/', '@']) && is_commit(&commit.to_ascii_lowercase());
+        if is_commented_out || !could_be_name {
+            return None;
+        }
+        name.char_indices().find_map(|(at, _)| Self::parse(&[&name[at..], commit]).ok())
     }
 
     fn has_name_of(&self, other: &Self) -> bool {
@@ -59,7 +90,7 @@ impl fmt::Display for LockLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.name.revision {
             // It could look like a comment, or like another line.
-            Some(revision) if revision.contains(|c: char| c.is_whitespace() || c.is_control()) => {
+            Some(revision) if revision.contains(needs_encoding) => {
                 let RepoId { kind, name } = &self.name.id;
                 let revision = utf8_percent_encode(revision, ENCODED);
                 write!(f, "hf://{}/{name}@{revision} {}", kind.plural(), self.commit)
@@ -166,13 +197,17 @@ impl FromStr for LockFile {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut lock = Self::default();
+        let mut in_comments = Vec::new();
         for (number, line) in (1..).zip(text.lines().flat_map(|line| line.split('\r'))) {
-            let words: Vec<_> = line.split_whitespace().take_while(|word| !word.starts_with('#')).collect();
-            let line = words.join(" ");
-            if line.eq_ignore_ascii_case(ALLOW_OTHERS) {
+            // Each of several files that were joined may begin with a byte order mark.
+            let words: Vec<_> = line.trim_start_matches('\u{feff}').split_whitespace().collect();
+            let (words, comment) =
+                words.split_at(words.iter().position(|word| word.starts_with('#')).unwrap_or(words.len()));
+            in_comments.extend(LockLine::swallowed_by(comment, words.is_empty()).map(|line| (number, line)));
+            if words.join(" ").eq_ignore_ascii_case(ALLOW_OTHERS) {
                 lock.allows_others = true;
-            } else if !line.is_empty() {
-                let line = LockLine::parse(&line).map_err(|problem| format!("line {number}: {problem}"))?;
+            } else if !words.is_empty() {
+                let line = LockLine::parse(words).map_err(|problem| format!("line {number}: {problem}"))?;
                 let differs = |other: &LockLine| other.has_name_of(&line) && other.commit != line.commit;
                 if line.name.revision.is_some() && lock.lines.iter().any(differs) {
                     return Err(format!(
@@ -186,6 +221,14 @@ impl FromStr for LockFile {
             if lock.lines.len() > VARIABLE_MAX / 40 {
                 break;
             }
+        }
+        // Without `allow others`, the job is told about a line that is missing.
+        let is_free = |line: &LockLine| lock.about(|id| id.is_spelled_like(&line.name.id)).is_free();
+        if let Some((number, _)) = in_comments.iter().find(|(_, line)| is_free(line)) {
+            return Err(format!(
+                "line {number}: its comment ends with a name and a commit. If two lines were joined, put a line \
+                 break between them; otherwise, reword the comment"
+            ));
         }
         match lock.to_variable().len() {
             _ if lock.lines.is_empty() => Err("it names no repository".into()),
@@ -307,8 +350,9 @@ mod tests {
             name: RepoAt { id: "org/m".parse::<RepoAt>().unwrap().id, revision: Some(revision.into()) },
             commit: commit('a'),
         };
-        let lock =
-            LockFile::of_loads(["a+b@c", "x #y", "one\ntwo", "refs/pr/1", "größe", "$(id)'"].map(line));
+        let lock = LockFile::of_loads(
+            ["a+b@c", "x #y", "one\ntwo", "refs/pr/1", "größe", "a:b", "$(id)'"].map(line),
+        );
         assert_eq!(lock.to_string().parse(), Ok(lock.clone()));
         assert_eq!(LockFile::from_variable(&lock.to_variable()), lock);
         assert!(lock.to_variable().chars().all(|c| c.is_ascii_alphanumeric() || "+@%-._/".contains(c)));
@@ -321,8 +365,39 @@ mod tests {
     fn a_branch_that_has_moved_during_the_job_means_its_first_commit() {
         let [a, b] = ['a', 'b'].map(commit);
         let loads = [format!("org/m {b}"), format!("org/m@main {b}"), format!("org/m@main {a}")];
-        let lock = LockFile::of_loads(loads.map(|line| LockLine::parse(&line).unwrap()));
+        let lock = LockFile::of_loads(
+            loads.map(|line| LockLine::parse(&line.split(' ').collect::<Vec<_>>()).unwrap()),
+        );
         assert_eq!(lock.to_string(), format!("org/m@main {b}\norg/m {a}"));
+    }
+
+    #[test]
+    fn files_that_are_joined_mean_the_same_or_are_refused() {
+        let [a, b] = ['a', 'b'].map(commit);
+        let last_lines = [
+            format!("org/base@main {a}"),
+            format!("org/base {a}"),
+            format!("org/base@main {a} # the paper"),
+            format!("org/base@main {a} #1"),
+            "# Use it with: eval \"$(hfcache env --lock FILE)\"".into(),
+            "# That is all.".into(),
+            ALLOW_OTHERS.into(),
+        ];
+        let first_lines = [format!("org/m@main {b}"), format!("datasets/org/d {b}"), format!("gpt2@v1 {b}")];
+        for (last, first) in
+            last_lines.iter().flat_map(|last| first_lines.iter().map(move |first| (last, first)))
+        {
+            let joined =
+                |between| format!("org/c {a}\n{last}{between}{first}\nallow others").parse::<LockFile>();
+            assert_eq!(joined("\r\n\u{feff}").unwrap(), joined("\n").unwrap());
+            for between in ["", " ", "\u{feff}", "\u{2028}"] {
+                let problem = joined(between).unwrap_err();
+                assert!(problem.starts_with("line 2: ") && problem.contains("were joined"), "{problem}");
+            }
+        }
+        let commented =
+            format!("org/m@main {a} # was org/m@main {b}\n# org/d@main {b}\n# see {b}\nallow others");
+        assert_eq!(commented.parse::<LockFile>().unwrap().lines().len(), 1);
     }
 
     #[test]
@@ -335,6 +410,11 @@ mod tests {
             (format!("org/m@main {a}\nORG/m@main {b}"), "line 2: ORG/m@main has another commit"),
             (format!("<<<<<<< {a}"), "line 1"),
             (format!("org/m@{a} {b}"), "cannot mean another one"),
+            (format!("org/m@main {a} {b}"), "line 1: it has 3 words"),
+            (format!("org/m@main: {a}"), "line 1: no branch or tag can have the character ':'"),
+            (format!("org/m@v* {a}"), "the character '*'"),
+            (format!("org/m@main\u{200b} {a}"), "the character '\\u{200b}'"),
+            (format!("org/m@main {a}\nallow other"), "line 2: it must have"),
             ((0..3_000).map(|n| format!("org/m{n}@main {a}\n")).collect(), "too long"),
         ] {
             assert!(text.parse::<LockFile>().unwrap_err().contains(problem), "{problem}");

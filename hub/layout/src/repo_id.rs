@@ -154,6 +154,17 @@ impl FromStr for RepoAt {
                 .iter()
                 .find_map(|host| text.strip_prefix(host)),
         };
+        // The end of an address is ignored, so a name that follows it would be lost.
+        let has_another = |path: &str| {
+            let page = path.split(['?', '#']).next().unwrap_or_default();
+            path.contains(char::is_whitespace)
+                || ["://", "hf.co/", "huggingface.co/"].iter().any(|start| page.contains(start))
+        };
+        if web.is_some_and(has_another) {
+            return Err(format!(
+                "{typed:?} is more than one address; give each by itself, and write a space in a file's name as %20"
+            ));
+        }
         let url = web.or_else(|| text.strip_prefix("hf://"));
         let (name, revision) = match (web, url.unwrap_or(text)) {
             (Some(path), _) => split_page(path.split(['?', '#']).next().unwrap_or_default()),

@@ -25,6 +25,7 @@ pub mod web;
 use crate::data::config::Config;
 use crate::data::registry::{RegisteredNode, Registration};
 use crate::data::{DataDir, private, superseded};
+use crate::hub::port::EndpointPort;
 use crate::intercept::certificate;
 use crate::mount::guard::{self, FoundMount};
 use crate::mount::point;
@@ -82,8 +83,7 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
         data: data.path().into(),
         mount: config.mount.point.clone(),
         name: config.name.clone(),
-        hub: config.hub.url(),
-        mounted: config.hub.mounted_url(),
+        listed_endpoint: EndpointPort::at_start(&config.hub),
         bundle_keys: config.hub.bundle_keys.clone(),
         intercepts: config.hub.intercept,
         authority,
@@ -97,8 +97,8 @@ pub fn run(data: &DataDir, config: Config) -> Result<u8> {
         .build()
         .context("start runtime")?;
     data.record_failure(None);
-    let result =
-        runtime.block_on(live(data, config, identity, found, Parts::new(sockets), registration.clone()));
+    let parts = Parts::new(sockets, EndpointPort::new(&config.hub, registration.clone()));
+    let result = runtime.block_on(live(data, config, identity, found, parts, registration.clone()));
     // A task that hangs on a disk must not keep the process alive.
     runtime.shutdown_timeout(RUNTIME_TIMEOUT);
     registration.lock().withdraw();

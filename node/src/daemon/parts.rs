@@ -13,6 +13,7 @@ use crate::data::superseded::StateSummary;
 use crate::data::{DataDir, disks, json_file, shard_dirs};
 use crate::handlers::Requests;
 use crate::handlers::peers::PeerQuestions;
+use crate::hub::port::EndpointPort;
 use crate::mount::NodeMount;
 use crate::mount::guard::FoundMount;
 use crate::mount::paths::MountPaths;
@@ -75,7 +76,6 @@ const LAST_SORT_TIMEOUT: Duration = Duration::from_millis(500);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Parts that have not started are `None`.
-#[derive(Default)]
 pub(super) struct Parts {
     node: Option<Arc<RunningNode>>,
     net: Option<Arc<Network>>,
@@ -87,6 +87,7 @@ pub(super) struct Parts {
     endpoint: Option<Arc<Hub>>,
     /// Those of the endpoint. Until it has started, they are those of the last process.
     sockets: Vec<OwnedFd>,
+    port: Arc<EndpointPort>,
     tasks: JoinSet<()>,
 }
 
@@ -102,12 +103,24 @@ struct Startup {
 }
 
 impl Parts {
-    pub(super) fn new(sockets: Vec<OwnedFd>) -> Self {
-        Self { sockets, ..Self::default() }
+    pub(super) fn new(sockets: Vec<OwnedFd>, port: Arc<EndpointPort>) -> Self {
+        Self {
+            node: None,
+            net: None,
+            metadata: None,
+            store: None,
+            tree: NodeMount::default(),
+            continues: false,
+            endpoint: None,
+            sockets,
+            port,
+            tasks: JoinSet::new(),
+        }
     }
 
     /// Lets the requests of the endpoint end, and leaves its sockets to the next process.
     pub(super) async fn leave_endpoint(&mut self, data: &DataDir) {
+        self.sockets.extend(self.port.take_socket());
         if let Some(endpoint) = self.endpoint.take()
             && tokio::time::timeout(TRANSFER_TIMEOUT, endpoint.close()).await.is_err()
         {

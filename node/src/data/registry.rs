@@ -1,6 +1,7 @@
 //! The running nodes of this machine, so that `--data` is optional if there is only one. Each node has a file
 //! in `/run/hfcache` (root) or `/tmp/hfcache-UID`, where colleagues find it. It keeps that file locked, which programs
-//! see whatever their namespaces. So the files of nodes that were killed do no harm.
+//! see whatever their namespaces. So the files of nodes that were killed do no harm. Tokens are sent to the endpoint
+//! in a file, so that needs more proof; see [`RegisteredNode::endpoint`].
 
 use super::{DEFAULT_DIR, DataDir};
 use anyhow::{Result, anyhow, bail};
@@ -10,8 +11,9 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connec
 use serde::{Deserialize, Serialize};
 use std::fs::{File, Permissions, TryLockError};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegisteredNode {
@@ -19,12 +21,9 @@ pub struct RegisteredNode {
     pub data: PathBuf,
     pub mount: PathBuf,
     pub name: String,
-    /// The URL of its Hub endpoint, if that is on.
-    #[serde(default)]
-    pub hub: Option<String>,
-    /// The URL for programs of this machine whose cache is the mount.
-    #[serde(default)]
-    pub mounted: Option<String>,
+    /// What the file says, which may be stale. Commands call [`Self::endpoint`].
+    #[serde(flatten)]
+    pub listed_endpoint: ListedEndpoint,
     /// Whose bundles to import, see `hub.bundle_keys`.
     #[serde(default)]
     pub bundle_keys: Vec<String>,
@@ -36,6 +35,47 @@ pub struct RegisteredNode {
     pub authority: Option<String>,
 }
 
+/// The Hub endpoint of a node. The default stands for one that is off.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ListedEndpoint {
+    /// The URL, once the node has the port.
+    pub hub: Option<String>,
+    /// The same for programs of this machine whose cache is the mount.
+    pub mounted: Option<String>,
+    /// Why the node cannot have the port.
+    pub fault: Option<String>,
+    /// Whether the node has not tried to get the port yet.
+    pub is_starting: bool,
+}
+
+impl RegisteredNode {
+    /// The endpoint that this node has now. Fails if it is neither bound nor off. Blocks during a restart.
+    pub fn endpoint(&self) -> Result<ListedEndpoint> {
+        for _ in 0..RESTART_POLLS {
+            // Anybody can lock the file that a killed node has left, but only the node can listen next to it.
+            let alive = file_of(&self.data).filter(|(file, _)| is_listening(&file.with_extension(SOCKET)));
+            match alive.map(|(_, entry)| entry.listed_endpoint).filter(|listed| !listed.is_starting) {
+                Some(ListedEndpoint { fault: Some(fault), .. }) => bail!(fault),
+                Some(listed) => return Ok(listed),
+                // The mount stays during a restart.
+                None if mountinfo::top(&self.mount)?.is_some() => std::thread::sleep(POLL_INTERVAL),
+                None => break,
+            }
+        }
+        bail!("the node of {} is not ready; run `hfcache status` to find out why", self.mount.display())
+    }
+
+    /// The URL of [`Self::endpoint`], for clients with a cache of their own.
+    pub fn endpoint_url(&self) -> Result<String> {
+        let off = || anyhow!("the Hub endpoint of this node is off; see hub.listen in `hfcache config show`");
+        self.endpoint()?.hub.ok_or_else(off)
+    }
+}
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Together as long as the guard keeps the mount for the next process.
+const RESTART_POLLS: u32 = 300;
 /// Next to the file of a node is the socket that all users of the machine can open.
 const SOCKET: &str = "sock";
 const OF_ROOT: &str = "/run/hfcache";
@@ -46,7 +86,7 @@ const FILE_MODE: u32 = 0o644;
 #[derive(Debug)]
 pub struct Registration {
     entry: RegisteredNode,
-    directories: Vec<PathBuf>,
+    directory: PathBuf,
     /// The file is locked.
     listed: Option<(PathBuf, File)>,
 }
@@ -54,24 +94,22 @@ pub struct Registration {
 impl Registration {
     /// Adds this node. If that fails, commands just need `--data`.
     pub fn new(entry: RegisteredNode) -> Self {
-        let mut all = directories();
         let uid = rustix::process::geteuid().as_raw();
-        let own = directory_of(uid);
-        // Somebody else may have taken that name.
-        if uid != 0 && (is_owned(&own, uid) || own.symlink_metadata().is_err()) {
-            all.insert(1, own);
-        }
-        Self::in_first_of(all, entry)
+        // An administrator may have given that directory to the account of the node.
+        let is_of_machine = uid == 0 || is_owned(OF_ROOT.as_ref(), uid);
+        Self::in_directory(if is_of_machine { OF_ROOT.into() } else { directory_of(uid) }, entry)
     }
 
-    fn in_first_of(directories: Vec<PathBuf>, entry: RegisteredNode) -> Self {
-        for (file, old) in directories.iter().flat_map(|dir| entries(dir)) {
+    fn in_directory(directory: PathBuf, entry: RegisteredNode) -> Self {
+        // Somebody else may have taken its name.
+        let is_own = is_owned(&directory, rustix::process::geteuid().as_raw());
+        for (file, old) in entries(&directory) {
             // Anybody can lock the file that an earlier run of this node has left.
-            if old.data == entry.data || !is_running(&file) {
+            if is_own && (old.data == entry.data || !is_locked(&file)) {
                 remove(&file);
             }
         }
-        let mut registration = Self { entry, directories, listed: None };
+        let mut registration = Self { entry, directory, listed: None };
         registration.renew();
         registration
     }
@@ -81,13 +119,21 @@ impl Registration {
         let content = serde_json::to_vec(&self.entry).ok()?;
         if !self.listed.as_ref().is_some_and(|(path, file)| is_intact(path, file, &content)) {
             self.withdraw();
-            self.listed = self.directories.iter().find_map(|dir| {
-                write(dir, self.entry.pid, &content)
-                    .inspect_err(|e| tracing::debug!(error = %e, dir = %dir.display(), "register node"))
-                    .ok()
-            });
+            let dir = &self.directory;
+            self.listed = write(dir, self.entry.pid, &content)
+                .inspect_err(|e| tracing::debug!(error = %e, dir = %dir.display(), "register node"))
+                .ok();
         }
         self.listed.as_ref().map(|(path, _)| path.with_extension(SOCKET))
+    }
+
+    /// Changes the file in place, so that it keeps its lock and its socket.
+    pub fn set_endpoint(&mut self, endpoint: ListedEndpoint) {
+        self.entry.listed_endpoint = endpoint;
+        if let (Some((_, file)), Ok(content)) = (&self.listed, serde_json::to_vec(&self.entry)) {
+            let _renewed_later =
+                file.write_all_at(&content, 0).and_then(|()| file.set_len(content.len() as u64));
+        }
     }
 
     pub fn withdraw(&mut self) {
@@ -145,10 +191,12 @@ fn write(dir: &Path, pid: u32, content: &[u8]) -> std::io::Result<(PathBuf, File
 
 /// Where the running node of a data directory listens for all users.
 pub fn socket(data: &Path) -> Option<PathBuf> {
-    let own = directories().into_iter().flat_map(|dir| entries(&dir).collect::<Vec<_>>());
-    let (file, _) =
-        own.chain(of_users(|_| true)).find(|(file, entry)| entry.data == data && is_running(file))?;
-    Some(file.with_extension(SOCKET))
+    Some(file_of(data)?.0.with_extension(SOCKET))
+}
+
+fn file_of(data: &Path) -> Option<(PathBuf, RegisteredNode)> {
+    let mut all = entries(OF_ROOT.as_ref()).chain(of_users(|_| true));
+    all.find(|(file, entry)| entry.data == data && is_locked(file))
 }
 
 fn is_owned(dir: &Path, uid: u32) -> bool {
@@ -157,15 +205,6 @@ fn is_owned(dir: &Path, uid: u32) -> bool {
 
 fn directory_of(uid: u32) -> PathBuf {
     format!("/tmp/hfcache-{uid}").into()
-}
-
-/// Those of root, and of this user in releases up to 0.4.0.
-fn directories() -> Vec<PathBuf> {
-    let mut all = vec![PathBuf::from(OF_ROOT)];
-    if let Some(dir) = std::env::var_os("XDG_RUNTIME_DIR").filter(|d| !d.is_empty()) {
-        all.push(PathBuf::from(dir).join("hfcache"));
-    }
-    all
 }
 
 /// The nodes of users other than root. Anybody can write to `/tmp`, so an entry only counts if the kernel says that its
@@ -180,16 +219,10 @@ fn of_users(is_wanted: impl Fn(u32) -> bool) -> Vec<(PathBuf, RegisteredNode)> {
         else {
             continue;
         };
-        let is_it =
-            |(file, entry): &(PathBuf, RegisteredNode)| entry.mount == mount.point && is_running(file);
+        let is_it = |(file, entry): &(PathBuf, RegisteredNode)| entry.mount == mount.point && is_locked(file);
         found.extend(entries(&directory_of(owner)).filter(is_it));
     }
     found
-}
-
-/// Whether this process can see the list at all. A container has a `/run` of its own.
-pub fn is_visible() -> bool {
-    directories().iter().any(|dir| dir.is_dir()) || !of_users(|_| true).is_empty()
 }
 
 /// The running nodes that a command uses without being told. Those of colleagues only count if there is no other,
@@ -206,7 +239,7 @@ pub fn all_running() -> Vec<RegisteredNode> {
 }
 
 fn running_with(is_wanted: impl Fn(u32) -> bool) -> Vec<RegisteredNode> {
-    let mut found = running_in(&directories());
+    let mut found = running_in(OF_ROOT.as_ref());
     for (_, entry) in of_users(is_wanted) {
         if !found.contains(&entry) {
             found.push(entry);
@@ -215,10 +248,10 @@ fn running_with(is_wanted: impl Fn(u32) -> bool) -> Vec<RegisteredNode> {
     found
 }
 
-fn running_in(directories: &[PathBuf]) -> Vec<RegisteredNode> {
+fn running_in(directory: &Path) -> Vec<RegisteredNode> {
     let mut found: Vec<RegisteredNode> = Vec::new();
-    for (file, entry) in directories.iter().flat_map(|dir| entries(dir)) {
-        if !found.contains(&entry) && is_running(&file) {
+    for (file, entry) in entries(directory) {
+        if !found.contains(&entry) && is_locked(&file) {
             found.push(entry);
         }
     }
@@ -233,11 +266,6 @@ fn entries(dir: &Path) -> impl Iterator<Item = (PathBuf, RegisteredNode)> + use<
         let entry = serde_json::from_slice(&std::fs::read(&file).ok()?).ok()?;
         Some((file, entry))
     })
-}
-
-/// Releases before 0.4.0 take no lock.
-fn is_running(file: &Path) -> bool {
-    is_locked(file) || is_listening(&file.with_extension(SOCKET))
 }
 
 fn is_locked(file: &Path) -> bool {
@@ -290,7 +318,6 @@ pub fn only() -> Result<RegisteredNode> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::net::UnixListener;
     use tempfile::TempDir;
 
     fn entry(data: &str) -> RegisteredNode {
@@ -299,8 +326,7 @@ mod tests {
             data: data.into(),
             mount: "/mnt".into(),
             name: "a".into(),
-            hub: None,
-            mounted: None,
+            listed_endpoint: ListedEndpoint::default(),
             bundle_keys: Vec::new(),
             intercepts: false,
             authority: None,
@@ -308,43 +334,36 @@ mod tests {
     }
 
     #[test]
-    fn only_nodes_that_lock_their_entry_or_listen_are_running() {
+    fn only_nodes_that_lock_their_entry_are_running() {
         let registry = TempDir::new().unwrap();
-        let places = vec![registry.path().to_path_buf()];
-        for (name, data) in [("7.json", "/killed"), ("8.json", "/older")] {
-            std::fs::write(registry.path().join(name), serde_json::to_vec(&entry(data)).unwrap()).unwrap();
-        }
+        let place = registry.path().to_path_buf();
+        std::fs::write(place.join("7.json"), serde_json::to_vec(&entry("/killed")).unwrap()).unwrap();
         std::fs::write(registry.path().join("torn.json"), "{\"da").unwrap();
-        assert_eq!(running_in(&places), []);
-        let _older = UnixListener::bind(registry.path().join("8.sock")).unwrap();
-        let both = ["/a", "/b"].map(|data| Registration::in_first_of(places.clone(), entry(data)));
-        assert_eq!(
-            running_in(&places),
-            ["/a", "/b", "/older"].map(entry),
-            "although all have one process ID"
-        );
+        assert_eq!(running_in(&place), []);
+        let both = ["/a", "/b"].map(|data| Registration::in_directory(place.clone(), entry(data)));
+        assert_eq!(running_in(&place), ["/a", "/b"].map(entry), "although all have one process ID");
         assert!(!registry.path().join("7.json").exists(), "a new run deletes the entries of killed nodes");
         drop(both);
-        assert_eq!(running_in(&places), [entry("/older")]);
+        assert_eq!(running_in(&place), []);
     }
 
     #[test]
     fn an_entry_comes_back_whatever_is_done_to_it() {
         let top = TempDir::new().unwrap();
-        let places = vec![top.path().join("hfcache")];
-        let mut registration = Registration::in_first_of(places.clone(), entry("/a"));
+        let place = top.path().join("hfcache");
+        let mut registration = Registration::in_directory(place.clone(), entry("/a"));
         let harms: [fn(&Path) -> std::io::Result<()>; 4] = [
             |file| std::fs::remove_file(file),
             |file| std::fs::write(file, "{"),
             |file| std::fs::set_permissions(file, Permissions::from_mode(0o600)),
             |file| std::fs::remove_dir_all(file.parent().unwrap()),
         ];
-        let file = places[0].join("1.json");
+        let file = place.join("1.json");
         for harm in harms {
             harm(&file).unwrap();
             assert_eq!(registration.renew(), Some(file.with_extension(SOCKET)));
             assert_eq!(
-                (running_in(&places), file.metadata().unwrap().mode() & 0o777),
+                (running_in(&place), file.metadata().unwrap().mode() & 0o777),
                 (vec![entry("/a")], FILE_MODE)
             );
         }

@@ -118,6 +118,7 @@ pub fn assess(input: HealthInput) -> Status {
     problems.extend(refused.iter().cloned());
     let mut broken: Vec<_> = nodes.iter().flat_map(|node| disks::broken(&input.map, node)).collect();
     broken.extend(nodes.iter().filter(|n| n.counts() || n.id == input.me).filter_map(disks::data_problem));
+    broken.extend(nodes.iter().filter_map(NodeStatus::endpoint_problem));
     problems.extend(broken.iter().cloned());
     let different = copies::problems(&nodes, input.raft.leader);
     problems.extend(different.iter().cloned());

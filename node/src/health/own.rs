@@ -72,6 +72,9 @@ pub async fn fault(node: &RunningNode, info: &NodeInfo) -> Option<String> {
     if let Some(reason) = &info.data_disk_fault {
         return Some(format!("the disk of {} does not work: {reason}", node.data.path().display()));
     }
+    if info.hub_fault.is_some() {
+        return info.hub_fault.clone();
+    }
     // Without a majority, nobody ends the sessions of nodes that are down.
     if !info.leased {
         let is_cut_off = info.seconds_without_lease.is_some_and(|seconds| seconds >= SESSION_LEASE.as_secs())
@@ -122,6 +125,7 @@ pub fn add_to(status: &mut Status, node: &RunningNode, home: NodeId, info: NodeI
     });
     status.writes_fail |= cannot_write.is_some();
     problems.extend(cannot_write);
+    problems.extend(own.endpoint_problem());
     if !status.mount.ready {
         problems.push(format!("{} is starting; its mount is not ready yet", own.name));
     }

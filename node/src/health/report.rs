@@ -120,6 +120,10 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
+    pub(super) fn endpoint_problem(&self) -> Option<String> {
+        Some(format!("on {}, {}", self.name, self.facts.as_ref()?.hub_fault.as_ref()?))
+    }
+
     pub fn is_away_as_planned(&self) -> bool {
         self.facts.is_none() && self.maintenance_until.is_some()
     }

@@ -364,7 +364,8 @@ impl RunningNode {
             metadata_differs: raft.differs,
             unusable_disks: self.store.unusable_disks(),
             exhausted_disks: self.exhausted_disks(),
-            hub: hub.map(|hub| hub.url.clone()).unwrap_or_default(),
+            hub: hub.map(|hub| hub.port.describe()).unwrap_or_default(),
+            hub_fault: hub.and_then(|hub| hub.port.state().fault),
             certificate_expires: hub.and_then(|hub| hub.tls.iter().filter_map(|tls| tls.expires()).min()),
             token_in_use: self
                 .joins

@@ -73,6 +73,8 @@ pub struct NodeInfo {
     pub kept: Vec<KeptStatus>,
     /// The URL of its Hub endpoint, or why there is none.
     pub hub: String,
+    /// Why its Hub endpoint cannot have its port.
+    pub hub_fault: Option<String>,
     /// When the certificate of the Hub endpoint expires; `None` if it has none.
     pub certificate_expires: Option<Timestamp>,
     /// Among the lasting tokens with which it has admitted nodes, the one that ends first.

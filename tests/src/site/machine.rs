@@ -151,7 +151,7 @@ impl Machine {
         command
             .args(["sh", "-euc", script])
             .env("PATH", "/programs:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
-        command.env_remove("XDG_RUNTIME_DIR").env_remove("HFCACHE_LOG").stdin(Stdio::null());
+        command.env_remove("HFCACHE_LOG").stdin(Stdio::null());
         command
     }
 

@@ -134,11 +134,11 @@ fn jobs_have_the_variables(one: &Machine) {
     wait_until_slurm_says(one, "drain");
     let next_step = "export HFCACHE_VARIABLES=HF_HUB_CACHE HF_HUB_CACHE=/hf/hub; \
                      SLURM_SCRIPT_CONTEXT=prolog_task /run/slurm/hfcache.sh";
-    assert_eq!(
-        one.ok(next_step),
-        "unset HFCACHE_VARIABLES\nunset HF_HUB_CACHE",
-        "a task runs as it would without the cache"
-    );
+    let orders = one.ok(next_step);
+    assert!(orders.contains("export HF_ENDPOINT=hfcache-env-failed.nothing-is-mounted-at-hf"), "{orders}");
+    let in_container = "unshare --mount --propagation unchanged sh -eu /run/pyxis LANG=C";
+    assert!(one.fails(in_container).contains("/dev/null/hfcache-is-not-running/hub"));
+    assert_eq!(one.ok(&in_container.replace("LANG=C", "HF_HOME=/opt/models")), "/usr");
 }
 
 fn programs_find_their_node_in_any_namespace(one: &Machine) {

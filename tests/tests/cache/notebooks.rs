@@ -68,5 +68,9 @@ fn notebooks_load_from_the_cache() {
     assert_eq!(site.hub.count(&format!("BYTES {MODEL}/model.safetensors")), 90_868_376);
 
     root.ok("systemctl stop hfcache");
-    assert_eq!(cache_in_editor(), "None", "a kernel starts as it would without the cache");
+    assert_eq!(
+        cache_in_editor(),
+        "/dev/null/hfcache-is-not-running/hub",
+        "a kernel starts, but loads nothing"
+    );
 }

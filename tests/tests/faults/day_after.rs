@@ -62,9 +62,14 @@ fn a_node_outlasts_damage_to_its_small_files_and_names_tokens_that_end() {
     let mut env = cluster.node(0).command(&["env", "--mount", &mount]);
     let env = std::thread::spawn(move || env.output().expect("run env"));
     let status = cluster.node(0).tell(&["status"]).2;
-    let env = String::from_utf8_lossy(&env.join().expect("wait for env").stderr).into_owned();
+    let env = env.join().expect("wait for env");
+    let [printed, env] = [env.stdout, env.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     cluster.node(0).resume();
     assert!(status.contains("has not answered") && env.contains("has not answered"), "{status}{env}");
+    assert!(
+        printed.contains("HF_ENDPOINT='hfcache-env-failed.") && printed.ends_with("false;\n"),
+        "{printed}"
+    );
 }
 
 #[test]

@@ -24,7 +24,6 @@ pub(super) const NODES: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for a node to stop before killing it.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-const RUNTIME_DIR: &str = "XDG_RUNTIME_DIR";
 const LOG_TAIL: usize = 12;
 
 pub(super) struct Cluster {
@@ -93,18 +92,11 @@ impl Cluster {
         self.state.lock().nodes.iter().flatten().map(Child::id).collect()
     }
 
-    /// The variable with which commands find the nodes of an ordinary user, unless that is set.
-    pub(super) fn registry(&self) -> Option<(&'static str, &Path)> {
-        let is_found = rustix::process::geteuid().is_root()
-            || std::env::var_os(RUNTIME_DIR).is_some_and(|dir| !dir.is_empty());
-        (!is_found).then_some((RUNTIME_DIR, &self.dir))
-    }
-
     /// A program on a node, after the one line that every job starts with.
     pub(super) fn job(&self, node: usize, program: &str) -> Command {
         let mut job = Command::new("sh");
         job.args(["-c", r#"eval "$("$1" env --mount "$2")" || exit 1; shift 2; exec "$@""#, "job"]);
-        job.arg(&self.program).arg(self.mount(node)).arg(program).envs(self.registry());
+        job.arg(&self.program).arg(self.mount(node)).arg(program);
         // Python imports from its working directory.
         job.current_dir(&self.dir)
             .env("HF_HOME", self.dir.join("hf"))
@@ -125,7 +117,7 @@ impl Cluster {
     /// Runs an hfcache command and returns its output.
     fn command(&self, args: &[&str], token: Option<&str>) -> Result<String> {
         let mut command = Command::new(&self.program);
-        command.args(args).envs(self.registry()).envs(token.map(|token| (TOKEN_VARIABLE, token)));
+        command.args(args).envs(token.map(|token| (TOKEN_VARIABLE, token)));
         let out = command.stdin(Stdio::null()).output().context("run hfcache")?;
         if !out.status.success() {
             bail!("`hfcache {}`: {}", args[..2].join(" "), String::from_utf8_lossy(&out.stderr).trim());
@@ -169,7 +161,7 @@ impl Cluster {
             .open(self.log(node))
             .with_context(|| format!("open {}", self.log(node).display()))?;
         let mut command = Command::new(&self.program);
-        command.args(["node", "run", "--data"]).arg(self.data(node).path()).envs(self.registry());
+        command.args(["node", "run", "--data"]).arg(self.data(node).path());
         if !self.keep {
             command.arg("--with-parent");
         }

@@ -234,10 +234,6 @@ fn how_to_use(cluster: &Cluster, show: &Show) {
         show.line(&format!("  {}", cluster.mount(node).display()));
     }
     show.line("\nUse it:");
-    cluster
-        .registry()
-        .iter()
-        .for_each(|(name, dir)| show.line(&format!("  export {name}={}", dir.display())));
     show.line(&format!("  eval \"$({exe} env --mount {})\"", cluster.mount(0).display()));
     show.line(&format!("  {exe} status --data {}", cluster.data(0).path().display()));
     show.line("\nStop it and remove everything:");

@@ -1,44 +1,22 @@
-//! Files for administrators, which set the same variables for all users.
+//! Files for administrators, which ask this program for the variables of each user.
 
+use super::refusal::{self, NOWHERE};
 use hfcache_node::units::quote;
 use std::fmt::Write;
 use std::path::Path;
 
-/// How a modulefile gets the variables.
-pub(super) enum Variables<'a> {
-    Fixed(&'a [(&'static str, String)]),
-    /// They depend on the user, so the file asks this program.
-    Asked(&'a Path),
-}
-
 /// The variable with the directories that Apptainer shows in containers.
 pub(super) const APPTAINER: &str = "APPTAINER_BIND";
 
-/// Apptainer passes such a variable on even with `--cleanenv`.
-pub(super) fn for_apptainer(name: &str) -> String {
-    format!("APPTAINERENV_{name}")
-}
-
 /// A modulefile in Tcl, which Environment Modules and Lmod understand.
-pub(super) fn module(mount: &Path, variables: &Variables<'_>, for_containers: &[&Path]) -> String {
-    let about = word(&format!("Shared Hugging Face cache in {}", mount.display()));
-    let mut text = format!("#%Module1.0\n# From `hfcache env --module`.\nmodule-whatis {about}\n");
-    match variables {
-        Variables::Fixed(all) => {
-            for (name, value) in *all {
-                let _ = writeln!(text, "setenv {name} {1}\nsetenv {0} {1}", for_apptainer(name), word(value));
-            }
-        }
-        Variables::Asked(program) => {
-            let [program, mount] = [program, mount].map(|path| word(&path.to_string_lossy()));
-            let _ = writeln!(text, "eval [exec {program} env --mount {mount} --shell tcl 2>@stderr]");
-        }
-    }
+pub(super) fn module(program: &Path, mount: &Path, for_containers: &[&Path]) -> String {
+    let quoted = |path: &Path| word(&path.to_string_lossy());
+    let mut text = fill(include_str!("module.tcl"), &quoted(program), &quoted(mount));
     // Users may have directories of their own there.
     for path in for_containers {
-        let _ = writeln!(text, "append-path --delim , {APPTAINER} {}", word(&path.to_string_lossy()));
+        let _ = write!(text, "\nappend-path --delim , {APPTAINER} {}", quoted(path));
     }
-    text.trim_end().to_owned()
+    text
 }
 
 /// Quotes text for Tcl.
@@ -63,8 +41,15 @@ pub(super) fn python(program: &Path, mount: &Path) -> String {
     format!("\n{}", fill(include_str!("startup.py"), &program, &mount))
 }
 
+/// Each file has to refuse by itself if the program gives no answer.
 fn fill(template: &str, program: &str, mount: &str) -> String {
-    template.trim_end().replace("\"@PROGRAM@\"", program).replace("\"@MOUNT@\"", mount)
+    template
+        .trim_end()
+        .replace("@NO_ANSWER@", &refusal::endpoint("the program hfcache is missing or hangs"))
+        .replace("@FAILED@", refusal::FAILED)
+        .replace("@NOWHERE@", NOWHERE)
+        .replace("\"@PROGRAM@\"", program)
+        .replace("\"@MOUNT@\"", mount)
 }
 
 #[cfg(test)]
@@ -74,13 +59,12 @@ mod tests {
 
     #[test]
     fn values_are_quoted() {
-        let variables = [("V", "/a \"$b\" [c]".to_owned())];
-        let variables = Variables::Fixed(&variables);
-        let text = module("/hf".as_ref(), &variables, &[]);
-        assert!(text.contains(r#"setenv V "/a \"\$b\" \[c\]""#), "{text}");
-        let text = slurm("/opt/hf cache".as_ref(), "/hf".as_ref());
-        assert!(text.contains("\nprogram='/opt/hf cache' mount=/hf\n") && text.contains(MARK), "{text}");
-        let text = python("/opt/\"hf\"".as_ref(), "/hf".as_ref());
-        assert!(text.contains(r#"["/opt/\"hf\"", "env", "--mount", "/hf","#), "{text}");
+        let module = module("/a \"$b\" [c]".as_ref(), "/hf".as_ref(), &[]);
+        assert!(module.contains(r#""/a \"\$b\" \[c\]""#), "{module}");
+        let slurm = slurm("/opt/hf cache".as_ref(), "/hf".as_ref());
+        assert!(slurm.contains("\nprogram='/opt/hf cache' mount=/hf\n") && slurm.contains(MARK), "{slurm}");
+        let python = python("/opt/\"hf\"".as_ref(), "/hf".as_ref());
+        assert!(python.contains(r#"["/opt/\"hf\"", "env", "--mount", mount,"#), "{python}");
+        assert!([module, slurm, python].iter().all(|text| text.contains(refusal::SAVED)));
     }
 }

@@ -1,7 +1,8 @@
 //! Adds a lock file to the environment of a managed cache. The path of the cache then names it, so whoever has a
 //! job's cache has its lock.
 
-use super::{Shell, Variable, set};
+use super::shell::Shell;
+use super::{Variable, for_apptainer, refusal, set};
 use crate::client::user_dirs;
 use crate::commands::prelude::*;
 use crate::parse::{SLURM_LOCK, inherited_lock, lock_directory, lock_in_variable, lock_of_cache, read_lock};
@@ -12,53 +13,78 @@ use hfcache_node::mount::loaders::SHELL_DESCRIPTORS;
 use hfcache_node::units::list;
 use std::fs;
 
+/// Why a failure keeps a job from loading anything, even by path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LockFailure {
+    /// The job has asked for a lock file. A call without one does not undo the failure, because it may come from the
+    /// `.bashrc` of a shell that the job starts.
+    Asked,
+    /// The arguments were not understood, so the job may have. The next call by the user undoes the failure.
+    Possible,
+}
+
+impl LockFailure {
+    /// Like any value that is not understood, it stands for the lock file that refuses everything.
+    fn value(self) -> String {
+        format!("{}.{}", refusal::FAILED, if self == Self::Asked { "lock" } else { "usage" })
+    }
+
+    pub(super) fn variables(self) -> Vec<(&'static str, String)> {
+        let has_failed = std::env::var(LockFile::VARIABLE) == Ok(Self::Asked.value());
+        let failure = if has_failed { Self::Asked } else { self };
+        names().map(|name| (name, failure.value())).collect()
+    }
+}
+
+/// The variables that carry the lock file of this job.
+fn names() -> impl Iterator<Item = &'static str> {
+    let is_in_slurm = std::env::var_os("SLURM_JOB_ID").is_some() || lock_in_variable(SLURM_LOCK).is_some();
+    [LockFile::VARIABLE].into_iter().chain(is_in_slurm.then_some(SLURM_LOCK))
+}
+
 /// With `is_asked`, a user has called the command, and ends their lock by unsetting its variable first.
 pub(super) fn chosen(file: Option<&Path>, is_asked: bool) -> Result<Option<LockFile>> {
-    let is_ended = is_asked && lock_in_variable(LockFile::VARIABLE).is_none() && lock_of_cache().is_some();
-    let lock = match file {
-        Some(file) => Some(read_lock(file)?),
-        None if is_ended => None,
-        None => inherited_lock(),
+    let is_ended = || is_asked && lock_in_variable(LockFile::VARIABLE).is_none() && lock_of_cache().is_some();
+    match file {
+        Some(file) => read_lock(file).map(Some),
+        None if is_ended() => Ok(None),
+        None => inherited(is_asked),
+    }
+}
+
+/// The lock file of this job. Fails if an earlier failure still holds.
+pub(super) fn inherited(is_asked: bool) -> Result<Option<LockFile>> {
+    let lock = if is_asked && std::env::var(LockFile::VARIABLE) == Ok(LockFailure::Possible.value()) {
+        names().find_map(refusal::before).map(|value| LockFile::from_variable(&value))
+    } else {
+        inherited_lock()
     };
     if lock.as_ref().is_some_and(|lock| lock.lines().is_empty()) {
         bail!(
             "an earlier `hfcache env --lock` has failed; repeat it, or run `unset {}` to go on without",
-            LockFile::VARIABLE
+            names().collect::<Vec<_>>().join(" ")
         );
     }
     Ok(lock)
 }
 
-/// The view of this user that follows a lock file. It exists once all nodes are upgraded.
-fn view_of(lock: &LockFile, mount: &Path) -> Option<PathBuf> {
+/// The view of this user that follows a lock file.
+pub(super) fn view_of(lock: &LockFile, mount: &Path) -> Result<PathBuf> {
     let view = CacheView { owner: user_dirs::uid_in(mount), lock: Some(lock.id()) };
-    Some(mount.join(HUB).join(view.name())).filter(|path| path.is_dir())
+    let path = mount.join(HUB).join(view.name());
+    path.metadata().with_context(|| format!("open {}", path.display()))?;
+    Ok(path)
 }
 
 fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
-fn variables(lock: &LockFile) -> Vec<Variable> {
-    let mut all = vec![set(LockFile::VARIABLE, lock.to_variable())];
-    if std::env::var_os("SLURM_JOB_ID").is_some() || lock_in_variable(SLURM_LOCK).is_some() {
-        all.push(set(SLURM_LOCK, lock.to_variable()));
-    }
-    all
-}
-
-/// Keeps a job that ignores a failure from loading anything.
-pub(super) fn refuse_all(mount: &Path) -> Vec<Variable> {
-    let lock = &LockFile::default();
-    let mut all = variables(lock);
-    all.push(set("HF_ENDPOINT", "http://127.0.0.1:0/the-lock-has-failed"));
-    all.extend(view_of(lock, mount).map(|view| set("HF_HUB_CACHE", text(&view))));
-    all
-}
-
 /// Removes what is left of a lock that has ended.
 pub(super) fn ended() -> Vec<Variable> {
-    if inherited_lock().is_none() { Vec::new() } else { vec![(LockFile::VARIABLE, None), (SLURM_LOCK, None)] }
+    let is_left =
+        inherited_lock().is_some() || lock_in_variable(&for_apptainer(LockFile::VARIABLE)).is_some();
+    if is_left { vec![(LockFile::VARIABLE, None), (SLURM_LOCK, None)] } else { Vec::new() }
 }
 
 /// Why the node could not follow a lock file. To answer that, it looks at the environment of this process.
@@ -67,7 +93,7 @@ pub(super) fn obstacle(mount: &Path) -> Option<String> {
     match rustix::fs::getxattr(mount, LOCK_OBSTACLE, &mut text) {
         Ok(0) => None,
         Ok(len) => Some(String::from_utf8_lossy(&text[..len]).into_owned()),
-        Err(_) => Some(format!("the node at {} does not know lock files; upgrade it", mount.display())),
+        Err(e) => Some(format!("ask {} whether it can follow a lock file: {e}", mount.display())),
     }
 }
 
@@ -118,12 +144,7 @@ pub(super) fn apply(lock: &LockFile, mount: &Path, all: &mut Vec<Variable>) -> R
     if let Some(obstacle) = obstacle(mount) {
         bail!("{obstacle}");
     }
-    let view = view_of(lock, mount).unwrap_or_else(|| {
-        note(
-            "until all nodes are upgraded, the lock only holds for programs that start with these variables",
-        );
-        mount.join(HUB).join(CacheView { owner: user_dirs::uid_in(mount), lock: None }.name())
-    });
+    let view = view_of(lock, mount)?;
     let can_write = all.iter().any(|(name, value)| *name == "HF_ASSETS_CACHE" && value.is_some());
     let stored =
         if can_write { store(lock, mount) } else { Err(anyhow::anyhow!("the mount takes no files")) };
@@ -145,7 +166,7 @@ pub(super) fn apply(lock: &LockFile, mount: &Path, all: &mut Vec<Variable>) -> R
             _ => {}
         }
     }
-    all.extend(variables(lock));
+    all.extend(names().map(|name| set(name, lock.to_variable())));
     // Otherwise `setproctitle`, as in vLLM and Ray, would overwrite the environment that the node reads.
     all.push(set("SPT_NOENV", "1"));
     Ok(())

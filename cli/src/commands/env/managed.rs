@@ -1,36 +1,25 @@
 //! The environment for a managed cache: clients read the mount, and ask the node for what is missing.
 
-use super::{Variable, set};
+use super::{OTHER_CACHES, Variable, refusal, set};
 use crate::client::user_dirs;
 use crate::commands::prelude::*;
-use hfcache_base::seam::views::{CLUSTER_VERSION, CacheView, ENDPOINT};
-use hfcache_base::{Feature, InodeId};
+use hfcache_base::seam::views::{CacheView, ENDPOINT};
 use hfcache_gateway::{bare_url, mounted_url};
 use hfcache_layout::HUB;
 use hfcache_node::data::DataDir;
 use hfcache_node::data::registry::RegisteredNode;
 use hfcache_node::handlers::space::share::DERIVED;
 use reqwest::Url;
-use rustix::fs::{Access, StatVfsMountFlags, access, getxattr, statvfs};
+use rustix::fs::{StatVfsMountFlags, getxattr, statvfs};
 use rustix::io::Errno;
 use std::collections::BTreeSet;
-use std::fs::Metadata;
 use std::net::TcpStream;
-use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
-/// Older or more specific variables, which would lead clients to another cache or Hub.
-const OTHER_CACHES: [&str; 9] = [
-    "HUGGINGFACE_HUB_CACHE",
-    "HUGGINGFACE_ASSETS_CACHE",
-    "TRANSFORMERS_CACHE",
-    "PYTORCH_TRANSFORMERS_CACHE",
-    "PYTORCH_PRETRAINED_BERT_CACHE",
-    "SENTENCE_TRANSFORMERS_HOME",
-    "DIFFUSERS_CACHE",
-    "LLAMA_CACHE",
-    "MODEL_ENDPOINT",
-];
+/// Keeps the programs that ignore [`OFFLINE`] away from the Hub. The others only fall back to their cache with an
+/// ordinary address.
+pub(super) const NO_ENDPOINT: &str = "http://127.0.0.1:0/hfcache-has-no-endpoint-here";
+const OFFLINE: &str = "HF_HUB_OFFLINE";
 /// Seconds for which clients wait for a file: a week.
 const CLIENT_TIMEOUT_SECONDS: &str = "604800";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -62,14 +51,15 @@ pub(super) fn variables(
         });
         all.push((variable, dir.as_deref().map(text)));
     }
-    match node.map_or_else(|| endpoint_of(mount), endpoint) {
-        Some(url) => all.extend(endpoint_variables(url, mount)),
+    match node.map_or_else(|| endpoint_of(mount), endpoint)? {
+        Some(url) => all.extend(endpoint_variables(url)),
         None => {
             eprintln!(
                 "hfcache: no Hub endpoint was found for {}, so only what is in the cache loads",
                 escape(&text(mount))
             );
-            all.push(set("HF_HUB_OFFLINE", "1"));
+            all.extend(super::without_proxy(&[NO_ENDPOINT], |name| std::env::var(name).ok()));
+            all.extend([set(OFFLINE, "1"), set("HF_ENDPOINT", NO_ENDPOINT)]);
         }
     }
     all.extend(
@@ -80,54 +70,55 @@ pub(super) fn variables(
     Ok(all)
 }
 
-/// The user's view of the cache, unless the cluster has none yet. Root works in the cache itself.
+/// The user's view of the cache. Root works in the cache itself.
 fn cache(mount: &Path) -> PathBuf {
     let uid = user_dirs::uid_in(mount);
     let view = mount.join(HUB).join(CacheView { owner: uid, lock: None }.name());
-    // An older node does not tell a user in a container their number, and then this view is not theirs.
-    let is_own = |about: Metadata| {
-        about.ino() >= InodeId::FIRST_UNSTORED.0 && access(&view, Access::WRITE_OK) != Err(Errno::ACCESS)
-    };
-    if uid != 0 && view.symlink_metadata().is_ok_and(is_own) { view } else { mount.join(HUB) }
+    if uid != 0 && view.is_dir() { view } else { mount.join(HUB) }
 }
 
-pub(super) fn endpoint_variables(url: String, mount: &Path) -> Vec<Variable> {
-    let bare = match bare_url(&url) {
-        Some(bare) if cluster_has(mount, Feature::BareEndpoint) => Some(bare),
-        _ => None,
-    };
+pub(super) fn endpoint_variables(url: String) -> Vec<Variable> {
+    let bare = bare_url(&url);
     let urls: Vec<&str> = [&url].into_iter().chain(&bare).map(String::as_str).collect();
     let mut all = super::without_proxy(&urls, |name| std::env::var(name).ok());
     all.push(set("HF_ENDPOINT", bare.unwrap_or(url)));
     all.extend(
         ["HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"].map(|name| set(name, CLIENT_TIMEOUT_SECONDS)),
     );
+    if refusal::before("HF_ENDPOINT").is_some_and(|before| before.starts_with(NO_ENDPOINT)) {
+        all.push((OFFLINE, None));
+    }
     all
 }
 
-fn cluster_has(mount: &Path, feature: Feature) -> bool {
-    let mut version = [0];
-    getxattr(mount, CLUSTER_VERSION, &mut version).is_ok() && feature.is_in(version[0])
-}
-
 /// `None` if it is off.
-pub(super) fn endpoint(node: &RegisteredNode) -> Option<String> {
+pub(super) fn endpoint(node: &RegisteredNode) -> Result<Option<String>> {
+    let listed = node.endpoint()?;
     if rustix::process::geteuid().is_root()
         && let Ok(secret) = std::fs::read_to_string(DataDir::new(&node.data).root_secret())
-        && let Some(url) = &node.hub
+        && let Some(url) = &listed.hub
     {
-        return Some(mounted_url(url, Some(&secret)));
+        return Ok(Some(mounted_url(url, Some(&secret))));
     }
-    node.mounted.clone()
+    Ok(listed.mounted)
 }
 
-/// Asks the mount, because this process cannot see the node. A container may have a network of its own, too.
-fn endpoint_of(mount: &Path) -> Option<String> {
+/// Asks the mount, because this process cannot see the node. `None` if the endpoint is off, or if this container has
+/// a network of its own.
+fn endpoint_of(mount: &Path) -> Result<Option<String>> {
     let mut value = [0; 1_024];
-    let len = getxattr(mount, ENDPOINT, &mut value).ok()?;
-    let url = std::str::from_utf8(&value[..len]).ok()?;
-    let addresses = Url::parse(url).ok()?.socket_addrs(|| None).ok()?;
+    let len = match getxattr(mount, ENDPOINT, &mut value) {
+        // Another file system passes the mount on, as in a sandbox.
+        Err(Errno::NODATA | Errno::OPNOTSUPP) => 0,
+        told => told.with_context(|| format!("ask {} for the Hub endpoint", mount.display()))?,
+    };
+    let told = String::from_utf8_lossy(&value[..len]).into_owned();
+    if told.is_empty() {
+        return Ok(None);
+    }
+    let Ok(url) = Url::parse(&told) else { bail!(told) };
+    let addresses = url.socket_addrs(|| None).unwrap_or_default();
     let is_reachable =
         addresses.iter().any(|address| TcpStream::connect_timeout(address, CONNECT_TIMEOUT).is_ok());
-    if is_reachable { Some(url.into()) } else { None }
+    Ok(is_reachable.then_some(told))
 }

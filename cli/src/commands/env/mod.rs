@@ -4,6 +4,9 @@ pub mod files;
 mod jit;
 mod lock;
 pub mod managed;
+pub mod misuse;
+mod refusal;
+mod shell;
 mod trust;
 mod unasked;
 
@@ -11,12 +14,10 @@ use super::client::require_awake;
 use super::prelude::*;
 use crate::client::user_dirs;
 use crate::parse::inherited_lock;
-use anyhow::anyhow;
-use clap::ValueEnum;
-use files::Variables;
 use hfcache_base::seam::views::outside_view;
 use hfcache_cache::PlainCache;
-use hfcache_fuse::kernel::{mount_point, mountinfo};
+use hfcache_fuse::kernel::mount_point;
+use hfcache_fuse::kernel::mountinfo::{self, MountEntry};
 use hfcache_gateway::HUB_NAMES;
 use hfcache_gateway::locked_url;
 use hfcache_layout::LockFile;
@@ -28,41 +29,49 @@ use hfcache_node::handlers::diagnose::status::HasMajority;
 use hfcache_node::handlers::space::share::{DERIVED, JIT};
 use hfcache_node::intercept::system::TrustStore;
 use hfcache_node::mount::loaders::JOB_VARIABLE;
+use lock::LockFailure;
+use refusal::NOWHERE;
 use reqwest::Url;
-use std::ffi::OsString;
+use shell::Shell;
 use std::fs::DirEntry;
+use std::time::Duration;
 use unasked::Inherited;
-
-/// The syntax for setting variables.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Shell {
-    #[value(aliases = ["sh", "dash", "ksh", "zsh"])]
-    Bash,
-    Fish,
-    #[value(alias = "tcsh")]
-    Csh,
-    /// For the file from --module
-    #[value(hide = true)]
-    Tcl,
-    /// For the files from --slurm and --python
-    #[value(hide = true)]
-    Slurm,
-}
 
 /// A name and its value; `None` removes the variable.
 type Variable = (&'static str, Option<String>);
+/// The same, with a name that may have been put together.
+type Change = (String, Option<String>);
+
+const CACHE: &str = "HF_HUB_CACHE";
+/// Older or more specific variables, which would lead clients to another cache or Hub.
+const OTHER_CACHES: [&str; 9] = [
+    "HUGGINGFACE_HUB_CACHE",
+    "HUGGINGFACE_ASSETS_CACHE",
+    "TRANSFORMERS_CACHE",
+    "PYTORCH_TRANSFORMERS_CACHE",
+    "PYTORCH_PRETRAINED_BERT_CACHE",
+    "SENTENCE_TRANSFORMERS_HOME",
+    "DIFFUSERS_CACHE",
+    "LLAMA_CACHE",
+    "MODEL_ENDPOINT",
+];
 
 fn set(name: &'static str, value: impl Into<String>) -> Variable {
     (name, Some(value.into()))
 }
 
-#[derive(Debug, Args)]
+/// Apptainer passes such a variable on even with `--cleanenv`.
+fn for_apptainer(name: &str) -> String {
+    format!("APPTAINERENV_{name}")
+}
+
+#[derive(Clone, Debug, Default, Args)]
 #[command(
     after_help = "With a managed cache, programs then load by name whatever the cluster has or can download, from the \
     mount. Prepared datasets stay private to you.\n\n\
     HF_HOME is left alone: it holds the user's access token and settings.\n\n\
-    If the node is not running, evaluating the output fails, and the variables point to an unusable path so that jobs \
-    do not fill the user's home directory.\n\n\
+    If this command fails, so does evaluating its output. Programs can then neither load from the Hub nor upload to \
+    it, until you have run it again.\n\n\
     EXAMPLES:\n  \
     eval \"$(hfcache env)\" || exit 1                in a job\n  \
     eval \"$(hfcache env --lock FILE)\" || exit 1    load the same commits as an earlier job\n  \
@@ -95,9 +104,6 @@ pub struct Env {
     /// Load the commits in this lock file, and refuse other models; see `hfcache usage`
     #[arg(long, value_name = "FILE", conflicts_with_all = ["module", "slurm", "python"])]
     lock: Option<PathBuf>,
-    /// Does nothing. The output of release 0.4.0 calls it
-    #[arg(long, value_name = "MOUNT", hide = true)]
-    mark_shell: Option<PathBuf>,
     /// Print HF_ENDPOINT instead: clients then get cached files from the node over HTTP, and keep copies
     #[arg(long)]
     endpoint: bool,
@@ -116,85 +122,102 @@ pub struct Env {
     /// Shell syntax; bash also suits sh, ksh and zsh, and csh suits tcsh
     #[arg(long, value_enum, default_value_t = Shell::Bash)]
     shell: Shell,
+    /// Whether wrong arguments leave open which shell reads the output.
+    #[arg(skip)]
+    may_be_any_shell: bool,
 }
 
-/// Used as the mount point if no node is running. Clients fail with this path in the error; if the variables
-/// were not set, they would write to the user's home.
-const NOWHERE: &str = "/dev/null/hfcache-is-not-running";
+/// Longer than a restart may take, and shorter than the files from --slurm and --python wait.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(50);
+/// How long a failure waits for the mount.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Env {
+    /// Nothing is printed before the outcome is known, so a shell gets either all variables or the refusal.
     pub fn run(self) -> Result<u8> {
-        if self.mark_shell.is_some() {
-            return Ok(0);
+        let answer = self.within(ANSWER_TIMEOUT, Self::answer).and_then(|lines| print_lines(&lines));
+        if let Err(error) = &answer {
+            let lock = self.lock.as_ref().map(|_| LockFailure::Asked);
+            let _closed = print_lines(&self.refusal(&format!("{error:#}"), lock));
         }
-        if self.endpoint && self.lock.is_some() {
-            return self
-                .refuse_endpoint(lock::refuse_all(&self.find_mount().unwrap_or_else(|_| NOWHERE.into())));
-        }
-        if self.endpoint {
-            return self.print_endpoint();
-        }
-        if self.module || self.slurm || self.python {
-            return self.print_file();
-        }
-        if self.shell == Shell::Slurm {
-            return self.print_unasked();
-        }
-        let found = self.find_mount();
-        let failure = match &found {
-            Ok(mount) => require_mounted(mount).err(),
-            Err(_) if self.json => return found.map(|_| 1),
-            Err(e) => Some(anyhow!("{e:#}")),
-        };
-        let mount = found.as_deref().unwrap_or(Path::new(NOWHERE));
-        let (mut all, failure) = match failure {
-            Some(failure) => (fixed(mount), Some(failure)),
-            None => match self.variables(mount) {
-                Ok(all) => (all, None),
-                Err(e) if self.json => return Err(e),
-                // The variables for the wrong kind of cache could expose what is private.
-                Err(e) => (fixed(Path::new(NOWHERE)), Some(e)),
-            },
-        };
-        if failure.is_some() && self.lock.is_some() {
-            let refusal = lock::refuse_all(mount);
-            all.retain(|(name, _)| refusal.iter().all(|(other, _)| other != name));
-            all.extend(refusal);
-        }
-        if self.apptainer {
-            let before = std::env::var(files::APPTAINER).ok();
-            let paths = self.for_containers(mount).into_iter();
-            all.push((files::APPTAINER, paths.fold(before, |before, path| Some(bound(path, before)))));
-        }
-        self.print(all, failure)
+        answer.map(|()| 0)
     }
 
-    /// If the cache does not work, the program runs as it would without it.
-    fn print_unasked(&self) -> Result<u8> {
+    /// Gives up on work that hangs in the mount, or in the file system of a lock file.
+    fn within<T: Send + 'static>(&self, timeout: Duration, work: fn(&Self) -> Result<T>) -> Result<T> {
+        let (env, (send, result)) = (self.clone(), std::sync::mpsc::channel());
+        std::thread::Builder::new().spawn(move || drop(send.send(work(&env)))).context("start a thread")?;
+        result.recv_timeout(timeout).context("the mount or the lock file does not respond")?
+    }
+
+    fn answer(&self) -> Result<Vec<String>> {
+        if self.is_file() {
+            return Ok(vec![self.file(&self.find_mount()?)?]);
+        }
+        if self.endpoint {
+            return Ok(self.lines(self.for_endpoint()?));
+        }
+        if self.shell == Shell::Slurm {
+            return Ok(shell::lines(self.shell, &self.unasked()?));
+        }
+        let mount = self.working_mount()?;
+        let mut all = self.variables(&mount)?;
+        if self.apptainer {
+            let before = std::env::var(files::APPTAINER).ok();
+            let paths = self.for_containers(&mount).into_iter();
+            all.push((files::APPTAINER, paths.fold(before, |before, path| Some(bound(path, before)))));
+        }
+        Ok(self.lines(all))
+    }
+
+    /// What to print after a failure.
+    fn refusal(&self, reason: &str, lock: Option<LockFailure>) -> Vec<String> {
+        if self.is_file() {
+            // The output replaces a file of the site, and an empty one would leave all jobs to the Hub.
+            return self.file(NOWHERE.as_ref()).into_iter().collect();
+        }
+        let mut changes = refusal::changes(reason, lock.map(LockFailure::variables).unwrap_or_default());
+        if self.json {
+            return vec![json(changes)];
+        }
+        if self.shell == Shell::Slurm {
+            changes =
+                Inherited::of_process(self.mount.as_deref().unwrap_or(NOWHERE.as_ref())).refuse(changes);
+        }
+        let mut lines = shell::lines(self.shell, &changes);
+        if self.may_be_any_shell {
+            // Each shell skips the lines of the other kind, and fish understands both.
+            lines.extend(shell::lines(Shell::Csh, &changes));
+        } else if lock.is_some() && self.shell == Shell::Bash {
+            let empty = |env: &Self| lock::view_of(&LockFile::default(), &env.working_mount()?);
+            let view = self.within(REFUSAL_TIMEOUT, empty).unwrap_or_else(|_| NOWHERE.into());
+            lines.extend(lock::holding_command(self.shell, &view));
+        }
+        if !matches!(self.shell, Shell::Tcl | Shell::Slurm) {
+            // `eval` does not see our exit status.
+            lines.push("false;".into());
+        }
+        lines
+    }
+
+    /// For a program that has not asked for the cache, and may have chosen another one.
+    fn unasked(&self) -> Result<Vec<Change>> {
         let mount = self.find_mount()?;
-        let text =
-            |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
-        let inherited =
-            Inherited { variables: std::env::vars_os().filter_map(text).collect(), mount: &mount };
-        let usual = if inherited.has_own_cache(|cache| has_models(cache, &mount)) {
-            Ok(None)
-        } else {
-            require_mounted(&mount).and_then(|()| self.variables(&mount)).map(Some)
-        };
-        let all = match &usual {
-            Ok(Some(usual)) => {
-                let mut usual = usual.clone();
-                if let Some(node) = self.intercepting_node() {
-                    add_intercept_variables(&mut usual, &node);
-                }
-                inherited.complete(usual, &self.for_containers(&mount))
-            }
-            // Without the cache, it would load other commits.
-            _ if inherited_lock().is_some() => Vec::new(),
-            _ => inherited.take_back(),
-        };
-        all.iter().try_for_each(|(name, value)| print(line(self.shell, name, value.as_deref())))?;
-        usual.map(|_| 0)
+        let inherited = Inherited::of_process(&mount);
+        // In another cache, a locked job would load other commits.
+        if inherited.has_own_cache(|cache| has_models(cache, &mount)) && inherited_lock().is_none() {
+            return Ok(inherited.take_back());
+        }
+        let mut usual = self.variables(&self.working_mount()?)?;
+        if let Some(node) = self.intercepting_node() {
+            add_intercept_variables(&mut usual, &node);
+        }
+        let mut changes = inherited.complete(usual, &self.for_containers(&mount));
+        // A shared directory has no endpoint to offer to a job that has failed to get one.
+        if !inherited.has_failed_itself() || changes.iter().any(|(name, _)| name == "HF_ENDPOINT") {
+            refusal::undo(&mut changes);
+        }
+        Ok(changes)
     }
 
     /// The node, if it answers for huggingface.co.
@@ -237,14 +260,11 @@ impl Env {
 
     fn unlocked_variables(&self, mount: &Path) -> Result<Vec<Variable>> {
         let node = node_at(mount);
-        if let Some(node) = &node {
-            require_awake(&DataDir::new(&node.data))?;
-        }
         if !is_managed(mount)? {
             if self.group.is_some() {
                 bail!("--group needs a managed cache; in this one, all users share prepared datasets");
             }
-            return self.with_jit(mount, fixed(mount));
+            return self.with_jit(mount, shared_variables(mount));
         }
         let ask = |data| Client { data: Some(data), json: false }.ask(HasMajority {});
         let is_cut_off = || node.as_ref().is_some_and(|node| matches!(ask(node.data.clone()), Ok(false)));
@@ -268,96 +288,87 @@ impl Env {
         Ok(all)
     }
 
-    fn print_file(&self) -> Result<u8> {
-        let mount = self.find_mount()?;
-        let program = std::env::current_exe().context("find this program")?;
-        if !self.module {
-            let file = if self.slurm { files::slurm } else { files::python };
-            return print(file(&program, &mount)).map(|()| 0);
-        }
-        let fixed = shared_variables(&mount);
-        let depends_on_user = is_managed(&mount)? || self.intercepting_node().is_some();
-        let variables = if depends_on_user { Variables::Asked(&program) } else { Variables::Fixed(&fixed) };
-        print(files::module(&mount, &variables, &self.for_containers(&mount))).map(|()| 0)
+    const fn is_file(&self) -> bool {
+        self.module || self.slurm || self.python
     }
 
-    /// Prints the variables and returns the error, if there is one.
-    fn print(&self, mut variables: Vec<Variable>, failure: Option<anyhow::Error>) -> Result<u8> {
+    fn file(&self, mount: &Path) -> Result<String> {
+        let program = std::env::current_exe().context("find this program")?;
+        Ok(if self.module {
+            files::module(&program, mount, &self.for_containers(mount))
+        } else if self.slurm {
+            files::slurm(&program, mount)
+        } else {
+            files::python(&program, mount)
+        })
+    }
+
+    /// What to print after a success.
+    fn lines(&self, mut variables: Vec<Variable>) -> Vec<String> {
         if let Some(node) = self.intercepting_node() {
             add_intercept_variables(&mut variables, &node);
         }
-        let mut variables: Vec<_> =
+        let mut changes: Vec<Change> =
             variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-        let cache =
-            variables.iter().find(|(name, _)| name == "HF_HUB_CACHE").and_then(|(_, cache)| cache.clone());
         // Containers would otherwise get the variables of an earlier call, or of the site.
-        let has_containers = cache.is_some()
-            && std::env::var_os(files::for_apptainer("HF_HUB_CACHE")).is_some_and(|theirs| {
-                let is_ours = |top: &Path| Path::new(&theirs).starts_with(top);
-                is_ours(NOWHERE.as_ref()) || self.find_mount().is_ok_and(|mount| is_ours(&mount))
+        let has_containers = !self.endpoint
+            && refusal::before(&for_apptainer(CACHE)).is_some_and(|theirs| {
+                self.find_mount().is_ok_and(|mount| Path::new(&theirs).starts_with(mount))
             });
         if self.apptainer || has_containers || matches!(self.shell, Shell::Tcl) {
-            let passed = variables.iter().filter(|(name, _)| name != files::APPTAINER);
-            let passed: Vec<_> =
-                passed.map(|(name, value)| (files::for_apptainer(name), value.clone())).collect();
-            variables.extend(passed);
+            let passed = changes.iter().filter(|(name, _)| name != files::APPTAINER);
+            let passed: Vec<_> = passed.map(|(name, value)| (for_apptainer(name), value.clone())).collect();
+            changes.extend(passed);
         }
+        refusal::undo(&mut changes);
         if self.json {
-            let map: serde_json::Map<String, serde_json::Value> =
-                variables.into_iter().map(|(name, value)| (name, value.into())).collect();
-            print_json(&map)?;
-        } else {
-            for (name, value) in &variables {
-                print(line(self.shell, name, value.as_deref()))?;
-            }
-            // A failure must not end the lock of a shell.
-            if let Some(cache) = cache
-                && (failure.is_none() || self.lock.is_some())
-            {
-                lock::holding_command(self.shell, cache.as_ref()).map_or(Ok(()), print)?;
-            }
-            if failure.is_some() && self.shell != Shell::Tcl {
-                // `eval` does not see our exit status.
-                print("false;")?;
-            }
+            return vec![json(changes)];
         }
-        failure.map_or(Ok(0), Err)
+        let mut lines = shell::lines(self.shell, &changes);
+        if let Some((_, cache)) = changes.iter().find(|(name, _)| name == CACHE) {
+            lines.extend(lock::holding_command(self.shell, cache.as_deref().unwrap_or_default().as_ref()));
+        }
+        lines
     }
 
-    /// As an error of usage, `eval` would not notice this.
-    fn refuse_endpoint(&self, variables: Vec<Variable>) -> Result<u8> {
-        let problem = anyhow!("a lock file only holds with the mount as the cache; leave out --endpoint");
-        if self.json { Err(problem) } else { self.print(variables, Some(problem)) }
-    }
-
-    fn print_endpoint(&self) -> Result<u8> {
-        let off = "the Hub endpoint of this node is off; see hub.listen in `hfcache config show`";
-        let node = self.find_mount().map(|mount| node_at(&mount));
+    fn for_endpoint(&self) -> Result<Vec<Variable>> {
+        let without_lock = "a lock file only holds with the mount as the cache; leave out --endpoint";
+        if self.lock.is_some() {
+            bail!(without_lock);
+        }
+        let mount = self.find_mount()?;
+        let node =
+            node_at(&mount).with_context(|| format!("no running node has mounted {}", mount.display()))?;
+        require_awake(&DataDir::new(&node.data))?;
+        let lock = lock::inherited(true)?;
         // A program cannot download into the mount if that is its cache already.
-        let is_cache = |node: &&RegisteredNode| {
-            std::env::var_os("HF_HUB_CACHE")
-                .is_some_and(|cache| outside_view(cache.as_ref()) == node.mount.join(HUB))
-                && is_managed(&node.mount).is_ok_and(|is_managed| is_managed)
-        };
-        if let Some(node) = node.iter().flatten().find(is_cache)
-            && let Some(url) = managed::endpoint(node)
+        let is_cache =
+            refusal::before(CACHE).is_some_and(|cache| outside_view(cache.as_ref()) == node.mount.join(HUB));
+        if is_cache
+            && is_managed(&node.mount)?
+            && let Some(url) = managed::endpoint(&node)?
         {
-            let url = inherited_lock().map_or_else(|| url.clone(), |lock| locked_url(&url, &lock));
-            return self.print(managed::endpoint_variables(url, &node.mount), None);
+            return Ok(managed::endpoint_variables(
+                lock.map_or_else(|| url.clone(), |lock| locked_url(&url, &lock)),
+            ));
         }
-        if inherited_lock().is_some() {
-            return self.refuse_endpoint(Vec::new());
+        if lock.is_some() {
+            bail!(without_lock);
         }
-        let url = if let Some(data) = &self.data {
-            mount_and_endpoint(data)?.1.ok_or_else(|| anyhow!(off))
-        } else {
-            node.and_then(|node| node.and_then(|node| node.hub).ok_or_else(|| anyhow!(off)))
-        };
-        match url {
-            Ok(url) => self.print(endpoint_variables(url), None),
-            Err(e) if self.json => Err(e),
-            Err(e) => self.print(Vec::new(), Some(e)),
+        Ok(endpoint_variables(node.endpoint_url()?))
+    }
+
+    fn working_mount(&self) -> Result<PathBuf> {
+        let mount = self.find_mount()?;
+        // While a node is down, a container may have the empty mount point bound in its place.
+        let has_cache = |top: MountEntry| top.kind == mount_point::TYPE || mount.join(HUB).is_dir();
+        if !mountinfo::top(&mount)?.is_some_and(has_cache) {
+            bail!("nothing is mounted at {}; run `hfcache status` to find out why", mount.display());
         }
+        if let Some(node) = node_at(&mount) {
+            require_awake(&DataDir::new(&node.data))?;
+        }
+        Ok(mount)
     }
 
     fn find_mount(&self) -> Result<PathBuf> {
@@ -365,7 +376,7 @@ impl Env {
             return absolute(mount);
         }
         if let Some(data) = &self.data {
-            return Ok(mount_and_endpoint(data)?.0);
+            return mount_of(data);
         }
         // A container may not see the node, and during a restart, only its mount is there.
         if registry::running().is_empty() {
@@ -389,11 +400,13 @@ fn has_models(cache: &Path, mount: &Path) -> bool {
         && std::fs::read_dir(cache).into_iter().flatten().flatten().any(is_repo)
 }
 
-fn require_mounted(mount: &Path) -> Result<()> {
-    match mountinfo::top(mount)? {
-        Some(_) => Ok(()),
-        None => bail!("nothing is mounted at {}; run `hfcache status` to find out why", mount.display()),
-    }
+fn json(changes: Vec<Change>) -> String {
+    let map: serde_json::Value = changes.into_iter().collect();
+    format!("{map:#}")
+}
+
+fn print_lines(lines: &[String]) -> Result<()> {
+    if lines.is_empty() { Ok(()) } else { print(lines.join("\n")) }
 }
 
 fn is_managed(mount: &Path) -> Result<bool> {
@@ -403,14 +416,14 @@ fn is_managed(mount: &Path) -> Result<bool> {
         .is_some())
 }
 
-/// Those of the node with this data directory. Users may not read its configuration, but they can see running nodes.
-fn mount_and_endpoint(data: &Path) -> Result<(PathBuf, Option<String>)> {
+/// The mount point of the node with this data directory. Users may not read its configuration, but they can see
+/// running nodes.
+fn mount_of(data: &Path) -> Result<PathBuf> {
     let data = absolute(data)?;
     match Config::load(&DataDir::new(&data)) {
-        Ok(config) => Ok((config.mount.point, config.hub.url())),
+        Ok(config) => Ok(config.mount.point),
         Err(error) => {
-            let node = registry::all_running().into_iter().find(|node| node.data == data).ok_or(error)?;
-            Ok((node.mount, node.hub))
+            Ok(registry::all_running().into_iter().find(|node| node.data == data).ok_or(error)?.mount)
         }
     }
 }
@@ -422,22 +435,18 @@ fn node_at(mount: &Path) -> Option<RegisteredNode> {
     nodes.iter().find(|node| node.mount == mount).or_else(|| nodes.iter().find(is_same)).cloned()
 }
 
-fn fixed(mount: &Path) -> Vec<Variable> {
-    shared_variables(mount).into_iter().map(|(name, value)| set(name, value)).collect()
-}
-
 /// For a shared directory. Xet is disabled because it bypasses the shared files and needs the internet.
 /// Cached files do not need it.
-fn shared_variables(mount: &Path) -> Vec<(&'static str, String)> {
+fn shared_variables(mount: &Path) -> Vec<Variable> {
     let [hub, datasets, assets] =
         [HUB, DERIVED[0], DERIVED[1]].map(|name| mount.join(name).to_string_lossy().into_owned());
     vec![
-        ("HF_HUB_CACHE", hub),
-        ("HF_DATASETS_CACHE", datasets),
-        ("HF_ASSETS_CACHE", assets),
-        ("HF_HUB_DISABLE_XET", "1".into()),
-        ("HF_HUB_DISABLE_TELEMETRY", "1".into()),
-        ("HF_HUB_DISABLE_UPDATE_CHECK", "1".into()),
+        set(CACHE, hub),
+        set("HF_DATASETS_CACHE", datasets),
+        set("HF_ASSETS_CACHE", assets),
+        set("HF_HUB_DISABLE_XET", "1"),
+        set("HF_HUB_DISABLE_TELEMETRY", "1"),
+        set("HF_HUB_DISABLE_UPDATE_CHECK", "1"),
     ]
 }
 
@@ -501,59 +510,9 @@ fn exempt_from_proxy(own: &[String], variable: impl Fn(&str) -> Option<String>) 
     NO_PROXY.map(|name| set(name, value.clone())).into()
 }
 
-impl Shell {
-    /// One word for bash, fish or csh.
-    fn quote(self, text: &str) -> String {
-        let escaped = match self {
-            Self::Fish => text.replace('\\', "\\\\").replace('\'', "\\'"),
-            Self::Csh => text.replace('\'', "'\\''").replace('!', "\\!"),
-            _ => text.replace('\'', "'\\''"),
-        };
-        format!("'{escaped}'")
-    }
-}
-
-fn line(shell: Shell, name: &str, value: Option<&str>) -> String {
-    value.map_or_else(|| unset(shell, name), |value| export(shell, name, value))
-}
-
-fn unset(shell: Shell, name: &str) -> String {
-    match shell {
-        Shell::Bash => format!("unset {name};"),
-        Shell::Fish => format!("set -e {name}; true;"),
-        Shell::Csh => format!("unsetenv {name};"),
-        Shell::Tcl => format!("unsetenv {name}"),
-        Shell::Slurm => format!("unset {name}"),
-    }
-}
-
-/// With a semicolon, because an unquoted `eval $(hfcache env)` joins all lines.
-fn export(shell: Shell, name: &str, value: &str) -> String {
-    match shell {
-        Shell::Bash => format!("export {name}={};", shell.quote(value)),
-        Shell::Fish => format!("set -gx {name} {};", shell.quote(value)),
-        Shell::Csh => format!("setenv {name} {};", shell.quote(value)),
-        // Unloading the module would remove the user's own hosts and authorities, too.
-        Shell::Tcl if NO_PROXY.contains(&name) || trust::VARIABLES.contains(&name) => {
-            format!("if {{[module-info mode load]}} {{setenv {name} {}}}", files::word(value))
-        }
-        Shell::Tcl => format!("setenv {name} {}", files::word(value)),
-        // Slurm takes the rest of the line as it is.
-        Shell::Slurm => format!("export {name}={}", value.replace('\n', " ")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn values_survive_a_shell() {
-        let mount = "/tmp/it's \"$HOME\" `x`";
-        let script = format!("{} printf %s \"$V\"", export(Shell::Bash, "V", mount));
-        let out = std::process::Command::new("sh").arg("-c").arg(script).output().unwrap();
-        assert_eq!(String::from_utf8(out.stdout).unwrap(), mount);
-    }
 
     #[test]
     fn containers_keep_their_other_directories() {

@@ -3,8 +3,28 @@
 PATH=/usr/sbin:/usr/bin:/sbin:/bin
 program="@PROGRAM@" mount="@MOUNT@"
 
-# Exports nothing if the cache does not work here, or if the job has chosen another one.
-variables() { timeout -s KILL 60 "$program" env --mount "$mount" --shell slurm; }
+is_locked() { [ -n "${HFCACHE_LOCK-}${SLURM_HFCACHE_LOCK-}" ]; }
+
+# Keeps a job away from the Hub if the program cannot do that, unless the job has chosen another cache.
+refuse() {
+  case ${HF_HUB_CACHE-} in
+    "$mount"/* | "@NOWHERE@"/*) ;;
+    *) [ -z "${HF_HUB_CACHE-}" ] || is_locked || return 0; echo "export HF_HUB_CACHE=@NOWHERE@/hub" ;;
+  esac
+  case ${HF_ENDPOINT-} in
+    "" | "@FAILED@"*) ;;
+    *) printf 'export HFCACHE_SAVED_HF_ENDPOINT=%s\n' "$HF_ENDPOINT" ;;
+  esac
+  printf 'export %s=@NO_ANSWER@\n' HF_ENDPOINT APPTAINERENV_HF_ENDPOINT
+}
+
+# Exports nothing if the job has chosen another cache. Fails, with variables that refuse, if the cache does not work.
+variables() {
+  printed=$(timeout -s KILL 60 "$program" env --mount "$mount" --shell slurm)
+  status=$?
+  if [ -n "$printed" ]; then printf '%s\n' "$printed"; elif [ $status != 0 ]; then refuse; fi
+  return $status
+}
 
 # Only hooks have this variable. A job also passes SLURM_SCRIPT_CONTEXT on to them.
 [ -z "${ENROOT_MOUNTS-}" ] || SLURM_SCRIPT_CONTEXT=enroot
@@ -16,14 +36,19 @@ case ${SLURM_SCRIPT_CONTEXT-} in
     timeout -s KILL 60 sh -c 'until [ -d "$1" ]; do sleep 1; done' sh "$mount/hub"
     ;;
   prolog_task)
-    # Slurm applies these lines to the environment of the task.
+    # Slurm applies these lines to the environment of the task. The task starts in any case, because it may need no models.
     if [ -x "$program" ]; then
       variables
-    elif [ ! -d "$mount/hub" ]; then
-      # This container has no cache, so take back what the task has inherited from an earlier step of its job.
+    elif [ "${HFCACHE_CONTAINER-}" = own-cache ] && ! is_locked; then
+      # Take back what the task has inherited from an earlier step of its job.
       for name in ${HFCACHE_VARIABLES-}; do
-        case $(eval "echo \"\${$name-}\"") in "$mount"/* | */-/mounted* | http://0.0.0.0:* | [0-9]*) echo "unset $name" ;; esac
+        case $(eval "echo \"\${$name-}\"") in
+          "$mount"/* | */-/mounted* | http://0.0.0.0:* | [0-9]* | "@NOWHERE@"* | "@FAILED@"*) echo "unset $name" ;;
+        esac
       done
+    elif [ -z "${HF_HUB_CACHE-}" ] || [ ! -d "$mount/hub" ]; then
+      # Otherwise, the hook for Enroot or an earlier step has set the variables. Those of a failure tell its reason.
+      case ${HF_ENDPOINT-} in "@FAILED@"*) ;; *) refuse ;; esac
     fi
     ;;
   epilog_slurmd)
@@ -41,9 +66,14 @@ case ${SLURM_SCRIPT_CONTEXT-} in
     script=$(readlink -f "$0")
     echo "$script $script none x-create=file,bind,ro,nofail" >>"$ENROOT_MOUNTS"
     # An image that names its own cache may have models in it. Without the network, the node is out of reach.
-    if [ -z "${ENROOT_UNSHARE_NET-}" ] && ! grep -Eq '^HF_(HOME|HUB_CACHE)=' "$ENROOT_ENVIRON" &&
-      variables | sed -n 's/^export //p' | grep . >>"$ENROOT_ENVIRON"; then
-      echo "$mount $mount none x-create=dir,rbind,nofail" >>"$ENROOT_MOUNTS"
+    lines='' options=x-create=dir,rbind,nofail
+    if [ -z "${ENROOT_UNSHARE_NET-}" ] && ! grep -Eq '^HF_(HOME|HUB_CACHE)=' "$ENROOT_ENVIRON"; then
+      lines=$(variables) || options=''
+    fi
+    if ! printf '%s\n' "$lines" | sed -n 's/^export //p' | grep . >>"$ENROOT_ENVIRON"; then
+      echo HFCACHE_CONTAINER=own-cache >>"$ENROOT_ENVIRON"
+    elif [ -n "$options" ]; then
+      echo "$mount $mount none $options" >>"$ENROOT_MOUNTS"
     fi
     ;;
 esac

@@ -3,13 +3,22 @@ def _use_hfcache() -> None:
     import os
     import subprocess
 
-    command = ["@PROGRAM@", "env", "--mount", "@MOUNT@", "--shell", "slurm"]
+    mount = "@MOUNT@"
+    command = ["@PROGRAM@", "env", "--mount", mount, "--shell", "slurm"]
     try:
-        # If the cache does not work, this only removes the variables that were set for a parent.
+        # If the cache does not work, this prints the reason, and variables that keep programs away from the Hub.
         run = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, timeout=60, check=False)
+        printed, has_failed = run.stdout, run.returncode != 0
     except (OSError, subprocess.SubprocessError):
-        return
-    for line in run.stdout.splitlines():
+        printed, has_failed = b"", True
+    # An exception would make Jupyter skip the rest of its configuration.
+    if has_failed and not printed:
+        cache = os.environ.setdefault("HF_HUB_CACHE", "@NOWHERE@/hub")
+        if cache.startswith((f"{mount}/", "@NOWHERE@")):
+            if not os.environ.get("HF_ENDPOINT", "@FAILED@").startswith("@FAILED@"):
+                os.environ["HFCACHE_SAVED_HF_ENDPOINT"] = os.environ["HF_ENDPOINT"]
+            os.environ["HF_ENDPOINT"] = "@NO_ANSWER@"
+    for line in printed.splitlines():
         verb, _, rest = line.partition(b" ")
         name, _, value = rest.partition(b"=")
         if verb == b"export":

@@ -1,14 +1,17 @@
 //! The variables for programs that have not asked for them: the jobs and notebooks of a whole site. What has
-//! worked without the cache must go on working, so a program's own choices stay. Pure.
+//! worked without the cache must go on working, so a program's own choices stay.
 
-use super::files::{APPTAINER, for_apptainer};
-use super::{NO_PROXY, NOWHERE, Variable, bound, trust};
+use super::files::APPTAINER;
+use super::managed::NO_ENDPOINT;
+use super::refusal::{NOWHERE, SAVED, is_refusing};
+use super::{Change, NO_PROXY, Variable, bound, for_apptainer, trust};
 use hfcache_gateway::is_mounted_url;
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::path::Path;
 
-/// Names the variables that were set for a program. Those that it starts inherit them, also on a machine or in a
-/// container without the cache, where they are taken back.
+/// Names the variables that were set for a program. Those that it starts inherit them, also if they have chosen
+/// another cache, and then they are taken back.
 pub(super) const MARK: &str = "HFCACHE_VARIABLES";
 const CACHES: [&str; 4] =
     ["HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE", "APPTAINERENV_HF_HUB_CACHE", "SINGULARITYENV_HF_HUB_CACHE"];
@@ -19,11 +22,17 @@ const MOUNTS: [&str; 2] = ["APPTAINER_MOUNT", "SINGULARITY_MOUNT"];
 
 /// The environment with which a program is about to start.
 pub(super) struct Inherited<'a> {
-    pub(super) variables: BTreeMap<String, String>,
-    pub(super) mount: &'a Path,
+    variables: BTreeMap<String, String>,
+    mount: &'a Path,
 }
 
-impl Inherited<'_> {
+impl<'a> Inherited<'a> {
+    pub(super) fn of_process(mount: &'a Path) -> Self {
+        let text =
+            |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
+        Self { variables: std::env::vars_os().filter_map(text).collect(), mount }
+    }
+
     fn get(&self, name: &str) -> Option<String> {
         self.variables.get(name).filter(|value| !value.is_empty()).cloned()
     }
@@ -35,6 +44,8 @@ impl Inherited<'_> {
             Path::new(&value).starts_with(self.mount)
                 || value.ends_with(&format!("={mount}"))
                 || is_mounted_url(&value)
+                || is_refusing(&value)
+                || value.starts_with(NO_ENDPOINT)
                 || value.parse::<u64>().is_ok()
         };
         self.get(MARK).is_some_and(|set| set.split(' ').any(|one| one == name))
@@ -42,7 +53,12 @@ impl Inherited<'_> {
     }
 
     fn has_chosen(&self, name: &str) -> bool {
-        self.get(name).is_some() && !self.is_ours(name)
+        self.get(name).is_some_and(|value| !is_refusing(&value)) && !self.is_ours(name)
+    }
+
+    /// Whether the program has called `hfcache env` by itself, and that has failed.
+    pub(super) fn has_failed_itself(&self) -> bool {
+        self.get("HF_ENDPOINT").is_some_and(|value| is_refusing(&value)) && !self.is_ours("HF_ENDPOINT")
     }
 
     /// Then it gets no variables. `HF_HOME` also holds the token, so it only counts if it `has_models`.
@@ -50,13 +66,13 @@ impl Inherited<'_> {
         let is_other =
             |cache: &Path| [self.mount, Path::new(NOWHERE)].iter().all(|top| !cache.starts_with(top));
         let in_home = self.get("HF_HOME").map(|home| Path::new(&home).join("hub"));
-        let is_asked_for = self.has_chosen("HF_HUB_CACHE");
+        let is_asked_for = self.get("HF_HUB_CACHE").is_some() && !self.is_ours("HF_HUB_CACHE");
         CACHES.iter().any(|name| self.get(name).is_some_and(|cache| is_other(cache.as_ref())))
             || !is_asked_for && in_home.is_some_and(|cache| is_other(&cache) && has_models(&cache))
     }
 
     /// Removes what was set for an earlier step.
-    pub(super) fn take_back(&self) -> Vec<(String, Option<String>)> {
+    pub(super) fn take_back(&self) -> Vec<Change> {
         self.variables
             .keys()
             .filter(|name| *name == MARK || self.is_ours(name))
@@ -64,12 +80,22 @@ impl Inherited<'_> {
             .collect()
     }
 
+    /// Replaces what was set for an earlier step by the variables of a failure.
+    pub(super) fn refuse(&self, mut refusal: Vec<Change>) -> Vec<Change> {
+        for chosen in PLACES.into_iter().filter(|name| self.has_chosen(name)) {
+            refusal.retain(|(name, _)| !name.ends_with(chosen));
+        }
+        let marked = refusal.iter().map(|(name, _)| name.as_str()).filter(|name| !name.starts_with(SAVED));
+        let mark = marked.collect::<Vec<_>>().join(" ");
+        refusal.push((MARK.to_owned(), Some(mark)));
+        let mut all = self.take_back();
+        all.retain(|(name, _)| refusal.iter().all(|(other, _)| other != name));
+        all.extend(refusal);
+        all
+    }
+
     /// Adds to the usual variables what containers need, which must see these paths.
-    pub(super) fn complete(
-        &self,
-        mut usual: Vec<Variable>,
-        paths: &[&Path],
-    ) -> Vec<(String, Option<String>)> {
+    pub(super) fn complete(&self, mut usual: Vec<Variable>, paths: &[&Path]) -> Vec<Change> {
         let chosen: Vec<_> = PLACES.into_iter().filter(|name| self.has_chosen(name)).collect();
         usual.retain(|(name, _)| !chosen.contains(name));
         // These include values of the user, and do no harm without the cache.

@@ -89,7 +89,15 @@ mod tests {
             }
         }
         assert_eq!(Wanted::parse_line("# a/b"), Ok(None));
-        for wrong in ["a/b c/d", "a/b@v1 c/d", "hf.co/a/b/blob/main/%2E%2E/x"] {
+        for wrong in [
+            "a/b c/d",
+            "a/b@v1 c/d",
+            "hf.co/a/b/blob/main/%2E%2E/x",
+            "hf.co/a/b/tree/main/data c/d",
+            "hf.co/a/b?library=vllm c/d",
+            "hf.co/a/b/blob/main/x.ggufhf.co/c/d/tree/main",
+            "https://mirror/a/b/tree/main/datahttps://mirror/c/d",
+        ] {
             assert!(Wanted::parse_line(wrong).is_err(), "{wrong}");
         }
     }

@@ -44,7 +44,8 @@ impl Parts {
         let RunningNode { config, data, meta, net, .. } = node.as_ref();
         node.root.get_or_init(|| root);
         let ids = config.mount.ids()?.limited_to(meta.map().rights_of(net.me()).users);
-        let listeners = hub::Listeners::bind(&config.hub, data, std::mem::take(&mut self.sockets))?;
+        let held = std::mem::take(&mut self.sockets);
+        let listeners = hub::Listeners::bind(&config.hub, Arc::clone(&self.port), data, held)?;
         self.sockets = listeners.sockets().context("keep the sockets of the Hub endpoint")?;
         let (files, cluster) =
             self.mount(node, ExportOptions { root, ids: ids.clone() }, handover, found, is_starting).await?;
@@ -127,6 +128,7 @@ impl Parts {
         let cluster = connect(node, cache, &export)?;
         let published =
             Box::new(PublishedCache::new(node.loader.get_or_init(|| Arc::clone(cluster.hub.loader()))));
+        let port = Arc::clone(&self.port);
         let views = ViewsOptions {
             export,
             published,
@@ -134,7 +136,7 @@ impl Parts {
             groups: Arc::new(|uid| ACCOUNTS.groups(uid)),
             job_of: crate::mount::jobs::job_of,
             is_offline: crate::mount::environment::may_be_offline,
-            endpoint: config.hub.mounted_url(),
+            endpoint: Box::new(move || port.for_mount()),
             files: files.clone(),
             meta: meta.clone(),
             clock: clock.clone(),

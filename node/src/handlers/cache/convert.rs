@@ -17,8 +17,7 @@ pub const TRASH: u64 = 7 * 86_400;
 /// Most names in each list of the reply, which is one line.
 const NAMES_MAX: usize = 250;
 const STICKY: u32 = 0o1000;
-pub const NEW_ENVIRONMENT: &str = "Jobs need a new `eval \"$(hfcache env)\"`. If you have made files with `hfcache env --module` or \
-                               `--slurm`, make them again.";
+pub const NEW_ENVIRONMENT: &str = "Jobs need a new `eval \"$(hfcache env)\"`.";
 
 /// Output of `managed on --json`. Scripts depend on it: add fields, but never remove any.
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -156,7 +156,7 @@ fn mount(
         groups: Arc::new(|uid| Accounts::default().groups(uid)),
         job_of: hfcache_fuse::views::Job::Process,
         is_offline: |_| false,
-        endpoint: None,
+        endpoint: Box::new(String::new),
         files: files.clone(),
         meta: running.meta.clone(),
         clock: files.clock().clone(),

@@ -2,6 +2,7 @@
 
 mod datasets;
 mod directory;
+mod failed_env;
 mod locks;
 mod pages;
 mod record;
@@ -15,6 +16,9 @@ use hfcache_tests::site::{Login, Site};
 use std::path::Path;
 
 const LOCK: &str = "eval \"$(hfcache env --lock models.lock)\"";
+/// What Slurm does with the output of its `TaskProlog`.
+const PROLOG: &str = r#"[ -e prolog ] || hfcache env --slurm >prolog; SLURM_SCRIPT_CONTEXT=prolog_task sh prolog >orders
+    while read -r verb rest; do case $verb in export | unset) $verb "$rest";; esac; done <orders"#;
 /// Shell functions. `load REPO FILE [REVISION]` prints the first line of a file that it loads by name.
 const FUNCTIONS: &str = r#"
 load() { python -c '

@@ -1,13 +1,10 @@
 //! Whoever has the path of a job's cache has its lock file.
 
-use super::{FUNCTIONS, LOCK, job, move_main, site};
+use super::{FUNCTIONS, LOCK, PROLOG, job, move_main, site};
 use hfcache_tests::hf::Pins;
 use hfcache_tests::site::{Login, Site};
 
 const LOAD: &str = "load acme/good model.safetensors";
-/// What Slurm does with the output of its `TaskProlog`.
-const PROLOG: &str = r#"hfcache env --slurm >prolog; SLURM_SCRIPT_CONTEXT=prolog_task sh prolog >orders
-    while read -r verb rest; do case $verb in export | unset) $verb "$rest";; esac; done <orders"#;
 
 /// Alice has a lock file on the first machine, and `main` has moved since. Also returns the new commit.
 fn locked_site(name: &str) -> Option<(Site, String)> {
@@ -55,6 +52,8 @@ print(open(hf_hub_download("{repo}", "model.safetensors", revision="{revision}")
         |pattern: &str| batch.ok(&format!("export -p | sed -nE 's/^export {pattern}/export \\1/p'"));
     assert_eq!(plain(&site, 0).after(&exports("APPTAINERENV_(.*)")).ok(LOAD), "old");
     assert_eq!(plain(&site, 1).after(&exports("(SLURM_.*)")).after(PROLOG).ok(LOAD), "old");
+    let with_own_cache = plain(&site, 1).after(&exports("(SLURM_.*)")).after("export HF_HUB_CACHE=$HOME/own");
+    assert_eq!(with_own_cache.after(PROLOG).ok(LOAD), "old");
     assert_eq!(plain(&site, 1).after("export SLURM_JOB_ID=8").after(PROLOG).ok(LOAD), "new");
 }
 
